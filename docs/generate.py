@@ -43,7 +43,7 @@ KEY_SUBJECTS = {
         "QUICK RESTARTS",
     ),
     "Readiness and order": (
-        "ready requires wants after start_timeout watchdog notify_access",
+        "ready requires wants after start_timeout min_uptime watchdog notify_access",
         "READINESS AND ORDER",
     ),
     "Health": ("health health_*", "HEALTH"),

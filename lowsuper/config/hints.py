@@ -17,7 +17,7 @@ OTHER_NAMES = {
     "environment": "env",
     "autorestart": "restart",
     "startretries": "max_restarts",
-    "startsecs": "start_timeout",
+    "startsecs": "min_uptime",
     "stopwaitsecs": "stop_timeout",
     "stopasgroup": "stop_group",
     "killasgroup": "stop_group",

@@ -506,6 +506,13 @@ KEYS = (
         True,
     ),
     Key(("start_timeout",), parse_patience, "start_timeout", "time to be ready (any)"),
+    Key(
+        ("min_uptime",),
+        units.parse_duration,
+        "min_uptime",
+        "time that a process must stay up, from readiness, before its start counts as successful "
+        "(5s for an unscheduled daemon with overlap, otherwise 0)",
+    ),
     Key(("watchdog",), parse_patience, "watchdog", "longest silence between two notifications"),
     Key(("notify_access",), parse_access, "notify_access", "main or all of it may notify"),
     Key(

@@ -37,7 +37,7 @@ KEYS = {
 DURATIONS = frozenset(
     (
         *("max_throttle", "stop_timeout", "freq", "start_timeout", "watchdog", "log_max_age"),
-        *("health_every", "health_grace"),
+        *("health_every", "health_grace", "min_uptime"),
         *("reload_mercy", "touch_settle", "backoff", "every", "jitter"),
     )
 )

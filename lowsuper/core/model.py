@@ -36,6 +36,8 @@ WITH_MASTER, EARLY, ON_DEMAND, MANUAL = "auto", "early", "on-demand", "manual"
 """When a daemon is started: with the master, at a boot before it, by the first connection, or when
 somebody asks."""
 
+OVERLAP_MIN_UPTIME = Ns(5 * SECOND)
+
 PHASES = (
     "asap",
     "pre-jail",
@@ -77,6 +79,7 @@ class DaemonSpec(Record):
     groups: tuple[str, ...] = ()  # names under which it can be addressed with others
     ready: Readiness | None = None  # how it is known that it is ready; None: when it runs
     start_timeout: Ns | None = None  # how long that may take; None: for ever
+    min_uptime: Ns | None = None  # from readiness to a successful start; see `min_uptime_of`
     health: Readiness | None = None  # how it is seen that it is well; None: it is not looked at
     health_every: Ns | None = None  # from one check to the next; None: 10 s
     health_fails: int | None = None  # checks that fail in a row, and it is restarted; None: 3
@@ -262,6 +265,17 @@ def has_smart(spec: MasterSpec) -> bool:
 def is_timed(spec: DaemonSpec) -> bool:
     """Return whether a daemon runs at certain times only."""
     return bool(spec.at) or spec.every is not None
+
+
+def min_uptime_of(spec: DaemonSpec) -> Ns:
+    """Return how long a ready process must stay up before its start counts as successful.
+
+    The default is not stored in the specification, so it also applies to one saved by a release
+    without this key, and does not appear as a configuration change.
+    """
+    if spec.min_uptime is not None:
+        return spec.min_uptime
+    return OVERLAP_MIN_UPTIME if spec.overlap and not is_timed(spec) else Ns(0)
 
 
 def starts_with_master(spec: DaemonSpec) -> bool:
