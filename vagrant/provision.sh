@@ -32,7 +32,7 @@
 
 set -eu
 
-build_packages='gcc libc6-dev libcap-dev'  # libcap-dev: python-prctl is compiled against it
+build_packages='gcc libc6-dev libcap-dev musl-tools'  # libcap-dev: python-prctl is compiled against it
 example_packages='memcached redis-server'
 test_packages='procps curl strace valgrind uwsgi-core'  # uwsgi-core: tests compare with the original
 # The real programs that tests run, besides the examples' and what comes from PyPI.
@@ -42,7 +42,7 @@ test_packages="$test_packages ruby-daemons ruby-delayed-job-active-record ruby-s
 test_packages="$test_packages ruby-sidekiq iproute2 iputils-arping zsh fish"
 # The C programs for aarch64, run by QEMU's user mode, and with another libc.
 cross_packages='gcc-aarch64-linux-gnu libc6-dev-arm64-cross'
-test_packages="$test_packages $cross_packages linux-libc-dev-armhf-cross qemu-user musl-tools"
+test_packages="$test_packages $cross_packages linux-libc-dev-armhf-cross qemu-user cmake make git man-db nodejs"
 # Virtual machines: an emulator, and the first of these kernels that there is. It is unpacked below
 # the environment, and not installed.
 machine_packages='qemu-system-x86 zstd busybox-static dropbear-bin'

@@ -1,7 +1,7 @@
-"""Earlier releases of lowsuper, built from the history and installed beside the one that is tested.
+"""Build earlier releases from the git history and install them next to the code under test.
 
-No network is needed: the compiler builds what `csrc/CMakeLists.txt` of the release names, and the
-modules that it depends on are those of the tests' own environment.
+No network is needed: each release is built with its own CMake project, and its dependencies come
+from the test environment.
 """
 
 from __future__ import annotations
@@ -23,12 +23,24 @@ from packaging.requirements import Requirement
 
 import lowsuper
 
-RELEASES = ("d3a341e",)
-"""Commits whose masters may still run somewhere; each later release is added."""
+RELEASES = ("d3a341e", "22378cb")
+"""The commits of all supported releases, oldest first."""
+
+WHEEL_TAG = f"cp311-abi3-linux_{os.uname().machine}"
+
+ENTRY_SCRIPT = """\
+import sys
+
+from lowsuper.cli import main
+
+if __name__ == "__main__":
+    sys.exit(main())
+"""
+"""The `lowsuper` command of every release, without its #! line."""
 
 
 class Release:
-    """One that is installed in an environment of its own."""
+    """A release installed in a separate virtual environment."""
 
     def __init__(self, directory: Path):
         self.directory = directory
@@ -39,12 +51,12 @@ class Release:
 
     @property
     def master(self) -> type[Master]:
-        """What starts masters of this release."""
+        """The `Master` subclass that runs this release."""
         return type("ReleasedMaster", (Master,), {"program": (str(self.program),)})
 
 
 def read_release(commit: str, directory: Path) -> Path:
-    """Unpack the source of a release; skip the test where the history does not reach so far."""
+    """Unpack the source of a release; this requires the full git history."""
     git = ["git", "-c", f"safe.directory={ROOT}", "-C", str(ROOT)]
     has_git = shutil.which("git") is not None and (ROOT / ".git").exists()
     found = (
@@ -61,34 +73,20 @@ def read_release(commit: str, directory: Path) -> Path:
 
 
 def build_release(source: Path) -> None:
-    """Compile the programs and the extension of a release into its package."""
-    text = (source / "csrc" / "CMakeLists.txt").read_text()
-    for program in ("lowsuper-helper", "lowsuper-init"):
-        files = re.search(rf"add_executable\({program} ([^)]*)\)", text)[1].split()
-        compile_files(source, f"lowsuper/{program}", "-Os", "-static", files=files)
-    marked = (source / "csrc" / "spawn.h").read_text().partition("/* cffi:begin */")[2]
-    (source / "native.cdef").write_text(marked.partition("/* cffi:end */")[0])
-    (source / "native.prelude").write_text('#include "spawn.h"\n')
-    generator = [sys.executable, "-m", "cffi.gen_src", "read-sources", "lowsuper._native"]
-    made = ["native.cdef", "native.prelude", "csrc/native.c"]
-    subprocess.run([*generator, *made], cwd=source, check=True, capture_output=True)
-    files = re.search(r"Python_add_library\(_native [^)]*?(native\.c [^)]*)\)", text)[1].split()
-    include = sysconfig.get_path("include")
-    flags = ("-O1", "-shared", "-fPIC", f"-I{include}", "-DPy_LIMITED_API=0x030b0000")
-    compile_files(source, "lowsuper/_native.abi3.so", *flags, files=files)
-    if (source / "csrc" / "record.c").exists():
-        compile_files(source, "lowsuper/_record.abi3.so", *flags, files=["record.c"])
-
-
-def compile_files(source: Path, target: str, *flags: str, files: list[str]) -> None:
-    compiler = shutil.which("cc") or shutil.which("gcc")
-    need(compiler is not None, "a C compiler")
-    command = [compiler, "-std=gnu11", *flags, "-o", target, *(f"csrc/{file}" for file in files)]
-    subprocess.run(command, cwd=source, check=True, timeout=300)
+    """Compile the programs and extensions of a release into its package directory."""
+    need(shutil.which("cmake") is not None, "cmake")
+    build = source / "build"
+    settings = ["-DSKBUILD_STATE=editable", f"-DPython_EXECUTABLE={sys.executable}"]
+    for arguments in (
+        ["-S", source / "csrc", "-B", build, *settings],
+        ["--build", build, "--parallel", "2"],
+        ["--install", build, "--prefix", build / "prefix"],
+    ):
+        subprocess.run(["cmake", *arguments], check=True, timeout=600)
 
 
 def make_environment(directory: Path) -> Release:
-    """Make a virtual environment that has what lowsuper depends on, and no lowsuper yet."""
+    """Create a virtual environment with lowsuper's dependencies but without lowsuper."""
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", directory], check=True)
     release = Release(directory)
     (release.packages / "dependencies.pth").write_text(sysconfig.get_path("purelib") + "\n")
@@ -96,13 +94,13 @@ def make_environment(directory: Path) -> Release:
 
 
 def find_source(commit: str, place: Path) -> Path:
-    """Return the source of a release below `place`, built by the first who asks for it."""
+    """Return the source tree of a release under `place`, building it on first use."""
     source = place / f"source-{commit}"
     with (place / f"source-{commit}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not source.exists():
             partial = place / f"partial-{commit}"
-            shutil.rmtree(partial, ignore_errors=True)  # of one that did not get to its end
+            shutil.rmtree(partial, ignore_errors=True)  # left by an interrupted build
             build_release(read_release(commit, partial))
             partial.rename(source)
     return source
@@ -112,46 +110,34 @@ def install_release(source: Path, directory: Path) -> Release:
     """Install a release into a new environment."""
     release = make_environment(directory)
     shutil.copytree(source / "lowsuper", release.packages / "lowsuper")
-    command = read_command(source / "csrc" / "CMakeLists.txt")
-    release.program.write_text(f"#!{release.python}\n{command}")
+    release.program.write_text(f"#!{release.python}\n{ENTRY_SCRIPT}")
     release.program.chmod(0o755)
     return release
 
 
-def read_command(cmake: Path) -> str:
-    """Return the command `lowsuper` as it is installed, but for its first line."""
-    text = cmake.read_text().partition("file(CONFIGURE OUTPUT bin/lowsuper @ONLY CONTENT ")[2]
-    return text.partition("#!python\n")[2].partition('\n")\n')[0].replace('\\"', '"') + "\n"
-
-
 def find_place(temporary: Path) -> Path:
-    """Return the directory that the workers of a test run share, from that of one of them."""
+    """Return the directory shared by all xdist workers, given one worker's directory."""
     return temporary.parent if "PYTEST_XDIST_WORKER" in os.environ else temporary
 
 
-# Wheels, as `vagrant/provision.sh wheels` makes them, but from what is installed and built here.
+# An offline equivalent of `vagrant/provision.sh wheels`, using the installed files.
 
 
 def pack_wheels(place: Path) -> Path:
-    """Put this release and what it needs, but not what legions need, into a new directory."""
+    """Write wheels of this checkout and its required dependencies to a new directory."""
     place.mkdir()
     package = ROOT / "lowsuper"
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     name, version = project["name"], lowsuper.__version__
     needs = project["dependencies"]
-    lines = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}"]
-    lines += [f"Requires-Dist: {need}" for need in needs]
-    tag = f"cp311-abi3-linux_{os.uname().machine}"
     info = f"{name}-{version}.dist-info"
     files = {f"lowsuper/{file.relative_to(package)}": file for file in list_files(package)}
-    command = "#!python\n" + read_command(ROOT / "csrc" / "CMakeLists.txt")
     texts = {
-        f"{name}-{version}.data/scripts/lowsuper": command,
+        f"{name}-{version}.data/scripts/lowsuper": f"#!python\n{ENTRY_SCRIPT}",
         f"{name}-{version}.data/data/share/man/man8/lowsuper.8": '.TH "lowsuper" 8\n',
-        f"{info}/METADATA": "\n".join(lines) + "\n",
-        f"{info}/WHEEL": f"Wheel-Version: 1.0\nRoot-Is-Purelib: false\nTag: {tag}\n",
+        **describe_wheel(info, name, version, needs),
     }
-    write_wheel(place / f"{name}-{version}-{tag}.whl", info, files, texts)
+    write_wheel(place / f"{name}-{version}-{WHEEL_TAG}.whl", info, files, texts)
     for found in find_dependencies(needs):
         repack_wheel(found, place)
     return place
@@ -162,7 +148,7 @@ def list_files(package: Path) -> list[Path]:
 
 
 def find_dependencies(needs: list[str]) -> list[metadata.Distribution]:
-    """Return what is installed here of these requirements, and of theirs."""
+    """Return the installed distributions that satisfy the requirements, recursively."""
     found: dict[str, metadata.Distribution] = {}
     todo = [Requirement(need) for need in needs]
     while todo:
@@ -175,19 +161,38 @@ def find_dependencies(needs: list[str]) -> list[metadata.Distribution]:
 
 
 def repack_wheel(installed: metadata.Distribution, place: Path) -> None:
-    """Make a wheel of what is installed."""
+    """Create a wheel from a distribution that was installed from a wheel or by setup.py."""
     files = {
-        str(file): Path(file.locate())
-        for file in installed.files or ()
+        str(file): Path(installed.locate_file(file))
+        for file in list_installed(installed)
         if ".." not in file.parts
         and file.suffix != ".pyc"
-        and file.name not in ("RECORD", "INSTALLER", "REQUESTED", "direct_url.json")
+        and not file.parts[0].endswith((".dist-info", ".egg-info"))
     }
-    (wheel,) = [file for name, file in files.items() if name.endswith(".dist-info/WHEEL")]
-    info = wheel.parent.name
-    tags = [line.split("-") for line in re.findall(r"(?m)^Tag: (\S+)", wheel.read_text())]
-    tag = "-".join(".".join(dict.fromkeys(parts)) for parts in zip(*tags, strict=True))
-    write_wheel(place / f"{info.removesuffix('.dist-info')}-{tag}.whl", info, files, {})
+    name = f"{re.sub(r'[-_.]+', '_', installed.name)}-{installed.version}"
+    info = f"{name}.dist-info"
+    texts = describe_wheel(info, installed.name, installed.version, installed.requires or [])
+    write_wheel(place / f"{name}-{WHEEL_TAG}.whl", info, files, texts)
+
+
+def list_installed(installed: metadata.Distribution) -> list[metadata.PackagePath]:
+    """Return the files of a distribution, relative to site-packages."""
+    # For an egg-info directory, `files` lists the sources instead before Python 3.12.
+    listing = installed.read_text("installed-files.txt")
+    if listing is None:
+        return installed.files or []
+    lines = [line.removeprefix("../") for line in listing.splitlines() if line.startswith("../")]
+    return [metadata.PackagePath(line) for line in lines]
+
+
+def describe_wheel(info: str, name: str, version: str, requires: list[str]) -> dict[str, str]:
+    """Return the contents of a wheel's metadata files, by path."""
+    lines = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}"]
+    lines += [f"Requires-Dist: {requirement}" for requirement in requires]
+    return {
+        f"{info}/METADATA": "\n".join(lines) + "\n",
+        f"{info}/WHEEL": f"Wheel-Version: 1.0\nRoot-Is-Purelib: false\nTag: {WHEEL_TAG}\n",
+    }
 
 
 def write_wheel(path: Path, info: str, files: dict[str, Path], texts: dict[str, str]) -> None:

@@ -13,7 +13,7 @@ from steering import Client, socket_of
 
 pytestmark = needs_root
 
-RELEASES = ("3f165d8", "e20d1b5")
+RELEASES = ("3f165d8", "e20d1b5", "22378cb")
 """Commits whose masters hand over states of version 1 and 2: see `master.reexec.VERSION`."""
 
 CONFIG = """

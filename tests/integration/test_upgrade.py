@@ -49,18 +49,18 @@ def own_system(own_mounts, tmp_path):
         subprocess.run(["umount", "--lazy", place], check=True)
 
 
-def install(wheels: Path) -> str:
-    """Install with the script of this checkout; return what it says."""
+def install(wheels: Path) -> None:
+    """Install with the script of this checkout, hiding all masters from its `reexec --all`."""
     run = subprocess.run(
         ["sh", ROOT / "vagrant" / "provision.sh", "install"],
         env=os.environ
+        | {RUNTIME: f"{wheels.parent}/.no-masters"}
         | {"LOWSUPER_WHEELS": str(wheels), "PYTHON": sys._base_executable, "PIP_NO_COMPILE": "1"},
         capture_output=True,
         text=True,
         check=False,
     )
     assert run.returncode == 0, run.stderr
-    return run.stderr
 
 
 def ask(directory: Path, *words: str) -> str:
@@ -132,9 +132,10 @@ def test_installing_leaves_running_masters_whole(
     busy, quiet = start(first, "test.ini"), start(second, "quiet.ini")
     wait_text(tmp_path / "web.log", "hello")
 
-    said = install(wheels)
-    assert f"{PREFIX} stays" in said
-    assert f"{PREFIX}-1 stays" in said
+    install(wheels)
+    assert first.program.exists()
+    assert not PREFIX.is_symlink()
+    assert second.program.exists()
     assert not unused.directory.exists()
     assert COMMAND.resolve() == Path(f"{PREFIX}-3/bin/lowsuper")
     assert PAGE.resolve() == Path(f"{PREFIX}-3/share/man/man8/lowsuper.8")
