@@ -75,14 +75,23 @@ def read_release(commit: str, directory: Path) -> Path:
 def build_release(source: Path) -> None:
     """Compile the programs and extensions of a release into its package directory."""
     need(shutil.which("cmake") is not None, "cmake")
+    backport_cmake(source / "csrc" / "CMakeLists.txt")
     build = source / "build"
-    settings = ["-DSKBUILD_STATE=editable", f"-DPython_EXECUTABLE={sys.executable}"]
+    settings = ["-DSKBUILD_STATE=editable", "-DSKBUILD_SCRIPTS_DIR=bin"]
+    settings.append(f"-DPython_EXECUTABLE={sys.executable}")
     for arguments in (
         ["-S", source / "csrc", "-B", build, *settings],
         ["--build", build, "--parallel", "2"],
         ["--install", build, "--prefix", build / "prefix"],
     ):
         subprocess.run(["cmake", *arguments], check=True, timeout=600)
+
+
+def backport_cmake(project: Path) -> None:
+    """Let Debian 12's CMake 3.25 build the first release, which uses the stable ABI of 3.26."""
+    text = project.read_text().replace("VERSION 3.26", "VERSION 3.25")
+    text = text.replace("Development.SABIModule", "Development.Module")
+    project.write_text(re.sub(r"USE_SABI \S+", "", text))
 
 
 def make_environment(directory: Path) -> Release:
