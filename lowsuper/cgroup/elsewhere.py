@@ -9,7 +9,7 @@ import os
 from fcntl import LOCK_EX, LOCK_NB, flock
 
 from lowsuper.cgroup.leaf import Leaf
-from lowsuper.cgroup.paths import DIRECTORY, find_leaf, find_mount, is_private, read_text
+from lowsuper.cgroup.paths import DIRECTORY, find_leaf, find_mount, is_private
 from lowsuper.cgroup.tree import remove_instance
 from lowsuper.linux.native import move_high
 
@@ -23,7 +23,7 @@ def open_leaf(path: str) -> Leaf | None:
     Args:
         path: absolute, as `Leaf.path` was.
     """
-    mount = find_mount(read_text("/proc/self/mountinfo"))
+    mount = find_mount()
     found = find_leaf(path)
     if mount is None or found is None or found[0] != path or found[1].kind != "smart":
         return None

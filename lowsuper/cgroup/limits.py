@@ -25,10 +25,10 @@ from lowsuper.cgroup.paths import (
     is_delegated,
     own_directory,
     read_text,
-    unescape,
 )
 from lowsuper.cgroup.tree import remove_instance
 from lowsuper.core.errors import KernelError
+from lowsuper.linux import proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -188,8 +188,10 @@ def _members(directory_fd: int) -> list[int]:
 
 def _is_below(pid: int, ancestor: int) -> bool:
     while pid > 1:
-        stat = _read(f"/proc/{pid}/stat")
-        pid = int(stat.rpartition(")")[2].split()[1]) if stat else 0
+        try:
+            pid = proc.stat(pid).ppid
+        except OSError:
+            return False
         if pid == ancestor:
             return True
     return False
@@ -247,7 +249,7 @@ def explain_missing(path: str, controller: str) -> str:
         path: its directory.
         controller: `memory`.
     """
-    mount = find_mount(read_text("/proc/self/mountinfo"))
+    mount = find_mount()
     root = mount[0].rstrip("/") if mount is not None else ""
     above = path
     while above.startswith(f"{root}/"):
@@ -266,7 +268,7 @@ def _explain_not_passed(above: str, controller: str) -> str:
 
 def explain_absent(controller: str) -> str:
     """Return why the whole hierarchy does not have a controller; "" if it has."""
-    mount = find_mount(read_text("/proc/self/mountinfo"))
+    mount = find_mount()
     if mount is None:
         return "no cgroup v2 hierarchy is mounted: boot with systemd.unified_cgroup_hierarchy=1"
     point = mount[0].rstrip("/")
@@ -451,14 +453,9 @@ def _is_marked(path: str) -> bool:
 
 def explain_place(path: str) -> str:
     """Return why a cgroup cannot be at a path, and the way out; "" if it can."""
-    found = kind = options = ""
-    text = read_text("/proc/self/mountinfo")
-    for line in text.splitlines():
-        left, _, right = line.partition(" - ")
-        point = unescape(left.split()[4]).rstrip("/")
-        if path.startswith(f"{point}/") and len(point) >= len(found):
-            found, (kind, _, options) = point, right.split(maxsplit=2)
-    mount = find_mount(text)
+    parent = proc.mount_containing(os.path.dirname(path))
+    kind, options = ("", "") if parent is None else (parent.fstype, parent.super_options)
+    mount = find_mount()
     where = f"; version 2 is mounted on {mount[0]}" if mount is not None else ""
     if kind == "cgroup":
         names = options.partition("rw,")[2] or options

@@ -6,6 +6,7 @@ import os
 
 from lowsuper.core.errors import UnsupportedError
 from lowsuper.core.record import Record
+from lowsuper.linux import proc
 
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 PREFIX = "lowsuper-"  # of the directory of an instance
@@ -13,24 +14,10 @@ MASTER = "master"  # in it, for the master itself
 MAX_NAME = 200
 
 
-def find_mount(mountinfo: str) -> tuple[str, str] | None:
-    """Return (mount point, root of the mount) of the v2 hierarchy from the text of mountinfo.
-
-    See proc_pid_mountinfo(5). Octal escapes in the mount point are resolved.
-    """
-    for line in mountinfo.splitlines():
-        left, _, right = line.partition(" - ")
-        if right.startswith("cgroup2 "):
-            fields = left.split()
-            return unescape(fields[4]), unescape(fields[3])
-    return None
-
-
-def unescape(path: str) -> str:
-    """Return a path of mountinfo as it is."""
-    for code, char in (("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")):
-        path = path.replace(code, char)
-    return path
+def find_mount() -> tuple[str, str] | None:
+    """Return the mount point and root of the cgroup v2 hierarchy, or None if it is not mounted."""
+    mount = next(proc.mounts("cgroup2"), None)
+    return None if mount is None else (mount.mount_point, mount.root)
 
 
 def find_own(proc_cgroup: str) -> str | None:
@@ -47,7 +34,7 @@ def own_directory() -> str:
     Raises:
         UnsupportedError: there is no v2 hierarchy here, or not this process's part of it.
     """
-    mount = find_mount(read_text("/proc/self/mountinfo"))
+    mount = find_mount()
     own = find_own(read_text("/proc/self/cgroup"))
     if mount is None or own is None:
         raise UnsupportedError("no cgroup v2 hierarchy is mounted")
@@ -198,7 +185,7 @@ def directory_of(path: str) -> str:
     Args:
         path: in the hierarchy, as in proc_pid_cgroup(5).
     """
-    mount = find_mount(read_text("/proc/self/mountinfo"))
+    mount = find_mount()
     if mount is None or not path.startswith("/") or path.startswith("/.."):
         return ""
     return _below_mount(mount, path) or ""

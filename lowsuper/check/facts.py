@@ -8,6 +8,7 @@ from errno import EACCES
 
 from lowsuper.core.errors import KernelError
 from lowsuper.core.values import Origin
+from lowsuper.linux import proc
 from lowsuper.process.plan import DEFAULT_PATH, Identity
 from lowsuper.process.user import read_own_identity, resolve_identity
 
@@ -357,11 +358,7 @@ def read_powers() -> Powers:
     from lowsuper.check.powers import Powers
     from lowsuper.core.units import CAPABILITIES
 
-    have = 0
-    with open("/proc/self/status", encoding="ascii", errors="replace") as file:
-        for line in file:
-            if line.startswith("CapEff:"):
-                have = int(line.split()[1], 16)
+    have = int(proc.status()["CapEff"], 16)
     names = {name for name in dir(resource) if name.startswith("RLIMIT_")}
     hard = {each[7:].lower(): resource.getrlimit(getattr(resource, each))[1] for each in names}
     lowest = min(

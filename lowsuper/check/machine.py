@@ -11,6 +11,7 @@ from lowsuper.check.facts import Facts
 from lowsuper.check.trials import DEGRADED, MISSING, OK, Row, read_number
 from lowsuper.control.running import find_directory
 from lowsuper.core.syscalls import MACHINES
+from lowsuper.linux import proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -86,8 +87,17 @@ def _read_text(path: str) -> str:
 
 
 def _read_status() -> dict[str, str]:
-    lines = (line.partition(":") for line in _read_text("/proc/self/status").splitlines())
-    return {key: value.strip() for key, _, value in lines}
+    try:
+        return proc.status()
+    except OSError:
+        return {}
+
+
+def _read_mounts() -> list[proc.MountInfo]:
+    try:
+        return list(proc.mounts())
+    except OSError:
+        return []
 
 
 def _look_at_kernel() -> Row:
@@ -203,13 +213,11 @@ def _find_process_limits() -> Iterator[tuple[str, int]]:
     yield "RLIMIT_NPROC", resource.getrlimit(resource.RLIMIT_NPROC)[0]
     yield "kernel.threads-max", read_number("/proc/sys/kernel/threads-max")
     mounts = {}
-    for line in _read_text("/proc/self/mountinfo").splitlines():
-        left, _, right = line.partition(" - ")
-        kind, _, options = right.partition(" ")
-        if kind == "cgroup2":
-            mounts[""] = left.split()[4]
-        elif kind == "cgroup" and "pids" in options.rpartition(" ")[2].split(","):
-            mounts["pids"] = left.split()[4]
+    for mount in _read_mounts():
+        if mount.fstype == "cgroup2":
+            mounts[""] = mount.mount_point
+        elif mount.fstype == "cgroup" and "pids" in mount.super_options.split(","):
+            mounts["pids"] = mount.mount_point
     for line in _read_text("/proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         for controller in {"", "pids"} & set(controllers.split(",")) & mounts.keys():
@@ -238,12 +246,7 @@ def _look_at_proc() -> Row:
 
 def _find_mount_options(place: str) -> str | None:
     """Return the options of the file system that is mounted at a place last; None: none is."""
-    found = None
-    for line in _read_text("/proc/self/mountinfo").splitlines():
-        left, _, right = line.partition(" - ")
-        if left.split()[4] == place:
-            found = right.rpartition(" ")[2]
-    return found
+    return {mount.mount_point: mount.super_options for mount in _read_mounts()}.get(place)
 
 
 def _look_at_terminals() -> Row:
@@ -302,13 +305,11 @@ def _find_existing(path: str) -> str:
 def _is_on_tmpfs(path: str) -> bool:
     """Tell by the mount table, as Python has no statfs(2) with the type."""
     place = os.path.realpath(_find_existing(path))
-    best, kind = "", ""
-    for line in _read_text("/proc/self/mountinfo").splitlines():
-        left, _, right = line.partition(" - ")
-        point = left.split()[4].rstrip("/")
-        if f"{place}/".startswith(f"{point}/") and len(point) >= len(best):
-            best, kind = point, right.partition(" ")[0]
-    return kind in ("tmpfs", "ramfs", "rootfs")
+    try:
+        mount = proc.mount_containing(place)
+    except OSError:
+        return False
+    return mount is not None and mount.fstype in ("tmpfs", "ramfs", "rootfs")
 
 
 def _look_at_unit() -> Row:

@@ -26,7 +26,7 @@ from errno import (
 from lowsuper.cgroup import paths
 from lowsuper.core.errors import KernelError, UnsupportedError
 from lowsuper.core.record import Record
-from lowsuper.linux import native
+from lowsuper.linux import native, proc
 from lowsuper.linux import pidfd as process
 from lowsuper.linux.pidfd import exit_info, open_pidfd
 from lowsuper.process.plan import EXEC, SpawnPlan
@@ -363,7 +363,7 @@ class _Cgroups:
         if not self.is_usable:
             effect = "no cgroup for daemons: see the row kill domain"
             return Row(name, DEGRADED, self.problem, effect, self._advice)
-        kind = "hybrid with v1" if "cgroup " in _read_mounts() else "unified"
+        kind = "hybrid with v1" if any(proc.mounts("cgroup")) else "unified"
         return Row(name, OK, f"{self.path} ({kind}) can be written, with cgroup.kill")
 
     def probe_birth(self) -> Row:
@@ -425,8 +425,3 @@ def _read_words(path: str) -> list[str]:
             return file.read().decode().split()
     except OSError:
         return []
-
-
-def _read_mounts() -> str:
-    with open("/proc/self/mountinfo", encoding="utf-8", errors="replace") as file:
-        return "\n".join(line.partition(" - ")[2] for line in file)

@@ -7,6 +7,7 @@ from time import CLOCK_BOOTTIME, clock_gettime, monotonic, sleep
 
 from lowsuper.client.line import ClientError, NoMasterError, UnknownNameError
 from lowsuper.client.master import Client
+from lowsuper.linux import proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -181,9 +182,8 @@ def connect_instance(found: Instance, end: float | None = None) -> Client:
 def _is_new(pid: int) -> bool:
     """Tell whether a process has begun only just now."""
     try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            ticks = int(file.read().rpartition(b")")[2].split()[19])
-    except (OSError, ValueError, IndexError):
+        ticks = proc.stat(pid).starttime
+    except OSError:
         return False
     return clock_gettime(CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK") < NEW
 

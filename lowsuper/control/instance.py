@@ -30,10 +30,9 @@ from lowsuper.control.running import (
     find_others,
     name_file,
     read_holder,
-    read_start,
 )
 from lowsuper.core.errors import LowsuperError
-from lowsuper.linux import safepath
+from lowsuper.linux import proc, safepath
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -163,7 +162,7 @@ class Claim:
 
         They are held all the same where the disk takes nothing: then the socket tells who it is.
         """
-        start = read_start(os.getpid())
+        start = proc.start_time(os.getpid())
         text = f"{os.getpid()} {start}\n{escape(self._file)}\n{self.name}\n"
         text += f"{escape(self._typed)}\n" if self._typed else ""
         data = text.encode("utf-8", "surrogateescape")

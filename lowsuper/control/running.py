@@ -14,6 +14,7 @@ from time import monotonic, sleep
 
 from lowsuper.core.errors import KernelError, LowsuperError
 from lowsuper.core.record import Record
+from lowsuper.linux import proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -70,21 +71,6 @@ class Holder(Record):
     typed: str = ""  # the configuration, as below
 
 
-def read_start(pid: int) -> str:
-    """Return the start time of a process, in the kernel's ticks; "" if it does not run."""
-    try:
-        fd = os.open(f"/proc/{pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
-    except OSError:
-        return ""
-    try:
-        fields = os.read(fd, 4096).rpartition(b")")[2].split()
-    except ProcessLookupError:
-        return ""
-    finally:
-        os.close(fd)
-    return "" if fields[0] in (b"Z", b"X") else fields[19].decode()
-
-
 def read_holder(name: str, dir_fd: int) -> Holder:
     """Return what is written in a lock file, if the process that wrote it still runs."""
     try:
@@ -102,7 +88,7 @@ def _parse_holder(data: bytes) -> Holder:
     first, _, start = lines[0].partition(" ")
     if len(lines) < 4 or not (first.isascii() and first.isdigit()) or len(first) > 10:
         return Holder(0)
-    pid = int(first) if start and read_start(int(first)) == start else 0
+    pid = int(first) if start and proc.start_time(int(first)) == start else 0
     return Holder(pid, _unescape(lines[1]), lines[2], _unescape(lines[3]))
 
 

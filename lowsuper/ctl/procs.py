@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 
 from lowsuper.core.record import Record
+from lowsuper.linux import proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -141,7 +142,10 @@ def find_jailed(outside: int) -> dict[int, int]:
     while ahead:
         pid = ahead.pop()
         ahead += children(pid)
-        numbers = _read(f"/proc/{pid}/status").partition(b"\nNSpid:")[2].partition(b"\n")[0].split()
+        try:
+            numbers = proc.status(pid).get("NSpid", "").split()
+        except OSError:
+            continue  # the process has exited
         # Here, in the jail if that is a pid namespace, and in those below it.
         if len(numbers) > 1:
             found[int(numbers[1])] = pid
@@ -163,19 +167,17 @@ def children(pid: int) -> list[int]:
 
 def read_process(pid: int) -> Process | None:
     """Return what /proc tells of a process; None: it is gone."""
-    stat = _read(f"/proc/{pid}/stat")
-    head, _, rest = stat.rpartition(b")")
-    fields = rest.split()
-    if not fields:
+    try:
+        stat = proc.stat(pid)
+    except OSError:
         return None
-    name = head.partition(b"(")[2].decode("utf-8", "surrogateescape")
-    state = fields[0].decode()
+    name, state = stat.comm, stat.state
     words = _read(f"/proc/{pid}/cmdline").rstrip(b"\0").replace(b"\0", b" ")
     command = words.decode("utf-8", "surrogateescape") or f"[{name}]"
     waits_in = ""
     if state == "D":
         waits_in = _read(f"/proc/{pid}/wchan").decode("ascii", "replace").removeprefix("0")
-    return Process(pid, int(fields[1]), state, name, command, resident(pid), waits_in)
+    return Process(pid, stat.ppid, state, name, command, resident(pid), waits_in)
 
 
 def read_processes(pids: Sequence[int]) -> dict[int, Process]:

@@ -12,7 +12,6 @@ from select import POLLIN, poll
 from stat import S_ISBLK
 from time import monotonic_ns
 
-from lowsuper.cgroup.paths import unescape
 from lowsuper.core.errors import KernelError, LowsuperError, assert_never
 from lowsuper.core.hook import Mount, Write
 from lowsuper.core.machine import RUNTIME
@@ -42,6 +41,8 @@ from lowsuper.init.steps import (
     parse_progress,
     parse_root_options,
 )
+from lowsuper.linux import proc
+from lowsuper.linux.pidfd import send_signal
 from lowsuper.network.namespace import raise_loopback
 from lowsuper.process.plan import DEFAULT_PATH
 
@@ -56,7 +57,6 @@ if TYPE_CHECKING:
 HOSTNAME = "/etc/hostname"
 COMMAND_LINE = "/proc/cmdline"
 FSTAB = "/etc/fstab"
-MOUNTS = "/proc/self/mountinfo"
 PATIENCE_MS = 5000  # for a command that is to end at once
 FSCK_CORRECTED, FSCK_REBOOT = 1, 2  # bits of the exit status of fsck(8)
 
@@ -231,7 +231,7 @@ def wait_for_end(pidfd: int, channel: Channel) -> bool:
         return True
     poller.unregister(channel.fd)
     for number in (_signal.SIGTERM, _signal.SIGKILL):
-        _signal.pidfd_send_signal(pidfd, number)
+        send_signal(pidfd, number)
         if poller.poll(PATIENCE_MS):
             break
     return False
@@ -246,12 +246,11 @@ def find_facts(machine: Machine | None = None) -> Facts:
     Raises:
         LowsuperError: /proc cannot be mounted.
     """
-    if not os.path.exists(MOUNTS):
-        proc = next(mount for mount, _ in FILE_SYSTEMS if mount.target == "/proc")
-        make_directory(proc.target)
-        do(proc)
-    with open(MOUNTS, encoding="utf-8", errors="surrogateescape") as file:
-        mounts = tuple(map(parse_mount, file))
+    if not os.path.exists(proc.MOUNTINFO):
+        procfs = next(mount for mount, _ in FILE_SYSTEMS if mount.target == "/proc")
+        make_directory(procfs.target)
+        do(procfs)
+    mounts = tuple(map(describe_mount, proc.mounts()))
     facts = Facts(mounts, progress=read_progress())
     if machine is None:
         return facts
@@ -262,13 +261,10 @@ def find_facts(machine: Machine | None = None) -> Facts:
     )
 
 
-def parse_mount(line: str) -> Mounted:
-    """Return what a line of mountinfo says: see proc_pid_mountinfo(5)."""
-    before, _, after = line.partition(" - ")
-    fields = before.split()
-    fstype, source, options = after.rstrip("\n").split(" ", 2)  # the source can be empty
-    is_writable = "rw" in options.split(",")
-    return Mounted(unescape(fields[4]), fstype, unescape(source), fields[2], is_writable)
+def describe_mount(mount: proc.MountInfo) -> Mounted:
+    """Return the facts about a mount that the boot plan depends on."""
+    is_writable = "rw" in mount.super_options.split(",")
+    return Mounted(mount.mount_point, mount.fstype, mount.source, mount.device, is_writable)
 
 
 def _find_number(path: str) -> str:

@@ -25,7 +25,7 @@ from errno import EACCES, EINVAL, ENOENT, ENOTDIR, EPERM, ESRCH
 from lowsuper.core.errors import KernelError, LowsuperError
 from lowsuper.core.jail import USUAL_CALLS
 from lowsuper.core.record import Record
-from lowsuper.linux import mount, native, passwd
+from lowsuper.linux import mount, native, passwd, proc
 from lowsuper.linux.pidfd import has_ended, open_pidfd
 from lowsuper.process.plan import DEFAULT_PATH
 from lowsuper.process.spawn import wait_readable
@@ -53,7 +53,6 @@ NO_LOGIN = ("nologin", "false", "true", "sync")  # "shells" of users who may not
 DEFAULT_SHELL = "/bin/sh"
 
 _DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
-_READ = os.O_RDONLY | os.O_CLOEXEC
 _NEEDS_ROOT = "only root may enter a jail: it takes CAP_SYS_ADMIN, CAP_SYS_CHROOT, CAP_SYS_PTRACE"
 _JOIN_ADVICE = {
     EPERM: _NEEDS_ROOT,
@@ -212,9 +211,9 @@ def _read_look(pid: int, pidfd: int) -> _Look | None:
         kinds, namespaces = _compare(fd)
         root_fd = os.open("root", _DIRECTORY, dir_fd=fd)
         exe = os.stat("exe", dir_fd=fd)
-        head, _, stat = _read(fd, "stat").rpartition(b")")
-        status = _read(fd, "status")
-        no_new_privs = _field(status, b"NoNewPrivs") == b"1"
+        stat = proc.stat(dir_fd=fd)
+        status = proc.status(dir_fd=fd)
+        no_new_privs = status.get("NoNewPrivs") == "1"
     except OSError as error:
         if root_fd >= 0:
             os.close(root_fd)
@@ -229,15 +228,15 @@ def _read_look(pid: int, pidfd: int) -> _Look | None:
     root = os.fstat(root_fd)
     whereabouts = ((root.st_dev, root.st_ino), *namespaces)
     is_elsewhere = bool(kinds) or not os.path.samestat(root, os.stat("/"))
-    name = head.partition(b"(")[2].decode("utf-8", "backslashreplace")
+    name = os.fsencode(stat.comm).decode("utf-8", "backslashreplace")
     is_like_us = os.path.samestat(exe, os.stat("/proc/self/exe")) and (
-        _field(status, b"Uid").split()[0] == b"%d" % os.getuid()
+        int(status["Uid"].split()[0]) == os.getuid()
     )
     exe_id = exe.st_dev, exe.st_ino
-    return _Look(inside, whereabouts, is_elsewhere, is_like_us, exe_id, int(stat.split()[25]), name)
+    return _Look(inside, whereabouts, is_elsewhere, is_like_us, exe_id, stat.startstack, name)
 
 
-def _find_lost(status: bytes, *, has_own_users: bool) -> int:
+def _find_lost(status: dict[str, str], *, has_own_users: bool) -> int:
     """Return the capabilities of our bounding set that one with this status does not have.
 
     Who joins a user namespace has all there, whatever it had before.
@@ -246,16 +245,13 @@ def _find_lost(status: bytes, *, has_own_users: bool) -> int:
         with open("/proc/sys/kernel/cap_last_cap", "rb") as file:
             ours = (2 << int(file.read())) - 1
     else:
-        with open("/proc/self/status", "rb") as file:
-            ours = int(_field(file.read(), b"CapBnd"), 16)
-    return ours & ~int(_field(status, b"CapBnd"), 16)
+        ours = int(proc.status()["CapBnd"], 16)
+    return ours & ~int(status["CapBnd"], 16)
 
 
-def _is_filtered(status: bytes) -> bool:
+def _is_filtered(status: dict[str, str]) -> bool:
     """Tell whether one with this status has a seccomp filter, and we have none."""
-    with open("/proc/self/status", "rb") as file:
-        ours = _field(file.read(), b"Seccomp")
-    return ours == b"0" and _field(status, b"Seccomp") != b"0"
+    return proc.status().get("Seccomp", "0") == "0" and status.get("Seccomp", "0") != "0"
 
 
 def _compare(directory_fd: int) -> tuple[int, list[tuple[int, int]]]:
@@ -276,23 +272,6 @@ def _compare(directory_fd: int) -> tuple[int, list[tuple[int, int]]]:
     return kinds, found
 
 
-def _read(directory_fd: int, name: str) -> bytes:
-    fd = os.open(name, _READ, dir_fd=directory_fd)
-    try:
-        pieces = []
-        while piece := os.read(fd, 8192):
-            pieces.append(piece)
-    finally:
-        os.close(fd)
-    return b"".join(pieces)
-
-
-def _field(status: bytes, name: bytes) -> bytes:
-    """Return a value of /proc/PID/status; b"0" where this kernel has none such."""
-    _, found, rest = status.partition(b"\n" + name + b":")
-    return rest.partition(b"\n")[0].strip() if found else b"0"
-
-
 def _read_children(pid: int) -> list[int]:
     """Return the children of a process's first thread, which is all of a master's."""
     try:
@@ -300,7 +279,7 @@ def _read_children(pid: int) -> list[int]:
     except OSError:
         return []  # it is gone, which the caller finds out
     try:
-        return [int(word) for word in _read(fd, "children").split()]
+        return [int(word) for word in proc.read_file("children", fd).split()]
     except OSError:
         return []
     finally:

@@ -24,7 +24,7 @@ from errno import EACCES, EBADF, EINVAL, EISDIR, ELOOP, ENOENT, ENOTDIR, EOPNOTS
 from lowsuper.core.errors import KernelError
 from lowsuper.core.record import Record
 from lowsuper.jail import users
-from lowsuper.linux import mount, native
+from lowsuper.linux import mount, native, proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -289,8 +289,7 @@ def _nobody(_place: object) -> None:
 
 def read_mount_ids() -> frozenset[int]:
     """Return the ids of all mounts of this namespace. See proc_pid_mountinfo(5)."""
-    with open("/proc/self/mountinfo", "rb") as file:
-        return frozenset(int(line.split(b" ", 1)[0]) for line in file)
+    return frozenset(mount.mount_id for mount in proc.mounts())
 
 
 def read_mount_id(fd: int) -> int:

@@ -14,6 +14,7 @@ import prctl  # dear: `master.process` loads this module only when it is asked t
 
 from lowsuper.core.errors import KernelError
 from lowsuper.core.units import CAPABILITIES
+from lowsuper.linux import proc
 from lowsuper.linux.native import lib
 
 TYPE_CHECKING = False
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection
 
 _MOST = 64  # as many as a set has room for
-_SETS = (b"CapInh", b"CapPrm", b"CapEff", b"CapBnd", b"CapAmb")
+_SETS = ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb")
 _FLAGS = (prctl.CAP_PERMITTED, prctl.CAP_EFFECTIVE, prctl.CAP_INHERITABLE)
 _ADVICE = "to choose capabilities, lowsuper has to be started as root, and to have them"
 
@@ -84,9 +85,7 @@ def finish(caps: Collection[int]) -> None:
 
 def read_sets() -> dict[str, int]:
     """Return the five sets of this process. See proc_pid_status(5); CapAmb: Linux 4.3."""
-    with open("/proc/self/status", "rb") as file:
-        pairs = [line.split(b":", 1) for line in file]
-    return {name.decode(): int(text, 16) for name, text in pairs if name in _SETS}
+    return {name: int(text, 16) for name, text in proc.status().items() if name in _SETS}
 
 
 def format_capability(cap: int) -> str:

@@ -23,7 +23,7 @@ from struct import Struct
 
 from lowsuper.core.errors import KernelError
 from lowsuper.core.units import SECOND
-from lowsuper.linux import native
+from lowsuper.linux import native, proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -63,8 +63,8 @@ ARM_TRIES = 3
 SCARCE = (EMFILE, ENFILE, ENOMEM, ENOSPC)  # what others have is missing here
 GLANCE: Ns = 3 * SECOND  # from one look to the next at files of which inotify does not tell all
 SHARED = {
-    *(b"9p", b"afs", b"ceph", b"cifs", b"fakeowner", b"fuse", b"lustre", b"nfs", b"nfs4"),
-    *(b"prl_fs", b"smb3", b"smbfs", b"vboxsf", b"virtiofs", b"vmhgfs"),
+    *("9p", "afs", "ceph", "cifs", "fakeowner", "fuse", "lustre", "nfs", "nfs4"),
+    *("prl_fs", "smb3", "smbfs", "vboxsf", "virtiofs", "vmhgfs"),
 }
 """File systems that others change, too, without a word to this kernel."""
 _EVENT = Struct("iIII")  # struct inotify_event: watch, mask, cookie, length of the name
@@ -100,15 +100,12 @@ def list_shared() -> set[int]:
     """Return the devices of all mounted file systems that others may change, too."""
     found: set[int] = set()
     try:
-        with open("/proc/self/mountinfo", "rb") as file:
-            lines = file.read().splitlines()
+        mounts = proc.mounts()
     except OSError:
         return found  # a jail may have no /proc
-    for line in lines:
-        # See proc_pid_mountinfo(5): `36 35 0:32 / /srv rw shared:1 - nfs4 server:/srv rw`.
-        kind = line.partition(b" - ")[2].partition(b" ")[0]
-        if kind.partition(b".")[0] in SHARED:
-            major, _, minor = line.split(b" ", 3)[2].partition(b":")
+    for mount in mounts:
+        if mount.fstype.partition(".")[0] in SHARED:
+            major, _, minor = mount.device.partition(":")
             found.add(os.makedev(int(major), int(minor)))
     return found
 

@@ -10,6 +10,7 @@ import os
 from errno import EINVAL, ENOSYS, EPERM
 
 from lowsuper.core.errors import KernelError
+from lowsuper.linux import proc
 from lowsuper.linux.native import ffi, lib
 
 TYPE_CHECKING = False
@@ -192,8 +193,7 @@ def pivot_keeping(old_root: str) -> None:
 
 def _is_initramfs() -> bool:
     """Return whether the root directory is that of the kernel's own first mount."""
-    with open("/proc/self/mountinfo", encoding="utf-8", errors="surrogateescape") as file:
-        return any(line.split()[4] == "/" and " - rootfs " in line for line in file)
+    return any(mount.mount_point == "/" for mount in proc.mounts("rootfs"))
 
 
 def _cover_root() -> None:
@@ -230,18 +230,9 @@ def list_mounts() -> Iterator[str]:
     return (place for _, place in list_devices())
 
 
-def list_devices() -> Iterator[tuple[bytes, str]]:
-    r"""Yield the device, as `major:minor`, and the place of every mount, the first mounted first.
-
-    See proc_pid_mountinfo(5): the third field, and the fifth with blanks and the like as \040.
-    """
+def list_devices() -> list[tuple[str, str]]:
+    """Return the device (MAJOR:MINOR) and mount point of every mount, in mount order."""
     try:
-        with open("/proc/self/mountinfo", "rb") as file:
-            text = file.read()
+        return [(mount.device, mount.mount_point) for mount in proc.mounts()]
     except OSError as error:
-        raise KernelError("open", error.errno or 0, "/proc/self/mountinfo") from None
-    for line in text.splitlines():
-        fields = line.split(b" ", 5)
-        parts = fields[4].split(b"\\")
-        plain = parts[0] + b"".join(bytes((int(part[:3], 8),)) + part[3:] for part in parts[1:])
-        yield fields[2], os.fsdecode(plain)
+        raise KernelError("open", error.errno or 0, proc.MOUNTINFO) from None

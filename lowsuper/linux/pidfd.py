@@ -10,7 +10,7 @@ import os
 from errno import ECHILD, EINVAL, ENOSYS, EPERM, ESRCH
 
 from lowsuper.core.errors import KernelError
-from lowsuper.linux import native
+from lowsuper.linux import native, proc
 from lowsuper.linux.native import ExitInfo, peek_child, peek_status, reap
 
 __all__ = [
@@ -38,8 +38,7 @@ def read_state(pid: int) -> str:
     Only to inform, never to act on.
     """
     try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            return file.read().rpartition(b")")[2].split()[0].decode()
+        return proc.stat(pid).state
     except (FileNotFoundError, ProcessLookupError):
         return ""
 

@@ -21,6 +21,7 @@ from select import POLLIN, poll
 from lowsuper.core.errors import KernelError
 from lowsuper.core.identity import Process, ProcessId
 from lowsuper.core.units import SECOND
+from lowsuper.linux import proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
 
 
 MAX_CMDLINE = 4096
-_STATUS_BYTES = 8192
 
 _DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 READ = os.O_RDONLY | os.O_CLOEXEC
@@ -96,14 +96,14 @@ def _read_process(pid: int, pidfd: int) -> Process | None:
     if directory_fd < 0:
         return None
     try:
-        name, fields = _read_stat(directory_fd)
-        status = _read_status("status", directory_fd)
-        uids, gids = _field(status, b"Uid"), _field(status, b"Gid")
-        inner = _field(status, b"NSpid")
+        stat = proc.stat(dir_fd=directory_fd)
+        status = proc.status(dir_fd=directory_fd)
+        uids, gids = status["Uid"].split(), status["Gid"].split()
+        inner = status.get("NSpid", "").split()
         exe, exe_id = _read_exe(directory_fd, "exe")
         argv = _read_argv(directory_fd, "cmdline")
-        is_kernel = bool(int(fields[6]) & _PF_KTHREAD)
-        if exe_id is None and fields[0] == b"Z":
+        is_kernel = bool(stat.flags & _PF_KTHREAD)
+        if exe_id is None and stat.state == "Z":
             thread = _find_thread(directory_fd)
             if thread:
                 exe, exe_id = _read_exe(directory_fd, thread + "/exe")
@@ -114,7 +114,7 @@ def _read_process(pid: int, pidfd: int) -> Process | None:
         raise KernelError("read", error.errno or 0, f"/proc/{pid}") from None
     finally:
         os.close(directory_fd)
-    start = int(fields[19])
+    start = stat.starttime
     return Process(
         id=ProcessId(pid, start, _inode_of(pidfd)),
         uid=int(uids[1]),
@@ -124,7 +124,7 @@ def _read_process(pid: int, pidfd: int) -> Process | None:
         argv=argv,
         is_kernel=is_kernel,
         inner_pid=int(inner[-1]) if inner else pid,
-        comm=name,
+        comm=stat.comm,
         since=born_at(start) + time.clock_gettime_ns(time.CLOCK_REALTIME) - time.monotonic_ns(),
     )
 
@@ -149,33 +149,6 @@ def _read_at(directory_fd: int, name: str, size: int) -> bytes:
         return os.read(fd, size)
     finally:
         os.close(fd)
-
-
-def _read_status(path: str, directory_fd: int | None = None) -> bytes:
-    """Return the whole of /proc/PID/status: what a process has of groups may be long."""
-    fd = os.open(path, READ, dir_fd=directory_fd)
-    try:
-        data = os.read(fd, _STATUS_BYTES)
-        while b"\nNSpid:" not in data:
-            piece = os.read(fd, _STATUS_BYTES)
-            if not piece:
-                break
-            data += piece
-    finally:
-        os.close(fd)
-    return data
-
-
-def _read_stat(directory_fd: int) -> tuple[str, list[bytes]]:
-    """Return the name, which may hold anything, and the fields from the third: the state."""
-    head, _, rest = _read_at(directory_fd, "stat", _STATUS_BYTES).rpartition(b")")
-    return decode(head.partition(b"(")[2]), rest.split()
-
-
-def _field(status: bytes, name: bytes) -> list[bytes]:
-    """Return the values of one line of /proc/PID/status; [] where the kernel has none such."""
-    _, _, rest = status.partition(b"\n" + name + b":")
-    return rest.partition(b"\n")[0].split()
 
 
 def _read_exe(directory_fd: int, name: str) -> tuple[str, tuple[int, int] | None]:
@@ -259,7 +232,7 @@ def parent_of(pid: int) -> int:
 def _read_parent(directory_fd: int) -> int:
     """Return the parent's number; 0: there is none in our namespace, or the process is gone."""
     try:
-        return int(_read_stat(directory_fd)[1][1])
+        return proc.stat(dir_fd=directory_fd).ppid
     except OSError as error:
         if error.errno in _GONE:
             return 0
@@ -272,24 +245,16 @@ def find_negligent(pid: int) -> str:
     A program that looks for its predecessor by kill(2) takes a zombie for a live one.
     """
     try:
-        name, fields = _read_numbered_stat(pid)
-        if fields[0] != b"Z":
+        stat = proc.stat(pid)
+        if stat.state != "Z":
             return ""
-        parent = int(fields[1])
-        name, _ = _read_numbered_stat(parent)
+        parent = stat.ppid
+        name = proc.stat(parent).comm
     except OSError as error:
         if error.errno in (*_GONE, EACCES, EPERM):
             return ""
         raise KernelError("read", error.errno or 0, f"/proc/{pid}") from None
     return f"its parent, pid {parent} ({name})"
-
-
-def _read_numbered_stat(pid: int) -> tuple[str, list[bytes]]:
-    directory_fd = os.open(f"/proc/{pid}", _DIRECTORY)
-    try:
-        return _read_stat(directory_fd)
-    finally:
-        os.close(directory_fd)
 
 
 def is_below(pid: int, ancestor_pid: int) -> bool:
@@ -408,7 +373,7 @@ def _search(number: int, keeper_pid: int, depth: int) -> int:
 def _read_numbers(name: str) -> list[int]:
     """Return the numbers of a process, from our pid namespace to its own; [] if it is gone."""
     try:
-        return [int(word) for word in _field(_read_status(f"/proc/{name}/status"), b"NSpid")]
+        return [int(word) for word in proc.status(name).get("NSpid", "").split()]
     except OSError as error:
         if error.errno in (*_GONE, EACCES, EPERM):
             return []

@@ -13,7 +13,7 @@ from errno import EBUSY, EEXIST, EINVAL, ENODEV, EOPNOTSUPP
 from time import monotonic, sleep
 
 from lowsuper.config.network import MACVLAN, VETH, parse_link
-from lowsuper.linux import mount
+from lowsuper.linux import mount, proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -83,12 +83,7 @@ def host_mac(mac: str) -> str:
 
 def is_alive(pid: str, start: str) -> bool:
     """Tell whether the process runs that has this number and start time."""
-    try:
-        with open(f"/proc/{int(pid)}/stat", "rb") as file:
-            fields = file.read().rpartition(b")")[2].split()
-    except (OSError, ValueError):
-        return False
-    return fields[19].decode() == start and fields[0] not in (b"Z", b"X")
+    return pid.isdecimal() and bool(start) and proc.start_time(pid) == start
 
 
 def judge_alias(alias: str, own: str) -> str:

@@ -23,6 +23,7 @@ from lowsuper.core.events import Exited, SpawnFailed
 from lowsuper.core.messages import format_note, format_status
 from lowsuper.core.notes import DaemonNotStarted
 from lowsuper.core.units import SECOND, Ns
+from lowsuper.linux import proc
 from lowsuper.network.namespace import has_link
 from lowsuper.process.life import Life
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
@@ -60,8 +61,7 @@ _LARGEST = 1 << 16
 
 def name_owner(instance: str) -> str:
     """Return the alias of the links of this process: instance, pid, start time, pid namespace."""
-    with open("/proc/self/stat", "rb") as file:
-        start = file.read().rpartition(b")")[2].split()[19].decode()
+    start = proc.stat().starttime
     namespace = os.stat("/proc/self/ns/pid").st_ino
     return f"{PREFIX}{instance}:{os.getpid()}.{start}.{namespace}"
 

@@ -12,7 +12,7 @@ from errno import EMFILE, ENFILE, ESRCH
 
 from lowsuper.core.errors import KernelError
 from lowsuper.core.record import Record
-from lowsuper.linux import native
+from lowsuper.linux import native, proc
 from lowsuper.linux.pidfd import open_pidfd, send_signal
 
 TYPE_CHECKING = False
@@ -64,11 +64,10 @@ def note_group(signal: int, group: int, pids: Iterable[int]) -> Asked | None:
 
 def _see(pid: int) -> Seen | None:
     try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            fields = file.read().rpartition(b")")[2].split()
+        stat = proc.stat(pid)
     except (FileNotFoundError, ProcessLookupError):
         return None  # it has ended
-    return Seen(int(fields[2]), int(fields[19]), bool(int(fields[6]) & PF_FORKNOEXEC))
+    return Seen(stat.pgrp, stat.starttime, bool(stat.flags & PF_FORKNOEXEC))
 
 
 def leads_group(pidfd: int) -> bool:

@@ -13,7 +13,8 @@ from masters import needs_root, wait_text
 
 from lowsuper.core.machine import HALT, LEASE, POWEROFF, REBOOT
 from lowsuper.init import channel, steps
-from lowsuper.init.boot import parse_hostname, parse_mount
+from lowsuper.init.boot import describe_mount, parse_hostname
+from lowsuper.linux import proc
 
 pytestmark = needs_root
 
@@ -200,7 +201,7 @@ def test_machine_whose_disk_was_repaired_under_it_starts_again(start):
     ],
 )
 def test_line_of_mountinfo_is_read(line, wanted):
-    assert parse_mount(line) == wanted
+    assert describe_mount(proc.parse_mount(line)) == wanted
 
 
 @pytest.mark.parametrize(

@@ -371,7 +371,7 @@ def test_callback_may_replace_and_close(bench, tmp_path):
 @needs_root
 def test_file_that_others_may_change_is_looked_at(bench, tmp_path, monkeypatch):
     """What is written below an overlayfs is told there as little as on a server of files."""
-    monkeypatch.setattr(inotify, "SHARED", {b"overlay"})
+    monkeypatch.setattr(inotify, "SHARED", {"overlay"})
     monkeypatch.setattr(inotify, "GLANCE", SECOND // 5)
     places = [tmp_path / name for name in ("seen", "own", "work", "lower")]
     subprocess.run(["mount", "-t", "tmpfs", "shared", tmp_path], check=True)

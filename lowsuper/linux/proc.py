@@ -1,0 +1,106 @@
+"""Parsers for the stat, status and mountinfo files of proc(5).
+
+The client imports this module, so it must stay cheap to import. The read functions raise OSError;
+for a process that no longer exists, that is FileNotFoundError or ProcessLookupError.
+"""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.core.record import Record
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+MOUNTINFO = "/proc/self/mountinfo"
+
+
+class ProcessStat(Record):
+    """Selected fields of proc_pid_stat(5)."""
+
+    comm: str
+    state: str
+    ppid: int
+    pgrp: int
+    flags: int
+    starttime: int  # clock ticks since boot
+    startstack: int
+
+
+class MountInfo(Record):
+    """One line of proc_pid_mountinfo(5), with unescaped paths."""
+
+    mount_id: int
+    device: str  # MAJOR:MINOR
+    root: str  # directory of the file system that is visible at the mount point
+    mount_point: str
+    fstype: str
+    source: str
+    super_options: str
+
+
+def read_file(path: str, dir_fd: int | None = None) -> str:
+    """Return the contents of a file, decoded like a file name."""
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC, dir_fd=dir_fd)
+    try:
+        chunks = []
+        while chunk := os.read(fd, 8192):
+            chunks.append(chunk)
+    finally:
+        os.close(fd)
+    return os.fsdecode(b"".join(chunks))
+
+
+def stat(pid: int | str = "self", *, dir_fd: int | None = None) -> ProcessStat:
+    """Read the stat file of a process, given its PID or a descriptor of its /proc directory."""
+    text = read_file(f"/proc/{pid}/stat" if dir_fd is None else "stat", dir_fd)
+    head, _, tail = text.rpartition(")")  # comm can contain spaces and parentheses
+    fields = tail.split()
+    numbers = [int(fields[index]) for index in (1, 2, 6, 19, 25)]
+    return ProcessStat(head.partition("(")[2], fields[0], *numbers)
+
+
+def start_time(pid: int | str = "self") -> str:
+    """Return the start time of a process in clock ticks, or "" if it has exited or is hidden."""
+    try:
+        process = stat(pid)
+    except OSError:
+        return ""
+    return "" if process.state in ("Z", "X") else str(process.starttime)
+
+
+def status(pid: int | str = "self", *, dir_fd: int | None = None) -> dict[str, str]:
+    """Read the status file of a process, given its PID or a descriptor of its /proc directory."""
+    text = read_file(f"/proc/{pid}/status" if dir_fd is None else "status", dir_fd)
+    # Not splitlines(): the kernel escapes no other line separator in the process name.
+    lines = (line.partition(":") for line in text.split("\n") if line)
+    return {key: value.strip() for key, _, value in lines}
+
+
+def mounts(fstype: str = "") -> Iterator[MountInfo]:
+    """Read the mount table in mount order, optionally for one file system type only."""
+    marker = f" - {fstype} " if fstype else " - "
+    return (parse_mount(line) for line in read_file(MOUNTINFO).split("\n") if marker in line)
+
+
+def mount_containing(path: str) -> MountInfo | None:
+    """Return the mount that holds a canonical absolute path, or None if none is listed."""
+    above = [each for each in mounts() if f"{path}/".startswith(each.mount_point.rstrip("/") + "/")]
+    return max(reversed(above), key=lambda each: len(each.mount_point), default=None)
+
+
+def parse_mount(line: str) -> MountInfo:
+    """Parse one line of mountinfo."""
+    before, _, after = line.rstrip("\n").partition(" - ")
+    mount_id, _, device, root, point, _ = before.split(" ", 5)
+    fstype, source, options = after.split(" ", 2)  # the source can be empty
+    return MountInfo(
+        int(mount_id), device, _unescape(root), _unescape(point), fstype, _unescape(source), options
+    )
+
+
+def _unescape(path: str) -> str:
+    first, *escaped = path.split("\\")
+    return first + "".join([chr(int(part[:3], 8)) + part[3:] for part in escaped])
