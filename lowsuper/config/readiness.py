@@ -244,7 +244,7 @@ def _find_contradictions(daemon: DaemonSpec) -> Iterator[Finding]:
             if value is not None:
                 reason = "contradicts type = oneshot, which is ready when it has ended well"
                 yield daemon.name, key, reason, "leave one out", True
-    elif daemon.start_timeout is not None and daemon.ready is None:
+    elif daemon.start_timeout is not None and daemon.ready is None and daemon.pidfile is None:
         reason = "means nothing without ready: it is ready as soon as it runs"
         yield daemon.name, "start_timeout", reason, f"add ready = {_HOWS}", True
 

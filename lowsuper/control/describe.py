@@ -101,13 +101,15 @@ def pid_of(state: State) -> int:
     return state.pid if isinstance(state, Up | Awaiting | Stopping) else 0
 
 
-def describe(state: State, *, waiting: bool = False) -> str:  # noqa: C901, PLR0911  # a table
+def describe(state: State, *, waiting: bool = False) -> str:  # noqa: C901, PLR0911, PLR0912  # a table
     """Return a state in a few words that stay true while time goes on."""
     match state:
         case Down():
             return "waiting for those that come first" if waiting else "down"
         case Looking(held=held):
             return "another master governs its pidfile" if held else "looking whether it runs"
+        case Awaiting(overdue=True, finding=finding):
+            return f"not ready, waiting for its pidfile: {finding}"
         case Awaiting(finding=finding):
             return f"waiting for its pidfile: {finding}" if finding else "waiting for its pidfile"
         case Starting():

@@ -160,7 +160,7 @@ def _course_words(note: CourseNote) -> str:  # noqa: C901  # a table
             assert_never(note)
 
 
-def _smart_words(note: SmartNote) -> str:  # noqa: C901  # a table
+def _smart_words(note: SmartNote) -> str:  # noqa: C901, PLR0912  # a table
     match note:
         case notes.DaemonFound(age=age, why=why):
             return f"found running for {format_duration(age)}, {_who(note)}: {why}"
@@ -173,13 +173,18 @@ def _smart_words(note: SmartNote) -> str:  # noqa: C901  # a table
                 f"{_pid(note.pid)}{format_status(note.status)}; {note.finding}; waiting up to "
                 f"{format_duration(note.patience)} for whatever it has asked to start the daemon"
             )
+        case notes.DaemonAwaited(pid=0, finding=finding):
+            return f"an earlier start left processes behind; {finding}; waiting for the pidfile"
         case notes.DaemonAwaited(pid=pid, status=status, finding=finding, patience=patience):
-            what = (
-                f"{_pid(pid)}{format_status(status)} and left" if pid else "an earlier start left"
-            )
+            what = f"{_pid(pid)}{format_status(status)} and left"
             return (
                 f"{what} processes behind; {finding}; waiting up to {format_duration(patience)} "
                 "for the pidfile to name one of them"
+            )
+        case notes.DaemonPidfileOverdue(finding=finding, waited=waited):
+            return (
+                f"warning: not ready after {format_duration(waited)}: {finding}; still waiting "
+                "(set daemonize = true if the program does not write a pidfile)"
             )
         case notes.DaemonNotReady():
             return _not_ready(note)

@@ -219,6 +219,14 @@ class DaemonAwaited(Record):
     left: bool = True  # False: nothing is there, it may have asked another service
 
 
+class DaemonPidfileOverdue(Record):
+    """A smart daemon has no valid pidfile after `freq`; its processes keep running."""
+
+    name: str
+    finding: str
+    waited: Ns
+
+
 class DaemonNotReady(Record):
     """No process was named by the pidfile in time, or none is left that could be."""
 
@@ -387,6 +395,7 @@ SmartNote = (
     | DaemonFinding
     | DaemonHeld
     | DaemonAwaited
+    | DaemonPidfileOverdue
     | DaemonNotReady
     | DaemonMoved
     | DaemonDoubted

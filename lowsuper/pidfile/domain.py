@@ -100,7 +100,8 @@ class Territory:
         keeper = self.find_keeper(record)
         if record is not None and keeper:
             # The init of a pid namespace may be the daemon itself (ns_init = false).
-            is_init = keeper == process.id.pid and record.main == record.keeper
+            is_pending = record.main is None and record.keeper_kind == "pidns"
+            is_init = keeper == process.id.pid and (is_pending or record.main == record.keeper)
             if is_init or procfs.is_below(process.id.pid, keeper):
                 return True, ""
         path = paths.directory_of(procfs.cgroup_of(process.id.pid))

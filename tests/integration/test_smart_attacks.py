@@ -70,7 +70,7 @@ class Scene:
         self.config = rung_options(rung) + (
             f"attach-daemon2 = cmd={SOLE} {self.journal} background end=TERM"
             f" pidfile={self.pidfile},pidfile={self.pidfile},name=web,"
-            f"uid={NOBODY},gid={NOBODY},freq=1,max_throttle=20ms,"
+            f"uid={NOBODY},gid={NOBODY},freq=1,start_timeout=1,max_throttle=20ms,"
             f"stop_timeout=2,touch={self.touch}\n"
             f"attach-daemon2 = cmd={SOLE} {self.plain} end=TERM,name=plain,max_throttle=1ms\n"
             f"attach-daemon2 = cmd={SOLE} {self.other.mark},daemonize,name=other,"
@@ -549,7 +549,7 @@ def test_number_that_is_given_to_another(open_masters, what):
     (open_masters.directory / "touch").write_text("")
     path = open_masters.write(
         f"attach-daemon2 = cmd={SOLE} {hole}/journal background end=TERM pidfile={hole}/web.pid,"
-        f"pidfile={hole}/web.pid,name=web,uid={NOBODY},gid={NOBODY},freq=2,max_throttle=20ms,"
+        f"pidfile={hole}/web.pid,name=web,uid={NOBODY},gid={NOBODY},freq=2,start_timeout=2,max_throttle=20ms,"
         f"touch={open_masters.directory}/touch,stop_timeout=2\n"
     )
     unshare = (find_program("unshare"), "--pid", "--fork", "--kill-child", "--mount-proc")

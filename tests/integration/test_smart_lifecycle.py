@@ -342,7 +342,7 @@ def test_daemon_that_does_not_become_ready(masters, rung, case_name):
     words, finding = NOT_READY[case_name]
     if case_name == "wrong" and rung == "pidns":
         finding = r"names 1 .*which is not believed: it is the init of the daemon's pid namespace"
-    case = Case(masters, rung, freq="300ms")
+    case = Case(masters, rung, start_timeout="300ms")
     case.command = f"{SELFD} {case.pidfile} {words}"
     case.web.mark = str(case.pidfile)
     master = masters.begin(case.config())
@@ -360,7 +360,7 @@ def test_daemon_that_does_not_become_ready(masters, rung, case_name):
 @each_rung
 def test_attempts_do_not_overlap(masters, rung):
     """A daemon that writes the wrong number is ended before the next is started."""
-    case = Case(masters, rung, freq="200ms")
+    case = Case(masters, rung, start_timeout="200ms")
     case.command = f"{SOLE} {case.journal} background end=TERM pidfile={case.directory}/other"
     master = masters.begin(case.config())
     for _ in range(3):

@@ -78,6 +78,7 @@ def pick_daemon(source, name, *, plain):
         name,
         pidfile=f"/{name}.pid",
         freq=pick(source, 4, 8, 20),
+        start_timeout=20 * SECOND,  # a launch whose pidfile was spoiled needs it to recover
         daemonize=source.random() < 0.3,
         notify_pid=source.random() < 0.2,
         stop_timeout=pick(source, 1, 2, 6),
@@ -327,6 +328,7 @@ class Changes:
         return daemon(
             name,
             freq=pick(source, 4, 8),
+            start_timeout=8 * SECOND,
             stop_timeout=pick(source, 1, 2, 6),
             reload_signal=source.choice([None, 12]),
             **smart,

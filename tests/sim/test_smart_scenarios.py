@@ -38,7 +38,7 @@ FORKS = Program(forks_after=SECOND, launcher_after=0, writes_after=SECOND)
 
 
 def smart(name="d", **fields):
-    return daemon(name, pidfile=f"/{name}.pid", freq=FREQ, **fields)
+    return daemon(name, pidfile=f"/{name}.pid", freq=FREQ, start_timeout=FREQ, **fields)
 
 
 @pytest.fixture(params=range(6))

@@ -109,6 +109,7 @@ SPEC = DaemonSpec(
     stop_timeout=PATIENCE,
     stop_signal=2,
     pidfile="/p",
+    start_timeout=10 * SECOND,
 )
 SMART2 = SPEC.replace(daemonize=True)
 CONTROL = SPEC.replace(control=True)
@@ -796,7 +797,10 @@ def test_timer_that_crosses_the_naming_changes_nothing():
 
 
 def test_timer_of_the_start_does_not_end_the_waiting():
-    play = Play(state=Starting(RUN, NOW - SLOW_START, 1))(ExecOk(RUN, 77, 0, 0, "x"), Timer(RUN))
+    unlimited = SPEC.replace(start_timeout=None)
+    play = Play(unlimited, state=Starting(RUN, NOW - SLOW_START, 1))(
+        ExecOk(RUN, 77, 0, 0, "x"), Timer(RUN)
+    )
     assert (play.kind, play.done) == (Awaiting, ())
 
 

@@ -42,6 +42,7 @@ from lowsuper.core.notes import (
     DaemonNeeds,
     DaemonNotReady,
     DaemonNotStarted,
+    DaemonPidfileOverdue,
     DaemonReady,
     DaemonReaped,
     DaemonSignalled,
@@ -281,7 +282,14 @@ LINES = [
         DaemonAwaited("web", 0, None, "the pidfile /x.pid is not there", 10 * SECOND),
         (
             "web: an earlier start left processes behind; the pidfile /x.pid is not there; "
-            "waiting up to 10 s for the pidfile to name one of them"
+            "waiting for the pidfile"
+        ),
+    ),
+    (
+        DaemonPidfileOverdue("web", "the pidfile /x.pid is empty", 10 * SECOND),
+        (
+            "web: warning: not ready after 10 s: the pidfile /x.pid is empty; still waiting "
+            "(set daemonize = true if the program does not write a pidfile)"
         ),
     ),
     (

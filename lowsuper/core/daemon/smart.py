@@ -4,6 +4,9 @@
 It survives the master: a Stop or a Reload lets go of it. Before each start it is asked whether
 it runs already, and after each start its pidfile has to name it. The process that the pidfile
 names may change (an upgrade in place), and is gone for good only when the pidfile names no other.
+
+A slow start is not a failure. While a launch has live processes, `freq` only triggers a warning;
+nothing but `start_timeout` stops them.
 """
 
 from __future__ import annotations
@@ -76,6 +79,7 @@ from lowsuper.core.notes import (
     DaemonLeft,
     DaemonMoved,
     DaemonNotReady,
+    DaemonPidfileOverdue,
     DaemonStarted,
 )
 from lowsuper.core.units import SECOND, Ns
@@ -219,7 +223,7 @@ def _absent(spec: DaemonSpec, state: Looking, event: Absent, now: Ns) -> Result:
         )
         return rest, (Say(found), *actions, *unsettle(spec, state.first))
     if event.left:
-        deadline = now + spec.freq
+        deadline = _next_check(spec, now, now + spec.freq)
         waiting = Awaiting(
             state.run,
             now,
@@ -255,11 +259,27 @@ def launched_and_gone(spec: DaemonSpec, state: Starting, event: Exited, now: Ns)
 
 
 def _await(spec: DaemonSpec, state: Starting, pid: int, now: Ns) -> Awaiting:
-    deadline = now + spec.freq
     born = state.since
+    deadline = max(now, _next_check(spec, born, now + spec.freq))
     return Awaiting(
         state.run, born, deadline, born, state.spawns, pid, first=state.first, recent=state.recent
     )
+
+
+def _start_deadline(spec: DaemonSpec, since: Ns) -> Ns | None:
+    """Return when a launch without a valid pidfile is stopped, or None for never."""
+    if spec.start_timeout is None:
+        return None
+    if spec.ready is None or spec.ready.kind == "pidfile":
+        return since + spec.start_timeout
+    # The timeout was chosen for the readiness probe, which only begins after the pidfile.
+    return since + max(spec.start_timeout, spec.freq)
+
+
+def _next_check(spec: DaemonSpec, since: Ns, wanted: Ns) -> Ns:
+    """Return `wanted`, or the start deadline if that is earlier."""
+    deadline = _start_deadline(spec, since)
+    return wanted if deadline is None else min(wanted, deadline)
 
 
 def _awaiting(  # noqa: C901, PLR0912
@@ -284,7 +304,8 @@ def _awaiting(  # noqa: C901, PLR0912
             gone = state.replace(
                 gone=True, status=event.status, oom=event.oom, empty=not event.left
             )
-            if event.status == 0 and not (event.left or state.lost or spec.control):
+            is_early = not (state.lost or state.overdue)
+            if event.status == 0 and is_early and not (event.left or spec.control):
                 gone = gone.replace(elsewhere=True)
             return gone, (Look(state.run),)
         case Emptied() if state.gone:
@@ -347,10 +368,10 @@ def _unnamed(spec: DaemonSpec, state: Awaiting, now: Ns, *, seen: bool) -> Resul
     is_named_by_us = spec.daemonize and seen  # and there is nobody else to name
     if state.lost and (state.empty or is_named_by_us or (has_failed and state.last)):
         return _lost_for_good(spec, state, now, seen=seen)
+    if not state.lost and not state.empty:
+        return _still_starting(spec, state, now, seen=seen)
     if state.last or (state.empty and not state.elsewhere):
         return _give_up(spec, state, now)
-    if not state.lost and not state.empty:
-        return state, ()
     deadline = min(state.deadline, now + SUCCESSION) if has_failed else state.deadline
     if state.told and deadline == state.deadline:
         return state, ()
@@ -361,6 +382,25 @@ def _unnamed(spec: DaemonSpec, state: Awaiting, now: Ns, *, seen: bool) -> Resul
     say = () if state.told else (Say(note),)
     waiting = state.replace(told=True, deadline=deadline)
     return waiting, (SetTimer(state.run, deadline), *say)
+
+
+def _still_starting(spec: DaemonSpec, state: Awaiting, now: Ns, *, seen: bool) -> Result:
+    """Keep waiting for the pidfile of a launch that has live processes."""
+    if not state.last and (seen or not state.overdue):
+        return state, ()
+    deadline = _start_deadline(spec, state.since)
+    if deadline is not None and now >= deadline and seen:
+        return _give_up(spec, state, now)
+    waited = now - state.since
+    # inotify normally reports the file, so the fallback checks back off. A failed lookup may have
+    # used up that report, and is no evidence against the daemon: retry it after `freq`.
+    at = _next_check(spec, state.since, now + max(spec.freq, waited)) if seen else now + spec.freq
+    note = DaemonPidfileOverdue(spec.name, state.finding, waited)
+    warn = () if state.overdue else (Say(note),)
+    # An unlimited wait must not hold up the master's own start.
+    settles = state.first and deadline is None
+    after = state.replace(deadline=at, last=False, overdue=True, first=state.first and not settles)
+    return after, (SetTimer(state.run, at), *warn, *unsettle(spec, settles))
 
 
 def _lost_for_good(spec: DaemonSpec, state: Awaiting, now: Ns, *, seen: bool) -> Result:

@@ -20,7 +20,7 @@ it running:
   Down -------> Looking -------> Starting -------> Awaiting ------------> Up
                    |  Found                        |  ^    Exited          |
                    +-----------------> Up          |  +--------------------+
-                   HeldBy: wait for Freed          | deadline: Stopping, then as after a crash
+                   HeldBy: wait for Freed          | start_timeout: Stopping, as after a crash
 """
 
 from __future__ import annotations
@@ -108,6 +108,7 @@ class Awaiting(Record):
     last: bool = False  # the deadline has passed: the next answer decides
     finding: str = ""  # the last one
     recent: tuple[Ns, ...] = ()
+    overdue: bool = False  # `freq` has passed, and the warning was logged
 
 
 class Up(Record):

@@ -37,9 +37,16 @@ def lacks_readiness(state: Master, daemons: Daemons) -> bool:
     there = [each for each in daemons.values() if not order.is_idle(each)]
     return (
         state.todo == (STARTED,)
-        and all(isinstance(each, Up | Backoff | Looking) for each in there)
-        and any(isinstance(each, Up) and not each.ready for each in there)
+        and all(isinstance(each, Up | Backoff | Looking) or _is_unready(each) for each in there)
+        and any(map(_is_unready, there))
     )
+
+
+def _is_unready(daemon: State) -> bool:
+    """Return whether a daemon is running and may take any time to become ready."""
+    if isinstance(daemon, Awaiting):
+        return not (daemon.lost or daemon.empty)
+    return isinstance(daemon, Up) and not daemon.ready
 
 
 def apply(spec: MasterSpec, state: Master, event: Applied, daemons: Daemons) -> Result:
