@@ -13,15 +13,9 @@ if(NOT LOWSUPER_KERNEL_HEADERS)
     "set CFLAGS='-idirafter /usr/include -idirafter /usr/include/${CMAKE_SYSTEM_PROCESSOR}-linux-gnu'")
 endif()
 
-if(LOWSUPER_GLIBC AND CMAKE_SYSTEM_PROCESSOR STREQUAL "x86_64" AND CMAKE_SIZEOF_VOID_P EQUAL 8)
-  set(own_libc ON)
-else()
-  set(own_libc OFF)
-endif()
-
 option(LOWSUPER_WERROR "Warnings are errors (continuous integration)" OFF)
 option(LOWSUPER_SANITIZE "Build the program with the address and undefined sanitizers" OFF)
-option(LOWSUPER_OWN_LIBC "Link the program with libc.c in place of the static glibc" ${own_libc})
+option(LOWSUPER_MUSL "Link the programs with musl if musl-gcc is installed" ON)
 option(LOWSUPER_PROGRAM_ONLY "Build no extension, and so need no Python" OFF)
 
 if(NOT CMAKE_BUILD_TYPE)
@@ -34,27 +28,38 @@ set(warnings -Wall -Wextra -Wconversion -Wshadow -Wvla -Wmissing-prototypes)
 if(LOWSUPER_WERROR)
   list(APPEND warnings -Werror)
 endif()
-set_source_files_properties(spawn.c calls.c channel.c logfile.c main.c plan.c steps.c settings.c
-  isolate.c filter.c
-  keeper.c nsinit.c shim.c subtree.c guard.c logger.c stream.c tee.c libc.c init.c container.c unmount.c
-  messages.c watchdog.c roots.c early.c record.c spare.c PROPERTIES COMPILE_OPTIONS "${warnings}")
+include_directories("${CMAKE_CURRENT_SOURCE_DIR}")
+# Without this, 32-bit systems cannot open a log file larger than 2 GiB.
+add_compile_definitions(_FILE_OFFSET_BITS=64)
 
 # One static program of several roles: it works in any root directory, starts without a dynamic
 # linker, and is small, since there may be one per daemon.
-add_executable(lowsuper-helper main.c plan.c steps.c settings.c isolate.c filter.c channel.c
-  logfile.c
-  keeper.c nsinit.c shim.c subtree.c guard.c logger.c stream.c tee.c spare.c)
+add_executable(lowsuper-helper
+  common/channel.c common/logfile.c common/settings.c common/subtree.c
+  helper/main.c helper/process.c helper/report.c
+  helper/start/descriptors.c helper/start/exec.c helper/start/filter.c helper/start/isolate.c
+  helper/start/plan.c helper/start/privileges.c helper/start/rlimits.c helper/start/spare.c
+  helper/start/steps.c
+  helper/domain/guard.c helper/domain/keeper.c helper/domain/nsinit.c helper/domain/shim.c
+  helper/output/logger.c helper/output/pipes.c helper/output/stream.c helper/output/text.c
+  helper/output/tee.c)
 
 # Process 1 of a machine or of a container.
-add_executable(lowsuper-init init.c arguments.c container.c unmount.c messages.c watchdog.c
-  roots.c early.c spawn.c channel.c subtree.c)
+add_executable(lowsuper-init
+  common/channel.c common/spawn.c common/subtree.c
+  init/arguments.c init/container.c init/early.c init/init.c init/messages.c init/roots.c
+  init/unmount.c init/watchdog.c)
 file(STRINGS ../lowsuper/__init__.py version REGEX "^__version__ = " LIMIT_COUNT 1)
 string(REGEX REPLACE "^__version__ = " "" version "${version}")
-set_source_files_properties(arguments.c early.c PROPERTIES COMPILE_DEFINITIONS "LOWSUPER_VERSION=${version}")
+target_compile_definitions(lowsuper-init PRIVATE "LOWSUPER_VERSION=${version}")
+
+if(LOWSUPER_MUSL AND LOWSUPER_GLIBC AND NOT LOWSUPER_SANITIZE)
+  include(musl.cmake)
+endif()
 
 foreach(program lowsuper-helper lowsuper-init)
-  # Distributions give these to the compiler by default; they need parts of glibc (x86-64: libc.c).
-  target_compile_options(${program} PRIVATE -U_FORTIFY_SOURCE)
+  target_compile_options(${program} PRIVATE ${warnings} ${musl_flags})
+  target_link_options(${program} PRIVATE ${musl_flags})
   set_target_properties(${program} PROPERTIES POSITION_INDEPENDENT_CODE OFF)
   if(LOWSUPER_SANITIZE)
     # These libraries cannot be linked statically.
@@ -65,14 +70,9 @@ foreach(program lowsuper-helper lowsuper-init)
   else()
     target_compile_options(${program} PRIVATE -Os -ffunction-sections -fdata-sections
       -fno-asynchronous-unwind-tables)
+    # noseparate-code: fewer segments mean fewer page faults at each start.
     target_link_options(${program} PRIVATE -static -no-pie -s -Wl,--gc-sections
-      -Wl,--build-id=none)
-    if(LOWSUPER_OWN_LIBC)
-      target_sources(${program} PRIVATE libc.c)
-      target_compile_options(${program} PRIVATE -fno-stack-protector -fno-builtin)
-      # One page fault less for each segment.
-      target_link_options(${program} PRIVATE -nostdlib -Wl,-z,noseparate-code)
-    endif()
+      -Wl,--build-id=none -Wl,-z,noseparate-code)
   endif()
 endforeach()
 
@@ -89,38 +89,52 @@ if(LOWSUPER_PROGRAM_ONLY)
   return()
 endif()
 
+find_package(Python 3.11 REQUIRED COMPONENTS Interpreter)
+execute_process(
+  COMMAND "${Python_EXECUTABLE}" -c "import sys; print(sys.abiflags)"
+  OUTPUT_VARIABLE abi_flags)
+if(abi_flags MATCHES "t")
+  message(FATAL_ERROR "${Python_EXECUTABLE} is a free-threaded Python, which does not provide the "
+    "stable ABI that lowsuper uses. Install lowsuper with a regular build of Python 3.11 or later.")
+endif()
 find_package(Python 3.11 REQUIRED COMPONENTS Interpreter Development.Module)
 
-# The cdef is the marked part of the header, so that the two cannot differ.
-set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS spawn.h)
-file(READ spawn.h header)
-string(REGEX MATCH "/\\* cffi:begin \\*/(.*)/\\* cffi:end \\*/" marked "${header}")
-if(NOT marked)
-  message(FATAL_ERROR "spawn.h has no text between its cffi markers")
-endif()
-file(CONFIGURE OUTPUT native.cdef CONTENT "${CMAKE_MATCH_1}" @ONLY)
+# The cdef consists of the marked parts of the headers that native.h includes.
+file(STRINGS extension/native.h headers REGEX "^#include")
+list(TRANSFORM headers REPLACE "^#include \"(.*)\"$" "\\1")
+set_property(DIRECTORY APPEND PROPERTY CMAKE_CONFIGURE_DEPENDS extension/native.h ${headers})
+set(cdef "")
+foreach(header ${headers})
+  file(READ ${header} text)
+  if(NOT text MATCHES "/\\* cffi:begin \\*/(.*)/\\* cffi:end \\*/")
+    message(FATAL_ERROR "${header} has no cffi markers")
+  endif()
+  string(APPEND cdef "${CMAKE_MATCH_1}")
+endforeach()
+file(CONFIGURE OUTPUT native.cdef CONTENT "${cdef}" @ONLY)
 file(CONFIGURE OUTPUT generate.py @ONLY CONTENT "\
 import cffi
 
 maker = cffi.FFI()
 with open(\"native.cdef\") as file:
     maker.cdef(file.read())
-maker.set_source(\"lowsuper._native\", '#include \"spawn.h\"')
+maker.set_source(\"lowsuper._native\", '#include \"extension/native.h\"')
 maker.emit_c_code(\"native.c\")
 ")
 add_custom_command(
   OUTPUT native.c
   COMMAND Python::Interpreter generate.py
-  DEPENDS "${CMAKE_CURRENT_BINARY_DIR}/native.cdef" "${CMAKE_CURRENT_BINARY_DIR}/generate.py" spawn.h
+  DEPENDS "${CMAKE_CURRENT_BINARY_DIR}/native.cdef" "${CMAKE_CURRENT_BINARY_DIR}/generate.py"
   VERBATIM)
-Python_add_library(_native MODULE native.c spawn.c calls.c settings.c channel.c logfile.c)
-target_include_directories(_native PRIVATE "${CMAKE_CURRENT_SOURCE_DIR}")
-Python_add_library(_record MODULE record.c)
+Python_add_library(_native MODULE native.c extension/calls.c
+  common/channel.c common/logfile.c common/settings.c common/spawn.c)
+set_source_files_properties(native.c PROPERTIES COMPILE_OPTIONS -w)  # generated by cffi
+Python_add_library(_record MODULE extension/record.c)
 foreach(extension _native _record)
   # One for all Pythons from 3.11 on.
   target_compile_definitions(${extension} PRIVATE Py_LIMITED_API=0x030b0000)
   set_target_properties(${extension} PROPERTIES SUFFIX .abi3.so)
-  target_compile_options(${extension} PRIVATE -O2 -fvisibility=hidden)
+  target_compile_options(${extension} PRIVATE ${warnings} -O2 -fvisibility=hidden)
   target_link_options(${extension} PRIVATE -s)
   install(TARGETS ${extension} LIBRARY DESTINATION ${package_dir})
 endforeach()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import resource
 import select
 import shutil
@@ -21,16 +22,6 @@ DEADLINE_MS = 20_000
 """How long a test waits for anything; far more than it takes, since machines are busy."""
 
 SOURCES = Path(__file__).parents[2] / "csrc"
-PROGRAM_SOURCES = {
-    "lowsuper-helper": (
-        *("main", "plan", "steps", "settings", "isolate", "filter", "channel", "logfile"),
-        *("keeper", "nsinit", "shim", "subtree", "guard", "logger", "stream", "tee", "spare"),
-    ),
-    "lowsuper-init": (
-        *("init", "arguments", "container", "unmount", "messages", "watchdog"),
-        *("channel", "subtree", "roots", "early", "spawn"),
-    ),
-}
 NULL = FdSource(0, path=b"/dev/null")
 ALL_SIGNALS = 2**64 - 1
 
@@ -199,11 +190,18 @@ def run_helper(
         os.close(reader)
 
 
+def list_sources(program: str) -> list[Path]:
+    """Return the C files of lowsuper-helper or lowsuper-init."""
+    text = (SOURCES / "CMakeLists.txt").read_text()
+    names = re.search(rf"add_executable\({program}\s([^)]*)", text)[1]
+    return [SOURCES / name for name in names.split()]
+
+
 def build_program(path: Path, name: str, *flags: str, compiler: str | None = None) -> None:
-    """Compile a program of `PROGRAM_SOURCES` with other flags than the installed one."""
+    """Compile a C program with other flags than the installed one."""
     compiler = compiler or shutil.which("cc") or shutil.which("gcc")
     assert compiler, "a test that needs a compiler was not skipped"
-    files = [str(SOURCES / f"{source}.c") for source in PROGRAM_SOURCES[name]]
-    command = [compiler, "-std=gnu11", *flags, "-o", str(path), *files]
+    common = ("-std=gnu11", "-D_FILE_OFFSET_BITS=64", f"-I{SOURCES}")
+    command = [compiler, *common, *flags, "-o", path, *list_sources(name)]
     subprocess.run(command, check=True, timeout=300)
     path.chmod(0o755)

@@ -6,7 +6,7 @@
 #include <sys/syscall.h>
 #undef SYS_clone3
 #define SYS_clone3 SYS_sched_yield
-#include "spawn.c"
+#include "common/spawn.c"
 
 int main(int argc, char **argv)
 {

@@ -1,11 +1,10 @@
-"""The C programs built otherwise: for aarch64, run by QEMU's user mode, and with musl.
+"""The C programs built otherwise: for aarch64, run by QEMU's user mode, and with glibc.
 
 The tests are those of the installed programs; here their fixtures give them these.
 """
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
 import subprocess
@@ -51,14 +50,7 @@ pytestmark = [
 ]
 
 HERE = Path(__file__).parent
-CROSS, QEMU, MUSL = "aarch64-linux-gnu-gcc", "qemu-aarch64", "musl-gcc"
-# musl-gcc does not look for the kernel's headers, which are the same for every libc.
-KERNEL_HEADERS = (
-    "-idirafter",
-    "/usr/include",
-    "-idirafter",
-    f"/usr/include/{os.uname().machine}-linux-gnu",
-)
+CROSS, QEMU = "aarch64-linux-gnu-gcc", "qemu-aarch64"
 NOT_EMULATED = ("fork", "root", "proc", "mounts", "seccomp")
 """Steps that fail otherwise in QEMU's user mode.
 
@@ -78,10 +70,8 @@ def build(open_directory):
         directory.mkdir(parents=True)
         for parent in (directory, directory.parent):
             parent.chmod(0o755)
-        if kind == "musl":
-            need(shutil.which(MUSL) is not None, "Debian's musl-tools")
-            flags = ("-Os", "-static", *KERNEL_HEADERS)
-            build_program(path, name, *flags, compiler=MUSL)
+        if kind == "glibc":
+            build_program(path, name, "-Os", "-static")
             return str(path)
         need(shutil.which(CROSS) is not None, "Debian's gcc-aarch64-linux-gnu")
         emulator = shutil.which(QEMU)
@@ -103,7 +93,7 @@ def helper(request, build):
     return build(request.param, "lowsuper-helper")
 
 
-@pytest.fixture(params=["aarch64", "musl"])
+@pytest.fixture(params=["aarch64", "glibc"])
 def tool(request, build):
     return "lowsuper-init", build(request.param, "lowsuper-init")
 
@@ -112,13 +102,13 @@ STEPS = [case for case in CASES if case[1].step not in NOT_EMULATED]
 
 
 @pytest.mark.parametrize(("fail", "expected"), STEPS, ids=[case.__name__ for case, _ in STEPS])
-@pytest.mark.parametrize("helper", ["aarch64", "musl"], indirect=True)
+@pytest.mark.parametrize("helper", ["aarch64", "glibc"], indirect=True)
 def test_steps(spawner, helper, tmp_path, fail, expected):
     check_step(spawner, helper, tmp_path, fail, expected)
 
 
-@pytest.mark.parametrize("helper", ["musl"], indirect=True)
-def test_musl_has_the_roles(spawner, role):  # noqa: F811
+@pytest.mark.parametrize("helper", ["glibc"], indirect=True)
+def test_glibc_has_the_roles(spawner, role):  # noqa: F811
     test_role_signals_everything_in_the_domain(spawner, role)
 
 

@@ -8,6 +8,8 @@ import resource
 import shutil
 import subprocess
 import sysconfig
+from graphlib import TopologicalSorter
+from pathlib import Path
 
 import pytest
 from spawning import NULL, SOURCES, make_plan, run_helper
@@ -45,7 +47,7 @@ ORDER = (
     r"(open|openat)\(.*\"/proc/self/autogroup\"",
     r"umask\(022\)",
     r"prctl\(PR_SET_NO_NEW_PRIVS, 1",
-    r"(open|openat)\(.*\"/proc/self/ns/net\", O_RDONLY\|O_NOCTTY\|O_NONBLOCK\|O_CLOEXEC",
+    r"(open|openat)\(.*\"/proc/self/ns/net\", O_RDONLY\|O_NOCTTY\|O_NONBLOCK\|.*O_CLOEXEC",
     r"setns\(\d+, CLONE_NEWNET\)",
     r"unshare\(CLONE_NEWNS\)",
     r"mount\(NULL, \"/\", NULL, MS_REC\|MS_PRIVATE",
@@ -96,8 +98,8 @@ def test_stage_1_needs_only_system_calls(tmp_path):
         pytest.skip("needs: nm")
     compiler = shutil.which("cc") or "gcc"
     target = tmp_path / "spawn.o"
-    source = SOURCES / "spawn.c"
-    flags = ("-std=gnu11", "-O2", "-fPIC", "-U_FORTIFY_SOURCE")
+    source = SOURCES / "common" / "spawn.c"
+    flags = ("-std=gnu11", "-O2", "-fPIC", "-U_FORTIFY_SOURCE", f"-I{SOURCES}")
     subprocess.run([compiler, *flags, "-c", "-o", target, source], check=True, timeout=300)
     output = subprocess.run(
         ["nm", "-u", target], check=True, capture_output=True, text=True, timeout=60
@@ -106,17 +108,37 @@ def test_stage_1_needs_only_system_calls(tmp_path):
 
 
 @pytest.mark.usefixtures("needs_compiler")
-def test_sources_have_no_warnings(tmp_path):
+def test_sources_have_no_warnings_and_no_dependency_cycles(tmp_path):
     compiler = shutil.which("cc") or "gcc"
-    for source in sorted(SOURCES.glob("*.c")):
-        if source.name == "libc.c" and os.uname().machine != "x86_64":
-            continue
-        python = ("-isystem", sysconfig.get_path("include"))  # record.c
-        command = [
-            *(compiler, "-std=gnu11", "-Os", *WARNINGS, *python),
-            *("-c", "-o", tmp_path / "o", source),
-        ]
+    flags = ("-std=gnu11", "-Os", f"-I{SOURCES}", "-isystem", sysconfig.get_path("include"))
+    target = tmp_path / "o"
+    defined_in, used_by = {}, {}
+    for source in SOURCES.rglob("*.c"):
+        command = [compiler, *flags, *WARNINGS, "-c", "-o", target, source]
         subprocess.run(command, check=True, timeout=300)
+        symbols = subprocess.check_output(["nm", "-gP", target], text=True, timeout=60)
+        for name, kind, *_ in map(str.split, symbols.splitlines()):
+            if kind == "U":
+                used_by.setdefault(source, set()).add(name)
+            else:
+                defined_in[name] = source
+    graph = {
+        source: {defined_in[name] for name in names & defined_in.keys()}
+        for source, names in used_by.items()
+    }
+    assert any(graph.values())
+    TopologicalSorter(graph).prepare()  # raises CycleError
+
+
+def test_includes_have_no_cycles_and_do_not_cross_programs():
+    graph = {
+        path.relative_to(SOURCES): {*map(Path, re.findall(r'#include "(.*)"', path.read_text()))}
+        for path in SOURCES.rglob("*.[ch]")
+    }
+    assert any(graph.values())
+    for path, headers in graph.items():
+        assert {each.parts[0] for each in headers} <= {"common", "protocol", path.parts[0]}, path
+    TopologicalSorter(graph).prepare()
 
 
 @pytest.mark.usefixtures("root")

@@ -77,6 +77,13 @@ def test_signals_are_rewritten(tool, options):
         assert process.wait(DEADLINE) == 5
 
 
+def test_first_realtime_signal_is_forwarded(make_init_program):
+    """The signal that glibc calls SIGRTMIN is one that musl reserves."""
+    with start(make_init_program("installed"), "--", "sh", "-c", "echo up; exec sleep 9") as process:
+        process.send_signal(34)
+        assert process.wait(DEADLINE) == 128 + 34
+
+
 def test_signals_are_dropped(tool):
     program = only(tool, "dumb-init")
     with start(program, "-r", "15:0", "sh", "-c", "echo up; exec sleep 9") as process:

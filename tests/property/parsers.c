@@ -13,8 +13,8 @@
 #include <sys/mman.h>
 #include <unistd.h>
 
-#include "helper.h"
-#include "init.h"
+#include "helper/helper.h"
+#include "init/init.h"
 
 static jmp_buf refused;
 static void *memory;		/* of the plan, or of the words */

@@ -194,7 +194,11 @@ def parsers_program(give_program, needs_compiler) -> Path:
 
 
 def build_parsers(path: Path) -> None:
-    files = [Path(__file__).with_name("parsers.c"), SOURCES / "plan.c", SOURCES / "arguments.c"]
+    files = [
+        Path(__file__).with_name("parsers.c"),
+        SOURCES / "helper/start/plan.c",
+        SOURCES / "init/arguments.c",
+    ]
     flags = ["-std=gnu11", "-O1", "-g", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"]
     flags += ["-D_exit=leave", "-Dmmap=take_memory", f"-I{SOURCES}"]
     subprocess.run(["cc", *flags, "-o", path, *files], check=True, timeout=300)

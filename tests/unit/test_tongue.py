@@ -6,18 +6,21 @@ import re
 from hashlib import sha256
 from pathlib import Path
 
-HEADER = Path(__file__).resolve().parents[2] / "csrc" / "spawn.h"
+HEADERS = Path(__file__).resolve().parents[2] / "csrc" / "protocol"
 SPOKEN = (
     *("enum lowsuper_op", "struct lowsuper_message", "enum lowsuper_guard_op"),
     *("enum lowsuper_guard_flag", "struct lowsuper_guard_msg", "enum lowsuper_tee_limits"),
     *("enum lowsuper_tee_op", "struct lowsuper_tee_msg", "struct lowsuper_ring"),
+    *("enum lowsuper_log_op", "struct lowsuper_log_msg"),
+    *("enum lowsuper_init_op", "struct lowsuper_init_message"),
 )
-KNOWN = {1: "77f2a8d49edc"}
+KNOWN = {1: "dfd76a5921ce"}
 
 
 def test_what_is_said_to_the_roles_has_a_number():
     """A new word at the end of an enum is no reason for another one; a changed form is."""
-    text = re.sub(r"/\*.*?\*/", "", HEADER.read_text(), flags=re.DOTALL)
+    text = "".join(path.read_text() for path in HEADERS.glob("*.h"))
+    text = re.sub(r"/\*.*?\*/", "", text, flags=re.DOTALL)
     spoken = [re.search(rf"{each} {{.*?}};", text, re.DOTALL)[0] for each in SPOKEN]
     digest = sha256(" ".join("".join(spoken).split()).encode()).hexdigest()[:12]
     tongue = int(re.search(r"LOWSUPER_TONGUE = (\d+)", text)[1])

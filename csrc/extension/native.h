@@ -1,0 +1,20 @@
+/*
+ * Everything that lowsuper._native exports to Python.
+ *
+ * The build takes the cdef from the text between the cffi markers of these headers, so C and Python
+ * cannot disagree. Only fixed-width integers, plain structs, enums and prototypes may appear there.
+ */
+#include "common/channel.h"
+#include "common/logfile.h"
+#include "common/settings.h"
+#include "common/spawn.h"
+#include "extension/calls.h"
+#include "protocol/boot_plan.h"
+#include "protocol/constants.h"
+#include "protocol/guard_messages.h"
+#include "protocol/init_messages.h"
+#include "protocol/keeper_messages.h"
+#include "protocol/logger_messages.h"
+#include "protocol/plan.h"
+#include "protocol/ring.h"
+#include "protocol/tee_messages.h"

@@ -1,0 +1,25 @@
+/* The share of the user's pipe buffer quota that the logger or the tee may use. */
+#define _GNU_SOURCE
+#include <fcntl.h>
+#include <unistd.h>
+
+#include "helper/helper.h"
+
+#define PIPE_PAGES 16384		/* of a user, where the kernel does not say */
+#define PAGE 4096
+
+int find_pipes_most(void)
+{
+	const int fd = open("/proc/sys/fs/pipe-user-pages-soft", O_RDONLY | O_CLOEXEC);
+	char digits[24];
+	int64_t pages = 0;
+	const ssize_t size = fd < 0 ? 0 : read(fd, digits, sizeof digits);
+
+	if (fd >= 0)
+		close(fd);
+	for (ssize_t i = 0; i < size && digits[i] >= '0' && digits[i] <= '9'; i++)
+		pages = pages * 10 + digits[i] - '0';
+	if (pages <= 0 || pages > PIPE_PAGES * 16)
+		pages = PIPE_PAGES; /* 0: there is no limit */
+	return (int)(pages * PAGE / 2);
+}

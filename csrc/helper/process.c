@@ -1,0 +1,79 @@
+/* Process setup and timers shared by the long-running roles. */
+#define _GNU_SOURCE
+#include <linux/capability.h>
+#include <sys/mman.h>
+#include <sys/prctl.h>
+#include <sys/resource.h>
+#include <sys/timerfd.h>
+#include <time.h>
+#include <unistd.h>
+
+#include "common/syscalls.h"
+#include "helper/helper.h"
+
+void keep_fds(int *fds, int count)
+{
+	unsigned next = 0;
+
+	for (int i = 1; i < count; i++)
+		for (int j = i; j > 0 && fds[j - 1] > fds[j]; j--) {
+			const int fd = fds[j];
+
+			fds[j] = fds[j - 1];
+			fds[j - 1] = fd;
+		}
+	for (int i = 0; i < count; i++) {
+		if (fds[i] < 0)
+			continue;
+		if (fds[i] > (int)next)
+			sys_close_range(next, (unsigned)fds[i] - 1, 0);
+		next = (unsigned)fds[i] + 1;
+	}
+	sys_close_range(next, ~0u, 0);
+}
+
+int64_t boot_ns(void)
+{
+	struct timespec now;
+
+	clock_gettime(CLOCK_BOOTTIME, &now);
+	return (int64_t)now.tv_sec * 1000000000 + now.tv_nsec;
+}
+
+/* A time before the start of the clock is in the past like any other. See timerfd_create(2). */
+int arm_timer(int timer_fd, int64_t at_ns)
+{
+	struct itimerspec at = { .it_value = { 0 } };
+
+	if (at_ns < 0)
+		at_ns = 1;
+	at.it_value.tv_sec = at_ns / 1000000000;
+	at.it_value.tv_nsec = at_ns % 1000000000;
+	return timerfd_settime(timer_fd, TFD_TIMER_ABSTIME, &at, NULL);
+}
+
+/*
+ * Where it is not permitted it is as good as any process. Not the memory of the other roles, which
+ * is never touched: MCL_ONFAULT, Linux 4.4.
+ */
+void hold_fast(void)
+{
+	setpriority(PRIO_PROCESS, 0, -20);
+	mlockall(MCL_CURRENT | MCL_ONFAULT);
+}
+
+void drop_rights(uint32_t kept)
+{
+	struct __user_cap_header_struct header = { .version = _LINUX_CAPABILITY_VERSION_3 };
+	struct __user_cap_data_struct sets[2];
+
+	prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0);
+	if (syscall(SYS_capget, &header, sets))
+		return;
+	sets[0].permitted &= kept;
+	sets[0].effective &= kept;
+	sets[1].permitted = sets[1].effective = 0;
+	sets[0].inheritable = sets[1].inheritable = 0;
+	/* It only ever takes away, which is always allowed. */
+	syscall(SYS_capset, &header, sets);
+}

@@ -1,0 +1,39 @@
+/* The steps of a start, which steps.c runs in order. Each returns 0, or -1 and sets errno. */
+#ifndef LOWSUPER_STEPS_H
+#define LOWSUPER_STEPS_H
+
+#include "helper/helper.h"
+
+/* descriptors.c */
+int step_log(struct task *task, int32_t *arg);
+int step_fds(struct task *task, int32_t *arg);
+int step_tty(struct task *task, int32_t *arg);
+
+/* rlimits.c */
+int step_rlimits(struct task *task, int32_t *arg);
+
+/* privileges.c */
+int step_bounding(struct task *task, int32_t *arg);
+int step_keep_caps(struct task *task, int32_t *arg);
+int step_setgroups(struct task *task, int32_t *arg);
+int step_setresgid(struct task *task, int32_t *arg);
+int step_setresuid(struct task *task, int32_t *arg);
+int step_caps(struct task *task, int32_t *arg);
+
+/* exec.c */
+int step_signals(struct task *task, int32_t *arg);
+int step_execve(struct task *task, int32_t *arg);
+
+/* filter.c */
+int filter_install(const struct task *task);
+
+/* isolate.c */
+int step_netns(struct task *task, int32_t *arg);
+int step_namespaces(struct task *task, int32_t *arg);
+int step_hostname(struct task *task, int32_t *arg);
+int step_sources(struct task *task, int32_t *arg);
+int step_root(struct task *task, int32_t *arg);
+int step_proc(struct task *task, int32_t *arg);
+int step_mounts(struct task *task, int32_t *arg);
+
+#endif

@@ -1,0 +1,311 @@
+/*
+ * Daemons that need nothing but themselves, started while the master is still being loaded. See
+ * EARLY DAEMONS in lowsuper-init(8).
+ *
+ * The process that does this becomes the master by execve(2): they are its children from the
+ * beginning, in their cgroups, and end with it. What each is started with was made beforehand, by
+ * the master's own code, and goes through the same helper: see spawn.c. The plan is for one release
+ * and for certain files; whatever else is found, the master starts them as usual.
+ */
+#define _GNU_SOURCE
+#include <errno.h>
+#include <fcntl.h>
+#include <net/if.h>
+#include <poll.h>
+#include <signal.h>
+#include <string.h>
+#include <sys/file.h>
+#include <sys/ioctl.h>
+#include <sys/mman.h>
+#include <sys/mount.h>
+#include <sys/prctl.h>
+#include <sys/socket.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+#include "common/spawn.h"
+#include "common/syscalls.h"
+#include "init/init.h"
+#include "protocol/boot_plan.h"
+#include "protocol/constants.h"
+#include "protocol/plan.h"
+
+#define PLAN "/etc/lowsuper/init.plan"
+#define FIRST_MS 10			/* for a program to begin; longer if it lies on a slow disk */
+#define OWN_WORD "lowsuper."		/* how the words for us begin on the kernel's command line */
+
+#ifndef LOWSUPER_VERSION
+#define LOWSUPER_VERSION "(not from a release)"
+#endif
+
+struct early {
+	char **envp;
+	int result;			/* a file with what is for the master; -1: nothing was started */
+	int helper, dumb;
+	struct lowsuper_early known;
+	const char *leaf;		/* of the next daemon */
+	int has_pipe, place;
+};
+
+/* For the master, out of the way of what others get, and open after an execve. */
+static int keep(int fd)
+{
+	const int kept = fd < 0 ? -1 : fcntl(fd, F_DUPFD, LOWSUPER_HIGH_FD);
+
+	if (fd >= 0)
+		close(fd);
+	return kept;
+}
+
+static const char *next(const char *text)
+{
+	while (*text++)
+		;
+	return text;
+}
+
+/* Whether a file has these bytes, and no more. */
+static int has_content(const char *path, const char *bytes, size_t size)
+{
+	const int fd = open(path, O_RDONLY | O_CLOEXEC);
+	char part[512];
+	ssize_t count = -1;
+	int is_same = 1;
+
+	while (is_same && (count = read(fd, part, sizeof part)) > 0) {
+		is_same = (size_t)count <= size;
+		for (ssize_t i = 0; is_same && i < count; i++)
+			is_same = part[i] == *bytes++;
+		size -= (size_t)count;
+	}
+	close(fd);
+	return is_same && !count && !size;
+}
+
+static int has_environment(char **envp, const char *text, const char *end)
+{
+	for (; *envp && text < end && !strcmp(*envp, text); envp++)
+		text = next(text);
+	return !*envp && text == end;
+}
+
+/* Somebody who was here before may have mounted it: it stays. */
+static int is_mounted(const char *target)
+{
+	const int fd = open(target, O_PATH | O_CLOEXEC);
+	const int above = openat(fd, "..", O_PATH | O_CLOEXEC);
+	struct stat inner, outer;
+	const int is_other = !fstat(fd, &inner) && !fstat(above, &outer) &&
+			     inner.st_dev != outer.st_dev;
+
+	close(fd);
+	close(above);
+	return is_other;
+}
+
+/* What fails the master does again, and says. */
+static void mount_all(const char *type, uint64_t flags)
+{
+	const char *const source = next(type), *const target = next(source);
+
+	syscall(SYS_mkdirat, AT_FDCWD, target, 0755);
+	if (!is_mounted(target))
+		mount(source, target, type, flags, next(target));
+}
+
+/* See netdevice(7). */
+static void raise_loopback(void)
+{
+	struct ifreq request = { .ifr_name = "lo" };
+	const int fd = (int)syscall(SYS_socket, AF_INET, SOCK_DGRAM | SOCK_CLOEXEC, 0);
+
+	if (!ioctl(fd, SIOCGIFFLAGS, &request)) {
+		request.ifr_flags |= IFF_UP;
+		ioctl(fd, SIOCSIFFLAGS, &request);
+	}
+	close(fd);
+}
+
+/* Whoever writes one wants another configuration, or a shell, or to see what happens. */
+static int has_own_word(void)
+{
+	const int fd = open("/proc/cmdline", O_RDONLY | O_CLOEXEC);
+	char line[4096];
+	const ssize_t size = read(fd, line, sizeof line - 1);
+
+	close(fd);
+	for (ssize_t i = 0, same = 0; i < size; i++) {
+		same = line[i] == OWN_WORD[same] ? same + 1 : line[i] == *OWN_WORD;
+		if (!OWN_WORD[same])
+			return 1;
+	}
+	return size < 0;
+}
+
+static int make_directory(int above, const char *name)
+{
+	syscall(SYS_mkdirat, above, name, 0755);
+	return openat(above, name, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+}
+
+/* The instance's cgroup, as cgroup/tree.py has it. */
+static const char *lock_tree(struct early *early, const char *path)
+{
+	struct lowsuper_early *const known = &early->known;
+
+	if (has_own_word())
+		return "the kernel's command line has a word for lowsuper";
+	raise_loopback();
+	known->base_fd = keep(make_directory(AT_FDCWD, path));
+	known->parent_fd = keep(openat(known->base_fd, "..", O_RDONLY | O_DIRECTORY | O_CLOEXEC));
+	early->dumb = make_directory(known->base_fd, "dumb");
+	early->result = keep(memfd_create("lowsuper-early", 0));
+	if (early->dumb < 0 || known->parent_fd < 0 || early->result < 0 ||
+	    syscall(SYS_flock, known->base_fd, LOCK_EX | LOCK_NB) ||
+	    write(early->result, known, sizeof *known) < 0) {
+		close(early->result);
+		early->result = -1;
+		return "there is no cgroup for it";
+	}
+	/* As the master will be: what daemons leave behind is its child, too. */
+	prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0);
+	return NULL;
+}
+
+/* A pipe for what a daemon writes, as log/tee.py has it; it is its standard output and error. */
+static int open_output(const struct lowsuper_plan *plan, int32_t ends[2])
+{
+	int pipe[2];
+
+	if (pipe2(pipe, O_CLOEXEC))
+		return -1;
+	fcntl(pipe[0], F_SETFL, O_NONBLOCK);
+	if (plan->flags & LOWSUPER_HAS_UID)
+		syscall(SYS_fchown, pipe[1], plan->uid, -1); /* so that it can open /dev/stdout */
+	ends[0] = keep(pipe[0]);
+	ends[1] = keep(pipe[1]);
+	return 0;
+}
+
+/* With descriptors 1 and 2 as the daemon is to have them. */
+static int spawn(struct early *early, struct lowsuper_early_daemon *daemon, const char *plan,
+		 int32_t size)
+{
+	struct lowsuper_spawn request = {
+		.helper_fd = early->helper,
+		.master_fd = sys_pidfd_open(getpid()),
+		.leaf_fd = daemon->leaf_fd,
+		.role = LOWSUPER_ROLE_CHILD,
+		.way = LOWSUPER_WAY_CLONE3,
+		.ignored = UINT64_MAX,
+	};
+	const int saved[] = { fcntl(1, F_DUPFD_CLOEXEC, 3), fcntl(2, F_DUPFD_CLOEXEC, 3) };
+	int failed = 0;
+
+	for (int i = 0; i < 2 && early->has_pipe; i++)
+		failed |= dup2(daemon->output_fds[1], i + 1) < 0;
+	if (!failed)
+		failed = lowsuper_spawn(&request, plan, size, early->leaf);
+	for (int i = 0; i < 2; i++) {
+		dup2(saved[i], i + 1);
+		close(saved[i]);
+	}
+	close(request.master_fd);
+	daemon->pid = request.pid;
+	daemon->pidfd = keep(request.pidfd);
+	daemon->error_fd = keep(request.error_fd);
+	return failed;
+}
+
+/* One that fails is started by the master, which says why if it fails again. */
+static void start(struct early *early, const char *plan, int32_t size)
+{
+	struct lowsuper_early_daemon daemon = {
+		.place = early->place++,
+		.leaf_fd = keep(make_directory(early->dumb, early->leaf)),
+		.output_fds = { -1, -1 },
+	};
+	struct pollfd outcome = { .fd = -1 };
+
+	if (daemon.leaf_fd >= 0 &&
+	    !(early->has_pipe && open_output((const void *)plan, daemon.output_fds)) &&
+	    !spawn(early, &daemon, plan, size)) {
+		if (write(early->result, &daemon, sizeof daemon) == (ssize_t)sizeof daemon) {
+			/* It hangs up when the program runs. Python would take the only processor. */
+			outcome.fd = daemon.error_fd;
+			poll(&outcome, 1, FIRST_MS);
+			return;
+		}
+		sys_pidfd_send_signal(daemon.pidfd, SIGKILL, 0);
+		close(daemon.pidfd);
+		close(daemon.error_fd);
+	}
+	close(daemon.leaf_fd);
+	close(daemon.output_fds[0]);
+	close(daemon.output_fds[1]);
+	unlinkat(early->dumb, early->leaf, AT_REMOVEDIR);
+}
+
+/* Returns why the rest of the plan is left alone, or NULL. */
+static const char *take(struct early *early, const struct lowsuper_early_record *record)
+{
+	const char *const text = (const void *)(record + 1), *const end = text + record->size;
+
+	switch (record->kind) {
+	case LOWSUPER_EARLY_VERSION:
+		return strcmp(text, LOWSUPER_VERSION) ? "it is for another release" : NULL;
+	case LOWSUPER_EARLY_ENVIRONMENT:
+		if (!has_environment(early->envp, text, end))
+			return "the kernel gives other variables";
+		return NULL;
+	case LOWSUPER_EARLY_FILE:
+		return has_content(text, next(text), (size_t)(end - next(text))) ? NULL : text;
+	case LOWSUPER_EARLY_MOUNT:
+		mount_all(text, record->value);
+		return NULL;
+	case LOWSUPER_EARLY_HOSTNAME:
+		syscall(SYS_sethostname, text, record->size - 1);
+		return NULL;
+	case LOWSUPER_EARLY_HELPER:
+		early->helper = open(text, O_PATH | O_CLOEXEC);
+		return early->helper < 0 ? text : NULL;
+	case LOWSUPER_EARLY_TREE:
+		return lock_tree(early, text);
+	case LOWSUPER_EARLY_LEAF:
+		early->leaf = text;
+		early->has_pipe = (int)record->value;
+		return NULL;
+	case LOWSUPER_EARLY_DAEMON:
+		start(early, text, (int32_t)record->size);
+		return NULL;
+	default:
+		return "it has what this release does not know";
+	}
+}
+
+int start_early(int output, char **envp)
+{
+	struct early early = { .envp = envp, .result = -1 };
+	const int fd = open(PLAN, O_RDONLY | O_CLOEXEC);
+	const struct lowsuper_early_record *record;
+	const char *why = NULL, *at, *end;
+	struct stat status;
+
+	if (fd < 0 || fstat(fd, &status) || status.st_size <= 0)
+		return -1;
+	at = mmap(NULL, (size_t)status.st_size, PROT_READ, MAP_PRIVATE, fd, 0);
+	close(fd);
+	if (at == MAP_FAILED)
+		return -1;
+	end = at + status.st_size;
+	while (!why && at < end) {
+		record = (const void *)at;
+		at += sizeof *record;
+		if (at <= end)
+			at += ((size_t)record->size + 7) / 8 * 8;
+		why = at > end ? "it is cut off" : take(&early, record);
+	}
+	if (why)
+		say(output, PLAN " is left alone: ", why, *why == '/' ? " has changed" : NULL, NULL);
+	return early.result;
+}

@@ -1,0 +1,143 @@
+/*
+ * The last that a machine does with its file systems. Any call here may never return, say for a
+ * server that is gone, so each runs in a process of its own and gets a share of the time that is
+ * left; process 1 waits for none of them longer than until its deadline.
+ */
+#define _GNU_SOURCE
+#include <errno.h>
+#include <fcntl.h>
+#include <poll.h>
+#include <string.h>
+#include <sys/mount.h>
+#include <sys/swap.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+#include "common/syscalls.h"
+#include "init/init.h"
+
+struct step {
+	void (*act)(const char *path);
+	const char *list;		/* a file of /proc */
+	int column;			/* of the path in its lines */
+};
+
+/* Do it, unless it takes longer than a quarter of what is left. */
+static void attempt(void (*act)(const char *path), const char *path, int64_t until_ms)
+{
+	const int64_t left = until_ms - now_ms();
+	struct pollfd process = { .events = POLLIN };
+	const pid_t pid = fork();
+
+	if (pid <= 0) {
+		/* Without a process for it, process 1 still has its deadline. */
+		act(path);
+		if (pid == 0)
+			_exit(0);
+		return;
+	}
+	process.fd = sys_pidfd_open(pid);
+	if (left > 0 && process.fd >= 0)
+		poll(&process, 1, (int)(left / 4));
+	close(process.fd);
+}
+
+static void write_all(const char *path)
+{
+	(void)path;
+	syscall(SYS_sync);
+}
+
+static void stop_swap(const char *path)
+{
+	swapoff(path);
+}
+
+static int is_below(const char *path, const char *directory)
+{
+	while (*directory)
+		if (*path++ != *directory++)
+			return 0;
+	return *path == '/' || !*path;
+}
+
+/* Nothing there is on a disk, and /proc has the list. */
+static int is_kernels(const char *path)
+{
+	return is_below(path, "/proc") || is_below(path, "/sys") || is_below(path, "/dev");
+}
+
+static void unmount(const char *path)
+{
+	if (!is_kernels(path))
+		umount2(path, 0);
+}
+
+/*
+ * What is still there is busy, or its server is gone. The process that would want an answer is dead,
+ * so let the file system give up (MNT_FORCE); else keep what is written whole.
+ */
+static void release(const char *path)
+{
+	if (!is_kernels(path) && umount2(path, MNT_FORCE))
+		mount(NULL, path, NULL, MS_REMOUNT | MS_RDONLY, NULL);
+}
+
+/* The column `column` of the line at `line`, in place; white space in it is in octal there. */
+static char *cut_path(char *line, int column)
+{
+	char *to, *from;
+
+	for (; column && *line; line++)
+		column -= *line == ' ';
+	for (to = from = line; *from && *from != ' ' && *from != '\t'; to++) {
+		if (*from == '\\' && from[1] && from[2] && from[3]) {
+			*to = (char)((from[1] - '0') * 64 + (from[2] - '0') * 8 + from[3] - '0');
+			from += 4;
+		} else {
+			*to = *from++;
+		}
+	}
+	*to = '\0';
+	return line;
+}
+
+/* The last first, for what was mounted later may be below or upon what came earlier. */
+static void go_backwards(const struct step *step, int64_t until_ms)
+{
+	char text[65536];
+	size_t size = 0;
+	ssize_t got;
+	const int fd = open(step->list, O_RDONLY | O_CLOEXEC);
+
+	if (fd < 0)
+		return;
+	while ((got = read(fd, text + size, sizeof text - 1 - size)) > 0) {
+		size += (size_t)got;
+		/* Of a longer list the end, and the rest with the next step. */
+		if (size == sizeof text - 1) {
+			size /= 2;
+			memmove(text, text + sizeof text - 1 - size, size);
+		}
+	}
+	close(fd);
+	while (size) {
+		text[--size] = '\0';
+		while (size && text[size - 1] != '\n')
+			size--;
+		attempt(step->act, cut_path(text + size, step->column), until_ms);
+	}
+}
+
+void close_file_systems(int64_t until_ms)
+{
+	static const struct step steps[] = {
+		{ stop_swap, "/proc/swaps", 0 },
+		{ unmount, "/proc/self/mountinfo", 4 },
+		{ release, "/proc/self/mountinfo", 4 },
+	};
+
+	attempt(write_all, NULL, until_ms);
+	for (size_t i = 0; i < sizeof steps / sizeof *steps; i++)
+		go_backwards(&steps[i], until_ms);
+}
