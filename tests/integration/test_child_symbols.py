@@ -85,7 +85,7 @@ ORDER = (
     r"poll\(|ppoll\(",
     r"write\(\d+, ",
     r"rt_sigprocmask\(SIG_SETMASK, \[\]",
-    r"capset\(.*effective=1<<CAP_NET_BIND_SERVICE\|1<<CAP_SYS_ADMIN",
+    r"capset\(.*permitted=1<<CAP_NET_BIND_SERVICE,",
     r"seccomp\(SECCOMP_SET_MODE_FILTER, 0",
     r"execve\(\"/missing\"",
     r"execve\(\"/bin/true\"",

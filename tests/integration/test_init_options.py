@@ -79,7 +79,9 @@ def test_signals_are_rewritten(tool, options):
 
 def test_first_realtime_signal_is_forwarded(make_init_program):
     """The signal that glibc calls SIGRTMIN is one that musl reserves."""
-    with start(make_init_program("installed"), "--", "sh", "-c", "echo up; exec sleep 9") as process:
+    with start(
+        make_init_program("installed"), "--", "sh", "-c", "echo up; exec sleep 9"
+    ) as process:
         process.send_signal(34)
         assert process.wait(DEADLINE) == 128 + 34
 

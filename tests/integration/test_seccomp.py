@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import shutil
+import struct
 import subprocess
 import sys
 from errno import EINVAL, ENOSYS, EPERM
@@ -11,8 +13,10 @@ from pathlib import Path
 import pytest
 from jails import find_first, make_root
 from masters import children_of, needs_root, status_of
+from spawning import NULL, make_plan, run_helper
 
 from lowsuper.core import syscalls
+from lowsuper.process.plan import FdSource
 
 pytestmark = [
     needs_root,
@@ -69,6 +73,38 @@ def test_default_filter_follows_caps(answers, uid):
     assert (found["clone3"], found["unshare"], found["setns"]) == (ENOSYS, EPERM, EPERM)
     for name in ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb", "NoNewPrivs"):
         assert after[name] == before[name], name
+
+
+@pytest.mark.parametrize(
+    ("settings", "wrapper", "is_granted"),
+    [
+        ((), (), True),
+        ((("no_new_privs", 1),), (), False),
+        ((), ("setpriv", "--no-new-privs"), False),
+        ((), ("setpriv", "--bounding-set=-sys_admin", "--inh-caps=-all"), False),
+    ],
+    ids=["unset", "configured", "inherited", "implied"],
+)
+def test_no_new_privs_denies_file_capabilities_under_a_filter(
+    open_directory, tmp_path, settings, wrapper, is_granted
+):
+    cap_kill, version_2_effective = 1 << 5, 0x02000001
+    program = shutil.copy("/bin/cat", open_directory / tmp_path.name)
+    attribute = struct.pack("<5I", version_2_effective, cap_kill, 0, 0, 0)
+    os.setxattr(program, "security.capability", attribute)
+    output = tmp_path / "status"
+    output.touch()
+    plan = make_plan(
+        str(program),
+        "/proc/self/status",
+        uid=65534,
+        settings=settings,
+        filter=struct.pack("HBBI", 0x06, 0, 0, 0x7FFF0000),  # return SECCOMP_RET_ALLOW
+        filter_is_vital=True,
+        fds=(NULL, FdSource(1, path=bytes(output), flags=os.O_WRONLY)),
+    )
+    run_helper(plan, tmp_path, *wrapper)
+    assert f"CapPrm:\t{cap_kill * is_granted:016x}" in output.read_text()
 
 
 def test_file_says_what_is_refused(answers, tmp_path):

@@ -2,7 +2,7 @@
  * The filter of the system calls that a daemon may make. See seccomp(2).
  *
  * It needs CAP_SYS_ADMIN or no_new_privs, and the latter would break set-user-ID programs. So that
- * capability stays permitted until here, also when the uid has changed: see steps.c.
+ * capability stays permitted until here, also when the uid has changed: see privileges.c.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -17,38 +17,67 @@
 #include "helper/start/steps.h"
 #include "protocol/plan.h"
 
-/* Have in effect what is permitted of CAP_SYS_ADMIN. See capset(2). */
-static int raise_admin(void)
+static int set_capabilities(const struct __user_cap_data_struct sets[2])
 {
 	struct __user_cap_header_struct header = { .version = _LINUX_CAPABILITY_VERSION_3 };
-	struct __user_cap_data_struct sets[2];
-	const uint32_t admin = 1u << CAP_SYS_ADMIN;
 
-	if (syscall(SYS_capget, &header, sets))
-		return -1;
-	if (sets[0].effective & admin || !(sets[0].permitted & admin))
-		return 0;
-	sets[0].effective |= admin;
 	return (int)syscall(SYS_capset, &header, sets);
 }
 
 /* Linux 3.17. */
-int filter_install(const struct task *task)
+static int load_filter(const struct task *task)
 {
-	const struct lowsuper_plan *plan = task->plan;
 	const struct sock_fprog program = {
-		.len = (unsigned short)plan->filter,
+		.len = (unsigned short)task->plan->filter,
 		.filter = (struct sock_filter *)(uintptr_t)task->filter,
 	};
 
+	return (int)syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, 0, &program);
+}
+
+/* Make CAP_SYS_ADMIN effective, if it is permitted, and load the filter. */
+static int load_as_admin(const struct task *task, const struct __user_cap_data_struct sets[2])
+{
+	struct __user_cap_data_struct raised[2] = { sets[0], sets[1] };
+
+	raised[0].effective |= sets[0].permitted & 1u << CAP_SYS_ADMIN;
+	if (raised[0].effective != sets[0].effective && set_capabilities(raised))
+		return -1;
+	return load_filter(task);
+}
+
+/*
+ * Under no_new_privs, execve(2) still grants the file capabilities that are already permitted.
+ * Capabilities that were retained only for the filter are permitted but not effective: drop them.
+ */
+static int drop_retained(struct __user_cap_data_struct sets[2])
+{
+	if (sets[0].permitted == sets[0].effective && sets[1].permitted == sets[1].effective)
+		return 0;
+	for (int i = 0; i < 2; i++)
+		sets[i].permitted = sets[i].effective;
+	return set_capabilities(sets);
+}
+
+int filter_install(const struct task *task)
+{
+	struct __user_cap_header_struct header = { .version = _LINUX_CAPABILITY_VERSION_3 };
+	struct __user_cap_data_struct sets[2];
+	const struct lowsuper_plan *plan = task->plan;
+
 	if (!plan->filter)
 		return 0;
-	if (!raise_admin() && !syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, 0, &program))
-		return 0;
-	if (!plan->filter_is_vital)
-		return 0;
-	/* EACCES: a master without that capability. */
-	if (errno != EACCES || prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
+	if (syscall(SYS_capget, &header, sets))
 		return -1;
-	return (int)syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, 0, &program);
+	/* Ask the kernel and not the plan: the flag may be inherited from the master. */
+	if (!prctl(PR_GET_NO_NEW_PRIVS, 0, 0, 0, 0)) {
+		if (!load_as_admin(task, sets) || !plan->filter_is_vital)
+			return 0;
+		/* EACCES: the master does not have CAP_SYS_ADMIN. */
+		if (errno != EACCES || prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0))
+			return -1;
+	}
+	if (drop_retained(sets))
+		return -1;
+	return load_filter(task) && plan->filter_is_vital ? -1 : 0;
 }

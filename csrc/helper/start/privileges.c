@@ -109,8 +109,8 @@ int step_setresuid(struct task *task, int32_t *arg)
  * kept: the ambient one lets a user other than root have it after the execve, and needs it to be
  * permitted and inheritable. Read back, as with the uid. See capset(2), PR_CAP_AMBIENT(2const).
  *
- * What filter.c needs stays permitted, if we have it: the execve takes that away, as it is neither
- * ambient nor inheritable, nor in the bounding set.
+ * What filter.c needs stays permitted, but not effective. The daemon does not get it, as it is
+ * neither ambient nor inheritable, nor in the bounding set.
  */
 int step_caps(struct task *task, int32_t *arg)
 {
