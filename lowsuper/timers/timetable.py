@@ -22,6 +22,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Any, Protocol
+    from zoneinfo import ZoneInfo
 
     from lowsuper.core.model import DaemonSpec, MasterSpec
     from lowsuper.linux.loop import Loop
@@ -48,6 +49,8 @@ class Timetable:
         self._specs: dict[str, DaemonSpec] = {}
         self._turns: dict[str, Turn] = {}
         self._zone: str | None = None  # of those that name none
+        self._zone_directory: str | None = None
+        self._warned_about_zone = False
         self._found: dict[tuple[str, str | None, Ns], Ns | None] = {}
         """Next times that were just looked for: many daemons may have the same."""
 
@@ -67,8 +70,8 @@ class Timetable:
     def use(self, spec: MasterSpec) -> None:
         """Take the daemons of a configuration; whose times are the same keeps its turn."""
         before, zone, turns = self._specs, self._zone, self._turns
-        variables = [each.value for each in spec.env if each.name == "TZ"]
-        self._zone = variables[-1] if variables else os.environ.get("TZ")
+        self._zone, self._zone_directory = _getenv(spec, "TZ"), _getenv(spec, "TZDIR")
+        self._warned_about_zone = False
         self._specs = {each.name: each for each in spec.daemons if is_timed(each)}
         self._turns = {}
         self._follow_clock()
@@ -102,7 +105,7 @@ class Timetable:
                 self._owner.say_line(f"{name}: was due {format_duration(late)} ago; runs now, once")
             daemon = self._specs[name]
             if turn.every:
-                self._turns[name] = decide.repeat(turn, self._now, _draw(daemon))
+                self._turns[name] = decide.repeat(turn, self._now, _draw(daemon, turn.every))
             else:
                 self._plan_at(daemon, self._now.wall)
         if due:
@@ -130,7 +133,7 @@ class Timetable:
         now = self._now
         if daemon.every is not None:
             first = now.boot if is_new else now.boot + daemon.every
-            self._turns[daemon.name] = Turn(first, daemon.every, _draw(daemon))
+            self._turns[daemon.name] = Turn(first, daemon.every, _draw(daemon, daemon.every))
         elif daemon.starts_late and is_new:
             self._plan_at(daemon, now.wall - now.wall % MINUTE - 1)
         else:
@@ -139,21 +142,38 @@ class Timetable:
     def _plan_at(self, daemon: DaemonSpec, after: Ns) -> None:
         """Give a daemon its next turn by the time of day, if there is one."""
         self._turns.pop(daemon.name, None)
-        zone = self._zone if daemon.timezone is None else daemon.timezone
         try:
-            found = [self._find_next(fields, zone, after) for fields in daemon.at]
+            planned = self._next_time(daemon, after)
+            if planned is None:
+                return
+            following = self._next_time(daemon, planned) if daemon.jitter else None
         except ValueError as error:
             self._owner.say_line(f"{daemon.name}: is not run at its times: {error}")
             return
-        planned = min((each for each in found if each is not None), default=None)
-        if planned is not None:
-            self._turns[daemon.name] = Turn(planned, 0, _draw(daemon))
+        interval = None if following is None else following - planned
+        self._turns[daemon.name] = Turn(planned, 0, _draw(daemon, interval))
+
+    def _next_time(self, daemon: DaemonSpec, after: Ns) -> Ns | None:
+        found = [self._find_next(fields, daemon.timezone, after) for fields in daemon.at]
+        return min((each for each in found if each is not None), default=None)
+
+    def _load_zone(self, name: str | None) -> ZoneInfo:
+        """Return the zone of a `timezone` key, or for None the zone that TZ selects."""
+        if name is not None:
+            return find_zone(name, self._zone_directory)
+        try:
+            return find_zone(self._zone, self._zone_directory)
+        except ValueError:  # tzset(3) also falls back to UTC
+            if not self._warned_about_zone:
+                self._warned_about_zone = True
+                self._owner.say_line(f"warning: unknown time zone TZ={self._zone!r}; using UTC")
+            return find_zone("UTC")
 
     def _find_next(self, fields: str, zone: str | None, after: Ns) -> Ns | None:
         # As cron(8): an hour that comes again as the clock was set back a little has had its runs.
         key = fields, zone, max(after, self._seen) if has_hour(fields) else after
         if key not in self._found:
-            self._found[key] = find_next(fields, key[2], find_zone(zone))
+            self._found[key] = find_next(fields, key[2], self._load_zone(zone))
         return self._found[key]
 
     def _arm(self) -> None:
@@ -166,6 +186,13 @@ def _times(daemon: DaemonSpec) -> tuple[object, ...]:
     return daemon.at, daemon.every, daemon.timezone, daemon.jitter
 
 
-def _draw(daemon: DaemonSpec) -> Ns:
-    """Return a delay by chance."""
-    return random.randrange(daemon.jitter) if daemon.jitter else 0  # noqa: S311
+def _getenv(spec: MasterSpec, name: str) -> str | None:
+    values = [each.value for each in spec.env if each.name == name]
+    return values[-1] if values else os.environ.get(name)
+
+
+def _draw(daemon: DaemonSpec, interval: Ns | None) -> Ns:
+    """Return a random delay that ends before the following run, which is `interval` later."""
+    if not daemon.jitter:
+        return 0
+    return random.randrange(min(daemon.jitter, interval or daemon.jitter))  # noqa: S311

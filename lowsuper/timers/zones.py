@@ -14,14 +14,16 @@ from zoneinfo import ZoneInfo
 LOCAL = "/etc/localtime"
 ZONES = "/usr/share/zoneinfo/"
 _LARGEST = 1 << 20
+_DEFAULT_TRANSITIONS = ",M3.2.0,M11.1.0"  # glibc's, for a daylight saving zone without dates
 
 
-def find_zone(name: str | None) -> ZoneInfo:
+def find_zone(name: str | None, directory: str | None = None) -> ZoneInfo:
     """Return a time zone.
 
     Args:
         name: as in TZ, see tzset(3): a name such as Europe/Berlin, its file, or a rule; "" is UTC.
             None: the machine's own.
+        directory: the value of TZDIR, which is searched before the system's directory.
 
     Raises:
         ValueError: this machine does not know it.
@@ -31,12 +33,15 @@ def find_zone(name: str | None) -> ZoneInfo:
     name = name.removeprefix(":").removeprefix(ZONES)
     if name in ("", "UTC", "GMT"):
         return _make_zone("UTC0")
-    if ".." not in name and not name.startswith("/") and (zone := _read_zone(ZONES + name)):
-        return zone
-    try:
-        return _make_zone(name)
-    except ValueError:
-        raise ValueError(f"there is no time zone {name!r} on this machine") from None
+    for base in (directory, ZONES):
+        if base and (zone := _read_zone(os.path.join(base, name))):  # `name` may be absolute
+            return zone
+    for rule in (name, name.removesuffix(",") + _DEFAULT_TRANSITIONS):
+        try:
+            return _make_zone(rule)
+        except ValueError:
+            continue
+    raise ValueError(f"there is no time zone {name!r} on this machine")
 
 
 def _read_zone(path: str) -> ZoneInfo | None:
@@ -49,8 +54,9 @@ def _read_zone(path: str) -> ZoneInfo | None:
         status = os.fstat(fd)
         if not stat.S_ISREG(status.st_mode) or status.st_size > _LARGEST:
             return None
-        return ZoneInfo.from_file(io.BytesIO(os.read(fd, _LARGEST)), key=path)
-    except (OSError, ValueError, struct.error):
+        # zoneinfo loops forever on a truncated file that lacks the final newline.
+        return ZoneInfo.from_file(io.BytesIO(os.read(fd, _LARGEST) + b"\n\n"), key=path)
+    except (AssertionError, OSError, ValueError, struct.error):
         return None
     finally:
         os.close(fd)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import struct
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -248,3 +249,37 @@ def test_new_configuration_keeps_the_turn_of_what_is_the_same(begin):
     assert table.next_run("b") is None
     clock.sleep_until_alarm()
     assert owner.due == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize(
+    ("zone", "utc", "warnings"),
+    [
+        (":{T}/East", "15:00", 0),
+        ("{T}/East", "15:00", 0),
+        ("East", "15:00", 0),
+        ("<+03>-3", "15:00", 0),
+        ("CET-1CEST", "17:00", 0),
+        (":", "18:00", 0),
+        (":{T}/missing", "18:00", 1),
+        (":{T}/truncated", "18:00", 1),
+        ("No/Such", "18:00", 1),
+    ],
+)
+def test_no_value_of_tz_disables_timers(begin, monkeypatch, tmp_path, zone, utc, warnings):
+    block = b"TZif2" + bytes(15) + struct.pack(">7lBB", 0, 0, 0, 0, 1, 4, 10800, 0, 0) + b"EEE\0"
+    (tmp_path / "East").write_bytes(2 * block + b"\nEEE-3\n")
+    (tmp_path / "truncated").write_bytes(2 * block + b"\nEEE-")
+    monkeypatch.setenv("TZDIR", str(tmp_path))
+    table, clock, owner = begin(daemon(at=("0 18 * * *",)), zone=zone.format(T=tmp_path))
+    assert table.next_run("a") == at(f"2026-12-23 {utc}")
+    clock.sleep_until_alarm()
+    assert (owner.due, len(owner.lines)) == (["a"], warnings)
+
+
+@pytest.mark.parametrize("schedule", [{"every": MINUTE}, {"at": ("* * * * *",)}])
+def test_jitter_longer_than_the_interval_drops_no_run(begin, schedule):
+    _, clock, owner = begin(daemon(jitter=HOUR, **schedule))
+    start = clock.time.wall
+    while len(owner.due) < 50:
+        clock.sleep_until_alarm()
+    assert 49 * MINUTE <= clock.time.wall - start <= 51 * MINUTE
