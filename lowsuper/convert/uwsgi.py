@@ -2,6 +2,8 @@
 
 The new file is in the same dialect, so most lines stay as they are, with their placeholders: only
 daemons get a section of their own, and what serves an application becomes a comment.
+
+uWSGI keeps running during and after the move, so the result must not use its files or addresses.
 """
 
 from __future__ import annotations
@@ -9,10 +11,11 @@ from __future__ import annotations
 import os
 import re
 
-from lowsuper.config import keys, logic, options
+from lowsuper.config import formats, keys, logic, options
 from lowsuper.config.keyval import parse_items, unquote
 from lowsuper.config.pidfiles import SmartLineError, parse_smart
-from lowsuper.convert.form import Form, Note
+from lowsuper.config.text import FORMATS, INI, JSON, XML, YAML, find_format, is_apart
+from lowsuper.convert.form import ConvertError, Form, Note
 from lowsuper.core.command import find_program_name
 from lowsuper.core.units import SECOND
 
@@ -35,11 +38,26 @@ _BEFORE_DAEMONS = (
 )
 _PRE_APP = ("hook-pre-app", "exec-pre-app")
 
+_SERVER_OPTIONS = frozenset(
+    (
+        *("pidfile", "pidfile2", "safe-pidfile", "master-fifo", "stats", "setns-socket"),
+        *("daemonize", "daemonize2", "logto", "logto2", "logger", "log-backupname"),
+        *("logfile-chmod", "logfile-chown"),
+    )
+)
+"""Options that create, bind or modify a file or address that the running uWSGI owns."""
+_OWNED = "in use by the running uWSGI; choose another path or address for lowsuper"
+_LEGION_ADDRESS = "Remove this legion from uWSGI before starting lowsuper, which binds its address."
+
 _SECTIONS = ("uwsgi", "lowsuper")
 _BASE = re.compile(r"^(ini[ \t]*=[ \t]*:)uwsgi$")
 """How another section takes over what the first one says, which has another name here."""
 _MAGIC = re.compile("%(.)")
 _REFERENCE = re.compile(r"[%$@]\(([^()]*)\)")
+_CONDITION = re.compile(r"^[ \t]*if[-_](?:not[-_])?opt[ \t]*=[ \t]*([^=\s]+)", re.MULTILINE)
+_OPTION = re.compile(r"^[ \t]*([\w-]+)[ \t]*=[ \t]*(.*)", re.MULTILINE)
+_HEADER = re.compile(r"^\[[^]\n]+\]|^[ \t]*\[(uwsgi|lowsuper|daemon:.*)\]", re.MULTILINE)
+_PERCENT = "\U000f0025"  # a private-use character that hides `%` from the parser
 _NAMED = re.compile(r"^[ \t]*attach-daemon2[ \t]*=(?:.*,)?[ \t]*name[ \t]*=([^,\n]*)", re.MULTILINE)
 _OF_PLACE = frozenset("dDcCpPiIjJ0123456789")
 _KEEP_QUOTES = ("command", "touch", "mounts")
@@ -54,8 +72,56 @@ def parse(text: str, path: str) -> Form:
     Args:
         text: the file.
         path: where it is, absolute: some of its variables mean that.
+
+    Raises:
+        ConvertError: the file cannot be expressed as ini.
     """
-    return _Converter(text, path).convert()
+    kind = find_format(path)
+    if kind == INI and not _HEADER.search(text):
+        kind = {"{": JSON, "<": XML}.get(text.lstrip()[:1], YAML)
+    return _Converter(text if kind == INI else _to_ini(text, kind), path).convert()
+
+
+def _to_ini(text: str, kind: str) -> str:
+    """Return a YAML, JSON or XML configuration as ini, without expanding its variables."""
+    try:
+        parsed = formats.parse_text(text.replace("%", _PERCENT), {}, kind)
+    except formats.FormatError as error:
+        raise ConvertError(f"invalid {kind}: {error}") from None
+    if not parsed.lines:
+        raise ConvertError("no uWSGI options found")
+    lines, section = [], None
+    for line in parsed.lines:
+        if line.section != section:
+            section = line.section
+            lines.append(f"[{section}]")
+        key = "ini" if line.key in FORMATS and line.value.startswith(":") else line.key
+        lines.append(key if line.bare else f"{key} = {line.value}")
+        if len((section + lines[-1]).splitlines()) > 1 or line.value != line.value.strip():
+            raise ConvertError(f"{key!r}: ini cannot express a line break or surrounding spaces")
+    return "\n".join(lines).replace(_PERCENT, "%")
+
+
+def _find_used(text: str) -> set[str]:
+    """Return the names that placeholders, calculations and conditions refer to."""
+    references = _REFERENCE.findall(text)
+    return {*references, *" ".join(references).split(), *_CONDITION.findall(text)}
+
+
+def _has_unseen_options(text: str) -> bool:
+    """Return whether included files or custom options can set and use further options."""
+    return any(
+        (reader in FORMATS and not value.startswith(":")) or reader.startswith("declare-option")
+        for key, value in _OPTION.findall(text)
+        if (reader := options.find_reader_option(key))
+    )
+
+
+def _server_option(line: str) -> str:
+    """Return which of `_SERVER_OPTIONS` a line sets, or ""."""
+    key, _, value = (part.strip() for part in line.partition("="))
+    row = options.find_row(value.partition("=")[0] if key == "set" else key)
+    return row.names[0] if row is not None and row.names[0] in _SERVER_OPTIONS else ""
 
 
 class _Converter:
@@ -70,7 +136,9 @@ class _Converter:
             **dict.fromkeys("sSoO", name),
         }
         self._form = Form()
-        self._used = set(_REFERENCE.findall(text))
+        self._used = _find_used(text)
+        self._keeps_all = _has_unseen_options(text)
+        self._ignored: set[str] = set()  # server options that remain in the result
         self._comments: list[Note | Setting] = []
         self._in_block = False
 
@@ -85,17 +153,25 @@ class _Converter:
             line = _MAGIC.sub(lambda found: self._magic.get(found[1], found[0]), raw.strip())
             if line.startswith("["):
                 section = line[1:].partition("]")[0].strip()
+                if section == "uwsgi" and self._keeps_all:
+                    self._ignored |= _SERVER_OPTIONS
                 self._form.rest += [] if section in _SECTIONS else ["", line]
             elif section not in _SECTIONS:
+                if not is_apart(section) and (name := _server_option(line)):
+                    self._ignored.add(name)
                 self._form.rest += [_BASE.sub(r"\1lowsuper", line)] if section and line else []
             elif line[:1] in (";", "#"):
                 self._comments.append(Note(line[1:].strip()))
             elif line:
-                self._take(line)
+                self._take(line, is_server=section == "uwsgi")
         self._form.master += self._comments
+        if self._ignored:
+            self._form.say("These options name files or addresses of the running uWSGI.")
+            self._form.say("To use one for lowsuper, change its value and remove it from the list.")
+            self._form.set(options.IGNORE, " ".join(sorted(self._ignored)))
         return self._form
 
-    def _take(self, line: str) -> None:
+    def _take(self, line: str, *, is_server: bool) -> None:
         """Take one option, with the comments that stand before it."""
         key, _, value = (part.strip() for part in line.partition("="))
         reader = options.find_reader_option(key)
@@ -109,7 +185,12 @@ class _Converter:
             self._in_block = False
         elif logic.is_opener(reader):
             self._in_block = True
-        if reader or row is not None or self._in_block or key in self._used:
+        is_used = key in self._used or self._keeps_all
+        if is_server and self._omit_server_option(line, is_used=is_used or bool(reader)):
+            return
+        # A refused option would make the result invalid, so keep it only for a known use.
+        is_placeholder = key in self._used or (is_used and options.explain_refusal(key) is None)
+        if reader or row is not None or self._in_block or is_placeholder:
             self._form.set(line, "", raw=True)
         elif (refusal := options.explain_refusal(key)) is not None:
             self._form.note(key, value, "; ".join(filter(None, refusal)))
@@ -117,6 +198,19 @@ class _Converter:
             self._form.note(key, value, _BEFORE_DAEMONS if key in _PRE_APP else IDLE[idle])
         else:
             self._form.set(line, "", raw=True)
+
+    def _omit_server_option(self, line: str, *, is_used: bool) -> bool:
+        """Disable a line that would harm uWSGI; return True if it became a comment."""
+        key, _, value = (part.strip() for part in line.partition("="))
+        name = _server_option(line)
+        if name and not is_used:
+            self._form.note(key, value, _OWNED)
+            return True
+        if name:
+            self._ignored.add(name)
+        elif key in ("legion", "legion-mcast"):
+            self._form.say(_LEGION_ADDRESS)
+        return False
 
     def _add(self, row: OptionRow, value: str) -> bool:
         """Make a section of a daemon; return whether that can be done."""

@@ -549,6 +549,66 @@ def test_section_that_takes_over_the_first_one_goes_on_doing_so():
     assert "; hook-pre-app = exec:migrate: there is no application to load; exec-as-user" in new
 
 
+SERVER_LINES = """\
+pidfile = /server/pid
+safe-pidfile2 = /server/safe
+master-fifo = /server/fifo
+stats-server = /server/stats
+daemonize = /server/log
+logto2 = /server/log2
+logger = file:/server/log3
+set = pidfile2=/server/pid2
+"""
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [
+        SERVER_LINES,
+        f"if-not-env = UNSET\n{SERVER_LINES}endif =\n",
+        f"ini = :base\n[base]\n{SERVER_LINES}",
+        "include = /base.ini\n",
+    ],
+    ids=["plain", "condition", "section", "include"],
+)
+def test_result_uses_no_file_or_address_of_uwsgi(lines):
+    text = f"[uwsgi]\nsmart-attach-daemon = /run/a.pid sleep 1\n{lines}"
+    files = {"/base.ini": f"[uwsgi]\n{SERVER_LINES}"}
+    assert "/server/" in repr(load_text(text, files))
+    new, _ = read_back(uwsgi.parse(text, f"{HERE}/a.ini"), files=files)
+    assert "/server/" not in repr(new)
+    assert [daemon.pidfile for daemon in new.daemons] == ["/run/a.pid"]
+
+
+def test_options_in_calculations_and_conditions_keep_their_values():
+    text = (
+        "[uwsgi]\nthreads = 3\nmodule = app\npidfile = /run/u.pid\nif-opt = module=app\n"
+        "attach-daemon = watch %(threads + 1) %(pidfile)\nendif =\n"
+    )
+    new, _ = read_back(uwsgi.parse(text, f"{HERE}/a.ini"))
+    assert [daemon.command.text for daemon in new.daemons] == ["watch 4 /run/u.pid"]
+    assert new.pidfile is None
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "uwsgi:\n  threads: 3\n  attach-daemon: echo %(threads) %n 5%%\n",
+        '{"uwsgi": {"threads": 3, "attach-daemon": ["echo %(threads) %n 5%%"]}}',
+        "<uwsgi><threads>3</threads><attach-daemon>echo %(threads) %n 5%%</attach-daemon></uwsgi>",
+    ],
+)
+def test_other_uwsgi_formats_are_translated(text):
+    new, _ = read_back(uwsgi.parse(text, f"{HERE}/site"))
+    assert [daemon.command.text for daemon in new.daemons] == ["echo 3 site 5%"]
+
+
+@pytest.mark.parametrize("text", ["{", "{}", '{"uwsgi": {"env": "A=1\\nuid = 0"}}'])
+def test_uwsgi_file_without_an_ini_equivalent_is_refused(text):
+    with pytest.raises(ConvertError):
+        uwsgi.parse(text, f"{HERE}/a.json")
+
+
 # The command.
 
 
