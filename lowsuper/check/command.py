@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from lowsuper.check.jail import find_jail_problems, find_network_problems, split_jailed
 from lowsuper.check.problems import find_problems
+from lowsuper.check.timing import timing_warnings
 from lowsuper.config.arguments import COMMAND_LINE
 from lowsuper.config.idle import DAEMON_ADVICE, NO_DAEMON
 from lowsuper.config.wording import format_json, format_problem
@@ -87,6 +88,7 @@ def read_and_check(
         found = find_problems(spec, facts) if spec.jail is None else _find_both(spec, facts)
         if spec.caps or any(daemon.caps for daemon in spec.daemons):
             found += _find_unknown(spec)
+        found += timing_warnings(spec)
         if spec.legions:
             found += _find_unsupported(spec)
         if os.geteuid():
@@ -146,6 +148,7 @@ def _find_unknown(spec: MasterSpec) -> list[Problem]:
 
 def _find_unsupported(spec: MasterSpec) -> list[Problem]:
     """Return the legions for which something is not installed here, as problems."""
+    from lowsuper.check.libraries import etcd3gw_warnings
     from lowsuper.legion.cipher import make_seal, spare_legacy
     from lowsuper.legion.etcd import need_client
 
@@ -156,6 +159,7 @@ def _find_unsupported(spec: MasterSpec) -> list[Problem]:
             if legion.etcd is None:
                 make_seal(legion)
             else:
+                found += etcd3gw_warnings(legion.origin)
                 need_client(legion)
         except UnsupportedError as error:
             found.append(Problem(legion.origin, str(error)))
