@@ -9,7 +9,6 @@ import os
 import sys
 
 import lowsuper
-from lowsuper import importer
 from lowsuper.core.errors import EXIT_OWN_FAILURE, ConfigError, LowsuperError, PlanError
 
 TYPE_CHECKING = False
@@ -61,9 +60,18 @@ See lowsuper(8) and lowsuper.conf(5).
 """
 
 
+def _install_importer() -> None:
+    """Use the fast module finder if this Python has the private interfaces that it needs."""
+    try:
+        from lowsuper import importer
+    except ImportError:
+        return
+    importer.install()
+
+
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the program with the given arguments, or those of the process; return its exit code."""
-    importer.install()
+    _install_importer()
     if "LOWSUPER_REEXEC" in os.environ:  # the program before this one has left us its daemons
         return _guard(_resume)
     words = list(sys.argv[1:] if arguments is None else arguments)

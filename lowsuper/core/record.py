@@ -16,14 +16,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Any, ClassVar, Self, dataclass_transform
 
-    def _tuplegetter(index: int, doc: str | None) -> object: ...
-
     make_class: Callable[[str, dict[str, Any]], RecordMeta] | None
     Base: type = tuple
 
 else:
-    from _collections import _tuplegetter  # what collections.namedtuple uses for its fields
-
     try:
         from lowsuper._record import Record as Base
         from lowsuper._record import make_class
@@ -45,7 +41,7 @@ class RecordMeta(type):
         fields = tuple(namespace.get("__annotations__", ()))
         defaults = {field: namespace[field] for field in fields if field in namespace}
         for index, field in enumerate(fields):
-            namespace[field] = _tuplegetter(index, None)
+            namespace[field] = property(lambda record, index=index: record[index])  # type: ignore[misc]
         namespace["__slots__"] = ()
         namespace["__match_args__"] = fields
         namespace["_defaults"] = defaults

@@ -101,3 +101,13 @@ def test_compiled_files_kept_elsewhere_are_respected(tmp_path):
         env = {**os.environ, "PYTHONPYCACHEPREFIX": prefix}
         shown = subprocess.check_output([sys.executable, "-c", look], env=env, text=True)
         assert ("importer.Finder" in shown) == is_there
+
+
+def test_commands_work_without_private_cpython_interfaces():
+    script = (
+        "import sys; sys.modules['_imp'] = sys.modules['lowsuper._record'] = None\n"
+        "from lowsuper import cli\n"
+        "assert cli.main(['check', '--attach-daemon', 'sleep 1']) == 0\n"
+        "assert 'lowsuper.importer' not in sys.modules"
+    )
+    subprocess.run([sys.executable, "-c", script], check=True)
