@@ -11,11 +11,9 @@ from collections import deque
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Hashable, Mapping, Sequence
+    from collections.abc import Hashable, Mapping, Sequence
 
     from lowsuper.core.model import DaemonSpec, MasterSpec
-
-    Identify = Callable[[DaemonSpec, str], Hashable]
 
 
 def keep_names(

@@ -9,6 +9,7 @@ of a machine, and some only to who has a certain capability.
 
 from __future__ import annotations
 
+from lowsuper.core import bpf
 from lowsuper.core.jail import CALLS_OF_JAILS, USUAL_CALLS
 from lowsuper.core.syscalls import MACHINES, read_numbers
 from lowsuper.core.units import CAPABILITIES
@@ -17,7 +18,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-    Code = tuple[tuple[int, int, int, int], ...]  # instructions as linux/filter.h has them
+    from lowsuper.core.bpf import Code
 
 INCLUDE = "@default"
 """In a file: all that the default allows."""
@@ -51,19 +52,16 @@ _ALWAYS = "execve exit exit_group restart_syscall rt_sigreturn sigreturn write"
 ALWAYS = frozenset(_ALWAYS.split())
 """Without these no program can begin, or end."""
 
-_LOAD, _MASKED, _AT_LEAST, _EQUAL, _JUMP, _RETURN = 0x20, 0x45, 0x35, 0x15, 0x05, 0x06
-_NUMBER, _ARCHITECTURE, _FIRST_ARGUMENT = 0, 4, 16  # offsets in struct seccomp_data
 _NAMESPACES = 0x7E020000  # CLONE_NEW... of clone(2)
 _FAR = 255  # a conditional jump goes no further
 
 
-def _ret(value: int) -> Code:
-    return ((_RETURN, 0, 0, value),)
-
-
-_ALLOW = _ret(0x7FFF0000)
-_EPERM, _ENOSYS = _ret(0x00050001), _ret(0x00050026)
-_NO_NAMESPACES = ((_LOAD, 0, 0, _FIRST_ARGUMENT), (_MASKED, 0, 1, _NAMESPACES), *_EPERM, *_ALLOW)
+_NO_NAMESPACES = (
+    (bpf.LOAD, 0, 0, bpf.FIRST_ARGUMENT),
+    (bpf.MASKED, 0, 1, _NAMESPACES),
+    *bpf.EPERM,
+    *bpf.ALLOW,
+)
 
 
 def list_names() -> frozenset[str]:
@@ -97,19 +95,16 @@ def build_filter(seccomp: tuple[str, ...], caps: Collection[int] | None, machine
     """
     if machine not in MACHINES:
         raise ValueError(f"there are no seccomp filters for {machine}, only for {_MACHINES}")
-    code: list[tuple[int, int, int, int]] = [(_LOAD, 0, 0, _ARCHITECTURE)]
+    code: list[bpf.Instruction] = [(bpf.LOAD, 0, 0, bpf.ARCHITECTURE)]
     for architecture in MACHINES[machine]:
         numbers = read_numbers(architecture)
         part = (
-            (_LOAD, 0, 0, _NUMBER),
+            (bpf.LOAD, 0, 0, bpf.NUMBER),
             *_choose(_list_ranges(numbers, _find_allowed(seccomp, caps, numbers))),
         )
-        code += ((_EQUAL, 1, 0, architecture), (_JUMP, 0, 0, len(part)), *part)
-    code += _ENOSYS
-    return b"".join(
-        (what | yes << 16 | no << 24 | value << 32).to_bytes(8, "little")
-        for what, yes, no, value in code
-    )
+        code += ((bpf.EQUAL, 1, 0, architecture), (bpf.JUMP, 0, 0, len(part)), *part)
+    code += bpf.ENOSYS
+    return bpf.assemble(code)
 
 
 _MACHINES = " and ".join(MACHINES)
@@ -129,20 +124,20 @@ def _find_allowed(
 def _list_ranges(numbers: dict[str, int], allowed: set[str]) -> list[tuple[int, Code]]:
     """Return the first number of each range, and what is done about it, in order."""
     with_namespaces = "unshare" in allowed
-    ranges: list[tuple[int, Code]] = [(0, _ENOSYS)]
+    ranges: list[tuple[int, Code]] = [(0, bpf.ENOSYS)]
     following = 0  # the number after the last one
     for number, name in sorted((number, name) for name, number in numbers.items()):
-        answer = _ALLOW if name in allowed else _EPERM
+        answer = bpf.ALLOW if name in allowed else bpf.EPERM
         if name == "clone3" and not (with_namespaces and name in allowed):
-            answer = _ENOSYS
+            answer = bpf.ENOSYS
         elif name == "clone" and name in allowed and not with_namespaces:
             answer = _NO_NAMESPACES
-        if number > following and ranges[-1][1] is not _ENOSYS:
-            ranges.append((following, _ENOSYS))
+        if number > following and ranges[-1][1] is not bpf.ENOSYS:
+            ranges.append((following, bpf.ENOSYS))
         if answer is not ranges[-1][1]:
             ranges.append((number, answer))
         following = number + 1
-    return [*ranges, (following, _ENOSYS)]
+    return [*ranges, (following, bpf.ENOSYS)]
 
 
 def _choose(ranges: list[tuple[int, Code]]) -> Code:
@@ -153,5 +148,5 @@ def _choose(ranges: list[tuple[int, Code]]) -> Code:
     below, above = _choose(ranges[:middle]), _choose(ranges[middle:])
     start = ranges[middle][0]
     if len(below) <= _FAR:
-        return ((_AT_LEAST, len(below), 0, start), *below, *above)
-    return ((_AT_LEAST, 0, 1, start), (_JUMP, 0, 0, len(below)), *below, *above)
+        return ((bpf.AT_LEAST, len(below), 0, start), *below, *above)
+    return ((bpf.AT_LEAST, 0, 1, start), (bpf.JUMP, 0, 0, len(below)), *below, *above)

@@ -23,9 +23,10 @@ from lowsuper.core.errors import LowsuperError
 from lowsuper.legion import messages, syscalls
 from lowsuper.legion.cipher import spare_legacy
 from lowsuper.legion.memory import Store
-from lowsuper.legion.sandbox import confine, keep_fds
+from lowsuper.legion.sandbox import confine
 from lowsuper.legion.start import CHANNEL_FD, MEMORY_FD, ORDERS_FD, decode_orders
 from lowsuper.legion.udp import UdpLegion, now_boot
+from lowsuper.linux import native
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -271,7 +272,7 @@ def main() -> int:
     # services, sends them to all.
     for signo in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(signo, signal.SIG_IGN)
-    keep_fds((0, 1, 2, CHANNEL_FD, ORDERS_FD, MEMORY_FD))
+    native.close_all_but(0, 1, 2, CHANNEL_FD, ORDERS_FD, MEMORY_FD)
     orders = read_orders()
     sock = socket.socket(fileno=CHANNEL_FD)
     sock.setblocking(False)

@@ -12,6 +12,7 @@ import struct
 from contextlib import suppress
 from errno import EAGAIN, EINTR, EINVAL, ENOBUFS, ENODEV, EPERM
 
+from lowsuper.core import bpf
 from lowsuper.core.errors import KernelError
 from lowsuper.legion import syscalls
 
@@ -35,9 +36,6 @@ _SO_ATTACH_FILTER = 26
 _SO_RCVBUFFORCE = 33
 _IP_MULTICAST_ALL, _IPV6_MULTICAST_ALL = 49, 29
 _UDP_HEADER = 8
-
-# See the kernel's Documentation/networking/filter.rst: load a byte, is it equal, return.
-_LOAD_BYTE, _EQUAL, _RETURN = 0x30, 0x15, 0x06
 
 
 def is_ipv6(endpoint: Endpoint) -> bool:
@@ -81,11 +79,11 @@ def drop_strangers(first_bytes: tuple[int, ...]) -> bytes:
 
     Those that are shorter than a byte do not, either.
     """
-    code = [(_LOAD_BYTE, 0, 0, _UDP_HEADER)]
+    code = [(bpf.LOAD_BYTE, 0, 0, _UDP_HEADER)]
     for number, byte in enumerate(first_bytes):
-        code.append((_EQUAL, len(first_bytes) - number, 0, byte))
-    code += [(_RETURN, 0, 0, 0), (_RETURN, 0, 0, 0xFFFFFFFF)]
-    return b"".join(struct.pack("=HBBI", *each) for each in code)
+        code.append((bpf.EQUAL, len(first_bytes) - number, 0, byte))
+    code += [(bpf.RETURN, 0, 0, 0), (bpf.RETURN, 0, 0, 0xFFFFFFFF)]
+    return bpf.assemble(code)
 
 
 class Port:
@@ -125,7 +123,7 @@ class Port:
                 each.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, hops)
                 each.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_LOOP, 1)
             if each is not self._main:
-                _attach(each, struct.pack("=HBBI", _RETURN, 0, 0, 0))  # nobody reads it
+                _attach(each, bpf.assemble([(bpf.RETURN, 0, 0, 0)]))  # nobody reads it
         if self._legion.multicast:
             self._main.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

@@ -72,15 +72,6 @@ def timerfd_settime(fd: int, at: Ns) -> None:
     )
 
 
-def filter_calls(program: Program) -> None:
-    """Have a filter decide on each system call of this thread from now on.
-
-    See seccomp(2); no_new_privs has to be set.
-    """
-    result = _libc.prctl(_PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, ctypes.byref(program))
-    _succeed(result, "prctl", "PR_SET_SECCOMP")
-
-
 def _succeed(result: int, call: str, subject: str = "") -> int:
     if result < 0:
         raise KernelError(call, ctypes.get_errno(), subject)

@@ -44,6 +44,7 @@ PURE = {
 }
 STDLIB_OF_PURE = {"_collections", "_signal", "collections"}
 STDLIB_OF_PURE_BY_MODULE = {
+    "core.bpf": {"struct"},
     "config.formats": {"xml", "yaml"},
     "config.logic": {"re"},
     "config.network": {"ipaddress"},

@@ -2,31 +2,19 @@
 
 from __future__ import annotations
 
-import re
 import struct
 from errno import ENOSYS, EPERM
-from pathlib import Path
 
 import pytest
 
+from lowsuper.core.syscalls import read_numbers
 from lowsuper.legion import sandbox
 from lowsuper.legion.sandbox import make_filter
 
 X86, ARM = "x86_64", "aarch64"
 ALLOW, FAIL = 0x7FFF0000, 0x00050000
 ARCH = {X86: 0xC000003E, ARM: 0xC00000B7}
-HEADERS = {
-    X86: "/usr/include/x86_64-linux-gnu/asm/unistd_64.h",
-    ARM: "/usr/include/asm-generic/unistd.h",
-}
-NUMBERS = {
-    **sandbox._CALLS,
-    **sandbox._CALLS_OF_CLIENTS,
-    **sandbox._BOUNDED,
-    "openat": sandbox._OPENAT,
-    "clone": sandbox._CLONE,
-    "clone3": sandbox._CLONE3,
-}
+NUMBERS = {machine: read_numbers(arch) for machine, arch in ARCH.items()}
 
 
 def run(code: bytes, arch: int, number: int, *arguments: int) -> int:
@@ -50,7 +38,7 @@ def run(code: bytes, arch: int, number: int, *arguments: int) -> int:
 
 def ask(machine, name, *arguments, threads=False):
     code = make_filter(machine, threads=threads)
-    number = NUMBERS[name][0 if machine == X86 else 1]
+    number = NUMBERS[machine][name]
     return run(code, ARCH[machine], number, *arguments)
 
 
@@ -58,12 +46,12 @@ def ask(machine, name, *arguments, threads=False):
 @pytest.mark.parametrize("threads", [False, True])
 def test_what_is_on_the_list_is_allowed_and_all_else_fails(machine, threads):
     code = make_filter(machine, threads=threads)
-    column = 0 if machine == X86 else 1
-    names = {*sandbox._CALLS} | ({*sandbox._CALLS_OF_CLIENTS} if threads else set())
-    allowed = {NUMBERS[name][column] for name in names} - {-1}
+    numbers = NUMBERS[machine]
+    names = (sandbox._CALLS + (sandbox._CALLS_OF_CLIENTS if threads else "")).split()
+    allowed = {numbers[name] for name in names if name in numbers}
     partly = {
-        *(NUMBERS[name][column] for name in ("mmap", "mprotect")),
-        *((NUMBERS[name][column] for name in ("openat", "clone", "clone3")) if threads else ()),
+        *(numbers[name] for name in ("mmap", "mprotect")),
+        *((numbers[name] for name in ("openat", "clone", "clone3")) if threads else ()),
     }
     for number in {*range(600)} - partly:
         answer = run(code, ARCH[machine], number)
@@ -94,18 +82,5 @@ def test_other_machine_has_no_list():
     assert make_filter("riscv64", threads=False) is None
 
 
-@pytest.mark.parametrize("machine", [X86, ARM])
-def test_numbers_are_those_of_the_kernel(machine):
-    path = Path(HEADERS[machine])
-    if not path.exists():
-        pytest.skip(f"needs: {path}")
-    text = re.sub(r"__NR3264_(\w+) ", r"__NR_\1 ", path.read_text())
-    found = {
-        name: int(number)
-        for name, number in re.findall(r"^#define __NR_(\w+) (\d+)$", text, re.MULTILINE)
-    }
-    for name, numbers in NUMBERS.items():
-        number = numbers[0 if machine == X86 else 1]
-        # The generic header has two names for what has two widths.
-        other = {"newfstatat": "fstatat"}.get(name, name) if machine == ARM else name
-        assert number == found.get(other, -1), name
+def test_every_listed_call_exists():
+    assert {*(sandbox._CALLS + sandbox._CALLS_OF_CLIENTS).split()} <= NUMBERS[X86].keys()
