@@ -322,18 +322,22 @@ def _is_within_delegated(path: str) -> bool:
 class Place:
     """The cgroup that `cgroup` names, with the master in it. `leave` at the end."""
 
-    def __init__(self, spec: MasterSpec, instance: str) -> None:
+    def __init__(self, spec: MasterSpec, instance: str, origin: str | None = None) -> None:
         """Make it if need be, write its settings, and move this process there.
 
         Args:
             spec: with a `cgroup`.
             instance: of this master, for a leaf in it where it cannot hold processes.
+            origin: the cgroup that this process came from, if it has moved before a re-exec.
 
         Raises:
             KernelError: that cannot be done; nothing was changed.
         """
         assert spec.cgroup is not None
         self.path, self._instance, self._settings = spec.cgroup, instance, spec.cgroup_settings
+        if origin is not None:
+            self.origin = origin
+            return
         if reason := explain_place(self.path):
             raise KernelError("cgroup", EOPNOTSUPP, self.path, reason)
         self.origin = own_directory()  # where the master came from

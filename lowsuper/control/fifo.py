@@ -15,8 +15,8 @@ from lowsuper.linux.kept import Kept
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from typing import Any
 
+    from lowsuper.core.handover import SavedFifo
     from lowsuper.linux.loop import Loop
 
 MODE = 0o600
@@ -66,9 +66,9 @@ class MasterFifo:
         self._fd, self._path = fd, path
         self._loop.watch(fd, 1, self._on_bytes, orders=True)
 
-    def hand_over(self) -> list[Any]:
+    def hand_over(self) -> SavedFifo:
         """Return what `resume` needs in the program that this process becomes."""
-        return [self._path, Kept(self._fd), [*self._made]]
+        return self._path, Kept(self._fd), [*self._made]
 
     def resume(self, path: str | None, fd: int, made: list[str]) -> None:
         """Go on listening to a pipe that is open."""

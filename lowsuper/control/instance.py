@@ -37,8 +37,8 @@ from lowsuper.linux import proc, safepath
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
-    from typing import Any
 
+    from lowsuper.core.handover import SavedInstance
     from lowsuper.core.model import MasterSpec
 
 DIRECTORY_MODE, LOCK_MODE = 0o755, 0o600
@@ -124,7 +124,7 @@ class Claim:
             "before it reads that file again, or both run these daemons"
         )
 
-    def hand_over(self) -> dict[str, Any]:
+    def hand_over(self) -> SavedInstance:
         """Return what `resume` needs in the program that this process becomes."""
         from lowsuper.linux.kept import Kept
 
@@ -139,7 +139,7 @@ class Claim:
         }
 
     @classmethod
-    def resume(cls, known: Mapping[str, Any]) -> Claim:
+    def resume(cls, known: SavedInstance) -> Claim:
         """Return the same claim: its locks are of open files, which are open still."""
         typed = known.get("typed", "")  # an older release has none
         made = cls(known["name"], known["file"], fixed=known["fixed"], typed=typed)

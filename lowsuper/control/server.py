@@ -42,12 +42,13 @@ from lowsuper.linux.native import move_high
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-    from typing import Any, Protocol
+    from collections.abc import Callable, Iterator
+    from typing import Protocol
 
     from lowsuper.control.protocol import Request
     from lowsuper.control.rights import Rights
-    from lowsuper.core.units import Ns
+    from lowsuper.core.handover import SavedClient, SavedProgress
+    from lowsuper.core.units import Ns, RunId
     from lowsuper.linux.loop import Loop
 
     Job = Iterator[bytes | int]
@@ -85,8 +86,7 @@ READ_BYTES = 16 * 1024
 PIECE = 64 * 1024  # of one send; what is more comes after others had their turn
 OUT, HANGUP = select.EPOLLOUT, select.EPOLLHUP | select.EPOLLERR
 SEND = _socket.MSG_DONTWAIT | _socket.MSG_NOSIGNAL
-TAKEN_UP = {"wait": b"", "reexec": b'{"do":"hello"}\n'}
-"""What the next program is asked for a client that waits, by verb; empty: the same."""
+HELLO = b'{"do":"hello"}\n'  # the request with which the next program answers `reexec`
 KEY = "control\0"  # of timers; no daemon has a name with such a character
 
 
@@ -95,7 +95,7 @@ class Connection:
 
     __slots__ = (
         "_server", "data", "ends", "fd", "is_parked", "is_waiting", "is_woken", "job", "line",
-        "mask", "out", "peer", "since", "socket",
+        "mask", "out", "peer", "pending", "since", "socket",
     )  # fmt: skip
 
     def __init__(self, server: Server, socket: _socket.socket, peer: Peer, data: bytes) -> None:
@@ -107,6 +107,7 @@ class Connection:
         self.out: deque[bytes | memoryview] = deque()
         self.job: Job | None = None
         self.since: Ns = 0  # when it began
+        self.pending: dict[str, RunId] | None = None  # the daemons that `wait` still waits for
         self.is_parked = False  # the job waits for `wake`
         self.is_woken = False  # while it did not
         self.is_waiting = False  # it is in line for its turn
@@ -232,49 +233,45 @@ class Server:
 
     # Another program takes the place of this one: see `master.reexec`.
 
-    def hand_over(self, *, at_once: bool = False) -> list[list[Any]] | None:
-        """Return each client with what it has asked and not been answered; None: try again.
+    def hand_over(self, *, at_once: bool = False) -> list[SavedClient] | None:
+        """Return the clients with their unanswered requests; None while a response is incomplete.
 
-        Who waits asks the next program again, without knowing of it. Who follows what happens has
-        had a part of the answer already: that one is let go, and finds the next program when it
-        connects again. With `at_once` so is who is in the middle of another answer.
+        The next program repeats the request of a waiting client. A client that follows a log is
+        disconnected. With `at_once`, so is a client that has received only part of a response.
         """
-        found: list[list[Any]] = []
+        found: list[SavedClient] = []
         for connection in self._connections.values():
-            data = self._find_open(connection)
-            if data is not None:
-                found.append([Kept(connection.fd), data.decode("latin-1")])
-            elif not at_once and not _follows(connection):
+            saved = _save_client(connection)
+            if saved is not None:
+                found.append(saved)
+            elif not at_once and not _follows_log(connection):
                 return None
         return found
 
-    def _find_open(self, connection: Connection) -> bytes | None:
-        """Return what a client has asked and not been answered; None: it has a part of that."""
-        data = bytes(connection.data)
-        if connection.out:
-            return None
-        if connection.job is None:
-            return data
-        request = parse_request(connection.line)
-        if not connection.is_parked or request.verb not in TAKEN_UP:
-            return None
-        if request.verb == "wait" and request.timeout is not None:
-            left = max(0, request.timeout - (monotonic_ns() - connection.since))
-            fields = decode(connection.line.decode())
-            return f"{encode(fields | {'timeout': left / SECOND})}\n".encode() + data
-        return (TAKEN_UP[request.verb] or connection.line) + data
-
-    def resume(self, clients: Iterable[tuple[int, str]]) -> None:
-        """Go on to serve the clients of the program before this one."""
-        for fd, data in clients:
-            client = _socket.socket(fileno=fd)
-            client.setblocking(False)
+    def resume(self, saved: SavedClient) -> None:
+        """Continue to serve a client of the previous program."""
+        fd, data, progress = saved
+        client = _socket.socket(fileno=fd)
+        client.setblocking(False)
+        try:
+            peer = identify(client, self._rights())
+        except OSError:  # it is gone
+            client.close()
+            return
+        self.take(client, peer, data.encode("latin-1"))
+        connection = self._connections.get(fd)
+        if connection is None:
+            return
+        connection.pending = progress.get("pending")
+        if progress.get("unsent"):
+            connection.out.append(progress["unsent"].encode("latin-1"))
+            self._watch(connection, connection.mask | OUT)
+        if progress.get("subscribed") and connection.job is not None:
             try:
-                peer = identify(client, self._rights())
-            except OSError:  # it is gone
-                client.close()
-                continue
-            self.take(client, peer, data.encode("latin-1"))
+                # Subscribe before anything happens, and discard the second acknowledgement.
+                next(filter(None, connection.job))
+            except RequestError:  # a reload has removed the daemon or the permission
+                self.drop(connection)
 
     # Turns.
 
@@ -403,7 +400,7 @@ class Server:
             self._pass(connection)
 
     def _end_job(self, connection: Connection) -> None:
-        connection.job = None
+        connection.job = connection.pending = None
         if not self._write(connection):
             return
         self._read_requests(connection)
@@ -466,9 +463,30 @@ class Server:
             self.drop(connection)
 
 
-def _follows(connection: Connection) -> bool:
-    """Return whether a client is told what happens until it has enough."""
-    return connection.is_parked and parse_request(connection.line).verb in ("events", "logs")
+def _save_client(connection: Connection) -> SavedClient | None:
+    """Return the state of a client; None if the next program cannot continue its request."""
+    progress: SavedProgress = {"unsent": b"".join(connection.out).decode("latin-1")}
+    line = b""
+    if connection.job is not None:
+        if not connection.is_parked and connection.pending is None:
+            return None
+        line, request = connection.line, parse_request(connection.line)
+        if request.verb == "reexec":
+            line = HELLO
+        elif request.verb == "events":
+            progress["subscribed"] = True
+        elif request.verb == "wait" and connection.pending is not None:
+            progress["pending"] = connection.pending
+            if request.timeout is not None:
+                left = max(0, request.timeout - (monotonic_ns() - connection.since))
+                line = f"{encode(decode(line.decode()) | {'timeout': left / SECOND})}\n".encode()
+        elif not (request.verb == "shutdown" and request.watch):
+            return None
+    return Kept(connection.fd), (line + connection.data).decode("latin-1"), progress
+
+
+def _follows_log(connection: Connection) -> bool:
+    return connection.is_parked and parse_request(connection.line).follow
 
 
 def stamp(now: Ns) -> dict[str, object]:

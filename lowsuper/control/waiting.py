@@ -66,7 +66,10 @@ class Waiters:
             RequestError: one of them does not get there any more.
         """
         states, past = self._supervisor.states, dict(request.past)
-        rest = {name: describe.run_of(states[name]) for name in names if name in states}
+        rest = connection.pending  # set if the wait began before a re-exec
+        if rest is None:
+            rest = {name: describe.run_of(states[name]) for name in names if name in states}
+            connection.pending = rest
         news = set(rest)
         self._waiters[connection] = rest, news
         deadline = None
@@ -83,6 +86,7 @@ class Waiters:
                 else:
                     yield PARK
         finally:
+            connection.pending = None
             del self._waiters[connection]
             self._loop.cancel_timer(_key(connection))
         return Late(list(rest), self._name_late(request, list(rest))) if rest else None

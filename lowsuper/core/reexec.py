@@ -7,17 +7,35 @@ in a moment, so the master waits for that.
 from __future__ import annotations
 
 from lowsuper.core.daemon import Awaiting, Broken, Looking, Starting, Stopping, Up
+from lowsuper.core.daemon.common import ONESHOT
+from lowsuper.core.events import Emptied, Exited, Found
 from lowsuper.core.master import RUNNING
+from lowsuper.core.master.states import STARTED
+from lowsuper.core.record import Record
 from lowsuper.core.units import format_duration
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping
+    from typing import Any
 
     from lowsuper.core.daemon import State
+    from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.handover import SavedState
     from lowsuper.core.master import Master
     from lowsuper.core.model import DaemonSpec, MasterSpec
     from lowsuper.core.units import Ns
+
+
+class Snapshot(Record):
+    """A saved state with its records decoded."""
+
+    saved: SavedState
+    spec: MasterSpec
+    master: Master
+    daemons: tuple[tuple[DaemonSpec, State], ...]
+    users: tuple[tuple[Any, ...], ...]  # see `linux.passwd`
+    taken: Ns  # CLOCK_MONOTONIC
 
 
 def find_bar(spec: MasterSpec, *, has_cgroups: bool) -> str:
@@ -55,7 +73,9 @@ def find_unfinished(
     master: Master, specs: Mapping[str, DaemonSpec], states: Mapping[str, State]
 ) -> str:
     """Return what has to come to its end first, in words; "": nothing."""
-    if master.phase != RUNNING or master.todo or master.hook is not None or master.loading:
+    # A start or reload that only waits for daemons to become ready may never finish.
+    is_idle = master.todo == (STARTED,) or (master.phase == RUNNING and not master.todo)
+    if not is_idle or master.hook is not None or master.loading:
         return "the master is starting, reloading or running a hook"
     for name, state in states.items():
         if _is_unfinished(specs[name], state):
@@ -67,12 +87,31 @@ def _is_unfinished(spec: DaemonSpec, state: State) -> bool:
     match state:
         case Starting() | Broken() | Stopping():
             return spec.pidfile is not None
-        case Awaiting():
-            return True
         case Looking(held=held):
             return not held  # else another master has its pidfile, perhaps for ever
-        case Up(ready=False):
-            # The line that it is to write comes by a pipe of this program.
-            return spec.ready is not None and spec.ready.kind == "fd"
         case _:
             return False
+
+
+def needs_probe(spec: DaemonSpec, state: State) -> bool:
+    """Return whether a readiness probe was running for a daemon. A oneshot has none."""
+    is_waiting = isinstance(state, Up) and not state.ready
+    return is_waiting and spec.ready is not None and spec.kind != ONESHOT
+
+
+def catch_up(
+    state: Up | Awaiting | Looking, result: DaemonEvent, status: int | None, *, left: bool
+) -> DaemonEvent:
+    """Return the event that brings a smart daemon's state up to date after a re-exec.
+
+    Args:
+        state: the saved state.
+        result: of looking for the daemon again.
+        status: the wait status of the process in `state`, if it is known to have exited.
+        left: whether its kill domain still has processes.
+    """
+    if isinstance(result, Found) or isinstance(state, Looking):
+        return result
+    if isinstance(state, Up) or not state.gone:
+        return Exited(state.run, status, left)
+    return result if left else Emptied(state.run)

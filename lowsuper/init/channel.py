@@ -24,9 +24,9 @@ from lowsuper.master.shutdown import Ending
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from typing import Any
+    from collections.abc import Callable
 
+    from lowsuper.core.handover import SavedInit
     from lowsuper.core.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.master.early import Early
@@ -115,7 +115,7 @@ class Channel:
         """Return why a master may not be silent for so long; "": it may."""
         return find_risk(took, self._watchdog)
 
-    def hand_over(self) -> dict[str, Any]:
+    def hand_over(self) -> SavedInit:
         """Return what `resume` needs in the program that the master becomes."""
         from lowsuper.linux.kept import Kept
 
@@ -128,7 +128,7 @@ class Channel:
         }
 
     @classmethod
-    def resume(cls, known: Mapping[str, Any]) -> Channel:
+    def resume(cls, known: SavedInit) -> Channel:
         """Return the channel of the program before this one."""
         from lowsuper.core.serialize import find_classes, to_value
         from lowsuper.master.resume import MODULES

@@ -13,9 +13,9 @@ from lowsuper.process.plan import DEFAULT_PATH
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-    from typing import Any
+    from collections.abc import Callable, Sequence
 
+    from lowsuper.core.handover import SavedInit
     from lowsuper.core.machine import Machine
     from lowsuper.init.boot import Boot
     from lowsuper.init.channel import Channel
@@ -154,7 +154,7 @@ def go_on() -> int:
 
     channels: list[Channel] = []
 
-    def take(known: Mapping[str, Any]) -> Channel:
+    def take(known: SavedInit) -> Channel:
         channels.append(Channel.resume(known))
         return channels[0]
 

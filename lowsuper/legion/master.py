@@ -31,9 +31,10 @@ from lowsuper.process.plan import change_environment
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
-    from typing import Any, Protocol
+    from typing import Protocol
 
     from lowsuper.core.events import MasterEvent
+    from lowsuper.core.handover import SavedLegions
     from lowsuper.core.legion import Legion
     from lowsuper.core.model import DaemonSpec, MasterSpec
     from lowsuper.core.notes import Note
@@ -166,7 +167,7 @@ class Legions:
             return "the agent of the legions is being replaced"
         return ""
 
-    def hand_over(self) -> dict[str, Any]:
+    def hand_over(self) -> SavedLegions:
         """Return what `resume` needs in the program that this process becomes."""
         standing = Standing(
             tongue=messages.TONGUE,
@@ -184,7 +185,7 @@ class Legions:
         )
         return {"agent": self._agent.hand_over(), "standing": to_plain(standing)}
 
-    def resume(self, spec: MasterSpec, known: Mapping[str, Any]) -> None:
+    def resume(self, spec: MasterSpec, known: SavedLegions) -> None:
         """Go on with the agent of the program before this one, and what it has said.
 
         An agent that speaks in another way is replaced; this node is no lord then.

@@ -24,9 +24,10 @@ from lowsuper.process.user import resolve_identity
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
-    from typing import Any, Protocol
+    from typing import Protocol
 
     from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.handover import SavedAgent
     from lowsuper.core.model import MasterSpec
     from lowsuper.core.notes import Note
     from lowsuper.core.record import Record
@@ -116,7 +117,7 @@ class AgentProcess:
         life = self._life = self._spawn(spec, patience)
         self._children[life.pid] = life.on_exit
 
-    def hand_over(self) -> dict[str, Any] | None:
+    def hand_over(self) -> SavedAgent | None:
         """Return what `resume` needs in the program that this process becomes; None: no agent."""
         from lowsuper.linux.kept import Kept
 
@@ -127,7 +128,7 @@ class AgentProcess:
 
     def resume(
         self,
-        known: Mapping[str, Any],
+        known: SavedAgent,
         take: Callable[[Record], None],
         ended: Callable[[int], None],
         *,

@@ -28,8 +28,8 @@ from lowsuper.linux import native, proc
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
-    from typing import Any
 
+    from lowsuper.core.handover import SavedWatch
     from lowsuper.core.units import Ns
     from lowsuper.linux.loop import Loop
 
@@ -210,15 +210,15 @@ class Watcher:
             callback()
         return [problem for problem in problems if problem]
 
-    def hand_over(self) -> list[list[Any]]:
+    def hand_over(self) -> list[SavedWatch]:
         """Return what the files of `replace` look like, for the program that this becomes."""
         return [
-            [row.kind, row.path, row.look, row.is_due]
+            (row.kind, row.path, row.look, row.is_due)
             for row in self._rows.values()
             if row.kind != PLAIN
         ]
 
-    def resume(self, known: Iterable[tuple[int, str, Sequence[int] | None, bool]]) -> None:
+    def resume(self, known: Iterable[SavedWatch]) -> None:
         """Tell what has changed since the program before this one has looked; after `replace`."""
         before = {(kind, path): (look and tuple(look), due) for kind, path, look, due in known}
         for row in tuple(self._rows.values()):

@@ -81,10 +81,12 @@ class Listener:
         """
         self._dir_fd, self._name, self._made = -1, "", (0, 0)
         self.path = endpoint.host if endpoint.kind == "unix" else ""  # of its file
-        self._key = f"{endpoint.kind} {endpoint.host} {endpoint.port}"
+        self._key = _key_of(endpoint)
         if self._key in _left:
             self._resume(*_left.pop(self._key))
             return
+        if not _may_bind:
+            raise KernelError(option, ENOENT, endpoint.text, "the socket was not inherited")
         family = {"tcp": _socket.AF_INET, "tcp6": _socket.AF_INET6}.get(
             endpoint.kind, _socket.AF_UNIX
         )
@@ -208,11 +210,39 @@ class Listener:
 
 _open: dict[str, Listener] = {}  # those of this process, by address
 _left: dict[str, Left] = {}  # of the program that it was before, until somebody listens there
+_may_bind = True
+
+
+def _key_of(endpoint: Endpoint) -> str:
+    return f"{endpoint.kind} {endpoint.host} {endpoint.port}"
+
+
+def allow_binding(*, allowed: bool) -> None:
+    """Choose whether a `Listener` may bind a new socket, or only take over an inherited one."""
+    global _may_bind  # noqa: PLW0603  # like the tables above, it belongs to the process
+    _may_bind = allowed
+
+
+def is_inherited(endpoint: Endpoint) -> bool:
+    """Return whether an inherited socket is waiting for a `Listener` of this address."""
+    return _key_of(endpoint) in _left
+
+
+def close_unclaimed(keep: Iterable[Endpoint]) -> None:
+    """Close the inherited sockets without a `Listener`, whose clients would wait forever."""
+    for key in _left.keys() - map(_key_of, keep):
+        for fd in _left.pop(key)[:2]:
+            if fd >= 0:
+                os.close(fd)
 
 
 def hand_over() -> dict[str, Left]:
     """Return all that is open, for `resume` in the program that this process becomes."""
-    return {**_left, **{key: listener.hand_over() for key, listener in _open.items()}}
+    unclaimed: dict[str, Left] = {
+        key: (Kept(fd), Kept(dir_fd), device, inode)
+        for key, (fd, dir_fd, device, inode) in _left.items()
+    }
+    return unclaimed | {key: listener.hand_over() for key, listener in _open.items()}
 
 
 def open_ahead(option: str, endpoint: Endpoint, backlog: int) -> None:

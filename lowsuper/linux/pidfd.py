@@ -161,6 +161,18 @@ def exit_status(pidfd: int) -> int | None:
     return None if info is None else info.status
 
 
+def peek_child_status(pid: int) -> int | None:
+    """Return the wait status of a child without reaping it; None if it is no exited child."""
+    try:
+        pidfd = open_pidfd(pid)
+        try:
+            return peek_status(pidfd)
+        finally:
+            os.close(pidfd)
+    except OSError:
+        return None
+
+
 def tells_status(pidfd: int) -> bool:
     """Return whether `exit_status` of a process that has ended may be told later (Linux 6.13)."""
     return exit_info(pidfd) is not None

@@ -7,7 +7,8 @@ from lowsuper.linux.kept import Kept
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
-    from typing import Any
+
+    from lowsuper.core.handover import SavedOutputs, SavedTeeFiles
 
     Word = tuple[int, int, int, int, bytes, int]
     Ends = tuple[int, tuple[int, int], Mapping[int, int], Mapping[int, int]]
@@ -16,7 +17,7 @@ if TYPE_CHECKING:
 
 def pack(
     queue: Iterable[Word], ends: Mapping[str, Ends], memory_fd: int, process: Sequence[int] | None
-) -> dict[str, Any]:
+) -> SavedTeeFiles:
     """Return all of it as plain values and descriptors.
 
     Args:
@@ -27,20 +28,20 @@ def pack(
     """
     return {
         "memory": Kept(memory_fd),
-        "queue": [[*word[:4], word[4].decode(), word[5]] for word in queue],
+        "queue": [(*word[:4], word[4].decode(), word[5]) for word in queue],
         "process": process and [*map(Kept, process)],
         "ends": {
-            name: [
-                place,
-                [*outputs],
-                *([[key, Kept(fd)] for key, fd in fds.items()] for fds in both),
-            ]
-            for name, (place, outputs, *both) in ends.items()
+            name: (place, outputs, _keep(read_fds), _keep(write_fds))
+            for name, (place, outputs, read_fds, write_fds) in ends.items()
         },
     }
 
 
-def unpack(known: Mapping[str, Any]) -> tuple[list[Word], dict[str, Ends]]:
+def _keep(fds: Mapping[int, int]) -> SavedOutputs:
+    return [(output, Kept(fd)) for output, fd in fds.items()]
+
+
+def unpack(known: SavedTeeFiles) -> tuple[list[Word], dict[str, Ends]]:
     """Return the queue and the ends that `pack` was given."""
     queue: list[Word] = [(*word[:4], word[4].encode(), word[5]) for word in known["queue"]]
     ends: dict[str, Ends] = {

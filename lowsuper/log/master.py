@@ -18,9 +18,9 @@ from lowsuper.core.errors import KernelError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from typing import Any
+    from collections.abc import Callable
 
+    from lowsuper.core.handover import SavedLog
     from lowsuper.linux.loop import Loop
 
 
@@ -193,12 +193,12 @@ class Log:
         self.moved: Callable[[], None] | None = None  # called when standard error is another one
         self._sink = Sink(2)
 
-    def hand_over(self) -> dict[str, Any]:
+    def hand_over(self) -> SavedLog:
         """Return what `resume` needs in the program that this process becomes."""
         self.flush()
         return {"path": self.path, "left": self._sink.left.decode("latin-1")}
 
-    def resume(self, known: Mapping[str, Any]) -> None:
+    def resume(self, known: SavedLog) -> None:
         """Go on where standard error leads already, with what its reader has not taken yet."""
         self.path, self._sink.left = known["path"], known["left"].encode("latin-1")
 

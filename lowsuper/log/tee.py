@@ -26,8 +26,8 @@ from lowsuper.process.spawn import pack, wait_readable
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-    from typing import Any
 
+    from lowsuper.core.handover import SavedTee
     from lowsuper.core.model import MasterSpec
     from lowsuper.core.units import Ns
     from lowsuper.linux.loop import Loop
@@ -133,7 +133,7 @@ class Tee:
         spawner: Spawner,
         say: Callable[[str], None],
         null_fd: int,
-        known: Mapping[str, Any] | None = None,
+        known: SavedTee | None = None,
     ) -> None:
         """Start nothing yet.
 
@@ -172,16 +172,16 @@ class Tee:
 
     # Another program takes the place of this one: see `master.reexec`.
 
-    def hand_over(self) -> dict[str, Any]:
+    def hand_over(self) -> SavedTee:
         """Return what another object like this one needs to go on."""
         from lowsuper.log.handover import pack
 
         process = None if self._channel is None else (self._pidfd, self._channel.fileno())
-        places = {"free": self._free, "leaving": [*self._leaving]}
         ends = {name: (each.place, each.outputs, *each.fds) for name, each in self._ends.items()}
-        return places | pack(self._queue, ends, self._memory, process)
+        files = pack(self._queue, ends, self._memory, process)
+        return {**files, "free": self._free, "leaving": [*self._leaving]}
 
-    def _resume(self, known: Mapping[str, Any]) -> None:
+    def _resume(self, known: SavedTee) -> None:
         from lowsuper.log.handover import unpack
 
         self._memory, self._free = known["memory"], known["free"]

@@ -21,8 +21,8 @@ from lowsuper.process.user import resolve_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
-    from typing import Any, Protocol
+    from collections.abc import Callable, Iterable
+    from typing import Protocol
 
     from lowsuper.control import server
     from lowsuper.control.fifo import MasterFifo
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from lowsuper.control.server import Server
     from lowsuper.core.changes import Changes
     from lowsuper.core.events import DaemonEvent, MasterEvent
+    from lowsuper.core.handover import SavedAccess
     from lowsuper.core.model import MasterSpec
     from lowsuper.jail.setns import Share
     from lowsuper.linux.inotify import Watcher
@@ -74,6 +75,7 @@ class Access:
     _rights: Rights | None = None
     _entrance: Entrance | None = None
     _parent: Parent | None = None
+    _control_path: str | None = None  # a reload does not move the socket
     _is_open = _removes_fifo = False
 
     def __init__(
@@ -166,22 +168,27 @@ class Access:
 
     # Another program takes the place of this one: see `master.reexec`.
 
-    def hand_over(self, *, at_once: bool) -> dict[str, Any] | None:
+    def hand_over(self, *, at_once: bool) -> SavedAccess | None:
         """Return what `resume` needs in the program that this process becomes; None: try again."""
         clients = [] if self._server is None else self._server.hand_over(at_once=at_once)
         if clients is None:
             return None
-        return {
+        saved: SavedAccess = {
             "pidfiles": [*self._pidfiles],
-            "fifo": self._fifo and self._fifo.hand_over(),
+            "fifo": None if self._fifo is None else self._fifo.hand_over(),
             "clients": clients,
         }
+        if self._entrance is not None:
+            saved["control_socket"] = self._control_path
+        return saved
 
-    def resume(self, known: Mapping[str, Any]) -> None:
-        """Go on with the pidfiles and the FIFO; `begin` follows."""
+    def resume(self, known: SavedAccess) -> None:
+        """Take over the pidfiles, the FIFO and the control socket; `use` follows."""
         self._pidfiles = {*known["pidfiles"]}
         if known["fifo"] is not None:
             self._make_fifo().resume(*known["fifo"])
+        if "control_socket" in known:
+            self._listen(self._master.spec.replace(control_socket=known["control_socket"]))
 
     def write_pidfiles(self, paths: Iterable[str | None]) -> None:
         """Write our pid into those that are paths."""
@@ -195,12 +202,15 @@ class Access:
 
     def open_control_socket(self) -> None:
         """Let clients in, once; the first daemons do not wait for that."""
-        if self._claim is None or self._is_open:
+        if not self._is_open:
+            self._listen(self._master.spec)
+
+    def _listen(self, spec: MasterSpec) -> None:
+        if self._claim is None:
             return
-        self._is_open = True
+        self._is_open, self._control_path = True, spec.control_socket
         from lowsuper.control.socket import open_control_socket
 
-        spec = self._master.spec
         self._entrance = open_control_socket(
             spec,
             self._claim,
@@ -287,6 +297,7 @@ def watch_files(
     spec: MasterSpec,
     post: Callable[[MasterEvent], None],
     post_daemon: Callable[[str, DaemonEvent], None],
+    locate: Callable[[str], str] = os.path.abspath,
 ) -> list[str]:
     """Watch exactly the files of a configuration; return what cannot be watched, in words.
 
@@ -295,6 +306,7 @@ def watch_files(
         spec: the configuration.
         post: gets what a file asks of the master.
         post_daemon: gets the name of a daemon, and what a file asks of it.
+        locate: makes a path absolute.
     """
 
     def tell_daemon(name: str, event: DaemonEvent) -> Callable[[], None]:
@@ -311,9 +323,9 @@ def watch_files(
         *((path, FifoByte("L")) for path in spec.touch_logrotate),
         *((path, FifoByte("l")) for path in spec.touch_logreopen),
     ]
-    watched = [(path, tell_master(event)) for path, event in touched]
+    watched = [(locate(path), tell_master(event)) for path, event in touched]
     pidfiles = [
-        (os.path.abspath(daemon.pidfile), tell_daemon(daemon.name, PidfileTouched()))
+        (locate(daemon.pidfile), tell_daemon(daemon.name, PidfileTouched()))
         for daemon in spec.daemons
         if daemon.pidfile is not None
     ]

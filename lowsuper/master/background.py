@@ -11,6 +11,23 @@ if TYPE_CHECKING:
 FAILED = 125
 
 
+class Announcement:
+    """When called, lets the process exit that waits in the foreground."""
+
+    def __init__(self, fd: int) -> None:
+        """Take the write end of the pipe that it reads; -1 if no process waits."""
+        self.fd = fd
+
+    def __call__(self) -> None:
+        """Report success, once."""
+        fd, self.fd = self.fd, -1
+        if fd >= 0:
+            try:
+                os.write(fd, b"\0")
+            finally:
+                os.close(fd)
+
+
 def go_to_background(log_path: str) -> Callable[[], None]:
     """Fork twice into a session of its own; returns only in the new process.
 
@@ -37,9 +54,4 @@ def go_to_background(log_path: str) -> Callable[[], None]:
     null_fd = os.open("/dev/null", os.O_RDONLY)
     os.dup2(null_fd, 0)
     os.close(null_fd)
-
-    def ready() -> None:
-        os.write(write_fd, b"\0")
-        os.close(write_fd)
-
-    return ready
+    return Announcement(write_fd)

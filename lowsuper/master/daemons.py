@@ -11,21 +11,20 @@ import os
 from errno import EAGAIN, EIO, EMFILE, ENFILE, ENOBUFS, ENOMEM
 from time import monotonic_ns
 
-from lowsuper.core.daemon import Looking, Up
+from lowsuper.core.daemon import Awaiting, Looking, Starting, Up
 from lowsuper.core.errors import KernelError
 from lowsuper.core.events import (
     Emptied,
     Exited,
     Halt,
     Reaped,
-    Rechecked,
     SpawnFailed,
     Timer,
     Unseen,
 )
 from lowsuper.core.model import has_smart, is_attended
 from lowsuper.core.notes import DaemonReaped
-from lowsuper.linux.pidfd import send_signal
+from lowsuper.linux.pidfd import peek_child_status, send_signal
 from lowsuper.master import prepare
 from lowsuper.process.launch import Launcher, Reserve
 from lowsuper.process.life import Life
@@ -34,15 +33,17 @@ from lowsuper.process.spawn import Child, pack
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator, Mapping
-    from typing import Any, Protocol
+    from collections.abc import Callable, Iterator, Mapping
+    from typing import Protocol
 
     from lowsuper.cgroup.leaf import Leaf
     from lowsuper.control.instance import Claim
     from lowsuper.core.daemon import State
     from lowsuper.core.events import Absent, DaemonEvent, Found, HeldBy, NotNamed
+    from lowsuper.core.handover import SavedRuns
     from lowsuper.core.model import DaemonSpec, MasterSpec
     from lowsuper.core.notes import Note
+    from lowsuper.core.reexec import Snapshot
     from lowsuper.core.units import Ns, RunId
     from lowsuper.linux.inotify import Watcher
     from lowsuper.linux.listener import Listener
@@ -143,6 +144,7 @@ class Runs:
             find_place=lambda: "" if claim is None else claim.directory,
         )
         self._lives: dict[str, Life | SmartLife] = {}
+        self._checks: dict[str, Ns] = {}  # when the next health check of each daemon is due
         self._over: list[Life | SmartLife] = []
 
     def use(self, spec: MasterSpec, identities: Mapping[str, Identity]) -> None:
@@ -171,14 +173,14 @@ class Runs:
 
     # Another program takes the place of this one: see `master.reexec`.
 
-    def hand_over(self) -> dict[str, Any]:
-        """Return what `resume` needs of those that would end with us."""
+    def hand_over(self) -> SavedRuns:
+        """Return the state for the `resume` methods of the next program."""
         while self._over:
             self.end_turn()
-        if self._spares is not None:
-            self._spares.close()
         return {
             "told": None if self._attending is None else self._attending.hand_over(),
+            "smart": None if self._smart is None else self._smart.hand_over(),
+            "checks": self._checks,
             "lives": {
                 name: life.hand_over()
                 for name, life in self._lives.items()
@@ -186,54 +188,62 @@ class Runs:
             },
         }
 
-    def resume(
-        self, daemons: Iterable[tuple[DaemonSpec, State, Ns]], known: Mapping[str, Any]
-    ) -> None:
-        """Go on with the daemons of the program before this one.
+    def close_spares(self) -> None:
+        """Terminate the spare processes, which the next program does not take over."""
+        if self._spares is not None:
+            self._spares.close()
 
-        Args:
-            daemons: as they were last started with, the states of their machines, and when these
-                want to hear of the time; 0: not.
-            known: what `hand_over` returned.
-        """
-        if known["told"] is not None:
-            self._attendance.resume(known["told"])
-        for spec, state, at in daemons:
-            self._resume(spec, state, known["lives"].get(spec.name))
-            self.moved(spec.name, state)
-            if at:
-                self.set_timer(spec.name, getattr(state, "run", 0), at)
+    def resume_readiness(self, saved: SavedRuns) -> None:
+        """Take over the notification sockets and readiness pipes."""
+        if saved["told"] is not None:
+            self._attendance.resume(saved["told"])
 
-    def _resume(self, spec: DaemonSpec, state: State, known: Mapping[str, Any] | None) -> None:
-        """Go on with one; `known` is None if nothing of it runs, or if it is a smart one."""
-        run = getattr(state, "run", 0)
+    def resume_pidfiles(self, snapshot: Snapshot, locate: Callable[[str], str]) -> None:
+        """Take over the pidfiles of smart daemons. `locate` makes a path absolute."""
+        saved = snapshot.saved["runs"]["smart"]
+        if saved is not None:
+            self._governor.resume({spec.name: spec for spec, _ in snapshot.daemons}, saved)
+            return
+        for spec, state in snapshot.daemons:  # the state is older than version 3
+            if spec.pidfile is not None:
+                self._governor.open(snapshot.spec)
+                if isinstance(state, Up):
+                    self._governor.recall(spec, locate(spec.pidfile), state.pid, snapshot.taken)
+
+    def resume(self, spec: DaemonSpec, state: State, saved: SavedRuns) -> None:
+        """Take over the descriptors and timers of a daemon; `reactivate` follows."""
+        run, known = state.run, saved["lives"].get(spec.name)
         if known is not None:
             plan = SpawnPlan(name=spec.name, role=EXEC, programs=(), argv=(), envp=(), fds=())
-            pid, pidfd, error_fd, channel_fd = known["child"]
-            if error_fd >= 0:  # it is being started: what fails of that is described by its plan
-                plan = self._preparer.prepare(spec).plan
             leaf = None
             if known["leaf"] is not None:
                 path, directory_fd, limited = known["leaf"]
                 leaf = self._domains.open_leaf(path, directory_fd, limited=limited)
-            life = self._begin_plain(
-                run, plan, Child(pid, pidfd, error_fd, channel_fd), leaf, known["rung"]
-            )
+            life = self._begin_plain(run, plan, Child(*known["child"]), leaf, known["rung"])
             life.resume(known)
             self._attend(spec, run, life)
             self._expect_next(spec, run)
-        elif isinstance(state, Up | Looking):
-            # As one finds it whose master was killed, which loses nothing either.
-            found = self.look(spec, run)
-            self._owner.post_daemon(spec.name, found)
-            if isinstance(state, Up) and spec.name not in self._lives:
-                self._owner.post_daemon(spec.name, Exited(run, None, left=False))
-        if spec.listen and spec.pidfile is not None:
+        if spec.listen:
             self._preparer.resume_sockets(spec)
-        if isinstance(state, Up) and not state.ready:
-            self.await_ready(spec, run)
-        elif isinstance(state, Up) and spec.health is not None:
-            self._owner.post_daemon(spec.name, Rechecked())
+        if isinstance(state, Up) and state.ready and spec.health is not None:
+            self.check(spec, run, saved["checks"].get(spec.name) or self._loop.now())
+        self.moved(spec.name, state)
+
+    def reactivate(self, spec: DaemonSpec, state: State) -> None:
+        """Find a smart daemon's processes again, and restart a readiness probe."""
+        from lowsuper.core import reexec
+
+        if spec.pidfile is not None and isinstance(state, Up | Awaiting | Looking):
+            result = self.look(spec, state.run)
+            status = None if isinstance(state, Looking) else peek_child_status(state.pid)
+            event = reexec.catch_up(state, result, status, left=spec.name in self._lives)
+            self._owner.post_daemon(spec.name, event)
+            self.moved(spec.name, state)
+        life = self._lives.get(spec.name)
+        if isinstance(state, Starting) and isinstance(life, Life):
+            life.use_plan(self._preparer.prepare(spec).plan)
+        if reexec.needs_probe(spec, state):
+            self.await_ready(spec, state.run)
 
     def end_turn(self) -> None:
         """Close what is over; nobody waits for that, so of many the rest has to."""
@@ -507,6 +517,7 @@ class Runs:
 
     def check(self, spec: DaemonSpec, run: RunId, at: Ns) -> None:
         """See at a time whether a daemon is well; Checked follows, unless it moves."""
+        self._checks[spec.name] = at
         self._attendance.check(spec, run, at, lambda: self._find_launch(spec, run))
 
     def _find_launch(self, spec: DaemonSpec, run: RunId) -> tuple[int, Launch]:

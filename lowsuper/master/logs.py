@@ -8,8 +8,8 @@ from lowsuper.log.tee import Tee, find_kept
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
-    from typing import Any
 
+    from lowsuper.core.handover import SavedTee
     from lowsuper.core.model import DaemonSpec, MasterSpec
     from lowsuper.linux.loop import Loop
     from lowsuper.log.master import Log
@@ -29,7 +29,6 @@ class Logs:
         uid_of: Callable[[DaemonSpec], int],
         *,
         is_jailed: bool = False,
-        tee: Mapping[str, Any] | None = None,
     ) -> None:
         """Begin without a log process.
 
@@ -38,12 +37,14 @@ class Logs:
             log: its own.
             uid_of: returns the user that a daemon runs as.
             is_jailed: nothing but daemons is to run beside the master.
-            tee: what the program before this one has handed over of its own.
         """
         self._is_jailed = is_jailed
         self._runtime, self._log, self._uid_of = runtime, log, uid_of
         self.logger: Logger | None = None  # what writes the logs that somebody has to
         self.tee: Tee | None = None  # what passes on and keeps the output of daemons without a log
+
+    def resume(self, tee: SavedTee | None) -> None:
+        """Take over the tee process of the previous program."""
         if tee is not None:
             self._make_tee(tee)
 
@@ -73,7 +74,7 @@ class Logs:
         if self.tee is not None:
             self.tee.use(kept, has_names=spec.log_prefix)
 
-    def _make_tee(self, known: Mapping[str, Any] | None = None) -> None:
+    def _make_tee(self, known: SavedTee | None = None) -> None:
         runtime = self._runtime
         self.tee = Tee(runtime.loop, runtime.spawner, self._log.put, runtime.null_fd, known)
         self._log.moved = self.tee.renew_outputs

@@ -10,7 +10,6 @@ from __future__ import annotations
 import os
 from time import monotonic_ns
 
-import lowsuper
 from lowsuper.core.errors import LowsuperError
 from lowsuper.core.events import (
     DropPrivileges,
@@ -20,7 +19,6 @@ from lowsuper.core.events import (
     Signalled,
 )
 from lowsuper.core.hook import ChangeDirectory, SetVariable
-from lowsuper.core.supervisor import MASTER
 from lowsuper.linux import native
 from lowsuper.linux.loop import READ, Loop, format_traceback
 from lowsuper.master.access import Access, watch_files
@@ -31,13 +29,11 @@ from lowsuper.master.report import Report
 from lowsuper.master.runtime import Runtime, come_before_daemons, raise_file_limit, set_title
 from lowsuper.master.subsystems import Subsystems
 from lowsuper.process.killdomain import Domains
-from lowsuper.process.plan import Limit
 from lowsuper.process.user import become, resolve, resolve_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
-    from typing import Any
 
     from lowsuper.control.answers import MasterAnswers
     from lowsuper.control.instance import Claim
@@ -55,7 +51,7 @@ if TYPE_CHECKING:
     from lowsuper.master.early import Early
     from lowsuper.master.reexec import Partner, Reexec
     from lowsuper.process.life import Life
-    from lowsuper.process.plan import Environment
+    from lowsuper.process.plan import Environment, Limit
     from lowsuper.process.spawn import Spawner
 
 TURN = 5_000_000  # nanoseconds after which what is left has to wait until others were heard
@@ -73,7 +69,7 @@ class RefusalError(BaseException):
 
 
 class MasterProcess:
-    """Performs actions. Bind a supervisor with `run`."""
+    """Performs actions. Call `bind` before `run`."""
 
     # Until there is a need for them:
     _answers: MasterAnswers | None = None
@@ -90,10 +86,9 @@ class MasterProcess:
         spawner: Spawner | None = None,
         null_fd: int = -1,
         claim: Claim | None = None,
-        early: Early | None = None,
-        known: Mapping[str, Any] | None = None,
+        limits: tuple[Limit, ...] | None = None,
     ) -> None:
-        """Prepare everything that the first start needs.
+        """Create the parts; `begin` or `master.restore` configures them.
 
         Args:
             spec: the configuration to begin with.
@@ -104,42 +99,41 @@ class MasterProcess:
             spawner: where the helper program is out of reach by now; else one is made.
             null_fd: /dev/null, which a jail may not have; -1: to be opened here.
             claim: what makes it the only master of its kind; None: others take care of that.
-            early: daemons that run already; None: there are none.
-            known: what `hand_over` returned in the program before this one; None: there was none.
+            limits: the original resource limits, if an earlier program has raised them.
 
         Raises:
-            LowsuperError: this machine lacks something, or another master is in the way.
+            LowsuperError: this machine lacks something.
         """
         self._gate = gate = None if isinstance(files, Files) else files
-        self._announce, self._log, self._claim = announce, log, claim
+        self.on_started, self.log, self.claim = announce, log, claim
         self._supervisor: Supervisor
         self.observer: Callable[[], None] | None = None  # called when all was done in a turn
         self._turn_end: int | None = None  # None: the turn has done nothing yet
         self._exit_code: int | None = None
-        self._dropped = known is not None and known["dropped"]
-        self._known, self._files = known, files
-        self._rescues: list[Ns] = [] if known is None else known["rescues"]
+        self.dropped = False  # whether the master has switched to its configured user
+        self.files = files
+        self.rescues: list[Ns] = []  # when it re-executed itself after an internal error
         native.set_child_subreaper()
         come_before_daemons()
-        limits = raise_file_limit() if known is None else [Limit(*each) for each in known["limits"]]
-        self._runtime = runtime = Runtime(
+        limits = raise_file_limit() if limits is None else limits
+        self.runtime = runtime = Runtime(
             log,
             self,
             lambda signal: self._supervisor.post(Signalled(signal)),
             spawner=spawner,
             null_fd=null_fd,
-            limits=tuple(limits),
+            limits=limits,
         )
-        self._report = Report(log)
-        self.say, self.say_stats = self._report.say, self._report.say_states
-        self._domains = Domains(runtime.loop, runtime.spawner, runtime.children, log.put)
-        self._access = Access(runtime, log, self, claim, spec)
+        self.report = Report(log)
+        self.say, self.say_stats = self.report.say, self.report.say_states
+        self.domains = Domains(runtime.loop, runtime.spawner, runtime.children, log.put)
+        self.access = Access(runtime, log, self, claim, spec)
         self.runs = Runs(
             self,
             runtime.loop,
             runtime.spawner,
             runtime.children,
-            self._domains,
+            self.domains,
             watcher=runtime.watcher,
             surroundings=runtime.surroundings,
             claim=claim,
@@ -149,39 +143,46 @@ class MasterProcess:
         self._reloading = Reloading(
             runtime.loop,
             log,
-            self._access,
+            self.access,
             files,
             accept=self._accept,
             take=lambda spec, applies: self._supervisor.take(spec, applies=applies),
         )
         self.preview, self.cancel_load = self._reloading.preview, self._reloading.cancel
-        self._subsystems = Subsystems(self, runtime, claim)
-        tee = None if known is None else known["tee"]
-        self.logs = Logs(runtime, log, self.runs.uid_of, is_jailed=gate is not None, tee=tee)
+        self.subsystems = Subsystems(self, runtime, claim)
+        self.logs = Logs(runtime, log, self.runs.uid_of, is_jailed=gate is not None)
         self.tail, self.follow = self.logs.tail, self.logs.follow
+
+    def begin(self, spec: MasterSpec, early: Early | None) -> None:
+        """Prepare the first start. `early` has the daemons that lowsuper-init has started.
+
+        Raises:
+            LowsuperError: the host lacks something, or another master runs this configuration.
+        """
+        runtime, log, gate = self.runtime, self.log, self._gate
         if early is not None:
-            early.join(self._domains, self.logs, runtime.children, log.put)
+            early.join(self.domains, self.logs, runtime.children, log.put)
             self.runs.early = early
         self._adopt(spec)
-        if known is None:
-            self._domains.begin(spec, None if early is None else early.tree)
-        else:
-            runtime.surroundings.resume(known["surroundings"])
-            self._domains.resume(spec, known["domains"])
-            self._access.resume(known["access"])
+        self.domains.begin(spec, None if early is None else early.tree)
         try:
-            if self._dropped or resolve_master(spec) is None:
+            if self.dropped or resolve_master(spec) is None:
                 self.runs.open_records(spec)
                 self.logs.use(spec, self._identities)
-            self._access.begin(spec)
-            self._subsystems.serve_stats(spec)
+            self.access.begin(spec)
+            self.subsystems.serve_stats(spec)
         except Exception:
-            runtime.attempt(self._domains.close)
-            self._access.withdraw()
+            runtime.attempt(self.domains.close)
+            self.access.withdraw()
             raise
         if gate is not None:
-            gate.server = self._access.serve
+            gate.server = self.access.serve
             runtime.loop.watch(gate.fd, READ, gate.take, orders=True)
+
+    def bind(self, supervisor: Supervisor) -> None:
+        """Set the supervisor whose actions this object performs."""
+        self._supervisor = supervisor
+        self.subsystems.bind(supervisor)
 
     # What others ask of it.
 
@@ -193,29 +194,29 @@ class MasterProcess:
     @property
     def loop(self) -> Loop:
         """What calls back."""
-        return self._runtime.loop
+        return self.runtime.loop
 
     @property
     def chronicles(self) -> dict[str, Chronicle]:
         """What has become of each daemon."""
-        return self._report.chronicles
+        return self.report.chronicles
 
     @property
     def instance_name(self) -> str:
         """The name by which others find this master."""
-        return self._supervisor.spec.name if self._claim is None else self._claim.name
+        return self._supervisor.spec.name if self.claim is None else self.claim.name
 
     def make_answers(self) -> MasterAnswers:
         """Return what clients are answered."""
         from lowsuper.control.answers import MasterAnswers
 
-        owner = self._gate or self._claim
+        owner = self._gate or self.claim
         assert owner is not None, "somebody has let the client in"
         outside = 0 if self._gate is None else self._gate.pid
         self._answers = MasterAnswers(
             self.loop, self._supervisor, self, name=owner.name, outside=outside
         )
-        self._report.listener = self._answers.noted
+        self.report.listener = self._answers.noted
         return self._answers
 
     # Another program takes the place of this one: see `master.reexec`.
@@ -232,123 +233,47 @@ class MasterProcess:
         self._make_reexec().begin(tell)
 
     def _make_reexec(self) -> Reexec:
-        if self._reexec is not None:
-            return self._reexec
-        files, why = self._files, ""
-        if not isinstance(files, Files):
-            why = "it is in a jail, where the new program is out of reach"
-        elif files.has_teller and self.partner is None:
-            why = "another process has started it, and speaks to the program that it is"
-        else:
-            from lowsuper.core.reexec import find_bar
+        if self._reexec is None:
+            if self._gate is not None:  # the module cannot be imported there
+                raise LowsuperError("cannot re-execute a master in a jail")
+            from lowsuper.master.reexec import Reexec
 
-            why = find_bar(self.spec, has_cgroups=bool(self._domains.instance))
-        if why or not isinstance(files, Files):
-            raise LowsuperError(f"this master cannot become another program: {why}")
-        from lowsuper.master.reexec import Reexec
-
-        self._reexec = Reexec(self, self._supervisor, files, self._runtime.children)
+            self._reexec = Reexec(self, self._supervisor)
         return self._reexec
 
     def _survive(self) -> None:
         """Go on as another program, since the loop of this one has failed; or return."""
         self._supervisor.settle()
         try:
-            self._make_reexec().become_at_once(self._rescues)
+            self._make_reexec().become_at_once(self.rescues)
         except (LowsuperError, OSError) as error:
             self.say_line(f"it cannot go on as a new program: {error}")
 
-    def find_unfinished(self) -> str:
-        """Return what, besides the daemons, has to come to its end first; "": nothing."""
-        legions, partner = self._subsystems.legions, self.partner
-        return (legions.find_unfinished() if legions is not None else "") or (
-            partner.find_unfinished() if partner is not None else ""
-        )
-
-    def find_risk(self, took: Ns) -> str:
-        """Return why another program that takes so long to begin is none for us; "": it is."""
-        return "" if self.partner is None else self.partner.find_risk(took)
-
-    def hand_over(self, *, at_once: bool = False) -> dict[str, Any] | None:
-        """Return what the program that takes our place needs; None: a client is being answered.
-
-        Args:
-            at_once: such a client is let go.
-        """
-        from lowsuper.linux import listener
-
-        runtime, tee = self._runtime, self.logs.tee
-        access = self._access.hand_over(at_once=at_once)
-        if access is None:
-            return None
-        return {
-            "limits": [[each.resource, each.soft, each.hard] for each in runtime.limits],
-            "dropped": self._dropped,
-            "log": self._log.hand_over(),
-            "claim": self._claim and self._claim.hand_over(),
-            "listeners": listener.hand_over(),
-            "access": access,
-            "surroundings": runtime.surroundings.hand_over(),
-            "files": runtime.watcher.hand_over(),
-            "domains": self._domains.hand_over(),
-            "tee": tee and tee.hand_over(),
-            "runs": self.runs.hand_over(),
-            "chronicles": self._report.hand_over(),
-            **self._subsystems.hand_over(),
-            "partner": self.partner and self.partner.hand_over(),
-        }
-
-    def _resume(self, known: Mapping[str, Any]) -> None:
-        """Go on with what the program before this one had begun."""
-        from lowsuper.master.release import settle
-
-        supervisor = self._supervisor
-        self._report.resume(known["chronicles"])
-        specs, times = supervisor.specs, known["timers"]
-        there = [(specs[name], state, times[name]) for name, state in supervisor.states.items()]
-        self.runs.resume(there, known["runs"])
-        if self._subsystems.legions is not None:
-            self._subsystems.legions.hold()
-        if times[MASTER]:
-            self.runs.set_timer(MASTER, 0, times[MASTER])
-        settle()
-        self._access.open_control_socket()
-        self._access.serve().resume(known["access"]["clients"])
-        self._runtime.watcher.resume(known["files"])
-        self._runtime.reap()
-        was, now = known["release"], lowsuper.__version__
-        change = now if was == now else f"{now}, no longer {was}"
-        self.say_line(f"reexec: this is lowsuper {change}; its daemons run on")
-
     # Turns.
 
-    def run(self, supervisor: Supervisor) -> int:
+    def run(self) -> int:
         """Run until the master has finished; return the exit code.
 
         Raises:
             LowsuperError: it cannot become the user that it has to be. All is closed.
         """
-        self._supervisor, self._runtime.survive = supervisor, self._survive
+        supervisor, self.runtime.survive = self._supervisor, self._survive
         try:
-            self._subsystems.begin(supervisor, self._known)
-            if self._known is not None:
-                self._resume(self._known)
-                self._known = None
             self._settle()
-            self._runtime.attempt(self._access.open_control_socket)
+            self.runtime.attempt(self.access.open_control_socket)
             self._end_turn()
             while self._exit_code is None or not supervisor.is_settled:
                 self._run_turn()
         except RefusalError as refusal:
             self._close(EXIT_FAILED)
             raise refusal.why from None
-        code = self._exit_code or (EXIT_FAILED if self._runtime.failures else 0)
+        code = self._exit_code or (EXIT_FAILED if self.runtime.failures else 0)
         self._close(code)
         return code
 
     def _run_turn(self) -> None:
         self._turn_end = None
-        self._runtime.run_turn(self._settle, sleeps=self._supervisor.is_settled)
+        self.runtime.run_turn(self._settle, sleeps=self._supervisor.is_settled)
         self._settle()  # of what was left, if nothing else has happened
         self._end_turn()
 
@@ -360,37 +285,37 @@ class MasterProcess:
         if self._turn_end is None:
             self._turn_end = monotonic_ns() + TURN
         # What the agent is told of a legion's daemons includes those that are to be started.
-        end = self._turn_end if self._subsystems.legions is None else None
-        self._runtime.attempt(lambda: self._supervisor.settle(end))
+        end = self._turn_end if self.subsystems.legions is None else None
+        self.runtime.attempt(lambda: self._supervisor.settle(end))
 
     def _end_turn(self) -> None:
         """Do what nobody waits for: close what is over, write the lines."""
-        attempt = self._runtime.attempt
+        attempt = self.runtime.attempt
         if self._supervisor.is_settled:  # else what is known of it may still be wanted
             if self.observer is not None:
                 attempt(self.observer)
             attempt(self.runs.end_turn)
         phase = self._supervisor.master.phase
         if not self._supervisor.master.loading:  # which was told
-            attempt(lambda: self._access.tell(PHASES.get(phase, phase)))
-        self._subsystems.end_turn()
+            attempt(lambda: self.access.tell(PHASES.get(phase, phase)))
+        self.subsystems.end_turn()
         attempt(self.logs.end_turn)
 
     def _close(self, code: int) -> None:
-        attempt = self._runtime.attempt
-        self._subsystems.close(self._run_turn)
+        attempt = self.runtime.attempt
+        self.subsystems.close(self._run_turn)
         if self._reexec is not None:
             attempt(self._reexec.close)
         attempt(self.runs.close)
-        self._access.withdraw()
-        self._subsystems.close_stats()
+        self.access.withdraw()
+        self.subsystems.close_stats()
         attempt(self.logs.end_tee)  # it is in our cgroup, too
-        attempt(self._domains.close)
+        attempt(self.domains.close)
         if self._gate is not None:
             self._gate.server = None
-        self._access.close(code)
+        self.access.close(code)
         attempt(self.logs.close)
-        self._runtime.close()
+        self.runtime.close()
 
     def now(self) -> Ns:
         """Return CLOCK_MONOTONIC in nanoseconds."""
@@ -398,11 +323,11 @@ class MasterProcess:
 
     def hold_lines(self, *, is_held: bool) -> None:
         """Tell the operator nothing for now, or what was kept back: see `Log.hold`."""
-        self._log.hold(is_held=is_held)
+        self.log.hold(is_held=is_held)
 
     def say_line(self, line: str) -> None:
         """Tell the operator something that no machine has decided."""
-        self._log.put(line)
+        self.log.put(line)
 
     def failed(
         self, name: str | None, action: DaemonAction | MasterAction, error: Exception
@@ -436,7 +361,7 @@ class MasterProcess:
         if self._answers is not None:
             self._answers.moved(name, state)
         self.runs.moved(name, state)
-        self._subsystems.moved(name, state)
+        self.subsystems.moved(name, state)
 
     def post_master(self, event: MasterEvent) -> None:
         """Queue an event for the master machine."""
@@ -445,11 +370,11 @@ class MasterProcess:
     def rename(self, name: str, new: str) -> None:
         """Let what runs of a daemon have another name from now on."""
         self.runs.rename(name, new)
-        self._report.part(name, new)
+        self.report.part(name, new)
 
     def forgot(self, name: str) -> None:
         """Take note that there is no such daemon any more."""
-        self._report.forget(name)
+        self.report.forget(name)
         if self._answers is not None:
             self._answers.forgot(name)
 
@@ -457,12 +382,12 @@ class MasterProcess:
 
     def next_run(self, name: str) -> Ns | None:
         """Return when a daemon runs next, CLOCK_REALTIME; None: at no certain time."""
-        return self._subsystems.next_run(name)
+        return self.subsystems.next_run(name)
 
     @property
     def legions(self) -> Mapping[str, View]:
         """What is known of each legion."""
-        legions = self._subsystems.legions
+        legions = self.subsystems.legions
         return {} if legions is None else legions.views
 
     def legion_of(self, name: str) -> str | None:
@@ -471,19 +396,19 @@ class MasterProcess:
 
     def until_of(self, legion: str) -> Ns:
         """Return until when this node is a legion's lord, CLOCK_BOOTTIME; 0: nothing limits it."""
-        legions = self._subsystems.legions
+        legions = self.subsystems.legions
         return 0 if legions is None else legions.until_of(legion)
 
     def adapt(self, spec: DaemonSpec, environment: Environment) -> Environment:
         """Return the environment of a legion's daemon."""
-        legions = self._subsystems.legions
+        legions = self.subsystems.legions
         return environment if legions is None else legions.adapt(spec, environment)
 
     # Hooks.
 
     def run_hook(self, hook: Hook) -> None:
         """Run a hook; HookEnded follows."""
-        runtime, deed = self._runtime, hook.deed
+        runtime, deed = self.runtime, hook.deed
         if isinstance(deed, ChangeDirectory | SetVariable):
             self.hook_ended(runtime.surroundings.change(deed))
             self.runs.forget_plans()
@@ -493,7 +418,7 @@ class MasterProcess:
 
     def kill_hook(self) -> None:
         """SIGKILL the running hook; HookEnded follows whatever it does."""
-        self._runtime.hooks.kill()
+        self.runtime.hooks.kill()
 
     def hook_ended(self, event: HookEnded) -> None:
         """Take the end of a hook."""
@@ -512,7 +437,7 @@ class MasterProcess:
 
     def _accept(self, spec: MasterSpec) -> None:
         """Have what a new configuration needs before it is in force."""
-        self._domains.renew(spec)
+        self.domains.renew(spec)
         self.runs.open_records(spec)
 
     @property
@@ -530,34 +455,46 @@ class MasterProcess:
         Returns:
             Slices of that work, none of which takes long.
         """
-        attempt = self._runtime.attempt  # what cannot be had leaves the rest as it shall be
+        attempt = self.runtime.attempt  # what cannot be had leaves the rest as it shall be
         if self._answers is not None:
             self._answers.loaded(spec, differs, self._reloading.said)
             yield
         attempt(lambda: self._adopt(spec))
         yield
-        if self._dropped or resolve_master(spec) is None:
-            attempt(lambda: self.logs.use(spec, self._identities))
+        attempt(lambda: self.use_logs(spec))
         yield
-        attempt(lambda: self._access.use(spec))
-        self._subsystems.use(spec)
+        attempt(lambda: self.access.use(spec))
+        self.subsystems.use(spec)
 
     def _adopt(self, spec: MasterSpec) -> None:
+        self.runtime.surroundings.adopt(spec)
+        self.configure(spec)
+        self.watch_files(spec)
+
+    def configure(self, spec: MasterSpec) -> None:
+        """Apply the users, listening sockets and process title of a configuration."""
         self._identities = resolve(spec)
-        self._runtime.surroundings.adopt(spec)
-        self._subsystems.watch_calls(spec)
+        self.subsystems.watch_calls(spec)
         self.runs.use(spec, self._identities)
         if spec.procname_master or spec.auto_procname:
             set_title(spec)
+
+    def use_logs(self, spec: MasterSpec) -> None:
+        """Apply the log settings, unless they have to wait for the privilege drop."""
+        if self.dropped or resolve_master(spec) is None:
+            self.logs.use(spec, self._identities)
+
+    def watch_files(self, spec: MasterSpec, locate: Callable[[str], str] = os.path.abspath) -> None:
+        """Watch the files of a configuration. `locate` makes a path absolute."""
         post, post_daemon = self.post_master, self.post_daemon
-        for problem in watch_files(self._runtime.watcher, spec, post, post_daemon):
+        for problem in watch_files(self.runtime.watcher, spec, post, post_daemon, locate):
             self.say_line(problem)
 
     # The process.
 
     def write_pidfiles(self, spec: MasterSpec, dropped: bool) -> None:
         """Write the pidfiles for before or after the drop of privileges."""
-        self._access.write_pidfiles(
+        self.access.write_pidfiles(
             (spec.pidfile2,) if dropped else (spec.pidfile, spec.safe_pidfile)
         )
 
@@ -573,7 +510,7 @@ class MasterProcess:
             import lowsuper.control.reading
 
         self._prepare_for_clients()
-        if self._access.has_control_socket:
+        if self.access.has_control_socket:
             import lowsuper.control.answers
             import lowsuper.control.rights
             import lowsuper.log.tail  # noqa: F401  # as before
@@ -582,10 +519,10 @@ class MasterProcess:
         if identity is None:
             if spec.caps is not None:
                 # Root without CAP_DAC_OVERRIDE may not write in the directory above our cgroups.
-                self._domains.delegate(os.geteuid(), os.getegid())
+                self.domains.delegate(os.geteuid(), os.getegid())
                 become(None, spec.caps)
             return
-        self._domains.delegate(identity.uid, identity.gid)
+        self.domains.delegate(identity.uid, identity.gid)
         self.runs.prepare_for(spec, identity)
         from lowsuper.log.streams import has_managed
 
@@ -594,12 +531,12 @@ class MasterProcess:
 
             prepare_for(spec, identity)
         become(identity, spec.caps)
-        self._dropped = True
+        self.dropped = True
         self.runs.open_records(spec)
-        self._runtime.surroundings.follow(identity)
+        self.runtime.surroundings.follow(identity)
         self.runs.forget_plans()
         if spec.logto2:
-            self._log.open(spec.logto2)
+            self.log.open(spec.logto2)
         self.logs.use(spec, self._identities)
 
     def reopen_logs(self, rotate: bool) -> None:
@@ -608,12 +545,12 @@ class MasterProcess:
 
     def select_fifo(self, slot: int) -> None:
         """Listen to another master FIFO."""
-        self._access.select_fifo(slot)
+        self.access.select_fifo(slot)
 
     def _prepare_for_clients(self) -> None:
         """Have what they want first thing, for which no daemon had to wait."""
-        self._access.open_control_socket()
-        self._report.chronicles  # noqa: B018  # imports what they are made of
+        self.access.open_control_socket()
+        self.report.chronicles  # noqa: B018  # imports what they are made of
 
     def announce(self) -> None:
         """Tell whoever waits for the start."""
@@ -622,8 +559,8 @@ class MasterProcess:
         settle()
         # Who waits may ask, or look at the log, first thing.
         self._prepare_for_clients()
-        self._log.flush()
-        self._announce()
+        self.log.flush()
+        self.on_started()
 
     def finish(self, code: int) -> None:
         """End after this turn."""

@@ -4,12 +4,11 @@ The process stays, and with it its children, its locks and its place in the cgro
 another program into it. What the old one knows goes over in a sealed file without a name, as plain
 values (`core.serialize`) and the numbers of the descriptors that stay open (`linux.kept`);
 `master.resume` is the other side. After the execve there is no way back, so the new program is
-tried before, as a child: it loads all its code and all of the state, and takes nothing over.
+tried before, as a child: a dry run of `master.restore` that takes nothing over.
 """
 
 from __future__ import annotations
 
-import fcntl
 import os
 import sys
 from errno import EINVAL
@@ -17,46 +16,55 @@ from errno import EINVAL
 import lowsuper
 from lowsuper.core import reexec
 from lowsuper.core.errors import KernelError, LowsuperError
-from lowsuper.core.jsonline import encode
 from lowsuper.core.master import STOPPING
 from lowsuper.core.serialize import to_plain
 from lowsuper.core.supervisor import MASTER
 from lowsuper.core.units import SECOND
-from lowsuper.linux import passwd
-from lowsuper.linux.kept import find_kept, let_survive
-from lowsuper.linux.loop import READ
+from lowsuper.linux import listener, passwd
+from lowsuper.linux.kept import Kept, find_kept, let_survive
+from lowsuper.linux.loop import READ, format_traceback
 from lowsuper.linux.native import lib, reap
 from lowsuper.linux.pidfd import send_signal
+from lowsuper.master import state_file
+from lowsuper.master.background import Announcement
+from lowsuper.master.files import Files
 from lowsuper.process.spawn import wait_readable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from typing import Any, Protocol
+    from typing import Protocol
 
+    from lowsuper.control.instance import Claim
+    from lowsuper.core.handover import SavedInit, SavedState
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.core.units import Ns
-    from lowsuper.linux.loop import Loop
-    from lowsuper.master.files import Files
+    from lowsuper.jail.channel import Gate
+    from lowsuper.log.master import Log
+    from lowsuper.master.access import Access
+    from lowsuper.master.daemons import Runs
+    from lowsuper.master.logs import Logs
+    from lowsuper.master.report import Report
+    from lowsuper.master.runtime import Runtime
+    from lowsuper.master.subsystems import Subsystems
+    from lowsuper.process.killdomain import Domains
 
     class Master(Protocol):
-        """Who becomes another program: see `master.process`."""
+        """The parts of `master.process.MasterProcess` that have state."""
 
-        @property
-        def loop(self) -> Loop:
-            """What calls back."""
-
-        def say_line(self, line: str) -> None:
-            """Tell the operator."""
-
-        def find_unfinished(self) -> str:
-            """Return what, besides the daemons, has to come to its end first; "": nothing."""
-
-        def find_risk(self, took: Ns) -> str:
-            """Return why another program that takes so long to begin is none for us; "": it is."""
-
-        def hand_over(self, *, at_once: bool = False) -> dict[str, Any] | None:
-            """Return what the next program needs; None: something is half done."""
+        access: Access
+        claim: Claim | None
+        domains: Domains
+        dropped: bool
+        files: Files | Gate
+        log: Log
+        logs: Logs
+        on_started: Callable[[], None]
+        partner: Partner | None
+        report: Report
+        runs: Runs
+        runtime: Runtime
+        subsystems: Subsystems
 
     class Partner(Protocol):
         """The other end of a channel that goes over, too: see `init.channel`."""
@@ -67,7 +75,7 @@ if TYPE_CHECKING:
         def find_risk(self, took: Ns) -> str:
             """Return why a master may not be silent for so long; "": it may."""
 
-        def hand_over(self) -> dict[str, Any]:
+        def hand_over(self) -> SavedInit:
             """Return what is known of it."""
 
 
@@ -75,11 +83,7 @@ VARIABLE = "LOWSUPER_REEXEC"
 """Tells the next program what it is to do, `try` or `resume`, and the descriptor of the state."""
 MACHINE_VARIABLE = "LOWSUPER_REEXEC_BOOT"
 """Has its place for `resume` in the master of a machine, where `lowsuper boot` takes it."""
-VERSION, OLDEST = 2, 1
-"""Of the state, and of the oldest that can be read. Raised when an earlier release would do harm
-with a newer one; `master.resume` then says so."""
 
-SEALS = fcntl.F_SEAL_SEAL | fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_WRITE
 TIMER = "reexec\0"  # no daemon has a name with such a character
 PAUSE: Ns = SECOND // 100  # before another look at what is half done
 PATIENCE: Ns = 60 * SECOND  # with that, and with the trial
@@ -89,7 +93,7 @@ CONTENT = "lowsuper can go on from here\n"
 MOST_RESCUES, RESCUE_WINDOW = 3, 60 * SECOND
 """How often a master may survive a failure of its own in that time, before it ends in order."""
 RESCUE_PATIENCE: Ns = 10 * SECOND  # with the trial, while all else stands still
-LONGEST = 4096  # bytes that the trial may say
+LONGEST = 1 << 20  # bytes that are read from the end of the dry run's output
 TRIAL_FD = 3
 SIGKILL = 9
 
@@ -97,23 +101,18 @@ SIGKILL = 9
 class Reexec:
     """Makes a master another program, when somebody wants that."""
 
-    def __init__(
-        self,
-        master: Master,
-        supervisor: Supervisor,
-        files: Files,
-        children: dict[int, Callable[[], None]],
-    ) -> None:
+    def __init__(self, master: Master, supervisor: Supervisor) -> None:
         """Do nothing yet.
 
-        Args:
-            master: who becomes it.
-            supervisor: of its daemons.
-            files: know how it was started.
-            children: what is called when a child has ended, by its pid.
+        Raises:
+            LowsuperError: this master can never be re-executed.
         """
+        files = master.files
+        assert isinstance(files, Files), "not in a jail"
+        if files.has_teller and master.partner is None:
+            raise LowsuperError("cannot re-execute a master that another process controls")
         self._master, self._supervisor, self._files = master, supervisor, files
-        self._loop, self._children = master.loop, children
+        self._loop, self._children = master.runtime.loop, master.runtime.children
         self._tell: list[Callable[[str], None]] = []  # who wants it; empty: nobody does now
         self._trial: Trial | None = None
         self._is_tried = False
@@ -144,20 +143,22 @@ class Reexec:
         rescues = [at for at in before if now - at < RESCUE_WINDOW]
         if len(rescues) >= MOST_RESCUES:
             raise LowsuperError(f"it has failed {len(rescues)} times in a minute")
-        why, known = self._find_unfinished(), self._master.hand_over(at_once=True)
-        if why or known is None:
+        why = self._find_unfinished()
+        known = None if why else self._save(at_once=True)
+        if known is None:
             raise LowsuperError(why)
         patience = RESCUE_PATIENCE
-        while self._master.find_risk(patience):
+        while self._find_risk(patience):
             patience //= 2
-        state_fd, fds = self._write(known, [*rescues, now])
+        known["rescues"] = [*rescues, now]
+        state_fd = state_file.write(known)
         try:
             trial = Trial(self._files, state_fd)
             wait_readable(trial.pidfd, patience // 1_000_000)
             why = trial.finish()
             if why:
                 raise LowsuperError(why)
-            self._become(state_fd, fds)
+            self._become(state_fd, known["fds"])
         finally:
             os.close(state_fd)
 
@@ -167,13 +168,29 @@ class Reexec:
             self._give_up("the master stops")
 
     def _find_unfinished(self) -> str:
+        """Return what has to finish first, or an empty string."""
         supervisor = self._supervisor
-        return (
-            reexec.find_unfinished(supervisor.master, supervisor.specs, supervisor.states)
-            or self._master.find_unfinished()
-        )
+        reason = reexec.find_unfinished(supervisor.master, supervisor.specs, supervisor.states)
+        for part in (self._master.subsystems.legions, self._master.partner):
+            if not reason and part is not None:
+                reason = part.find_unfinished()
+        return reason
+
+    def _find_risk(self, took: Ns) -> str:
+        """Return why the master must not pause for this long, or an empty string."""
+        partner = self._master.partner
+        return "" if partner is None else partner.find_risk(took)
 
     def _look(self) -> None:
+        """Take the next step; any error cancels the re-exec."""
+        try:
+            self._advance()
+        except (OSError, LowsuperError) as error:
+            self._give_up(str(error))
+        except Exception as error:
+            self._give_up(format_traceback(error))
+
+    def _advance(self) -> None:
         """Go on if nothing is half done; else look again in a moment."""
         known, why = None, self._find_unfinished()
         if self._trial is not None:
@@ -181,12 +198,9 @@ class Reexec:
         elif not why and self._supervisor.is_settled:
             # A client that does not take its answer keeps nobody from an upgrade.
             is_late = self._loop.now() >= self._until - PATIENCE + CLIENT_PATIENCE
-            known = self._master.hand_over(at_once=is_late)
+            known = self._save(at_once=is_late)
         if known is not None:
-            try:
-                self._go_on(known)
-            except (OSError, LowsuperError) as error:
-                self._give_up(str(error))
+            self._go_on(known)
         elif self._supervisor.master.phase == STOPPING:
             self._give_up("the master stops")
         elif self._loop.now() >= self._until:
@@ -194,11 +208,11 @@ class Reexec:
         else:
             self._loop.set_timer(TIMER, self._loop.now() + PAUSE, self._look)
 
-    def _go_on(self, known: dict[str, Any]) -> None:
-        state_fd, fds = self._write(known, [])
+    def _go_on(self, known: SavedState) -> None:
+        state_fd = state_file.write(known)
         try:
             if self._is_tried:
-                self._become(state_fd, fds)
+                self._become(state_fd, known["fds"])
             self._began = self._loop.now()
             self._trial = trial = Trial(self._files, state_fd)
         finally:
@@ -207,36 +221,64 @@ class Reexec:
         self._loop.watch(trial.pidfd, READ, self._on_trial_end)
         self._loop.set_timer(TIMER, self._until, self._look)
 
-    def _write(self, known: dict[str, Any], rescues: list[Ns]) -> tuple[int, list[int]]:
-        """Return the state, which the caller closes, and the descriptors that belong to it."""
-        supervisor, fds = self._supervisor, find_kept(known)
-        state = {
-            "version": VERSION,
+    def _save(self, *, at_once: bool) -> SavedState | None:
+        """Return the state; None while a response is being sent, unless `at_once` is set.
+
+        Raises:
+            LowsuperError: the configuration does not permit a re-exec.
+        """
+        master, supervisor = self._master, self._supervisor
+        if reason := reexec.find_bar(supervisor.spec, has_cgroups=bool(master.domains.instance)):
+            raise LowsuperError(reason)
+        access = master.access.hand_over(at_once=at_once)
+        if access is None:
+            return None
+        assert master.claim is not None, "only a master in a jail has no instance lock"
+        runtime, tee, on_started = master.runtime, master.logs.tee, master.on_started
+        runs = master.runs.hand_over()  # first, as it closes the descriptors of finished runs
+        state: SavedState = {
+            "version": state_file.VERSION,
             "release": lowsuper.__version__,
             "tongue": lib.LOWSUPER_TONGUE,
-            "rescues": rescues,
-            "fds": fds,
+            "rescues": [],
+            "fds": [],
             "arguments": self._files.arguments,
             "start": self._files.start,
             "users": to_plain(passwd.hand_over()),
             "spec": to_plain(supervisor.spec),
             "master": to_plain(supervisor.master),
             "daemons": [
-                [to_plain(supervisor.specs[name]), to_plain(there)]
+                (to_plain(supervisor.specs[name]), to_plain(there))
                 for name, there in supervisor.states.items()
             ],
             "timers": {name: self._loop.time_of(name) for name in (MASTER, *supervisor.states)},
-            **known,
+            "limits": [(each.resource, each.soft, each.hard) for each in runtime.limits],
+            "dropped": master.dropped,
+            "announce": Kept(on_started.fd if isinstance(on_started, Announcement) else -1),
+            "log": master.log.hand_over(),
+            "claim": master.claim.hand_over(),
+            "listeners": listener.hand_over(),
+            "access": access,
+            "surroundings": runtime.surroundings.hand_over(),
+            "files": runtime.watcher.hand_over(),
+            "domains": master.domains.hand_over(),
+            "tee": None if tee is None else tee.hand_over(),
+            "runs": runs,
+            "chronicles": master.report.hand_over(),
+            "partner": None if master.partner is None else master.partner.hand_over(),
+            **master.subsystems.hand_over(),
         }
-        return write_state(state), fds
+        state["fds"] = find_kept(state)
+        return state
 
     def _become(self, state_fd: int, fds: list[int]) -> None:
         """Become the new program; this returns only by an error."""
         fds, program = [*fds, state_fd], [*find_program(self._files.start), *sys.argv[1:]]
         variable = MACHINE_VARIABLE if self._files.has_teller else VARIABLE
         environment = {**self._files.environ, variable: f"resume {state_fd}"}
-        let_survive(fds, survive=True)
+        self._master.runs.close_spares()
         try:
+            let_survive(fds, survive=True)
             os.execve(program[0], program, environment)  # noqa: S606
         except OSError as error:
             let_survive(fds, survive=False)
@@ -245,7 +287,7 @@ class Reexec:
     def _on_trial_end(self) -> None:
         if self._trial is None:
             return
-        why = self._end_trial() or self._master.find_risk(self._loop.now() - self._began)
+        why = self._end_trial() or self._find_risk(self._loop.now() - self._began)
         if why:
             self._give_up(why)
         else:
@@ -263,7 +305,7 @@ class Reexec:
     def _give_up(self, why: str) -> None:
         if self._trial is not None:
             self._end_trial()
-        self._master.say_line(f"reexec: {why}; nothing has changed")
+        self._master.log.put(f"reexec: {why}; nothing has changed")
         tell, self._tell = self._tell, []
         for each in tell:
             each(why)
@@ -288,8 +330,9 @@ class Trial:
         """
         program = [*find_program(files.start), "--version"]
         environment = {**files.environ, VARIABLE: f"try {TRIAL_FD}"}
-        self._output, write_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
-        actions = [(os.POSIX_SPAWN_DUP2, write_fd, target) for target in (1, 2)]
+        # Unlike a pipe, a file takes any amount of warnings.
+        self._output = os.memfd_create("lowsuper-dry-run", os.MFD_CLOEXEC)
+        actions = [(os.POSIX_SPAWN_DUP2, self._output, target) for target in (1, 2)]
         actions.append((os.POSIX_SPAWN_DUP2, state_fd, TRIAL_FD))
         try:
             self.pid = os.posix_spawn(
@@ -298,9 +341,12 @@ class Trial:
         except OSError as error:
             os.close(self._output)
             raise KernelError("spawn", error.errno or 0, program[0]) from None
-        finally:
-            os.close(write_fd)
-        self.pidfd = os.pidfd_open(self.pid)
+        try:
+            self.pidfd = os.pidfd_open(self.pid)
+        except OSError:
+            os.kill(self.pid, SIGKILL)  # not reaped yet, so the pid is still the child's
+            os.close(self._output)
+            raise
 
     def finish(self) -> str:
         """End it if it has not ended, and close all; return what is wrong, "": nothing."""
@@ -308,13 +354,12 @@ class Trial:
             status = reap(self.pidfd)
             if status is None:
                 send_signal(self.pidfd, SIGKILL)
-            text = os.read(self._output, LONGEST).decode("utf-8", "replace")
-        except BlockingIOError:
-            text = ""
+            offset = max(0, os.fstat(self._output).st_size - LONGEST)
+            text = os.pread(self._output, LONGEST, offset).decode("utf-8", "replace")
         finally:
             os.close(self.pidfd)
             os.close(self._output)
-        if status == 0 and text == CONTENT:
+        if status == 0 and CONTENT in text:
             return ""
         last = text.strip().rpartition("\n")[2] or f"wait status {status}"
         return f"the new program cannot go on from here: {last}"
@@ -338,17 +383,3 @@ def find_program(start: str) -> list[str]:
             return [script, *words[2:]]  # whose first line may name another Python by now
         words[1] = script
     return [sys.executable, *words[1:]]
-
-
-def write_state(state: dict[str, Any]) -> int:
-    """Return a sealed file with the state, which the caller closes."""
-    fd = os.memfd_create("lowsuper-state", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
-    try:
-        data = memoryview(encode(state).encode())
-        while data:
-            data = data[os.write(fd, data) :]
-        fcntl.fcntl(fd, fcntl.F_ADD_SEALS, SEALS)
-    except OSError:
-        os.close(fd)
-        raise
-    return fd

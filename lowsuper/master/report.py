@@ -7,16 +7,14 @@ from time import monotonic_ns
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
-    from typing import Any
 
     from lowsuper.core.daemon import State
+    from lowsuper.core.handover import SavedHistory
     from lowsuper.core.history import Chronicle
     from lowsuper.core.notes import Note
     from lowsuper.core.units import Ns
     from lowsuper.log.master import Log
 
-_NUMBERS = ("restarts", "uid", "gid", "rung", "pid", "began", "came")
-_NEWER = ("failures", "origin")  # which an older release does not hand over
 MOST_UNTOLD = 1000  # notes, after which they are taken into the chronicles though nobody asks
 
 
@@ -48,21 +46,29 @@ class Report:
             made[name].record(note, at)
         return made
 
-    def hand_over(self) -> dict[str, Any]:
+    def hand_over(self) -> dict[str, SavedHistory]:
         """Return all chronicles, for `resume` in the program that this process becomes."""
         from lowsuper.core.serialize import to_plain
 
         return {
             name: {
-                **{field: getattr(made, field) for field in (*_NUMBERS, *_NEWER)},
+                "restarts": made.restarts,
+                "uid": made.uid,
+                "gid": made.gid,
+                "rung": made.rung,
+                "pid": made.pid,
+                "began": made.began,
+                "came": made.came,
+                "failures": made.failures,
+                "origin": made.origin,
                 "exit": to_plain(made.exit),
                 "failure": to_plain(made.failure),
-                "notes": [[at, to_plain(note)] for at, note in made.notes],
+                "notes": [(at, to_plain(note)) for at, note in made.notes],
             }
             for name, made in self.chronicles.items()
         }
 
-    def resume(self, known: Mapping[str, Any]) -> None:
+    def resume(self, known: Mapping[str, SavedHistory]) -> None:
         """Remember what the program before this one has told.
 
         Raises:
@@ -75,10 +81,15 @@ class Report:
         made = self.chronicles
         for name, told in known.items():
             chronicle = made[name] = history.Chronicle()
-            for field in _NUMBERS:
-                setattr(chronicle, field, told[field])
-            for field in _NEWER:
-                setattr(chronicle, field, told.get(field, getattr(chronicle, field)))
+            chronicle.restarts = told["restarts"]
+            chronicle.uid = told["uid"]
+            chronicle.gid = told["gid"]
+            chronicle.rung = told["rung"]
+            chronicle.pid = told["pid"]
+            chronicle.began = told["began"]
+            chronicle.came = told["came"]
+            chronicle.failures = told.get("failures", 0)
+            chronicle.origin = told.get("origin", "")
             chronicle.exit = to_value(told["exit"], classes)
             chronicle.failure = to_value(told["failure"], classes)
             for at, note in told["notes"]:

@@ -173,14 +173,16 @@ def _supervise(
         spawner=spawner,
         null_fd=null_fd,
         claim=claim,
-        early=None if teller is None else teller.early,
     )
+    master.begin(spec, None if teller is None else teller.early)
     prepared()
     supervisor = Supervisor(spec, master)
     if teller is not None:
         teller.attach(master, supervisor, -1 if isinstance(files, Files) else files.fd)
     supervisor.post(Boot())
-    return master.run(supervisor)
+    master.bind(supervisor)
+    master.subsystems.begin(spec)
+    return master.run()
 
 
 def _open_log(spec: MasterSpec, background: str | None) -> Log:

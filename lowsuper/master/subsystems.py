@@ -12,11 +12,12 @@ from lowsuper.process.user import resolve_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from typing import Any, Protocol
+    from collections.abc import Callable
+    from typing import Protocol
 
     from lowsuper.control.instance import Claim
     from lowsuper.core.daemon import State
+    from lowsuper.core.handover import SavedLegions, SavedSubsystems
     from lowsuper.core.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.core.units import Ns
@@ -67,34 +68,31 @@ class Subsystems:
         """
         if spec.stats is None and spec.metrics is None and self._stats is None:
             return
-        from lowsuper.stats.server import Stats
-
-        runtime, master = self._runtime, self._master
-        stats = self._stats or Stats(
-            runtime.loop, master, lambda: self._supervisor, runtime.watcher, master.say_line
-        )
-        identity = resolve_master(spec)
-        owner = (-1, -1) if identity is None else (identity.uid, identity.gid)
+        stats = self._stats or self._make_stats()
         try:
-            stats.use(spec, owner)
+            stats.use(spec, _find_owner(spec))
         except KernelError:
             if self._stats is None:
                 stats.close()
             raise
         self._stats = stats
 
-    def begin(self, supervisor: Supervisor, known: Mapping[str, Any] | None) -> None:
-        """Take legions and times of the first configuration.
+    def _make_stats(self) -> Stats:
+        from lowsuper.stats.server import Stats
 
-        Args:
-            supervisor: has it.
-            known: what `hand_over` returned in the program before this one; None: there was none.
-        """
+        runtime, master = self._runtime, self._master
+        return Stats(
+            runtime.loop, master, lambda: self._supervisor, runtime.watcher, master.say_line
+        )
+
+    def bind(self, supervisor: Supervisor) -> None:
+        """Set the supervisor that holds the states of the daemons."""
         self._supervisor = supervisor
-        self._use_legions(supervisor.spec, known and known.get("legions"))
-        self._use_timetable(supervisor.spec)
-        if known is not None and self._timetable is not None:
-            self._timetable.resume(known["timetable"])
+
+    def begin(self, spec: MasterSpec) -> None:
+        """Start the legions and the schedule of the first configuration."""
+        self._use_legions(spec, None)
+        self._use_timetable(spec)
 
     def use(self, spec: MasterSpec) -> None:
         """Take another configuration; who watches calls for daemons has it already."""
@@ -106,7 +104,7 @@ class Subsystems:
             lambda: self._use_legions(spec, None), lambda: self._use_timetable(spec)
         )
 
-    def _use_legions(self, spec: MasterSpec, known: Mapping[str, Any] | None) -> None:
+    def _use_legions(self, spec: MasterSpec, known: SavedLegions | None) -> None:
         if self.legions is None:
             if not spec.legions and known is None:
                 return
@@ -153,15 +151,40 @@ class Subsystems:
             return None
         return self._timetable.next_run(name)
 
-    # Ends.
+    # Re-exec: see `master.restore`.
 
-    def hand_over(self) -> dict[str, Any]:
-        """Return what `begin` needs in the program that this process becomes."""
-        timetable, legions = self._timetable, self.legions
+    def hand_over(self) -> SavedSubsystems:
+        """Return the state for the `resume_*` methods of the next program."""
         return {
-            "timetable": timetable and timetable.hand_over(),
-            "legions": legions and legions.hand_over(),
+            "timetable": None if self._timetable is None else self._timetable.hand_over(),
+            "legions": None if self.legions is None else self.legions.hand_over(),
+            "stats": {} if self._stats is None else self._stats.hand_over(),
+            "idle": {} if self._activation is None else self._activation.hand_over(),
         }
+
+    def resume_legions(self, spec: MasterSpec, saved: SavedSubsystems) -> None:
+        """Take over the legion agent."""
+        if saved["legions"] is not None:
+            self._use_legions(spec, saved["legions"])
+
+    def resume_timetable(self, spec: MasterSpec, saved: SavedSubsystems) -> None:
+        """Take over the planned runs."""
+        self._use_timetable(spec)
+        if self._timetable is not None and saved["timetable"] is not None:
+            self._timetable.resume(saved["timetable"])
+
+    def resume_idle(self, saved: SavedSubsystems) -> None:
+        """Take over the `idle_stop` deadlines, after `watch_calls`."""
+        if self._activation is not None:
+            self._activation.resume(saved["idle"])
+
+    def resume_stats(self, spec: MasterSpec, saved: SavedSubsystems) -> None:
+        """Take over the stats and metrics sockets."""
+        if saved["stats"] or spec.stats is not None or spec.metrics is not None:
+            self._stats = self._make_stats()
+            self._stats.resume(spec, _find_owner(spec), saved["stats"])
+
+    # Ends.
 
     def close(self, run_turn: Callable[[], None]) -> None:
         """End all but the statistics, which tell of the end.
@@ -181,3 +204,9 @@ class Subsystems:
         """End the statistics."""
         if self._stats is not None:
             self._runtime.attempt(self._stats.close)
+
+
+def _find_owner(spec: MasterSpec) -> tuple[int, int]:
+    """Return the user and group for the master's socket files; -1 leaves them unchanged."""
+    identity = resolve_master(spec)
+    return (-1, -1) if identity is None else (identity.uid, identity.gid)

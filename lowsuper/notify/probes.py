@@ -18,6 +18,7 @@ from lowsuper.core.events import Checked, Ready, Unready
 from lowsuper.core.record import Record
 from lowsuper.core.units import SECOND
 from lowsuper.linux.inotify import look_at
+from lowsuper.linux.kept import Kept
 from lowsuper.linux.loop import READ
 
 TYPE_CHECKING = False
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     from typing import Protocol
 
     from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.handover import SavedPipe
     from lowsuper.core.model import DaemonSpec
     from lowsuper.core.units import Ns, RunId
     from lowsuper.linux.inotify import Look, Watcher
@@ -224,12 +226,17 @@ class Pipe:
 
     __slots__ = ("_fd", "_loop", "is_closed", "is_ready", "on_change", "run")
 
-    def __init__(self, loop: Loop, run: RunId, fd: int) -> None:
-        """Begin to look; the prober is told what is found."""
+    def __init__(self, loop: Loop, run: RunId, fd: int, is_ready: bool = False) -> None:
+        """Watch the read end; after a re-exec, -1 stands for a pipe that is already closed."""
         self._loop, self.run, self._fd = loop, run, fd
-        self.is_ready = self.is_closed = False
+        self.is_ready, self.is_closed = is_ready, fd < 0
         self.on_change: Callable[[], None] | None = None
-        loop.watch(fd, READ, self._on_readable)
+        if fd >= 0:
+            loop.watch(fd, READ, self._on_readable)
+
+    def hand_over(self) -> SavedPipe:
+        """Return the constructor's arguments for the next program."""
+        return self.run, Kept(self._fd), self.is_ready
 
     def _on_readable(self) -> None:
         try:

@@ -33,10 +33,10 @@ from lowsuper.process.spawn import pack
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
-    from typing import Any
 
     from lowsuper.core.daemon import State
     from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.handover import SavedPipe, SavedReadiness
     from lowsuper.core.model import DaemonSpec
     from lowsuper.core.units import Ns, RunId
     from lowsuper.core.values import Readiness
@@ -81,14 +81,19 @@ class Attendance:
         )
         self._post = post
 
-    def hand_over(self) -> dict[str, Any]:
+    def hand_over(self) -> SavedReadiness:
         """Return what `resume` needs in the program that this process becomes."""
-        return {**self._notifications.hand_over(), "marks": self._probers.list_marks()}
+        return {
+            **self._notifications.hand_over(),
+            "marks": self._probers.list_marks(),
+            "pipes": self._probers.list_pipes(),
+        }
 
-    def resume(self, known: Mapping[str, Any]) -> None:
+    def resume(self, known: SavedReadiness) -> None:
         """Go on listening; `begin` follows for each daemon that runs."""
         self._notifications.resume(known)
-        self._probers.resume(known.get("marks", {}))
+        self._probers.resume(known["marks"])
+        self._probers.resume_pipes(known["pipes"])
 
     def prepare(self) -> None:
         """Open what only root can."""
@@ -226,6 +231,7 @@ class Probers:
         self._pipes: dict[str, Pipe] = {}
         self._ahead: dict[str, Before] = {}  # of those that are just being started
         self._before: dict[str, tuple[Life, Before]] = {}
+        self._resumed: dict[str, Look] = {}  # marks of smart daemons, from before a re-exec
         self._held: dict[str, str] = {}  # what was said of who holds their addresses
 
     def look_ahead(self, spec: DaemonSpec) -> None:
@@ -240,19 +246,28 @@ class Probers:
     def remember(self, spec: DaemonSpec, life: Life, *, found: bool) -> None:
         """Keep what was there before a life; of one that is found that is not known."""
         if found:
-            look, rivals = None, look_around(spec)[1]
+            look, rivals = self._resumed.pop(spec.name, None), look_around(spec)[1]
         else:
             look, rivals = self._ahead.pop(spec.name, (None, None))
         if rivals is not None:
             rivals.attend(life, found=found)
         self._before[spec.name] = life, (look, rivals)
 
-    def list_marks(self) -> dict[str, Look]:
+    def list_pipes(self) -> dict[str, SavedPipe]:
+        """Return the readiness pipes, for `resume_pipes` after a re-exec."""
+        return {name: pipe.hand_over() for name, pipe in self._pipes.items()}
+
+    def resume_pipes(self, saved: Mapping[str, SavedPipe]) -> None:
+        """Take over the readiness pipes of the previous program."""
+        self._pipes = {name: Pipe(self._loop, *pipe) for name, pipe in saved.items()}
+
+    def list_marks(self) -> dict[str, Sequence[int]]:
         """Return what was there before the lives of daemons, as far as `resume` needs it."""
         return {name: look for name, (_, (look, _)) in self._before.items() if look is not None}
 
     def resume(self, marks: Mapping[str, Sequence[int]]) -> None:
         """Take what `list_marks` has returned; `remember` follows for each daemon that runs."""
+        self._resumed = {name: tuple(mark) for name, mark in marks.items()}
         self._ahead |= {name: (tuple(mark), None) for name, mark in marks.items()}
 
     def forget(self, name: str, life: Life) -> None:

@@ -30,10 +30,10 @@ from lowsuper.notify.peers import Peer, Peers, is_process
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from typing import Any
+    from collections.abc import Callable
 
     from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.handover import SavedNotifications, SavedPeer
     from lowsuper.core.model import DaemonSpec
     from lowsuper.core.units import Ns, RunId
     from lowsuper.linux.loop import Loop
@@ -63,6 +63,7 @@ _ROOM = (
 )
 _FLAGS = _socket.MSG_DONTWAIT | _socket.MSG_CMSG_CLOEXEC
 _DISABLED = (0, (1 << 64) - 1)  # of WATCHDOG_USEC
+RESUME_GRACE: Ns = 2_000_000_000  # the longest delay of a watchdog deadline by a re-exec
 
 RELOADING, STOPPING = "reloading", "stopping"
 
@@ -105,25 +106,30 @@ class Notifications:
         self._spent: Ns = 0  # ...so much was done
         self._is_paused = False
         self._quiet_until: Ns = 0
-        self._known: dict[str, list[Any]] = {}  # what daemons told the program before this one
+        self._deadlines: dict[str, tuple[Ns, Ns]] = {}  # saved by the previous program
+        self._known: dict[str, SavedPeer] = {}  # what daemons told the program before this one
 
     # Another program takes the place of this one: see `master.reexec`.
 
-    def hand_over(self) -> dict[str, Any]:
+    def hand_over(self) -> SavedNotifications:
         """Return what `resume` needs to go on."""
-        peers = filter(None, map(self._peers.get, self._peers.names()))
+        peers = [*filter(None, map(self._peers.get, self._peers.names()))]
         return {
             "private": self._private,
             "sockets": {key: Kept(sock.fileno()) for key, sock in self._sockets.items()},
+            "deadlines": {
+                peer.name: (peer.fed if peer.is_fed else 0, peer.awaited_until) for peer in peers
+            },
             "peers": {
-                peer.name: [[*peer.main], peer.interval, peer.is_ready, peer.status, peer.phase]
+                peer.name: (peer.main, peer.interval, peer.is_ready, peer.status, peer.phase)
                 for peer in peers
             },
         }
 
-    def resume(self, known: Mapping[str, Any]) -> None:
+    def resume(self, known: SavedNotifications) -> None:
         """Go on with sockets that are open, and with what daemons have told; `expect` follows."""
         self._private, self._known = known["private"], known["peers"]
+        self._deadlines = known["deadlines"]
         for address, fd in known["sockets"].items():
             self._sockets[address] = _socket.socket(fileno=fd)
             self._watch(self._sockets[address])
@@ -220,9 +226,14 @@ class Notifications:
         peer = Peer(spec, run, life, found=found)
         self._peers.add(peer)
         if spec.name in self._known:
-            (pid, inode), *told = self._known.pop(spec.name)
-            peer.interval, peer.is_ready, peer.status, peer.phase = told
-            self._peers.name_main(peer, pid, inode)
+            main, peer.interval, peer.is_ready, peer.status, peer.phase = self._known.pop(spec.name)
+            self._peers.name_main(peer, *main)
+            fed, peer.awaited_until = self._deadlines.pop(spec.name, (0, 0))
+            if fed:
+                peer.fed, peer.is_fed = fed, True
+                # Pings may have been dropped while no program was reading the socket.
+                grace = min(peer.interval, RESUME_GRACE)
+                self._time(peer, max(fed + peer.interval, self._loop.now() + grace))
 
     def forget(self, name: str, life: Life) -> None:
         """Listen no more to what is over."""

@@ -28,9 +28,10 @@ if TYPE_CHECKING:
 
     from lowsuper.cgroup.leaf import Leaf
     from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.handover import SavedSmart
     from lowsuper.core.identity import Process
     from lowsuper.core.model import DaemonSpec, MasterSpec
-    from lowsuper.core.units import RunId
+    from lowsuper.core.units import Ns, RunId
     from lowsuper.linux.inotify import Watcher
     from lowsuper.linux.loop import Loop
     from lowsuper.pidfile.vouch import Words
@@ -119,6 +120,39 @@ class Governor:
         if self._words is not None:
             self._words.close()
         self._registry.close()
+
+    # Re-exec: see `master.restore`.
+
+    def hand_over(self) -> SavedSmart:
+        """Return the locks and records, for `resume` in the next program."""
+        pidfiles = {name: ward.hand_over() for name, ward in self._wards.items()}
+        return {"store": self._registry.hand_over(), "pidfiles": pidfiles}
+
+    def resume(self, specs: Mapping[str, DaemonSpec], saved: SavedSmart) -> None:
+        """Take over the locks and records; `look` follows for each daemon that runs."""
+        if saved["store"] is not None:
+            self._registry.resume(*saved["store"])
+        for name, pidfile in saved["pidfiles"].items():
+            self._wards[name] = Ward.resume(specs[name], pidfile)
+
+    def recall(self, spec: DaemonSpec, path: str, pid: int, alive_at: Ns) -> None:
+        """Remember a daemon's process after a re-exec from a release that saves no records.
+
+        Args:
+            spec: the daemon.
+            path: of its pidfile.
+            pid: of its main process.
+            alive_at: when that process was running; a younger one has only reused the pid.
+        """
+        ward = self._wards[spec.name] = Ward(spec, path)
+        if self._registry.store.load(path)[0] is not None:
+            return
+        opened = procfs.open_process(pid)
+        if opened is not None:
+            pidfd, found = opened
+            os.close(pidfd)
+            if procfs.born_at(found.id.start) <= alive_at:
+                ward.record = Recorded(path, records.boot_id(), main=found.id, exe=found.exe)
 
     # The word of an operator, against a pidfile that is not believed.
 

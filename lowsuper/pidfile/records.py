@@ -23,6 +23,7 @@ from lowsuper.core.errors import KernelError, LowsuperError
 from lowsuper.core.identity import ProcessId
 from lowsuper.linux import safepath
 from lowsuper.linux.files import fill_and_rename, unlink_if_there
+from lowsuper.linux.kept import Kept
 from lowsuper.linux.native import move_high
 from lowsuper.linux.statedir import close_all, open_own, refuse, split
 from lowsuper.pidfile.judge import Recorded
@@ -161,6 +162,10 @@ class Lock:
         """Take over two descriptors of the lock file; only the first has the flock."""
         self._lock_fd, self._text_fd = lock_fd, text_fd
 
+    def hand_over(self) -> tuple[int, int]:
+        """Return the descriptors, so that the lock is held throughout a re-exec."""
+        return Kept(self._lock_fd), Kept(self._text_fd)
+
     def release(self) -> None:
         """Let go; the file stays. Who watches it for IN_CLOSE_WRITE is told after that."""
         if self._lock_fd < 0:
@@ -183,6 +188,10 @@ class Store:
         self.directory: Final = directory
         self._fd = dir_fd
         self._uid = os.geteuid()
+
+    def hand_over(self) -> tuple[str, int]:
+        """Return the constructor's arguments for the next program."""
+        return self.directory, Kept(self._fd)
 
     def load(self, pidfile: str) -> tuple[Recorded | None, str]:
         """Return the record of a pidfile, or None; and what is wrong with it, or "".

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.handover import SavedPidfile
     from lowsuper.core.identity import Program
     from lowsuper.core.model import DaemonSpec, MasterSpec
     from lowsuper.core.units import RunId
@@ -46,9 +47,9 @@ class Ward:
         "written",
     )
 
-    def __init__(self, spec: DaemonSpec) -> None:
-        """Begin with the absolute path of the pidfile."""
-        self.spec, self.path = spec, os.path.abspath(spec.pidfile or "")
+    def __init__(self, spec: DaemonSpec, path: str = "") -> None:
+        """Begin with the absolute path of the pidfile; by default it is resolved now."""
+        self.spec, self.path = spec, path or os.path.abspath(spec.pidfile or "")
         self.run: RunId = 0
         self.life: SmartLife | None = None  # of this run
         self.lock: Lock | None = None
@@ -59,6 +60,26 @@ class Ward:
         self.program: Program | bool | None = False  # False: not looked up yet
         self.written = 0  # what we wrote into the pidfile, or an earlier master for us
         self.survives = False  # the keeper, if there is one, is to survive us
+
+    def hand_over(self) -> SavedPidfile:
+        """Return the state for `resume` after a re-exec."""
+        return {
+            "path": self.path,
+            "lock": None if self.lock is None else self.lock.hand_over(),
+            "record": None if self.record is None else records.render(self.record),
+            "is_saved": self.is_saved,
+        }
+
+    @classmethod
+    def resume(cls, spec: DaemonSpec, saved: SavedPidfile) -> Ward:
+        """Return the entry of the previous program, without reading any file."""
+        ward = cls(spec, saved["path"])
+        ward.is_saved = saved["is_saved"]
+        if saved["lock"] is not None:
+            ward.lock = records.Lock(*saved["lock"])
+        if saved["record"] is not None:
+            ward.record = records.parse(saved["record"])
+        return ward
 
     def let_go(self) -> None:
         """Release the lock, or wait for it no more."""
@@ -135,6 +156,14 @@ class Registry:
         if self._opened is not None:
             self._opened.close()
             self._opened = None
+
+    def hand_over(self) -> tuple[str, str, int] | None:
+        """Return the arguments of `resume`; None if the directory is not open."""
+        return None if self._opened is None else (self._asked, *self._opened.hand_over())
+
+    def resume(self, configured: str, directory: str, fd: int) -> None:
+        """Take over the directory that the previous program opened."""
+        self._opened, self._asked = records.Store(directory, fd), configured
 
     def owner_of(self, leaf: str) -> str:
         """Return for which pidfile a cgroup is recorded; "": for none."""

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.idleness import Idleness
     from lowsuper.core.model import DaemonSpec, MasterSpec
+    from lowsuper.core.units import Ns
     from lowsuper.linux.listener import Listener
     from lowsuper.linux.loop import Loop
 
@@ -85,6 +86,15 @@ class Activation:
         for name in self._idle.keys() - self._specs.keys():
             self._forget(name)
         self._is_settled = False
+
+    def hand_over(self) -> dict[str, tuple[Ns, Ns, bool]]:
+        """Return the `idle_stop` deadlines, for `resume` after a re-exec."""
+        return {name: (each.since, each.at, each.is_busy) for name, each in self._idle.items()}
+
+    def resume(self, saved: Mapping[str, tuple[Ns, Ns, bool]]) -> None:
+        """Continue with the saved deadlines, after `use`."""
+        for name, times in saved.items():
+            self._plan(self._specs[name], idleness.Idleness(*times))
 
     def moved(self, name: str) -> None:
         """Take note that a daemon is in another state now."""

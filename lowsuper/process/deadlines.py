@@ -26,10 +26,10 @@ from lowsuper.process.spawn import Closed, wait_readable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from typing import Any
+    from collections.abc import Callable
 
     from lowsuper.cgroup.leaf import Leaf
+    from lowsuper.core.handover import SavedFence, SavedFences
     from lowsuper.core.units import Ns
     from lowsuper.process.guard import Guard
 
@@ -67,7 +67,7 @@ class Fence:
             raise KernelError("open", error.errno or 0, f"{leaf.path}/cgroup.kill") from None
         self.kill_fd = move_high(fd)
 
-    def hand_over(self) -> tuple[object, ...]:
+    def hand_over(self) -> SavedFence:
         """Return what `resume` takes."""
         from lowsuper.linux.kept import Kept
 
@@ -129,7 +129,7 @@ class Fences:
         """Return how many there are."""
         return len(self._by_leaf)
 
-    def hand_over(self) -> dict[str, Any]:
+    def hand_over(self) -> SavedFences:
         """Return what `resume` needs in the program that this process becomes.
 
         The guard keeps to the deadlines meanwhile. That program has to know by which number the
@@ -137,13 +137,13 @@ class Fences:
         """
         return {
             "last": self._last,
-            "fences": [[leaf, *made.hand_over()] for leaf, made in self._by_leaf.items()],
+            "fences": [(leaf, *made.hand_over()) for leaf, made in self._by_leaf.items()],
         }
 
-    def resume(self, known: Mapping[str, Any]) -> None:
+    def resume(self, known: SavedFences) -> None:
         """Go on with the deadlines of the program before this one, whose guard is there."""
         self._last = known["last"]
-        self._by_leaf = {leaf: Fence.resume(*made) for leaf, *made in known["fences"]}
+        self._by_leaf = {each[0]: Fence.resume(*each[1:]) for each in known["fences"]}
 
     def set(self, leaf: Leaf, until: Ns, *, survives: bool) -> None:
         """Let everything in a leaf be killed at `until`, CLOCK_BOOTTIME; in the past: at once.

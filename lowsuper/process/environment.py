@@ -22,9 +22,9 @@ from lowsuper.process.plan import (
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from typing import Any
+    from collections.abc import Callable
 
+    from lowsuper.core.handover import SavedEnvironment
     from lowsuper.core.model import MasterSpec
     from lowsuper.process.plan import Identity
 
@@ -75,24 +75,22 @@ class Surroundings:
             else:
                 os.environ[change.name] = change.value
 
-    def hand_over(self) -> dict[str, Any]:
+    def hand_over(self) -> SavedEnvironment:
         """Return what hooks have changed, for `resume` in the program that this process becomes."""
         return {
-            "variables": [[each.name, each.value] for each in self._of_hooks.values()],
-            "directory": None if self._left is None else os.getcwd(),
+            "variables": [(each.name, each.value) for each in self._of_hooks.values()],
+            "return_directory": self._left,
             "umask": self._umask,
-            "user": [[each.name, each.value] for each in self._of_user],
+            "user": [(each.name, each.value) for each in self._of_user],
         }
 
-    def resume(self, known: Mapping[str, Any]) -> None:
-        """Change again what hooks had changed, after `adopt`."""
-        self._umask = known["umask"]
-        self._of_user = tuple(EnvChange(*each) for each in known["user"])
-        self.environment = change_environment(self.environment, self._of_user)
-        for name, value in known["variables"]:
-            self.change(SetVariable(EnvChange(name, value)))
-        if known["directory"] is not None:
-            self.change(ChangeDirectory(known["directory"]))
+    def resume(self, spec: MasterSpec, saved: SavedEnvironment) -> None:
+        """Rebuild the environment. The working directory and the umask are inherited."""
+        self._umask = saved["umask"]
+        self._of_user = tuple(EnvChange(*each) for each in saved["user"])
+        self._of_hooks = {name: EnvChange(name, value) for name, value in saved["variables"]}
+        self.restore(spec.env)
+        self._left = saved["return_directory"]
 
     def follow(self, identity: Identity) -> None:
         """Let HOME, USER and LOGNAME be those of the user that the master has become."""

@@ -26,10 +26,10 @@ from lowsuper.process.spawn import Child
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
-    from typing import Any
+    from collections.abc import Callable, Sequence
 
     from lowsuper.cgroup.limits import Place
+    from lowsuper.core.handover import SavedDomains
     from lowsuper.core.model import DaemonSpec, MasterSpec
     from lowsuper.core.units import Ns
     from lowsuper.core.values import CgroupSetting
@@ -106,7 +106,7 @@ class Domains:
             self._leave()
             raise
 
-    def hand_over(self) -> dict[str, Any]:
+    def hand_over(self) -> SavedDomains:
         """Return what `resume` needs in the program that this process becomes."""
         from lowsuper.linux.kept import Kept
 
@@ -117,24 +117,27 @@ class Domains:
             "delegated": self._delegated,
             "self_write": self.self_write,
             "origin": None if self._place is None else self._place.origin,
-            "tree": tree and [tree.path, Kept(tree.parent_fd), Kept(tree.base_fd)],
-            "guard": guard and [guard.pid, Kept(guard.pidfd), Kept(guard.channel_fd)],
+            "tree": None if tree is None else (tree.path, Kept(tree.parent_fd), Kept(tree.base_fd)),
+            "guard": None
+            if guard is None
+            else (guard.pid, Kept(guard.pidfd), Kept(guard.channel_fd)),
             "fences": None if self._fences is None else self._fences.hand_over(),
         }
 
-    def resume(self, spec: MasterSpec, known: Mapping[str, Any]) -> None:
+    def resume(self, spec: MasterSpec, known: SavedDomains) -> None:
         """Go on with the cgroups, their lock and the guard of the program before this one."""
         self._tried, self._controlled = known["tried"], known["controlled"]
         self._delegated, self.self_write = known["delegated"], known["self_write"]
-        self._place = enter_place(spec)
-        if self._place is not None:
-            self._place.origin = known["origin"]
+        if known["origin"] is not None:
+            from lowsuper.cgroup.limits import Place
+
+            self._place = Place(spec, instance_id(spec), known["origin"])
         if known["tree"] is not None:
             self._tree = Tree(*known["tree"])
         if known["guard"] is not None:
             pid, pidfd, channel_fd = known["guard"]
             self._take_guard(Guard(Child(pid, pidfd, -1, channel_fd)))
-        if known.get("fences"):  # a release without a word of them had no legion then
+        if known["fences"] is not None:
             self._own_fences().resume(known["fences"])
 
     def open_leaf(self, path: str, directory_fd: int, *, limited: bool) -> Leaf:

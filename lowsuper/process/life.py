@@ -25,11 +25,11 @@ from lowsuper.process.plan import describe_step
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
-    from typing import Any
+    from collections.abc import Callable
 
     from lowsuper.cgroup.leaf import Leaf
     from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.handover import SavedRun
     from lowsuper.core.units import Ns, RunId
     from lowsuper.linux.loop import Loop
     from lowsuper.process.plan import SpawnPlan
@@ -100,14 +100,14 @@ class Life:
         else:
             self._main_pid = child.pid
 
-    def hand_over(self) -> dict[str, Any]:
+    def hand_over(self) -> SavedRun:
         """Return what is known of it, for the program that this process becomes."""
         from lowsuper.linux.kept import Kept
 
         child, leaf = self._child, self._leaf
         return {
-            "child": [child.pid, *map(Kept, (child.pidfd, self._error_fd, child.channel_fd))],
-            "leaf": leaf and [leaf.path, Kept(leaf.directory_fd), leaf.limited],
+            "child": (child.pid, Kept(child.pidfd), Kept(self._error_fd), Kept(child.channel_fd)),
+            "leaf": None if leaf is None else (leaf.path, Kept(leaf.directory_fd), leaf.limited),
             "rung": self._rung,
             "main_pid": self._main_pid,
             "main_pidfd": Kept(self._main_pidfd),
@@ -119,7 +119,7 @@ class Life:
             "ran": self._ran,
         }
 
-    def resume(self, known: Mapping[str, Any]) -> None:
+    def resume(self, known: SavedRun) -> None:
         """Go on from where the life was that `hand_over` was asked of."""
         self._ran = bool(known["ran"])
         self._main_pid, self._main_pidfd = known["main_pid"], known["main_pidfd"]
@@ -131,6 +131,10 @@ class Life:
             self._loop.unwatch(self._child.pidfd)
             if self._leaf is not None:
                 self._loop.watch(self._leaf.events_fd(), URGENT, self.on_leaf)
+
+    def use_plan(self, plan: SpawnPlan) -> None:
+        """Set the plan that describes the outcome of a start that began before a re-exec."""
+        self._plan = plan
 
     def on_outcome(self) -> None:
         """The error pipe has hung up: the program runs, or a step failed."""
@@ -149,7 +153,7 @@ class Life:
                 self._ran = True
                 self._tell_started()
             case spawn.StepFailed(step=step, errno=errno, arg=arg):
-                subject = describe_step(self._plan, step, arg)
+                subject = describe_step(self._plan, step, arg) if self._plan.argv else ""
                 self._post(SpawnFailed(self.run, step, errno, subject, cloned=True))
             case spawn.DiedBefore():
                 self._post(SpawnFailed(self.run, "", 0, "", cloned=True))

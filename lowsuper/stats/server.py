@@ -14,7 +14,8 @@ from time import CLOCK_BOOTTIME, clock_gettime_ns, monotonic_ns, time_ns
 
 from lowsuper.core.errors import KernelError
 from lowsuper.core.units import SECOND, Ns
-from lowsuper.linux.listener import Entrance, Listener, close_each
+from lowsuper.core.values import Endpoint
+from lowsuper.linux.listener import Entrance, Listener, close_each, is_inherited
 from lowsuper.linux.loop import READ, WRITE
 
 TYPE_CHECKING = False
@@ -22,10 +23,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from typing import Protocol
 
+    from lowsuper.core.handover import SavedPort
     from lowsuper.core.history import Chronicle
     from lowsuper.core.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
-    from lowsuper.core.values import Endpoint
     from lowsuper.legion.messages import View
     from lowsuper.linux.inotify import Watcher
     from lowsuper.linux.loop import Loop
@@ -303,9 +304,6 @@ class Stats:
         Raises:
             KernelError: an address cannot be had; the one of before is still served.
         """
-        # Before privileges are dropped: the user may not be allowed to read the library.
-        from lowsuper.stats.pages import JsonPage, MetricsPage
-
         self._owner = owner
         for option, endpoint in (("stats", spec.stats), ("metrics", spec.metrics)):
             before = self._ports.get(option)
@@ -315,11 +313,37 @@ class Stats:
                 continue
             if before is None or before[:2] != (endpoint, spec.socket_mode):
                 self._replace(option, endpoint, spec.socket_mode)
-            port = self._ports[option][2]
-            if option == "stats":
-                port.serve_as(JsonPage(minified=spec.stats_minified), http=spec.stats_http)
-            else:
-                port.serve_as(MetricsPage(), http=True)
+            self._choose_page(option, spec)
+
+    def _choose_page(self, option: str, spec: MasterSpec) -> None:
+        # Before privileges are dropped: the user may not be allowed to read the library.
+        from lowsuper.stats.pages import JsonPage, MetricsPage
+
+        port = self._ports[option][2]
+        if option == "stats":
+            port.serve_as(JsonPage(minified=spec.stats_minified), http=spec.stats_http)
+        else:
+            port.serve_as(MetricsPage(), http=True)
+
+    def hand_over(self) -> dict[str, SavedPort]:
+        """Return the bound addresses, which after a failed reload are not the configured ones."""
+        return {
+            option: (endpoint.text, endpoint.kind, endpoint.host, endpoint.port, mode)
+            for option, (endpoint, mode, _) in self._ports.items()
+        }
+
+    def resume(
+        self, spec: MasterSpec, owner: tuple[int, int], saved: Mapping[str, SavedPort]
+    ) -> None:
+        """Serve on the inherited sockets. The arguments are those of `use`, and the addresses."""
+        self._owner = owner
+        for option, configured in (("stats", spec.stats), ("metrics", spec.metrics)):
+            endpoint, mode = configured, spec.socket_mode
+            if option in saved:
+                endpoint, mode = Endpoint(*saved[option][:4]), saved[option][4]
+            if endpoint is not None and is_inherited(endpoint):
+                self._replace(option, endpoint, mode)
+                self._choose_page(option, spec)
 
     def _replace(self, option: str, endpoint: Endpoint, mode: int | None) -> None:
         """Listen at another address in place of the one of before."""

@@ -20,10 +20,10 @@ from lowsuper.timers.zones import find_zone
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-    from typing import Any, Protocol
+    from typing import Protocol
     from zoneinfo import ZoneInfo
 
+    from lowsuper.core.handover import SavedTimetable
     from lowsuper.core.model import DaemonSpec, MasterSpec
     from lowsuper.linux.loop import Loop
 
@@ -54,12 +54,12 @@ class Timetable:
         self._found: dict[tuple[str, str | None, Ns], Ns | None] = {}
         """Next times that were just looked for: many daemons may have the same."""
 
-    def hand_over(self) -> dict[str, Any]:
+    def hand_over(self) -> SavedTimetable:
         """Return what `resume` needs in the program that this process becomes."""
-        turns = {name: [turn.planned, turn.every, turn.delay] for name, turn in self._turns.items()}
+        turns = {name: (turn.planned, turn.every, turn.delay) for name, turn in self._turns.items()}
         return {"seen": self._seen, "turns": turns}
 
-    def resume(self, known: Mapping[str, Any]) -> None:
+    def resume(self, known: SavedTimetable) -> None:
         """Take back the turns that were planned, after the first `use`."""
         self._seen = known["seen"]
         self._turns = {

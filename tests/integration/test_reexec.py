@@ -57,7 +57,7 @@ def test_master_becomes_what_is_installed(masters, program):
         ("sys.exit('it lacks a library')", "it lacks a library"),
         ("no such name", "SyntaxError"),
         ("print('lowsuper 0.1.0')", "lowsuper 0.1.0"),  # which knows nothing of this
-        (BEGIN + "from lowsuper.master import reexec\nreexec.VERSION = 0\n" + RUN, "takes 0"),
+        (BEGIN + "from lowsuper.master import state_file as s\ns.VERSION = 0\n" + RUN, "version"),
     ],
 )
 def test_program_that_cannot_go_on_is_not_become(masters, program, text, why):

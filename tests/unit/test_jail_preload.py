@@ -39,7 +39,6 @@ NEVER_IN_A_JAIL = {
     "cgroup.limits": "limits of cgroups are refused where a jail hides the cgroups",
 }
 COMES_ALONG = {
-    "linux.listener": "with the control socket, which is outside",
     "notify.probes": "with the attendance, for which it is wanted",
     "linux.procfs": "for cgroups, which a jail with another root does not have",
 }

@@ -1,0 +1,173 @@
+"""Rebuilds a master from the state of the previous program. Re-exec is made safe here.
+
+There are two phases:
+
+`restore` uses the saved state and the inherited descriptors, and has no effect outside this
+process. The dry run executes it too, and any error there refuses the re-exec.
+
+`activate` restarts what cannot be inherited: probes, the connection to the logger, and addresses
+that were not bound. These steps depend on the host and may fail, as they may during a reload.
+
+After execve(2) there is no way back, so each step of both phases is isolated: its error is logged
+and affects that part only.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+
+import lowsuper
+from lowsuper.control.instance import Claim
+from lowsuper.core.errors import LowsuperError
+from lowsuper.core.supervisor import MASTER, Supervisor
+from lowsuper.linux import listener, passwd
+from lowsuper.linux.loop import format_traceback
+from lowsuper.log.master import Log
+from lowsuper.master import background, release
+from lowsuper.master.files import Files
+from lowsuper.master.process import MasterProcess
+from lowsuper.process.plan import Limit
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from lowsuper.core.reexec import Snapshot
+    from lowsuper.master.start import Listener
+
+
+class Restorer:
+    """Creates `master` and `supervisor`, and fills them from a snapshot."""
+
+    def __init__(self, snapshot: Snapshot, partner: Listener | None) -> None:
+        """Create an empty master. `partner` is the channel to lowsuper-init, if there is one."""
+        saved, spec = snapshot.saved, snapshot.spec
+        self._snapshot, self._partner = snapshot, partner
+        self._watched = {path for _, path, _, _ in saved["files"]}
+        self.errors: list[str] = []
+        log = Log(spec.log_date, spec.log_format)
+        log.resume(saved["log"])
+        files = Files(saved["arguments"], saved["start"], partner)
+        files.follow(spec, log, spec.daemonize or spec.daemonize2)
+        listener.resume(saved["listeners"])
+        passwd.resume(snapshot.users)
+        self.claim = Claim.resume(saved["claim"])
+        self.master = master = MasterProcess(
+            spec,
+            log,
+            files,
+            background.Announcement(saved["announce"]),
+            claim=self.claim,
+            limits=tuple(Limit(*each) for each in saved["limits"]),
+        )
+        master.dropped, master.rescues = saved["dropped"], saved["rescues"]
+        self.supervisor = Supervisor(spec, master)
+        self.supervisor.resume(snapshot.master, snapshot.daemons)
+        master.bind(self.supervisor)
+
+    @contextlib.contextmanager
+    def _step(self, part: str) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:
+            is_expected = isinstance(error, LowsuperError | OSError)
+            reason = str(error) if is_expected else format_traceback(error)
+            self.errors.append(f"cannot restore {part}: {reason}")
+            self.master.say_line(f"reexec: {self.errors[-1]}")
+
+    def restore(self) -> None:
+        """Take over the saved state and the inherited descriptors."""
+        listener.allow_binding(allowed=False)
+        try:
+            self._restore_process()
+            self._restore_daemons()
+            self._restore_services()
+        finally:
+            listener.allow_binding(allowed=True)
+
+    def _restore_process(self) -> None:
+        master, saved, spec = self.master, self._snapshot.saved, self._snapshot.spec
+        with self._step("the environment"):
+            master.runtime.surroundings.resume(spec, saved["surroundings"])
+        with self._step("the kill domains"):
+            master.domains.resume(spec, saved["domains"])
+        with self._step("the output of daemons"):
+            master.logs.resume(saved["tee"])
+        with self._step("the history"):
+            master.report.resume(saved["chronicles"])
+        with self._step("the configuration"):
+            master.configure(spec)
+        with self._step("the channel to init"):
+            if self._partner is not None:
+                self._partner.attach(master, self.supervisor)
+
+    def _restore_daemons(self) -> None:
+        runs, saved = self.master.runs, self._snapshot.saved
+        with self._step("the notification sockets"):
+            runs.resume_readiness(saved["runs"])
+        with self._step("the pidfiles"):
+            runs.resume_pidfiles(self._snapshot, self._locate)
+        for spec, state in self._snapshot.daemons:
+            with self._step(spec.name):
+                if deadline := saved["timers"][spec.name]:
+                    runs.set_timer(spec.name, state.run, deadline)
+                runs.resume(spec, state, saved["runs"])
+        if deadline := saved["timers"][MASTER]:
+            runs.set_timer(MASTER, 0, deadline)
+
+    def _restore_services(self) -> None:
+        master, saved, spec = self.master, self._snapshot.saved, self._snapshot.spec
+        with self._step("the legions"):
+            master.subsystems.resume_legions(spec, saved)
+        with self._step("the schedule"):
+            master.subsystems.resume_timetable(spec, saved)
+        with self._step("the idle timers"):
+            master.subsystems.resume_idle(saved)
+        with self._step("the stats sockets"):
+            master.subsystems.resume_stats(spec, saved)
+        with self._step("the file watches"):
+            master.watch_files(spec, self._locate)
+            master.runtime.watcher.resume(saved["files"])
+        with self._step("the master FIFO and the control socket"):
+            master.access.resume(saved["access"])
+        for client in saved["access"]["clients"]:
+            with self._step("a client"):
+                master.access.serve().resume(client)
+
+    def _locate(self, path: str) -> str:
+        """Return the absolute path that the previous program used for a watched file."""
+        snapshot = self._snapshot
+        base = snapshot.spec.chdir or snapshot.saved["start"]
+        original = os.path.normpath(os.path.join(base, path))
+        if original not in self._watched:
+            with contextlib.suppress(OSError):  # the working directory was removed
+                return os.path.abspath(path)
+        return original
+
+    def activate(self) -> None:
+        """Restart what cannot be inherited, and catch up on what happened meanwhile."""
+        master, spec = self.master, self._snapshot.spec
+        with self._step("the logs"):
+            master.use_logs(spec)
+        for daemon, state in self._snapshot.daemons:
+            with self._step(daemon.name):
+                master.runs.reactivate(daemon, state)
+        with self._step("the legion deadlines"):
+            if master.subsystems.legions is not None:
+                master.subsystems.legions.hold()
+        with self._step("the control socket"):
+            master.access.open_control_socket()
+        with self._step("the master FIFO and the namespace socket"):
+            master.access.use(spec)
+        with self._step("the stats sockets"):
+            master.subsystems.serve_stats(spec)
+        with self._step("the listening sockets"):
+            listener.close_unclaimed(x.endpoint for each in spec.daemons for x in each.listen)
+        with self._step("the child processes"):
+            master.runtime.reap()
+        with self._step("the module archive"):
+            release.settle()
+        before, now = self._snapshot.saved["release"], lowsuper.__version__
+        change = now if before == now else f"{now}, no longer {before}"
+        master.say_line(f"reexec: this is lowsuper {change}; its daemons run on")

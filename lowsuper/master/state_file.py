@@ -1,0 +1,114 @@
+"""Writes and reads the sealed memfd that carries a master's state across execve(2)."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+
+import lowsuper
+from lowsuper.core.errors import KernelError, LowsuperError
+from lowsuper.core.jsonline import decode, encode
+from lowsuper.linux import listener
+from lowsuper.linux.native import lib
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+    from lowsuper.core.handover import SavedState
+
+VERSION, OLDEST = 3, 1
+"""The format that is written, and the oldest that is read. Raise VERSION when an earlier release
+would do harm with the new state; that release then refuses it."""
+
+SEALS = fcntl.F_SEAL_SEAL | fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_WRITE
+
+
+def write(state: SavedState) -> int:
+    """Return a sealed file with the state. The caller closes it."""
+    fd = os.memfd_create("lowsuper-state", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    try:
+        data = memoryview(encode(state).encode())
+        while data:
+            data = data[os.write(fd, data) :]
+        fcntl.fcntl(fd, fcntl.F_ADD_SEALS, SEALS)
+    except BaseException:
+        os.close(fd)
+        raise
+    return fd
+
+
+def read(fd: int) -> SavedState:
+    """Return the state in a file, with all keys of the current format.
+
+    Raises:
+        LowsuperError: the file is not a saved state, or this release does not support it.
+    """
+    try:
+        # With vm.memfd_noexec the kernel adds F_SEAL_EXEC.
+        is_sealed = fcntl.fcntl(fd, fcntl.F_GET_SEALS) & SEALS == SEALS
+    except OSError:
+        is_sealed = False
+    if not is_sealed:
+        raise LowsuperError("LOWSUPER_REEXEC is for internal use; unset it")
+    fields = decode(os.pread(fd, os.fstat(fd).st_size, 0).decode())
+    version = fields["version"]
+    if not OLDEST <= version <= VERSION:
+        raise LowsuperError(
+            f"unsupported state version {version} of lowsuper {fields['release']} "
+            f"({lowsuper.__version__} reads up to {VERSION}); restart the master"
+        )
+    if fields["tongue"] != lib.LOWSUPER_TONGUE:
+        raise LowsuperError("incompatible internal protocol version; restart the master")
+    if version < 2:
+        _upgrade_to_2(fields)
+    if version < 3:
+        _upgrade_to_3(fields)
+    state: SavedState = fields
+    return state
+
+
+def _upgrade_to_2(fields: dict[str, Any]) -> None:
+    fields.setdefault("files", [])
+    if fields["tee"] is not None:
+        fields["tee"].setdefault("queue", [])
+    for life in fields["runs"]["lives"].values():
+        life.setdefault("main_status", None)
+    listeners = fields["listeners"]
+    for key, (fd, *file) in listeners.items():
+        kind, _, rest = key.partition(" ")
+        path = rest.rpartition(" ")[0]
+        directory_fd = -1
+        if kind == "unix":
+            with contextlib.suppress(KernelError):  # the socket file is then never removed
+                directory_fd = listener.open_place(path.rpartition("/")[0] or "/")[0]
+        listeners[key] = [fd, directory_fd, *file]
+
+
+def _upgrade_to_3(fields: dict[str, Any]) -> None:
+    fields.update(announce=-1, stats={}, idle={})
+    fields.setdefault("users", [])
+    fields.setdefault("legions", None)
+    fields.setdefault("partner", None)
+    fields["domains"].setdefault("fences", None)
+    # Version 2 lists sockets that its previous re-exec has closed.
+    fields["listeners"] = {
+        key: saved for key, saved in fields["listeners"].items() if saved[0] in fields["fds"]
+    }
+    for client in fields["access"]["clients"]:
+        client.append({})
+    surroundings = fields["surroundings"]
+    configured = fields["spec"].get("chdir") or fields["start"]
+    surroundings["return_directory"] = surroundings.pop("directory") and configured
+    runs = fields["runs"]
+    runs.update(smart=None, checks={})
+    if runs["told"] is not None:
+        runs["told"].setdefault("marks", {})
+        runs["told"].update(deadlines={}, pipes={})
+    for spec, _ in fields["daemons"]:
+        # A daemon became ready no later than the last entry of its history.
+        notes = fields["chronicles"].get(spec["name"], {}).get("notes")
+        if notes:
+            delay = spec.get("health_grace") or spec.get("health_every") or 0
+            runs["checks"][spec["name"]] = notes[-1][0] + delay
