@@ -76,7 +76,8 @@ def bring_up(
         answer = master.request(do, names=names)
         runs: dict[str, int] = answer.get("runs", {})
         rest = [name for name in answer["names"] if name not in skipped]
-        while rest := _find_coming(master, rest, runs, is_new=do != "start"):
+        watched: dict[str, int] = {}
+        while rest := _find_coming(master, rest, runs, watched, is_new=do != "start"):
             news.wait(rest)
 
 
@@ -99,7 +100,8 @@ def await_up(master: Master, runs: dict[str, int], end: float | None, tell: Tell
         second.listen()
         news = _News(master, second, end, tell, "in time")
         rest = list(runs)
-        while rest := _find_coming(master, rest, runs, is_new=True):
+        watched: dict[str, int] = {}
+        while rest := _find_coming(master, rest, runs, watched, is_new=True):
             news.wait(rest)
 
 
@@ -166,18 +168,29 @@ class _News:
 
 
 def _find_coming(
-    master: Master, names: list[str], runs: dict[str, int], *, is_new: bool
+    master: Master, names: list[str], runs: dict[str, int], watched: dict[str, int], *, is_new: bool
 ) -> list[str]:
-    """Return those of the names that are neither up nor have failed."""
+    """Return those of the names that are neither up nor have failed.
+
+    `watched` records the runs seen waiting for `min_uptime`. A later run means that the start
+    failed, even if the restart delay was too short to observe.
+    """
     rest: list[str] = []
     waiting: list[Daemon] = []
     for daemon in _ask_of(master, names):
         has_run = daemon.run > runs.get(daemon.name, 0)
-        if daemon.state == "failed" or (
-            has_run and daemon.state in ("backoff", "stopped", "stopping")
+        was_replaced = daemon.run > watched.get(daemon.name, daemon.run)
+        has_run = has_run or daemon.name in watched
+        if (
+            was_replaced
+            or daemon.state == "failed"
+            or (has_run and daemon.state in ("backoff", "stopped", "stopping"))
         ):
             raise ClientError("failed", _explain(master, daemon), vars(daemon))
         is_up = daemon.state == "done" or (daemon.ready and daemon.is_active)
+        if daemon.min_uptime_until is not None and (has_run or not is_new):
+            watched[daemon.name] = daemon.run
+            is_up = False
         if not is_up or (is_new and not has_run and runs.get(daemon.name, 0)):
             rest.append(daemon.name)
             waiting += [daemon] if daemon.state == "waiting" else []

@@ -60,6 +60,7 @@ class Daemon(_Object):
     exit: Exit | None = None
     next_try: float | None = None  # when it is started again
     next_run: float | None = None  # of one that runs at certain times: Unix time
+    min_uptime_until: float | None = None  # when the start will count as successful
     smart: bool = False  # it has a pidfile and survives the master
     pidfile: str | None = None
     type: str = "simple"  # or oneshot

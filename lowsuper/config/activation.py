@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from lowsuper.config.choice import choose
 from lowsuper.core.early import find_needs
-from lowsuper.core.model import EARLY, MANUAL, ON_DEMAND, WITH_MASTER, is_timed
+from lowsuper.core.model import EARLY, MANUAL, ON_DEMAND, WITH_MASTER, is_timed, min_uptime_of
+from lowsuper.core.units import format_duration
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -66,9 +67,17 @@ def find_problems(daemons: Iterable[DaemonSpec]) -> Iterator[Finding]:
                 yield daemon.name, "start", reason, "leave one out", True
         if daemon.overlap:
             yield from _find_clashes(daemon)
-        if daemon.idle_stop is not None and daemon.start != ON_DEMAND:
-            reason = "does nothing here: nobody would start it again"
-            yield daemon.name, "idle_stop", reason, "add start = on-demand", True
+        yield from _find_ineffective(daemon)
+
+
+def _find_ineffective(daemon: DaemonSpec) -> Iterator[Finding]:
+    """Yield the keys that have no effect on this kind of daemon."""
+    if daemon.min_uptime and (daemon.kind != "simple" or is_timed(daemon)):
+        reason = "ignored for a oneshot or scheduled daemon, which succeeds by exiting"
+        yield daemon.name, "min_uptime", reason, "remove it", False
+    if daemon.idle_stop is not None and daemon.start != ON_DEMAND:
+        reason = "does nothing here: nobody would start it again"
+        yield daemon.name, "idle_stop", reason, "add start = on-demand", True
 
 
 def _find_clashes(daemon: DaemonSpec) -> Iterator[Finding]:
@@ -82,8 +91,15 @@ def _find_clashes(daemon: DaemonSpec) -> Iterator[Finding]:
         reason = "contradicts type = oneshot: it does something once, and ends"
         yield daemon.name, "overlap", reason, "leave one out", True
     elif daemon.ready is None:
-        reason = "ends the last one as soon as the next program runs, ready or not"
+        reason = "stops the old process once the new one has run for min_uptime, ready or not"
         yield daemon.name, "overlap", reason, "add ready = ...", False
+    elif daemon.listen and daemon.ready.kind in ("tcp", "unix", "http"):
+        reason = (
+            "a probe of a shared socket cannot tell the old process from the new one, so with "
+            f"overlap only min_uptime ({format_duration(min_uptime_of(daemon))}) detects a "
+            "broken release"
+        )
+        yield daemon.name, "ready", reason, "use ready = notify, fd:N or log:REGEX", False
 
 
 def _find_undemanded(daemon: DaemonSpec) -> Iterator[Finding]:

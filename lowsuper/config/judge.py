@@ -203,8 +203,11 @@ class Judge:
 
     def _judge_starts(self) -> None:
         """Refuse starts that cannot come about."""
-        usual = ("auto", None, False)
-        if all((each.start, each.idle_stop, each.overlap) == usual for each in self._spec.daemons):
+        usual = ("auto", None, False, None)
+        if all(
+            (each.start, each.idle_stop, each.overlap, each.min_uptime) == usual
+            for each in self._spec.daemons
+        ):
             return
         from lowsuper.config.activation import find_problems  # many files have none
 

@@ -119,6 +119,8 @@ def describe(state: State, *, waiting: bool = False) -> str:  # noqa: C901, PLR0
             return f"start failed: {what}" if what else "start failed"
         case Up(ready=False, finding=finding):
             return f"up, not ready: {finding}" if finding else "up, not ready"
+        case Up() if state.confirm_at:
+            return "up, waiting for min_uptime"
         case Up(background=True):
             return "up, in the background"
         case Up():
@@ -161,6 +163,7 @@ def describe_daemon(
     pid = pid_of(state)
     last = None if chronicle is None else chronicle.exit
     lives = pid != 0 and chronicle is not None
+    confirm_at = state.confirm_at if isinstance(state, Up) else 0
     since = getattr(state, "since", None)
     if since is None and last is not None:
         since = last.at
@@ -188,6 +191,7 @@ def describe_daemon(
         "exit": describe_exit(last),
         "next_try": seconds(state.until) if isinstance(state, Backoff) and not waits else None,
         "next_run": None if place.next_run is None else seconds(place.next_run),
+        "min_uptime_until": seconds(confirm_at) if confirm_at else None,
         "smart": spec.pidfile is not None,
         "pidfile": spec.pidfile,
         "type": spec.kind,

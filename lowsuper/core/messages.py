@@ -267,6 +267,8 @@ def _master_words(note: MasterNote) -> str:  # noqa: C901, PLR0912
             return f"legion {legion}: {text}"
         case notes.LegionLost(legion=legion, why=why, count=count):
             return f"legion {legion}: {why}: ending {_daemons(count)}"
+        case notes.MasterThrottles(action=action, delay=delay):
+            return f"{action}: triggered too often; delayed by {format_duration(delay)}"
         case notes.MasterIgnores(what=what, reason=reason):
             return f"{what}: ignored, {reason}"
         case notes.MasterEnds(code=code):

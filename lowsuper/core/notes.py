@@ -354,6 +354,13 @@ class LegionSays(Record):
     text: str
 
 
+class MasterThrottles(Record):
+    """An action was triggered too often and is delayed."""
+
+    action: str
+    delay: Ns
+
+
 class MasterIgnores(Record):
     """Something was asked that cannot be done now, or means nothing here."""
 
@@ -415,6 +422,7 @@ MasterNote = (
     | LegionLost
     | LegionSays
     | MasterIgnores
+    | MasterThrottles
     | MasterEnds
 )
 Note = DaemonNote | CourseNote | SmartNote | MasterNote

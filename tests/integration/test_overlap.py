@@ -61,7 +61,7 @@ def web(masters):
     path = masters.directory / "web.sock"
     text = (
         f"[daemon:web]\ncommand = {sys.executable} -I -S {program} {broken}\noverlap = true\n"
-        f"listen = {path}\nready = fd:4\nmax_throttle = 1s\n"
+        f"listen = {path}\nready = fd:4\nmax_throttle = 1s\nmin_uptime = 50ms\n"
     )
     return masters.start(text), broken, path
 
@@ -164,6 +164,7 @@ def test_words_of_the_last_one_are_not_taken_for_those_of_the_next(masters, acce
     text = (
         f"[daemon:web]\ncommand = {sys.executable} -I -S {program} {words}\nready = notify\n"
         f"overlap = true\nenvfile = {life}\nnotify_access = {access}\nwatchdog = 1h\n"
+        "min_uptime = 0\n"
     )
     master = masters.begin(text)
     pid = master.wait_started("web")

@@ -204,6 +204,7 @@ SPECS = st.builds(
     requires=st.sampled_from([(), (), ("db",)]),
     ready=st.sampled_from([None, None, Readiness("notify"), Readiness("tcp", "127.0.0.1:1")]),
     start_timeout=st.none() | st.just(SECOND),
+    min_uptime=st.none() | st.just(5 * SECOND),
     health=st.sampled_from([None, Readiness("tcp", "127.0.0.1:1")]),
     health_fails=st.sampled_from([None, 1, 2]),
     restart=st.sampled_from(["always", "on-failure", "never"]),

@@ -94,6 +94,8 @@ def pick_daemon(source, name, before):
         return daemon(
             name,
             pidfile=f"/run/{name}.pid",
+            start_timeout=20 * SECOND,  # some programs never write a valid pidfile
+            min_uptime=source.choice([None, None, 3 * SECOND]),
             stop_timeout=pick_time(source, 1, 2, 6),
             restart=source.choice(["always"] * 4 + ["on-failure", "never"]),
             **order,
@@ -121,6 +123,7 @@ def pick_daemon(source, name, before):
         health_every=source.choice([None, SECOND]),
         health_fails=source.choice([None, 1]),
         overlap=source.random() < 0.3,
+        min_uptime=source.choice([None, None, 0, 3 * SECOND]),
         **order,
     )
 

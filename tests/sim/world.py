@@ -262,7 +262,7 @@ class World:
             if isinstance(state, Up):
                 doubting = state.doubted in (DOUBTING, UNWRITTEN)
                 limited = self.supervisor.specs[name].start_timeout is not None
-                awaits = doubting or (limited and not state.ready)
+                awaits = doubting or bool(state.confirm_at) or (limited and not state.ready)
                 self.rule((name in self.timers) == awaits, f"the timer of {name}, which is up")
                 self.rule(state.doubted != ASKING, f"{name} was not answered")
         self.governor.audit()
@@ -315,6 +315,9 @@ class World:
         self.rule(before is None or before.empty, f"{name}.{run} was started beside another")
         states = self.supervisor.states
         missing = [other for other in spec.requires if not is_ready(states.get(other, Down()))]
+        aside = self.supervisor.master.aside
+        covered = {owner for owner, place in aside if is_ready(states[place])}
+        missing = [other for other in missing if other not in covered]
         if missing:  # what a daemon requires changes at once
             now = next((d.requires for d in self.spec_now.daemons if d.name == name), missing)
             missing = [other for other in missing if other in now]

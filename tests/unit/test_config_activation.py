@@ -42,3 +42,17 @@ def test_start_that_cannot_come_about_is_refused(text, why):
 def test_daemon_may_come_after_one_that_is_started_by_hand():
     text = "[daemon:a]\ncommand = x\nstart = manual\n[daemon:b]\ncommand = y\nafter = a\n"
     assert load_text(text).daemons[1].after == ("a",)
+
+
+@pytest.mark.parametrize(
+    ("keys", "warned"),
+    [
+        ("overlap = true\nready = http://127.0.0.1:80/", ["ready"]),
+        ("overlap = true\nready = notify", []),
+        ("ready = http://127.0.0.1:80/", []),
+        ("type = oneshot\nmin_uptime = 1s", ["min_uptime"]),
+    ],
+)
+def test_ineffective_protection_causes_a_warning(keys, warned):
+    spec = load_text(f"[daemon:a]\ncommand = x\nlisten = 127.0.0.1:80\n{keys}\n")
+    assert [each.origin.key for each in spec.notices] == warned

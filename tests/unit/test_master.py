@@ -234,7 +234,7 @@ def test_apply_of_what_is_new_and_required_by_another_starts_it_once():
     play.step(DaemonConcluded("b", failed=False, status=0))
     play.spec = config(daemon("a"), daemon("b", requires=("a",)))
     done = play.step(Applied(("a",), (), ("b",)))
-    assert acts(done) == [Tell("a", Start())]
+    assert acts(done) == [Tell("a", Start()), Tell("b", Reset())]
     assert (play.state.alive, play.state.unsettled, play.state.waiting) == (1, 2, ("b",))
 
 
@@ -247,7 +247,7 @@ def test_apply_keeps_down_what_is_stopped_though_a_change_requires_it():
     play.spec = config(daemon("a"), daemon("b", requires=("a",)))
     done = play.step(Applied((), (), ("b",)))
     assert notes(done)[1:] == [DaemonNeeds("b", "a", started=False)]
-    assert (acts(done), play.state.held) == ([], ("a",))
+    assert (acts(done), play.state.held) == ([Tell("b", Reset())], ("a",))
 
 
 def test_reload_forgets_what_is_down_and_not_wanted_any_more():
@@ -500,7 +500,7 @@ def test_reload_when_refused_changes_nothing():
     before = play.state
     play.step(Signalled(HUP))
     assert play.step(LoadRefused()) == []
-    assert play.state == before
+    assert play.state.replace(buckets=()) == before
 
 
 def test_reload_starts_each_daemon_when_its_old_one_is_gone():
@@ -634,7 +634,7 @@ def test_files_that_change_together_cause_one_restart():
     play.now = SECOND - 1
     assert play.step(Touched("/x")) == [SetTimer(0, 2 * SECOND - 1)]
     play.now = SECOND
-    assert play.step(Timer(0)) == [], "the one that was set before"
+    assert play.step(Timer(0)) == [SetTimer(0, play.state.calm)], "an earlier timer expired"
     play.now = 2 * SECOND - 1
     restarts = [Tell("a", Restart("touch /y")), Tell("b", Restart("touch /y"))]
     assert play.step(Timer(0)) == restarts
@@ -1555,7 +1555,10 @@ def test_next_instance_is_started_first_and_the_last_one_ends_when_it_is_ready(e
     ]
     set_aside(play)
     assert not any(isinstance(each, Tell) for each in play.step(DaemonSettled("web", False, True)))
-    actions = play.step(DaemonSettled("web", True, False))  # a later attempt
+    play.daemons["web"] = UP.replace(confirm_at=5)  # a later attempt
+    assert play.step(DaemonSettled("web", True, False)) == []
+    play.daemons["web"] = UP
+    actions = play.step(DaemonSettled("web", True, False))
     assert Tell("web~2", Halt("the next one is ready")) in actions
     play.daemons["web~2"] = Down(2)
     assert play.step(DaemonDown("web~2")) == [Forget("web~2")]

@@ -63,6 +63,7 @@ from lowsuper.core.notes import (
     MasterReloaded,
     MasterReloads,
     MasterStops,
+    MasterThrottles,
 )
 from lowsuper.core.units import SECOND, format_duration
 
@@ -373,6 +374,7 @@ LINES = [
         MasterIgnores("reload (SIGHUP)", "it is stopping"),
         "reload (SIGHUP): ignored, it is stopping",
     ),
+    (MasterThrottles("reload", SECOND), "reload: triggered too often; delayed by 1 s"),
     (MasterEnds(3), "everything has ended; exit status 3"),
 ]
 

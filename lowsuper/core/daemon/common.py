@@ -43,7 +43,7 @@ from lowsuper.core.events import (
     Spawn,
     Unname,
 )
-from lowsuper.core.model import is_timed
+from lowsuper.core.model import is_timed, min_uptime_of
 from lowsuper.core.notes import DaemonDied, DaemonDone, DaemonEnding, DaemonGivenUp
 from lowsuper.core.record import Record
 from lowsuper.core.units import SECOND, Ns, format_duration
@@ -212,12 +212,23 @@ def come_up(spec: DaemonSpec, up: Up, *, first: bool, found: bool, now: Ns) -> t
     is_oneshot = spec.kind == ONESHOT
     told = ready is None or ready.kind == "pidfile" or (found and ready.kind in SAID_ONCE)
     if told and not is_oneshot:
-        return up, (DaemonSettled(spec.name, True, first), *begin_checks(spec, up.run, now))
+        return become_ready(spec, up, first=first, since=up.since if found else now, now=now)
     timer: Actions = ()
     if spec.start_timeout is not None:
         timer = (SetTimer(up.run, Ns(now + spec.start_timeout)),)
     ask = () if is_oneshot else (AwaitReady(up.run),)
     return up.replace(ready=False, first=first), (*timer, *ask)
+
+
+def become_ready(
+    spec: DaemonSpec, up: Up, *, first: bool, since: Ns, now: Ns
+) -> tuple[Up, Actions]:
+    """Report readiness, begin the health checks, and count `min_uptime` from `since`."""
+    actions = (DaemonSettled(spec.name, True, first), *begin_checks(spec, up.run, now))
+    deadline = since + min_uptime_of(spec)
+    if deadline <= now:
+        return up, actions
+    return up.replace(confirm_at=deadline), (SetTimer(up.run, deadline), *actions)
 
 
 def begin_checks(spec: DaemonSpec, run: RunId, now: Ns) -> Actions:
@@ -344,16 +355,19 @@ def die(
     first: bool = False,
     recent: Times = (),
     oom: str = "",
+    unconfirmed: bool = False,
 ) -> Result:
     """The daemon's own process ended without being asked.
 
     A smart one was looked for just now; unless it was `seen` that no other took its place, that
     is to be done again before the next start. With `first` it had not been ready yet, and the
-    outcome is told to the master machine.
+    outcome is told to the master machine. With `unconfirmed` it had not reached `min_uptime`.
     """
-    age = max(0, now - born)
-    spawns = count_spawns(spawns, age)
-    quick = age if seen else 0
+    age = uptime = max(0, now - born)
+    if unconfirmed or age < min_uptime_of(spec):
+        born, uptime = now, 0  # a failed start does not shorten the restart delay
+    spawns = count_spawns(spawns, uptime)
+    quick = uptime if seen else 0
     verdict = judge_end(spec, status, spawns=spawns, recent=recent, age=quick, now=now)
     pause = None if spec.control else verdict.pause
     note = Say(DaemonDied(spec.name, pid, status, age, left, pause, spec.control, oom))

@@ -268,6 +268,7 @@ def _died(spec: DaemonSpec, state: Up, end: Exited, now: Ns) -> Result:
         first=state.first,
         recent=state.recent,
         oom=end.oom,
+        unconfirmed=bool(state.confirm_at),
     )
 
 

@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
-from lowsuper.core.daemon.common import HEALTH_EVERY, HEALTH_FAILS, begin_checks, end
+from lowsuper.core.daemon.common import (
+    HEALTH_EVERY,
+    HEALTH_FAILS,
+    become_ready,
+    begin_checks,
+    end,
+    is_smart,
+)
 from lowsuper.core.daemon.states import AGAIN, CRASHED, DOWN, UNREADY, Awaiting, Up
 from lowsuper.core.events import (
+    Absent,
     CancelTimer,
     Check,
     Checked,
     DaemonSettled,
     Deliver,
     Halt,
+    Look,
     Ready,
     Rechecked,
     Reset,
@@ -47,8 +56,12 @@ def step(  # noqa: PLR0911  # a table
         case Ready() if not state.ready:
             up = state.replace(ready=True, first=False, finding="")
             said = Say(DaemonReady(spec.name, state.pid, max(0, now - state.since)))
-            settled = DaemonSettled(spec.name, True, state.first)
-            return up, (CancelTimer(), said, settled, *begin_checks(spec, state.run, now))
+            up, actions = become_ready(spec, up, first=state.first, since=now, now=now)
+            return up, (CancelTimer(), said, *actions)
+        case Timer() if state.confirm_at:
+            return _confirm(spec, state, now)
+        case Absent() if state.confirm_at:
+            return state, ()  # the only timer is in use; `_confirm` checks the pidfile again
         case Unready() if not state.ready:
             return state.replace(finding=event.finding), ()
         case Timer() if not state.ready:
@@ -62,6 +75,14 @@ def step(  # noqa: PLR0911  # a table
             return state, ()
         case _:
             return ask(spec, state, event, now)
+
+
+def _confirm(spec: DaemonSpec, state: Up, now: Ns) -> Result:
+    """Report a successful start once the process has stayed up for `min_uptime`."""
+    if now < state.confirm_at:
+        return state, ()  # `start_timeout` expired just as the daemon became ready
+    look = (Look(state.run),) if is_smart(spec) else ()
+    return state.replace(confirm_at=0), (DaemonSettled(spec.name, True, False), *look)
 
 
 def ask(spec: DaemonSpec, state: Up | Awaiting, event: DaemonEvent, now: Ns) -> Result | None:
@@ -125,6 +146,6 @@ def _fail(
     """End it for a fault of its own: what it has behind it still counts."""
     after, actions = end(spec, state, why, then, now, signal=signal)
     # What was never ready has not run, as far as the next pause goes.
-    born = now if isinstance(note, DaemonLate) else after.born
+    born = now if isinstance(note, DaemonLate) or state.confirm_at else after.born
     after = after.replace(spawns=state.spawns, recent=state.recent, born=born)
     return after, (Say(note), *actions)

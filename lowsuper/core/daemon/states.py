@@ -125,6 +125,7 @@ class Up(Record):
     finding: str = ""  # why it is not ready yet, or why its last check failed
     recent: tuple[Ns, ...] = ()
     misses: int = 0  # checks that have failed since the last that did not
+    confirm_at: Ns = 0  # when a ready process reaches `min_uptime`; 0: no such deadline is pending
 
 
 class Stopping(Record):

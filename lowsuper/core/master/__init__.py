@@ -6,7 +6,7 @@ which daemon starts and ends when, `requests` what people ask of single daemons.
 
 from __future__ import annotations
 
-from lowsuper.core.master.order import find_missing, find_waiting, is_idle, is_ready
+from lowsuper.core.master.order import find_missing, find_waiting, has_finished, is_idle, is_ready
 from lowsuper.core.master.phases import NAMES, awaits_moves, has_told, step
 from lowsuper.core.master.states import BOOTING, ENDED, RELOADING, RUNNING, STOPPING, Master
 
@@ -21,6 +21,7 @@ __all__ = [
     "awaits_moves",
     "find_missing",
     "find_waiting",
+    "has_finished",
     "has_told",
     "is_idle",
     "is_ready",

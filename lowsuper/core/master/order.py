@@ -8,8 +8,9 @@ it. Ends come in reverse. Where no daemon has such a key, all start and end at o
 from __future__ import annotations
 
 from lowsuper.core.daemon import Backoff, Down, Looking, Over, Stopping, Up
+from lowsuper.core.daemon.common import ONESHOT
 from lowsuper.core.daemon.states import DOWN, FAILED
-from lowsuper.core.events import Cleared, Halt, Reload, Say, Start, Stop, Tell
+from lowsuper.core.events import Cleared, Halt, Reload, Reset, Say, Start, Stop, Tell
 from lowsuper.core.master.states import BOOTING, ENDED, RELOADING, RUNNING, START, STOPPING, Master
 from lowsuper.core.model import ON_DEMAND, is_timed, starts_with_master
 from lowsuper.core.notes import DaemonNeeds
@@ -55,12 +56,40 @@ def is_ready(state: State) -> bool:
     """Return whether a daemon in this state is ready, or has done what it was there for."""
     if isinstance(state, Up):
         return state.ready
+    return has_finished(state)
+
+
+def has_finished(state: State | None) -> bool:
+    """Return whether a daemon is a oneshot that has exited successfully."""
     return isinstance(state, Over) and state.outcome == "done"
 
 
 def is_idle(state: State) -> bool:
     """Return whether nothing of a daemon is there, and nothing comes by itself."""
     return isinstance(state, Down | Over)
+
+
+def is_serving(state: State | None) -> bool:
+    """Return whether the main process of a daemon is running and ready."""
+    return isinstance(state, Up) and state.ready and not state.background
+
+
+def find_covers(state: Master, daemons: Daemons) -> dict[str, str]:
+    """Map each daemon that an old process is covering for to that process: see `overlap`."""
+    return {
+        name: place
+        for name, place in state.aside
+        if is_serving(daemons.get(place)) and place not in state.leaving
+    }
+
+
+def spares_dependents(spec: MasterSpec, state: Master, daemons: Daemons) -> set[str]:
+    """Return the daemons whose restart or failure leaves running dependents alone.
+
+    A oneshot is only a precondition for starting them, and a covered daemon is still available.
+    """
+    oneshots = {each.name for each in spec.daemons if each.kind == ONESHOT}
+    return oneshots.union(find_covers(state, daemons))
 
 
 def start(state: Master, daemons: Sequence[DaemonSpec]) -> Result:
@@ -87,6 +116,9 @@ def start_waiting(spec: MasterSpec, state: Master, daemons: Daemons) -> Result:
         for name in state.waiting
         if name not in heirs and _is_free(wanted[name], unready, pending)
     )
+    # The outcome of the previous run must not be mistaken for that of the pending start.
+    stale = [n for n in state.waiting if type(daemons.get(n)) is Over and n not in free]
+    actions = (*actions, *(Tell(name, Reset()) for name in stale))
     if not free:
         return state, actions
     state = state.replace(
@@ -303,12 +335,13 @@ def resume(spec: MasterSpec, state: Master, daemons: Daemons) -> Result:
     """Let those start again that have ended, and of which all is ready that they need."""
     resting = {name: daemon for name in state.resting if _rests(daemon := daemons.get(name))}
     ending = {name for name, _ in state.ending}  # and are not worth a start any more
+    covers = find_covers(state, daemons)
     free = tuple(
         daemon.name
         for daemon in spec.daemons
         if daemon.name in resting
         and daemon.name not in ending
-        and not find_missing(daemon, daemons)
+        and all(name in covers for name in find_missing(daemon, daemons))
     )
     state = state.replace(resting=tuple(name for name in resting if name not in free))
     return state, tuple(Tell(name, Cleared()) for name in free)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from lowsuper.core.daemon import Down
+from lowsuper.core.daemon import Down, Over
+from lowsuper.core.daemon.states import FAILED
 from lowsuper.core.errors import assert_never
 from lowsuper.core.events import (
     DaemonConcluded,
@@ -92,10 +93,13 @@ def _go_down(spec: MasterSpec, state: Master, name: str, *, ended: bool = True) 
         aside = tuple(pair for pair in state.aside if pair[1] != name)
         return state.replace(aside=aside), (*actions, Forget(name))
     returns, state = order.take_returning(state, name)
+    if name in state.repeated:
+        state = state.replace(repeated=tuple(each for each in state.repeated if each != name))
     if name in state.cut_short:
         rest = tuple(each for each in state.cut_short if each != name)
         due = tuple(dict.fromkeys((*state.due, name))) if ended else state.due
-        state = state.replace(cut_short=rest, due=due)
+        repeated = (*state.repeated, name) if ended else state.repeated
+        state = state.replace(cut_short=rest, due=due, repeated=repeated)
     is_next = ended and state.phase == RELOADING and DRAIN not in state.todo
     again = returns or (is_next and starts_with_master(daemon))
     if again and legion.choose(state, (daemon,)):
@@ -114,14 +118,20 @@ def _find_let_down(spec: MasterSpec, state: Master, name: str) -> list[DaemonSpe
 def _conclude(spec: MasterSpec, state: Master, event: DaemonConcluded, daemons: Daemons) -> Result:
     """It is at its end; those that require it cannot go on if it was given up."""
     name, returns = event.name, event.name in state.returning
+    covered = next((owner for owner, place in state.aside if place == name), None)
     # One that is to be restarted came to its end before it could be told to end.
     state, actions = _go_down(spec, state, name, ended=False)
     is_ending = state.phase in (STOPPING, ENDED)
-    if returns or not event.failed or is_ending or is_fatal(spec, state, event):
+    failed = event.failed
+    if covered is not None:  # a failure of the new process affects dependents only now
+        name, new = covered, daemons.get(covered)
+        failed = isinstance(new, Over) and new.outcome == FAILED and name not in state.coming
+    if returns or not failed or is_ending or is_fatal(spec, state, event):
         return state, actions
+    lost = () if name in order.spares_dependents(spec, state, daemons) else (name,)
     there = tuple(
         other
-        for other in order.with_dependents(spec, (name,))
+        for other in order.with_dependents(spec, lost)
         if other not in (name, *state.waiting) and not order.is_idle(daemons.get(other, Down()))
     )
     says = (
@@ -131,5 +141,5 @@ def _conclude(spec: MasterSpec, state: Master, event: DaemonConcluded, daemons: 
             for each in _find_let_down(spec, state, name)
         ),
     )
-    state, more = order.end_with_dependents(spec, state, (name,), HALT, daemons)
+    state, more = order.end_with_dependents(spec, state, lost, HALT, daemons)
     return state, (*actions, *says, *more)

@@ -1,8 +1,8 @@
 """Daemons of which the next instance is ready before the last one ends (`overlap`).
 
 What runs is set aside: it becomes a daemon of its own, NAME~RUN, which no configuration has, and
-its place is free for a start as any other. Once what took the place is ready, or somebody stops
-the daemon, what was set aside ends. So nothing is lost by a new release that does not come up.
+its place is free for a start as any other. The old process covers for the daemon until a new one
+has been ready for `min_uptime`, or the daemon is stopped. A broken release thus causes no outage.
 A run of a daemon that runs at certain times is set aside when the next one is due, and ends by
 itself.
 """
@@ -12,7 +12,7 @@ from __future__ import annotations
 from lowsuper.core.daemon import Down, Up
 from lowsuper.core.events import SetAside
 from lowsuper.core.master import order
-from lowsuper.core.master.states import RUNNING, Master
+from lowsuper.core.master.states import START, Master
 from lowsuper.core.model import is_timed
 
 TYPE_CHECKING = False
@@ -27,7 +27,7 @@ MOST_RUNS = 100  # of one daemon at the same time: one that never ends must not 
 def find(spec: MasterSpec, state: Master, names: Names, daemons: Daemons) -> Names:
     """Return those of the daemons that can be set aside now: they serve, and nothing ends them."""
     wanted = [each.name for each in spec.daemons if each.overlap and each.name in names]
-    if not wanted or state.phase != RUNNING:
+    if not wanted or START in state.todo:
         return ()
     busy = {
         *(name for name, _ in state.ending),
@@ -35,12 +35,11 @@ def find(spec: MasterSpec, state: Master, names: Names, daemons: Daemons) -> Nam
         *state.coming,
         *state.returning,
         *order.find_leavers(state),
+        *order.find_covers(state, daemons),  # the current process has not reached min_uptime
     }
-    return tuple(name for name in wanted if name not in busy and _serves(daemons.get(name)))
-
-
-def _serves(state: object) -> bool:
-    return isinstance(state, Up) and state.ready and not state.background
+    return tuple(
+        name for name in wanted if name not in busy and order.is_serving(daemons.get(name))
+    )
 
 
 def set_aside(state: Master, names: Names, daemons: Daemons) -> Result:
@@ -107,7 +106,10 @@ def find_aside(state: Master, names: Names) -> Names:
 
 
 def end(spec: MasterSpec, state: Master, name: str, daemons: Daemons) -> Result:
-    """End what was set aside of a daemon, which is ready again; runs end by themselves."""
+    """Stop the old process if the new one has started successfully; scheduled runs continue."""
+    new = daemons.get(name, Down())
+    if not order.is_ready(new) or (isinstance(new, Up) and new.confirm_at):
+        return state, ()
     if any(each.name == name and is_timed(each) for each in spec.daemons):
         return state, ()
     there = find_aside(state, (name,))

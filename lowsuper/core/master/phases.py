@@ -50,7 +50,7 @@ from lowsuper.core.events import (
     WritePidfiles,
 )
 from lowsuper.core.hook import Exec, Exit, Hook, Print
-from lowsuper.core.master import legion, order, outcomes, replacing, requests
+from lowsuper.core.master import legion, order, outcomes, replacing, requests, throttle
 from lowsuper.core.master.replacing import find_hooks
 from lowsuper.core.master.states import (
     BOOTING,
@@ -123,7 +123,7 @@ def _go_on(spec: MasterSpec, state: Master, daemons: Daemons, now: Ns) -> Result
     if (state.again or state.applies) and _is_free(state, daemons):
         state, actions = _catch_up(spec, state, daemons, now)
     if state.due and _is_free(state, daemons):
-        state, more = requests.begin_due(spec, state, daemons)
+        state, more = requests.begin_due(spec, state, daemons, now)
         actions = (*actions, *more)
     return state, actions
 
@@ -158,7 +158,7 @@ def _answer(  # noqa: C901, PLR0912
 
             return touches.note(spec, state, event, now)
         case Timer():
-            return _calmed(spec, state, daemons, now)
+            return _timer_expired(spec, state, daemons, now)
         case Loaded() | Applied():
             return _loaded(spec, state, event, daemons, now)
         case LoadRefused():
@@ -209,6 +209,9 @@ def _advance(spec: MasterSpec, state: Master, daemons: Daemons, now: Ns) -> Resu
     done: list[MasterAction] = []
     while state.hook is None and (state.todo or state.touched):
         if not state.todo:
+            admitted, state, actions = throttle.admit(state, "touch hook", now)
+            if not admitted:
+                return state, (*done, *actions)
             hook, *touched = state.touched
             state, actions = _run(spec, state.replace(touched=tuple(touched)), hook, daemons, now)
             done += actions
@@ -218,7 +221,7 @@ def _advance(spec: MasterSpec, state: Master, daemons: Daemons, now: Ns) -> Resu
             state, actions = _run(spec, state.replace(todo=rest), task, daemons, now)
             done += actions
             continue
-        if task == DRAIN and state.alive:
+        if task == DRAIN and not replacing.is_drained(state, daemons):
             break
         if task == STARTED and (state.unsettled > len(state.begun) or state.returning):
             break
@@ -262,7 +265,9 @@ def _perform(spec: MasterSpec, state: Master, task: str, daemons: Daemons, now: 
         case "start":
             wanted = legion.choose_lasting(state, spec.daemons)
             todo = (STARTED, *state.todo)
-            state = state.replace(unsettled=len(wanted), todo=todo, returning=(), begun=())
+            jobs = tuple(n for n in state.survivors if replacing.has_no_outcome(daemons.get(n)))
+            unsettled = len(wanted) + len(jobs)
+            state = state.replace(unsettled=unsettled, todo=todo, returning=(), begun=jobs)
             state, ends = legion.expel(state, spec.daemons, daemons)
             state, actions = order.start(state, wanted)
             state, more = order.start_waiting(spec, state, daemons)
@@ -388,8 +393,15 @@ def _reload(  # noqa: PLR0917
         return state, (Say(MasterIgnores(f"reload ({why})", "it is stopping")),)
     if spec.exit_on_reload:
         return _stop(spec, state, f"{why} with exit-on-reload", daemons, now)
+    pending = state.replace(again=True, again_brutal=state.again_brutal or brutal)
     if not _is_free(state, daemons):
-        return state.replace(again=True, again_brutal=state.again_brutal or brutal), ()
+        return pending, ()
+    admitted, state, actions = throttle.admit(state, "reload", now)
+    if not admitted:
+        return pending.replace(delayed=state.delayed), actions
+    if state.again:  # this reload also satisfies the delayed one
+        brutal = pending.again_brutal
+        state = state.replace(again=False, again_brutal=False)
     parting = find_hooks(spec, "as-user-atexit")
     state = state.replace(loading=True, brutal=brutal, parting=parting)
     return state, (Say(MasterReloads(why, brutal)), LoadConfig())
@@ -498,6 +510,7 @@ def _stop(
         reloads="",
         applies=False,
         due=(),
+        survivors=(),
         asked=asked,
     )
     if state.hook is not None or state.alive:
@@ -506,12 +519,24 @@ def _stop(
     return state, (*say, *actions)
 
 
+def _timer_expired(spec: MasterSpec, state: Master, daemons: Daemons, now: Ns) -> Result:
+    """Handle changed files and delayed hooks; `step` retries delayed starts and reloads."""
+    if state.phase in (STOPPING, ENDED):
+        return state, ()
+    state, timer = throttle.set_timer(state, now)
+    handle = _advance if now < state.calm else _calmed
+    state, actions = handle(spec, state, daemons, now)
+    return state, (*timer, *actions)
+
+
 def _calmed(spec: MasterSpec, state: Master, daemons: Daemons, now: Ns) -> Result:
     """No more files change: do what follows from those that did."""
-    if now < state.calm or state.phase in (STOPPING, ENDED):
-        return state, ()
     from lowsuper.core.master import touches
 
+    if state.changed:
+        admitted, state, actions = throttle.admit(state, "restart by touch", now)
+        if not admitted:
+            return state, actions
     path = state.reloads
     state, actions = touches.restart(spec, state, daemons)
     state, more = _advance(spec, state, daemons, now)

@@ -7,10 +7,11 @@ tasks that a reload leaves in the state are `phases`' to work through.
 from __future__ import annotations
 
 from lowsuper.core.daemon import Awaiting, Backoff, Down, Looking, Starting, Up
+from lowsuper.core.daemon.common import ONESHOT
 from lowsuper.core.events import Forget, Kill, Reload, Say, Tell, TellAll
 from lowsuper.core.master import legion, order, requests
 from lowsuper.core.master.states import DRAIN, RELOAD, RELOADING, START, STARTED, STOP, Master
-from lowsuper.core.model import starts_with_master
+from lowsuper.core.model import is_timed, starts_with_master
 from lowsuper.core.notes import MasterApplies
 
 TYPE_CHECKING = False
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
     from lowsuper.core.events import Applied, Loaded
     from lowsuper.core.hook import Hook
     from lowsuper.core.master.states import Actions, Daemons, Names, Result
-    from lowsuper.core.model import MasterSpec
+    from lowsuper.core.model import DaemonSpec, MasterSpec
     from lowsuper.core.succession import Successions
     from lowsuper.core.units import Ns
 
@@ -57,7 +58,9 @@ def apply(spec: MasterSpec, state: Master, event: Applied, daemons: Daemons) -> 
         # What was to be restarted, and is not wanted any more, does not come back.
         returning=tuple(name for name in state.returning if name in names),
     )
-    state = _expect(state, event.successions, daemons)
+    covers = order.find_covers(state, daemons)
+    kept = tuple(place for name, place in covers.items() if name in names)
+    state = _expect(state, event.successions, daemons, kept)
     note = Say(MasterApplies(event.added, event.removed, (*event.changed, *event.spared)))
     gone = _forget(spec, daemons)
     removed = (*event.removed, *(place for name, place in state.aside if name in event.removed))
@@ -95,10 +98,13 @@ def _forget(spec: MasterSpec, daemons: Daemons) -> Actions:
     )
 
 
-def _expect(state: Master, successions: Successions, daemons: Daemons) -> Master:
-    """Let those wait that come to places which others have yet."""
+def _expect(state: Master, successions: Successions, daemons: Daemons, kept: Names) -> Master:
+    """Make successors wait for their predecessors to exit, except for the `kept` processes."""
     there = (
-        (tuple(n for n in leavers if not requests.is_absent(state, n, daemons)), heirs)
+        (
+            tuple(n for n in leavers if not (n in kept or requests.is_absent(state, n, daemons))),
+            heirs,
+        )
         for leavers, heirs in successions
     )
     return state.replace(successions=(*state.successions, *(pair for pair in there if pair[0])))
@@ -107,6 +113,51 @@ def _expect(state: Master, successions: Successions, daemons: Daemons) -> Master
 def has_no_outcome(daemon: State | None) -> bool:
     """Return whether the master machine will hear what comes of a daemon's first attempt."""
     return isinstance(daemon, Starting | Looking | Awaiting | Up) and daemon.first
+
+
+def find_survivors(spec: MasterSpec, state: Master, daemons: Daemons) -> Names:
+    """Return the processes that a graceful reload leaves running.
+
+    An old process keeps covering for a broken release. A job that one reload has already
+    restarted may finish, since the job itself may be requesting the reloads.
+    """
+    if state.brutal or not (state.aside or state.repeated):
+        return ()
+    covers = order.find_covers(state, daemons)
+    stopping = {*state.leaving, *(name for name, _ in state.ending), *order.find_leavers(state)}
+    found = []
+    for each in legion.choose(state, spec.daemons):
+        if each.name in covers and each.overlap and not is_timed(each):
+            found.append(covers[each.name])
+        elif _is_repeated_job(state, each):
+            run = daemons.get(each.name)
+            found += [each.name] if isinstance(run, Up) and not run.ready else []
+    return tuple(name for name in found if name not in stopping)
+
+
+def is_drained(state: Master, daemons: Daemons) -> bool:
+    """Return whether every process that a reload or shutdown stops has exited."""
+    return state.alive <= sum(isinstance(daemons.get(name), Up) for name in state.survivors)
+
+
+def _is_repeated_job(state: Master, daemon: DaemonSpec) -> bool:
+    is_job = daemon.kind == ONESHOT and not starts_with_master(daemon)
+    return is_job and daemon.name in state.repeated
+
+
+def _resume_called(spec: MasterSpec, state: Master, served: Names, daemons: Daemons) -> Master:
+    """Arrange for active manual, on-demand and scheduled daemons to start after the reload."""
+    covered = {name for name, place in state.aside if place in state.survivors}
+    cut_short, due = [], list(state.due)
+    for each in spec.daemons:
+        if starts_with_master(each) or each.name in state.survivors:
+            continue
+        is_idle = order.is_idle(daemons.get(each.name, Down()))
+        if each.name in served or (is_idle and each.name in covered):
+            due.append(each.name)
+        elif not is_idle and not (state.brutal and _is_repeated_job(state, each)):
+            cut_short.append(each.name)
+    return state.replace(cut_short=tuple(cut_short), due=tuple(dict.fromkeys(due)))
 
 
 def replace_all(
@@ -119,7 +170,8 @@ def replace_all(
     # As in uWSGI, where the old master ends: some files end a smart daemon there, to replace it.
     hooks = (*state.parting, *find_hooks(spec, *phases))
     ordered = order.has_order(spec)
-    state = _expect(state, event.successions, daemons)
+    survivors = find_survivors(spec, state, daemons)
+    state = _expect(state, event.successions, daemons, survivors)
     served: Names = ()
     aside: Actions = ()
     if requests.has_overlap(spec) and not (hooks or ordered or state.brutal):
@@ -135,26 +187,23 @@ def replace_all(
         parting=(),
         begun=tuple(name for name in state.begun if has_no_outcome(daemons.get(name))),
         held=tuple(name for name in state.held if name in names),
-        cut_short=tuple(
-            each.name
-            for each in spec.daemons
-            if not starts_with_master(each) and not order.is_idle(daemons.get(each.name, Down()))
-        ),
+        survivors=survivors,
     )
+    state = _resume_called(spec, state, served, daemons)
+    stopped = tuple(name for name in daemons if name not in served and name not in survivors)
     # Starts that somebody asked for just now: each has an outcome yet, and an end before the next.
     # Those that another reload is ending, and has counted on, are among the `wanted`.
     pending = sum(map(has_no_outcome, daemons.values()))
     actions: Actions
     if ordered and not state.brutal:
         state = order.drop_waiting(state, state.waiting)
-        state, actions = order.end(spec, state, tuple(daemons), RELOAD, daemons)
+        state, actions = order.end(spec, state, stopped, RELOAD, daemons)
     else:
         state = state.replace(waiting=(), blocked=(), ending=(), leaving=(), coming=())
         # Killed, but still to be followed by the next one.
         actions = (TellAll(Kill()), TellAll(Reload())) if state.brutal else (TellAll(Reload()),)
-        if served:
-            rest = (name for name in reversed(tuple(daemons)) if name not in served)
-            actions = (*aside, *(Tell(name, Reload()) for name in rest))
+        if served or survivors:
+            actions = (*aside, *(Tell(name, Reload()) for name in reversed(stopped)))
     actions = (*_forget(spec, daemons), *actions)
     if hooks or ordered:
         return state.replace(todo=(DRAIN, *hooks, START)), actions

@@ -8,15 +8,16 @@ from __future__ import annotations
 
 from lowsuper.core.daemon import Backoff, Down, Over
 from lowsuper.core.events import Halt, Reset, Restart, Say, Tell
-from lowsuper.core.master import legion, order
+from lowsuper.core.master import legion, order, throttle
 from lowsuper.core.master.states import HALT, START, Master
-from lowsuper.core.model import is_timed
+from lowsuper.core.model import ON_DEMAND, is_timed
 from lowsuper.core.notes import DaemonBusy
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.master.states import Daemons, Names, Result
+    from lowsuper.core.master.states import Actions, Daemons, Names, Result
     from lowsuper.core.model import MasterSpec
+    from lowsuper.core.units import Ns
 
 
 def ask(
@@ -86,6 +87,7 @@ def is_absent(state: Master, name: str, daemons: Daemons) -> bool:
 
 
 def _start(spec: MasterSpec, state: Master, names: Names, daemons: Daemons) -> Result:
+    named = frozenset(names)
     names = order.with_required(spec, names)
     counted = legion.find_counted(spec, state, daemons)
     state = state.replace(held=tuple(name for name in state.held if name not in names))
@@ -97,6 +99,7 @@ def _start(spec: MasterSpec, state: Master, names: Names, daemons: Daemons) -> R
         if daemon.name in names
         and daemon.name not in state.waiting
         and daemon.name not in state.returning
+        and (daemon.name in named or not order.has_finished(daemons.get(daemon.name)))
     ]
     barred = legion.say_barred(state, asked)
     wanted = legion.choose(state, asked)
@@ -112,9 +115,23 @@ def _start(spec: MasterSpec, state: Master, names: Names, daemons: Daemons) -> R
     return state, (*barred, *actions, *ends, *now, *more)
 
 
-def begin_due(spec: MasterSpec, state: Master, daemons: Daemons) -> Result:
+def begin_due(spec: MasterSpec, state: Master, daemons: Daemons, now: Ns) -> Result:
+    """Start the daemons that are due; on-demand daemons over the rate limit remain due."""
+    actions: Actions = ()
+    delayed = []
+    for each in spec.daemons:
+        if each.start == ON_DEMAND and each.name in state.due:
+            admitted, state, more = throttle.admit(state, f"on-demand start of {each.name}", now)
+            actions = (*actions, *more)
+            if not admitted:
+                delayed.append(each.name)
+    due = frozenset(state.due).difference(delayed)
+    state, more = _start_due(spec, state.replace(due=tuple(delayed)), due, daemons)
+    return state, (*actions, *more)
+
+
+def _start_due(spec: MasterSpec, state: Master, due: frozenset[str], daemons: Daemons) -> Result:
     """Start those daemons that were called, unless somebody has stopped them."""
-    due = frozenset(state.due)
     wanted = legion.choose(state, (each for each in spec.daemons if each.name in due))
     idle = [
         each
@@ -122,7 +139,7 @@ def begin_due(spec: MasterSpec, state: Master, daemons: Daemons) -> Result:
         if is_absent(state, each.name, daemons) and each.name not in state.waiting
     ]
     begun = (*state.begun, *(each.name for each in idle))
-    state = state.replace(due=(), begun=begun, unsettled=state.unsettled + len(idle))
+    state = state.replace(begun=begun, unsettled=state.unsettled + len(idle))
     state, actions = order.start(state, idle)
     busy = [each for each in wanted if each not in idle and is_timed(each)]
     doubled: Names = ()
@@ -192,10 +209,12 @@ def _restart(  # noqa: PLR0917
 def _restart_chosen(  # noqa: PLR0917
     spec: MasterSpec, state: Master, names: Names, daemons: Daemons, why: str, others: Names
 ) -> Result:
+    needed = set(names) - order.spares_dependents(spec, state, daemons)
+    affected = {*names, *order.with_dependents(spec, needed)}
     ended = tuple(
         name
-        for name in order.with_dependents(spec, names)
-        if not is_absent(state, name, daemons) and name not in state.returning
+        for name in (daemon.name for daemon in spec.daemons)
+        if name in affected and not is_absent(state, name, daemons) and name not in state.returning
     )
     concerned = {*ended, *others, *state.waiting}  # which may wait for one of them
     if set(ended) <= set(names) and not any(

@@ -69,8 +69,13 @@ class Master(Record):
     begun: tuple[str, ...] = ()  # of `unsettled`, those started so: nobody waits for their end
     aside: tuple[tuple[str, str], ...] = ()  # daemons, and what was set aside of them: `overlap`
     cut_short: tuple[str, ...] = ()  # of such daemons, those whose run a reload ends
+    repeated: tuple[str, ...] = ()  # daemons whose current run repeats one that a reload stopped
+    survivors: tuple[str, ...] = ()  # processes that the last reload left running
     lordships: tuple[str, ...] = ()  # legions of which this node is the lord
     applies: bool = False  # changes are to be brought in as soon as that can be
+    # Rate limits, by action: see `throttle`.
+    buckets: tuple[tuple[str, Ns], ...] = ()  # when a full burst is allowed again
+    delayed: tuple[tuple[str, Ns], ...] = ()  # when a delayed action may run
     # Watched files, until nothing more changes:
     changed: tuple[str, ...] = ()  # those of daemons
     reloads: str = ""  # one for whose sake all is to be reloaded

@@ -6,8 +6,8 @@ once a second, so what changes within that time counts once there, too.
 
 from __future__ import annotations
 
-from lowsuper.core.events import ReloadTouched, SetTimer
-from lowsuper.core.master import requests
+from lowsuper.core.events import ReloadTouched
+from lowsuper.core.master import requests, throttle
 from lowsuper.core.units import SECOND
 
 TYPE_CHECKING = False
@@ -32,7 +32,7 @@ def note(
         state = state.replace(changed=(*state.changed, event.path))
     settle = spec.touch_settle
     calm = min(now + settle, first + max(settle, LONGEST))
-    return state.replace(stirred=first, calm=calm), (SetTimer(0, calm),)
+    return throttle.set_timer(state.replace(stirred=first, calm=calm), now, max(calm, now))
 
 
 def restart(spec: MasterSpec, state: Master, daemons: Daemons) -> Result:

@@ -1,0 +1,51 @@
+"""The rate limit on actions that can trigger themselves.
+
+An on-demand daemon may exit without accepting the connection that started it. A daemon or hook may
+modify a file that is watched for it, or reload the master. Each such action passes through `admit`.
+An action over the limit is delayed, never dropped. `core.backoff` limits restarts after an exit.
+
+Each action has a token bucket, stored as the time at which the bucket is full again.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.events import Say, SetTimer
+from lowsuper.core.notes import MasterThrottles
+from lowsuper.core.units import SECOND
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.master.states import Actions, Master, Result
+    from lowsuper.core.units import Ns
+
+BURST = 10  # repetitions allowed without delay
+INTERVAL = SECOND  # between further repetitions
+
+
+def admit(state: Master, action: str, now: Ns) -> tuple[bool, Master, Actions]:
+    """Return whether an action may run now; if not, set the master's timer for the next attempt.
+
+    Args:
+        state: the master's state.
+        action: identifies the bucket and names the action in the log.
+        now: CLOCK_MONOTONIC in nanoseconds.
+    """
+    buckets = {key: full for key, full in state.buckets if full > now}
+    full = buckets.get(action, now) + INTERVAL
+    allowed = full - BURST * INTERVAL
+    if allowed <= now:
+        buckets[action] = full
+        return True, state.replace(buckets=tuple(buckets.items())), ()
+    if (action, allowed) in state.delayed:
+        return False, state, ()
+    state, timer = set_timer(state.replace(delayed=(*state.delayed, (action, allowed))), now)
+    return False, state, (Say(MasterThrottles(action, allowed - now)), *timer)
+
+
+def set_timer(state: Master, now: Ns, *deadlines: Ns) -> Result:
+    """Set the master's only timer for the next delayed action, file change or given deadline."""
+    delayed = tuple(pair for pair in state.delayed if pair[1] > now)
+    times = [*deadlines, *(at for _, at in delayed)]
+    if state.calm > now:
+        times.append(state.calm)
+    return state.replace(delayed=delayed), ((SetTimer(0, min(times)),) if times else ())
