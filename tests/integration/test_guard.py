@@ -7,10 +7,12 @@ import fcntl
 import os
 import resource
 import signal
+import subprocess
 import time
 from pathlib import Path
 
 import pytest
+from smart_tools import wait_until
 from spawn_fixtures import wait_until_empty
 from spawn_masters import SpawnMaster
 from spawning import Run, has_happened, make_plan, wait_for
@@ -138,6 +140,20 @@ def test_guard_when_master_is_killed_spares_what_is_not_dumb(helper, instance):
         assert not empty.parent.exists()
         master.stop_asking()
         master.expect_end()
+
+
+@pytest.mark.timing
+def test_guard_waits_for_processes_exiting_from_the_masters_cgroup(helper, instance):
+    options = {"cgroup": str(instance), "leaf": "dumb/web.1", "echo": True}
+    with SpawnMaster(helper=helper, **options) as master:
+        master.ask()
+        guard = master.open_pidfd(master.guard)
+        with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as auxiliary:
+            (instance / "master/cgroup.procs").write_text(str(auxiliary.pid))
+            master.kill()
+            wait_until(lambda: not (instance / "smart").exists(), "the guard removed nothing")
+        wait_for(guard)
+        assert not instance.exists()
 
 
 def test_guard_lives_apart_from_its_master(guard):

@@ -355,12 +355,44 @@ static int enter_parent(const struct guard *guard)
 	return failed;
 }
 
-static void remove_cgroups(const struct guard *guard)
+/* Wait up to ROUND_MS for a cgroup to become empty, given its cgroup.events. Returns 1 if it is. */
+static int wait_until_empty(struct guard *guard, const char *events_path)
 {
-	static const char *const groups[] = { "dumb", "smart", "master" };
+	const int fd = openat(guard->instance_fd, events_path, O_RDONLY | O_CLOEXEC);
+	const int64_t deadline = boot_ns() + ROUND_MS * (int64_t)1000000;
+	int populated;
+
+	if (fd < 0)
+		return 1;
+	while ((populated = is_populated(fd))) {
+		const int64_t left = deadline - boot_ns();
+		struct pollfd polled[] = { { .fd = fd, .events = POLLPRI }, guard->timer };
+
+		if (left <= 0)
+			break;
+		if (poll(polled, 2, (int)(left / 1000000 + 1)) > 0 && polled[1].revents)
+			expire(guard); /* domains that survive the master keep their deadlines */
+	}
+	close(fd);
+	return !populated;
+}
+
+static void remove_group(const struct guard *guard, const char *name)
+{
+	const int fd = openat(guard->instance_fd, name,
+			      O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
+
+	if (fd >= 0)
+		remove_below(fd, 0);
+	unlinkat(guard->instance_fd, name, AT_REMOVEDIR);
+}
+
+static void remove_cgroups(struct guard *guard)
+{
 	const int smart_fd = openat(guard->instance_fd, "smart",
 				    O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
 	const int smart_lives = smart_fd >= 0 && is_live(smart_fd);
+	int enter_error;
 
 	if (smart_fd >= 0)
 		close(smart_fd);
@@ -370,22 +402,21 @@ static void remove_cgroups(const struct guard *guard)
 	 * for limits, and left it. A smart daemon keeps its limits; the leaf stays then, as where
 	 * others have controllers there, and the next master removes it.
 	 */
-	if (enter_parent(guard) == EBUSY && !smart_lives) {
+	enter_error = enter_parent(guard);
+	if (enter_error == EBUSY && !smart_lives) {
 		disable_controllers(guard->instance_fd, "dumb/cgroup.subtree_control");
 		disable_controllers(guard->instance_fd, "smart/cgroup.subtree_control");
 		disable_controllers(guard->instance_fd, "cgroup.subtree_control");
 		if (!has_others(guard))
 			disable_controllers(guard->parent_fd, "cgroup.subtree_control");
-		enter_parent(guard);
+		enter_error = enter_parent(guard);
 	}
-	for (size_t i = 0; i < sizeof groups / sizeof *groups; i++) {
-		const int group = openat(guard->instance_fd, groups[i],
-					 O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
-
-		if (group >= 0)
-			remove_below(group, 0);
-		unlinkat(guard->instance_fd, groups[i], AT_REMOVEDIR);
-	}
+	remove_group(guard, "dumb");
+	remove_group(guard, "smart");
+	/* The master's auxiliary processes share its leaf, and may still be exiting. */
+	if (!smart_lives && !enter_error)
+		wait_until_empty(guard, "master/cgroup.events");
+	remove_group(guard, "master");
 	unlinkat(guard->parent_fd, guard->name, AT_REMOVEDIR);
 }
 
@@ -395,26 +426,11 @@ static void remove_cgroups(const struct guard *guard)
  */
 static void empty_dumb(struct guard *guard)
 {
-	const int fd = openat(guard->instance_fd, "dumb/cgroup.events", O_RDONLY | O_CLOEXEC);
-	int64_t round_ends;
-
 	for (int round = 0; round < ROUNDS; round++) {
 		kill_cgroup(guard->kill_fd);
-		round_ends = boot_ns() + ROUND_MS * (int64_t)1000000;
-		while (fd >= 0 && is_populated(fd)) {
-			const int64_t left = round_ends - boot_ns();
-			struct pollfd polled[] = { { .fd = fd, .events = POLLPRI }, guard->timer };
-
-			if (left <= 0)
-				break;
-			if (poll(polled, 2, (int)(left / 1000000 + 1)) > 0 && polled[1].revents)
-				expire(guard); /* what survives the master keeps its deadline */
-		}
-		if (fd < 0 || !is_populated(fd))
+		if (wait_until_empty(guard, "dumb/cgroup.events"))
 			break;
 	}
-	if (fd >= 0)
-		close(fd);
 }
 
 static void master_is_gone(struct guard *guard)
