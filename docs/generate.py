@@ -1,259 +1,177 @@
 #!/usr/bin/env python3
-"""Write the tables of options and daemon keys into the documentation.
+"""Synchronize the configuration reference with the parser and with `lowsuper help`.
 
-They come from the parser's own tables (`lowsuper.config.options`, `lowsuper.config.keys`) and
-stand between the lines `.. generated: NAME` and `.. end of generated`. With `--check` nothing is
-written, and the status is 1 if a page is out of date.
+The tables in `lowsuper.config` declare the names and type of each setting. Its description is
+an entry in one of the section 5 manual pages:
+
+    **health_every** = *time* (daemon key)
+        The interval between health checks.
+
+        Default: **10s**.
+
+        Example: ``health_every = 5s``
+
+This script fills in the aliases and type in each heading, rebuilds the index in lowsuper.conf(5),
+and exports the entries as plain text for `lowsuper help`. The tests check each example, and each
+default written in bold, against the parser.
+
+With `--check`, write nothing and exit with status 1 if a file is out of date.
 """
 
 from __future__ import annotations
 
-import fnmatch
+import json
 import re
 import sys
 import textwrap
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
-from lowsuper.config import keys, machine, options  # noqa: E402  # the path above comes first
-from lowsuper.ctl import entry  # noqa: E402
+from lowsuper.config import keys, machine, options  # noqa: E402  # needs the path above
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Iterator, Mapping
 
-PAGES = (ROOT / "docs/lowsuper.conf.5.rst",)
+PAGES = sorted(ROOT.glob("docs/*.5.rst"))
+INDEX_PAGE = ROOT / "docs/lowsuper.conf.5.rst"
+HELP_FILE = ROOT / "lowsuper/ctl/help.json"
+HELP_WIDTH, SOURCE_WIDTH = 79, 118
+INDENT = "    "
 
-KEY_SUBJECTS = {
-    "What runs, and where": ("command name type groups chdir root mounts tty stdin", "VALUES"),
-    "User and rights": ("uid gid caps seccomp no_new_privs umask", "LIMITS AND ISOLATION"),
-    "Environment and sockets": (
-        "env envfile credential clean_env listen",
-        "ENVIRONMENT AND SOCKETS",
-    ),
-    "Output": ("log log_*", "OUTPUT"),
-    "Stop and reload": (
-        "stopsignal stop_timeout stop_group reloadsignal touch control",
-        "SMART DAEMONS",
-    ),
-    "What follows its end": (
-        "restart backoff max_throttle max_restarts on_give_up success_codes quick_restart",
-        "QUICK RESTARTS",
-    ),
-    "Readiness and order": (
-        "ready requires wants after start_timeout min_uptime watchdog notify_access",
-        "READINESS AND ORDER",
-    ),
-    "Health": ("health health_*", "HEALTH"),
-    "When it is started": ("start idle_stop overlap", "ON DEMAND, BY HAND, WITHOUT A GAP"),
-    "At certain times": ("at every timezone jitter", "AT CERTAIN TIMES"),
-    "Life beyond lowsuper": ("pidfile daemonize freq notifypid", "SMART DAEMONS"),
-    "Limits": ("nice oom_score rlimit_* cgroup_*", "LIMITS AND ISOLATION"),
-    "Namespaces": ("ns_pid ns_init namespaces hostname netns", "LIMITS AND ISOLATION"),
-    "One of several machines": ("legion", "lowsuper-legion(7)"),
+TABLES: dict[str, Mapping[str, keys.Key | options.OptionRow]] = {
+    "daemon key": keys.NAMES,
+    "option": options.NAMES,
+    "machine key": machine.NAMES,
 }
-"""The keys of a daemon by subject, with the section that says more of them."""
-
-OPTION_SUBJECTS = {
-    "Daemons": (
-        "attach-* smart-attach-* daemons-honour-stdin honour-stdin binsh",
-        "ATTACH-DAEMON2, SMART DAEMONS",
-    ),
-    "Commands for certain times": ("cron cron2 unique-* cron-*", "AT CERTAIN TIMES"),
-    "Environment and place": (
-        "env run-env unenv envdir chdir chdir2 umask",
-        "ENVIRONMENT AND SOCKETS",
-    ),
-    "User and rights": (
-        "uid gid add-gid no-initgroups cap keep-caps master-as-root drop-after-init",
-        "THE JAIL",
-    ),
-    "Limits of all daemons": (
-        "max-fd limit-* prio kill-domain cgroup cgroup-*",
-        "LIMITS AND ISOLATION, CONTROLLERS",
-    ),
-    "Log": ("log logto logto2 logger daemonize daemonize2 log-* logfile-* touch-log*", "OUTPUT"),
-    "Stop and reload": (
-        "reload-mercy touch-reload touch-settle die-on-term exit-* vacuum",
-        "",
-    ),
-    "The master's own files": (
-        "instance pidfile pidfile2 safe-pidfile state-dir runtime-dir master-fifo",
-        "FILES in lowsuper(8)",
-    ),
-    "Control": ("control-*", "THE CONTROL SOCKET"),
-    "Hooks": (
-        "exec-* hook-* mount-* umount-* touch-exec print file-write wait-for-*",
-        "HOOKS",
-    ),
-    "Statistics": ("stats stats-* metrics chmod-socket", "STATISTICS"),
-    "The jail": (
-        "namespace namespace-* chroot pivot-root unshare unshare2 setns setns-* jailed re-fork",
-        "THE JAIL",
-    ),
-    "Legions": ("legion legion-* multicast-ttl", "lowsuper-legion(7)"),
-    "Process titles": ("auto-procname procname-*", ""),
-    "A file that uWSGI runs, too": ("master ignore-options", "lowsuper-uwsgi(7)"),
-}
-"""The same for the options of the master."""
-
-_COMMON_OPTIONS = """
-attach-daemon attach-daemon2 smart-attach-daemon env chdir uid gid logto touch-reload reload-mercy
-exec-as-root namespace max-fd
-"""
-_COMMON_WORDS = """
-command name uid gid chdir env stopsignal stop_timeout pidfile touch control ready requires restart
-log ns_pid caps cgroup_memory_max legion
-"""
-COMMON = frozenset(_COMMON_WORDS.split())
-"""The keys that most files have, in a table before all others."""
-BLOCK = re.compile(
-    r"^\.\. generated: (?P<name>\S+)\n.*?^\.\. end of generated$", re.DOTALL | re.MULTILINE
+ENTRY = re.compile(
+    rf"^(?P<heading>\*\*.* \((?P<scope>{'|'.join(TABLES)}|directive)\))\n"
+    rf"(?P<body>(?:\n?{INDENT}.*\n)+)",
+    re.MULTILINE,
+)
+BOLD = re.compile(r"\*\*(.+?)\*\*")
+MARKUP = re.compile(r"``(.+?)``|\*\*(.+?)\*\*|\*(.+?)\*|\\(\S)|\\ ")
+SUBTITLE = re.compile(r"^-+\n(.+)\n-+$", re.MULTILINE)
+GENERATED = re.compile(
+    r"^(\.\. generated: (\S+))\n.*?^(\.\. end of generated)$", re.DOTALL | re.MULTILINE
 )
 
 
-def find_subjects(
-    names: Iterable[str], subjects: dict[str, tuple[str, str]]
-) -> dict[str, list[str]]:
-    """Return the names of each subject, in its own order.
+class Entry(NamedTuple):
+    """The manual entry for a setting or a family of settings, in reStructuredText."""
 
-    Raises:
-        ValueError: a name has no subject, or several.
-    """
-    found: dict[str, list[str]] = {subject: [] for subject in subjects}
-    places: dict[str, list[tuple[str, int]]] = {name: [] for name in names}
-    for subject, (words, _) in subjects.items():
-        for place, pattern in enumerate(words.split()):
-            for name in fnmatch.filter(places, pattern):
-                places[name].append((subject, place))
-    for name, here in places.items():
-        if len({subject for subject, _ in here}) != 1:
-            raise ValueError(f"{name} is in {len(here)} subjects of docs/generate.py")
-        found[here[0][0]].append(name)
-    for subject, members in found.items():
-        members.sort(key=lambda name: places[name][0][1])
-        assert members, subject
-    return found
+    page: str
+    scope: str  # a key of TABLES, or "directive"
+    names: list[str]
+    heading: str
+    body: str
 
 
-def tabulate_subjects(subjects: dict[str, tuple[str, str]]) -> Iterator[str]:
-    """Yield a table of what there is about each subject, and where more is said of it."""
-    rows: list[tuple[str, str, str]] = []
-    for subject, (words, section) in subjects.items():
-        shown = " ".join(f"**{word}**" for word in words.replace("*", "...").split())
-        lines = textwrap.wrap(shown, 62, break_on_hyphens=False)
-        more = [*textwrap.wrap(section, 24), *[""] * len(lines)]
-        rows += zip([subject, *[""] * len(lines)], lines, more, strict=False)
-        rows += (("", "", each) for each in more[len(lines) :] if each)
-    widths = [max(len(row[column]) for row in rows) for column in range(3)]
-    ruler = " ".join("=" * width for width in widths)
-    yield ruler
-    for row in rows:
-        yield " ".join(map(str.ljust, row, widths)).rstrip()
-    yield ruler
-    yield ""
+def page_name(path: Path) -> str:
+    """Return the name of a manual page without its section."""
+    return path.name.removesuffix(".5.rst")
 
 
-def list_keys(table: Iterable[keys.Key] = keys.KEYS, more: str = "") -> Iterator[str]:
-    """Yield a definition list of keys, as a manual page has it; `more` is for those that add."""
-    for key in table:
-        value = entry.PARSER_VALUES[key.parse.__name__]
-        names = ", ".join(f"**{name}**" for name in key.names)
-        yield f"{names} = *{value}*"
-        yield f"    {entry.begin(key.help)}.{more if key.adds else ''}"
-        yield ""
+def read_entries(path: Path, text: str) -> Iterator[Entry]:
+    """Yield the entries in the text of a manual page."""
+    for match in ENTRY.finditer(text):
+        heading = match["heading"]
+        yield Entry(page_name(path), match["scope"], BOLD.findall(heading), heading, match["body"])
 
 
-def list_daemon_keys() -> Iterator[str]:
-    """Yield the keys of daemons, by subject."""
-    table = {key.names[0]: key for key in keys.KEYS}
-    for subject, names in find_subjects(table, KEY_SUBJECTS).items():
-        yield from (subject, "-" * len(subject), "")
-        yield from list_keys(table[name] for name in names)
+def update_heading(match: re.Match[str]) -> str:
+    """Return an entry with the aliases and type that the parser declares."""
+    heading, scope = match["heading"], match["scope"]
+    if scope not in TABLES:
+        return match[0]
+    try:
+        rows = [TABLES[scope][name] for name in BOLD.findall(heading)]
+    except KeyError as error:
+        sys.exit(f"the manual describes an unknown {scope}: {error}")
+    if len({row.value_type for row in rows}) > 1:
+        sys.exit(f"settings that share an entry must have the same type: {heading}")
+    names = dict.fromkeys(f"**{name}**" for row in rows for name in row.names)
+    return f"{', '.join(names)} = *{rows[0].value_type}* ({scope})\n{match['body']}"
 
 
-def list_machine_keys() -> Iterator[str]:
-    """Yield the same of the keys of [machine]."""
-    return list_keys(machine.MACHINE_KEYS, " Can be given several times.")
+def wrap(text: str, width: int, first: str = INDENT, rest: str = INDENT) -> list[str]:
+    """Wrap and indent a paragraph without splitting the names of settings."""
+    return textwrap.wrap(
+        text,
+        width,
+        initial_indent=first,
+        subsequent_indent=rest,
+        break_long_words=False,
+        break_on_hyphens=False,
+    )
 
 
-def list_options() -> Iterator[str]:
-    """Yield a definition list of the options, by subject."""
-    table = {row.names[0]: row for row in options.OPTIONS}
-    for subject, names in find_subjects(table, OPTION_SUBJECTS).items():
-        yield from (subject, "-" * len(subject), "")
-        yield from _list_rows(table[name] for name in names)
+def format_page_list(pages: Mapping[Path, str]) -> Iterator[str]:
+    """Yield the lines of a list of the topic pages and their subtitles."""
+    for path, text in pages.items():
+        if path != INDEX_PAGE:
+            topic = SUBTITLE.findall(text)[0]
+            yield f"**{page_name(path)}**\\(5)"
+            yield from (f"{INDENT}{topic[0].upper()}{topic[1:]}.", "")
 
 
-def _list_rows(rows: Iterable[options.OptionRow]) -> Iterator[str]:
-    for row in rows:
-        names = ", ".join(f"**{name}**" for name in row.names)
-        short = f" (on the command line also **-{row.short}**)" if row.short else ""
-        again = " Can be given several times." if row.kind in entry.REPEATABLE else ""
-        yield f"{names} = *{entry.KIND_VALUES[row.kind]}*"
-        yield f"    {entry.begin(row.help)}{short}.{again}"
-        yield ""
+def format_index(entries: list[Entry]) -> Iterator[str]:
+    """Yield the lines of an index of all settings, grouped by scope and page."""
+    for scope in TABLES:
+        title = f"{scope.capitalize()}s"
+        yield from (title, "-" * len(title), "")
+        by_page: dict[str, list[str]] = {}
+        for entry in entries:
+            if entry.scope == scope:
+                by_page.setdefault(entry.page, []).extend(entry.names)
+        for page, names in by_page.items():
+            yield from (f"**{page}**\\(5)", *wrap(", ".join(sorted(names)), SOURCE_WIDTH), "")
 
 
-def tabulate_keys() -> Iterator[str]:
-    """Yield a table of the common daemon keys."""
-    return _tabulate((key.names[0], key.help) for key in keys.KEYS if key.names[0] in COMMON)
+def strip_markup(text: str) -> str:
+    """Return a paragraph as a single line without inline markup."""
+    return MARKUP.sub(lambda match: "".join(match.groups("")), " ".join(text.split()))
 
 
-def tabulate_options() -> Iterator[str]:
-    """Yield a table of the common options."""
-    common = _COMMON_OPTIONS.split()
-    return _tabulate((row.names[0], row.help) for row in options.OPTIONS if row.names[0] in common)
+def format_help(entry: Entry) -> Iterator[str]:
+    """Yield the lines that `lowsuper help` prints for an entry of paragraphs and bullet items."""
+    yield from wrap(strip_markup(entry.heading), HELP_WIDTH, "", "")
+    for paragraph in map(strip_markup, re.split(r"\n\n|\n(?= +- )", entry.body)):
+        hanging = "  " if paragraph.startswith("- ") else ""
+        yield from (*wrap(paragraph, HELP_WIDTH, rest=INDENT + hanging), "")
+    yield f"{INDENT}See {entry.page}(5)."
 
 
-def _tabulate(pairs: Iterable[tuple[str, str]]) -> Iterator[str]:
-    rows = [(f"**{name}**", text) for name, text in pairs]
-    width = max(len(name) for name, _ in rows)
-    ruler = f"{'=' * width} {'=' * max(len(text) for _, text in rows)}"
-    yield ruler
-    for name, text in rows:
-        yield f"{name.ljust(width)} {text}"
-    yield ruler
-    yield ""
-
-
-BLOCKS: dict[str, Callable[[], Iterable[str]]] = {
-    "keys": list_daemon_keys,
-    "machine-keys": list_machine_keys,
-    "options": list_options,
-    "key-table": tabulate_keys,
-    "option-table": tabulate_options,
-    "key-subjects": lambda: tabulate_subjects(KEY_SUBJECTS),
-    "option-subjects": lambda: tabulate_subjects(OPTION_SUBJECTS),
-}
-
-
-def render(text: str) -> str:
-    """Return a page with every generated block made anew."""
-
-    def replace(match: re.Match[str]) -> str:
-        name = match["name"]
-        return "\n".join((f".. generated: {name}", "", *BLOCKS[name](), ".. end of generated"))
-
-    return BLOCK.sub(replace, text)
+def generate() -> dict[Path, str]:
+    """Return the up-to-date contents of every file that this script maintains."""
+    pages = {path: ENTRY.sub(update_heading, path.read_text(encoding="utf-8")) for path in PAGES}
+    entries = [entry for path, text in pages.items() for entry in read_entries(path, text)]
+    blocks = {"pages": format_page_list(pages), "index": format_index(entries)}
+    index = GENERATED.sub(
+        lambda match: "\n".join((match[1], "", *blocks[match[2]], match[3])), pages[INDEX_PAGE]
+    )
+    entries.sort(key=lambda entry: entry.scope)  # `help` prints daemon keys first
+    help_data = {
+        "comment": "Generated from docs/*.5.rst by docs/generate.py. Do not edit.",
+        "entries": [{"names": each.names, "lines": [*format_help(each)]} for each in entries],
+    }
+    return {**pages, INDEX_PAGE: index, HELP_FILE: json.dumps(help_data, indent=1) + "\n"}
 
 
 def main() -> int:
-    """Write, or with `--check` compare, every page; return the exit status."""
-    stale = False
-    for page in PAGES:
-        text = page.read_text(encoding="utf-8")
-        wanted = render(text)
-        if wanted == text:
+    """Update or check the generated files; return the exit status."""
+    status = 0
+    for path, text in generate().items():
+        if path.exists() and path.read_text(encoding="utf-8") == text:
             continue
-        stale = True
         if "--check" in sys.argv[1:]:
-            sys.stderr.write(f"{page.relative_to(ROOT)} is out of date: run docs/generate.py\n")
+            sys.stderr.write(f"{path.relative_to(ROOT)} is out of date: run docs/generate.py\n")
+            status = 1
         else:
-            page.write_text(wanted, encoding="utf-8")
-    return int(stale and "--check" in sys.argv[1:])
+            path.write_text(text, encoding="utf-8")
+    return status
 
 
 if __name__ == "__main__":

@@ -147,6 +147,7 @@ class Image:
         self.archive.file(f"{run_quietly(*command).strip()[1:]}/lowsuper.pth", f"{SITE}\n".encode())
         for program in ("lowsuper-helper", "lowsuper-init"):
             self.archive.copy(package / program, f"{SITE[1:]}/lowsuper/{program}")
+        self.archive.copy(package / "ctl/help.json", f"{SITE[1:]}/lowsuper/ctl/help.json")
         self.archive.link("sbin/lowsuper-init", f"{SITE}/lowsuper/lowsuper-init")
         self.archive.link("init", "sbin/lowsuper-init")
         self.archive.file("usr/bin/lowsuper", LAUNCHER.encode(), 0o755)

@@ -1,10 +1,12 @@
-"""The one table of daemon keys: `attach-daemon2` and `[daemon:NAME]` read the same ones.
+"""The table of daemon keys, shared by `attach-daemon2` and `[daemon:NAME]` sections.
 
-A new key is a row here, a field of `core.model.DaemonSpec`, and its one consumer.
+A new key needs a row here, a field in `core.model.DaemonSpec` and a manual entry; see
+docs/generate.py.
 """
 
 from __future__ import annotations
 
+from lowsuper.config import values
 from lowsuper.config.values import NAME_LENGTH, NAME_MARKS, parse_name
 from lowsuper.core import units
 from lowsuper.core.command import parse_command
@@ -21,14 +23,18 @@ SOCKET = "socket"
 
 
 class Key(Record):
-    """One key of a daemon."""
+    """The declaration of a daemon key or machine key."""
 
-    names: tuple[str, ...]  # the first is the one to show
-    parse: Callable[[str], object]  # the text to the field's value; raises ValueError
-    field: str  # of model.DaemonSpec
-    help: str
-    is_flag: bool = False  # may stand without "="
-    adds: bool = False  # to the field, a tuple, which other keys or lines may add to as well
+    names: tuple[str, ...]  # the canonical name, then its aliases
+    parse: Callable[[str], object]  # raises ValueError for an invalid value
+    field: str  # the field of DaemonSpec or Machine that stores the value
+    value_type: str  # see `config.values`
+    adds: bool = False  # the field is a tuple, and each occurrence appends to it
+
+    @property
+    def is_flag(self) -> bool:
+        """Whether the key can be written without a value."""
+        return self.value_type == values.BOOLEAN
 
 
 def _parse_text(text: str) -> str:
@@ -364,7 +370,7 @@ def parse_output(text: str) -> object:
     return logs.parse_output(text)
 
 
-def _limit(resource: str, help_text: str) -> Key:
+def _limit(resource: str, value_type: str) -> Key:
     """Return the row of a resource limit."""
 
     def parse_limit(text: str) -> object:
@@ -372,10 +378,10 @@ def _limit(resource: str, help_text: str) -> Key:
 
         return isolation.parse_limit(resource, text)
 
-    return Key((f"rlimit_{resource}",), parse_limit, "limits", f"limit: {help_text}", adds=True)
+    return Key((f"rlimit_{resource}",), parse_limit, "limits", value_type, adds=True)
 
 
-def _cgroup(file: str, help_text: str) -> Key:
+def _cgroup(file: str, value_type: str) -> Key:
     """Return the row of a file of the daemon's cgroup."""
 
     def parse_setting(text: str) -> object:
@@ -384,260 +390,106 @@ def _cgroup(file: str, help_text: str) -> Key:
         return cgroups.parse_setting(file, text)
 
     name = f"cgroup_{file.replace('.', '_')}"
-    return Key((name,), parse_setting, "cgroup", help_text, adds=True)
+    return Key((name,), parse_setting, "cgroup", value_type, adds=True)
 
 
 KEYS = (
-    Key(("command", "cmd", "exec"), parse_command, "command", "what to run"),
-    Key(("name",), parse_name, "name", "name of the daemon; else its program's"),
-    Key(("control",), units.parse_bool, "control", "when it ends, lowsuper stops", True),
-    Key(("touch",), parse_touch, "touch", "files, parted by ;, whose change restarts it"),
-    Key(("stopsignal", "stop_signal"), units.parse_signal, "stop_signal", "signal that stops it"),
-    Key(
-        ("reloadsignal", "reload_signal"),
-        units.parse_signal,
-        "reload_signal",
-        "signal that stops it for a reload; else stopsignal",
-    ),
-    Key(
-        ("stop_group",),
-        units.parse_bool,
-        "stop_group",
-        "these signals go to its process group, too (the default)",
-        True,
-    ),
-    Key(("stdin",), units.parse_bool, "stdin", "keep standard input", True),
-    Key(("tty",), parse_tty, "tty", "terminal of a getty or a shell, which SIGHUP then stops"),
-    Key(("uid", "user"), _parse_text, "user", "user, by name or number"),
-    Key(("gid", "group"), _parse_text, "group", "group, by name or number"),
-    Key(("ns_pid",), units.parse_bool, "ns_pid", "a pid namespace of its own", True),
-    Key(("ns_init",), units.parse_bool, "ns_init", "with a small init in it (the default)", True),
-    Key(("chdir",), _parse_text, "chdir", "working directory"),
-    Key(("max_throttle",), units.parse_duration, "max_throttle", "longest pause between starts"),
-    Key(("stop_timeout",), units.parse_duration, "stop_timeout", "from stop signal to SIGKILL"),
-    Key(("pidfile",), parse_pidfile, "pidfile", "its pidfile, with which it survives lowsuper"),
-    Key(("freq",), parse_patience, "freq", "time to be named by its pidfile (10 s)"),
-    Key(
-        ("daemonize", "daemon"),
-        units.parse_bool,
-        "daemonize",
-        "lowsuper writes the pidfile, not the daemon",
-        True,
-    ),
-    Key(
-        ("notifypid", "notify_pid"),
-        units.parse_bool,
-        "notify_pid",
-        "with a pidfile: signal it at stop and reload",
-        True,
-    ),
-    Key(("env",), parse_env, "env", "NAME=value, a variable of its environment", adds=True),
-    Key(
-        ("envfile",), parse_envfile, "envfile", "file of such lines, read at each start", adds=True
-    ),
-    Key(
-        ("credential",),
-        parse_credential,
-        "credentials",
-        "NAME:FILE that it alone can read, as NAME in $CREDENTIALS_DIRECTORY",
-        adds=True,
-    ),
-    Key(
-        ("clean_env",),
-        units.parse_bool,
-        "clean_env",
-        "nothing of lowsuper's own environment",
-        True,
-    ),
-    Key(("listen",), parse_listen, "listen", "ADDRESS [NAME] that it finds open", adds=True),
-    Key(("type",), parse_type, "kind", "simple, or oneshot: does something once, and ends"),
-    Key(("groups",), parse_names, "groups", "names to address it by with others", adds=True),
-    Key(
-        ("ready",),
-        parse_ready,
-        "ready",
-        "exec:COMMAND, tcp:HOST:PORT, unix:PATH, http://HOST:PORT/PATH, file:PATH, "
-        "log:REGEX, pidfile, notify or fd:N",
-    ),
-    Key(
-        ("health",),
-        parse_health,
-        "health",
-        "exec:COMMAND, tcp:HOST:PORT, unix:PATH or http://HOST:PORT/PATH; who fails is restarted",
-    ),
-    Key(("health_every",), parse_patience, "health_every", "time between two checks (10 s)"),
-    Key(
-        ("health_fails",),
-        parse_count,
-        "health_fails",
-        "checks that fail one after the other before it is restarted (3)",
-    ),
-    Key(
-        ("health_grace",),
-        units.parse_duration,
-        "health_grace",
-        "time from when it is ready to the first check (as health_every)",
-    ),
-    Key(("restart",), parse_policy("restart"), "restart", "always, on-failure or never (always)"),
-    Key(
-        ("backoff",),
-        parse_policy("backoff"),
-        "backoff",
-        "first and longest pause between starts, such as 0.5s..30s (as uWSGI)",
-    ),
-    Key(
-        ("max_restarts",),
-        parse_policy("max_restarts"),
-        "max_restarts",
-        "restarts in a time, such as 5/60s, after which it is given up (any)",
-    ),
-    Key(
-        ("on_give_up",),
-        parse_policy("give_up"),
-        "on_give_up",
-        "stop, or exit: the master ends too, with its exit code (stop)",
-    ),
-    Key(("success_codes",), parse_policy("codes"), "success_codes", "exit codes of success (0)"),
-    Key(
-        ("quick_restart",),
-        units.parse_bool,
-        "quick_restart",
-        "its next process waits while it runs (once it had to be restarted, or others need it)",
-        True,
-    ),
-    Key(("start_timeout",), parse_patience, "start_timeout", "time to be ready (any)"),
-    Key(
-        ("min_uptime",),
-        units.parse_duration,
-        "min_uptime",
-        "time that a process must stay up, from readiness, before its start counts as successful "
-        "(5s for an unscheduled daemon with overlap, otherwise 0)",
-    ),
-    Key(("watchdog",), parse_patience, "watchdog", "longest silence between two notifications"),
-    Key(("notify_access",), parse_access, "notify_access", "main or all of it may notify"),
-    Key(
-        ("requires",),
-        parse_names,
-        "requires",
-        "daemons that must be ready first; it stops with them",
-        adds=True,
-    ),
-    Key(
-        ("wants",),
-        parse_names,
-        "wants",
-        "daemons that must be ready first, if they can be had",
-        adds=True,
-    ),
-    Key(
-        ("after",),
-        parse_names,
-        "after",
-        "daemons whose start must have succeeded or failed first",
-        adds=True,
-    ),
-    Key(
-        ("at",),
-        parse_time("at"),
-        "at",
-        "it runs at these times only: MINUTE HOUR DAY MONTH WEEKDAY, as in crontab",
-        adds=True,
-    ),
-    Key(("every",), parse_time("every"), "every", "it runs that often only, such as 10m"),
-    Key(("timezone",), _parse_text, "timezone", "time zone of at, such as Europe/Berlin"),
-    Key(("jitter",), parse_patience, "jitter", "it runs up to so much later, by chance"),
-    Key(
-        ("start",),
-        parse_start,
-        "start",
-        "auto, early: at a boot before all else, on-demand: at the first connection to listen, "
-        "or manual: when asked for (auto)",
-    ),
-    Key(
-        ("overlap",),
-        units.parse_bool,
-        "overlap",
-        "at a restart the next one is ready before the last one is stopped; see also at",
-        True,
-    ),
-    Key(
-        ("idle_stop",),
-        parse_patience,
-        "idle_stop",
-        "started on demand, it is stopped when nobody was connected for so long (never)",
-    ),
-    Key(("legion",), parse_legion, "legion", "it runs only on the lord of this legion"),
-    Key(
-        ("namespaces",),
-        parse_namespaces,
-        "namespaces",
-        "of its own: pid, mount, net, uts, ipc, cgroup",
-        adds=True,
-    ),
-    Key(("hostname",), parse_hostname, "hostname", "host name, in a uts namespace of its own"),
-    Key(("netns",), parse_netns, "netns", "network namespace that it joins, by name or path"),
-    Key(("root",), parse_root, "root", "root directory, in a mount namespace of its own"),
-    Key(
-        ("mounts",),
-        parse_mounts,
-        "mounts",
-        "SOURCE:TARGET[:ro], parted by ;, in a mount namespace of its own",
-        adds=True,
-    ),
-    Key(("log",), parse_output, "log", "a file for its output; or stdout, stderr, null, ring"),
-    Key(("log_maxsize",), parse_maxsize, "log_maxsize", "size at which its log is rotated"),
-    Key(("log_max_age",), parse_patience, "log_max_age", "age at which its log is rotated"),
-    Key(("log_backups",), parse_backups, "log_backups", "old files of its log to keep (5)"),
-    Key(("umask",), parse_umask, "umask", "file mode creation mask"),
-    Key(("nice",), parse_nice, "nice", "nice value, from -20 to 19"),
-    Key(
-        ("oom_score", "oom_score_adj"),
-        parse_oom_score,
-        "oom_score",
-        "from -1000, never killed for lack of memory, to 1000",
-    ),
-    Key(
-        ("no_new_privs",),
-        units.parse_bool,
-        "no_new_privs",
-        "nothing that it executes gains privileges",
-        True,
-    ),
-    Key(("caps",), parse_caps, "caps", "capabilities that it keeps, or none", adds=True),
-    Key(
-        ("seccomp",),
-        parse_seccomp,
-        "seccomp",
-        "system calls that it may make: off, default, or a file with their names",
-    ),
-    _limit("as", "address space"),
-    _limit("core", "size of a core file"),
-    _limit("cpu", "processor time"),
-    _limit("data", "data segment"),
-    _limit("fsize", "size of a file that it writes"),
-    _limit("memlock", "locked memory"),
-    _limit("msgqueue", "POSIX message queues, in bytes"),
-    _limit("nice", "lowest nice value, or 20 minus it"),
-    _limit("nofile", "open files"),
-    _limit("nproc", "processes of its user"),
-    _limit("rtprio", "realtime priority"),
-    _limit("rttime", "processor time without a pause, when realtime"),
-    _limit("sigpending", "pending signals"),
-    _limit("stack", "stack"),
-    _cgroup("memory.max", "memory of all its processes; who needs more is killed"),
-    _cgroup("memory.high", "memory above which it is slowed down"),
-    _cgroup("memory.low", "memory that is left to it if possible"),
-    _cgroup("memory.min", "memory that is never taken from it"),
-    _cgroup("memory.swap.max", "swap space of all its processes"),
-    _cgroup("memory.oom.group", "out of memory, all of it is killed, not a part"),
-    _cgroup("pids.max", "number of its processes and threads"),
-    _cgroup("cpu.max", "processor time: 50%%, 250%% or QUOTA PERIOD in microseconds"),
-    _cgroup("cpu.weight", "share of processor time, from 1 to 10000 (100)"),
-    _cgroup("cpu.idle", "processor time only when nobody else wants any"),
-    _cgroup("io.weight", "share of disk time, from 1 to 10000 (100)"),
-    _cgroup("io.max", "limits of a disk: MAJOR:MINOR rbps=N wbps=N riops=N wiops=N"),
-    _cgroup("cpuset.cpus", "processors that it may use: 0-3,6"),
-    _cgroup("cpuset.mems", "memory nodes that it may use"),
+    Key(("command", "cmd", "exec"), parse_command, "command", values.COMMAND),
+    Key(("name",), parse_name, "name", values.NAME),
+    Key(("control",), units.parse_bool, "control", values.BOOLEAN),
+    Key(("touch",), parse_touch, "touch", "PATH[;PATH...]"),
+    Key(("stopsignal", "stop_signal"), units.parse_signal, "stop_signal", values.SIGNAL),
+    Key(("reloadsignal", "reload_signal"), units.parse_signal, "reload_signal", values.SIGNAL),
+    Key(("stop_group",), units.parse_bool, "stop_group", values.BOOLEAN),
+    Key(("stdin",), units.parse_bool, "stdin", values.BOOLEAN),
+    Key(("tty",), parse_tty, "tty", "DEVICE"),
+    Key(("uid", "user"), _parse_text, "user", values.USER),
+    Key(("gid", "group"), _parse_text, "group", values.GROUP),
+    Key(("ns_pid",), units.parse_bool, "ns_pid", values.BOOLEAN),
+    Key(("ns_init",), units.parse_bool, "ns_init", values.BOOLEAN),
+    Key(("chdir",), _parse_text, "chdir", values.DIRECTORY),
+    Key(("max_throttle",), units.parse_duration, "max_throttle", values.TIME),
+    Key(("stop_timeout",), units.parse_duration, "stop_timeout", values.TIME),
+    Key(("pidfile",), parse_pidfile, "pidfile", values.PATH),
+    Key(("freq",), parse_patience, "freq", values.TIME),
+    Key(("daemonize", "daemon"), units.parse_bool, "daemonize", values.BOOLEAN),
+    Key(("notifypid", "notify_pid"), units.parse_bool, "notify_pid", values.BOOLEAN),
+    Key(("env",), parse_env, "env", "NAME=VALUE", adds=True),
+    Key(("envfile",), parse_envfile, "envfile", "[-]PATH", adds=True),
+    Key(("credential",), parse_credential, "credentials", "NAME:PATH", adds=True),
+    Key(("clean_env",), units.parse_bool, "clean_env", values.BOOLEAN),
+    Key(("listen",), parse_listen, "listen", "ADDRESS [NAME]", adds=True),
+    Key(("type",), parse_type, "kind", "simple|oneshot"),
+    Key(("groups",), parse_names, "groups", values.NAMES, adds=True),
+    Key(("ready",), parse_ready, "ready", "PROBE"),
+    Key(("health",), parse_health, "health", "PROBE"),
+    Key(("health_every",), parse_patience, "health_every", values.TIME),
+    Key(("health_fails",), parse_count, "health_fails", values.INTEGER),
+    Key(("health_grace",), units.parse_duration, "health_grace", values.TIME),
+    Key(("restart",), parse_policy("restart"), "restart", "always|on-failure|never"),
+    Key(("backoff",), parse_policy("backoff"), "backoff", values.TIME_RANGE),
+    Key(("max_restarts",), parse_policy("max_restarts"), "max_restarts", "COUNT[/TIME]"),
+    Key(("on_give_up",), parse_policy("give_up"), "on_give_up", "stop|exit"),
+    Key(("success_codes",), parse_policy("codes"), "success_codes", "CODE,..."),
+    Key(("quick_restart",), units.parse_bool, "quick_restart", values.BOOLEAN),
+    Key(("start_timeout",), parse_patience, "start_timeout", values.TIME),
+    Key(("min_uptime",), units.parse_duration, "min_uptime", values.TIME),
+    Key(("watchdog",), parse_patience, "watchdog", values.TIME),
+    Key(("notify_access",), parse_access, "notify_access", "main|all"),
+    Key(("requires",), parse_names, "requires", values.NAMES, adds=True),
+    Key(("wants",), parse_names, "wants", values.NAMES, adds=True),
+    Key(("after",), parse_names, "after", values.NAMES, adds=True),
+    Key(("at",), parse_time("at"), "at", "MINUTE HOUR DAY MONTH WEEKDAY", adds=True),
+    Key(("every",), parse_time("every"), "every", values.TIME),
+    Key(("timezone",), _parse_text, "timezone", "ZONE"),
+    Key(("jitter",), parse_patience, "jitter", values.TIME),
+    Key(("start",), parse_start, "start", "auto|early|on-demand|manual"),
+    Key(("overlap",), units.parse_bool, "overlap", values.BOOLEAN),
+    Key(("idle_stop",), parse_patience, "idle_stop", values.TIME),
+    Key(("legion",), parse_legion, "legion", "LEGION"),
+    Key(("namespaces",), parse_namespaces, "namespaces", "NAMESPACE,...", adds=True),
+    Key(("hostname",), parse_hostname, "hostname", "HOSTNAME"),
+    Key(("netns",), parse_netns, "netns", "NAME|PATH"),
+    Key(("root",), parse_root, "root", values.DIRECTORY),
+    Key(("mounts",), parse_mounts, "mounts", "SOURCE:TARGET[:ro][;...]", adds=True),
+    Key(("log",), parse_output, "log", "PATH|stdout|stderr|null|ring[:SIZE]"),
+    Key(("log_maxsize",), parse_maxsize, "log_maxsize", values.SIZE),
+    Key(("log_max_age",), parse_patience, "log_max_age", values.TIME),
+    Key(("log_backups",), parse_backups, "log_backups", values.INTEGER),
+    Key(("umask",), parse_umask, "umask", values.MODE),
+    Key(("nice",), parse_nice, "nice", values.INTEGER),
+    Key(("oom_score", "oom_score_adj"), parse_oom_score, "oom_score", values.INTEGER),
+    Key(("no_new_privs",), units.parse_bool, "no_new_privs", values.BOOLEAN),
+    Key(("caps",), parse_caps, "caps", "CAPABILITY,...|none", adds=True),
+    Key(("seccomp",), parse_seccomp, "seccomp", "off|default|PATH"),
+    _limit("as", "SIZE[:SIZE]"),
+    _limit("core", "SIZE[:SIZE]"),
+    _limit("cpu", "TIME[:TIME]"),
+    _limit("data", "SIZE[:SIZE]"),
+    _limit("fsize", "SIZE[:SIZE]"),
+    _limit("memlock", "SIZE[:SIZE]"),
+    _limit("msgqueue", "SIZE[:SIZE]"),
+    _limit("nice", "NICE[:NICE]"),
+    _limit("nofile", "COUNT[:COUNT]"),
+    _limit("nproc", "COUNT[:COUNT]"),
+    _limit("rtprio", "PRIORITY[:PRIORITY]"),
+    _limit("rttime", "TIME[:TIME]"),
+    _limit("sigpending", "COUNT[:COUNT]"),
+    _limit("stack", "SIZE[:SIZE]"),
+    _cgroup("memory.max", "SIZE|max"),
+    _cgroup("memory.high", "SIZE|max"),
+    _cgroup("memory.low", "SIZE|max"),
+    _cgroup("memory.min", "SIZE|max"),
+    _cgroup("memory.swap.max", "SIZE|max"),
+    _cgroup("memory.oom.group", values.BOOLEAN),
+    _cgroup("pids.max", "COUNT|max"),
+    _cgroup("cpu.max", "PERCENT%%|QUOTA PERIOD|max"),
+    _cgroup("cpu.weight", values.INTEGER),
+    _cgroup("cpu.idle", values.BOOLEAN),
+    _cgroup("io.weight", values.INTEGER),
+    _cgroup("io.max", "MAJOR:MINOR LIMIT=N..."),
+    _cgroup("cpuset.cpus", "RANGE,..."),
+    _cgroup("cpuset.mems", "RANGE,..."),
 )
 """Every daemon key."""
 

@@ -6,6 +6,7 @@ Pure. Loaded when a configuration has such a section: few have. A new key is a r
 
 from __future__ import annotations
 
+from lowsuper.config import values
 from lowsuper.config.expand import has_unknown, suggest
 from lowsuper.config.hooks import MOUNT_FLAGS
 from lowsuper.config.isolation import parse_hostname, parse_place
@@ -186,64 +187,20 @@ def parse_check(text: str) -> tuple[Command, ...]:
 
 
 MACHINE_KEYS = (
-    Key(("hostname",), parse_hostname, "hostname", "host name; else what /etc/hostname says"),
-    Key(
-        ("modules",),
-        parse_modules,
-        "modules",
-        "modules of the kernel, which are loaded with what they need",
-        adds=True,
-    ),
-    Key(("sysctl",), parse_sysctl, "sysctl", "parameter of the kernel", adds=True),
-    Key(("fsck",), parse_check, "fsck", "command that checks file systems, as fsck(8)", adds=True),
-    Key(
-        ("fstab",),
-        units.parse_bool,
-        "fstab",
-        "mount what /etc/fstab has, by the programs mount and swapon",
-        True,
-    ),
-    Key(
-        ("mount",),
-        parse_mount,
-        "mounts",
-        "file system to mount; one that is mounted gets these options",
-        adds=True,
-    ),
-    Key(
-        ("rtc",),
-        units.parse_bool,
-        "rtc",
-        "set the clock by the hardware's if the kernel has not (the default)",
-        True,
-    ),
-    Key(
-        ("random_seed",),
-        parse_place,
-        "random_seed",
-        "file from which the random generator goes on where it was",
-    ),
-    Key(("link",), parse_interface, "links", "network interface to raise", adds=True),
-    Key(("nameserver",), parse_nameservers, "nameservers", "where names are looked up", adds=True),
-    Key(
-        ("watchdog",),
-        parse_watchdog,
-        "watchdog",
-        "the hardware resets the machine when lowsuper hangs for so long",
-    ),
-    Key(("power_button",), parse_button, "power_button", "what it does (poweroff)"),
-    Key(
-        ("on_crash",),
-        parse_on_crash,
-        "on_crash",
-        "what lowsuper-init does when lowsuper cannot stay up: shell, reboot or hold",
-    ),
-    Key(
-        ("shutdown_timeout",),
-        parse_deadline,
-        "shutdown_timeout",
-        "how long the end of the machine may take (60 s)",
-    ),
+    Key(("hostname",), parse_hostname, "hostname", "HOSTNAME"),
+    Key(("modules",), parse_modules, "modules", values.NAMES, adds=True),
+    Key(("sysctl",), parse_sysctl, "sysctl", "NAME=VALUE", adds=True),
+    Key(("fsck",), parse_check, "fsck", values.COMMAND, adds=True),
+    Key(("fstab",), units.parse_bool, "fstab", values.BOOLEAN),
+    Key(("mount",), parse_mount, "mounts", "SOURCE:TARGET:TYPE[:OPTIONS]", adds=True),
+    Key(("rtc",), units.parse_bool, "rtc", values.BOOLEAN),
+    Key(("random_seed",), parse_place, "random_seed", values.PATH),
+    Key(("link",), parse_interface, "links", "INTERFACE[,PARAMETER...]", adds=True),
+    Key(("nameserver",), parse_nameservers, "nameservers", "IP,...", adds=True),
+    Key(("watchdog",), parse_watchdog, "watchdog", values.TIME),
+    Key(("power_button",), parse_button, "power_button", "poweroff|reboot|halt|kexec|none"),
+    Key(("on_crash",), parse_on_crash, "on_crash", "shell|reboot|hold"),
+    Key(("shutdown_timeout",), parse_deadline, "shutdown_timeout", values.TIME),
 )
 """Every key of [machine]."""
 

@@ -1,6 +1,24 @@
-"""Names of daemons and masters, as the configuration may write them."""
+"""The value types of settings, and validation of daemon and instance names."""
 
 from __future__ import annotations
+
+# The types defined in lowsuper.conf(5). A setting with a special format declares that format
+# instead, such as "NAME=VALUE" or "stop|exit".
+ADDRESS = "address"
+BOOLEAN = "boolean"
+COMMAND = "command"
+DIRECTORY = "directory"
+GROUP = "group"
+INTEGER = "integer"
+MODE = "mode"
+NAME = "name"
+NAMES = "names"
+PATH = "path"
+SIGNAL = "signal"
+SIZE = "size"
+TIME = "time"
+TIME_RANGE = "TIME[..TIME]"
+USER = "user"
 
 NAME_LENGTH = 64
 """The longest name of a daemon or an instance, in bytes: it becomes a directory's name."""

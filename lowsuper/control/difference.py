@@ -5,6 +5,7 @@ The value of a variable is never told: it may be a password, and what is printed
 
 from __future__ import annotations
 
+from lowsuper.config import keys, options, values
 from lowsuper.core.units import CAPABILITIES, format_duration, signal_name
 from lowsuper.core.values import (
     CgroupSetting,
@@ -34,15 +35,10 @@ KEYS = {
 }
 """What is written for a field, where that is not its name."""
 
-DURATIONS = frozenset(
-    (
-        *("max_throttle", "stop_timeout", "freq", "start_timeout", "watchdog", "log_max_age"),
-        *("health_every", "health_grace", "min_uptime"),
-        *("reload_mercy", "touch_settle", "backoff", "every", "jitter"),
-    )
-)
-SIGNALS = frozenset(("stop_signal", "reload_signal"))
-MODES = frozenset(("umask", "cgroup_mode", "control_mode", "socket_mode"))
+_DAEMON_TYPES = {key.field: key.value_type for key in keys.KEYS}
+_MASTER_TYPES = {row.field: row.value_type for row in options.OPTIONS}
+# Version 1 of the protocol sends this duration in nanoseconds; the client formats it for display.
+_DAEMON_TYPES["idle_stop"] = values.INTEGER
 
 
 def describe_changes(changes: Changes) -> dict[str, object]:
@@ -69,10 +65,11 @@ def _describe_value(value: Value) -> Iterator[dict[str, object]]:
             if old.get(name) != new.get(name):
                 yield {**fields, "variable": name, "old": None, "new": None}
         return
+    value_type = (_DAEMON_TYPES if value.daemon else _MASTER_TYPES).get(value.field, "")
     yield {
         **fields,
-        "old": format_value(value.field, value.old),
-        "new": format_value(value.field, value.new),
+        "old": format_value(value.field, value_type, value.old),
+        "new": format_value(value.field, value_type, value.new),
     }
 
 
@@ -84,13 +81,8 @@ def _by_name(env: object) -> dict[str, list[EnvChange]]:
     return found
 
 
-def format_value(field: str, value: object) -> str | None:  # noqa: C901, PLR0911, PLR0912
-    """Return a value much as one writes it; None: it is not set, or is no line of text.
-
-    Args:
-        field: of a daemon's specification, or of the master's.
-        value: what it has.
-    """
+def format_value(field: str, value_type: str, value: object) -> str | None:  # noqa: C901, PLR0911, PLR0912
+    """Format a field's value for display; return None if it is unset or has no one-line form."""
     match value:
         case () if field == "caps":
             return "none"
@@ -102,11 +94,11 @@ def format_value(field: str, value: object) -> str | None:  # noqa: C901, PLR091
             return "true" if value else "false"
         case str():
             return value
-        case int() if field in DURATIONS:
+        case int() if value_type in (values.TIME, values.TIME_RANGE):
             return format_duration(value)
-        case int() if field in SIGNALS:
+        case int() if value_type == values.SIGNAL:
             return signal_name(value) or str(value)
-        case int() if field in MODES:
+        case int() if value_type == values.MODE:
             return f"{value:03o}"
         case int() if field == "caps":
             return CAPABILITIES[value] if value < len(CAPABILITIES) else str(value)
@@ -131,7 +123,7 @@ def format_value(field: str, value: object) -> str | None:  # noqa: C901, PLR091
         case Credential(name=name, path=path):
             return f"{name}:{path}"
         case tuple() if type(value) is tuple:
-            parts = [format_value(field, each) for each in value]
+            parts = [format_value(field, value_type, each) for each in value]
             return None if None in parts else ", ".join(map(str, parts))
         case _:
             return None

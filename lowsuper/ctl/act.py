@@ -223,11 +223,23 @@ def format_changes(
     return "\n".join(lines) + "\n"
 
 
+def _add_time_unit(name: str, text: str | None) -> str | None:
+    """Format a duration that the master sent in nanoseconds; return other values unchanged."""
+    from lowsuper.config import keys, values
+    from lowsuper.core.units import format_duration
+
+    key = keys.find_key(name)
+    if key is not None and key.value_type == values.TIME and text and text.isdecimal():
+        return format_duration(int(text))
+    return text
+
+
 def _format_value(fields: dict[str, Any]) -> str:
     """Return what a field was and is to be; only its name where the master does not tell."""
     key, old, new = fields["key"], fields["old"], fields["new"]
     if old is None and new is None:
         return f"{key} {fields.get('variable', '')}".rstrip()
+    old, new = _add_time_unit(key, old), _add_time_unit(key, new)
     old, new = (repr(x)[1:-1] if x and "\n" in x else x or "(not set)" for x in (old, new))
     if len(old) + len(new) > LONG:
         return f"{key}:\n- {old}\n+ {new}"

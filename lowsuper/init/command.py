@@ -35,7 +35,7 @@ On the kernel's command line:
   lowsuper.single       a shell on the console first
   lowsuper.debug        say each step
 
-See lowsuper(8) and lowsuper.conf(5).
+See lowsuper(8) and lowsuper-machine(5).
 """
 CONFIG = "/etc/lowsuper/init.ini"
 SINGLE = "single"

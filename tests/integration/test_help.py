@@ -6,7 +6,7 @@ import pytest
 from masters import ROOT
 
 from lowsuper import cli
-from lowsuper.config import keys, options
+from lowsuper.config import keys, machine, options
 from lowsuper.ctl import entry
 
 
@@ -21,22 +21,39 @@ def test_help_alone_is_the_usage(capfd):
 
 
 def test_every_key_and_option_has_an_entry():
-    for name in (*keys.NAMES, *options.NAMES, *options.READER_OPTIONS):
+    for name in (*keys.NAMES, *machine.NAMES, *options.NAMES, *options.READER_OPTIONS):
         assert "".join(entry.describe(name)).strip(), name
 
 
-def test_entry_has_the_text_of_each_table(capfd):
-    status, text, _ = say(capfd, "help", "stop-timeout", "pidfile")
+def test_help_prints_type_default_and_page(capfd):
+    status, text, _ = say(capfd, "help", "stop-timeout")
     assert status == 0
-    assert (
-        "stop_timeout = time\n    From stop signal to SIGKILL.\n    A key of [daemon:NAME]" in text
-    )
-    assert text.count("\npidfile = ") == 2, "a key, and an option"
+    assert text.startswith("stop_timeout = time ")
+    assert "Default: 8s" in text
+    assert "lowsuper-daemon(5)" in text
+
+
+def test_help_prints_both_the_key_and_the_option_of_a_name():
+    assert len(list(entry.describe("pidfile"))) == 2
+
+
+def test_help_has_no_markup_and_fits_a_terminal():
+    for each in entry.load_entries():
+        for line in each.lines:
+            assert len(line) < 80
+            assert not any(markup in line for markup in ("**", "``", "\\ ", "\\("))
 
 
 @pytest.mark.parametrize(
     ("word", "near"),
-    [("stop_timout", "stop_timeout"), ("memory", "cgroup_memory_max"), ("staus", "status")],
+    [
+        ("stop_timout", "stop_timeout"),
+        ("memory", "cgroup_memory_max"),
+        ("staus", "status"),
+        ("graceful", "stop_timeout"),
+        ("socket activation", "listen"),
+        ("failover", "legion"),
+    ],
 )
 def test_word_that_is_none_brings_up_those_that_it_may_mean(capfd, word, near):
     status, text, error = say(capfd, "help", word)

@@ -62,7 +62,6 @@ def test_every_row_goes_somewhere():
     fields = {*MasterSpec.__match_args__, *Jail.__match_args__, *PHASES, "", "control"}
     fields |= {"namespace", "chroot", "pivot-root", "unshare", "unshare2", "setns"}
     for row in options.OPTIONS:
-        assert row.help
         if row.kind == options.DEED:
             assert row.field.partition(" ")[0] in PHASES
         elif row.kind not in (*options.INHERITED_KINDS, options.CRON):

@@ -7,7 +7,6 @@ from lowsuper.core.model import DaemonSpec
 def test_every_key_has_a_field():
     for key in keys.KEYS:
         assert key.field in DaemonSpec.__match_args__
-        assert key.help
 
 
 def test_names_are_unique():

@@ -5,8 +5,12 @@ from __future__ import annotations
 import pytest
 from config_world import load_text
 
+from lowsuper.config import keys
+from lowsuper.config.values import TIME
 from lowsuper.control.difference import describe_changes
-from lowsuper.core.changes import compare
+from lowsuper.core.changes import Changes, Value, compare
+from lowsuper.core.units import SECOND
+from lowsuper.ctl.act import format_changes
 
 BEFORE = "[daemon:web]\ncommand = ./web --port 80\n"
 
@@ -38,6 +42,32 @@ def values(line, before=""):
 )
 def test_value_is_told_as_it_is_written(line, key, new):
     assert [(name, text) for name, _, text in values(line)] == [(key, new)]
+
+
+@pytest.mark.parametrize("field", [key.field for key in keys.KEYS if key.value_type == TIME])
+def test_every_duration_is_printed_with_a_unit(field):
+    value = Value("web", field, 5 * SECOND, 900 * SECOND)
+    changes = describe_changes(Changes(changed=(("web", (field,)),), values=(value,)))
+    assert f"{field}: 5 s -> 15 min" in format_changes(changes, color=False)
+
+
+@pytest.mark.parametrize(
+    ("daemon", "field", "value", "expected"),
+    [
+        ("web", "idle_stop", 900 * SECOND, "900000000000"),
+        ("web", "backoff", (SECOND, 5 * SECOND), "1 s, 5 s"),
+        ("", "reload_mercy", SECOND, "1 s"),
+        ("", "touch_settle", SECOND, "1 s"),
+        ("", "log_max_age", SECOND, "1 s"),
+        ("", "umask", 0o27, "027"),
+        ("", "cgroup_mode", 0o700, "700"),
+        ("", "control_mode", 0o660, "660"),
+        ("", "socket_mode", 0o666, "666"),
+    ],
+)
+def test_json_values_keep_their_released_format(daemon, field, value, expected):
+    changes = describe_changes(Changes(values=(Value(daemon, field, None, value),)))
+    assert changes["values"][0]["new"] == expected
 
 
 def test_old_value_is_told_too():

@@ -1,4 +1,4 @@
-"""The generated parts of the documentation agree with the parser's tables."""
+"""The manual is complete, renders cleanly and agrees with the code."""
 
 from __future__ import annotations
 
@@ -11,9 +11,14 @@ import sys
 from pathlib import Path
 
 import pytest
+from config_world import load_text
 from docutils.core import publish_doctree
 
 from lowsuper.config import keys, options
+from lowsuper.core import backoff
+from lowsuper.core.daemon import common
+from lowsuper.core.model import fill_in
+from lowsuper.log import streams
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -26,13 +31,50 @@ def load_generator():
 
 
 GENERATOR = load_generator()
+ENTRIES = [
+    entry for page in GENERATOR.PAGES for entry in GENERATOR.read_entries(page, page.read_text())
+]
+SETTINGS = [entry for entry in ENTRIES if entry.scope in GENERATOR.TABLES]
+
+# Defaults that the code applies at run time to a field that is None.
+RUNTIME_DEFAULTS = {
+    "max_throttle": backoff.LONGEST,
+    "health_every": common.HEALTH_EVERY,
+    "health_fails": common.HEALTH_FAILS,
+    "log_backups": streams.BACKUPS,
+}
 
 
-@pytest.mark.parametrize("page", GENERATOR.PAGES, ids=lambda page: page.name)
-def test_page_when_tables_change_is_stale(page):
-    text = page.read_text(encoding="utf-8")
-    assert GENERATOR.BLOCK.search(text), "has no generated block"
-    assert GENERATOR.render(text) == text, "run python3 docs/generate.py"
+def settings_with(pattern):
+    """Return a test parameter (entry, captured text) for each entry that matches the pattern."""
+    found = [
+        pytest.param(entry, match[1], id=f"{entry.scope}:{entry.names[0]}")
+        for entry in SETTINGS
+        if (match := re.search(pattern, entry.body))
+    ]
+    assert found
+    return found
+
+
+def effective_config(entry, line):
+    """Load a configuration with one extra line in the section that the entry belongs to."""
+    sections = {
+        "option": "[lowsuper]\nwait-for-fs = /a\nwait-for-interface = lo\nlogto = /log\n"
+        "cron = 1 1 1 1 -1 true\n",
+        "daemon key": "[daemon:a]\ncommand = a | b\npidfile = /a.pid\n",
+        "machine key": "[machine]\nhostname = a\n",
+    }
+    if entry.page == "lowsuper-jail":
+        sections["option"] += "namespace = /jail\n"
+    elif entry.page == "lowsuper-cluster":
+        sections["option"] += "legion-mcast = jobs 225.1.1.1:9191 1 aes-256-gcm:secret\n"
+    sections[entry.scope] += line
+    return fill_in(load_text("\n".join(sections.values()))).replace(origins=(), notices=())
+
+
+def test_generated_files_are_up_to_date():
+    stale = [path.name for path, text in GENERATOR.generate().items() if path.read_text() != text]
+    assert not stale, "run python3 docs/generate.py"
 
 
 @pytest.mark.parametrize(
@@ -55,16 +97,56 @@ def test_every_test_that_the_page_on_security_names_is_there():
     assert missing == []
 
 
-def test_manual_has_every_option_and_key():
-    text = (ROOT / "docs" / "lowsuper.conf.5.rst").read_text(encoding="utf-8")
-    names = [name for row in options.OPTIONS for name in row.names]
-    names += [name for key in keys.KEYS for name in key.names]
-    assert [name for name in names if f"**{name}**" not in text] == []
+def test_every_setting_is_described_exactly_once():
+    tables = {**GENERATOR.TABLES, "directive": options.READER_OPTIONS}
+    declared = [(scope, name) for scope, table in tables.items() for name in table]
+    described = [(entry.scope, name) for entry in ENTRIES for name in entry.names]
+    assert sorted(described) == sorted(declared)
 
 
-def test_manual_has_every_reader_option():
-    text = (ROOT / "docs" / "lowsuper.conf.5.rst").read_text(encoding="utf-8")
-    assert [name for name in options.READER_OPTIONS if f"**{name}**" not in text] == []
+def test_every_type_is_defined_or_shows_a_format():
+    section = (
+        GENERATOR.INDEX_PAGE.read_text().partition("VALUE TYPES\n")[2].partition("SYNTAX\n")[0]
+    )
+    defined = re.findall(r"(?:^|, )\*([a-z]+)\*", section, re.MULTILINE)
+    for table in GENERATOR.TABLES.values():
+        for name, row in table.items():
+            assert row.value_type.lower() not in ("text", "value"), name
+            assert row.value_type in defined or re.search("[A-Z|]", row.value_type), name
+
+
+def test_every_setting_states_its_default():
+    pattern = r"Default:|No effect:|key is required"
+    assert [entry.names for entry in SETTINGS if not re.search(pattern, entry.body)] == []
+
+
+@pytest.mark.parametrize(("entry", "default"), settings_with(r"Default:\s\*\*(.+?)\*\*"))
+def test_documented_default_is_the_actual_default(entry, default):
+    name = entry.names[0]
+    if name in RUNTIME_DEFAULTS:
+        assert keys.NAMES[name].parse(default) == RUNTIME_DEFAULTS[name]
+    else:
+        assert effective_config(entry, f"{name} = {default}") == effective_config(entry, "")
+
+
+@pytest.mark.parametrize(("entry", "line"), settings_with(r"Example: ``(.+?)``"))
+def test_example_is_valid(entry, line):
+    name, _, value = line.partition(" = ")
+    assert name in entry.names
+    if entry.scope == "option":
+        assert effective_config(entry, line) != effective_config(entry, "")
+    else:
+        GENERATOR.TABLES[entry.scope][name].parse(value.replace("%%", "%"))
+
+
+def test_referenced_manual_pages_exist():
+    for page in ROOT.glob("docs/*.rst"):
+        for name, section in re.findall(r"\*\*(lowsuper[\w.-]*)\*\*\\\((\d)\)", page.read_text()):
+            assert (ROOT / "docs" / f"{name}.{section}.rst").exists(), page.name
+
+
+def test_reference_pages_stay_short():
+    assert [page.name for page in GENERATOR.PAGES if page.stat().st_size > 35_000] == []
 
 
 @pytest.mark.parametrize(
