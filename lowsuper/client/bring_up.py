@@ -150,7 +150,8 @@ class _News:
         while True:
             some, more = self._second.drain()
             if not more:
-                raise ClientError("gone", f"the master {self._master.name} has ended meanwhile")
+                self._reconnect()
+                return
             if some:
                 return
             now = monotonic()
@@ -162,6 +163,21 @@ class _News:
                 self._next = now + SECOND
             ends = [x for x in (self._end, self._next if self._tell else None) if x is not None]
             self._poller.poll(max(0.0, min(ends) - now) * 1000 + 1 if ends else None)
+
+    def _reconnect(self) -> None:
+        """Subscribe again: older masters close event streams when they re-execute."""
+        from select import POLLIN
+
+        try:
+            self._master.hello()  # this connection survives a re-exec, but not an exit
+            with self._master.open_another() as fresh:
+                self._poller.unregister(self._second)
+                self._second.socket, fresh.socket = fresh.socket, self._second.socket
+            self._second.listen()
+        except ClientError:
+            text = f"the master {self._master.name} has ended meanwhile"
+            raise ClientError("gone", text) from None
+        self._poller.register(self._second, POLLIN)
 
     def _ask(self, rest: list[str]) -> list[Daemon]:
         return _ask_of(self._master, rest)
