@@ -6,7 +6,7 @@ import os
 
 from lowsuper.cgroup import paths
 from lowsuper.linux import procfs
-from lowsuper.linux.pidfd import exit_info
+from lowsuper.linux.pidfd import exit_info, has_ended
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -161,8 +161,8 @@ class Peers:
         return self._find_kept(pid)
 
     def _find_kept(self, pid: int) -> Peer | None:
-        """Return the daemon whose keeper a process is below."""
-        keepers = {peer.life.keeper_pid: peer for peer in self._peers.values()}
+        """Return the daemon whose top process is an ancestor of a process."""
+        keepers = {find_top_pid(peer.life): peer for peer in self._peers.values()}
         keepers.pop(0, None)
         if not keepers:
             return None
@@ -177,6 +177,13 @@ class Peers:
                 return peer
             pid = parent
         return None
+
+
+def find_top_pid(life: Life) -> int:
+    """Return the pid of a run's keeper or, without one, of its running main process; else 0."""
+    if keeper := life.keeper_pid:
+        return keeper
+    return life.known_pid if life.known_pidfd >= 0 and not has_ended(life.known_pidfd) else 0
 
 
 def is_process(pidfd: int, peer: Peer, pid: int) -> bool:

@@ -26,7 +26,7 @@ from lowsuper.linux import procfs
 from lowsuper.linux.kept import Kept
 from lowsuper.linux.loop import READ
 from lowsuper.linux.pidfd import is_running
-from lowsuper.notify.peers import Peer, Peers, is_process
+from lowsuper.notify.peers import Peer, Peers, find_top_pid, is_process
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -492,7 +492,7 @@ class Notifications:
     def _take_main(self, peer: Peer, value: bytes) -> None:
         """Believe that another process is the main one, if it is the daemon's at all."""
         number = _number(value) or 0
-        pid = procfs.translate(number, peer.life.keeper_pid) or number
+        pid = procfs.translate(number, find_top_pid(peer.life)) or number
         if pid in (peer.life.known_pid, peer.main[0]):
             return
         opened = procfs.open_process(pid) if pid > 1 else None

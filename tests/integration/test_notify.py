@@ -79,6 +79,15 @@ def test_child_of_a_daemon_is_believed_where_all_may_notify(open_masters, puppet
     expect_ready(master)
 
 
+@needs_root
+@pytest.mark.parametrize("sender", ["child", "main"])
+def test_child_may_notify_in_a_pid_namespace_without_init(open_masters, puppet, sender):
+    keys = f"ready=notify,ns_init=false,notify_access={'all' if sender == 'child' else 'main'}"
+    master = begin(open_masters, puppet, keys, rung="pidns")
+    puppet.do(master, sender, "READY=1")
+    expect_ready(master)
+
+
 def test_child_that_has_ended_is_known_by_its_cgroup(open_masters, puppet):
     need(has_cgroups() and LINUX >= (6, 15), "cgroup v2 and Linux 6.15")
     master = begin(open_masters, puppet, "ready=notify,notify_access=all")
