@@ -1,19 +1,19 @@
 #!/bin/sh
-# Makes an appliance, a small machine whose init is lowsuper, and starts it in QEMU; as root:
+# Build an appliance, a small system with lowsuper as init, and run it in QEMU. Run as root:
 #
-#   sh vagrant/appliance.sh build [FILE.ini]      make a bootable image: a Debian kernel, Python,
-#                                                 lowsuper, dropbear and the daemons of FILE.ini
-#                                                 (lowsuper/examples/appliance.ini)
+#   sh vagrant/appliance.sh build [FILE.ini]   Build a bootable image with a Debian kernel, Python,
+#                                              lowsuper, dropbear and the daemons of FILE.ini.
+#                                              Default: lowsuper/examples/appliance.ini.
 #   sh vagrant/appliance.sh build --roots FILE.ini
-#                                                 the same on a disk, with another one for updates
-#   sh vagrant/appliance.sh run                   start it, with its console here
-#   sh vagrant/appliance.sh run COMMAND           start it, run a command in it by ssh, end it
-#   sh vagrant/appliance.sh ssh [COMMAND]         log into the one that runs
+#                                              Build it with two root disks, for A/B updates.
+#   sh vagrant/appliance.sh run                Boot it with the console on this terminal.
+#   sh vagrant/appliance.sh run COMMAND        Boot it, run COMMAND over SSH, and power off.
+#   sh vagrant/appliance.sh ssh [COMMAND]      Log in to the running appliance.
 #
-# `build` installs what is missing, by way of provision.sh. The image is in .venv/appliance, or
-# where --output says, and so is the disk `data`, which keeps /data of the machine. That is emulated:
-# `run --accel kvm` where KVM works. It reaches nothing outside of it, and only its sshd, and what
-# `run --port HOST:GUEST` names, can be reached, from this machine. Every verb has --help.
+# "build" installs missing prerequisites. The image and the persistent disk for /data are stored in
+# .venv/appliance, or in the --output directory. The CPU is emulated unless you use "run --accel kvm".
+# The guest cannot open outgoing connections. The host can reach its SSH server and the ports given
+# with "run --port HOST:GUEST". Every subcommand accepts --help.
 
 set -eu
 
@@ -30,7 +30,7 @@ run | ssh) ;;
   ;;
 esac
 [ -x "$venv/bin/python" ] || {
-  echo "appliance: there is no $venv: sh vagrant/appliance.sh build makes it" >&2
+  echo "appliance: $venv not found; run sh vagrant/appliance.sh build" >&2
   exit 1
 }
-exec "$venv/bin/python" "$root/vagrant/appliance.py" "$@"
+exec "$venv/bin/python" "$root/vagrant/appliance/appliance.py" "$@"

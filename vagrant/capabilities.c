@@ -1,6 +1,6 @@
 /*
- * What python-prctl calls of libcap, for its wheel: see wheels.sh. The sets of this process, as
- * capget(2) and capset(2) have them; a set is in bits, of which each array has two words.
+ * The subset of libcap that python-prctl uses, linked into its wheel by wheels.sh. Each capability
+ * set is a bit mask of two 32-bit words, as in capget(2) and capset(2).
  */
 #include <errno.h>
 #include <stdlib.h>

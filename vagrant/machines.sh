@@ -1,16 +1,14 @@
 #!/bin/sh
-# Tests lowsuper in whole Debian 12 machines, as root; when it ends nothing of them is left:
+# Test lowsuper in temporary Debian 12 virtual machines. Run as root:
 #
-#   sh vagrant/machines.sh test [ARGUMENT...]     in QEMU alone, with the kernels 6.12 and 6.1
-#   sh vagrant/machines.sh vagrant [MACHINE...]   in these of the Vagrantfile, or in all, some at a
-#                                                 time: make the box, bring them up, run the tests
-#                                                 in them, destroy them
-#   sh vagrant/machines.sh box                    make only the box, for Vagrant with libvirt
+#   sh vagrant/machines.sh test [PYTEST-ARGUMENT...]   Test in QEMU with Linux 6.12 and 6.1.
+#   sh vagrant/machines.sh vagrant [MACHINE...]        Test the machines of the Vagrantfile.
+#                                                      Default: all, a few at a time.
+#   sh vagrant/machines.sh box                         Only build the Vagrant box for libvirt.
 #
-# Arguments are pytest's. What the machines have said is in vagrant/logs. They are emulated, which
-# takes its time; "provision.sh test" runs in a container what one can show. `vagrant` needs Debian's
-# packages vagrant-libvirt and libvirt-daemon-system; it starts a libvirtd of its own, in namespaces
-# of its own.
+# Logs are saved in vagrant/logs. Emulation is slow, so "provision.sh test" runs a subset of these
+# tests in a container instead. "vagrant" requires the packages vagrant-libvirt and
+# libvirt-daemon-system, and starts a private libvirtd in separate namespaces.
 
 set -eu
 
@@ -19,8 +17,8 @@ venv=${LOWSUPER_VENV:-$root/.venv}
 logs=$root/vagrant/logs
 box=$venv/lowsuper.box
 old_kernel=$venv/vm-6.1
-# What the examples need, so that machines of the box need no network. libpam-systemd: with it a
-# reboot ends ssh sessions while there is a network, or Vagrant would wait for their end for ever.
+# The examples' packages are preinstalled so that the box needs no network. libpam-systemd closes SSH
+# sessions before a reboot takes the network down; otherwise Vagrant would wait forever.
 box_packages='dbus libpam-systemd rsync memcached redis-server postgresql celery ruby-daemons
   ruby-delayed-job-active-record ruby-sqlite3 dropbear-bin busybox-static nginx'
 failed=0
@@ -30,31 +28,32 @@ die() {
   exit 1
 }
 
-# run_tests NAME ARGUMENT...: what the machines said is kept in $logs/NAME.
+# run_tests NAME PYTEST-ARGUMENT...: the logs are saved in $logs/NAME.
 run_tests() {
-  place=$logs/$1
+  log_directory=$logs/$1
   shift
-  LOWSUPER_TIER=vm "$venv/bin/python" -m pytest --basetemp "$place" --durations 0 "$@" || failed=1
-  # Disks can be made again, and are large.
-  find "$place" -type f -size +4M -delete
+  LOWSUPER_TIER=vm "$venv/bin/python" -m pytest --basetemp "$log_directory" --durations 0 "$@" || failed=1
+  # Delete the disk images, which are large and reproducible.
+  find "$log_directory" -type f -size +4M -delete
 }
 
-make_box() {
+build_box() {
   work=$(mktemp -d "$venv/box.XXXXXX")
   trap 'rm -rf "$work"' EXIT
   # shellcheck disable=SC2086
-  sh "$root/vagrant/disk.sh" "$work" $box_packages
-  "$venv/bin/python" "$root/vagrant/box.py" "$work" "$box"
+  sh "$root/vagrant/machines/disk.sh" "$work" $box_packages
+  PYTHONPATH=$root/vagrant/appliance \
+    "$venv/bin/python" "$root/vagrant/machines/box.py" "$work" "$box"
   rm -rf "$work"
   trap - EXIT
 }
 
-# Run the rest of this script with a libvirtd of its own, in a network and a mount namespace of its
-# own: its networks, firewall rules and files are seen by nobody else, and end with it.
+# Run this script again in new namespaces, so that the networks, firewall rules and files of libvirtd
+# are private and disappear on exit.
 enter_namespaces() {
   [ -z "${LOWSUPER_STATE:-}" ] || return 0
   for program in vagrant libvirtd virtlogd virsh dnsmasq rsync qemu-img; do
-    command -v "$program" >/dev/null || die "there is no $program: apt-get install" \
+    command -v "$program" >/dev/null || die "$program not found: apt-get install" \
       'vagrant-libvirt libvirt-daemon-system libvirt-clients dnsmasq-base rsync qemu-utils'
   done
   LOWSUPER_STATE=$(mktemp -d "$venv/vagrant.XXXXXX")
@@ -83,12 +82,12 @@ start_libvirtd() {
   tries=100
   until virsh version >/dev/null 2>&1; do
     tries=$((tries - 1))
-    [ "$tries" -gt 0 ] || die 'libvirtd does not answer'
+    [ "$tries" -gt 0 ] || die 'timed out waiting for libvirtd'
     sleep 0.2
   done
 }
 
-# test_machines NAME...: bring them up, run the tests that need no others, and destroy them.
+# test_machines NAME...: start the machines, run the tests that apply to them, and destroy them.
 test_machines() {
   config=$LOWSUPER_STATE/ssh-config
   vagrant --no-tty up --no-parallel "$@" || failed=1
@@ -125,9 +124,9 @@ test | vagrant | box) ;;
   exit 2
   ;;
 esac
-[ "$(id -u)" -eq 0 ] || die "this has to run as root: sudo sh $0 $command"
-# So that what is to be done at the end is done then, too; and the first process of a namespace gets no
-# signal that it does not ask for. Its end is that of all others in there.
+[ "$(id -u)" -eq 0 ] || die "must be run as root: sudo sh $0 $command"
+# These traps make the EXIT trap run after a signal. Also, PID 1 of a namespace receives only the
+# signals that it handles.
 trap 'exit 129' HUP
 trap 'exit 130' INT
 trap 'exit 143' TERM
@@ -145,11 +144,11 @@ test)
   LOWSUPER_VM_KERNEL=$old_kernel run_tests kernel-6.1 "$@"
   ;;
 box)
-  make_box
+  build_box
   echo "$box: vagrant box add --name lowsuper $box; LOWSUPER_BOX=lowsuper vagrant up"
   ;;
 vagrant)
-  [ -e "$box" ] || make_box
+  [ -e "$box" ] || build_box
   sh "$root/vagrant/provision.sh" wheels "$root/vagrant/wheels"
   enter_namespaces "$@"
   ;;

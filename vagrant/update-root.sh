@@ -1,20 +1,20 @@
 #!/bin/sh
-# Updates a machine that has two root file systems: see UPDATES in lowsuper-init(8). As root, in it:
+# Update a system with A/B root file systems; see lowsuper-init(8). Run as root on that system:
 #
-#   update-root install FILE     write this root file system, - for standard input, over the one that is
-#                                not in use; the next boot tries it, once
-#   update-root confirm NAME...  keep the root that is being tried if these daemons are ready, and still
-#                                are 30 s later; reboot if not, so that the old one is back
-#                                (UPDATE_TIMEOUT, 5m, and UPDATE_SETTLE, 30 seconds, are for other times)
-#   update-root status           what there is, and which is used
+#   update-root install FILE     Write a file system image (- for standard input) to the inactive
+#                                root. The next boot tries it once.
+#   update-root confirm NAME...  Keep the new root if the named daemons become ready within
+#                                UPDATE_TIMEOUT (default: 5m) and are still ready UPDATE_SETTLE
+#                                seconds later (default: 30). Otherwise reboot into the old root.
+#   update-root status           Show the active root, the confirmed root and the update's state.
 
 set -eu
 
-# What lowsuper-init had on the kernel's command line: RECORD,A,B, and which one it has chosen.
-words=" $(cat /proc/cmdline) "
-roots=${words#* --roots=}
+# The kernel command line has --roots=RECORD,A,B. The arguments of PID 1 name the selected root.
+cmdline=" $(cat /proc/cmdline) "
+roots=${cmdline#* --roots=}
 used=$(tr '\0' '\n' </proc/1/cmdline | sed -n 's/^--root=//p')
-if [ "$roots" = "$words" ] || [ -z "$used" ]; then
+if [ "$roots" = "$cmdline" ] || [ -z "$used" ]; then
   echo 'update-root: this machine was not started with --roots' >&2
   exit 1
 fi
@@ -24,29 +24,29 @@ a=${a%,*}
 other=b target=$b
 [ "$used" = a ] || { other=a target=$a; }
 
-# write_record TEXT: one sector, which a disk writes as a whole.
+# write_record TEXT: the record is one sector, so the write is atomic.
 write_record() {
   printf '%-511s\n' "$1" | dd of="$record" bs=512 count=1 conv=notrunc,fsync 2>/dev/null
 }
 
-# are_well NAME...
-are_well() {
+# are_healthy NAME...
+are_healthy() {
   lowsuper wait "$@" --ready --timeout "${UPDATE_TIMEOUT:-5m}" &&
     sleep "${UPDATE_SETTLE:-30}" && lowsuper is-ready "$@"
 }
 
-# Not by `read` from the disk: it takes single bytes, and an empty record has no end of a line.
+# Use dd: "read" reads one byte at a time, and an empty record has no newline.
 read -r good _ state <<END || :
 $(dd if="$record" bs=512 count=1 2>/dev/null | tr -d '\0')
 END
 good=${good:-a}
 case ${1:-} in
 install)
-  # A boot meanwhile must not take half of it for a root file system.
   if [ "$state" = tried ] && [ "$used" != "$good" ]; then
-    echo 'update-root: the root in use is itself being tried: confirm it first' >&2
+    echo 'update-root: the active root is unconfirmed; confirm it first' >&2
     exit 1
   fi
+  # Cancel any pending update first, so that a partly written root is never booted.
   write_record "$used"
   cat "$2" | dd of="$target" bs=1M conv=fsync 2>/dev/null
   write_record "$used $other new"
@@ -57,11 +57,11 @@ confirm)
   if [ "$state" != tried ] || [ "$used" = "$good" ]; then
     exit 0
   fi
-  if are_well "$@"; then
+  if are_healthy "$@"; then
     write_record "$used"
-    echo "update-root: $used has proved itself, and stays"
+    echo "update-root: root $used confirmed"
   else
-    echo "update-root: $used is not well: back to $good" >&2
+    echo "update-root: root $used is unhealthy; rolling back to $good" >&2
     lowsuper reboot
   fi
   ;;

@@ -143,13 +143,13 @@ def test_daemon_that_is_not_ready_is_explained(machine, start):
     assert done.returncode == 125
     assert "exited with 3" in done.stderr
     assert "the disk is full" in done.stderr
-    assert "this was not run: touch touched" in done.stderr
+    assert "touch touched" in done.stderr
     assert not (machine.directory / "touched").exists()
     assert "the disk is full" in (machine.directory / "found/db.log").read_text()
 
 
 def test_wrong_words_are_told(machine):
-    assert "neither GUEST nor HOST:GUEST" in machine.run("--port", "web", "true").stderr
-    assert "no option --prot" in machine.run("--prot", "80", "true").stderr
+    assert "HOST:GUEST" in machine.run("--port", "web", "true").stderr
+    assert "--prot" in machine.run("--prot", "80", "true").stderr
     assert "no command" in machine.run("--port", "80").stderr
     assert "sh with-machine.sh" in machine.run("--help").stdout

@@ -30,14 +30,16 @@ mount -t tmpfs tmpfs /mnt
 mkdir /mnt/upper /mnt/work /mnt/root
 mount -t overlay -o lowerdir=/,upperdir=/mnt/upper,workdir=/mnt/work overlay /mnt/root
 cd /mnt/root
-for path in "$checkout" "$venv" "$python"; do  # they may be in another file system
-  mkdir -p ".$path"
-  mount --bind -o ro "$path" ".$path"
-done
 rm -rf etc/systemd/system
 mkdir -p etc/systemd/system etc/lowsuper
 cp "$checkout/vagrant/lowsuper@.service" etc/systemd/system/
 ln -sf "$venv/bin/lowsuper" usr/local/bin/lowsuper
+# The overlay shows only the root file system. Mounting $python needlessly could hide /usr/local.
+for path in "$python" "$checkout" "$venv"; do
+  [ "$(stat -c %m "$path")" != / ] || continue
+  mkdir -p ".$path"
+  mount --bind -o ro "$path" ".$path"
+done
 : >etc/fstab
 echo container >etc/hostname
 tr -d - </proc/sys/kernel/random/uuid >etc/machine-id

@@ -1,6 +1,6 @@
 """What an init takes, side by side: each boots the same kernel and root, and runs one daemon.
 
-PYTHONPATH=vagrant python tests/vm/figure_init.py [INIT...]
+PYTHONPATH=vagrant/appliance python tests/vm/figure_init.py [INIT...]
 
 For each a line of JSON: milliseconds from the kernel's hand-over to the first instruction of the
 daemon, private kB of process 1, kB (PSS) of all that the supervisor consists of, microseconds of

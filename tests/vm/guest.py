@@ -1,8 +1,8 @@
 """Small virtual machines for tests: a Debian kernel, Python, lowsuper, and what a test adds.
 
-The root file system is an initramfs that is put together from the interpreter and the packages
-that the tests themselves run with: vagrant/image.py does that, and finds the kernel. A guest has
-no network. `machine.py` has whole Debian systems.
+The root file system is an initramfs that is put together from the interpreter and the packages that
+the tests themselves run with: vagrant/appliance/image.py does that, and finds the kernel. A guest
+has no network. `machine.py` has whole Debian systems.
 
 `boot` in conftest.py runs a script in a guest. The script tells results as JSON lines over a
 virtio-serial port (`inside.py`), and they alone count: QEMU's exit status is 0 whatever happens.

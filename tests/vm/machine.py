@@ -1,7 +1,7 @@
 """Whole Debian 12 machines for tests: systemd, sshd, and lowsuper as provision.sh installs it.
 
-vagrant/disk.sh makes their disk, which all of them start from and none of them changes. A test
-talks to a `Host`, and does not see whether that is one of these or one that Vagrant has made.
+vagrant/machines/disk.sh makes their disk, which all of them start from and none of them changes. A
+test talks to a `Host`, and does not see whether that is one of these or one that Vagrant has made.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Disk:
     def _build(self, directory: Path, kernel: Path, packages: Iterable[str]) -> None:
         if sys.version_info[:2] != DEBIANS_PYTHON:
             raise MissingError("Python 3.11, that of Debian 12, for which wheels are made here")
-        command = ["sh", str(ROOT / "vagrant/disk.sh"), str(directory), *packages]
+        command = ["sh", str(ROOT / "vagrant/machines/disk.sh"), str(directory), *packages]
         done = subprocess.run(
             command,
             env={

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from qemu import PROCESSOR, QUICK
 
-PROGRAM = Path(__file__).parents[2] / "vagrant/appliance.py"
+PROGRAM = Path(__file__).parents[2] / "vagrant/appliance/appliance.py"
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ def appliance(images, tmp_path):
 
 def test_appliance_is_made_of_its_example_and_lets_its_owner_in(appliance, tmp_path):
     made = appliance("build")
-    if "the module " in made.stderr:
+    if "kernel module " in made.stderr:
         pytest.skip(f"needs: {made.stderr.strip()}")  # Debian's older kernel has no such watchdog
     assert made.returncode == 0, made.stderr
     assert "Python and lowsuper" in made.stderr
@@ -45,7 +45,7 @@ def test_appliance_is_made_of_its_example_and_lets_its_owner_in(appliance, tmp_p
     console = (tmp_path / "console").read_text(errors="replace")
     assert found.returncode == 7, found.stderr + console
     page, *names, host_key = found.stdout.splitlines()
-    assert "looked after by lowsuper" in page
+    assert "managed by lowsuper" in page
     # poweroff in its shell is busybox's own.
     init = "/opt/lowsuper/lowsuper/lowsuper-init"
     # The console is the first child of the process that then becomes the master.
@@ -83,7 +83,7 @@ def test_daemon_that_is_a_master_of_its_own_has_what_its_jail_needs(appliance, t
     command = "lowsuper -n init wait jail --ready -q --timeout 60 && wget -qO- 10.5.0.2"
     found = appliance("run", f"--append={QUICK}", *processor, command)
     console = (tmp_path / "console").read_text(errors="replace")
-    assert "looked after by lowsuper" in found.stdout, found.stderr + console
+    assert "managed by lowsuper" in found.stdout, found.stderr + console
 
 
 def test_appliance_of_a_wrong_configuration_is_not_made(appliance, tmp_path):

@@ -13,7 +13,7 @@ from networks import Host
 pytestmark = on_demand
 
 ROOT = Path(__file__).parents[2]
-PROGRAM = ROOT / "vagrant/appliance.py"
+PROGRAM = ROOT / "vagrant/appliance/appliance.py"
 EXAMPLE = ROOT / "lowsuper/examples/appliance.ini"
 POOL, LINK = "pool 2.debian.pool.ntp.org", "link = eth0,dhcp\n"
 SERVER = ("user", "id=ntp", "net=10.0.3.0/24")

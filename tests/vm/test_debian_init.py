@@ -1,4 +1,4 @@
-"""A Debian machine whose init is lowsuper in place of systemd, as vagrant/init.sh makes it."""
+"""A Debian system whose init was switched to lowsuper by vagrant/machines/init.sh."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.xdist_group("machines"), on_demand]
 
 def test_debian_comes_up_with_lowsuper_as_init(disk, tmp_path):
     with open_machine(disk, tmp_path, "appliance") as machine:
-        machine.write("/srv/init.sh", (ROOT / "vagrant/init.sh").read_text())
+        machine.write("/srv/init.sh", (ROOT / "vagrant/machines/init.sh").read_text())
         machine.run("sh /srv/init.sh")
         machine.reboot()
         assert machine.run("readlink /proc/1/exe").endswith("/lowsuper-init\n")

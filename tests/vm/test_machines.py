@@ -117,7 +117,7 @@ def test_login_from_another_machine_into_a_jail(nodes):
     inside, outside, _ = nodes
     said = outside.run("dropbearkey -t ed25519 -f /root/.ssh/id_dropbear")
     key = re.search(r"^ssh-ed25519 \S+", said, re.MULTILINE)[0]
-    inside.machine.write("/srv/examples.sh", (ROOT / "vagrant/examples.sh").read_text())
+    inside.machine.write("/srv/examples.sh", (ROOT / "vagrant/machines/examples.sh").read_text())
     inside.run(
         f"echo '{key}' >>/root/.ssh/authorized_keys\n"
         "sh /srv/examples.sh dropbear-jail; systemctl start lowsuper@dropbear-jail"

@@ -15,7 +15,7 @@ from machine import on_demand
 pytestmark = on_demand
 
 ROOT = Path(__file__).parents[2]
-PROGRAM = ROOT / "vagrant/appliance.py"
+PROGRAM = ROOT / "vagrant/appliance/appliance.py"
 MORE = """
 [machine]
 mount = tmp:/etc/dropbear:tmpfs:mode=700

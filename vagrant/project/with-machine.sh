@@ -1,30 +1,30 @@
 #!/bin/sh
-# Runs a command here, such as tests, beside the daemons that lowsuper looks after in a machine:
+# Run a command on the host, such as a test suite, against daemons in a virtual machine:
 #
 #   sh with-machine.sh [OPTION]... -- COMMAND [ARGUMENT]...
 #
-# It waits until all daemons are ready, runs COMMAND, and ends with its exit status. If they are not
-# ready it says why, runs nothing, and ends with 125. After a failure the daemons' logs, and what
-# `lowsuper why` knows of each, are here, too.
+# Waits until all daemons are ready, runs COMMAND and exits with its status. If they do not become
+# ready, prints the reason and exits with 125. After any failure, the daemons' logs and the output of
+# "lowsuper why" are copied to the host.
 #
-#   --port GUEST         COMMAND reaches this port of the machine at 127.0.0.1:$PORT_GUEST
-#   --port HOST:GUEST    ...or at this one
-#   --timeout TIME       how long the daemons may take, as in 90s; 2m unless it is given
-#   --keep-logs DIR      where the logs go (machine-logs)
-#   --machine NAME       which one, where the Vagrantfile has several
-#   -n, --instance NAME  which master, where the machine has several
-#   --ssh-config FILE    how to get into a machine that is not Vagrant's: a file for `ssh -F`
+#   --port GUEST         Forward a free local port, exported as $PORT_<GUEST>, to this guest port.
+#   --port HOST:GUEST    Forward the local port HOST instead.
+#   --timeout TIME       Time allowed for the daemons to become ready. Default: 2m.
+#   --keep-logs DIR      Directory for the logs. Default: machine-logs.
+#   --machine NAME       The machine to use, if the Vagrantfile defines several.
+#   -n, --instance NAME  The master to use, if the machine runs several.
+#   --ssh-config FILE    Connect with "ssh -F FILE" instead of using Vagrant.
 #
-# It needs a shell and ssh here, and lowsuper only in the machine.
+# The host needs only a shell and ssh.
 
 set -eu
 
-say() {
+inform() {
   printf 'with-machine: %s\n' "$*" >&2
 }
 
 die() {
-  say "$*"
+  inform "$*"
   exit 125
 }
 
@@ -32,20 +32,20 @@ usage() {
   sed -n '2,/^$/s/^# \{0,1\}//p' "$0"
 }
 
-# quote TEXT: as a word for a shell.
+# quote TEXT: print TEXT as a single shell word.
 quote() {
   printf "'%s'" "$(printf %s "$1" | sed "s/'/'\\\\''/g")"
 }
 
-# run_there SCRIPT: as root. It is read from the standard input, so that what it runs gets none.
-run_there() {
-  # shellcheck disable=SC2016  # it is for the shell over there
-  printf '%s\n' 'PATH=$PATH:/usr/local/bin:/usr/sbin:/sbin' "chosen=$chosen timeout=$timeout" \
+# run_remote SCRIPT: run it as root in the guest, with stdin redirected from /dev/null.
+run_remote() {
+  # shellcheck disable=SC2016  # expanded by the remote shell
+  printf '%s\n' 'PATH=$PATH:/usr/local/bin:/usr/sbin:/sbin' "instance_option=$instance_option timeout=$timeout" \
     'main() {' "$1" '}' 'main </dev/null' |
     ssh -F "$config" -S "$work/s" "$host" 'if [ "$(id -u)" = 0 ]; then sh -s; else sudo -n sh -s; fi'
 }
 
-# forward HOST GUEST: 0 is a port that is free.
+# forward HOST GUEST: forward a port. If HOST is 0, choose a free one.
 forward() {
   port=$1 tries=0
   while [ "$tries" -lt 50 ]; do
@@ -58,14 +58,14 @@ forward() {
     fi
     [ "$1" = 0 ] || break
   done
-  die "port $port of this machine: $problem"
+  die "cannot forward local port $port: $problem"
 }
 
 # shellcheck disable=SC2016
 wait_ready='
-  lowsuper wait --all $chosen --timeout "$timeout" && return
-  if lowsuper list $chosen >/dev/null 2>&1; then
-    lowsuper why $chosen
+  lowsuper wait --all $instance_option --timeout "$timeout" && return
+  if lowsuper list $instance_option >/dev/null 2>&1; then
+    lowsuper why $instance_option
   elif command -v journalctl >/dev/null; then
     journalctl --boot --no-pager --output cat --lines 20 --unit "lowsuper@*"
   fi
@@ -73,28 +73,28 @@ wait_ready='
 
 # shellcheck disable=SC2016
 pack_logs='
-  place=$(mktemp -d) && cd "$place" || return
-  lowsuper status $chosen >status 2>&1
-  for name in $(lowsuper list $chosen 2>/dev/null); do
-    lowsuper why $chosen -- "$name" >"$name.why" 2>&1
-    lowsuper logs $chosen -n 10000 -- "$name" >"$name.log" 2>&1
+  directory=$(mktemp -d) && cd "$directory" || return
+  lowsuper status $instance_option >status 2>&1
+  for name in $(lowsuper list $instance_option 2>/dev/null); do
+    lowsuper why $instance_option -- "$name" >"$name.why" 2>&1
+    lowsuper logs $instance_option -n 10000 -- "$name" >"$name.log" 2>&1
   done
   if command -v journalctl >/dev/null; then
     journalctl --boot --no-pager --unit "lowsuper@*" >journal 2>&1
   fi
   tar -cf - .
-  cd / && rm -rf "$place"'
+  cd / && rm -rf "$directory"'
 
 copy_logs() {
   mkdir -p "$keep"
-  if run_there "$pack_logs" | tar -xf - -C "$keep"; then
-    say "the daemons' logs, and why they are as they are: $keep"
+  if run_remote "$pack_logs" | tar -xf - -C "$keep"; then
+    inform "saved the daemons' logs and status in $keep"
   else
-    say "the daemons' logs cannot be had"
+    inform "cannot copy the daemons' logs"
   fi
 }
 
-ports='' timeout=2m keep=machine-logs machine='' chosen='' config=''
+ports='' timeout=2m keep=machine-logs machine='' instance_option='' config=''
 while [ $# -gt 0 ]; do
   case $1 in
   --) shift && break ;;
@@ -102,13 +102,13 @@ while [ $# -gt 0 ]; do
   --port | --timeout | --keep-logs | --machine | -n | --instance | --ssh-config)
     [ $# -gt 1 ] || die "$1 needs a value"
     ;;
-  -*) die "there is no option $1; --help names all" ;;
+  -*) die "unknown option $1; see --help" ;;
   *) break ;;
   esac
   case $1 in
   --port)
     case $2 in
-    *[!0-9:]* | *:*:* | :* | *: | '') die "--port $2 is neither GUEST nor HOST:GUEST" ;;
+    *[!0-9:]* | *:*:* | :* | *: | '') die "invalid --port $2: must be GUEST or HOST:GUEST" ;;
     *:*) ports="$ports $2" ;;
     *) ports="$ports 0:$2" ;;
     esac
@@ -116,13 +116,13 @@ while [ $# -gt 0 ]; do
   --timeout) timeout=$2 ;;
   --keep-logs) keep=$2 ;;
   --machine) machine=$2 ;;
-  -n | --instance) chosen="--instance=$2" ;;
+  -n | --instance) instance_option="--instance=$2" ;;
   --ssh-config) config=$2 ;;
   esac
   shift 2
 done
-[ $# -gt 0 ] || die 'there is no command to run; --help says more'
-timeout=$(quote "$timeout") chosen=$(quote "$chosen")
+[ $# -gt 0 ] || die 'no command given; see --help'
+timeout=$(quote "$timeout") instance_option=$(quote "$instance_option")
 
 work=$(mktemp -d)
 # shellcheck disable=SC2317
@@ -138,19 +138,19 @@ trap 'exit 143' TERM
 if [ -z "$config" ]; then
   config=$work/config
   # shellcheck disable=SC2086
-  vagrant ssh-config $machine >"$config" || die 'no machine to log into; vagrant up starts it'
+  vagrant ssh-config $machine >"$config" || die 'the machine is not running; run vagrant up'
 fi
 host=${machine:-$(sed -n 's/^Host  *\([^ ]*\).*/\1/p' "$config" | head -n 1)}
 ssh -F "$config" -S "$work/s" -M -N -f -o ConnectTimeout=60 "$host" || die "cannot log into $host"
 
-if ! run_there "$wait_ready" >&2; then
+if ! run_remote "$wait_ready" >&2; then
   copy_logs
-  die "the daemons of $host are not ready, so this was not run: $*"
+  die "the daemons of $host are not ready; not running: $*"
 fi
 for pair in $ports; do
   forward "${pair%:*}" "${pair#*:}"
 done
-# ^C is for the command; its logs are wanted then, too.
+# Let Ctrl-C interrupt only the command, so that the logs are still copied.
 trap : INT
 status=0
 "$@" || status=$?

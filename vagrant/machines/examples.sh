@@ -1,32 +1,34 @@
 #!/bin/sh
-# Makes the data that examples of lowsuper need, on a machine where it is installed, as root:
+# Create the data that the named examples need. Run as root, after installing lowsuper:
 #
-#   sh vagrant/examples.sh NAME...
+#   sh vagrant/machines/examples.sh NAME...
 #
-# "provision.sh examples" runs this, and installs their programs. The examples are copied to
-# /etc/lowsuper: "systemctl start lowsuper@celery" starts one. What is there stays as it is.
+# "provision.sh examples" installs the required packages and then runs this script. The examples are
+# copied to /etc/lowsuper, for "systemctl start lowsuper@NAME". Existing files are kept.
 
 set -eu
 
-examples=$(cd "$(dirname "$0")/../lowsuper/examples" && pwd -P)
+examples=$(cd "$(dirname "$0")/../../lowsuper/examples" && pwd -P)
 jail=/ns/001
 key=/etc/dropbear/dropbear_ed25519_host_key
 
 # PostgreSQL: a cluster.
 prepare_postgresql() {
-  cluster=/var/lib/postgresql/15/foobar1
+  cluster=/var/lib/postgresql/foobar1
+  # Like postgresql.ini, use the first installed version.
+  set -- /usr/lib/postgresql/*/bin
+  postgresql_bin=$1
   [ ! -d "$cluster" ] || return 0
-  install -d -o postgres -g postgres /var/lib/postgresql/15
-  runuser -u postgres -- /usr/lib/postgresql/15/bin/initdb --auth=peer -D "$cluster" >/dev/null
+  runuser -u postgres -- "$postgresql_bin/initdb" --auth=peer -D "$cluster" >/dev/null
 }
 
-# Celery: an application, whose queue is a directory, and beat's schedule.
+# Celery: an application with a file system broker and a beat schedule.
 prepare_celery() {
   [ ! -e /srv/app/tasks.py ] || return 0
   install -d /srv/app
   install -d -o www-data -g www-data /srv/app/queue /srv/app/control
   cat >/srv/app/tasks.py <<'PYTHON'
-"""An application of Celery's: python3 -c 'import tasks; tasks.note.delay("a word")' writes it to notes."""
+"""A Celery application. Queue a task with: python3 -c 'import tasks; tasks.note.delay("hi")'"""
 
 import celery
 
@@ -46,17 +48,17 @@ def note(text):
 PYTHON
 }
 
-# Jobs at certain times: a database to be saved, in the cluster of the example postgresql.
+# Scheduled jobs: a database to back up, in the cluster of the postgresql example.
 prepare_cron() {
   prepare_postgresql
   [ ! -d /var/cache/app ] || return 0
   echo 'create database app' | runuser -u postgres -- \
-    /usr/lib/postgresql/15/bin/postgres --single -D "$cluster" postgres >/dev/null
+    "$postgresql_bin/postgres" --single -D "$cluster" postgres >/dev/null
   install -d -o www-data -g www-data /var/cache/app
   install -d -g postgres -m 775 /var/backups
 }
 
-# gunicorn: an application, and the site of nginx: http://localhost/
+# gunicorn: an application behind nginx, at http://localhost/
 prepare_gunicorn() {
   [ ! -e /srv/app/app.py ] || return 0
   install -d /srv/app
@@ -80,11 +82,12 @@ prepare_node() {
   install -d /srv/site
   cat >/srv/site/server.js <<'JAVASCRIPT'
 const http = require("http");
-http.createServer((request, answer) => answer.end("Node answers\n")).listen(process.env.PORT);
+http.createServer((request, response) => response.end("Node answers\n")).listen(process.env.PORT);
 JAVASCRIPT
 }
 
-# Sidekiq: an application without Rails. A job: cd /srv/app; ruby -r ./jobs.rb -e 'Note.perform_async("a word")'
+# Sidekiq: an application without Rails. Queue a job with:
+#   cd /srv/app; ruby -r ./jobs.rb -e 'Note.perform_async("hi")'
 prepare_sidekiq() {
   [ ! -e /srv/app/jobs.rb ] || return 0
   install -d /srv/app/config /srv/app/tmp
@@ -105,7 +108,7 @@ RUBY
   (cd /srv/app && bundle install --local --quiet)
 }
 
-# delayed_job: what of a Rails application concerns it.
+# delayed_job: the parts of a Rails application that the worker needs.
 prepare_delayed_job() {
   application=/var/apps/foobar
   [ ! -e "$application/script/delayed_job" ] || return 0
@@ -134,9 +137,9 @@ RUBY
   chmod 755 "$application/script/delayed_job"
 }
 
-# dropbear: a root file system with busybox. Who may log into the machine as root, or as the user
-# who runs this by sudo, may log into the jail, too: ssh -p 1022 root@MACHINE
-prepare_jail() {
+# dropbear: a busybox root file system. It accepts the authorized keys of root and of the user who
+# ran sudo: ssh -p 1022 root@HOST
+prepare_dropbear_jail() {
   [ ! -d "$jail" ] || return 0
   for name in bin dev/pts etc/dropbear proc root/.ssh tmp usr/sbin var/run; do
     install -d "$jail/$name"
@@ -161,8 +164,8 @@ prepare_jail() {
   chmod -R go= "$jail/root"
 }
 
-# sshd: a Debian, which takes a minute. Who may log into the machine as root may log in there, too.
-prepare_guests() {
+# sshd: a Debian root file system that accepts root's authorized keys. This takes about a minute.
+prepare_sshd_jail() {
   [ ! -d /srv/guests ] || return 0
   (. /etc/os-release && mmdebstrap --quiet --variant=minbase --include=openssh-server \
     "$VERSION_CODENAME" /srv/guests)
@@ -182,8 +185,8 @@ for name; do
   postgresql) prepare_postgresql ;;
   celery | celery-flower | legion) prepare_celery ;;
   delayed_job) prepare_delayed_job ;;
-  dropbear-jail) prepare_jail ;;
-  sshd-jail) prepare_guests ;;
+  dropbear-jail) prepare_dropbear_jail ;;
+  sshd-jail) prepare_sshd_jail ;;
   cron) prepare_cron ;;
   gunicorn) prepare_gunicorn ;;
   node) prepare_node ;;

@@ -1,13 +1,14 @@
 #!/bin/sh
-# Builds the disk of a Debian 12 machine with lowsuper, as root, from Debian's packages:
+# Build the disk of a Debian 12 virtual machine with lowsuper installed. Run as root:
 #
-#   sh vagrant/disk.sh DIRECTORY [PACKAGE...]   with these packages, too
+#   sh vagrant/machines/disk.sh DIRECTORY [EXTRA-PACKAGE...]
 #
-# DIRECTORY gets disk.img, an ext4 file system without a boot loader, and key, which opens the
-# accounts root and vagrant by ssh. Whoever starts the machine gives it the kernel; its modules are
-# on the disk. Variables: LOWSUPER_VM_KERNEL, where a kernel is unpacked (default .venv/vm, where
-# vagrant/provision.sh puts one), and LOWSUPER_CACHE (default /var/cache/lowsuper): the Debian system
-# is kept there, named by a hash of what it is made from, and made anew when that changes.
+# Creates DIRECTORY/disk.img, an ext4 file system with kernel modules but no kernel or boot loader,
+# and DIRECTORY/key, the SSH key for the users root and vagrant.
+#
+# Environment:
+#   LOWSUPER_VM_KERNEL   The unpacked kernel package. Default: .venv/vm.
+#   LOWSUPER_CACHE       The cache of bootstrapped base systems. Default: /var/cache/lowsuper.
 
 set -eu
 
@@ -18,7 +19,7 @@ options='--quiet --mode=root --variant=minbase --format=tar --dpkgopt=force-unsa
   --dpkgopt=path-exclude=/usr/share/doc/*'
 size=3G
 
-root=$(cd "$(dirname "$0")/.." && pwd -P)
+root=$(cd "$(dirname "$0")/../.." && pwd -P)
 kernel=${LOWSUPER_VM_KERNEL:-$root/.venv/vm}
 cache=${LOWSUPER_CACHE:-/var/cache/lowsuper}
 
@@ -27,7 +28,7 @@ die() {
   exit 1
 }
 
-# Debian's own settings for a machine that is made to be thrown away. $1 is its root directory.
+# An mmdebstrap hook that configures a disposable system. $1 is its root directory.
 # shellcheck disable=SC2016
 configure='set -eu
 chroot "$1" useradd --create-home --shell /bin/bash vagrant
@@ -47,29 +48,29 @@ chroot "$1" systemctl --quiet mask systemd-networkd-wait-online getty@tty1 syste
   apt-daily.timer apt-daily-upgrade.timer dpkg-db-backup.timer e2scrub_all.timer e2scrub_reap \
   fstrim.timer systemd-pstore systemd-binfmt'
 
-# Print the path of an archive with the Debian system.
+# Print the path of the base system's archive, bootstrapping it unless it is cached.
 find_system() {
   hash=$(printf '%s\n' "$packages" "$options" "$configure" | sha256sum | cut -c 1-16)
-  made=$cache/debian-$suite-$hash.tar
-  if [ ! -e "$made" ]; then
+  archive=$cache/debian-$suite-$hash.tar
+  if [ ! -e "$archive" ]; then
     mkdir -p "$cache"
-    # What it mounts meanwhile is not seen elsewhere.
+    # Keep the mounts of mmdebstrap private.
     set -f
     # shellcheck disable=SC2086
     unshare --mount mmdebstrap $options --include="$(echo $packages | tr ' ' ,)" \
       --customize-hook="$configure" \
-      "$suite" "$made.$$" >&2 || {
-      rm -f "$made.$$"
+      "$suite" "$archive.$$" >&2 || {
+      rm -f "$archive.$$"
       echo 'disk: mmdebstrap failed: see above; it needs a Debian mirror' >&2
       exit 69  # EX_UNAVAILABLE of sysexits.h
     }
     set +f
-    mv "$made.$$" "$made"
+    mv "$archive.$$" "$archive"
   fi
-  printf '%s\n' "$made"
+  printf '%s\n' "$archive"
 }
 
-# Put lowsuper, the kernel's modules and the key into the system in the directory $1.
+# install_system ROOT: add lowsuper, the kernel modules and the SSH key.
 install_system() {
   mkdir -p "$1/usr/lib/modules" "$work/wheels"
   for modules in "$kernel"/lib/modules/* "$kernel"/usr/lib/modules/*; do
@@ -87,7 +88,7 @@ mount --bind /dev "$1/dev"
 exec chroot "$1" env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin LOWSUPER_WHEELS=/mnt/wheels \
   sh /mnt/checkout/vagrant/provision.sh install' sh "$1" "$root" "$work/wheels"
   rmdir "$1/mnt/checkout" "$1/mnt/wheels"
-  # They are there for examples, which start their own.
+  # The examples run these servers under lowsuper.
   for service in memcached redis-server postgresql nginx; do
     chroot "$1" systemctl --quiet disable "$service" 2>/dev/null || :
   done
@@ -103,8 +104,8 @@ exec chroot "$1" env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin LOWSUPER_WHEELS=/mnt/
   sed -n '2,/^[^#]*$/s/^# \{0,1\}//p' "$0" >&2
   exit 2
 }
-[ "$(id -u)" -eq 0 ] || die 'this has to run as root'
-[ -d "$kernel/boot" ] || die "there is no kernel in $kernel: sh vagrant/provision.sh setup"
+[ "$(id -u)" -eq 0 ] || die 'must be run as root'
+[ -d "$kernel/boot" ] || die "no kernel in $kernel; run sh vagrant/provision.sh setup"
 mkdir -p "$1"
 directory=$(cd "$1" && pwd -P)
 work=$(mktemp -d "$directory/work.XXXXXX")

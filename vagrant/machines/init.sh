@@ -1,11 +1,11 @@
 #!/bin/sh
-# Makes lowsuper the init of a Debian machine in place of systemd, as root; the next boot has it.
-# The machine keeps its disk, its ssh server and its users. To go back: rm /sbin/init;
-# dpkg-divert --rename --remove /sbin/init
+# Replace systemd with lowsuper as the init of a Debian system, from the next boot on. Run as root.
+# The disk, SSH server and users are kept. To undo:
+#   rm /sbin/init; dpkg-divert --rename --remove /sbin/init
 
 set -eu
 
-# Without udev nobody loads drivers, or gives interfaces other names than the kernel's.
+# Without udev, drivers must be loaded explicitly and interfaces keep their kernel names.
 cat >/etc/lowsuper/init.ini <<INI
 [machine]
 modules = $(awk '{printf "%s ", $1}' /proc/modules)
@@ -22,12 +22,12 @@ command = /usr/sbin/sshd -D -e
 command = busybox getty 115200 ttyS0 vt100
 tty = ttyS0
 INI
-install -d /run/lowsuper  # as it is after a boot
+install -d /run/lowsuper  # normally created at boot
 lowsuper check /etc/lowsuper/init.ini
 [ "$(readlink /sbin/init)" = /sbin/lowsuper-init ] || {
   dpkg-divert --quiet --local --rename --divert /sbin/init.systemd /sbin/init
   ln -s /sbin/lowsuper-init /sbin/init
 }
-# Vagrant ends a machine with this.
+# Vagrant runs shutdown(8) to halt a machine.
 printf '#!/bin/sh\nexec lowsuper poweroff\n' >/usr/local/sbin/shutdown
 chmod 755 /usr/local/sbin/shutdown

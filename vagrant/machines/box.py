@@ -1,9 +1,9 @@
-"""Makes a Vagrant box of the disk that disk.sh has built, for the provider libvirt.
+"""Build a Vagrant box for the libvirt provider from the output of disk.sh.
 
-    python vagrant/box.py DIRECTORY FILE.box
+    PYTHONPATH=vagrant/appliance python vagrant/machines/box.py DIRECTORY FILE.box
 
-The disk has no boot loader: the kernel, and an initramfs that finds the disk, lie beside it. The
-machines are emulated, since a /dev/kvm that can be opened may still not work.
+The disk has no boot loader, so the box includes a kernel and an initramfs. It uses emulation,
+because /dev/kvm can be present without working.
 """
 
 from __future__ import annotations
@@ -49,11 +49,11 @@ end
 
 
 def write_initramfs(path: Path, modules: Path) -> None:
-    """Write what mounts the disk and starts its init."""
+    """Write an initramfs that mounts the disk and runs its init."""
     archive = Archive()
     archive.skeleton()
     busybox = shutil.which("busybox")
-    assert busybox, "busybox-static: sh vagrant/provision.sh setup installs it"
+    assert busybox, "busybox not found; run sh vagrant/provision.sh setup"
     archive.file("bin/busybox", Path(busybox).read_bytes(), 0o755)
     names = archive.modules(modules, ["virtio_pci", "virtio_blk"])
     archive.file("modules", "\n".join(names).encode())
@@ -62,7 +62,7 @@ def write_initramfs(path: Path, modules: Path) -> None:
 
 
 def main() -> None:
-    """Make the box."""
+    """Build the box."""
     directory, target = map(Path, sys.argv[1:])
     kernel, modules = find_kernel()
     with tempfile.TemporaryDirectory(dir=directory) as name:

@@ -1,7 +1,7 @@
-"""Makes an appliance of a configuration, and starts it in QEMU: see appliance.sh.
+"""Build an appliance from a configuration file and run it in QEMU; see appliance.sh.
 
-An appliance is a kernel and an initramfs: lowsuper-init, Python and lowsuper, busybox, dropbear,
-and the programs that the configuration names, with the libraries that they need.
+An appliance is a kernel and an initramfs. The initramfs contains lowsuper-init, Python, lowsuper,
+busybox, dropbear, and the configured daemons with their shared libraries.
 """
 
 from __future__ import annotations
@@ -50,30 +50,30 @@ if TYPE_CHECKING:
 
     from lowsuper.core.model import MasterSpec
 
-EXAMPLE = Path(__file__).resolve().parent.parent / "lowsuper/examples/appliance.ini"
+EXAMPLE = Path(__file__).resolve().parents[2] / "lowsuper/examples/appliance.ini"
 CONFIG = "etc/lowsuper/init.ini"
 MODULES = ("virtio_pci", "virtio_net", "virtio_blk", "button", "evdev", "i6300esb")
-"""Of the kernel, besides those that the configuration names: of a machine that QEMU emulates."""
+"""Kernel modules for QEMU's devices, included in addition to the configured ones."""
 
 COMMAND_LINE = "console=ttyS0 quiet panic=-1 no_timer_check"
-"""Of the kernel. On a busy host the check takes the timer for broken, and the boot hangs."""
+"""The kernel command line. On a busy host, the timer check fails and the boot hangs."""
 
 PACKAGES = {"chronyd": "chrony"}
-"""Debian's packages of programs that need not be installed here: this one ousts other clients."""
+"""Packages to unpack rather than install, by program. chrony would remove other NTP clients."""
 
 DATA_SIZE = "64M"
 ROOTS = ("root.record", "root.a", "root.b")
-"""Disks of an appliance with two root file systems: which one is good, and these."""
+"""The disks for A/B updates: the boot record and the two root file systems."""
 
-UPDATE = Path(__file__).with_name("update-root.sh")
+UPDATE = Path(__file__).resolve().parents[1] / "update-root.sh"
 
 ENCODINGS = ("utf_8", "ascii", "latin_1")
 PYTHON_ROOTS = (
     *("lowsuper.cli", "lowsuper.network.dhcp", "_cffi_backend"),
-    "runpy",  # for python -m, as which lowsuper starts some of its processes
+    "runpy",  # lowsuper starts some auxiliary processes with python -m
     *(f"encodings.{name}" for name in ENCODINGS),
 )
-"""What of Python is needed, with all that it imports."""
+"""The modules that every appliance includes, along with their imports."""
 
 LAUNCHER = f"""#!/usr/bin/python3 -IS
 import sys
@@ -82,45 +82,44 @@ from lowsuper.cli import main
 sys.exit(main())
 """
 LEGION_PACKAGES = ("cryptography", "etcd3gw", "requests")
-"""What only a legion needs; pyroute2, which makes the links of a jail, and a legion need ssl."""
+"""Packages that only a legion needs."""
 
 START_TIMEOUT_S = 300.0
 STOP_TIMEOUT_S = 120.0
 
 
-# What is in it.
+# Building the image.
 
 
 class Image:
-    """The root file system of an appliance, while it is put together."""
+    """The root file system of an appliance under construction."""
 
     def __init__(self, busybox: Path, *, has_early: bool) -> None:
-        """Begin with what every appliance has.
+        """Add the base directories and busybox.
 
         Args:
-            busybox: the program, linked statically.
-            has_early: its lowsuper-init starts some daemons by itself.
+            busybox: the path of a statically linked busybox.
+            has_early: whether lowsuper-init starts any daemon before the master.
         """
         self.archive, self._has_early = Archive(), has_early
         self.archive.skeleton()
         self._binaries: list[Path] = []
-        self._busybox = busybox
-        done = subprocess.run([busybox, "--list"], check=True, capture_output=True, text=True)
-        self._applets = set(done.stdout.split())
+        result = subprocess.run([busybox, "--list"], check=True, capture_output=True, text=True)
+        self._applets = set(result.stdout.split())
         self.archive.copy(busybox, "bin/busybox")
-        # Those of busybox are for its own init.
-        ends = {"halt", "poweroff", "reboot"}
-        for name in sorted(ends):
+        # busybox's versions of these commands work only with its own init.
+        power_commands = {"halt", "poweroff", "reboot"}
+        for name in sorted(power_commands):
             self.archive.file(f"sbin/{name}", f"#!/bin/sh\nexec lowsuper {name}\n".encode(), 0o755)
-        for name in sorted(self._applets - ends - {"busybox", "init"}):
+        for name in sorted(self._applets - power_commands - {"busybox", "init"}):
             self.archive.link(f"bin/{name}", "busybox")
 
     def add_python(self, *roots: str, without: Iterable[str] = ()) -> int:
-        """Add the interpreter, lowsuper and what it needs, compiled; return the size in bytes.
+        """Add the interpreter, lowsuper and its dependencies; return their size in bytes.
 
         Args:
-            *roots: modules that are needed besides `PYTHON_ROOTS`.
-            without: packages of which lowsuper has no use here.
+            *roots: modules to include in addition to `PYTHON_ROOTS`.
+            without: packages to exclude.
         """
         interpreter = Path(os.path.realpath(sys.executable))
         library = Path(os.path.realpath(os.__file__)).parent
@@ -128,14 +127,14 @@ class Image:
         self._add_binary(interpreter, str(interpreter))
         self.archive.link("usr/bin/python3", str(interpreter))
         size = interpreter.stat().st_size
-        # By this file the interpreter finds its library; the module itself is built into it.
+        # The os module is frozen, but the interpreter locates its library by this file.
         self.archive.file(f"{library}/os.pyc"[1:], compile_python(library / "os.py", "os.py"))
         for name, path in list_needed(*PYTHON_ROOTS, *roots, without=without).items():
             is_standard = path.is_relative_to(library) and "site-packages" not in path.parts
-            place = path.relative_to(library) if is_standard else Path(place_of(name, path))
-            target = f"{library if is_standard else SITE}/{place}"
+            location = path.relative_to(library) if is_standard else Path(module_path(name, path))
+            target = f"{library if is_standard else SITE}/{location}"
             if path.suffix == ".py":
-                # Python takes it in place of a source that is not there.
+                # A .pyc file outside __pycache__ is imported without its source.
                 data = compile_python(path, target)
                 self.archive.file(f"{target[1:]}c", data)
                 size += len(data)
@@ -143,7 +142,7 @@ class Image:
                 self._add_binary(path, target)
                 size += path.stat().st_size
         command = (interpreter, "-I", "-c", "import site; print(site.getsitepackages()[-1])")
-        # For the processes of lowsuper that are started with -m.
+        # Auxiliary processes started with -m do not go through the launcher.
         self.archive.file(f"{run_quietly(*command).strip()[1:]}/lowsuper.pth", f"{SITE}\n".encode())
         for program in ("lowsuper-helper", "lowsuper-init"):
             self.archive.copy(package / program, f"{SITE[1:]}/lowsuper/{program}")
@@ -158,7 +157,7 @@ class Image:
         self._binaries.append(source)
 
     def add_program(self, word: str) -> bool:
-        """Add a program of this machine, or let busybox be it; False: there is none."""
+        """Add a host program or the busybox applet of that name; return False if not found."""
         name = os.path.basename(word)
         if name in self._applets:
             if "/" in word:
@@ -171,14 +170,14 @@ class Image:
             try:
                 self._add_binary(unpack_program(name, PACKAGES[name]), f"/usr/sbin/{name}")
             except MissingError as error:
-                say(f"{name}: the appliance has none: {error}")
+                report(f"{name}: not included in the image: {error}")
         return path is not None or name in ("lowsuper", *PACKAGES)
 
     def add_accounts(self, users: Iterable[str], groups: Iterable[str]) -> None:
-        """Add the users and groups of this machine that have these names."""
+        """Copy the named users and groups from the host."""
         lines, members = ["root:x:0:0:root:/root:/bin/sh\n"], {"root": "root:x:0:\n"}
         for name in users:
-            with contextlib.suppress(KeyError):  # a number, or made by the appliance itself
+            with contextlib.suppress(KeyError):  # a numeric ID, or created at run time
                 user = pwd.getpwnam(name)
                 lines.append(f"{name}:x:{user.pw_uid}:{user.pw_gid}::{user.pw_dir}:/bin/false\n")
                 groups = (*groups, grp.getgrgid(user.pw_gid).gr_name)
@@ -190,7 +189,7 @@ class Image:
         self.archive.file("etc/hosts", b"127.0.0.1 localhost\n::1 localhost\n")
 
     def finish(self, target: Path) -> int:
-        """Add the libraries and write it all, packed; return its size before that."""
+        """Write the image as a compressed initramfs; return its uncompressed size."""
         self.write(plain := target.with_suffix(".part"))
         if self._has_early:
             append_plan(plain)
@@ -200,14 +199,14 @@ class Image:
         return size
 
     def write(self, target: Path) -> int:
-        """Add the libraries and write it all; return its size."""
+        """Add the shared libraries and write a cpio archive; return its size."""
         for path in sorted(list_libraries(self._binaries)):
             self.archive.binary(path, str(path)[1:])
         self.archive.write(target)
         return target.stat().st_size
 
     def finish_disk(self, target: Path) -> int:
-        """Do the same as a file system for a disk; return its size."""
+        """Write the image as an ext4 file system; return its size."""
         size = self.write(plain := target.with_suffix(".part"))
         with tempfile.TemporaryDirectory(dir=target.parent) as tree:
             unpack(plain, Path(tree))
@@ -216,14 +215,14 @@ class Image:
                 plan_early(Path(tree))
             target.unlink(missing_ok=True)
             blocks = f"{size * 13 // 10 >> 20}M"
-            os.chmod(tree, 0o755)  # noqa: S103  # it becomes the root
+            os.chmod(tree, 0o755)  # noqa: S103  # the image's root directory
             options = ("-q", "-t", "ext4", "-O", "^has_journal", "-m", "0")
             run_quietly("/sbin/mke2fs", *options, "-d", tree, target, blocks)
         return target.stat().st_size
 
 
 def write_first_stage(target: Path, modules: Path) -> None:
-    """Write what chooses between two roots: lowsuper-init, and what it needs to see the disks."""
+    """Write the initramfs that selects root A or B: lowsuper-init and the disk drivers."""
     archive = Archive()
     archive.directory("dev")
     package = Path(str(find_spec("lowsuper").origin)).parent  # type: ignore[union-attr]
@@ -234,38 +233,38 @@ def write_first_stage(target: Path, modules: Path) -> None:
 
 
 def unpack_program(name: str, package: str) -> Path:
-    """Return the program of a Debian package that is not installed for it."""
-    place = Path(sys.prefix) / "appliance-packages" / package
-    program = place / "usr/sbin" / name
+    """Extract a Debian package without installing it; return the path of its program."""
+    location = Path(sys.prefix) / "appliance-packages" / package
+    program = location / "usr/sbin" / name
     if not program.exists():
         with tempfile.TemporaryDirectory(dir=sys.prefix) as work:
             command = ("apt-get", "-qq", "-o", "APT::Sandbox::User=root", "download", package)
             run_quietly(*command, cwd=work)
             (archive,) = Path(work).glob("*.deb")
-            place.mkdir(parents=True, exist_ok=True)
-            run_quietly("dpkg-deb", "-x", archive, place)
+            location.mkdir(parents=True, exist_ok=True)
+            run_quietly("dpkg-deb", "-x", archive, location)
     return program
 
 
-def place_of(name: str, path: Path) -> str:
-    """Return where a module goes below a directory of modules."""
+def module_path(name: str, path: Path) -> str:
+    """Return the path of a module relative to its sys.path entry."""
     parts = name.split(".")
     return "/".join((*parts, path.name) if path.stem == "__init__" else (*parts[:-1], path.name))
 
 
 def list_programs(spec: MasterSpec) -> Iterable[str]:
-    """Yield the programs that a configuration's daemons run, and those that only may be some."""
+    """Yield each daemon's program, or every word of a command that only a shell can resolve."""
     for daemon in spec.daemons:
         words = find_words(daemon.command)
         yield from words[:1] or re.findall(r"[^\s;|&()<>\"'$`]+", daemon.command.text)
 
 
 def list_masters(spec: MasterSpec, added: Iterable[str]) -> Iterator[MasterSpec]:
-    """Yield the configurations of daemons that are a lowsuper, such as one with a jail.
+    """Yield the configurations of nested masters, such as one that runs a jail.
 
     Args:
-        spec: of the machine.
-        added: SOURCE or SOURCE:TARGET, what else the image gets.
+        spec: the appliance's configuration.
+        added: the --add arguments, each SOURCE or SOURCE:TARGET.
     """
     sources = {}
     for item in added:
@@ -280,12 +279,12 @@ def list_masters(spec: MasterSpec, added: Iterable[str]) -> Iterator[MasterSpec]
 
 
 def build(arguments: argparse.Namespace) -> None:
-    """Make the image, and say how large it is."""
+    """Build the image and print its size."""
     spec = load_config([str(arguments.config)], {})
     kernel, modules = find_kernel()
     busybox = shutil.which("busybox")
     if busybox is None:
-        raise MissingError("busybox: sh vagrant/provision.sh appliance installs it")
+        raise MissingError("busybox not found; run sh vagrant/provision.sh appliance")
     output: Path = arguments.output
     output.mkdir(parents=True, exist_ok=True)
     has_early = any(daemon.start == EARLY for daemon in spec.daemons)
@@ -293,7 +292,7 @@ def build(arguments: argparse.Namespace) -> None:
     for item in arguments.add:
         source, _, target = item.partition(":")
         image.archive.copy(Path(source), (target or os.path.abspath(source)).strip("/"))
-    image.archive.file("srv/www/index.html", b"This machine is looked after by lowsuper.\n")
+    image.archive.file("srv/www/index.html", b"This machine is managed by lowsuper.\n")
     image.archive.file(CONFIG, arguments.config.read_bytes())
     masters = [spec, *list_masters(spec, arguments.add)]
     has_links = any(each.jail and each.jail.links for each in masters)
@@ -309,12 +308,12 @@ def build(arguments: argparse.Namespace) -> None:
     )
     for program in dict.fromkeys(("dropbear", *list_programs(spec))):
         if not image.add_program(program) and "/" in program:
-            say(f"{program}: there is none here, so the appliance has none: see --add")
+            report(f"{program}: not found on the host; use --add to include it")
     users = [daemon.user for daemon in spec.daemons if daemon.user]
     groups = [daemon.group for daemon in spec.daemons if daemon.group]
     image.add_accounts(("nobody", *users), groups)
     for mount in spec.machine.mounts if spec.machine else ():
-        image.archive.directory(mount.target.strip("/"))  # it may be read-only
+        image.archive.directory(mount.target.strip("/"))  # the root may be read-only
     add_keys(image.archive, output)
     names = (*MODULES, *(spec.machine.modules if spec.machine else ()))
     image.archive.modules(modules, names)
@@ -327,17 +326,17 @@ def build(arguments: argparse.Namespace) -> None:
         write_first_stage(output / "initrd", modules)
     else:
         size = image.finish(output / "initrd")
-    say(f"{output}/kernel: {show_size((output / 'kernel').stat().st_size)}")
+    report(f"{output}/kernel: {format_size((output / 'kernel').stat().st_size)}")
     packed = (output / "initrd").stat().st_size
-    place = "on each of two disks" if arguments.roots else "in memory"
-    say(f"{output}/initrd: {show_size(packed)}, {show_size(size)} {place}", end="")
-    say(f", of which Python and lowsuper {show_size(python_bytes)}")
+    location = "on each of two disks" if arguments.roots else "in memory"
+    report(f"{output}/initrd: {format_size(packed)}, {format_size(size)} {location}", end="")
+    report(f", of which Python and lowsuper {format_size(python_bytes)}")
 
 
 def add_keys(archive: Archive, output: Path) -> None:
-    """Let the owner of a key in, which is made if it is not there yet; the machine makes its own.
+    """Authorize a client key for root, creating the key if necessary.
 
-    A host key in the image would be that of every machine that starts from it.
+    The host key is generated at boot. Otherwise all copies of the image would share it.
     """
     key = output / "key"
     if not key.exists():
@@ -349,7 +348,7 @@ def add_keys(archive: Archive, output: Path) -> None:
 
 
 def read_public_key(path: Path) -> str:
-    """Return the type and the text of a key."""
+    """Return the public key in authorized_keys format."""
     text = run_quietly("dropbearkey", "-y", "-f", str(path))
     match = re.search(r"^ssh-ed25519 \S+", text, re.MULTILINE)
     assert match is not None
@@ -357,49 +356,49 @@ def read_public_key(path: Path) -> str:
 
 
 def run_quietly(*command: str | Path, cwd: str | None = None) -> str:
-    """Run a program; return what it said, or fail with it."""
-    done = subprocess.run(command, check=False, capture_output=True, text=True, cwd=cwd)
-    if done.returncode:
-        raise MissingError(f"{' '.join(map(str, command))}: {done.stderr.strip()}")
-    return done.stdout
+    """Run a program and return its stdout; raise MissingError with its stderr if it fails."""
+    result = subprocess.run(command, check=False, capture_output=True, text=True, cwd=cwd)
+    if result.returncode:
+        raise MissingError(f"{' '.join(map(str, command))}: {result.stderr.strip()}")
+    return result.stdout
 
 
-def show_size(size: int) -> str:
-    """Return a size for people."""
+def format_size(size: int) -> str:
+    """Format a size in megabytes."""
     return f"{size / 1e6:.1f} MB"
 
 
-def say(text: str, end: str = "\n") -> None:
-    """Tell the operator something."""
+def report(text: str, end: str = "\n") -> None:
+    """Write a message to stderr."""
     sys.stderr.write(text + end)
 
 
-# The running machine.
+# Running the image.
 
 
-def join_command_line(more: str, *words: str) -> str:
-    """Return the kernel's command line, with what is for lowsuper-init behind a --.
+def join_command_line(extra: str, *words: str) -> str:
+    """Return the kernel command line, with the arguments of lowsuper-init after "--".
 
-    busybox's shell runs its own poweroff, whatever the PATH has, and that sends busybox's signals.
+    busybox's shell runs its built-in poweroff regardless of PATH, hence --busybox-signals.
     """
-    dash = "" if "--" in more.split() else " --"
-    return f"{COMMAND_LINE} {more}{dash} {' '.join((*words, '--busybox-signals'))}"
+    dash = "" if "--" in extra.split() else " --"
+    return f"{COMMAND_LINE} {extra}{dash} {' '.join((*words, '--busybox-signals'))}"
 
 
 class Machine:
-    """A virtual machine that runs an appliance. It ends with this process."""
+    """A virtual machine that runs an appliance. It is killed when this process exits."""
 
     def __init__(self, output: Path, arguments: argparse.Namespace, *, is_quiet: bool) -> None:
-        """Start it.
+        """Start QEMU.
 
         Args:
-            output: where the image is.
-            arguments: of the command line.
-            is_quiet: its console goes to a file, not here.
+            output: the image directory.
+            arguments: the parsed command line.
+            is_quiet: write the console to a file instead of the terminal.
         """
         self.console = output / "console"
-        self._monitor, theirs = socket.socketpair()
-        fd = theirs.fileno()
+        self._monitor, qemu_end = socket.socketpair()
+        fd = qemu_end.fileno()
         serial = f"file:{self.console}" if is_quiet else "mon:stdio"
         forwards = ",".join(
             f"hostfwd=tcp:127.0.0.1:{host}-:{guest}"
@@ -407,14 +406,14 @@ class Machine:
         )
         words, disks = [], ["-no-reboot"]
         if (output / "root").exists():
-            make_roots(output)
+            create_root_disks(output)
             words = ["--roots=/dev/vdb,/dev/vdc,/dev/vdd", "--on-crash=reboot"]
             disks = [
                 word
                 for name in ROOTS
                 for word in ("-drive", f"file={output / name},if=virtio,format=raw")
             ]
-        # Emulated, it would be reset by its watchdog when this machine is too busy to let it run.
+        # Tie guest time to instructions, or the watchdog would fire when the host is busy.
         clock = () if arguments.accel == "kvm" else ("-icount", "shift=1")
         command = [
             *("setpriv", "--pdeathsig", "KILL", QEMU, "-nodefaults", "-display", "none"),
@@ -432,7 +431,7 @@ class Machine:
             *arguments.qemu,
         ]
         self.process = subprocess.Popen(command, pass_fds=[fd])
-        theirs.close()
+        qemu_end.close()
         self._qmp = self._monitor.makefile("rwb")
         self._qmp.readline()
         self.command("qmp_capabilities")
@@ -442,22 +441,22 @@ class Machine:
         self.port = int(match[1])
 
     def command(self, name: str, **arguments: object) -> object:
-        """Give QEMU a command and return its answer: see the QMP reference."""
+        """Send a QMP command to QEMU and return the result."""
         self._qmp.write(json.dumps({"execute": name, "arguments": arguments}).encode() + b"\n")
         self._qmp.flush()
         while line := self._qmp.readline():
-            answer = json.loads(line)
-            if "error" in answer:
-                raise MissingError(f"QEMU: {name}: {answer['error']['desc']}")
-            if "return" in answer:
-                return answer["return"]
-        raise MissingError("QEMU has ended: see above")
+            response = json.loads(line)
+            if "error" in response:
+                raise MissingError(f"QEMU: {name}: {response['error']['desc']}")
+            if "return" in response:
+                return response["return"]
+        raise MissingError("QEMU exited; see its output above")
 
     def wait_ssh(self) -> None:
-        """Wait until its sshd says who it is."""
-        ends = time.monotonic() + START_TIMEOUT_S
-        while time.monotonic() < ends and self.process.poll() is None:
-            # QEMU itself accepts every connection, and closes it where nobody listens behind it.
+        """Wait for the banner of the guest's SSH server."""
+        deadline = time.monotonic() + START_TIMEOUT_S
+        while time.monotonic() < deadline and self.process.poll() is None:
+            # QEMU accepts every connection, then closes it if the guest is not listening.
             with (
                 contextlib.suppress(OSError),
                 socket.create_connection(("127.0.0.1", self.port), timeout=10) as connection,
@@ -465,19 +464,19 @@ class Machine:
                 if connection.recv(4) == b"SSH-":
                     return
             select.select([], [], [], 0.2)
-        raise MissingError(f"the appliance does not answer; {self.console} says why")
+        raise MissingError(f"cannot reach the appliance's SSH server; see {self.console}")
 
     def power_off(self) -> None:
-        """Press the power button, and wait until it is off."""
+        """Press the power button and wait for QEMU to exit."""
         self.command("system_powerdown")
         try:
             self.process.wait(STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
-            raise MissingError("the appliance does not heed its power button") from None
+            raise MissingError("timed out waiting for the appliance to power off") from None
 
 
-def make_roots(output: Path) -> None:
-    """Make the disks of two root file systems, unless there are: the first is what was built."""
+def create_root_disks(output: Path) -> None:
+    """Create the A/B disks if they are missing, with the built image as root A."""
     record, first, second = (output / name for name in ROOTS)
     if not first.exists():
         shutil.copyfile(output / "root", first)
@@ -486,8 +485,8 @@ def make_roots(output: Path) -> None:
                 file.truncate(size)
 
 
-def make_disk(path: Path) -> None:
-    """Make the disk that keeps what is to outlast a reboot, if there is none."""
+def create_data_disk(path: Path) -> None:
+    """Create the persistent data disk if it is missing."""
     if not path.exists():
         partial = path.with_name(f"{path.name}.part")
         partial.unlink(missing_ok=True)
@@ -496,15 +495,15 @@ def make_disk(path: Path) -> None:
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Start the appliance with its console here, or run one command in it."""
+    """Run the appliance with its console on the terminal, or run one command in it."""
     output: Path = arguments.output
     if not (output / "initrd").exists():
-        raise MissingError(f"an appliance in {output}: sh vagrant/appliance.sh build makes one")
-    make_disk(arguments.data or output / "data")
+        raise MissingError(f"no image in {output}; run sh vagrant/appliance.sh build")
+    create_data_disk(arguments.data or output / "data")
     machine = Machine(output, arguments, is_quiet=bool(arguments.command))
     config = output / "ssh_config"
-    # Each start has another host key. Who listens at the port is known nevertheless: QEMU has it,
-    # and this file is gone when it has not any more.
+    # The host key cannot be known in advance. Skipping the check is safe because QEMU owns the
+    # port for as long as this file exists.
     config.write_text(
         f"Host appliance\n  HostName 127.0.0.1\n  Port {machine.port}\n  User root\n"
         f"  IdentityFile {output}/key.openssh\n  UserKnownHostsFile /dev/null\n"
@@ -512,11 +511,9 @@ def run(arguments: argparse.Namespace) -> int:
     )
     try:
         if not arguments.command:
-            say(
-                f"port {machine.port} is its sshd; in another terminal: sh vagrant/appliance.sh ssh"
-            )
-            say(f"or: ssh -F {config} appliance")
-            say("Ctrl-A X ends QEMU; poweroff, in it, the machine")
+            report(f"SSH port: {machine.port}; to log in: sh vagrant/appliance.sh ssh")
+            report(f"or: ssh -F {config} appliance")
+            report("to exit, run poweroff in the appliance or press Ctrl-A X")
             return machine.process.wait()
         machine.wait_ssh()
         status = subprocess.run(ssh_command(output, arguments.command), check=False).returncode
@@ -527,61 +524,67 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def ssh(arguments: argparse.Namespace) -> int:
-    """Log into the appliance that runs, or run a command there."""
+    """Log in to the running appliance, or run a command in it."""
     output: Path = arguments.output
     if not (output / "ssh_config").exists():
-        raise MissingError("an appliance that runs: sh vagrant/appliance.sh run starts one")
+        raise MissingError("the appliance is not running; run sh vagrant/appliance.sh run")
     command = ssh_command(output, arguments.command)
-    os.execvp(command[0], command)  # noqa: S606  # no shell is meant
+    os.execvp(command[0], command)  # noqa: S606  # no shell is needed
 
 
 def ssh_command(output: Path, command: Sequence[str]) -> list[str]:
-    """Return what runs a command in the appliance, or a shell."""
+    """Return the SSH command line that runs `command`, or a shell if it is empty."""
     port = re.search(r"Port (\d+)", (output / "ssh_config").read_text())
     assert port is not None
-    # -y twice: any host key will do, see `run`.
+    # -y -y disables the host key check; see `run`.
     client = ["dbclient", "-y", "-y", "-i", str(output / "key"), "-p", port[1], "root@127.0.0.1"]
     return [*client, *command]
 
 
 def main() -> int:
-    """Do what the command line says; return the exit status."""
+    """Run the requested subcommand and return the exit status."""
     parser = argparse.ArgumentParser(prog="appliance.sh")
     default = Path(sys.prefix) / "appliance"
-    every = argparse.ArgumentParser(add_help=False)
-    every.add_argument(
-        "--output", type=Path, default=default, help=f"the image's place ({default})"
+    common = argparse.ArgumentParser(add_help=False)
+    common.add_argument(
+        "--output", type=Path, default=default, help=f"image directory (default: {default})"
     )
-    verbs = parser.add_subparsers(required=True)
-    verb = verbs.add_parser("build", parents=[every], help="make the image")
-    verb.add_argument("config", type=Path, nargs="?", default=EXAMPLE)
-    verb.add_argument(
-        "--roots", action="store_true", help="on disks, of which an update replaces the unused one"
+    subparsers = parser.add_subparsers(required=True)
+    subparser = subparsers.add_parser("build", parents=[common], help="build the image")
+    subparser.add_argument("config", type=Path, nargs="?", default=EXAMPLE)
+    subparser.add_argument(
+        "--roots", action="store_true", help="use two root disks, for A/B updates"
     )
-    verb.add_argument("--add", action="append", default=[], metavar="PATH[:TARGET]")
-    verb.set_defaults(do=build)
-    verb = verbs.add_parser(
-        "run", parents=[every], help="start it, for one command if there is one"
+    subparser.add_argument("--add", action="append", default=[], metavar="PATH[:TARGET]")
+    subparser.set_defaults(handler=build)
+    subparser = subparsers.add_parser(
+        "run", parents=[common], help="boot the image, optionally to run one command"
     )
-    verb.add_argument("--accel", choices=("tcg", "kvm"), default="tcg", help="kvm: hardware's help")
-    verb.add_argument("--memory", type=int, default=256, help="in MB (256)")
-    verb.add_argument("--port", action="append", default=[], type=parse_port, metavar="HOST:GUEST")
-    verb.add_argument("--data", type=Path, help="its disk, made if it is missing (data)")
-    verb.add_argument("--append", default="", help="more of the kernel's command line")
-    verb.add_argument("--qemu", action="append", default=[], help="one more argument for QEMU")
-    verb.add_argument("command", nargs="*")
-    verb.set_defaults(do=run)
-    verb = verbs.add_parser("ssh", parents=[every], help="log into it, or run a command there")
-    verb.add_argument("command", nargs=argparse.REMAINDER)
-    verb.set_defaults(do=ssh)
+    subparser.add_argument(
+        "--accel", choices=("tcg", "kvm"), default="tcg", help="QEMU accelerator (default: tcg)"
+    )
+    subparser.add_argument("--memory", type=int, default=256, help="memory in MB (default: 256)")
+    subparser.add_argument(
+        "--port", action="append", default=[], type=parse_port, metavar="HOST:GUEST"
+    )
+    subparser.add_argument(
+        "--data", type=Path, help="data disk, created if missing (default: OUTPUT/data)"
+    )
+    subparser.add_argument("--append", default="", help="extra kernel parameters")
+    subparser.add_argument("--qemu", action="append", default=[], help="extra argument for QEMU")
+    subparser.add_argument("command", nargs="*")
+    subparser.set_defaults(handler=run)
+    subparser = subparsers.add_parser("ssh", parents=[common], help="log in, or run a command")
+    subparser.add_argument("command", nargs=argparse.REMAINDER)
+    subparser.set_defaults(handler=ssh)
     arguments = parser.parse_args()
     try:
-        return arguments.do(arguments) or 0
+        return arguments.handler(arguments) or 0
     except (MissingError, BuildError) as error:
-        say(f"appliance: {error}")
+        report(f"appliance: {error}")
         return 1
     except ConfigError as error:
-        say("\n".join(map(format_problem, error.problems)))
+        report("\n".join(map(format_problem, error.problems)))
         return EXIT_CONFIG
 
 
@@ -589,7 +592,7 @@ def parse_port(text: str) -> tuple[str, str]:
     """Return the ports of HOST:GUEST."""
     host, colon, guest = text.partition(":")
     if not (colon and host.isdigit() and guest.isdigit()):
-        raise argparse.ArgumentTypeError("is not HOST:GUEST, such as 8080:80")
+        raise argparse.ArgumentTypeError("must be HOST:GUEST, such as 8080:80")
     return host, guest
 
 

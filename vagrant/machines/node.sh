@@ -1,10 +1,10 @@
 #!/bin/sh
-# Makes a machine a node of a legion, as the Vagrantfile has three of them, as root:
+# Configure one of the Vagrantfile's three legion nodes. Run as root:
 #
-#   sh node.sh NETWORK VALOR   the first three numbers of the private network's addresses;
-#                              the node with the highest valor is the lord
+#   sh node.sh NETWORK VALOR
 #
-# "lowsuper legion" shows who is. Its daemon writes a line a minute to the journal, on the lord only.
+# NETWORK is the first three octets of the private network. The node with the highest VALOR
+# (priority) becomes the lord (leader) and runs a daemon that logs one line per minute.
 
 set -eu
 
@@ -13,7 +13,7 @@ link=$(ip -oneline address show to "$network.0/24" | awk '{print $2; exit}')
 
 cat >/etc/lowsuper/legion.ini <<INI
 [uwsgi]
-; The group is on the private network, not where the default route leads.
+; Route the multicast group over the private network instead of the default route.
 exec-asap = ip route replace 225.1.1.1 dev $link
 legion-mcast = mylegion 225.1.1.1:9191 $valor aes-256-gcm:a-secret-that-three-machines-share
 legion-quorum = mylegion 2

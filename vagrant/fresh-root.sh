@@ -1,0 +1,190 @@
+#!/bin/sh
+# Run a command in a freshly bootstrapped minimal Debian 12, as root:
+#
+#   sh vagrant/fresh-root.sh [--keep DIRECTORY] COMMAND [ARGUMENT...]
+#
+# The new root file system has only the essential packages, git and python3. The command starts in
+# /src, a clone of this checkout that includes uncommitted changes to tracked files. It runs in new
+# mount, PID, UTS and IPC namespaces and uses the host's network, cgroups, Debian mirrors, proxies,
+# pip configuration and CA certificates. This is a clean environment, not a security sandbox.
+#
+# The root is removed afterwards. With --keep, it is created in DIRECTORY and reused by later runs.
+
+set -eu
+
+suite=bookworm
+here=$(cd "$(dirname "$0")" && pwd -P)
+checkout=${here%/*}
+home=${HOME:-/root}
+pip_files="/etc/pip.conf /etc/xdg/pip/pip.conf $home/.pip/pip.conf $home/.config/pip/pip.conf"
+marker=.lowsuper-fresh-root
+
+die() {
+  printf 'fresh-root: %s\n' "$*" >&2
+  exit 1
+}
+
+# Print the host's Debian mirrors as sources.list lines; nothing if it runs another distribution.
+list_mirrors() {
+  # shellcheck disable=SC2016
+  apt-get indextargets --format 'deb $(REPO_URI) $(CODENAME) main' 'Origin: Debian' |
+    grep -E " $suite(-updates|-security)? " | sort -u
+}
+
+bootstrap() {
+  if ! command -v mmdebstrap >/dev/null; then
+    apt-get -qq update
+    DEBIAN_FRONTEND=noninteractive apt-get -qq install --no-install-recommends \
+      mmdebstrap debian-archive-keyring >/dev/null
+  fi
+  echo "fresh-root: bootstrapping Debian $suite in $root" >&2
+  mirrors=$(list_mirrors)
+  proxies=$(apt-config dump --no-empty Acquire::http Acquire::https Acquire::Retries)
+  # The namespace keeps an interrupted mmdebstrap from leaving mounts behind.
+  unshare --mount mmdebstrap --quiet --variant=minbase --include=git,python3,ca-certificates \
+    --dpkgopt=force-unsafe-io ${proxies:+"--aptopt=$proxies"} \
+    "$suite" "$root" ${mirrors:+"$mirrors"} </dev/null
+  copy_host_configuration
+  git init --quiet "$root/src"
+  touch "$root/$marker"
+}
+
+copy_host_configuration() {
+  for path in /etc/resolv.conf /etc/hosts $pip_files; do
+    [ ! -e "$path" ] || cp --parents --dereference --remove-destination "$path" "$root"
+  done
+  for path in /etc/ssl/certs /usr/share/ca-certificates /usr/local/share/ca-certificates; do
+    [ ! -d "$path" ] || cp --parents --recursive --remove-destination "$path" "$root"
+  done
+}
+
+# The upgrade tests build earlier releases, so the clone needs the history.
+update_clone() {
+  git -C "$root/src" fetch --quiet --update-shallow "$checkout" HEAD
+  git -C "$root/src" reset --quiet --hard FETCH_HEAD
+  git -C "$checkout" diff-index --patch --binary HEAD |
+    git -C "$root/src" apply --index --allow-empty --whitespace=nowarn
+}
+
+# Print the local paths in pip's configuration: wheel directories, constraints and certificates.
+# A local index, PATH/simple, links to files elsewhere under PATH.
+list_pip_paths() {
+  # shellcheck disable=SC2086
+  { env | grep '^PIP_' || :; grep -hsv '^ *[#;]' $pip_files || :; } |
+    tr '= \t' '\n' | sed -n 's|^file://||; s|/simple/*$||; \|^/.|p' | sort -u
+}
+
+# bind_into_root PATH [MOUNT-OPTION...]: do nothing if the host lacks PATH.
+bind_into_root() {
+  path=$1
+  shift
+  [ -e "$path" ] || return 0
+  mkdir -p "$root${path%/*}"
+  if [ -d "$path" ]; then mkdir -p "$root$path"; else touch "$root$path"; fi
+  mount --rbind "$@" "$path" "$root$path"
+}
+
+mount_file_systems() {
+  mount --bind "$root" "$root"
+  cd "$root"
+  mount -t proc proc proc
+  mount -t sysfs sysfs sys
+  bind_into_root /sys/fs/cgroup
+  mount -t tmpfs tmpfs run
+  mount -t tmpfs tmpfs dev
+  for device in null zero full random urandom tty fuse net/tun; do
+    bind_into_root "/dev/$device"
+  done
+  mkdir dev/pts dev/shm
+  mount -t devpts -o newinstance,ptmxmode=0666,gid=5 devpts dev/pts
+  mount -t tmpfs tmpfs dev/shm
+  ln -s pts/ptmx dev/ptmx
+  ln -s /proc/self/fd dev/fd
+  ln -s /proc/self/fd/0 dev/stdin
+  ln -s /proc/self/fd/1 dev/stdout
+  ln -s /proc/self/fd/2 dev/stderr
+  list_pip_paths | while read -r path; do
+    case $path in
+    /etc/ssl/certs/*) ;; # already copied, and package scripts write there
+    *) bind_into_root "$path" -o ro ;;
+    esac
+  done
+}
+
+reset_environment() {
+  for name in $(env | sed -n 's/^\([A-Za-z_][A-Za-z0-9_]*\)=.*/\1/p'); do
+    case $name in
+    PIP_* | *_proxy | *_PROXY | LOWSUPER_EFFORT | SEED) ;;
+    *) unset "$name" ;;
+    esac
+  done
+  export HOME="$home" TERM=dumb LANG=C.UTF-8
+  export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
+  export PIP_CERT="${PIP_CERT:-/etc/ssl/certs/ca-certificates.crt}"
+}
+
+# Runs as PID 1 of the new namespaces. A shell stays PID 1 to reap orphans.
+enter_root() {
+  mount_file_systems
+  pivot_root . .
+  umount -l .
+  cd /src
+  reset_environment
+  exec sh -c '"$@"; exit' sh "$@"
+}
+
+clean_up() {
+  if [ -n "$child" ]; then
+    # unshare ignores SIGTERM. Killing its child, PID 1, kills the whole namespace.
+    init=$(cat "/proc/$child/task/$child/children" 2>/dev/null || :)
+    # shellcheck disable=SC2086
+    kill -KILL ${init:-$child} 2>/dev/null || :
+    wait "$child" || :
+  fi
+  [ -z "$temporary" ] || rm -rf --one-file-system "$temporary"
+}
+
+root='' temporary='' child=''
+case ${1:-} in
+--enter) # internal: the second stage
+  [ $$ -eq 1 ] || die '--enter is for internal use'
+  root=$2
+  shift 2
+  enter_root "$@"
+  ;;
+--keep)
+  root=$(realpath -m "${2:?--keep requires a directory}")
+  shift 2
+  ;;
+esac
+case ${1:--} in
+-*)
+  sed -n '2,/^$/s/^# \{0,1\}//p' "$0" >&2
+  exit 2
+  ;;
+esac
+[ "$(id -u)" -eq 0 ] || die 'must be run as root'
+
+trap clean_up EXIT
+trap 'exit 129' HUP
+trap 'exit 130' INT
+trap 'exit 143' TERM
+umask 022
+if [ -z "$root" ]; then
+  temporary=$(mktemp -d "${TMPDIR:-/var/tmp}/lowsuper-root.XXXXXX")
+  chmod 755 "$temporary" # apt downloads as an unprivileged user
+  root=$temporary/root
+fi
+[ -e "$root/$marker" ] || bootstrap
+update_clone
+
+# Run in the background so that the traps can interrupt the wait. That would redirect stdin and
+# ignore SIGINT and SIGQUIT, so restore them.
+exec 3<&0
+env --default-signal=INT,QUIT unshare --mount --pid --uts --ipc --kill-child \
+  sh "$here/fresh-root.sh" --enter "$root" "$@" <&3 3<&- &
+child=$!
+status=0
+wait "$child" || status=$?
+child=
+exit "$status"

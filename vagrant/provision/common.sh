@@ -1,0 +1,33 @@
+# Messages and step logging. Sourced by provision.sh.
+# shellcheck shell=sh disable=SC2034,SC2154
+
+log=
+
+inform() {
+  printf 'provision: %s\n' "$*" >&2
+}
+
+die() {
+  inform "$*"
+  exit 1
+}
+
+create_log() {
+  log=$(mktemp "${TMPDIR:-/tmp}/lowsuper-provision.XXXXXX")
+}
+
+remove_log() {
+  [ -z "$log" ] || rm -f "$log"
+  log=
+}
+
+# run_step DESCRIPTION ADVICE COMMAND...: run quietly. On failure, show the last output and exit.
+run_step() {
+  description=$1 advice=$2
+  shift 2
+  inform "$description"
+  "$@" >"$log" 2>&1 </dev/null && return
+  status=$?
+  tail -n 40 "$log" >&2
+  die "$description failed with status $status; $advice"
+}

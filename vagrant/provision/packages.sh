@@ -1,0 +1,144 @@
+# Debian packages: lists, installation and unpacking. Sourced by provision.sh.
+# shellcheck shell=sh disable=SC2034,SC2154
+
+# python-prctl is compiled against libcap. The static programs are linked with musl.
+build_packages='gcc libc6-dev libcap-dev musl-tools'
+[ -z "$wheels" ] || build_packages=
+example_packages='memcached redis-server'
+cross_packages='gcc-aarch64-linux-gnu libc6-dev-arm64-cross'
+vm_packages='qemu-system-x86 zstd busybox-static dropbear-bin'
+# In order of preference. The kernel is unpacked into the virtual environment, not installed.
+vm_kernels='linux-image-6.12-cloud-amd64 linux-image-cloud-amd64'
+
+test_tools='cmake make git procps curl strace valgrind man-db mmdebstrap openssh-client iproute2
+  iputils-arping zsh fish python3-pytest qemu-utils qemu-user linux-libc-dev-armhf-cross'
+test_daemons='nginx postgresql etcd-server nodejs ruby-daemons ruby-delayed-job-active-record
+  ruby-sqlite3 ruby-sidekiq'
+test_supervisors='uwsgi-core systemd tini dumb-init'
+test_packages="$test_tools $test_daemons $test_supervisors $cross_packages $vm_packages"
+
+services='memcached redis-server nginx postgresql etcd'
+policy=/usr/sbin/policy-rc.d
+clusters=/etc/postgresql-common/createcluster.d/lowsuper.conf
+policy_mark='made by lowsuper/vagrant/provision.sh'
+
+# list_example_packages NAME: print the packages that an example needs.
+list_example_packages() {
+  case $1 in
+  quickstart | memcached-smart | control | isolation | sections | dialect) echo "$example_packages" ;;
+  postgresql | cron) echo postgresql ;;
+  test-services) echo postgresql redis-server ;;
+  celery | legion) echo celery ;;
+  celery-flower)
+    echo celery
+    inform 'Debian does not package flower: run "pip install flower" in the environment of celery'
+    ;;
+  delayed_job) echo ruby-daemons ruby-delayed-job-active-record ruby-sqlite3 ;;
+  sidekiq) echo ruby-sidekiq bundler redis-server ;;
+  dropbear-jail | appliance) echo dropbear-bin busybox-static ;;
+  sshd-jail) echo mmdebstrap ;;
+  nginx) echo nginx ;;
+  gunicorn) echo gunicorn nginx ;;
+  address) echo nginx iproute2 iputils-arping ;;
+  node) echo nodejs ;;
+  mongodb) inform 'Debian does not package MongoDB: install mongod separately' ;;
+  esac
+}
+
+# list_missing PACKAGE...: print the packages that are not installed.
+list_missing() {
+  command -v dpkg-query >/dev/null ||
+    die 'unsupported distribution: install a C compiler and the headers of libc, libcap' \
+      'and Python, then "python3 -m venv .venv && .venv/bin/pip install ."'
+  installed=" $(dpkg-query -W -f '${Package}=${db:Status-Status} ' "$@" 2>/dev/null || :)"
+  for package; do
+    case $installed in
+    *" $package=installed "*) ;;
+    *) printf '%s ' "$package" ;;
+    esac
+  done
+}
+
+run_apt() {
+  apt-get -qq -o DPkg::Lock::Timeout=300 "$@"
+}
+
+# install_packages PACKAGE...: install missing packages without starting or enabling services.
+install_packages() {
+  missing=$(list_missing "$@")
+  [ -n "$missing" ] || return 0
+  if [ ! -e "$policy" ]; then
+    printf '#!/bin/sh\n# %s: do not start services during installation.\nexit 101\n' \
+      "$policy_mark" >"$policy"
+    chmod 755 "$policy"
+  fi
+  case " $missing" in
+  *' postgresql '*)
+    mkdir -p "${clusters%/*}"
+    printf '# %s: do not create a cluster during installation.\ncreate_main_cluster = false\n' \
+      "$policy_mark" >"$clusters"
+    ;;
+  esac
+  export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
+  run_step 'updating the package lists' \
+    'check the network and /etc/apt/sources.list, then run this again' run_apt update
+  # shellcheck disable=SC2086
+  run_step "installing Debian packages: $missing" \
+    "try \"apt-get install $missing\" manually" run_apt install --no-install-recommends $missing
+  unset DEBIAN_FRONTEND NEEDRESTART_SUSPEND
+  # Disable only the services that were just installed.
+  for service in $services; do
+    case " $missing" in
+    *" $service "*)
+      run_step "disabling the service $service" \
+        "try \"update-rc.d $service disable\" manually" update-rc.d "$service" disable
+      ;;
+    esac
+  done
+  remove_install_policy
+}
+
+# Remove the temporary settings that install_packages created.
+remove_install_policy() {
+  if grep -qs "$policy_mark" "$policy"; then rm -f "$policy"; fi
+  rm -f "$clusters"
+}
+
+# unpack DIRECTORY PACKAGE...: extract packages without installing them.
+unpack() {
+  destination=$1
+  shift
+  rm -rf "$destination.part"
+  mkdir "$destination.part"
+  run_step "unpacking $*" 'check the network, or run apt-get update' sh -ec '
+cd "$1"
+shift
+apt-get -qq -o APT::Sandbox::User=root download "$@"
+for package in ./*.deb; do dpkg-deb -x "$package" .; done
+rm ./*.deb' sh "$destination.part" "$@"
+  mv "$destination.part" "$destination"
+}
+
+# unpack_kernel DIRECTORY PACKAGE...: extract the kernel of the first available metapackage.
+unpack_kernel() {
+  destination=$1
+  shift
+  [ ! -e "$destination/boot" ] || return 0
+  kernel=$(apt-cache depends "$@" 2>/dev/null |
+    awk '/Depends: linux-image-[0-9]/ {print $2; exit}')
+  if [ -z "$kernel" ]; then
+    inform "kernel package not found: $*; virtual machines are unavailable"
+    return
+  fi
+  unpack "$destination" "$kernel"
+}
+
+# Extract sshd for the jail tests. Installing it would enable it at the next boot.
+unpack_sshd() {
+  [ ! -e "$venv/sshd" ] || return 0
+  if ! apt-cache show openssh-server libwrap0 >/dev/null 2>&1; then
+    inform 'openssh-server is not in the package lists; run apt-get update'
+    return
+  fi
+  unpack "$venv/sshd" openssh-server openssh-sftp-server libwrap0
+}

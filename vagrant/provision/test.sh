@@ -1,0 +1,56 @@
+# The full test run. Sourced by provision.sh.
+# shellcheck shell=sh disable=SC2034,SC2154
+
+# shellcheck disable=SC2086
+set_up_tests() {
+  install_packages $build_packages $example_packages $test_packages
+  install_editable test
+  unpack_kernel "$venv/vm" $vm_kernels
+  unpack_sshd
+  # The tests start lowsuper thousands of times, possibly with PYTHONDONTWRITEBYTECODE set.
+  "$venv/bin/python" -m compileall -q "$root/lowsuper"
+}
+
+run_pytest() {
+  "$venv/bin/python" -m pytest "$@"
+}
+
+# Compile the tests once instead of once per worker. The real run reports collection errors.
+compile_tests() {
+  PYTHONDONTWRITEBYTECODE='' "$venv/bin/python" -m pytest --collect-only --quiet "$@" >/dev/null ||
+    true
+}
+
+# run_with_retry LIST [ARGUMENT...]: run pytest. If only tests marked "timing" fail, run those once
+# more, serially. LIST is a scratch file; see tests/plugins/timing_retry.py.
+run_with_retry() {
+  retry_list=$1
+  shift
+  : >"$retry_list"
+  status=0
+  run_pytest --retry-list="$retry_list" "$@" || status=$?
+  [ -s "$retry_list" ] || return "$status"
+  inform 'only timing-sensitive tests failed; retrying them serially'
+  run_pytest --verbose "@$retry_list" || return
+  inform 'warning: these tests passed only when retried:'
+  cat "$retry_list" >&2
+}
+
+run_all_tests() {
+  compile_tests tests/integration &
+  compile_tests --ignore tests/integration
+  wait "$!"
+  # Most tests spend their time waiting, so use more workers than CPUs.
+  run_with_retry "$venv/retried-tests" \
+    --numprocesses $(($(nproc) * 7 / 2)) --dist loadgroup --durations 20
+}
+
+run_all_checks() {
+  "$venv/bin/python" -m ruff check . || die 'ruff found problems'
+  # mypy uses a single CPU, so it runs concurrently with the tests.
+  "$venv/bin/python" -m mypy --strict lowsuper docs/generate.py &
+  mypy_pid=$! result=0
+  run_all_tests || result=$?
+  wait "$mypy_pid" || die 'mypy found type errors; see the start of the output'
+  return "$result"
+}
