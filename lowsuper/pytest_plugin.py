@@ -1,7 +1,7 @@
-"""Daemons for tests: the fixture `services`, and what daemons wrote in the report of a failed test.
+"""The pytest plugin: the `services` fixture, and daemon output in the reports of failed tests.
 
-It is loaded by every pytest of an environment that has lowsuper, so it imports nothing else until
-a test asks for the fixture.
+pytest loads this module automatically wherever lowsuper is installed. It must therefore work with
+old versions of pytest and pluggy, and it imports the client only when a test uses the fixture.
 """
 
 from __future__ import annotations
@@ -18,66 +18,78 @@ if TYPE_CHECKING:
     from lowsuper.client.launch import Launched
 
 FILE, SCOPE, TIMEOUT = "lowsuper_file", "lowsuper_scope", "lowsuper_timeout"
-# None for a package: pytest keeps that of a plugin for the session, so the file of the first
-# package would count for all.
+# "package" is missing because pytest treats it as "session" for a fixture defined in a plugin.
 SCOPES = ("session", "module", "class", "function")
 LINES = 20
+TIMEOUT_HELP = "seconds to wait for all daemons to become ready"
+
+_parser: pytest.Parser
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the settings, which are lines of pytest.ini or pyproject.toml."""
-    parser.addini(FILE, "configuration of the fixture services", default="services.ini")
-    parser.addini(SCOPE, f"how long its daemons run: {', '.join(SCOPES)}", default="session")
-    parser.addini(TIMEOUT, "seconds until all of them are ready", default="60")
+    """Register the settings for pytest.ini or pyproject.toml."""
+    global _parser  # noqa: PLW0603  # a Config has no public reference to its parser
+    _parser = parser
+    parser.addini(FILE, "configuration file of the services fixture", default="services.ini")
+    parser.addini(SCOPE, f"scope of the services fixture: {', '.join(SCOPES)}", default="session")
+    parser.addini(TIMEOUT, TIMEOUT_HELP, default="60")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Refuse a scope that there is not, before pytest stumbles over it."""
+    """Validate the scope, and accept the timeout as either a string or a number."""
     scope = config.getini(SCOPE)
     if scope not in SCOPES:
-        raise pytest.UsageError(f"{SCOPE} = {scope}: is none of {', '.join(SCOPES)}")
+        raise pytest.UsageError(f"{SCOPE} = {scope}: must be one of {', '.join(SCOPES)}")
+    try:
+        config.getini(TIMEOUT)
+    except (TypeError, pytest.UsageError):
+        # In native TOML tables, pytest 9 requires the value to have the registered type.
+        _parser.addini(TIMEOUT, TIMEOUT_HELP, type="float", default=60)
 
 
-def _choose_scope(fixture_name: str, config: pytest.Config) -> Any:  # noqa: ANN401  # as pytest has it
+def _choose_scope(fixture_name: str, config: pytest.Config) -> Any:  # noqa: ANN401  # a private type
     return config.getini(SCOPE)
 
 
 @pytest.fixture(scope=_choose_scope)
 def services(request: pytest.FixtureRequest) -> Iterator[Launched]:
-    """Run the daemons of services.ini, and give the client of their master.
+    """Run the daemons of services.ini and provide a client connected to their master.
 
-    With the scope session that is the file of the project; with another one it is the nearest from
-    the directory of the test upwards. See lowsuper-python(7).
+    With session scope, the file is read from pytest's root directory. Otherwise the search starts
+    in the test's directory and continues upwards. See lowsuper-python(7).
     """
+    from pathlib import Path
+
     import lowsuper
 
     config = request.config
     directory = config.rootpath
     if request.scope != "session":
-        above = (each for each in request.path.parents if (each / config.getini(FILE)).is_file())
+        path = Path(getattr(request, "path", None) or request.node.fspath)  # pytest 6 has no path
+        above = (each for each in path.parents if (each / config.getini(FILE)).is_file())
         directory = next(above, directory)
     try:
         timeout = float(config.getini(TIMEOUT))
     except ValueError:
-        raise pytest.UsageError(f"{TIMEOUT} = {config.getini(TIMEOUT)}: is no number") from None
+        raise pytest.UsageError(f"{TIMEOUT} = {config.getini(TIMEOUT)}: must be a number") from None
     try:
         with lowsuper.launch(directory / config.getini(FILE), timeout=timeout) as master:
             yield master
     except lowsuper.LaunchError as error:
-        # It says it all: neither a traceback nor the same text as its cause is of use.
+        # The message is complete, so omit the traceback and the cause.
         raise pytest.fail.Exception(f"{error}", pytrace=False) from None
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(
-    item: pytest.Item, call: pytest.CallInfo[None]
-) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Add the last lines of each daemon to the report of what has failed."""
-    report = yield
+@pytest.hookimpl(hookwrapper=True)  # wrapper=True would require pluggy 1.2
+def pytest_runtest_makereport() -> Generator[None, Any, None]:
+    """Add the last output of each daemon to the report of a failed test."""
+    outcome = yield
     launching = sys.modules.get("lowsuper.client.launch")
-    if report.failed and launching is not None:
+    if launching is None or outcome.excinfo is not None:
+        return
+    report = outcome.get_result()
+    if report.failed:
         for master in launching.list_launched():
             report.sections += (
                 (f"Daemon {name}", text) for name, text in master.describe(LINES).items()
             )
-    return report

@@ -10,7 +10,7 @@ import tomllib
 from pathlib import Path
 
 import pytest
-from masters import DEADLINE, ROOT, is_alive
+from masters import DEADLINE, ROOT, is_alive, need
 
 SERVICES = """
 [daemon:web]
@@ -126,7 +126,26 @@ def test_one(web):
 @pytest.mark.parametrize("scope", ["day", "package"])
 def test_scope_that_there_is_not_is_refused(project, scope):
     output = project({"pytest.ini": f"[pytest]\nlowsuper_scope = {scope}\n"}, code=4)
-    assert f"lowsuper_scope = {scope}: is none of session," in output
+    assert f"lowsuper_scope = {scope}:" in output
+
+
+@pytest.mark.parametrize("value", ["30", "30.5", '"30"'])
+def test_timeout_in_native_toml_is_a_number_or_a_string(project, value):
+    files = {
+        "pyproject.toml": f"[tool.pytest]\nlowsuper_timeout = {value}\n",
+        "services.ini": SERVICES,
+        "test_a.py": "def test_a(services): pass\n",
+    }
+    project(files, "-c", "pyproject.toml")
+
+
+def test_plugin_works_with_the_distributions_pytest(tmp_path):
+    """Debian 12 has pytest 7.2 and pluggy 1.0."""
+    need(os.path.exists("/usr/bin/pytest-3"), "Debian's python3-pytest")
+    (tmp_path / "test_a.py").write_text("def test_a(): pass\n")
+    env = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = ["/usr/bin/pytest-3", "-p", "lowsuper.pytest_plugin"]
+    subprocess.run(command, cwd=tmp_path, env=env, check=True)
 
 
 def test_plugin_is_registered_and_loads_nothing():
