@@ -14,7 +14,7 @@ from masters import ROOT, children_of, need, needs_root
 
 pytestmark = needs_root
 
-PROGRAMS = Path("/usr/lib/postgresql/15/bin")
+INITDB = max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
 IMAGE = ROOT / "vagrant" / "container"
 CAPS = (
     "chown dac_override fsetid fowner mknod net_raw setgid setuid setfcap setpcap"
@@ -48,12 +48,12 @@ exec setpriv --bounding-set -all,{",".join("+" + cap for cap in CAPS.split())} "
 @pytest.fixture
 def cluster(open_directory):
     """The directory of a new cluster of databases, which its owner can reach."""
-    need((PROGRAMS / "initdb").exists(), "PostgreSQL 15: sh vagrant/provision.sh setup")
+    need(INITDB is not None, "PostgreSQL: sh vagrant/provision.sh setup")
     place = open_directory / f"image-{os.getpid()}"
     place.mkdir()
     shutil.chown(place, "postgres", "postgres")
     owner = {"user": "postgres", "group": "postgres", "cwd": "/"}
-    command = [PROGRAMS / "initdb", "-D", place / "data", "-A", "trust", "--no-sync"]
+    command = [INITDB, "-D", place / "data", "-A", "trust", "--no-sync"]
     subprocess.run(command, check=True, capture_output=True, **owner)
     with (place / "data/postgresql.conf").open("a") as file:
         file.write(f"listen_addresses = ''\nunix_socket_directories = '{place}'\nfsync = off\n")
@@ -61,11 +61,14 @@ def cluster(open_directory):
     shutil.rmtree(place)
 
 
+@pytest.mark.timing
 def test_image_starts_in_order_and_stops_within_the_time_of_docker(
     masters, cluster, make_init_program
 ):
     text = (IMAGE / "app.ini").read_text()
-    text = text.replace("/etc/postgresql/15/main", str(cluster / "data"))
+    # Unlike the image, this host may have several versions.
+    text = text.replace("/usr/lib/postgresql/*", f"{INITDB.parents[1]}*")
+    text = text.replace("/etc/postgresql/*/main", str(cluster / "data"))
     text = text.replace("chdir = /app", f"chdir = {cluster}/app")
     shutil.copytree(IMAGE / "app", cluster / "app")
     path = masters.write(text)

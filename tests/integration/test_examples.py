@@ -44,7 +44,7 @@ PLACES = {
     "address_of_nginx": "tcp:127.0.0.1:80",
     "log": "/var/log/site.log",
     "data": "/tmp/test-services",
-    "postgresql": "/usr/lib/postgresql/15/bin",
+    "cluster": "/var/lib/postgresql/foobar1",
     "container": "chdir = /app",
     "user": "uid = www-data",
     "secret": "/etc/lowsuper/legion.secret",
@@ -241,13 +241,28 @@ def test_node_service_comes_back_when_it_fails(open_masters):
     wait_text(directory / "site.log", "failed as asked")
 
 
+def test_postgresql_survives_its_master_and_is_adopted(open_masters):
+    open_masters.allow_survivors()
+    data = open_masters.directory / "data"
+    initdb = min(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
+    subprocess.run([initdb, "--no-sync", "-D", data], user="postgres", cwd="/", check=True)
+    with (data / "postgresql.conf").open("a") as file:
+        file.write(f"listen_addresses = ''\nunix_socket_directories = '{data}'\nfsync = off\n")
+    text = read_example("postgresql", cluster=str(data))
+    first = open_masters.start(text)
+    pid = int(wait_text(data / "postmaster.pid", r"\A\d+$")[0])
+    assert first.stop() == 0
+    open_masters.start(text)
+    with Client(socket_of(open_masters)) as client:
+        assert client.daemon("postgresql")["pid"] == pid
+        client.done("stop", "postgresql")
+    wait_file(data / "postmaster.pid", gone=True)
+
+
 def test_services_of_a_test_suite(open_masters):
     directory = open_masters.directory
-    programs = Path(find_program("initdb")).resolve().parent
     data = directory / "data"
-    path = open_masters.write(
-        read_example("test-services", data=str(data), postgresql=str(programs))
-    )
+    path = open_masters.write(read_example("test-services", data=str(data)))
     tests = (
         f"psql -h {data} -U postgres -Atc \"insert into notes values ('x') returning body\" &&"
         f" redis-cli -s {data}/redis.sock ping && exit 5"
@@ -302,8 +317,6 @@ def test_job_that_a_restart_of_sidekiq_interrupts_is_done_by_the_next(open_maste
 
 def test_jobs_at_certain_times(open_masters):
     directory = open_masters.directory
-    database = find_program("initdb")
-    programs = Path(database).resolve().parent
     for name in ("cache", "backups"):
         (directory / name).mkdir(mode=0o777)
         (directory / name).chmod(0o777)
@@ -316,7 +329,7 @@ def test_jobs_at_certain_times(open_masters):
         backups=f"{directory}/backups",
         dump=f"= pg_dump -h {directory}/data",
     ).replace(".sql app", ".sql postgres")
-    services = read_example("test-services", data=f"{directory}/data", postgresql=str(programs))
+    services = read_example("test-services", data=f"{directory}/data")
     master = open_masters.start(f"{services}\n{text}")
     with Client(socket_of(open_masters)) as client:
         assert client.daemon("backup")["state"] == "scheduled"
