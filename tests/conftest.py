@@ -1,4 +1,4 @@
-"""What all tests share."""
+"""Configuration and fixtures shared by all tests."""
 
 from __future__ import annotations
 
@@ -11,33 +11,32 @@ from collections import Counter
 import pytest
 from hypothesis import HealthCheck, settings
 
-# On a busy machine an example may take any time, and says nothing by it.
+# The duration of an example is meaningless on a busy host.
 settings.register_profile(
     "lowsuper", settings.default, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("lowsuper")
 
-# Who runs the tests in the background, or by nohup, has these ignored, and so would all that tests
-# start.
+# A background job or nohup ignores these signals, and every child would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 signal.signal(signal.SIGQUIT, signal.SIG_DFL)
 
-pytest_plugins = ["spawn_fixtures"]
-collect_ignore = ["example"]  # a project of its own, which one of the tests tests
+pytest_plugins = ["skips", "timing_retry", "spawn_fixtures"]
+collect_ignore = ["example"]  # a separate project, run by test_example.py
 
 
 def pytest_configure(config):
-    # Who has most tests is not who takes longest: the order is that of the collection.
+    # Keep the collection order: the largest groups are not the slowest.
     if hasattr(config.option, "loadscopereorder"):
         config.option.loadscopereorder = False
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items):
-    """Spread emulated machines over the tests that mostly wait, where several run at a time.
+    """In a parallel run, spread the VM tests evenly among the integration tests.
 
-    Each keeps a processor busy: side by side they are slow, and the others leave processors idle.
+    VM tests are CPU-bound, while integration tests mostly wait.
     """
     if "PYTEST_XDIST_WORKER" not in os.environ:
         return
@@ -62,16 +61,16 @@ def pytest_collection_modifyitems(items):
 
 @pytest.fixture(autouse=True)
 def no_descriptor_leaks():
-    """Every test closes what it opens, and so does what it tests."""
+    """Fail a test that leaks a file descriptor."""
     before = count_descriptors()
     yield
     assert not count_descriptors() - before
 
 
 def count_descriptors() -> Counter[str]:
-    """Return what this process has open: paths, and kinds of what has none, as `pipe:`."""
+    """Count the open descriptors by path, or by type such as `pipe:`."""
     found: Counter[str] = Counter()
     for fd in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(FileNotFoundError):  # the one that lists them
+        with contextlib.suppress(FileNotFoundError):  # listdir's own descriptor
             found[re.sub(r"\[\d+\]$", "", os.readlink(f"/proc/self/fd/{fd}"))] += 1
     return found

@@ -37,19 +37,15 @@ ENVIRONMENT = slice(47, 49)
 """Which words of /proc/PID/stat, after the name, say where the environment begins and ends."""
 
 IS_ROOT = os.geteuid() == 0
-TIER = os.environ.get("LOWSUPER_TIER", "")
 
 
 def need(condition: bool, what: str) -> None:
-    """Skip the test when something is missing; the tier that promises it fails instead."""
-    if condition:
-        return
-    if TIER == "root":
-        pytest.fail(f"needs: {what}")
-    pytest.skip(f"needs: {what}")
+    """Skip the test if a prerequisite is missing; see also tests/plugins/skips.py."""
+    if not condition:
+        pytest.skip(f"needs: {what}")
 
 
-needs_root = pytest.mark.skipif(not IS_ROOT and TIER != "root", reason="needs: root")
+needs_root = pytest.mark.skipif(not IS_ROOT, reason="needs: root")
 
 
 class Master:

@@ -241,6 +241,7 @@ def cut(fake, part):
     return answer
 
 
+@pytest.mark.timing
 def test_master_that_does_not_answer_is_an_error_in_time(fake):
     fake.answers["hello"] = lambda _: []
     with lowsuper.connect() as master:

@@ -139,6 +139,7 @@ def test_longest_line_is_taken_and_one_byte_more_is_not(site, extra):
         assert is_closed(client)
 
 
+@pytest.mark.timing
 def test_lines_without_end_are_answered_in_turn_while_others_are(site):
     with site.connect() as greedy:
         greedy.send(b"x\n" * 20000)
@@ -156,6 +157,7 @@ def test_lines_without_end_are_answered_in_turn_while_others_are(site):
     run(site, 5000)
 
 
+@pytest.mark.timing
 def test_empty_lines_take_no_time(site):
     with site.connect() as client:
         client.send(b"\n" * 60000 + STATUS)
@@ -351,6 +353,7 @@ def test_verbs_that_a_peer_may_not_ask_are_refused_one_by_one(site):
 # In numbers.
 
 
+@pytest.mark.timing
 def test_turns_stay_short_while_a_hundred_clients_ask_for_a_thousand_daemons():
     best = min(max(measure(1000, 100).work) for _ in range(3))
     assert best < 0.02, "see figure_control.py for the figure; this bound is for busy machines"

@@ -52,6 +52,7 @@ class DeadServer:
 
 @needs_root
 @pytest.mark.parametrize("request_", ["logs", "follow", "why"])
+@pytest.mark.timing
 def test_log_on_a_dead_server_hangs_nobody_else(masters, tmp_path, request_):
     need(os.access("/dev/fuse", os.R_OK | os.W_OK), "/dev/fuse")
     place = tmp_path / "dead"

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from jails import make_root
-from masters import children_of, free_port, name_of, needs_root, quote, wait_gone
+from masters import NOBODY, children_of, free_port, name_of, needs_root, quote, status_of, wait_gone
 from steering import Client, socket_of
 
 HTTP = "lowsuper-http"
@@ -78,6 +78,18 @@ def test_checks_that_change_restart_nothing(masters):
     with Client(socket_of(masters)) as client:
         client.done("apply")
         assert client.daemon("web")["state"] in ("running", "ready", "stopping")
+    assert master.stop() == 0
+
+
+@needs_root
+def test_http_responses_are_parsed_without_privileges(masters):
+    port = free_port()
+    url = f"http://127.0.0.1:{port}/"
+    master = masters.start(serve(port) + f"ready = {url}\nhealth = {url}\n")
+    (helper,) = [pid for pid in children_of(master.pid) if name_of(pid) == HTTP]
+    status = status_of(helper)
+    assert status["Uid"].split() == status["Gid"].split() == [str(NOBODY)] * 4
+    assert (status["Groups"], int(status["CapPrm"], 16)) == ("", 0)
     assert master.stop() == 0
 
 

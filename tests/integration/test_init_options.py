@@ -46,6 +46,7 @@ TRAPPED = "trap 'echo bye; exit 5' TERM; sh -c 'echo up; exec sleep 6'; exit 6"
 
 
 @pytest.mark.parametrize("option", ["-g", "-vg", "-sg"])
+@pytest.mark.timing
 def test_signals_for_the_group_end_a_script_at_once(tool, option):
     program = only(tool, "tini")
     with start(program, option, "--", "sh", "-c", TRAPPED) as process:
@@ -171,6 +172,7 @@ def test_it_says_what_it_is(tool):
 
 
 @pytest.mark.parametrize(("grace", "least", "most"), [("300ms", 0.3, 2), ("0", 0, 2), ("4s", 4, 9)])
+@pytest.mark.timing
 def test_what_is_left_gets_this_time(make_init_program, tmp_path, grace, least, most):
     program = make_init_program("installed")
     left = f"trap '' TERM; : >{tmp_path}/up; while :; do sleep 0.1; done"

@@ -185,6 +185,7 @@ def test_pidfile_in_directories_that_are_made_later(bench, tmp_path):
     bench.expect_call("a/b/pid", lambda: (directory / "pid").write_text("33"))
 
 
+@pytest.mark.timing
 def test_callbacks_are_few_and_the_last_state_is_told(bench, tmp_path):
     path = tmp_path / "pid"
     path.write_text("1")
@@ -246,6 +247,7 @@ while True:
         self._process.stdout.close()
 
 
+@pytest.mark.timing
 def test_flood_by_others_wakes_seldom_and_hides_nothing(bench, tmp_path):
     bench.watch("pid", touch=("touched",))
     with Flood(tmp_path):

@@ -88,6 +88,7 @@ def wait_lord(agents, lord):
 # Elections.
 
 
+@pytest.mark.timing
 @pytest.mark.parametrize("cipher", ["aes-256-gcm", "chacha20-poly1305", "aes-256-cbc", "bf-cbc"])
 def test_two_agents_elect_the_higher_valor_and_hand_over(agents, cipher):
     low, high = start_unicast(agents, cipher=cipher, quorum=2, tolerance=SECOND)
@@ -108,6 +109,7 @@ def test_two_agents_elect_the_higher_valor_and_hand_over(agents, cipher):
     assert "node1 (valor 11) left: said goodbye" in low.told()
 
 
+@pytest.mark.timing
 def test_three_agents_replace_one_that_is_killed_but_not_before_its_lease_is_over(agents):
     low, middle, high = start_unicast(agents, 3)
     wait_lord(agents, high)
@@ -149,6 +151,7 @@ def test_silent_master_loses_the_title(agents):
     assert middle.last(messages.Resign).why == "node2 has a higher valor"
 
 
+@pytest.mark.timing
 def test_agents_of_ipv6_elect(agents):
     _, high = start_unicast(agents, hosts=("::1", "::1"), tolerance=SECOND)
     wait_lord(agents, high)
@@ -156,6 +159,7 @@ def test_agents_of_ipv6_elect(agents):
     assert high.told()[0] == f"listens on [::1]:{port}"
 
 
+@pytest.mark.timing
 @needs_root
 @pytest.mark.parametrize("group", [GROUP, GROUP6, f"{GROUP6}%v0"])
 def test_agents_of_one_host_share_a_multicast_group(agents, network, group):

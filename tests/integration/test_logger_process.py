@@ -385,6 +385,7 @@ def test_next_master_takes_over_and_what_it_has_not_ends(bench, place):
     bench.wait(lambda: not (directory / "old.fifo").exists(), "its FIFO is still there")
 
 
+@pytest.mark.timing
 def test_log_process_that_hangs_holds_up_no_new_master(bench, place):
     names = [f"d{number}" for number in range(8)]
     daemons = [daemon(name, file(place / f"{name}.log"), log_maxsize=1 << 20) for name in names]

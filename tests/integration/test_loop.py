@@ -35,6 +35,27 @@ def test_orders_come_after_what_their_giver_may_have_seen():
             os.close(fd)
 
 
+def test_stale_event_is_not_delivered_to_a_reused_descriptor():
+    loop, called = Loop(), []
+    first, reused, idle = os.eventfd(1), os.eventfd(1), os.eventfd(0)
+
+    def reuse_descriptor():
+        called.append("first")
+        loop.unwatch(reused)
+        os.dup2(idle, reused, inheritable=False)
+        loop.watch(reused, READ, lambda: called.append("new"))
+
+    try:
+        loop.watch(first, READ, reuse_descriptor)
+        loop.watch(reused, READ, lambda: called.append("old"), orders=True)
+        loop.run_turn(lambda: None)
+        assert called == ["first"]
+    finally:
+        loop.close()
+        for fd in (first, reused, idle):
+            os.close(fd)
+
+
 @pytest.fixture
 def pipe():
     fds = os.pipe()

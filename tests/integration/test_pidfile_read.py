@@ -264,6 +264,7 @@ def test_directory_that_may_not_be_entered_is_told(tmp_path, path, not_root):
 
 
 @pytest.mark.usefixtures("any_kernel")
+@pytest.mark.timing
 def test_file_under_a_lease_is_busy(path):
     """A plain open would wait for up to 45 s: /proc/sys/fs/lease-break-time."""
     path.write_text("123\n")

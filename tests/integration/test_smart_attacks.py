@@ -463,6 +463,7 @@ def test_swaps_at_every_moment(scene):
     scene.check()
 
 
+@pytest.mark.timing
 def test_flood_of_events(scene):
     """Somebody keeps the directory busy; the master has better things to do than to watch it."""
 

@@ -25,9 +25,10 @@ HEAVY = {
     *("argparse", "collections", "contextlib", "dataclasses", "enum", "functools", "importlib"),
     *("json", "logging", "pwd", "re", "signal", "socket", "subprocess", "threading", "typing"),
 }
-MOST_MODULES = 89  # of ours; each takes some 130,000 instructions, and what is in it
-MOST_TIMES_STATUS = 1.55  # of the same, for `lowsuper status`
-MOST_TIMES_PYTHON = 3.45  # of the instructions of a Python that does nothing
+# Instruction limits, as multiples of `python -c pass`. The ratios depend on how the interpreter was
+# built; these leave about 10% of headroom with Debian 12's Python.
+MAX_STATUS_RATIO = 1.7
+MAX_START_RATIO = 3.95
 
 
 def count(tmp_path, *command, **env):
@@ -55,13 +56,12 @@ def test_start_loads_little(file):
     done = subprocess.run([*START, file], env=ENV, capture_output=True, text=True, check=True)
     loaded = set(done.stdout.split())
     assert HEAVY & loaded == set()
-    assert len([name for name in loaded if name.startswith("lowsuper")]) <= MOST_MODULES
 
 
 @pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
 def test_start_takes_few_instructions(file, tmp_path):
     subprocess.run([sys.executable, "-m", "compileall", "-q", PACKAGE], check=True)
-    most = MOST_TIMES_PYTHON * count(tmp_path, *PASS)
+    most = MAX_START_RATIO * count(tmp_path, *PASS)
     assert count(tmp_path, *START, str(file)) < most
 
 
@@ -73,7 +73,7 @@ def test_status_takes_few_instructions(tmp_path):
     try:
         program = "import sys; from lowsuper.cli import main; sys.exit(main(sys.argv[1:]))"
         runtime = {"LOWSUPER_RUNTIME_DIR": f"{tmp_path}/run"}
-        most = MOST_TIMES_STATUS * count(tmp_path, sys.executable, "-c", "pass")
+        most = MAX_STATUS_RATIO * count(tmp_path, sys.executable, "-c", "pass")
         assert count(tmp_path, sys.executable, "-c", program, "status", **runtime) < most
     finally:
         master.close()

@@ -4,7 +4,7 @@ The simulation knows the true time. Each node has a CLOCK_BOOTTIME of a slightly
 has another; requests are late, lost, carried out without an answer, or answered when nobody waits
 any more. Whoever runs a daemon says so to the world. Each run plays a fixed list of seeds, five
 times as long with LOWSUPER_EFFORT=5, and some fresh ones, which a failure names; `SEED=n COUNT=1
-pytest tests/unit/test_legion_etcd_election.py -k fresh` plays one again.
+pytest tests/sim/test_legion_etcd_election.py -k fresh` plays one again.
 """
 
 from __future__ import annotations
