@@ -360,6 +360,7 @@ def processor_time(pid):
 
 
 @pytest.mark.parametrize("who", ["daemon", "stranger"])
+@pytest.mark.timing
 def test_flood_hurts_nobody_but_its_sender(open_masters, puppet, who):
     """The master takes a tenth of a processor for it, and the others have their turn."""
     other = Puppet(open_masters.directory, "other")
