@@ -50,7 +50,9 @@ def test_schema_has_the_verbs_the_errors_and_the_fields():
     assert request_["do"]["enum"] == list(protocol.VERBS)
     assert request_["for"]["enum"] == list(protocol.GOALS)
     made = describe.describe_daemon(SPEC, Up(1, 0, 1, 5), None, Place())
-    assert list(made) == schema["daemon"]["required"] == list(schema["daemon"]["properties"])
+    assert list(made) == list(schema["daemon"]["properties"])
+    # Older masters do not send this field.
+    assert set(made) ^ set(schema["daemon"]["required"]) == {"min_uptime_until"}
     codes = [protocol.BAD_REQUEST, protocol.UNKNOWN_VERB, protocol.UNKNOWN_NAME,
              protocol.NOT_PERMITTED, protocol.NOT_POSSIBLE, protocol.FAILED,
              protocol.TIMEOUT, protocol.TOO_MANY]  # fmt: skip
