@@ -253,6 +253,7 @@ class Supervisor:
         self._late: list[str] = []  # daemons that are not started any more
         self._moved = False
         self._tells = False  # the master machine is about to hear that daemons have moved
+        self.posted = 0  # total number of events queued by `post` and `post_daemon`
         self.master = master.Master()
         self._place(spec)
 
@@ -298,11 +299,13 @@ class Supervisor:
 
     def post(self, event: MasterEvent) -> None:
         """Queue an event for the master machine."""
+        self.posted += 1
         self._queue.append((None, event))
         self._is_ending = self._is_ending or _ends(self.spec, event)
 
     def post_daemon(self, name: str, event: DaemonEvent) -> None:
         """Queue an event for one daemon; one that does not exist any more misses nothing."""
+        self.posted += 1
         self._queue.append((name or None, event))
 
     def settle(self, until: Ns | None = None) -> None:

@@ -19,6 +19,7 @@ from lowsuper.core.events import (
     Signalled,
 )
 from lowsuper.core.hook import ChangeDirectory, SetVariable
+from lowsuper.core.pacing import Pacer
 from lowsuper.linux import native
 from lowsuper.linux.loop import READ, Loop, format_traceback
 from lowsuper.master.access import Access, watch_files
@@ -54,7 +55,6 @@ if TYPE_CHECKING:
     from lowsuper.process.plan import Environment, Limit
     from lowsuper.process.spawn import Spawner
 
-TURN = 5_000_000  # nanoseconds after which what is left has to wait until others were heard
 AGAIN = 100_000_000  # after a daemon could not be killed
 EXIT_FAILED = 125
 PHASES = {"running": "ready", "ended": "stopping"}  # as a service manager calls them
@@ -108,7 +108,7 @@ class MasterProcess:
         self.on_started, self.log, self.claim = announce, log, claim
         self._supervisor: Supervisor
         self.observer: Callable[[], None] | None = None  # called when all was done in a turn
-        self._turn_end: int | None = None  # None: the turn has done nothing yet
+        self._pacer = Pacer()
         self._exit_code: int | None = None
         self.dropped = False  # whether the master has switched to its configured user
         self.files = files
@@ -272,7 +272,6 @@ class MasterProcess:
         return code
 
     def _run_turn(self) -> None:
-        self._turn_end = None
         self.runtime.run_turn(self._settle, sleeps=self._supervisor.is_settled)
         self._settle()  # of what was left, if nothing else has happened
         self._end_turn()
@@ -282,16 +281,20 @@ class MasterProcess:
 
         To start a thousand daemons takes a while, and others want to be heard meanwhile.
         """
-        if self._turn_end is None:
-            self._turn_end = monotonic_ns() + TURN
         # What the agent is told of a legion's daemons includes those that are to be started.
-        end = self._turn_end if self.subsystems.legions is None else None
+        end = self._pacer.deadline(monotonic_ns()) if self.subsystems.legions is None else None
         self.runtime.attempt(lambda: self._supervisor.settle(end))
 
     def _end_turn(self) -> None:
         """Do what nobody waits for: close what is over, write the lines."""
-        attempt = self.runtime.attempt
-        if self._supervisor.is_settled:  # else what is known of it may still be wanted
+        attempt, supervisor = self.runtime.attempt, self._supervisor
+        self._pacer.end_turn(
+            monotonic_ns(),
+            is_settled=supervisor.is_settled,
+            posted=supervisor.posted,
+            daemons=len(supervisor.states),
+        )
+        if supervisor.is_settled:  # else what is known of it may still be wanted
             if self.observer is not None:
                 attempt(self.observer)
             attempt(self.runs.end_turn)

@@ -1,0 +1,53 @@
+"""How long the master handles queued events before it polls for new ones. Pure.
+
+A turn of the event loop normally gets a short time slice, so that clients are served while a
+thousand daemons start. If events keep arriving faster than the slices handle them, the queue never
+empties, which blocks requests and the release of descriptors. The master is then overloaded and
+applies backpressure: it handles every queued event before it accepts another.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.units import SECOND, Ns
+
+SLICE: Ns = 5_000_000
+RECOVERY = SECOND  # the overload is over when no turn has exceeded its slice for this long
+EVENTS_PER_DAEMON = 4  # of one restart: exit, empty cgroup, exec, readiness
+OTHER_EVENTS = 32
+
+
+class Pacer:
+    """Assigns time slices and detects overload."""
+
+    def __init__(self) -> None:
+        """Begin with an empty queue."""
+        self.is_overloaded = False
+        self._slice_end: Ns | None = None  # None: the turn has not handled an event yet
+        self._last_long_turn: Ns = 0
+        self._was_settled = True
+        self._posted_before = 0  # number of events posted before the current backlog
+
+    def deadline(self, now: Ns) -> Ns | None:
+        """Return until when this turn may handle events; None: until the queue is empty."""
+        if self._slice_end is None:
+            self._slice_end = now + SLICE
+            if now - self._last_long_turn >= RECOVERY:
+                self.is_overloaded = False
+        return None if self.is_overloaded else self._slice_end
+
+    def end_turn(self, now: Ns, *, is_settled: bool, posted: int, daemons: int) -> None:
+        """Record the result of a turn.
+
+        Args:
+            now: CLOCK_MONOTONIC in nanoseconds.
+            is_settled: the queue is empty.
+            posted: total number of events queued so far.
+            daemons: number of daemons.
+        """
+        if self._slice_end is not None and now >= self._slice_end:
+            self._last_long_turn = now
+        if is_settled and self._was_settled:
+            self._posted_before = posted
+        elif posted - self._posted_before > EVENTS_PER_DAEMON * daemons + OTHER_EVENTS:
+            self.is_overloaded = True
+        self._was_settled, self._slice_end = is_settled, None

@@ -1,0 +1,33 @@
+"""Time slices give way to backpressure only while events outpace the master."""
+
+import pytest
+
+from lowsuper.core.pacing import RECOVERY, SLICE, Pacer
+
+
+def play(pacer, turns, settled=lambda _: False):
+    """Run turns that use their whole slice and receive 10 events each; return the time."""
+    for turn in range(1, turns + 1):
+        pacer.deadline((turn - 1) * SLICE)
+        pacer.end_turn(turn * SLICE, is_settled=settled(turn), posted=10 * turn, daemons=100)
+    return turns * SLICE
+
+
+def test_one_restart_of_every_daemon_is_handled_in_slices():
+    pacer = Pacer()
+    now = play(pacer, 40)
+    assert pacer.deadline(now) == pacer.deadline(now + 1) == now + SLICE
+
+
+def test_master_that_keeps_up_is_not_overloaded():
+    pacer = Pacer()
+    assert pacer.deadline(play(pacer, 1000, lambda _: True)) is not None
+
+
+@pytest.mark.parametrize("settled", [lambda _: False, lambda turn: turn % 2 == 0])
+def test_lasting_backlog_is_drained_until_the_load_subsides(settled):
+    pacer = Pacer()
+    now = play(pacer, 50, settled)
+    assert pacer.deadline(now) is None
+    pacer.end_turn(now, is_settled=True, posted=500, daemons=100)
+    assert pacer.deadline(now + RECOVERY) is not None
