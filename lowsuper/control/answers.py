@@ -38,7 +38,7 @@ from lowsuper.core import changes, messages, names
 from lowsuper.core.daemon import Awaiting, Down, Stopping, Up
 from lowsuper.core.events import Asked
 from lowsuper.core.jsonline import encode
-from lowsuper.core.master import ENDED, STOPPING, find_missing, find_waiting, is_idle
+from lowsuper.core.master import ENDED, STOPPING, find_missing, find_waiting, has_finished, is_idle
 from lowsuper.core.model import ON_DEMAND, is_timed, starts_with_master
 from lowsuper.core.units import SECOND
 
@@ -440,7 +440,10 @@ class MasterAnswers:
                 self._post(connection, "allow", *(each for each in free if each not in names))
         states = self._supervisor.states
         runs = {name: describe.run_of(states[name]) for name in names if name in states}
-        self._post(connection, request.verb, *names)
+        targets = names
+        if request.verb == "start":  # a pattern or group does not rerun a finished oneshot
+            targets = [n for n in names if n in request.names or not has_finished(states.get(n))]
+        self._post(connection, request.verb, *targets)
         yield LATER
         yield answer(names=names, runs=runs)
 

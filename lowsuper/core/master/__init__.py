@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from lowsuper.core.master.order import find_missing, find_waiting, has_finished, is_idle, is_ready
 from lowsuper.core.master.phases import NAMES, awaits_moves, has_told, step
+from lowsuper.core.master.replacing import is_replacing
 from lowsuper.core.master.states import BOOTING, ENDED, RELOADING, RUNNING, STOPPING, Master
 
 __all__ = [
@@ -25,5 +26,6 @@ __all__ = [
     "has_told",
     "is_idle",
     "is_ready",
+    "is_replacing",
     "step",
 ]

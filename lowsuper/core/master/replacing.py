@@ -135,6 +135,13 @@ def find_survivors(spec: MasterSpec, state: Master, daemons: Daemons) -> Names:
     return tuple(name for name in found if name not in stopping)
 
 
+def is_replacing(state: Master) -> bool:
+    """Return whether daemons stopped for a new configuration may still have to be started."""
+    waiting = len(state.waiting) > len(state.blocked)
+    pending = state.returning or state.cut_short or state.due
+    return state.phase == RELOADING or waiting or bool(pending)
+
+
 def is_drained(state: Master, daemons: Daemons) -> bool:
     """Return whether every process that a reload or shutdown stops has exited."""
     return state.alive <= sum(isinstance(daemons.get(name), Up) for name in state.survivors)
