@@ -13,11 +13,12 @@ import os
 from _io import BytesIO
 from _pickle import Unpickler, UnpicklingError, dumps
 
-from lowsuper.control.worker import RESULT_FD, Aside, late
+from lowsuper.control.worker import Aside, late
 from lowsuper.core.errors import KernelError, LowsuperError
 from lowsuper.core.names import keep_names
 from lowsuper.core.units import SECOND
 from lowsuper.linux import passwd, ports
+from lowsuper.linux.fork import CHANNEL_FD
 from lowsuper.linux.loop import format_traceback
 
 TYPE_CHECKING = False
@@ -216,5 +217,5 @@ def _work(
     yield from pack(spec, known)
     if found != there:
         # They are free when this ends, so the master takes them before it ends this.
-        os.close(RESULT_FD)
+        os.close(CHANNEL_FD)
         _signal.pause()

@@ -8,7 +8,6 @@ there. It keeps none of the master's descriptors but a pipe, and dies with it.
 
 from __future__ import annotations
 
-import gc
 import os
 from errno import EAGAIN
 
@@ -17,9 +16,10 @@ from lowsuper.control.server import KEY, LATER, PARK
 from lowsuper.core.errors import ConfigError, KernelError, LowsuperError, PlanError
 from lowsuper.core.record import Record
 from lowsuper.core.units import SECOND
-from lowsuper.linux import native, pidfd
+from lowsuper.linux import pidfd
+from lowsuper.linux.fork import CHANNEL_FD, fork_worker
 from lowsuper.linux.loop import READ, Loop
-from lowsuper.linux.native import lib, move_high
+from lowsuper.linux.native import move_high
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -39,7 +39,6 @@ PIECE = 64 * 1024
 LONGEST = 16 << 20  # of what `gather` returns
 PATIENCE: Ns = 9 * SECOND  # less than that of our own client
 SIGKILL = 9
-RESULT_FD = 3
 
 
 class Aside:
@@ -68,26 +67,11 @@ class Aside:
             raise KernelError("pipe2", error.errno or EAGAIN) from None
         self._read_fd = move_high(self._read_fd)
         os.set_blocking(self._read_fd, False)
-        master = os.getpid()
         try:
-            pid = os.fork()
-        except OSError as error:
+            _, self._pidfd = fork_worker(lambda: _work_alone(work), write_fd)
+        except KernelError:
             os.close(self._read_fd)
-            os.close(write_fd)
-            raise KernelError("fork", error.errno or EAGAIN) from None
-        if pid == 0:
-            status = 1
-            try:
-                status = _work_alone(work, write_fd, master)
-            finally:
-                os._exit(status)
-        os.close(write_fd)
-        try:
-            self._pidfd = move_high(os.pidfd_open(pid))
-        except OSError as error:
-            os.kill(pid, SIGKILL)  # its number is nobody else's until the loop reaps it
-            os.close(self._read_fd)
-            raise KernelError("pidfd_open", error.errno or EAGAIN) from None
+            raise
         loop.watch(self._pidfd, READ, self._on_exit)
         loop.watch(self._read_fd, READ, self._on_output)
 
@@ -124,16 +108,8 @@ class Aside:
         self._on_end()
 
 
-def _work_alone(work: Work, write_fd: int, master: int) -> int:
+def _work_alone(work: Work) -> int:
     """Work in the new process; return its exit status."""
-    gc.disable()  # it would touch, and so copy, all that the master has
-    os.dup2(write_fd, RESULT_FD, inheritable=False)
-    native.close_range(RESULT_FD + 1)
-    os.setsid()
-    lib.lowsuper_set_pdeathsig(SIGKILL)
-    # Race: the master was killed before that.
-    if os.getppid() != master:
-        return 1
     loop = Loop()
     try:
         for piece in work(loop):
@@ -151,7 +127,7 @@ def _work_alone(work: Work, write_fd: int, master: int) -> int:
 def _write(data: bytes) -> None:
     view = memoryview(data)
     while view:
-        view = view[os.write(RESULT_FD, view) :]
+        view = view[os.write(CHANNEL_FD, view) :]
 
 
 def _nothing() -> None:

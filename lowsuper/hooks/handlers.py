@@ -23,7 +23,8 @@ from lowsuper.core.hook import (
     Write,
     WriteFifo,
 )
-from lowsuper.linux import native, pidfd
+from lowsuper.linux import pidfd
+from lowsuper.linux.fork import CHANNEL_FD, fork_worker
 from lowsuper.linux.loop import READ
 from lowsuper.linux.mount import list_mounts
 from lowsuper.linux.native import lib
@@ -37,7 +38,6 @@ if TYPE_CHECKING:
     from lowsuper.linux.loop import Loop
 
 SIGKILL = 9
-RESULT_FD = 3
 RESULT_BYTES = 4096  # PIPE_BUF: one write that is all there or not at all
 
 MS_REMOUNT, MS_BIND, MS_REC = 0x20, 0x1000, 0x4000
@@ -67,20 +67,11 @@ class DeedProcess:
         """
         self._loop, self._on_end, self._done = loop, on_end, False
         self._result_fd, write_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
-        master = os.getpid()
         try:
-            self.pid = os.fork()
-        except OSError as error:
+            self.pid, self._pidfd = fork_worker(lambda: _do_alone(deed), write_fd)
+        except KernelError:
             os.close(self._result_fd)
-            os.close(write_fd)
-            raise KernelError("fork", error.errno or 0) from None
-        if self.pid == 0:
-            try:
-                status = _do_alone(deed, write_fd, master)
-            finally:
-                os._exit(status)
-        os.close(write_fd)
-        self._pidfd = os.pidfd_open(self.pid)
+            raise
         loop.watch(self._pidfd, READ, self.on_exit)
 
     def on_exit(self) -> None:
@@ -109,23 +100,16 @@ class DeedProcess:
             os.close(self._result_fd)
 
 
-def _do_alone(deed: FileDeed, write_fd: int, master: int) -> int:
+def _do_alone(deed: FileDeed) -> int:
     """Do a deed in the new process; return its exit status."""
     try:
-        os.dup2(write_fd, RESULT_FD, inheritable=False)
-        native.close_range(RESULT_FD + 1)
-        os.setsid()
-        lib.lowsuper_set_pdeathsig(SIGKILL)
-        # Race: the master was killed before that.
-        if os.getppid() != master:
-            return 1
         text, status = do(deed), 0
     except LowsuperError as error:
         text, status = str(error), 1
-    except Exception as error:  # setsid, or a bug: there is nobody else who could tell
+    except Exception as error:  # a bug: report it as the hook's failure
         text, status = f"{type(error).__name__}: {error}", 1
     if text:
-        os.write(RESULT_FD, text.encode("utf-8", "surrogateescape")[:RESULT_BYTES])
+        os.write(CHANNEL_FD, text.encode("utf-8", "surrogateescape")[:RESULT_BYTES])
     return status
 
 
