@@ -59,6 +59,12 @@ int lowsuper_fsconfig(int fd, uint32_t command, const char *key, const char *val
 int lowsuper_fsmount(int fd, uint32_t attributes);
 int lowsuper_finit_module(int fd, const char *parameters, int flags);
 
+/* aio.c. A request is an array of eight words. */
+int lowsuper_aio_setup(uint32_t capacity, uint64_t *context);
+int lowsuper_aio_poll(uint64_t context, uint64_t *request, int fd, uint64_t number);
+int lowsuper_aio_cancel(uint64_t context, uint64_t *request);
+int64_t lowsuper_aio_next(uint64_t context, int timeout_ms);
+
 /* cffi:end */
 
 #endif

@@ -56,7 +56,8 @@ enum lowsuper_flag {
 	LOWSUPER_OWN_PROC = 256,	/* mount a /proc */
 	LOWSUPER_HAS_LOG = 512,
 	LOWSUPER_HAS_NETNS = 1024,
-	LOWSUPER_HAS_TTY = 2048		/* descriptor 0 is one; 1 and 2 become the same */
+	LOWSUPER_HAS_TTY = 2048,	/* descriptor 0 is one; 1 and 2 become the same */
+	LOWSUPER_FOLLOWS_MOUNTS = 4096	/* the mount namespace receives later mounts */
 };
 
 /*

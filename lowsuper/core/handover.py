@@ -111,11 +111,27 @@ if TYPE_CHECKING:
         peers: dict[str, SavedPeer]
         deadlines: dict[str, tuple[Ns, Ns]]  # last watchdog ping or 0, extended start timeout
 
+    class SavedRelay(TypedDict):
+        """An output pipe of a daemon with `ready = log:`. Bytes are hexadecimal."""
+
+        name: str
+        fds: tuple[Fd, Fd]  # source and destination
+        captured: bool
+        pending: str
+        partial_line: str
+
+    class SavedRelays(TypedDict):
+        """See `notify.relay`."""
+
+        captures: dict[str, tuple[int, str]]  # the run and its unmatched lines
+        relays: list[SavedRelay]
+
     class SavedReadiness(SavedNotifications):
         """The same, and the state of readiness probes."""
 
         marks: dict[str, Sequence[int]]
         pipes: dict[str, SavedPipe]
+        output: NotRequired[SavedRelays | None]
 
     class SavedPidfile(TypedDict):
         """The pidfile of a smart daemon."""
@@ -137,6 +153,7 @@ if TYPE_CHECKING:
         told: SavedReadiness | None
         lives: dict[str, SavedRun]  # of plain daemons
         smart: SavedSmart | None
+        environments: NotRequired[dict[str, list[str]]]  # for probes; decoded as Latin-1
         checks: dict[str, Ns]  # when the next health check is due
 
     class SavedHistory(TypedDict):

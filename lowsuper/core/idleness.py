@@ -1,7 +1,8 @@
-"""When a daemon that was started on demand has had nothing to do for long enough. Pure.
+"""Decide when an on-demand daemon has been idle for `idle_stop`. Pure.
 
-It is looked at rarely: while nobody is connected the next connection is told, and what was open at
-one look may have been closed at any time before the next one.
+The master samples the daemon's sockets several times per timeout, and before and after each health
+check. Activity during a check may be the check or a client, so it always delays the stop. To keep
+checks from delaying it forever, they are skipped when they explain all recent activity.
 """
 
 from __future__ import annotations
@@ -9,38 +10,47 @@ from __future__ import annotations
 from lowsuper.core.record import Record
 from lowsuper.core.units import Ns
 
-LOOKS = 4  # within the time that it may be idle, while somebody is connected
+SAMPLES = 4  # per timeout
 
 
 class Idleness(Record):
-    """What is known of a daemon that runs. Times are CLOCK_MONOTONIC."""
+    """What is known about the use of a running daemon. Times are CLOCK_MONOTONIC."""
 
-    since: Ns  # nobody was connected
-    at: Ns  # the next look
-    is_busy: bool = False  # somebody is, as far as is known: no other need be told
-
-
-def begin(now: Ns, patience: Ns) -> Idleness:
-    """Return what is known when a daemon has come up: somebody is about to connect."""
-    return Idleness(now, now + patience)
+    since: Ns  # no connection has been seen after this time
+    at: Ns  # the next sample
+    is_busy: bool = False  # a connection is known to have existed since the last sample
+    used: Ns = 0  # the last activity that no health check explains
+    is_checking: bool = False  # a health check has been running since the last sample
 
 
-def hear(now: Ns, patience: Ns) -> Idleness:
-    """Return the same after a connection has come."""
-    return Idleness(now, now + patience // LOOKS, is_busy=True)
+def begin(now: Ns, timeout: Ns) -> Idleness:
+    """Return the state of a daemon that has just started."""
+    return Idleness(now, now + timeout // SAMPLES, used=now)
 
 
-def look(known: Idleness, now: Ns, patience: Ns, *, is_connected: bool) -> Idleness | None:
-    """Return what is known after a look; None: the daemon may end.
+def sample(
+    state: Idleness, now: Ns, timeout: Ns, *, has_arrived: bool, is_connected: bool
+) -> Idleness:
+    """Return the state after a sample.
 
     Args:
-        known: before it.
+        state: the previous state.
         now: the time.
-        patience: how long the daemon may be idle.
-        is_connected: whether anybody is.
+        timeout: the value of `idle_stop`.
+        has_arrived: whether a connection arrived since the last sample.
+        is_connected: whether a connection is open now.
     """
-    if is_connected:
-        return hear(now, patience)
-    if known.is_busy:  # until a moment ago
-        return begin(now, patience)
-    return None if now - known.since >= patience else known.replace(at=known.since + patience)
+    if has_arrived or is_connected or state.is_busy:
+        state = state.replace(since=now, used=state.used if state.is_checking else now)
+    at = min(now + timeout // SAMPLES, state.since + timeout)
+    return state.replace(at=at, is_busy=is_connected)
+
+
+def is_idle(state: Idleness, now: Ns, timeout: Ns) -> bool:
+    """Return whether the daemon may be stopped, given a sample taken at `now`."""
+    return now - state.since >= timeout
+
+
+def allows_check(state: Idleness, now: Ns, timeout: Ns) -> bool:
+    """Return whether a health check may run, given a sample taken at `now`."""
+    return state.since <= state.used or now - state.used < timeout // 2

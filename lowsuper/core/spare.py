@@ -46,7 +46,7 @@ def can_be_prepared(spec: DaemonSpec) -> bool:
     """
     follows = spec.restart != "never" and not spec.control and spec.kind != "oneshot"
     has_own = spec.legion or spec.credentials or spec.listen
-    tells = spec.ready is not None and spec.ready.kind == "fd"
+    tells = spec.ready is not None and spec.ready.kind in ("fd", "log")
     is_plain = spec.pidfile is None and not spec.ns_pid and not is_timed(spec)
     return bool(
         follows and is_plain and not has_own and not tells and not choose_pause(spec, 1, QUICK + 1)

@@ -185,6 +185,29 @@ class Listener:
             return False
         return (status.st_dev, status.st_ino) == self._made
 
+    def restore_directory(self) -> None:
+        """Recreate the socket file's directory with its old owner and mode, if it is missing.
+
+        Raises:
+            OSError: it cannot be created.
+        """
+        directory = os.path.dirname(self.path)
+        if self._dir_fd < 0 or os.path.lexists(directory):
+            return
+        before = os.fstat(self._dir_fd)
+        parent, name = os.path.split(directory)
+        parent_fd, is_trusted = open_place(parent)
+        try:
+            if not is_trusted and os.geteuid() == 0:
+                return  # another user could swap the directory before the chown
+            fd = safepath.make_directory(name, parent_fd, stat.S_IMODE(before.st_mode))
+            try:
+                os.fchown(fd, before.st_uid, before.st_gid)
+            finally:
+                os.close(fd)
+        finally:
+            os.close(parent_fd)
+
     def close(self, *, remove: bool = True) -> None:
         """Listen no more; remove the file, if that is wanted, it is still this one, and we may.
 

@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from lowsuper.notify.readiness import Attendance
     from lowsuper.pidfile.adopt import Governor
     from lowsuper.pidfile.life import Informant, SmartLife
+    from lowsuper.process.activation import Activation
     from lowsuper.process.environment import Surroundings
     from lowsuper.process.killdomain import Domains
     from lowsuper.process.launch import Start
@@ -99,6 +100,7 @@ class Runs:
     _spares: Spares | None = None
     _wants_spares = False  # some daemon may have one from its first run on
     informant: Informant | None = None  # of the ends of what is not our child
+    activation: Activation | None = None  # watches the sockets of on-demand daemons
     early: Early | None = None  # daemons that were started before us
 
     def __init__(
@@ -181,6 +183,7 @@ class Runs:
             "told": None if self._attending is None else self._attending.hand_over(),
             "smart": None if self._smart is None else self._smart.hand_over(),
             "checks": self._checks,
+            "environments": self._preparer.hand_over(),
             "lives": {
                 name: life.hand_over()
                 for name, life in self._lives.items()
@@ -195,6 +198,7 @@ class Runs:
 
     def resume_readiness(self, saved: SavedRuns) -> None:
         """Take over the notification sockets and readiness pipes."""
+        self._preparer.resume(saved.get("environments", {}))
         if saved["told"] is not None:
             self._attendance.resume(saved["told"])
 
@@ -263,6 +267,16 @@ class Runs:
         """Return the sockets that are kept for a daemon: see `Preparer.find_sockets`."""
         return self._preparer.find_sockets(spec)
 
+    def repair_sockets(self, spec: DaemonSpec) -> None:
+        """Repair a daemon's unusable sockets: see `Sockets.repair`."""
+
+        def before_close(fd: int) -> None:
+            self._owner.say_line(f"{spec.name}: a listening socket is unusable; reopening it")
+            if self.activation is not None:
+                self.activation.release(fd)
+
+        self._preparer.repair_sockets(spec, before_close)
+
     def close(self) -> None:
         """Let go of every run."""
         if self._spares is not None:
@@ -296,6 +310,8 @@ class Runs:
                 del self._children[pid]
         if self._attending is not None:
             self._attending.forget(life.name, life)
+        if isinstance(life, Life) and life.name not in self._lives:
+            self._preparer.move_plan(life.name, None)
         try:
             life.release()
         except OSError as error:
@@ -306,6 +322,7 @@ class Runs:
         life = self._lives.pop(name)
         if self._attending is not None:
             self._attending.rename(name, new, life)
+        self._preparer.move_plan(name, new)
         life.name = new
         self._lives[new] = life
         limit = self._loop.time_of(name)
@@ -331,20 +348,10 @@ class Runs:
 
     def spawn(self, spec: DaemonSpec, run: RunId) -> SpawnFailed | None:
         """Start a program; what failed at once is returned, the rest comes as events."""
-        write_fd = mount_fd = -1
+        opened: list[int] = []
         try:
             self._make_room()
-            start = self._preparer.prepare(spec, anew=bool(spec.envfile))
-            if spec.credentials:
-                from lowsuper.process.credentials import supply
-
-                plan, mount_fd = supply(start.plan)
-                start = start.replace(plan=plan, packed=(pack(plan),))
-            if spec.ready is not None:
-                self._attendance.look_ahead(spec)
-            if spec.ready is not None and spec.ready.kind == "fd":
-                write_fd, packed = self._attendance.open_pipe(spec, run, start.plan)
-                start = start.replace(packed=(packed,))
+            start = self._prepare_run(spec, run, opened)
             spare = self._take_prepared(start)
             last = self._put_away(spec, takes_leaf=spare is None)
             child, leaf = spare or self._launcher.launch(
@@ -355,13 +362,12 @@ class Runs:
                 tell=self._tell_launch(spec) if start.survives else None,
             )
         except OSError as error:
-            if write_fd >= 0:
-                self._attendance.close_pipe(spec.name)
+            if self._attending is not None:
+                self._attending.close_pipe(spec.name)
             return fail_spawn(run, error)
         finally:
-            for fd in (write_fd, mount_fd):
-                if fd >= 0:
-                    os.close(fd)
+            for fd in opened:
+                os.close(fd)
         self._loop.give_way()
         try:
             self._hold(spec, run, start, child, leaf)
@@ -371,6 +377,28 @@ class Runs:
             send_signal(child.pidfd, SIGKILL, group=True)
             raise
         return None
+
+    def _prepare_run(self, spec: DaemonSpec, run: RunId, opened: list[int]) -> Start:
+        """Create what one run needs. The caller closes the descriptors added to `opened`."""
+        if spec.listen:
+            self.repair_sockets(spec)
+        start = self._preparer.prepare(spec, anew=bool(spec.envfile))
+        plan = self._preparer.started[spec.name] = start.plan
+        if spec.credentials:
+            from lowsuper.process.credentials import supply
+
+            plan, mount_fd = supply(plan)
+            opened.append(mount_fd)
+        if spec.ready is not None:
+            self._attendance.look_ahead(spec)
+            if spec.ready.kind == "fd":
+                write_fd, packed = self._attendance.open_pipe(spec, run, plan)
+                opened.append(write_fd)
+                return start.replace(plan=plan, packed=(packed,))
+            if spec.ready.kind == "log":
+                daemons = self._owner.spec.daemons
+                plan = self._attendance.relay_output(spec, run, plan, daemons, opened)
+        return start if plan is start.plan else start.replace(plan=plan, packed=(pack(plan),))
 
     def _take_prepared(self, start: Start) -> tuple[Child, Leaf] | None:
         """Return the process of a start that is there already, and its leaf."""
@@ -518,7 +546,7 @@ class Runs:
     def check(self, spec: DaemonSpec, run: RunId, at: Ns) -> None:
         """See at a time whether a daemon is well; Checked follows, unless it moves."""
         self._checks[spec.name] = at
-        self._attendance.check(spec, run, at, lambda: self._find_launch(spec, run))
+        self._attendance.check(spec, run, at, lambda: self._find_launch(spec, run), self.activation)
 
     def _find_launch(self, spec: DaemonSpec, run: RunId) -> tuple[int, Launch]:
         """Return the pid of a daemon's main process, and what it was started with."""
@@ -526,8 +554,8 @@ class Runs:
 
         life = self._lives.get(spec.name)
         pid = 0 if life is None or life.run != run else life.known_pid
-        plan = self._preparer.prepare(spec).plan
-        return pid, make_launch(self._surroundings.environment, plan)
+        environment = self._surroundings.environment
+        return pid, make_launch(environment, lambda: self._preparer.plan_of(spec))
 
     def _attend(self, spec: DaemonSpec, run: RunId, life: Life | SmartLife) -> None:
         """Listen to a run that was just started, if it has something to tell."""

@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from lowsuper.process.environment import Surroundings
     from lowsuper.process.killdomain import Domains
     from lowsuper.process.listen import Sockets
-    from lowsuper.process.plan import Identity, Limit
+    from lowsuper.process.plan import Identity, Limit, SpawnPlan
 
     class Owner(Protocol):
         """The master's process: see `master.process`."""
@@ -94,6 +94,8 @@ class Preparer:
         self._made: dict[str, tuple[DaemonSpec, Start]] = {}
         self._identities: Mapping[str, Identity] = {}
         self._wanted: dict[str, DaemonSpec] = {}  # for whom these are
+        self.started: dict[str, SpawnPlan] = {}  # the plans of running daemons, for their probes
+        self._resumed: dict[str, list[str]] = {}  # their environments before a re-exec
 
     def use(self, spec: MasterSpec, identities: Mapping[str, Identity]) -> None:
         """Adopt a new configuration, and who its daemons are."""
@@ -108,6 +110,55 @@ class Preparer:
         for name, (spec, _) in tuple(self._made.items()):
             if legion is None or spec.legion == legion:
                 del self._made[name]
+
+    def plan_of(self, spec: DaemonSpec) -> SpawnPlan:
+        """Return the plan that a running daemon was started with.
+
+        Raises:
+            OSError: another master started the daemon, and the plan cannot be rebuilt now.
+        """
+        if spec.name not in self.started:
+            saved = self._resumed.get(spec.name)
+            envfile = spec.envfile if saved is None else ()
+            bare = spec.replace(envfile=envfile, log=None)
+            try:
+                plan = self._prepare(bare, anew=True).plan
+            except KernelError:  # an adopted daemon holds sockets that this master cannot bind
+                plan = self._prepare(bare.replace(listen=()), anew=True).plan
+            if saved is not None:
+                plan = plan.replace(envp=tuple(each.encode("latin-1") for each in saved))
+            self.started[spec.name] = plan
+        return self.started[spec.name]
+
+    def move_plan(self, name: str, new: str | None) -> None:
+        """Keep a running daemon's plan under a new name, or with None discard it."""
+        plan, saved = self.started.pop(name, None), self._resumed.pop(name, None)
+        if new is not None and plan is not None:
+            self.started[new] = plan
+        if new is not None and saved is not None:
+            self._resumed[new] = saved
+
+    def hand_over(self) -> dict[str, list[str]]:
+        """Return the environments of running daemons that differ from the common one."""
+        saved = {name: envp for name, envp in self._resumed.items() if name not in self.started}
+        return saved | {
+            name: [each.decode("latin-1") for each in plan.envp]
+            for name, plan in self.started.items()
+            if plan.envp != self._surroundings.environment.packed
+        }
+
+    def resume(self, environments: Mapping[str, list[str]]) -> None:
+        """Take the result of `hand_over`."""
+        self._resumed = dict(environments)
+
+    def repair_sockets(self, spec: DaemonSpec, before_close: Callable[[int], None]) -> None:
+        """Repair a daemon's unusable sockets: see `Sockets.repair`."""
+
+        def release(fd: int) -> None:
+            self._made.clear()  # plans refer to the descriptor
+            before_close(fd)
+
+        self._listen_sockets.repair(spec, release)
 
     def resume_sockets(self, spec: DaemonSpec) -> None:
         """Take the sockets of a smart daemon that runs, which it has from an earlier program."""

@@ -57,7 +57,8 @@ class Subsystems:
             from lowsuper.process.activation import Activation
 
             master = self._master
-            self._activation = Activation(self._runtime.loop, master, master.runs.find_sockets)
+            self._activation = Activation(self._runtime.loop, master, master.runs)
+            master.runs.activation = self._activation
         self._activation.use(spec)
 
     def serve_stats(self, spec: MasterSpec) -> None:

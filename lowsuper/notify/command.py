@@ -10,7 +10,7 @@ from lowsuper.core.units import format_duration
 from lowsuper.linux import native
 from lowsuper.linux.loop import READ
 from lowsuper.process.life import Life
-from lowsuper.process.plan import NAMESPACES, SHIM, FdSource, build_plan
+from lowsuper.process.plan import NAMESPACES, SHIM, Environment, FdSource, build_plan
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from lowsuper.process.spawn import Child
 
 WORDS_BYTES = 200  # of what a command says that are kept
+NOT_EXECUTED = (126, 127)  # exit codes of a shell that cannot find or execute its command
 _OWN_VARIABLES = (b"NOTIFY_SOCKET=", b"WATCHDOG_USEC=", b"WATCHDOG_PID=")
 
 
@@ -35,6 +36,7 @@ class ExecProbe:
         self._error_fd = -1
         self._words = b""
         self._failure = ""
+        self._spawn_errno: int | None = None
         self._start()
 
     @property
@@ -43,15 +45,12 @@ class ExecProbe:
 
     def _start(self) -> None:
         self._words = b""
-        self._failure = ""
+        self._failure, self._spawn_errno = "", None
         try:
             child = self._spawn()
         except OSError as error:
             self._mute()
-            if self._prober.forgives(error):
-                self._prober.retry(self._start)
-            else:
-                self._fail(str(error))
+            self._prober.unknown(f"{self._title}: {error}", self._start, error.errno)
             return
         crew = self._crew
 
@@ -77,7 +76,7 @@ class ExecProbe:
             if plan.credentials:
                 from lowsuper.process.credentials import supply
 
-                plan, mount_fd = supply(plan)
+                plan, mount_fd = supply(plan, self._vantage.pid)
             return self._vantage.within(self._vantage.shared, lambda: crew.spawner.spawn(plan))
         finally:
             os.close(write_fd)
@@ -104,6 +103,7 @@ class ExecProbe:
     def _on_event(self, life: Life, event: DaemonEvent) -> None:
         match event:
             case SpawnFailed():
+                self._spawn_errno = event.errno
                 self._failure = f"{event.step} {event.subject}: {os.strerror(event.errno)}"
             case Exited(status=status, left=left):
                 if left:
@@ -129,11 +129,13 @@ class ExecProbe:
         how = f"was killed by signal {signal}" if signal else f"exited with {status >> 8}"
         said = self._words.decode("utf-8", "replace").strip().partition("\n")[0]
         said = "".join(char if char.isprintable() else "?" for char in said)
-        self._fail(self._failure or (f"{how}: {said}" if said else how))
-
-    def _fail(self, why: str) -> None:
-        self._prober.find(f"{self._title}: {why}")
-        self._prober.retry(self._start)
+        why = f"{self._title}: {self._failure or (f'{how}: {said}' if said else how)}"
+        is_shell = self._title in ("sh", "bash")
+        if self._spawn_errno is not None or (is_shell and status >> 8 in NOT_EXECUTED):
+            self._prober.unknown(why, self._start, self._spawn_errno)
+        else:
+            self._prober.find(why)
+            self._prober.retry(self._start)
 
     def _on_silence(self) -> None:
         patience = format_duration(self._prober.patience)
@@ -160,12 +162,15 @@ def build_probe_plan(text: str, launch: Launch) -> SpawnPlan:
     Raises:
         ValueError: the command cannot be read.
     """
-    plan = launch.plan
+    plan = launch.find_plan()
     command = build_plan(plan.name, parse_command(text), launch.environment)
     variables = tuple(each for each in plan.envp if not each.startswith(_OWN_VARIABLES))
+    # The daemon's PATH is searched first, then the master's.
+    path = {"PATH": os.fsdecode(each[5:]) for each in variables if each.startswith(b"PATH=")}  # noqa: B035
+    programs = Environment(path).locate(os.fsdecode(command.argv[0])) + command.programs
     return plan.replace(
         role=SHIM,
-        programs=command.programs,
+        programs=tuple(dict.fromkeys(programs)),
         argv=command.argv,
         envp=variables,
         new_pid_ns=False,
@@ -174,5 +179,6 @@ def build_probe_plan(text: str, launch: Launch) -> SpawnPlan:
         namespaces=plan.namespaces & NAMESPACES["mount"],
         hostname=None,
         log=None,
+        has_tty=False,
         dies_with_master=True,
     )

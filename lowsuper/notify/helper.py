@@ -7,14 +7,14 @@ none of the master's descriptors but its end of a channel, and dies with the mas
 from __future__ import annotations
 
 import _socket
-import gc
 import os
-from fcntl import F_DUPFD_CLOEXEC, fcntl
+import sys
 
 from lowsuper.core.errors import KernelError
 from lowsuper.linux import native, pidfd
-from lowsuper.linux.loop import READ, format_traceback
-from lowsuper.linux.native import lib, move_high
+from lowsuper.linux.fork import CHANNEL_FD, die_with, fork_worker
+from lowsuper.linux.loop import READ
+from lowsuper.linux.native import move_high
 from lowsuper.process.spawn import wait_readable
 
 TYPE_CHECKING = False
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 
     from lowsuper.linux.loop import Loop
 
-CHANNEL_FD, KEPT_FD = 3, 4
 MESSAGE = 64 * 1024  # bytes of the longest
 NOBODY = 65534
 SIGKILL = 9
@@ -41,8 +40,6 @@ class Helper:
         name: str,
         work: Callable[[_socket.socket], None],
         take: Callable[[bytes], None],
-        *,
-        keeps: int = -1,
     ) -> None:
         """Start it.
 
@@ -51,7 +48,6 @@ class Helper:
             name: of the process, up to 15 characters.
             work: what it does with its end of the channel; it ends when that returns.
             take: is called with each message, and with b"" when the process is gone.
-            keeps: a descriptor that it has as KEPT_FD; ours stays the caller's.
 
         Raises:
             OSError: there can be no further process.
@@ -59,24 +55,11 @@ class Helper:
         self._loop, self._take = loop, take
         kind = _socket.SOCK_SEQPACKET | _socket.SOCK_CLOEXEC
         ours, theirs = _socket.socketpair(_socket.AF_UNIX, kind)
-        master = os.getpid()
         try:
-            pid = os.fork()
-        except OSError as error:
+            _, self._pidfd = fork_worker(lambda: _work_alone(name, work), theirs.detach())
+        except KernelError:
             ours.close()
-            raise KernelError("fork", error.errno or 0) from None
-        finally:
-            if os.getpid() == master:
-                theirs.close()
-        if pid == 0:
-            try:
-                _keep_fds(theirs.detach(), keeps)
-                _work_alone(name, work, master)
-            except Exception as error:
-                os.write(2, f"lowsuper: {name}: {format_traceback(error)}\n".encode())
-            finally:
-                os._exit(1)
-        self._pidfd = move_high(os.pidfd_open(pid))
+            raise
         self._channel = _socket.socket(fileno=move_high(ours.detach()))
         self._channel.setblocking(False)
         loop.watch(self._channel.fileno(), READ, self._on_readable)
@@ -87,7 +70,9 @@ class Helper:
         Raises:
             OSError: it does not listen, or not now.
         """
-        rights = [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, fd.to_bytes(4, "little"))]
+        rights = [
+            (_socket.SOL_SOCKET, _socket.SCM_RIGHTS, fd.to_bytes(4, sys.byteorder, signed=True))
+        ]
         self._channel.sendmsg([data], rights if fd >= 0 else ())
 
     def _on_readable(self) -> None:
@@ -114,38 +99,26 @@ class Helper:
         self._pidfd = -1
 
 
-def _keep_fds(channel_fd: int, kept_fd: int) -> None:
-    """Close all descriptors but the first three and these, which get their places."""
-    high = [fcntl(fd, F_DUPFD_CLOEXEC, KEPT_FD + 1) for fd in (channel_fd, kept_fd) if fd >= 0]
-    for place, fd in enumerate(high, CHANNEL_FD):
-        os.dup2(fd, place, inheritable=False)
-    native.close_range(CHANNEL_FD + len(high))
-
-
-def _work_alone(name: str, work: Callable[[_socket.socket], None], master: int) -> None:
-    """Work in the new process, and do not return."""
-    gc.freeze()  # what the master has is not to be touched, and so copied
-    gc.enable()
-    os.setsid()
+def _work_alone(name: str, work: Callable[[_socket.socket], None]) -> int:
+    """Name the new process and run `work` in it."""
     try:
         with open("/proc/self/comm", "wb") as file:
             file.write(name.encode())
     except OSError:
         pass  # it is for people who look
-    lib.lowsuper_set_pdeathsig(SIGKILL)
-    # Race: the master was killed before that.
-    if os.getppid() == master:
-        work(_socket.socket(fileno=CHANNEL_FD))
+    work(_socket.socket(fileno=CHANNEL_FD))
+    return 0
 
 
 def drop_rights() -> None:
     """Be nobody from now on, if we are root: what is read next may be anybody's."""
     if os.geteuid() != 0:
         return
+    master = os.getppid()
     try:
         os.setgroups(())
         os.setresgid(NOBODY, NOBODY, NOBODY)
         os.setresuid(NOBODY, NOBODY, NOBODY)
     except OSError:
         pass  # a root without that right has few others
-    lib.lowsuper_set_pdeathsig(SIGKILL)  # which a change of user has taken back
+    die_with(master)

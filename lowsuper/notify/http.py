@@ -1,7 +1,7 @@
 """Readiness and health by HTTP: a server answers a request, and not with an error.
 
 The connection is made by the loop, from where the daemon is; see `notify.sockets`. What is said
-over it is the business of one process for all probes, which Python's own client of HTTP is in.
+over it is the business of one process for all probes.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from time import monotonic
 from lowsuper.core.units import SECOND
 from lowsuper.notify.helper import Helper, drop_rights
 from lowsuper.notify.receive import clean
+from lowsuper.notify.response import check_response
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from http.client import HTTPConnection
     from socket import socket
 
     from lowsuper.core.units import Ns
@@ -28,8 +28,12 @@ if TYPE_CHECKING:
 NAME = "lowsuper-http"
 LONGEST = 4096  # bytes of a request to the process
 THREAD_BYTES = 256 * 1024
+BODY_TIMEOUT = 0.25  # seconds; some servers wait for the client to close first
 READ_BYTES = 64 * 1024
-GOOD = range(200, 400)
+REQUEST = (
+    "GET {path} HTTP/1.1\r\nHost: {host}\r\nAccept-Encoding: identity\r\n"
+    "User-Agent: lowsuper\r\nConnection: close\r\n\r\n"
+)
 
 
 class Requests:
@@ -99,27 +103,24 @@ class Requests:
 def serve(channel: _socket.socket) -> None:
     """Ask what the master wants to be asked, each in a thread, until it is gone."""
     from _thread import stack_size
-    from http.client import HTTPConnection, HTTPException
+    from socket import socket
 
     drop_rights()  # not before: where Python is others need not be able to read
     stack_size(THREAD_BYTES)
-    Client(channel, HTTPConnection, HTTPException).run()
+    Client(channel, socket).run()
 
 
 class Client:
     """Asks servers."""
 
-    def __init__(
-        self, channel: _socket.socket, connect: type[HTTPConnection], refusal: type[Exception]
-    ) -> None:
-        """Take the channel to the master, and what Python speaks HTTP with."""
-        self._channel, self._connect, self._refusal = channel, connect, refusal
+    def __init__(self, channel: _socket.socket, socket_type: type[socket]) -> None:
+        """Take the channel to the master and the socket class, imported while still privileged."""
+        self._channel, self._socket_type = channel, socket_type
         self._open: dict[int, tuple[float, socket]] = {}  # until when, by number
 
     def run(self) -> None:
         """Take requests until the master is gone, and cut off what takes too long."""
         from _thread import start_new_thread
-        from socket import socket
 
         while True:
             self._cut_off()
@@ -132,12 +133,11 @@ class Client:
             if not data:
                 return
             number, patience, address, path = data.decode("ascii").split(" ", 3)
-            sock = socket(fileno=int.from_bytes(ancillary[0][2], "little"))
+            sock = self._socket_type(fileno=memoryview(ancillary[0][2]).cast("i")[0])
             sock.settimeout(int(patience) / SECOND)
             self._open[int(number)] = monotonic() + int(patience) / SECOND, sock
-            connection = self._connect(address)
-            connection.sock = sock
-            start_new_thread(self._ask, (connection, path, int(number)))
+            request = REQUEST.format(path=path, host=address.removesuffix(":80"))
+            start_new_thread(self._ask, (sock, request.encode(), int(number)))
 
     def _cut_off(self) -> None:
         now = monotonic()
@@ -149,23 +149,24 @@ class Client:
                 except OSError:
                     pass  # it has just ended
 
-    def _ask(self, connection: HTTPConnection, path: str, number: int) -> None:
-        """Ask one server, and tell the master what came of it."""
+    def _ask(self, sock: socket, request: bytes, number: int) -> None:
+        """Send one request and report the result to the master."""
         try:
-            headers = {"User-Agent": "lowsuper", "Connection": "close"}
-            connection.request("GET", path, headers=headers)
-            with connection.getresponse() as answer:
-                good = answer.status in GOOD
-                self._tell(number, "" if good else f"{answer.status} {answer.reason}")
-                # A server that still writes would complain if nobody listened.
-                while answer.read1(READ_BYTES):
+            sock.sendall(request)
+            with sock.makefile("rb") as response:
+                finding = check_response(response.readline)
+                is_late = bool(finding) and number not in self._open
+                self._tell(number, "no answer in time" if is_late else finding)
+                # Read the body, or the server would log a broken pipe.
+                sock.settimeout(BODY_TIMEOUT)
+                while response.read1(READ_BYTES):
                     pass
-        except (OSError, self._refusal) as error:
+        except OSError as error:
             is_late = number not in self._open or isinstance(error, TimeoutError)
             self._tell(number, "no answer in time" if is_late else str(error) or repr(error))
         finally:
             self._open.pop(number, None)
-            connection.close()
+            sock.close()
 
     def _tell(self, number: int, finding: str) -> None:
         """Tell the master, for whom only the first news of a request counts."""

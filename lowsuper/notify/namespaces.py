@@ -27,7 +27,7 @@ _SHARED = ("net", "ipc", "uts")  # namespaces of the daemon in which a command f
 class Vantage:
     """From where a daemon sees the world."""
 
-    __slots__ = ("_pid", "has_net", "has_root", "shared")
+    __slots__ = ("has_net", "has_root", "pid", "shared")
 
     def __init__(self, spec: DaemonSpec, pid: int) -> None:
         """Take what is its own from its configuration.
@@ -36,7 +36,7 @@ class Vantage:
             spec: the daemon.
             pid: of its main process; 0: unknown, so it is looked from here.
         """
-        self._pid = pid
+        self.pid = pid
         own = set(spec.namespaces)
         if spec.hostname is not None:
             own.add("uts")
@@ -46,7 +46,7 @@ class Vantage:
 
     def locate(self, path: str) -> str:
         """Return where an absolute path of the daemon's is to be found from here."""
-        return f"/proc/{self._pid}/root{path}" if self.has_root else path
+        return f"/proc/{self.pid}/root{path}" if self.has_root else path
 
     def open_socket(self, family: int, kind: int, protocol: int = 0) -> _socket.socket:
         """Return a socket of the daemon's network, which does not block.
@@ -74,7 +74,7 @@ class Vantage:
                 kind = NAMESPACES[name]
                 own_fd = os.open(f"/proc/self/ns/{name}", os.O_RDONLY | os.O_CLOEXEC)
                 back.append((own_fd, kind))
-                other_fd = os.open(f"/proc/{self._pid}/ns/{name}", os.O_RDONLY | os.O_CLOEXEC)
+                other_fd = os.open(f"/proc/{self.pid}/ns/{name}", os.O_RDONLY | os.O_CLOEXEC)
                 try:
                     mount.setns(other_fd, kind)
                 finally:
@@ -89,6 +89,14 @@ class Vantage:
 def has_own_root(spec: DaemonSpec) -> bool:
     """Return whether a daemon may see other files than we do."""
     return spec.root is not None or bool(spec.mounts) or "mount" in spec.namespaces
+
+
+def current_directory() -> str:
+    """Return an absolute path of the master's working directory, even if it was removed."""
+    try:
+        return os.getcwd()
+    except FileNotFoundError:
+        return "/proc/self/cwd"
 
 
 def resolve(spec: DaemonSpec, directory: str, path: str) -> str:

@@ -1,108 +1,211 @@
 """Readiness by output: a line that the daemon writes matches a regular expression.
 
-Such an expression can take for ever, and a file may lie on a disk that does not answer. So the
-output is read, from where it ended when the daemon was started, by a process of its own, which
-ends when it has found the line, or has spent too much on its matches.
+The lines come from a relay (`notify.relay`) where `needs_relay` says so. Otherwise the log is read
+from where it ended when the daemon was started. `notify.matcher` does the matching.
 """
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` takes long to import
+import marshal
 import os
-from select import select
+from functools import partial
 
 from lowsuper.core.errors import KernelError
 from lowsuper.linux.inotify import look_at
-from lowsuper.log.streams import read_ring
-from lowsuper.log.tail import open_file
-from lowsuper.notify.helper import KEPT_FD, Helper, drop_rights
+from lowsuper.log.streams import is_managed, read_ring
+from lowsuper.notify.helper import Helper
+from lowsuper.notify.matcher import BUDGET, DONE, FORGET, FOUND, LINES, WATCH, serve
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    import _socket
-    from collections.abc import Callable
+    from collections.abc import Iterable
+    from typing import Any
 
     from lowsuper.core.model import DaemonSpec
     from lowsuper.linux.inotify import Look
+    from lowsuper.linux.loop import Loop
     from lowsuper.log.tail import Rings
     from lowsuper.notify.probes import Crew, Prober
+    from lowsuper.notify.relay import Capture
 
 NAME = "lowsuper-match"
-BUDGET = 1.0  # seconds of processor time for all matches of a start
-BLOCK = 64 * 1024
-LONGEST = 4096  # characters of a line that are looked at
-SHORTEST_PAUSE, LONGEST_PAUSE = 0.01, 0.25
-FOUND, GIVEN_UP = b"+", b"-"
+CHUNK = 48 * 1024  # bytes of lines in one request
+
+
+class Matcher:
+    """Shares one worker among probes, one request at a time. Without probes there is no worker."""
+
+    def __init__(self, loop: Loop, *, opens_files: bool) -> None:
+        """Start nothing yet. Only a worker that `opens_files` keeps the master's privileges."""
+        self._loop, self._serve = loop, partial(serve, opens_files=opens_files)
+        self._helper: Helper | None = None
+        self._probes: dict[int, OutputProbe] = {}
+        self._queue: dict[int, None] = {}  # an ordered set of the jobs that have a request
+        self._count = 0
+        self._is_busy = False
+
+    def add(self, probe: OutputProbe) -> int:
+        """Return a new job number.
+
+        Raises:
+            OSError: the worker could not be started.
+        """
+        if self._helper is None:
+            self._helper = Helper(self._loop, NAME, self._serve, self._on_reply)
+        self._count += 1
+        self._probes[self._count] = probe
+        return self._count
+
+    def remove(self, number: int) -> None:
+        """Cancel a job, if it still exists."""
+        if self._probes.pop(number, None) is None:
+            return
+        if self._probes:
+            self.schedule(number)
+        else:
+            self._reset()
+
+    def schedule(self, number: int) -> None:
+        """Let a job send its next request when the worker is free."""
+        self._queue[number] = None
+        self._send_next()
+
+    def _send_next(self) -> None:
+        while self._helper is not None and self._queue and not self._is_busy:
+            number = next(iter(self._queue))
+            del self._queue[number]
+            probe = self._probes.get(number)
+            operation, argument, fd = (FORGET, None, -1) if probe is None else probe.next_request()
+            try:
+                self._helper.send(marshal.dumps((operation, number, argument)), fd)
+                self._is_busy = True
+            except OSError:
+                self._reset()
+
+    def _on_reply(self, data: bytes) -> None:
+        if not data:
+            self._reset()
+            return
+        if probe := self._probes.get(int(data[1:])):
+            probe.on_reply(data[:1])
+        if data[:1] == DONE:
+            self._is_busy = False
+            self._send_next()
+
+    def _reset(self) -> None:
+        if self._helper is not None:
+            self._helper.close()
+        probes = self._probes
+        self._helper, self._probes, self._queue, self._is_busy = None, {}, {}, False
+        for probe in probes.values():
+            probe.on_worker_exit()
 
 
 class OutputProbe:
-    """A line matches."""
+    """Waits for a matching line."""
 
     def __init__(
-        self, prober: Prober, crew: Crew, spec: DaemonSpec, expression: str, *, mark: Look
+        self,
+        prober: Prober,
+        crew: Crew,
+        spec: DaemonSpec,
+        matchers: dict[bool, Matcher],
+        *,
+        capture: Capture | None,
+        mark: Look,
     ) -> None:
-        """Begin to look; the prober is told what is found.
+        """Start the search.
 
         Args:
-            prober: to tell.
-            crew: knows where the output of daemons is.
+            prober: receives the result.
+            crew: locates the daemon's log.
             spec: the daemon.
-            expression: one of Python's.
-            mark: where the output ended before the start; None: there was none.
+            matchers: those of the master, by `opens_files`; a missing one is added.
+            capture: the lines of this run, or None to read the log.
+            mark: where the log ended before the start, or None if there was no log.
         """
+        assert spec.ready is not None
         self._prober, self._crew, self._spec = prober, crew, spec
-        self._expression, self._mark = expression, mark
-        self._helper: Helper | None = None
+        self._expression, self._capture, self._mark = spec.ready.target, capture, mark
+        self._path = _path_of(spec) if capture is None else ""
+        opens_files = bool(self._path)
+        self._matcher = matchers.setdefault(
+            opens_files, Matcher(crew.loop, opens_files=opens_files)
+        )
+        self._source: tuple[int, str, int, Look] | None = None
+        self._fd, self._number = -1, 0
+        self._is_registered = False
+        self._sent = 0  # bytes of the capture that the worker has not acknowledged
         self._begin()
 
     def _begin(self) -> None:
-        self._prober.survive(self._try, self._fail)
+        self._prober.attempt(self._register, self._begin)
+        if self._capture is not None:
+            self._capture.consume(0, may_block=bool(self._number))
 
-    def _try(self) -> None:
-        rings, uid = self._crew.find_output(self._spec)
-        fd, place = open_source(self._spec, rings)
-        path = _path_of(self._spec)
-        expression, mark = self._expression, self._mark
+    def _register(self) -> None:
+        self._close_source()
+        if self._capture is None:
+            rings, uid = self._crew.find_output(self._spec)
+            self._fd, place = open_source(self._spec, rings)
+            self._source = place, self._path, uid, self._mark
+        self._number = self._matcher.add(self)
+        if self._capture is not None:
+            self._capture.on_lines = partial(self._matcher.schedule, self._number)
+        self._prober.find(f"no line that it wrote matches {self._expression}")
+        self._matcher.schedule(self._number)
 
-        def work(channel: _socket.socket) -> None:
-            import re
+    def next_request(self) -> tuple[int, Any, int]:
+        """Return the operation, its argument, and a descriptor to pass or -1."""
+        if self._capture is None or not self._is_registered:
+            return WATCH, (self._expression, self._source), self._fd
+        self._sent = self._capture.lines.rfind(b"\n", 0, CHUNK) + 1
+        return LINES, bytes(self._capture.lines[: self._sent]), -1
 
-            search = re.compile(expression).search
-            if not path:  # else the next file of that name is to be opened, too
-                drop_rights()
-            output = Written(KEPT_FD if fd >= 0 else -1, place, path, uid, mark)
-            match(channel, search, output.read)
-
-        try:
-            self._helper = Helper(self._crew.loop, NAME, work, self._take, keeps=fd)
-        finally:
-            if fd >= 0:
-                os.close(fd)
-        self._prober.find(f"no line that it wrote matches {expression}")
-
-    def _take(self, data: bytes) -> None:
-        if data == FOUND:
+    def on_reply(self, reply: bytes) -> None:
+        """Handle a verdict or an acknowledgement."""
+        if reply == FOUND:
             self._prober.succeed()
-        elif data == GIVEN_UP:
-            self._drop()
+        elif reply == DONE:
+            self._is_registered = True
+            self._close_source()
+            if self._capture is not None:
+                self._capture.consume(self._sent)
+                if self._capture.lines:
+                    self._matcher.schedule(self._number)
+        else:
+            self.close()
             what = f"to match {self._expression} took more than {BUDGET:g} s of processor time"
             self._prober.find(f"{what}, and was given up")
-        else:
-            self._fail("what reads its output has ended")
 
-    def _fail(self, why: str) -> None:
-        self._helper = None
-        self._prober.find(why)
-        self._prober.retry(self._begin)
+    def on_worker_exit(self) -> None:
+        """Start again with a new worker, which is sent all unacknowledged lines."""
+        self._number, self._sent, self._is_registered = 0, 0, False
+        self._prober.unknown("the log matcher exited", self._begin)
 
-    def _drop(self) -> None:
-        if self._helper is not None:
-            self._helper.close()
-            self._helper = None
+    def _close_source(self) -> None:
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1
 
     def close(self) -> None:
-        """Look no more."""
-        self._drop()
+        """Stop the search."""
+        self._matcher.remove(self._number)
+        self._close_source()
+        if self._capture is not None:
+            self._capture.stop()
+
+
+def needs_relay(spec: DaemonSpec, daemons: Iterable[DaemonSpec]) -> bool:
+    """Return whether a daemon's log might lose its line, or contain another process's line."""
+    if spec.pidfile is not None:
+        return False  # a smart daemon must not depend on the master
+    if spec.log is None or spec.overlap or is_managed(spec):
+        return True
+    # Comparing only file names also catches different paths to the same directory.
+    name = os.path.basename(spec.log.path)
+    others = (each.log for each in daemons if each.name != spec.name and each.log is not None)
+    return any(os.path.basename(log.path) == name for log in others)
 
 
 def _path_of(spec: DaemonSpec) -> str:
@@ -144,82 +247,3 @@ def find_end(spec: DaemonSpec, rings: Rings | None) -> Look:
         return 0, 0, end, 0
     finally:
         os.close(fd)
-
-
-# The process.
-
-
-class Written:
-    """What came into a ring or a file since a moment: `read` it again and again."""
-
-    def __init__(self, fd: int, place: int, path: str, uid: int, mark: Look) -> None:
-        """Begin at a mark; see `open_source` and `find_end`."""
-        self._fd, self._place, self._path, self._uid = fd, place, path, uid
-        self._mark = mark
-        self._at = 0 if mark is None else mark[2]
-
-    def read(self) -> bytes:
-        """Return what is new; b"": nothing now."""
-        if self._place >= 0:
-            data, self._at = read_ring(self._fd, self._at, self._place)
-            return data
-        if self._fd >= 0:
-            if os.fstat(self._fd).st_size < self._at:
-                self._at = 0  # it was cut off
-            data = os.pread(self._fd, BLOCK, self._at)
-            self._at += len(data)
-            if data:
-                return data
-        return self.read() if self._path and self._take_next() else b""
-
-    def _take_next(self) -> bool:
-        """Go on with the file that has the name now; return whether it is another one."""
-        try:
-            fd = open_file(self._path, self._uid)
-        except KernelError:
-            return False  # there is none yet, or not just now
-        status = os.fstat(fd)
-        if self._fd >= 0:
-            if os.path.samestat(status, os.fstat(self._fd)):
-                os.close(fd)
-                return False
-            os.close(self._fd)
-            self._at = 0
-        elif self._mark is None or self._mark[:2] != (status.st_dev, status.st_ino):
-            self._at = 0  # another one than before the start
-        self._fd = fd
-        return True
-
-
-def match(
-    channel: _socket.socket, search: Callable[[str], object], read: Callable[[], bytes]
-) -> None:
-    """Read until a line matches, the budget is spent, or the master wants no more of it."""
-    _signal.signal(_signal.SIGVTALRM, _stop)
-    rest, budget, pause = b"", BUDGET, SHORTEST_PAUSE
-    while True:
-        data = read()
-        if not data:
-            if select([channel], [], [], pause)[0]:
-                return
-            pause = min(2 * pause, LONGEST_PAUSE)
-            continue
-        pause = SHORTEST_PAUSE
-        *lines, rest = (rest + data).split(b"\n")
-        rest = rest[:BLOCK]
-        texts = [line.decode("utf-8", "replace").rstrip("\r")[:LONGEST] for line in lines]
-        try:
-            _signal.setitimer(_signal.ITIMER_VIRTUAL, budget)
-            has_found = any(map(search, texts))
-            budget = _signal.setitimer(_signal.ITIMER_VIRTUAL, 0)[0]
-        except TimeoutError:
-            channel.send(GIVEN_UP)
-            return
-        if has_found:
-            channel.send(FOUND)
-            return
-
-
-def _stop(_number: int, _frame: object) -> None:
-    """Break off a match: the module `re` looks for signals now and then."""
-    raise TimeoutError

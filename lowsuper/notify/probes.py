@@ -43,6 +43,15 @@ if TYPE_CHECKING:
         def close(self) -> None:
             """Stop, and leave nothing that wakes the master."""
 
+    class CheckObserver(Protocol):
+        """Distinguishes health checks from clients: see `process.activation`."""
+
+        def begin_check(self, name: str) -> bool:
+            """Note that a check is due; return whether it may run."""
+
+        def end_check(self, name: str, *, failed: bool) -> None:
+            """Note that no check is running any more."""
+
 
 PATIENCE: Ns = 10 * SECOND  # with a command, or a server that was asked
 SHORTEST_PAUSE: Ns = SECOND // 50
@@ -70,6 +79,7 @@ class Prober:
         *,
         once: bool = False,
         patience: Ns = PATIENCE,
+        report: Callable[[str, str], None] | None = None,
     ) -> None:
         """Begin without a probe, which is to be set at once.
 
@@ -80,7 +90,10 @@ class Prober:
             post: takes Ready and Unready, or Checked.
             once: it is a check of one that is ready.
             patience: with a command, or a server that was asked.
+            report: called with the name and the reason when the probe cannot be run.
         """
+        self._report = report
+        self.starved_at: Ns = 0  # when the master last lacked the resources to run the probe
         self._loop, self.name, self.run, self._post = loop, name, run, post
         self._once, self.patience = once, patience
         self._key = (CHECK_KEY if once else KEY) + name
@@ -96,7 +109,7 @@ class Prober:
             self._post(self.name, Checked(self.run) if self._once else Ready(self.run))
 
     def find(self, finding: str) -> None:
-        """Tell what was seen, unless it is what was seen before."""
+        """Report evidence that the daemon is not ready, or not healthy. Compare `unknown`."""
         if self._once and not self.is_closed:
             self.close()
             self._post(self.name, Checked(self.run, finding))
@@ -107,7 +120,7 @@ class Prober:
     def retry(self, call: Callable[[], None]) -> None:
         """Call after a pause, which is longer than the last one."""
         self.wait(self._pause, call)
-        self._pause = min(2 * self._pause, LONGEST_PAUSE)
+        self._pause = min(2 * self._pause, self.patience if self._once else LONGEST_PAUSE)
 
     def hurry(self) -> None:
         """Something has changed: pauses are short again."""
@@ -118,19 +131,29 @@ class Prober:
         if not self.is_closed:
             self._loop.set_timer(self._key, self._loop.now() + span, call)
 
-    def survive(self, call: Callable[[], None], otherwise: Callable[[str], None]) -> None:
-        """Call; an error of the machine is a finding like others, and is told to `otherwise`."""
+    def attempt(self, call: Callable[[], None], again: Callable[[], None]) -> None:
+        """Run one step of a probe. An exception is never evidence: the result is `unknown`."""
         try:
             call()
         except OSError as error:
-            if self.forgives(error):
-                self.retry(call)
-            else:
-                otherwise(error.strerror or str(error))
+            self.unknown(str(error), again, error.errno)
+        except (ValueError, ImportError) as error:
+            self.unknown(str(error), again)
 
-    def forgives(self, error: OSError) -> bool:
-        """Return whether a check cannot be made now, which is not the daemon's fault."""
-        return self._once and error.errno in SHORT
+    def unknown(self, reason: str, again: Callable[[], None], errno: int | None = 0) -> None:
+        """Report that the probe could not be run, and call `again` after a delay.
+
+        No Checked event is posted, so the attempt counts neither as a failure nor as a success.
+        """
+        if self.is_closed:
+            return
+        if errno in SHORT:
+            self.starved_at = self._loop.now()
+        if self._report is not None:
+            self._report(self.name, reason)
+        if not self._once:
+            self.find(reason)  # only shown in the status
+        self.retry(again)
 
     def cancel(self) -> None:
         """Forget the timer."""
@@ -296,4 +319,4 @@ class Launch(Record):
 
     directory: str  # the master's, absolute
     environment: Environment  # of all daemons
-    plan: SpawnPlan
+    find_plan: Callable[[], SpawnPlan]  # can raise OSError for an adopted daemon

@@ -20,7 +20,7 @@ from time import monotonic_ns
 from lowsuper.core.units import SECOND
 from lowsuper.linux import procfs, sockdiag
 from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, Netlink
-from lowsuper.notify.namespaces import find_before, resolve
+from lowsuper.notify.namespaces import current_directory, find_before, resolve
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -185,7 +185,7 @@ def remember(rivals: Rivals, spec: DaemonSpec, ready: Readiness) -> None:
     """Take note of who listens at the address of a daemon that is started just now."""
     target = ready.target
     if ready.kind == "unix" and not target.startswith("@"):
-        path = find_before(spec, resolve(spec, os.getcwd(), target))
+        path = find_before(spec, resolve(spec, current_directory(), target))
         rivals.remember(lambda: rivals.list_unix(path))
     elif "net" in spec.namespaces:
         rivals.remember(tuple)  # nobody is in a network that is made for it

@@ -8,9 +8,22 @@ from __future__ import annotations
 
 import _socket
 import os
-from errno import EAGAIN, ECONNREFUSED, ECONNRESET, EINPROGRESS, EPROTOTYPE
+from errno import (
+    EADDRNOTAVAIL,
+    EAFNOSUPPORT,
+    EAGAIN,
+    ECONNREFUSED,
+    ECONNRESET,
+    EHOSTUNREACH,
+    EINPROGRESS,
+    ENETUNREACH,
+    EPIPE,
+    EPROTOTYPE,
+    ETIMEDOUT,
+)
 from struct import pack
 
+from lowsuper.core.errors import KernelError
 from lowsuper.core.units import SECOND
 from lowsuper.linux.loop import WRITE
 from lowsuper.notify.probes import HELD, LONGEST_PAUSE, NOT_THERE
@@ -32,6 +45,9 @@ CONNECT_PATIENCE: Ns = 2 * SECOND
 SLACK: Ns = 5 * SECOND  # that those who ask a server may be late
 NOBODY = "nobody listens"
 LONGEST_UNIX = 107  # bytes of a path in sun_path, see unix(7)
+EVIDENCE = (ECONNREFUSED, ECONNRESET, EPIPE, ETIMEDOUT, EHOSTUNREACH, ENETUNREACH, *NOT_THERE)
+"""Errors of connect(2) that every client would get. Any other error is the master's problem."""
+NO_IPV6 = (EAFNOSUPPORT, EADDRNOTAVAIL)
 
 
 class UnixProbe:
@@ -60,7 +76,7 @@ class UnixProbe:
     def _begin(self) -> None:
         if not self._prober.is_closed:
             self._prober.cancel()
-            self._prober.survive(self._try, self._fail)
+            self._prober.attempt(self._try, self._begin)
 
     def _try(self) -> None:
         holder = "" if self._rivals is None else self._rivals.find_unix(self._path)
@@ -68,10 +84,7 @@ class UnixProbe:
             return
         errno = 0
         for kind in (_socket.SOCK_STREAM, _socket.SOCK_DGRAM, _socket.SOCK_SEQPACKET):
-            try:
-                errno = self._connect(kind)
-            except OSError as error:
-                errno = error.errno or 0
+            errno = self._connect(kind)
             if errno != EPROTOTYPE:
                 break
         if errno in (0, EAGAIN):  # EAGAIN: more than it can take wait already
@@ -80,7 +93,7 @@ class UnixProbe:
             self._prober.find(f"{self._title} is not there")
         else:
             # No event tells when a socket that is there is listened to.
-            self._fail(NOBODY if errno == ECONNREFUSED else os.strerror(errno))
+            self._fail(describe_failure(errno, self._title))
 
     def _fail(self, why: str) -> None:
         self._prober.find(f"{self._title}: {why}")
@@ -93,7 +106,10 @@ class UnixProbe:
                 return sock.connect_ex(b"\0" + os.fsencode(self._path[1:]))
             if len(os.fsencode(self._path)) <= LONGEST_UNIX:
                 return sock.connect_ex(self._path)
-            path_fd = os.open(self._path, os.O_PATH | os.O_CLOEXEC)
+            try:
+                path_fd = os.open(self._path, os.O_PATH | os.O_CLOEXEC)
+            except (FileNotFoundError, NotADirectoryError):
+                return NOT_THERE[0]
             try:
                 return sock.connect_ex(f"/proc/self/fd/{path_fd}")
             finally:
@@ -141,7 +157,19 @@ class TcpProbe:
         self._begin()
 
     def _begin(self) -> None:
-        self._prober.survive(self._try, self._fail)
+        self._prober.attempt(lambda: self._step(self._try), self._begin)
+
+    def _step(self, call: Callable[[], None]) -> None:
+        try:
+            call()
+        except OSError as error:
+            self._drop()
+            is_optional = len(self._addresses) > 1 and ":" in self._addresses[self._next][0]
+            if is_optional and error.errno in NO_IPV6:
+                self._fail(NOBODY)  # "localhost" on a host without IPv6
+                return
+            self._next, self._findings = 0, []
+            raise
 
     def _try(self) -> None:
         host, port = address = self._addresses[self._next]
@@ -165,7 +193,7 @@ class TcpProbe:
             def judge() -> None:
                 self._judge(sock.getsockopt(_socket.SOL_SOCKET, _socket.SO_ERROR))
 
-            self._prober.survive(judge, self._fail)
+            self._prober.attempt(lambda: self._step(judge), self._begin)
 
     def _judge(self, errno: int) -> None:
         sock = self._socket
@@ -177,32 +205,24 @@ class TcpProbe:
             errno = ECONNREFUSED
         if errno == 0 and sock is not None and self._requests is not None:
             self._ask(sock, self._requests)
-        elif errno in (0, ECONNRESET):  # what is reset was made
+        elif errno in (0, ECONNRESET) and self._requests is None:  # accepted, then reset
             self._drop()
             self._prober.succeed()
         else:
-            self._fail(NOBODY if errno == ECONNREFUSED else os.strerror(errno))
+            self._fail(describe_failure(errno, self._title))
 
     def _ask(self, sock: _socket.socket, requests: Requests) -> None:
         """Have the server asked, over the connection that was made."""
         address, _, path = self._target.removeprefix("//").partition("/")
         patience = self._prober.patience
-        try:
-            self._request = requests.ask(
-                sock.fileno(), address, f"/{path}", patience, self._on_answer
-            )
-        except OSError:
-            self._on_answer(None)
-            return
+        self._request = requests.ask(sock.fileno(), address, f"/{path}", patience, self._on_answer)
         self._drop()
         self._prober.wait(patience + SLACK, requests.renew)
 
     def _on_answer(self, finding: str | None) -> None:
         self._request = 0
         if finding is None:
-            # It is not the daemon's fault that there is nobody to ask it.
-            self._drop()
-            self._prober.retry(self._begin)
+            self._prober.unknown("the HTTP worker exited", self._begin)
         elif finding:
             self._fail(finding)
         else:
@@ -231,6 +251,17 @@ class TcpProbe:
         if self._request and self._requests is not None:
             self._requests.forget(self._request)
         self._drop()
+
+
+def describe_failure(errno: int, address: str) -> str:
+    """Describe what a failed connect(2) shows about the daemon.
+
+    Raises:
+        KernelError: the error is not evidence about the daemon.
+    """
+    if errno not in EVIDENCE:
+        raise KernelError("connect", errno, address)
+    return NOBODY if errno == ECONNREFUSED else os.strerror(errno)
 
 
 def wait_for_rival(

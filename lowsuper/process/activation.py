@@ -8,6 +8,7 @@ for that long. Who connects while it ends has it started again.
 from __future__ import annotations
 
 import _socket
+from contextlib import suppress
 from functools import partial
 from select import EPOLLET
 
@@ -17,8 +18,9 @@ from lowsuper.core.daemon.states import FAILED
 from lowsuper.core.errors import KernelError
 from lowsuper.core.events import Due, Halt
 from lowsuper.core.model import ON_DEMAND
-from lowsuper.core.units import format_duration
+from lowsuper.core.units import SECOND, format_duration
 from lowsuper.linux import sockdiag
+from lowsuper.linux.latch import Latches
 from lowsuper.linux.loop import READ
 from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, Netlink
 
@@ -47,7 +49,17 @@ if TYPE_CHECKING:
         def say_line(self, line: str) -> None:
             """Tell the operator."""
 
+    class SocketOwner(Protocol):
+        """Keeps the sockets of daemons: see `master.daemons`."""
 
+        def find_sockets(self, spec: DaemonSpec) -> Iterable[Listener]:
+            """Return a daemon's sockets, or raise KernelError."""
+
+        def repair_sockets(self, spec: DaemonSpec) -> None:
+            """Repair a daemon's unusable sockets, or raise KernelError."""
+
+
+CHECK_KEY = "idle check\0"
 KEY = "idle\0"  # of timers; no daemon has a name with such a character
 
 
@@ -58,16 +70,19 @@ class Activation:
         self,
         loop: Loop,
         owner: Owner,
-        find_listeners: Callable[[DaemonSpec], Iterable[Listener]],
+        sockets: SocketOwner,
     ) -> None:
         """Begin with no daemon.
 
         Args:
             loop: tells of connections.
             owner: gets what follows.
-            find_listeners: returns the sockets of a daemon, or raises a KernelError.
+            sockets: keeps the sockets of daemons.
         """
-        self._loop, self._owner, self._find = loop, owner, find_listeners
+        self._loop, self._owner, self._find = loop, owner, sockets.find_sockets
+        self._repair = sockets.repair_sockets
+        self._arrivals = Latches()
+        self._warned: set[str] = set()
         self._specs: dict[str, DaemonSpec] = {}
         self._watched: dict[int, set[str]] = {}  # whom a connection at a socket is of interest to
         self._called: set[str] = set()  # who was, and has not begun to run yet
@@ -83,18 +98,33 @@ class Activation:
         self._called.clear()
         daemons = () if spec is None else spec.daemons
         self._specs = {each.name: each for each in daemons if each.start == ON_DEMAND}
-        for name in self._idle.keys() - self._specs.keys():
-            self._forget(name)
-        self._is_settled = False
+        for name in tuple(self._idle):
+            if name not in self._specs or self._specs[name].idle_stop is None:
+                self._forget(name)
+        self._collect(self._arrivals.cancel)
 
     def hand_over(self) -> dict[str, tuple[Ns, Ns, bool]]:
         """Return the `idle_stop` deadlines, for `resume` after a re-exec."""
+        self._collect(self._arrivals.take)
         return {name: (each.since, each.at, each.is_busy) for name, each in self._idle.items()}
 
     def resume(self, saved: Mapping[str, tuple[Ns, Ns, bool]]) -> None:
         """Continue with the saved deadlines, after `use`."""
         for name, times in saved.items():
-            self._plan(self._specs[name], idleness.Idleness(*times))
+            self._plan(self._specs[name], idleness.Idleness(*times, used=times[0]))
+
+    def release(self, fd: int) -> None:
+        """Stop watching a socket that is about to be closed."""
+        self._loop.unwatch(fd)
+        self._watched.pop(fd, None)
+        self._collect(self._arrivals.cancel)
+
+    def _collect(self, take: Callable[[str], bool]) -> None:
+        """Move the arrivals from the latches into the states; `follow` arms the latches again."""
+        for name, state in self._idle.items():
+            if take(name):
+                self._idle[name] = state.replace(is_busy=True)
+        self._is_settled = False
 
     def moved(self, name: str) -> None:
         """Take note that a daemon is in another state now."""
@@ -113,6 +143,10 @@ class Activation:
             return
         self._is_settled, self._held = True, held
         self._called.difference_update(held)  # it was in vain
+        for name, spec in self._specs.items():
+            if isinstance(states.get(name), Down | Over):
+                with suppress(KernelError):  # reported by the next start
+                    self._repair(spec)
         wanted: dict[int, set[str]] = {}
         for name, spec in self._specs.items():
             state = states.get(name)
@@ -141,9 +175,7 @@ class Activation:
         self._loop.unwatch(fd)
         names = self._watched.pop(fd)
         for name in names & self._idle.keys():
-            patience = self._specs[name].idle_stop
-            assert patience is not None
-            self._plan(self._specs[name], idleness.hear(self._loop.now(), patience))
+            self._plan(self._specs[name], self._idle[name].replace(is_busy=True))
         absent = tuple(name for name in self._specs if name in names and name not in self._idle)
         if absent:
             self._call(absent)
@@ -161,36 +193,85 @@ class Activation:
             return False
         if spec.name not in self._idle:
             self._plan(spec, idleness.begin(self._loop.now(), spec.idle_stop))
-        return not self._idle[spec.name].is_busy
+        return not self._arm(spec) and not self._idle[spec.name].is_busy
+
+    def _arm(self, spec: DaemonSpec) -> bool:
+        """Record the next connection. If this returns false, epoll is the fallback."""
+        try:
+            self._arrivals.arm(spec.name, [each.fd for each in self._find(spec)])
+        except KernelError as error:
+            self._warn_once(f"{spec.name}: {error}; idle_stop may overlook short connections")
+            return False
+        return True
+
+    def _warn_once(self, line: str) -> None:
+        if line not in self._warned:
+            self._warned.add(line)
+            self._owner.say_line(line)
 
     def _plan(self, spec: DaemonSpec, known: Idleness) -> None:
         self._idle[spec.name] = known
-        self._loop.set_timer(KEY + spec.name, known.at, partial(self._look, spec))
+        self._loop.set_timer(KEY + spec.name, known.at, partial(self._look, spec.name))
         self._is_settled = False
 
     def _forget(self, name: str) -> None:
         if self._idle.pop(name, None) is not None:
             self._loop.cancel_timer(KEY + name)
+            self._loop.cancel_timer(CHECK_KEY + name)
+            self._arrivals.cancel(name)
 
-    def _look(self, spec: DaemonSpec) -> None:
-        """See whether anybody is connected to a daemon; end it if that was long ago."""
+    def _sample(self, name: str) -> tuple[Idleness, Ns, Ns]:
+        """Sample a daemon's sockets; return the new state, the time and the timeout."""
+        spec, now = self._specs[name], self._loop.now()
         assert spec.idle_stop is not None
+        has_arrived = self._arrivals.take(name)
+        self._arm(spec)
         try:
             is_connected = _is_connected(self._find(spec))
         except OSError as error:
-            self._forget(spec.name)
-            self._owner.say_line(
-                f"{spec.name}: idle_stop has no effect: who is connected cannot be seen: {error}"
-            )
+            has_arrived, is_connected = True, False  # unknown, so assume that it is in use
+            self._warn_once(f"{name}: cannot list connections: {error}; idle_stop is delayed")
+        state = idleness.sample(
+            self._idle[name],
+            now,
+            spec.idle_stop,
+            has_arrived=has_arrived,
+            is_connected=is_connected,
+        )
+        self._plan(spec, state)
+        return state, now, spec.idle_stop
+
+    def _look(self, name: str) -> None:
+        """Stop a daemon if it has been idle for long enough."""
+        state, now, timeout = self._sample(name)
+        if idleness.is_idle(state, now, timeout):
+            self._forget(name)
+            why = f"nobody was connected for {format_duration(now - state.since)}"
+            self._owner.post_daemon(name, Halt(why))
+
+    def begin_check(self, name: str) -> bool:
+        """Note that a health check is due; return whether it may run."""
+        if name not in self._idle:
+            return True
+        self._loop.cancel_timer(CHECK_KEY + name)
+        state, now, timeout = self._sample(name)
+        may_run = idleness.allows_check(state, now, timeout)
+        self._idle[name] = state.replace(is_checking=may_run)
+        return may_run
+
+    def end_check(self, name: str, *, failed: bool) -> None:
+        """Note that a check has finished. The daemon gets time to close the connection."""
+        if name not in self._idle or not self._idle[name].is_checking:
             return
-        known, now = self._idle[spec.name], self._loop.now()
-        after = idleness.look(known, now, spec.idle_stop, is_connected=is_connected)
-        if after is not None:
-            self._plan(spec, after)
-            return
-        self._forget(spec.name)
-        why = f"nobody was connected for {format_duration(now - known.since)}"
-        self._owner.post_daemon(spec.name, Halt(why))
+
+        def settle() -> None:
+            self._idle[name] = self._sample(name)[0].replace(is_checking=False)
+
+        now = self._loop.now()
+        if failed:  # let the next checks run, to reach a verdict
+            self._idle[name] = self._idle[name].replace(used=now)
+        delay = min(SECOND, (self._specs[name].health_every or 2 * SECOND) // 2)
+        self._loop.set_timer(CHECK_KEY + name, now + delay, settle)
 
     def close(self) -> None:
         """Watch nothing any more."""

@@ -10,10 +10,13 @@ They are read as an `envfile` is: nobody has root read to them what they may not
 from __future__ import annotations
 
 import os
-from errno import EFBIG
+from contextlib import ExitStack, suppress
+from errno import EFBIG, EPERM
+from stat import S_ISREG
 
 from lowsuper.core.errors import KernelError
 from lowsuper.linux import mount
+from lowsuper.linux.native import openat2
 from lowsuper.process import envfile
 from lowsuper.process.plan import Mount
 
@@ -23,6 +26,7 @@ if TYPE_CHECKING:
 
 CALL = "credential"
 MOST_BYTES = 1 << 20  # of all of a daemon, as systemd has it
+RESOLVE_IN_ROOT = 0x10
 FILE_MODE, DIRECTORY_MODE = 0o400, 0o500
 
 
@@ -38,16 +42,44 @@ def read_credential(path: str, uid: int) -> bytes:
         raise KernelError(CALL, error.errno or 0, error.subject, error.advice) from None
 
 
-def supply(plan: SpawnPlan) -> tuple[SpawnPlan, int]:
+def _read_copy(pid: int, path: str, uid: int) -> bytes:
+    """Return a running daemon's copy of a credential.
+
+    The daemon may have rearranged its mounts, so only a regular file that it owns is read.
+    """
+    with ExitStack() as stack:
+        root_fd = os.open(f"/proc/{pid}/root", os.O_PATH | os.O_CLOEXEC)
+        stack.callback(os.close, root_fd)
+        fd = openat2(root_fd, path, os.O_PATH | os.O_CLOEXEC, resolve=RESOLVE_IN_ROOT)
+        stack.callback(os.close, fd)
+        status = os.fstat(fd)
+        if not S_ISREG(status.st_mode) or status.st_uid != uid:
+            raise KernelError(CALL, EPERM, path)
+        with open(f"/proc/self/fd/{fd}", "rb") as file:
+            return file.read(min(status.st_size, MOST_BYTES))
+
+
+def _read_all(plan: SpawnPlan, uid: int, pid: int) -> list[tuple[str, bytes]]:
+    if pid:
+        directory = os.fsdecode(plan.credentials_at)
+        # The copies are out of reach without CAP_SYS_PTRACE, or after the daemon's chroot(2).
+        with suppress(OSError):
+            names = (name for name, _ in plan.credentials)
+            return [(name, _read_copy(pid, f"{directory}/{name}", uid)) for name in names]
+    return [(name, read_credential(path, uid)) for name, path in plan.credentials]
+
+
+def supply(plan: SpawnPlan, pid: int = 0) -> tuple[SpawnPlan, int]:
     """Return the plan of one start with its credentials as a mount, whose descriptor is returned.
 
-    The caller closes that when the program was started.
+    The caller closes that when the program was started. A probe passes the `pid` of its daemon
+    and gets the same contents, whatever has happened to the source files since.
 
     Raises:
         OSError: they cannot be had.
     """
     uid = os.geteuid() if plan.uid is None else plan.uid
-    contents = [(name, read_credential(path, uid)) for name, path in plan.credentials]
+    contents = _read_all(plan, uid, pid)
     size = sum(len(data) for _, data in contents)
     if size > MOST_BYTES:
         advice = f"all of a daemon are larger than {MOST_BYTES} bytes"

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import contextlib
 import os
+from select import POLLRDHUP, poll
 
 from lowsuper.core.errors import KernelError
 from lowsuper.linux.listener import Listener, close_each, open_ahead
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from lowsuper.core.model import DaemonSpec, MasterSpec
     from lowsuper.core.values import Endpoint
@@ -98,9 +99,51 @@ class Sockets:
                 self._kept.add(endpoint)
         return tuple(self._listeners[each.endpoint] for each in daemon.listen)
 
+    def repair(self, daemon: DaemonSpec, before_close: Callable[[int], None]) -> None:
+        """Repair the daemon's unusable sockets, or close them so that `find` opens new ones.
+
+        Args:
+            daemon: is about to be started, or to wait for a connection.
+            before_close: called with each descriptor that is going to be closed.
+
+        Raises:
+            KernelError: a socket file cannot be removed.
+        """
+        for each in daemon.listen:
+            listener = self._listeners.get(each.endpoint)
+            if listener is None:
+                continue
+            if each.endpoint.port and _is_shut_down(listener):
+                # A TCP socket can listen again, without the privilege that bind(2) may need.
+                with contextlib.suppress(OSError):
+                    listener.socket.listen(BACKLOG)
+            if _is_shut_down(listener) or _is_unlinked(listener):
+                with contextlib.suppress(OSError):  # `find` reports a missing directory
+                    listener.restore_directory()
+                before_close(listener.fd)
+                self._listeners.pop(each.endpoint).close()
+
     def close(self) -> None:
         """Close all; the files of those that others still have stay."""
         close_each(self._close, list(self._listeners))
 
     def _close(self, endpoint: Endpoint) -> None:
         self._listeners.pop(endpoint).close(remove=endpoint not in self._kept)
+
+
+def _is_shut_down(listener: Listener) -> bool:
+    """Return whether a daemon called shutdown(2), which affects every copy of the socket."""
+    poller = poll()
+    poller.register(listener.fd, POLLRDHUP)
+    return bool(poller.poll(0))
+
+
+def _is_unlinked(listener: Listener) -> bool:
+    """Return whether the socket's path is known to no longer lead to it."""
+    if listener.file is None:
+        return False
+    try:
+        status = os.lstat(listener.path)
+    except OSError as error:
+        return isinstance(error, FileNotFoundError | NotADirectoryError)
+    return (status.st_dev, status.st_ino) != listener.file

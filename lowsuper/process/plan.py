@@ -99,6 +99,7 @@ class SpawnPlan(Record):
     dies_with_master: bool = True  # parent-death signal, and the roles' watch on the master
     credentials: tuple[tuple[str, str], ...] = ()  # names and paths: see `process.credentials`
     credentials_at: bytes = b""  # the directory where it finds them
+    follows_mounts: bool = False  # the mount namespace is not for isolation: later mounts appear
 
 
 class Identity(Record):
@@ -318,6 +319,7 @@ def add_credentials(
         namespaces=plan.namespaces | NAMESPACES["mount"],
         credentials=tuple((each.name, each.path) for each in credentials),
         credentials_at=path,
+        follows_mounts=not plan.namespaces & NAMESPACES["mount"],
     )
 
 

@@ -134,6 +134,8 @@ def _find_flags(plan: SpawnPlan) -> int:
     flags = _DIES_WITH_MASTER if plan.dies_with_master else 0
     if plan.own_proc:
         flags |= _OWN_PROC
+    if plan.follows_mounts:
+        flags |= lib.LOWSUPER_FOLLOWS_MOUNTS
     if plan.has_tty:
         flags |= _HAS_TTY
     for field, flag in _OPTIONAL:

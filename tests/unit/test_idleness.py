@@ -1,43 +1,48 @@
-"""When a daemon that was started on demand may end."""
+"""When an on-demand daemon may be stopped."""
 
 from __future__ import annotations
 
 from lowsuper.core import idleness
-from lowsuper.core.units import SECOND
 
-PATIENCE = 100 * SECOND
+TIMEOUT = 80
 
 
-def play(connected: list[tuple[int, int]], heard: list[int]) -> int:
-    """Return the second at which a daemon ends that came up at 0.
-
-    Args:
-        connected: from when to when somebody was.
-        heard: when a connection came that was told.
-    """
-    known = idleness.begin(0, PATIENCE)
-    while True:
-        first = min((at for at in heard if at * SECOND > known.since), default=None)
-        if not known.is_busy and first is not None and first * SECOND < known.at:
-            known = idleness.hear(first * SECOND, PATIENCE)
+def play(arrivals=(), connected=(), checks=(), *, checks_connect=True):
+    """Return when a daemon that started at 0 is stopped, and when it was checked."""
+    state, last, checked = idleness.begin(0, TIMEOUT), 0, []
+    for now in range(1, 2000):
+        if now < state.at and now not in checks and not state.is_checking:
             continue
-        now = known.at
-        is_connected = any(begin * SECOND <= now < end * SECOND for begin, end in connected)
-        after = idleness.look(known, now, PATIENCE, is_connected=is_connected)
-        if after is None:
-            return now // SECOND
-        assert after.at > now
-        known = after
+        arrived = any(last <= at < now for at in arrivals) or (checks_connect and last in checked)
+        state = idleness.sample(
+            state, now, TIMEOUT, has_arrived=arrived, is_connected=now in connected
+        )
+        if idleness.is_idle(state, now, TIMEOUT):
+            return now, checked
+        last, runs = now, now in checks and idleness.allows_check(state, now, TIMEOUT)
+        state = state.replace(is_checking=runs)
+        checked += [now] * runs
+    raise AssertionError("never stopped")
 
 
-def test_one_that_nobody_needs_ends_after_its_time():
-    assert play([], []) == 100
+def test_unused_daemon_stops_after_the_timeout():
+    assert play()[0] == TIMEOUT
 
 
-def test_time_counts_from_the_last_connection():
-    assert 340 <= play([(50, 240)], [50]) <= 365
-    assert 160 <= play([(60, 61)], [60]) <= 185  # too short to be seen at a look
+def test_timeout_counts_from_the_last_connection():
+    assert 323 <= play(connected=range(243))[0] <= 343
+    assert 141 <= play(arrivals=[61])[0] <= 161
 
 
-def test_connection_that_was_there_before_it_was_looked_for_is_seen():
-    assert 350 <= play([(0, 250)], []) <= 375
+def test_health_checks_do_not_keep_a_daemon_running():
+    assert play(checks=range(5, 2000, 5))[0] <= 1.5 * TIMEOUT
+
+
+def test_clients_that_coincide_with_checks_keep_it_running():
+    stop, checked = play(arrivals=range(0, 1001, 25), checks=range(5, 2000, 5))
+    assert stop >= 1000 + TIMEOUT
+    assert checked[-1] > 900
+
+
+def test_checks_that_do_not_connect_are_never_skipped():
+    assert play(checks=range(5, 2000, 5), checks_connect=False) == (80, [*range(5, 80, 5)])

@@ -88,6 +88,8 @@ int step_namespaces(struct task *task, int32_t *arg)
 {
 	static const uint32_t kinds[] = { CLONE_NEWNS, CLONE_NEWUTS, CLONE_NEWIPC, CLONE_NEWNET,
 					  CLONE_NEWCGROUP };
+	const unsigned long propagation =
+		task->plan->flags & LOWSUPER_FOLLOWS_MOUNTS ? MS_SLAVE : MS_PRIVATE;
 
 	if (!spares_host(task)) {
 		errno = EINVAL;
@@ -100,7 +102,7 @@ int step_namespaces(struct task *task, int32_t *arg)
 		if (syscall(SYS_unshare, kinds[i]))
 			return -1;
 		if (kinds[i] == CLONE_NEWNS &&
-		    syscall(SYS_mount, NULL, "/", NULL, MS_REC | MS_PRIVATE, NULL))
+		    syscall(SYS_mount, NULL, "/", NULL, MS_REC | propagation, NULL))
 			return -1;
 		if (kinds[i] == CLONE_NEWNET && raise_loopback())
 			return -1;
