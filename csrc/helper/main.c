@@ -3,7 +3,9 @@
  * a descriptor that it opened at its start, so it works in any root directory.
  */
 #define _GNU_SOURCE
+#include <signal.h>
 #include <string.h>
+#include <sys/prctl.h>
 #include <unistd.h>
 
 #include "common/subtree.h"
@@ -32,6 +34,12 @@ int main(int argc, char **argv)
 	for (size_t i = 0; argc > 1 && i < sizeof roles / sizeof *roles; i++) {
 		if (strcmp(argv[0], roles[i].name))
 			continue;
+		/*
+		 * A stopped helper must still notice that the master has exited. A daemon must not
+		 * inherit this setting: fork() clears it, and a spare replaces it before execve().
+		 */
+		if (roles[i].run != child_run)
+			prctl(PR_SET_PDEATHSIG, SIGCONT, 0, 0, 0);
 		task_read(&task, number_of(argv[1]));
 		child_enter(&task);
 		roles[i].run(&task);

@@ -151,7 +151,7 @@ def _is_in(path: str, directory: str) -> bool:
     return path == directory or path.startswith(f"{directory}/")
 
 
-SIGKILL, SIGTERM, SIGQUIT = 9, 15, 3
+SIGKILL, SIGTERM, SIGQUIT, SIGCONT = 9, 15, 3, 18
 
 
 class LeafDomain:
@@ -228,6 +228,7 @@ class KeeperDomain:
 
     def signal(self, signal: int, asked: Asked | None) -> None:
         """Ask every process in it to end that was not asked before."""
+        send_signal(self._pidfd, SIGCONT)  # only its parent would learn that it was stopped
         if asked is None:
             # Without a master it passes on this one only.
             send_signal(self._pidfd, SIGKILL if signal == SIGKILL else SIGTERM)
@@ -243,6 +244,7 @@ class KeeperDomain:
         """SIGKILL every process in it."""
         # A namespace ends with its init; a shim must live on until it has ended the others.
         send_signal(self._pidfd, SIGKILL if self.rung == "pidns" else SIGQUIT)
+        send_signal(self._pidfd, SIGCONT)
 
     def release(self) -> None:
         """Stop to watch it; the keeper goes on."""

@@ -399,6 +399,11 @@ class Domains:
                 self._fences.fall(str(error))
             raise
 
+    def wake_guard(self) -> None:
+        """Continue a stopped guard without a signal: any message on its channel does that."""
+        if self._guard is not None:
+            self._guard.drop(0)  # domain ids start at 1
+
     def _on_guard_word(self) -> None:
         """The guard has killed something, or says no more."""
         guard = self._guard

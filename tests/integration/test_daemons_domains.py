@@ -19,6 +19,7 @@ from masters import (
     send,
     wait_gone,
 )
+from tracing import suspended
 
 BEHAVIOURS = {
     "ignore_term.sh": 1,
@@ -297,15 +298,13 @@ def test_next_master_sweeps_when_guard_and_master_were_killed(masters):
 def test_next_master_waits_for_a_guard_that_still_cleans_up(masters):
     """The guard shares the lock of its master, and takes the directories away at its end."""
     master = start_guarded(masters, "attach-daemon2 = cmd=sleep 1000,name=web")
-    pid, guard = master.pid_of("web"), os.pidfd_open(master.guard())
-    signal.pidfd_send_signal(guard, signal.SIGSTOP)
-    master.kill()
-    again = masters.launch("test.ini")
-    ended = select.poll()
-    ended.register(again.pidfd, select.POLLIN)
-    assert not ended.poll(700), "it should wait"  # that it does nothing is what is tested
-    signal.pidfd_send_signal(guard, signal.SIGCONT)
-    os.close(guard)
+    pid = master.pid_of("web")
+    with suspended(master.guard()):
+        master.kill()
+        again = masters.launch("test.ini")
+        ended = select.poll()
+        ended.register(again.pidfd, select.POLLIN)
+        assert not ended.poll(700), "it should wait"  # that it does nothing is what is tested
     again.wait_ready()
     assert not is_alive(pid)
     assert is_alive(again.pid_of("web"))

@@ -16,6 +16,7 @@ from smart_tools import wait_until
 from spawn_fixtures import wait_until_empty
 from spawn_masters import SpawnMaster
 from spawning import Run, has_happened, make_plan, wait_for
+from tracing import suspended
 
 from lowsuper.core.errors import KernelError
 from lowsuper.linux import native, pidfd
@@ -256,12 +257,11 @@ def test_guard_when_renewed_in_time_does_not_kill_though_it_was_late_to_read(gua
     guard.add(7, domain.kill_fd, deadline=later(0.1), asks=True)
     wait_for(guard.channel_fd)
     assert guard.receive() == GuardAdded(7)
-    pidfd.send_signal(guard.pidfd, signal.SIGSTOP)
-    for _ in range(3):  # one is read before the timer is looked at in any case
-        guard.renew(7, deadline=later(0.1))
-    guard.renew(7, deadline=later(3600), asks=True)
-    assert not has_happened(guard.channel_fd, timeout_ms=300)
-    pidfd.send_signal(guard.pidfd, signal.SIGCONT)
+    with suspended(guard.pid):
+        for _ in range(3):  # one is read before the timer is looked at in any case
+            guard.renew(7, deadline=later(0.1))
+        guard.renew(7, deadline=later(3600), asks=True)
+        assert not has_happened(guard.channel_fd, timeout_ms=300)
     wait_for(guard.channel_fd)
     assert guard.receive() == GuardAdded(7)
     assert domain.is_alive()

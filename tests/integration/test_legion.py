@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import signal
@@ -14,6 +15,7 @@ from pathlib import Path
 import pytest
 from legions import DAEMON, FREQ, TOLERANCE, freeze, thaw
 from masters import RUNTIME, children_of, find_marked, name_of, needs_root, wait_gone, wait_text
+from tracing import suspended
 
 pytestmark = needs_root
 
@@ -48,6 +50,7 @@ WAYS = {
 
 
 @pytest.mark.parametrize("way", WAYS)
+@pytest.mark.timing
 def test_takeover_when_the_lord_stops_is_at_once(legion, way):
     begin(legion, **WAYS[way])
     begun = time.monotonic()
@@ -119,23 +122,24 @@ def test_lord_that_is_stopped_loses_its_daemon_before_another_starts(legion, who
     pid = begin(legion, words="")
     pids = {"master": [legion.nodes[1].pid], "agent": [legion.agent_of(1)]}
     pids["both"] = pids["agent"] + pids["master"]
-    for each in pids[who]:
-        freeze(each)
-    expect_takeover(legion, 1, 2 * TOLERANCE + 4.0)
-    assert not Path(f"/proc/{pid}/exe").exists() or pid not in find_marked(legion.nodes[1].mark)
-    assert legion.lord() == 2
-    for each in pids[who]:
-        thaw(each)
+    with contextlib.ExitStack() as stack:
+        for each in pids[who]:
+            stack.enter_context(suspended(each))
+        expect_takeover(legion, 1, 2 * TOLERANCE + 4.0)
+        assert not Path(f"/proc/{pid}/exe").exists() or pid not in find_marked(legion.nodes[1].mark)
+        assert legion.lord() == 2
     legion.journal.check()
 
 
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP])
-def test_lord_whose_guard_fails_has_another_that_keeps_to_the_deadline(legion, number):
+@pytest.mark.parametrize("fault", ["killed", "hung"])
+def test_lord_whose_guard_fails_has_another_that_keeps_to_the_deadline(legion, fault):
     pid = begin(legion, words="")
     node = legion.nodes[1]
     guard = node.guard()
-    os.kill(guard, number)
-    wait_gone(guard)
+    with suspended(guard):
+        if fault == "killed":
+            os.kill(guard, signal.SIGKILL)
+        wait_gone(guard)
     end = time.monotonic() + 20
     while not [each for each in children_of(node.pid) if name_of(each) == "lowsuper-guard"]:
         assert time.monotonic() < end, "there is no other guard"

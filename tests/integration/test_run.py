@@ -30,6 +30,7 @@ from masters import (
     wait_text,
 )
 from terminals import Terminal
+from tracing import suspended
 
 RUN = (sys.executable, "-m", "lowsuper", "run")
 ONE = "attach-daemon = sleep 1000\n"
@@ -186,9 +187,9 @@ def test_what_the_command_leaves_behind_is_ended(run):
 
 def test_log_process_that_takes_its_time_is_not_blamed_on_the_command(run, tmp_path):
     """It is stopped while the master ends, and goes on after others would have been signalled."""
-    found = tmp_path / "logger"
+    found, held = tmp_path / "logger", tmp_path / "held"
     script = f"""
-import os, signal
+import os, time
 from pathlib import Path
 def name_of(path):
     try: return (path / "comm").read_text().strip()
@@ -197,15 +198,17 @@ logger = {str(tmp_path / "web.log")!r}
 for path in Path("/proc").glob("[0-9]*"):
     if name_of(path).startswith("lowsuper-log"):
         if any(os.path.realpath(fd) == logger for fd in (path / "fd").glob("*")):
-            os.kill(int(path.name), signal.SIGSTOP)
             Path({str(found)!r}).write_text(path.name)
+while not Path({str(held)!r}).exists(): time.sleep(0.01)
 """
 
     def go_on() -> None:
         pid = wait_text(found, r"\d+$")[0]
-        wait_gone(int(parent_of(pid)))
-        time.sleep(1.2)  # not to wait for anything: to come late
-        os.kill(int(pid), signal.SIGCONT)
+        master = int(parent_of(pid))
+        with suspended(int(pid)):
+            held.touch()
+            wait_gone(master)
+            time.sleep(1.2)  # not to wait for anything: to come late
 
     thread = threading.Thread(target=go_on)
     thread.start()
@@ -433,6 +436,7 @@ def test_signal_is_for_the_command(begin, number):
     assert front.family() == set()
 
 
+@pytest.mark.timing
 def test_second_signal_stops_at_once(begin):
     stubborn = "attach-daemon2 = cmd=sh -c 'trap \"\" TERM; while :; do sleep 1; done'\n"
     front = begin(

@@ -16,6 +16,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <poll.h>
+#include <signal.h>
 #include <sys/prctl.h>
 #include <sys/timerfd.h>
 #include <time.h>
@@ -468,6 +469,16 @@ static int has_domains(const struct guard *guard)
 	return 0;
 }
 
+/*
+ * A master that has dropped its privileges cannot signal the guard, not even by exiting. So have
+ * the kernel send SIGCONT when a message arrives or the channel closes. See F_SETSIG(2const).
+ */
+static void continue_on_input(int fd)
+{
+	if (!fcntl(fd, F_SETSIG, SIGCONT) && !fcntl(fd, F_SETOWN, getpid()))
+		fcntl(fd, F_SETFL, fcntl(fd, F_GETFL) | O_ASYNC);
+}
+
 static void set_up(struct task *task, struct guard *guard)
 {
 	int fds[] = { task->head.master_fd, task->head.channel_fd, task->fds[0].fd, task->fds[1].fd,
@@ -475,6 +486,7 @@ static void set_up(struct task *task, struct guard *guard)
 	int fd;
 
 	prctl(PR_SET_NAME, "lowsuper-guard", 0, 0, 0);
+	continue_on_input(task->head.channel_fd);
 	/* Of its own session: what is sent to the master's terminal or group is not for the guard. */
 	if (setsid() < 0 || chdir("/"))
 		task_fail(task, LOWSUPER_STEP_SETSID, errno, 0);

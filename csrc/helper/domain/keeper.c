@@ -253,6 +253,9 @@ static int is_orphan(struct kept *kept)
  */
 static void take_signal(struct kept *kept, const struct signalfd_siginfo *info)
 {
+	/* Like SIGSTOP, it applies to this process only: a stopped daemon stays stopped. */
+	if (info->ssi_signo == SIGCONT)
+		return;
 	if (info->ssi_signo == SIGCHLD || (kept->keeper->forwards && info->ssi_pid))
 		return;
 	reap(kept); /* a signal to a daemon that is a zombie already would be lost */
