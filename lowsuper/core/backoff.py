@@ -19,6 +19,24 @@ QUICK = 3 * SECOND
 STABLE = 30 * SECOND
 LONGEST = 300 * SECOND
 
+BURST = 10  # repetitions of a triggered action that are allowed without delay
+INTERVAL = SECOND  # between further repetitions
+
+
+def take_token(full: Ns, now: Ns) -> tuple[Ns, Ns]:
+    """Take a token from the bucket that limits a triggered action, such as a reload.
+
+    Args:
+        full: when the bucket is full again; 0 for an unused one.
+        now: CLOCK_MONOTONIC in nanoseconds.
+
+    Returns:
+        The new value of `full`, and the delay until a token is available; 0: one was taken.
+    """
+    later = max(full, now) + INTERVAL
+    delay = later - BURST * INTERVAL - now
+    return (full, delay) if delay > 0 else (later, 0)
+
 
 def pause_before_start(spawns: int, age: Ns, longest: Ns | None) -> Ns:
     """Return the pause in nanoseconds before the next start.

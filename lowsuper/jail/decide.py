@@ -7,7 +7,7 @@ what happened to a new state and to what is to be done, as `core.daemon` and `co
 
 from __future__ import annotations
 
-from lowsuper.core.backoff import count_spawns, pause_before_start
+from lowsuper.core.backoff import count_spawns, pause_before_start, take_token
 from lowsuper.core.events import (
     Announce,
     Boot,
@@ -26,7 +26,8 @@ from lowsuper.core.events import (
     WritePidfiles,
 )
 from lowsuper.core.hook import Exec, Exit, Hook, Print
-from lowsuper.core.messages import format_status
+from lowsuper.core.messages import format_note, format_status
+from lowsuper.core.notes import MasterThrottles
 from lowsuper.core.record import Record
 from lowsuper.core.units import SECOND, Ns, exit_code, format_duration
 
@@ -149,6 +150,7 @@ class Outside(Record):
     makings: int = 0
     since: Ns = Ns(0)  # of the last making
     again: str = ""  # why a reload was asked for while there was no time for it
+    bucket: Ns = Ns(0)  # rate limit on reloads: see `take_token`
     brutal: bool = False  # a reload does not wait for the daemons
     code: int | None = None  # what the program ends with, whatever the jail does
     network: str = ""  # "": it has no links; making, made, removing
@@ -244,7 +246,9 @@ def step(spec: MasterSpec, state: Outside, event: Event, now: Ns) -> Result:  # 
             return _prepare(spec, state, now)
         case JailTimer() if state.phase == WAITING:
             return state, (SetJailTimer(Ns(now + SECOND)),)  # a hook of the last one dies still
-        case JailTimer() if state.phase == ALIVE and state.goal == STOP:
+        case JailTimer() if state.phase == ALIVE and state.goal == RUN and state.again:
+            return _reload(spec, state, state.again, state.brutal, now)
+        case JailTimer() if state.phase == ALIVE and state.stops > 1:
             return state, (SayLine("the jail does not end; killing it"), KillJail())
         case _:
             return state, ()
@@ -409,7 +413,12 @@ def _reload(spec: MasterSpec, state: Outside, why: str, brutal: bool, now: Ns) -
     busy = state.goal == RELOAD or state.phase == PREPARING or state.ended is not None
     if busy or (state.phase == ALIVE and not state.ready):
         return state.replace(again=why, brutal=state.brutal or brutal), ()
-    state = state.replace(brutal=brutal, again="")
+    bucket, delay = take_token(state.bucket, now)
+    if delay and state.phase == ALIVE:  # otherwise the timer is in use, and nothing runs
+        say = SayLine(format_note(MasterThrottles("reload", delay)))
+        brutal = brutal or (state.brutal and bool(state.again))
+        return state.replace(again=why, brutal=brutal), (say, SetJailTimer(Ns(now + delay)))
+    state = state.replace(brutal=brutal, again="", bucket=bucket)
     return state, (SayLine(f"{why}: reloading"), LoadConfig())
 
 

@@ -11,9 +11,10 @@ sys.path.insert(0, str(Path(__file__).parent))
 
 from world import Behaviour, World, config, daemon, hook
 
+from lowsuper.core.backoff import BURST
 from lowsuper.core.daemon import Backoff, Down, Over, Up
 from lowsuper.core.events import Due, HookTouched
-from lowsuper.core.master import RUNNING, throttle
+from lowsuper.core.master import RUNNING
 from lowsuper.core.notes import MasterThrottles
 from lowsuper.core.units import SECOND
 from lowsuper.core.values import Command
@@ -128,9 +129,9 @@ def test_repeated_trigger_is_delayed_but_not_lost(kind):
     for _ in range(350):
         trigger()
         world.run(SECOND // 100)
-    assert count() == throttle.BURST + 3
+    assert count() == BURST + 3
     world.run(60 * SECOND)
-    assert count() == throttle.BURST + 4
+    assert count() == BURST + 4
     assert len(world.said(MasterThrottles)) == 4
     assert not world.timers
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from lowsuper.core.backoff import BURST
 from lowsuper.core.command import parse_command
 from lowsuper.core.events import (
     Announce,
@@ -325,3 +326,15 @@ def test_inner_configuration_of_a_jail_without_a_root_keeps_directory_and_cgroup
     assert (inner.chdir, inner.kill_domain) == ("srv", "auto")
     inner = build_inner(spec.replace(jail=Jail("/x", way="chroot", namespaces=())))
     assert (inner.chdir, inner.kill_domain) == ("/srv", "shim")
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_reload_over_the_rate_limit_is_delayed(stops):
+    play = Play().start()
+    for _ in range(BURST):
+        assert play.do(JailAsksReload()) == [LoadConfig()]
+        play.do(Loaded(), JailEnded(0), JailEntered(), JailReady())
+    assert play.do(JailAsksReload()) == [SetJailTimer(SECOND)]
+    if stops:
+        play.do(Signalled(SIGTERM))
+    assert play.do(JailTimer(), after=1) == ([] if stops else [LoadConfig()])

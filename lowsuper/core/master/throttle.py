@@ -2,24 +2,19 @@
 
 An on-demand daemon may exit without accepting the connection that started it. A daemon or hook may
 modify a file that is watched for it, or reload the master. Each such action passes through `admit`.
-An action over the limit is delayed, never dropped. `core.backoff` limits restarts after an exit.
-
-Each action has a token bucket, stored as the time at which the bucket is full again.
+An action over the limit is delayed, never dropped. `core.backoff` defines the limit.
 """
 
 from __future__ import annotations
 
+from lowsuper.core.backoff import take_token
 from lowsuper.core.events import Say, SetTimer
 from lowsuper.core.notes import MasterThrottles
-from lowsuper.core.units import SECOND
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.master.states import Actions, Master, Result
     from lowsuper.core.units import Ns
-
-BURST = 10  # repetitions allowed without delay
-INTERVAL = SECOND  # between further repetitions
 
 
 def admit(state: Master, action: str, now: Ns) -> tuple[bool, Master, Actions]:
@@ -31,15 +26,14 @@ def admit(state: Master, action: str, now: Ns) -> tuple[bool, Master, Actions]:
         now: CLOCK_MONOTONIC in nanoseconds.
     """
     buckets = {key: full for key, full in state.buckets if full > now}
-    full = buckets.get(action, now) + INTERVAL
-    allowed = full - BURST * INTERVAL
-    if allowed <= now:
-        buckets[action] = full
+    buckets[action], delay = take_token(buckets.get(action, 0), now)
+    allowed = now + delay
+    if not delay:
         return True, state.replace(buckets=tuple(buckets.items())), ()
     if (action, allowed) in state.delayed:
         return False, state, ()
     state, timer = set_timer(state.replace(delayed=(*state.delayed, (action, allowed))), now)
-    return False, state, (Say(MasterThrottles(action, allowed - now)), *timer)
+    return False, state, (Say(MasterThrottles(action, delay)), *timer)
 
 
 def set_timer(state: Master, now: Ns, *deadlines: Ns) -> Result:
