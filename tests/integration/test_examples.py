@@ -137,6 +137,12 @@ def test_gunicorn_is_started_anew_and_nobody_notices(open_masters):
         new = master.wait_started("app")
         master.wait_line(rf"lowsuper: app~1: pid {old} .*nothing left")
         assert get(url) == str(new)
+        (directory / "app" / "app.py").write_text("import no_such_module\n")
+        with Client(socket_of(open_masters)) as client:
+            runs = client.done("restart", "app")["runs"]
+            client.wait("exited", "app", past=runs)
+            assert client.daemon("app~2")["state"] == "ready"
+        assert get(url) == str(new)
     finally:
         is_over.set()
         asking.join()

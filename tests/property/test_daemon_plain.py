@@ -582,3 +582,15 @@ DaemonMachine.TestCase.settings = settings(
     max_examples=times(150), stateful_step_count=60, deadline=None
 )
 TestDaemonMachine = DaemonMachine.TestCase
+
+
+@given(SPECS, st.integers(1, 60 * SECOND), NOWS)
+@settings(max_examples=times(50), deadline=None)
+def test_min_uptime_counts_from_readiness(spec, min_uptime, now):
+    spec, deadline = spec.replace(min_uptime=min_uptime), now + min_uptime
+    state, actions = step(spec, Up(1, 0, 1, 7, ready=False, first=True), events.Ready(1), now)
+    assert {SetTimer(1, deadline), DaemonSettled(spec.name, True, True)} <= set(actions)
+    assert step(spec, state, Timer(1), deadline - 1) == (state, ())
+    state, actions = step(spec, state, Timer(1), deadline)
+    assert not state.confirm_at
+    assert DaemonSettled(spec.name, True, False) in actions
