@@ -15,6 +15,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
+    from lowsuper.core.handover import SavedInit
     from lowsuper.master.start import Listener
 
 
@@ -217,7 +218,13 @@ def _start(words: Sequence[str], teller: Listener | None = None) -> int:
 def _resume() -> int:
     from lowsuper.master.resume import main as resume
 
-    return resume()
+    def resume_init(saved: SavedInit) -> Listener:
+        """Restore the channel to lowsuper-init, in the dry run of a `lowsuper boot` master."""
+        from lowsuper.init.channel import Channel
+
+        return Channel.resume(saved)
+
+    return resume("LOWSUPER_REEXEC", resume_init)
 
 
 def _serve(arguments: Sequence[str], teller: Listener) -> int:

@@ -248,6 +248,12 @@ class Server:
                 return None
         return found
 
+    def prepare_exec(self) -> None:
+        """Disconnect the clients that are not handed over, which terminates their workers."""
+        for connection in list(self._connections.values()):
+            if _save_client(connection) is None:
+                self.drop(connection)
+
     def resume(self, saved: SavedClient) -> None:
         """Continue to serve a client of the previous program."""
         fd, data, progress = saved

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from lowsuper.core.daemon import Awaiting, Broken, Looking, Starting, Stopping, Up
 from lowsuper.core.daemon.common import ONESHOT
-from lowsuper.core.events import Emptied, Exited, Found
+from lowsuper.core.events import Absent, Emptied, Exited, Found
 from lowsuper.core.master import RUNNING
 from lowsuper.core.master.states import STARTED
 from lowsuper.core.record import Record
@@ -112,6 +112,8 @@ def catch_up(
     """
     if isinstance(result, Found) or isinstance(state, Looking):
         return result
+    # A failed lookup is no evidence of an exit: the daemon is looked for again, but not killed.
+    left = left and isinstance(result, Absent)
     if isinstance(state, Up) or not state.gone:
         return Exited(state.run, status, left)
     return result if left else Emptied(state.run)

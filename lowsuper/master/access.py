@@ -182,6 +182,11 @@ class Access:
             saved["control_socket"] = self._control_path
         return saved
 
+    def prepare_exec(self) -> None:
+        """Disconnect the clients that the next program cannot serve."""
+        if self._server is not None:
+            self._server.prepare_exec()
+
     def resume(self, known: SavedAccess) -> None:
         """Take over the pidfiles, the FIFO and the control socket; `use` follows."""
         self._pidfiles = {*known["pidfiles"]}

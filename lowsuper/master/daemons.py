@@ -191,8 +191,10 @@ class Runs:
             },
         }
 
-    def close_spares(self) -> None:
-        """Terminate the spare processes, which the next program does not take over."""
+    def prepare_exec(self) -> None:
+        """Detach from the keepers of smart daemons, and terminate the spare processes."""
+        if self._smart is not None:
+            self._smart.prepare_exec()
         if self._spares is not None:
             self._spares.close()
 
@@ -292,6 +294,8 @@ class Runs:
 
     def moved(self, name: str, state: State) -> None:
         """Take note that a daemon is in another state now."""
+        if not isinstance(state, Up):
+            self._checks.pop(name, None)
         if self._attending is not None:
             self._attending.moved(name, state)
         if self._spares is not None:

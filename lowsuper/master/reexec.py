@@ -192,6 +192,7 @@ class Reexec:
 
     def _advance(self) -> None:
         """Go on if nothing is half done; else look again in a moment."""
+        self._supervisor.settle()  # other timers of this iteration may have posted events
         known, why = None, self._find_unfinished()
         if self._trial is not None:
             why = "the new program does not come to the end of its trial"
@@ -276,7 +277,8 @@ class Reexec:
         fds, program = [*fds, state_fd], [*find_program(self._files.start), *sys.argv[1:]]
         variable = MACHINE_VARIABLE if self._files.has_teller else VARIABLE
         environment = {**self._files.environ, variable: f"resume {state_fd}"}
-        self._master.runs.close_spares()
+        self._master.runs.prepare_exec()
+        self._master.access.prepare_exec()
         try:
             let_survive(fds, survive=True)
             os.execve(program[0], program, environment)  # noqa: S606

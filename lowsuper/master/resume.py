@@ -16,7 +16,7 @@ from lowsuper.core.reexec import Snapshot
 from lowsuper.linux import passwd
 from lowsuper.linux.kept import let_survive
 from lowsuper.master import state_file
-from lowsuper.master.reexec import CONTENT, VARIABLE
+from lowsuper.master.reexec import CONTENT
 from lowsuper.master.restore import Restorer
 
 TYPE_CHECKING = False
@@ -35,7 +35,7 @@ MODULES = (
 """Whose records are in what goes over."""
 
 
-def main(variable: str = VARIABLE, take_partner: TakePartner | None = None) -> int:
+def main(variable: str, take_partner: TakePartner) -> int:
     """Do what the program before this one wants; return the exit code.
 
     Args:
@@ -51,7 +51,7 @@ def main(variable: str = VARIABLE, take_partner: TakePartner | None = None) -> i
     snapshot = read_state(int(number))
     os.close(int(number))
     if way == "try":
-        _dry_run(snapshot)
+        _dry_run(snapshot, take_partner)
         os.write(1, CONTENT.encode())
         return 0
     restorer = _restore(snapshot, take_partner)
@@ -87,16 +87,16 @@ def read_state(fd: int) -> Snapshot:
     return Snapshot(known, spec, master, tuple(daemons), users, monotonic_ns() - age)
 
 
-def _restore(snapshot: Snapshot, take_partner: TakePartner | None) -> Restorer:
+def _restore(snapshot: Snapshot, take_partner: TakePartner) -> Restorer:
     let_survive(snapshot.saved["fds"], survive=False)
     init = snapshot.saved["partner"]
-    partner = None if take_partner is None or init is None else take_partner(init)
+    partner = None if init is None else take_partner(init)
     restorer = Restorer(snapshot, partner)
     restorer.restore()
     return restorer
 
 
-def _dry_run(snapshot: Snapshot) -> None:
+def _dry_run(snapshot: Snapshot, take_partner: TakePartner) -> None:
     """Restore a master whose event loop never runs.
 
     Raises:
@@ -110,7 +110,7 @@ def _dry_run(snapshot: Snapshot) -> None:
             raise LowsuperError(reason)
     os.environ.pop("NOTIFY_SOCKET", None)  # the service manager must not hear from this process
     _open_placeholders(snapshot.saved)
-    errors = _restore(snapshot, None).errors
+    errors = _restore(snapshot, take_partner).errors
     if errors:
         raise LowsuperError(errors[0])
 

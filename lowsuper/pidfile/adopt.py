@@ -128,6 +128,12 @@ class Governor:
         pidfiles = {name: ward.hand_over() for name, ward in self._wards.items()}
         return {"store": self._registry.hand_over(), "pidfiles": pidfiles}
 
+    def prepare_exec(self) -> None:
+        """Let keepers outlive their channels, even if a full disk prevented their records."""
+        for ward in self._wards.values():
+            if ward.life is not None and not ward.life.over:
+                self._registry.leave(ward)
+
     def resume(self, specs: Mapping[str, DaemonSpec], saved: SavedSmart) -> None:
         """Take over the locks and records; `look` follows for each daemon that runs."""
         if saved["store"] is not None:

@@ -43,9 +43,9 @@ def machine(tmp_path):
 
 def test_master_of_a_machine_becomes_what_is_installed(machine, tmp_path):
     place = f"{RUNTIME}={tmp_path}/.run"
-    pids = {name: machine.wait_started(name) for name in NAMES}
     assert machine.hear(channel.CONFIGURE) == (2, 0)
     machine.wait_ready()
+    pids = {name: machine.pid_of(name) for name in NAMES}
     assert machine.hear(channel.ALIVE) == (0, 0)
     for number in (1, 2, 3):
         machine.run("env", place, sys.executable, "-m", "lowsuper", "reexec")

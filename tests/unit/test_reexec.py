@@ -7,9 +7,10 @@ import json
 import pytest
 
 from lowsuper.core.daemon import Awaiting, Backoff, Down, Looking, Starting, Stopping, Up
+from lowsuper.core.events import Absent, Emptied, Exited, Unseen
 from lowsuper.core.master import RELOADING, RUNNING, Master
 from lowsuper.core.model import DaemonSpec
-from lowsuper.core.reexec import find_risk, find_unfinished
+from lowsuper.core.reexec import catch_up, find_risk, find_unfinished
 from lowsuper.core.serialize import to_plain, to_value
 from lowsuper.core.units import SECOND
 from lowsuper.core.values import Command, Origin, Readiness, Secret
@@ -58,3 +59,16 @@ def test_secret_of_a_legion_goes_over():
 )
 def test_watchdog_of_a_machine_does_not_expire_meanwhile(took, watchdog, is_risky):
     assert bool(find_risk(took * SECOND, watchdog * SECOND)) == is_risky
+
+
+@pytest.mark.parametrize(
+    ("state", "result", "left", "event"),
+    [
+        (Up(1, 2, 3, 4), Absent(1, "", True, False), True, Exited(1, 9, True)),
+        (Up(1, 2, 3, 4), Unseen(1, ""), True, Exited(1, 9, False)),
+        (Awaiting(1, 2, 3, 4, 5, 6, gone=True), Absent(1, "", False, False), False, Emptied(1)),
+        (Looking(1, 2, held=True), Unseen(1, ""), False, Unseen(1, "")),
+    ],
+)
+def test_smart_daemon_that_is_not_found_again(state, result, left, event):
+    assert catch_up(state, result, 9, left=left) == event
