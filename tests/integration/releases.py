@@ -84,7 +84,7 @@ def build_release(source: Path) -> None:
         ["--build", build, "--parallel", "2"],
         ["--install", build, "--prefix", build / "prefix"],
     ):
-        subprocess.run(["cmake", *arguments], check=True, timeout=600)
+        subprocess.run(["cmake", *arguments], stdout=subprocess.DEVNULL, check=True, timeout=600)
 
 
 def backport_cmake(project: Path) -> None:

@@ -91,7 +91,7 @@ link_shared() {
     destination=/usr/local/share/${file#"$tree/share/"}
     case $(readlink "$destination" || [ ! -e "$destination" ] || echo other) in
     '' | "$prefix"/* | "$prefix"-[0-9]*/*)
-      mkdir -p "${place%/*}"
+      mkdir -p "${destination%/*}"
       replace_symlink "$destination" "$file"
       ;;
     esac
