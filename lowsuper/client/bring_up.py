@@ -10,13 +10,13 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
     from contextlib import AbstractContextManager
-    from typing import Any, Protocol
+    from typing import Any, Protocol, Self
 
     from lowsuper.client.daemon import Daemon, Reasons
 
     Tell = Callable[[list[Daemon]], None]
 
-    class Master(Protocol):
+    class Master(AbstractContextManager["Master"], Protocol):
         """A connection to a master: see `client.master.Client`."""
 
         name: str
@@ -27,8 +27,14 @@ if TYPE_CHECKING:
         def why(self, name: str) -> Reasons:
             """Return how a daemon came to be as it is."""
 
-        def open_another(self) -> AbstractContextManager[Master]:
+        def open_another(self) -> Master:
             """Return a second connection to the same master."""
+
+        def close(self) -> None:
+            """Close the connection."""
+
+        def hello(self) -> dict[str, Any]:
+            """Return the description of the master."""
 
         def listen(self, *, end: float | None = None) -> Iterator[str]:
             """Begin to hear what happens."""
@@ -69,10 +75,8 @@ def bring_up(
     if do == "try-restart":
         before = master.status(names).values()
         skipped = {each.name for each in before if each.state in _AT_REST}
-    with master.open_another() as second:
-        # First, so that whatever happens after the request is told.
-        second.listen()
-        news = _News(master, second, end, tell, f"after {timeout or 0:g} s")
+    # Subscribe first, so that no event after the request is missed.
+    with _News(master, end, tell, f"after {timeout or 0:g} s") as news:
         answer = master.request(do, names=names)
         runs: dict[str, int] = answer.get("runs", {})
         rest = [name for name in answer["names"] if name not in skipped]
@@ -96,9 +100,7 @@ def await_up(master: Master, runs: dict[str, int], end: float | None, tell: Tell
     """
     if not runs:
         return
-    with master.open_another() as second:
-        second.listen()
-        news = _News(master, second, end, tell, "in time")
+    with _News(master, end, tell, "in time") as news:
         rest = list(runs)
         watched: dict[str, int] = {}
         while rest := _find_coming(master, rest, runs, watched, is_new=True):
@@ -126,24 +128,37 @@ def _is_there(daemon: Daemon, aim: str) -> bool:
 class _News:
     """Waits until something has happened to daemons that are to come up."""
 
-    def __init__(
-        self, master: Master, second: Master, end: float | None, tell: Tell | None, when: str
-    ) -> None:
+    def __init__(self, master: Master, end: float | None, tell: Tell | None, when: str) -> None:
         """Begin.
 
         Args:
             master: is asked.
-            second: a connection that listens to events.
             end: on the clock of `time.monotonic`; None: never.
             tell: called each second with those that are still waited for.
             when: what `end` is, in words.
         """
+        self._master, self._end, self._when = master, end, when
+        self._tell, self._next = tell, monotonic() + SECOND
+        self._subscribe()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._second.close()
+
+    def _subscribe(self) -> None:
+        """Open a second connection for the events."""
         from select import POLLIN, poll
 
-        self._master, self._second, self._end, self._when = master, second, end, when
-        self._tell, self._next = tell, monotonic() + SECOND
+        self._second = self._master.open_another()
+        try:
+            self._second.listen()
+        except BaseException:
+            self._second.close()
+            raise
         self._poller = poll()
-        self._poller.register(second, POLLIN)
+        self._poller.register(self._second, POLLIN)
 
     def wait(self, rest: list[str]) -> None:
         """Return when something has happened, since these daemons are not ready."""
@@ -166,18 +181,13 @@ class _News:
 
     def _reconnect(self) -> None:
         """Subscribe again: older masters close event streams when they re-execute."""
-        from select import POLLIN
-
+        self._second.close()
         try:
             self._master.hello()  # this connection survives a re-exec, but not an exit
-            with self._master.open_another() as fresh:
-                self._poller.unregister(self._second)
-                self._second.socket, fresh.socket = fresh.socket, self._second.socket
-            self._second.listen()
+            self._subscribe()
         except ClientError:
             text = f"the master {self._master.name} has ended meanwhile"
             raise ClientError("gone", text) from None
-        self._poller.register(self._second, POLLIN)
 
     def _ask(self, rest: list[str]) -> list[Daemon]:
         return _ask_of(self._master, rest)

@@ -223,6 +223,8 @@ class Watcher:
         before = {(kind, path): (look and tuple(look), due) for kind, path, look, due in known}
         for row in tuple(self._rows.values()):
             look, is_due = before.get((row.kind, row.path), (row.look, False))
+            if row.look is None and not os.path.isdir(os.path.dirname(row.path)):
+                look = None  # an ancestor may have been renamed long ago, which is not a touch
             if is_due or look != row.look:
                 row.callback()
 
