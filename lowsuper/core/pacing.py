@@ -3,7 +3,8 @@
 A turn of the event loop normally gets a short time slice, so that clients are served while a
 thousand daemons start. If events keep arriving faster than the slices handle them, the queue never
 empties, which blocks requests and the release of descriptors. The master is then overloaded and
-applies backpressure: it handles every queued event before it accepts another.
+applies backpressure: it handles every queued event before it accepts another, and fires only a few
+timers per turn, so that turns stay short.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ SLICE: Ns = 5_000_000
 RECOVERY = SECOND  # the overload is over when no turn has exceeded its slice for this long
 EVENTS_PER_DAEMON = 4  # of one restart: exit, empty cgroup, exec, readiness
 OTHER_EVENTS = 32
+OVERLOAD_TIMERS = 8
 
 
 class Pacer:
@@ -26,6 +28,11 @@ class Pacer:
         self._last_long_turn: Ns = 0
         self._was_settled = True
         self._posted_before = 0  # number of events posted before the current backlog
+
+    @property
+    def max_timers(self) -> int | None:
+        """How many timers, each of which may start a daemon, a turn may fire; None: all."""
+        return OVERLOAD_TIMERS if self.is_overloaded else None
 
     def deadline(self, now: Ns) -> Ns | None:
         """Return until when this turn may handle events; None: until the queue is empty."""

@@ -59,6 +59,7 @@ class Loop:
         self._timers: dict[str, tuple[Ns, Callable[[], None]]] = {}
         self._heap: list[tuple[Ns, str]] = []
         self._armed: Ns = 0
+        self.max_timers: int | None = None  # fired in one turn, earliest first; None: no limit
         self._has_time = True  # there is little else to do, and nothing was given away yet
         self._timer_fd = native.timerfd_create()
         self._signal_fd = -1
@@ -237,11 +238,13 @@ class Loop:
         self._armed = 0
         now = monotonic_ns()
         heap, timers = self._heap, self._timers
-        while heap and heap[0][0] <= now:
+        fired = 0
+        while heap and heap[0][0] <= now and fired != self.max_timers:
             at, key = heappop(heap)
             timer = timers.get(key)
             if timer is not None and timer[0] == at:
                 del timers[key]
+                fired += 1
                 self.attempt(timer[1])
 
 

@@ -151,6 +151,8 @@ class Runs:
 
     def use(self, spec: MasterSpec, identities: Mapping[str, Identity]) -> None:
         """Adopt a new configuration, and who its daemons are."""
+        running = (each.name for each in spec.daemons if each.name in self._lives)
+        self._reserve.hold(running, len(self._lives), self._count_promised())
         self._preparer.use(spec, identities)
         if has_smart(spec):
             self._governor.use(spec, identities, self._surroundings.environment.path)
@@ -159,6 +161,10 @@ class Runs:
         )
         if self._spares is not None:
             self._spares.use(spec)
+
+    def release_reservations(self) -> None:
+        """Release the descriptors that `use` reserved for the daemons running at that time."""
+        self._reserve.release()
 
     def forget_plans(self, legion: str | None = None) -> None:
         """Prepare daemons anew at their next start, or those of a legion: what they get differs."""
@@ -255,7 +261,8 @@ class Runs:
         """Close what is over; nobody waits for that, so of many the rest has to."""
         if not self._over:
             return
-        over, self._over = self._over[:MOST_CLOSED], self._over[MOST_CLOSED:]
+        count = max(MOST_CLOSED, len(self._over) - len(self._lives))  # bounds the backlog
+        over, self._over = self._over[:count], self._over[count:]
         if self._over:
             self._loop.set_timer(CLOSE_KEY, self._loop.now(), _nothing)  # so there is a next turn
         for life in dict.fromkeys(over):  # one that is over may have been followed at once, too
@@ -323,6 +330,7 @@ class Runs:
 
     def rename(self, name: str, new: str) -> None:
         """Let what runs of a daemon have another name from now on."""
+        self._reserve.release(name)  # the old process keeps its descriptors
         life = self._lives.pop(name)
         if self._attending is not None:
             self._attending.rename(name, new, life)
@@ -354,7 +362,7 @@ class Runs:
         """Start a program; what failed at once is returned, the rest comes as events."""
         opened: list[int] = []
         try:
-            self._make_room()
+            self._make_room(spec.name)
             start = self._prepare_run(spec, run, opened)
             spare = self._take_prepared(start)
             last = self._put_away(spec, takes_leaf=spare is None)
@@ -409,7 +417,7 @@ class Runs:
         found = None if self.early is None else self.early.take(start)
         return found or (None if self._spares is None else self._spares.take(start))
 
-    def _make_room(self) -> None:
+    def _make_room(self, name: str) -> None:
         """See that there are descriptors for one more daemon, and to see all to their ends.
 
         Raises:
@@ -417,7 +425,7 @@ class Runs:
         """
         while True:
             try:
-                self._reserve.keep(self._count_promised())
+                self._reserve.admit(name, self._lives, self._count_promised())
             except KernelError:
                 if not self._over:
                     raise
@@ -639,7 +647,7 @@ class Runs:
         """See whether a smart daemon runs, and watch it if it does."""
         if not self._governor.holds(spec.name):
             try:
-                self._make_room()
+                self._make_room(spec.name)
             except KernelError as error:
                 return Unseen(run, f"{spec.name} could not be looked for: {error}")
         return self._governor.look(spec, run)

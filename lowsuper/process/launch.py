@@ -14,7 +14,7 @@ from lowsuper.process.plan import EXEC
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Container, Iterable
 
     from lowsuper.cgroup.leaf import Leaf
     from lowsuper.core.units import Ns, RunId
@@ -123,6 +123,39 @@ class Reserve:
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         self._limit = 1 << 30 if limit < 0 else limit
         self._wanted = min(RESERVE, self._limit // 4) + START
+        self._holders: set[str] = set()  # daemons with a reservation
+        self._share = 0  # descriptors reserved for each of them
+
+    def hold(self, names: Iterable[str], running: int, promised: int) -> None:
+        """Reserve descriptors for running daemons, so that no other displaces them in a reload.
+
+        Args:
+            names: the daemons that may be stopped and started again.
+            running: how many daemons share the descriptors now in use.
+            promised: see `keep`.
+        """
+        self._holders.update(names)
+        if running:
+            self._share = min(START, (count_fds() + promised) // running + 1)
+
+    def release(self, name: str | None = None) -> None:
+        """Cancel the reservation of one daemon, or of all."""
+        if name is None:
+            self._holders.clear()
+        else:
+            self._holders.discard(name)
+
+    def admit(self, name: str, running: Container[str], promised: int) -> None:
+        """Refuse a start that does not fit, taking reservations into account.
+
+        Raises:
+            KernelError: EMFILE.
+        """
+        if name in self._holders:
+            self.keep(0)  # it fitted before; other starts and stops borrow descriptors briefly
+        else:
+            absent = sum(holder not in running for holder in self._holders)
+            self.keep(promised + absent * self._share)
 
     def is_ample(self, promised: int) -> bool:
         """Return whether there are enough whatever daemons have taken: see `keep`."""

@@ -148,6 +148,14 @@ def test_job_is_restarted_by_one_reload_and_then_left_to_finish(layout):
         assert world.run(20 * SECOND).state("job") == Over(runs, "done", 0)
 
 
+def test_reload_during_an_endless_start_does_not_wait_for_a_crash_loop():
+    spec = config(daemon("endless", kind="oneshot"), daemon("a"))
+    scripts = {"a": [Behaviour(exec_after=5 * SECOND, fails=("execve", 2))]}
+    world = World(spec, scripts=scripts).boot().run(7 * SECOND)
+    world.reload(config(daemon("fixed")))
+    assert running(world.run(SECOND)) == {"fixed"}
+
+
 def boot_site(restart="always"):
     migrate = daemon("migrate", kind="oneshot", restart=restart)
     spec = config(migrate, daemon("site", requires=("migrate",)))

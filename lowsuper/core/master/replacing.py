@@ -6,8 +6,9 @@ tasks that a reload leaves in the state are `phases`' to work through.
 
 from __future__ import annotations
 
-from lowsuper.core.daemon import Awaiting, Backoff, Down, Looking, Starting, Up
+from lowsuper.core.daemon import Awaiting, Down, Looking, Starting, Stopping, Up
 from lowsuper.core.daemon.common import ONESHOT
+from lowsuper.core.daemon.states import CRASHED, UNREADY
 from lowsuper.core.events import Forget, Kill, Reload, Say, Tell, TellAll
 from lowsuper.core.master import legion, order, requests
 from lowsuper.core.master.states import DRAIN, RELOAD, RELOADING, START, STARTED, STOP, Master
@@ -38,9 +39,20 @@ def lacks_readiness(state: Master, daemons: Daemons) -> bool:
     there = [each for each in daemons.values() if not order.is_idle(each)]
     return (
         state.todo == (STARTED,)
-        and all(isinstance(each, Up | Backoff | Looking) or _is_unready(each) for each in there)
+        and not any(map(_delays_reload, there))
         and any(map(_is_unready, there))
     )
+
+
+def _delays_reload(daemon: State) -> bool:
+    """Return whether a daemon is in a brief transition that is not part of a crash loop."""
+    match daemon:
+        case Starting() | Awaiting():
+            return daemon.first and not _is_unready(daemon)
+        case Stopping():
+            return daemon.then not in (CRASHED, UNREADY)
+        case _:
+            return False
 
 
 def _is_unready(daemon: State) -> bool:
