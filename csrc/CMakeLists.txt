@@ -42,7 +42,8 @@ add_executable(lowsuper-helper
   helper/start/steps.c
   helper/domain/guard.c helper/domain/keeper.c helper/domain/nsinit.c helper/domain/shim.c
   helper/output/logger.c helper/output/pipes.c helper/output/stream.c helper/output/text.c
-  helper/output/tee.c)
+  helper/output/tee.c helper/output/tee_lines.c helper/output/tee_output.c
+  helper/output/tee_source.c)
 
 # Process 1 of a machine or of a container.
 add_executable(lowsuper-init

@@ -1,4 +1,4 @@
-"""What the extension offers: csrc/spawn.h, between its cffi markers, as Python sees it.
+"""What the extension offers: csrc/extension/native.h, as Python sees it.
 
 Functions return a value >= 0, or a negative errno.
 """
@@ -184,6 +184,8 @@ class _Lib(Protocol):
     LOWSUPER_TEE_ANSWER: int
     LOWSUPER_TEE_RELABEL: int
     LOWSUPER_TEE_ENDED: int
+    LOWSUPER_TEE_FAILING: int
+    LOWSUPER_TEE_RECOVERED: int
     LOWSUPER_ROLE_SPARE: int
     LOWSUPER_ROLE_TEE: int
     LOWSUPER_HAS_LOG: int

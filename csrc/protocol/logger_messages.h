@@ -18,7 +18,7 @@ enum lowsuper_log_op {
 	LOWSUPER_LOG_REOPEN,
 	LOWSUPER_LOG_FOLLOW,		/* say NEWS once when a ring has other than `value` bytes */
 	LOWSUPER_LOG_READY,
-	LOWSUPER_LOG_LOST,		/* with `err` lines are dropped; with 0 `value` were */
+	LOWSUPER_LOG_LOST,		/* `value` lines were dropped; `err` is 0 once writes succeed */
 	LOWSUPER_LOG_FAILED,		/* to rotate: `err` */
 	LOWSUPER_LOG_FULL,		/* there are too many streams */
 	LOWSUPER_LOG_NEWS		/* `value`: bytes that ever came into the ring */

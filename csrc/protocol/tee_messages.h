@@ -27,7 +27,18 @@ enum lowsuper_tee_op {
 	LOWSUPER_TEE_OPEN,		/* a line with a name has no end yet: ASK ends it */
 	LOWSUPER_TEE_ANSWER,
 	LOWSUPER_TEE_RELABEL,		/* to the tee, as the next: another label for an `output` */
-	LOWSUPER_TEE_ENDED		/* a daemon has; its last line goes on with the ANSWER `value` */
+	LOWSUPER_TEE_ENDED,		/* a daemon has; its last line goes on with the ANSWER `value` */
+	LOWSUPER_TEE_FAILING,		/* to the master: the output `place` fails with errno `value` */
+	LOWSUPER_TEE_RECOVERED		/* the output `place` works again; `value` lines were lost */
+};
+
+/*
+ * Follows the lowsuper_ring of each output, so that the count survives the death of the tee and a
+ * re-exec of the master. The tee of an earlier release leaves it zero.
+ */
+struct lowsuper_tee_loss {
+	uint64_t lines;			/* dropped and not yet reported */
+	uint64_t err;			/* of the last write, or 0 */
 };
 
 struct lowsuper_tee_msg {

@@ -23,6 +23,8 @@ MODULES = {
         "lowsuper.control.answers",
         "lowsuper.jail.handover",
         "lowsuper.linux.locks",
+        "lowsuper.log.backlog",
+        "lowsuper.log.drain",
         "lowsuper.log.output",
         "lowsuper.log.tail",
         "lowsuper.log.tee",

@@ -12,7 +12,8 @@ import _socket
 import os
 import stat
 import time
-from errno import EAGAIN, EINTR
+from fcntl import fcntl
+from select import PIPE_BUF, POLLOUT, poll
 
 from lowsuper.core.errors import KernelError
 
@@ -22,10 +23,13 @@ if TYPE_CHECKING:
 
     from lowsuper.core.handover import SavedLog
     from lowsuper.linux.loop import Loop
+    from lowsuper.log.drain import Drain
 
 
 MSG_DONTWAIT = _socket.MSG_DONTWAIT
 
+F_SETPIPE_SZ, F_GETPIPE_SZ = 1031, 1032
+LAST_TIMEOUT = 1.0  # seconds to wait for a reader where stop signals are not handled
 LIMIT = 256 * 1024
 MODE = 0o640
 KEPT = 100
@@ -40,15 +44,17 @@ class Sink:
     socket, which cannot be, is written with MSG_DONTWAIT; a file never blocks.
     """
 
-    def __init__(self, fd: int = 2) -> None:
-        """Write to `fd`, which stays the caller's."""
+    def __init__(self, fd: int = 2, format_line: Callable[[str], str] | None = None) -> None:
+        """Write to `fd`, which stays the caller's; `format_line` formats the report of a loss."""
+        self._format_line = format_line or (lambda line: PREFIX + line)
         self._loop: Loop | None = None
         self._waiting = False
+        self._is_blocked = False  # the reader was not ready at the last write
         self._lines: list[bytes] = []  # of this turn
         self.left = b""  # what the reader has not taken yet
         self.is_held = False  # lines are kept, of which the last come when it is not so any more
-        self._dropped = 0
-        self._why = ""  # the last error that lines were lost to
+        self.dropped = 0  # lines that were lost and not yet reported
+        self.error = ""  # the last error that lines were lost to
         self._own_fd = -1
         self._socket: _socket.socket | None = None
         self.redirect(fd)
@@ -57,7 +63,7 @@ class Sink:
         """Write to another descriptor from now on; it stays the caller's."""
         self.close()
         mode = os.fstat(fd).st_mode
-        self._fd, self._socket = fd, None
+        self._fd, self._socket, self._is_file = fd, None, stat.S_ISREG(mode)
         if stat.S_ISSOCK(mode):
             self._socket = _socket.socket(fileno=os.dup(fd))
         elif stat.S_ISFIFO(mode) or stat.S_ISCHR(mode):
@@ -65,7 +71,7 @@ class Sink:
                 flags = os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY
                 self._own_fd = self._fd = os.open(f"/proc/self/fd/{fd}", flags)
             except OSError:
-                # No /proc, or not our terminal any more: a write may wait for its reader then.
+                # No /proc, or not our terminal any more: poll before each write.
                 self._own_fd, self._fd = -1, fd
 
     def attach(self, loop: Loop) -> None:
@@ -83,56 +89,79 @@ class Sink:
         elif self._lines:
             self.left += b"".join(self._lines)
             self._lines = []
-        while self.left:
-            written = self._write(self.left)
-            if written <= 0:
-                if written < 0:
-                    self._keep_within_limit()
-                    self._wait()
-                return
-            self.left = self.left[written:]
-            if not self.left and self._dropped:
-                why = self._why or "nobody read them"
-                self.left = f"lowsuper: {self._dropped} lines were lost: {why}\n".encode()
-                self._dropped, self._why = 0, ""
+        if self.left:
+            self._write_pending()
+
+    def _write_pending(self) -> None:
+        """Write the buffered lines, and then the number of lost lines."""
+        self._is_blocked = False
+        try:
+            while self.left:
+                self.left = self.left[self._write(self.left) :]
+            if self.dropped:
+                why = self.error or "nobody read them"
+                line = self._format_line(f"{self.dropped} lines were lost: {why}")
+                report = f"{line}\n".encode("utf-8", "surrogateescape")
+                self.left = report[self._write(report) :]
+                self.dropped, self.error = 0, ""
+                self._write_pending()
+        except BlockingIOError:
+            self._is_blocked = True
+            self._keep_within_limit()
+            self._wait()
+        except OSError as error:  # the reader is gone, or the disk is full
+            self.dropped += self.left.count(b"\n")
+            self.left, self.error = b"", os.strerror(error.errno or 0)
 
     def _keep_within_limit(self) -> None:
         """Drop the newest of the lines that nobody takes."""
         if len(self.left) > LIMIT:
             end = self.left.rfind(b"\n", 0, LIMIT) + 1
-            self._dropped += self.left.count(b"\n", end)
+            self.dropped += self.left.count(b"\n", end)
             self.left = self.left[:end]
 
-    def drain(self, patience: float) -> None:
-        """Flush, and wait up to `patience` seconds for a slow reader: the program ends."""
-        self.flush()
+    def drain(self, drain: Drain | None = None) -> None:
+        """Write the last lines, and wait for a slow reader: as `drain` allows, or else briefly."""
         self._stop_waiting()
         self._loop = None
-        if not self.left:
-            return
-        import select
-        from time import monotonic
+        self.flush()
+        self._write_pending()
+        if self._is_blocked:
+            self._enlarge_pipe()
+            self._write_pending()
+        while self._is_blocked and (
+            self._poll(LAST_TIMEOUT) if drain is None else drain.wait(len(self.left))
+        ):
+            self._write_pending()
 
-        poll = select.poll()
-        poll.register(self._fd, select.POLLOUT)
-        end = monotonic() + patience
-        while self.left and (rest := end - monotonic()) > 0 and poll.poll(rest * 1000):
-            self.flush()
+    def _enlarge_pipe(self) -> None:
+        """Make room for the last lines, which may report a loss to a reader that resumes later."""
+        try:
+            size = fcntl(self._fd, F_GETPIPE_SZ) + 2 * len(self.left) + PIPE_BUF
+            fcntl(self._fd, F_SETPIPE_SZ, size)
+        except OSError:
+            return  # not a pipe, or the user's quota is exhausted
+
+    def _poll(self, timeout: float) -> bool:
+        poller = poll()
+        poller.register(self._fd, POLLOUT)
+        return bool(poller.poll(timeout * 1000))
 
     def _write(self, text: bytes) -> int:
-        """Return how much was written; -1: the reader is not ready, 0: it is gone for now."""
-        try:
-            if self._socket is not None:
-                return self._socket.send(text, MSG_DONTWAIT)
-            return os.write(self._fd, text)
-        except OSError as error:
-            if error.errno in (EAGAIN, EINTR):
-                return -1
-            # The reader is gone or the disk is full: there is nobody left to tell.
-            self._dropped += text.count(b"\n")
-            self._why = os.strerror(error.errno or 0)
-            self.left = b""
-            return 0
+        """Write the first lines of `text`; return the number of bytes written.
+
+        Raises:
+            OSError: as write(2) does.
+        """
+        if self._is_file:
+            return _write_file(self._fd, text)
+        # Daemons write here too, and only writes of up to PIPE_BUF bytes are atomic.
+        text = text[: text.rfind(b"\n", 0, PIPE_BUF) + 1 or PIPE_BUF]
+        if self._socket is not None:
+            return self._socket.send(text, MSG_DONTWAIT)
+        if self._own_fd < 0 and not self._poll(0):
+            raise BlockingIOError
+        return os.write(self._fd, text)
 
     def _wait(self) -> None:
         if self._loop is not None and not self._waiting:
@@ -141,7 +170,7 @@ class Sink:
 
     def _on_ready(self) -> None:
         self._stop_waiting()
-        self.flush()
+        self._write_pending()
 
     def _stop_waiting(self) -> None:
         if self._waiting and self._loop is not None:
@@ -159,6 +188,26 @@ class Sink:
             self._own_fd = -1
 
 
+def _write_file(fd: int, text: bytes) -> int:
+    """Write whole lines to a regular file; return the number of bytes written.
+
+    Raises:
+        OSError: as write(2) does. A partly written line is removed, so the next does not join it.
+    """
+    written = os.write(fd, text)
+    start = text.rfind(b"\n", 0, written) + 1
+    try:
+        while start < written < len(text) and text[written - 1] != ord("\n"):
+            written += os.write(fd, text[written : text.index(b"\n", written) + 1])
+    except OSError:
+        if os.fstat(fd).st_size == os.lseek(fd, 0, os.SEEK_CUR):
+            os.ftruncate(fd, os.lseek(fd, start - written, os.SEEK_CUR))
+        if not start:
+            raise
+        return start
+    return written
+
+
 def open_log(path: str) -> int:
     """Open a log file for appending, making it if need be; the caller closes it.
 
@@ -170,7 +219,6 @@ def open_log(path: str) -> int:
 
 
 PREFIX = "lowsuper: "
-LAST_PATIENCE = 1.0  # seconds, when everything has ended
 
 
 class Log:
@@ -191,16 +239,18 @@ class Log:
         self.has_new = False  # lines that nobody has asked for yet
         self.ended: list[str] = []  # daemons whose end they tell: their last words come before it
         self.moved: Callable[[], None] | None = None  # called when standard error is another one
-        self._sink = Sink(2)
+        self._sink = Sink(2, self._format)
 
     def hand_over(self) -> SavedLog:
         """Return what `resume` needs in the program that this process becomes."""
         self.flush()
-        return {"path": self.path, "left": self._sink.left.decode("latin-1")}
+        left, lost = self._sink.left.decode("latin-1"), (self._sink.dropped, self._sink.error)
+        return {"path": self.path, "left": left, "lost": lost}
 
     def resume(self, known: SavedLog) -> None:
         """Go on where standard error leads already, with what its reader has not taken yet."""
         self.path, self._sink.left = known["path"], known["left"].encode("latin-1")
+        self._sink.dropped, self._sink.error = known.get("lost", (0, ""))
 
     def attach(self, loop: Loop) -> None:
         """Let the loop wait for slow readers."""
@@ -217,6 +267,10 @@ class Log:
         """Add one line; it is written by `flush`. `more` is for those who read JSON."""
         if self.tap is not None:
             self.tap.append(line)
+        self.has_new = True
+        self._sink.put(self._format(line, **more))
+
+    def _format(self, line: str, **more: str) -> str:
         if self._encode is not None:
             now = time.time_ns()
             when = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(now // 1_000_000_000))
@@ -233,8 +287,7 @@ class Log:
             line = f"{time.strftime(self.date_format)} - {PREFIX}{line}"
         else:
             line = PREFIX + line
-        self.has_new = True
-        self._sink.put(line)
+        return line
 
     def hold(self, *, is_held: bool) -> None:
         """Keep lines back from now on; or no longer, which writes the last that were kept."""
@@ -245,9 +298,9 @@ class Log:
         self.has_new = False
         self._sink.flush()
 
-    def drain(self) -> None:
-        """Write the last lines; a slow reader is waited for, for a moment."""
-        self._sink.drain(LAST_PATIENCE)
+    def drain(self, drain: Drain | None = None) -> None:
+        """Write the last lines: see `Sink.drain`."""
+        self._sink.drain(drain)
 
     def open(self, path: str) -> None:
         """Let `path` take the place of standard output and error.

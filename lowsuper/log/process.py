@@ -19,6 +19,7 @@ import time
 from array import array
 from errno import EACCES, EAGAIN, ECONNREFUSED, ECONNRESET, EINVAL, ENOENT, ETIMEDOUT
 from fcntl import LOCK_EX, LOCK_NB, flock
+from resource import RLIMIT_NOFILE, getrlimit
 from struct import Struct
 
 from lowsuper.core.errors import KernelError
@@ -26,6 +27,7 @@ from lowsuper.linux import safepath, statedir
 from lowsuper.linux.files import unlink_if_there
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import ffi, lib, move_high
+from lowsuper.log.drain import count_unread
 from lowsuper.log.streams import (
     HEAD,
     MASTER,
@@ -56,6 +58,7 @@ if TYPE_CHECKING:
 SOCKET = "socket"
 TIMER = "logger\0"  # no daemon has such a name
 BACKLOG = 8
+FDS_PER_DAEMON = 10  # an upper bound
 TRIES = 100  # of 10 ms: as long as a log process may take to go
 PAUSE = 0.01
 PATIENCE_MS = 2000  # for a new one to say that it is there
@@ -89,6 +92,7 @@ class Logger:
         self._wanted: dict[str, Stream] = {}
         self._added: set[str] = set()
         self._losing: set[str] = set()
+        self._fifos: dict[str, int] = {}  # read ends: see `_hold_fifo`
         self._started = 0.0
         self._news: dict[str, list[Callable[[], None]]] = {}
         self._message = ffi.new("struct lowsuper_log_msg *")
@@ -103,6 +107,8 @@ class Logger:
         """
         self._spec = spec
         before = self._wanted
+        if self._channel is None and self._fifos:
+            self._keep()  # the logger died, and a FIFO that is about to be dropped may hold lines
         me = os.geteuid()
         streams = [
             stream_of(daemon, identities[daemon.name].uid if daemon.name in identities else me)
@@ -122,7 +128,7 @@ class Logger:
         if self._wanted:
             self._keep(tells=smart)
         else:
-            self._disconnect()
+            self._hang_up(SHORT_MS)
 
     def _keep(self, tells: Container[str] = ()) -> bool:
         """See that there is a log process, and that it has every log; return whether it has.
@@ -163,6 +169,8 @@ class Logger:
         if name == MASTER and self._log.path is not None:
             self._log.open(self._log.path)
         self._send(lib.LOWSUPER_LOG_DROP, name)
+        if name in self._fifos:
+            os.close(self._fifos.pop(name))
 
     def fifo_of(self, name: str) -> str:
         """Return the path of a daemon's FIFO, which is there once its log was added."""
@@ -221,11 +229,31 @@ class Logger:
         self._send(lib.LOWSUPER_LOG_FOLLOW, name, value=total)
 
     def close(self) -> None:
-        """Let go of it: it ends by itself when nobody writes any more."""
-        if self._channel is None and self._wanted:
-            self._keep()  # it was killed, and what waits in the FIFOs would be lost with us
+        """Let the logger write pending lines, and disconnect. It exits after its last writer."""
+        has_died = self._channel is None
+        self._hang_up(PATIENCE_MS)
+        if (has_died and self._wanted) or any(map(count_unread, self._fifos.values())):
+            self._keep()  # the logger may have died
+            if self._channel is None:
+                self._report_unread()
+            self._hang_up(SHORT_MS)
         self._loop.cancel_timer(TIMER)
+        while self._fifos:
+            os.close(self._fifos.popitem()[1])
+
+    def _hang_up(self, timeout_ms: int) -> None:
+        """Disconnect after the logger has emptied the FIFOs and reported its losses."""
+        if self._channel is not None:
+            self._channel.shutdown(_socket.SHUT_WR)
+            while wait_readable(self._channel.fileno(), timeout_ms) and self._receive():
+                pass
         self._disconnect()
+        self._added.clear()
+
+    def _report_unread(self) -> None:
+        for name, fd in self._fifos.items():
+            if size := count_unread(fd):
+                self._say(f"{name.lstrip('.')}: {size} bytes were not logged: no logger is running")
 
     # The process.
 
@@ -360,11 +388,23 @@ class Logger:
                 fds.append(directory_fd)
                 message.file, message.shared = file, shared
                 message.backup = find_backup(stream)
+            self._hold_fifo(stream)
             self._post(bytes(ffi.buffer(message)), fds)
         finally:
             for fd in fds:
                 os.close(fd)
         self._added.add(stream.name)
+
+    def _hold_fifo(self, stream: Stream) -> None:
+        """Keep a FIFO open, so that its contents survive when both daemon and logger are gone.
+
+        If descriptors are scarce, they are left for the daemons.
+        """
+        assert self._spec is not None
+        if stream.name in self._fifos:
+            os.close(self._fifos.pop(stream.name))  # the FIFO may have been created again
+        if FDS_PER_DAEMON * len(self._spec.daemons) <= getrlimit(RLIMIT_NOFILE)[0]:
+            self._fifos[stream.name] = move_high(self._open_fifo(stream))
 
     def _open_fifo(self, stream: Stream) -> int:
         name = f"{stream.name}.fifo"
@@ -429,23 +469,30 @@ class Logger:
             raise KernelError("log process", error.errno or 0, "", advice) from error
 
     def _on_message(self) -> None:
+        if not self._receive():
+            self._on_end()
+
+    def _receive(self) -> bool:
+        """Handle the queued messages; return False if the logger has closed the connection."""
         while self._channel is not None:
             message = self._message
             size = lib.lowsuper_receive(self._channel.fileno(), message, _SIZE, _passed_fd)
             if size == -EAGAIN:
-                return
+                break
             if size in (0, -ECONNRESET):
-                self._on_end()
-                return
+                return False
             if size != _SIZE:
                 raise KernelError("recvmsg", -size if size < 0 else EINVAL, "log process")
             self._hear(message.op, ffi.string(message.name).decode(), message.err, message.value)
+        return True
 
     def _hear(self, op: int, name: str, err: int, value: int) -> None:
         what = "the log file" if name == MASTER else f"{name}: log"
         stream = self._wanted.get(name)
         path = stream.path if stream is not None else ""
         match op:
+            case lib.LOWSUPER_LOG_LOST if err and value:
+                self._say(f"{what} {path}: {value} lines were lost: {os.strerror(err)}")
             case lib.LOWSUPER_LOG_LOST if err:
                 if name not in self._losing:  # it may try again and again
                     self._losing.add(name)
@@ -465,6 +512,9 @@ class Logger:
     def _on_end(self) -> None:
         self._disconnect()
         self._added.clear()
+        self._say("up to 64 KiB of daemon output may be lost if the logger died while copying")
+        for name in sorted(self._losing):
+            self._say(f"{name.lstrip('.')}: the logger died before reporting its dropped lines")
         self._losing.clear()
         if time.monotonic() < self._started + 1:
             self._say("the log process has ended; another one is started in 1 s")

@@ -1,4 +1,4 @@
-"""What plain daemons write, on its way to the master's own output: see `csrc/tee.c`.
+"""What plain daemons write, on its way to the master's own output: see `tee.c`.
 
 Each gets a pipe, or where that output is a terminal a terminal of its own, since programs write to
 one in another way. Both ends stay open here, too: when the tee is killed the next one goes on with
@@ -11,15 +11,18 @@ line, and so is the console of a machine.
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]  # `signal` takes long to import
 import _socket
 import os
 import stat
 from errno import EAGAIN
 from fcntl import F_DUPFD_CLOEXEC, fcntl
+from resource import RLIM_INFINITY, RLIMIT_AS, RLIMIT_FSIZE, getrlimit
 from time import monotonic
 
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import ffi, lib, move_high, reap
+from lowsuper.linux.pidfd import send_signal
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan, find_source
 from lowsuper.process.spawn import pack, wait_readable
 
@@ -31,6 +34,7 @@ if TYPE_CHECKING:
     from lowsuper.core.model import MasterSpec
     from lowsuper.core.units import Ns
     from lowsuper.linux.loop import Loop
+    from lowsuper.log.drain import Drain
     from lowsuper.process.spawn import Spawner
 
 DIRECT, TERMINAL, PLAIN = "direct", "terminal", "plain"
@@ -48,6 +52,7 @@ SOON: Ns = 10_000_000
 MOST_WAIT: Ns = 50_000_000
 """Nanoseconds that a line of the master's waits for what was written before it."""
 LAST_WAIT_MS = 1000
+OUTPUT_NAMES = ("standard output", "standard error")
 _SIZE = ffi.sizeof("struct lowsuper_tee_msg")
 _passed_fd = ffi.new("int32_t *")
 
@@ -66,6 +71,17 @@ def find_kept(spec: MasterSpec, files: int) -> list[str]:
         for daemon in spec.daemons
         if (daemon.log, daemon.pidfile, daemon.tty) == (None,) * 3 and not daemon.stdin
     ]
+
+
+def count_places() -> int:
+    """Return how many rings fit the resource limits. Further daemons bypass the tee."""
+    places = lib.LOWSUPER_TEE_RINGS
+    # The memory is a file, and the tee maps it into at most half of its address space.
+    for resource, cost in ((RLIMIT_FSIZE, PLACE_BYTES), (RLIMIT_AS, 2 * PLACE_BYTES)):
+        limit = getrlimit(resource)[0]
+        if limit != RLIM_INFINITY:
+            places = min(places, limit // cost)
+    return places
 
 
 Word = tuple[int, int, int, int, bytes, int]
@@ -152,7 +168,8 @@ class Tee:
         self._ends: dict[str, Ends] = {}
         self._queue: list[Word] = []  # for the process
         self._leaving: set[int] = set()  # places that are free when the process says so
-        self._free = list(range(lib.LOWSUPER_TEE_RINGS - 1, FIRST_PLACE - 1, -1))
+        places = count_places()
+        self._free = list(range(places - 1, FIRST_PLACE - 1, -1))
         self._news: dict[int, list[Callable[[], None]]] = {}
         self._channel: _socket.socket | None = None
         self._pidfd = -1
@@ -166,7 +183,7 @@ class Tee:
         self._low = [fcntl(null_fd, F_DUPFD_CLOEXEC, 3) for _ in range(2)]
         if known is None:
             self._memory = move_high(os.memfd_create("lowsuper-output", os.MFD_CLOEXEC))
-            os.ftruncate(self._memory, PLACE_BYTES * lib.LOWSUPER_TEE_RINGS)
+            os.ftruncate(self._memory, PLACE_BYTES * places)
         else:
             self._resume(known)
 
@@ -447,21 +464,47 @@ class Tee:
             if size != _SIZE:
                 self._on_end()
                 return
-            match message.op:
-                case lib.LOWSUPER_TEE_NEWS:
-                    for callback in tuple(self._news.get(message.place, ())):
-                        callback()
-                case lib.LOWSUPER_TEE_FREE:
-                    self._leaving.discard(message.place)
-                    self._free.append(message.place)
-                case lib.LOWSUPER_TEE_OPEN:
-                    self._is_open = True
-                case lib.LOWSUPER_TEE_ANSWER if message.value == self._question:
-                    self._stop_waiting()
+            self._handle(message.op, message.place, message.value)
+
+    def _handle(self, op: int, place: int, value: int) -> None:
+        match op:
+            case lib.LOWSUPER_TEE_NEWS:
+                for callback in tuple(self._news.get(place, ())):
+                    callback()
+            case lib.LOWSUPER_TEE_FREE:
+                self._leaving.discard(place)
+                self._free.append(place)
+            case lib.LOWSUPER_TEE_OPEN:
+                self._is_open = True
+            case lib.LOWSUPER_TEE_ANSWER if value == self._question:
+                self._stop_waiting()
+            case lib.LOWSUPER_TEE_FAILING:
+                name, reason = OUTPUT_NAMES[place], os.strerror(value)
+                self._say(f"cannot write to {name}: {reason}; dropping daemon output")
+            case lib.LOWSUPER_TEE_RECOVERED:
+                name = OUTPUT_NAMES[place]
+                self._report_loss(value, f"{name} was not writable")
+
+    def _report_loss(self, lines: int, reason: str) -> None:
+        if lines:
+            self._say(f"{lines} lines of daemon output were lost: {reason}")
+
+    def _list_pipes(self) -> dict[int, Sequence[int]]:
+        """Return the read ends of the pipes for each ring that is in use."""
+        pipes: dict[int, Sequence[int]] = dict.fromkeys(self._leaving, ())
+        return pipes | {each.place: [*each.fds[0].values()] for each in self._ends.values()}
 
     def _on_end(self) -> None:
         """Give the next one all that the process had, which was killed."""
+        from lowsuper.log.backlog import Backlog
+
         os.close(self._disconnect())  # the master reaps all its children
+        if Backlog(self._memory, self._list_pipes()).cancel_reads():
+            self._say("up to 64 KiB of daemon output may be lost: the tee died while reading")
+        if Backlog(self._memory, {}).find_pending():  # staged lines
+            self._say("up to 64 KiB of daemon output may be repeated: the tee died while writing")
+        removed = Backlog(self._memory, dict.fromkeys(self._leaving, ()))
+        self._report_loss(removed.discard(), "the tee died")
         self._free += self._leaving
         self._leaving.clear()
         self._queue.clear()
@@ -491,9 +534,43 @@ class Tee:
         self._channel = None
         return self._pidfd
 
-    def close(self) -> None:
-        """Close all; wait for a moment until the last that daemons wrote has gone on."""
+    def _flush(self, drain: Drain) -> None:
+        """Wait until the daemons' output is written, or `drain` gives up; report what is lost.
+
+        The channel stays open meanwhile: without it, the tee of an earlier release exits after 1s.
+        """
+        from lowsuper.log.backlog import OUTPUTS, Backlog, take_loss
+
+        backlog = Backlog(self._memory, self._list_pipes())
+        while (pending := backlog.find_pending()) and drain.wait(pending):
+            self._on_message()
+            self.end_turn()
+            if self._channel is None or self._queue:
+                continue
+            if drain.is_stalled:
+                send_signal(self._pidfd, _signal.SIGCONT)  # in case it was stopped
+            if pending.keys().isdisjoint(OUTPUTS):  # release last lines that have no newline
+                self._question += 1
+                for place in pending:
+                    self._tell(lib.LOWSUPER_TEE_ENDED, place, value=self._question)
+                self._tell(lib.LOWSUPER_TEE_ASK, value=self._question)
+        self._on_message()
+        if pending:
+            if self._channel is not None:
+                send_signal(self._pidfd, _signal.SIGKILL)
+                wait_readable(self._pidfd, LAST_WAIT_MS)
+            unwritten = Backlog(self._memory, self._list_pipes() | dict.fromkeys(OUTPUTS, ()))
+            self._report_loss(unwritten.discard(), drain.reason)
+        for output in OUTPUTS:
+            lines, err = take_loss(self._memory, output)
+            self._report_loss(lines, os.strerror(err))
+
+    def close(self, drain: Drain) -> None:
+        """Write the daemons' remaining output, and let the tee exit."""
+        self._rests_until = 0
         self.end_turn()
+        if self._channel is not None or self._ends:
+            self._flush(drain)
         for ends in self._ends.values():
             ends.close()
         self._ends.clear()

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from lowsuper.core.handover import SavedTee
     from lowsuper.core.model import DaemonSpec, MasterSpec
     from lowsuper.linux.loop import Loop
+    from lowsuper.log.drain import Drain
     from lowsuper.log.master import Log
     from lowsuper.log.process import Logger
     from lowsuper.log.tail import Follower, Rings
@@ -39,6 +40,7 @@ class Logs:
             is_jailed: nothing but daemons is to run beside the master.
         """
         self._is_jailed = is_jailed
+        self._drain: Drain | None = None
         self._runtime, self._log, self._uid_of = runtime, log, uid_of
         self.logger: Logger | None = None  # what writes the logs that somebody has to
         self.tee: Tee | None = None  # what passes on and keeps the output of daemons without a log
@@ -136,15 +138,23 @@ class Logs:
         uid, rings = self._uid_of(spec), self.find_rings(spec)
         return Follower(spec, wake, loop=loop, watcher=watcher, rings=rings, uid=uid)
 
-    def end_tee(self) -> None:
-        """Let what daemons wrote go on; they have ended, and so does what passes it on."""
+    def end_tee(self, stop_requests: int) -> None:
+        """Write the remaining output of the daemons, which have exited, and stop the tee.
+
+        Args:
+            stop_requests: how many the master has received; the second ends the wait for a reader.
+        """
+        from lowsuper.log.drain import Drain
+
+        self._drain = Drain(stop_requests)
         if self.tee is not None:
             self._log.moved = None
-            self.tee.close()
+            self.tee.close(self._drain)
             self.tee = None
 
     def close(self) -> None:
-        """Write the last lines, and let go of the log process."""
-        self._log.drain()
+        """Write the last lines, and disconnect from the logger."""
         if self.logger is not None:
+            self._log.flush()
             self.logger.close()
+        self._log.drain(self._drain)

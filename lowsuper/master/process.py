@@ -312,7 +312,10 @@ class MasterProcess:
         attempt(self.runs.close)
         self.access.withdraw()
         self.subsystems.close_stats()
-        attempt(self.logs.end_tee)  # it is in our cgroup, too
+        state = self._supervisor.master
+        attempt(
+            lambda: self.logs.end_tee(state.asked + state.impatient)
+        )  # it is in our cgroup, too
         attempt(self.domains.close)
         if self._gate is not None:
             self._gate.server = None

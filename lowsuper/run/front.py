@@ -307,6 +307,9 @@ class Stage:
         else:
             try:
                 self._channel.send(b"kill" if now else b"stop")
+                if now and self._was_stopped:
+                    # A master that is only draining its output no longer reads the channel.
+                    os.kill(self._master, _signal.SIGQUIT)
             except OSError:
                 return  # Race: it is dead, which is told next.
         self._was_stopped = True

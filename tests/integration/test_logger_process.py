@@ -23,6 +23,7 @@ from lowsuper.core.values import Origin, Output
 from lowsuper.linux import native
 from lowsuper.linux.inotify import Watcher
 from lowsuper.linux.loop import Loop
+from lowsuper.log.drain import count_unread
 from lowsuper.log.master import Log
 from lowsuper.log.process import Logger
 from lowsuper.log.tail import Follower, NoOutputError, tail
@@ -308,8 +309,9 @@ def test_link_in_the_place_of_the_next_file_is_not_followed(bench, place):
     path.rename(home / "gone")
     path.symlink_to(secret)
     bench.logger.act(rotate=False)
-    bench.write("web", b"two\n")
     bench.wait(lambda: any("lines are dropped" in line for line in bench.lines))
+    bench.write("web", b"two\n")
+    bench.wait(lambda: not count_unread(bench.writers["web"]))
     path.unlink()
     bench.write("web", b"three\n")
     dropped = b"lowsuper: lines dropped: it could not be written: 2\n"

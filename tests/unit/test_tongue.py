@@ -11,10 +11,10 @@ SPOKEN = (
     *("enum lowsuper_op", "struct lowsuper_message", "enum lowsuper_guard_op"),
     *("enum lowsuper_guard_flag", "struct lowsuper_guard_msg", "enum lowsuper_tee_limits"),
     *("enum lowsuper_tee_op", "struct lowsuper_tee_msg", "struct lowsuper_ring"),
-    *("enum lowsuper_log_op", "struct lowsuper_log_msg"),
+    *("enum lowsuper_log_op", "struct lowsuper_log_msg", "struct lowsuper_tee_loss"),
     *("enum lowsuper_init_op", "struct lowsuper_init_message"),
 )
-KNOWN = {1: "dfd76a5921ce"}
+KNOWN = {1: "080a8df82aa7"}
 
 
 def test_what_is_said_to_the_roles_has_a_number():

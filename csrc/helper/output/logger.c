@@ -104,12 +104,21 @@ static void close_all(struct stream *stream)
 	*stream = (struct stream){ .fifo_fd = -1, .dir_fd = -1, .file_fd = -1 };
 }
 
+/* Record dropped lines in the file or, if it still cannot be written, report them to the master. */
+static void report_loss(const struct logger *logger, struct stream *stream)
+{
+	if (stream->err && (stream->torn || !stream_resume(logger, stream)))
+		stream_tell(logger, LOWSUPER_LOG_LOST, stream, stream->err,
+			    stream->lost + (uint64_t)stream->torn);
+}
+
 static void forget_if_done(const struct logger *logger, struct stream *stream)
 {
 	if (!stream->is.op || stream->wanted || !stream->gone)
 		return;
-	if (stream->err && !stream->torn)
-		stream_resume(logger, stream);
+	stream->lost += (uint64_t)stream->torn; /* the rest of that line will not come */
+	stream->torn = 0;
+	report_loss(logger, stream);
 	clear(logger, stream);
 	close_all(stream);
 }
@@ -274,8 +283,14 @@ static void obey(struct logger *logger, const struct lowsuper_log_msg *message, 
 
 /* The master. */
 
+/* An exiting master shuts down its side of the socket, and reads until this side is closed. */
 static void master_is_gone(struct logger *logger)
 {
+	for (int i = 0; i < logger->count; i++)
+		if (streams[i].is.op) {
+			stream_drain(logger, &streams[i]);
+			report_loss(logger, &streams[i]);
+		}
 	close(logger->control_fd);
 	logger->control_fd = -1;
 	logger->rests = 0;
@@ -301,8 +316,9 @@ static ssize_t receive(const struct logger *logger, struct lowsuper_log_msg *mes
 	struct cmsghdr *item;
 
 	fds[0] = fds[1] = -1;
+	/* ECONNRESET: the master closed with messages unread. Its own may still be queued. */
 	if (size < 0)
-		return errno == EAGAIN ? -EAGAIN : 0;
+		return errno == EAGAIN || errno == ECONNRESET ? -EAGAIN : 0;
 	item = CMSG_FIRSTHDR(&header);
 	if (item && item->cmsg_level == SOL_SOCKET && item->cmsg_type == SCM_RIGHTS)
 		memcpy(fds, CMSG_DATA(item), item->cmsg_len - CMSG_LEN(0));

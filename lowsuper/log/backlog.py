@@ -1,0 +1,102 @@
+"""Measure the output that the tee has not yet written.
+
+The master reads this from the pipes and the shared memory instead of asking the tee, which may be
+blocked, dead, or from an earlier release.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from struct import Struct
+
+from lowsuper.linux.native import lib
+from lowsuper.log.drain import count_unread
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+OUTPUTS = (0, 1)  # their rings hold the lines that are staged for writing
+RING_BYTES = lib.LOWSUPER_TEE_BYTES
+PLACE_BYTES = lib.LOWSUPER_RING_HEAD + RING_BYTES
+_RING = Struct("4Q")  # struct lowsuper_ring: size, reserved, total, sent
+_LOSS = Struct("2Q")  # struct lowsuper_tee_loss: lines, err
+
+
+class Backlog:
+    """The output that is in transit at the time when this object is created."""
+
+    def __init__(self, memory_fd: int, pipes: Mapping[int, Sequence[int]]) -> None:
+        """Take the tee's memory, and the read ends of the pipes that fill each ring."""
+        self._memory_fd, self._pipes = memory_fd, pipes
+        # A process that escaped its daemon may write forever. Beyond this offset, a ring carries
+        # only later output. The margin covers staged lines and the hidden buffer of a terminal.
+        self._limits = {
+            place: sum(map(count_unread, fds)) + self._read_offsets(place)[1] + 3 * RING_BYTES
+            for place, fds in pipes.items()
+        }
+        self._has_late_writer = False
+
+    def _read_offsets(self, place: int) -> tuple[int, ...]:
+        """Return `reserved`, `total` and `sent` of a ring."""
+        return _RING.unpack(os.pread(self._memory_fd, _RING.size, place * PLACE_BYTES))[1:]
+
+    def find_pending(self) -> dict[int, object]:
+        """Return the rings that still have output, each with a value that changes on progress."""
+        pending: dict[int, object] = {}
+        # Check in the direction of the flow, so that moving bytes are not missed.
+        for place, limit in self._limits.items():
+            has_unread = any(map(count_unread, self._pipes[place]))
+            reserved, _, sent = self._read_offsets(place)
+            if sent >= limit:
+                self._has_late_writer = True
+            elif has_unread or sent < reserved:
+                pending[place] = sent
+        self._limits = {place: self._limits[place] for place in pending}
+        for output in OUTPUTS if pending or not self._has_late_writer else ():
+            _, total, sent = self._read_offsets(output)
+            if sent < total:
+                # A very slow reader makes progress long before another write fits.
+                is_pipe = stat.S_ISFIFO(os.fstat(output + 1).st_mode)
+                pending[output] = sent, is_pipe and count_unread(output + 1)
+        return pending
+
+    def discard(self) -> int:
+        """Empty the pipes and rings; return the number of lines. The tee must not be running."""
+        lines = 0
+        for place, fds in self._pipes.items():
+            _, total, sent = self._read_offsets(place)
+            offset, start = place * PLACE_BYTES, sent % RING_BYTES
+            ring = os.pread(self._memory_fd, RING_BYTES, offset + lib.LOWSUPER_RING_HEAD)
+            os.pwrite(self._memory_fd, bytes(_RING.size), offset)
+            data = (ring[start:] + ring[:start])[: max(total - sent, 0)]
+            data += b"".join(map(_read_available, fds))
+            lines += data.count(b"\n") + (data[-1:] not in b"\n")
+        return lines
+
+    def cancel_reads(self) -> list[int]:
+        """Reset and return the rings into which a dead tee was reading."""
+        places = []
+        for place in self._pipes:
+            reserved, total, sent = self._read_offsets(place)
+            if reserved > total:
+                header = _RING.pack(RING_BYTES, total, total, sent)
+                os.pwrite(self._memory_fd, header, place * PLACE_BYTES)
+                places.append(place)
+        return places
+
+
+def take_loss(memory_fd: int, output: int) -> tuple[int, int]:
+    """Return and reset the number of lines that the tee failed to write, and the errno or 0."""
+    offset = output * PLACE_BYTES + _RING.size
+    lines, err = _LOSS.unpack(os.pread(memory_fd, _LOSS.size, offset))
+    os.pwrite(memory_fd, bytes(_LOSS.size), offset)
+    return max(lines, 1) if err else 0, err  # part of a line counts as one
+
+
+def _read_available(fd: int) -> bytes:
+    data = b""
+    while len(data) < 2 * RING_BYTES and (size := count_unread(fd)):
+        data += os.read(fd, size)
+    return data

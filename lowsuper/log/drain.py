@@ -1,0 +1,72 @@
+"""Wait for a slow reader of the master's output while the master exits."""
+
+from __future__ import annotations
+
+import _signal  # type: ignore[import-not-found]  # `signal` takes long to import
+import sys
+from fcntl import ioctl
+from termios import FIONREAD
+from time import monotonic
+
+TIMEOUT = 30.0
+"""Seconds without progress after which the remaining output is dropped."""
+GRACE = 1.0
+"""Seconds that remain after the second stop request."""
+SHORTEST_SLEEP, LONGEST_SLEEP = 0.001, 0.05
+STOP_SIGNALS = (_signal.SIGINT, _signal.SIGQUIT, _signal.SIGTERM)
+
+
+def count_unread(fd: int) -> int:
+    """Return the number of bytes in a pipe, or 0 if `fd` does not support FIONREAD."""
+    try:
+        return int.from_bytes(ioctl(fd, FIONREAD, bytes(4)), sys.byteorder)
+    except OSError:
+        return 0
+
+
+class Drain:
+    """The time limit shared by all waits for output. The stop signals must be blocked."""
+
+    def __init__(self, stop_requests: int, timeout: float = TIMEOUT) -> None:
+        """Start the timeout; `stop_requests` is how many the master has received so far."""
+        self._stop_requests, self._timeout = stop_requests, timeout
+        self._deadline = monotonic() + (GRACE if self._is_forced else timeout)
+        self._sleep = SHORTEST_SLEEP
+        self._position: object = None
+        self._has_expired = False
+
+    @property
+    def _is_forced(self) -> bool:
+        return self._stop_requests > 1
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the last several waits saw no progress."""
+        return self._sleep == LONGEST_SLEEP
+
+    @property
+    def reason(self) -> str:
+        """Why `wait` returned False."""
+        if self._is_forced:
+            return "stop requested a second time"
+        return f"the reader made no progress for {self._timeout:g}s"
+
+    def wait(self, position: object) -> bool:
+        """Sleep briefly, or return False if it is time to give up.
+
+        Args:
+            position: any value that changes when the reader makes progress.
+        """
+        if position != self._position:
+            self._position, self._sleep = position, SHORTEST_SLEEP
+            if not self._is_forced and not self._has_expired:
+                self._deadline = monotonic() + self._timeout
+        self._has_expired = monotonic() >= self._deadline
+        if self._has_expired:
+            return False
+        if _signal.sigtimedwait(STOP_SIGNALS, self._sleep) is not None:
+            self._stop_requests += 1
+            if self._is_forced:
+                self._deadline = min(self._deadline, monotonic() + GRACE)
+        self._sleep = min(2 * self._sleep, LONGEST_SLEEP)
+        return True
