@@ -31,6 +31,7 @@ MODULES = {
         "lowsuper.log.terminal",
         "lowsuper.master.process",
         "lowsuper.master.release",
+        "lowsuper.process.auxiliary",
         "lowsuper.process.filter",
         "lowsuper.process.rlimits",
         "lowsuper.process.signals",

@@ -56,6 +56,16 @@ def die_with(parent: int) -> None:
         os._exit(1)
 
 
+def set_name(name: str) -> None:
+    """Set the process name, by which `process.auxiliary` recognises a worker."""
+    try:
+        # Unlike /proc/self/comm, this file stays writable after a change of user.
+        with open("/proc/thread-self/comm", "wb") as file:
+            file.write(name.encode())
+    except OSError:
+        pass  # a chroot without /proc
+
+
 def _run(work: Callable[[], int], channel_fd: int, parent: int) -> NoReturn:
     """Run the worker. No exception may unwind into the master's stack frames."""
     status = 1
@@ -67,6 +77,7 @@ def _run(work: Callable[[], int], channel_fd: int, parent: int) -> NoReturn:
             os.dup2(channel_fd, CHANNEL_FD, inheritable=False)
         native.close_range(CHANNEL_FD + 1)
         os.setsid()
+        set_name("lowsuper-worker")
         status = work()
     except ConnectionError:
         pass  # the master closed the channel and no longer wants the result

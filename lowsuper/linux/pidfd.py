@@ -26,6 +26,7 @@ __all__ = [
     "reap",
     "send_signal",
     "signal_stranger",
+    "stopped_child",
     "tells_status",
 ]
 
@@ -189,3 +190,13 @@ def exit_info(pidfd: int) -> ExitInfo | None:
         if error.errno != ESRCH:
             raise
         return None
+
+
+def stopped_child(pid: int = 0, *, consume: bool = False) -> int:
+    """Return a child whose stop has not been reported yet, or 0. `pid` 0 means any child."""
+    flags = os.WSTOPPED | os.WNOHANG | (0 if consume else os.WNOWAIT)
+    try:
+        report = os.waitid(os.P_PID if pid else os.P_ALL, pid, flags)
+    except ChildProcessError:
+        return 0
+    return 0 if report is None else report.si_pid

@@ -127,6 +127,7 @@ class MasterProcess:
         self.report = Report(log)
         self.say, self.say_stats = self.report.say, self.report.say_states
         self.domains = Domains(runtime.loop, runtime.spawner, runtime.children, log.put)
+        runtime.wake_guard = self.domains.wake_guard
         self.access = Access(runtime, log, self, claim, spec)
         self.runs = Runs(
             self,
@@ -509,6 +510,7 @@ class MasterProcess:
         import traceback  # noqa: F401  # the user may not be allowed to read the library
 
         import lowsuper.core.messages
+        import lowsuper.process.auxiliary
         import lowsuper.process.spare
 
         if self._gate is None:  # files are read again, and perhaps wrong then

@@ -35,6 +35,8 @@ SIGNALS = (1, 2, 3, 10, 12, 15, SIGCHLD)  # HUP INT QUIT USR1 USR2 TERM
 MOST_FAILURES = 100  # of the event loop, before it is given up
 REAPING: Ns = 5_000_000  # so long in one turn
 REAP_KEY = "reap\0"  # of a timer; no daemon has a name with such a character
+CONTINUE_KEY = "continue\0"
+CONTINUE_INTERVAL: Ns = 100_000_000  # rate limit for a process that is stopped again and again
 COLLECT_ALL = 100_000  # turns
 """Python's own collector would look at thousands of daemons at any moment, which takes a while, and
 finds nothing, as what is given up refers to itself no more. So each turn ends with a look at what
@@ -47,6 +49,7 @@ class Runtime:
     _runner: Hooks | None = None  # until there is a hook
     failures = 0  # of the event loop itself
     survive: Callable[[], None] | None = None  # goes on in another way after one, or returns
+    wake_guard: Callable[[], None] | None = None  # see `continue_stopped`
     _turns = 0
 
     def __init__(
@@ -96,10 +99,20 @@ class Runtime:
         if not self.reap(monotonic_ns() + REAPING):
             self.loop.set_timer(REAP_KEY, self.loop.now(), self._reap_some)
 
+    def _continue_stopped(self) -> None:
+        if not pidfd.stopped_child():
+            return
+        from lowsuper.process.auxiliary import continue_stopped
+
+        if continue_stopped(self._log.put, self.wake_guard):
+            at = self.loop.now() + CONTINUE_INTERVAL
+            self.loop.set_timer(CONTINUE_KEY, at, self._continue_stopped)
+
     def reap(self, until: Ns | None = None) -> bool:
         """Reap every child that has ended; among them orphans that were handed to us.
 
         A child's own callback has seen its end before, if its pidfd came first in this turn.
+        Auxiliary processes that were stopped by a signal are continued.
 
         Args:
             until: when to leave the rest; None: never.
@@ -117,6 +130,8 @@ class Runtime:
                 os.waitpid(pid, os.WNOHANG)
             except ChildProcessError:
                 continue  # the callback has reaped it
+        if not self.loop.time_of(CONTINUE_KEY):
+            self.loop.attempt(self._continue_stopped)
         return True
 
     @property

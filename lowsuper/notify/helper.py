@@ -12,7 +12,7 @@ import sys
 
 from lowsuper.core.errors import KernelError
 from lowsuper.linux import native, pidfd
-from lowsuper.linux.fork import CHANNEL_FD, die_with, fork_worker
+from lowsuper.linux.fork import CHANNEL_FD, die_with, fork_worker, set_name
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import move_high
 from lowsuper.process.spawn import wait_readable
@@ -101,11 +101,7 @@ class Helper:
 
 def _work_alone(name: str, work: Callable[[_socket.socket], None]) -> int:
     """Name the new process and run `work` in it."""
-    try:
-        with open("/proc/self/comm", "wb") as file:
-            file.write(name.encode())
-    except OSError:
-        pass  # it is for people who look
+    set_name(name)
     work(_socket.socket(fileno=CHANNEL_FD))
     return 0
 

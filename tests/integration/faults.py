@@ -455,7 +455,7 @@ def stand_still(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str,
             begun = sum(words[1] in ("up", "clash") for words in legion.journal.lines)
             node, at = legion.nodes[1], time.monotonic()
             if fault == "SIGSTOP":
-                stopped = [node.pid] if uwsgi else [legion.agent_of(1), node.pid]
+                stopped = [node.pid] if uwsgi else [node.pid, legion.agent_of(1)]
                 for pid in stopped:
                     send(pid, signal.SIGSTOP)
             else:

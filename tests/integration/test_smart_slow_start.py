@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 
 import pytest
@@ -101,3 +102,18 @@ def test_dependent_starts_when_the_overdue_pidfile_appears(masters):
     assert not app.request("status", "web")["daemons"][0]["pid"]
     assert app.finish_start() == 1
     app.master.wait_started("web")
+
+
+@each_domain
+@pytest.mark.parametrize("freq", ["100ms", "1h"])
+def test_wait_continues_across_a_reexec(masters, domain, freq):
+    app = SlowDaemon(masters, domain, f"freq = {freq}")
+    wait_until(lambda: os.path.exists(socket_of(masters)), "no control socket")
+    app.request("reexec")
+    put_file(masters.directory / "fail", "")
+    app.wait_starts(2)
+    app.request("reexec")
+    app.request("restart", "app")
+    app.wait_starts(3)
+    app.request("reexec")
+    assert app.finish_start() == 3

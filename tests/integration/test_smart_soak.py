@@ -35,7 +35,7 @@ SEED = os.environ.get("LOWSUPER_SOAK_SEED", "3")
 OPERATIONS = int(os.environ.get("LOWSUPER_SOAK_OPERATIONS", "0")) or times(120)
 SOAKS = {"cgroup": OPERATIONS, "shim": OPERATIONS // 3, "pidns": OPERATIONS // 3}
 BURSTS = (1, 1, 1, 2, 2, 3)
-KEYS = "freq=5,max_throttle=20ms,stop_timeout=5"
+KEYS = "start_timeout=5,freq=5,max_throttle=20ms,stop_timeout=5"
 CLASH = r"clash|Address already in use|failed to listen"
 
 
