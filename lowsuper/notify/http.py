@@ -170,4 +170,7 @@ class Client:
 
     def _tell(self, number: int, finding: str) -> None:
         """Tell the master, for whom only the first news of a request counts."""
-        self._channel.sendmsg([f"{number} {finding}".encode("utf-8", "replace")])
+        try:
+            self._channel.sendmsg([f"{number} {finding}".encode("utf-8", "replace")])
+        except ConnectionError:
+            return  # the master is exiting or re-executing

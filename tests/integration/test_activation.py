@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import socket
 
 import pytest
-from masters import free_port
+from masters import free_port, wait_gone
 from steering import Client, socket_of
+
+from lowsuper.linux.latch import Latches
 
 SERVER = """
 import os, socket, sys
@@ -150,3 +153,64 @@ def test_daemon_is_started_by_hand_only_and_survives_a_reload(masters):
         client.done("reload")
         assert master.wait_started("chore") != pid
     assert master.stop() == 0
+
+
+def test_latch_records_an_accepted_connection_and_releases_the_socket():
+    latches = Latches()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = listener.getsockname()
+        latches.arm("web", [listener.fileno()])
+        assert not latches.take("web")
+        socket.create_connection(address).close()
+        listener.accept()[0].close()
+        assert latches.take("web")
+        latches.arm("web", [listener.fileno()])
+        assert not latches.cancel("web")
+    socket.create_server(address).close()
+
+
+def test_health_checks_are_not_use(masters, server):
+    path = f"{masters.directory}/socket"
+    text = server(path, "idle_stop = 2s", f"health = unix:{path}", "health_every = 500ms")
+    tolerant = SERVER.replace(
+        "    connection.sendall", "    if connection.recv(1): connection.sendall"
+    )
+    (masters.directory / "server.py").write_text(tolerant)
+    master = masters.start(text)
+    with socket.socket(socket.AF_UNIX) as client:
+        client.connect(path)
+    wait_gone(master.wait_started("tool"))
+    with Client(socket_of(masters)) as client:
+        (daemon,) = client.wait("stopped", "tool")
+        assert daemon["run"] == 1
+
+
+@pytest.mark.parametrize("damage", ["unlink", "rmtree", "rename", "unix", "abstract", "tcp"])
+def test_restart_repairs_the_socket(masters, server, damage):
+    directory, port = masters.directory / "sockets", free_port()
+    directory.mkdir()
+    path = f"{directory}/socket"
+    written, address = {
+        "tcp": (f"127.0.0.1:{port}", ("127.0.0.1", port)),
+        "abstract": (f"@{path}", f"\0{path}"),
+    }.get(damage, (path, path))
+    removals = {
+        "unlink": lambda: os.unlink(path),
+        "rmtree": lambda: shutil.rmtree(directory),
+        "rename": lambda: directory.rename(masters.directory / "moved"),
+    }
+    if damage not in removals:
+        handler = "import signal\nsignal.signal(15, lambda *_: sys.exit(listener.shutdown(2)))"
+        (masters.directory / "server.py").write_text(handler + SERVER)
+    master = masters.start(server(written, "idle_stop = 1h"))
+    connection, old = ask(address)
+    connection.close()
+    assert master.wait_started("tool") == old
+    if damage in removals:
+        removals[damage]()
+    with Client(socket_of(masters)) as client:
+        client.done("restart", "tool")
+    new = master.wait_started("tool")
+    connection, pid = ask(address)
+    connection.close()
+    assert pid == new

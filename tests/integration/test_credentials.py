@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -88,3 +89,17 @@ def test_file_that_is_not_to_be_given_is_refused(open_masters, way):
     words = {"link": "a link", "size": "larger than 262144 bytes", "missing": "No such file"}
     master.wait_line(f"web: credential {place}/key.*{words[way]}")
     assert master.stop() == 0
+
+
+@pytest.mark.parametrize("isolation", ["", "namespaces = mount"])
+def test_later_mount_is_visible_unless_the_daemon_is_isolated(open_masters, key, isolation):
+    disk = open_masters.directory / "disk"
+    disk.mkdir()
+    prefix = ("unshare", "-m", "sh", "-c", 'mount --make-rshared / && exec "$@"', "sh")
+    text = f"[daemon:web]\ncommand = sleep 1000\ncredential = key:{key}\n{isolation}\n"
+    master = open_masters.start(text, prefix=prefix)
+    mount = ["nsenter", "-m", "-t", str(master.pid), "mount", "-t", "tmpfs", "none", disk]
+    subprocess.run(mount, check=True)
+    mounts = Path(f"/proc/{master.pid_of('web')}/mountinfo").read_text()
+    assert (str(disk) in mounts) == (not isolation)
+    assert "/.run/credentials" not in Path(f"/proc/{master.pid}/mountinfo").read_text()
