@@ -53,6 +53,8 @@ QUIET: Ns = 60 * SECOND  # between two lines about strangers
 LONGEST_EXTENSION: Ns = 86_400 * SECOND  # from each time that it is asked for
 LONGEST_WATCHDOG = 100 * 365 * 86_400 * SECOND
 KEY = "notify\0"  # of timers; no daemon has a name with such a character
+RETRY_KEY = "notify retry\0"
+MAX_UNIDENTIFIED = 256
 
 _CREDENTIALS = Struct("iII")  # struct ucred: pid, uid, gid
 _INT = Struct("i")
@@ -106,6 +108,8 @@ class Notifications:
         self._spent: Ns = 0  # ...so much was done
         self._is_paused = False
         self._quiet_until: Ns = 0
+        self._unidentified: set[tuple[int, int]] = set()  # pid and uid of senders of READY=1
+        self._unidentified_at: Ns = 0  # when a sender last could not be identified
         self._deadlines: dict[str, tuple[Ns, Ns]] = {}  # saved by the previous program
         self._known: dict[str, SavedPeer] = {}  # what daemons told the program before this one
 
@@ -328,6 +332,8 @@ class Notifications:
         if not peer.is_fed or self._peers.get(peer.name) is not peer:
             return
         now, due = self._loop.now(), peer.fed + peer.interval
+        if peer.access_all:  # the unidentified sender may have been one of its processes
+            due = max(due, self._unidentified_at + peer.interval)
         if self._is_paused and due <= now < due + FLOOD_PATIENCE:
             due = now + WINDOW  # it may be among those who wait to be heard
         if now < due:
@@ -389,10 +395,7 @@ class Notifications:
                 whole = len(value) // _INT.size * _INT.size
                 fds += [number for (number,) in _INT.iter_unpack(value[:whole])]
         try:
-            peer = self._judge(pid, uid, pidfd)
-            if peer is not None:
-                is_cut = bool(flags & _socket.MSG_TRUNC)
-                self._take(peer, data, is_cut=is_cut)
+            self._dispatch(pid, uid, pidfd, data, is_cut=bool(flags & _socket.MSG_TRUNC))
         finally:
             if pidfd >= 0:
                 os.close(pidfd)
@@ -400,6 +403,27 @@ class Notifications:
             for fd in fds:
                 os.close(fd)
         return True
+
+    def _dispatch(self, pid: int, uid: int, pidfd: int, data: bytes, *, is_cut: bool) -> None:
+        """Apply a datagram. Failure to identify its sender must not count against a daemon."""
+        try:
+            peer = self._judge(pid, uid, pidfd)
+        except OSError as error:
+            now = self._unidentified_at = self._loop.now()
+            if now >= self._quiet_until:
+                self._quiet_until = now + QUIET
+                self._say(f"cannot identify the sender of a notification: {error}")
+            if b"READY=1" in data.split(b"\n") and len(self._unidentified) < MAX_UNIDENTIFIED:
+                self._unidentified.add((pid, uid))
+                self._loop.set_timer(RETRY_KEY, now + SECOND // 4, self._retry_ready)
+            return
+        if peer is not None:
+            self._take(peer, data, is_cut=is_cut)
+
+    def _retry_ready(self) -> None:
+        senders, self._unidentified = self._unidentified, set()
+        for pid, uid in senders:
+            self._dispatch(pid, uid, -1, b"READY=1", is_cut=False)
 
     # Who it is.
 

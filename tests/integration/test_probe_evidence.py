@@ -191,3 +191,32 @@ def test_relayed_daemon_still_writes_to_a_terminal(masters):
     reader, writer = os.openpty()
     with open(reader, "rb", 0), open(writer, "wb") as terminal:
         subprocess.run(run, env=environment, stdout=terminal, stderr=terminal, check=True)
+
+
+@pytest.mark.parametrize("keys", ["ready = notify", "watchdog = 3s"])
+def test_notifications_of_a_child_survive_a_lack_of_descriptors(masters, keys):
+    (masters.directory / "child.py").write_text("""
+import os, socket, time
+if os.fork():
+    os.wait()
+sock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+sock.connect(os.environ["NOTIFY_SOCKET"])
+while sock.send(b"WATCHDOG=1"):
+    if os.path.exists("go"):
+        os.unlink("go")
+        sock.send(b"READY=1")
+    print("ping", flush=True)
+    time.sleep(0.2)
+""")
+    text = f"[daemon:web]\ncommand = {sys.executable} child.py\nnotify_access = all\n{keys}\n"
+    master = masters.begin(text)
+    pid, limits = master.wait_started("web"), resource.prlimit(master.pid, resource.RLIMIT_NOFILE)
+    master.wait_output("ping")
+    ask(masters, "status")
+    resource.prlimit(master.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
+    (masters.directory / "go").touch()
+    for _ in range(22):  # longer than the watchdog
+        master.wait_output("ping")
+    resource.prlimit(master.pid, resource.RLIMIT_NOFILE, limits)
+    master.wait_ready()
+    assert is_alive(pid)
