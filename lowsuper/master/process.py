@@ -19,6 +19,7 @@ from lowsuper.core.events import (
     Signalled,
 )
 from lowsuper.core.hook import ChangeDirectory, SetVariable
+from lowsuper.core.master import is_replacing
 from lowsuper.core.pacing import Pacer
 from lowsuper.linux import native
 from lowsuper.linux.loop import READ, Loop, format_traceback
@@ -295,10 +296,13 @@ class MasterProcess:
             posted=supervisor.posted,
             daemons=len(supervisor.states),
         )
+        self.loop.max_timers = self._pacer.max_timers
         if supervisor.is_settled:  # else what is known of it may still be wanted
             if self.observer is not None:
                 attempt(self.observer)
             attempt(self.runs.end_turn)
+            if not is_replacing(supervisor.master):
+                self.runs.release_reservations()
         phase = self._supervisor.master.phase
         if not self._supervisor.master.loading:  # which was told
             attempt(lambda: self.access.tell(PHASES.get(phase, phase)))
