@@ -6,13 +6,6 @@ its own, `lowsuper.launch()`; see `lowsuper.client`.
 
 from __future__ import annotations
 
-import os
-
-if not (hasattr(os, "pidfd_open") and hasattr(os, "memfd_create")):
-    from lowsuper.linux.lacking import add_calls
-
-    add_calls()
-
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.client import (

@@ -13,6 +13,7 @@
 #include <string.h>
 #include <sys/inotify.h>
 #include <sys/ioctl.h>
+#include <sys/mman.h>
 #include <sys/mount.h>
 #include <sys/prctl.h>
 #include <sys/signalfd.h>
@@ -29,6 +30,14 @@
 static int result_of(int result)
 {
 	return result < 0 ? -errno : result;
+}
+
+static struct sock_fprog filter_program(const char *filter, int size)
+{
+	return (struct sock_fprog){
+		.len = (unsigned short)((size_t)size / sizeof(struct sock_filter)),
+		.filter = (struct sock_filter *)(uintptr_t)filter,
+	};
 }
 
 const char *lowsuper_step_name(int step)
@@ -178,11 +187,19 @@ int lowsuper_signalfd_read(int fd, struct lowsuper_signal *signals, int count)
 	return done;
 }
 
-/* See timerfd_create(2); with `wall` its time is CLOCK_REALTIME, else CLOCK_MONOTONIC. */
-int lowsuper_timerfd(int wall)
+int lowsuper_pidfd_open(int pid)
 {
-	return result_of(timerfd_create(wall ? CLOCK_REALTIME : CLOCK_MONOTONIC,
-					TFD_CLOEXEC | TFD_NONBLOCK));
+	return result_of((int)syscall(SYS_pidfd_open, pid, 0));
+}
+
+int lowsuper_memfd(const char *name, int sealable)
+{
+	return result_of(memfd_create(name, MFD_CLOEXEC | (sealable ? MFD_ALLOW_SEALING : 0)));
+}
+
+int lowsuper_timerfd(int clock_id)
+{
+	return result_of(timerfd_create(clock_id, TFD_CLOEXEC | TFD_NONBLOCK));
 }
 
 /* An absolute time; one in the past fires at once, 0 disarms. With `wall` a read fails with
@@ -243,12 +260,16 @@ int lowsuper_raise_ambient(int cap)
 /* Of this process, and of what it executes. See seccomp(2); Linux 3.17. */
 int lowsuper_seccomp(const char *filter, int size)
 {
-	const struct sock_fprog program = {
-		.len = (unsigned short)((size_t)size / sizeof(struct sock_filter)),
-		.filter = (struct sock_filter *)(uintptr_t)filter,
-	};
+	const struct sock_fprog program = filter_program(filter, size);
 
 	return result_of((int)syscall(SYS_seccomp, SECCOMP_SET_MODE_FILTER, 0, &program));
+}
+
+int lowsuper_attach_filter(int fd, const char *filter, int size)
+{
+	const struct sock_fprog program = filter_program(filter, size);
+
+	return result_of(setsockopt(fd, SOL_SOCKET, SO_ATTACH_FILTER, &program, sizeof program));
 }
 
 int lowsuper_close_range(uint32_t first, uint32_t last, uint32_t flags)

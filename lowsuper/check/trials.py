@@ -26,7 +26,8 @@ from errno import (
 from lowsuper.cgroup import paths
 from lowsuper.core.errors import KernelError, UnsupportedError
 from lowsuper.core.record import Record
-from lowsuper.linux import native, proc
+from lowsuper.core.units import SIGKILL
+from lowsuper.linux import native, proc, unix
 from lowsuper.linux import pidfd as process
 from lowsuper.linux.pidfd import exit_info, open_pidfd
 from lowsuper.process.plan import EXEC, SpawnPlan
@@ -38,7 +39,6 @@ if TYPE_CHECKING:
 
 OK, DEGRADED, MISSING = "ok", "degraded", "missing"
 PATIENCE_MS = 5000
-SIGKILL = 9
 WORKS = "works"
 
 _RESOLVE = (("NO_XDEV", 1), ("NO_MAGICLINKS", 2), ("NO_SYMLINKS", 4), ("BENEATH", 8))
@@ -82,7 +82,7 @@ def attempt(action: Callable[[], str | None], patience_ms: int = PATIENCE_MS) ->
     if pid == 0:
         try:
             os.close(read_fd)
-            os.write(write_fd, "\0".join(_answer(action)).encode("utf-8", "surrogateescape"))
+            os.write(write_fd, unix.encode_fields(_answer(action)))
         finally:
             os._exit(0)
     os.close(write_fd)
@@ -90,13 +90,13 @@ def attempt(action: Callable[[], str | None], patience_ms: int = PATIENCE_MS) ->
         if not wait_readable(read_fd, patience_ms):
             os.kill(pid, SIGKILL)
             return _Answer(errno=ETIMEDOUT, call="wait")
-        text = os.read(read_fd, 4096).decode("utf-8", "surrogateescape")
+        message = os.read(read_fd, 4096)
     finally:
         os.close(read_fd)
         os.waitpid(pid, 0)
-    if not text:
+    if not message:
         return _Answer(errno=EPERM, call="a filter that kills")
-    found, errno, call = text.split("\0")
+    found, errno, call = unix.decode_fields(message)
     return _Answer(found, int(errno), call)
 
 

@@ -18,6 +18,7 @@ from contextlib import contextmanager
 
 from lowsuper.client.line import ClientError
 from lowsuper.client.master import Client
+from lowsuper.linux import unix
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -190,7 +191,7 @@ class _Front:
         address = directory = ""
         environ: dict[str, str] = {}
         while packet := self._link.recv(PACKET):
-            match packet.decode("utf-8", "surrogateescape").split("\0"):
+            match unix.decode_fields(packet):
                 case ["own", address, directory]:
                     pass
                 case ["failed", name, why]:

@@ -7,6 +7,7 @@ from time import monotonic
 
 from lowsuper.core import jsonline
 from lowsuper.core.errors import LowsuperError
+from lowsuper.linux import unix
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -78,7 +79,7 @@ class Line:
             self.socket: _socket.socket = running.connect(path)
         except OSError as error:
             raise _explain(error, path, name) from None
-        self.pid = running.read_peer(self.socket)[0]
+        self.pid = unix.peer_credentials(self.socket)[0]
         self._who = f"the master {name}" + (f" (pid {self.pid})" if self.pid else "")
 
     def send(

@@ -481,10 +481,12 @@ class Client:
             asks: False: somebody else stops it.
             end: on the clock of `time.monotonic`, when to wait no longer; None: never.
         """
+        from lowsuper.linux.native import pidfd_open
+
         pidfd = -1
         if self.pid:
             try:
-                pidfd = os.pidfd_open(self.pid)
+                pidfd = pidfd_open(self.pid)
             except OSError:
                 pidfd = -1  # not ours to see, or gone already: the connection tells
         try:

@@ -16,7 +16,15 @@ from lowsuper.config.values import parse_name
 from lowsuper.core.command import is_interactive
 from lowsuper.core.errors import ConfigError
 from lowsuper.core.model import MasterSpec
-from lowsuper.core.units import SECOND, Ns, parse_bool, parse_duration, parse_int, parse_mode
+from lowsuper.core.units import (
+    SECOND,
+    SIGHUP,
+    Ns,
+    parse_bool,
+    parse_duration,
+    parse_int,
+    parse_mode,
+)
 from lowsuper.core.values import EnvChange, Problem
 
 TYPE_CHECKING = False
@@ -37,7 +45,6 @@ DEFAULT_LOG_DATE = "%a %b %e %H:%M:%S %Y"
 """What `log-date` without a format means: ctime(3)'s."""
 
 DEFAULT_NAME = "lowsuper"
-SIGHUP = 1
 _RUNGS = ("auto", "cgroup", "shim")
 _TEXT_KINDS = (options.TEXT, options.TEXTS, options.DIRECTORY, options.ENV, options.ENVDIR)
 _COMMAND_KINDS = (

@@ -10,10 +10,10 @@ from __future__ import annotations
 import os
 from struct import Struct
 
-from lowsuper.control.running import read_peer
 from lowsuper.core.errors import PlanError
 from lowsuper.core.record import Record
 from lowsuper.core.values import Origin
+from lowsuper.linux import unix
 from lowsuper.linux.native import read_peer_groups
 from lowsuper.process.user import find_group_number, find_user_number
 
@@ -111,7 +111,7 @@ def identify(connected: socket, rights: Rights) -> Peer:
     Raises:
         OSError: it is gone.
     """
-    pid, uid, gid = read_peer(connected)
+    pid, uid, gid = unix.peer_credentials(connected)
     groups = {gid}
     if uid not in rights.owners:
         data = read_peer_groups(connected.fileno())

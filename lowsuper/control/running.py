@@ -14,7 +14,7 @@ from time import monotonic, sleep
 
 from lowsuper.core.errors import KernelError, LowsuperError
 from lowsuper.core.record import Record
-from lowsuper.linux import proc
+from lowsuper.linux import proc, unix
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -31,7 +31,6 @@ MAX_TEXT = 8192
 READ = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 
 FLOCK = Struct("hhqqi4x")  # struct flock: type, whence, start, length, pid
-_UCRED = Struct("iII")  # struct ucred: pid, uid, gid
 
 
 # The runtime directory.
@@ -189,7 +188,7 @@ def _ask_socket(name: str, path: str) -> Instance | None:
     except OSError:
         return None
     try:
-        return Instance(name, read_peer(connected)[0], "", path)
+        return Instance(name, unix.peer_credentials(connected)[0], "", path)
     finally:
         connected.close()
 
@@ -252,14 +251,3 @@ def connect(path: str) -> _socket.socket:
         if dir_fd >= 0:
             os.close(dir_fd)
     return made
-
-
-def read_peer(connected: _socket.socket) -> tuple[int, int, int]:
-    """Return pid, user and group of who is at the other end, as it was when it connected.
-
-    Of a socket that was connected to one that listens it is who began to listen. See SO_PEERCRED
-    in unix(7); pid 0: it is in another pid namespace.
-    """
-    data = connected.getsockopt(_socket.SOL_SOCKET, _socket.SO_PEERCRED, _UCRED.size)
-    pid, uid, gid = _UCRED.unpack(data)
-    return pid, uid, gid

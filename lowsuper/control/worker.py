@@ -15,7 +15,7 @@ from lowsuper.control.protocol import FAILED, TOO_MANY, RequestError, refusal
 from lowsuper.control.server import KEY, LATER, PARK
 from lowsuper.core.errors import ConfigError, KernelError, LowsuperError, PlanError
 from lowsuper.core.record import Record
-from lowsuper.core.units import SECOND
+from lowsuper.core.units import SECOND, SIGKILL
 from lowsuper.linux import pidfd
 from lowsuper.linux.fork import CHANNEL_FD, fork_worker
 from lowsuper.linux.loop import READ, Loop
@@ -38,7 +38,6 @@ MOST_STREAMS = 32  # that end with their client
 PIECE = 64 * 1024
 LONGEST = 16 << 20  # of what `gather` returns
 PATIENCE: Ns = 9 * SECOND  # less than that of our own client
-SIGKILL = 9
 
 
 class Aside:

@@ -20,7 +20,7 @@ from lowsuper.core.daemon import (
 )
 from lowsuper.core.errors import assert_never
 from lowsuper.core.notes import CourseNote, DaemonNote, SmartNote
-from lowsuper.core.units import Ns, format_duration, signal_name
+from lowsuper.core.units import SIGKILL, Ns, format_duration, signal_name
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from lowsuper.core.notes import MasterNote, Note
 
 ENOENT, ENOEXEC, EACCES, EAGAIN, EPERM = 2, 8, 13, 11, 1
-SIGKILL = 9
 
 ADVICE = {
     ("execve", ENOENT): "there is no such program, or the interpreter in its first line is missing",

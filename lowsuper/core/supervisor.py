@@ -61,6 +61,7 @@ from lowsuper.core.events import (
 )
 from lowsuper.core.model import differs_in_health
 from lowsuper.core.record import Record
+from lowsuper.core.units import SIGINT, SIGQUIT, SIGTERM
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -211,7 +212,6 @@ else:
     from _collections import deque  # without all else that is in `collections`
 
 
-SIGINT, SIGQUIT, SIGTERM = 2, 3, 15
 EINVAL = 22
 
 

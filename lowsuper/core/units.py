@@ -13,6 +13,16 @@ if TYPE_CHECKING:
 else:
     import _signal  # the constants of `signal`, without the enums that take long to build
 
+SIGABRT: int = _signal.SIGABRT
+SIGCHLD: int = _signal.SIGCHLD
+SIGCONT: int = _signal.SIGCONT
+SIGHUP: int = _signal.SIGHUP
+SIGINT: int = _signal.SIGINT
+SIGKILL: int = _signal.SIGKILL
+SIGQUIT: int = _signal.SIGQUIT
+SIGTERM: int = _signal.SIGTERM
+SIGUSR1: int = _signal.SIGUSR1
+
 Ns = int
 """Nanoseconds: of CLOCK_MONOTONIC where it is a time, else a length of time.
 

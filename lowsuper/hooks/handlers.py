@@ -23,6 +23,7 @@ from lowsuper.core.hook import (
     Write,
     WriteFifo,
 )
+from lowsuper.core.units import SIGKILL
 from lowsuper.linux import pidfd
 from lowsuper.linux.fork import CHANNEL_FD, fork_worker
 from lowsuper.linux.loop import READ
@@ -37,7 +38,6 @@ if TYPE_CHECKING:
     from lowsuper.core.hook import FileDeed
     from lowsuper.linux.loop import Loop
 
-SIGKILL = 9
 RESULT_BYTES = 4096  # PIPE_BUF: one write that is all there or not at all
 
 MS_REMOUNT, MS_BIND, MS_REC = 0x20, 0x1000, 0x4000

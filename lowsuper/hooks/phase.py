@@ -12,6 +12,7 @@ from lowsuper.core.errors import LowsuperError
 from lowsuper.core.events import HookEnded
 from lowsuper.core.hook import ChangeDirectory, Exec, Exit, Print, SetVariable
 from lowsuper.core.messages import format_note, format_status
+from lowsuper.core.units import SIGCHLD
 from lowsuper.hooks.runner import Hooks
 from lowsuper.linux import pidfd
 from lowsuper.linux.loop import Loop
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
     from lowsuper.process.life import Life
     from lowsuper.process.spawn import Spawner
 
-SIGCHLD = 17
 EXIT_HOOK = 1
 
 

@@ -41,7 +41,7 @@ from lowsuper.init.steps import (
     parse_progress,
     parse_root_options,
 )
-from lowsuper.linux import proc
+from lowsuper.linux import native, proc
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.network.namespace import raise_loopback
 from lowsuper.process.plan import DEFAULT_PATH
@@ -199,7 +199,7 @@ def execute(command: Command, channel: Channel, *, is_fsck: bool = False) -> str
         pid = os.posix_spawnp(program, command.argv, os.environ, setsigdef=signals)
     except OSError as error:
         raise KernelError("execute", error.errno or 0, program) from None
-    pidfd = os.pidfd_open(pid)
+    pidfd = native.pidfd_open(pid)
     try:
         is_stopped = not wait_for_end(pidfd, channel)
     finally:

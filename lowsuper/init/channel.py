@@ -19,6 +19,7 @@ from lowsuper.core.master import BOOTING, ENDED, STOPPING
 from lowsuper.core.reexec import find_risk
 from lowsuper.core.serialize import to_plain
 from lowsuper.core.units import SECOND, Ns
+from lowsuper.linux import unix
 from lowsuper.linux.loop import READ
 from lowsuper.master.shutdown import Ending
 
@@ -38,7 +39,6 @@ MESSAGE = Struct("=iiq")  # struct lowsuper_init_message: op, value, extra
 ALIVE, CONFIGURE, WATCHDOG, BUTTON, DOWN, SHELL = range(1, 7)  # enum lowsuper_init_op
 PING, REAPED, SHUTDOWN, RESUME, EARLY = range(16, 21)
 
-_FD = Struct("i")
 MILLISECOND = 1_000_000
 MOST_REAPED = 1000  # orphans, of which few are daemons
 FEEDS = 4  # of a watchdog, in its time: the master may miss some
@@ -151,7 +151,7 @@ class Channel:
 
         If it is dead, so are we in a moment.
         """
-        passed = [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, _FD.pack(fd))] if fd >= 0 else []
+        passed = unix.pack_fds([fd]) if fd >= 0 else []
         try:
             self._socket.sendmsg([MESSAGE.pack(op, value, extra)], passed)
         except OSError:

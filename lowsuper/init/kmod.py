@@ -10,6 +10,7 @@ import os
 from errno import EEXIST, EINVAL, ENOEXEC
 
 from lowsuper.core.errors import KernelError, LowsuperError
+from lowsuper.linux import native
 from lowsuper.linux.native import lib
 
 TYPE_CHECKING = False
@@ -114,7 +115,7 @@ def _insert_unpacked(path: str) -> int:
     """Do the same where the kernel cannot unpack it; return what finit_module does."""
     import lzma
 
-    fd = os.memfd_create("module", os.MFD_CLOEXEC)
+    fd = native.memfd_create("module")
     with lzma.open(path) as packed, open(fd, "wb") as plain:
         while data := packed.read(1 << 16):
             plain.write(data)

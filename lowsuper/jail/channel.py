@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import _socket
 import os
-from struct import pack, unpack
 
+from lowsuper.linux import unix
 from lowsuper.linux.native import move_high
 
 TYPE_CHECKING = False
@@ -32,8 +32,7 @@ def send(channel: _socket.socket, *words: str, fds: tuple[int, ...] = ()) -> Non
     Raises:
         OSError: the other side does not take it now, or is dead.
     """
-    rights = [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, pack(f"{len(fds)}i", *fds))] if fds else []
-    channel.sendmsg(["\0".join(words).encode("utf-8", "surrogateescape")[:PACKET]], rights)
+    channel.sendmsg([unix.encode_fields(words)[:PACKET]], unix.pack_fds(fds))
 
 
 def receive(channel: _socket.socket) -> tuple[list[str], list[int]]:
@@ -43,8 +42,8 @@ def receive(channel: _socket.socket) -> tuple[list[str], list[int]]:
     """
     space = _socket.CMSG_SPACE(8)
     packet, rights, _, _ = channel.recvmsg(PACKET, space, _socket.MSG_CMSG_CLOEXEC)
-    fds = [fd for _, _, data in rights for fd in unpack(f"{len(data) // 4}i", data)]
-    return packet.decode("utf-8", "surrogateescape").split("\0") if packet else [], fds
+    fds = unix.unpack_fds(rights)
+    return unix.decode_fields(packet) if packet else [], fds
 
 
 def _read(fd: int) -> bytes:

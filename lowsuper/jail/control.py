@@ -20,8 +20,10 @@ from lowsuper.control.worker import Asides, Loading, Loadings, late, preview
 from lowsuper.core import changes
 from lowsuper.core.events import Signalled
 from lowsuper.core.names import keep_names
+from lowsuper.core.units import SIGHUP, SIGINT
 from lowsuper.jail.handover import encode_daemons
 from lowsuper.jail.preload import list_modules
+from lowsuper.linux import native
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -60,9 +62,6 @@ if TYPE_CHECKING:
 
         def send(self, words: list[str], fds: tuple[int, ...] = ()) -> None:
             """Send words, and descriptors, to the master in the jail."""
-
-
-SIGHUP, SIGINT = 1, 2
 
 
 def _needs_more(before: MasterSpec, after: MasterSpec) -> bool:
@@ -152,7 +151,7 @@ class OuterAnswers:
 
     def _send(self, words: list[str], data: bytes, *fds: int) -> None:
         """Send a packet to the master in the jail, whose last descriptor is a file with data."""
-        data_fd = os.memfd_create(words[0], os.MFD_CLOEXEC)
+        data_fd = native.memfd_create(words[0])
         try:
             with open(data_fd, "wb", closefd=False) as file:
                 file.write(data)

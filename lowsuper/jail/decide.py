@@ -29,13 +29,22 @@ from lowsuper.core.hook import Exec, Exit, Hook, Print
 from lowsuper.core.messages import format_note, format_status
 from lowsuper.core.notes import MasterThrottles
 from lowsuper.core.record import Record
-from lowsuper.core.units import SECOND, Ns, exit_code, format_duration
+from lowsuper.core.units import (
+    SECOND,
+    SIGHUP,
+    SIGINT,
+    SIGQUIT,
+    SIGTERM,
+    SIGUSR1,
+    Ns,
+    exit_code,
+    format_duration,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.model import MasterSpec
 
-SIGHUP, SIGINT, SIGQUIT, SIGUSR1, SIGTERM = 1, 2, 3, 10, 15
 NAMES = {SIGHUP: "SIGHUP", SIGINT: "SIGINT", SIGQUIT: "SIGQUIT", SIGTERM: "SIGTERM"}
 
 EXIT_HOOK, EXIT_FAILED = 1, 125

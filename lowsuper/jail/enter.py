@@ -379,7 +379,7 @@ def _usher(inside: Inside, order: Order, channel_fd: int, mask: set[int], in_fro
     _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
     native.close_all_but(0, 1, 2, channel_fd, inside.pidfd, inside.root_fd)
     prctl.set_dumpable(False)
-    own_pidfd = os.pidfd_open(os.getpid())
+    own_pidfd = native.pidfd_open(os.getpid())
     calls = _build_filter(inside.lost) if inside.is_filtered else b""
     seal()
     _join(inside)

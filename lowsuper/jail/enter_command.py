@@ -7,6 +7,7 @@ import sys
 
 from lowsuper.config.files import load_config
 from lowsuper.control import running
+from lowsuper.core.units import SIGKILL
 from lowsuper.jail import enter
 from lowsuper.pidfile.file import read_pidfile
 from lowsuper.process.spawn import wait_readable
@@ -34,7 +35,6 @@ command, 126: it cannot be executed, 125: the jail could not be entered.
 """
 EXIT_USAGE = 125
 END_MS = 200  # how long the jail may take to end when the command was killed with it
-SIGKILL = 9
 
 
 def main(words: Sequence[str]) -> int:

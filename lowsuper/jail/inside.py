@@ -13,7 +13,6 @@ from __future__ import annotations
 import _signal  # type: ignore[import-not-found]  # `signal` takes long to import
 import os
 from errno import ESRCH
-from fcntl import F_ADD_SEALS, F_SEAL_GROW, F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_WRITE, fcntl
 from time import monotonic
 
 from lowsuper.core.errors import KernelError, LowsuperError, PlanError
@@ -207,11 +206,11 @@ def _copy_spawner() -> Spawner:
 
     See memfd_create(2) and F_ADD_SEALS of fcntl(2).
     """
-    fd = os.memfd_create("lowsuper-helper", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    fd = native.memfd_create("lowsuper-helper", sealable=True)
     try:
         with open(HELPER, "rb") as helper:
             os.sendfile(fd, helper.fileno(), 0, os.fstat(helper.fileno()).st_size)
-        fcntl(fd, F_ADD_SEALS, F_SEAL_SEAL | F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_WRITE)
+        native.seal(fd)
         return Spawner(helper=f"/proc/self/fd/{fd}")
     finally:
         os.close(fd)

@@ -49,7 +49,7 @@ class Cell:
         self.code: int | None = None  # what its master has ended with, or could not begin
         self.failure = ""
         self.channel, theirs = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
-        own_pidfd = os.pidfd_open(os.getpid())
+        own_pidfd = native.pidfd_open(os.getpid())
         try:
             self.pid = _fork("pid" in jail.namespaces, joined)
             if self.pid == 0:
@@ -64,7 +64,7 @@ class Cell:
             theirs.close()
             os.close(own_pidfd)
         self.channel.setblocking(False)
-        self.pidfd = os.pidfd_open(self.pid)  # our child that nobody has reaped
+        self.pidfd = native.pidfd_open(self.pid)  # our child that nobody has reaped
 
     def reap(self) -> JailEnded:
         """Reap the process that has ended; return how."""

@@ -14,13 +14,13 @@ import _socket
 import os
 import sys
 from fcntl import ioctl
-from struct import calcsize, unpack
+from struct import calcsize
 
 from lowsuper.core.errors import LowsuperError
 from lowsuper.core.units import SECOND, Ns
 from lowsuper.core.values import Endpoint
 from lowsuper.jail.chroot import Joined, find_own
-from lowsuper.linux import mount
+from lowsuper.linux import mount, unix
 from lowsuper.linux.listener import Entrance, Listener
 from lowsuper.linux.loop import READ
 
@@ -56,12 +56,6 @@ _INT = calcsize("i")
 
 class RefusedError(LowsuperError):
     """What came over the socket is not what it should be."""
-
-
-def read_peer(connection: _socket.socket) -> int:
-    """Return the user id of whoever is at the other end. See SO_PEERCRED in unix(7)."""
-    raw = connection.getsockopt(_socket.SOL_SOCKET, _socket.SO_PEERCRED, calcsize("3i"))
-    return int(unpack("3i", raw)[1])
 
 
 def is_trusted(uid: int) -> bool:
@@ -123,7 +117,7 @@ class Share:
             client.close()
 
     def _serve(self, client: _socket.socket) -> None:
-        uid = read_peer(client)
+        _, uid, _ = unix.peer_credentials(client)
         if not is_trusted(uid):
             self._say(f"{OPTION} {self.path}: user {uid} may not join; refused")
             return
@@ -135,9 +129,8 @@ class Share:
             directory = f"/proc/{pid}/ns"
             for name in filter(self._shares, os.listdir(directory)):
                 fds.append(os.open(f"{directory}/{name}", os.O_RDONLY | os.O_CLOEXEC))  # noqa: PERF401  # what is open is closed
-            data = b"".join(fd.to_bytes(_INT, sys.byteorder) for fd in fds)
             text = WORD + len(fds).to_bytes(_INT, sys.byteorder)
-            client.sendmsg([text], [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, data)])
+            client.sendmsg([text], unix.pack_fds(fds))
         finally:
             for fd in fds:
                 os.close(fd)
@@ -228,7 +221,7 @@ class Joiner:
         self._loop.watch(self._socket.fileno(), READ, self._on_answer)
         try:
             self._socket.connect(self._path)
-            uid = read_peer(self._socket)
+            _, uid, _ = unix.peer_credentials(self._socket)
         except OSError as error:
             self._wait(error.strerror or "no answer")
             return
@@ -273,11 +266,7 @@ def receive(connection: _socket.socket) -> list[Joined] | None:
     size = len(WORD) + _INT
     space = _socket.CMSG_SPACE(MOST * _INT)
     text, rights, flags, _ = connection.recvmsg(size + 1, space, _socket.MSG_CMSG_CLOEXEC)
-    fds: list[int] = []
-    for level, kind, data in rights:
-        if (level, kind) == (_socket.SOL_SOCKET, _socket.SCM_RIGHTS):
-            usable = len(data) - len(data) % _INT
-            fds += [item[0] for item in _iterate(data[:usable])]
+    fds = unix.unpack_fds(rights)
     if not text and not fds:
         return None
     found: dict[int, int] = {}
@@ -297,10 +286,6 @@ def _judge(text: bytes, fds: list[int], *, is_cut: bool) -> dict[int, int]:
         raise RefusedError("this is no answer of a master that shares its namespaces")
     kinds = {fd: find_kind(fd) for fd in fds}
     return {kind: fd for fd, kind in kinds.items() if kind}
-
-
-def _iterate(data: bytes) -> list[tuple[int]]:
-    return [unpack("i", data[at : at + _INT]) for at in range(0, len(data), _INT)]
 
 
 def find_kind(fd: int) -> int:

@@ -16,11 +16,12 @@ import signal
 import socket
 import sys
 from errno import EAGAIN, ECONNRESET, EPIPE
+from time import CLOCK_BOOTTIME
 
 import prctl
 
 from lowsuper.core.errors import LowsuperError
-from lowsuper.legion import messages, syscalls
+from lowsuper.legion import messages
 from lowsuper.legion.cipher import spare_legacy
 from lowsuper.legion.memory import Store
 from lowsuper.legion.sandbox import confine
@@ -160,7 +161,7 @@ class Agent:
         """
         self._channel, self._engines = channel, engines
         self._epoll = select.epoll()
-        self._timer = syscalls.timerfd_create()
+        self._timer = native.timerfd_create(CLOCK_BOOTTIME)
         self._epoll.register(self._timer, select.EPOLLIN)
         self._events = select.EPOLLIN
         self._epoll.register(channel.fileno(), self._events)
@@ -195,7 +196,7 @@ class Agent:
     def _wait(self, until: Ns | None = None) -> set[int]:
         """Wait for an event; see to the channel; return what is readable."""
         if until is not None:
-            syscalls.timerfd_settime(self._timer, until)
+            native.timerfd_settime(self._timer, max(1, until))  # 0 would disarm it
         events = select.EPOLLIN | (select.EPOLLOUT if self._channel.has_waiting else 0)
         if events != self._events:
             self._events = events

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import _socket
-import fcntl
 import os
 import sys
 from errno import EAGAIN, EPIPE
@@ -14,7 +13,7 @@ from lowsuper.core.events import ExecOk, Exited, SpawnFailed
 from lowsuper.core.notes import DaemonNotStarted
 from lowsuper.legion import messages
 from lowsuper.legion.start import CHANNEL_FD, MEMORY_FD, ORDERS_FD, encode_orders
-from lowsuper.linux import passwd
+from lowsuper.linux import native, passwd
 from lowsuper.linux.loop import READ
 from lowsuper.process.life import Life
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
@@ -299,9 +298,8 @@ def make_sealed(data: bytes) -> int:
 
     See memfd_create(2).
     """
-    fd = os.memfd_create("lowsuper-legion", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    fd = native.memfd_create("lowsuper-legion", sealable=True)
     os.write(fd, data)
     os.lseek(fd, 0, os.SEEK_SET)
-    seals = fcntl.F_SEAL_SEAL | fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_WRITE
-    fcntl.fcntl(fd, fcntl.F_ADD_SEALS, seals)
+    native.seal(fd)
     return fd

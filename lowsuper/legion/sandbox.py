@@ -21,7 +21,6 @@ import prctl
 from lowsuper.core import bpf
 from lowsuper.core.errors import KernelError
 from lowsuper.core.syscalls import MACHINES, read_numbers
-from lowsuper.legion import syscalls
 from lowsuper.linux import capabilities, native
 
 MEMORY = 64 << 20
@@ -89,6 +88,12 @@ def _when(number: int, argument: int, mask: int, wanted: int) -> list[bpf.Instru
     ]
 
 
+def _load_unwinder() -> None:
+    """Preload libgcc: glibc needs it for pthread_exit(3) and aborts if it cannot load it then."""
+    with contextlib.suppress(OSError):  # other C libraries do not use it
+        native.ffi.dlopen("libgcc_s.so.1", os.RTLD_NOW | os.RTLD_NODELETE)
+
+
 def _find_last_fd() -> int:
     last = 2
     for name in os.listdir("/proc/self/fd"):
@@ -113,7 +118,7 @@ def confine(uid: int, gid: int, *, threads: bool) -> list[str]:
     """
     assert len(os.listdir("/proc/self/task")) == 1, "a thread would keep what it has"
     if threads:
-        syscalls.load_unwinder()
+        _load_unwinder()
     problems = _drop_privileges(uid, gid)
     prctl.set_dumpable(0)
     prctl.set_no_new_privs(1)

@@ -14,7 +14,7 @@ from errno import EAGAIN, EINTR, EINVAL, ENOBUFS, ENODEV, EPERM
 
 from lowsuper.core import bpf
 from lowsuper.core.errors import KernelError
-from lowsuper.legion import syscalls
+from lowsuper.linux import native
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -32,7 +32,6 @@ BUFFER_SIZE = 1 << 20
 MOST_LINKS = 1 << 16
 
 _SIOCGIFINDEX = 0x8933
-_SO_ATTACH_FILTER = 26
 _SO_RCVBUFFORCE = 33
 _IP_MULTICAST_ALL, _IPV6_MULTICAST_ALL = 49, 29
 _UDP_HEADER = 8
@@ -123,14 +122,16 @@ class Port:
                 each.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, hops)
                 each.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_LOOP, 1)
             if each is not self._main:
-                _attach(each, bpf.assemble([(bpf.RETURN, 0, 0, 0)]))  # nobody reads it
+                native.attach_filter(
+                    each.fileno(), bpf.assemble([(bpf.RETURN, 0, 0, 0)])
+                )  # nobody reads it
         if self._legion.multicast:
             self._main.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             self._main.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, BUFFER_SIZE)
         except PermissionError:
             self._main.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER_SIZE)
-        _attach(self._main, drop_strangers(first_bytes))
+        native.attach_filter(self._main.fileno(), drop_strangers(first_bytes))
 
     def open(self) -> None:
         """Bind the address and join the group; to be tried again if it fails.
@@ -255,7 +256,3 @@ def _make(ipv6: bool) -> socket.socket:
     except OSError as error:
         family = "IPv6" if ipv6 else "IPv4"
         raise KernelError("socket", error.errno or 0, f"of {family}") from None
-
-
-def _attach(sock: socket.socket, code: bytes) -> None:
-    sock.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, bytes(syscalls.make_program(code)))

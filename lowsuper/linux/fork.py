@@ -11,6 +11,7 @@ import os
 from errno import EAGAIN
 
 from lowsuper.core.errors import KernelError
+from lowsuper.core.units import SIGKILL
 from lowsuper.linux import native
 from lowsuper.linux.loop import format_traceback
 
@@ -20,7 +21,6 @@ if TYPE_CHECKING:
     from typing import NoReturn
 
 CHANNEL_FD = 3
-SIGKILL = 9
 
 
 def fork_worker(work: Callable[[], int], channel_fd: int) -> tuple[int, int]:
@@ -43,7 +43,7 @@ def fork_worker(work: Callable[[], int], channel_fd: int) -> tuple[int, int]:
         _run(work, channel_fd, parent)
     os.close(channel_fd)
     try:
-        return pid, native.move_high(os.pidfd_open(pid))
+        return pid, native.move_high(native.pidfd_open(pid))
     except OSError as error:
         os.kill(pid, SIGKILL)  # the pid cannot be reused until the event loop reaps it
         raise KernelError("pidfd_open", error.errno or EAGAIN) from None

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from errno import EAGAIN, EINVAL, ENOSYS, ENOTTY, EPERM
 from fcntl import F_DUPFD_CLOEXEC, fcntl
+from time import CLOCK_MONOTONIC
 
 from lowsuper.core.errors import KernelError, UnsupportedError
 from lowsuper.core.record import Record
@@ -29,6 +30,8 @@ ffi, lib = _native.ffi, _native.lib
 
 HIGH_FD = lib.LOWSUPER_HIGH_FD
 """Descriptors from here on are the master's alone: children do not get a copy. See csrc/spawn.c."""
+_F_ADD_SEALS, _F_GET_SEALS = 1033, 1034
+_SEALS = 0xF  # F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW and F_SEAL_WRITE
 SIGNALS_AT_ONCE = 16
 MOST_GROUPS = 1 << 16  # NGROUPS_MAX, see credentials(7)
 _signals = ffi.new("struct lowsuper_signal[]", SIGNALS_AT_ONCE)
@@ -104,15 +107,41 @@ def signalfd_read(fd: int) -> list[int]:
     return [signal.signo for signal in signalfd_read_infos(fd)]
 
 
-def timerfd_create(*, wall: bool = False) -> int:
-    """Return a disarmed timer, which the caller closes.
+def pidfd_open(pid: int) -> int:
+    """Open a pidfd like `os.pidfd_open`, which Pythons built with an old glibc lack.
 
-    See timerfd_create(2).
-
-    Args:
-        wall: of CLOCK_REALTIME; else of CLOCK_MONOTONIC.
+    Raises:
+        OSError: The call failed; ProcessLookupError if the process does not exist.
     """
-    return _succeed(lib.lowsuper_timerfd(wall), "timerfd_create")
+    fd = lib.lowsuper_pidfd_open(pid)
+    if fd < 0:
+        raise OSError(-fd, os.strerror(-fd))
+    return fd
+
+
+def memfd_create(name: str, *, sealable: bool = False) -> int:
+    """Create an anonymous close-on-exec file, which the caller closes."""
+    return _succeed(lib.lowsuper_memfd(os.fsencode(name), sealable), "memfd_create", name)
+
+
+def seal(fd: int) -> None:
+    """Make the contents of a sealable memfd immutable."""
+    fcntl(fd, _F_ADD_SEALS, _SEALS)
+
+
+def is_sealed(fd: int) -> bool:
+    """Return whether a memfd is immutable; with vm.memfd_noexec it has a further seal."""
+    return fcntl(fd, _F_GET_SEALS) & _SEALS == _SEALS
+
+
+def attach_filter(fd: int, code: bytes) -> None:
+    """Attach a classic BPF program to a socket; see SO_ATTACH_FILTER in socket(7)."""
+    _succeed(lib.lowsuper_attach_filter(fd, code, len(code)), "setsockopt", "SO_ATTACH_FILTER")
+
+
+def timerfd_create(clock_id: int = CLOCK_MONOTONIC) -> int:
+    """Create a disarmed, non-blocking timer, which the caller closes."""
+    return _succeed(lib.lowsuper_timerfd(clock_id), "timerfd_create")
 
 
 def timerfd_settime(fd: int, at: int, *, wall: bool = False) -> None:

@@ -59,7 +59,7 @@ def open_pidfd(pid: int) -> int:
         KernelError: ESRCH, there is no such process.
     """
     try:
-        return os.pidfd_open(pid)
+        return native.pidfd_open(pid)
     except OSError as error:
         advice = _NEEDED if error.errno in (ENOSYS, EPERM) else ""
         raise KernelError("pidfd_open", error.errno or 0, str(pid), advice) from None

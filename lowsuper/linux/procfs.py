@@ -21,7 +21,7 @@ from select import POLLIN, poll
 from lowsuper.core.errors import KernelError
 from lowsuper.core.identity import Process, ProcessId
 from lowsuper.core.units import SECOND
-from lowsuper.linux import proc
+from lowsuper.linux import native, proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ def open_process(pid: int) -> tuple[int, Process] | None:
     See pidfd_open(2); Linux 5.3.
     """
     try:
-        pidfd = os.pidfd_open(pid)
+        pidfd = native.pidfd_open(pid)
     except OSError as error:
         # A thread's number is EINVAL, and ENOENT since Linux 6.15.
         if error.errno in (ESRCH, EINVAL, ENOENT):

@@ -16,14 +16,12 @@ import _socket
 import os
 import stat
 import time
-from array import array
 from errno import EACCES, EAGAIN, ECONNREFUSED, ECONNRESET, EINVAL, ENOENT, ETIMEDOUT
 from fcntl import LOCK_EX, LOCK_NB, flock
 from resource import RLIMIT_NOFILE, getrlimit
-from struct import Struct
 
 from lowsuper.core.errors import KernelError
-from lowsuper.linux import safepath, statedir
+from lowsuper.linux import safepath, statedir, unix
 from lowsuper.linux.files import unlink_if_there
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import ffi, lib, move_high
@@ -67,7 +65,6 @@ SECOND = 1_000_000_000
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 READER = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC
 RING = os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
-_UCRED = Struct("iII")  # struct ucred: pid, uid, gid
 _SIZE = ffi.sizeof("struct lowsuper_log_msg")
 _passed_fd = ffi.new("int32_t *")
 
@@ -461,7 +458,7 @@ class Logger:
     def _post(self, data: bytes, fds: list[int]) -> None:
         if self._channel is None:
             raise KernelError("log process", ENOENT, "")
-        rights = [(_socket.SOL_SOCKET, _socket.SCM_RIGHTS, array("i", fds))] if fds else []
+        rights = unix.pack_fds(fds)
         try:
             self._channel.sendmsg([data], rights, _socket.MSG_DONTWAIT | _socket.MSG_NOSIGNAL)
         except OSError as error:
@@ -560,13 +557,13 @@ def _find(dir_fd: int) -> _socket.socket | None:
     channel = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET | _socket.SOCK_NONBLOCK)
     try:
         channel.connect(f"/proc/self/fd/{dir_fd}/{SOCKET}")
-        peer = channel.getsockopt(_socket.SOL_SOCKET, _socket.SO_PEERCRED, _UCRED.size)
+        _, peer_uid, _ = unix.peer_credentials(channel)
     except OSError as error:
         channel.close()
         if error.errno in (ECONNREFUSED, ENOENT):
             return None
         raise
-    if _UCRED.unpack(peer)[1] not in (0, os.geteuid()):
+    if peer_uid not in (0, os.geteuid()):
         channel.close()
         raise KernelError("log process", EACCES, SOCKET, "it belongs to another user")
     return channel

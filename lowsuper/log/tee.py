@@ -20,6 +20,7 @@ from fcntl import F_DUPFD_CLOEXEC, fcntl
 from resource import RLIM_INFINITY, RLIMIT_AS, RLIMIT_FSIZE, getrlimit
 from time import monotonic
 
+from lowsuper.linux import native
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import ffi, lib, move_high, reap
 from lowsuper.linux.pidfd import send_signal
@@ -182,7 +183,7 @@ class Tee:
         # A plan names descriptors, and a child gets a copy of the low ones only.
         self._low = [fcntl(null_fd, F_DUPFD_CLOEXEC, 3) for _ in range(2)]
         if known is None:
-            self._memory = move_high(os.memfd_create("lowsuper-output", os.MFD_CLOEXEC))
+            self._memory = move_high(native.memfd_create("lowsuper-output"))
             os.ftruncate(self._memory, PLACE_BYTES * places)
         else:
             self._resume(known)

@@ -24,6 +24,7 @@ from lowsuper.core.events import (
 )
 from lowsuper.core.model import has_smart, is_attended
 from lowsuper.core.notes import DaemonReaped
+from lowsuper.core.units import SIGKILL
 from lowsuper.linux.pidfd import peek_child_status, send_signal
 from lowsuper.master import prepare
 from lowsuper.process.launch import Launcher, Reserve
@@ -83,7 +84,6 @@ if TYPE_CHECKING:
             """Return until when this node is a legion's lord, CLOCK_BOOTTIME; 0: any time."""
 
 
-SIGKILL = 9
 SHORT = (EAGAIN, EIO, EMFILE, ENFILE, ENOBUFS, ENOMEM)
 """What the kernel says when it lacks something that it may have in a moment."""
 AGAIN: Ns = 100_000_000

@@ -12,6 +12,7 @@ from struct import Struct
 from time import monotonic_ns
 
 from lowsuper.core.record import Record
+from lowsuper.core.units import SIGKILL, SIGTERM
 from lowsuper.linux.kept import let_survive
 from lowsuper.linux.native import lib
 from lowsuper.linux.pidfd import peek_status, send_signal
@@ -34,7 +35,6 @@ PLAN = "/etc/lowsuper/init.plan"
 RECORD = Struct("2IQ")  # struct lowsuper_early_record
 _HEAD = Struct("2i")  # struct lowsuper_early
 _DAEMON = Struct("7i")  # struct lowsuper_early_daemon
-SIGTERM, SIGKILL = 15, 9
 MS = 1_000_000  # nanoseconds
 PATIENCE_MS = 3000  # for the end of those that no master takes, all together
 NULL = FdSource(0, path=b"/dev/null", flags=os.O_RDWR)

@@ -27,7 +27,7 @@ from lowsuper.core.events import (
     WritePidfiles,
 )
 from lowsuper.core.hook import ChangeDirectory, SetVariable
-from lowsuper.core.units import SECOND, Ns
+from lowsuper.core.units import SECOND, SIGKILL, Ns
 from lowsuper.core.values import EnvChange
 from lowsuper.jail import decide
 from lowsuper.jail.channel import EXIT_FAILED, Gate, receive, send
@@ -63,7 +63,6 @@ if TYPE_CHECKING:
     from lowsuper.network.links import Wiring
     from lowsuper.process.life import Life
 
-SIGKILL = 9
 TIMER, REST_TIMER, GO_TIMER = "jail", "rest", "go"
 REST_PATIENCE = 2 * SECOND  # for what ends with a master that has died
 

@@ -19,8 +19,8 @@ from lowsuper.core.errors import KernelError, LowsuperError
 from lowsuper.core.master import STOPPING
 from lowsuper.core.serialize import to_plain
 from lowsuper.core.supervisor import MASTER
-from lowsuper.core.units import SECOND
-from lowsuper.linux import listener, passwd
+from lowsuper.core.units import SECOND, SIGKILL
+from lowsuper.linux import listener, native, passwd
 from lowsuper.linux.kept import Kept, find_kept, let_survive
 from lowsuper.linux.loop import READ, format_traceback
 from lowsuper.linux.native import lib, reap
@@ -95,7 +95,6 @@ MOST_RESCUES, RESCUE_WINDOW = 3, 60 * SECOND
 RESCUE_PATIENCE: Ns = 10 * SECOND  # with the trial, while all else stands still
 LONGEST = 1 << 20  # bytes that are read from the end of the dry run's output
 TRIAL_FD = 3
-SIGKILL = 9
 
 
 class Reexec:
@@ -333,7 +332,7 @@ class Trial:
         program = [*find_program(files.start), "--version"]
         environment = {**files.environ, VARIABLE: f"try {TRIAL_FD}"}
         # Unlike a pipe, a file takes any amount of warnings.
-        self._output = os.memfd_create("lowsuper-dry-run", os.MFD_CLOEXEC)
+        self._output = native.memfd_create("lowsuper-dry-run")
         actions = [(os.POSIX_SPAWN_DUP2, self._output, target) for target in (1, 2)]
         actions.append((os.POSIX_SPAWN_DUP2, state_fd, TRIAL_FD))
         try:
@@ -344,7 +343,7 @@ class Trial:
             os.close(self._output)
             raise KernelError("spawn", error.errno or 0, program[0]) from None
         try:
-            self.pidfd = os.pidfd_open(self.pid)
+            self.pidfd = native.pidfd_open(self.pid)
         except OSError:
             os.kill(self.pid, SIGKILL)  # not reaped yet, so the pid is still the child's
             os.close(self._output)

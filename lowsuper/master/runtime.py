@@ -9,6 +9,7 @@ import gc
 import os
 from time import monotonic_ns
 
+from lowsuper.core.units import SIGCHLD, SIGINT
 from lowsuper.linux import pidfd
 from lowsuper.linux.inotify import Watcher
 from lowsuper.linux.loop import Loop, format_traceback
@@ -28,7 +29,6 @@ if TYPE_CHECKING:
 
 RLIMIT_NOFILE = 7
 NICE = -10
-SIGINT, SIGCHLD = 2, 17
 SIGNALS = (1, 2, 3, 10, 12, 15, SIGCHLD)  # HUP INT QUIT USR1 USR2 TERM
 
 

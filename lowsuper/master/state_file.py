@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 
 import lowsuper
 from lowsuper.core.errors import KernelError, LowsuperError
 from lowsuper.core.jsonline import decode, encode
-from lowsuper.linux import listener
+from lowsuper.linux import listener, native
 from lowsuper.linux.native import lib
 
 TYPE_CHECKING = False
@@ -22,17 +21,15 @@ VERSION, OLDEST = 3, 1
 """The format that is written, and the oldest that is read. Raise VERSION when an earlier release
 would do harm with the new state; that release then refuses it."""
 
-SEALS = fcntl.F_SEAL_SEAL | fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_WRITE
-
 
 def write(state: SavedState) -> int:
     """Return a sealed file with the state. The caller closes it."""
-    fd = os.memfd_create("lowsuper-state", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    fd = native.memfd_create("lowsuper-state", sealable=True)
     try:
         data = memoryview(encode(state).encode())
         while data:
             data = data[os.write(fd, data) :]
-        fcntl.fcntl(fd, fcntl.F_ADD_SEALS, SEALS)
+        native.seal(fd)
     except BaseException:
         os.close(fd)
         raise
@@ -46,8 +43,7 @@ def read(fd: int) -> SavedState:
         LowsuperError: the file is not a saved state, or this release does not support it.
     """
     try:
-        # With vm.memfd_noexec the kernel adds F_SEAL_EXEC.
-        is_sealed = fcntl.fcntl(fd, fcntl.F_GET_SEALS) & SEALS == SEALS
+        is_sealed = native.is_sealed(fd)
     except OSError:
         is_sealed = False
     if not is_sealed:

@@ -13,7 +13,7 @@ from errno import EBUSY, EEXIST, EINVAL, ENODEV, EOPNOTSUPP
 from time import monotonic, sleep
 
 from lowsuper.config.network import MACVLAN, VETH, parse_link
-from lowsuper.linux import mount, proc
+from lowsuper.linux import mount, proc, unix
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -69,8 +69,8 @@ class StepError(Exception):
 
 def tell(*words: str) -> None:
     """Write a line to the process that has started this one."""
-    line = "\0".join(word.replace("\n", " ") for word in words) + "\n"
-    os.write(RESULT_FD, line.encode("utf-8", "surrogateescape"))
+    line = unix.encode_fields(word.replace("\n", " ") for word in words)
+    os.write(RESULT_FD, line + b"\n")
 
 
 def host_mac(mac: str) -> str:

@@ -23,7 +23,7 @@ from lowsuper.core.events import Exited, SpawnFailed
 from lowsuper.core.messages import format_note, format_status
 from lowsuper.core.notes import DaemonNotStarted
 from lowsuper.core.units import SECOND, Ns
-from lowsuper.linux import proc
+from lowsuper.linux import proc, unix
 from lowsuper.network.namespace import has_link
 from lowsuper.process.life import Life
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
@@ -244,11 +244,11 @@ class Wiring:
     def _read_result(self, status: int) -> str:
         """Return what the helper says is wrong, or ""; tell its notes."""
         try:
-            text = os.read(self._reader, _LARGEST).decode("utf-8", "replace")
+            data = os.read(self._reader, _LARGEST)
         except BlockingIOError:
-            text = ""  # what it has started holds the pipe, which nothing does
-        for line in text.split("\n"):
-            match line.split("\0"):
+            data = b""  # what it has started holds the pipe, which nothing does
+        for line in data.split(b"\n"):
+            match unix.decode_fields(line):
                 case ["note", note]:
                     self._owner.say_line(note)
                 case ["failed", step, link, errno, words]:

@@ -11,6 +11,7 @@ import os
 import sys
 
 from lowsuper.core.errors import KernelError
+from lowsuper.core.units import SIGKILL
 from lowsuper.linux import native, pidfd
 from lowsuper.linux.fork import CHANNEL_FD, die_with, fork_worker, set_name
 from lowsuper.linux.loop import READ
@@ -25,7 +26,6 @@ if TYPE_CHECKING:
 
 MESSAGE = 64 * 1024  # bytes of the longest
 NOBODY = 65534
-SIGKILL = 9
 LAST_WAIT_MS = 1000
 
 

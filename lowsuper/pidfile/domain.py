@@ -10,6 +10,7 @@ import os
 
 from lowsuper.cgroup import paths
 from lowsuper.core.identity import is_same
+from lowsuper.core.units import SIGCONT, SIGKILL, SIGQUIT, SIGTERM
 from lowsuper.linux import procfs
 from lowsuper.linux.loop import READ, URGENT
 from lowsuper.linux.native import pid_of
@@ -149,9 +150,6 @@ def _leads_session(pid: int) -> bool:
 
 def _is_in(path: str, directory: str) -> bool:
     return path == directory or path.startswith(f"{directory}/")
-
-
-SIGKILL, SIGTERM, SIGQUIT, SIGCONT = 9, 15, 3, 18
 
 
 class LeafDomain:

@@ -11,12 +11,12 @@ import os
 
 from lowsuper.core.events import Emptied, Exited, Reaped
 from lowsuper.core.identity import ProcessId
-from lowsuper.core.units import SECOND
+from lowsuper.core.units import SECOND, SIGCONT, SIGKILL
 from lowsuper.linux.loop import HANGUP, READ
 from lowsuper.linux.pidfd import exit_status, has_ended, signal_stranger, tells_status
-from lowsuper.pidfile.domain import SIGKILL, KeeperDomain, LeafDomain
+from lowsuper.pidfile.domain import KeeperDomain, LeafDomain
 from lowsuper.process import spawn
-from lowsuper.process.life import SIGCONT, ignore
+from lowsuper.process.life import ignore
 from lowsuper.process.signals import leads_group, note_group
 
 TYPE_CHECKING = False

@@ -16,7 +16,7 @@ from lowsuper.cgroup import paths
 from lowsuper.cgroup.leaf import Leaf
 from lowsuper.cgroup.tree import LockedError, Tree, open_tree, sweep_unlocked
 from lowsuper.core.errors import KernelError, LowsuperError, UnsupportedError
-from lowsuper.core.units import SECOND
+from lowsuper.core.units import SECOND, SIGKILL
 from lowsuper.linux import pidfd as process
 from lowsuper.linux.loop import READ
 from lowsuper.linux.pidfd import send_signal
@@ -41,7 +41,6 @@ COMMAND_LINE = "cmdline"
 PATIENCE_MS = 5000  # for a guard that was told to go
 GUARD_PAUSE: Ns = 2 * SECOND  # before another try to have one
 GUARD_TIMER = "guard\0"  # no daemon has such a name
-SIGKILL = 9
 
 
 class InstanceRunsError(LowsuperError):

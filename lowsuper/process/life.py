@@ -17,6 +17,7 @@ from errno import ECHILD
 
 from lowsuper.core.errors import KernelError
 from lowsuper.core.events import Emptied, ExecOk, Exited, SpawnFailed
+from lowsuper.core.units import SIGCONT, SIGKILL
 from lowsuper.linux import pidfd as process
 from lowsuper.linux.loop import HANGUP, READ, URGENT
 from lowsuper.linux.pidfd import has_ended, send_signal, signal_stranger
@@ -36,7 +37,6 @@ if TYPE_CHECKING:
     from lowsuper.process.signals import Asked
     from lowsuper.process.spawn import Child
 
-SIGKILL, SIGCONT = 9, 18
 UNKNOWN = 1 << 8  # as a wait status: no success is made up
 
 

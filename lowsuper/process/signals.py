@@ -12,6 +12,7 @@ from errno import EMFILE, ENFILE, ESRCH
 
 from lowsuper.core.errors import KernelError
 from lowsuper.core.record import Record
+from lowsuper.core.units import SIGABRT
 from lowsuper.linux import native, proc
 from lowsuper.linux.pidfd import open_pidfd, send_signal
 
@@ -20,7 +21,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
 PF_FORKNOEXEC = 0x40
-SIGABRT = 6
 SIGNALLED_AT_ONCE = 64  # processes, each of which takes a descriptor
 
 

@@ -14,7 +14,7 @@ import os
 
 from lowsuper.core.record import Record
 from lowsuper.core.spare import find_awaited, is_to_run, wants_spare
-from lowsuper.core.units import SECOND
+from lowsuper.core.units import SECOND, SIGKILL
 from lowsuper.linux.pidfd import reap, send_signal
 from lowsuper.process.spawn import Child, wait_readable
 
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
 TIMER = "spare\0"  # no daemon has such a name
 AFTER: Ns = 4 * SECOND  # a daemon that dies earlier is not started again at once
 PATIENCE_MS = 1000  # for the end of what was killed
-SIGKILL = 9
 
 
 class Spare(Record):

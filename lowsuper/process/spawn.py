@@ -18,6 +18,7 @@ from struct import pack as struct_pack
 
 from lowsuper.core.errors import KernelError
 from lowsuper.core.record import Record
+from lowsuper.core.units import SIGKILL
 from lowsuper.linux.native import ffi, lib, pid_of, reap
 from lowsuper.linux.pidfd import open_pidfd
 from lowsuper.process.plan import EXEC, NSINIT, SHIM, SpawnPlan
@@ -60,7 +61,6 @@ _spawn = lib.lowsuper_spawn
 _HEADER = Struct("18I")  # struct lowsuper_plan
 _LIMIT = Struct("iiqq")  # struct lowsuper_limit
 _ERROR = Struct("3i")  # struct lowsuper_error
-SIGKILL = 9
 
 
 def _list_settings() -> Iterator[str]:

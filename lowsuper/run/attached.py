@@ -12,6 +12,7 @@ import _signal  # type: ignore[import-not-found]  # `signal` takes long to impor
 import _socket
 import os
 
+from lowsuper.linux import unix
 from lowsuper.linux.loop import READ
 from lowsuper.run.decide import CommandEnded, FrontSignalled, RunCommand, SignalCommand
 from lowsuper.run.front import Stage
@@ -106,7 +107,7 @@ class AttachedStage(Stage):
 
     def _say(self, *words: str) -> None:
         try:
-            self._link.send("\0".join(words).encode("utf-8", "surrogateescape"))
+            self._link.send(unix.encode_fields(words))
         except OSError:
             return  # it has ended, which is told otherwise
 

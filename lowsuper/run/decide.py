@@ -9,9 +9,8 @@ from __future__ import annotations
 
 from lowsuper.core.errors import assert_never
 from lowsuper.core.record import Record
-from lowsuper.core.units import SECOND, Ns
+from lowsuper.core.units import SECOND, SIGHUP, SIGINT, SIGKILL, SIGTERM, Ns
 
-SIGHUP, SIGINT, SIGQUIT, SIGKILL, SIGTERM = 1, 2, 3, 9, 15
 ENDING = (SIGHUP, SIGINT, SIGTERM)
 EXIT_CONFIG, EXIT_FAILED = 78, 125
 PATIENCE: Ns = 10 * SECOND

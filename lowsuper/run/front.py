@@ -16,7 +16,7 @@ from time import monotonic
 
 from lowsuper.core.errors import KernelError, assert_never
 from lowsuper.core.units import SECOND, Ns, exit_code, format_duration
-from lowsuper.linux import mount, native, pidfd
+from lowsuper.linux import mount, native, pidfd, unix
 from lowsuper.linux.loop import READ, Loop
 from lowsuper.process.spawn import HELPER, wait_readable
 from lowsuper.process.terminal import Job, attend, list_children
@@ -214,7 +214,7 @@ class Stage:
             if not packet:
                 self._loop.unwatch(self._channel.fileno())  # it ends, which is told otherwise
                 return
-            self._take(packet.decode("utf-8", "surrogateescape").split("\0"))
+            self._take(unix.decode_fields(packet))
 
     def _take(self, words: list[str]) -> None:
         match words:
@@ -353,7 +353,7 @@ class Stage:
         """Be the command's parent."""
         _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
         native.set_child_subreaper()
-        own_pidfd = os.pidfd_open(os.getpid())
+        own_pidfd = native.pidfd_open(os.getpid())
         pid = os.fork()
         if pid == 0:
             self._become(own_pidfd)

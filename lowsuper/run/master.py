@@ -21,8 +21,9 @@ from lowsuper.core.events import Asked
 from lowsuper.core.master import BOOTING, ENDED, STOPPING, is_idle, is_ready
 from lowsuper.core.model import is_timed, starts_with_master
 from lowsuper.core.notes import DaemonFound
-from lowsuper.core.units import SECOND, Ns, format_duration
+from lowsuper.core.units import SECOND, SIGINT, Ns, format_duration
 from lowsuper.core.values import Origin, Output, Problem
+from lowsuper.linux import unix
 from lowsuper.linux.loop import READ
 from lowsuper.master.shutdown import Ending
 
@@ -40,7 +41,6 @@ LINES = 10
 MOST = 6000  # bytes of a text; a packet has room for it
 PACKET = 8192
 RING_BYTES = 64 * 1024  # of what a quiet daemon wrote last
-SIGINT = 2
 TELL_EVERY: Ns = 3 * SECOND  # for whom the command waits
 HELD_PATIENCE: Ns = 3 * SECOND
 """How long another program may hold the address of a daemon, which may be about to end it."""
@@ -349,7 +349,7 @@ class Teller:
     def _send(self, *words: str) -> None:
         if words[2:]:
             words = (*words[:2], words[2][:MOST])
-        data = self._prefix + "\0".join(words).encode("utf-8", "surrogateescape")
+        data = self._prefix + unix.encode_fields(words)
         try:
             os.write(self._send_fd, data[:PACKET])
         except (BrokenPipeError, ConnectionResetError):

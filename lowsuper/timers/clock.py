@@ -23,7 +23,7 @@ class Clock:
     def __init__(self, loop: Loop, on_alarm: Callable[[], None]) -> None:
         """Begin without an alarm; `close` ends it."""
         self._loop, self._on_alarm = loop, on_alarm
-        self._fd = native.timerfd_create(wall=True)
+        self._fd = native.timerfd_create(CLOCK_REALTIME)
         loop.watch(self._fd, READ, self._on_ready)
 
     def now(self) -> Moment:

@@ -66,7 +66,8 @@ loaded -= {name for name in loaded if name.startswith("lowsuper.client.")}
 assert loaded <= {"lowsuper", "lowsuper.client", "lowsuper.core.errors", "lowsuper.core.jsonline",
     "lowsuper.core", "lowsuper.core.record", "lowsuper._record", "lowsuper.linux",
     "lowsuper.control", "lowsuper.control.instance", "lowsuper.control.running",
-    "lowsuper.linux.safepath", "lowsuper.core.units"}, loaded
+    "lowsuper.linux.proc", "lowsuper.linux.unix", "lowsuper.linux.safepath",
+    "lowsuper.core.units"}, loaded
 heavy = {"json", "typing", "dataclasses", "argparse", "re", "enum", "socket", "logging"}
 assert not heavy & sys.modules.keys(), heavy & sys.modules.keys()
 """

@@ -20,7 +20,7 @@ from steering import Client, socket_of
 
 import lowsuper
 from lowsuper.control import instance, running
-from lowsuper.linux import native
+from lowsuper.linux import native, unix
 
 SLEEP = "attach-daemon2 = name=web,cmd=sleep 1000\n"
 
@@ -391,7 +391,7 @@ def test_master_in_the_background_holds_the_locks_itself(masters):
         assert find(masters)["test"].pid == pid
         with Client(socket_of(masters)) as client:
             assert client.done("hello")["instance"]["pid"] == pid
-            assert running.read_peer(client.socket)[0] == pid
+            assert unix.peer_credentials(client.socket)[0] == pid
         assert masters.launch("test.ini").wait() == 125
     finally:
         os.kill(pid, signal.SIGTERM)

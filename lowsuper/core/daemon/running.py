@@ -37,6 +37,7 @@ from lowsuper.core.notes import (
     DaemonSilent,
     DaemonUnwell,
 )
+from lowsuper.core.units import SIGABRT
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -44,8 +45,6 @@ if TYPE_CHECKING:
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.model import DaemonSpec
     from lowsuper.core.units import Ns
-
-SIGABRT = 6
 
 
 def step(  # noqa: PLR0911  # a table

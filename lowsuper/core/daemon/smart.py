@@ -82,7 +82,7 @@ from lowsuper.core.notes import (
     DaemonPidfileOverdue,
     DaemonStarted,
 )
-from lowsuper.core.units import SECOND, Ns
+from lowsuper.core.units import SECOND, SIGHUP, Ns
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -91,7 +91,6 @@ if TYPE_CHECKING:
     from lowsuper.core.model import DaemonSpec
     from lowsuper.core.units import RunId
 
-SIGHUP = 1
 
 DOUBT = 2 * SECOND
 """How long the pidfile of a daemon that runs may be wrong before it is mentioned: programs remove

@@ -79,7 +79,7 @@ from lowsuper.core.notes import (
     MasterReloads,
     MasterStops,
 )
-from lowsuper.core.units import exit_code
+from lowsuper.core.units import SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, exit_code
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -88,7 +88,6 @@ if TYPE_CHECKING:
     from lowsuper.core.model import MasterSpec
     from lowsuper.core.units import Ns
 
-SIGHUP, SIGINT, SIGQUIT, SIGUSR1, SIGTERM = 1, 2, 3, 10, 15
 NAMES = {SIGHUP: "SIGHUP", SIGINT: "SIGINT", SIGQUIT: "SIGQUIT", SIGTERM: "SIGTERM"}
 
 EXIT_ABANDONED = 125
