@@ -15,6 +15,7 @@ from lowsuper.control.worker import late
 from lowsuper.core import messages
 from lowsuper.core.errors import LowsuperError
 from lowsuper.core.jsonline import encode
+from lowsuper.core.serialize import field_names
 from lowsuper.core.units import SECOND
 
 TYPE_CHECKING = False
@@ -120,7 +121,7 @@ def render_note(note: Note, at: Ns) -> bytes:
     if known is None:
         types: dict[str, str] = kind.__annotations__
         times = frozenset(field for field, text in types.items() if text.startswith("Ns"))
-        known = _kinds[kind] = kind.__name__, times
+        known = _kinds[kind] = kind.wire_name, times
     event, times = known
     told: dict[str, object] = {
         "schema": SCHEMA,
@@ -130,11 +131,11 @@ def render_note(note: Note, at: Ns) -> bytes:
         "time": round(time() - (monotonic_ns() - at) / SECOND, 6),
         "line": messages.format_note(note),
     }
-    for field in note.__match_args__:
+    for key, field in field_names(kind).items():
         value = getattr(note, field)
-        if field in told or field == "name":
+        if key in told or key == "name":
             continue
-        told[field] = seconds(value) if field in times and value is not None else value
+        told[key] = seconds(value) if field in times and value is not None else value
     return f"{encode(told)}\n".encode()
 
 

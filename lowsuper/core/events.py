@@ -125,6 +125,8 @@ class SpawnFailed(Record):
     An `Exited` of the same run follows only where something was cloned; `cloned` says so.
     """
 
+    wire_name = "SpawnFailed"
+
     run: RunId
     step: str  # "clone", "chdir", ...; "" when the helper died without a word
     errno: int

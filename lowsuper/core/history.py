@@ -35,6 +35,8 @@ Failure = DaemonNotStarted | DaemonNotReady | DaemonLate | DaemonSilent | Daemon
 class Exit(Record):
     """How a daemon's process ended last."""
 
+    wire_name = "Exit"
+
     status: int | None  # as wait(2) gives it; None: unknown
     pid: int
     age: Ns | None  # how long it had run; None: it was asked to end

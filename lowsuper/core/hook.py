@@ -11,12 +11,16 @@ from lowsuper.core.values import Command, EnvChange, Origin
 class Exec(Record):
     """Run a command and wait for its end."""
 
+    wire_name = "Exec"
+
     command: Command
     safe: bool = False  # its failure is said, and nothing more
 
 
 class Mount(Record):
     """Mount something, in the master's mount namespace: see mount(2)."""
+
+    wire_name = "Mount"
 
     fstype: str
     source: str
@@ -28,6 +32,8 @@ class Mount(Record):
 class Unmount(Record):
     """Unmount something: see umount2(2)."""
 
+    wire_name = "Unmount"
+
     target: str
     flags: int = 0  # MNT_*
     recursive: bool = False  # and first what is mounted below it
@@ -35,6 +41,8 @@ class Unmount(Record):
 
 class Write(Record):
     """Write a text to a file, which is made where it is missing."""
+
+    wire_name = "Write"
 
     path: str
     text: str
@@ -44,6 +52,8 @@ class Write(Record):
 class WriteFifo(Record):
     """Write a text to a FIFO, if somebody reads it."""
 
+    wire_name = "WriteFifo"
+
     path: str
     text: str
 
@@ -51,17 +61,23 @@ class WriteFifo(Record):
 class Unlink(Record):
     """Remove a file."""
 
+    wire_name = "Unlink"
+
     path: str
 
 
 class MakeDirectory(Record):
     """Make a directory."""
 
+    wire_name = "MakeDirectory"
+
     path: str
 
 
 class ChangeMode(Record):
     """Change the mode of a file."""
+
+    wire_name = "ChangeMode"
 
     path: str
     mode: int
@@ -71,6 +87,8 @@ class ChangeMode(Record):
 class ChangeOwner(Record):
     """Change the owner and the group of a file; names or numbers."""
 
+    wire_name = "ChangeOwner"
+
     path: str
     user: str
     group: str
@@ -79,11 +97,15 @@ class ChangeOwner(Record):
 class ChangeDirectory(Record):
     """Change the directory of the master, and so of all that it starts from then on."""
 
+    wire_name = "ChangeDirectory"
+
     path: str
 
 
 class SetVariable(Record):
     """Change the environment of all that is started from then on."""
+
+    wire_name = "SetVariable"
 
     change: EnvChange
 
@@ -91,11 +113,15 @@ class SetVariable(Record):
 class Print(Record):
     """Say a line."""
 
+    wire_name = "Print"
+
     text: str
 
 
 class Exit(Record):
     """Stop the master."""
+
+    wire_name = "Exit"
 
     code: int
 
@@ -108,6 +134,8 @@ Deed = Exec | FileDeed | ChangeDirectory | SetVariable | Print | Exit
 
 class Hook(Record):
     """What is done at one phase. `MasterSpec.hooks` has them in their order within a phase."""
+
+    wire_name = "Hook"
 
     phase: str  # one of PHASES
     deed: Deed

@@ -19,6 +19,8 @@ ANY_IDS = 0
 class Jail(Record):
     """The root file system and the namespaces that the master and its daemons live in."""
 
+    wire_name = "Jail"
+
     root: str | None  # absolute; None: the root is that outside, or that of what is joined
     hostname: str | None = None  # None: the host's
     keeps: tuple[Keep, ...] = ()  # attached in this order

@@ -13,6 +13,8 @@ LEGION_EVENTS = ("setup", "join", "lord", "unlord", "death", "node-joined", "nod
 class LegionHook(Record):
     """What is done when something happens to a legion, or to this node in it."""
 
+    wire_name = "LegionHook"
+
     event: str  # one of LEGION_EVENTS
     origin: Origin
     command: Command | None = None  # None: `text` is said
@@ -21,6 +23,8 @@ class LegionHook(Record):
 
 class Etcd(Record):
     """The etcd cluster that elects the lord of a legion."""
+
+    wire_name = "Etcd"
 
     servers: tuple[str, ...]  # URLs, http or https
     ttl: Ns  # of the lease
@@ -33,6 +37,8 @@ class Etcd(Record):
 
 class Legion(Record):
     """Nodes, one of which is the lord. In a message its `origin` has no secret."""
+
+    wire_name = "Legion"
 
     name: str
     origin: Origin

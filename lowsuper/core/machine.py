@@ -28,12 +28,16 @@ ON_CRASH = ("shell", "reboot", "hold")
 class Interface(Record):
     """A network interface of the machine, which is there already."""
 
+    wire_name = "Interface"
+
     link: Link
     dhcp: bool = False  # its addresses come from a server
 
 
 class Machine(Record):
     """The section [machine]."""
+
+    wire_name = "Machine"
 
     hostname: str | None = None  # None: what /etc/hostname says
     modules: tuple[str, ...] = ()  # of the kernel, with what they need

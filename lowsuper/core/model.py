@@ -54,6 +54,8 @@ PHASES = (
 class DaemonSpec(Record):
     """One daemon, as configured. Its name is unique in the configuration."""
 
+    wire_name = "DaemonSpec"
+
     name: str
     command: Command
     origin: Origin  # of the line, or of the section's first line
@@ -133,12 +135,16 @@ class DaemonSpec(Record):
 class ControlRule(Record):
     """Who else than root and the master's user may ask what over the control socket."""
 
+    wire_name = "ControlRule"
+
     who: str  # user, or @group; names or numbers
     verbs: tuple[str, ...]
 
 
 class MasterSpec(Record):
     """A whole configuration: the master's own options and its daemons in file order."""
+
+    wire_name = "MasterSpec"
 
     name: str  # the instance: `instance`, else the first file's base name without .ini
     files: tuple[str, ...] = ()  # every file read, absolute, in the order of reading

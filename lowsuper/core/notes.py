@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 class DaemonStarted(Record):
     """A program runs."""
 
+    wire_name = "DaemonStarted"
+
     name: str
     pid: int
     uid: int
@@ -26,6 +28,8 @@ class DaemonStarted(Record):
 class DaemonNotStarted(Record):
     """A program could not be run."""
 
+    wire_name = "DaemonNotStarted"
+
     name: str
     step: str
     errno: int
@@ -36,6 +40,8 @@ class DaemonNotStarted(Record):
 
 class DaemonDied(Record):
     """A daemon ended by itself."""
+
+    wire_name = "DaemonDied"
 
     name: str
     pid: int
@@ -50,6 +56,8 @@ class DaemonDied(Record):
 class DaemonEnding(Record):
     """A daemon was asked to end."""
 
+    wire_name = "DaemonEnding"
+
     name: str
     pid: int
     signal: int
@@ -60,6 +68,8 @@ class DaemonEnding(Record):
 class DaemonKilled(Record):
     """A daemon was killed with all that belongs to it."""
 
+    wire_name = "DaemonKilled"
+
     name: str
     pid: int
     waited: Ns  # since it was asked to end; 0: it was not asked
@@ -67,6 +77,8 @@ class DaemonKilled(Record):
 
 class DaemonGone(Record):
     """Nothing of a daemon that was asked to end is left."""
+
+    wire_name = "DaemonGone"
 
     name: str
     pid: int
@@ -78,6 +90,8 @@ class DaemonGone(Record):
 class DaemonStuck(Record):
     """A daemon is still there long after SIGKILL."""
 
+    wire_name = "DaemonStuck"
+
     name: str
     pid: int
     waited: Ns
@@ -87,12 +101,16 @@ class DaemonStuck(Record):
 class DaemonSlow(Record):
     """A helper has not reached execve for a long time."""
 
+    wire_name = "DaemonSlow"
+
     name: str
     waited: Ns
 
 
 class DaemonReady(Record):
     """A daemon is ready."""
+
+    wire_name = "DaemonReady"
 
     name: str
     pid: int
@@ -101,6 +119,8 @@ class DaemonReady(Record):
 
 class DaemonLate(Record):
     """A daemon was not ready in time, and is ended."""
+
+    wire_name = "DaemonLate"
 
     name: str
     pid: int
@@ -111,6 +131,8 @@ class DaemonLate(Record):
 class DaemonSilent(Record):
     """A daemon did not feed its watchdog, and is ended."""
 
+    wire_name = "DaemonSilent"
+
     name: str
     pid: int
     silence: Ns
@@ -118,6 +140,8 @@ class DaemonSilent(Record):
 
 class DaemonUnwell(Record):
     """A daemon failed its checks, and is ended."""
+
+    wire_name = "DaemonUnwell"
 
     name: str
     pid: int
@@ -128,6 +152,8 @@ class DaemonUnwell(Record):
 class DaemonSignalled(Record):
     """A daemon was sent a signal because somebody asked for it."""
 
+    wire_name = "DaemonSignalled"
+
     name: str
     pid: int
     signal: int
@@ -136,6 +162,8 @@ class DaemonSignalled(Record):
 
 class DaemonDone(Record):
     """A daemon has ended well, and is not started again."""
+
+    wire_name = "DaemonDone"
 
     name: str
     pid: int
@@ -147,12 +175,16 @@ class DaemonDone(Record):
 class DaemonGivenUp(Record):
     """A daemon is not started any more until somebody asks for it."""
 
+    wire_name = "DaemonGivenUp"
+
     name: str
     reason: str
 
 
 class DaemonNeeds(Record):
     """A daemon is not started, or is ended, because of another that it requires."""
+
+    wire_name = "DaemonNeeds"
 
     name: str
     other: str
@@ -162,6 +194,8 @@ class DaemonNeeds(Record):
 class DaemonBarred(Record):
     """A daemon was not started: this node is not the lord of its legion."""
 
+    wire_name = "DaemonBarred"
+
     name: str
     legion: str
 
@@ -169,11 +203,15 @@ class DaemonBarred(Record):
 class DaemonBusy(Record):
     """It is time for a daemon whose last run is not over."""
 
+    wire_name = "DaemonBusy"
+
     name: str
 
 
 class DaemonInBackground(Record):
     """A plain daemon's program put itself into the background; its kill domain is watched."""
+
+    wire_name = "DaemonInBackground"
 
     name: str
     pid: int
@@ -182,6 +220,8 @@ class DaemonInBackground(Record):
 
 class DaemonFound(Record):
     """A smart daemon runs already, and is taken over."""
+
+    wire_name = "DaemonFound"
 
     name: str
     pid: int
@@ -195,6 +235,8 @@ class DaemonFound(Record):
 class DaemonFinding(Record):
     """What was found where a smart daemon's pidfile should be, before a start."""
 
+    wire_name = "DaemonFinding"
+
     name: str
     finding: str
     retry: Ns = 0  # the pause before it is looked again; 0: it is started
@@ -203,6 +245,8 @@ class DaemonFinding(Record):
 class DaemonHeld(Record):
     """Another master governs the same pidfile."""
 
+    wire_name = "DaemonHeld"
+
     name: str
     pidfile: str
     holder: str
@@ -210,6 +254,8 @@ class DaemonHeld(Record):
 
 class DaemonAwaited(Record):
     """Processes of a smart daemon are there; its pidfile has to name one of them."""
+
+    wire_name = "DaemonAwaited"
 
     name: str
     pid: int  # of the one that has ended; 0: they are from before this master
@@ -222,6 +268,8 @@ class DaemonAwaited(Record):
 class DaemonPidfileOverdue(Record):
     """A smart daemon has no valid pidfile after `freq`; its processes keep running."""
 
+    wire_name = "DaemonPidfileOverdue"
+
     name: str
     finding: str
     waited: Ns
@@ -229,6 +277,8 @@ class DaemonPidfileOverdue(Record):
 
 class DaemonNotReady(Record):
     """No process was named by the pidfile in time, or none is left that could be."""
+
+    wire_name = "DaemonNotReady"
 
     name: str
     finding: str
@@ -241,6 +291,8 @@ class DaemonNotReady(Record):
 class DaemonMoved(Record):
     """A smart daemon is another process now: its pidfile says so."""
 
+    wire_name = "DaemonMoved"
+
     name: str
     old: int
     new: int
@@ -249,6 +301,8 @@ class DaemonMoved(Record):
 
 class DaemonDoubted(Record):
     """The pidfile of a daemon that runs does not name it any more."""
+
+    wire_name = "DaemonDoubted"
 
     name: str
     pid: int
@@ -259,6 +313,8 @@ class DaemonDoubted(Record):
 class DaemonLeft(Record):
     """A smart daemon was let go of and runs on."""
 
+    wire_name = "DaemonLeft"
+
     name: str
     pid: int  # 0: it had not been named yet
     why: str  # "stop", "reload"
@@ -268,6 +324,8 @@ class DaemonLeft(Record):
 class DaemonReaped(Record):
     """The exit status of a daemon that was not our child came after the news of its end."""
 
+    wire_name = "DaemonReaped"
+
     name: str
     pid: int
     status: int
@@ -276,6 +334,8 @@ class DaemonReaped(Record):
 class HookRuns(Record):
     """A hook was started."""
 
+    wire_name = "HookRuns"
+
     option: str
     text: str
 
@@ -283,11 +343,15 @@ class HookRuns(Record):
 class HookPrints(Record):
     """A hook says a line."""
 
+    wire_name = "HookPrints"
+
     text: str
 
 
 class HookFailed(Record):
     """A hook ended with another status than 0, or could not do what it was to do."""
+
+    wire_name = "HookFailed"
 
     option: str
     text: str
@@ -299,6 +363,8 @@ class HookFailed(Record):
 class AllStarted(Record):
     """Every daemon was started once."""
 
+    wire_name = "AllStarted"
+
     count: int
     failed: int
     took: Ns
@@ -306,6 +372,8 @@ class AllStarted(Record):
 
 class MasterStops(Record):
     """The master stops."""
+
+    wire_name = "MasterStops"
 
     why: str
     count: int  # daemons that are asked to end
@@ -315,11 +383,15 @@ class MasterStops(Record):
 class MasterKills(Record):
     """The master was asked a second time to stop, and does not wait any more."""
 
+    wire_name = "MasterKills"
+
     why: str
 
 
 class MasterReloads(Record):
     """A reload begins."""
+
+    wire_name = "MasterReloads"
 
     why: str
     brutal: bool
@@ -327,6 +399,8 @@ class MasterReloads(Record):
 
 class MasterApplies(Record):
     """The new configuration is in force; what differs is being done."""
+
+    wire_name = "MasterApplies"
 
     added: tuple[str, ...]
     removed: tuple[str, ...]
@@ -336,11 +410,15 @@ class MasterApplies(Record):
 class MasterReloaded(Record):
     """Every daemon of the new configuration was started once."""
 
+    wire_name = "MasterReloaded"
+
     took: Ns
 
 
 class LegionLost(Record):
     """This node has to give up the lordship of a legion, with its daemons."""
+
+    wire_name = "LegionLost"
 
     legion: str
     why: str
@@ -350,12 +428,16 @@ class LegionLost(Record):
 class LegionSays(Record):
     """What has become of a legion, as its agent tells it."""
 
+    wire_name = "LegionSays"
+
     legion: str
     text: str
 
 
 class MasterThrottles(Record):
     """An action was triggered too often and is delayed."""
+
+    wire_name = "MasterThrottles"
 
     action: str
     delay: Ns
@@ -364,12 +446,16 @@ class MasterThrottles(Record):
 class MasterIgnores(Record):
     """Something was asked that cannot be done now, or means nothing here."""
 
+    wire_name = "MasterIgnores"
+
     what: str
     reason: str
 
 
 class MasterEnds(Record):
     """The last line."""
+
+    wire_name = "MasterEnds"
 
     code: int
 

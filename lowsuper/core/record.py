@@ -62,6 +62,7 @@ if TYPE_CHECKING:
         """The base of every record: see the module."""
 
         __match_args__: ClassVar[tuple[str, ...]]
+        wire_name: ClassVar[str]  # stored and public records only: see `core.serialize`
 
         def replace(self, **changes: Any) -> Self:
             """Return a copy with some fields changed."""

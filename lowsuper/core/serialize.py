@@ -1,8 +1,9 @@
-"""Records as plain values and back, for a program of another release.
+"""Conversion between records and JSON values that another release can read.
 
-Plain values are what JSON has. A record becomes an object with the name of its class and those of
-its fields that differ from their defaults. So what an older release has written fits a newer one
-with more fields, and a field that a program does not know is in its way only if it says something.
+A stored or public record declares its `wire_name`, and lists in `wire_fields` a pair of Python name
+and wire name for each field where the two differ. Wire names never change. Fields that have their
+default value are omitted, so a release can add fields with defaults but must not change a default.
+tests/unit/wire_format.json is the snapshot of the names and defaults.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
     Classes = Mapping[str, type[Record]]
 
 CLASS = "class"  # no field can have this name
+_SECRET = "Secret"  # noqa: S105  # a wire name
+_field_names: dict[type[Record], dict[str, str]] = {}
 
 
 class ForeignError(ValueError):
@@ -30,25 +33,34 @@ class ForeignError(ValueError):
 def find_classes(modules: Iterable[ModuleType]) -> Classes:
     """Return the records that are defined in these modules, by name."""
     return {
-        name: found
+        found.wire_name: found
         for module in modules
-        for name, found in vars(module).items()
-        if isinstance(found, type) and issubclass(found, Record) and found is not Record
+        for found in vars(module).values()
+        if isinstance(found, type) and issubclass(found, Record) and hasattr(found, "wire_name")
     }
+
+
+def field_names(record_type: type[Record]) -> Mapping[str, str]:
+    """Map the wire name of each field to its Python name, in declaration order."""
+    if record_type not in _field_names:
+        renamed = dict(getattr(record_type, "wire_fields", ()))
+        names = record_type.__match_args__
+        _field_names[record_type] = {renamed.get(name, name): name for name in names}
+    return _field_names[record_type]
 
 
 def to_plain(value: Value) -> Plain:
     """Return a record, or a tuple of whatever holds some, as a plain value."""
     if isinstance(value, Record):
         defaults = type(value)._defaults  # type: ignore[attr-defined]  # of every record class
-        fields: dict[str, Plain] = {CLASS: type(value).__name__}
-        for name in value.__match_args__:
+        fields: dict[str, Plain] = {CLASS: value.wire_name}
+        for key, name in field_names(type(value)).items():
             part = getattr(value, name)
             if name not in defaults or defaults[name] != part:
-                fields[name] = to_plain(part)
+                fields[key] = to_plain(part)
         return fields
     if isinstance(value, Secret):
-        return {CLASS: Secret.__name__, "text": value.text}
+        return {CLASS: _SECRET, "text": value.text}
     if isinstance(value, tuple):
         return [to_plain(part) for part in value]
     if value is None or isinstance(value, str | int):
@@ -71,16 +83,17 @@ def to_value(plain: Plain, classes: Classes) -> Any:  # noqa: ANN401  # only who
     if not isinstance(plain, dict):
         return plain
     name = plain.get(CLASS)
-    if name == Secret.__name__:
+    if name == _SECRET:
         return Secret(str(plain["text"]))
     known = classes.get(name) if isinstance(name, str) else None
     if known is None:
         raise ForeignError(f"there is no {name} any more")
     fields = {field: to_value(part, classes) for field, part in plain.items() if field != CLASS}
-    unknown = fields.keys() - {*known.__match_args__}
+    names = field_names(known)
+    unknown = fields.keys() - names.keys()
     if unknown:
         raise ForeignError(f"{name} has no {min(unknown)} any more")
     try:
-        return known(**fields)
+        return known(**{names[key]: value for key, value in fields.items()})
     except TypeError as error:  # a field without a default is new
         raise ForeignError(str(error)) from None

@@ -8,6 +8,8 @@ from lowsuper.core.record import Record
 class Origin(Record):
     """Where a value was written."""
 
+    wire_name = "Origin"
+
     file: str  # path as given, or "command line" / "environment"
     line: int  # counts from 1; 0 where there are no lines
     key: str
@@ -16,6 +18,8 @@ class Origin(Record):
 
 class Problem(Record):
     """One thing that is wrong, or strange, in a configuration."""
+
+    wire_name = "Problem"
 
     origin: Origin
     reason: str  # a phrase without a full stop: "there is no user of that name"
@@ -31,6 +35,8 @@ class Command(Record):
     whether the shell stays as the parent of what it runs.
     """
 
+    wire_name = "Command"
+
     text: str  # as the user wrote it
     argv: tuple[str, ...]
     shell: bool = False
@@ -40,6 +46,8 @@ class Command(Record):
 class ResourceLimit(Record):
     """One resource limit of a daemon: see setrlimit(2). -1: no limit."""
 
+    wire_name = "ResourceLimit"
+
     resource: str  # its name, in lower case and without RLIMIT_
     soft: int  # in the unit of the system call
     hard: int
@@ -48,12 +56,16 @@ class ResourceLimit(Record):
 class CgroupSetting(Record):
     """What is written to a file of a cgroup: see cgroups(7)."""
 
+    wire_name = "CgroupSetting"
+
     file: str  # its name in the cgroup's directory: "memory.max"
     value: str  # in the kernel's own form
 
 
 class Keep(Record):
     """A directory or file of the host that is seen in another place: in a jail, or by a daemon."""
+
+    wire_name = "Keep"
 
     source: str  # absolute, on the host
     target: str  # absolute, in the jail or the root
@@ -64,6 +76,8 @@ class Keep(Record):
 
 class Link(Record):
     """A network link of a jail's own. Addresses have the length of their prefix."""
+
+    wire_name = "Link"
 
     kind: str  # veth: a pair, with its other end on the host; macvlan: on a link of the host
     name: str  # in the jail
@@ -80,12 +94,16 @@ class Link(Record):
 class Readiness(Record):
     """How it is known that a daemon is ready."""
 
+    wire_name = "Readiness"
+
     kind: str  # exec, tcp, unix, http, file, log, pidfile, notify or fd
     target: str = ""  # command, HOST:PORT, //HOST:PORT/PATH, path, expression or descriptor
 
 
 class Output(Record):
     """Where the output of a daemon goes, both its standard output and its standard error."""
+
+    wire_name = "Output"
 
     kind: str  # stdout, stderr (the master's), null, file or ring; never configured: open
     path: str = ""  # of a file, as written: relative to the master's directory
@@ -96,12 +114,16 @@ class Output(Record):
 class Credential(Record):
     """A file that is given to a daemon, and to nobody else."""
 
+    wire_name = "Credential"
+
     name: str  # under which the daemon finds it
     path: str  # as written: relative to the master's directory
 
 
 class EnvChange(Record):
     """One change of an environment, in file order."""
+
+    wire_name = "EnvChange"
 
     name: str
     value: str | None  # None: remove it
@@ -110,12 +132,16 @@ class EnvChange(Record):
 class Listen(Record):
     """A socket that a daemon finds open."""
 
+    wire_name = "Listen"
+
     endpoint: Endpoint
     name: str = ""  # by which the daemon knows it; "": the daemon's
 
 
 class Endpoint(Record):
     """Where something is served."""
+
+    wire_name = "Endpoint"
 
     text: str  # as it was written
     kind: str  # tcp, tcp6, unix or abstract; udp, udp6

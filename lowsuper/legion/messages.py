@@ -26,6 +26,8 @@ MESSAGE_MAX = 65536
 class Node(Record):
     """A node of a legion, as it is shown."""
 
+    wire_name = "Node"
+
     name: str
     valor: int
     uuid: str
@@ -42,6 +44,8 @@ class Node(Record):
 class Lease(Record):
     """This node is the lord until then, and longer if another lease follows in time."""
 
+    wire_name = "Lease"
+
     legion: str
     until: Ns
     token: str = ""  # a number that grows with each lord, where there is such a number
@@ -49,6 +53,8 @@ class Lease(Record):
 
 class Resign(Record):
     """This node must not be the lord any more: its daemons have to be gone by then."""
+
+    wire_name = "Resign"
 
     legion: str
     until: Ns
@@ -58,6 +64,8 @@ class Resign(Record):
 class Occurred(Record):
     """Something that hooks follow has happened; `node` is the other one, or this one."""
 
+    wire_name = "Occurred"
+
     legion: str
     event: str  # one of model.LEGION_EVENTS
     node: Node
@@ -66,12 +74,16 @@ class Occurred(Record):
 class Told(Record):
     """The operator should know."""
 
+    wire_name = "Told"
+
     legion: str
     text: str
 
 
 class View(Record):
     """What this node knows of a legion."""
+
+    wire_name = "View"
 
     legion: str
     state: str  # "follower", "lord", "resigning", "suspended" or "waiting"
@@ -87,6 +99,8 @@ class View(Record):
 class Gone(Record):
     """The agent has said goodbye to all legions and ends."""
 
+    wire_name = "Gone"
+
 
 # From the master.
 
@@ -99,6 +113,8 @@ class Busy(Record):
     the last lease says nothing of what that lease will begin.
     """
 
+    wire_name = "Busy"
+
     legion: str
     busy: bool
     until: Ns  # of the last lease that it has read; 0: none
@@ -107,11 +123,15 @@ class Busy(Record):
 class HookFailed(Record):
     """A lord hook has failed."""
 
+    wire_name = "HookFailed"
+
     legion: str
 
 
 class Quit(Record):
     """Give up what this node is the lord of, say goodbye, end."""
+
+    wire_name = "Quit"
 
     why: str  # a phrase
 
@@ -150,7 +170,7 @@ def encode(message: Record) -> bytes:
     data = _dump(message)
     while len(data) > MESSAGE_MAX:
         if not isinstance(message, View) or not message.nodes:
-            raise ValueError(f"a {type(message).__name__} of {len(data)} bytes is too long")
+            raise ValueError(f"a {message.wire_name} of {len(data)} bytes is too long")
         kept = message.nodes[: len(message.nodes) // 2]
         lost = len(message.nodes) - len(kept)
         message = message.replace(nodes=kept, left_out=message.left_out + lost)
@@ -159,7 +179,7 @@ def encode(message: Record) -> bytes:
 
 
 def _dump(message: Record) -> bytes:
-    return jsonline.encode({"kind": type(message).__name__, **_fields(message)}).encode()
+    return jsonline.encode({"kind": message.wire_name, **_fields(message)}).encode()
 
 
 def _fields(value: Record) -> dict[str, object]:
@@ -188,7 +208,7 @@ def decode(data: bytes, kinds: tuple[type[Record], ...]) -> Record:
         raise ValueError(f"is no JSON: {error}") from None
     kind = said.pop("kind", None) if isinstance(said, dict) else None
     for each in kinds:
-        if kind == each.__name__:
+        if kind == each.wire_name:
             return _build(each, said)
     raise ValueError("is of no known kind")
 
@@ -196,7 +216,7 @@ def decode(data: bytes, kinds: tuple[type[Record], ...]) -> Record:
 def _build(kind: type[Record], said: object) -> Record:
     types = _TYPES[kind]
     if not isinstance(said, dict) or said.keys() != types.keys():
-        raise ValueError(f"is no {kind.__name__}")
+        raise ValueError(f"is no {kind.wire_name}")
     return kind(*(_take(kind, name, types[name], said[name]) for name in kind.__match_args__))
 
 
@@ -206,5 +226,5 @@ def _take(kind: type[Record], name: str, wanted: type, value: object) -> object:
     if wanted is tuple and isinstance(value, list):
         return tuple(_build(Node, each) for each in value)
     if type(value) is not wanted:
-        raise ValueError(f"has a wrong {name} of a {kind.__name__}")
+        raise ValueError(f"has a wrong {name} of a {kind.wire_name}")
     return value

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 class Standing(Record):
     """All but the configuration, and the agent itself; the fields are those of `master.Legions`."""
 
+    wire_name = "Standing"
+
     tongue: int  # in which the agent speaks: see `messages`
     leases: tuple[messages.Lease, ...] = ()
     lord: tuple[str, ...] = ()

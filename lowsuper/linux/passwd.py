@@ -33,6 +33,8 @@ _IN_ROOT = 0x10 | 0x02  # RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS
 class User(Record):
     """One user, with the names of the fields that the module pwd has."""
 
+    wire_name = "User"
+
     pw_name: str
     pw_uid: int
     pw_gid: int
@@ -103,8 +105,9 @@ def resume(known: tuple[tuple[Any, ...], ...]) -> None:
         _answers[tuple(question)] = answer
 
 
-def _ask(look_up: Callable[..., T], *arguments: object) -> T:
-    question = (look_up.__name__, *arguments)
+def _ask(key: str, look_up: Callable[..., T], *arguments: object) -> T:
+    """Run a lookup through the cache. `key` is part of the re-exec state and must not change."""
+    question = (key, *arguments)
     if question in _answers:
         known: T = _answers[question]
         return known
@@ -154,7 +157,7 @@ def find_user(name: str) -> User | None:
     """Return the user of a name, or None."""
     if _files is not None:
         return next((user for user in _files.users if user.pw_name == name), None)
-    return _ask(_find_user, name)
+    return _ask("_find_user", _find_user, name)
 
 
 def _find_user(name: str) -> User | None:
@@ -171,7 +174,7 @@ def find_user_by_number(uid: int) -> User | None:
     """Return a user with this number, or None."""
     if _files is not None:
         return next((user for user in _files.users if user.pw_uid == uid), None)
-    return _ask(_find_user_by_number, uid)
+    return _ask("_find_user_by_number", _find_user_by_number, uid)
 
 
 def _find_user_by_number(uid: int) -> User | None:
@@ -193,7 +196,7 @@ def find_group(name: str) -> int | None:
     if _files is not None:
         found = _files.groups.get(name)
         return None if found is None else found[0]
-    return _ask(_find_group, name)
+    return _ask("_find_group", _find_group, name)
 
 
 def _find_group(name: str) -> int | None:
@@ -227,7 +230,7 @@ def list_groups_of(name: str, gid: int) -> Sequence[int]:
     """Return the numbers of a user's groups, its primary one `gid` among them."""
     if _files is not None:
         return _files.groups_of(name, gid)
-    return _ask(_list_groups_of, name, gid)
+    return _ask("_list_groups_of", _list_groups_of, name, gid)
 
 
 def _list_groups_of(name: str, gid: int) -> tuple[int, ...]:

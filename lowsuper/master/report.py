@@ -101,7 +101,7 @@ class Report:
             from lowsuper.core.messages import format_note  # the first daemon does not wait for it
 
             self._format = format_note
-        more = {"event": type(note).__name__}
+        more = {"event": note.wire_name}
         name: str | None = None
         if "name" in note.__match_args__:
             name = more["daemon"] = note.name  # type: ignore[union-attr]  # those that have one

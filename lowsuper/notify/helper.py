@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import _socket
 import os
-import sys
 
 from lowsuper.core.errors import KernelError
 from lowsuper.core.units import SIGKILL
-from lowsuper.linux import native, pidfd
+from lowsuper.linux import native, pidfd, unix
 from lowsuper.linux.fork import CHANNEL_FD, die_with, fork_worker, set_name
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import move_high
@@ -70,10 +69,7 @@ class Helper:
         Raises:
             OSError: it does not listen, or not now.
         """
-        rights = [
-            (_socket.SOL_SOCKET, _socket.SCM_RIGHTS, fd.to_bytes(4, sys.byteorder, signed=True))
-        ]
-        self._channel.sendmsg([data], rights if fd >= 0 else ())
+        self._channel.sendmsg([data], unix.pack_fds([fd]) if fd >= 0 else ())
 
     def _on_readable(self) -> None:
         try:

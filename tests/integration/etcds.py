@@ -535,7 +535,7 @@ class Master:
 
     def take(self, message) -> None:
         """Hear the engine."""
-        line = {"kind": type(message).__name__}
+        line = {"kind": message.wire_name}
         for field in message.__match_args__:
             value = getattr(message, field)
             if field == "nodes":

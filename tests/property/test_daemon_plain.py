@@ -79,7 +79,7 @@ from lowsuper.core.serialize import to_plain, to_value
 from lowsuper.core.units import SECOND
 from lowsuper.core.values import Command, Origin, Readiness
 
-CLASSES = {each.__name__: each for each in STATES}
+CLASSES = {each.wire_name: each for each in STATES}
 PATIENCE = 5 * SECOND
 SPEC = DaemonSpec("d", Command("d", ("d",)), Origin("f", 1, "", ""), stop_timeout=PATIENCE)
 

@@ -65,7 +65,7 @@ from lowsuper.core.serialize import to_plain, to_value
 from lowsuper.core.units import SECOND
 from lowsuper.core.values import Command, Origin
 
-CLASSES = {each.__name__: each for each in STATES}
+CLASSES = {each.wire_name: each for each in STATES}
 PATIENCE = 5 * SECOND
 FREQ = 4 * SECOND
 SPEC = DaemonSpec(

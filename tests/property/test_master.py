@@ -99,7 +99,7 @@ SPECS = st.builds(
     die_on_term=st.booleans(),
     exit_on_reload=st.sampled_from([False, False, False, True]),
 )
-CLASSES = {each.__name__: each for each in (Master, Hook, Exec, Exit, Print, Command, Origin)}
+CLASSES = {each.wire_name: each for each in (Master, Hook, Exec, Exit, Print, Command, Origin)}
 UP = Up(1, 0, 1, 7)
 UNREADY = Up(1, 0, 1, 77, ready=False, first=True)
 VERBS = ("start", "stop", "restart", "try-restart", "reset-failed")

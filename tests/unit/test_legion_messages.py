@@ -140,9 +140,9 @@ def test_decode_when_a_field_is_missing_or_too_much_says_so(message):
     said = fields_of(message)
     for name in said.keys() - {"kind"}:
         less = {key: value for key, value in said.items() if key != name}
-        with pytest.raises(ValueError, match=f"is no {type(message).__name__}"):
+        with pytest.raises(ValueError, match=f"is no {message.wire_name}"):
             decode(json.dumps(less).encode(), ALL)
-    with pytest.raises(ValueError, match=f"is no {type(message).__name__}"):
+    with pytest.raises(ValueError, match=f"is no {message.wire_name}"):
         decode(json.dumps({**said, "more": 1}).encode(), ALL)
 
 

@@ -26,7 +26,7 @@ from lowsuper.core.serialize import ForeignError, to_plain, to_value
 from lowsuper.core.values import Command, Origin
 
 PARTS = {"SpawnFailed", "Hook", "Exec", "Command", "Origin"}
-CLASSES = {each.__name__: each for each in (*daemon.STATES, Master, Hook, Exec, Command, Origin)}
+CLASSES = {each.wire_name: each for each in (*daemon.STATES, Master, Hook, Exec, Command, Origin)}
 HOOK = Hook("touch", Exec(Command("x", ("x",))), Origin("f", 1, "touch-exec", "/f x"), path="/f")
 FAILURE = SpawnFailed(3, "chdir", 2, "/srv\udce9", cloned=True)
 VALUES = [
@@ -54,7 +54,7 @@ def test_value_comes_back_by_way_of_json(value):
 
 
 def test_values_has_every_state_class():
-    assert {type(value).__name__ for value in VALUES} | PARTS >= CLASSES.keys()
+    assert {getattr(value, "wire_name", None) for value in VALUES} | PARTS >= CLASSES.keys()
 
 
 def test_later_release_with_more_fields_takes_what_an_earlier_one_wrote():

@@ -50,11 +50,15 @@ cannot be written, which was said and is tried again."""
 class Down(Record):
     """No process of it exists and none is wanted, or it is smart and was let go of."""
 
+    wire_name = "Down"
+
     run: RunId = 0  # the last one
 
 
 class Looking(Record):
     """It is asked whether a smart daemon runs already; or another master governs its pidfile."""
+
+    wire_name = "Looking"
 
     run: RunId  # the next one
     spawns: int  # starts since it last ran stably
@@ -67,6 +71,8 @@ class Looking(Record):
 class Starting(Record):
     """Cloned; whether the program could be executed is not known yet."""
 
+    wire_name = "Starting"
+
     run: RunId
     since: Ns
     spawns: int  # starts since it last ran stably, this one included
@@ -76,6 +82,8 @@ class Starting(Record):
 
 class Broken(Record):
     """A step failed; the helper's exit has not been seen yet."""
+
+    wire_name = "Broken"
 
     run: RunId
     since: Ns
@@ -90,6 +98,8 @@ class Awaiting(Record):
 
     `pid` is the launched process, or, with `lost`, the one that the pidfile had named.
     """
+
+    wire_name = "Awaiting"
 
     run: RunId
     since: Ns  # when the waiting began
@@ -114,6 +124,8 @@ class Awaiting(Record):
 class Up(Record):
     """The program runs."""
 
+    wire_name = "Up"
+
     run: RunId
     since: Ns
     spawns: int
@@ -130,6 +142,8 @@ class Up(Record):
 
 class Stopping(Record):
     """It was asked to end, or its own process has ended and others of it have not."""
+
+    wire_name = "Stopping"
 
     run: RunId
     since: Ns  # when the ending began
@@ -148,6 +162,8 @@ class Stopping(Record):
 class Backoff(Record):
     """Nothing of it is left; it starts again at `until`, or when those are ready that it needs."""
 
+    wire_name = "Backoff"
+
     run: RunId
     spawns: int
     until: Ns
@@ -157,6 +173,8 @@ class Backoff(Record):
 
 class Over(Record):
     """Nothing of it is left, and it does not start again by itself."""
+
+    wire_name = "Over"
 
     run: RunId
     outcome: str  # DONE, EXITED or FAILED

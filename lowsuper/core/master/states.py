@@ -44,6 +44,8 @@ STOP, RELOAD, HALT = "stop", "reload", "halt"
 class Master(Record):
     """The master's state."""
 
+    wire_name = "Master"
+
     phase: str = BOOTING
     todo: tuple[str | Hook, ...] = ()
     hook: Hook | None = None  # the running one
