@@ -714,7 +714,14 @@ class Runs:
         for name, life in self._lives.items():
             if life.over or self._owner.legion_of(name) != legion:
                 continue
-            if not life.fence(until):
+            try:
+                is_fenced = life.fence(until)
+            except OSError as error:
+                # A shortage is no evidence against the daemon. A deadline remains in force, and
+                # the next renewal repeats the check.
+                self._owner.say_line(f"{name}: cannot verify the legion deadline: {error}")
+                is_fenced = error.errno in SHORT
+            if not is_fenced:
                 self._owner.post_daemon(
                     name, Halt("nothing can end it in time if this master dies")
                 )
