@@ -207,7 +207,8 @@ class Notifications:
             sock.close()
             raise KernelError("bind", error.errno or 0, address) from None
         self._sockets[address] = sock
-        self._watch(sock)
+        if not self._is_paused:
+            self._watch(sock)
         return address
 
     def close(self) -> None:
