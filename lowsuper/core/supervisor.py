@@ -336,6 +336,7 @@ class Supervisor:
         """Take a configuration; daemons that it does not have stay until they are down."""
         self.spec = spec
         self._wanted = {daemon.name: daemon for daemon in spec.daemons}
+        _import_decisions(spec)
         rest = [daemon for name, daemon in self._daemons.items() if name not in self._wanted]
         placed = {
             name: self._daemons.get(name) or Daemon(wanted) for name, wanted in self._wanted.items()
@@ -584,6 +585,17 @@ class Supervisor:
             self._adopting = None
             self._effects.failed(None, LoadConfig(), error)
             self._inner.append((None, LoadRefused()))
+
+
+def _import_decisions(spec: MasterSpec) -> None:
+    """Import the optional modules that a configuration needs.
+
+    An import during a step could fail for lack of descriptors, and the event would be lost.
+    """
+    if any(daemon.overlap for daemon in spec.daemons):
+        import lowsuper.core.master.overlap
+    if spec.touch_reload or any(daemon.touch for daemon in spec.daemons):
+        import lowsuper.core.master.touches  # noqa: F401
 
 
 def _ends(spec: MasterSpec, event: MasterEvent) -> bool:

@@ -1,6 +1,7 @@
 """Services stay up, and requests are carried out, despite broken releases and scarce resources."""
 
 import os
+import resource
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -97,4 +98,17 @@ def test_running_daemons_keep_their_descriptors_over_a_reload(masters, order):
             masters.write("".join(sections))
             client.reload()
             wait_until(is_replaced, "a daemon that was running did not start again")
+    assert master.stop() == 0
+
+
+def test_touch_is_not_lost_while_no_descriptor_is_free(masters):
+    trigger = masters.directory / "trigger"
+    trigger.touch()
+    master = masters.start(f"{WEB}touch = {trigger}\n")
+    old = master.pid_of("web")
+    limits = resource.prlimit(master.pid, resource.RLIMIT_NOFILE)
+    resource.prlimit(master.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
+    trigger.write_text("changed")
+    wait_gone(old)
+    resource.prlimit(master.pid, resource.RLIMIT_NOFILE, limits)
     assert master.stop() == 0

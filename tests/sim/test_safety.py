@@ -14,7 +14,7 @@ from world import Behaviour, World, config, daemon, hook
 from lowsuper.core.backoff import BURST
 from lowsuper.core.daemon import Backoff, Down, Over, Up
 from lowsuper.core.events import Due, HookTouched
-from lowsuper.core.master import RUNNING
+from lowsuper.core.master import RUNNING, find_waiting
 from lowsuper.core.notes import MasterThrottles
 from lowsuper.core.units import SECOND
 from lowsuper.core.values import Command
@@ -189,3 +189,10 @@ def test_failed_daemon_is_no_longer_failed_while_its_start_is_pending():
     world.run(SECOND).steer("start", ("worker",))
     assert isinstance(world.run(SECOND).state("worker"), Down)
     assert running(world.run(2 * SECOND)) == {"db", "worker"}
+
+
+def test_manual_daemon_is_reported_as_waiting_while_the_master_starts():
+    spec = config(daemon("slow", kind="oneshot"), daemon("a", start="manual", requires=("slow",)))
+    world = World(spec).boot().run(SECOND)
+    world.steer("start", ("a",))
+    assert "a" in find_waiting(spec, world.run(SECOND).supervisor.master)

@@ -41,9 +41,10 @@ def find_waiting(spec: MasterSpec, state: Master) -> frozenset[str]:
 
     At a start and a reload these are all, even before it has come to them.
     """
+    waiting = frozenset((*state.waiting, *state.resting))
     if state.phase not in (BOOTING, RELOADING):
-        return frozenset((*state.waiting, *state.resting))
-    return frozenset(
+        return waiting
+    return waiting.union(
         daemon.name
         for daemon in spec.daemons
         if daemon.name not in state.held
