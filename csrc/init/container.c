@@ -61,7 +61,7 @@ static void start_command(struct entry *entry, char **envp, const sigset_t *mask
 	if (entry->command)
 		return;
 	sigprocmask(SIG_SETMASK, mask, NULL);
-	execvpe(argv[0], argv, envp);
+	exec_command(argv, envp);
 	err = errno;
 	say(STDERR_FILENO, argv[0], ": ", strerror(err), NULL);
 	_exit(err == ENOENT ? 127 : 126);

@@ -281,7 +281,7 @@ static _Noreturn void run_master(const struct init *init, int channel)
 		fcntl(channel, F_SETFD, 0);
 	for (size_t i = 0; !init->options.program && i < sizeof places / sizeof *places; i++)
 		execve(places[i], argv, init->envp - 1);
-	execvpe(argv[0], argv, init->envp - 1);
+	exec_command(argv, init->envp - 1);
 	say(STDERR_FILENO, "the master, ", argv[0], ": ", strerror(errno), NULL);
 	_exit(127);
 }

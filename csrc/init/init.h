@@ -83,6 +83,9 @@ int take_machine_word(struct machine_options *options, char *word);
  */
 void read_arguments(struct machine_options *machine, struct command_options *options, char **words);
 
+/* command.c: execute argv[0], searching PATH. Returns only on failure, with errno set. */
+void exec_command(char *const *argv, char **envp);
+
 /*
  * container.c: be the first program of a container, or a subreaper: run the command, and end with its
  * exit code. All signals are blocked; `mask` is the command's.

@@ -63,7 +63,7 @@ def build(open_directory):
     """Return a function that builds a program, once, and returns a path that runs it."""
 
     def build_once(kind: str, name: str) -> str:
-        directory = open_directory / kind / name
+        directory = open_directory / f"build-{kind}" / name
         path = directory / ("start" if kind == "aarch64" else name)
         if path.exists():
             return str(path)

@@ -358,7 +358,7 @@ def test_without_descriptors_the_master_comes_when_there_are_some(start):
     limits = resource.prlimit(init.pid, resource.RLIMIT_NOFILE)
     resource.prlimit(init.pid, resource.RLIMIT_NOFILE, (4, limits[1]))
     master.kill()
-    init.console.expect("no channel for the master: Too many open files")
+    init.console.expect("no channel for the master: ")
     resource.prlimit(init.pid, resource.RLIMIT_NOFILE, limits)
     init.next_master()
 

@@ -87,6 +87,11 @@ def test_first_realtime_signal_is_forwarded(make_init_program):
         assert process.wait(DEADLINE) == 128 + 34
 
 
+def test_default_path_includes_sbin(make_init_program):
+    command = [make_init_program("installed"), "--", "chroot", "--version"]
+    assert subprocess.run(command, env={}, check=False, capture_output=True).returncode == 0
+
+
 def test_signals_are_dropped(tool):
     program = only(tool, "dumb-init")
     with start(program, "-r", "15:0", "sh", "-c", "echo up; exec sleep 9") as process:
