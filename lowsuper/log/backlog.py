@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import stat
+from select import POLLIN, poll
 from struct import Struct
 
 from lowsuper.linux.native import lib
@@ -30,12 +31,19 @@ class Backlog:
     def __init__(self, memory_fd: int, pipes: Mapping[int, Sequence[int]]) -> None:
         """Take the tee's memory, and the read ends of the pipes that fill each ring."""
         self._memory_fd, self._pipes = memory_fd, pipes
+        poller = poll()
+        for fds in pipes.values():
+            for fd in fds:
+                poller.register(fd, POLLIN)
+        readable = {fd for fd, _ in poller.poll(0)}
         # A process that escaped its daemon may write forever. Beyond this offset, a ring carries
         # only later output. The margin covers staged lines and the hidden buffer of a terminal.
-        self._limits = {
-            place: sum(map(count_unread, fds)) + self._read_offsets(place)[1] + 3 * RING_BYTES
-            for place, fds in pipes.items()
-        }
+        self._limits: dict[int, int] = {}
+        for place, fds in pipes.items():
+            unread = sum(count_unread(fd) for fd in fds if fd in readable)
+            reserved, total, sent = self._read_offsets(place)
+            if unread or sent < reserved:
+                self._limits[place] = total + unread + 3 * RING_BYTES
         self._has_late_writer = False
 
     def _read_offsets(self, place: int) -> tuple[int, ...]:

@@ -16,7 +16,7 @@ OF_A_TURN = re.compile(
 all that there is, so a busy machine has more of them."""
 
 CALLS_TO_START = 45  # 14 of them for a pipe of its own
-CALLS_TO_STOP = 14.5
+CALLS_TO_STOP = 15.5  # one of them checks for unwritten output
 BYTES = 6_200
 
 

@@ -159,7 +159,7 @@ void drop_all(void)
 
 	for (int i = 0; i < 2; i++)
 		if (self.outputs[i].staged->total)
-			drop_staged(i, ETIME);
+			drop_staged(i, ETIMEDOUT);
 	for (int i = 0; i < self.actives; i++) {
 		const struct source *source = &self.sources[self.active[i]];
 		const size_t size = (size_t)(source->ring->total - source->ring->sent);
