@@ -18,7 +18,7 @@ LEASE = f"{RUNTIME}/lease"
 
 HALT, POWEROFF, REBOOT, KEXEC = 1, 2, 3, 4
 KINDS = {"halt": HALT, "poweroff": POWEROFF, "reboot": REBOOT, "kexec": KEXEC}
-"""How a machine ends, as lowsuper-init has it: enum lowsuper_kind in csrc/spawn.h."""
+"""How a machine ends, as lowsuper-init has it: enum lowsuper_kind in init_messages.h."""
 
 
 ON_CRASH = ("shell", "reboot", "hold")

@@ -23,7 +23,7 @@ else:
     try:
         from lowsuper._record import Record as Base
         from lowsuper._record import make_class
-    except ImportError:  # nothing is compiled, or this Python has other tuples: see csrc/record.c
+    except ImportError:  # nothing is compiled, or this Python has other tuples: see record.c
         make_class = None
 
     def dataclass_transform(**_):

@@ -1,7 +1,7 @@
 """Where the output of daemons goes.
 
 A plain `log = PATH` is opened by the daemon's own helper and written by the daemon: see
-`csrc/logfile.c` for whom it trusts. What is rotated, or kept in memory, goes through a FIFO to the
+`logfile.c` for whom it trusts. What is rotated, or kept in memory, goes through a FIFO to the
 log process: see `log.process`, which is imported where there is such a log.
 """
 

@@ -1,4 +1,4 @@
-"""The log process, as the master sees it: it rotates files and fills rings, see `csrc/logger.c`.
+"""The log process, as the master sees it: it rotates files and fills rings, see `logger.c`.
 
 Each daemon with such a log gets a FIFO, `NAME.fifo`, in a directory that only root (or the
 master's user) can enter, `log-INSTANCE` in the state directory. The daemon has it open for reading

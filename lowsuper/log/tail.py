@@ -1,7 +1,7 @@
 """The last lines of what a daemon wrote, and what comes after them.
 
 Both read what is there without asking anybody: the end of a file, or the ring that the log process
-fills. A file is opened as for writing (see `csrc/logfile.c`): where others can write, no link is
+fills. A file is opened as for writing (see `logfile.c`): where others can write, no link is
 followed, so that nobody shows a client a file of root's.
 """
 

@@ -1,4 +1,4 @@
-"""Daemons that were started at a boot before there was a master: see csrc/early.c.
+"""Daemons that were started at a boot before there was a master: see csrc/init/early.c.
 
 Each waits here for its start, which is an ordinary one, but that the process is there already. So
 all that becomes of it, also before that, is the master's business as ever. One that would be

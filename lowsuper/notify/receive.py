@@ -150,7 +150,7 @@ class Notifications:
         if spec.watchdog is not None:
             found.append(b"WATCHDOG_USEC=%d" % max(1, spec.watchdog // 1000))
             if spec.notify_access != "all":
-                found.append(b"WATCHDOG_PID=0000000000")  # the helper fills it in: csrc/steps.c
+                found.append(b"WATCHDOG_PID=0000000000")  # the helper fills it in: exec.c
         return tuple(found)
 
     def prepare(self) -> None:

@@ -205,7 +205,7 @@ class LeafDomain:
 
 
 class KeeperDomain:
-    """What a process of ours keeps that an earlier master started: csrc/shim.c, csrc/nsinit.c."""
+    """What a process of ours keeps that an earlier master started: shim.c, nsinit.c."""
 
     __slots__ = ("_loop", "_pidfd", "rung")
 

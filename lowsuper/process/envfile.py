@@ -1,6 +1,6 @@
 """Files of environment variables (`envfile`), read as root at each start of a daemon.
 
-What they hold is never shown. They are opened as log files are (`csrc/logfile.c`): where others
+What they hold is never shown. They are opened as log files are (`logfile.c`): where others
 than root decide about the names, no link is followed, and the file is the daemon's user's or
 root's own; so nobody has root read to them what they may not read.
 """

@@ -1,6 +1,6 @@
 """From a specification and the facts of this machine to a spawn plan with nothing left to look up.
 
-The plan holds exactly what the helper (`csrc/steps.c`) will do, in bytes and numbers; no file is
+The plan holds exactly what the helper (`steps.c`) will do, in bytes and numbers; no file is
 opened and nothing is started here.
 """
 
@@ -84,7 +84,7 @@ class SpawnPlan(Record):
     gid: int | None = None
     groups: tuple[int, ...] | None = None  # None: keep the master's
     limits: tuple[Limit, ...] = ()
-    settings: tuple[tuple[str, int], ...] = ()  # by their names in csrc/settings.c
+    settings: tuple[tuple[str, int], ...] = ()  # by their names in csrc/common/settings.c
     namespaces: int = 0  # CLONE_NEW... of those that it gets besides the pid namespace
     hostname: bytes | None = None
     netns: bytes | None = None  # path of a network namespace to enter
@@ -352,7 +352,7 @@ def add_sockets(plan: SpawnPlan, fds: Sequence[int], names: Sequence[str]) -> Sp
     found = (
         b"LISTEN_FDS=%d" % len(fds),
         b"LISTEN_FDNAMES=" + encode(":".join(names)),
-        b"LISTEN_PID=0000000000",  # the helper fills it in: csrc/steps.c
+        b"LISTEN_PID=0000000000",  # the helper fills it in: csrc/helper/start/exec.c
     )
     rest = tuple(text for text in plan.envp if text.partition(b"=")[0] not in _LISTEN_VARIABLES)
     sources = tuple(FdSource(FIRST_LISTEN_FD + i, fd) for i, fd in enumerate(fds))

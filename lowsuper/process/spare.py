@@ -1,4 +1,4 @@
-"""The next processes of daemons that run, prepared up to their first step: see csrc/spare.c.
+"""The next processes of daemons that run, prepared up to their first step: see spare.c.
 
 To clone and to execute the helper is most of a start. Where that was done beforehand a start is one
 word to a process that waits. It is used only if the daemon would get the same now: the same plan,

@@ -1,6 +1,6 @@
 """From a spawn plan to a running process: stage 1 of a spawn, and what comes back from it.
 
-`Spawner.spawn` clones into the static program `lowsuper-helper` (csrc/main.c), which runs the
+`Spawner.spawn` clones into the static program `lowsuper-helper` (main.c), which runs the
 steps of the plan and execs the daemon. How that went comes over the error pipe of the `Child`,
 which hangs up when it is known: give it to the loop, then call `read_outcome`. With the roles
 NSINIT and SHIM a small process stays between the master and the daemon; it talks over the child's

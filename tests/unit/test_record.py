@@ -47,7 +47,7 @@ def made(request):
     """The three classes, and the `Record` that they were made with."""
     module = lowsuper.core.record
     if request.param == "c":
-        assert module.make_class is not None, "csrc/record.c does not know this Python"
+        assert module.make_class is not None, "csrc/extension/record.c does not know this Python"
     else:
         spec = importlib.util.find_spec("lowsuper.core.record")
         module = importlib.util.module_from_spec(spec)
