@@ -9,6 +9,7 @@ from lowsuper.config.arguments import COMMAND_LINE
 from lowsuper.config.idle import DAEMON_ADVICE, NO_DAEMON
 from lowsuper.config.wording import format_json, format_problem
 from lowsuper.core.errors import EXIT_CONFIG, EXIT_OWN_FAILURE, ConfigError, UnsupportedError
+from lowsuper.core.options import HELP, OptionSpec, split_known
 from lowsuper.core.values import Origin, Problem
 from lowsuper.linux import stdio
 
@@ -39,13 +40,12 @@ def main(argv: Sequence[str]) -> int:
     Args:
         argv: what follows `check` on the command line.
     """
-    own = [word for word in argv if word in ("--json", "--exec", "--help", "-h")]
-    rest = [word for word in argv if word not in own]
-    if not rest or "--help" in own or "-h" in own:
-        stdio.write(USAGE, 1 if own else 2)
-        return 0 if "--help" in own or "-h" in own else EXIT_OWN_FAILURE
-    spec, problems = read_and_check(rest, runs_commands="--exec" in own)
-    if "--json" in own:
+    options, rest = split_known(argv, (HELP, OptionSpec("json"), OptionSpec("exec")))
+    if not rest or "help" in options:
+        stdio.write(USAGE, 1 if options else 2)
+        return 0 if "help" in options else EXIT_OWN_FAILURE
+    spec, problems = read_and_check(rest, runs_commands="exec" in options)
+    if "json" in options:
         text = format_json(problems, spec) + "\n"
     else:
         text = "".join(format_problem(problem) + "\n" for problem in problems)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from lowsuper.core.errors import EXIT_CONFIG
 from lowsuper.core.jail import ANY_CALL, CHROOT
+from lowsuper.core.options import HELP, OptionSpec, split_known
 from lowsuper.linux import stdio
 
 TYPE_CHECKING = False
@@ -194,8 +195,8 @@ def main(words: Sequence[str]) -> int:
     import os
     import sys
 
-    rest = [word for word in words if word not in ("--json", "--help", "-h")]
-    if "--help" in words or "-h" in words:
+    options, rest = split_known(words, (HELP, OptionSpec("json")))
+    if "help" in options:
         stdio.write(USAGE)
         return 0
     needs, root = None, "/"
@@ -207,7 +208,7 @@ def main(words: Sequence[str]) -> int:
         if spec.jail is not None and os.path.isdir(spec.jail.root or ""):
             root = spec.jail.root or root
     rows = _collect(root)
-    if "--json" in words:
+    if "json" in options:
         text = format_json(rows, needs) + "\n"
     else:
         is_terminal = sys.stdout.isatty()

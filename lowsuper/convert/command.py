@@ -7,6 +7,7 @@ import re
 import sys
 
 from lowsuper.convert.form import ConvertError
+from lowsuper.core.options import HELP, OptionError, OptionSpec, split_known
 from lowsuper.linux import stdio
 
 TYPE_CHECKING = False
@@ -45,16 +46,16 @@ _ENDINGS = {".service": "systemd", ".timer": "systemd", ".yml": "compose", ".yam
 
 def main(words: Sequence[str]) -> int:
     """Print what a file becomes; return 0, 1 if nothing can be, 2 for a wrong call."""
-    rest = list(words)
-    wanted = ""
-    if any(word in ("-h", "--help") for word in rest):
+    options, rest = split_known(words, (HELP,))
+    if options:
         stdio.write(USAGE)
         return 0
-    for place, word in enumerate(rest):
-        if word == "--from" or word.startswith("--from="):
-            wanted = word[7:] or "".join(rest[place + 1 : place + 2])
-            del rest[place : place + (1 if word[7:] else 2)]
-            break
+    rest = ["--from" if arg == "--from=" else arg for arg in rest]
+    try:
+        options, rest = split_known(rest, (OptionSpec("from", "", "FORMAT"),))
+    except OptionError:
+        rest.pop()  # a trailing --from without a value selects automatic detection
+    wanted = options.get("from", "")
     if len(rest) != 1 or (rest[0].startswith("-") and rest[0] != "-"):
         sys.stderr.write(USAGE)
         return 2

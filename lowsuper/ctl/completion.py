@@ -13,7 +13,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from lowsuper.ctl.verbs import Call, Switch
+    from lowsuper.core.options import OptionSpec
+    from lowsuper.ctl.verbs import Call
 
 SHELLS = ("bash", "zsh", "fish")
 OTHERS = {
@@ -49,7 +50,7 @@ def describe_verbs() -> dict[str, str]:
     return {**{name: verb.text for name, verb in VERBS.items()}, **OTHERS}
 
 
-def list_switches(verb: str) -> tuple[Switch, ...]:
+def list_switches(verb: str) -> tuple[OptionSpec, ...]:
     """Return the options of a verb."""
     own = tuple(each for each in SWITCHES if each.name in VERBS[verb].switches)
     return (*own, *COMMON)
@@ -141,7 +142,7 @@ def _list_keys() -> str:
 
 def make_bash() -> str:
     """Return the script for bash."""
-    valued = [each for each in (*SWITCHES, *COMMON) if each.value and each.name != "instance"]
+    valued = [each for each in (*SWITCHES, *COMMON) if each.metavar and each.name != "instance"]
     letters = [f"-{each.letter}" for each in valued if each.letter and each.letter != "n"]
     cases = "\n".join(f'                {name}) found="{_words(name)}" ;;' for name in VERBS)
     return _BASH % {
@@ -208,16 +209,16 @@ def _quote(text: str) -> str:
 def _zsh_options(verb: str) -> Iterator[str]:
     taken: set[str] = set()
     for each in list_switches(verb):
-        text = each.text.replace("[", "(").replace("]", ")").replace(":", ",")
+        text = each.help.replace("[", "(").replace("]", ")").replace(":", ",")
         words = [f"--{each.name}"]
         if each.letter and each.letter not in taken:
             taken.add(each.letter)
             words.append(f"-{each.letter}")
         values = _VALUES.get(each.name, "")
         action = f"({values})" if values else "_lowsuper_instances" * (each.name == "instance")
-        tail = f":{each.value}:{action}" if each.value else ""
+        tail = f":{each.metavar}:{action}" if each.metavar else ""
         for word in words:
-            mark = "=" if each.value and word.startswith("--") else ""
+            mark = "=" if each.metavar and word.startswith("--") else ""
             yield _quote(f"{word}{mark}[{text}]{tail}")
 
 
@@ -275,8 +276,8 @@ def make_fish() -> str:
             values = _VALUES.get(each.name, "")
             if each.name == "instance":
                 values = "(command lowsuper instances 2>/dev/null | tail -n +2 | cut -d ' ' -f 1)"
-            wanted = f" -x -a {_fish_quote(values)}" if each.value else ""
-            text = _fish_quote(each.text)
+            wanted = f" -x -a {_fish_quote(values)}" if each.metavar else ""
+            text = _fish_quote(each.help)
             lines.append(f"complete -c lowsuper {seen}{letter} -l {each.name}{wanted} -d {text}")
     live = _fish_quote("(command lowsuper (__lowsuper_master) list 2>/dev/null)")
     names = " ".join(_with_names())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.core.errors import LowsuperError
+from lowsuper.core.options import OPERAND, OptionError, OptionParser, OptionSpec
 from lowsuper.ctl.verbs import (
     ANY,
     BROKEN_PIPE,
@@ -19,7 +20,6 @@ from lowsuper.ctl.verbs import (
     USAGE,
     VERBS,
     Call,
-    Switch,
     UsageError,
     complain,
     exit_code,
@@ -51,7 +51,7 @@ def find_verb(words: Sequence[str]) -> int:
             equals = word[2:]
         if switch is None or switch.name == "help":
             return -1
-        place += 2 if switch.value and not equals else 1
+        place += 2 if switch.metavar and not equals else 1
     return -1
 
 
@@ -130,7 +130,7 @@ def _fail(call: Call, error: LowsuperError) -> int:
 
 def _suggest(call: Call, error: ClientError) -> str:
     """Return the nearest names for those that are unknown."""
-    if error.code != "unknown-name" or "did you mean" in error.message:
+    if error.code != "unknown-name":
         return ""
     from lowsuper.core.units import nearest_name
     from lowsuper.ctl.status import ask_each
@@ -202,86 +202,47 @@ def parse(words: Sequence[str]) -> Call:
     """
     place = find_verb(words)
     verb = words[place]
-    options = _Words(words[:place], verb, COMMON).options
+    options, _ = _parse_arguments(words[:place], verb, COMMON)
     own = tuple(each for each in SWITCHES if each.name in VERBS[verb].switches)
-    found = _Words(words[place + 1 :], verb, own + COMMON)
-    options |= found.options
+    later_options, names = _parse_arguments(words[place + 1 :], verb, own + COMMON)
+    options |= later_options
     if "timeout" in options:
         options["timeout"] = _parse_timeout(options["timeout"])
-    call = Call(verb, tuple(found.names), options)
+    call = Call(verb, tuple(names), options)
     if "help" not in options:
         _require_names(call)
     return call.replace(names=("*",)) if "all" in options and verb != "signal" else call
 
 
-class _Words:
-    """The words of a command line, parted into options and names."""
-
-    def __init__(self, words: Sequence[str], verb: str, switches: tuple[Switch, ...]) -> None:
-        """Part them; a letter is that of the first switch that has it."""
-        self.names: list[str] = []
-        self.options: dict[str, str] = {}
-        self._verb, self._switches = verb, switches
-        self._rest = list(reversed(words))
-        while self._rest:
-            word = self._rest.pop()
-            if word == "--":
-                self.names += reversed(self._rest)
-                break
-            if word.startswith("--"):
-                self._take_long(word)
-            elif word.startswith("-") and word != "-":
-                self._take_letters(word)
+def _parse_arguments(
+    args: Sequence[str], subcommand: str, specs: Sequence[OptionSpec]
+) -> tuple[dict[str, str], list[str]]:
+    """Return the options and the operands of a subcommand."""
+    options: dict[str, str] = {}
+    operands: list[str] = []
+    parser = OptionParser(args, specs)
+    try:
+        for name, value in parser.parse(lambda arg: _expand_alias(subcommand, arg)):
+            if name == OPERAND:
+                operands.append(value)
+            elif parser.flag == "-n" and not value.isdigit():
+                options["instance"] = value  # `logs -n` means --lines only with a number
             else:
-                self.names.append(word)
+                options[name] = value
+    except OptionError as error:
+        raise UsageError(f"{subcommand}: {error}; see lowsuper {subcommand} --help") from None
+    return options, operands
 
-    def _take_long(self, word: str) -> None:
-        name, equals, value = word[2:].partition("=")
-        if name == "no-color":
-            name, equals, value = "color", "=", "never"
-        switch = next((each for each in self._switches if each.name == name), None)
-        if switch is None:
-            from lowsuper.core.units import nearest_name
 
-            near = nearest_name(name, [each.name for each in self._switches])
-            hint = f"; did you mean --{near}?" if near else ""
-            raise self._wrong(f"there is no option --{name}{hint}")
-        if switch.value:
-            self.options[name] = value if equals else self._next(switch, f"--{name}")
-        elif equals:
-            raise self._wrong(f"--{name} takes no value")
-        else:
-            self.options[name] = ""
-
-    def _take_letters(self, word: str) -> None:
-        letters = word[1:]
-        if self._verb == "signal" and (letters.isdigit() or letters[0].isupper()):
-            self.options["signal"] = letters  # -HUP, as kill(1) has it
-            return
-        if self._verb == "logs" and letters.isdigit():
-            self.options["lines"] = letters  # -20, as tail(1) has it
-            return
-        while letters:
-            letter, letters = letters[0], letters[1:]
-            switch = next((each for each in self._switches if each.letter == letter), None)
-            if switch is None:
-                raise self._wrong(f"there is no option -{letter}")
-            if switch.value:
-                given = letters.removeprefix("=") or self._next(switch, f"-{letter}")
-                # -n is the master for every verb, but a number is one of lines.
-                is_lines = switch.name == "lines" and given.isdigit()
-                name = "instance" if switch.name == "lines" and not is_lines else switch.name
-                self.options[name] = given
-                return
-            self.options[switch.name] = ""
-
-    def _next(self, switch: Switch, word: str) -> str:
-        if not self._rest:
-            raise self._wrong(f"{word} needs a value: {switch.value}")
-        return self._rest.pop()
-
-    def _wrong(self, text: str) -> UsageError:
-        return UsageError(f"{self._verb}: {text}; see lowsuper {self._verb} --help")
+def _expand_alias(subcommand: str, arg: str) -> str:
+    if arg.partition("=")[0] == "--no-color":
+        return "--color=never"
+    letters = arg[1:] if arg.startswith("-") else ""
+    if subcommand == "signal" and (letters.isdigit() or letters[:1].isupper()):
+        return f"--signal={letters}"  # -HUP, as in kill(1)
+    if subcommand == "logs" and letters.isdigit():
+        return f"--lines={letters}"  # -20, as in tail(1)
+    return arg
 
 
 def _parse_timeout(text: str) -> str:
@@ -327,5 +288,5 @@ def explain_verb(name: str) -> str:
         if switch not in own and letter in taken:
             letter = ""
         short = f"-{letter}, " if letter else "    "
-        lines.append(f"  {short}{f'--{switch.name} {switch.value}':<18}  {switch.text}")
+        lines.append(f"  {short}{f'--{switch.name} {switch.metavar}':<18}  {switch.help}")
     return "\n".join(lines) + "\n\n" + SEE_ALSO

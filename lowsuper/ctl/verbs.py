@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.core.errors import LowsuperError
+from lowsuper.core.options import HELP, OptionSpec
 from lowsuper.core.record import Record
 
 TYPE_CHECKING = False
@@ -21,15 +22,6 @@ TIMED_OUT, INTERRUPTED, BROKEN_PIPE = 124, 130, 141
 NONE, ANY, SOME, ONE = "none", "any", "some", "one"
 
 
-class Switch(Record):
-    """An option of verbs."""
-
-    name: str
-    letter: str = ""
-    value: str = ""  # what follows it, for people; "": nothing does
-    text: str = ""
-
-
 class Verb(Record):
     """A verb."""
 
@@ -42,29 +34,29 @@ class Verb(Record):
 
 
 COMMON = (
-    Switch("instance", "n", "NAME", "the master of this name, configuration file or socket"),
-    Switch("json", "", "", "one JSON object for programs"),
-    Switch("quiet", "q", "", "print nothing but errors"),
-    Switch("timeout", "", "TIME", "wait no longer than that (exit status 124)"),
-    Switch("no-block", "", "", "do not wait until it is done"),
-    Switch("color", "", "WHEN", "auto, always or never"),
-    Switch("help", "h", "", "what a verb does, and its options"),
+    OptionSpec("instance", "n", "NAME", "the master of this name, configuration file or socket"),
+    OptionSpec("json", "", "", "one JSON object for programs"),
+    OptionSpec("quiet", "q", "", "print nothing but errors"),
+    OptionSpec("timeout", "", "TIME", "wait no longer than that (exit status 124)"),
+    OptionSpec("no-block", "", "", "do not wait until it is done"),
+    OptionSpec("color", "", "WHEN", "auto, always or never"),
+    HELP,
 )
 """Options that every verb takes; where one means nothing it does nothing."""
 
 SWITCHES = (
-    Switch("watch", "w", "", "show it again whenever something happens"),
-    Switch("memory", "m", "", "memory, too, where many daemons are not shown on a terminal"),
-    Switch("all", "a", "", "all daemons; with reexec all masters"),
-    Switch("follow", "f", "", "go on with what is written from now on"),
-    Switch("lines", "n", "N", "the last N lines"),
-    Switch("signal", "s", "SIGNAL", "name or number"),
-    Switch("running", "", "", "until it runs"),
-    Switch("ready", "", "", "until it is ready (the default)"),
-    Switch("stopped", "", "", "until nothing of it is left"),
-    Switch("exited", "", "", "until it has ended once more"),
-    Switch("kill", "", "", "at once, with SIGKILL"),
-    Switch("is-lord", "", "", "exit status 0 if this node is the lord of all of them, else 1"),
+    OptionSpec("watch", "w", "", "show it again whenever something happens"),
+    OptionSpec("memory", "m", "", "memory, too, where many daemons are not shown on a terminal"),
+    OptionSpec("all", "a", "", "all daemons; with reexec all masters"),
+    OptionSpec("follow", "f", "", "go on with what is written from now on"),
+    OptionSpec("lines", "n", "N", "the last N lines"),
+    OptionSpec("signal", "s", "SIGNAL", "name or number"),
+    OptionSpec("running", "", "", "until it runs"),
+    OptionSpec("ready", "", "", "until it is ready (the default)"),
+    OptionSpec("stopped", "", "", "until nothing of it is left"),
+    OptionSpec("exited", "", "", "until it has ended once more"),
+    OptionSpec("kill", "", "", "at once, with SIGKILL"),
+    OptionSpec("is-lord", "", "", "exit status 0 if this node is the lord of all of them, else 1"),
 )
 """Options of some verbs. A letter that a common one has, too, is the verb's behind the verb."""
 

@@ -7,6 +7,7 @@ import sys
 
 from lowsuper.config.files import load_config
 from lowsuper.control import running
+from lowsuper.core.options import HELP, OptionError, OptionParser, OptionSpec
 from lowsuper.core.units import SIGKILL
 from lowsuper.jail import enter
 from lowsuper.pidfile.file import read_pidfile
@@ -43,21 +44,24 @@ def main(words: Sequence[str]) -> int:
     Args:
         words: what follows `enter` on the command line.
     """
-    rest = list(words)
+    parser = OptionParser(words, (HELP, OptionSpec("user", "u", "NAME")))
     user = ""
-    while rest and rest[0].startswith("-"):
-        word = rest.pop(0)
-        name, equals, value = word.partition("=")
-        if word in ("--help", "-h"):
-            sys.stdout.write(USAGE)
-            return 0
-        if name not in ("--user", "-u") or not (equals or rest):
-            return _refuse(f"{word} is no option of enter, or lacks its value")
-        user = value if equals else rest.pop(0)
-    if not rest:
-        sys.stderr.write(USAGE)
-        return EXIT_USAGE
-    target, *command = rest
+    try:
+        for name, value in parser.parse_known():
+            if name == "help":
+                sys.stdout.write(USAGE)
+                return 0
+            if name != "user":
+                break
+            user = value
+        else:
+            sys.stderr.write(USAGE)
+            return EXIT_USAGE
+    except OptionError as error:
+        return _refuse(str(error))
+    target, command = value, parser.remaining
+    if target.startswith("-"):
+        return _refuse(f"unknown option {target}")
     if command[:1] == ["--"]:
         del command[0]
     return _enter(target, command, user)

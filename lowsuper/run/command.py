@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 
+from lowsuper.core.options import OPERAND, OptionParser, OptionSpec
 from lowsuper.core.units import parse_duration
 
 TYPE_CHECKING = False
@@ -32,7 +33,13 @@ given up (--strict); 78: the configuration is wrong.
 """
 EXIT_USAGE = 125
 ATTACHED = "--attached"  # a descriptor: a program has the place of the command (run.attached)
-VALUED = ("--timeout", "--keep-logs", ATTACHED)
+_OPTIONS = (
+    OptionSpec("timeout", "", "TIME"),
+    OptionSpec("strict"),
+    OptionSpec("quiet", "q"),
+    OptionSpec("keep-logs", "", "DIR"),
+    OptionSpec(ATTACHED.removeprefix("--"), "", "FD"),
+)
 
 
 class Wishes:
@@ -53,20 +60,15 @@ class Wishes:
         self.keep: str | None = None
         self.link: int | None = None
         self.strict = self.quiet = False
-        rest = list(words[:split])
-        while rest:
-            word = rest.pop(0)
-            name, equals, value = word.partition("=")
-            if word == "--strict":
+        for name, value in OptionParser(words[:split], _OPTIONS).parse_known():
+            if name == OPERAND:
+                self.arguments.append(value)
+            elif name == "strict":
                 self.strict = True
-            elif word in ("--quiet", "-q"):
+            elif name == "quiet":
                 self.quiet = True
-            elif name not in VALUED:
-                self.arguments.append(word)
-            elif equals or rest:
-                self._take(name, value if equals else rest.pop(0))
             else:
-                raise ValueError(f"{name} needs a value")
+                self._take(f"--{name}", value)
         if not self.command and self.link is None:
             raise ValueError("there is no command after --")
 

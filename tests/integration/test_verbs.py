@@ -547,6 +547,7 @@ import sys
 from lowsuper.cli import main
 code = main(["status"])
 loaded = {name for name in sys.modules if name.startswith("lowsuper.")}
+loaded -= {"lowsuper.core.options"}
 loaded -= {"lowsuper.ctl", "lowsuper.ctl.main", "lowsuper.ctl.verbs", "lowsuper.ctl.status",
     "lowsuper.ctl.output", "lowsuper.ctl.table", "lowsuper.ctl.screen",
     "lowsuper.ctl.procs", "lowsuper.cli", "lowsuper.importer", "lowsuper.client",

@@ -75,14 +75,14 @@ def test_all_stands_for_every_daemon():
         ("stop web --all", "not both"),
         ("completion bash zsh", "takes one name"),
         ("diff web", "takes no names"),
-        ("stop web --bogus", "there is no option --bogus"),
+        ("stop web --bogus", "unknown option --bogus"),
         ("status --wach", "did you mean --watch?"),
-        ("stop -x web", "there is no option -x"),
+        ("stop -x web", "unknown option -x"),
         ("stop web --timeout", "--timeout needs a value: TIME"),
         ("stop web --timeout soon", "is not a length of time"),
         ("stop web --no-block=yes", "takes no value"),
         ("status -n", "-n needs a value"),
-        ("why web --watch", "there is no option --watch"),
+        ("why web --watch", "unknown option --watch"),
     ],
 )
 def test_line_when_wrong_says_what(line, problem):
