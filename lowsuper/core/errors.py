@@ -1,7 +1,7 @@
-"""The exceptions of lowsuper, each with what a message needs, and `assert_never`.
+"""The exception classes of lowsuper, and `assert_never`.
 
-Operators read the text of these; a bug is an AssertionError and never one of them. `exit_code`
-is what the program ends with when the error ends it.
+These exceptions carry messages for operators; a bug raises AssertionError instead. `exit_code` is
+the program's exit status if the error is fatal.
 """
 
 from __future__ import annotations
@@ -19,40 +19,38 @@ EXIT_CONFIG = 78
 
 
 class LowsuperError(Exception):
-    """What all errors of lowsuper are; never raised itself."""
+    """The base class of all lowsuper errors; never raised directly."""
 
     exit_code = EXIT_OWN_FAILURE
 
 
 class ConfigError(LowsuperError):
-    """The configuration is wrong, and this is all that is wrong with it.
+    """The configuration is invalid.
 
     Args:
-        problems: every problem found, in the order of the files; at least one.
-        spec: what could be understood all the same, for `check`; never to be run.
+        problems: All problems found, in file order; at least one.
+        spec: The partially parsed configuration, for `lowsuper check`. It must not be run.
     """
 
     exit_code = EXIT_CONFIG
 
     def __init__(self, problems: Sequence[Problem], spec: MasterSpec | None = None) -> None:
-        """Keep the problems; their wording is `config.wording`'s."""
         super().__init__(f"{len(problems)} problem(s) in the configuration")
         self.problems = tuple(problems)
         self.spec = spec
 
 
 class PlanError(LowsuperError):
-    """What a daemon needs cannot be found on this machine: a user, a group.
+    """A resource that a daemon needs, such as a user or group, does not exist on this host.
 
     Args:
-        problem: what is wrong, and where it was written.
-        more: further problems of the same daemon, as a wrong group beside a wrong user.
+        problem: The first problem, which provides the error message.
+        more: Further problems of the same daemon.
     """
 
     exit_code = EXIT_CONFIG
 
     def __init__(self, problem: Problem, *more: Problem) -> None:
-        """Keep the problems; the text is the first one's reason and advice."""
         super().__init__("; ".join(text for text in (problem.reason, problem.advice) if text))
         self.problem = problem
         self.problems = (problem, *more)
@@ -62,43 +60,39 @@ class KernelError(LowsuperError, OSError):
     """A system call failed.
 
     Args:
-        call: its name, e.g. `clone3`.
-        errno_: the errno.
-        subject: what it was done to: a path, a daemon, or "".
-        advice: what the operator can do, or "".
+        call: The name of the system call, such as `clone3`.
+        subject: Its operand, such as a path or a daemon name, or "".
+        advice: A remedy for the operator, or "".
     """
 
     def __init__(self, call: str, errno_: int, subject: str = "", advice: str = "") -> None:
-        """Make the text `call subject: reason; advice`."""
         from os import strerror
 
         OSError.__init__(self, errno_, strerror(errno_))
         self.call, self.subject, self.advice = call, subject, advice
 
     def __str__(self) -> str:
-        """Return the one line that an operator reads."""
+        """Format the error as `call subject: strerror; advice`."""
         text = f"{self.call} {self.subject}".rstrip() + f": {self.strerror}"
         return f"{text}; {self.advice}" if self.advice else text
 
 
 class UnsupportedError(LowsuperError):
-    """This kernel or this sandbox lacks what lowsuper needs; the text says what and since when."""
+    """The kernel or sandbox lacks a feature that lowsuper requires."""
 
 
 class WordError(LowsuperError):
-    """An operator's word is not taken; the text says why.
+    """A request to adopt a process was refused.
 
     Args:
-        why: a phrase.
-        is_forbidden: it would be taken from somebody else.
+        is_forbidden: The client lacks permission; the request is otherwise valid.
     """
 
     def __init__(self, why: str, *, is_forbidden: bool = False) -> None:
-        """Keep both."""
         super().__init__(why)
         self.is_forbidden = is_forbidden
 
 
 def assert_never(value: Never) -> Never:
-    """Say that this place cannot be reached; mypy proves it, and at run time it is a bug."""
+    """Mark code as unreachable for mypy, and raise AssertionError if it is reached."""
     raise AssertionError(f"not handled: {value!r}")

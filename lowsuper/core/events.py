@@ -1,7 +1,7 @@
-"""The vocabulary between the two machines, the shell and the kernel: plain values, no behaviour.
+"""The events and actions of the daemon and master state machines.
 
-Events go into a machine, actions come out of it. Events and actions that belong to one life of
-a daemon carry its run: what is late for an earlier run changes nothing.
+Events are the input of a state machine, and actions are its output. Those that concern a single run
+of a daemon carry the run id, so that a late event from an earlier run is ignored.
 """
 
 from __future__ import annotations
@@ -15,202 +15,208 @@ if TYPE_CHECKING:
     from lowsuper.core.succession import Successions
     from lowsuper.core.units import Ns, RunId
 
-# What happens to one daemon.
+# Events for the daemon state machine.
 
 
 class Start(Record):
-    """It shall run."""
+    """Start the daemon."""
 
 
 class Stop(Record):
-    """It shall be stopped, gracefully, with SIGKILL at its deadline."""
+    """Stop the daemon gracefully, with SIGKILL after the stop timeout.
+
+    A smart daemon is normally left running instead.
+    """
 
 
 class Reload(Record):
-    """It shall be stopped with its reload signal; the master starts its next instance.
+    """Stop the daemon with its reload signal; the master then starts it again.
 
-    A smart daemon is let go of instead, as the next instance takes it over.
+    A smart daemon is left running instead, and adopted under the new configuration.
     """
 
-    changes: bool = False  # the next instance is governed by another pidfile, or by none
+    changes: bool = False  # the new configuration has a different pidfile, or none
 
 
 class Kill(Record):
-    """It shall be ended at once, with everything that belongs to it."""
+    """Kill all processes of the daemon immediately."""
 
 
 class Restart(Record):
-    """Somebody asked for it to be ended and started again."""
+    """Stop the daemon and start it again."""
 
     why: str = "restart"
 
 
 class Halt(Record):
-    """Somebody asked for this one to be stopped; even a smart one is ended then."""
+    """Stop the daemon gracefully, even if it is a smart daemon."""
 
     why: str = "stop"
 
 
 class Expel(Record):
-    """It shall not run here, and is not started: if it runs all the same, it is ended."""
+    """Stop a smart daemon that is not allowed on this node, if it is running."""
 
-    why: str  # a phrase
+    why: str  # for the log
 
 
 class Cleared(Record):
-    """What it requires is ready, and what it wants has had its chance: answers DaemonWaits."""
+    """The daemon's dependencies allow it to start. The response to AwaitDependencies."""
 
 
 class Reset(Record):
-    """Its failures are forgiven: they count no more, and it is not given up any more."""
+    """Reset the daemon's failure counters and clear its failed state."""
 
 
 class Deliver(Record):
-    """Somebody asked for a signal to be sent to its process."""
+    """Send a signal to the daemon's main process at a client's request."""
 
     signal: int
     why: str
 
 
 class Ready(Record):
-    """It is ready: one answer to AwaitReady."""
+    """The daemon has become ready. The final response to AwaitReady."""
 
     run: RunId
 
 
 class Unready(Record):
-    """It is not ready yet: what was seen last, after AwaitReady."""
+    """A readiness probe found the daemon not ready yet."""
 
     run: RunId
-    finding: str  # a phrase
+    finding: str  # why the probe failed
 
 
 class Checked(Record):
-    """What came of a Check."""
+    """The result of a health check."""
 
     run: RunId
-    finding: str = ""  # why it failed, a phrase; "": it is well
+    finding: str = ""  # why the check failed; "": it passed
 
 
 class Rechecked(Record):
-    """Its checks are configured in another way now, and nothing else of it."""
+    """The daemon's health check settings changed, and no other setting did."""
 
 
 class WatchdogMissed(Record):
-    """It was silent for longer than its watchdog allows."""
+    """The daemon sent no watchdog ping within the watchdog timeout."""
 
     run: RunId
     silence: Ns
 
 
 class Timer(Record):
-    """The timer of the daemon, or of the master, went off."""
+    """The timer of a daemon or of the master has expired."""
 
     run: RunId
 
 
 class ExecOk(Record):
-    """The program runs: every step of the helper succeeded, execve included."""
+    """The spawn helper has successfully executed the daemon's program."""
 
     run: RunId
-    pid: int  # of the program, as seen by the master
+    pid: int  # in the master's pid namespace
     uid: int
     gid: int
-    rung: str  # of the kill domain: "pidns", "cgroup", "shim", "process"
+    rung: str  # "pidns", "cgroup", "shim" or "process"
 
 
 class SpawnFailed(Record):
-    """The program does not run: clone or a step of the helper failed.
+    """The program was not executed because clone or a setup step failed.
 
-    An `Exited` of the same run follows only where something was cloned; `cloned` says so.
+    An `Exited` event for the same run follows only if `cloned` is true.
     """
 
     wire_name = "SpawnFailed"
 
     run: RunId
-    step: str  # "clone", "chdir", ...; "" when the helper died without a word
+    step: str  # "clone", "chdir", ...; "" if the helper died without reporting an error
     errno: int
-    subject: str  # what the step was about: a path, a user id
+    subject: str  # the operand of the step, such as a path or a uid
     cloned: bool
-    advice: str = ""  # why, or the way out, where the errno does not tell
+    advice: str = ""  # the cause or remedy, if the errno does not explain it
 
 
 class Exited(Record):
-    """The daemon's own process has ended; of one that waits for its pidfile, what was launched."""
+    """The daemon's main process, or the start command of a smart daemon, has exited."""
 
     run: RunId
-    status: int | None  # as wait(2) gives it; None: its parent, not we, will know (see Reaped)
-    left: bool  # other processes of the daemon are still there; `Emptied` follows
-    oom: str = ""  # processes of it were killed for lack of memory: of which, a phrase
+    status: int | None  # wait status; None: not our child, so `Reaped` may report it later
+    left: bool  # other processes remain; `KillDomainEmpty` follows
+    oom: str = ""  # the memory limit that caused an OOM kill in the daemon, or ""
 
 
 class Emptied(Record):
-    """The last process of the daemon is gone."""
+    """The last process of the daemon has exited."""
 
     run: RunId
 
 
-# What happens to a smart daemon, which is governed by a pidfile.
+# Events for smart daemons, which are tracked through a pidfile.
 
 
 class PidfileTouched(Record):
-    """Its pidfile changed, or was removed: look again."""
+    """The daemon's pidfile was modified or removed and must be checked again."""
 
 
 class Found(Record):
-    """The daemon runs, and is watched from now on: the answer to Look and Name."""
+    """A smart daemon's main process was identified and is now being watched.
+
+    A response to FindRunning or WriteDaemonPidfile.
+    """
 
     run: RunId
-    pid: int  # as seen by the master
+    pid: int  # in the master's pid namespace
     uid: int
     gid: int
-    rung: str  # of its kill domain: "pidns", "cgroup", "shim", "process"
-    born: Ns  # when the process began, CLOCK_MONOTONIC
-    why: str  # what it was believed for, a phrase
+    rung: str  # "pidns", "cgroup", "shim" or "process"
+    born: Ns  # CLOCK_MONOTONIC
+    why: str  # the evidence that this process is the daemon
 
 
 class Absent(Record):
-    """No process could be believed to be the daemon: the answer to Look."""
+    """No process could be verified as the smart daemon. A response to FindRunning."""
 
     run: RunId
-    finding: str  # what the pidfile holds and why it is not believed, a phrase
-    left: bool  # processes of it are there all the same; `Emptied` follows
-    telling: bool  # the operator should know the finding: it is more than "there is no pidfile"
-    ended: bool = False  # it did run, and what is left are processes that it has started
+    finding: str  # why the pidfile was rejected
+    left: bool  # the kill domain is not empty; `KillDomainEmpty` follows
+    telling: bool  # worth logging: the problem is more than a missing pidfile
+    ended: bool = False  # the daemon did run, and only its descendants remain
 
 
 class Unseen(Record):
-    """It could not be found out whether the daemon runs: another answer to Look."""
+    """An error prevented FindRunning from determining whether the daemon is running."""
 
     run: RunId
-    finding: str  # what failed, a phrase
+    finding: str  # the error message
 
 
 class NotNamed(Record):
-    """The pidfile could not be written: the other answer to Name."""
+    """The pidfile could not be written. A response to WriteDaemonPidfile."""
 
     run: RunId
-    finding: str  # what failed, a phrase
+    finding: str  # the error message
 
 
 class HeldBy(Record):
-    """Another master governs this pidfile: another answer to Look; `Freed` follows."""
+    """Another master has locked the daemon's pidfile; `PidfileUnlocked` follows."""
 
     run: RunId
-    holder: str  # who, a phrase
+    holder: str  # a description of the other master
 
 
 class Freed(Record):
-    """The other master has let go of the pidfile."""
+    """The other master has released its lock on the pidfile."""
 
     run: RunId
 
 
 class Reaped(Record):
-    """The exit status of a process whose `Exited` came without one."""
+    """The wait status of a process whose `Exited` event had none."""
 
     run: RunId
-    status: int  # as wait(2) gives it
+    status: int
 
 
 PlainEvent = (
@@ -237,89 +243,92 @@ PlainEvent = (
 SmartEvent = PidfileTouched | Found | Absent | Unseen | NotNamed | HeldBy | Freed | Reaped
 DaemonEvent = PlainEvent | SmartEvent | Expel
 
-# What one daemon asks for.
+# Actions of the daemon state machine.
 
 
 class Spawn(Record):
-    """Start the program; answers with ExecOk or SpawnFailed, and later with Exited."""
+    """Start the daemon's program. ExecOk or SpawnFailed follows, and later Exited."""
 
     run: RunId
 
 
 class Signal(Record):
-    """Send a signal to the daemon's process and its group, or to what outlived that."""
+    """Signal the daemon's main process or, if that has exited, its remaining processes."""
 
     run: RunId
     signal: int
-    group: bool = True  # its process group, too
-    wakes: bool = False  # and let them go on, or one that SIGSTOP holds does not hear it
+    group: bool = True  # also signal the process group
+    wakes: bool = False  # also send SIGCONT, so that a suspended process handles the signal
 
 
 class AwaitReady(Record):
-    """See when the daemon is ready; answers with Unready, any number of times, and Ready."""
+    """Start monitoring readiness. Any number of NotReady events follow, then Ready."""
 
     run: RunId
 
 
 class Check(Record):
-    """See once, at a time, whether a daemon is well; answers with Checked, unless it moves."""
+    """Schedule one health check. HealthCheckResult follows unless the state changes first."""
 
     run: RunId
     at: Ns
 
 
 class KillDomain(Record):
-    """SIGKILL everything that belongs to the daemon."""
+    """Send SIGKILL to all processes of the daemon."""
 
     run: RunId
 
 
 class Look(Record):
-    """See whether a smart daemon runs; answers with Found, Absent, Unseen or HeldBy."""
+    """Check whether a smart daemon is already running.
+
+    The response is ProcessFound, ProcessNotFound, LookupFailed or PidfileLocked.
+    """
 
     run: RunId
 
 
 class Name(Record):
-    """Write the pidfile of the program that runs; answers with Found or NotNamed."""
+    """Write the pidfile for a running daemon. ProcessFound or PidfileWriteFailed follows."""
 
     run: RunId
 
 
 class Unname(Record):
-    """Remove the pidfile that Name has written, if it is still that one."""
+    """Remove the pidfile that lowsuper wrote, unless it has been replaced."""
 
     run: RunId
 
 
 class Leave(Record):
-    """Let go of a smart daemon and of its pidfile: what runs of it runs on."""
+    """Stop watching a smart daemon and unlock its pidfile, leaving its processes running."""
 
     run: RunId
 
 
 class SetTimer(Record):
-    """Set the only timer of the daemon, or of the master, whose run is 0."""
+    """Set the single timer of a daemon, or of the master (with run 0)."""
 
     run: RunId
     at: Ns
 
 
 class CancelTimer(Record):
-    """The daemon's timer, if any, is not needed any more."""
+    """Cancel the daemon's timer, if it is set."""
 
 
 class Say(Record):
-    """Tell the operator."""
+    """Write an event to the log."""
 
     note: Note
 
 
-# What the machine of a daemon tells that of the master.
+# Notifications from a daemon state machine to the master state machine.
 
 
 class DaemonSettled(Record):
-    """A daemon is ready, or its first attempt failed."""
+    """A daemon has become ready, or its first start attempt has failed."""
 
     name: str
     ok: bool
@@ -327,14 +336,14 @@ class DaemonSettled(Record):
 
 
 class DaemonDown(Record):
-    """Nothing of a daemon is left."""
+    """A daemon has been stopped or released and has no supervised processes."""
 
     name: str
     abandoned: bool = False
 
 
 class DaemonConcluded(Record):
-    """Nothing of a daemon is left, and it will not come back by itself."""
+    """A daemon has completed or failed and will not be restarted automatically."""
 
     name: str
     failed: bool
@@ -342,14 +351,14 @@ class DaemonConcluded(Record):
 
 
 class DaemonEnded(Record):
-    """A control daemon has ended."""
+    """A control daemon has exited, so the master must shut down."""
 
     name: str
     status: int
 
 
 class DaemonWaits(Record):
-    """A daemon is about to start again, and needs others first; `Cleared` follows."""
+    """A daemon must wait for its dependencies to restart; `DependenciesReady` follows."""
 
     name: str
 
@@ -371,21 +380,21 @@ DaemonAction = (
     | News
 )
 
-# What happens to the master.
+# Events for the master state machine.
 
 
 class Boot(Record):
-    """The configuration is read and checked: begin."""
+    """Start the master; the configuration has been loaded and validated."""
 
 
 class Signalled(Record):
-    """A signal arrived."""
+    """The master received a signal."""
 
     signal: int
 
 
 class FifoByte(Record):
-    """One command byte came through the master FIFO, as one character."""
+    """A one-character command arrived on the master FIFO."""
 
     command: str
 
@@ -397,40 +406,40 @@ class ReloadTouched(Record):
 
 
 class Touched(Record):
-    """A touch file of one or more daemons changed."""
+    """A file in the `touch` list of at least one daemon has changed."""
 
     path: str
 
 
 class Loaded(Record):
-    """The files were read again and are good; the new configuration is in place."""
+    """A reload has validated and activated the new configuration."""
 
-    successions: Successions = ()  # see `core.succession`
+    successions: Successions = ()  # see `core.reload.succession`
 
 
 class Applied(Record):
-    """The files were read again; the new configuration is in place, these daemons differ."""
+    """`apply` has activated the new configuration, which affects the listed daemons."""
 
     added: tuple[str, ...]
     removed: tuple[str, ...]
     changed: tuple[str, ...]
-    successions: Successions = ()  # see `core.succession`
-    spared: tuple[str, ...] = ()  # these differ, and nothing is ended for that
+    successions: Successions = ()  # see `core.reload.succession`
+    spared: tuple[str, ...] = ()  # changed daemons that need no restart
 
 
 class LoadRefused(Record):
-    """The files were read again and are bad; the operator was told, nothing has changed."""
+    """The new configuration is invalid. The errors were logged and nothing has changed."""
 
 
 class DaemonMoved(Record):
-    """A daemon is in another state, which somebody may have waited for."""
+    """A daemon has changed state, so deferred work may now be possible."""
 
 
 class HookEnded(Record):
-    """The hook that was running has ended."""
+    """The running hook has finished."""
 
-    status: int  # as wait(2) gives it; -1: it could not be started, which was said
-    problem: str = ""  # why it failed, in words, where there is no command whose status tells
+    status: int  # wait status; -1: the hook could not be started (already logged)
+    problem: str = ""  # the error message, if there is no command whose status explains the failure
 
 
 class HookTouched(Record):
@@ -440,29 +449,29 @@ class HookTouched(Record):
 
 
 class Asked(Record):
-    """Somebody with the right to do so asked for something through the control socket.
+    """An authorized command arrived on the control socket.
 
-    `verb` is start, stop, restart, try-restart, reset-failed or allow for the daemons `names`;
-    reload, apply, shutdown or kill for the master.
+    The commands start, stop, restart, try-restart, reset-failed and allow apply to the daemons in
+    `names`. The commands reload, apply, shutdown and kill apply to the master.
     """
 
     verb: str
     names: tuple[str, ...] = ()
-    who: str = "control"  # a phrase, for the log
+    who: str = "control"  # identifies the client in the log
 
 
 class Due(Record):
-    """Daemons are called: their time has come, or somebody has connected."""
+    """A schedule or an incoming connection has triggered the start of these daemons."""
 
     names: tuple[str, ...]
 
 
 class LordChanged(Record):
-    """This node has become the lord of a legion, or has to be it no more."""
+    """This node has become, or ceased to be, the lord of a legion."""
 
     legion: str
     lord: bool
-    why: str = ""  # it is no more, a phrase
+    why: str = ""  # why leadership was lost
 
 
 MasterEvent = (
@@ -484,87 +493,87 @@ MasterEvent = (
     | Asked
 )
 
-# What the master machine asks for.
+# Actions of the master state machine.
 
 
 class Tell(Record):
-    """Hand an event to one daemon; a Start makes it take its place from the configuration."""
+    """Send an event to one daemon. A Start also switches it to the current configuration."""
 
     name: str
     event: DaemonEvent
 
 
 class TellAll(Record):
-    """Hand an event to every daemon there is, last started first."""
+    """Send an event to every daemon, in reverse start order."""
 
     event: DaemonEvent
 
 
 class SetAside(Record):
-    """Let what runs of a daemon be one of its own, under another name; its place is free then."""
+    """Rename a daemon's running instance so that a new one can start alongside it."""
 
     name: str
-    place: str  # the other name
+    place: str
 
 
 class Forget(Record):
-    """Drop a daemon that is down and not in the configuration any more."""
+    """Discard the state of a stopped daemon that is no longer configured."""
 
     name: str
 
 
 class RunHook(Record):
-    """Run one hook; answers with HookEnded."""
+    """Run one hook; HookFinished follows."""
 
     hook: Hook
 
 
 class KillHook(Record):
-    """SIGKILL the running hook; HookEnded follows."""
+    """Send SIGKILL to the running hook; HookFinished follows."""
 
 
 class LoadConfig(Record):
-    """Read the files again; answers with Loaded, or Applied, or LoadRefused."""
+    """Reread the configuration. ConfigReloaded, ConfigApplied or ConfigRejected follows."""
 
-    applies: bool = False  # only what differs is to be done
+    applies: bool = False  # apply only the differences
 
 
 class CancelLoad(Record):
-    """Read the files no further; nothing answers any more."""
+    """Cancel the pending LoadConfig; no response follows."""
 
 
 class WritePidfiles(Record):
-    """Write the pidfiles: those for before (or after) the drop of privileges."""
+    """Write the master's pidfiles that are due before or after dropping privileges."""
 
     dropped: bool
 
 
 class DropPrivileges(Record):
-    """Become the configured user for good; a failure ends the program."""
+    """Switch permanently to the configured user. A failure is fatal."""
 
 
 class ReopenLogs(Record):
-    """Open the log file again; with `rotate`, move the old one aside first."""
+    """Reopen the log file, rotating it first if `rotate` is true."""
 
     rotate: bool
 
 
 class SelectFifo(Record):
-    """Listen to another master FIFO."""
+    """Switch to the master FIFO in the given slot."""
 
     slot: int
 
 
 class SayStats(Record):
-    """Tell the operator the state of every daemon."""
+    """Log the state of every daemon."""
 
 
 class Announce(Record):
-    """Tell whoever waits for it that every daemon was started once."""
+    """Notify the parent process or service manager that startup is complete."""
 
 
 class Finish(Record):
-    """Clean up and end with this exit code."""
+    """Clean up and exit with the given code."""
 
     code: int
 

@@ -1,7 +1,7 @@
-# ruff: noqa: PLR0911, RET503  # tables of cases that end in assert_never
-"""The wording of everything that the operator reads while lowsuper runs.
+# ruff: noqa: PLR0911, RET503  # exhaustive match statements that end in assert_never
+"""The text of the master's log messages and status summaries.
 
-One note, one line: which daemon, what happened, of what, after how long, what comes next.
+Each log event becomes one line of the form `DAEMON: EVENT[: CAUSE][; NEXT ACTION]`.
 """
 
 from __future__ import annotations
@@ -30,15 +30,18 @@ if TYPE_CHECKING:
 ENOENT, ENOEXEC, EACCES, EAGAIN, EPERM = 2, 8, 13, 11, 1
 
 ADVICE = {
-    ("execve", ENOENT): "there is no such program, or the interpreter in its first line is missing",
-    ("execve", ENOEXEC): "it is neither a binary for this machine nor a script with a #! line",
-    ("execve", EACCES): "it is not executable for this user, or its file system is noexec",
-    ("clone", EAGAIN): "the limit of processes is reached (ulimit -u, pids.max, kernel.pid_max)",
-    ("clone", EPERM): "namespaces need root (CAP_SYS_ADMIN)",
-    ("setresuid", EPERM): "only root can become another user",
-    ("setgroups", EPERM): "only root can become another user",
-    ("namespaces", EPERM): "namespaces need root (CAP_SYS_ADMIN)",
-    ("caps", EPERM): "lowsuper must have what is to be kept, and CAP_SETPCAP to take the rest away",
+    ("execve", ENOENT): "the program or its interpreter does not exist",
+    ("execve", ENOEXEC): "expected a binary for this architecture or a script with a #! line",
+    ("execve", EACCES): "the user lacks execute permission, or the file system is mounted noexec",
+    ("clone", EAGAIN): "process limit reached; check ulimit -u, pids.max and kernel.pid_max",
+    ("clone", EPERM): "namespaces require root or CAP_SYS_ADMIN",
+    ("setresuid", EPERM): "only root can switch users",
+    ("setgroups", EPERM): "only root can switch users",
+    ("namespaces", EPERM): "namespaces require root or CAP_SYS_ADMIN",
+    (
+        "caps",
+        EPERM,
+    ): "lowsuper needs the requested capabilities, and CAP_SETPCAP to drop the others",
 }
 
 
@@ -49,7 +52,7 @@ def format_signal(number: int) -> str:
 
 
 def format_status(status: int | None) -> str:
-    """Return a wait status in words: `exited with 3`, `was killed by SIGKILL (9)`."""
+    """Format a wait status: `exited with 3`, `was killed by SIGKILL (9)`."""
     if status is None:
         return "ended"
     signal = status & 0x7F
@@ -61,8 +64,8 @@ def format_status(status: int | None) -> str:
 
 def _next_start(pause: Ns | None) -> str:
     if pause is None:
-        return "not tried again"
-    return "starting again" if pause == 0 else f"next try in {format_duration(pause)}"
+        return "not restarting"
+    return "restarting" if pause == 0 else f"retrying in {format_duration(pause)}"
 
 
 def _pid(pid: int) -> str:
@@ -70,7 +73,7 @@ def _pid(pid: int) -> str:
 
 
 def format_note(note: Note) -> str:
-    """Return the line for a note, without the program's name in front."""
+    """Format a log event as one line, without the `lowsuper:` prefix."""
     if isinstance(note, DaemonNote):
         return f"{note.name}: {_daemon_words(note)}"
     if isinstance(note, CourseNote):
@@ -83,102 +86,108 @@ def format_note(note: Note) -> str:
 def _daemon_words(note: DaemonNote) -> str:  # noqa: C901
     match note:
         case notes.DaemonStarted(pidfile_after=after):
-            named = "" if after is None else f"; its pidfile came after {format_duration(after)}"
+            named = "" if after is None else f"; pidfile appeared after {format_duration(after)}"
             return f"started, {_who(note)}{named}"
         case notes.DaemonNotStarted():
             return _not_started(note)
         case notes.DaemonDied():
             return _died(note)
         case notes.DaemonEnding(pid=pid, signal=signal, patience=patience, why=why):
-            whom = f"pid {pid}" if pid else "all of it"
+            whom = f"pid {pid}" if pid else "all its processes"
             return (
-                f"{why}: {format_signal(signal)} to {whom}, SIGKILL in {format_duration(patience)}"
+                f"{why}: sending {format_signal(signal)} to {whom}, SIGKILL in "
+                f"{format_duration(patience)}"
             )
         case notes.DaemonKilled(waited=0):
-            return "SIGKILL to all of it"
+            return "sending SIGKILL to all its processes"
         case notes.DaemonKilled(waited=waited):
-            return f"still there after {format_duration(waited)}: SIGKILL to all of it"
+            return (
+                f"still running after {format_duration(waited)}; sending SIGKILL to its "
+                "remaining processes"
+            )
         case notes.DaemonGone(pid=pid, status=status, took=took, retry=retry):
-            what = f"{_pid(pid)}{format_status(status)}, nothing left after {format_duration(took)}"
+            what = f"{_pid(pid)}{format_status(status)}, stop completed in {format_duration(took)}"
             return what if retry is None else f"{what}; {_next_start(retry)}"
         case notes.DaemonStuck(pid=pid, waited=waited, abandoned=abandoned):
-            end = "; given up" if abandoned else ""
+            end = "; no longer waiting" if abandoned else ""
             return (
-                f"{_pid(pid)}is still there {format_duration(waited)} after it was to end, "
-                f"in spite of SIGKILL (a dead disk or network file system?){end}"
+                f"{_pid(pid)}is still running {format_duration(waited)} after the stop "
+                "request, despite SIGKILL (unresponsive disk or network file "
+                f"system?){end}"
             )
         case notes.DaemonSlow(waited=waited):
             return (
-                f"has been starting for {format_duration(waited)} without reaching its program "
-                f"(a dead network file system?)"
+                f"start has been blocked for {format_duration(waited)} before execve "
+                "(unresponsive network file system?)"
             )
         case notes.DaemonInBackground(pid=pid, age=age):
             return (
-                f"{_pid(pid)}exited with 0 after {format_duration(age)} and left processes "
-                "running: it seems to put itself into the background; they are watched now, but "
-                "smart-attach-daemon with its pidfile, or its option for the foreground, is what "
-                "it needs"
+                f"{_pid(pid)}exited with 0 after {format_duration(age)} and appears to "
+                "have forked into the background; supervising its remaining processes "
+                "(run the program in the foreground, or use smart-attach-daemon with its "
+                "pidfile)"
             )
         case _:
             assert_never(note)
 
 
 def _who(note: notes.DaemonStarted | notes.DaemonFound) -> str:
-    """Return its pid, and what is not as it mostly is."""
+    """Format the pid, followed by the user and kill domain if they are not the defaults."""
     user = f", uid {note.uid}, gid {note.gid}" if note.uid or note.gid else ""
     rung = f", kill domain {note.rung}" if note.rung != "cgroup" else ""
     return f"pid {note.pid}{user}{rung}"
 
 
-def _course_words(note: CourseNote) -> str:  # noqa: C901  # a table
+def _course_words(note: CourseNote) -> str:  # noqa: C901  # one case per event
     match note:
         case notes.DaemonReady(pid=pid, took=took):
             return f"{_pid(pid)}is ready after {format_duration(took)}"
         case notes.DaemonLate(waited=waited, finding=finding):
-            return f"not ready after {format_duration(waited)}: {finding}; ending it"
+            return f"not ready after {format_duration(waited)}: {finding}; stopping"
         case notes.DaemonSilent(pid=pid, silence=silence):
-            return f"{_pid(pid)}did not feed its watchdog for {format_duration(silence)}; ending it"
+            return f"{_pid(pid)}sent no watchdog ping for {format_duration(silence)}; stopping"
         case notes.DaemonUnwell(pid=pid, count=count, finding=finding):
-            checks = "a check" if count == 1 else f"{count} checks in a row"
-            return f"{_pid(pid)}failed {checks}: {finding}; ending it"
+            checks = "a health check" if count == 1 else f"{count} health checks in a row"
+            return f"{_pid(pid)}failed {checks}: {finding}; stopping"
         case notes.DaemonSignalled(pid=pid, signal=signal, why=why):
-            return f"{why}: {format_signal(signal)} to pid {pid}"
+            return f"{why}: sending {format_signal(signal)} to pid {pid}"
         case notes.DaemonDone(pid=pid, status=status, age=age, oneshot=oneshot):
             what = f"{_pid(pid)}{format_status(status)} after {format_duration(age)}"
-            return f"{what}; done" if oneshot else f"{what}; not started again, as configured"
+            return f"{what}; done" if oneshot else f"{what}; not restarting, as configured"
         case notes.DaemonGivenUp(reason=reason):
-            return f"given up: {reason}; `lowsuper start {note.name}` starts it"
+            return f"marked as failed: {reason}; run `lowsuper start {note.name}` to retry"
         case notes.DaemonNeeds(other=other, started=started):
-            verb = "ending it" if started else "not started"
-            return f"{verb} until {other}, which it requires, is ready"
+            verb = "stopping" if started else "not starting"
+            return f"{verb} until required daemon {other} is ready"
         case notes.DaemonBarred(legion=legion):
-            return f"not started, since this node is not the lord of the legion {legion}"
+            return f"not started: this node is not the lord of legion {legion}"
         case notes.DaemonBusy():
-            return "its time has come, but its last run is not over: this one is left out"
+            return "scheduled run skipped: previous run is still active"
         case _:
             assert_never(note)
 
 
-def _smart_words(note: SmartNote) -> str:  # noqa: C901, PLR0912  # a table
+def _smart_words(note: SmartNote) -> str:  # noqa: C901, PLR0912  # one case per event
     match note:
         case notes.DaemonFound(age=age, why=why):
-            return f"found running for {format_duration(age)}, {_who(note)}: {why}"
+            return f"adopted, running for {format_duration(age)}, {_who(note)}: {why}"
         case notes.DaemonFinding(finding=finding, retry=retry):
             return f"{finding}; {_next_start(retry) if retry else 'starting'}"
         case notes.DaemonHeld(pidfile=pidfile, holder=holder):
-            return f"the pidfile {pidfile} is governed by {holder}; left to it until it lets go"
+            return f"pidfile {pidfile} is managed by {holder}; waiting until it is released"
         case notes.DaemonAwaited(left=False) as note:
             return (
-                f"{_pid(note.pid)}{format_status(note.status)}; {note.finding}; waiting up to "
-                f"{format_duration(note.patience)} for whatever it has asked to start the daemon"
+                f"{_pid(note.pid)}{format_status(note.status)}; {note.finding}; waiting "
+                f"up to {format_duration(note.patience)} in case another service starts "
+                "the daemon"
             )
         case notes.DaemonAwaited(pid=0, finding=finding):
             return f"an earlier start left processes behind; {finding}; waiting for the pidfile"
         case notes.DaemonAwaited(pid=pid, status=status, finding=finding, patience=patience):
             what = f"{_pid(pid)}{format_status(status)} and left"
             return (
-                f"{what} processes behind; {finding}; waiting up to {format_duration(patience)} "
-                "for the pidfile to name one of them"
+                f"{what} processes behind; {finding}; waiting up to "
+                f"{format_duration(patience)} for a valid pidfile"
             )
         case notes.DaemonPidfileOverdue(finding=finding, waited=waited):
             return (
@@ -188,30 +197,30 @@ def _smart_words(note: SmartNote) -> str:  # noqa: C901, PLR0912  # a table
         case notes.DaemonNotReady():
             return _not_ready(note)
         case notes.DaemonMoved(old=old, new=new, why=why):
-            return f"is pid {new} now, no longer {old}: {why}"
+            return f"main pid changed from {old} to {new}: {why}"
         case notes.DaemonDoubted(pid=pid, finding=finding, renamed=renamed):
-            again = "; written again" if renamed else ""
-            return f"{finding}, but pid {pid} runs and stays watched{again}"
+            again = "; rewriting the pidfile" if renamed else ""
+            return f"{finding}, but pid {pid} is still running and supervised{again}"
         case notes.DaemonLeft(pid=pid, why=why, signal=signal):
             who = f", pid {pid}" if pid else ""
-            told = "" if signal is None else f", told by {format_signal(signal)}"
+            told = "" if signal is None else f", notified with {format_signal(signal)}"
             return f"{why}: left running{who}{told}"
         case notes.DaemonReaped(pid=pid, status=status):
-            return f"pid {pid} {format_status(status)}, says its parent now"
+            return f"exit status received late: pid {pid} {format_status(status)}"
         case _:
             assert_never(note)
 
 
 def _not_ready(note: notes.DaemonNotReady) -> str:
     if note.launcher is not None:
-        launcher = f"what was launched {format_status(note.launcher)}"
+        launcher = f"the start command {format_status(note.launcher)}"
     elif note.left:
-        launcher = "what was launched still runs"
-        if note.finding.endswith("is not there"):
-            launcher += ", and with daemonize = true lowsuper writes the file for it"
+        launcher = "the start command is still running"
+        if note.finding.endswith(notes.PIDFILE_MISSING):
+            launcher += " (set daemonize = true to let lowsuper write the pidfile)"
     else:
-        launcher = "nothing of it runs"
-    after = "ending what is there first" if note.left else _next_start(note.retry)
+        launcher = "no process is running"
+    after = "stopping its remaining processes" if note.left else _next_start(note.retry)
     return f"not ready after {format_duration(note.waited)}: {note.finding}; {launcher}; {after}"
 
 
@@ -230,12 +239,12 @@ def _died(note: notes.DaemonDied) -> str:
     what = f"{_pid(note.pid)}{format_status(note.status)} after {format_duration(note.age)}"
     if note.oom:
         was_it = note.status is None or note.status & 0x7F == SIGKILL
-        part = "" if was_it else "; a part of it had been killed"
+        part = "" if was_it else "; one of its other processes was killed"
         what = f"{what}{part}: out of memory ({note.oom})"
     if note.left:
-        return f"{what} and left processes behind: ending them first"
+        return f"{what} and left processes behind; stopping them"
     if note.control:
-        return f"{what}; it is a control daemon, so the master ends with it"
+        return f"{what}; shutting down because this is a control daemon"
     return f"{what}; {_next_start(note.retry)}"
 
 
@@ -254,10 +263,10 @@ def _master_words(note: MasterNote) -> str:  # noqa: C901, PLR0912
             alone = f", leaving {_daemons(smart)} running" if smart else ""
             return f"{why}: stopping {_daemons(count)}{alone}"
         case notes.MasterKills(why=why):
-            return f"{why} again: SIGKILL to everything"
+            return f"{why} again: sending SIGKILL to all stopping daemons"
         case notes.MasterReloads(why=why, brutal=brutal):
-            how = " without waiting for anybody" if brutal else ""
-            return f"{why}: reloading{how}; all plain daemons restart"
+            how = " without a graceful stop" if brutal else ""
+            return f"{why}: reloading{how}; restarting all plain daemons"
         case notes.MasterApplies():
             return _applies(note)
         case notes.MasterReloaded(took=took):
@@ -265,13 +274,13 @@ def _master_words(note: MasterNote) -> str:  # noqa: C901, PLR0912
         case notes.LegionSays(legion=legion, text=text):
             return f"legion {legion}: {text}"
         case notes.LegionLost(legion=legion, why=why, count=count):
-            return f"legion {legion}: {why}: ending {_daemons(count)}"
+            return f"legion {legion}: {why}: stopping {_daemons(count)}"
         case notes.MasterThrottles(action=action, delay=delay):
             return f"{action}: triggered too often; delayed by {format_duration(delay)}"
         case notes.MasterIgnores(what=what, reason=reason):
             return f"{what}: ignored, {reason}"
         case notes.MasterEnds(code=code):
-            return f"everything has ended; exit status {code}"
+            return f"shutdown complete; exit status {code}"
         case _:
             assert_never(note)
 
@@ -286,7 +295,7 @@ def _applies(note: notes.MasterApplies) -> str:
         )
         if names
     ]
-    return f"apply: {'; '.join(parts) or 'no daemon differs'}"
+    return f"apply: {'; '.join(parts) or 'no daemons changed'}"
 
 
 def _hook_failed(note: notes.HookFailed) -> str:
@@ -301,13 +310,13 @@ def _daemons(count: int) -> str:
     return f"{count} daemon{'' if count == 1 else 's'}"
 
 
-def describe_state(state: State, now: Ns) -> str:  # noqa: C901  # a table
-    """Return a daemon's state in a few words, for the statistics."""
+def describe_state(state: State, now: Ns) -> str:  # noqa: C901  # one case per state
+    """Summarize a daemon's state for the statistics output."""
     match state:
         case Down():
             return "down"
         case Looking(held=held):
-            return "another master governs its pidfile" if held else "looking whether it runs"
+            return "pidfile managed by another master" if held else "checking for a running process"
         case Awaiting(since=since, pid=pid):
             waited = format_duration(now - since)
             return f"waiting for its pidfile, {_pid(pid)}for {waited}"
@@ -324,29 +333,29 @@ def describe_state(state: State, now: Ns) -> str:  # noqa: C901  # a table
         case Stopping(pid=pid, since=since):
             return f"stopping, {_pid(pid)}for {format_duration(now - since)}"
         case Backoff(until=until):
-            return f"waiting, next try in {format_duration(max(0, until - now))}"
+            return f"waiting, retrying in {format_duration(max(0, until - now))}"
         case Over(outcome=outcome, status=status):
             how = "never ran" if status is None else format_status(status)
-            return f"{'given up' if outcome == 'failed' else outcome}, {how}"
+            return f"{outcome}, {how}"
         case _:
             assert_never(state)
 
 
 def count_misses(count: int) -> str:
-    """Return in words how many checks have failed since the last that did not."""
-    return "its last check failed" if count == 1 else f"its last {count} checks failed"
+    """Describe the number of consecutive failed health checks."""
+    return "last health check failed" if count == 1 else f"last {count} health checks failed"
 
 
 def describe_past(restarts: int, status: int | None, ago: Ns | None, oom: str) -> str:
-    """Return what has become of a daemon so far, for the statistics.
+    """Summarize a daemon's restarts and last exit for the statistics output.
 
     Args:
-        restarts: that nobody asked for.
-        status: how its last process ended, as wait(2) gives it; None: unknown.
-        ago: how long that is past; None: none has ended.
-        oom: what the kernel killed it for, if that was a lack of memory.
+        restarts: The number of automatic restarts.
+        status: The last wait status, or None if unknown.
+        ago: The time since the last exit, or None if no process has exited.
+        oom: The memory limit that caused an OOM kill, or "".
     """
-    count = "no restart" if not restarts else f"{restarts} restart{'s' if restarts > 1 else ''}"
+    count = "no restarts" if not restarts else f"{restarts} restart{'s' if restarts > 1 else ''}"
     if ago is None:
         return count
     why = f", out of memory ({oom})" if oom else ""

@@ -1,6 +1,6 @@
-"""What the operator is told, as plain values; `messages` has the wording.
+"""Log events: the records behind the master's log lines and `lowsuper events`.
 
-The `name` is the daemon's.
+`messages` formats them. The `name` field is always the name of a daemon.
 """
 
 from __future__ import annotations
@@ -11,9 +11,12 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.units import Ns
 
+PIDFILE_MISSING = "does not exist"
+"""The suffix of a `detail` text that reports a missing pidfile."""
+
 
 class DaemonStarted(Record):
-    """A program runs."""
+    """A daemon's program was started."""
 
     wire_name = "DaemonStarted"
 
@@ -22,11 +25,11 @@ class DaemonStarted(Record):
     uid: int
     gid: int
     rung: str
-    pidfile_after: Ns | None = None  # how long its pidfile took; None: it has none
+    pidfile_after: Ns | None = None  # time until the pidfile appeared; None for a plain daemon
 
 
 class DaemonNotStarted(Record):
-    """A program could not be run."""
+    """A daemon's program could not be executed."""
 
     wire_name = "DaemonNotStarted"
 
@@ -34,12 +37,12 @@ class DaemonNotStarted(Record):
     step: str
     errno: int
     subject: str
-    retry: Ns | None  # None: it shall not run any more
+    retry: Ns | None  # None: no further attempt
     advice: str = ""  # as in SpawnFailed
 
 
 class DaemonDied(Record):
-    """A daemon ended by itself."""
+    """A daemon's main process exited without a stop request."""
 
     wire_name = "DaemonDied"
 
@@ -47,14 +50,14 @@ class DaemonDied(Record):
     pid: int
     status: int | None  # None: unknown
     age: Ns
-    left: bool  # processes of it are still there and are ended first
-    retry: Ns | None  # the pause before the next start; None: there will be none
-    control: bool  # the master ends with it
+    left: bool  # other processes remain and are stopped first
+    retry: Ns | None  # None: no restart
+    control: bool  # a control daemon, whose exit shuts the master down
     oom: str = ""  # as in Exited
 
 
 class DaemonEnding(Record):
-    """A daemon was asked to end."""
+    """The stop signal was sent to a daemon."""
 
     wire_name = "DaemonEnding"
 
@@ -66,17 +69,17 @@ class DaemonEnding(Record):
 
 
 class DaemonKilled(Record):
-    """A daemon was killed with all that belongs to it."""
+    """SIGKILL was sent to all processes of a daemon."""
 
     wire_name = "DaemonKilled"
 
     name: str
     pid: int
-    waited: Ns  # since it was asked to end; 0: it was not asked
+    waited: Ns  # time since the stop signal; 0: none was sent
 
 
 class DaemonGone(Record):
-    """Nothing of a daemon that was asked to end is left."""
+    """The last process of a stopping daemon has exited."""
 
     wire_name = "DaemonGone"
 
@@ -84,11 +87,11 @@ class DaemonGone(Record):
     pid: int
     status: int | None  # None: unknown
     took: Ns
-    retry: Ns | None = None  # the pause before the next start; None: nothing follows by itself
+    retry: Ns | None = None  # None: no automatic restart
 
 
 class DaemonStuck(Record):
-    """A daemon is still there long after SIGKILL."""
+    """A daemon's processes still exist long after SIGKILL."""
 
     wire_name = "DaemonStuck"
 
@@ -99,7 +102,7 @@ class DaemonStuck(Record):
 
 
 class DaemonSlow(Record):
-    """A helper has not reached execve for a long time."""
+    """The spawn helper is taking unusually long to reach execve."""
 
     wire_name = "DaemonSlow"
 
@@ -108,17 +111,17 @@ class DaemonSlow(Record):
 
 
 class DaemonReady(Record):
-    """A daemon is ready."""
+    """A daemon has become ready."""
 
     wire_name = "DaemonReady"
 
     name: str
     pid: int
-    took: Ns  # since it was started
+    took: Ns  # time since the start
 
 
 class DaemonLate(Record):
-    """A daemon was not ready in time, and is ended."""
+    """A daemon was not ready within `start_timeout` and is being stopped."""
 
     wire_name = "DaemonLate"
 
@@ -129,7 +132,7 @@ class DaemonLate(Record):
 
 
 class DaemonSilent(Record):
-    """A daemon did not feed its watchdog, and is ended."""
+    """A daemon sent no watchdog ping in time and is being stopped."""
 
     wire_name = "DaemonSilent"
 
@@ -139,18 +142,18 @@ class DaemonSilent(Record):
 
 
 class DaemonUnwell(Record):
-    """A daemon failed its checks, and is ended."""
+    """A daemon failed too many health checks in a row and is being stopped."""
 
     wire_name = "DaemonUnwell"
 
     name: str
     pid: int
-    count: int  # of checks, one after the other
-    finding: str  # of the last
+    count: int  # consecutive failures
+    finding: str  # why the last check failed
 
 
 class DaemonSignalled(Record):
-    """A daemon was sent a signal because somebody asked for it."""
+    """A signal was sent to a daemon at a client's request."""
 
     wire_name = "DaemonSignalled"
 
@@ -161,7 +164,7 @@ class DaemonSignalled(Record):
 
 
 class DaemonDone(Record):
-    """A daemon has ended well, and is not started again."""
+    """A daemon exited successfully and will not be restarted."""
 
     wire_name = "DaemonDone"
 
@@ -173,7 +176,7 @@ class DaemonDone(Record):
 
 
 class DaemonGivenUp(Record):
-    """A daemon is not started any more until somebody asks for it."""
+    """A daemon is marked as failed and will not be restarted automatically."""
 
     wire_name = "DaemonGivenUp"
 
@@ -182,13 +185,13 @@ class DaemonGivenUp(Record):
 
 
 class DaemonNeeds(Record):
-    """A daemon is not started, or is ended, because of another that it requires."""
+    """A daemon is stopped, or not started, because a required daemon is unavailable."""
 
     wire_name = "DaemonNeeds"
 
     name: str
     other: str
-    started: bool  # it runs, and is ended
+    started: bool  # the daemon was running and is being stopped
 
 
 class DaemonBarred(Record):
@@ -201,7 +204,7 @@ class DaemonBarred(Record):
 
 
 class DaemonBusy(Record):
-    """It is time for a daemon whose last run is not over."""
+    """A scheduled run was skipped because the previous run is still active."""
 
     wire_name = "DaemonBusy"
 
@@ -209,7 +212,7 @@ class DaemonBusy(Record):
 
 
 class DaemonInBackground(Record):
-    """A plain daemon's program put itself into the background; its kill domain is watched."""
+    """A plain daemon forked into the background; its remaining processes are supervised."""
 
     wire_name = "DaemonInBackground"
 
@@ -219,7 +222,7 @@ class DaemonInBackground(Record):
 
 
 class DaemonFound(Record):
-    """A smart daemon runs already, and is taken over."""
+    """A smart daemon was already running and has been adopted."""
 
     wire_name = "DaemonFound"
 
@@ -233,17 +236,17 @@ class DaemonFound(Record):
 
 
 class DaemonFinding(Record):
-    """What was found where a smart daemon's pidfile should be, before a start."""
+    """The pidfile check before the start of a smart daemon found a problem."""
 
     wire_name = "DaemonFinding"
 
     name: str
     finding: str
-    retry: Ns = 0  # the pause before it is looked again; 0: it is started
+    retry: Ns = 0  # delay until the next check; 0: the daemon starts now
 
 
 class DaemonHeld(Record):
-    """Another master governs the same pidfile."""
+    """Another master manages the daemon's pidfile."""
 
     wire_name = "DaemonHeld"
 
@@ -253,16 +256,16 @@ class DaemonHeld(Record):
 
 
 class DaemonAwaited(Record):
-    """Processes of a smart daemon are there; its pidfile has to name one of them."""
+    """The master is waiting for a smart daemon to write a valid pidfile."""
 
     wire_name = "DaemonAwaited"
 
     name: str
-    pid: int  # of the one that has ended; 0: they are from before this master
+    pid: int  # the process that exited; 0: an earlier master started the daemon
     status: int | None
     finding: str
     patience: Ns
-    left: bool = True  # False: nothing is there, it may have asked another service
+    left: bool = True  # if False, another service may still start the daemon
 
 
 class DaemonPidfileOverdue(Record):
@@ -276,20 +279,20 @@ class DaemonPidfileOverdue(Record):
 
 
 class DaemonNotReady(Record):
-    """No process was named by the pidfile in time, or none is left that could be."""
+    """A smart daemon timed out or exited without writing a valid pidfile."""
 
     wire_name = "DaemonNotReady"
 
     name: str
     finding: str
-    launcher: int | None  # exit status of what was launched, if it has ended
+    launcher: int | None  # wait status of the start command, if it has exited
     waited: Ns
-    left: bool  # processes of it are still there and are ended first
+    left: bool  # other processes remain and are stopped first
     retry: Ns | None
 
 
 class DaemonMoved(Record):
-    """A smart daemon is another process now: its pidfile says so."""
+    """The pidfile of a smart daemon now contains the pid of a new main process."""
 
     wire_name = "DaemonMoved"
 
@@ -300,29 +303,29 @@ class DaemonMoved(Record):
 
 
 class DaemonDoubted(Record):
-    """The pidfile of a daemon that runs does not name it any more."""
+    """The pidfile of a running daemon no longer contains its pid."""
 
     wire_name = "DaemonDoubted"
 
     name: str
     pid: int
     finding: str
-    renamed: bool  # lowsuper writes it again
+    renamed: bool  # lowsuper rewrites the pidfile
 
 
 class DaemonLeft(Record):
-    """A smart daemon was let go of and runs on."""
+    """The master stopped supervising a smart daemon and left it running."""
 
     wire_name = "DaemonLeft"
 
     name: str
-    pid: int  # 0: it had not been named yet
+    pid: int  # 0: the main pid is not known yet
     why: str  # "stop", "reload"
-    signal: int | None  # that it was sent, because of notifypid
+    signal: int | None  # the signal sent because of `notifypid`
 
 
 class DaemonReaped(Record):
-    """The exit status of a daemon that was not our child came after the news of its end."""
+    """The wait status of a non-child process arrived after its exit was logged."""
 
     wire_name = "DaemonReaped"
 
@@ -341,7 +344,7 @@ class HookRuns(Record):
 
 
 class HookPrints(Record):
-    """A hook says a line."""
+    """A `print` hook produced a line of output."""
 
     wire_name = "HookPrints"
 
@@ -349,19 +352,19 @@ class HookPrints(Record):
 
 
 class HookFailed(Record):
-    """A hook ended with another status than 0, or could not do what it was to do."""
+    """A hook command exited with a nonzero status, or a built-in hook action failed."""
 
     wire_name = "HookFailed"
 
     option: str
     text: str
-    status: int  # as in HookEnded
+    status: int  # as in HookFinished
     fatal: bool
     problem: str = ""
 
 
 class AllStarted(Record):
-    """Every daemon was started once."""
+    """The first start attempt of every daemon has succeeded or failed."""
 
     wire_name = "AllStarted"
 
@@ -371,17 +374,17 @@ class AllStarted(Record):
 
 
 class MasterStops(Record):
-    """The master stops."""
+    """The master is shutting down."""
 
     wire_name = "MasterStops"
 
     why: str
-    count: int  # daemons that are asked to end
+    count: int  # daemons being stopped
     smart: int = 0  # daemons that are left running
 
 
 class MasterKills(Record):
-    """The master was asked a second time to stop, and does not wait any more."""
+    """A second shutdown request made the master kill the remaining daemons."""
 
     wire_name = "MasterKills"
 
@@ -389,7 +392,7 @@ class MasterKills(Record):
 
 
 class MasterReloads(Record):
-    """A reload begins."""
+    """A reload has started."""
 
     wire_name = "MasterReloads"
 
@@ -398,7 +401,7 @@ class MasterReloads(Record):
 
 
 class MasterApplies(Record):
-    """The new configuration is in force; what differs is being done."""
+    """`apply` has activated a new configuration and is updating the listed daemons."""
 
     wire_name = "MasterApplies"
 
@@ -408,7 +411,7 @@ class MasterApplies(Record):
 
 
 class MasterReloaded(Record):
-    """Every daemon of the new configuration was started once."""
+    """A reload has completed: every daemon has had its first start attempt."""
 
     wire_name = "MasterReloaded"
 
@@ -416,17 +419,17 @@ class MasterReloaded(Record):
 
 
 class LegionLost(Record):
-    """This node has to give up the lordship of a legion, with its daemons."""
+    """This node is no longer the lord of a legion and is stopping the legion's daemons."""
 
     wire_name = "LegionLost"
 
     legion: str
     why: str
-    count: int  # daemons that are ended
+    count: int  # daemons being stopped
 
 
 class LegionSays(Record):
-    """What has become of a legion, as its agent tells it."""
+    """A log message from the legion agent."""
 
     wire_name = "LegionSays"
 
@@ -444,7 +447,7 @@ class MasterThrottles(Record):
 
 
 class MasterIgnores(Record):
-    """Something was asked that cannot be done now, or means nothing here."""
+    """A request was ignored because it is unsupported or currently impossible."""
 
     wire_name = "MasterIgnores"
 
@@ -453,7 +456,7 @@ class MasterIgnores(Record):
 
 
 class MasterEnds(Record):
-    """The last line."""
+    """Shutdown is complete and the master is about to exit."""
 
     wire_name = "MasterEnds"
 
