@@ -23,42 +23,19 @@ import prctl
 from lowsuper.core.errors import LowsuperError
 from lowsuper.legion import messages
 from lowsuper.legion.cipher import spare_legacy
+from lowsuper.legion.driver import ElectionDriver, now_boot
 from lowsuper.legion.memory import Store
 from lowsuper.legion.sandbox import confine
 from lowsuper.legion.start import CHANNEL_FD, MEMORY_FD, ORDERS_FD, decode_orders
-from lowsuper.legion.udp import UdpLegion, now_boot
+from lowsuper.legion.udp import UdpLegion
 from lowsuper.linux import native
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from typing import Protocol
-
     from lowsuper.core.legion import Legion
     from lowsuper.core.record import Record
     from lowsuper.core.units import Ns
     from lowsuper.legion.start import Orders
-
-    class Engine(Protocol):
-        """One legion, by whichever way it elects. It has no thread before its first `wake`."""
-
-        @property
-        def is_over(self) -> bool:
-            """Return whether it has left the legion for good."""
-
-        def fileno(self) -> int:
-            """Return the descriptor that is readable when `take` has something to do."""
-
-        def take(self) -> None:
-            """Do some of what there is to do."""
-
-        def next_wake(self) -> Ns:
-            """Return when `wake` has something to do, CLOCK_BOOTTIME."""
-
-        def wake(self, now: Ns) -> None:
-            """Do what it is time for."""
-
-        def hear(self, message: Record) -> None:
-            """Take what the master says."""
 
 
 MOST_WAITING = 256
@@ -152,7 +129,7 @@ def _is_small_talk(message: Record) -> bool:
 class Agent:
     """The loop: one turn serves the master, then each legion's packets, then all timers."""
 
-    def __init__(self, channel: Channel, engines: dict[str, Engine]) -> None:
+    def __init__(self, channel: Channel, engines: dict[str, ElectionDriver]) -> None:
         """Make the descriptors that are needed to wait.
 
         Args:
@@ -225,7 +202,7 @@ def read_orders() -> Orders:
 
 def make_engine(
     legion: Legion, orders: Orders, patience: Ns, channel: Channel, store: Store
-) -> Engine:
+) -> ElectionDriver:
     """Return what elects in a legion; see UdpLegion."""
     if legion.etcd is not None:
         from lowsuper.legion.etcd import EtcdLegion  # its client takes long to import

@@ -29,32 +29,34 @@ from __future__ import annotations
 
 from lowsuper.core.units import SECOND, format_duration
 from lowsuper.legion.election_states import (
-    ENDED,
-    FOLLOWER,
-    LORD,
-    RESIGNING,
-    SUSPENDED,
     Begin,
-    Busy,
-    End,
     Heard,
-    HookFailed,
     Lease,
     Member,
     Memory,
     Node,
     Occur,
-    Quit,
     Remember,
     Send,
-    Show,
-    Tell,
     Tomb,
-    WakeAt,
 )
 from lowsuper.legion.hearing import WARN_EVERY, count
 from lowsuper.legion.packet import NOBODY, sum_of
 from lowsuper.legion.speaking import Speaking
+from lowsuper.legion.states import (
+    ENDED,
+    FOLLOWER,
+    LORD,
+    RESIGNING,
+    SUSPENDED,
+    Busy,
+    End,
+    HookFailed,
+    Quit,
+    Show,
+    Tell,
+    WakeAt,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

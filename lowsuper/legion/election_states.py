@@ -9,14 +9,7 @@ from __future__ import annotations
 from lowsuper.core.record import Record
 from lowsuper.core.units import Ns
 from lowsuper.legion.packet import NOBODY, Packet
-
-FOLLOWER, LORD, RESIGNING, SUSPENDED, ENDED = (
-    "follower",
-    "lord",
-    "resigning",
-    "suspended",
-    "ended",
-)
+from lowsuper.legion.states import FOLLOWER, CommonAction, CommonEvent
 
 
 class Rules(Record):
@@ -134,31 +127,7 @@ class Heard(Record):
     packet: Packet
 
 
-class Woke(Record):
-    """The time has come that WakeAt named, or an earlier one."""
-
-
-class Busy(Record):
-    """The master says whether daemons may be running: when that changes, and after each lease.
-
-    What it says before it has read the last lease says nothing of what that lease will begin.
-    """
-
-    busy: bool
-    until: Ns  # of the last lease that it has read; 0: none
-
-
-class HookFailed(Record):
-    """A lord hook has failed."""
-
-
-class Quit(Record):
-    """The master has no need for this node any more."""
-
-    why: str = "the master stops"  # a phrase
-
-
-Event = Begin | Heard | Woke | Busy | HookFailed | Quit
+Event = Begin | Heard | CommonEvent
 
 # Actions.
 
@@ -185,13 +154,6 @@ class Lease(Record):
     until: Ns
 
 
-class Resign(Record):
-    """Stop the daemons gracefully, so that nothing of them is left by then."""
-
-    until: Ns
-    why: str
-
-
 class Occur(Record):
     """Hooks may follow this."""
 
@@ -199,24 +161,4 @@ class Occur(Record):
     member: Member | None = None  # None: this node
 
 
-class Tell(Record):
-    """The operator should know."""
-
-    text: str
-
-
-class Show(Record):
-    """What is known has changed."""
-
-
-class WakeAt(Record):
-    """Come back at that time at the latest; the only timer."""
-
-    at: Ns
-
-
-class End(Record):
-    """This node has left the legion for good."""
-
-
-Action = Send | Rejoin | Remember | Lease | Resign | Occur | Tell | Show | WakeAt | End
+Action = Send | Rejoin | Remember | Lease | Occur | CommonAction

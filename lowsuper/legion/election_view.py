@@ -5,9 +5,10 @@ from __future__ import annotations
 from lowsuper.core.units import format_duration
 from lowsuper.legion import messages
 from lowsuper.legion.election import is_plain, is_waiting, listening
-from lowsuper.legion.election_states import FOLLOWER, LORD, RESIGNING, SUSPENDED, Member, Node
+from lowsuper.legion.election_states import Member, Node
 from lowsuper.legion.hearing import count
 from lowsuper.legion.packet import NOBODY
+from lowsuper.legion.states import FOLLOWER, LORD, RESIGNING, SUSPENDED
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -18,16 +18,16 @@ from urllib.parse import urlsplit
 from lowsuper.core.errors import UnsupportedError
 from lowsuper.core.units import Ns
 from lowsuper.legion import (
-    election_states,
     etcd_answers,
     etcd_election,
     etcd_states,
     etcd_view,
     messages,
+    states,
 )
 from lowsuper.legion.absence import Absence
+from lowsuper.legion.driver import ElectionDriver, limit_scroll, make_uuid, now_boot
 from lowsuper.legion.etcd_states import WATCH
-from lowsuper.legion.udp import MOST_SCROLL, SHOW_EVERY, make_uuid, now_boot
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -47,7 +47,6 @@ _FOR_WATCHES = 6  # so many of them; then what matters more has the rest
 def make_rules(legion: Legion, name: str, patience: Ns) -> Rules:
     """Return what the election has to know; see `EtcdLegion`."""
     assert legion.etcd is not None, "etcd elects"
-    fits = len(legion.scroll.encode("utf-8", "surrogateescape")) <= MOST_SCROLL
     return etcd_states.Rules(
         legion=legion.name,
         valor=legion.valor,
@@ -57,7 +56,7 @@ def make_rules(legion: Legion, name: str, patience: Ns) -> Rules:
         ttl=legion.etcd.ttl,
         patience=patience,
         suspension=legion.death_on_lord_error,
-        scroll=legion.scroll if fits else "",
+        scroll=limit_scroll(legion.scroll),
         nopreempt=legion.nopreempt,
     )
 
@@ -118,7 +117,7 @@ def need_client(legion: Legion) -> None:
         ) from None
 
 
-class EtcdLegion:
+class EtcdLegion(ElectionDriver):
     """A legion, its threads, and the state of the election."""
 
     def __init__(
@@ -142,18 +141,14 @@ class EtcdLegion:
         need_client(legion)
         from lowsuper.legion import etcd_client
 
-        self.name = legion.name
-        self.is_over = False
-        self._say = say
         self._rules = make_rules(legion, node, patience)
+        absence = Absence(Ns(2 * self._rules.ttl), "etcd does not answer", now_boot())
+        super().__init__(legion.name, say, absence, etcd_answers.pace(self._rules))
         self._node = etcd_states.Node()
         self._access = etcd_client.Access(legion.etcd)
         self._make_gateway: Callable[[], Gateway] = lambda: etcd_client.Gateway(
             self._access, self._rules, legion.scroll_max_size, self._put
         )
-        self._absence = Absence(Ns(2 * self._rules.ttl), "etcd does not answer", now_boot())
-        self._has_begun = False
-        self._wake = self._show_at = self._shown = Ns(0)
         self._answers: deque[Answer] = deque()
         self._lanes: dict[str, Worker] = {}
         self._left: list[Worker] = []
@@ -175,37 +170,18 @@ class EtcdLegion:
             worker.leave()
         self._lanes.clear()
 
-    def next_wake(self) -> Ns:
-        """Return when `wake` has something to do, CLOCK_BOOTTIME."""
-        return min(self._wake, self._show_at)
-
     def wake(self, now: Ns) -> None:
         """Do what it is time for."""
         if self.is_over:
             return
-        if not self._has_begun:
-            self._has_begun = True
-            self._tell(f"asks {', '.join(self._rules.servers)}")
-            self._step(election_states.Begin())
-        elif now >= self._wake:
-            self._step(election_states.Woke())
-        if now >= self._show_at:
-            self._show(now)
-
-    def hear(self, message: Record) -> None:
-        """Take what the master says of this legion, or of all."""
-        if not self._has_begun:
-            self.is_over = self.is_over or isinstance(message, messages.Quit)
-            return
-        match message:
-            case messages.Busy(busy=busy, until=until):
-                self._step(election_states.Busy(busy, until))
-            case messages.HookFailed():
-                self._step(election_states.HookFailed())
-            case messages.Quit(why=why):
-                self._step(election_states.Quit(why))
-            case _:
-                raise AssertionError(f"not handled: {message!r}")
+        if not self._is_started:
+            self._is_started = True
+            self._log_line(f"asks {', '.join(self._rules.servers)}")
+            self._step(etcd_states.Begin())
+        elif now >= self._wake_at:
+            self._step(states.Woke())
+        if now >= self._status_due:
+            self._send_status(now)
 
     def take(self) -> None:
         """Take the answers that have come."""
@@ -227,22 +203,15 @@ class EtcdLegion:
         match action:
             case etcd_states.Ask():
                 self._ask(action)
-            case election_states.WakeAt(at=at):
-                self._wake = at
             case etcd_states.Lease(until=until, token=token):
-                self._say(messages.Lease(self.name, until, str(token)))
-            case election_states.Resign(until=until, why=why):
-                self._say(messages.Resign(self.name, until, why))
+                self._send_to_master(messages.Lease(self.name, until, str(token)))
             case etcd_states.Occur(event=event, member=member):
-                self._say(messages.Occurred(self.name, event, self._describe(member)))
-            case election_states.Tell(text=text):
-                self._tell(text)
-            case election_states.Show():
-                self._show_at = min(self._show_at, Ns(self._shown + SHOW_EVERY))
-            case election_states.End():
-                self._show(now_boot())
-                self.is_over = True
+                self._send_to_master(messages.Occurred(self.name, event, self._describe(member)))
+            case states.End():
+                self._execute_common(action)
                 self.close()
+            case _:
+                self._execute_common(action)
 
     def _ask(self, ask: Ask) -> None:
         """Hand a request to the thread of its lane, or to a new one if that is still about one."""
@@ -273,7 +242,7 @@ class EtcdLegion:
         """Return another node, or this one, as it is shown."""
         rules, node = self._rules, self._node
         if member is None:
-            lord = node.state in (election_states.LORD, election_states.RESIGNING)
+            lord = node.state in (states.LORD, states.RESIGNING)
             return messages.Node(
                 rules.name, rules.valor, rules.uuid, lord, scroll=rules.scroll, peer="etcd"
             )
@@ -288,16 +257,8 @@ class EtcdLegion:
             peer="etcd",
         )
 
-    def _show(self, now: Ns) -> None:
-        self._shown, self._show_at = now, Ns(now + etcd_answers.pace(self._rules))
-        shown = etcd_view.view(self._rules, self._node, now)
-        self._say(shown)
-        text = self._absence.look(shown, now)
-        if text:
-            self._tell(text)
-
-    def _tell(self, text: str) -> None:
-        self._say(messages.Told(self.name, text))
+    def _build_status(self, now: Ns) -> messages.View:
+        return etcd_view.view(self._rules, self._node, now)
 
 
 def look_up(servers: tuple[str, ...]) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from lowsuper.core.units import SECOND, Ns
-from lowsuper.legion.election_states import FOLLOWER, Show, Tell
 from lowsuper.legion.etcd_states import (
     LANES,
     WATCH,
@@ -28,6 +27,7 @@ from lowsuper.legion.etcd_states import (
     Trouble,
     Wrote,
 )
+from lowsuper.legion.states import FOLLOWER, Show, Tell
 from lowsuper.legion.turn import Turn
 
 TYPE_CHECKING = False

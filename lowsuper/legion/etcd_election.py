@@ -27,22 +27,6 @@ CLOCK_BOOTTIME in nanoseconds, which counts a suspend; no clock is compared with
 from __future__ import annotations
 
 from lowsuper.core.units import SECOND, Ns, format_duration
-from lowsuper.legion.election_states import (
-    ENDED,
-    FOLLOWER,
-    LORD,
-    RESIGNING,
-    SUSPENDED,
-    Begin,
-    Busy,
-    End,
-    HookFailed,
-    Quit,
-    Show,
-    Tell,
-    WakeAt,
-    Woke,
-)
 from lowsuper.legion.etcd_answers import Answers, bound, haste, margin, who
 from lowsuper.legion.etcd_states import (
     LANES,
@@ -52,6 +36,7 @@ from lowsuper.legion.etcd_states import (
     WORK,
     Ask,
     Beat,
+    Begin,
     Claim,
     Flight,
     Grant,
@@ -67,6 +52,21 @@ from lowsuper.legion.etcd_states import (
     Revoke,
     Watch,
     Wrote,
+)
+from lowsuper.legion.states import (
+    ENDED,
+    FOLLOWER,
+    LORD,
+    RESIGNING,
+    SUSPENDED,
+    Busy,
+    End,
+    HookFailed,
+    Quit,
+    Show,
+    Tell,
+    WakeAt,
+    Woke,
 )
 
 TYPE_CHECKING = False

@@ -7,9 +7,8 @@ nanoseconds.
 from __future__ import annotations
 
 from lowsuper.core.record import Record
-from lowsuper.legion.election_states import (
+from lowsuper.legion.states import (
     FOLLOWER,
-    Begin,
     Busy,
     End,
     HookFailed,
@@ -186,6 +185,10 @@ class Node(Record):
 
 
 # Events, besides those of `election_states`: answers to the request of that serial number.
+
+
+class Begin(Record):
+    """Event: the election starts."""
 
 
 class Granted(Record):

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from lowsuper.core.units import Ns, format_duration
 from lowsuper.legion import messages
-from lowsuper.legion.election_states import FOLLOWER, LORD, RESIGNING, SUSPENDED
 from lowsuper.legion.etcd_answers import who
 from lowsuper.legion.etcd_states import Node
+from lowsuper.legion.states import FOLLOWER, LORD, RESIGNING, SUSPENDED
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from lowsuper.core.units import SECOND
-from lowsuper.legion.election_states import Member, Node, Occur, Rules, Tell, Tomb
+from lowsuper.legion.election_states import Member, Node, Occur, Rules, Tomb
 from lowsuper.legion.packet import MOST_HEARD
+from lowsuper.legion.states import Tell
 from lowsuper.legion.turn import Turn
 
 TYPE_CHECKING = False

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from lowsuper.legion.election_states import LORD, Node, Rejoin, Send, Sent
+from lowsuper.legion.election_states import Node, Rejoin, Send, Sent
 from lowsuper.legion.hearing import Hearing, is_mixed
 from lowsuper.legion.packet import Packet
+from lowsuper.legion.states import LORD
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ answer, keeps out of the legion for a while after that.
 from __future__ import annotations
 
 from lowsuper.core.units import SECOND, format_duration
-from lowsuper.legion.election_states import (
+from lowsuper.legion.states import (
     LORD,
     RESIGNING,
     SUSPENDED,

@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import os
 from errno import EINTR
-from time import CLOCK_BOOTTIME, clock_gettime_ns, time
+from time import time
 
 from lowsuper.config.ciphers import is_endless
 from lowsuper.core.errors import KernelError
 from lowsuper.core.units import SECOND, Ns
-from lowsuper.legion import election, election_states, election_view, messages, packet
+from lowsuper.legion import election, election_states, election_view, messages, packet, states
 from lowsuper.legion.absence import TELL_EVERY, Absence
 from lowsuper.legion.cipher import COMPATIBLE, MAGIC, make_seal
+from lowsuper.legion.driver import ElectionDriver, limit_scroll, make_uuid, now_boot
 from lowsuper.legion.socket import Port
 
 TYPE_CHECKING = False
@@ -29,22 +30,7 @@ if TYPE_CHECKING:
 AT_ONCE = 64
 """Packets of a turn; then others have theirs."""
 
-SHOW_EVERY = Ns(SECOND // 20)  # at most
 MOST_KNOWN = 1024
-MOST_SCROLL = 32768  # bytes; with what else is in a packet, it fits
-
-
-def now_boot() -> Ns:
-    """Return CLOCK_BOOTTIME in nanoseconds."""
-    return clock_gettime_ns(CLOCK_BOOTTIME)
-
-
-def make_uuid() -> str:
-    """Return a random UUID, as text. See RFC 9562, version 4."""
-    data = bytearray(os.urandom(16))
-    data[6], data[8] = data[6] & 0x0F | 0x40, data[8] & 0x3F | 0x80
-    text = data.hex()
-    return "-".join((text[:8], text[8:12], text[12:16], text[16:20], text[20:]))
 
 
 def make_rules(legion: Legion, name: str, pid: int, patience: Ns) -> election_states.Rules:
@@ -68,18 +54,13 @@ def make_rules(legion: Legion, name: str, pid: int, patience: Ns) -> election_st
         skew=legion.skew_tolerance // SECOND,
         patience=patience,
         suspension=legion.death_on_lord_error,
-        scroll=_cut_scroll(legion.scroll, MOST_SCROLL),
+        scroll=limit_scroll(legion.scroll),
         modern=legion.is_modern,
         nopreempt=legion.nopreempt,
     )
 
 
-def _cut_scroll(scroll: str, most: int) -> str:
-    """Return a scroll, or nothing if it is longer than so many bytes."""
-    return scroll if len(scroll.encode("utf-8", "surrogateescape")) <= most else ""
-
-
-class UdpLegion:
+class UdpLegion(ElectionDriver):
     """A legion, its socket, and the state of the election."""
 
     def __init__(
@@ -106,8 +87,9 @@ class UdpLegion:
             KernelError: the socket cannot be made.
             UnsupportedError: its cipher is not to be had.
         """
-        self.is_over = False
-        self._legion, self._say, self._store = legion, say, store
+        absence = Absence(Ns(legion.tolerance + legion.freq), "no quorum", now_boot())
+        super().__init__(legion.name, say, absence, legion.freq)
+        self._legion, self._store = legion, store
         self._seal = make_seal(legion)
         self._seals = [self._seal]
         if legion.next_cipher:
@@ -118,11 +100,7 @@ class UdpLegion:
         self._port = Port(legion, (COMPATIBLE, MAGIC[0]))
         self._rules = make_rules(legion, name, pid, patience)
         self._node = election_states.Node()
-        self._is_open = False
         self._problem = ""  # why it is not
-        self._wake = self._show_at = self._shown = Ns(0)
-        silence = Ns(legion.tolerance + legion.freq)
-        self._absence = Absence(silence, "no quorum", now_boot())
         self._errors: dict[Endpoint, int] = {}
         self._known: dict[int, None] = {}  # packets that came lately: what they had to say is said
         self._rejected, self._rejection, self._blame_at = 0, "", Ns(0)
@@ -137,40 +115,23 @@ class UdpLegion:
 
     def next_wake(self) -> Ns:
         """Return when `wake` has something to do, CLOCK_BOOTTIME."""
-        times = [self._wake, self._show_at]
-        if self._rejected:
-            times.append(self._blame_at)
-        return min(times)
+        wake_at = super().next_wake()
+        return min(wake_at, self._blame_at) if self._rejected else wake_at
 
     def wake(self, now: Ns) -> None:
         """Do what it is time for."""
         if self.is_over:
             return
-        if not self._is_open:
-            if now >= self._wake:
+        if not self._is_started:
+            if now >= self._wake_at:
                 self._open(now)
             return
-        if now >= self._wake:
-            self._step(election_states.Woke())
+        if now >= self._wake_at:
+            self._step(states.Woke())
         if self._rejected and now >= self._blame_at:
             self._blame(now)
-        if now >= self._show_at:
-            self._show(now)
-
-    def hear(self, message: Record) -> None:
-        """Take what the master says of this legion, or of all."""
-        if not self._is_open:
-            self.is_over = self.is_over or isinstance(message, messages.Quit)
-            return
-        match message:
-            case messages.Busy(busy=busy, until=until):
-                self._step(election_states.Busy(busy, until))
-            case messages.HookFailed():
-                self._step(election_states.HookFailed())
-            case messages.Quit(why=why):
-                self._step(election_states.Quit(why))
-            case _:
-                raise AssertionError(f"not handled: {message!r}")
+        if now >= self._status_due:
+            self._send_status(now)
 
     def take(self) -> None:
         """Take packets that have come, some of them."""
@@ -184,7 +145,7 @@ class UdpLegion:
                 return
             if received is None:
                 return
-            if self._is_open:
+            if self._is_started:
                 self._take(*received)
 
     # The network.
@@ -196,14 +157,13 @@ class UdpLegion:
         except KernelError as error:
             if str(error) != self._problem:
                 self._problem = str(error)
-                self._tell(f"{error}; tried again until it can be had")
-            self._wake = self._show_at = Ns(now + self._rules.freq)
-            view = election_view.view(self._rules, self._node, now)
-            self._say(view.replace(note=str(error)))
+                self._log_line(f"{error}; tried again until it can be had")
+            self._wake_at = self._status_due = Ns(now + self._rules.freq)
+            self._send_to_master(self._build_status(now).replace(note=str(error)))
             return
-        self._is_open = True
-        self._tell(f"listens on {text}")
-        self._step(election_states.Begin(self._store.recall(self._legion.name)))
+        self._is_started = True
+        self._log_line(f"listens on {text}")
+        self._step(election_states.Begin(self._store.recall(self.name)))
 
     def _take(self, datagram: bytes, sender: str) -> None:
         digest = hash(datagram)
@@ -219,9 +179,9 @@ class UdpLegion:
             self._known[digest] = None
             if len(self._known) > MOST_KNOWN:
                 del self._known[next(iter(self._known))]
-        if heard.legion != self._legion.name or heard.uuid == self._rules.uuid:
+        if heard.legion != self.name or heard.uuid == self._rules.uuid:
             return
-        scroll = _cut_scroll(heard.scroll, self._legion.scroll_max_size)
+        scroll = limit_scroll(heard.scroll, self._legion.scroll_max_size)
         self._step(election_states.Heard(heard.replace(scroll=scroll)))
 
     def _read(self, datagram: bytes) -> packet.Packet:
@@ -252,9 +212,9 @@ class UdpLegion:
     def _blame(self, now: Ns) -> None:
         last = self._rejection
         if self._rejected == 1:
-            self._tell(f"a packet was not taken, {last}")
+            self._log_line(f"a packet was not taken, {last}")
         else:
-            self._tell(f"{self._rejected} packets were not taken, the last one {last}")
+            self._log_line(f"{self._rejected} packets were not taken, the last one {last}")
         self._rejected, self._blame_at = 0, Ns(now + TELL_EVERY)
 
     def _send(self, said: packet.Packet) -> None:
@@ -266,9 +226,9 @@ class UdpLegion:
                 continue
             self._errors[node] = errno
             if errno:
-                self._tell(f"packets do not go out to {node.text}: {os.strerror(errno)}")
+                self._log_line(f"packets do not go out to {node.text}: {os.strerror(errno)}")
             else:
-                self._tell(f"packets go out to {node.text} again")
+                self._log_line(f"packets go out to {node.text} again")
 
     # The election.
 
@@ -277,29 +237,20 @@ class UdpLegion:
         for action in actions:
             self._do(action)
 
-    def _do(self, action: election_states.Action) -> None:  # noqa: C901  # a table
+    def _do(self, action: election_states.Action) -> None:
         match action:
             case election_states.Send(packet=said):
                 self._send(said)
             case election_states.Remember(memory=memory):
-                self._store.keep(self._legion.name, memory)
+                self._store.keep(self.name, memory)
             case election_states.Rejoin():
                 self._port.rejoin(anew=True)
-            case election_states.WakeAt(at=at):
-                self._wake = at
             case election_states.Lease(until=until):
-                self._say(messages.Lease(self._legion.name, until))
-            case election_states.Resign(until=until, why=why):
-                self._say(messages.Resign(self._legion.name, until, why))
+                self._send_to_master(messages.Lease(self.name, until))
             case election_states.Occur(event=event, member=member):
-                self._say(messages.Occurred(self._legion.name, event, self._describe(member)))
-            case election_states.Tell(text=text):
-                self._tell(text)
-            case election_states.Show():
-                self._show_at = min(self._show_at, Ns(self._shown + SHOW_EVERY))
-            case election_states.End():
-                self._show(now_boot())
-                self.is_over = True
+                self._send_to_master(messages.Occurred(self.name, event, self._describe(member)))
+            case _:
+                self._execute_common(action)
 
     def _describe(self, member: election_states.Member | None) -> messages.Node:
         """Return another node, or this one, as it is shown."""
@@ -319,13 +270,5 @@ class UdpLegion:
             peer="lowsuper" if member.seq else "uwsgi",
         )
 
-    def _show(self, now: Ns) -> None:
-        self._shown, self._show_at = now, Ns(now + self._rules.freq)
-        shown = election_view.view(self._rules, self._node, now)
-        self._say(shown)
-        text = self._absence.look(shown, now)
-        if text:
-            self._tell(text)
-
-    def _tell(self, text: str) -> None:
-        self._say(messages.Told(self._legion.name, text))
+    def _build_status(self, now: Ns) -> messages.View:
+        return election_view.view(self._rules, self._node, now)

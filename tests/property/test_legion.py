@@ -24,32 +24,34 @@ from lowsuper.core.units import SECOND
 from lowsuper.legion import messages
 from lowsuper.legion.election import step
 from lowsuper.legion.election_states import (
-    ENDED,
-    FOLLOWER,
-    LORD,
-    RESIGNING,
-    SUSPENDED,
     Begin,
-    Busy,
-    End,
     Heard,
-    HookFailed,
     Lease,
     Member,
     Node,
-    Quit,
-    Resign,
     Rules,
     Send,
     Sent,
     Tomb,
-    WakeAt,
-    Woke,
 )
 from lowsuper.legion.election_view import view
 from lowsuper.legion.hearing import MOST_MEMBERS, MOST_TOMBS
 from lowsuper.legion.packet import NOBODY, Packet, sum_of
 from lowsuper.legion.speaking import MOST_SENT
+from lowsuper.legion.states import (
+    ENDED,
+    FOLLOWER,
+    LORD,
+    RESIGNING,
+    SUSPENDED,
+    Busy,
+    End,
+    HookFailed,
+    Quit,
+    Resign,
+    WakeAt,
+    Woke,
+)
 
 ME = "8" * 36
 NAMES = tuple(f"{number:x}" * 36 for number in (1, 5, 9, 15))

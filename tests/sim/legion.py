@@ -21,25 +21,18 @@ from lowsuper.core.units import SECOND
 from lowsuper.legion import election
 from lowsuper.legion.election_states import (
     Begin,
-    Busy,
-    End,
     Heard,
-    HookFailed,
     Lease,
     Memory,
     Node,
     Occur,
-    Quit,
     Rejoin,
     Remember,
-    Resign,
     Rules,
     Send,
-    Tell,
-    WakeAt,
-    Woke,
 )
 from lowsuper.legion.packet import NOBODY, Packet, sum_of
+from lowsuper.legion.states import Busy, End, HookFailed, Quit, Resign, Tell, WakeAt, Woke
 
 MS = SECOND // 1000
 EPOCH = 1_700_000_000

@@ -18,23 +18,11 @@ import pytest
 
 from lowsuper.core.units import SECOND
 from lowsuper.legion import etcd_election
-from lowsuper.legion.election_states import (
-    ENDED,
-    LORD,
-    Begin,
-    Busy,
-    End,
-    HookFailed,
-    Quit,
-    Resign,
-    Tell,
-    WakeAt,
-    Woke,
-)
 from lowsuper.legion.etcd_election import step
 from lowsuper.legion.etcd_states import (
     Ask,
     Beat,
+    Begin,
     Claim,
     Done,
     Failed,
@@ -58,6 +46,18 @@ from lowsuper.legion.etcd_states import (
     Stirred,
     Watch,
     Wrote,
+)
+from lowsuper.legion.states import (
+    ENDED,
+    LORD,
+    Busy,
+    End,
+    HookFailed,
+    Quit,
+    Resign,
+    Tell,
+    WakeAt,
+    Woke,
 )
 
 MS = SECOND // 1000

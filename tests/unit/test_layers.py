@@ -38,6 +38,7 @@ PURE = {
         "legion.speaking",
         "legion.election",
         "legion.election_states",
+        "legion.states",
     ),
     *("legion.election_view", "legion.etcd_answers", "legion.etcd_election"),
     *("legion.etcd_states", "legion.etcd_view"),

@@ -1,0 +1,130 @@
+"""Base class of the UDP and etcd drivers, which do the I/O for an election."""
+
+from __future__ import annotations
+
+import os
+from abc import ABC, abstractmethod
+from time import CLOCK_BOOTTIME, clock_gettime_ns
+
+from lowsuper.core.units import SECOND, Ns
+from lowsuper.legion import messages, states
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.core.record import Record
+    from lowsuper.legion.absence import Absence
+
+MIN_STATUS_INTERVAL = Ns(SECOND // 20)
+MAX_SCROLL = 32768  # bytes; leaves space for the other fields of a packet
+
+
+def now_boot() -> Ns:
+    """Return CLOCK_BOOTTIME in nanoseconds."""
+    return clock_gettime_ns(CLOCK_BOOTTIME)
+
+
+def make_uuid() -> str:
+    """Return a random UUID, as text. See RFC 9562, version 4."""
+    data = bytearray(os.urandom(16))
+    data[6], data[8] = data[6] & 0x0F | 0x40, data[8] & 0x3F | 0x80
+    text = data.hex()
+    return "-".join((text[:8], text[8:12], text[12:16], text[16:20], text[20:]))
+
+
+def limit_scroll(scroll: str, max_bytes: int = MAX_SCROLL) -> str:
+    """Return a node's scroll (user data), or "" if it exceeds `max_bytes`."""
+    return scroll if len(scroll.encode("utf-8", "surrogateescape")) <= max_bytes else ""
+
+
+class ElectionDriver(ABC):
+    """Feeds events to the election of one legion and executes the resulting actions.
+
+    A driver must not start threads before its first `on_timer` call, because the agent enters its
+    sandbox only after creating the drivers.
+    """
+
+    def __init__(
+        self, name: str, send: Callable[[Record], None], absence: Absence, status_interval: Ns
+    ) -> None:
+        """Initialize the state common to all drivers.
+
+        Args:
+            name: Name of the legion.
+            send: Sends a message to the master.
+            absence: Produces warnings while the legion has no lord.
+            status_interval: Maximum time between status messages to the master.
+        """
+        self.name = name
+        self.is_over = False  # this node has left the legion permanently
+        self._send_to_master = send
+        self._absence = absence
+        self._status_interval = status_interval
+        self._is_started = False
+        self._wake_at = self._status_due = self._status_sent = Ns(0)
+
+    @abstractmethod
+    def fileno(self) -> int:
+        """Return the descriptor to poll for input."""
+
+    @abstractmethod
+    def take(self) -> None:
+        """Process a batch of pending input."""
+
+    @abstractmethod
+    def wake(self, now: Ns) -> None:
+        """Start the election if necessary, and handle expired timers."""
+
+    def next_wake(self) -> Ns:
+        """Return the CLOCK_BOOTTIME time at which the next timer expires."""
+        return min(self._wake_at, self._status_due)
+
+    def hear(self, message: Record) -> None:
+        """Pass a message from the master to the election."""
+        if not self._is_started:
+            self.is_over = self.is_over or isinstance(message, messages.Quit)
+            return
+        match message:
+            case messages.Busy(busy=busy, until=until):
+                self._step(states.Busy(busy, until))
+            case messages.HookFailed():
+                self._step(states.HookFailed())
+            case messages.Quit(why=why):
+                self._step(states.Quit(why))
+            case _:
+                raise AssertionError(f"unhandled message: {message!r}")
+
+    @abstractmethod
+    def _step(self, event: states.CommonEvent) -> None:
+        """Pass an event to the election and execute the resulting actions."""
+
+    @abstractmethod
+    def _build_status(self, now: Ns) -> messages.View:
+        """Return the current status of the legion."""
+
+    def _execute_common(self, action: states.CommonAction) -> None:
+        match action:
+            case states.WakeAt(at=at):
+                self._wake_at = at
+            case states.Resign(until=until, why=why):
+                self._send_to_master(messages.Resign(self.name, until, why))
+            case states.Tell(text=text):
+                self._log_line(text)
+            case states.Show():
+                earliest = Ns(self._status_sent + MIN_STATUS_INTERVAL)
+                self._status_due = min(self._status_due, earliest)
+            case states.End():
+                self._send_status(now_boot())
+                self.is_over = True
+
+    def _send_status(self, now: Ns) -> None:
+        self._status_sent, self._status_due = now, Ns(now + self._status_interval)
+        status = self._build_status(now)
+        self._send_to_master(status)
+        warning = self._absence.look(status, now)
+        if warning:
+            self._log_line(warning)
+
+    def _log_line(self, text: str) -> None:
+        self._send_to_master(messages.Told(self.name, text))
