@@ -1,10 +1,9 @@
-"""The Legion: which of several nodes is the lord, and so may run a legion's daemons.
+"""Leader election: only the lord (leader) of a legion (cluster) runs its daemons.
 
-`packet` has the wire format. `election` decides, with `hearing` and `speaking`; `etcd_election`
-does where an etcd cluster elects, with `etcd_answers`; `turn` is what they do alike, and `absence`
-knows when to tell why there is no lord. All of that is pure. `cipher` closes and opens packets.
-`agent` is the process that does this for a master: by its `start` it opens `socket`, gives up its
-privileges (`sandbox`), and carries out the elections (`udp` and `etcd`); `memory` is what its next
-life has to know. `messages` is what agent and master say to each other; `process` and `master` are
-the master's side.
+The packages `udp` and `etcd` each contain a pure election state machine and a driver that does its
+I/O. Their common parts are `states`, `step` and `driver`.
+
+Elections run in the `agent`, a separate process that reads its `agent_config`, opens its sockets
+and then enters a `sandbox`. It exchanges `messages` with the master, whose side is implemented in
+`master` and `process`.
 """

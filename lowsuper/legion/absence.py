@@ -1,4 +1,4 @@
-"""Why there is no lord: told once that has lasted for a while, and again each minute. Pure."""
+"""Periodic warnings about a legion that has no lord (leader)."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ TELL_EVERY = Ns(60 * SECOND)
 
 
 class Absence:
-    """The time without a lord of one legion."""
+    """Warns when a legion has been without a lord for too long, then once a minute."""
 
     def __init__(self, patience: Ns, known: str, now: Ns) -> None:
-        """Begin.
+        """Start measuring the time without a lord.
 
         Args:
-            patience: how long it may last without a word.
-            known: how notes begin of which the election itself tells.
+            timeout: Delay before the first warning.
+            ignored_prefix: Prefix of the status notes that the election logs itself.
             now: CLOCK_BOOTTIME in nanoseconds.
         """
         self._patience, self._known = patience, known
-        self._since = now  # or later, once that was told
+        self._since = now  # advanced after each warning
 
     def look(self, shown: View, now: Ns) -> str:
-        """Return what to tell of a legion as it is now; "": nothing."""
+        """Return the warning to log for the current status, or "" if none is due."""
         if shown.lord or shown.state == "waiting" or shown.note.startswith(self._known):
             self._since = now
         elif now >= self._since + self._patience:
             self._since = Ns(now + TELL_EVERY - self._patience)
-            return f"there has been no lord for {format_duration(self._patience)}: {shown.note}"
+            return f"no lord elected for {format_duration(self._patience)}: {shown.note}"
         return ""

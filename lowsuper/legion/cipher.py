@@ -1,18 +1,19 @@
-"""What closes a packet for the network, and opens what came from there.
+"""Encryption and decryption of legion packets.
 
-Two ways. The compatible one is uWSGI's: four bytes of header, then the packet in the configured
-cipher, with the same key and the same initialization vector each time, and nothing that would show
-that it was changed. The modern one, among lowsuper nodes only, is authenticated, header and all:
+The uWSGI-compatible format is a four-byte header followed by the ciphertext. It uses the same key
+and IV for every packet and has no integrity protection. The authenticated format, which only
+lowsuper understands, protects both header and payload:
 
-    offset  bytes  what
+    offset  bytes  content
     0       3      MAGIC
     3       1      version, 1
-    4       1      suite: 1 is AES-256-GCM, 2 ChaCha20-Poly1305
-    5       12     nonce, random
-    17      ...    ciphertext and its tag of 16 bytes
+    4       1      suite (1 is AES-256-GCM, 2 is ChaCha20-Poly1305)
+    5       12     random nonce
+    17      ...    ciphertext and 16-byte tag
 
-Random nonces do for 2^32 packets under one key (NIST SP 800-38D, 8.3): for a hundred nodes of a
-packet per second each, more than a year; give such a legion a new secret once a year.
+Random nonces are safe for 2^32 packets per key (NIST SP 800-38D, 8.3). A hundred nodes that each
+send one packet per second reach that limit after more than a year, so such a legion should change
+its secret annually.
 """
 
 from __future__ import annotations
@@ -31,21 +32,21 @@ if TYPE_CHECKING:
     from lowsuper.core.legion import Legion
 
     class Seal(Protocol):
-        """Closes and opens the datagrams of a legion."""
+        """Encrypts and decrypts the datagrams of a legion."""
 
         def close(self, plain: bytes) -> bytes:
-            """Return the datagram of a packet."""
+            """Encrypt an encoded packet and return the datagram."""
 
         def open(self, datagram: bytes) -> bytes:
-            """Return the packet of a datagram.
+            """Decrypt a datagram and return the encoded packet.
 
             Raises:
-                ValueError: it is none of this legion; a phrase.
+                ValueError: The datagram is malformed or uses a different key or cipher.
             """
 
 
 COMPATIBLE = 109
-"""The first byte of a packet of uWSGI's."""
+"""First byte of a datagram in uWSGI's format."""
 
 MAGIC = b"\xd4LS"
 VERSION = 1
@@ -68,36 +69,36 @@ _ALGORITHMS = {
     "seed": ("SEED", True),
     "sm4": ("SM4", False),
 }
-"""Each with its class in `cryptography`, and whether OpenSSL 3 has it as legacy only."""
+"""Maps an algorithm to its `cryptography` class and whether it needs the legacy provider."""
 
 _MODES = {"cbc": "CBC", "ecb": "ECB", "ctr": "CTR", "cfb": "CFB", "cfb8": "CFB8", "ofb": "OFB"}
 _PADDED = ("cbc", "ecb")
 
 NO_LEGACY = "CRYPTOGRAPHY_OPENSSL_NO_LEGACY"
-"""What keeps `cryptography` from loading the legacy provider; read when it is imported first."""
+"""Environment variable that disables the legacy provider; `cryptography` reads it on import."""
 
 
 def is_legacy(cipher: str) -> bool:
-    """Return whether a cipher is one that OpenSSL 3 has in its legacy provider only."""
+    """Return whether a cipher requires the legacy provider of OpenSSL 3."""
     name, _ = _split(cipher)
     return name in _ALGORITHMS and _ALGORITHMS[name][1]
 
 
 def spare_legacy(ciphers: Iterable[str]) -> None:
-    """Keep OpenSSL's legacy provider out of this process if none of these ciphers needs it.
+    """Disable OpenSSL's legacy provider unless one of the ciphers requires it.
 
-    `cryptography` loads it otherwise, and does nothing at all on a system that has none. To be
-    called before `cryptography` is imported; it changes the environment.
+    By default `cryptography` loads the provider and fails if it is not installed. This function
+    sets an environment variable, so call it before importing `cryptography`.
     """
     if not any(map(is_legacy, ciphers)):
         os.environ[NO_LEGACY] = "1"
 
 
 def make_seal(legion: Legion) -> Seal:
-    """Return what closes and opens the packets of a legion.
+    """Create the packet cipher configured for a legion.
 
     Raises:
-        UnsupportedError: this system cannot do its cipher.
+        UnsupportedError: The cipher is unavailable on this system.
     """
     try:
         return _Modern(legion) if legion.is_modern else _Compatible(legion)
@@ -107,21 +108,21 @@ def make_seal(legion: Legion) -> Seal:
             "run pip install 'lowsuper[legion]' with the Python that runs lowsuper"
         ) from None
     except RuntimeError:
-        # So says `cryptography` when it is imported and cannot load the legacy provider.
+        # Raised on import if `cryptography` cannot load the legacy provider.
         raise UnsupportedError(_explain_legacy(legion)) from None
 
 
 def _explain_legacy(legion: Legion) -> str:
     return (
-        f"legion {legion.name}: {legion.cipher} needs the legacy provider of OpenSSL 3, which is "
-        "not to be had here; install OpenSSL's legacy.so (on Debian 13 the package "
-        "openssl-provider-legacy) or the cryptography of PyPI, which has its own, and see that "
-        f"{NO_LEGACY} is not set; or choose aes-256-cbc on all nodes"
+        f"legion {legion.name}: {legion.cipher} requires the OpenSSL 3 legacy provider, "
+        f"which is unavailable; use aes-256-cbc on all nodes, or unset {NO_LEGACY} and "
+        "install either legacy.so (openssl-provider-legacy on Debian 13) or cryptography "
+        "from PyPI"
     )
 
 
 def _split(cipher: str) -> tuple[str, str]:
-    """Return algorithm and mode of the name of a cipher, without the length of its key."""
+    """Split a cipher name into algorithm and mode, dropping the key length."""
     words = cipher.split("-")
     mode = words.pop() if words[-1] in _MODES else ""
     return "-".join(word for word in words if not word.isdigit()), mode
@@ -132,19 +133,19 @@ def _encode(text: str) -> bytes:
 
 
 def _blame_kind(first: int, wanted: str) -> str:
-    """Return what to say of a datagram that begins in another way."""
+    """Return the error message for a datagram with an unexpected first byte."""
     if first == COMPATIBLE:
-        return f"is a packet of uWSGI's kind, and this legion has {wanted}"
+        return f"packet is in uWSGI's format, but this legion uses {wanted}"
     if first == MAGIC[0]:
-        return f"is an authenticated packet of lowsuper's, and this legion has {wanted}"
-    return "is no packet of a legion"
+        return f"packet is in lowsuper's authenticated format, but this legion uses {wanted}"
+    return "not a legion packet"
 
 
 class _Compatible:
-    """As uWSGI does it: see its core/legion.c."""
+    """Unauthenticated packet encryption, compatible with uWSGI's core/legion.c."""
 
     def __init__(self, legion: Legion) -> None:
-        """Make the key: cut, or padded with zeros; the vector is padded with the digit "0"."""
+        """Truncate or pad the key (with NUL bytes) and the IV (with "0"), as uWSGI does."""
         import cryptography.exceptions
         from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
@@ -152,7 +153,7 @@ class _Compatible:
         suite = SUITES.get(legion.cipher)
         name, mode = _split(legion.cipher)
         if suite is None or name not in _ALGORITHMS:
-            raise UnsupportedError(f"legion {legion.name}: there is no cipher {legion.cipher}")
+            raise UnsupportedError(f"legion {legion.name}: unknown cipher {legion.cipher}")
         key = _encode(legion.secret.text)[: suite.key].ljust(suite.key, b"\0")
         vector = _encode(legion.iv or "")[: suite.iv].ljust(suite.iv, b"0")
         algorithm = _find(_ALGORITHMS[name][0], old, algorithms)(key)
@@ -167,14 +168,14 @@ class _Compatible:
             if is_legacy(legion.cipher):
                 raise UnsupportedError(_explain_legacy(legion)) from None
             raise UnsupportedError(
-                f"legion {legion.name}: the OpenSSL of this system has no {legion.cipher}; "
-                "choose aes-256-cbc on all nodes"
+                f"legion {legion.name}: the installed OpenSSL does not support "
+                f"{legion.cipher}; use aes-256-cbc on all nodes"
             ) from None
 
     def close(self, plain: bytes) -> bytes:
-        """Return the datagram of a packet."""
+        """Encrypt an encoded packet and return the datagram."""
         size = len(plain)
-        assert size <= PACKET_MAX, "the length has 16 bits"
+        assert size <= PACKET_MAX, "packet length must fit in 16 bits"
         if self._block:
             pad = self._block - size % self._block
             plain += bytes([pad]) * pad
@@ -184,29 +185,29 @@ class _Compatible:
         return header + sealed
 
     def open(self, datagram: bytes) -> bytes:
-        """Return the packet of a datagram; see Seal."""
+        """Decrypt a datagram; raise ValueError if it is invalid."""
         if len(datagram) <= _COMPATIBLE_HEADER_SIZE:
-            raise ValueError("is too short")
+            raise ValueError("packet too short")
         if datagram[0] != COMPATIBLE:
             raise ValueError(_blame_kind(datagram[0], self._name))
         size = int.from_bytes(datagram[1:3], "little")
         data = datagram[_COMPATIBLE_HEADER_SIZE:]
-        # The length is known before any work is done.
+        # Check the length first, which is cheaper than decrypting.
         block = self._block
         if len(data) != (size + block - size % block if block else size):
-            raise ValueError("is not as long as it says")
+            raise ValueError("packet length does not match its header")
         work = self._cipher.decryptor()
         plain: bytes = work.update(data) + work.finalize()
         if not block:
             return plain
         pad = len(plain) - size
         if plain[size:] != bytes([pad]) * pad:
-            raise ValueError("does not decrypt: the secret, the cipher or the IV is another one")
+            raise ValueError("decryption failed (wrong secret, cipher or IV)")
         return plain[:size]
 
 
 def _import_decrepit(name: str) -> object:
-    """Return a module of what is out of fashion; None: this `cryptography` is too old for it."""
+    """Import a module of deprecated ciphers; return None if `cryptography` predates it."""
     from importlib import import_module
 
     try:
@@ -215,11 +216,11 @@ def _import_decrepit(name: str) -> object:
         return None
 
 
-def _find(name: str, *modules: object) -> Any:  # noqa: ANN401  # a class that has no common base
-    """Return a class of the first module that has it.
+def _find(name: str, *modules: object) -> Any:  # noqa: ANN401  # no common base class
+    """Return the named class from the first module that defines it.
 
-    What is out of fashion moves from the one to the other as `cryptography` goes on, and warns
-    where it was; old ones warn, and have no other place yet.
+    Newer versions of `cryptography` move deprecated ciphers to `decrepit`. Older versions warn
+    about them without offering that location, so warnings are suppressed.
     """
     import warnings
 
@@ -229,14 +230,14 @@ def _find(name: str, *modules: object) -> Any:  # noqa: ANN401  # a class that h
             found = getattr(module, name, None)
             if found is not None:
                 return found
-    raise ImportError(f"it has no {name}")
+    raise ImportError(f"cannot import {name}")
 
 
 class _Modern:
-    """Authenticated."""
+    """Authenticated packet encryption with AES-256-GCM or ChaCha20-Poly1305."""
 
     def __init__(self, legion: Legion) -> None:
-        """Derive the key, which is another one for each legion and each suite."""
+        """Derive the key from the secret, salted with the legion and cipher names."""
         from cryptography.exceptions import InvalidTag
         from cryptography.hazmat.primitives.ciphers import aead
         from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
@@ -249,15 +250,15 @@ class _Modern:
         self._start = MAGIC + bytes([VERSION, number])
 
     def close(self, plain: bytes) -> bytes:
-        """Return the datagram of a packet."""
+        """Encrypt an encoded packet and return the datagram."""
         header = self._start + os.urandom(NONCE_SIZE)
         sealed: bytes = self._cipher.encrypt(header[-NONCE_SIZE:], plain, header)
         return header + sealed
 
     def open(self, datagram: bytes) -> bytes:
-        """Return the packet of a datagram; see Seal."""
+        """Authenticate and decrypt a datagram; raise ValueError if it is invalid."""
         if len(datagram) < _HEADER_SIZE + TAG_SIZE:
-            raise ValueError("is too short")
+            raise ValueError("packet too short")
         if not datagram.startswith(self._start):
             raise ValueError(self._blame(datagram))
         header = datagram[:_HEADER_SIZE]
@@ -266,7 +267,7 @@ class _Modern:
                 header[-NONCE_SIZE:], datagram[_HEADER_SIZE:], header
             )
         except self._error:
-            raise ValueError("is not authentic: the secret is another one") from None
+            raise ValueError("authentication failed (wrong secret)") from None
         return plain
 
     def _blame(self, datagram: bytes) -> str:
@@ -274,5 +275,5 @@ class _Modern:
             first = datagram[0] if datagram[0] == COMPATIBLE else 0
             return _blame_kind(first, self._name)
         if datagram[len(MAGIC)] != VERSION:
-            return f"is of version {datagram[len(MAGIC)]}, and this lowsuper knows {VERSION}"
-        return f"is in another cipher than {self._name}"
+            return f"unsupported packet version {datagram[len(MAGIC)]}; expected {VERSION}"
+        return f"wrong cipher; expected {self._name}"

@@ -1,28 +1,27 @@
-"""Who is the lord: the decisions of one node in one legion.
+"""State machine that elects the lord (leader) of a legion over UDP.
 
-Among lowsuper nodes a vote is a promise. A node votes for one other at a time, and for nobody else
-until `tolerance` after it has last heard that one, or until that one votes for another. A packet
-echoes the last packet of the node that it votes for, so that this knows until when the promise
-holds. A lord is who has the votes of a quorum, itself included; its lease ends a margin before the
-promises do. Two quorums, each more than half of the nodes, have a node in common, and that votes
-for one: so there are no two lords, whoever hears whom. Nodes need not agree on who the nodes are.
+Among lowsuper nodes, votes are binding. A node promises not to change its vote until `tolerance`
+after the last packet from its candidate, or until the candidate votes for another node. It
+acknowledges the candidate's latest packet, so the candidate knows when the promise expires. A node
+with a quorum of votes, including its own, becomes lord; its lease expires a safety margin before
+the promises do. Any two majorities share a node, which has only one vote, so no network partition
+can produce two lords. Nodes need not agree on the membership.
 
-With a uWSGI (or an early lowsuper) among the nodes the election is uWSGI's: the highest valor, then
-the greatest uuid; all known nodes must agree on who the nodes are (the checksum) and whom they
-vote for. What makes two lords impossible there among lowsuper nodes: a packet echoes the last
-packets of all members that its sender knows. That a packet of ours was echoed proves that its
-receiver counts us as a member until `tolerance` after we sent it, and so agrees to no lord that
-does not count us. Between the two ways lies a `tolerance` in which old promises run out.
+If a member runs uWSGI or an early lowsuper release, uWSGI's rules apply: the highest valor
+(priority) wins, then the highest UUID, and all members must agree on the membership checksum and
+the vote. lowsuper nodes then acknowledge the packets of all members. An acknowledgment proves that
+the peer counts this node as a member until `tolerance` after the packet was sent, and so accepts no
+lord that excludes this node. Switching between the two modes takes one `tolerance`, during which
+old promises expire.
 
-In both of them:
+In both modes:
 
-1. A lord votes for itself until nothing of its daemons is left. Nobody becomes lord while a member
-   says that it is the lord.
-2. A node that has just started knows nothing of promises that it gave before: for `tolerance` it
-   votes for nobody but a lord that there is, unless so many nodes agree that there is no other.
+- A lord votes for itself until all its daemons have exited. No node becomes lord while another
+  member claims that role.
+- A newly started node may have forgotten earlier promises. For `tolerance` it votes only for an
+  existing lord, unless enough nodes agree to rule out an unknown one.
 
-All rests on CLOCK_BOOTTIME. The only rule that compares clocks of two nodes is uWSGI's, of a
-packet's age.
+Timeouts use CLOCK_BOOTTIME. Only uWSGI's packet age check compares the clocks of two nodes.
 """
 
 from __future__ import annotations
@@ -68,24 +67,20 @@ if TYPE_CHECKING:
 
 
 def margin(rules: Rules) -> Ns:
-    """Return how much a lease ends before the promises it rests on, for clocks and kills."""
+    """Return the margin subtracted from a lease to allow for clock drift and kill latency."""
     return min(SECOND, rules.tolerance // 10)
 
 
 def step(rules: Rules, node: Node, event: Event, now: Ns, wall: int) -> Result:
-    """Return the new state and what is to be done, in order; the last action is a WakeAt.
+    """Process one event and return the new state and the actions to execute, in order.
 
-    Args:
-        rules: what is configured.
-        node: the state.
-        event: what happened.
-        now: CLOCK_BOOTTIME in nanoseconds; never less than at the step before.
-        wall: seconds since 1970, which may jump.
+    The last action is a `SetTimer`, unless the node has left the legion. `now` is CLOCK_BOOTTIME in
+    nanoseconds and must not decrease. `wall` is Unix time in seconds and may jump.
     """
     if node.state == ENDED:
         return node, ()
     turn = _Turn(rules, node, now, wall)
-    turn.lapse(rules.tolerance, "too few nodes are heard")
+    turn.lapse(rules.tolerance, "too few nodes are reachable")
     match event:
         case Begin():
             turn.begin(event.memory)
@@ -94,31 +89,32 @@ def step(rules: Rules, node: Node, event: Event, now: Ns, wall: int) -> Result:
         case Busy() | HookFailed() | Quit():
             turn.hear_master(event)
         case _:
-            pass  # what there is to do is found below
+            pass  # timers are handled below
     turn.decide()
     return turn.finish()
 
 
 def listening(rules: Rules) -> Ns:
-    """Return how long a node that has started does not bring about a lord."""
+    """Return how long a newly started node waits before it helps to elect a new lord."""
     return rules.tolerance if rules.quorum > 1 else 2 * rules.freq
 
 
 def is_waiting(rules: Rules, node: Node, now: Ns) -> bool:
-    """Return whether promises that were given before the start may still hold."""
+    """Return whether the node is still waiting for its previous run's promises to expire."""
     return not node.settled and now < node.since + listening(rules)
 
 
 def is_plain(rules: Rules, members: list[Member]) -> bool:
-    """Return whether all members know that a vote is a promise."""
+    """Return whether binding votes apply: all members support them and the quorum is above 1."""
     return rules.quorum > 1 and all(m.wish for m in members)
 
 
 def find_proof(members: list[Member], count: int) -> Ns:
-    """Return the newest time at which so many nodes were there; -1: it is not known of so many.
+    """Return the latest time at which `count` members were provably alive, or -1.
 
-    A node that starts anew has another uuid, and is two members for a while. Those are different
-    nodes that were there at the same time: known by then, and reached by what was sent then.
+    A restarted node has a new UUID and temporarily appears as two members. To count it once,
+    require that each member was already known at that time and acknowledged a packet sent then or
+    later.
     """
     for at in sorted({m.reached for m in members}, reverse=True):
         if sum(m.since <= at <= m.reached for m in members) >= count:
@@ -127,16 +123,16 @@ def find_proof(members: list[Member], count: int) -> Ns:
 
 
 def _has_met_all(rules: Rules, members: list[Member], checksum: int) -> bool:
-    """Return whether there can be no lord that is not among the members, or was before.
+    """Return whether enough members are known to rule out an unknown current or past lord.
 
-    With more nodes than that, the quorum would not be more than half of them. From then on it is
-    known what was promised to whom.
+    The quorum is assumed to be a majority, which bounds the size of the legion. Once that many
+    nodes agree on the membership, all outstanding promises are known.
     """
     return (
         rules.quorum > 1
         and len(members) + 1 >= 2 * rules.quorum - 1
         and all(m.checksum == checksum for m in members)
-        # Each was heard since the last one came: none is an earlier life of another.
+        # All were seen after the newest joined, so no two are runs of the same node.
         and min(m.seen for m in members) >= max(m.since for m in members)
     )
 
@@ -150,14 +146,14 @@ def _checksum(rules: Rules, node: Node) -> int:
 
 
 class _Turn(Speaking):
-    """One step: what it has decided so far."""
+    """Computes the new state and the actions for one event of the UDP election."""
 
     def begin(self, memory: Memory | None) -> None:
-        """Begin to listen, with what an earlier life has promised."""
+        """Start the election, restoring the promises saved by the previous agent."""
         now = self.now
         self.node = self.node.replace(since=now, due=now, heard=now, rejoined=now)
         self.act(Occur("setup"))
-        # One that is old may not be that of the last life: others need not have left any.
+        # An old record may be outdated: a later agent may have run without saving its promises.
         if memory is None or not now - self.rules.tolerance <= memory.at <= now:
             return
         self.node = self.node.replace(settled=True, loose=memory.loose)
@@ -167,7 +163,7 @@ class _Turn(Speaking):
             self.node = self.node.replace(members=(chosen,), vote=vote, is_sworn=True)
 
     def finish(self) -> Result:
-        """Return the result of the step."""
+        """Return the new state and the accumulated actions."""
         actions = tuple(self.actions)
         if any(isinstance(action, Send | Lease) for action in actions):
             actions = (Remember(self._remember()), *actions)
@@ -176,7 +172,7 @@ class _Turn(Speaking):
         return self.node, (*actions, WakeAt(max(self.now, self._next_wake())))
 
     def _remember(self) -> Memory | None:
-        """Return what the next life has to know; None: it has to listen first."""
+        """Return the promises to save, or None if a restarted agent must wait them out."""
         node, rules = self.node, self.rules
         if node.state in (LORD, RESIGNING, SUSPENDED) or is_waiting(rules, node, self.now):
             return None
@@ -184,12 +180,12 @@ class _Turn(Speaking):
             return None
         chosen = next((m for m in node.members if m.uuid == node.vote[1]), None)
         if chosen is not None:
-            # It is bound to it until it hears something else of it, or nothing for long enough.
+            # The vote stays binding until the candidate withdraws or times out.
             chosen = chosen.replace(vote=node.vote, reached=-1, scroll="")
         return Memory(self.now, node.loose, chosen)
 
     def decide(self) -> None:
-        """Do what the state and the time ask for."""
+        """Apply pending state transitions, run the election and send a packet if one is due."""
         self._forget()
         if self.node.state == RESIGNING and (
             not self.node.busy or self.now >= self.last_moment(margin(self.rules))
@@ -201,27 +197,27 @@ class _Turn(Speaking):
         if self.node.state == SUSPENDED:
             if self.now < self.node.suspended or self.node.suspended == 0:
                 return
-            # The promises that it gave before its goodbye hold, as before a start.
+            # Promises made before the suspension may still be valid, as after a restart.
             self.node = self.node.replace(
                 state=FOLLOWER, since=self.now, settled=False, due=self.now
             )
-            self.act(Tell("this node is back in the legion"), Show())
+            self.act(Tell("this node rejoined the legion"), Show())
         self._elect()
         self.announce()
 
     def _forget(self) -> None:
-        """Drop what is too old."""
+        """Remove expired members, tombstones and records of sent packets."""
         tolerance = self.rules.tolerance
         for member in self.node.members:
             if self.now - member.seen > tolerance:
                 if not member.seq:
-                    # What it said may be sent again for as long as it is not too old.
+                    # Its packets can be replayed until they fail the age check.
                     until = self.now + self.rules.skew * SECOND
                     self.entomb(Tomb(member.uuid, 0, member.unix, until))
                 if member.lord and not member.seq:
-                    # If it is cut off it finds that out later than we do.
+                    # A partitioned uWSGI lord notices the partition later than this node.
                     self.fade(self.now + self.rules.freq)
-                self.remove(member, f"nothing was heard of it for {format_duration(tolerance)}")
+                self.remove(member, f"no packet received for {format_duration(tolerance)}")
         node = self.node
         if any(tomb.until < self.now for tomb in node.tombs):
             self.node = node.replace(tombs=tuple(t for t in node.tombs if t.until >= self.now))
@@ -230,14 +226,14 @@ class _Turn(Speaking):
             self.node = self.node.replace(sent=sent)
 
     def _abdicate(self) -> None:
-        """Nothing of the daemons is left, or the guard has seen to it: tell the others."""
+        """Become a follower after the daemons have exited or the guard has killed them."""
         node = self.node
-        self.act(Tell(f"this node is not the lord any more: {node.why}"), Occur("unlord"), Show())
+        self.act(Tell(f"this node is no longer the lord: {node.why}"), Occur("unlord"), Show())
         self.node = node.replace(state=FOLLOWER, lord=0, until=0, due=self.now, vote=(0, NOBODY))
         self.keep_out()
 
     def leave(self) -> None:
-        """Tell the others that this node is out for a while."""
+        """Notify the other nodes that this node is leaving temporarily."""
         self.send(dead=True)
 
     def _say_goodbye(self) -> None:
@@ -247,7 +243,7 @@ class _Turn(Speaking):
         self.node = self.node.replace(state=ENDED)
         self.act(Show(), End())
 
-    # Who is to be the lord.
+    # Choosing the lord.
 
     def _elect(self) -> None:
         rules, node = self.rules, self.node
@@ -281,10 +277,10 @@ class _Turn(Speaking):
         self._vote(members, best, checksum, plain=plain)
 
     def _find_best(self, members: list[Member], *, plain: bool) -> Vote:
-        """Return who should be the lord."""
+        """Return the valor and UUID of the highest-ranking candidate."""
         rules, node = self.rules, self.node
-        # Who hears too few, or was not elected, knows that and stands back; so does who is asked
-        # to, before a lord that is there.
+        # A node is not a candidate if it lacks a quorum, recently lost an election, or has
+        # `nopreempt` set while another node is lord.
         stands = (
             not plain
             or node.state == LORD
@@ -303,7 +299,7 @@ class _Turn(Speaking):
         return max(candidates, key=_rank, default=(0, NOBODY))
 
     def _stay(self, members: list[Member], best: Vote, checksum: int, *, plain: bool) -> None:
-        """Go on to be the lord, or not."""
+        """Renew the lord's lease, or resign if outranked or without a quorum."""
         rules = self.rules
         me = (rules.valor, rules.uuid)
         if best != me and self._is_wanted(members, best, checksum, plain=plain):
@@ -314,11 +310,11 @@ class _Turn(Speaking):
             have = count(len(members) + 1, "node")
             self.resign(f"no quorum: {have}, {rules.quorum} needed")
             return
-        # A uWSGI gives no promises: if its checksum has us no more, it may elect another at once.
+        # uWSGI makes no promises: once its checksum excludes this node, it may elect another.
         without = (checksum - sum_of(*me)) % (1 << 64)
         lost = sum(not m.seq and m.checksum == without and m.vote != me for m in members)
         if len(members) - lost + 1 < rules.quorum:
-            self.resign("the other nodes do not hear it", self.now)
+            self.resign("the other nodes are not receiving this node's packets", self.now)
             return
         until = self._find_until(members, plain=plain)
         if self._is_longer(until):
@@ -337,15 +333,15 @@ class _Turn(Speaking):
         return agree and 1 + len(members) >= max(1, self.rules.quorum)
 
     def _is_longer(self, until: Ns) -> bool:
-        """Return whether a lease is worth to be told of.
+        """Return whether `until` extends the previous lease enough to justify a new one.
 
-        This holds for the first of a new lord as well: what the last one left of its promises is
-        too little to run a daemon for.
+        This also applies to a new lord's first lease: the time remaining from the previous lease is
+        too short to run a daemon.
         """
         return until >= self.node.leased + self.rules.freq // 4
 
     def _find_until(self, members: list[Member], *, plain: bool) -> Ns:
-        """Return when the promises of a quorum end, less the margin."""
+        """Return the lease expiry that a quorum's promises allow, or -1 without a quorum."""
         rules = self.rules
         needed, proof = rules.quorum, self.now
         if plain:
@@ -359,7 +355,7 @@ class _Turn(Speaking):
         )
 
     def _rise(self, members: list[Member], *, plain: bool) -> None:
-        """Become the lord if nothing stands against it."""
+        """Become lord if this node has won the election and no other lord can be active."""
         rules, node = self.rules, self.node
         if (
             not (self._has_votes(members) if plain else self._has_agreement(members))
@@ -371,7 +367,7 @@ class _Turn(Speaking):
             return
         until = self._find_until(members, plain=plain)
         if until - rules.patience <= self.now or not self._is_longer(until):
-            return  # their echo of what is said now will do
+            return  # wait for the next packet to be acknowledged
         self.node = node.replace(
             state=LORD,
             lord=max(1, self.wall),
@@ -383,16 +379,16 @@ class _Turn(Speaking):
             warned=0,
         )
         self.act(
-            Tell(f"this node is the lord now, with {count(node.votes, 'vote')}"),
+            Tell(f"this node is now the lord, with {count(node.votes, 'vote')}"),
             Occur("lord"),
             Lease(until),
             Show(),
         )
 
     def _list_voters(self, members: list[Member]) -> list[Member]:
-        """Return those that vote for this node, and know that it stands.
+        """Return the members that have voted for this node during its current candidacy.
 
-        A promise to one that stood before, and gave it up, was given back.
+        Votes for an earlier candidacy were released when this node withdrew.
         """
         node = self.node
         if node.vote[1] != self.rules.uuid:
@@ -400,9 +396,9 @@ class _Turn(Speaking):
         return [m for m in members if m.vote == node.vote and m.reached >= node.stood]
 
     def _find_quorum(self, voters: list[Member]) -> int:
-        """Return how many are enough, also for those of them who know of more nodes than we do.
+        """Return the smallest quorum that the votes reach, or 0 if they reach none.
 
-        0: there are not so many.
+        A vote counts only towards a quorum at least as large as the voter's configured quorum.
         """
         for needed in range(self.rules.quorum, len(voters) + 2):
             if 1 + sum(m.quorum <= needed for m in voters) >= needed:
@@ -410,18 +406,18 @@ class _Turn(Speaking):
         return 0
 
     def _has_votes(self, members: list[Member]) -> bool:
-        """Return whether a quorum has promised to vote for nobody but this node."""
+        """Return whether a quorum has promised to vote only for this node."""
         is_free = self.node.is_sworn and self.is_free()
         voters = [m for m in self._list_voters(members) if m.is_firm]
         return is_free and self._find_quorum(voters) > 0
 
     def _has_agreement(self, members: list[Member]) -> bool:
-        """Return whether all that are known are for this node, and none is bound to another."""
+        """Return whether all members vote for this node, as uWSGI's election rules require."""
         rules, node = self.rules, self.node
         return (
             node.votes >= max(1, rules.quorum)
             and not self._is_bound(members)
-            # A vote whose promise is over may be older than another lord.
+            # An expired vote may predate the election of another lord.
             and not any(
                 m.seq and m.reached < self.now - rules.tolerance + margin(rules) for m in members
             )
@@ -438,13 +434,13 @@ class _Turn(Speaking):
         silence = self.now - node.heard
         since = ""
         if silence > 2 * rules.freq:
-            since = f"; nothing was heard of others for {format_duration(silence)}"
+            since = f"; no packet received for {format_duration(silence)}"
         self.act(Tell(f"no quorum: {count(have, 'node')}, {rules.quorum} needed{since}"))
 
     # Votes.
 
     def _is_bound(self, members: list[Member]) -> bool:
-        """Return whether this node has promised its vote to another that may count on it."""
+        """Return whether another node may still rely on this node's vote."""
         node = self.node
         if not node.is_sworn or node.vote[1] == self.rules.uuid:
             return False
@@ -452,7 +448,7 @@ class _Turn(Speaking):
         return chosen is not None and (chosen.lord != 0 or chosen.vote[1] == chosen.uuid)
 
     def _choose(self, members: list[Member], best: Vote, *, plain: bool) -> Vote:
-        """Return whom to vote for."""
+        """Return the candidate to vote for."""
         rules, node = self.rules, self.node
         if node.state in (LORD, RESIGNING):
             return (rules.valor, rules.uuid)
@@ -466,7 +462,7 @@ class _Turn(Speaking):
         return best
 
     def _vote(self, members: list[Member], best: Vote, checksum: int, *, plain: bool) -> None:
-        """Choose the vote, and speak up if it, or what is known, has changed."""
+        """Update the vote, and schedule a packet if the vote or the membership has changed."""
         rules, node = self.rules, self.node
         vote = self._choose(members, best, plain=plain)
         is_kept = node.is_sworn and (self._is_bound(members) or node.state in (LORD, RESIGNING))
@@ -479,11 +475,11 @@ class _Turn(Speaking):
             self._doubt(members)
 
     def _doubt(self, members: list[Member]) -> None:
-        """Stand back if all have voted, and it was not enough: they may have others to choose."""
+        """Withdraw as a candidate after losing an election, so that another node can win."""
         rules, node = self.rules, self.node
         if any(m.vote == (0, NOBODY) for m in members) or self._has_votes(members):
             return
-        # Some may be bound to a lord that is dead.
+        # Some votes may still be bound to a dead lord.
         is_clear = all(m.vote == node.vote for m in members)
         if self.now >= node.stood + (2 * rules.freq if is_clear else rules.tolerance + rules.freq):
             self.node = node.replace(vote=(0, NOBODY), shy=self.now + rules.tolerance, due=self.now)
@@ -508,6 +504,6 @@ class _Turn(Speaking):
 
 
 def _rank(candidate: Vote) -> tuple[int, bytes]:
-    """Return what candidates are compared by: uWSGI compares the bytes of their uuids."""
+    """Return a candidate's sort key: valor, then UUID bytes, as in uWSGI."""
     valor, uuid = candidate
     return valor, uuid.encode("utf-8", "surrogateescape")

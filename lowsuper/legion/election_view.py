@@ -1,4 +1,4 @@
-"""What people are told of a legion that elects by packets. Pure."""
+"""Status reports for a legion that uses the UDP election."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def view(rules: Rules, node: Node, now: Ns) -> messages.View:
-    """Return what is shown of a legion."""
+    """Build the legion's status message from the election state."""
     lord = next((m.uuid for m in node.members if m.counts and m.lord), "")
     if node.state in (LORD, RESIGNING):
         lord = rules.uuid
@@ -64,19 +64,19 @@ def _show_uuid(uuid: str) -> str:
 
 
 def _explain(rules: Rules, node: Node, now: Ns) -> str:
-    """Return why there is no lord, a phrase."""
+    """Return the reason why the legion has no lord."""
     if node.state == SUSPENDED:
         if node.suspended == 0:
-            return "the master does not answer"
-        return f"a lord hook has failed; back in {format_duration(max(0, node.suspended - now))}"
+            return "the master is not responding"
+        return f"a lord hook failed; rejoining in {format_duration(max(0, node.suspended - now))}"
     if is_waiting(rules, node, now):
         wait = format_duration(max(0, node.since + listening(rules) - now))
-        return f"has just started: listens for {wait} whether there is a lord"
+        return f"just started; waiting {wait} to detect an existing lord"
     members = [m for m in node.members if m.counts]
     if len(members) + 1 < rules.quorum:
         return f"no quorum: {count(len(members) + 1, 'node')}, {rules.quorum} needed"
     if not rules.valor and not any(m.valor for m in members):
-        return "no node has a valor"
+        return "all nodes have valor 0"
     return _find_dissent(rules, node, members)
 
 
@@ -84,11 +84,11 @@ def _find_dissent(rules: Rules, node: Node, members: list[Member]) -> str:
     plain = is_plain(rules, members)
     for m in members:
         if m.checksum != node.checksum and not plain:
-            return f"{m.name} knows other nodes than this one: compare their legion lines"
+            return f"{m.name} has a different member list; compare the legion settings of the nodes"
         if m.vote == (0, NOBODY):
-            return f"{m.name} votes for nobody yet"
+            return f"{m.name} has not voted yet"
         if m.vote != (node.vote if plain else node.best):
-            return f"{m.name} votes for another: do all nodes hear each other?"
+            return f"{m.name} votes for a different node; check that all nodes can reach each other"
         if plain and m.quorum > rules.quorum:
-            return f"{m.name} has a legion-quorum of {m.quorum}, and this node of {rules.quorum}"
-    return "an election is going on"
+            return f"legion-quorum is {m.quorum} on {m.name} but {rules.quorum} on this node"
+    return "election in progress"

@@ -1,4 +1,4 @@
-"""What a node makes of the answers of etcd: who has the lord's key, who is there. Pure."""
+"""Updates the election state from etcd's responses, without doing any I/O."""
 
 from __future__ import annotations
 
@@ -34,57 +34,56 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.legion.etcd_states import Answer, Request
 
-TROUBLE_EVERY = Ns(10 * SECOND)  # of each server at most that often something is said
+TROUBLE_EVERY = Ns(10 * SECOND)  # minimum time between logged errors for one server
 WATCH_PAUSE = Ns(SECOND)
 
 
 def margin(rules: Rules) -> Ns:
-    """Return how much the lease ends before another may be the lord: for clocks, and for kills."""
+    """Return the margin subtracted from a lease to allow for clock drift and kill latency."""
     return max(SECOND, rules.ttl // 10)
 
 
 def _spare(rules: Rules) -> Ns:
-    """Return how long etcd may be silent before a lord has to stop its daemons."""
+    """Return how long etcd may be unreachable before the lord must stop its daemons."""
     return max(SECOND // 2, rules.ttl - margin(rules) - rules.patience)
 
 
 def pace(rules: Rules) -> Ns:
-    """Return how often a lease is kept alive, and keys are looked at."""
+    """Return the interval for renewing the etcd lease and reading the legion's keys."""
     return _spare(rules) // 3
 
 
 def bound(rules: Rules) -> Ns:
-    """Return how long a server may take to answer before the next one is asked."""
+    """Return how long to wait for a response before trying the next server."""
     return _spare(rules) // 5
 
 
 def haste(rules: Rules) -> tuple[Ns, Ns]:
-    """Return how often a lord writes its key, and how long that may take.
+    """Return the interval and the request timeout for renewing the lord key.
 
-    Both are what a short outage costs besides its own length: the last word before it may be so
-    old, and what was asked during it is waited for so long.
+    Both are short because they add to the effective length of an outage: the last renewal may be
+    one interval old, and a lost request is retried only after the timeout.
     """
     return pace(rules) // 2, bound(rules) // 2
 
 
 def who(holder: Holder | None) -> str:
-    """Return the uuid of the lord; "": there is none, or it cannot be read."""
+    """Return the lord's UUID, or "" if the lord key is missing or invalid."""
     return "" if holder is None else holder.uuid
 
 
 class Answers(Turn):
-    """A step, as far as answers are taken and servers judged."""
+    """The part of an election step that handles etcd responses and server failover."""
 
     rules: Rules
     node: Node
 
     def __init__(self, rules: Rules, node: Node, now: Ns) -> None:
-        """Begin with what is known."""
         super().__init__(now)
         self.rules, self.node = rules, node
 
     def hear_wrote(self, event: Wrote) -> None:
-        """Take that the lord's key was written. However late that is said, it was."""
+        """Handle a successful write of the lord key, even if the request has timed out."""
         lane = self._lane_of(event.serial)
         if lane is not None:
             flight = getattr(self.node, lane)
@@ -98,7 +97,7 @@ class Answers(Turn):
             self.node = node.replace(proved=event.sent, beat=event.sent + haste(self.rules)[0])
 
     def hear_heartbeat(self, event: Heartbeat) -> None:
-        """Take that the lord is there, as early as that can be known."""
+        """Handle a renewal of the lord key reported by the active watch."""
         node = self.node
         is_news = event.holder.revision > node.revision
         if is_news and node.watch is not None and node.watch.serial == event.serial:
@@ -106,11 +105,11 @@ class Answers(Turn):
             self._meet(event.holder)
 
     def _note_revision(self, revision: int) -> None:
-        """What was true before that revision is no news any more."""
+        """Record the latest etcd revision, so that older watch events are ignored."""
         self.node = self.node.replace(revision=max(revision, self.node.revision))
 
     def hear(self, event: Answer) -> None:
-        """Take an answer to a request that is still waited for."""
+        """Handle a response, unless its request is no longer pending."""
         lane = self._lane_of(event.serial)
         if lane is None:
             return
@@ -138,7 +137,7 @@ class Answers(Turn):
             case Done():
                 self._finish(flight.request)
             case _:
-                raise AssertionError(f"not handled: {event!r}")
+                raise AssertionError(f"unhandled event: {event!r}")
 
     def _lane_of(self, serial: int) -> str | None:
         for lane in LANES:
@@ -148,7 +147,7 @@ class Answers(Turn):
         return None
 
     def _take_title(self, term: int, token: int) -> None:
-        """The lord's key is this node's. It is the lord once it knows for how long."""
+        """Record that this node holds the lord key; it becomes lord once the expiry is known."""
         self.node = self.node.replace(
             term=term, token=token, proved=-1, beat=self.now, title=None, look=self.now
         )
@@ -165,11 +164,11 @@ class Answers(Turn):
             self.bury_lease()
 
     def bury_lease(self) -> None:
-        """The lease is no more, and the key that hung on it is gone."""
+        """Forget the etcd lease and the member key attached to it."""
         self.node = self.node.replace(lease=0, is_present=False, life=None)
 
     def _finish(self, request: Request) -> None:
-        """Take note that what was asked is done."""
+        """Update the state after a request has completed successfully."""
         node = self.node
         match request:
             case Present():
@@ -182,7 +181,7 @@ class Answers(Turn):
                 pass
 
     def _see(self, flight: Flight, event: Saw) -> None:
-        """Take what there is."""
+        """Update the lord and the members from a snapshot of the legion's keys."""
         node = self.node
         own = next((m for m in event.members if m.uuid == self.rules.uuid), None)
         is_present = own is not None and own.lease == node.lease != 0
@@ -197,7 +196,7 @@ class Answers(Turn):
             self.act(Occur("join"))
 
     def _meet(self, holder: Holder | None) -> None:
-        """Take who has the lord's key."""
+        """Record the current holder of the lord key, and resign if this node has lost it."""
         node, rules = self.node, self.rules
         if node.looked < 0 or who(node.holder) != who(holder):
             self.act(Show())
@@ -209,14 +208,14 @@ class Answers(Turn):
             node = self.node = node.replace(dropped=0)
         if node.term and term != node.term:
             self.node = node.replace(term=0, title=None)
-            self.resign("the key of its title is not as it was written", self.now)
+            self.resign("the lord key in etcd was changed or deleted", self.now)
         elif not node.term and term > node.lapsed and node.state == FOLLOWER:
-            # A claim that was given up was carried out all the same.
-            assert holder is not None, "it is this node"
+            # A claim that had timed out succeeded after all.
+            assert holder is not None, "this node must hold the lord key"
             self._take_title(term, holder.revision)
 
     def _compare(self, found: list[Member]) -> None:
-        """Take who is there."""
+        """Replace the member list and report the nodes that joined or left."""
         known = {m.uuid: m for m in self.node.members}
         members = []
         for member in found:
@@ -237,7 +236,7 @@ class Answers(Turn):
     # Servers.
 
     def fail(self, lane: str, flight: Flight, why: str) -> None:
-        """A request has failed, or its answer was late: ask the next server."""
+        """Handle a failed or timed-out request by switching to the next server."""
         if lane == WATCH:
             self.node = self.node.replace(watch_at=self.now + WATCH_PAUSE)
             return
@@ -259,16 +258,16 @@ class Answers(Turn):
         told = -TROUBLE_EVERY if trouble is None else trouble.told
         if self.now >= told + TROUBLE_EVERY:
             told = self.now
-            self.act(Tell(f"{self.rules.servers[server]} {why}"), Show())
+            self.act(Tell(f"{self.rules.servers[server]}: {why}"), Show())
         self._note(server, Trouble(why, told))
 
     def _praise(self, flight: Flight) -> None:
-        """A server has answered."""
+        """Clear a server's error state after a successful response."""
         trouble = self.node.troubles[flight.server]
         self.node = self.node.replace(fails=0)
         if trouble is not None and trouble.text:
             if self.now >= trouble.told + TROUBLE_EVERY // 10 or trouble.told < 0:
-                self.act(Tell(f"{self.rules.servers[flight.server]} answers again"), Show())
+                self.act(Tell(f"{self.rules.servers[flight.server]} is responding again"), Show())
             self._note(flight.server, Trouble("", trouble.told))
 
     def _note(self, server: int, trouble: Trouble) -> None:

@@ -1,8 +1,8 @@
-"""What a legion asks of etcd, over etcd's JSON gateway, by way of the library `etcd3gw`.
+"""Blocking client for etcd's JSON gateway, used by the election's worker threads.
 
-One HTTP request for each request of `etcd_election`; it blocks, and is made in a thread of its own.
-Of etcd3gw its plain `post` is used: what it offers for a purpose has no bound for the time that a
-watch may take. The paths are those of etcd 3.4 and later; see its documents, "gRPC gateway".
+Only the generic `post` method of etcd3gw is used, because its higher-level API cannot limit the
+duration of a watch. The URL paths require etcd 3.4 or later; see "gRPC gateway" in the etcd
+documentation.
 """
 
 from __future__ import annotations
@@ -56,43 +56,44 @@ if TYPE_CHECKING:
 MOST_MEMBERS = 1024
 MOST_TTL = Ns(600 * SECOND)
 MOST_NAME = 256
-MOST_TEXT = 200  # of what etcd says of an error
+MOST_TEXT = 200  # characters quoted from an etcd error message
 
 _LEASE_GONE = "requested lease not found"
 _NO_AUTH = "authentication is not enabled"
 _NAMED = "CommonName of client"
 _ENCRYPTED = "HTTP request to an HTTPS server"
-_SET_CA = "; set legion-etcd-ca to the certificate of who has signed the server's"
+_SET_CA = "; set legion-etcd-ca to the CA that signed the server's certificate"
 _VERIFY_ADVICE = {
-    **dict.fromkeys((9, 10), "; see the clocks, or give the server a new one"),
-    **dict.fromkeys((62, 64), "; name the server as its certificate does"),
+    **dict.fromkeys((9, 10), "; check the clocks or renew the server's certificate"),
+    **dict.fromkeys((62, 64), "; use a host name or address listed in the server's certificate"),
 }
-"""By X509_V_ERR of OpenSSL: not valid yet, not valid any more; another host, another address."""
-_SET_CERT = "set legion-etcd-cert and legion-etcd-key to what this server accepts"
+"""Hints by OpenSSL X509_V_ERR code: not yet valid, expired; host name or IP mismatch."""
+_SET_CERT = "set legion-etcd-cert and legion-etcd-key to credentials that the server accepts"
 _TLS_ADVICE = (
-    ("WRONG", "; if it has no TLS write http:// in front of it"),
+    ("WRONG", "; use an http:// URL if the server does not use TLS"),
     ("ALERT", f"; {_SET_CERT}"),
-    ("EOF OCCURRED", f"; if it wants a certificate, {_SET_CERT}"),  # its alert can be lost
+    # The server's TLS alert can be lost.
+    ("EOF OCCURRED", f"; if a client certificate is required, {_SET_CERT}"),
 )
 _OLD_TOKENS = ("invalid auth token", "revision of auth store is old", "user name is empty")
-"""What is said to one without a token, or with an old one: users may exist since a moment ago."""
+"""etcd errors for a missing or stale token, as when authentication has just been enabled."""
 
 
 class AnswerError(Exception):
-    """An answer that is none; a phrase."""
+    """An etcd response was invalid or reported an error."""
 
 
 class _Adapter(HTTPAdapter):
-    """Connections that trust whom the context trusts, and nobody else.
+    """HTTP adapter that verifies certificates with the given SSL context only.
 
-    The library would add certificate authorities of its own, and read files at each connection.
+    By default, requests adds its own CA bundle and reads it for every connection.
     """
 
     def __init__(self, context: ssl.SSLContext | None) -> None:
         self._context = context
         super().__init__(max_retries=0)
 
-    def init_poolmanager(self, *args: Any, **named: Any) -> None:  # noqa: ANN401  # the library's
+    def init_poolmanager(self, *args: Any, **named: Any) -> None:  # noqa: ANN401
         if self._context is not None:
             named["ssl_context"] = self._context
         super().init_poolmanager(*args, **named)  # type: ignore[no-untyped-call, unused-ignore]
@@ -107,29 +108,29 @@ class _Adapter(HTTPAdapter):
         return host, {}
 
     def cert_verify(self, conn: object, url: object, verify: object, cert: object) -> None:
-        """Leave it to the context."""
+        """Do nothing; the SSL context verifies certificates."""
 
 
 class Access:
-    """What all threads of a legion share: whom to believe, who we are, which cluster it is."""
+    """TLS context, authentication tokens and cluster ID shared by a legion's threads."""
 
     def __init__(self, etcd: Etcd) -> None:
-        """Read the certificates.
+        """Load the certificates.
 
         Raises:
-            KernelError: a file cannot be read, or is no such thing.
+            KernelError: A certificate or key file is unreadable or invalid.
         """
         self.etcd = etcd
         self.context = make_context(etcd)
-        self.tokens: dict[int, str] = {}  # of each server, once it knows us
-        self.cluster = ""  # that has granted the last lease
+        self.tokens: dict[int, str] = {}  # authentication token by server index
+        self.cluster = ""  # ID of the cluster that granted the last lease
 
 
 def make_context(etcd: Etcd) -> ssl.SSLContext | None:
-    """Return what connections are closed with; None: they are not.
+    """Create the TLS context, or return None if no server uses HTTPS.
 
     Raises:
-        KernelError: a file cannot be read, or is no such thing.
+        KernelError: A certificate or key file is unreadable or invalid.
     """
     if not any(server.startswith("https:") for server in etcd.servers):
         return None
@@ -140,7 +141,7 @@ def make_context(etcd: Etcd) -> ssl.SSLContext | None:
             path = etcd.certificate
             context.load_cert_chain(etcd.certificate, etcd.key, password="")
     except ssl.SSLError as error:
-        advice = f"{error.reason or error}: it has to hold a certificate, and its key, in PEM"
+        advice = f"{error.reason or error}: expected a certificate and its key in PEM format"
         raise KernelError("load", EINVAL, path, advice) from None
     except OSError as error:
         raise KernelError("open", error.errno or EINVAL, f"{path} or its key") from None
@@ -148,24 +149,24 @@ def make_context(etcd: Etcd) -> ssl.SSLContext | None:
 
 
 def find_prefix(legion: str) -> bytes:
-    """Return what all keys of a legion begin with."""
+    """Return the prefix of a legion's etcd keys."""
     name = quote_from_bytes(legion.encode("utf-8", "surrogateescape"), safe="")
     return f"/lowsuper/legion/{name}/".encode()
 
 
 class Gateway:
-    """The connections of one thread. All answers are those of `etcd_election`."""
+    """Executes election requests against etcd. Each thread needs its own instance."""
 
     def __init__(
         self, access: Access, rules: Rules, most_scroll: int, emit: Callable[[Answer], None]
     ) -> None:
-        """Make no connection yet.
+        """Initialize the client; connections are opened on demand.
 
         Args:
-            access: shared with other threads.
-            rules: of the legion.
-            most_scroll: bytes of a scroll; a longer one of another node is left out.
-            emit: is given what is heard while a watch goes on.
+            shared: State shared with the other threads.
+            config: Election settings.
+            max_scroll: Size in bytes above which another node's scroll is ignored.
+            emit: Receives the heartbeats observed during a watch.
         """
         self._access, self._rules, self._most_scroll = access, rules, most_scroll
         self._emit = emit
@@ -173,7 +174,7 @@ class Gateway:
         self._clients: dict[int, Etcd3Client] = {}
 
     def carry_out(self, flight: Flight) -> Answer:
-        """Send a request; return the answer, once it is there."""
+        """Send a request and wait for the response; errors are returned as `RequestFailed`."""
         try:
             return self._try(flight)
         except (Etcd3Exception, requests.RequestException, OSError) as error:
@@ -182,12 +183,12 @@ class Gateway:
             if _LEASE_GONE in text and lease:
                 if isinstance(flight.request, Revoke):
                     return Done(flight.serial)
-                return Failed(flight.serial, "says that the lease is no more", lease)
+                return Failed(flight.serial, "lease not found", lease)
             return Failed(flight.serial, explain(error, flight.bound))
         except AnswerError as error:
             return Failed(flight.serial, str(error))
         except (LookupError, ValueError, TypeError, AttributeError, RecursionError):
-            return Failed(flight.serial, "answers what no etcd answers")
+            return Failed(flight.serial, "invalid etcd response")
 
     def close(self) -> None:
         """Close the connections."""
@@ -211,7 +212,7 @@ class Gateway:
         client = self._clients.get(server)
         if client is None:
             session = requests.Session()
-            session.trust_env = False  # neither a proxy, nor a password, that nobody has told us
+            session.trust_env = False  # ignore proxy variables and .netrc
             session.max_redirects = 0
             adapter = _Adapter(self._access.context)
             session.mount("https://", adapter)
@@ -252,9 +253,9 @@ class Gateway:
         return answer
 
     def _check(self, header: dict[str, Any]) -> None:
-        """Refuse what another cluster says: of our lease it knows nothing."""
+        """Reject a response from a cluster other than the one that granted the lease."""
         if header["cluster_id"] != self._access.cluster:
-            raise AnswerError("belongs to another cluster than the one that has granted the lease")
+            raise AnswerError("server is not in the cluster that granted the lease")
 
     def _send(self, client: Etcd3Client, flight: Flight) -> Answer:
         serial, request = flight.serial, flight.request
@@ -278,7 +279,7 @@ class Gateway:
     def _keep_alive(self, client: Etcd3Client, serial: int, lease: int) -> Answer:
         answer = self._post(client, "lease/keepalive", {"ID": lease})
         if "result" not in answer:
-            raise AnswerError(f"says: {clean(str(answer['error']['message']))}")
+            raise AnswerError(f"server error: {clean(str(answer['error']['message']))}")
         result = answer["result"]
         self._check(result["header"])
         return Kept(serial, int(result.get("TTL", 0)) > 0)
@@ -312,7 +313,7 @@ class Gateway:
         return encode64(self._prefix + b"lord")
 
     def _title(self, term: int) -> str:
-        """Return the value of the lord's key: of each term another one, and always the same."""
+        """Return the value of the lord key, which is unique to a term and constant within it."""
         rules = self._rules
         value = {
             "uuid": rules.uuid,
@@ -324,7 +325,7 @@ class Gateway:
         return encode64(jsonline.encode(value).encode())
 
     def _compare_value(self, term: int) -> dict[str, object]:
-        """Return what is true if the lord's key is that of a term of this node."""
+        """Return a transaction condition: this node holds the lord key in `term`."""
         value = self._title(term)
         return {"key": self._lord, "result": "EQUAL", "target": "VALUE", "value": value}
 
@@ -332,7 +333,7 @@ class Gateway:
         key, term = self._lord, request.term
         compare = self._compare_value(term)
         if isinstance(request, Claim):
-            # A key that is not there was last written in revision 0.
+            # A missing key has mod_revision 0.
             compare = {"key": key, "result": "EQUAL", "target": "MOD"}
             compare["mod_revision"] = request.revision
         body = {
@@ -391,22 +392,22 @@ class Gateway:
                 if not self._is_beat(event):
                     return Stirred(flight.serial)
                 self._emit(Heartbeat(flight.serial, read_holder(event["kv"])))
-        raise AnswerError("has ended the connection")
+        raise AnswerError("connection closed by the server")
 
     def _is_beat(self, event: dict[str, Any]) -> bool:
-        """Return whether somebody has written a lord's key that was there before."""
+        """Return whether a watch event is an update of an existing lord key."""
         pair = event["kv"]
         is_put = event.get("type", "PUT") == "PUT"
         return is_put and pair["key"] == self._lord and int(pair.get("version", 1)) > 1
 
 
 def encode64(data: bytes) -> str:
-    """Return bytes as they are in JSON."""
+    """Encode bytes as base64 text."""
     return b64encode(data).decode()
 
 
 def read_holder(pair: dict[str, Any]) -> Holder:
-    """Return who has the lord's key; whoever it is, it is somebody."""
+    """Parse the lord key; an invalid value counts as an unknown lord with the maximum TTL."""
     revision = int(pair["mod_revision"])
     try:
         said = jsonline.decode(b64decode(pair.get("value", "")).decode())
@@ -420,7 +421,7 @@ def read_holder(pair: dict[str, Any]) -> Holder:
 
 
 def read_member(uuid: bytes, pair: dict[str, Any], most_scroll: int) -> Member | None:
-    """Return a node that is there; None: what its key says is nothing."""
+    """Parse a member key; return None if its value is invalid."""
     try:
         said = jsonline.decode(b64decode(pair.get("value", "")).decode())
         name, valor, scroll = said["name"], said["valor"], said["scroll"]
@@ -438,17 +439,17 @@ def read_member(uuid: bytes, pair: dict[str, Any], most_scroll: int) -> Member |
     return Member(valor, name, text, int(pair.get("lease", 0)), scroll)
 
 
-# What went wrong, in words.
+# Error messages.
 
 
 def find_said(error: BaseException) -> str:
-    """Return what etcd says of an error, or ""."""
+    """Extract etcd's error message from an exception, or return an empty string."""
     detail = getattr(error, "detail_text", None)
     if not isinstance(detail, str):
         return str(error) if isinstance(error, AnswerError) else ""
     try:
         said = jsonline.decode(detail)
-        # etcd 3.6 has no `error` any more but where an answer is a stream; there it is an object.
+        # etcd 3.6 sends `error` only in streamed responses, where it is an object.
         said = said.get("error", said)
         return str(said["message"] if isinstance(said, dict) else said)
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
@@ -456,54 +457,58 @@ def find_said(error: BaseException) -> str:
 
 
 def clean(text: str) -> str:
-    """Return a text of another for a message: one line, not too long."""
+    """Reduce untrusted text to one short, printable line."""
     kept = "".join(char if char.isprintable() else " " for char in text[:MOST_TEXT])
     return " ".join(kept.split())
 
 
 def explain(error: BaseException, limit: Ns) -> str:
-    """Return why a request has failed: a phrase about the server, the same for the same reason.
+    """Describe a failed request; `timeout` is the time limit that applied to it.
 
-    Args:
-        error: what was raised.
-        limit: how long an answer was allowed to take.
+    The same cause always yields the same text, so that repeated errors can be suppressed.
     """
     causes = list(walk(error))
     if any(isinstance(each, ConnectionTimeoutError | requests.Timeout) for each in causes):
-        return f"did not answer in {format_duration(limit)}"
+        return f"request timed out after {format_duration(limit)}"
     text = next(filter(None, map(_explain_cause, causes)), "")
     said = clean(find_said(error))
     if _NAMED in said:
         # See etcd's security advisory GHSA-h8g9-6gvh-5mrc.
-        return "takes no certificate with a common name where there are users: make one without"
+        return (
+            "client certificates with a common name are rejected when etcd authentication is "
+            "enabled; use a certificate without one"
+        )
     if _ENCRYPTED in said:
-        return "expects TLS: write https:// in front of it"
+        return "server requires TLS; use an https:// URL"
     if text or said:
-        return text or f"says: {said}"
+        return text or f"server error: {said}"
     if isinstance(error, ConnectionFailedError | requests.ConnectionError):
-        return "has ended the connection"
-    return "answers what no etcd answers"
+        return "connection closed by the server"
+    return "invalid etcd response"
 
 
 def _explain_cause(cause: BaseException) -> str:
     match cause:
         case ssl.SSLCertVerificationError():
             why = clean(cause.verify_message)
-            return f"is not to be trusted: {why}{_VERIFY_ADVICE.get(cause.verify_code, _SET_CA)}"
+            return (
+                "certificate verification failed: "
+                f"{why}{_VERIFY_ADVICE.get(cause.verify_code, _SET_CA)}"
+            )
         case ssl.SSLError():
             why = clean(cause.reason or str(cause))
             advice = next((text for word, text in _TLS_ADVICE if word in why.upper()), "")
-            return f"does not agree on TLS: {why}{advice}"
+            return f"TLS error: {why}{advice}"
         case socket.gaierror():
-            return f"has no address: {cause.strerror}"
+            return f"cannot resolve host name: {cause.strerror}"
         case OSError() if cause.errno and cause.strerror:
-            return f"cannot be reached: {cause.strerror}"
+            return f"cannot connect: {cause.strerror}"
         case _:
             return ""
 
 
 def walk(error: BaseException) -> Iterable[BaseException]:
-    """Yield an error and all that it has come from, each once."""
+    """Yield an exception and each of its direct and indirect causes once."""
     seen: set[int] = set()
     ahead: list[object] = [error]
     while ahead:

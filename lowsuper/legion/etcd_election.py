@@ -1,27 +1,26 @@
-"""Who is the lord, where etcd elects: the decisions of one node in one legion, as plain values.
+"""State machine that elects the lord (leader) of a legion through etcd.
 
-There is one key for the lord of a legion. A node becomes the lord by writing it, in a transaction
-that wants it to be as it was seen before, and stays the lord by writing it again, in a transaction
-that wants it to be its own. A second key of each node, on a lease of etcd's, says that the node is
-there; nothing but hooks and preference rests on that.
+Each legion has one lord key. A node becomes lord by writing that key with compare-and-swap, and
+remains lord by rewriting it as long as it still holds the node's own value. Each node also has a
+member key, attached to an etcd lease, which affects only hooks and the preference among candidates.
 
-What makes two lords impossible, however requests are delayed, lost or answered late:
+These rules prevent two lords even if requests are delayed or lost:
 
-1. A lord counts on its key for its `ttl`, less a margin, from when it *sent* what has written it.
-   That is the lease that the master is told; at its end nothing of the daemons is left.
-2. Another node writes the key of a lord only if it has not changed for the lord's `ttl` since it
-   was *seen* as it is, by the clock of the one that looks: so after the end of the lease.
-3. A lord deletes its key, which others then need not wait for, only when the master has said that
-   nothing of the daemons is left. If that is not said, the others wait.
-4. Each claim has a term of its own, and a request is for one term: what comes late, when the term
-   is over, changes nothing.
+- A lord relies on its key for `ttl` minus a margin, measured from when it *sent* the write. The
+  master receives this deadline as its lease and ensures that no daemon outlives it.
+- Another node overwrites the key only after it has *seen* the key unchanged for the lord's `ttl` on
+  its own clock, and therefore after the lease has expired.
+- A lord deletes its key, allowing an immediate takeover, only after the master confirms that all
+  its daemons have exited.
+- Every claim has a new term number and every request names its term, so a request that arrives
+  after its term has no effect.
 
-The key of the lord is not on a lease of etcd's. How long such a lease lasts is the word of one
-server, the leader: one that was stuck (a slow disk is enough) may end leases that were kept alive
-all the time (etcd's issues 12528 and 15247). A transaction is the word of a majority.
+The lord key is not attached to an etcd lease. The etcd leader alone decides when leases expire, and
+after a stall (such as a slow disk) it may revoke leases that were renewed in time (etcd issues
+12528 and 15247). A transaction, in contrast, requires a majority.
 
-The valor is a preference: a lord steps down for a node with a higher one. All times are
-CLOCK_BOOTTIME in nanoseconds, which counts a suspend; no clock is compared with another node's.
+A lord steps down for a node with a higher valor (priority). All times are CLOCK_BOOTTIME in
+nanoseconds, which includes suspend. Clocks of different nodes are never compared.
 """
 
 from __future__ import annotations
@@ -76,41 +75,38 @@ if TYPE_CHECKING:
     Result = tuple[Node, tuple[Action, ...]]
 
 
-GOODBYE = Ns(2 * SECOND)  # for giving the lease back, if etcd does not answer
+GOODBYE = Ns(2 * SECOND)  # time allowed for removing this node's keys at shutdown
 WATCH_FOR = Ns(60 * SECOND)
 
 
 def _grace(rules: Rules) -> Ns:
-    """Return how long each better node has the chance to be the lord."""
+    """Return the head start that each higher-ranking node gets to claim the lord key."""
     return rules.ttl // 3
 
 
 def _settling(rules: Rules) -> Ns:
-    """Return how long a better node has to be there before a lord steps down for it."""
+    """Return how long a higher-valor node must be a member before the lord yields to it."""
     return min(3 * SECOND, rules.ttl // 4)
 
 
 def _shunning(rules: Rules) -> Ns:
-    """Return how long one that had the chance to be the lord, and did not take it, gets no other.
+    """Return how long to ignore a candidate that failed to claim the lord key in time.
 
-    It costs the daemons a restart to find out.
+    Every attempt to yield to such a candidate restarts the daemons.
     """
     return 10 * rules.ttl
 
 
 def step(rules: Rules, node: Node, event: Event, now: Ns) -> Result:
-    """Return the new state and what is to be done, in order; the last action is a WakeAt.
+    """Process one event and return the new state and the actions to execute, in order.
 
-    Args:
-        rules: what is configured.
-        node: the state.
-        event: what happened.
-        now: CLOCK_BOOTTIME in nanoseconds; never less than at the step before.
+    The last action is a `SetTimer`, unless the node has left the legion. `now` is CLOCK_BOOTTIME in
+    nanoseconds and must not decrease.
     """
     if node.state == ENDED:
         return node, ()
     turn = _Turn(rules, node, now)
-    turn.lapse(rules.ttl, "etcd did not answer in time")
+    turn.lapse(rules.ttl, "etcd did not respond in time")
     match event:
         case Begin():
             turn.node = turn.node.replace(troubles=(None,) * len(rules.servers))
@@ -118,7 +114,7 @@ def step(rules: Rules, node: Node, event: Event, now: Ns) -> Result:
         case Busy() | HookFailed() | Quit():
             turn.hear_master(event)
         case Woke():
-            pass  # what there is to do is found below
+            pass  # timers are handled below
         case Wrote():
             turn.hear_wrote(event)
         case Heartbeat():
@@ -130,16 +126,16 @@ def step(rules: Rules, node: Node, event: Event, now: Ns) -> Result:
 
 
 class _Turn(Answers):
-    """One step: what it has decided so far."""
+    """Computes the new state and the actions for one event of the etcd election."""
 
     def finish(self) -> Result:
-        """Return the result of the step."""
+        """Return the new state and the accumulated actions."""
         if self.node.state == ENDED:
             return self.node, tuple(self.actions)
         return self.node, (*self.actions, WakeAt(self._next_wake()))
 
     def decide(self) -> None:
-        """Do what the state and the time ask for."""
+        """Apply timeouts and pending state transitions, then send the requests that are due."""
         self._time_out()
         if self.node.state == RESIGNING and (
             not self.node.busy or self.now >= self.last_moment(margin(self.rules))
@@ -150,7 +146,7 @@ class _Turn(Answers):
             return
         if self.node.state == SUSPENDED and 0 < self.node.suspended <= self.now:
             self.node = self.node.replace(state=FOLLOWER, look=self.now)
-            self.act(Tell("this node is back in the legion"), Show())
+            self.act(Tell("this node rejoined the legion"), Show())
         self._rise()
         if self.node.state == LORD:
             self._stay()
@@ -161,19 +157,19 @@ class _Turn(Answers):
             flight = getattr(self.node, lane)
             if flight is not None and self.now >= flight.sent + flight.bound:
                 self.node = self.node.replace(**{lane: None})
-                self.fail(lane, flight, f"did not answer in {format_duration(flight.bound)}")
+                self.fail(lane, flight, f"request timed out after {format_duration(flight.bound)}")
         if self.node.shunned and self.now >= self.node.shun:
             self.node = self.node.replace(shunned=frozenset())
         node = self.node
         if node.lease and self.now >= node.alive + 2 * self.rules.ttl:
-            # No server knows it, or says so.
+            # No server has confirmed the lease for too long; assume that it has expired.
             self.bury_lease()
 
     def _abdicate(self) -> None:
-        """Nothing of the daemons is left, or the guard has seen to it."""
+        """Become a follower after the daemons have exited or the guard has killed them."""
         node = self.node
-        self.act(Tell(f"this node is not the lord any more: {node.why}"), Occur("unlord"), Show())
-        # If it is not sure that nothing is left, only time tells: the others have to wait.
+        self.act(Tell(f"this node is no longer the lord: {node.why}"), Occur("unlord"), Show())
+        # If daemons may still be running, keep the key so that other nodes wait for the TTL.
         dropped = 0 if node.busy else node.term
         lapsed = node.term or node.lapsed
         self.node = node.replace(
@@ -182,20 +178,20 @@ class _Turn(Answers):
         self.keep_out()
 
     def leave(self) -> None:
-        """Give the lease back, and with it the key of this node."""
+        """Revoke the etcd lease, which deletes this node's member key."""
         lease = self.node.lease
         if lease:
             self.bury_lease()
             self.node = self.node.replace(revoke=lease, work=None)
 
     def _say_goodbye(self) -> None:
-        """Delete what is this node's; if etcd does not answer it runs out."""
+        """Delete this node's keys and stop; if etcd is unreachable, leave them to expire."""
         node = self.node
         if not node.leave_by:
             claim = None if node.work is None else node.work.request
             term = claim.term if isinstance(claim, Claim) else node.term
             if term:
-                # Its key, or about to be, but it was not the lord yet.
+                # The node is not lord yet, but holds the key or has a claim in flight.
                 self.node = node.replace(dropped=term, lapsed=term, term=0, title=None, work=None)
             self.leave()
             self.node = self.node.replace(leave_by=self.now + GOODBYE)
@@ -208,13 +204,13 @@ class _Turn(Answers):
         self.act(Show(), End())
 
     def _find_until(self) -> Ns:
-        """Return until when nobody else writes the key, less the margin."""
+        """Return the time until which this node can rely on holding the lord key, or -1."""
         if self.node.proved < 0:
             return -1
         return self.node.proved + self.rules.ttl - margin(self.rules)
 
     def _rise(self) -> None:
-        """Become the lord if the key is this node's, and it lasts."""
+        """Become lord if this node holds the lord key and enough of its TTL remains."""
         node, rules = self.node, self.rules
         until = self._find_until()
         if node.state != FOLLOWER or not node.term or until - rules.patience <= self.now:
@@ -222,10 +218,10 @@ class _Turn(Answers):
         self.node = node.replace(
             state=LORD, until=until, leased=until, busy=True, asked=self.now, why=""
         )
-        self.act(Tell("this node is the lord now"), Occur("lord"), Lease(until, node.token), Show())
+        self.act(Tell("this node is now the lord"), Occur("lord"), Lease(until, node.token), Show())
 
     def _stay(self) -> None:
-        """Go on to be the lord, or not."""
+        """Renew the lord's lease, or resign in favor of a node with a higher valor."""
         node, rules = self.node, self.rules
         better = None if rules.nopreempt else self._find_better(rules.valor)
         if better is not None:
@@ -238,7 +234,7 @@ class _Turn(Answers):
             self.act(Lease(until, node.token), Show())
 
     def _find_better(self, valor: int) -> Member | None:
-        """Return who the title should be given to."""
+        """Return an eligible member with a higher valor, or None."""
         node = self.node
         settled = self.now - _settling(self.rules)
         return next(
@@ -250,10 +246,10 @@ class _Turn(Answers):
             None,
         )
 
-    # What is asked.
+    # Requests.
 
     def _ask(self) -> None:
-        """Send what there is to ask, one request of each lane at a time."""
+        """Send the requests that are due, keeping at most one in flight per lane."""
         if self.now < self.node.pause:
             return
         for lane, choose in (
@@ -319,13 +315,13 @@ class _Turn(Answers):
         )
 
     def _list_better(self) -> list[Member]:
-        """Return who should be the lord rather than this node."""
+        """Return the eligible members that outrank this node."""
         me = (self.rules.valor, self.rules.uuid)
         passed = self.node.shunned | {who(self.node.holder)}
         return [m for m in self.node.members if (m.valor, m.uuid) > me and m.uuid not in passed]
 
     def _claim_at(self) -> Ns:
-        """Return when it is this node's turn: each better one has some time to be first."""
+        """Return when this node may claim the lord key; higher-ranking nodes go first."""
         node = self.node
         free = node.changed + (0 if node.holder is None else node.holder.ttl)
         better = self._list_better()

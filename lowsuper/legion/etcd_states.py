@@ -1,6 +1,6 @@
-"""What a node knows and asks of one legion where etcd elects: state, requests, events, actions.
+"""State, requests, events and actions of the etcd election.
 
-What is the same as where packets elect is in `election_states`. All times are CLOCK_BOOTTIME in
+Definitions shared with the UDP election are in `legion.states`. All times are CLOCK_BOOTTIME in
 nanoseconds.
 """
 
@@ -25,96 +25,99 @@ if TYPE_CHECKING:
     from lowsuper.core.units import Ns
 
 TITLE, LIFE, WORK, WATCH = LANES = ("title", "life", "work", "watch")
-"""What requests are for: to stay the lord; the lease; other keys; to hear of changes at once."""
+"""Request lanes: lord key renewal, the etcd lease, other key operations, and the watch.
+
+Each lane has at most one request in flight, stored in the `NodeState` field of the same name.
+"""
 
 
 class Rules(Record):
-    """What is configured, and who this node is."""
+    """Election settings and the identity of this node."""
 
     legion: str
     valor: int
-    name: str  # of the node
+    name: str  # node name
     uuid: str
-    servers: tuple[str, ...]  # as they are named in messages
+    servers: tuple[str, ...]  # server URLs
     ttl: Ns
-    patience: Ns  # the longest that a daemon of the legion may take to end
-    suspension: Ns = 0  # after a lord hook that failed; 0: it does not matter
+    patience: Ns  # longest stop timeout of the legion's daemons
+    suspension: Ns = 0  # time to leave the legion after a lord hook fails; 0 ignores failures
     scroll: str = ""
-    nopreempt: bool = False  # a lord that is there does not step down for a higher valor
+    nopreempt: bool = False  # the lord does not step down for a higher valor
 
 
 class Member(Record):
-    """A node that is there."""
+    """A node that has registered its member key in etcd."""
 
     valor: int
     name: str
     uuid: str
-    lease: int  # that its key hangs on
+    lease: int  # etcd lease that the member key is attached to
     scroll: str = ""
     since: Ns = 0  # when it was first seen
 
 
 class Holder(Record):
-    """Who has the lord's key."""
+    """The node that holds the lord key in etcd."""
 
-    uuid: str  # "": it cannot be read
-    term: int  # which of its claims this is
-    ttl: Ns  # how long it may count on the key after it has written it
-    revision: int  # in which it was last written
+    uuid: str  # empty if the key's value is invalid
+    term: int  # identifies the holder's claim
+    ttl: Ns  # validity of the key after each write
+    revision: int  # etcd revision of the last write
 
 
 # Requests.
 
 
 class Grant(Record):
-    """Have a lease for so many seconds."""
+    """Request: create an etcd lease that lasts `ttl` seconds."""
 
     ttl: int
 
 
 class KeepAlive(Record):
-    """Have a lease last for another `ttl` from now."""
+    """Request: renew an etcd lease."""
 
     lease: int
 
 
 class Present(Record):
-    """Make, or make again, the key of this node."""
+    """Request: create or overwrite this node's member key."""
 
     lease: int
 
 
 class Claim(Record):
-    """Write the lord's key, if it was last written in that revision; 0: if it is not there."""
+    """Request: write the lord key if it is still at `revision` (0 means absent)."""
 
     term: int
     revision: int
 
 
 class Beat(Record):
-    """Write the lord's key again, if it is that of this term."""
+    """Request: rewrite the lord key if this node still holds it in `term`."""
 
     term: int
 
 
 class Release(Record):
-    """Delete the lord's key, if it is that of this term."""
+    """Request: delete the lord key if this node still holds it in `term`."""
 
     term: int
 
 
 class Look(Record):
-    """Read all keys of the legion, as a majority of the servers know them."""
+    """Request: read all keys of the legion with a linearizable read."""
 
 
 class Revoke(Record):
-    """Give a lease back, with the key that hangs on it."""
+    """Request: revoke an etcd lease, which deletes the attached member key."""
 
     lease: int
 
 
 class Watch(Record):
-    """Wait until a key of the legion has changed after that revision."""
+    """Request: wait for a change to the legion's keys after `revision`."""
 
     revision: int
 
@@ -123,68 +126,68 @@ Request = Grant | KeepAlive | Present | Claim | Beat | Release | Look | Revoke |
 
 
 class Flight(Record):
-    """A request that is not answered yet."""
+    """An etcd request that is waiting for its response."""
 
     serial: int
     server: int
     sent: Ns
-    bound: Ns  # how long an answer may take
+    bound: Ns
     request: Request
 
 
 class Trouble(Record):
-    """What is wrong with a server."""
+    """The last error of an etcd server and the time at which an error was last logged."""
 
     text: str
     told: Ns
 
 
 class Node(Record):
-    """The state of one node in one legion."""
+    """This node's state in the etcd election of one legion."""
 
     state: str = FOLLOWER
-    serial: int = 0  # of the last request
-    server: int = 0  # that is asked
-    fails: int = 0  # requests that have failed since one was answered
-    pause: Ns = 0  # nothing is asked before then
+    serial: int = 0  # serial number of the last request
+    server: int = 0  # index of the current server
+    fails: int = 0  # consecutive failed requests
+    pause: Ns = 0  # no request is sent before this time
     title: Flight | None = None
     life: Flight | None = None
     work: Flight | None = None
     watch: Flight | None = None
-    watch_at: Ns = 0  # not before
-    troubles: tuple[Trouble | None, ...] = ()  # of each server
-    lease: int = 0  # 0: none
-    alive: Ns = 0  # when the newest request was sent that shows it to be alive
-    renew: Ns = 0  # when it is to be kept alive
-    is_present: bool = False  # the key of this node hangs on it
-    revoke: int = 0  # a lease that is to be given back
-    leave_by: Ns = 0  # when it leaves without having given back what it has
-    look: Ns = 0  # when to look
-    looked: Ns = -1  # when the last look that was answered was sent; -1: never
-    revision: int = 0  # of that look
+    watch_at: Ns = 0  # earliest time for the next watch
+    troubles: tuple[Trouble | None, ...] = ()  # indexed by server
+    lease: int = 0  # etcd lease ID, or 0
+    alive: Ns = 0  # send time of the latest request that confirmed the etcd lease
+    renew: Ns = 0  # time of the next keep-alive
+    is_present: bool = False  # this node's member key is attached to the lease
+    revoke: int = 0  # etcd lease to revoke
+    leave_by: Ns = 0  # deadline for removing this node's keys at shutdown
+    look: Ns = 0  # time of the next read of all keys
+    looked: Ns = -1  # send time of the last successful read, or -1
+    revision: int = 0  # latest known etcd revision
     holder: Holder | None = None
-    changed: Ns = 0  # when it was seen that the holder, or its revision, is another
-    members: tuple[Member, ...] = ()  # the others
-    shunned: frozenset[str] = frozenset()  # who had the chance to be the lord, and did not take it
-    shun: Ns = 0  # until then
-    term: int = 0  # of the lord's key if it is this node's; 0: it is not
-    token: int = 0  # of that term
-    lapsed: int = 0  # the last term that this node counts on no more
-    dropped: int = 0  # a term whose key is to be deleted
-    proved: Ns = -1  # when the newest request was sent that has written the key; -1: none
-    beat: Ns = 0  # when it is to be written again
-    until: Ns = 0  # when nothing of the daemons may be left: of the last lease, or earlier
-    leased: Ns = 0  # of the last lease
+    changed: Ns = 0  # when the last change of the lord key was observed
+    members: tuple[Member, ...] = ()  # excludes this node
+    shunned: frozenset[str] = frozenset()  # candidates that failed to claim the lord key
+    shun: Ns = 0
+    term: int = 0  # term in which this node holds the lord key, or 0
+    token: int = 0  # fencing token of that term
+    lapsed: int = 0  # latest term that this node has abandoned
+    dropped: int = 0  # term whose lord key must be deleted
+    proved: Ns = -1  # send time of the latest successful write of the lord key, or -1
+    beat: Ns = 0  # time of the next write of the lord key
+    until: Ns = 0  # deadline for the daemons to exit; at most `leased`
+    leased: Ns = 0  # expiry of the last lease sent to the master
     busy: bool = False  # daemons may be running
-    asked: Ns = 0  # when the first lease was sent that the master has not answered; 0: none
+    asked: Ns = 0  # send time of the oldest lease that the master has not acknowledged, or 0
     joined: bool = False
-    suspended: Ns = 0  # until then; 0: until the master answers
+    suspended: Ns = 0  # end of the suspension; 0 means until the master responds
     quits: bool = False
-    why: str = ""  # why it resigns: a phrase
-    out: str = ""  # it keeps out of the legion after it has resigned: "hook" or "master"
+    why: str = ""  # reason for resigning
+    out: str = ""  # cause of the suspension that follows resigning: "hook" or "master"
 
 
-# Events, besides those of `election_states`: answers to the request of that serial number.
+# Events. In a response, `serial` identifies the request.
 
 
 class Begin(Record):
@@ -192,27 +195,27 @@ class Begin(Record):
 
 
 class Granted(Record):
-    """There is a lease."""
+    """Response: etcd granted a lease."""
 
     serial: int
     lease: int
 
 
 class Kept(Record):
-    """A lease was kept alive."""
+    """Response to a keep-alive request for an etcd lease."""
 
     serial: int
-    is_alive: bool  # else it is no more
+    is_alive: bool  # false if the lease has expired
 
 
 class Done(Record):
-    """What was asked is done: Present, Release, Revoke."""
+    """Response: a `RegisterMember`, `ReleaseLordKey` or `RevokeLease` request succeeded."""
 
     serial: int
 
 
 class Wrote(Record):
-    """The lord's key was written, by the claim or the beat of that term, sent then."""
+    """Response: the lord key was written for `term` by a request sent at time `sent`."""
 
     serial: int
     term: int
@@ -221,67 +224,67 @@ class Wrote(Record):
 
 
 class Lost(Record):
-    """The lord's key is not what was expected, and was not written; what it is."""
+    """Response: the lord key had changed and was not written; `holder` is its current owner."""
 
     serial: int
     holder: Holder | None
 
 
 class Saw(Record):
-    """What there is."""
+    """Response: the current lord and members of the legion."""
 
     serial: int
     revision: int
     holder: Holder | None
-    members: tuple[Member, ...]  # this node, too
+    members: tuple[Member, ...]  # includes this node
 
 
 class Heartbeat(Record):
-    """The lord's key was written again; the watch goes on."""
+    """Watch event: the lord key was renewed. The watch continues."""
 
     serial: int
     holder: Holder
 
 
 class Stirred(Record):
-    """Another key has changed, or it was watched long enough."""
+    """Response: the watch ended because a key changed or the watch timed out."""
 
     serial: int
 
 
 class Failed(Record):
-    """The request may have been carried out or not."""
+    """Response: the request failed, although etcd may still have executed it."""
 
     serial: int
-    why: str  # a phrase
-    lease: int = 0  # a lease that is no more
+    why: str
+    lease: int = 0  # ID of a lease that etcd no longer knows, or 0
 
 
 Answer = Granted | Kept | Done | Wrote | Lost | Saw | Heartbeat | Stirred | Failed
 Event = Begin | Woke | Busy | HookFailed | Quit | Answer
 
-# Actions, besides those of `election_states`.
+# Actions.
 
 
 class Ask(Record):
-    """Send a request to a server; the one before of the same lane is not waited for any more."""
+    """Action: send a request to etcd, abandoning any pending request in the same lane."""
 
     lane: str
     flight: Flight
 
 
 class Lease(Record):
-    """Be the lord until then."""
+    """Action: allow the master to run the legion's daemons until the given time."""
 
     until: Ns
-    token: int  # grows from lord to lord
+    token: int  # fencing token; increases with each new lord
 
 
 class Occur(Record):
-    """Hooks may follow this."""
+    """Action: report a legion event to the master, which runs the matching hooks."""
 
     event: str  # one of model.LEGION_EVENTS
-    member: Member | None = None  # None: this node
+    member: Member | None = None  # None means this node
 
 
 Action = Ask | Lease | Resign | Occur | Tell | Show | WakeAt | End

@@ -1,4 +1,4 @@
-"""What people are told of a legion that elects by etcd. Pure."""
+"""Status reports for a legion that uses the etcd election."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 
 def view(rules: Rules, node: Node, now: Ns) -> messages.View:
-    """Return what is shown of a legion."""
+    """Build the legion's status message from the election state."""
     lord = who(node.holder)
     if node.holder is not None and now >= node.changed + node.holder.ttl:
         lord = ""
@@ -44,14 +44,14 @@ def _has_contact(rules: Rules, node: Node, now: Ns) -> bool:
 
 
 def _explain(rules: Rules, node: Node, now: Ns) -> str:
-    """Return why there is no lord, a phrase."""
+    """Return the reason why the legion has no lord."""
     if node.state == SUSPENDED:
         if node.suspended == 0:
-            return "the master does not answer"
-        return f"a lord hook has failed; back in {format_duration(max(0, node.suspended - now))}"
+            return "the master is not responding"
+        return f"a lord hook failed; rejoining in {format_duration(max(0, node.suspended - now))}"
     if not _has_contact(rules, node, now):
         trouble = next((t.text for t in node.troubles if t is not None), "")
-        return f"etcd does not answer{trouble and f': {trouble}'}"
+        return f"etcd is not responding{trouble and f': {trouble}'}"
     if not rules.valor and not any(m.valor for m in node.members):
-        return "no node has a valor"
-    return "an election is going on"
+        return "all nodes have valor 0"
+    return "election in progress"

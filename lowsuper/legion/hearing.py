@@ -1,4 +1,4 @@
-"""Who is there: what one node of a legion makes of the packets that it hears. Pure."""
+"""Validation of received packets and membership tracking for the UDP election."""
 
 from __future__ import annotations
 
@@ -18,37 +18,37 @@ WARN_EVERY = 60 * SECOND
 
 
 def count(number: int, word: str) -> str:
-    """Return `1 node` or `2 nodes`."""
+    """Format a count with its noun, such as "1 node" or "2 nodes"."""
     return f"{number} {word}{'' if number == 1 else 's'}"
 
 
 def is_mixed(node: Node) -> bool:
-    """Return whether there is a uWSGI among the members.
+    """Return whether any member runs uWSGI.
 
-    Each packet that one gets puts off its next announcement by up to `freq`: so all are sent
-    together.
+    Every received packet delays uWSGI's next announcement by up to `freq`, so lowsuper nodes then
+    send their packets at the same time.
     """
     return any(not m.seq for m in node.members)
 
 
 def sent_at(node: Node, seq: int) -> Ns:
-    """Return when a packet of ours was sent, or -1: too long ago."""
+    """Return the send time of packet `seq`, or -1 if it is no longer recorded."""
     return next((sent.at for sent in reversed(node.sent) if sent.seq == seq), -1)
 
 
 class Hearing(Turn):
-    """A step, as far as packets are taken and members come and go."""
+    """The part of an election step that updates the membership from received packets."""
 
     rules: Rules
     node: Node
 
     def __init__(self, rules: Rules, node: Node, now: Ns, wall: int) -> None:
-        """Begin with what is known; `wall` is in seconds since 1970."""
+        """Start from the state `node`; `wall` is Unix time in seconds."""
         super().__init__(now)
         self.rules, self.node, self.wall = rules, node, wall
 
     def hear(self, packet: Packet) -> None:
-        """Take a packet, if it is to be believed."""
+        """Process a packet, unless it is stale, replayed or from another legion."""
         rules, node = self.rules, self.node
         if packet.legion != rules.legion or packet.uuid == rules.uuid:
             return
@@ -86,36 +86,40 @@ class Hearing(Turn):
         self.node = node.replace(blamed=self.now)
         late = count(abs(self.wall - packet.unix), "second")
         if packet.unix < self.wall:
-            text = f"packets of {packet.name} are {late} old and not taken: see the clocks"
+            text = (
+                f"ignoring packets from {packet.name}: they are {late} old; synchronize the clocks"
+            )
         else:
-            text = f"this node's clock is {late} behind that of {packet.name}: see the clocks"
+            text = (
+                f"this node's clock is {late} behind that of {packet.name}; synchronize the clocks"
+            )
         self.act(Tell(text))
 
     def _bury(self, packet: Packet, known: Member | None) -> None:
         until = self.now + self.rules.tolerance
         self.entomb(Tomb(packet.uuid, packet.seq, packet.unix, until))
         if known is not None:
-            self.remove(known, "said goodbye")
+            self.remove(known, "announced its departure")
 
     def entomb(self, tomb: Tomb) -> None:
-        """Take note that what was sent before brings a node not back."""
+        """Record a node's departure so that its old packets cannot add it again."""
         tombs = (*(t for t in self.node.tombs if t.uuid != tomb.uuid), tomb)[-MOST_TOMBS:]
         self.node = self.node.replace(tombs=tombs)
 
     def _admit(self, packet: Packet, known: Member | None) -> None:
-        """Take what a node says of itself."""
+        """Add or update the sender's member entry, and schedule a reply if needed."""
         reached = -1 if known is None else known.reached
         promised = max((self._echo(packet.heard), reached))
         fresh = max(self._echo(packet.heard), self._echo(packet.met))
         counts = not packet.seq or (known is not None and known.counts)
         if packet.seq:
-            # What is replayed does not echo what we said lately.
+            # A packet that acknowledges no recent packet of this node may be a replay.
             if fresh < 0 and counts:
                 return
             counts = counts or fresh >= 0
         else:
             promised = max(promised, self._guess_reached(packet))
-        # A uWSGI's packet that was sent again is as old as the first time.
+        # A repeated uWSGI packet must not refresh the member's timeout.
         again = not packet.seq and known is not None and packet.unix == known.unix
         member = Member(
             packet.valor,
@@ -151,22 +155,22 @@ class Hearing(Turn):
             and known is not None
             and known.vote[1] != packet.uuid
         ):
-            self.node = node.replace(due=self.now)  # it counts on votes since it stands
+            self.node = node.replace(due=self.now)  # a new candidate needs a fresh vote
         elif not counts or (packet.lord and packet.seq):
-            # A lord waits for the echo of its packet; one that is met for that of its first.
+            # Lords and newly discovered nodes are waiting for an acknowledgment.
             if self.now - self.last_sent() >= self.rules.freq // 4 or known is None:
                 self.node = node.replace(due=self.now)
         elif is_mixed(node) and self.now - self.last_sent() >= self.rules.freq // 2:
             self.node = node.replace(due=self.now)
 
     def last_sent(self) -> Ns:
-        """Return when the last packet of ours was sent."""
+        """Return the time at which this node sent its last packet."""
         return self.node.sent[-1].at if self.node.sent else -self.rules.freq
 
     def fade(self, since: Ns) -> None:
-        """A uWSGI is no lord any more: its daemon is, for a while.
+        """Delay the takeover until the daemons of a former uWSGI lord have had time to exit.
 
-        It looks once a second what is to end, and sends a signal.
+        uWSGI checks only once per second for daemons that it must stop.
         """
         fading = since + SECOND + self.rules.patience
         self.node = self.node.replace(fading=max(fading, self.node.fading))
@@ -177,10 +181,11 @@ class Hearing(Turn):
         )
 
     def _guess_reached(self, packet: Packet) -> Ns:
-        """Return which packet of ours has reached a uWSGI, which echoes none.
+        """Estimate the send time of the latest packet that a uWSGI peer received, or -1.
 
-        That it counts us says only that it heard us within its tolerance. If the way there is as
-        good as the way back, it got what was sent a while ago.
+        uWSGI sends no acknowledgments. Counting this node as a member proves only that it received
+        a packet within its tolerance. Assume that the network works equally well in both
+        directions.
         """
         me = (self.rules.valor, self.rules.uuid)
         knows_us = (
@@ -197,7 +202,7 @@ class Hearing(Turn):
         return next((sent.at for sent in reversed(self.node.sent) if sent.at <= before), -1)
 
     def _put(self, member: Member, known: Member | None) -> bool:
-        """Have a member in the list; return False if there is no room."""
+        """Insert or replace a member; return False if the member list is full."""
         members = self.node.members
         if known is not None:
             members = tuple(member if m.uuid == member.uuid else m for m in members)
@@ -212,7 +217,7 @@ class Hearing(Turn):
         return True
 
     def remove(self, member: Member, why: str) -> None:
-        """Forget a node; `why` is a phrase."""
+        """Remove a member and log the reason."""
         node = self.node
         self.node = node.replace(members=tuple(m for m in node.members if m.uuid != member.uuid))
         if member.counts:

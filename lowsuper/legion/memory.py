@@ -1,8 +1,8 @@
-"""What a node has promised, for its next life on the same machine: a file that outlives the agent.
+"""The promise file, which preserves a node's binding votes across agent restarts.
 
-A restart that knows it needs not listen first. The file is the master's, in its runtime directory,
-and comes to the agent as an open descriptor. It is one line, with a sum in front: what is not
-whole, or from before the machine was started, is as good as nothing.
+With this file, a restarted agent need not wait for its earlier promises to expire. The master opens
+it in the runtime directory and passes the descriptor to the agent. It contains one line: a CRC
+followed by JSON. Content that is corrupt or from an earlier boot is ignored.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ _CHOSEN = ("valor", "name", "uuid", "seen", "unix", "seq")
 
 
 class Store:
-    """The file, which is closed with the process."""
+    """Reads and writes the file that preserves votes across agent restarts."""
 
     def __init__(self, fd: int) -> None:
-        """Read it; `fd` may be none that is open, and then nothing is kept."""
+        """Read the file and keep `fd` open. If `fd` is invalid, nothing will be saved."""
         self._fd = fd
         self._kept: dict[str, object] = {}
         self._text = b""
@@ -38,9 +38,9 @@ class Store:
             self._fd = -1
 
     def recall(self, legion: str) -> Memory | None:
-        """Return what the last life has promised in a legion; None: it is not known.
+        """Return the promises that the previous agent saved for a legion, or None.
 
-        It was written by a process without privileges, and is not for one that has any.
+        An unprivileged process wrote the file, so call this only after dropping privileges.
         """
         total, _, line = self._text.partition(b" ")
         if not line or total != b"%08x" % crc32(line):
@@ -54,8 +54,8 @@ class Store:
             return None
 
     def keep(self, legion: str, memory: Memory | None) -> None:
-        """Write what is promised now; None: the next life is to know nothing."""
-        # What an earlier life has left there is replaced by the first word of this one.
+        """Save the current promises for a legion; None marks them as unknown."""
+        # The first call always writes, to replace the previous agent's data.
         if self._fd < 0 or (memory is None and self._kept.get(legion, "") is None):
             return
         said = None
@@ -69,15 +69,15 @@ class Store:
         try:
             os.write(self._fd, b"%08x %s\n" % (crc32(line), line))
         except OSError:
-            # Half a line is none; without a place for it nothing is known, which is as before.
+            # A partial line fails the CRC check, so the next agent waits as if it had no file.
             self._fd = -1
 
 
-def _read(said: Any) -> Memory | None:  # noqa: ANN401  # of JSON
-    """Return what one legion's part says.
+def _read(said: Any) -> Memory | None:  # noqa: ANN401  # JSON
+    """Parse one legion's entry in the promise file.
 
     Raises:
-        ArithmeticError, LookupError, TypeError, ValueError: it is none.
+        ArithmeticError, LookupError, TypeError, ValueError: The entry is malformed.
     """
     if said is None:
         return None

@@ -1,7 +1,7 @@
-"""The packets of a legion: uWSGI's keys and values, without what closes and opens them.
+"""Encoding and decoding of legion packets in uWSGI's key-value format.
 
-A packet is a list of keys and values, each with its length before it as 16 bits, little endian. An
-unknown key is ignored, by uWSGI too: so a packet can say more to a lowsuper, whoever else reads it.
+Each key and value is preceded by its length as a 16-bit little-endian integer. Both uWSGI and
+lowsuper ignore unknown keys, so lowsuper can add its own.
 """
 
 from __future__ import annotations
@@ -15,38 +15,39 @@ if TYPE_CHECKING:
 Echo = tuple[tuple[str, int], ...]
 
 PACKET_MAX = 65535 - 20
-"""Bytes of the longest packet that uWSGI reads, with its header."""
+"""Maximum packet size that uWSGI accepts, in bytes, including the header."""
 
 UUID_SIZE = 36
 NOBODY = "\0" * UUID_SIZE
-"""The uuid of the lord while there is none, as uWSGI has it."""
+"""The UUID that uWSGI sends when there is no lord."""
 
-MOST_HEARD = 64  # nodes in `Packet.heard`, and in `Packet.met`
+MOST_HEARD = 64  # maximum entries in each of `Packet.heard` and `Packet.met`
 _MOST_DIGITS = 20
 _UUID_CHARACTERS = "0123456789abcdef-"
 
 
 class Packet(Record):
-    """What a node says of itself. Texts hold bytes that are no UTF-8 as surrogates."""
+    """A node's periodic announcement. Strings are decoded with surrogateescape."""
 
     legion: str
     valor: int
-    unix: int  # seconds since 1970, by its clock
+    unix: int  # sender's Unix time in seconds
     name: str
     pid: int
-    uuid: str  # 36 characters; those of uWSGI need not be a real UUID
-    lord: int = 0  # since when it is the lord, as `unix`; 0: it is not
-    checksum: int = 0  # of the nodes it knows
-    lord_valor: int = 0  # its vote
+    uuid: str  # 36 characters; uWSGI does not always send a valid UUID
+    lord: int = 0  # Unix time at which the sender became lord, or 0
+    checksum: int = 0  # checksum of the sender's member list
+    lord_valor: int = 0  # valor and UUID of the node that the sender votes for
     lord_uuid: str = NOBODY
     scroll: str = ""
-    dead: bool = False  # its last one
-    seq: int = 0  # counts its packets; 0: it is a uWSGI, which does not
-    heard: Echo = ()  # uuid and `seq` of the last packet of each member it knows
-    met: Echo = ()  # the same of those that are promised nothing
-    wish: str = ""  # uuid of whom it would like best; "": to it a vote is no promise
-    is_firm: bool = False  # it has promised nothing to others than whom it votes for
-    quorum: int = 0  # as configured there; 0: it does not say
+    dead: bool = False  # the sender is leaving the legion
+    seq: int = 0  # sequence number; always 0 from uWSGI
+    # (UUID, last sequence number) of each member that the sender makes a promise to
+    heard: Echo = ()
+    met: Echo = ()  # the same for the other nodes that the sender knows
+    wish: str = ""  # UUID of the preferred lord; empty if the sender's votes are not binding
+    is_firm: bool = False  # the sender has no outstanding promise other than its vote
+    quorum: int = 0  # sender's configured quorum, or 0 if not sent
 
 
 _NUMBERS = ("valor", "unix", "lord", "pid", "checksum", "lord_valor", "seq", "quorum")
@@ -54,14 +55,14 @@ _KEYS = (
     *("legion", "valor", "unix", "lord", "name", "pid", "uuid", "checksum"),
     *("lord_valor", "lord_uuid"),
 )
-"""What uWSGI sends, in its order."""
+"""The keys that uWSGI sends, in the same order."""
 
 SEQ, WISH, FIRM, QUORUM = "ls_seq", "ls_wish", "ls_firm", "ls_quorum"
 _ECHOES = (("ls_heard", "heard"), ("ls_met", "met"))
 
 
 def encode(packet: Packet) -> bytes:
-    """Return the plain text of a packet."""
+    """Serialize a packet, without encrypting it."""
     pairs = [(key, str(getattr(packet, key))) for key in _KEYS]
     if packet.scroll:
         pairs.append(("scroll", packet.scroll))
@@ -86,10 +87,10 @@ def _field(text: str) -> bytes:
 
 
 def decode(data: bytes) -> Packet:
-    """Return the packet of a plain text.
+    """Parse a decrypted packet.
 
     Raises:
-        ValueError: it is none; a phrase.
+        ValueError: The packet is malformed.
     """
     fields = _split(data)
     values: dict[str, Any] = {}
@@ -98,16 +99,16 @@ def decode(data: bytes) -> Packet:
         text = fields.get(key)
         if text is None:
             if name in Packet.__match_args__[:6]:
-                raise ValueError(f"has no {key}")
+                raise ValueError(f"missing field {key}")
             continue
         values[name] = _number(key, text) if name in _NUMBERS else text
     for key in ("uuid", "lord_uuid", WISH):
         if len(fields.get(key, NOBODY).encode("utf-8", "surrogateescape")) != UUID_SIZE:
-            raise ValueError(f"has a {key} that is not {UUID_SIZE} bytes long")
+            raise ValueError(f"field {key} must be {UUID_SIZE} bytes long")
     if values.get("seq") and fields["uuid"].strip(_UUID_CHARACTERS):
-        raise ValueError("has a uuid that is none")  # nobody could echo it
+        raise ValueError("invalid uuid")  # it could not be encoded in an acknowledgment
     if not fields["name"]:
-        raise ValueError("has an empty name")
+        raise ValueError("empty node name")
     for key, name in _ECHOES:
         values[name] = tuple(_parse_echo(key, fields.get(key, "")))
     return Packet(
@@ -127,7 +128,7 @@ def _split(data: bytes) -> dict[str, str]:
         size = int.from_bytes(data[at : at + 2], "little")
         begin, at = at + 2, at + 2 + size
         if at > end or (is_key and size == 0):
-            raise ValueError("is no list of keys and values")
+            raise ValueError("malformed key-value list")
         text = data[begin:at].decode("utf-8", "surrogateescape")
         if is_key:
             key = text
@@ -135,16 +136,16 @@ def _split(data: bytes) -> dict[str, str]:
             fields[key] = text
         is_key = not is_key
     if not is_key:
-        raise ValueError("ends with a key that has no value")
+        raise ValueError("last key has no value")
     return fields
 
 
 def _number(key: str, text: str) -> int:
     if len(text) > _MOST_DIGITS or not (text.isascii() and text.isdigit()):
-        raise ValueError(f"has a {key} that is no number")
+        raise ValueError(f"field {key} is not a number")
     number = int(text)
     if number >= 1 << 64:
-        raise ValueError(f"has a {key} that is too large")
+        raise ValueError(f"field {key} is too large")
     return number
 
 
@@ -155,13 +156,13 @@ def _parse_echo(key: str, text: str) -> list[tuple[str, int]]:
     for each in text.split(",")[:MOST_HEARD]:
         uuid, colon, seq = each.rpartition(":")
         if not colon or len(uuid) != UUID_SIZE:
-            raise ValueError(f"has a {key} that is none")
+            raise ValueError(f"malformed field {key}")
         pairs.append((uuid, _number(key, seq)))
     return pairs
 
 
 def sum_of(valor: int, uuid: str) -> int:
-    """Return what a node adds to the checksum: 64 bits, whatever the order of the nodes."""
-    # uWSGI adds chars, which are signed: only a made-up uuid has bytes above 127.
+    """Return a node's 64-bit contribution to the membership checksum."""
+    # uWSGI sums signed chars. This matters only for invalid UUIDs with bytes above 127.
     data = uuid.encode("utf-8", "surrogateescape")
     return (valor + sum(byte - 256 if byte > 127 else byte for byte in data)) % (1 << 64)

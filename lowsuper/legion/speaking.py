@@ -1,4 +1,4 @@
-"""What one node of a legion says of itself, and when. Pure."""
+"""Content and timing of the packets that a node sends in the UDP election."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ MOST_SENT = 1024
 
 
 class Speaking(Hearing):
-    """A step, as far as packets are sent."""
+    """The part of an election step that builds and schedules outgoing packets."""
 
     def is_free(self) -> bool:
-        """Return whether what all members were promised, as uWSGI's way needs it, has run out."""
+        """Return whether the promises made to all members in uWSGI mode have expired."""
         loose = self.node.loose
         return loose < 0 or self.now > loose + self.rules.tolerance
 
     def announce(self) -> None:
-        """Send a packet if it is time, and not right after the last one."""
+        """Send a packet if one is due, subject to a rate limit."""
         node, rules = self.node, self.rules
         if self.now < self.next_send(node):
             return
         silence = self.now - node.heard
-        # The link may have been replaced, and what was joined on it with it.
+        # Silence may mean that the interface was re-created and lost its multicast membership.
         pause = rules.freq * 3 // 2 if silence < rules.tolerance else rules.tolerance
         if silence >= rules.freq * 3 // 2 and self.now >= node.rejoined + pause:
             self.node = node.replace(rejoined=self.now)
@@ -36,14 +36,14 @@ class Speaking(Hearing):
         self.send()
 
     def next_send(self, node: Node) -> Ns:
-        """Return when the next packet is to be sent."""
+        """Return the time at which the next packet is due."""
         rules = self.rules
         if not node.sent:
             return node.due
         last = node.sent[-1].at
         pause = rules.freq
         if rules.quorum > 1 and node.best == (rules.valor, rules.uuid):
-            # A lord, and who wants to be one, needs the echo.
+            # A lord or candidate retransmits sooner, because its lease depends on acknowledgments.
             reached = sorted((m.reached for m in node.members if m.counts and m.seq), reverse=True)[
                 : rules.quorum - 1
             ]
@@ -53,11 +53,11 @@ class Speaking(Hearing):
         return min(last + pause, soon) if node.due else last + pause
 
     def send(self, *, dead: bool = False) -> None:
-        """Say now what is known; with `dead` for the last time."""
+        """Send this node's state to its peers; `dead` announces that it is leaving."""
         rules, node = self.rules, self.node
         seq = node.seq + 1
         known = [m for m in node.members if m.seq]
-        # To hear a node is a promise to it: see `election`.
+        # An entry in `Packet.heard` is a promise to that node; see `election`.
         sworn = node.is_sworn
         promised = {m.uuid for m in known if m.counts and (not sworn or m.uuid == node.vote[1])}
         packet = Packet(
@@ -82,7 +82,7 @@ class Speaking(Hearing):
         sent = (*node.sent, Sent(seq, self.now))[-MOST_SENT:]
         members = node.members
         if dead:
-            # What was said before, and heard, proves nothing any more; what was promised holds.
+            # Leaving invalidates all acknowledgments, but this node's vote stays binding.
             sent, members = (), tuple(m for m in members if sworn and m.uuid == node.vote[1])
         loose = node.loose if sworn else self.now
         self.node = node.replace(seq=seq, sent=sent, members=members, loose=loose, due=0)

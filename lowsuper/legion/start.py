@@ -1,7 +1,7 @@
-"""What the master tells the agent at its start: one JSON object in a sealed memfd.
+"""The legion agent's configuration, passed by the master as JSON in a sealed memfd.
 
-It holds the secrets, which are so in no command line, environment or file. What a hook runs is not
-in it: the process that hears the network knows nothing that it can do without.
+The memfd keeps secrets out of the command line, the environment and the file system. Hook commands
+are omitted, because the agent is exposed to the network and does not need them.
 """
 
 from __future__ import annotations
@@ -19,20 +19,19 @@ if TYPE_CHECKING:
     from lowsuper.core.units import Ns
 
 CHANNEL_FD, ORDERS_FD, MEMORY_FD = 3, 4, 5
-"""Descriptors that the agent is started with: its end of the socketpair, the memfd, and what it
-keeps for its next life, if there is a place for that."""
+"""Descriptors inherited by the agent: master socket, configuration, optional promise file."""
 
 _NOWHERE = Origin("", 0, "", "")
 
 
 class Orders(Record):
-    """What an agent has to do."""
+    """Startup configuration of the legion agent."""
 
     legions: tuple[Legion, ...]  # without their hooks and origins
-    patience: tuple[Ns, ...]  # of each legion
-    name: str  # of the node
-    pid: int  # of the master, as it is announced
-    uid: int  # what the agent becomes, if it is root
+    patience: tuple[Ns, ...]  # daemon stop timeout of each legion
+    name: str  # node name
+    pid: int  # master's pid, announced to other nodes
+    uid: int  # user to switch to if started as root
     gid: int
 
 
@@ -45,16 +44,7 @@ def encode_orders(
     uid: int,
     gid: int,
 ) -> bytes:
-    """Return the text for a memfd.
-
-    Args:
-        legions: as configured.
-        patience: of each legion by its name: how long its daemons may take to end.
-        name: of the node.
-        pid: of the master.
-        uid: what the agent becomes, if it is root.
-        gid: likewise.
-    """
+    """Serialize the agent's configuration; see `AgentConfig` for the arguments."""
     return jsonline.encode(
         {
             "legions": [_plain(legion) for legion in legions],
@@ -68,18 +58,18 @@ def encode_orders(
 
 
 def decode_orders(data: bytes) -> Orders:
-    """Return what `encode_orders` has written.
+    """Parse the agent's configuration.
 
     Raises:
-        ValueError: it is not that; a phrase.
+        ValueError: The data is malformed.
     """
     try:
         said = jsonline.decode(data.decode("ascii"))
         legions = tuple(_build(Legion, each) for each in said.pop("legions"))
         return Orders(legions=legions, patience=tuple(said.pop("patience")), **said)
     except (ValueError, RecursionError, LookupError, TypeError, AttributeError) as error:
-        # Of the text nothing is repeated: there are secrets in it.
-        raise ValueError(f"are no orders ({type(error).__name__})") from None
+        # Do not quote the input, which contains secrets.
+        raise ValueError(f"invalid agent configuration ({type(error).__name__})") from None
 
 
 _LEFT_OUT = ("origin", "hooks")
@@ -109,14 +99,14 @@ def _plain_field(value: object) -> object:
     return value
 
 
-def _build(kind: type[Record], said: dict[str, Any]) -> Any:  # noqa: ANN401  # one of `kind`
+def _build(kind: type[Record], said: dict[str, Any]) -> Any:  # noqa: ANN401
     fields: dict[str, Any] = {name: _build_field(kind, name, value) for name, value in said.items()}
     if kind is Legion:
         fields["origin"] = _NOWHERE
     return kind(**fields)
 
 
-def _build_field(kind: type[Record], name: str, value: Any) -> object:  # noqa: ANN401  # of JSON
+def _build_field(kind: type[Record], name: str, value: Any) -> object:  # noqa: ANN401  # JSON
     if name in _SECRETS and value is not None:
         return Secret(value)
     inner = _INNER.get((kind, name))
