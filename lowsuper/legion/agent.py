@@ -1,12 +1,13 @@
-"""The process of a master's legions: it hears the network, and has no privileges.
+"""The legion agent: an unprivileged process that runs the elections for a master.
 
     python -I -m lowsuper.legion.agent
 
-Descriptor 3 is its end of a SOCK_SEQPACKET pair, on which it and the master exchange `messages`; 4
-holds its `start`, and 5 its `memory`, if there is a place for one. It opens its sockets, gives up
-everything else (`sandbox`), and then only listens. It ends with 0 once it has said goodbye to all
-legions, and at once, with 1, when the master's end is closed: the title then runs out by itself, in
-which time the guard ends the daemons.
+Descriptor 3 is a SOCK_SEQPACKET socket to the master, 4 holds the configuration, and 5 is the
+optional promise file. The agent opens its sockets and enters its sandbox before it reads from the
+network.
+
+It exits with status 0 after leaving all legions. If the master closes the socket, it exits
+immediately with status 1; the guard then kills the daemons before their leases expire.
 """
 
 from __future__ import annotations
@@ -39,20 +40,20 @@ if TYPE_CHECKING:
 
 
 MOST_WAITING = 256
-"""Messages that wait for a master that does not read."""
+"""Length of the send queue at which nonessential messages to the master are dropped."""
 
 _HEARD_AT_ONCE = 16
 
 
 class MasterGoneError(Exception):
-    """The master has closed its end."""
+    """The master has closed its end of the socket pair."""
 
 
 class Channel:
-    """The agent's end of the socketpair. What cannot be sent waits, within bounds."""
+    """The agent's socket to the master, with a bounded send queue."""
 
     def __init__(self, sock: socket.socket) -> None:
-        """Take a socket that does not block."""
+        """Wrap a nonblocking socket."""
         self._socket = sock
         self._waiting: dict[object, bytes] = {}
         self._counter = 0
@@ -63,14 +64,15 @@ class Channel:
 
     @property
     def has_waiting(self) -> bool:
-        """Whether something is to be sent."""
+        """Whether any messages are queued for sending."""
         return bool(self._waiting)
 
     def say(self, message: Record) -> None:
-        """Send a message, if not now, then later.
+        """Send a message, or queue it if the socket is full.
 
-        Of what replaces what was said before only the last waits. If too much waits, what others
-        can do without is left out; the rest is little, since who does not answer loses the title.
+        A lease, resignation or status replaces a queued message of the same type and legion. A full
+        queue drops nonessential messages. The others are few, because a node with an unresponsive
+        master resigns.
         """
         data = messages.encode(message)
         if not self._waiting and self._send(data):
@@ -85,7 +87,7 @@ class Channel:
         self._waiting[key] = data
 
     def flush(self) -> None:
-        """Send what waits, as much as the master takes."""
+        """Send queued messages until the socket is full."""
         for key, data in [*self._waiting.items()]:
             if not self._send(data):
                 return
@@ -103,7 +105,7 @@ class Channel:
         return True
 
     def hear(self) -> list[Record]:
-        """Return what the master has said, some of it."""
+        """Return a batch of messages received from the master."""
         heard = []
         for _ in range(_HEARD_AT_ONCE):
             try:
@@ -127,15 +129,10 @@ def _is_small_talk(message: Record) -> bool:
 
 
 class Agent:
-    """The loop: one turn serves the master, then each legion's packets, then all timers."""
+    """The agent's event loop, which handles master messages, network input and timers."""
 
     def __init__(self, channel: Channel, engines: dict[str, ElectionDriver]) -> None:
-        """Make the descriptors that are needed to wait.
-
-        Args:
-            channel: to the master.
-            engines: of the legions, by their names.
-        """
+        """Create the epoll and timer descriptors; `drivers` is keyed by legion name."""
         self._channel, self._engines = channel, engines
         self._epoll = select.epoll()
         self._timer = native.timerfd_create(CLOCK_BOOTTIME)
@@ -146,10 +143,10 @@ class Agent:
             self._epoll.register(engine.fileno(), select.EPOLLIN)
 
     def run(self) -> None:
-        """Run until all legions are over, and the master knows it.
+        """Run until the node has left all legions and the master has been notified.
 
         Raises:
-            MasterGoneError: the master has closed its end.
+            MasterGoneError: The master closed the socket.
         """
         while self._engines:
             self._turn()
@@ -171,7 +168,7 @@ class Agent:
                 del self._engines[name]
 
     def _wait(self, until: Ns | None = None) -> set[int]:
-        """Wait for an event; see to the channel; return what is readable."""
+        """Wait for events, service the master socket and return the other ready descriptors."""
         if until is not None:
             native.timerfd_settime(self._timer, max(1, until))  # 0 would disarm it
         events = select.EPOLLIN | (select.EPOLLOUT if self._channel.has_waiting else 0)
@@ -195,7 +192,7 @@ class Agent:
 
 
 def read_orders() -> Orders:
-    """Return the orders, and close their descriptor."""
+    """Read the agent's configuration and close its descriptor."""
     with open(ORDERS_FD, "rb") as file:
         return decode_orders(file.read())
 
@@ -203,19 +200,19 @@ def read_orders() -> Orders:
 def make_engine(
     legion: Legion, orders: Orders, patience: Ns, channel: Channel, store: Store
 ) -> ElectionDriver:
-    """Return what elects in a legion; see UdpLegion."""
+    """Create the UDP or etcd driver for a legion."""
     if legion.etcd is not None:
-        from lowsuper.legion.etcd import EtcdLegion  # its client takes long to import
+        from lowsuper.legion.etcd import EtcdLegion  # slow to import
 
         return EtcdLegion(legion, orders.name, patience, channel.say)
     return UdpLegion(legion, orders.name, orders.pid, patience, say=channel.say, store=store)
 
 
 def prepare(channel: Channel, orders: Orders) -> Agent:
-    """Open what is needed, and give up the rest.
+    """Create the drivers and the event loop, then enter the sandbox.
 
     Raises:
-        LowsuperError: it cannot be done; the master has been told.
+        LowsuperError: Setup failed; the error has already been sent to the master.
     """
     spare_legacy(
         cipher for legion in orders.legions for cipher in (legion.cipher, legion.next_cipher)
@@ -232,7 +229,7 @@ def prepare(channel: Channel, orders: Orders) -> Agent:
     threads = any(legion.etcd is not None for legion in orders.legions)
 
     def tell(problem: str) -> None:
-        channel.say(messages.Told(orders.legions[0].name, f"of its agent: {problem}"))
+        channel.say(messages.Told(orders.legions[0].name, f"agent sandbox: {problem}"))
 
     try:
         problems = confine(orders.uid, orders.gid, threads=threads)
@@ -245,9 +242,9 @@ def prepare(channel: Channel, orders: Orders) -> Agent:
 
 
 def main() -> int:
-    """Be the agent; return the exit code."""
-    # They are for the master, which then says what is to be done; a terminal, or a manager of
-    # services, sends them to all.
+    """Run the agent and return its exit status."""
+    # A terminal or service manager may signal every process. Only the master decides when the agent
+    # stops.
     for signo in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(signo, signal.SIG_IGN)
     native.close_all_but(0, 1, 2, CHANNEL_FD, ORDERS_FD, MEMORY_FD)

@@ -1,7 +1,7 @@
-"""What a node knows and decides of one legion, as plain values: state, events and actions.
+"""State, events and actions of the UDP election.
 
-`now` is CLOCK_BOOTTIME in nanoseconds, on which everything rests: it counts a suspend and never
-jumps. `wall` is the clock of the day in whole seconds, which only a packet's age is judged by.
+Times of type `Ns` are CLOCK_BOOTTIME, which includes suspend and never jumps. Wall-clock time, in
+seconds, only determines the age of a packet.
 """
 
 from __future__ import annotations
@@ -13,47 +13,47 @@ from lowsuper.legion.states import FOLLOWER, CommonAction, CommonEvent
 
 
 class Rules(Record):
-    """What is configured, and who this node is."""
+    """Election settings and the identity of this node."""
 
     legion: str
     valor: int
-    name: str  # of the node
+    name: str  # node name
     pid: int
     uuid: str
     quorum: int
     freq: Ns
     tolerance: Ns
-    skew: int  # seconds
-    patience: Ns  # the longest that a daemon of the legion may take to end
-    suspension: Ns = 0  # after a lord hook that failed; 0: it does not matter
+    skew: int  # tolerated clock difference in seconds
+    patience: Ns  # longest stop timeout of the legion's daemons
+    suspension: Ns = 0  # time to leave the legion after a lord hook fails; 0 ignores failures
     scroll: str = ""
-    modern: bool = False  # there is no uWSGI among the nodes
-    nopreempt: bool = False  # it does not stand while there is a lord
+    modern: bool = False  # packets are authenticated, so no node runs uWSGI
+    nopreempt: bool = False  # do not challenge an existing lord
 
 
 class Member(Record):
-    """Another node."""
+    """The last known state of another node in the legion."""
 
     valor: int
     name: str
     uuid: str
-    seen: Ns  # when it was last heard of
-    unix: int  # of that packet
+    seen: Ns  # arrival time of its last packet
+    unix: int  # timestamp in that packet
     lord: int = 0
     checksum: int = 0
     vote: tuple[int, str] = (0, NOBODY)
     scroll: str = ""
     seq: int = 0
-    reached: Ns = -1  # when the newest packet of ours was sent that is known to have reached it
-    counts: bool = True  # it is a member; else it has not shown that it hears us
-    wish: str = ""  # uuid of whom it would like best; "": to it a vote is no promise
-    is_firm: bool = False  # it has promised nothing to others than whom it votes for
-    quorum: int = 0  # as configured there
-    since: Ns = 0  # when it was heard first
+    reached: Ns = -1  # send time of the latest packet that it has acknowledged, or -1
+    counts: bool = True  # false until it has shown that it receives this node's packets
+    wish: str = ""  # UUID of its preferred lord; empty if its votes are not binding
+    is_firm: bool = False  # it has no outstanding promise other than its vote
+    quorum: int = 0  # its configured quorum
+    since: Ns = 0  # arrival time of its first packet
 
 
 class Tomb(Record):
-    """A node that has said goodbye: what was sent before does not bring it back."""
+    """Record of a departed node, used to reject its delayed or replayed packets."""
 
     uuid: str
     seq: int
@@ -62,67 +62,67 @@ class Tomb(Record):
 
 
 class Sent(Record):
-    """A packet of ours."""
+    """Sequence number and send time of an outgoing packet."""
 
     seq: int
     at: Ns
 
 
 class Node(Record):
-    """The state of one node in one legion."""
+    """This node's state in the UDP election of one legion."""
 
     state: str = FOLLOWER
-    since: Ns = 0  # when it began to listen
+    since: Ns = 0  # when it started listening
     members: tuple[Member, ...] = ()
     tombs: tuple[Tomb, ...] = ()
-    sent: tuple[Sent, ...] = ()  # in the last `tolerance`, oldest first
-    seq: int = 0  # of the last packet
-    lord: int = 0  # since when it is the lord, by the clock of the day; 0: it is not
-    until: Ns = 0  # when nothing of the daemons may be left: of the last lease, or earlier
-    leased: Ns = 0  # of the last lease
+    sent: tuple[Sent, ...] = ()  # packets sent within `tolerance`, oldest first
+    seq: int = 0  # sequence number of the last packet sent
+    lord: int = 0  # Unix time at which it became lord, or 0
+    until: Ns = 0  # deadline for the daemons to exit; at most `leased`
+    leased: Ns = 0  # expiry of the last lease sent to the master
     busy: bool = False  # daemons may be running
-    settled: bool = False  # it has met, since then, so many nodes that there can be no other lord
+    settled: bool = False  # enough is known to rule out an unknown lord and end the startup delay
     joined: bool = False
     vote: tuple[int, str] = (0, NOBODY)  # as announced
     checksum: int = 0  # as announced
     votes: int = 0
-    best: tuple[int, str] = (0, NOBODY)  # whom all should vote for
+    best: tuple[int, str] = (0, NOBODY)  # highest-ranking candidate
     due: Ns = 0  # when the next packet is to be sent
-    suspended: Ns = 0  # until then; 0: until the master answers
+    suspended: Ns = 0  # end of the suspension; 0 means until the master responds
     quits: bool = False
-    why: str = ""  # why it resigns: a phrase
-    fading: Ns = 0  # until then the daemon of a uWSGI that was the lord may be running
-    out: str = ""  # it keeps out of the legion after it has resigned: "hook" or "master"
-    asked: Ns = 0  # when the first lease was sent that the master has not answered; 0: none
-    is_sworn: bool = False  # the vote is a promise
-    stood: Ns = 0  # since when it votes for itself
-    shy: Ns = 0  # until then it does not
-    loose: Ns = -1  # when all members were promised something last; -1: never
-    heard: Ns = 0  # when another node was heard last
-    rejoined: Ns = 0  # when the group was last joined again
-    warned: Ns = 0  # when it was said last that there is no quorum; 0: never
-    blamed: Ns = 0  # the same of a clock that is wrong
+    why: str = ""  # reason for resigning
+    fading: Ns = 0  # a former uWSGI lord's daemons may be running until this time
+    out: str = ""  # cause of the suspension that follows resigning: "hook" or "master"
+    asked: Ns = 0  # send time of the oldest lease that the master has not acknowledged, or 0
+    is_sworn: bool = False
+    stood: Ns = 0  # when it started voting for itself
+    shy: Ns = 0  # it is not a candidate before this time
+    loose: Ns = -1  # time of the last promise to all members (uWSGI mode), or -1
+    heard: Ns = 0
+    rejoined: Ns = 0  # when it last rejoined the multicast group
+    warned: Ns = 0  # time of the last warning about the quorum, or 0
+    blamed: Ns = 0  # time of the last warning about clock skew, or 0
 
 
 class Memory(Record):
-    """What a node has promised, for its next life on the same machine."""
+    """A node's outstanding promises, saved so that a restarted agent can honor them."""
 
     at: Ns  # when it was written
-    loose: Ns = -1  # see Node
-    chosen: Member | None = None  # whom its vote is promised to
+    loose: Ns = -1  # see NodeState
+    chosen: Member | None = None  # the candidate that holds this node's vote
 
 
 # Events.
 
 
 class Begin(Record):
-    """The socket is open."""
+    """Event: the socket is open and the election starts."""
 
-    memory: Memory | None = None  # of the life before; None: unknown
+    memory: Memory | None = None  # saved by the previous agent; None if unknown
 
 
 class Heard(Record):
-    """A packet came, closed with the right key."""
+    """Event: a packet was received and decrypted."""
 
     packet: Packet
 
@@ -133,32 +133,32 @@ Event = Begin | Heard | CommonEvent
 
 
 class Send(Record):
-    """Send a packet to all nodes."""
+    """Action: send a packet to all nodes."""
 
     packet: Packet
 
 
 class Rejoin(Record):
-    """Join the group again: its link may be another one."""
+    """Action: rejoin the multicast group, in case the interface has changed."""
 
 
 class Remember(Record):
-    """Keep this for the next life, before anything else is done; None: it is to know nothing."""
+    """Action: save the promises before executing any other action; None clears them."""
 
     memory: Memory | None
 
 
 class Lease(Record):
-    """Be the lord until then."""
+    """Action: allow the master to run the legion's daemons until the given time."""
 
     until: Ns
 
 
 class Occur(Record):
-    """Hooks may follow this."""
+    """Action: report a legion event to the master, which runs the matching hooks."""
 
     event: str  # one of model.LEGION_EVENTS
-    member: Member | None = None  # None: this node
+    member: Member | None = None  # None means this node
 
 
 Action = Send | Rejoin | Remember | Lease | Occur | CommonAction

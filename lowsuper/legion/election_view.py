@@ -16,6 +16,9 @@ if TYPE_CHECKING:
     from lowsuper.legion.election_states import Rules
 
 
+NO_QUORUM = "no quorum"
+
+
 def view(rules: Rules, node: Node, now: Ns) -> messages.View:
     """Build the legion's status message from the election state."""
     lord = next((m.uuid for m in node.members if m.counts and m.lord), "")
@@ -74,7 +77,7 @@ def _explain(rules: Rules, node: Node, now: Ns) -> str:
         return f"just started; waiting {wait} to detect an existing lord"
     members = [m for m in node.members if m.counts]
     if len(members) + 1 < rules.quorum:
-        return f"no quorum: {count(len(members) + 1, 'node')}, {rules.quorum} needed"
+        return f"{NO_QUORUM}: {count(len(members) + 1, 'node')}, {rules.quorum} needed"
     if not rules.valor and not any(m.valor for m in members):
         return "all nodes have valor 0"
     return _find_dissent(rules, node, members)

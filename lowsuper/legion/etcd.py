@@ -1,8 +1,8 @@
-"""One legion that elects by etcd: carries out what `etcd_election` decides.
+"""Network I/O for the etcd election.
 
-Requests block, and so threads make them, one for each lane of `etcd_election`. A thread whose
-answer is not waited for any more is left to itself, and ends once its request has: none of this
-holds up the loop. The threads hand their answers over in a queue, and make a descriptor readable.
+Requests block, so each request lane has a worker thread. A thread whose request is abandoned exits
+when that request returns, without delaying the event loop. Threads put their responses in a queue
+and signal an eventfd.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ if TYPE_CHECKING:
     from lowsuper.legion.etcd_states import Answer, Ask, Flight, Rules
 
 MOST_THREADS = 12
-"""Of a legion, those that wait for an answer nobody waits for included."""
+"""Maximum threads per legion, including those blocked in abandoned requests."""
 
-_FOR_WATCHES = 6  # so many of them; then what matters more has the rest
+_FOR_WATCHES = 6  # lower thread limit for watches, to reserve threads for other requests
 
 
 def make_rules(legion: Legion, name: str, patience: Ns) -> Rules:
-    """Return what the election has to know; see `EtcdLegion`."""
-    assert legion.etcd is not None, "etcd elects"
+    """Build the election settings with a new UUID; see `EtcdDriver` for the arguments."""
+    assert legion.etcd is not None, "the legion must use etcd"
     return etcd_states.Rules(
         legion=legion.name,
         valor=legion.valor,
@@ -62,14 +62,14 @@ def make_rules(legion: Legion, name: str, patience: Ns) -> Rules:
 
 
 class Worker:
-    """A thread that makes one request after the other."""
+    """A thread that executes etcd requests one at a time."""
 
     def __init__(self, gateway: Gateway, put: Callable[[Answer], None]) -> None:
-        """Start it.
+        """Start the thread.
 
         Args:
-            gateway: its own, which it closes.
-            put: is given the answers, in the thread.
+            client: Owned by the thread, which closes it on exit.
+            on_response: Called in the thread with each response.
         """
         self.is_idle = True
         self._requests: SimpleQueue[Flight | None] = SimpleQueue()
@@ -79,16 +79,16 @@ class Worker:
 
     @property
     def is_alive(self) -> bool:
-        """Whether the thread is still there."""
+        """Whether the thread is running."""
         return self._thread.is_alive()
 
     def send(self, flight: Flight) -> None:
-        """Have it make a request; it is idle."""
+        """Submit a request; the thread must be idle."""
         self.is_idle = False
         self._requests.put(flight)
 
     def leave(self) -> None:
-        """Have it end after what it is about."""
+        """Make the thread exit after its current request."""
         self._requests.put(None)
 
     def _run(self) -> None:
@@ -103,46 +103,46 @@ class Worker:
 
 
 def need_client(legion: Legion) -> None:
-    """See that there is what asks etcd.
+    """Check that the etcd client library can be imported.
 
     Raises:
-        UnsupportedError: there is no client of etcd.
+        UnsupportedError: etcd3gw is not installed.
     """
     try:
-        import lowsuper.legion.etcd_client  # noqa: F401  # loads the library
+        import lowsuper.legion.etcd_client  # noqa: F401  # imports etcd3gw
     except ImportError as error:
         raise UnsupportedError(
-            f"legion {legion.name}: etcd needs the Python package etcd3gw ({error}):"
-            " pip install 'lowsuper[legion]'"
+            f"legion {legion.name}: etcd requires the Python package etcd3gw ({error}); "
+            "run pip install 'lowsuper[legion]'"
         ) from None
 
 
 class EtcdLegion(ElectionDriver):
-    """A legion, its threads, and the state of the election."""
+    """Runs one legion's election through etcd."""
 
     def __init__(
         self, legion: Legion, node: str, patience: Ns, say: Callable[[Record], None]
     ) -> None:
-        """Read certificates, and look up names of servers once, which may take a while.
+        """Load the certificates and resolve the server names, which may block.
 
-        Nothing is asked, and no thread is there, before the first `wake`.
+        No request is sent and no thread is started before the first `on_timer` call.
 
         Args:
-            legion: as configured, with `etcd`.
-            node: name of this node.
-            patience: how long the daemons of the legion may take to end.
-            say: is given what the master is to know.
+            legion: Legion configuration, with `etcd` set.
+            node: Name of this node.
+            timeout: Longest stop timeout of the legion's daemons.
+            send: Sends a message to the master.
 
         Raises:
-            KernelError: a certificate cannot be read.
-            UnsupportedError: there is no client of etcd.
+            KernelError: A certificate cannot be read.
+            UnsupportedError: etcd3gw is not installed.
         """
-        assert legion.etcd is not None, "etcd elects"
+        assert legion.etcd is not None, "the legion must use etcd"
         need_client(legion)
         from lowsuper.legion import etcd_client
 
         self._rules = make_rules(legion, node, patience)
-        absence = Absence(Ns(2 * self._rules.ttl), "etcd does not answer", now_boot())
+        absence = Absence(Ns(2 * self._rules.ttl), etcd_view.NOT_RESPONDING, now_boot())
         super().__init__(legion.name, say, absence, etcd_answers.pace(self._rules))
         self._node = etcd_states.Node()
         self._access = etcd_client.Access(legion.etcd)
@@ -157,26 +157,26 @@ class EtcdLegion(ElectionDriver):
 
     @property
     def fds(self) -> tuple[int, ...]:
-        """All its descriptors that are there before the first `wake`."""
+        """The descriptors that are open before the election starts."""
         return (self._bell,)
 
     def fileno(self) -> int:
-        """Return the descriptor that is readable when `take` has something to do."""
+        """Return the eventfd that signals queued responses."""
         return self._bell
 
     def close(self) -> None:
-        """Have the threads end; the descriptor stays, for those that still have an answer."""
+        """Stop the threads; the eventfd stays open because they may still write to it."""
         for worker in self._lanes.values():
             worker.leave()
         self._lanes.clear()
 
     def wake(self, now: Ns) -> None:
-        """Do what it is time for."""
+        """Start the election if necessary, and handle expired timers."""
         if self.is_over:
             return
         if not self._is_started:
             self._is_started = True
-            self._log_line(f"asks {', '.join(self._rules.servers)}")
+            self._log_line(f"using etcd at {', '.join(self._rules.servers)}")
             self._step(etcd_states.Begin())
         elif now >= self._wake_at:
             self._step(states.Woke())
@@ -184,7 +184,7 @@ class EtcdLegion(ElectionDriver):
             self._send_status(now)
 
     def take(self) -> None:
-        """Take the answers that have come."""
+        """Process the queued responses."""
         try:
             os.eventfd_read(self._bell)
         except BlockingIOError:
@@ -214,7 +214,7 @@ class EtcdLegion(ElectionDriver):
                 self._execute_common(action)
 
     def _ask(self, ask: Ask) -> None:
-        """Hand a request to the thread of its lane, or to a new one if that is still about one."""
+        """Submit a request to its lane's thread, replacing the thread if it is still busy."""
         worker = self._lanes.get(ask.lane)
         if worker is not None and not worker.is_idle:
             self._left.append(self._lanes.pop(ask.lane))
@@ -230,16 +230,16 @@ class EtcdLegion(ElectionDriver):
         worker.send(ask.flight)
 
     def _refuse(self, flight: Flight) -> None:
-        why = "is not asked: too many requests have no answer yet"
+        why = "request not sent: too many pending requests"
         self._put(etcd_states.Failed(flight.serial, why))
 
     def _put(self, answer: Answer) -> None:
-        """Leave an answer for `take`; from any thread."""
+        """Queue a response and wake the event loop. This method is thread-safe."""
         self._answers.append(answer)
         os.eventfd_write(self._bell, 1)
 
     def _describe(self, member: etcd_states.Member | None) -> messages.Node:
-        """Return another node, or this one, as it is shown."""
+        """Return the `NodeInfo` of a member, or of this node if `member` is None."""
         rules, node = self._rules, self._node
         if member is None:
             lord = node.state in (states.LORD, states.RESIGNING)
@@ -262,9 +262,9 @@ class EtcdLegion(ElectionDriver):
 
 
 def look_up(servers: tuple[str, ...]) -> None:
-    """Look up the names of servers, to have the C library load what it needs for that.
+    """Resolve the server names so that the C library loads its resolver modules.
 
-    Later no code can be loaded. What it finds, or not, does not matter yet.
+    The sandbox prevents loading them later. The results are ignored.
     """
     for server in servers:
         url = urlsplit(server)

@@ -79,6 +79,7 @@ class Answers(Turn):
     node: Node
 
     def __init__(self, rules: Rules, node: Node, now: Ns) -> None:
+        """Start from the state `node`."""
         super().__init__(now)
         self.rules, self.node = rules, node
 

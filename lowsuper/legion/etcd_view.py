@@ -13,6 +13,9 @@ if TYPE_CHECKING:
     from lowsuper.legion.etcd_states import Rules
 
 
+NOT_RESPONDING = "etcd is not responding"
+
+
 def view(rules: Rules, node: Node, now: Ns) -> messages.View:
     """Build the legion's status message from the election state."""
     lord = who(node.holder)
@@ -51,7 +54,7 @@ def _explain(rules: Rules, node: Node, now: Ns) -> str:
         return f"a lord hook failed; rejoining in {format_duration(max(0, node.suspended - now))}"
     if not _has_contact(rules, node, now):
         trouble = next((t.text for t in node.troubles if t is not None), "")
-        return f"etcd is not responding{trouble and f': {trouble}'}"
+        return f"{NOT_RESPONDING}{trouble and f': {trouble}'}"
     if not rules.valor and not any(m.valor for m in node.members):
         return "all nodes have valor 0"
     return "election in progress"

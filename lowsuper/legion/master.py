@@ -1,11 +1,12 @@
-"""The master's side of the legions: its agent, the leases, the fences, the hooks.
+"""The master's side of legions: agent supervision, leases, fencing and hooks.
 
-The agent (`lowsuper.legion.agent`) is a process without privileges that hears the network and says
-until when this node is the lord of a legion. Each lease is passed on to those who kill a legion's
-daemons when it ends, whatever has become of master and agent: the guard, or the daemon's keeper.
-So that it does not come to that, the daemons are stopped as long before the end as they may take.
+The agent (`lowsuper.legion.agent`) sends leases that state how long this node is the lord. Each
+expiry time is forwarded to the guard or the daemon's keeper, which kills the daemons at that time
+even if the master and the agent have failed. Normally the master stops the daemons gracefully, one
+stop timeout earlier.
 
-A lease is in CLOCK_BOOTTIME, which counts a suspend; the loop's timers are not, and need not be.
+Leases use CLOCK_BOOTTIME, which includes suspend. Event loop timers do not, but fencing does not
+depend on them.
 """
 
 from __future__ import annotations
@@ -44,26 +45,26 @@ if TYPE_CHECKING:
     from lowsuper.process.spawn import Spawner
 
     class Owner(process.Owner, Protocol):
-        """The master, as its legions see it: see `master.legions`."""
+        """The master services that `LegionManager` uses; see `master.legions`."""
 
         def post_master(self, event: MasterEvent) -> None:
-            """Queue an event for the master machine."""
+            """Queue an event for the master's state machine."""
 
         def fence(self, legion: str, until: Ns) -> None:
-            """See that nothing of a legion's daemons is left at `until`, CLOCK_BOOTTIME."""
+            """Arrange for a legion's daemons to be killed at `until` (CLOCK_BOOTTIME)."""
 
         def is_busy(self, legion: str) -> bool:
-            """Return whether anything of a legion's daemons may be there."""
+            """Return whether any process of a legion's daemons may still be running."""
 
         def hook_environment(self) -> Environment:
-            """Return the environment of hooks."""
+            """Return the base environment for hooks."""
 
 
 FIRST_PAUSE, LONGEST_PAUSE = Ns(SECOND), Ns(30 * SECOND)
 STABLE = Ns(30 * SECOND)
-GOODBYE = Ns(3 * SECOND)  # for the last words of an agent, and the hooks that follow them
-MOST_HOOKS = 256  # that wait
-SLACK = Ns(SECOND // 10)  # the agent's word that the end is near comes so long before our own clock
+GOODBYE = Ns(3 * SECOND)  # time for the agent to exit and the final hooks to run
+MOST_HOOKS = 256
+SLACK = Ns(SECOND // 10)  # makes the agent resign shortly before the master's own timer fires
 _SOFT, _RETRY, _LATE, _HOOK = "legion\0", "legion agent\0", "legion end\0", "(legion hook)"
 
 
@@ -73,16 +74,16 @@ def now_boot() -> Ns:
 
 
 class Wanted(Record):
-    """A hook whose turn comes."""
+    """A legion hook that is queued or running."""
 
     legion: str
-    is_lord: bool  # the daemons wait for it
+    is_lord: bool  # a lord hook, which must finish before the daemons start
     hook: Hook
-    changes: tuple[EnvChange, ...]  # of its environment
+    changes: tuple[EnvChange, ...]  # applied to the hook's environment
 
 
 class Legions:
-    """Keeps an agent, and does what follows from what it says."""
+    """Supervises the legion agent and acts on its leases and events."""
 
     def __init__(
         self,
@@ -94,15 +95,10 @@ class Legions:
         null_fd: int,
         limits: tuple[Limit, ...],
     ) -> None:
-        """Begin without an agent.
+        """Initialize the manager without starting an agent.
 
-        Args:
-            loop: to hear the agent with.
-            spawner: to start it with, and hooks.
-            children: whom to call when a child of the master has ended.
-            owner: the master.
-            null_fd: of /dev/null.
-            limits: resource limits of hooks.
+        `children` is the master's table of exit callbacks by pid. `limits` are the resource limits
+        for hooks.
         """
         self._loop, self._spawner, self._children, self._owner = loop, spawner, children, owner
         self._null_fd = null_fd
@@ -111,16 +107,16 @@ class Legions:
         self._spec: MasterSpec | None = None
         self._leases: dict[str, messages.Lease] = {}
         self._lord: set[str] = set()  # legions whose daemons may be started
-        self._read: dict[str, Ns] = {}  # until when the last lease was, whatever became of it
+        self._read: dict[str, Ns] = {}  # expiry of the last lease received, even if unused
         self._refused: set[str] = set()  # legions whose lord hooks have failed
-        self._busy: dict[str, bool] = {}  # as the agent was told
+        self._busy: dict[str, bool] = {}  # last value sent to the agent
         self._views: dict[str, messages.View] = {}
         self._agent = AgentProcess(loop, spawner, children, owner, null_fd)
         self._started: Ns = 0
         self._pause = FIRST_PAUSE
         self._again = self._quitting = self._ending = False
-        self._titles: dict[str, messages.Node] = {}  # lord hooks ran, and unlord hooks did not yet
-        self._owed: set[str] = set()  # of these, those whose agent has died, and says nothing more
+        self._titles: dict[str, messages.Node] = {}  # lord hooks have run, unlord hooks have not
+        self._owed: set[str] = set()  # legions whose agent exited without sending the unlord event
         self._queue: list[Wanted] = []
         self._running: Wanted | None = None
         self._hooks = Hooks(
@@ -133,10 +129,10 @@ class Legions:
             timer=_HOOK,
         )
 
-    # What the master asks for.
+    # Interface for the master.
 
     def use(self, spec: MasterSpec) -> None:
-        """Take the legions of a configuration; an agent that has others is replaced."""
+        """Apply a configuration, restarting the agent if the legion settings have changed."""
         legions = {legion.name: legion for legion in spec.legions}
         patience = {name: find_patience(spec, name) for name in legions}
         before, self._spec = self._spec, spec
@@ -147,28 +143,28 @@ class Legions:
         if same:
             return
         for name in tuple(self._lord):
-            self._lose(name, "the configuration of the legion has changed")
+            self._lose(name, "the legion configuration changed")
         self._legions, self._patience = legions, patience
         self._views = {name: view for name, view in self._views.items() if name in legions}
         self._loop.cancel_timer(_RETRY)
         if self._agent.is_there:
             self._again = True
-            self._quit("its configuration has changed")
+            self._quit("the legion configuration changed")
         elif legions:
             self._start()
 
-    # Another program takes the place of this one: see `master.reexec`.
+    # Re-exec support; see `master.reexec`.
 
     def find_unfinished(self) -> str:
-        """Return what has to come to its end first, in words; "": nothing."""
+        """Describe the operation that must finish before a re-exec; empty if there is none."""
         if self._queue or self._running is not None:
-            return "a hook of a legion runs"
+            return "a legion hook is running"
         if self._agent.is_there and (self._quitting or not self._agent.has_begun):
-            return "the agent of the legions is being replaced"
+            return "the legion agent is restarting"
         return ""
 
     def hand_over(self) -> SavedLegions:
-        """Return what `resume` needs in the program that this process becomes."""
+        """Return the state that `resume` needs after a re-exec."""
         standing = Standing(
             tongue=messages.TONGUE,
             leases=tuple(self._leases.values()),
@@ -186,9 +182,9 @@ class Legions:
         return {"agent": self._agent.hand_over(), "standing": to_plain(standing)}
 
     def resume(self, spec: MasterSpec, known: SavedLegions) -> None:
-        """Go on with the agent of the program before this one, and what it has said.
+        """Restore the legion state and reconnect to the running agent after a re-exec.
 
-        An agent that speaks in another way is replaced; this node is no lord then.
+        An agent with a different protocol version is restarted, and this node resigns as lord.
         """
         standing, agent = read(known["standing"]), known["agent"]
         self._spec, self._legions = spec, {legion.name: legion for legion in spec.legions}
@@ -209,24 +205,24 @@ class Legions:
         self._agent.resume(agent, self._take, self._replace, is_understood=is_understood)
         if not is_understood:
             for name in tuple(self._lord):
-                self._lose(name, "its agent is of another release")
+                self._lose(name, "the legion agent is from an incompatible release")
             self._again = True
-            self._quit("its master is of another release")
+            self._quit("the master is from an incompatible release")
 
     def hold(self) -> None:
-        """See to the deadlines of the daemons that the program before this one has started."""
+        """Reapply the lease deadlines to the daemons inherited across a re-exec."""
         for name, lease in self._leases.items():
             self._owner.fence(name, lease.until)
 
     def follow(self, phase: str) -> None:
-        """Take note of the phase that the master is in."""
+        """Stop the agent when the master begins to shut down."""
         if phase in ("stopping", "ended") and not self._ending:
             self._ending, self._again = True, False
             self._loop.cancel_timer(_RETRY)
-            self._quit("the master stops")
+            self._quit("the master is stopping")
 
     def moved(self, legion: str) -> None:
-        """Take note that a daemon of a legion is in another state now."""
+        """Handle a state change of one of a legion's daemons."""
         busy = self._is_busy(legion)
         if legion in self._legions and self._busy.get(legion) != busy:
             self._tell_busy(legion, busy)
@@ -234,12 +230,12 @@ class Legions:
             self._occur(legion, "unlord", self._titles[legion])
 
     def until_of(self, legion: str) -> Ns:
-        """Return when the daemons of a legion have to be gone, CLOCK_BOOTTIME; 1: long ago."""
+        """Return a legion's lease expiry (CLOCK_BOOTTIME), or 1 (expired) if it has no lease."""
         lease = self._leases.get(legion)
         return 1 if lease is None else lease.until
 
     def adapt(self, spec: DaemonSpec, environment: Environment) -> Environment:
-        """Return the environment of a daemon of a legion."""
+        """Return a daemon's environment with the legion name and fencing token added."""
         lease = self._leases.get(spec.legion or "")
         changes = [EnvChange("LOWSUPER_LEGION", spec.legion)]
         if lease is not None and lease.token:
@@ -248,14 +244,14 @@ class Legions:
 
     @property
     def views(self) -> Mapping[str, messages.View]:
-        """What is known of each legion; one that the agent has said nothing of is left out."""
+        """The latest status of each legion that the agent has reported on."""
         return self._views
 
     def finish(self, run_turn: Callable[[], None]) -> None:
-        """Let the agent say goodbye, and the hooks that follow that run; at most for 3 seconds.
+        """Wait up to 3 seconds for the agent and the final hooks to exit, then kill them.
 
         Args:
-            run_turn: runs a turn of the loop.
+            run_once: Runs one event loop iteration.
         """
         self.follow("ended")
         if not self._agent.is_there and not self._queue and self._running is None:
@@ -273,7 +269,7 @@ class Legions:
             run_turn()
         self._loop.cancel_timer(_LATE)
         if self._agent.is_there:
-            self._owner.say_line(f"{NAME}: did not end in time; killing it")
+            self._owner.say_line(f"{NAME}: stop timed out; sending SIGKILL")
             self._agent.kill()
         if self._running is not None:
             self._hooks.kill()
@@ -282,7 +278,7 @@ class Legions:
     # The agent.
 
     def _start(self) -> None:
-        """Start an agent; what goes wrong is said, and tried again."""
+        """Start the agent; on failure, log the error and schedule a retry."""
         assert self._spec is not None
         self._quitting = False
         self._started = monotonic_ns()
@@ -300,7 +296,7 @@ class Legions:
             self.moved(name)
 
     def _replace(self, status: int) -> None:
-        """The agent has ended: start the next one, if there is to be one."""
+        """Handle the agent's exit, and restart it if it is still needed."""
         self._owed = self._titles.keys() & self._legions.keys()
         for name in tuple(self._owed):
             self.moved(name)
@@ -309,17 +305,19 @@ class Legions:
             if self._legions:
                 self._start()
         elif not self._ending and self._legions:
-            self._fail(f"it {format_status(status)}" if status else "it has ended")
+            self._fail(format_status(status) if status else "exited unexpectedly")
 
     def _fail(self, why: str) -> None:
-        """There is no agent; leases run out meanwhile."""
+        """Log an agent failure and schedule a restart. Leases may expire in the meantime."""
         now = monotonic_ns()
         if now - self._started > STABLE:
             self._pause = FIRST_PAUSE
         pause, self._pause = self._pause, min(2 * self._pause, LONGEST_PAUSE)
-        self._owner.say_line(f"{NAME}: {why}; next try in {pause // SECOND} s")
+        self._owner.say_line(f"{NAME}: {why}; retrying in {pause // SECOND} s")
         for name, view in self._views.items():
-            self._views[name] = view.replace(state="follower", note="there is no agent", nodes=())
+            self._views[name] = view.replace(
+                state="follower", note="the legion agent is not running", nodes=()
+            )
         self._loop.set_timer(_RETRY, Ns(now + pause), self._start)
 
     def _quit(self, why: str) -> None:
@@ -342,12 +340,12 @@ class Legions:
             case messages.View(legion=legion):
                 self._views[legion] = message
             case _:
-                pass  # it is gone: its end is told by its pidfd
+                pass  # AgentExiting needs no action; the pidfd reports the exit
 
     # Leases.
 
     def _renew(self, lease: messages.Lease) -> None:
-        """This node is the lord until then."""
+        """Apply a new or extended lease and acknowledge it to the agent."""
         name = lease.legion
         self._read[name] = lease.until
         if self._ending or self._again:
@@ -360,7 +358,7 @@ class Legions:
         self._tell_busy(name, self._is_busy(name))
 
     def _arm(self, name: str) -> None:
-        """See that the daemons are stopped in time if no other lease comes."""
+        """Set the timer that stops the daemons in time if the lease is not renewed."""
         left = self._leases[name].until - self._patience[name] - now_boot()
         self._loop.set_timer(f"{_SOFT}{name}", Ns(monotonic_ns() + left), lambda: self._lapse(name))
 
@@ -369,7 +367,7 @@ class Legions:
         if lease is None:
             return
         if lease.until - self._patience[name] > now_boot():
-            self._arm(name)  # the clocks differ by what the machine slept
+            self._arm(name)  # the timer uses a different clock, which excludes suspend
             return
         self._lose(name, "the agent has not renewed the lease")
 
@@ -378,7 +376,7 @@ class Legions:
         if name in self._lord or name not in self._leases or self._has_lord_hook(name):
             return
         if name in self._refused:
-            return  # the agent is about to hear of that
+            return  # the agent will resign when it receives HookFailed
         self._lord.add(name)
         self._owner.post_master(LordChanged(name, lord=True))
 
@@ -391,7 +389,7 @@ class Legions:
         self._tell_busy(name, self._is_busy(name))
 
     def _lose(self, name: str, why: str) -> None:
-        """End the daemons; the fence stays for what does not end."""
+        """Stop a legion's daemons; fencing still kills any that outlive the lease."""
         self._leases.pop(name, None)
         self._refused.discard(name)
         self._loop.cancel_timer(f"{_SOFT}{name}")
@@ -401,7 +399,7 @@ class Legions:
             self._owner.post_master(LordChanged(name, lord=False, why=why))
 
     def _is_busy(self, name: str) -> bool:
-        # What was posted has not been done yet; what a lord hook has begun is to be undone.
+        # A queued event may still start daemons, and a lord hook's effects must be undone.
         return name in self._lord or self._has_lord_hook(name) or self._owner.is_busy(name)
 
     def _tell_busy(self, name: str, busy: bool) -> None:
@@ -415,7 +413,7 @@ class Legions:
         if event == "lord":
             self._owed.discard(name)
         if event in ("setup", "lord") and name in self._lord:
-            return  # a new agent has come in time for the title of the one before
+            return  # a restarted agent became lord before the previous lease expired
         if event == "lord":
             self._titles[name] = node
         elif event == "unlord":
@@ -430,7 +428,7 @@ class Legions:
                 hook = Hook("legion", Exec(each.command, safe=True), each.origin)
                 self._queue.append(Wanted(name, event == "lord", hook, tell(event, legion, node)))
             else:
-                self._owner.say_line(f"{each.origin.key}: not run: too many wait")
+                self._owner.say_line(f"{each.origin.key}: hook skipped: too many hooks are queued")
         self._run_next()
 
     def _has_lord_hook(self, name: str) -> bool:
@@ -447,9 +445,9 @@ class Legions:
             self._hooks.run(wanted.hook, environment)
 
     def hook_ended(self, event: HookEnded) -> None:
-        """Take the end of a hook."""
+        """Handle a hook's exit and start the next queued hook."""
         ended, self._running = self._running, None
-        assert ended is not None, "only a hook that runs can end"
+        assert ended is not None, "a hook must be running"
         name = ended.legion
         if event.status:
             how = event.problem or (
@@ -465,27 +463,27 @@ class Legions:
         self._run_next()
 
     def _fail_lord(self, name: str) -> None:
-        """A lord hook has failed; what that means is configured."""
+        """Resign after a failed lord hook if `death_on_lord_error` is set."""
         if self._legions[name].death_on_lord_error:
             self._drop_lord_hooks(name)
             self._refused.add(name)
             self._agent.send(messages.HookFailed(name))
 
     def say(self, note: Note) -> None:
-        """Tell the operator."""
+        """Log an event."""
         self._owner.say(note)
 
     def say_line(self, line: str) -> None:
-        """Tell the operator something that no machine has decided."""
+        """Log a line of text."""
         self._owner.say_line(line)
 
     def put_over(self, life: Life) -> None:
-        """Release a life after this turn."""
+        """Release a run's resources after this event loop iteration."""
         self._owner.put_over(life)
 
 
 def find_patience(spec: MasterSpec, legion: str) -> Ns:
-    """Return the longest that a daemon of a legion may take to end, and a little for the news."""
+    """Return the longest stop timeout among a legion's daemons."""
     times = [
         daemon.stop_timeout
         for daemon in spec.daemons
@@ -495,7 +493,7 @@ def find_patience(spec: MasterSpec, legion: str) -> Ns:
 
 
 def tell(event: str, legion: Legion, node: messages.Node) -> tuple[EnvChange, ...]:
-    """Return what a hook finds in its environment."""
+    """Return the LOWSUPER_LEGION* environment variables for a hook."""
     told = {
         "": legion.name,
         "_EVENT": event,
@@ -510,5 +508,5 @@ def tell(event: str, legion: Legion, node: messages.Node) -> tuple[EnvChange, ..
 
 
 def printable(text: str) -> str:
-    """Return a text of the network for the log: one line, without what moves a cursor."""
+    """Replace the control characters in untrusted text and truncate it for logging."""
     return "".join(char if char.isprintable() else "?" for char in text)[:500]

@@ -1,9 +1,8 @@
-"""What a master and its agent say to each other over their socketpair: one JSON object a message.
+"""Messages between the master and the legion agent, one JSON object per packet.
 
-The agent has no privileges and hears the network: the master takes nothing from it but these, with
-the types that they are to have. Times are CLOCK_BOOTTIME in nanoseconds, which counts a suspend.
-
-A master that has become another release may speak to the agent of the one before: see TONGUE.
+The agent is exposed to the network, so the master validates the type of every message and field.
+Times are CLOCK_BOOTTIME in nanoseconds, which includes suspend. After a re-exec, the agent may
+belong to an older release; see PROTOCOL_VERSION.
 """
 
 from __future__ import annotations
@@ -16,24 +15,26 @@ if TYPE_CHECKING:
     from lowsuper.core.units import Ns
 
 TONGUE = 1
-"""Of these messages. Raised when an agent and a master with other forms would not understand each
-other; a master that finds an older agent then only says Quit, whose form stays."""
+"""Version of the agent protocol; increment it on any incompatible change.
+
+A master sends only `Quit` to an agent of another version, so that message must never change.
+"""
 
 MESSAGE_MAX = 65536
-"""Bytes of the longest message; a view of more nodes than fit says so."""
+"""Maximum message size in bytes. A longer status message omits some nodes."""
 
 
 class Node(Record):
-    """A node of a legion, as it is shown."""
+    """Description of a legion node for status output and hooks."""
 
     wire_name = "Node"
 
     name: str
     valor: int
     uuid: str
-    lord: bool = False  # it says that it is the lord
-    seen: Ns = 0  # when it was last heard of; 0: this is the node itself
-    vote: str = ""  # uuid of whom it votes for
+    lord: bool = False  # the node claims to be the lord
+    seen: Ns = 0  # time of the last contact; 0 for the local node
+    vote: str = ""  # UUID of the node that it votes for
     scroll: str = ""
     peer: str = ""  # "lowsuper", "uwsgi" or "etcd"
 
@@ -42,27 +43,27 @@ class Node(Record):
 
 
 class Lease(Record):
-    """This node is the lord until then, and longer if another lease follows in time."""
+    """Message: this node is the lord until the given time, unless the lease is extended."""
 
     wire_name = "Lease"
 
     legion: str
     until: Ns
-    token: str = ""  # a number that grows with each lord, where there is such a number
+    token: str = ""  # fencing token that increases with each lord (etcd only)
 
 
 class Resign(Record):
-    """This node must not be the lord any more: its daemons have to be gone by then."""
+    """Message: this node is resigning as lord, and its daemons must exit by `until`."""
 
     wire_name = "Resign"
 
     legion: str
     until: Ns
-    why: str  # a phrase
+    why: str
 
 
 class Occurred(Record):
-    """Something that hooks follow has happened; `node` is the other one, or this one."""
+    """Message: an event occurred that may trigger hooks; `node` is the node concerned."""
 
     wire_name = "Occurred"
 
@@ -72,7 +73,7 @@ class Occurred(Record):
 
 
 class Told(Record):
-    """The operator should know."""
+    """Message: a line for the master's log."""
 
     wire_name = "Told"
 
@@ -81,7 +82,7 @@ class Told(Record):
 
 
 class View(Record):
-    """What this node knows of a legion."""
+    """Message: the status of a legion as seen by this node."""
 
     wire_name = "View"
 
@@ -90,14 +91,14 @@ class View(Record):
     lord: str  # uuid of the lord, or ""
     votes: int
     quorum: int  # as configured
-    until: Ns  # of the lease; 0: none
-    nodes: tuple[Node, ...]  # this one first
-    left_out: int = 0  # nodes that did not fit
-    note: str = ""  # why there is no lord: a phrase
+    until: Ns  # lease expiry, or 0
+    nodes: tuple[Node, ...]  # the local node comes first
+    left_out: int = 0  # number of nodes omitted to fit the size limit
+    note: str = ""  # reason why there is no lord
 
 
 class Gone(Record):
-    """The agent has said goodbye to all legions and ends."""
+    """Message: the agent has left all legions and is about to exit."""
 
     wire_name = "Gone"
 
@@ -106,22 +107,22 @@ class Gone(Record):
 
 
 class Busy(Record):
-    """Daemons of the legion may be running here, or nothing of them is left.
+    """Message: whether any of the legion's daemons may be running on this node.
 
-    Said at each change, and in answer to each lease: a master that does not answer is taken to be
-    stopped, and this node keeps out of the legion until it does. What it says before it has read
-    the last lease says nothing of what that lease will begin.
+    The master sends it after each change and to acknowledge each lease. Without an acknowledgment,
+    the agent suspends the node until the master responds. An idle report that predates the latest
+    lease cannot be trusted, because that lease may still start daemons.
     """
 
     wire_name = "Busy"
 
     legion: str
     busy: bool
-    until: Ns  # of the last lease that it has read; 0: none
+    until: Ns  # expiry of the last lease that the master has read, or 0
 
 
 class HookFailed(Record):
-    """A lord hook has failed."""
+    """Message: a lord hook has failed."""
 
     wire_name = "HookFailed"
 
@@ -129,11 +130,11 @@ class HookFailed(Record):
 
 
 class Quit(Record):
-    """Give up what this node is the lord of, say goodbye, end."""
+    """Message: the agent must resign, leave all legions and exit."""
 
     wire_name = "Quit"
 
-    why: str  # a phrase
+    why: str
 
 
 FROM_AGENT: tuple[type[Record], ...] = (Lease, Resign, Occurred, Told, View, Gone)
@@ -163,14 +164,15 @@ _TYPES: dict[type[Record], dict[str, type]] = {
 
 
 def encode(message: Record) -> bytes:
-    """Return a message as it is sent, at most MESSAGE_MAX bytes.
+    """Serialize a message into at most MESSAGE_MAX bytes.
 
-    Of a view that is too long nodes are left out. A string may hold any bytes, as surrogates.
+    An oversized status message is shortened by omitting nodes. Strings may contain surrogate
+    escapes.
     """
     data = _dump(message)
     while len(data) > MESSAGE_MAX:
         if not isinstance(message, View) or not message.nodes:
-            raise ValueError(f"a {message.wire_name} of {len(data)} bytes is too long")
+            raise ValueError(f"{message.wire_name} message too long: {len(data)} bytes")
         kept = message.nodes[: len(message.nodes) // 2]
         lost = len(message.nodes) - len(kept)
         message = message.replace(nodes=kept, left_out=message.left_out + lost)
@@ -193,30 +195,26 @@ def _plain(value: object) -> object:
 
 
 def decode(data: bytes, kinds: tuple[type[Record], ...]) -> Record:
-    """Return the message.
-
-    Args:
-        data: as it was received.
-        kinds: which may be: FROM_AGENT or FROM_MASTER.
+    """Parse a message of one of the types in `kinds` (FROM_AGENT or FROM_MASTER).
 
     Raises:
-        ValueError: it is none of these; a phrase.
+        ValueError: The message is malformed or has an unexpected type.
     """
     try:
         said = jsonline.decode(data.decode("ascii"))
     except (ValueError, RecursionError) as error:
-        raise ValueError(f"is no JSON: {error}") from None
+        raise ValueError(f"invalid JSON: {error}") from None
     kind = said.pop("kind", None) if isinstance(said, dict) else None
     for each in kinds:
         if kind == each.wire_name:
             return _build(each, said)
-    raise ValueError("is of no known kind")
+    raise ValueError("unknown message type")
 
 
 def _build(kind: type[Record], said: object) -> Record:
     types = _TYPES[kind]
     if not isinstance(said, dict) or said.keys() != types.keys():
-        raise ValueError(f"is no {kind.wire_name}")
+        raise ValueError(f"missing or unexpected fields in {kind.wire_name}")
     return kind(*(_take(kind, name, types[name], said[name]) for name in kind.__match_args__))
 
 
@@ -226,5 +224,5 @@ def _take(kind: type[Record], name: str, wanted: type, value: object) -> object:
     if wanted is tuple and isinstance(value, list):
         return tuple(_build(Node, each) for each in value)
     if type(value) is not wanted:
-        raise ValueError(f"has a wrong {name} of a {kind.wire_name}")
+        raise ValueError(f"wrong type for field {name} of {kind.wire_name}")
     return value

@@ -1,4 +1,4 @@
-"""The agent's process, as its master sees it: started, spoken to, heard, and ended."""
+"""Starts the legion agent from the master and exchanges messages with it."""
 
 from __future__ import annotations
 
@@ -35,29 +35,29 @@ if TYPE_CHECKING:
     from lowsuper.process.spawn import Spawner
 
     class Owner(Protocol):
-        """The master."""
+        """The master services that `AgentProcess` uses."""
 
         def say(self, note: Note) -> None:
-            """Tell the operator."""
+            """Log an event."""
 
         def say_line(self, line: str) -> None:
-            """Tell the operator something that no machine has decided."""
+            """Log a line of text."""
 
         def put_over(self, life: Life) -> None:
-            """Release a life after this turn."""
+            """Release a run's resources after this event loop iteration."""
 
         def open_memory(self) -> int:
-            """Return a file that outlives the master, which the caller closes; -1: no place."""
+            """Open the promise file, or return -1 if it is unavailable. The caller closes it."""
 
 
 MODULE = "lowsuper.legion.agent"
 NAME = "legion agent"
-FREE_UIDS = range(61184, 65520)  # for users that exist only while something runs, as systemd's
-AT_ONCE = 16  # messages of a turn: the daemons have a turn, too
+FREE_UIDS = range(61184, 65520)  # the range that systemd uses for DynamicUser=
+AT_ONCE = 16  # messages per loop iteration, so that the agent cannot starve the master
 
 
 class AgentProcess:
-    """One agent, or none."""
+    """The master's handle on the legion agent process and its socket."""
 
     def __init__(
         self,
@@ -67,29 +67,21 @@ class AgentProcess:
         owner: Owner,
         null_fd: int,
     ) -> None:
-        """Begin with none.
-
-        Args:
-            loop: to hear it with.
-            spawner: to start it with.
-            children: whom to call when a child of the master has ended.
-            owner: the master.
-            null_fd: of /dev/null.
-        """
+        """Initialize the handle; `children` is the master's table of exit callbacks by pid."""
         self._loop, self._spawner, self._children = loop, spawner, children
         self._owner, self._null_fd = owner, null_fd
         self._life: Life | None = None
-        self._wanted: tuple[str | None, str] | None = None  # whose user is known
+        self._wanted: tuple[str | None, str] | None = None  # cache key for `_user`
         self._user = 0, 0
         self._channel: _socket.socket | None = None
-        self.has_begun = False  # its program runs, or ran
+        self.has_begun = False  # exec succeeded
         self._is_understood = True
         self._take: Callable[[Record], None]
         self._ended: Callable[[int], None]
 
     @property
     def is_there(self) -> bool:
-        """Whether there is one."""
+        """Whether an agent process exists."""
         return self._life is not None
 
     def start(
@@ -99,17 +91,17 @@ class AgentProcess:
         take: Callable[[Record], None],
         ended: Callable[[int], None],
     ) -> None:
-        """Start one.
+        """Start the agent.
 
         Args:
-            spec: the configuration.
-            patience: how long the daemons of each legion may take to end.
-            take: gets each of its messages.
-            ended: gets its wait status, after its last message.
+            spec: Master configuration.
+            stop_timeouts: Longest daemon stop timeout, by legion name.
+            on_message: Called with each message from the agent.
+            on_exit: Called with the wait status, after the last message.
 
         Raises:
-            OSError: it cannot be started.
-            PlanError: there is no such user as it is to be.
+            OSError: The process cannot be spawned.
+            PlanError: The configured user does not exist.
         """
         self._take, self._ended = take, ended
         self.has_begun, self._is_understood = False, True
@@ -117,7 +109,7 @@ class AgentProcess:
         self._children[life.pid] = life.on_exit
 
     def hand_over(self) -> SavedAgent | None:
-        """Return what `resume` needs in the program that this process becomes; None: no agent."""
+        """Return the state that `resume` needs after a re-exec, or None if no agent is running."""
         from lowsuper.linux.kept import Kept
 
         if self._life is None:
@@ -133,13 +125,10 @@ class AgentProcess:
         *,
         is_understood: bool,
     ) -> None:
-        """Go on with the agent of the program before this one.
+        """Reconnect to the running agent after a re-exec.
 
-        Args:
-            known: what `hand_over` returned.
-            take: see `start`.
-            ended: see `start`.
-            is_understood: what it says is; else nobody gets its messages.
+        The callbacks are the same as for `start`. If `is_compatible` is false, the agent's messages
+        are discarded.
         """
         self._take, self._ended = take, ended
         self.has_begun, self._is_understood = True, is_understood
@@ -155,7 +144,7 @@ class AgentProcess:
 
     def _spawn(self, spec: MasterSpec, patience: Mapping[str, Ns]) -> Life:
         wanted = spec.legion_user, spec.name
-        if wanted != self._wanted:  # the next one need not ask a network for it again
+        if wanted != self._wanted:  # cached, because a user lookup may need the network
             self._user, self._wanted = find_agent_user(spec), wanted
         uid, gid = self._user
         orders = encode_orders(
@@ -214,30 +203,30 @@ class AgentProcess:
                     pass
                 self.close_channel()
                 life, self._life = self._life, None
-                assert life is not None, "only one that was there can end"
+                assert life is not None, "the agent must have been started"
                 self._owner.put_over(life)
                 self._ended(status or 0)
             case _:
                 pass
 
     def kill(self) -> None:
-        """SIGKILL it."""
+        """Send SIGKILL to the agent if it is running."""
         if self._life is not None:
             self._life.kill()
 
     def send(self, message: messages.Busy | messages.HookFailed | messages.Quit) -> None:
-        """Tell it something, if there is one."""
+        """Send a message to the agent if it is connected."""
         if self._channel is None:
             return
         try:
             self._channel.send(messages.encode(message))
         except OSError as error:
-            # One that does not listen is not the lord for long; its end is told otherwise.
+            # A stuck agent soon loses its lease, and the pidfd reports a dead one.
             if error.errno not in (EAGAIN, EPIPE):
-                self._owner.say_line(f"{NAME}: send: {error.strerror}")
+                self._owner.say_line(f"{NAME}: cannot send message: {error.strerror}")
 
     def close_channel(self) -> None:
-        """Neither speak to it nor hear it any more."""
+        """Close the socket to the agent."""
         channel, self._channel = self._channel, None
         if channel is not None:
             self._loop.unwatch(channel.fileno())
@@ -249,14 +238,14 @@ class AgentProcess:
                 break
 
     def _hear_one(self) -> bool:
-        """Take one message; return False if there is none."""
-        assert self._channel is not None, "it is watched"
+        """Receive and dispatch one message; return False if none is available."""
+        assert self._channel is not None, "the channel must be open"
         try:
             data = self._channel.recv(messages.MESSAGE_MAX)
         except BlockingIOError:
             return False
         except OSError as error:
-            self._owner.say_line(f"{NAME}: recv: {error.strerror}")
+            self._owner.say_line(f"{NAME}: cannot receive message: {error.strerror}")
             data = b""
         if not data:
             self.close_channel()
@@ -266,17 +255,19 @@ class AgentProcess:
         try:
             message = messages.decode(data, messages.FROM_AGENT)
         except ValueError as error:
-            self._owner.say_line(f"{NAME}: what it says {error}")
+            self._owner.say_line(f"{NAME}: ignoring invalid message: {error}")
         else:
             self._take(message)
         return True
 
 
 def find_agent_user(spec: MasterSpec) -> tuple[int, int]:
-    """Return uid and gid that the agent becomes: a free uid, unless one is configured.
+    """Return the agent's UID and GID: those of `legion-user`, or else an unused ID.
+
+    An unprivileged master returns its own IDs.
 
     Raises:
-        PlanError: there is no such user, or we are not root.
+        PlanError: The configured user does not exist.
     """
     if os.geteuid() != 0:
         return os.geteuid(), os.getegid()
@@ -290,14 +281,11 @@ def find_agent_user(spec: MasterSpec) -> tuple[int, int]:
         uid = FREE_UIDS[(first + step) % len(FREE_UIDS)]
         if passwd.find_user_by_number(uid) is None:
             return uid, uid
-    raise KernelError("getpwuid", EAGAIN, "", "set legion-user: all of 61184 to 65519 are taken")
+    raise KernelError("getpwuid", EAGAIN, "", "no free UID from 61184 to 65519; set legion-user")
 
 
 def make_sealed(data: bytes) -> int:
-    """Return a memfd with these bytes, which nobody can change; the caller closes it.
-
-    See memfd_create(2).
-    """
+    """Return a sealed (immutable) memfd containing `data`. The caller closes it."""
     fd = native.memfd_create("lowsuper-legion", sealable=True)
     os.write(fd, data)
     os.lseek(fd, 0, os.SEEK_SET)

@@ -1,11 +1,10 @@
-"""How a process that hears the network gives up all that it does not need, for good.
+"""Sandbox for the legion agent, which parses untrusted network input.
 
-What is left: a uid of its own without any capability, the descriptors that it names, memory up to a
-limit, and the system calls on a short list. All others fail with EPERM, which a bug can be told
-from; none of them kills.
+The agent switches to a dedicated UID, drops all capabilities, limits its memory and descriptors,
+and installs a seccomp allowlist. Other system calls fail with EPERM instead of killing the process,
+which makes bugs easier to diagnose.
 
-A system that cannot do a part of this, or a caller who is not root, is no reason to do without a
-legion: what could not be done is returned, to be told.
+If a restriction is unsupported or requires root, the agent runs without it and logs a warning.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from lowsuper.core.syscalls import MACHINES, read_numbers
 from lowsuper.linux import capabilities, native
 
 MEMORY = 64 << 20
-MEMORY_OF_THREADS = 1 << 30  # of address space: each thread has a stack and an arena of its own
+MEMORY_OF_THREADS = 1 << 30  # address space; each thread needs a stack and a malloc arena
 MOST_THREADS = 64
 MOST_FDS = 256
 
@@ -42,18 +41,18 @@ select pselect6 pipe2 eventfd2 ioctl stat statx access faccessat faccessat2 read
 getdents64 uname sysinfo getuid geteuid getgid getegid clock_getres clock_nanosleep nanosleep
 sched_getaffinity set_robust_list rseq membarrier
 """
-"""What threads that ask servers by name over TLS do besides."""
+"""Additional system calls for the etcd client: threads, name resolution and TLS."""
 
 _CLONE_THREAD, _PROT_EXEC, _ACCESS_MODE = 0x10000, 4, 3
 _SIOCGIFINDEX = 0x8933  # looks up the index of a link that was re-created
 
 
 def make_filter(machine: str, *, threads: bool) -> bytes | None:
-    """Return the program that knows which system calls are needed; None: not for this machine.
+    """Build the seccomp filter, or return None for an unsupported architecture.
 
     Args:
-        machine: as uname(2) says.
-        threads: there are threads, and they make connections.
+        machine: Architecture name from uname(2).
+        threads: Also allow threads and outgoing connections.
     """
     if machine not in MACHINES:
         return None
@@ -77,10 +76,10 @@ def make_filter(machine: str, *, threads: bool) -> bytes | None:
 
 
 def _when(number: int, argument: int, mask: int, wanted: int) -> list[bpf.Instruction]:
-    """Return what allows a call only if the bits of an argument are those that are wanted."""
+    """Return BPF code that allows a system call only if a masked argument equals `expected`."""
     return [
         (bpf.EQUAL, 0, 5, number),
-        (bpf.LOAD, 0, 0, bpf.FIRST_ARGUMENT + 8 * argument),  # both machines are little endian
+        (bpf.LOAD, 0, 0, bpf.FIRST_ARGUMENT + 8 * argument),  # assumes little-endian
         (bpf.AND, 0, 0, mask),
         (bpf.EQUAL, 0, 1, wanted),
         *bpf.ALLOW,
@@ -97,32 +96,28 @@ def _load_unwinder() -> None:
 def _find_last_fd() -> int:
     last = 2
     for name in os.listdir("/proc/self/fd"):
-        with contextlib.suppress(OSError):  # the one that has listed them
+        with contextlib.suppress(OSError):  # listdir's own descriptor is already closed
             os.fstat(int(name))
             last = max(last, int(name))
     return last
 
 
 def confine(uid: int, gid: int, *, threads: bool) -> list[str]:
-    """Give up all that is not needed; return what could not be given up, one phrase each.
+    """Sandbox the calling process; return a warning for each restriction that was skipped.
 
-    The caller closes unneeded descriptors first.
-
-    Args:
-        uid: whom to become, if we are root.
-        gid: likewise; there are no other groups.
-        threads: threads will be started, which make connections.
+    The caller must close unneeded descriptors first. If it is root, it switches to `uid` and `gid`
+    without supplementary groups. `threads` allows threads and outgoing connections.
 
     Raises:
-        KernelError: what must not fail has failed.
+        KernelError: Privileges could not be dropped.
     """
-    assert len(os.listdir("/proc/self/task")) == 1, "a thread would keep what it has"
+    assert len(os.listdir("/proc/self/task")) == 1, "the process must be single-threaded"
     if threads:
         _load_unwinder()
     problems = _drop_privileges(uid, gid)
     prctl.set_dumpable(0)
     prctl.set_no_new_privs(1)
-    # Lost at a change of the uid, and so not before.
+    # Changing the UID clears the parent-death signal, so set it afterwards.
     prctl.set_pdeathsig(SIGKILL)
     _set_limits(threads=threads, alone=not problems)
     problems += _filter(threads=threads)
@@ -132,13 +127,13 @@ def confine(uid: int, gid: int, *, threads: bool) -> list[str]:
 def _drop_privileges(uid: int, gid: int) -> list[str]:
     if os.geteuid() != 0:
         _drop_capabilities()
-        return [f"it is not root, and stays the user {os.geteuid()}"]
+        return [f"cannot switch user without root; running as UID {os.geteuid()}"]
     problems = []
     try:
         capabilities.prepare(())
     except KernelError as error:
-        # A root of a container, which lacks capabilities itself.
-        problems.append(f"its bounding set stays ({error})")
+        # Root in a container may lack the necessary capability.
+        problems.append(f"cannot clear the capability bounding set: {error}")
     try:
         os.setgroups([])
         os.setresgid(gid, gid, gid)
@@ -147,7 +142,9 @@ def _drop_privileges(uid: int, gid: int) -> list[str]:
         raise KernelError("setresuid", error.errno or 0, f"{uid}:{gid}") from None
     found = (*os.getresuid(), *os.getresgid(), *os.getgroups())
     if found != (uid, uid, uid, gid, gid, gid):
-        raise KernelError("setresuid", EPERM, f"{uid}:{gid}", "it had no effect")
+        raise KernelError(
+            "setresuid", EPERM, f"{uid}:{gid}", "the user and group IDs did not change"
+        )
     if problems:
         _drop_capabilities()
     else:
@@ -165,12 +162,7 @@ def _drop_capabilities() -> None:
 
 
 def _set_limits(*, threads: bool, alone: bool) -> None:
-    """Set limits of what it may use.
-
-    Args:
-        threads: it has threads.
-        alone: nobody else is this user.
-    """
+    """Set resource limits; RLIMIT_NPROC is set only if the agent has a dedicated UID."""
     with open("/proc/self/statm", "rb") as file:
         pages = int(file.read().split()[0])
     memory = pages * resource.getpagesize() + (MEMORY_OF_THREADS if threads else MEMORY)
@@ -191,9 +183,9 @@ def _filter(*, threads: bool) -> list[str]:
     machine = os.uname().machine
     code = make_filter(machine, threads=threads)
     if code is None:
-        return [f"there is no list of system calls for {machine}"]
+        return [f"no seccomp filter is available for {machine}"]
     try:
         native.filter_calls(code)
     except KernelError as error:
-        return [f"all system calls stay ({error})"]
+        return [f"cannot install the seccomp filter: {error}"]
     return []

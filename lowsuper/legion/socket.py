@@ -1,7 +1,7 @@
-"""The socket of a legion: where its packets come in, and go out from.
+"""UDP sockets for sending and receiving legion packets.
 
-A multicast group is bound itself, and not the port at all addresses: what is sent to this host
-alone is none of a group's. It is shared with other programs of this host, as uWSGI shares it.
+A multicast socket binds to the group address rather than the wildcard address, so it receives no
+unicast traffic. As in uWSGI, other programs on the host may share the address.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 DATAGRAM_MAX = 65535
 BUFFER_SIZE = 1 << 20
-"""Bytes that the kernel keeps for us: what hostile senders fill is not there for the others."""
+"""Receive buffer size in bytes; large so that a flood is less likely to displace valid packets."""
 
 MOST_LINKS = 1 << 16
 
@@ -38,15 +38,15 @@ _UDP_HEADER = 8
 
 
 def is_ipv6(endpoint: Endpoint) -> bool:
-    """Return whether an address is one of IPv6."""
+    """Return whether an endpoint uses IPv6."""
     return endpoint.kind == "udp6"
 
 
 def find_address(endpoint: Endpoint) -> Address:
-    """Return an address in the form of the module `socket`.
+    """Convert an endpoint to an address tuple for the `socket` module.
 
     Raises:
-        KernelError: there is no link of the name behind its `%`, or it is no address.
+        KernelError: The address is invalid, or the interface named after `%` does not exist.
     """
     if not is_ipv6(endpoint):
         host = endpoint.host or "0.0.0.0"
@@ -74,10 +74,7 @@ def _find_link(name: str, endpoint: Endpoint) -> int:
 
 
 def drop_strangers(first_bytes: tuple[int, ...]) -> bytes:
-    """Return a filter, classic BPF, that lets datagrams pass which begin with one of these.
-
-    Those that are shorter than a byte do not, either.
-    """
+    """Return a classic BPF filter that accepts only datagrams with one of the given first bytes."""
     code = [(bpf.LOAD_BYTE, 0, 0, _UDP_HEADER)]
     for number, byte in enumerate(first_bytes):
         code.append((bpf.EQUAL, len(first_bytes) - number, 0, byte))
@@ -86,21 +83,17 @@ def drop_strangers(first_bytes: tuple[int, ...]) -> bytes:
 
 
 class Port:
-    """The sockets of one legion: made while we may, bound when that is possible."""
+    """The UDP sockets of one legion, created before sandboxing and bound afterwards."""
 
     def __init__(self, legion: Legion, first_bytes: tuple[int, ...]) -> None:
-        """Make the sockets.
-
-        Args:
-            legion: with an address.
-            first_bytes: what its datagrams begin with; all others are dropped in the kernel.
+        """Create the sockets; the kernel drops datagrams that start with none of `first_bytes`.
 
         Raises:
-            KernelError: what cannot be made, and why.
+            KernelError: An address is invalid or a socket cannot be created.
         """
-        assert legion.address is not None, "etcd has no port"
+        assert legion.address is not None, "a UDP legion must have an address"
         self._legion, self._endpoint = legion, legion.address
-        # Later there may be no right to look for a link.
+        # Resolve interface names now, because the sandbox prevents it later.
         self._address = find_address(self._endpoint)
         self._link = legion.link or self._endpoint.host.partition("%")[2]
         self._addresses = {node: find_address(node) for node in legion.nodes}
@@ -124,7 +117,7 @@ class Port:
             if each is not self._main:
                 native.attach_filter(
                     each.fileno(), bpf.assemble([(bpf.RETURN, 0, 0, 0)])
-                )  # nobody reads it
+                )  # send-only socket: drop all input
         if self._legion.multicast:
             self._main.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -134,10 +127,10 @@ class Port:
         native.attach_filter(self._main.fileno(), drop_strangers(first_bytes))
 
     def open(self) -> None:
-        """Bind the address and join the group; to be tried again if it fails.
+        """Bind the socket and join the multicast group, if any. Safe to retry.
 
         Raises:
-            KernelError: why not.
+            KernelError: Binding or joining failed.
         """
         endpoint, main, address = self._endpoint, self._main, self._address
         if not self._is_bound:
@@ -151,11 +144,11 @@ class Port:
         try:
             self._join()
         except OSError as error:
-            advice = "is there a route to the group?"
+            advice = "check that there is a route to the multicast group"
             raise KernelError("join", error.errno or 0, endpoint.text, advice) from None
 
     def _join(self) -> None:
-        """Join the group on the link that the way to it goes by, or that is named."""
+        """Join the multicast group on the configured interface, or the one chosen by routing."""
         main, link = self._main, self._find_index()
         if is_ipv6(self._endpoint):
             main.setsockopt(socket.IPPROTO_IPV6, _IPV6_MULTICAST_ALL, 0)
@@ -174,29 +167,30 @@ class Port:
             level, option = socket.IPPROTO_IPV6, socket.IPV6_LEAVE_GROUP
         else:
             level, option = socket.IPPROTO_IP, socket.IP_DROP_MEMBERSHIP
-        with suppress(OSError):  # it is not joined there
+        with suppress(OSError):  # not a member on that interface
             self._main.setsockopt(level, option, self._membership(link))
 
     def _membership(self, link: int) -> bytes:
-        """Return struct ip_mreqn, or ipv6_mreq; link 0 is that of the way to the group."""
+        """Pack a struct ip_mreqn or ipv6_mreq; interface index 0 lets the kernel choose."""
         host = self._address[0]
         if is_ipv6(self._endpoint):
             return socket.inet_pton(socket.AF_INET6, host) + struct.pack("=i", link)
         return socket.inet_pton(socket.AF_INET, host) + struct.pack("=4xi", link)
 
     def _find_index(self) -> int:
-        """Return the number that the link has now whose name is configured; 0: none is."""
+        """Return the current index of the configured interface, or 0 if none is configured."""
         if not self._link or self._link.isdigit():
             return int(self._link or 0)
-        # if_nametoindex() makes a socket, which an agent may not any more. See netdevice(7).
+        # if_nametoindex() creates a socket, which the sandbox forbids. See netdevice(7).
         asked = struct.pack("16s24x", self._link.encode())
         return int(struct.unpack_from("=i", fcntl.ioctl(self._main, _SIOCGIFINDEX, asked), 16)[0])
 
     def rejoin(self, *, anew: bool = False) -> None:
-        """Join the group on the link that the way to it goes by now, if that is another one.
+        """Join the multicast group again, in case its interface has changed.
 
         Args:
-            anew: leave it first: a link that was made again may have the number of the old one.
+            leave_first: Drop the membership first, because a re-created interface can reuse the old
+                index.
         """
         if not self._legion.multicast:
             return
@@ -206,20 +200,21 @@ class Port:
             self._join()
         except OSError as error:
             if error.errno == ENOBUFS:
-                # Links that are gone count, too: see igmp_max_memberships. Which they were is lost.
+                # Memberships on deleted interfaces count towards igmp_max_memberships, and their
+                # indexes are unknown.
                 for link in range(1, MOST_LINKS):
                     self._leave(link)
-            # Else it is joined already, or there is no way now: the next packet tries again.
+            # Other errors mean already joined or no route; the next packet retries.
 
     def fileno(self) -> int:
-        """Return the descriptor that is readable when a packet has come."""
+        """Return the descriptor of the receiving socket."""
         return self._main.fileno()
 
     def receive(self) -> tuple[bytes, str] | None:
-        """Return a datagram and where it is from; None: there is none.
+        """Return the next datagram and its sender's address, or None if none is queued.
 
         Raises:
-            OSError: what the network has told of one that we sent.
+            OSError: The network reported an error for a datagram sent earlier.
         """
         try:
             data, address = self._main.recvfrom(DATAGRAM_MAX)
@@ -230,7 +225,7 @@ class Port:
         return data, format_address(address)
 
     def send(self, endpoint: Endpoint, datagram: bytes) -> int:
-        """Send a datagram to a node, without waiting; return 0, or the errno."""
+        """Send a datagram without blocking; return 0 on success or the errno."""
         try:
             self._sockets[is_ipv6(endpoint)].sendto(datagram, self._addresses[endpoint])
         except OSError as error:
@@ -244,7 +239,7 @@ class Port:
 
 
 def format_address(address: Address) -> str:
-    """Return an address for a message."""
+    """Format a socket address as HOST:PORT."""
     host = f"[{address[0]}]" if len(address) > 2 else address[0]
     return f"{host}:{address[1]}"
 
@@ -255,4 +250,4 @@ def _make(ipv6: bool) -> socket.socket:
         return socket.socket(socket.AF_INET6 if ipv6 else socket.AF_INET, kind)
     except OSError as error:
         family = "IPv6" if ipv6 else "IPv4"
-        raise KernelError("socket", error.errno or 0, f"of {family}") from None
+        raise KernelError("socket", error.errno or 0, f"for {family}") from None

@@ -1,4 +1,4 @@
-"""What a master knows of its legions, for the program that it becomes: see `lowsuper reexec`."""
+"""Legion state that the master preserves across `lowsuper reexec`."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ if TYPE_CHECKING:
 
 
 class Standing(Record):
-    """All but the configuration, and the agent itself; the fields are those of `master.Legions`."""
+    """Saved state of a `LegionManager`, without the configuration and the agent process."""
 
     wire_name = "Standing"
 
-    tongue: int  # in which the agent speaks: see `messages`
+    tongue: int  # the agent's `messages.PROTOCOL_VERSION`
     leases: tuple[messages.Lease, ...] = ()
     lord: tuple[str, ...] = ()
     read: tuple[tuple[str, Ns], ...] = ()
@@ -30,29 +30,29 @@ class Standing(Record):
     owed: tuple[str, ...] = ()
     started: Ns = 0  # CLOCK_MONOTONIC
     pause: Ns = 0
-    retry: Ns = 0  # when another agent is tried, CLOCK_MONOTONIC; 0: there is one
+    retry: Ns = 0  # CLOCK_MONOTONIC time of the next agent restart, or 0
 
 
 def read(plain: serialize.Plain) -> Standing:
-    """Return what `serialize.to_plain` made of one.
+    """Deserialize a `LegionSnapshot`.
 
     Raises:
-        LowsuperError: it means nothing to this release.
+        LowsuperError: The saved state is incompatible with this release.
     """
     classes = serialize.find_classes((messages, sys.modules[__name__]))
     try:
         standing: Standing = serialize.to_value(plain, classes)
     except serialize.ForeignError as error:
-        raise LowsuperError(f"{error} among its legions: restart it") from None
+        raise LowsuperError(f"incompatible legion state: {error}; restart the master") from None
     return standing
 
 
 def find_bar(standing: Standing) -> str:
-    """Return why this release cannot go on from there; "": it can."""
+    """Return the reason why this release cannot resume from a snapshot, or "" if it can."""
     if standing.tongue == messages.TONGUE or not standing.leases:
         return ""
     names = ", ".join(lease.legion for lease in standing.leases)
     return (
-        f"the agent of its legions has to be replaced, and this node is the lord of {names}: "
-        "restart it, which another node will take over meanwhile"
+        "cannot replace the incompatible legion agent while this node is the lord of "
+        f"{names}; restart the master, and another node will take over"
     )

@@ -17,57 +17,58 @@ FOLLOWER, LORD, RESIGNING, SUSPENDED, ENDED = (
 
 
 class Woke(Record):
-    """The time has come that WakeAt named, or an earlier one."""
+    """Event: the timer requested with `SetTimer` has fired, possibly early."""
 
 
 class Busy(Record):
-    """The master says whether daemons may be running: when that changes, and after each lease.
+    """Event: the master reports whether the legion's daemons may be running.
 
-    What it says before it has read the last lease says nothing of what that lease will begin.
+    It does so after each change and each lease. An idle report that predates the latest lease
+    cannot be trusted, because that lease may still start daemons.
     """
 
     busy: bool
-    until: Ns  # of the last lease that it has read; 0: none
+    until: Ns  # expiry of the last lease that the master has read, or 0
 
 
 class HookFailed(Record):
-    """A lord hook has failed."""
+    """Event: a lord hook has failed."""
 
 
 class Quit(Record):
-    """The master has no need for this node any more."""
+    """Event: the master requests that this node leave the legion."""
 
-    why: str = "the master stops"  # a phrase
+    why: str = "the master is stopping"
 
 
 # Actions.
 
 
 class Resign(Record):
-    """Stop the daemons gracefully, so that nothing of them is left by then."""
+    """Action: stop the legion's daemons gracefully; all must have exited by `until`."""
 
     until: Ns
     why: str
 
 
 class Tell(Record):
-    """The operator should know."""
+    """Action: write a line to the master's log."""
 
     text: str
 
 
 class Show(Record):
-    """What is known has changed."""
+    """Action: send the updated legion status to the master."""
 
 
 class WakeAt(Record):
-    """Come back at that time at the latest; the only timer."""
+    """Action: set the election's only timer to fire no later than `at`."""
 
     at: Ns
 
 
 class End(Record):
-    """This node has left the legion for good."""
+    """Action: stop the driver, because this node has left the legion permanently."""
 
 
 CommonEvent = Woke | Busy | HookFailed | Quit

@@ -1,8 +1,8 @@
-"""What both elections do alike: how a lord resigns, and what it hears from its master. Pure.
+"""Resignation and suspension logic shared by the UDP and etcd elections.
 
-A lord that is to be none begins to resign, and is done when the master says that nothing of the
-daemons is left, or when the lease is over. One whose lord hook has failed, or whose master does not
-answer, keeps out of the legion for a while after that.
+A resigning lord keeps its role until the master reports that the daemons have exited, or until the
+lease expires. If it resigned because a lord hook failed or the master did not respond, it then
+leaves the legion temporarily.
 """
 
 from __future__ import annotations
@@ -28,30 +28,30 @@ if TYPE_CHECKING:
     from lowsuper.core.units import Ns
 
     class Rules(Protocol):
-        """What is configured, as far as it matters here."""
+        """The settings that both elections have in common."""
 
         @property
         def patience(self) -> Ns:
-            """The longest that a daemon of the legion may take to end."""
+            """The longest stop timeout of the legion's daemons."""
 
         @property
         def suspension(self) -> Ns:
-            """How long a node keeps out after a lord hook that failed; 0: it does not matter."""
+            """How long the node is suspended after a lord hook fails; 0 ignores failures."""
 
     class Node(Protocol):
-        """The state of a node, as far as it matters here: see `election_states.Node`."""
+        """The node state that both elections have in common."""
 
         @property
         def state(self) -> str:
-            """One of `election_states`."""
+            """The node's role, such as `FOLLOWER` or `LORD`."""
 
         @property
         def until(self) -> Ns:
-            """When nothing of the daemons may be left."""
+            """The deadline by which the legion's daemons must have exited."""
 
         @property
         def leased(self) -> Ns:
-            """The end of the last lease."""
+            """The expiry time of the last lease sent to the master."""
 
         @property
         def busy(self) -> bool:
@@ -59,60 +59,62 @@ if TYPE_CHECKING:
 
         @property
         def asked(self) -> Ns:
-            """When the first lease was sent that the master has not answered."""
+            """The send time of the oldest lease that the master has not acknowledged."""
 
         @property
         def suspended(self) -> Ns:
-            """Until when it keeps out."""
+            """The time at which the node's suspension ends."""
 
         @property
         def quits(self) -> bool:
-            """Whether the master is done with it."""
+            """Whether the master has requested that the node leave the legion."""
 
         @property
         def out(self) -> str:
-            """Why it keeps out after it has resigned."""
+            """The cause of a pending suspension: "hook", "master" or empty."""
 
-        def replace(self, **changes: Any) -> Self:  # noqa: ANN401  # as a record has it
+        def replace(self, **changes: Any) -> Self:  # noqa: ANN401  # as in Record
             """Return a copy with some fields changed."""
 
 
 class Turn:
-    """One step of an election: what it has decided so far."""
+    """Accumulates the state changes and actions that result from one election event."""
 
     rules: Rules
     node: Node
 
     def __init__(self, now: Ns) -> None:
-        """Begin with no action; `now` is CLOCK_BOOTTIME."""
+        """Start with no actions; `now` is CLOCK_BOOTTIME."""
         self.now = now
         self.actions: list[Any] = []
 
     def act(self, *actions: Record) -> None:
-        """Note what is to be done."""
+        """Append actions to the result of this step."""
         self.actions += actions
 
     def leave(self) -> None:
-        """Tell the others that this node is out for a while."""
+        """Notify the other nodes that this node is leaving temporarily."""
         raise NotImplementedError
 
     def lapse(self, patience: Ns, silence: str) -> None:
-        """See first whether a lease is over: what came meanwhile does not bring it back.
+        """Resign if the lease is expiring or the master has not acknowledged it.
+
+        Call this before handling an event, so that a late event cannot revive the lease.
 
         Args:
-            patience: how long a master may take to answer.
-            silence: why a lease was not renewed, a phrase.
+            timeout: Time allowed for the master to respond.
+            expiry_reason: Reason to report if the lease was not renewed.
         """
         node = self.node
         if node.state == LORD and self.now >= node.until - self.rules.patience:
             self.resign(silence)
         elif node.state == LORD and node.asked and self.now >= node.asked + patience:
-            # Nobody would start the daemons that the others leave to this node.
-            self.resign("the master does not answer")
+            # An unresponsive master cannot run the daemons, so let another node take over.
+            self.resign("the master is not responding")
             self.node = self.node.replace(out="master")
 
     def resign(self, why: str, until: Ns | None = None) -> None:
-        """Begin to be no lord any more; with `until` nothing may be left by then."""
+        """Start resigning as lord; `until` can shorten the deadline for stopping the daemons."""
         node = self.node
         if node.state == RESIGNING and until is not None and until < node.until:
             self.node = node.replace(until=until)
@@ -124,13 +126,13 @@ class Turn:
         self.act(Resign(until, why), Show())
 
     def hear_master(self, event: Busy | HookFailed | Quit) -> None:
-        """Take what the master says."""
+        """Handle an event from the master."""
         match event:
             case Busy():
                 self._hear_busy(event)
             case HookFailed():
                 if self.rules.suspension and self.node.state == LORD:
-                    self.resign("a lord hook has failed")
+                    self.resign("a lord hook failed")
                     self.node = self.node.replace(out="hook")
             case Quit():
                 self.node = self.node.replace(quits=True)
@@ -147,18 +149,18 @@ class Turn:
             self.node = self.node.replace(suspended=self.now)
 
     def last_moment(self, margin: Ns) -> Ns:
-        """Return when nothing is left whatever the master says: a kill takes a moment, too."""
+        """Return the time by which the daemons are certainly dead, allowing for SIGKILL latency."""
         return self.node.until + min(SECOND, margin)
 
     def keep_out(self) -> None:
-        """Be in no legion for a while, if there is a reason for that."""
+        """Suspend the node if it resigned over a failed hook or an unresponsive master."""
         node = self.node
         if not node.out or node.quits:
             return
-        wait, suspended = "until the master answers", 0
+        wait, suspended = "until the master responds", 0
         if node.out == "hook":
             wait = f"for {format_duration(self.rules.suspension)}"
             suspended = self.now + self.rules.suspension
         self.leave()
         self.node = self.node.replace(state=SUSPENDED, out="", suspended=suspended)
-        self.act(Tell(f"this node keeps out of the legion {wait}"))
+        self.act(Tell(f"this node is suspended from the legion {wait}"))

@@ -1,6 +1,6 @@
-"""One legion that elects by packets: carries out what `election` decides.
+"""Network I/O for the UDP election.
 
-What comes from the network costs a bounded time and a bounded memory, whatever it is.
+The time and memory spent on received packets are bounded, regardless of their content.
 """
 
 from __future__ import annotations
@@ -28,20 +28,13 @@ if TYPE_CHECKING:
     from lowsuper.legion.memory import Store
 
 AT_ONCE = 64
-"""Packets of a turn; then others have theirs."""
+"""Maximum packets read per loop iteration, so that other legions are not starved."""
 
 MOST_KNOWN = 1024
 
 
 def make_rules(legion: Legion, name: str, pid: int, patience: Ns) -> election_states.Rules:
-    """Return what the election has to know.
-
-    Args:
-        legion: as configured.
-        name: of this node.
-        pid: of the master.
-        patience: how long the daemons of the legion may take to end.
-    """
+    """Build the election settings with a new UUID; see `UdpDriver` for the arguments."""
     return election_states.Rules(
         legion=legion.name,
         valor=legion.valor,
@@ -61,7 +54,7 @@ def make_rules(legion: Legion, name: str, pid: int, patience: Ns) -> election_st
 
 
 class UdpLegion(ElectionDriver):
-    """A legion, its socket, and the state of the election."""
+    """Runs one legion's election over UDP."""
 
     def __init__(
         self,
@@ -73,21 +66,21 @@ class UdpLegion(ElectionDriver):
         say: Callable[[Record], None],
         store: Store,
     ) -> None:
-        """Make the socket; nothing is sent or heard before the first `wake`.
+        """Create the socket; the first `on_timer` call binds it and starts the election.
 
         Args:
-            legion: as configured.
-            name: of this node.
-            pid: of the master.
-            patience: how long the daemons of the legion may take to end.
-            say: is given what the master is to know.
-            store: has what this node has promised in its last life.
+            legion: Legion configuration.
+            name: Name of this node.
+            pid: Process ID of the master.
+            timeout: Longest stop timeout of the legion's daemons.
+            send: Sends a message to the master.
+            store: Holds the promises made by the previous agent.
 
         Raises:
-            KernelError: the socket cannot be made.
-            UnsupportedError: its cipher is not to be had.
+            KernelError: The socket cannot be created.
+            UnsupportedError: The cipher is unavailable.
         """
-        absence = Absence(Ns(legion.tolerance + legion.freq), "no quorum", now_boot())
+        absence = Absence(Ns(legion.tolerance + legion.freq), election_view.NO_QUORUM, now_boot())
         super().__init__(legion.name, say, absence, legion.freq)
         self._legion, self._store = legion, store
         self._seal = make_seal(legion)
@@ -100,26 +93,26 @@ class UdpLegion(ElectionDriver):
         self._port = Port(legion, (COMPATIBLE, MAGIC[0]))
         self._rules = make_rules(legion, name, pid, patience)
         self._node = election_states.Node()
-        self._problem = ""  # why it is not
+        self._problem = ""  # last logged error from opening the socket
         self._errors: dict[Endpoint, int] = {}
-        self._known: dict[int, None] = {}  # packets that came lately: what they had to say is said
+        self._known: dict[int, None] = {}  # hashes of recent packets, to drop duplicates
         self._rejected, self._rejection, self._blame_at = 0, "", Ns(0)
 
     def fileno(self) -> int:
-        """Return the descriptor that is readable when `take` has something to do."""
+        """Return the descriptor of the receiving socket."""
         return self._port.fileno()
 
     def close(self) -> None:
-        """Close the socket; an agent leaves that to its end."""
+        """Close the sockets. The agent does not call this; they close when it exits."""
         self._port.close()
 
     def next_wake(self) -> Ns:
-        """Return when `wake` has something to do, CLOCK_BOOTTIME."""
+        """Return the CLOCK_BOOTTIME time at which the next timer expires."""
         wake_at = super().next_wake()
         return min(wake_at, self._blame_at) if self._rejected else wake_at
 
     def wake(self, now: Ns) -> None:
-        """Do what it is time for."""
+        """Open the socket if necessary, and handle expired timers."""
         if self.is_over:
             return
         if not self._is_started:
@@ -134,14 +127,14 @@ class UdpLegion(ElectionDriver):
             self._send_status(now)
 
     def take(self) -> None:
-        """Take packets that have come, some of them."""
+        """Receive and process a batch of packets."""
         for _ in range(AT_ONCE):
             if self.is_over:
                 return
             try:
                 received = self._port.receive()
             except OSError as error:
-                self._reject(f"could not be received: {error.strerror}", "somebody")
+                self._reject(f"receive failed: {error.strerror}", "an unknown sender")
                 return
             if received is None:
                 return
@@ -157,25 +150,25 @@ class UdpLegion(ElectionDriver):
         except KernelError as error:
             if str(error) != self._problem:
                 self._problem = str(error)
-                self._log_line(f"{error}; tried again until it can be had")
+                self._log_line(f"{error}; will keep retrying")
             self._wake_at = self._status_due = Ns(now + self._rules.freq)
             self._send_to_master(self._build_status(now).replace(note=str(error)))
             return
         self._is_started = True
-        self._log_line(f"listens on {text}")
+        self._log_line(f"listening on {text}")
         self._step(election_states.Begin(self._store.recall(self.name)))
 
     def _take(self, datagram: bytes, sender: str) -> None:
         digest = hash(datagram)
         if digest in self._known:
-            return  # a replay, or what came here by two ways
+            return  # replayed, or delivered over two routes
         try:
             heard = self._read(datagram)
         except ValueError as error:
             self._reject(str(error), sender)
             return
         if heard.seq:
-            # A uWSGI may mean what it says again: it has no numbers, and seconds are long.
+            # uWSGI has no sequence numbers, so its packets can legitimately repeat within a second.
             self._known[digest] = None
             if len(self._known) > MOST_KNOWN:
                 del self._known[next(iter(self._known))]
@@ -185,10 +178,10 @@ class UdpLegion(ElectionDriver):
         self._step(election_states.Heard(heard.replace(scroll=scroll)))
 
     def _read(self, datagram: bytes) -> packet.Packet:
-        """Return the packet of a datagram, by the secret or the next one.
+        """Decrypt and parse a datagram, trying the current secret and then the next.
 
         Raises:
-            ValueError: it is none of this legion; a phrase.
+            ValueError: The datagram is not a valid packet of this legion.
         """
         reason = ""
         for seal in self._seals:
@@ -198,13 +191,15 @@ class UdpLegion(ElectionDriver):
                 reason = reason or str(error)
         cipher = self._legion.cipher
         if is_endless(cipher) and datagram[:1] == bytes([COMPATIBLE]):
-            reason += f"; with {cipher} nobody understands a uWSGI: use aes-256-cbc on all nodes"
+            reason += (
+                f"; uWSGI packets cannot be decrypted with {cipher}; use aes-256-cbc on all nodes"
+            )
         raise ValueError(reason)
 
     def _reject(self, reason: str, sender: str) -> None:
-        """Count a packet that says nothing; the operator hears of the first one at once."""
+        """Count an invalid packet; log the first immediately and summarize later ones."""
         self._rejected += 1
-        self._rejection = f"of {sender}: it {reason}"
+        self._rejection = f"from {sender}: {reason}"
         now = now_boot()
         if now >= self._blame_at:
             self._blame(now)
@@ -212,9 +207,9 @@ class UdpLegion(ElectionDriver):
     def _blame(self, now: Ns) -> None:
         last = self._rejection
         if self._rejected == 1:
-            self._log_line(f"a packet was not taken, {last}")
+            self._log_line(f"rejected a packet {last}")
         else:
-            self._log_line(f"{self._rejected} packets were not taken, the last one {last}")
+            self._log_line(f"rejected {self._rejected} packets, most recently {last}")
         self._rejected, self._blame_at = 0, Ns(now + TELL_EVERY)
 
     def _send(self, said: packet.Packet) -> None:
@@ -226,9 +221,9 @@ class UdpLegion(ElectionDriver):
                 continue
             self._errors[node] = errno
             if errno:
-                self._log_line(f"packets do not go out to {node.text}: {os.strerror(errno)}")
+                self._log_line(f"cannot send to {node.text}: {os.strerror(errno)}")
             else:
-                self._log_line(f"packets go out to {node.text} again")
+                self._log_line(f"sending to {node.text} works again")
 
     # The election.
 
@@ -253,7 +248,7 @@ class UdpLegion(ElectionDriver):
                 self._execute_common(action)
 
     def _describe(self, member: election_states.Member | None) -> messages.Node:
-        """Return another node, or this one, as it is shown."""
+        """Return the `NodeInfo` of a member, or of this node if `member` is None."""
         rules, node = self._rules, self._node
         if member is None:
             lord = node.lord != 0
