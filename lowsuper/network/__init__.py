@@ -1,1 +1,1 @@
-"""Links, addresses and routes, of the machine and of jails."""
+"""Network interfaces, addresses and routes for the host and for jails."""

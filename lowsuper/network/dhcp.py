@@ -1,8 +1,7 @@
-"""What a DHCP client runs when something happens to its lease: a program of its own.
+"""Event script for BusyBox's udhcpc, which applies DHCP leases to an interface.
 
-udhcpc of busybox is the client: 1 MB of memory, and on most appliances anyway. It says what is to
-be done in the environment and leaves it to us: see its --help, and `core.machine.LEASE` for the
-program.
+udhcpc needs about 1 MB of memory and is present on most appliances. It passes the event as an
+argument and the lease in environment variables; see `udhcpc --help`.
 """
 
 from __future__ import annotations
@@ -22,14 +21,14 @@ if TYPE_CHECKING:
 
 MODE = 0o755
 METRIC = 200
-"""And the interface's number: several have their own default routes, and the first one's counts."""
+"""Base metric of default routes. The interface index is added, so the first interface wins."""
 
 
 def install() -> None:
-    """Write the program that the client runs, for the Python and the modules that we are.
+    """Write the udhcpc event script, using the current interpreter and module path.
 
     Raises:
-        KernelError: it cannot be written.
+        KernelError: The script cannot be written.
     """
     text = f"""#!{sys.executable} -IS
 import sys
@@ -46,11 +45,11 @@ sys.exit(main(sys.argv[1:]))
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Do what an event asks for; return the exit status."""
+    """Handle a udhcpc event and return the exit status."""
     event = arguments[0] if arguments else ""
     try:
         if event == "deconfig":
-            release(os.environ["interface"])  # noqa: SIM112  # as it says
+            release(os.environ["interface"])  # noqa: SIM112  # udhcpc uses lowercase
         elif event in ("bound", "renew"):
             take(os.environ)
     except OSError as error:
@@ -60,7 +59,7 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def release(name: str) -> None:
-    """Take its address from an interface, which stays up, and what its server has said."""
+    """Remove an interface's leased address and name servers, leaving the interface up."""
     netlink = Netlink()
     try:
         remove_addresses(netlink, find_index(name, 0))
@@ -74,10 +73,10 @@ def release(name: str) -> None:
 
 
 def take(lease: Mapping[str, str]) -> None:
-    """Give an interface the address, the route and the name servers of a lease.
+    """Apply a lease's address, default route and name servers to an interface.
 
     Raises:
-        OSError: the route or the name servers; all that can be done is done.
+        OSError: Configuration failed. A route or DNS error does not skip the remaining steps.
     """
     name = lease["interface"]
     address = f"{lease['ip']}/{lease.get('mask', '24')}"
@@ -98,14 +97,14 @@ def take(lease: Mapping[str, str]) -> None:
 
 
 def _finish(name: str, lease: Mapping[str, str], address: str) -> None:
-    """Write down what a lease says besides the route; `address` if that is new."""
+    """Update the name servers, then save and log `address` unless it is empty."""
     try:
         name_servers(name, lease.get("dns", "").split(), lease.get("domain", ""))
     finally:
         if address:
             with open(f"{LEASE}.{name}", "w", encoding="utf-8") as file:
                 file.write(f"{address}\n")
-            sys.stderr.write(f"lowsuper: dhcp: {name} has {address}\n")
+            sys.stderr.write(f"lowsuper: dhcp: {name}: leased {address}\n")
 
 
 def _read(name: str) -> str:

@@ -1,8 +1,8 @@
-"""The helper that makes and removes the links of a jail, a program of its own: see `network.links`.
+"""Helper process that creates and removes a jail's network links; see `network.links`.
 
-Nothing else imports pyroute2. It is called with `make` or `remove`, the alias of what is ours, and
-the links; it runs on the host's side and has a netlink socket on either side. What it has made it
-removes again when a step fails.
+Its arguments are `make` or `remove`, the ownership alias, and the link specifications. It runs in
+the host's network namespace, with one netlink socket there and one in the jail. If a step fails, it
+removes the links it has created. This is the only module that imports pyroute2.
 """
 
 from __future__ import annotations
@@ -23,19 +23,19 @@ if TYPE_CHECKING:
     from lowsuper.core.values import Link
 
     class Message(Protocol):
-        """What the kernel says of a link."""
+        """A pyroute2 netlink message that describes a link."""
 
         def __getitem__(self, field: str) -> int:
-            """Return a field of its header."""
+            """Return a field of the message header."""
 
         def get_attr(self, attribute: str) -> str | None:
-            """Return an attribute; None: it has none."""
+            """Return a netlink attribute, or None if it is absent."""
 
     class Side(Protocol):
-        """A netlink socket of pyroute2's."""
+        """The methods of pyroute2's `IPRoute` that the helper uses."""
 
         def link(self, verb: str, **fields: object) -> Iterable[Message]:
-            """Make, change, remove or get links."""
+            """Create, modify, delete or query links."""
 
         def addr(self, verb: str, **fields: object) -> object:
             """Add addresses."""
@@ -46,75 +46,77 @@ if TYPE_CHECKING:
 
 NETNS_FD, RESULT_FD = 3, 4
 ALIAS_PREFIX = "lowsuper:"
-PATIENCE = 2.0  # seconds for a link to be of use, when both of its ends are up
+PATIENCE = 2.0  # seconds to wait for links to become operational
 _ON_LINK = 0x04  # RTNH_F_ONLINK
-_NO_DUPLICATES = 0x02  # IFA_F_NODAD: it can be used at once
+_NO_DUPLICATES = 0x02  # IFA_F_NODAD: the address is usable immediately
 
 
 class StepError(Exception):
-    """A step failed.
-
-    Args:
-        step: what was to be done, in words.
-        link: the name of the link in the jail.
-        errno_: why.
-        text: the same in words; "": the errno's own.
-    """
+    """An operation on a network link failed."""
 
     def __init__(self, step: str, link: str, errno_: int, text: str = "") -> None:
-        """Keep all four."""
+        """Store the fields of the failure report.
+
+        Args:
+            step: The operation, as a phrase that can follow "cannot".
+            link: Name of the link inside the jail.
+            errno_: Error number.
+            text: Explanation; if empty, strerror(3) is used.
+        """
         super().__init__(step, link, errno_, text)
         self.words = (step, link, str(errno_), text)
 
 
 def tell(*words: str) -> None:
-    """Write a line to the process that has started this one."""
+    """Write one result line to the parent process."""
     line = unix.encode_fields(word.replace("\n", " ") for word in words)
     os.write(RESULT_FD, line + b"\n")
 
 
 def host_mac(mac: str) -> str:
-    """Return the Ethernet address of the host's end of a link.
+    """Derive the MAC address of the host end of a veth pair from that of the jail end.
 
-    High, as a bridge without an address of its own takes the lowest of its links.
+    The address is high because a bridge without a fixed address adopts the lowest of its ports.
     """
     return ("fa" if mac.startswith("fe") else "fe") + mac[2:]
 
 
 def is_alive(pid: str, start: str) -> bool:
-    """Tell whether the process runs that has this number and start time."""
+    """Return whether a process with this pid and start time is running."""
     return pid.isdecimal() and bool(start) and proc.start_time(pid) == start
 
 
 def judge_alias(alias: str, own: str) -> str:
-    """Return why a link with an alias must not be touched, or "": it is this instance's.
+    """Return the reason why a link with `alias` must not be removed, or "" if it may be.
 
-    Args:
-        alias: of the link.
-        own: of the links of this instance.
+    `own_alias` is the alias that this instance gives to its links.
     """
     whose, _, owner = alias.rpartition(":")
     if whose != own.rpartition(":")[0]:
-        return f"it belongs to {whose}" if alias.startswith(ALIAS_PREFIX) else "it is not ours"
+        return (
+            f"it belongs to {whose}"
+            if alias.startswith(ALIAS_PREFIX)
+            else "it was not created by lowsuper"
+        )
     if alias == own:
         return ""
     pid, _, rest = owner.partition(".")
     start, _, namespace = rest.partition(".")
     if namespace != own.rpartition(".")[2]:
         return "it belongs to the same instance in another pid namespace"
-    return f"it belongs to the master with pid {pid}, which runs" if is_alive(pid, start) else ""
+    return f"it belongs to the running master with pid {pid}" if is_alive(pid, start) else ""
 
 
 class Worker:
-    """Makes and removes links. `host` and `jail` are the netlink sockets of the two sides."""
+    """Creates and removes links through netlink sockets on the host and in the jail."""
 
     def __init__(self, own: str, netlink: Callable[[], Side], error: type[Exception]) -> None:
-        """Open the socket of the host's side.
+        """Open the netlink socket on the host.
 
         Args:
-            own: the alias of what is ours.
-            netlink: makes a netlink socket of the network namespace that we are in.
-            error: what such a socket raises.
+            own_alias: Interface alias that marks this instance's links.
+            netlink: Creates a netlink socket in the current network namespace.
+            error: Exception type raised by those sockets.
         """
         self._own, self._netlink, self._error = own, netlink, error
         self.host = netlink()
@@ -122,7 +124,7 @@ class Worker:
         self._undo: list[Callable[[], object]] = []
 
     def open_jail(self) -> None:
-        """Open the socket of the jail's side."""
+        """Open a netlink socket in the jail's network namespace."""
         own_fd = os.open("/proc/self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
         mount.setns(NETNS_FD, mount.NEWNET)
         try:
@@ -132,7 +134,7 @@ class Worker:
             os.close(own_fd)
 
     def make(self, links: Sequence[Link]) -> None:
-        """Make links; all of them or, with a StepError, none."""
+        """Create the links; if one fails, remove all of them and raise `LinkError`."""
         made: list[tuple[Side, int]] = []
         try:
             for link in links:
@@ -142,19 +144,19 @@ class Worker:
                 try:
                     undo()
                 except self._error as error:
-                    tell("note", f"{self._own}: a link is left behind: {error}")
+                    tell("note", f"{self._own}: cannot remove a link during rollback: {error}")
             raise
         _wait_up(made)
 
     def remove(self, links: Sequence[Link]) -> None:
-        """Remove the host's ends that are still there and ours."""
+        """Remove the remaining host-side interfaces that belong to this instance."""
         for link in links:
             name = link.host_name
             found = None if name is None else self._find(self.host, name)
             if found is not None and not self._judge(found, link):
                 self._delete(found["index"], f"remove {name}", link)
 
-    # One kind after the other.
+    # Link types.
 
     def _make_veth(self, link: Link) -> list[tuple[Side, int]]:
         name, mac = link.host_name, link.mac
@@ -168,17 +170,17 @@ class Worker:
         if link.mtu is not None:
             for end in ends:
                 end["mtu"] = link.mtu
-        self._do(f"make the pair {name}", link, "add", kind="veth", **ends[0], peer=ends[1])
+        self._do(f"create veth pair {name}", link, "add", kind="veth", **ends[0], peer=ends[1])
         index = self._index(self.host, name, link)
         self._undo.append(lambda: self.host.link("del", index=index))
-        self._do(f"mark {name}", link, "set", index=index, ifalias=self._own)
+        self._do(f"set the alias of {name}", link, "set", index=index, ifalias=self._own)
         if link.bridge is not None:
             bridge = self._index(self.host, link.bridge, link, "bridge")
-            step = f"put {name} on the bridge {link.bridge}"
+            step = f"attach {name} to bridge {link.bridge}"
             self._do(step, link, "set", index=index, master=bridge)
         self._add_addresses(self.host, index, link.peer_addresses, link)
         inner = self._finish_inside(link)
-        self._do(f"raise {name}", link, "set", index=index, state="up")
+        self._do(f"bring up {name}", link, "set", index=index, state="up")
         self._add_gateways(inner, link)
         return [(self.host, index), (self.jail, inner)]
 
@@ -186,7 +188,7 @@ class Worker:
         assert link.parent is not None
         fields: dict[str, object] = {} if link.mtu is None else {"mtu": link.mtu}
         self._do(
-            f"make it on {link.parent}",
+            f"create a macvlan on {link.parent}",
             link,
             "add",
             kind=MACVLAN,
@@ -204,9 +206,9 @@ class Worker:
         return [(self.jail, inner)]
 
     def _finish_inside(self, link: Link) -> int:
-        """Raise the jail's end and give it its addresses; return its index."""
+        """Bring up the interface in the jail, add its addresses and return its index."""
         index = self._index(self.jail, link.name, link)
-        with self._explain("raise it", link):
+        with self._explain("bring up the interface", link):
             self.jail.link("set", index=index, state="up")
         self._add_addresses(self.jail, index, link.addresses, link)
         return index
@@ -220,7 +222,7 @@ class Worker:
 
     def _add_gateways(self, index: int, link: Link) -> None:
         for gateway in link.gateways:
-            # Of a network of one address the gateway is on the link all the same.
+            # With a /32 or /128 address the gateway is outside the subnet, so mark it on-link.
             alone = "/128" if ":" in gateway else "/32"
             is_alone = any(
                 each.endswith(alone) and (":" in each) == (":" in gateway)
@@ -230,7 +232,7 @@ class Worker:
             with self._explain(f"add the gateway {gateway}", link):
                 self.jail.route("add", dst="default", gateway=gateway, oif=index, **more)
 
-    # What they have in common.
+    # Shared helpers.
 
     def _explain(self, step: str, link: Link) -> _Explain:
         return _Explain(step, link.name, self._error)
@@ -240,7 +242,7 @@ class Worker:
             self.host.link(verb, **fields)
 
     def _find(self, side: Side, name: str) -> Message | None:
-        """Return what there is of a name, or None."""
+        """Return the link with the given name, or None."""
         try:
             return next(iter(side.link("get", ifname=name)), None)
         except self._error as error:
@@ -251,42 +253,42 @@ class Worker:
     def _index(self, side: Side, name: str, link: Link, kind: str = "link") -> int:
         found = self._find(side, name)
         if found is None:
-            text = f"there is no {kind} {name}; make it first"
+            text = f"{kind} {name} does not exist; create it first"
             raise StepError(f"find {name}", link.name, ENODEV, text)
         return int(found["index"])
 
     def _judge(self, found: Message, link: Link) -> str:
-        """Return why the host's link of a name must not be touched, or "": it is ours."""
+        """Return the reason why a host link must not be removed, or "" if it may be."""
         alias = found.get_attr("IFLA_IFALIAS") or ""
         if alias:
             return judge_alias(alias, self._own)
-        # One that was left between its making and its marking.
+        # An earlier helper may have died between creating the link and setting its alias.
         is_same = link.mac is not None and found.get_attr("IFLA_ADDRESS") == host_mac(link.mac)
-        return "" if is_same else "it is not ours"
+        return "" if is_same else "it was not created by lowsuper"
 
     def _clear(self, name: str, link: Link) -> None:
-        """Remove what a master that was killed has left under a name."""
+        """Remove a stale link left by a killed master; fail if the link has another owner."""
         found = self._find(self.host, name)
         if found is None:
             return
         reason = self._judge(found, link)
         if reason:
-            text = f"there is a link of that name, and {reason}; remove it, or give a host-name"
-            raise StepError(f"make the pair {name}", link.name, EEXIST, text)
-        self._delete(found["index"], f"remove what was left of {name}", link)
-        tell("note", f"{link.name}: {name} was left by an earlier master; removed")
+            text = f"the link already exists and {reason}; remove it or set a different host-name"
+            raise StepError(f"create veth pair {name}", link.name, EEXIST, text)
+        self._delete(found["index"], f"remove stale link {name}", link)
+        tell("note", f"{link.name}: removed stale link {name} left by an earlier master")
 
     def _delete(self, index: int, step: str, link: Link) -> None:
         try:
             self.host.link("del", index=index)
         except self._error as error:
-            # Race: the kernel, which removes a pair with its namespace, was quicker.
+            # Race: the kernel may already have removed the pair along with its namespace.
             if getattr(error, "code", 0) != ENODEV:
                 raise StepError(step, link.name, *_read_error(error)) from None
 
 
 class _Explain:
-    """Turns what a netlink socket raises to a StepError."""
+    """Context manager that converts netlink exceptions to `LinkError`."""
 
     __slots__ = ("_error", "_link", "_step")
 
@@ -302,13 +304,13 @@ class _Explain:
 
 
 _ADVICE = {
-    EBUSY: "it is in use otherwise",
-    EOPNOTSUPP: "the kernel lacks this kind of link, or that is no bridge",
+    EBUSY: "the interface is already in use",
+    EOPNOTSUPP: "the kernel does not support this link type, or the target is not a bridge",
 }
 
 
 def _read_error(error: Exception) -> tuple[int, str]:
-    """Return the errno, and what the kernel says besides."""
+    """Return the errno and message of a netlink error, with the kernel's explanation."""
     code = getattr(error, "code", 0) or EINVAL
     usual = os.strerror(code)
     words = str(error.args[1]) if len(error.args) > 1 else usual
@@ -317,7 +319,7 @@ def _read_error(error: Exception) -> tuple[int, str]:
 
 
 def _wait_up(ends: Sequence[tuple[Side, int]]) -> None:
-    """Wait until links carry something, which the kernel makes so a moment after they are up."""
+    """Wait for the links to become operational, which happens shortly after they are set up."""
     end = monotonic() + PATIENCE
     for side, index in ends:
         while _is_down(side, index) and monotonic() < end:
@@ -329,7 +331,7 @@ def _is_down(side: Side, index: int) -> bool:
 
 
 def read_links(words: Sequence[str]) -> Iterator[Link]:
-    """Yield the links of the command line."""
+    """Parse the link specifications given on the command line."""
     for word in words:
         link, reasons = parse_link(word)
         if link is None:
@@ -338,7 +340,7 @@ def read_links(words: Sequence[str]) -> Iterator[Link]:
 
 
 def main(argv: Sequence[str]) -> int:
-    """Do what the command line says, and tell how it went; return the exit status."""
+    """Create or remove the links, report the result and return the exit status."""
     deed, own, *words = argv
     try:
         from pyroute2 import IPRoute  # type: ignore[attr-defined,unused-ignore]
@@ -365,4 +367,4 @@ def main(argv: Sequence[str]) -> int:
 if __name__ == "__main__":
     status = main(sys.argv[1:])
     sys.stdout.flush()
-    os._exit(status)  # nothing of pyroute2 needs an end
+    os._exit(status)  # pyroute2 needs no cleanup

@@ -1,12 +1,11 @@
-"""The links of a jail, made and removed from outside, by a process of its own for each.
+"""Creates and removes a jail's network links by running `network.link_helper`.
 
-The helper (`network.link_helper`) works with pyroute2, whose import takes long and much memory:
-neither is spent here. It gets the links by its command line, the jail's network namespace as
-descriptor 3, and writes to descriptor 4 how it went, as lines of words that are parted by NUL
-bytes: `note TEXT`, `failed STEP LINK ERRNO TEXT` or `done`.
+A separate process keeps the import time and memory of pyroute2 out of the master. The helper
+receives the links as arguments and the jail's network namespace as descriptor 3. It writes lines of
+NUL-separated fields to descriptor 4: `note TEXT`, `failed STEP LINK ERRNO TEXT` or `done`.
 
-The host's side of a link has an alias that tells whose it is, so that what a master that was killed
-has left is known, and nothing else is ever removed.
+The host end of each link carries an alias that identifies its owner. Links left by a killed master
+can therefore be removed without touching any others.
 """
 
 from __future__ import annotations
@@ -40,36 +39,36 @@ if TYPE_CHECKING:
     from lowsuper.process.spawn import Spawner
 
     class Owner(Protocol):
-        """Whose links these are."""
+        """The services that `LinkManager` needs from the process that owns the jail."""
 
         def say_line(self, line: str) -> None:
-            """Tell the operator."""
+            """Log a line of text."""
 
         def put_over(self, life: Life) -> None:
-            """Release a life after this turn."""
+            """Release a run's resources after this event loop iteration."""
 
 
 MODULE = "lowsuper.network.link_helper"
 OPTION = "namespace-net-link"
-PREFIX = "lowsuper:"  # of the alias of a link that is ours
+PREFIX = "lowsuper:"  # prefix of the ownership alias
 DEADLINE = Ns(15 * SECOND)
-STUCK = Ns(5 * SECOND)  # after SIGKILL; by then only a system call that does not end holds it
+STUCK = Ns(5 * SECOND)  # a helper that survives SIGKILL this long is stuck in a system call
 TIMER = "(network)"  # no daemon can have this name
 NETNS_FD, RESULT_FD = 3, 4
 _LARGEST = 1 << 16
 
 
 def name_owner(instance: str) -> str:
-    """Return the alias of the links of this process: instance, pid, start time, pid namespace."""
+    """Return the alias that marks this process's links: instance, pid, start time, namespace."""
     start = proc.stat().starttime
     namespace = os.stat("/proc/self/ns/pid").st_ino
     return f"{PREFIX}{instance}:{os.getpid()}.{start}.{namespace}"
 
 
 def complete(link: Link, instance: str) -> Link:
-    """Return a link with the names and the Ethernet address that it has unless others are given.
+    """Return the link with a default MAC address and host interface name filled in.
 
-    They are the same at every start, and no other instance's.
+    The defaults are derived from the instance and link names, so they are stable across restarts.
     """
     key = f"{instance}:{link.name}".encode("utf-8", "surrogateescape")
     digest = crc32(key)
@@ -84,28 +83,28 @@ def complete(link: Link, instance: str) -> Link:
 
 
 def open_netns(pid: int, pidfd: int) -> int:
-    """Return the network namespace of a process, which the caller closes.
+    """Open the network namespace of a jail process. The caller closes the descriptor.
 
     Raises:
-        KernelError: it has ended, or has the one that we have.
+        KernelError: The process has exited.
     """
     try:
         fd = os.open(f"/proc/{pid}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     except OSError as error:
         raise KernelError("open", error.errno or 0, f"/proc/{pid}/ns/net") from None
-    # Race: it ended before, and the number was another's; a zombie has no namespaces any more.
+    # Race: if the process has exited, its pid may have been reused before the open.
     if wait_readable(pidfd, 0):
         os.close(fd)
         raise KernelError("open", ESRCH, f"/proc/{pid}/ns/net")
     own, its = os.stat("/proc/self/ns/net"), os.fstat(fd)
     if (own.st_dev, own.st_ino) == (its.st_dev, its.st_ino):
         os.close(fd)
-        raise AssertionError("a jail with links has a network of its own")
+        raise AssertionError("a jail with links must have its own network namespace")
     return fd
 
 
 class Wiring:
-    """Makes the links of one jail after another, and removes them."""
+    """Creates and removes the network links of one jail at a time."""
 
     def __init__(
         self,
@@ -117,34 +116,27 @@ class Wiring:
         instance: str,
         null_fd: int,
     ) -> None:
-        """Start nothing yet.
+        """Initialize the manager without starting a helper.
 
-        Args:
-            loop: to watch the helper with.
-            spawner: to start it with.
-            children: whom to call when a child of this process has ended.
-            owner: is told what happens.
-            instance: what tells this instance from others, the same at every start.
-            null_fd: of /dev/null.
+        `children` is this process's table of exit callbacks by pid. `instance` identifies the
+        lowsuper instance and must be stable across restarts.
         """
         self._loop, self._spawner, self._children = loop, spawner, children
         self._owner, self._instance, self._null_fd = owner, instance, null_fd
         self._links: tuple[Link, ...] = ()
         self._life: Life | None = None
         self._reader = -1
-        self._problem = ""  # known before the helper has ended
+        self._problem = ""  # error detected before the helper exited
         self._done: Callable[[str], None] = _nobody
 
     def make(
         self, links: Sequence[Link], pid: int, pidfd: int, done: Callable[[str], None]
     ) -> None:
-        """Make links in the network namespace of a process, its own.
+        """Create links in the private network namespace of a jail process.
 
-        Args:
-            links: to make; those of the jail before are removed.
-            pid: of the process.
-            pidfd: of the same; stays the caller's.
-            done: told what is wrong, or "", perhaps at once. Then nothing is left of them.
+        The previous jail's links must have been removed. The caller keeps ownership of `pidfd`.
+        `on_done` is called, possibly immediately, with an error message or "". After an error, none
+        of the links remain.
         """
         self._links = tuple(complete(link, self._instance) for link in links)
         try:
@@ -158,12 +150,10 @@ class Wiring:
             os.close(netns_fd)
 
     def remove(self, done: Callable[[str], None]) -> None:
-        """Remove what is left on the host of the links that were made, the jail being dead.
+        """Remove the host ends of the links after the jail has exited.
 
-        The kernel does it, too, but some time later, and a new jail would find them still there.
-
-        Args:
-            done: told what is wrong, or "", perhaps at once.
+        The kernel also removes them, but asynchronously, so they could conflict with a new jail.
+        `on_done` is called, possibly immediately, with an error message or "".
         """
         links, self._links = self._links, ()
         left = [link for link in links if link.host_name is not None and has_link(link.host_name)]
@@ -173,27 +163,27 @@ class Wiring:
             done("")
 
     def kill(self) -> None:
-        """SIGKILL the helper, if it runs; its end is told even if that is of no use."""
+        """Send SIGKILL to a running helper; the callback runs even if the helper never exits."""
         self._kill("was killed")
 
     def _kill(self, why: str) -> None:
         if self._life is None:
             return
-        self._problem = self._problem or f"the helper {why}"
+        self._problem = self._problem or f"the link helper {why}"
         self._life.kill()
         self._loop.set_timer(TIMER, Ns(monotonic_ns() + STUCK), self._give_up)
 
     def _give_up(self) -> None:
-        """Nothing has come of SIGKILL."""
-        self._problem += f", and is still there {STUCK // SECOND} s later"
+        """Stop waiting for a helper that has survived SIGKILL."""
+        self._problem += f" and is still running {STUCK // SECOND} s after SIGKILL"
         if self._life is not None:
-            self._children[self._life.pid] = lambda: None  # reaped, and nothing more
+            self._children[self._life.pid] = lambda: None  # only reap it
         self._end("")
 
     def _start(
         self, deed: str, links: Sequence[Link], netns_fd: int, done: Callable[[str], None]
     ) -> None:
-        assert self._life is None, "one after the other"
+        assert self._life is None, "a link helper is already running"
         words = [sys.executable, "-I", "-m", MODULE, deed, name_owner(self._instance)]
         words += map(format_link, links)
         self._reader, writer = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
@@ -226,12 +216,12 @@ class Wiring:
         self._life = life
         self._children[child.pid] = life.on_exit
         deadline = Ns(monotonic_ns() + DEADLINE)
-        why = f"did not come to an end within {DEADLINE // SECOND} s"
+        why = f"timed out after {DEADLINE // SECOND} s"
         self._loop.set_timer(TIMER, deadline, lambda: self._kill(why))
 
     def _post(self, life: Life, event: DaemonEvent) -> None:
         if self._life is not life:
-            return  # it was given up
+            return  # this helper was abandoned
         match event:
             case SpawnFailed():
                 note = DaemonNotStarted(OPTION, event.step, event.errno, event.subject, None)
@@ -239,24 +229,24 @@ class Wiring:
             case Exited(status=status):
                 self._end(self._read_result(status or 0))
             case _:
-                pass  # it runs
+                pass  # still running
 
     def _read_result(self, status: int) -> str:
-        """Return what the helper says is wrong, or ""; tell its notes."""
+        """Log the helper's notices and return its error message, or "" on success."""
         try:
             data = os.read(self._reader, _LARGEST)
         except BlockingIOError:
-            data = b""  # what it has started holds the pipe, which nothing does
+            data = b""  # possible only if a child of the helper holds the pipe open
         for line in data.split(b"\n"):
             match unix.decode_fields(line):
                 case ["note", note]:
                     self._owner.say_line(note)
                 case ["failed", step, link, errno, words]:
                     reason = words or os.strerror(int(errno))
-                    return f"{OPTION} {link}: {step}: {reason}"
+                    return f"{OPTION} {link}: cannot {step}: {reason}"
                 case ["done"]:
                     return ""
-        return f"{OPTION}: the helper {format_status(status)}"
+        return f"{OPTION}: the link helper {format_status(status)}"
 
     def _end(self, problem: str) -> None:
         self._loop.cancel_timer(TIMER)
@@ -269,4 +259,4 @@ class Wiring:
 
 
 def _nobody(_problem: str) -> None:
-    raise AssertionError("nothing runs")
+    raise AssertionError("no link helper is running")

@@ -1,6 +1,6 @@
-"""The network of a jail, as far as its first process has to do with it; and what the host has.
+"""Network namespace setup performed by a jail's first process, and interface lookup.
 
-The rest of a network is made from outside: see `network.links`.
+Links are created from outside the jail; see `network.links`.
 """
 
 from __future__ import annotations
@@ -24,38 +24,38 @@ _REQUEST = Struct("16sh22x")  # struct ifreq
 
 
 def prepare(jail: Jail) -> None:
-    """Join the network namespace that a jail is to live in, if it is one that is there.
+    """Join the existing network namespace configured for a jail, if any.
 
-    Before the root changes, as the path is one outside.
+    Call this before changing the root directory, because the path is on the host.
 
     Raises:
-        KernelError: there is none.
+        KernelError: The path does not exist or is not a network namespace.
     """
     if jail.netns is None:
         return
     try:
-        # O_NONBLOCK: a FIFO must not hang the start; like all that is none it is EINVAL then.
+        # O_NONBLOCK prevents a FIFO from blocking; setns then rejects it with EINVAL.
         fd = os.open(jail.netns, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY)
     except OSError as error:
         name = jail.netns.rpartition("/")[2]
-        advice = f"ip netns add {name} makes one" if error.errno == ENOENT else ""
+        advice = f"create it with: ip netns add {name}" if error.errno == ENOENT else ""
         raise KernelError("open", error.errno or 0, jail.netns, advice) from None
     try:
         mount.setns(fd, mount.NEWNET)
     except KernelError as error:
-        advice = "it is no network namespace" if error.errno == EINVAL else error.advice
+        advice = "not a network namespace" if error.errno == EINVAL else error.advice
         raise KernelError("setns", error.errno or 0, jail.netns, advice) from None
     finally:
         os.close(fd)
 
 
 def raise_loopback() -> None:
-    """Raise the loopback device, which is down in a new network namespace.
+    """Bring up the loopback interface, which is down in a new network namespace.
 
-    Imports nothing; see netdevice(7).
+    This uses ioctl calls and needs no further imports; see netdevice(7).
 
     Raises:
-        KernelError: it cannot be.
+        KernelError: An ioctl failed.
     """
     channel = _socket.socket(_socket.AF_INET, _socket.SOCK_DGRAM | _socket.SOCK_CLOEXEC)
     try:
@@ -63,13 +63,13 @@ def raise_loopback() -> None:
         name, flags = _REQUEST.unpack(answer)
         ioctl(channel.fileno(), _SET_FLAGS, _REQUEST.pack(name, flags | _UP))
     except OSError as error:
-        raise KernelError("ioctl", error.errno or 0, "to raise the loopback device") from None
+        raise KernelError("ioctl", error.errno or 0, "to bring up the loopback interface") from None
     finally:
         channel.close()
 
 
 def has_link(name: str) -> bool:
-    """Tell whether this network namespace has a link of a name. See if_nametoindex(3)."""
+    """Return whether the named interface exists in the current network namespace."""
     try:
         _socket.if_nametoindex(name)
     except OSError:

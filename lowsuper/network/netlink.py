@@ -1,7 +1,7 @@
-"""Addresses and routes of the machine's interfaces: the few netlink messages that this takes.
+"""Configures the host's interfaces, addresses and routes through rtnetlink(7).
 
-A library for all of netlink takes longer to load than everything else that happens before the
-first daemon runs, and more memory than an appliance has to spare. See rtnetlink(7).
+A full netlink library would take longer to import than the rest of startup, and would use too much
+memory for an appliance.
 """
 
 from __future__ import annotations
@@ -32,20 +32,20 @@ RTA_OIF, RTA_GATEWAY, RTA_PRIORITY = 4, 5, 6
 ON_LINK = 4  # RTNH_F_ONLINK
 MAIN, BOOT, UNICAST, UP, NO_DUPLICATES = 254, 3, 1, 1, 2
 PATIENCE = 5.0
-"""Seconds for an interface to appear, whose driver may still be looking for it."""
+"""Seconds to wait for an interface to appear while its driver probes the hardware."""
 
 
 def pack_address(text: str) -> tuple[int, bytes]:
-    """Return family and bytes of an address."""
+    """Return the address family and binary form of an IP address."""
     family = _socket.AF_INET6 if ":" in text else _socket.AF_INET
     return family, _socket.inet_pton(family, text)
 
 
 def find_index(name: str, patience: float = PATIENCE) -> int:
-    """Return the number of an interface, which may take some time to appear.
+    """Return an interface's index, waiting up to `timeout` seconds for it to appear.
 
     Raises:
-        KernelError: ENODEV, it does not.
+        KernelError: The interface did not appear (ENODEV).
     """
     news = _socket.socket(NETLINK, _socket.SOCK_RAW | _socket.SOCK_CLOEXEC, ROUTE)
     try:
@@ -57,7 +57,7 @@ def find_index(name: str, patience: float = PATIENCE) -> int:
             except OSError:
                 left = end - monotonic()
             if left <= 0 or not select.select([news], [], [], left)[0]:
-                advice = "is its driver among the modules?"
+                advice = "check that its driver module is loaded"
                 raise KernelError("find", ENODEV, name, advice)
             news.recv(1 << 16)
     finally:
@@ -65,14 +65,14 @@ def find_index(name: str, patience: float = PATIENCE) -> int:
 
 
 def configure(link: Link) -> None:
-    """Raise an interface, and give it its addresses and default routes; what it has stays.
+    """Bring up an interface and add its addresses and default routes, keeping existing addresses.
 
     Raises:
-        KernelError: it is not there, or the kernel refuses.
+        KernelError: The interface does not exist or the kernel rejected a change.
     """
     index = find_index(link.name)
     netlink = Netlink()
-    step = f"raise {link.name}"
+    step = f"bring up {link.name}"
     try:
         more = {} if link.mtu is None else {f"_{IFLA_MTU}": _NUMBER.pack(link.mtu)}
         if link.mac is not None:
@@ -91,12 +91,12 @@ def configure(link: Link) -> None:
 
 
 def add_address(netlink: Netlink, index: int, text: str) -> None:
-    """Give an interface an address with the length of its prefix; it may have it already."""
+    """Add an address in CIDR notation to an interface, unless it is already present."""
     address, _, length = text.partition("/")
     family, packed = pack_address(address)
     more = {f"_{IFA_LOCAL}": packed, f"_{IFA_ADDRESS}": packed}
     if family == _socket.AF_INET6:
-        more[f"_{IFA_FLAGS}"] = _NUMBER.pack(NO_DUPLICATES)  # it can be used at once
+        more[f"_{IFA_FLAGS}"] = _NUMBER.pack(NO_DUPLICATES)  # usable immediately
     body = _ADDRESS.pack(family, int(length), 0, 0, index)
     try:
         netlink.do(ADD_ADDRESS, CREATE | REPLACE, body, **more)
@@ -106,10 +106,9 @@ def add_address(netlink: Netlink, index: int, text: str) -> None:
 
 
 def add_gateway(netlink: Netlink, index: int, text: str, metric: int = 0) -> None:
-    """Make the default route of a family of addresses go there.
+    """Add a default route through a gateway, replacing any with the same metric.
 
-    It replaces one of the same metric; the lowest counts. A gateway that is in no network of the
-    interface, as with a /32, is taken to be on the link.
+    A gateway outside the interface's subnets, as with a /32 address, is treated as on-link.
     """
     family, packed = pack_address(text)
     more = {f"_{RTA_GATEWAY}": packed, f"_{RTA_OIF}": _NUMBER.pack(index)}
@@ -127,7 +126,7 @@ def add_gateway(netlink: Netlink, index: int, text: str, metric: int = 0) -> Non
 
 
 def remove_addresses(netlink: Netlink, index: int) -> None:
-    """Take all IPv4 addresses from an interface, and the routes that need them."""
+    """Remove all IPv4 addresses from an interface, and with them the dependent routes."""
     asked = _ADDRESS.pack(_socket.AF_INET, 0, 0, 0, 0)
     for found in list(netlink.ask(GET_ADDRESS, DUMP, asked)):
         family, _, _, _, its = _ADDRESS.unpack_from(found)

@@ -1,7 +1,7 @@
-"""Where names are looked up: resolv.conf(5), also where the root file system is read-only.
+"""Maintains resolv.conf(5), even on a read-only root file system.
 
-Several may have a say: the configuration, and the DHCP server of each interface. What one says has
-a file of its own, and all together make the one that programs read.
+Name servers come from the configuration and from each interface's DHCP lease. Each source is saved
+in a separate file, and these files are merged into resolv.conf.
 """
 
 from __future__ import annotations
@@ -19,27 +19,27 @@ if TYPE_CHECKING:
 
 PATH, OWN = "/etc/resolv.conf", "/run/resolv.conf"
 SAID = f"{RUNTIME}/resolv"
-"""A directory: what was said, by the name of the interface, or by `CONFIGURED`."""
+"""Directory with one file per source of name servers, named after the interface or `CONFIGURED`."""
 
 CONFIGURED = ":"  # no interface can have this name
 MS_BIND = 0x1000
 
 
 def name_servers(who: str, servers: Sequence[str], domain: str = "") -> str:
-    """Take note of what one says, and write what all say; return where.
+    """Save one source's name servers, rewrite resolv.conf and return its location for the log.
 
     Args:
-        who: an interface, or `CONFIGURED`.
-        servers: none: take back what it has said. When nobody says anything the last word stays.
-        domain: where short names are looked up, with blanks between several.
+        source: An interface name, or `CONFIGURED`.
+        servers: Addresses; empty to withdraw them. If no source has any, resolv.conf is unchanged.
+        domain: Space-separated search domains.
 
     Raises:
-        OSError: it cannot be written.
+        OSError: A file cannot be written.
     """
     os.makedirs(SAID, 0o755, exist_ok=True)
     fd = os.open(SAID, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        flock(fd, LOCK_EX)  # two clients can have news at the same time
+        flock(fd, LOCK_EX)  # DHCP clients can run concurrently
         _write(f"{SAID}/{who}", " ".join(servers) + f"\n{domain}\n")
         said = list(map(_read, sorted(os.listdir(SAID), key=_rank)))
         found = _join(names for names, _ in said)
@@ -49,31 +49,32 @@ def name_servers(who: str, servers: Sequence[str], domain: str = "") -> str:
 
 
 def _rank(who: str) -> int:
-    """Return the place of what one says: interfaces by their number, as their routes."""
+    """Return a source's sort key: the configuration first, then interfaces by index."""
     try:
         return 0 if who == CONFIGURED else if_nametoindex(who)
     except OSError:
-        return 1 << 31  # it is gone
+        return 1 << 31  # the interface no longer exists
 
 
 def _read(who: str) -> tuple[list[str], list[str]]:
-    """Return the servers and the domains that one has said."""
+    """Return the name servers and search domains saved for a source."""
     with open(f"{SAID}/{who}", encoding="utf-8", errors="replace") as file:
         return file.readline().split(), file.readline().split()
 
 
 def _join(lists: Iterable[Sequence[str]]) -> list[str]:
-    """Return what is in the lists, once each."""
+    """Concatenate lists, dropping duplicates."""
     return list(dict.fromkeys(word for words in lists for word in words))
 
 
 def write_servers(servers: Sequence[str], domain: str = "") -> str:
-    """Name the servers; return where they were written.
+    """Write resolv.conf and return its location for the log.
 
-    What cannot be written is covered: /etc/resolv.conf, if it is there, shows our file then.
+    If /etc/resolv.conf is not writable, write /run/resolv.conf instead and bind-mount it over
+    /etc/resolv.conf if that exists.
 
     Raises:
-        OSError: neither can be done.
+        OSError: Writing or mounting failed.
     """
     text = "".join(f"nameserver {server}\n" for server in servers)
     if domain:
@@ -85,15 +86,15 @@ def write_servers(servers: Sequence[str], domain: str = "") -> str:
             raise
         _write(OWN, text)
         if not os.path.exists(PATH):
-            return f"{OWN}, as there is no {PATH} that could show it"
+            return f"{OWN} ({PATH} does not exist)"
         from lowsuper.core.hook import Mount
-        from lowsuper.hooks.handlers import do  # not for each lease that is renewed
+        from lowsuper.hooks.handlers import do  # imported late; lease renewals do not need it
 
         do(Mount("", OWN, PATH, MS_BIND))
-        return f"{OWN}, which {PATH} shows now"
+        return f"{OWN} (bind-mounted on {PATH})"
     return PATH
 
 
 def _write(path: str, text: str) -> None:
-    with open(path, "w", encoding="utf-8") as file:  # also through a link to /run
+    with open(path, "w", encoding="utf-8") as file:  # follows a symlink into /run
         file.write(text)
