@@ -1,1 +1,1 @@
-"""lowsuper as the init of a machine, behind the process 1 `lowsuper-init`."""
+"""System boot and shutdown for a master started by `lowsuper-init` (PID 1)."""

@@ -1,11 +1,11 @@
-"""Takes the steps of a boot; which ones, and in what order, is `lowsuper.init.steps`'s to decide.
+"""Executes the boot steps planned by `lowsuper.init.steps`.
 
-It runs before there is a loop: what waits here, waits for the machine. A step that fails is said.
+This code runs before the event loop exists and may block. Failed steps are logged.
 """
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` takes long to import
+import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 import _socket
 import os
 from select import POLLIN, poll
@@ -57,38 +57,33 @@ if TYPE_CHECKING:
 HOSTNAME = "/etc/hostname"
 COMMAND_LINE = "/proc/cmdline"
 FSTAB = "/etc/fstab"
-PATIENCE_MS = 5000  # for a command that is to end at once
+PATIENCE_MS = 5000  # time for a boot command to exit after each signal
 FSCK_CORRECTED, FSCK_REBOOT = 1, 2  # bits of the exit status of fsck(8)
 
 
 class RestartError(LowsuperError):
-    """The machine has to start again before it can go on; the text says why."""
+    """The system must reboot before the boot can continue."""
 
 
 class StoppedError(LowsuperError):
-    """The machine is to end before it has booted."""
+    """A shutdown was requested during boot."""
 
 
 class Boot:
-    """Takes steps, and says how they went."""
+    """Executes boot steps and logs their results."""
 
     def __init__(self, say: Callable[[str], None], channel: Channel) -> None:
-        """Do nothing yet.
-
-        Args:
-            say: tells the operator a line.
-            channel: to lowsuper-init, which may want an end of all this.
-        """
+        """Initialize the runner; shutdown requests from lowsuper-init arrive on `channel`."""
         self._say, self._channel = say, channel
         self.is_debug = False
-        self.failures: list[str] = []  # as they were said
-        self._untold: list[str] = []  # of the first steps, before it is known who wants to see them
+        self.failures: list[str] = []  # logged error messages
+        self._untold: list[str] = []  # success messages, logged only if debugging is enabled
 
     def take(self, steps: Iterable[Step]) -> None:
-        """Take steps, one after the other.
+        """Execute steps in order and record their outcomes.
 
         Raises:
-            LowsuperError: one failed without which nothing works.
+            LowsuperError: An essential step failed.
         """
         for step in steps:
             began, outcome = monotonic_ns(), FAILED
@@ -111,13 +106,13 @@ class Boot:
                 self.tell()
 
     def tell(self) -> None:
-        """Say what went well."""
+        """Log the buffered messages of successful steps."""
         for line in self._untold:
             self._say(line)
         self._untold.clear()
 
-    def _do(self, deed: Deed) -> str:  # noqa: PLR0911  # a table
-        """Do what a step says; return what there is to say of it, or ""."""
+    def _do(self, deed: Deed) -> str:  # noqa: PLR0911  # dispatch table
+        """Execute a boot action and return a detail for the debug log, which may be empty."""
         match deed:
             case Mount():
                 make_directory(deed.target)
@@ -141,24 +136,24 @@ class Boot:
                 return _do_rarely(deed)
 
     def _load_modules(self, names: tuple[str, ...]) -> str:
-        """Load modules with modprobe(8), or without where there is none; return who did it."""
+        """Load kernel modules, with modprobe(8) if available; return a detail for the log."""
         if find_program("modprobe"):
             command = Command("modprobe", ("modprobe", "-a", *names))
-            return execute(command, self._channel) + "by modprobe"
+            return execute(command, self._channel) + "loaded by modprobe"
         from lowsuper.init.kmod import load
 
         return load(names)
 
 
-def _do_rarely(  # noqa: RET503  # a table that ends in assert_never
+def _do_rarely(  # noqa: RET503  # ends in assert_never
     deed: LoadSeed | SetClock | Configure | Resolve,
 ) -> str:
-    """Do what takes modules that many a machine does not need."""
+    """Execute a boot action whose implementation is imported on demand."""
     match deed:
         case SetClock(reads_rtc=reads_rtc, witness=witness):
             from lowsuper.init.clock import set_clock
 
-            return set_clock(reads_rtc, witness) or "is as it was"
+            return set_clock(reads_rtc, witness) or "unchanged"
         case LoadSeed(path=path):
             from lowsuper.init.clock import load_seed
 
@@ -171,13 +166,13 @@ def _do_rarely(  # noqa: RET503  # a table that ends in assert_never
         case Resolve(servers=servers):
             from lowsuper.network.resolv_conf import CONFIGURED, name_servers
 
-            return f"in {name_servers(CONFIGURED, servers)}"
+            return f"wrote {name_servers(CONFIGURED, servers)}"
         case _:
             assert_never(deed)
 
 
 def find_program(name: str) -> str:
-    """Return the path of a program, or ""."""
+    """Search PATH for a program; return "" if it is not found."""
     for place in os.environ.get("PATH", DEFAULT_PATH).split(":"):
         if os.access(f"{place}/{name}", os.X_OK):
             return f"{place}/{name}"
@@ -185,11 +180,12 @@ def find_program(name: str) -> str:
 
 
 def execute(command: Command, channel: Channel, *, is_fsck: bool = False) -> str:
-    """Run a command on the console, and wait for its end; return what there is to say.
+    """Run a command on the console, wait for it to exit and return a detail for the log.
 
     Raises:
-        LowsuperError: it failed, or was ended, as the machine is to end. After a fsck that wants
-            it the machine starts again.
+        BootInterruptedError: A shutdown request terminated the command.
+        RebootRequiredError: fsck requested a reboot.
+        LowsuperError: The command failed.
     """
     from lowsuper.core.messages import format_status
 
@@ -206,19 +202,19 @@ def execute(command: Command, channel: Channel, *, is_fsck: bool = False) -> str
         os.close(pidfd)
     status = os.waitpid(pid, 0)[1]
     if is_stopped:
-        raise StoppedError(f"{command.text}: {format_status(status)}, as the machine is to end")
+        raise StoppedError(f"{command.text}: interrupted by shutdown: {format_status(status)}")
     code = os.waitstatus_to_exitcode(status)
     if not code:
         return ""
     if is_fsck and code > 0 and not code & ~(FSCK_CORRECTED | FSCK_REBOOT):
         if code & FSCK_REBOOT:
-            raise RestartError("fsck has repaired what is in use")
+            raise RestartError("fsck repaired a mounted file system")
         return "errors were corrected"
     raise LowsuperError(format_status(status))
 
 
 def wait_for_end(pidfd: int, channel: Channel) -> bool:
-    """Wait until a child has ended; return False if it had to, since the machine is to end."""
+    """Wait for a child to exit; on a shutdown request, terminate it and return False."""
     poller = poll()
     poller.register(pidfd, POLLIN)
     poller.register(channel.fd, POLLIN)
@@ -238,10 +234,9 @@ def wait_for_end(pidfd: int, channel: Channel) -> bool:
 
 
 def find_facts(machine: Machine | None = None) -> Facts:
-    """Return what there is; /proc, without which nobody knows, is mounted if it is missing.
+    """Collect the system state needed to plan the boot, mounting /proc if necessary.
 
-    Args:
-        machine: what is to be made of it, if that is known.
+    With `machine`, also look up the devices and fstab options that its settings refer to.
 
     Raises:
         LowsuperError: /proc cannot be mounted.
@@ -268,7 +263,7 @@ def describe_mount(mount: proc.MountInfo) -> Mounted:
 
 
 def _find_number(path: str) -> str:
-    """Return the MAJOR:MINOR of a block device; "": there is none, so it is not mounted either."""
+    """Return MAJOR:MINOR of a block device, or "" if the path is not a block device."""
     try:
         status = os.stat(path)
     except OSError:
@@ -279,17 +274,17 @@ def _find_number(path: str) -> str:
 
 
 def make_directory(path: str) -> None:
-    """Make a mount point if it is missing, and those above it.
+    """Create a mount point and its parents if they are missing.
 
     Raises:
-        KernelError: it cannot be made: the file system is read-only, as a rule.
+        KernelError: Creation failed, usually because the file system is read-only.
     """
     if os.path.exists(path):
-        return  # perhaps a file, on which another one is to be seen
+        return  # may be a file, as the target of a bind mount
     try:
         os.makedirs(path)
     except OSError as error:
-        advice = "the root file system must have it"
+        advice = "add this directory to the root file system image"
         raise KernelError("mkdir", error.errno or 0, path, advice) from None
 
 
@@ -300,7 +295,7 @@ def read_command_line() -> str:
 
 
 def mark(name: str) -> bool:
-    """Make a file in the runtime directory; return whether it is new."""
+    """Create a marker file in the runtime directory; return False if it already exists."""
     os.makedirs(RUNTIME, 0o755, exist_ok=True)
     try:
         fd = os.open(f"{RUNTIME}/{name}", os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
@@ -311,25 +306,25 @@ def mark(name: str) -> bool:
 
 
 def resume() -> None:
-    """Let what has failed in this boot have its turn again."""
-    if os.path.isdir(RUNTIME):  # else nothing has had it
+    """Mark the failed steps of this boot for another attempt."""
+    if os.path.isdir(RUNTIME):  # otherwise no step has run yet
         write_progress(AGAIN)
 
 
 def write_progress(word: str, key: str = "") -> None:
-    """Add a line to the record of this boot: see `init.steps.parse_progress`."""
+    """Append a line to the boot record; see `init.steps.parse_progress`."""
     os.makedirs(RUNTIME, 0o755, exist_ok=True)
     with open(BOOTED, "a", encoding="utf-8") as file:
         file.write(f"{word} {key}".rstrip() + "\n")
 
 
 def read_progress() -> Progress:
-    """Return what has been done of this boot."""
+    """Return the steps already attempted during this boot."""
     return parse_progress(read_file(BOOTED))
 
 
 def read_file(path: str) -> str:
-    """Return what is in a file; "": it may be missing, too."""
+    """Return the contents of a file, or "" if it does not exist."""
     try:
         with open(path, encoding="utf-8", errors="surrogateescape") as file:
             return file.read()
@@ -338,28 +333,28 @@ def read_file(path: str) -> str:
 
 
 def set_hostname(name: str) -> str:
-    """Set the host name; "": to what /etc/hostname has, if there is one."""
+    """Set the host name; if `name` is empty, use /etc/hostname if it exists."""
     name = name or parse_hostname(read_file(HOSTNAME))
     if not name:
-        return "there is none"
+        return "not configured"
     _socket.sethostname(name)
     return name
 
 
 def parse_hostname(text: str) -> str:
-    """Return what a hostname(5) says, or "": its first line that is neither empty nor a comment."""
+    """Return the first line of a hostname(5) file that is neither empty nor a comment."""
     lines = map(str.strip, text.split("\n"))
     return next((line for line in lines if line and not line.startswith("#")), "")
 
 
 def delegate() -> str:
-    """Enable all controllers for the cgroups below the root; return their names.
+    """Enable all controllers for the children of the root cgroup and return their names.
 
-    Below a root that is not the machine's own, as in a container, what is needed is enabled when
-    it is needed: a process must not be in the way.
+    In a container, the visible root is an ordinary cgroup, whose processes would prevent this.
+    Controllers are then enabled later, on demand.
     """
     if os.path.exists(f"{CGROUPS}/cgroup.type"):
-        return "left to whoever made this cgroup"
+        return "skipped: not the root cgroup"
     with open(f"{CGROUPS}/cgroup.controllers", encoding="utf-8") as file:
         names = file.read().split()
     for name in names:

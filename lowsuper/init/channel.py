@@ -1,8 +1,7 @@
-"""The master's end of the channel to lowsuper-init, the process 1 that has started it.
+"""The master's end of the socket to lowsuper-init (PID 1).
 
-Packets of one struct lowsuper_init_message each: see csrc/spawn.h and csrc/init.c. The master says
-that it lives, when everything is down, and what the machine is configured to do; it is told of a
-shutdown and of the orphans that were reaped.
+Each packet is one struct lowsuper_init_message. The master sends heartbeats, system settings and
+the completion of a shutdown. It receives shutdown requests and the wait statuses of reaped orphans.
 """
 
 from __future__ import annotations
@@ -40,83 +39,83 @@ ALIVE, CONFIGURE, WATCHDOG, BUTTON, DOWN, SHELL = range(1, 7)  # enum lowsuper_i
 PING, REAPED, SHUTDOWN, RESUME, EARLY = range(16, 21)
 
 MILLISECOND = 1_000_000
-MOST_REAPED = 1000  # orphans, of which few are daemons
-FEEDS = 4  # of a watchdog, in its time: the master may miss some
+MOST_REAPED = 1000  # wait statuses to keep; most orphans are not daemons
+FEEDS = 4  # keep-alives per watchdog timeout, so that missing a few is harmless
 
 WHO = "lowsuper-init"
 TIMER = "(shutdown)"  # no daemon can have this name
 UP_TIMER = "(up)"
-STEADY: Ns = 30 * SECOND  # a master that lives so long is no crashing one
+STEADY: Ns = 30 * SECOND  # a master that runs this long is not in a crash loop
 LAST: Ns = 2 * SECOND
-"""How long before lowsuper-init goes on alone the master kills what has not ended."""
+"""How long before lowsuper-init's shutdown deadline the master kills remaining daemons."""
 
 
 class NoInitError(LowsuperError):
-    """Nobody is there who could be process 1 for us."""
+    """The master was not started by lowsuper-init."""
 
 
 def take_channel(environ: dict[str, str] | os._Environ[str]) -> Channel:
-    """Return the channel, and take it out of the environment: no daemon ever sees it.
+    """Open the inherited socket to lowsuper-init and remove its variable from the environment.
 
     Raises:
-        NoInitError: there is none.
+        NoInitError: The variable is unset or does not refer to a suitable socket.
     """
     text = environ.pop(VARIABLE, "")
-    advice = "lowsuper boot is what lowsuper-init runs; use lowsuper FILE for the daemons of a file"
+    advice = "only lowsuper-init may run lowsuper boot; use lowsuper FILE to run daemons"
     if not text.isdecimal():
-        raise NoInitError(f"boot: there is no {VARIABLE}: {advice}")
+        raise NoInitError(f"boot: {VARIABLE} is unset or invalid: {advice}")
     try:
         channel = _socket.socket(fileno=int(text))
         kind = channel.getsockopt(_socket.SOL_SOCKET, _socket.SO_TYPE)
     except OSError as error:
         if error.errno not in (EBADF, ENOTSOCK):
             raise
-        raise NoInitError(f"boot: {VARIABLE}={text} is no socket: {advice}") from None
+        raise NoInitError(f"boot: {VARIABLE}={text} is not a socket: {advice}") from None
     if channel.family != _socket.AF_UNIX or kind != _socket.SOCK_SEQPACKET:
         channel.detach()
-        raise NoInitError(f"boot: {VARIABLE}={text} is another socket: {advice}")
+        raise NoInitError(f"boot: {VARIABLE}={text} has the wrong socket type: {advice}")
     os.set_inheritable(channel.fileno(), False)
     channel.setblocking(False)
     return Channel(channel)
 
 
 class Channel:
-    """Has the place of `run.master.Teller` for a master that lowsuper-init has started."""
+    """The master's connection to lowsuper-init, used in place of a `FrontChannel`."""
 
     is_machine = True
 
     def __init__(self, channel: _socket.socket) -> None:
-        """Say nothing yet; the socket is ours from now on."""
+        """Take ownership of the socket."""
         self._socket = channel
         self.fd = channel.fileno()
-        self._kind = 0  # of the shutdown; 0: none was asked for
+        self._kind = 0  # 0 until a shutdown is requested
         self.is_resumed = False  # this master is the first after an emergency shell
         self.early: Early | None = None  # daemons that lowsuper-init has started
-        self.failures: list[str] = []  # of this boot, which the console has been told
+        self.failures: list[str] = []  # boot errors already printed on the console
         self._world: MasterProcess | None = None
         self._machine: Machine | None = None
         self._supervisor: Supervisor
         self._is_up = False
-        self._is_known = False  # lowsuper-init has the devices already
-        self._watchdog: Ns = 0  # its time; 0: there is none
+        self._is_known = False  # lowsuper-init already has the settings and devices
+        self._watchdog: Ns = 0  # watchdog timeout, or 0
         self._ending: Ending | None = None
-        self._reaped: dict[int, int] = {}  # raw wait statuses by pid, the last ones
+        self._reaped: dict[int, int] = {}  # recent wait statuses by pid
         self._awaited: dict[int, Callable[[int | None], None]] = {}
 
-    # Another program takes the place of the master: see `master.reexec`.
+    # Re-exec support; see `master.reexec`.
 
     def find_unfinished(self) -> str:
-        """Return what has to come to its end first, in words; "": nothing."""
+        """Describe the operation that must finish before a re-exec; empty if there is none."""
         if self._kind:
-            return "the machine is to end"
-        return "the end of a daemon is being told" if self._awaited else ""
+            return "the system is shutting down"
+        return "a daemon's exit status is pending" if self._awaited else ""
 
     def find_risk(self, took: Ns) -> str:
-        """Return why a master may not be silent for so long; "": it may."""
+        """Return an error if a pause of this length could trigger the watchdog, or else ""."""
         return find_risk(took, self._watchdog)
 
     def hand_over(self) -> SavedInit:
-        """Return what `resume` needs in the program that the master becomes."""
+        """Return the state that `resume` needs after a re-exec."""
         from lowsuper.linux.kept import Kept
 
         return {
@@ -129,7 +128,7 @@ class Channel:
 
     @classmethod
     def resume(cls, known: SavedInit) -> Channel:
-        """Return the channel of the program before this one."""
+        """Restore the channel from saved state after a re-exec."""
         from lowsuper.core.serialize import find_classes, to_value
         from lowsuper.master.resume import MODULES
 
@@ -143,13 +142,13 @@ class Channel:
 
     @property
     def is_stopping(self) -> bool:
-        """Whether the machine is to end."""
+        """Whether a system shutdown has been requested."""
         return bool(self._kind)
 
     def send(self, op: int, value: int = 0, extra: int = 0, fd: int = -1) -> None:
-        """Tell lowsuper-init something, with a descriptor that stays ours.
+        """Send a message to lowsuper-init, optionally with a copy of descriptor `fd`.
 
-        If it is dead, so are we in a moment.
+        Errors are ignored, because the master does not outlive PID 1.
         """
         passed = unix.pack_fds([fd]) if fd >= 0 else []
         try:
@@ -157,44 +156,45 @@ class Channel:
         except OSError:
             return
 
-    # What a master asks of those that it tells: see `cli`.
+    # Interface shared with `FrontChannel`; see `cli`.
 
     def rename(self, name: str) -> bool:
-        """There is only one master of a machine."""
+        """Decline to rename the instance, because a system has only one boot master."""
         return False
 
     def adapt(self, spec: MasterSpec) -> MasterSpec:
-        """Return a configuration as it is to be for the master of a machine.
+        """Validate a configuration for `lowsuper boot` and disable daemonizing.
 
         Raises:
-            LowsuperError: it cannot be that of one.
+            LowsuperError: The configuration specifies a jail.
         """
         if spec.jail is not None:
             raise LowsuperError(
-                "boot: the master of a machine lives in no jail; let a daemon be: lowsuper FILE"
+                "boot: the boot master cannot run in a jail; run a jailed lowsuper FILE "
+                "as a daemon instead"
             )
         machine = spec.machine or Machine()
         if self._machine is None:
             self._machine = machine
         elif self._machine != machine and self._world is not None:
-            self._world.say_line("[machine] has changed, which counts from the next boot on")
+            self._world.say_line("changes to [machine] take effect at the next boot")
         return spec.replace(daemonize=None, daemonize2=None)
 
     def begin_jailed(self) -> None:
-        """See `adapt`."""
-        raise AssertionError("the master of a machine lives in no jail")
+        """Fail, because the boot master never runs in a jail."""
+        raise AssertionError("the boot master cannot run in a jail")
 
     def relay(self, _words: list[str]) -> None:
-        """See `adapt`."""
-        raise AssertionError("the master of a machine lives in no jail")
+        """Fail, because the boot master has no jail to relay messages from."""
+        raise AssertionError("the boot master cannot run in a jail")
 
     def attach(self, world: MasterProcess, supervisor: Supervisor, _jail_fd: int = -1) -> None:
-        """Speak for a master from now on, whose loop is about to begin."""
+        """Register with the master's event loop and send the system settings to lowsuper-init."""
         self._world, self._supervisor = world, supervisor
         world.observer, world.runs.informant, world.partner = self._look, self, self
         world.loop.watch(self.fd, READ, self.take, orders=True)
         if self.failures and (supervisor.spec.logto or supervisor.spec.logto2):
-            # The file may be on what the boot has mounted; a machine without a console has only it.
+            # Repeat the errors: the log file was not open earlier, and there may be no console.
             for line in self.failures:
                 world.say_line(line)
         if not self._is_up:
@@ -211,7 +211,7 @@ class Channel:
             world.say_line(str(error))
 
     def _hand_over(self, machine: Machine) -> None:
-        """Give lowsuper-init the devices that it looks after."""
+        """Pass the power button and watchdog descriptors to lowsuper-init."""
         from lowsuper.init.devices import open_buttons, open_watchdog
 
         for fd in open_buttons() if machine.power_button in KINDS else ():
@@ -221,27 +221,27 @@ class Channel:
             fd, timeout = open_watchdog(machine.watchdog)
             self._watchdog = timeout
             interval = timeout // FEEDS // MILLISECOND
-            # It asks the device itself: what an earlier master has set may be another time.
+            # lowsuper-init queries the device, as an earlier master may have set another timeout.
             self.send(WATCHDOG, interval, machine.watchdog // SECOND, fd)
             if fd >= 0:
                 os.close(fd)
 
     def _look(self) -> None:
-        """See whether the start is complete, or the end."""
+        """Advance a shutdown in progress, and detect the completion of startup."""
         if self._ending is not None:
             self._ending.look()
         if not self._is_up and self._supervisor.master.phase not in (BOOTING, STOPPING, ENDED):
             self._be_up()
 
     def _be_up(self) -> None:
-        """Say once that the start is complete, also if a daemon is never ready."""
+        """Report once to lowsuper-init that startup is complete, even if a daemon is not ready."""
         if not self._is_up and self._world is not None:
             self._is_up = True
             self._world.loop.cancel_timer(UP_TIMER)
             self.send(ALIVE)
 
     def take(self) -> None:
-        """Take what lowsuper-init says."""
+        """Process all pending messages from lowsuper-init."""
         while True:
             try:
                 packet = self._socket.recv(MESSAGE.size)
@@ -268,14 +268,14 @@ class Channel:
 
             self.early = Early(value)
 
-    # The ends of adopted daemons: see `pidfile.life.Informant`.
+    # Exit statuses of adopted daemons; implements `ExitStatusSource`.
 
     def await_status(self, pid: int, patience: Ns, tell: Callable[[int | None], None]) -> None:
-        """Tell the raw wait status of a process that has ended, or None, after `patience`."""
+        """Call back with an exited process's wait status, or with None after `timeout`."""
         if pid in self._reaped:
             tell(self._reaped.pop(pid))
             return
-        assert self._world is not None, "a master waits for it"
+        assert self._world is not None, "the channel must be attached to a master"
         loop = self._world.loop
         self._awaited[pid] = tell
         loop.set_timer(
@@ -283,11 +283,11 @@ class Channel:
         )
 
     def forget(self, pid: int) -> None:
-        """Take no earlier process of this number for the one that has it now."""
+        """Discard any wait status saved for an earlier process with this pid."""
         self._reaped.pop(pid, None)
 
     def _take_status(self, pid: int, status: int) -> None:
-        """Take note of a process that was reaped: its pidfd may come only after this."""
+        """Deliver or save a wait status, which may arrive before the pidfd reports the exit."""
         if pid in self._awaited:
             self._answer(pid, status)
             return
@@ -303,36 +303,36 @@ class Channel:
             tell(status)
 
     def _shut_down(self, kind: int, left: Ns) -> None:
-        """Stop everything, smart daemons too, before lowsuper-init goes on alone."""
+        """Stop all daemons, including smart daemons, before lowsuper-init's deadline."""
         is_first, self._kind = not self._kind, kind
         world = self._world
         if world is None:
-            return  # it was told before there was anything to stop
+            return  # no daemons have been started yet
         now = world.loop.now()
         world.loop.set_timer(TIMER, Ns(now + left - min(LAST, left // 4)), self._kill)
         if not is_first:
             return
         word = next((name for name, number in KINDS.items() if number == kind), str(kind))
-        world.say_line(f"{WHO}: {word}: stopping everything")
+        world.say_line(f"{WHO}: {word}: stopping all daemons")
         self._ending = Ending(world.loop, self._supervisor, f"{WHO}: {word}")
 
     def _kill(self) -> None:
-        self._supervisor.post(Asked("kill", (), f"{WHO}: there is no time left"))
+        self._supervisor.post(Asked("kill", (), f"{WHO}: shutdown timed out"))
 
     def _lose(self) -> None:
-        """Process 1 is dead, which only a test survives."""
+        """Shut down after lowsuper-init has exited, which is possible only in tests."""
         if self._world is None:
             self._kind = self._kind or HALT
             return
         self._world.loop.unwatch(self.fd)
-        self._supervisor.post(Asked("shutdown", (), f"{WHO} is dead"))
+        self._supervisor.post(Asked("shutdown", (), f"{WHO} exited"))
 
     def finish(self) -> None:
-        """Say that everything is down, if the machine is to end; the master has ended."""
+        """Save the random seed and notify lowsuper-init, if the master stopped for a shutdown."""
         if self._machine is not None and self._machine.random_seed and self._kind:
             self._save_seed(self._machine.random_seed)
         self._world = None
-        self.take()  # perhaps it was told and the master came to its end without looking
+        self.take()  # a shutdown request may still be unread
         if self._kind:
             self.send(DOWN, self._kind)
 

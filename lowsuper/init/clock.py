@@ -1,4 +1,4 @@
-"""What a machine knows of time and chance when it has just started."""
+"""Initializes the system clock and the random number generator at boot."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ MODE = 0o600
 
 
 def find_rtc() -> str:
-    """Return the device of a hardware clock by which the kernel has not set its own, or ""."""
+    """Return the RTC device to read, or "" if none exists or the kernel has already read one."""
     try:
         names = sorted(os.listdir(DEVICES))
     except FileNotFoundError:
@@ -33,7 +33,7 @@ def find_rtc() -> str:
 
 
 def read_rtc(path: str) -> int | None:
-    """Return the time of a hardware clock, which is to be UTC, in seconds; None: it has lost it."""
+    """Return the Unix time of a hardware clock kept in UTC, or None if its time is invalid."""
     from calendar import timegm
 
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -51,26 +51,28 @@ def read_rtc(path: str) -> int | None:
 
 
 def set_clock(reads_rtc: bool, witness: str | None) -> str:
-    """Set the system clock if somebody knows better; return what was done, or "".
+    """Set the system clock from the RTC or a file's mtime; return a detail for the log.
 
-    No interval depends on it: all of them are CLOCK_MONOTONIC or CLOCK_BOOTTIME.
+    The result is empty if the clock was not changed. Timeouts are unaffected because they use
+    CLOCK_MONOTONIC or CLOCK_BOOTTIME.
 
     Args:
-        reads_rtc: ask the hardware, if the kernel has not.
-        witness: a file that was written when the machine last ran: it is not earlier now.
+        reads_rtc: Read the hardware clock unless the kernel has done so.
+        timestamp_file: A file written during the previous boot; its mtime is the earliest valid
+            time.
 
     Raises:
-        OSError: the clock cannot be read or set.
+        OSError: The clock cannot be read or set.
     """
     device = find_rtc() if reads_rtc else ""
     now = read_rtc(device) if device else None
-    why = f"by {device}"
+    why = f"from {device}"
     if now is None and witness is not None:
         try:
             now = int(os.stat(witness).st_mtime)
         except FileNotFoundError:
             return ""
-        why = f"to the last time known, that of {witness}"
+        why = f"to the modification time of {witness}"
         if now <= time.time():
             return ""
     if now is None:
@@ -80,12 +82,12 @@ def set_clock(reads_rtc: bool, witness: str | None) -> str:
 
 
 def load_seed(path: str) -> str:
-    """Give the random generator what it has saved, and save anew; return what was done.
+    """Seed the kernel's random number generator from a file; return a detail for the log.
 
-    It counts as random only if the next boot cannot get the same, so the new one is written first.
+    The file is replaced before the entropy is credited, so that no seed is credited twice.
 
     Raises:
-        KernelError: it cannot be read, or not be replaced.
+        KernelError: The file cannot be read or replaced.
     """
     seed = b""
     try:
@@ -101,18 +103,16 @@ def load_seed(path: str) -> str:
         save_seed(path, seed)
         if len(seed) == SEED_BYTES:
             ioctl(device, ADD_ENTROPY, _ENTROPY.pack(8 * SEED_BYTES, SEED_BYTES) + seed)
-    return "loaded" if seed else "there was none"
+    return "loaded" if seed else "no saved seed"
 
 
 def save_seed(path: str, last: bytes = b"") -> None:
-    """Save what the random generator is to begin with at the next boot.
+    """Atomically write a random seed for the next boot.
 
-    Args:
-        path: of the file, which is replaced as a whole.
-        last: what it has begun with, in case that the generator knows nothing yet.
+    `previous_seed` is mixed in because the kernel may not have gathered entropy yet.
 
     Raises:
-        KernelError: it cannot be written.
+        KernelError: The file cannot be written.
     """
     from hashlib import blake2b
 

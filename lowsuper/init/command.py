@@ -1,4 +1,4 @@
-"""The command `boot`: the master of a machine whose process 1 is lowsuper-init."""
+"""The `lowsuper boot` subcommand, which lowsuper-init runs to boot the system."""
 
 from __future__ import annotations
 
@@ -24,16 +24,18 @@ USAGE = """\
 usage: lowsuper boot [FILE] [--OPTION [VALUE]]...
        lowsuper boot --plan
 
-What lowsuper-init runs: makes a machine of a kernel that has just started, as the section
-[machine] of FILE says (/etc/lowsuper/init.ini), and looks after its daemons until it is shut down.
+Set up the system according to the [machine] section of FILE, then supervise
+its daemons until shutdown. This command is run by lowsuper-init.
+FILE defaults to /etc/lowsuper/init.ini.
 
-With --plan, when the image of a machine is built and in its root file system: lets lowsuper-init
-start the daemons with start = early by itself, before all this.
+With --plan, write the plan that lets lowsuper-init start daemons marked
+start = early before the master. Run it inside the root file system when
+building the system image.
 
-On the kernel's command line:
-  lowsuper.config=FILE  another configuration
-  lowsuper.single       a shell on the console first
-  lowsuper.debug        say each step
+Kernel command line options:
+  lowsuper.config=FILE  use a different configuration file
+  lowsuper.single       start a shell on the console before booting
+  lowsuper.debug        log every boot step
 
 See lowsuper(8) and lowsuper-machine(5).
 """
@@ -45,11 +47,11 @@ def main(words: Sequence[str], serve: Callable[[Sequence[str], Channel], int]) -
     """Run `lowsuper boot` and return its exit status.
 
     Args:
-        words: what follows `boot` on the command line.
-        serve: is a master with these arguments; returns its exit code.
+        arguments: Command line arguments after `boot`.
+        serve: Runs the master with the given arguments and returns its exit status.
 
     Raises:
-        LowsuperError: this is no machine's start, or something failed without which nothing works.
+        LowsuperError: The caller is not lowsuper-init, or an essential boot step failed.
     """
     if words and words[0] in ("--help", "-h"):
         sys.stdout.write(USAGE)
@@ -63,7 +65,7 @@ def main(words: Sequence[str], serve: Callable[[Sequence[str], Channel], int]) -
     from lowsuper.init.channel import take_channel
 
     channel = take_channel(os.environ)
-    os.environ.setdefault("PATH", DEFAULT_PATH)  # the kernel gives none
+    os.environ.setdefault("PATH", DEFAULT_PATH)  # the kernel does not set PATH
     channel.take()
     try:
         return make_machine(words, serve, channel)
@@ -72,7 +74,7 @@ def main(words: Sequence[str], serve: Callable[[Sequence[str], Channel], int]) -
 
 
 def end_early(channel: Channel) -> None:
-    """End those daemons that lowsuper-init has started and no master has taken."""
+    """Stop the early daemons that the master has not adopted from lowsuper-init."""
     if channel.early is not None:
         channel.early.close()
 
@@ -80,15 +82,10 @@ def end_early(channel: Channel) -> None:
 def make_machine(
     words: Sequence[str], serve: Callable[[Sequence[str], Channel], int], channel: Channel
 ) -> int:
-    """Take all steps of the boot, and be its master; return the exit status.
-
-    Args:
-        words: as for `main`.
-        serve: as for `main`.
-        channel: to lowsuper-init.
+    """Execute the boot steps, run the master and return its exit status.
 
     Raises:
-        LowsuperError: something failed without which nothing works.
+        LowsuperError: An essential boot step failed.
     """
     from lowsuper.init.boot import (
         Boot,
@@ -105,7 +102,7 @@ def make_machine(
     if channel.is_resumed:
         resume()
     facts = find_facts()
-    log = Log()  # with /proc it waits for no console
+    log = Log()  # needs /proc to write to the console without blocking
 
     def say(line: str) -> None:
         log.put(line)
@@ -117,7 +114,7 @@ def make_machine(
         wishes = parse_command_line(read_command_line())
         boot.is_debug = wishes.is_debug
         if wishes.is_single and mark(SINGLE):
-            say("boot: lowsuper.single: here is a shell; the boot goes on when it ends")
+            say("boot: lowsuper.single: starting a shell; exit it to continue booting")
             channel.send(SHELL)
             return 0
         if not words or words[0].startswith("-"):
@@ -127,8 +124,8 @@ def make_machine(
         prepare(words, boot)
         channel.failures = boot.failures
     except RestartError as error:
-        say(f"boot: {error}: the machine starts again")
-        end_early(channel)  # which would have no time after the next word
+        say(f"boot: {error}; rebooting")
+        end_early(channel)  # after DOWN they would have no time to stop
         channel.send(DOWN, REBOOT)
         return 0
     except StoppedError as error:
@@ -144,10 +141,10 @@ def make_machine(
 
 
 def go_on() -> int:
-    """Go on where another program was the master of this machine; return the exit code.
+    """Resume the boot master after a re-exec and return its exit status.
 
     Raises:
-        LowsuperError: there was none.
+        LowsuperError: There is no saved state to resume from.
     """
     from lowsuper.init.channel import Channel
     from lowsuper.master.resume import main as resume
@@ -165,9 +162,9 @@ def go_on() -> int:
 
 
 def prepare(words: Sequence[str], boot: Boot) -> None:
-    """Read the configuration for its [machine], and do what that says and was not done yet.
+    """Execute the outstanding boot steps of the [machine] section.
 
-    What is wrong is said by who reads it for the daemons, when all file systems are there.
+    Configuration errors are reported later by the master, once all file systems are mounted.
     """
     from lowsuper.init.boot import find_facts, write_progress
 
@@ -183,7 +180,7 @@ def prepare(words: Sequence[str], boot: Boot) -> None:
 
 
 def read_machine(words: Sequence[str]) -> Machine:
-    """Return what the configuration says of the machine, as far as it can be understood."""
+    """Return the [machine] settings, ignoring configuration errors."""
     from lowsuper.config.files import load_config
     from lowsuper.core.machine import Machine
 

@@ -1,4 +1,4 @@
-"""Devices that the master opens and lowsuper-init uses: the watchdog, the power button."""
+"""Opens the watchdog and power button devices on behalf of lowsuper-init."""
 
 from __future__ import annotations
 
@@ -19,25 +19,26 @@ SET_TIMEOUT, GET_TIMEOUT = 0xC0045706, 0x80045707  # WDIOC_*, see the kernel's w
 _NUMBER = Struct("i")
 INPUTS = "/sys/class/input"
 KEY_POWER = 116
-MOST_BUTTONS = 4  # that lowsuper-init keeps
+MOST_BUTTONS = 4  # limit in lowsuper-init
 
 
 def open_watchdog(timeout: Ns) -> tuple[int, Ns]:
-    """Return the watchdog, which runs from now on, and its time-out, which it may have chosen.
+    """Start the hardware watchdog and return its descriptor and effective timeout.
 
-    The descriptor is the caller's; -1: lowsuper-init has it already, from an earlier master.
+    The caller closes the descriptor. It is -1 if the device is busy, as when lowsuper-init already
+    received it from an earlier master.
 
     Raises:
-        KernelError: there is none, or it is somebody else's.
+        KernelError: The device cannot be opened.
     """
     try:
         fd = os.open(WATCHDOG, os.O_WRONLY | os.O_CLOEXEC)
     except OSError as error:
         if error.errno == EBUSY:
             return -1, timeout
-        advice = "is its driver among the modules?"
+        advice = "check that its driver module is loaded"
         raise KernelError("open", error.errno or 0, WATCHDOG, advice) from None
-    for request in (SET_TIMEOUT, GET_TIMEOUT):  # some have one that nobody can set
+    for request in (SET_TIMEOUT, GET_TIMEOUT):  # some devices have a fixed timeout
         try:
             (seconds,) = _NUMBER.unpack(ioctl(fd, request, _NUMBER.pack(timeout // SECOND)))
         except OSError:
@@ -47,11 +48,10 @@ def open_watchdog(timeout: Ns) -> tuple[int, Ns]:
 
 
 def has_key(text: str, key: int) -> bool:
-    """Tell whether an input device has a key.
+    """Return whether an input device supports a key code.
 
-    Args:
-        text: its capabilities/key: words of hexadecimal digits, the last one with the first keys.
-        key: the number.
+    `text` is the sysfs file capabilities/key: a bitmap of hexadecimal words, most significant
+    first.
     """
     bits = 8 * _WORD.size
     words = text.split()[::-1]
@@ -63,7 +63,7 @@ _WORD = Struct("L")
 
 
 def open_buttons() -> list[int]:
-    """Return the input devices with a power button; the descriptors are the caller's."""
+    """Open the input devices that have a power button. The caller closes the descriptors."""
     found: list[int] = []
     try:
         names = sorted(os.listdir(INPUTS))

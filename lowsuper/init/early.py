@@ -1,7 +1,7 @@
-"""`lowsuper boot --plan`: what lowsuper-init is to start before there is a master.
+"""`lowsuper boot --plan`: writes the plan for daemons that start before the master.
 
-Each daemon's part of the plan is made by what prepares its start in a master, and where it is used:
-in the root file system of the machine, and in the environment that the kernel gives process 1.
+The plan is built by the same code that prepares daemons in the master. It must be generated inside
+the target root file system, with the environment that the kernel gives to PID 1.
 """
 
 from __future__ import annotations
@@ -35,34 +35,33 @@ if TYPE_CHECKING:
     from lowsuper.core.model import DaemonSpec, MasterSpec
 
 VARIABLES = {"HOME": "/", "TERM": "linux"}
-"""What the kernel gives process 1, in this order: see init/main.c there."""
+"""The environment that the kernel gives to PID 1, in order; see Linux's init/main.c."""
 
 FILE_LIMIT = Limit(7, 1024, 4096)
-"""Of open files, that the kernel gives process 1, and so the master its daemons."""
+"""The RLIMIT_NOFILE that the kernel gives to PID 1, and that daemons inherit."""
 
 ACCOUNTS = ("/etc/passwd", "/etc/group")
 
 
 class Machine:
-    """For whom the configuration is read: a machine that boots."""
+    """Stand-in for `InitChannel` that makes the configuration load as it does at boot."""
 
     is_machine = True
 
     def adapt(self, spec: MasterSpec) -> MasterSpec:
-        """Return the configuration as it is."""
+        """Return the configuration unchanged."""
         return spec
 
 
 def main(config: str) -> int:
-    """Write the plan, or remove it if there is nothing to start early; return the exit status.
+    """Write the early-boot plan for the file `config` and return the exit status.
 
-    Args:
-        config: path of the configuration that the machine boots with.
+    If no daemon can start early, any existing plan is removed.
 
     Raises:
-        LowsuperError: the daemons of this configuration have to wait for the master.
+        LowsuperError: A setting prevents daemons from starting before the master.
     """
-    # Python itself may add LC_CTYPE, and does so in a boot, too.
+    # Python may add LC_CTYPE itself, as it also does at boot.
     if {name: os.environ[name] for name in os.environ if name != "LC_CTYPE"} != VARIABLES:
         program = find_program(os.getcwd())
         os.execve(program[0], [*program, *sys.argv[1:]], VARIABLES)  # noqa: S606  # no shell
@@ -83,7 +82,7 @@ def main(config: str) -> int:
 
 
 def write(plan: bytes) -> None:
-    """Put the plan in its place: it has what the configuration has, and so is root's alone."""
+    """Write the plan atomically, readable only by root because it may contain secrets."""
     partial = f"{PLAN}.part"
     with suppress(FileNotFoundError):
         os.unlink(partial)
@@ -96,7 +95,7 @@ def write(plan: bytes) -> None:
 
 
 def make_records(spec: MasterSpec, daemons: list[DaemonSpec]) -> Iterator[bytes]:
-    """Yield the records of the plan, in their order: see csrc/spawn.h."""
+    """Yield the binary records of the plan in the order that lowsuper-init reads them."""
     yield _record(lib.LOWSUPER_EARLY_VERSION, lowsuper.__version__)
     variables = (f"{name}={value}" for name, value in VARIABLES.items())
     yield _record(lib.LOWSUPER_EARLY_ENVIRONMENT, *variables)
@@ -112,7 +111,7 @@ def make_records(spec: MasterSpec, daemons: list[DaemonSpec]) -> Iterator[bytes]
     yield _record(lib.LOWSUPER_EARLY_HELPER, HELPER)
     yield _record(lib.LOWSUPER_EARLY_TREE, f"{CGROUPS}/lowsuper-{instance_id(spec)}")
     preparer = make_preparer(spec)
-    has_pipe = bool(spec.logto or spec.logto2)  # else the console is the output of all
+    has_pipe = bool(spec.logto or spec.logto2)  # otherwise daemons write to the console
     for daemon in daemons:
         packed = pack_early(preparer.prepare(daemon).plan)
         pipe = has_pipe and daemon.tty is None
@@ -121,12 +120,12 @@ def make_records(spec: MasterSpec, daemons: list[DaemonSpec]) -> Iterator[bytes]
 
 
 def make_preparer(spec: MasterSpec) -> Preparer:
-    """Return what prepares daemons as in the master of a machine that has just booted."""
+    """Return a daemon preparer set up like that of a newly booted master."""
     logs = SimpleNamespace(tee=None, logger=None)
     owner: Any = SimpleNamespace(spec=spec, logs=logs)
     domains: Any = SimpleNamespace(choose=lambda _daemon, _master: ("cgroup", EXEC))
     surroundings: Any = SimpleNamespace(environment=build_environment(os.environ, spec.env))
-    nothing: Any = None  # for daemons that have something to tell
+    nothing: Any = None  # needed only for daemons that send notifications
     preparer = Preparer(
         owner,
         domains,

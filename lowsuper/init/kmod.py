@@ -1,7 +1,7 @@
-"""Modules of the kernel: by modprobe(8) where there is one, else by ourselves.
+"""Loads kernel modules on systems without modprobe(8).
 
-modprobe knows aliases, options and what else /etc/modprobe.d can say. An appliance without it has
-its modules in /lib/modules/RELEASE, with modules.dep as depmod(8) makes it.
+Modules are found through /lib/modules/RELEASE/modules.dep, as written by depmod(8). Aliases and the
+options in /etc/modprobe.d require modprobe.
 """
 
 from __future__ import annotations
@@ -22,22 +22,22 @@ ENDINGS = (".ko", ".ko.xz", ".ko.gz", ".ko.zst")
 
 
 def name_of(path: str) -> str:
-    """Return the name of the module in a file; - and _ are the same to the kernel."""
+    """Return the module name for a file; the kernel treats "-" and "_" as equivalent."""
     return path.rpartition("/")[2].partition(".ko")[0].replace("-", "_")
 
 
 def find_files(
     names: Iterable[str], dependencies: str, builtin: str
 ) -> tuple[list[str], list[str]]:
-    """Return the files of modules and of those that they need, in the order to load them.
+    """Resolve module names to their files and those of their dependencies.
 
     Args:
-        names: of the modules.
-        dependencies: the text of modules.dep.
-        builtin: the text of modules.builtin; these need no file.
+        names: Module names.
+        dependencies: Contents of modules.dep.
+        builtin: Contents of modules.builtin; these modules need no file.
 
     Returns:
-        The files, and the names of modules that are not there.
+        The files in load order, and the names that were not found.
     """
     needed = {}
     for line in dependencies.splitlines():
@@ -54,20 +54,18 @@ def find_files(
         if wanted not in needed:
             missing.append(name)
             continue
-        # The last one is needed by those before it: see modules.dep(5).
+        # Dependencies are listed after their users; see modules.dep(5).
         found |= dict.fromkeys(reversed(needed[wanted]))
     return list(found), missing
 
 
 def load(names: Sequence[str], directory: str = "") -> str:
-    """Load modules and those that they need; return how many were loaded.
+    """Load modules and their dependencies; return a summary for the log.
 
-    Args:
-        names: of the modules.
-        directory: where they are; "": where those of this kernel are.
+    `directory` defaults to the module directory of the running kernel.
 
     Raises:
-        LowsuperError: some of them cannot be loaded; all others are.
+        LowsuperError: Some modules failed to load. The others are still loaded.
     """
     directory = directory or f"/lib/modules/{os.uname().release}"
     files, missing = find_files(
@@ -112,7 +110,7 @@ def _insert(path: str) -> bool:
 
 
 def _insert_unpacked(path: str) -> int:
-    """Do the same where the kernel cannot unpack it; return what finit_module does."""
+    """Decompress an xz module in user space and return the result of finit_module(2)."""
     import lzma
 
     fd = native.memfd_create("module")

@@ -1,11 +1,11 @@
-"""What makes a machine of a kernel that has just started: the steps, and their order.
+"""Plans the boot steps and their order, without doing any I/O.
 
-Pure. `config.machine` reads the section [machine]; `init.boot` finds the facts and takes the
-steps. There are two lists, since the configuration may lie on what the first one mounts.
+`init.boot` collects the system state and executes the steps. Planning has two stages, because the
+configuration may be on a file system that the first stage mounts.
 
-Each boot has a record of the steps of the second list. A master that takes the place of one that
-died on its way takes those that were not reached; the first one after an emergency shell also
-takes those that failed, and those that the configuration did not have before.
+Steps of the second stage are logged in the boot record. If the master dies, its successor runs only
+the steps that were not reached. After an emergency shell, it also runs failed steps and steps that
+were added to the configuration.
 """
 
 from __future__ import annotations
@@ -23,69 +23,70 @@ if TYPE_CHECKING:
 
 
 BOOTED = f"{RUNTIME}/booted"
-"""What has been done of this boot: see `parse_progress`."""
+"""Path of the boot record, which lists the steps attempted so far; see `parse_progress`."""
 
 CGROUPS = "/sys/fs/cgroup"
 NOSUID, NODEV, NOEXEC, REMOUNT = 0x2, 0x4, 0x8, 0x20  # MS_*, see mount(2)
 
 
-# Steps, besides the deeds of hooks.
+# Boot actions, in addition to those shared with hooks. The boot record stores their type and field
+# names; see `_recorded_step`.
 
 
 class SetHostname(Record):
     """Set the host name."""
 
-    name: str  # "": what is in /etc/hostname
+    name: str  # if empty, read /etc/hostname
 
 
 class LoadModules(Record):
-    """Load modules of the kernel, and those that they need."""
+    """Load kernel modules and their dependencies."""
 
     names: tuple[str, ...]
 
 
 class Delegate(Record):
-    """Let the cgroups below the root have all controllers."""
+    """Enable all controllers for the children of the root cgroup."""
 
 
 class RaiseLoopback(Record):
-    """Raise the loopback interface."""
+    """Bring up the loopback interface."""
 
 
 class Refuse(Record):
-    """Do nothing, and say why."""
+    """Fail with the given reason instead of performing an unsafe step."""
 
     reason: str
 
 
 class Execute(Record):
-    """Run a command, and wait for its end."""
+    """Run a command and wait for it to exit."""
 
     command: Command
-    is_fsck: bool = False  # its exit status is that of fsck(8)
+    is_fsck: bool = False  # interpret the exit status as fsck(8) defines it
 
 
 class LoadSeed(Record):
-    """Give the random generator what it has saved, and save anew."""
+    """Seed the random number generator from a file, and save a new seed."""
 
     path: str
 
 
 class SetClock(Record):
-    """Set the system clock by the hardware's, or else not before the last time that is known."""
+    """Set the system clock from the RTC, or else advance it to the last known time."""
 
     reads_rtc: bool
-    witness: str | None  # a file that was last written when the machine last ran
+    witness: str | None  # file whose mtime is the last known time
 
 
 class Configure(Record):
-    """Raise an interface and give it its addresses and routes."""
+    """Bring up an interface and add its addresses and routes."""
 
     link: Link
 
 
 class Resolve(Record):
-    """Say where names are looked up."""
+    """Write the configured name servers to resolv.conf."""
 
     servers: tuple[str, ...]
 
@@ -107,28 +108,28 @@ Deed = (
 
 
 class Step(Record):
-    """One thing to do. When it fails that is said, and the boot goes on."""
+    """One step of the boot. Unless it is essential, a failure is logged and the boot continues."""
 
     title: str  # for messages: "mount /proc"
     deed: Deed
-    is_vital: bool = False  # nothing works without it: the boot ends when it fails
-    key: str = ""  # what it is in the record of the boot; "": it has no place there
+    is_vital: bool = False  # a failure aborts the boot
+    key: str = ""  # identifier in the boot record; empty if not recorded
 
 
 DONE, FAILED, AGAIN, OVER = "done", "failed", "again", "over"
 
 
 class Progress(Record):
-    """What earlier masters have done of this boot: keys of steps."""
+    """The keys of the steps that earlier masters attempted during this boot."""
 
     done: frozenset[str] = frozenset()
     failed: frozenset[str] = frozenset()
-    is_begun: bool = False  # some steps had their turn
-    is_over: bool = False  # all of them had
+    is_begun: bool = False  # at least one step was attempted
+    is_over: bool = False  # all steps were attempted
 
 
 class Mounted(Record):
-    """A file system that is mounted."""
+    """A mounted file system."""
 
     target: str
     fstype: str
@@ -138,20 +139,20 @@ class Mounted(Record):
 
 
 class Facts(Record):
-    """What there is when the steps are chosen."""
+    """The mounts, devices and boot progress from which the boot steps are planned."""
 
-    mounts: tuple[Mounted, ...] = ()  # the first mounted first
-    devices: tuple[tuple[str, str], ...] = ()  # to be checked: path and MAJOR:MINOR
+    mounts: tuple[Mounted, ...] = ()  # in mount order
+    devices: tuple[tuple[str, str], ...] = ()  # path and MAJOR:MINOR of each fsck device
     progress: Progress = Progress()
-    root_options: str = ""  # what fstab(5) says of the root
+    root_options: str = ""  # mount options for / in fstab(5)
 
 
 class Wishes(Record):
-    """What the kernel's command line says to us."""
+    """The lowsuper.* options on the kernel command line."""
 
     config: str | None = None
-    is_single: bool = False  # start nothing, give a shell
-    is_debug: bool = False  # say each step
+    is_single: bool = False  # start a shell before booting
+    is_debug: bool = False  # log every step
 
 
 FILE_SYSTEMS = (
@@ -162,19 +163,19 @@ FILE_SYSTEMS = (
         Mount("devpts", "devpts", "/dev/pts", NOSUID | NOEXEC, "gid=5,mode=0620,ptmxmode=0666"),
         False,
     ),
-    (Mount("tmpfs", "shm", "/dev/shm", NOSUID | NODEV, "mode=1777"), False),  # noqa: S108  # what they are
+    (Mount("tmpfs", "shm", "/dev/shm", NOSUID | NODEV, "mode=1777"), False),  # noqa: S108
     (Mount("tmpfs", "run", "/run", NOSUID | NODEV, "mode=0755"), True),
-    (Mount("tmpfs", "tmp", "/tmp", NOSUID | NODEV, "mode=1777"), False),  # noqa: S108  # what they are
+    (Mount("tmpfs", "tmp", "/tmp", NOSUID | NODEV, "mode=1777"), False),  # noqa: S108
     (Mount("cgroup2", "cgroup2", CGROUPS, NOSUID | NODEV | NOEXEC, "nsdelegate"), False),
 )
-"""What every machine has, and whether nothing works without it."""
+"""The standard file systems, each with a flag for whether it is essential to the boot."""
 
 FSTAB = (("mount", "-a"), ("swapon", "-a"))
-"""mount(8) knows labels, helpers of file systems and what else a line of fstab(5) can have."""
+"""Commands that apply fstab(5); mount(8) handles labels, mount helpers and all options."""
 
 
 def parse_command_line(text: str) -> Wishes:
-    """Return what /proc/cmdline says to lowsuper; the last of several counts."""
+    """Parse the lowsuper.* options in /proc/cmdline; the last occurrence of each wins."""
     found: dict[str, str | None] = {}
     for word in text.split():
         name, equals, value = word.partition("=")
@@ -191,10 +192,10 @@ def _is_on(found: dict[str, str | None], name: str) -> bool:
 
 
 def parse_progress(text: str) -> Progress:
-    """Return what the record of a boot says.
+    """Parse the boot record.
 
-    Its lines are `done KEY`, `failed KEY`, `over` when the list of steps is at its end, and `again`
-    when an operator may have mended what had failed.
+    Each line is `done KEY`, `failed KEY`, `over` (all steps were attempted) or `again` (retry the
+    failed steps, because an operator may have fixed the cause).
     """
     done: set[str] = set()
     failed: set[str] = set()
@@ -214,7 +215,7 @@ def parse_progress(text: str) -> Progress:
 
 
 def parse_root_options(text: str) -> str:
-    """Return the options that fstab(5) has for the root, or "" if it does not name it."""
+    """Return the mount options for / in an fstab(5) file, or "" if it has no such entry."""
     for line in text.split("\n"):
         fields = line.split()
         if len(fields) > 3 and fields[1] == "/" and not fields[0].startswith("#"):
@@ -223,9 +224,9 @@ def parse_root_options(text: str) -> str:
 
 
 def plan_foundation(facts: Facts) -> tuple[Step, ...]:
-    """Return the steps before the configuration is read: the file systems that all machines have.
+    """Return the steps that run before the configuration is read, mainly standard mounts.
 
-    What is mounted already stays, whoever mounted it.
+    File systems that are already mounted are left unchanged.
     """
     there = {each.target for each in facts.mounts}
     steps: list[Step] = []
@@ -234,14 +235,14 @@ def plan_foundation(facts: Facts) -> tuple[Step, ...]:
             steps.append(Step(f"mount {mount.target}", mount, is_vital=is_vital))
     if not facts.progress.is_over:
         steps += (
-            Step("delegate the controllers of cgroups", Delegate()),
-            Step("raise lo", RaiseLoopback()),
+            Step("enable cgroup controllers", Delegate()),
+            Step("bring up lo", RaiseLoopback()),
         )
     return tuple(steps)
 
 
 def plan_machine(machine: Machine, facts: Facts) -> tuple[Step, ...]:
-    """Return the steps that the configuration asks for and whose turn has not come in this boot."""
+    """Return the configured steps that have not yet been attempted during this boot."""
     if facts.progress.is_over:
         return ()
     name = machine.hostname or ""
@@ -251,7 +252,7 @@ def plan_machine(machine: Machine, facts: Facts) -> tuple[Step, ...]:
     steps += (_note(f"sysctl {name_sysctl(write.path)}", write) for write in machine.sysctl)
     steps += (_plan_check(command, facts) for command in machine.fsck)
     if machine.fstab:
-        # busybox's mount would not look into fstab for them.
+        # BusyBox's mount does not read these options from fstab.
         root = ("mount", "-o", f"remount,{facts.root_options}", "/")
         for argv in ((root,) if facts.root_options else ()) + FSTAB:
             steps.append(_note(" ".join(argv), Execute(Command(" ".join(argv), argv))))
@@ -270,7 +271,7 @@ def _note(title: str, deed: Deed) -> Step:
 
 
 def _is_settled(step: Step, facts: Facts) -> bool:
-    """Return whether a step has had its turn; what was unmounted since has it again."""
+    """Return whether a step was already attempted; a mount that was undone does not count."""
     deed, progress = step.deed, facts.progress
     if isinstance(deed, Mount) and all(each.target != deed.target for each in facts.mounts):
         return step.key in progress.failed
@@ -278,7 +279,7 @@ def _is_settled(step: Step, facts: Facts) -> bool:
 
 
 def list_devices(machine: Machine) -> Iterable[str]:
-    """Yield the paths of the devices that commands check."""
+    """Yield the device paths named in the fsck commands."""
     for command in machine.fsck:
         yield from _name_devices(command)
 
@@ -288,19 +289,19 @@ def _name_devices(command: Command) -> list[str]:
 
 
 def _plan_check(command: Command, facts: Facts) -> Step:
-    """Return the step of a fsck, which must not touch what is mounted: it would destroy it."""
+    """Return an fsck step, or a failing step if fsck could corrupt a mounted file system."""
     step = _note(command.text, Execute(command, is_fsck=True))
     busy = _find_busy(command, facts)
     if not busy:
         return step
-    return step.replace(deed=Refuse(f"{busy} is mounted, so it is left alone"))
+    return step.replace(deed=Refuse(f"skipped because {busy} is mounted"))
 
 
 def _find_busy(command: Command, facts: Facts) -> str:
-    """Return what is mounted of that which a fsck may write to, or "".
+    """Return a mounted device that an fsck command might write to, or "" if there is none.
 
-    A root that is read-only can be checked. A command that names no device may mean any of them:
-    it has its turn only before the steps that mount some.
+    A read-only root is safe to check. A command that names no device might check any, so once the
+    boot has begun it may run only if no other device is mounted.
     """
     mounts = [each for each in facts.mounts if each.target != "/" or each.is_writable]
     if named := _name_devices(command):
@@ -313,22 +314,22 @@ def _find_busy(command: Command, facts: Facts) -> str:
 
 
 def _plan_mounts(machine: Machine, facts: Facts) -> Iterable[Step]:
-    """Yield the steps that mount something, but nothing upon what an earlier try has mounted."""
+    """Yield the mount steps, without stacking mounts on those of an earlier attempt."""
     types = {each.target: each.fstype for each in facts.mounts}
     for mount in machine.mounts:
         step = _note(f"mount {mount.target}", mount)
         earlier = _find_earlier(mount.target, facts)
         if earlier is not None and earlier.source != mount.source:
-            step = step.replace(deed=Refuse(f"{earlier.source} is mounted there"))
+            step = step.replace(deed=Refuse(f"{earlier.source} is already mounted there"))
         elif earlier or mount.target == "/" or types.get(mount.target) == mount.fstype:
-            # It is there, and is to be different: the root, or one of those that all machines have.
+            # The file system is already mounted, so only change its options.
             step = step.replace(deed=mount.replace(flags=mount.flags | REMOUNT))
         yield step
         types[mount.target] = mount.fstype
 
 
 def _find_earlier(target: str, facts: Facts) -> Mounted | None:
-    """Return what an earlier master, or somebody in the emergency shell, has mounted there."""
+    """Return the mount that an earlier master or an emergency shell left at `target`, if any."""
     common = {(each.target, each.fstype) for each, _ in FILE_SYSTEMS}
     there = next((each for each in reversed(facts.mounts) if each.target == target), None)
     if there is None or not facts.progress.is_begun or target == "/":
@@ -337,5 +338,5 @@ def _find_earlier(target: str, facts: Facts) -> Mounted | None:
 
 
 def name_sysctl(path: str) -> str:
-    """Return the name of a file of /proc/sys, as `sysctl` has it."""
+    """Convert a path under /proc/sys to its sysctl(8) name."""
     return path.removeprefix("/proc/sys/").replace(".", "\0").replace("/", ".").replace("\0", "/")
