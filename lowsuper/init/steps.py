@@ -13,6 +13,7 @@ from __future__ import annotations
 from lowsuper.core.hook import Mount, Write
 from lowsuper.core.machine import RUNTIME, Machine
 from lowsuper.core.record import Record
+from lowsuper.core.serialize import field_names
 from lowsuper.core.values import Command
 
 TYPE_CHECKING = False
@@ -30,17 +31,21 @@ NOSUID, NODEV, NOEXEC, REMOUNT = 0x2, 0x4, 0x8, 0x20  # MS_*, see mount(2)
 
 
 # Boot actions, in addition to those shared with hooks. The boot record stores their type and field
-# names; see `_recorded_step`.
+# names; see `_record_key`.
 
 
 class SetHostname(Record):
     """Set the host name."""
+
+    wire_name = "SetHostname"
 
     name: str  # if empty, read /etc/hostname
 
 
 class LoadModules(Record):
     """Load kernel modules and their dependencies."""
+
+    wire_name = "LoadModules"
 
     names: tuple[str, ...]
 
@@ -62,6 +67,8 @@ class Refuse(Record):
 class Execute(Record):
     """Run a command and wait for it to exit."""
 
+    wire_name = "Execute"
+
     command: Command
     is_fsck: bool = False  # interpret the exit status as fsck(8) defines it
 
@@ -69,11 +76,15 @@ class Execute(Record):
 class LoadSeed(Record):
     """Seed the random number generator from a file, and save a new seed."""
 
+    wire_name = "LoadSeed"
+
     path: str
 
 
 class SetClock(Record):
     """Set the system clock from the RTC, or else advance it to the last known time."""
+
+    wire_name = "SetClock"
 
     reads_rtc: bool
     witness: str | None  # file whose mtime is the last known time
@@ -82,11 +93,15 @@ class SetClock(Record):
 class Configure(Record):
     """Bring up an interface and add its addresses and routes."""
 
+    wire_name = "Configure"
+
     link: Link
 
 
 class Resolve(Record):
     """Write the configured name servers to resolv.conf."""
+
+    wire_name = "Resolve"
 
     servers: tuple[str, ...]
 
@@ -267,7 +282,16 @@ def plan_machine(machine: Machine, facts: Facts) -> tuple[Step, ...]:
 
 
 def _note(title: str, deed: Deed) -> Step:
-    return Step(title, deed, key=repr(deed))
+    return Step(title, deed, key=_record_key(deed))
+
+
+def _record_key(value: object) -> str:
+    """Return an action's key in the boot record: its repr, written with the stable wire names."""
+    if not isinstance(value, Record):
+        return repr(value)
+    names = field_names(type(value))
+    fields = (f"{key}={_record_key(getattr(value, name))}" for key, name in names.items())
+    return f"{value.wire_name}({', '.join(fields)})"
 
 
 def _is_settled(step: Step, facts: Facts) -> bool:

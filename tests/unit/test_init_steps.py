@@ -317,3 +317,18 @@ def test_values_of_a_machine_are_checked(key, good, bad):
     for text in bad:
         ((line, name, _),) = fail(f"[machine]\n{key} = {text}\n")
         assert (line, name) == (2, key)
+
+
+def test_boot_record_keys_match_those_of_earlier_releases():
+    fsck = Command("fsck", ("fsck",))
+    wanted = Machine("box", fsck=(fsck,), rtc=True, random_seed="/seed", nameservers=("::1",))
+    assert keys(wanted) == [
+        "SetHostname(name='box')",
+        (
+            "Execute(command=Command(text='fsck', argv=('fsck',), shell=False, compound=False),"
+            " is_fsck=True)"
+        ),
+        "SetClock(reads_rtc=True, witness='/seed')",
+        "LoadSeed(path='/seed')",
+        "Resolve(servers=('::1',))",
+    ]
