@@ -1,12 +1,17 @@
-"""The life of a master of thirty daemons to whom everything happens that can, and a judge.
+"""Two seeded campaigns with real processes. Both need root.
 
-    python tests/integration/life.py [--seed N] [--for 1h]
+    python tests/integration/life.py [--seed N] [--for 1h] [--only combinations|faults]
 
-Daemons, their children, masters, guards and log processes are killed or stopped, pidfiles lie,
-disks are full, and several clients start, stop, apply and reload meanwhile. Then it is left alone,
-and the judge looks: a master lives, each daemon runs exactly once, and is the one that status and
-pidfile name; no line is missing in a log. At the end nothing is left. Each seed is a life of its
-own; the moments at which things meet are another matter.
+combinations: daemon features, states and operations are combined pairwise, and a checker asserts
+the six invariants. See the package `combinations`.
+
+faults: a master runs thirty daemons. Daemons, their children, masters and auxiliary processes are
+killed or stopped, pidfiles are corrupted and disks fill up, while clients send requests. Afterwards
+each daemon must run exactly once, with the pid that status and pidfile show, and no log line may be
+missing. This campaign gets a tenth of the time unless it is the only one.
+
+A seed determines the configuration and the actions, but not their exact timing. A run continues
+after a violation, prints its seed, and exits with status 1 at the end.
 """
 
 from __future__ import annotations
@@ -29,6 +34,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import jails
+from combinations import plan, runner
 from hostile import mount
 from masters import (
     DAEMONS,
@@ -480,18 +486,14 @@ def live(place: Path, program: str, seed: int, rounds: int = ROUNDS) -> tuple[fl
         native.set_child_subreaper(False)
 
 
-def main() -> int:
-    """Play lives for as long as the command line says."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--seed", type=int, default=random.randrange(1 << 30))
-    parser.add_argument("--for", dest="time", default="0s", help="1h, say; else it is one life")
-    words = parser.parse_args()
-    end = time.monotonic() + parse_duration(words.time) / SECOND
-    seed, problems = words.seed, 0
+def run_faults(first_seed: int, seconds: float) -> bool:
+    """Run the fault campaign, and return whether it found a problem."""
+    end = time.monotonic() + seconds
+    seed, problems = first_seed, 0
     with tempfile.TemporaryDirectory(prefix="lowsuper-test-") as name:
         Path(name).chmod(0o755)
         program = build(Path(name))
-        while seed == words.seed or time.monotonic() < end:
+        while seed == first_seed or time.monotonic() < end:
             begun, place = time.monotonic(), Path(name, str(seed))
             place.mkdir()
             try:
@@ -504,8 +506,44 @@ def main() -> int:
                 said = f"all was well, {took:.0f} s; once it took {rest:.1f} s: {last}"
                 print(f"seed {seed}: {said}", flush=True)  # noqa: T201
             seed += 1
-    print(f"{seed - words.seed} lives, {problems} with something wrong")  # noqa: T201
+    print(f"{seed - first_seed} lives, {problems} with something wrong")  # noqa: T201
     return bool(problems)
+
+
+def run_combinations(arguments: argparse.Namespace, seconds: float) -> bool:
+    """Run the combination campaign, and return whether it found a violation."""
+    with tempfile.TemporaryDirectory(prefix="lowsuper-test-") as name:
+        directory = Path(name)
+        directory.chmod(0o755)
+        previous = arguments.previous or runner.install_previous(directory, directory)
+        program = arguments.program or runner.PROGRAM
+        campaign = runner.Campaign(directory, program, previous, arguments.logs)
+        campaign.run(plan.scenarios(arguments.seed), seconds, arguments.jobs)
+    return bool(campaign.violations)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    add = parser.add_argument
+    add("--seed", type=int, default=random.randrange(1 << 20) * plan.BLOCK, help="the first seed")
+    add("--for", dest="time", type=parse_duration, default="0s", help="default: one seed")
+    add("--only", choices=("combinations", "faults"), help="run only this campaign")
+    add = parser.add_argument_group("combination campaign").add_argument
+    add("--program", type=Path, help="the lowsuper to test; implies --only combinations")
+    add("--previous", type=Path, help="the lowsuper to upgrade from; default: built from git")
+    add("--jobs", type=int, default=4, help="scenarios to run in parallel; default: 4")
+    add("--logs", type=Path, help="write the details of each violation to LOGS/SEED.log")
+    arguments = parser.parse_args()
+    if arguments.program and arguments.only == "faults":
+        parser.error("--program cannot be used with --only faults")
+    seconds = arguments.time / SECOND
+    if arguments.only == "faults":
+        return run_faults(arguments.seed, seconds)
+    if arguments.only or arguments.program:
+        return run_combinations(arguments, seconds)
+    return run_faults(arguments.seed, seconds / 10) | run_combinations(arguments, seconds * 0.9)
 
 
 if __name__ == "__main__":

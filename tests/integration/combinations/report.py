@@ -1,0 +1,50 @@
+"""The coverage of a run, counted from the states that were observed before each operation."""
+
+from __future__ import annotations
+
+from itertools import combinations, pairwise, product
+
+from combinations.features import FEATURES, VALID_PAIRS
+from combinations.operations import OPERATIONS
+from combinations.plan import NEW_FEATURES, can_follow, minimal_features
+from combinations.states import STATES
+
+
+class Coverage:
+    def __init__(self) -> None:
+        in_state = {(s, f) for s, f in product(STATES, FEATURES) if minimal_features(s, {f})}
+        during = {*product(OPERATIONS, FEATURES)} - {*product(["upgrade"], NEW_FEATURES)}
+        self.possible: dict[str, set] = {
+            "feature x feature": VALID_PAIRS,
+            "operation x state": {*product(OPERATIONS, STATES)},
+            "operation x feature": during,
+            "state x feature": in_state,
+            "operation x next operation": {
+                (a, b) for a, b in product(OPERATIONS, repeat=2) if can_follow([a], b)
+            },
+            "operation x state x feature": {
+                (o, s, f) for o, (s, f) in product(OPERATIONS, in_state) if (o, f) in during
+            },
+        }
+        self.missing = {kind: set(items) for kind, items in self.possible.items()}
+
+    def add(self, operation: str, state: str, features: list[str]) -> None:
+        self.missing["feature x feature"] -= {*map(frozenset, combinations(features, 2))}
+        self.missing["operation x state"].discard((operation, state))
+        for feature in features:
+            self.missing["operation x feature"].discard((operation, feature))
+            self.missing["state x feature"].discard((state, feature))
+            self.missing["operation x state x feature"].discard((operation, state, feature))
+
+    def add_sequence(self, operations: list[str]) -> None:
+        self.missing["operation x next operation"] -= {*pairwise(operations)}
+
+    def __str__(self) -> str:
+        lines = []
+        for kind, possible in self.possible.items():
+            missing = self.missing[kind]
+            count = len(possible) - len(missing)
+            lines.append(f"{kind:28}{count:6} of {len(possible):5} ({count / len(possible):.1%})")
+            if 0 < len(missing) <= 10:
+                lines.append("    missing: " + ", ".join(sorted(map(" x ".join, missing))))
+        return "\n".join(lines)
