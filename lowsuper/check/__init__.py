@@ -1,1 +1,1 @@
-"""The commands `check` and `doctor`: is this configuration right, what can this machine do."""
+"""The `check` and `doctor` subcommands: validate a configuration and test the host."""

@@ -1,4 +1,4 @@
-"""The `check` command: read a configuration, look up all it names, start nothing."""
+"""`lowsuper check`: validate a configuration against this host without starting anything."""
 
 from __future__ import annotations
 
@@ -24,22 +24,19 @@ if TYPE_CHECKING:
 
 USAGE = """Usage: lowsuper check [--json] [--exec] [--strict] FILE... [--OPTION VALUE]...
 
-Reads the files, resolves users, groups, directories and programs, and starts nothing.
+Validate a configuration, including its users, groups, directories and programs.
+No daemon is started.
 
-  --json    write one JSON object
-  --exec    run the commands of @(exec://...)
-  --strict  an unknown option is an error
+  --json    print the result as JSON
+  --exec    run the commands in @(exec://...) substitutions
+  --strict  treat unknown options as errors
 
-Ends with 0 when there is no error, with 78 otherwise.
+Exit status: 0 if there are no errors, otherwise 78.
 """
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run `lowsuper check` and return its exit status.
-
-    Args:
-        argv: what follows `check` on the command line.
-    """
+    """Run `lowsuper check` with the arguments after the subcommand; return the exit code."""
     options, rest = split_known(argv, (HELP, OptionSpec("json"), OptionSpec("exec")))
     if not rest or "help" in options:
         stdio.write(USAGE, 1 if options else 2)
@@ -69,7 +66,7 @@ def _count(number: int, noun: str) -> str:
 def read_and_check(
     words: Sequence[str], *, runs_commands: bool
 ) -> tuple[MasterSpec | None, Sequence[Problem]]:
-    """Return what could be read of the configuration, and all problems."""
+    """Load and validate a configuration; return the possibly partial spec and all problems."""
     import os
 
     from lowsuper.check import facts as machine
@@ -106,7 +103,7 @@ def read_and_check(
 
 
 def _find_denied(spec: MasterSpec, facts: RealFacts) -> list[Problem]:
-    """Return what an ordinary user cannot have."""
+    """Return warnings about settings that need privileges the current user lacks."""
     import os
 
     from lowsuper.check.facts import read_powers
@@ -120,19 +117,19 @@ def _find_denied(spec: MasterSpec, facts: RealFacts) -> list[Problem]:
 
 
 def _refuse_idleness(spec: MasterSpec, problems: Sequence[Problem]) -> list[Problem]:
-    """Return the problems of a configuration without daemons: that is one, as the last word."""
+    """Return the problems with a final error added for a configuration without daemons."""
     said = [each for each in problems if each.reason.startswith(NO_DAEMON)]
     others = [each for each in problems if each not in said]
     if said:
         return [*others, said[0].replace(is_error=True)]
     if any(problem.is_error or problem.advice == "use --exec" for problem in problems):
-        return others  # its daemons may be in what could not be read
+        return others  # the part that could not be read may define daemons
     origin = Origin(spec.files[0] if spec.files else "command line", 0, "", "")
     return [*others, Problem(origin, NO_DAEMON, advice=DAEMON_ADVICE)]
 
 
 def _find_unknown(spec: MasterSpec) -> list[Problem]:
-    """Return the capabilities that are to be kept, but cannot be had, as problems."""
+    """Return errors for configured capabilities that are unavailable on this host."""
     from lowsuper.linux.capabilities import find_unknown
     from lowsuper.process.user import describe_unknown
 
@@ -141,13 +138,13 @@ def _find_unknown(spec: MasterSpec) -> list[Problem]:
     for daemon in spec.daemons:
         if daemon.caps and daemon.caps != spec.caps and (missing := find_unknown(daemon.caps)):
             origin = daemon.origin.replace(key="caps", value="")
-            reason = f"this kernel, or this container, does not have {', '.join(missing)}"
-            found.append(Problem(origin, reason, daemon.name, "leave it out"))
+            reason = f"capabilities unavailable in this kernel or container: {', '.join(missing)}"
+            found.append(Problem(origin, reason, daemon.name, "remove them from caps"))
     return found
 
 
 def _find_unsupported(spec: MasterSpec) -> list[Problem]:
-    """Return the legions for which something is not installed here, as problems."""
+    """Return problems for legions whose libraries or ciphers are missing or outdated."""
     from lowsuper.check.libraries import etcd3gw_warnings
     from lowsuper.legion.cipher import make_seal, spare_legacy
     from lowsuper.legion.etcd import need_client
@@ -167,14 +164,16 @@ def _find_unsupported(spec: MasterSpec) -> list[Problem]:
 
 
 def _doubt(problem: Problem) -> Problem:
-    """Return what is wrong here as a warning: the file is that of another machine."""
+    """Downgrade an error to a warning, for a configuration that targets another system."""
     if not problem.is_error:
         return problem
-    return problem.replace(advice="unless the machine of [machine] has it", is_error=False)
+    return problem.replace(
+        advice="this may not apply on the system that boots this file", is_error=False
+    )
 
 
 def _find_both(spec: MasterSpec, outside: Facts) -> list[Problem]:
-    """Return what is wrong outside of the jail of a configuration, and in it."""
+    """Check a configuration with a jail, both on the host and inside the jail's root."""
     import os
 
     from lowsuper.check.jail import JailFacts
@@ -209,7 +208,7 @@ def _can_import(name: str) -> bool:
 
 
 def sort_problems(problems: Sequence[Problem]) -> list[Problem]:
-    """Return warnings, then errors, each in the order of the files and their lines."""
+    """Sort problems by file and line, with warnings before errors."""
     files = {file: n for n, file in enumerate(dict.fromkeys(each.origin.file for each in problems))}
     return sorted(
         problems, key=lambda each: (each.is_error, files[each.origin.file], each.origin.line)

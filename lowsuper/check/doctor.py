@@ -1,7 +1,7 @@
-"""The `doctor` command: what works on this machine, what does not, and the way out.
+"""`lowsuper doctor`: report which features this host supports and how to fix the rest.
 
-The rows come from `trials`, `spaces` and `machine`; here is what a configuration needs of
-them, and the table. `find_needs` and `format_table` are pure.
+The results come from `probes`, `namespaces` and `host`. This module determines which features a
+configuration requires and formats the report.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ if TYPE_CHECKING:
 USAGE = """\
 Usage: lowsuper doctor [--json] [FILE [--OPTION VALUE]...]
 
-Tries what this machine lets lowsuper do. Nothing of a trial stays. For what does not work as well
-as it could it says what lowsuper does instead, and the way out.
+Test the kernel features and privileges that lowsuper uses. For each degraded or missing
+feature, show the consequence and a fix. The tests leave the system unchanged.
 
-  FILE    check it as `lowsuper check` does, and mark with * what it needs
-  --json  write one JSON object
+  FILE    validate FILE like `lowsuper check`, and mark the features it requires with *
+  --json  print the result as JSON
 
-Ends with 0 when all is well, with 1 when something is degraded or missing; with FILE only when it
-is something that FILE needs, and with 78 when FILE is wrong.
+Exit status: 0 if all features work, 1 if any is degraded or missing, 78 if FILE is invalid.
+With FILE, only the features that it requires affect the exit status.
 """
 
 OK = "ok"
-NARROW = 20  # columns with which nothing is gained by breaking lines
+NARROW = 20  # text is not wrapped to fewer columns than this
 EXIT_UNWELL = 1
 _COLOURS = {"ok": "32", "degraded": "33", "missing": "31"}
 _ALWAYS = (
@@ -47,11 +47,11 @@ _JAIL = (*("private mounts", "open_tree, move_mount", "fsopen", "pivot_root", "p
 _MOUNTS = ("namespace mount", "private mounts", "open_tree, move_mount")
 
 
-# What a configuration needs.
+# Features that a configuration requires.
 
 
 def find_needs(spec: MasterSpec) -> frozenset[str]:
-    """Return the names of the rows without which a configuration does not do what it says."""
+    """Return the names of the features that a configuration requires."""
     needs = {*_ALWAYS}
     if spec.jail is not None:
         needs |= _find_needs_of_jail(spec.jail)
@@ -120,19 +120,17 @@ def _name_capabilities(*names: str) -> set[str]:
     return {"capabilities", *(f"capability {name}" for name in names)}
 
 
-# The table.
+# Output.
 
 
 def format_table(
     rows: Sequence[Row], needs: Collection[str], *, colour: bool, columns: int = 0
 ) -> str:
-    """Return the rows as lines for a terminal.
+    """Format the results as a table.
 
     Args:
-        rows: in their order.
-        needs: the names of those to mark.
-        colour: with the escape sequences for it.
-        columns: break lines so that they fit; 0: do not.
+        needs: The feature names to mark with an asterisk.
+        columns: The width at which to wrap lines, or 0 for no wrapping.
     """
     width = max(len(row.name) for row in rows)
     indent = " " * (width + 14)
@@ -149,11 +147,11 @@ def format_table(
             rest += _wrap(row.effect, columns - len(indent))
             way_out = "as above" if row.advice == advice else row.advice
             if row.advice:
-                rest += _wrap(f"way out: {way_out}", columns - len(indent))
+                rest += _wrap(f"fix: {way_out}", columns - len(indent))
             advice = row.advice
         lines += [f"{indent}{text}" for text in rest]
     if needs:
-        lines += ["", "* the configuration needs it"]
+        lines += ["", "* required by the configuration"]
     return "".join(f"{line.rstrip()}\n" for line in lines)
 
 
@@ -166,7 +164,7 @@ def _wrap(text: str, columns: int) -> list[str]:
 
 
 def format_json(rows: Iterable[Row], needs: Collection[str] | None) -> str:
-    """Return the rows as one JSON object; `needs` is None without a configuration."""
+    """Format the results as JSON. `needs` is None if no configuration was given."""
     import json
 
     entries = []
@@ -179,19 +177,15 @@ def format_json(rows: Iterable[Row], needs: Collection[str] | None) -> str:
 
 
 def is_well(rows: Iterable[Row], needs: Collection[str] | None) -> bool:
-    """Return whether all rows that count are well; all do without a configuration."""
+    """Return whether all required features work. If `needs` is None, all are required."""
     return all(row.state == OK for row in rows if needs is None or row.name in needs)
 
 
-# The command.
+# Entry point.
 
 
 def main(words: Sequence[str]) -> int:
-    """Run `lowsuper doctor` and return its exit status.
-
-    Args:
-        words: what follows `doctor` on the command line.
-    """
+    """Run `lowsuper doctor` with the arguments after the subcommand; return the exit code."""
     import os
     import sys
 
@@ -220,7 +214,7 @@ def main(words: Sequence[str]) -> int:
 
 
 def _check(words: Sequence[str]) -> MasterSpec | None:
-    """Return the configuration, having told all that is wrong with it; None: that is too much."""
+    """Load a configuration and print its problems; return None if it has errors."""
     import sys
 
     from lowsuper.check.command import read_and_check

@@ -1,4 +1,4 @@
-"""Facts of the running system that `check` asks for: users, programs, files and what they are."""
+"""Look up users, programs and files on the host for `lowsuper check`."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import os
 import stat
 from errno import EACCES
 
+from lowsuper.check.reasons import BAD_EXECUTABLE_FORMAT, READ_ONLY
 from lowsuper.core.errors import KernelError
 from lowsuper.core.values import Origin
 from lowsuper.linux import proc
@@ -24,7 +25,7 @@ _ELF = b"\x7fELF"
 
 
 def is_own_machine() -> bool:
-    """Tell whether lowsuper-init is process 1, which reads the section [machine]."""
+    """Return whether PID 1 is lowsuper-init, so that the [machine] section applies here."""
     try:
         with open("/proc/1/comm", "rb") as file:
             return file.read() == b"lowsuper-init\n"
@@ -32,18 +33,11 @@ def is_own_machine() -> bool:
         return False
 
 
-# Programs.
-
-
 class Facts:
-    """What `check` wants to know of the running system."""
+    """Implements the SystemFacts queries against the running host."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
-        """Keep the environment whose PATH counts.
-
-        Args:
-            environ: the environment of daemons and hooks.
-        """
+        """Take the search PATH from the environment that daemons and hooks will receive."""
         self._path = environ.get("PATH", DEFAULT_PATH)
         self.master = read_own_identity()
 
@@ -55,16 +49,16 @@ class Facts:
         daemon: str = "",
         add_groups: Sequence[str] = (),
     ) -> Identity | None:
-        """Return whom to become: see the function of that name."""
+        """Resolve user and group names to IDs, or raise PlanError."""
         return resolve_identity(user, group, origin, daemon, add_groups)
 
     def is_directory(self, path: str) -> bool:
-        """Tell whether a path is a directory."""
+        """Return whether the path is a directory."""
         return os.path.isdir(path)
 
     def judge_timezone(self, name: str) -> str:
-        """Return why a time zone is not known, or ""."""
-        from lowsuper.timers.zones import find_zone  # few daemons have one
+        """Return an error message if the time zone is unknown, else ""."""
+        from lowsuper.timers.zones import find_zone  # rarely needed
 
         try:
             find_zone(name)
@@ -73,16 +67,16 @@ class Facts:
         return ""
 
     def is_there(self, path: str) -> bool:
-        """Tell whether there is anything at a path."""
+        """Return whether the path exists."""
         return os.path.exists(path)
 
     def find_program(self, program: str, directory: str, path: str = "") -> str:
-        """Return the path of a program, or "" when there is none.
+        """Return the path of a program, or "" if it is not found.
 
         Args:
-            program: as written; without a slash it is looked for in PATH.
-            directory: where relative paths start.
-            path: the PATH that counts; "": that of the environment of all.
+            program: A path, or a name to search for in PATH.
+            directory: The base directory for relative paths.
+            path: The daemon's PATH, or "" for the master's.
         """
         if "/" in program:
             full = os.path.join(directory, program)
@@ -97,27 +91,22 @@ class Facts:
         return found
 
     def read_envfile(self, path: str, identity: Identity | None) -> EnvFile:
-        """Return what an `envfile` asks for, and what is wrong with it.
-
-        Args:
-            path: as configured.
-            identity: whose daemon it is for; None: the master's.
-        """
+        """Parse an `envfile` for a daemon's user; return its variables and its problems."""
         from lowsuper.process import envfile
 
         try:
             data = envfile.read_bytes(path, (identity or self.master).uid)
             changes = envfile.parse(data, os.path.abspath(path.removeprefix("-")))
         except KernelError as error:
-            # Who checks may not be who starts it.
+            # The master may run as a more privileged user than `lowsuper check`.
             is_error = error.errno != EACCES or self.master.uid == 0
             return [], [(str(error), "", is_error)]
         lines = ", ".join(map(str, envfile.find_comments(data)))
-        reason = f"what looks like a comment is a part of the value in line {lines}"
-        return changes, [(reason, "put the value into quotes", False)] if lines else []
+        reason = f"trailing comment is treated as part of the value on line {lines}"
+        return changes, [(reason, "quote the value", False)] if lines else []
 
     def judge_credential(self, path: str, identity: Identity | None) -> str:
-        """Return why a file cannot be given to a daemon, or ""."""
+        """Return an error message if the file cannot be used as a credential, else ""."""
         from lowsuper.process import credentials
 
         try:
@@ -127,7 +116,7 @@ class Facts:
         return ""
 
     def name_further_groups(self, number: str) -> str:
-        """Return the groups that the user of a number would have by name, or ""."""
+        """Return the supplementary group IDs of a numeric user as a comma-separated list."""
         from lowsuper.linux import passwd
 
         user = passwd.find_user_by_number(int(number)) if number.isdigit() else None
@@ -137,30 +126,30 @@ class Facts:
         return ", ".join(map(str, sorted(groups)))
 
     def judge_program(self, path: str, identity: Identity | None, *, by_shell: bool) -> str:
-        """Return why a program cannot be executed, as a phrase, or "".
+        """Return an error message if the program cannot be executed, else "".
 
         Args:
-            path: an existing file.
-            identity: whom it runs as; None for the master.
-            by_shell: a shell executes it, which takes a file without #! for a script.
+            path: An existing file.
+            identity: The user that runs the program, or None for the master's.
+            by_shell: A shell runs the program, so a script needs no #! line.
         """
         status = os.stat(path)
         if stat.S_ISDIR(status.st_mode):
             return "is a directory"
         if not stat.S_ISREG(status.st_mode):
-            return "is not a regular file"
+            return "not a regular file"
         who = identity or self.master
         if not may_execute(status, who):
             return _name_denial(path, who)
         closed = _find_closed_directory(path, who)
         if closed:
-            return f"user {who.name or who.uid} may not enter {closed}"
+            return f"user {who.name or who.uid} cannot access directory {closed}"
         return self._judge_head(path, by_shell=by_shell)
 
     def is_program(self, path: str) -> bool:
-        """Tell whether a path is a file that could be executed, by its mode and its first bytes.
+        """Return whether the path is an executable ELF file or #! script.
 
-        A pidfile that happens to have an execute bit is none.
+        The contents are checked because a pidfile may happen to have an execute bit.
         """
         try:
             status = os.stat(path)
@@ -169,32 +158,28 @@ class Facts:
             with open(path, "rb") as file:
                 head = file.read(len(_ELF))
         except OSError:
-            return False  # nothing there, or nothing that can be looked at
+            return False  # missing or unreadable
         return head.startswith((_ELF, b"#!"))
 
     def judge_pidfile(self, path: str) -> str:
-        """Return why what is at a path would not be believed as a pidfile, as a phrase, or "".
+        """Return why an existing pidfile would be rejected, or "" if it is valid or absent.
 
-        Nothing at all is fine. See `pidfile.file`, which reads them.
+        The rules match those of `pidfile.file`.
         """
         try:
             status = os.lstat(path)
         except OSError:
             return ""
         if stat.S_ISLNK(status.st_mode):
-            return "is a symbolic link"
+            return "the pidfile is a symbolic link"
         if not stat.S_ISREG(status.st_mode):
-            return "is not a regular file"
-        return "has another hard link" if status.st_nlink > 1 else ""
+            return "the pidfile is not a regular file"
+        return "the pidfile has multiple hard links" if status.st_nlink > 1 else ""
 
     def judge_writing(self, path: str, identity: Identity | None) -> str:
-        """Return why someone cannot write to a file, or make files in a directory, or "".
+        """Return an error message if a user cannot write to a file or directory, else "".
 
-        By the mode bits, which with an access control list are not the whole truth.
-
-        Args:
-            path: of a file or directory.
-            identity: whom it is about; None for the master.
+        Only the mode bits are checked, not ACLs. An `identity` of None means the master's user.
         """
         who = identity or self.master
         try:
@@ -203,31 +188,32 @@ class Facts:
         except OSError as error:
             return os.strerror(error.errno or 0)
         if _is_read_only(path):
-            return f"the file system of {path} is read-only"
+            return f"{path} {READ_ONLY}"
         if closed:
-            return f"user {who.name or who.uid} may not enter {closed}"
+            return f"user {who.name or who.uid} cannot access directory {closed}"
         wanted = 3 if stat.S_ISDIR(status.st_mode) else 2
         if who.uid == 0 or _find_bits(status, who) & wanted == wanted:
             return ""
-        return f"user {who.name or who.uid} may not write to {path}"
+        return f"user {who.name or who.uid} cannot write to {path}"
 
     def judge_cgroup(self, path: str) -> str:
-        """Return why a cgroup cannot be at a path, or ""."""
+        """Return an error message if the path cannot be used as a cgroup, else ""."""
         from lowsuper.cgroup import limits
 
         return limits.explain_place(path)
 
     def judge_controller(self, controller: str) -> str:
-        """Return why this machine has no such controller of cgroups, or ""."""
+        """Return an error message if the cgroup controller is unavailable, else ""."""
         from lowsuper.cgroup import limits
 
         return limits.explain_absent(controller)
 
     def name_writers(self, directory: str, identity: Identity | None) -> str:
-        """Return who can replace files of a directory, "uid 7 can write to", or "".
+        """Describe an untrusted user or group that can replace files in a directory.
 
-        Not meant are root, the master, and the one who is given, with the group: in a sticky
-        directory of theirs everybody can make files, and replace none of somebody else.
+        Return a phrase such as "uid 7 can write to", or "". Root, the master's user and `identity`
+        are trusted. A sticky directory that one of them owns is safe, because other users cannot
+        replace its files.
         """
         who = identity or self.master
         try:
@@ -239,30 +225,25 @@ class Facts:
         if status.st_mode & stat.S_ISVTX:
             return ""
         if status.st_mode & stat.S_IWOTH:
-            return "everybody can write to"
+            return "any user can write to"
         if status.st_mode & stat.S_IWGRP and status.st_gid not in (0, who.gid):
             return f"gid {status.st_gid} can write to"
         return ""
 
     def find_state_directory(self, path: str | None, identity: Identity | None) -> str:
-        """Return where a master keeps the records of smart daemons.
-
-        Args:
-            path: as configured; None: nothing is.
-            identity: what the master becomes; None: what it is.
-        """
-        from lowsuper.linux.statedir import default_directory  # with all that it needs
+        """Return the configured state directory, or the default for the master's user."""
+        from lowsuper.linux.statedir import default_directory  # slow to import
 
         return path or default_directory((identity or self.master).uid)
 
     def judge_state_directory(self, path: str, identity: Identity | None) -> str:
-        """Return why a master cannot keep its records in a directory, as a phrase, or "".
+        """Return an error message if the path cannot be the state directory, else "".
 
-        See `pidfile.records`, which makes what is missing.
+        A missing directory is acceptable if the master can create it; see `pidfile.records`.
 
         Args:
-            path: absolute.
-            identity: what the master becomes; None: what it is.
+            path: An absolute path.
+            identity: The user that the master switches to, or None for the current user.
         """
         from lowsuper.linux import safepath
 
@@ -273,50 +254,55 @@ class Facts:
             os.close(safepath.open_trusted(above, sticky=True))
             if not os.path.lexists(path):
                 denial = self.judge_writing(above, None)
-                return denial and f"is not there, and {denial}"
+                return denial and f"cannot create the directory: {denial}"
             status = os.lstat(path)
             if not stat.S_ISDIR(status.st_mode):
-                return "is not a directory"
+                return "not a directory"
             if status.st_uid != who.uid and (status.st_uid != self.master.uid or os.listdir(path)):
-                return f"belongs to uid {status.st_uid}"
-            oddity = "is on a read-only file system" if _is_read_only(path) else ""
+                return f"directory is owned by uid {status.st_uid}"
+            oddity = f"directory {READ_ONLY}" if _is_read_only(path) else ""
         except safepath.UntrustedError as error:
-            # What another user trusts cannot be asked for; the master says it when it is that user.
-            return f"is not safe: {error}" if who.uid == self.master.uid else ""
+            # Trust can only be checked for the current user. The master checks it again after
+            # switching users.
+            return f"unsafe path: {error}" if who.uid == self.master.uid else ""
         except OSError as error:
             return os.strerror(error.errno or 0)
-        return "can be written to by others" if status.st_mode & safepath.OTHERS_WRITE else oddity
+        return (
+            "directory is writable by other users"
+            if status.st_mode & safepath.OTHERS_WRITE
+            else oddity
+        )
 
     def _judge_head(self, path: str, *, by_shell: bool) -> str:
-        """Return what is wrong with a file's first bytes, or ""."""
+        """Return an error message if the file's executable format is invalid, else ""."""
         try:
             with open(path, "rb") as file:
                 head = file.read(_HEAD_BYTES)
         except OSError:
-            return ""  # executable but not readable: nothing can be said
+            return ""  # an execute-only file cannot be inspected
         if head.startswith(_ELF) or (by_shell and not head.startswith(b"#!")):
             return ""
         if not head.startswith(b"#!"):
-            return "is neither a program nor a script with #! in its first line"
+            return BAD_EXECUTABLE_FORMAT
         return self._judge_interpreter(os.fsdecode(head[2:].split(b"\n")[0]))
 
     def _judge_interpreter(self, line: str) -> str:
-        """Return what is wrong with what follows #!, or ""."""
+        """Return an error message if the interpreter in a #! line is unusable, else ""."""
         words = line.split()
         if line.endswith("\r"):
-            return "its first line ends in a carriage return (DOS line ends)"
+            return "the #! line ends in a carriage return (DOS line endings)"
         if not words:
-            return "names no interpreter after #!"
+            return "missing interpreter after #!"
         if not os.access(words[0], os.X_OK) or os.path.isdir(words[0]):
-            return f"its interpreter {words[0]} cannot be executed"
+            return f"cannot execute interpreter {words[0]}"
         is_env = os.path.basename(words[0]) == "env" and len(words) == 2 and words[1][0] != "-"
         if is_env and not self.find_program(words[1], "/"):
-            return f"env will not find {words[1]}"
+            return f"interpreter {words[1]} not found in PATH"
         return ""
 
 
 def may_execute(status: os.stat_result, who: Identity) -> bool:
-    """Tell whether the mode bits let someone execute a file or enter a directory."""
+    """Return whether the mode bits give a user execute or search permission."""
     if who.uid == 0:
         return bool(status.st_mode & 0o111) or stat.S_ISDIR(status.st_mode)
     return bool(_find_bits(status, who) & 1)
@@ -327,7 +313,7 @@ def _is_read_only(path: str) -> bool:
 
 
 def _find_bits(status: os.stat_result, who: Identity) -> int:
-    """Return the three mode bits that count for someone who is not root: rwx is 7."""
+    """Return the rwx bits (0 to 7) that apply to a non-root user."""
     if who.uid == status.st_uid:
         return status.st_mode >> 6 & 7
     if status.st_gid in (who.gid, *who.groups):
@@ -337,12 +323,12 @@ def _find_bits(status: os.stat_result, who: Identity) -> int:
 
 def _name_denial(path: str, who: Identity) -> str:
     if not os.stat(path).st_mode & 0o111:
-        return "is not executable"
-    return f"user {who.name or who.uid} may not execute it"
+        return "not executable"
+    return f"not executable by user {who.name or who.uid}"
 
 
 def _find_closed_directory(path: str, who: Identity) -> str:
-    """Return the first directory above a file that someone may not enter, or ""."""
+    """Return the first ancestor directory that the user cannot search, or ""."""
     place = "/"
     for part in os.path.abspath(path).split("/")[1:-1]:
         place = os.path.join(place, part)
@@ -352,7 +338,7 @@ def _find_closed_directory(path: str, who: Identity) -> str:
 
 
 def read_powers() -> Powers:
-    """Return what this process may do."""
+    """Return the capabilities and resource limits of the current process."""
     import resource
 
     from lowsuper.check.powers import Powers

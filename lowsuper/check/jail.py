@@ -1,6 +1,7 @@
-"""The inside of a jail that is not made yet, looked at from outside, and what is wrong with it.
+"""Validate a jail's configuration from the host, before the jail is created.
 
-A path of the jail is found below its root, links and all, or in what a keep-mount will show.
+Jail paths, including symbolic links, are resolved inside the jail's root directory or in the source
+of the bind mount that will cover them.
 """
 
 from __future__ import annotations
@@ -32,13 +33,13 @@ _ACCOUNTS = ("/etc/passwd", "/etc/group")
 
 
 def examine(spec: MasterSpec) -> None:
-    """See that a jail can be made, and has the users that are wanted.
+    """Verify that the jail's root exists and defines the configured users and groups.
 
-    What a hook may still make is not looked at.
+    The check is skipped if a hook runs before the jail is entered, because it may create them.
 
     Raises:
-        ConfigError: there is no such root.
-        PlanError: a user or group is not known in it.
+        ConfigError: The root directory does not exist.
+        PlanError: A user or group is unknown in the jail.
     """
     jail = spec.jail
     if jail is None or jail.root is None or any(hook.phase in OUTSIDE for hook in spec.hooks):
@@ -46,10 +47,10 @@ def examine(spec: MasterSpec) -> None:
     if not os.path.isdir(jail.root):
         origin = next((each for each in reversed(spec.origins) if each.key == jail.way), None)
         origin = origin or Origin("command line", 0, jail.way, jail.root)
-        reason = f"there is no directory {jail.root}"
-        raise ConfigError([Problem(origin, reason, advice="make it first")])
+        reason = f"directory {jail.root} does not exist"
+        raise ConfigError([Problem(origin, reason, advice="create it first")])
     if any(keep.target == "/etc" or keep.target in _ACCOUNTS for keep in jail.keeps):
-        return  # its users are not those of the root as it is now
+        return  # a bind mount will replace the user database
     passwd.use_files(passwd.read_files(jail.root))
     try:
         resolve(spec)
@@ -59,26 +60,26 @@ def examine(spec: MasterSpec) -> None:
 
 
 def _require_ids(identity: Identity, count: int, origin: Origin, daemon: str) -> None:
-    """Raise PlanError unless all ids of a daemon are among the first `count`."""
+    """Raise PlanError unless all user and group IDs of a daemon are less than `count`."""
     highest = max(identity.uid, identity.gid, *identity.groups)
     if highest >= count:
-        reason = f"it has the id {highest}, and the jail has {count} ids"
-        advice = f"write a COUNT above {highest} in namespace-user = BASE:COUNT"
+        reason = f"user or group ID {highest} is out of range: the jail maps only {count} IDs"
+        advice = f"use a COUNT greater than {highest} in namespace-user = BASE:COUNT"
         raise PlanError(Problem(origin, reason, daemon, advice))
 
 
 class JailFacts:
-    """Facts of a jail that is not made; its root is a directory. See `check.facts.Facts`."""
+    """Implements the SystemFacts queries against a jail's root directory."""
 
     def __init__(self, environ: Mapping[str, str], jail: Jail) -> None:
-        """Keep the environment whose PATH counts."""
+        """Take the search PATH from the environment that daemons and hooks will receive."""
         assert jail.root is not None
         self._path = environ.get("PATH", DEFAULT_PATH)
         self._jail, self._root = jail, jail.root
         self._master = read_own_identity()
 
     def find_outside(self, path: str) -> str:
-        """Return where a path of the jail is outside; what is not there is not there either."""
+        """Translate a jail path to a host path. A missing path maps to a missing path."""
         path = os.path.normpath(os.path.join("/", path))
         kept = [keep for keep in self._jail.keeps if f"{path}/".startswith(f"{keep.target}/")]
         if kept:
@@ -89,7 +90,7 @@ class JailFacts:
             flags = os.O_PATH | os.O_CLOEXEC
             fd = native.openat2(root_fd, path.lstrip("/") or ".", flags, resolve=_IN_ROOT)
         except OSError:
-            return f"{self._root}{path}/."  # a link that leads nowhere is nothing, too
+            return f"{self._root}{path}/."  # a dangling symlink also counts as missing
         finally:
             os.close(root_fd)
         try:
@@ -105,7 +106,7 @@ class JailFacts:
         daemon: str = "",
         add_groups: Sequence[str] = (),
     ) -> Identity | None:
-        """Return whom to become, by the jail's own files; or raise PlanError."""
+        """Resolve user and group names with the jail's user database, or raise PlanError."""
         if any(self._jail_shows(path) for path in ("/etc/passwd", "/etc/group")):
             return None
         passwd.use_files(passwd.read_files(self._root))
@@ -121,19 +122,19 @@ class JailFacts:
         return any(f"{path}/".startswith(f"{keep.target}/") for keep in self._jail.keeps)
 
     def is_directory(self, path: str) -> bool:
-        """Tell whether a path is a directory."""
+        """Return whether the path is a directory in the jail."""
         return os.path.isdir(self.find_outside(path))
 
     def judge_timezone(self, _name: str) -> str:
-        """Return "": the master in the jail looks for it there, and says what it misses."""
+        """Skip the check: the master looks up time zones after entering the jail."""
         return ""
 
     def is_there(self, path: str) -> bool:
-        """Tell whether there is anything at a path of the jail."""
+        """Return whether the path exists in the jail."""
         return os.path.exists(self.find_outside(path))
 
     def find_program(self, program: str, directory: str, path: str = "") -> str:
-        """Return the path of a program in the jail, or ""."""
+        """Return the path of a program in the jail, or "" if it is not found."""
         if "/" in program:
             full = os.path.join(directory, program)
             return full if os.path.exists(self.find_outside(full)) else ""
@@ -144,66 +145,66 @@ class JailFacts:
         return ""
 
     def judge_credential(self, path: str, identity: Identity | None) -> str:
-        """Return "": there is no place for it in a jail, which was said."""
+        """Skip the check: the configuration parser already rejects credentials in a jail."""
         return ""
 
     def read_envfile(self, path: str, identity: Identity | None) -> EnvFile:
-        """Return what an `envfile` in the jail asks for, and what is wrong with it."""
+        """Parse an `envfile` in the jail; return its variables and its problems."""
         optional = "-" * path.startswith("-")
         outside = self.find_outside(path.removeprefix("-"))
         return facts.Facts({}).read_envfile(optional + outside, identity)
 
     def name_further_groups(self, number: str) -> str:
-        """Return ""; nothing is said of it."""
+        """Return "": supplementary groups are not checked in a jail."""
         del number
         return ""
 
     def judge_program(self, path: str, identity: Identity | None, *, by_shell: bool) -> str:
-        """Return why a program cannot be executed, or ""; scripts are not looked into."""
+        """Return an error message if the file's type or mode prevents execution, else ""."""
         del by_shell
         status = os.stat(self.find_outside(path))
         if stat.S_ISDIR(status.st_mode):
             return "is a directory"
         if not stat.S_ISREG(status.st_mode):
-            return "is not a regular file"
+            return "not a regular file"
         who = identity or self._master
-        return "" if facts.may_execute(status, who) else "is not executable"
+        return "" if facts.may_execute(status, who) else "not executable"
 
     def is_program(self, path: str) -> bool:
-        """Tell whether a path is a file that could be executed."""
+        """Return whether the jail path is an executable ELF file or #! script."""
         return facts.Facts({}).is_program(self.find_outside(path))
 
     def judge_pidfile(self, path: str) -> str:
-        """Return why what is at a path would not be believed, or ""."""
+        """Return why an existing pidfile would be rejected, or "" if it is valid or absent."""
         return facts.Facts({}).judge_pidfile(self.find_outside(path))
 
     def judge_writing(self, path: str, identity: Identity | None) -> str:
-        """Return ""; nothing is said of it."""
+        """Return "": write permissions are not checked in a jail."""
         del path, identity
         return ""
 
     def find_state_directory(self, path: str | None, identity: Identity | None) -> str:
-        """Return a path; nothing is said of it."""
+        """Return the configured state directory, or "/" as a placeholder."""
         del identity
         return path or "/"
 
     def judge_state_directory(self, path: str, identity: Identity | None) -> str:
-        """Return ""; nothing is said of it."""
+        """Return "": the state directory is not checked in a jail."""
         del path, identity
         return ""
 
     def judge_cgroup(self, path: str) -> str:
-        """Return ""; that is entered outside."""
+        """Skip the check: the master joins its cgroup before entering the jail."""
         del path
         return ""
 
     def judge_controller(self, controller: str) -> str:
-        """Return ""; there are no cgroups in a jail."""
+        """Skip the check: cgroups are unavailable in a jail."""
         del controller
         return ""
 
     def name_writers(self, directory: str, identity: Identity | None) -> str:
-        """Return ""; nothing is said of it."""
+        """Return "": directory ownership is not checked in a jail."""
         del directory, identity
         return ""
 
@@ -214,13 +215,12 @@ def find_network_problems(
     has_link: Callable[[str], bool],
     can_import: Callable[[str], bool],
 ) -> list[Problem]:
-    """Return what the network of a jail lacks on this machine.
+    """Check that the host has the interfaces, namespace and modules for a jail's network.
 
     Args:
-        spec: with a jail.
-        exists: tells whether there is something at a path.
-        has_link: tells whether the host has a link of a name.
-        can_import: tells whether a module is installed.
+        exists: Returns whether a path exists.
+        has_link: Returns whether a network interface exists on the host.
+        can_import: Returns whether a Python module is installed.
     """
     from lowsuper.config.network import LINK_OPTION, find_link_problems
 
@@ -229,18 +229,18 @@ def find_network_problems(
     found = find_link_problems(spec.origins, has_link, is_final=is_final)
     places = {origin.key: origin for origin in spec.origins}
     if spec.jail.links and not can_import("pyroute2"):
-        reason = "pyroute2, which makes links, is not installed"
+        reason = "pyroute2 is required to create network interfaces, but is not installed"
         found.append(Problem(places[LINK_OPTION], reason, "", "pip install pyroute2"))
     path = spec.jail.netns
     if path is not None and not exists(path):
-        reason = f"there is no network namespace {path}"
-        advice = f"ip netns add {path.rpartition('/')[2]} makes one" if is_final else ""
+        reason = f"network namespace {path} does not exist"
+        advice = f"create it with: ip netns add {path.rpartition('/')[2]}" if is_final else ""
         found.append(Problem(places["namespace-net"], reason, "", advice, is_error=is_final))
     return found
 
 
 def split_jailed(spec: MasterSpec) -> tuple[MasterSpec, MasterSpec]:
-    """Return what a configuration with a jail has outside of it, and what inside."""
+    """Split a configuration into the parts that apply outside and inside its jail."""
     inner = build_inner(spec)
     hooks = tuple(hook for hook in spec.hooks if hook not in inner.hooks)
     return spec.replace(daemons=(), hooks=hooks, chdir=None, user=None, group=None), inner
@@ -249,22 +249,21 @@ def split_jailed(spec: MasterSpec) -> tuple[MasterSpec, MasterSpec]:
 def find_jail_problems(
     spec: MasterSpec, exists: Callable[[str], bool], mounts: Sequence[str] = ()
 ) -> list[Problem]:
-    """Return what is wrong with the jail itself.
+    """Return problems with a jail's root directory, bind mounts and smart daemons.
 
     Args:
-        spec: with a jail.
-        exists: tells whether there is something at a path.
-        mounts: where file systems are mounted on this machine.
+        exists: Returns whether a path exists.
+        mounts: The host's mount points.
     """
     jail = spec.jail
     assert jail is not None
     outer, _ = split_jailed(spec)
-    is_final = not outer.hooks  # which may make what is missing
-    advice = "make it first" if is_final else "unless a hook makes it"
+    is_final = not outer.hooks  # a hook may create missing paths
+    advice = "create it first" if is_final else "ignore this if a hook creates it"
     places = {origin.key: origin for origin in spec.origins}
     found = []
     if jail.root is not None and not exists(f"{jail.root}/."):
-        reason = f"there is no directory {jail.root}"
+        reason = f"directory {jail.root} does not exist"
         found.append(Problem(places[jail.way], reason, "", advice, is_error=is_final))
     for keep in jail.keeps:
         if not keep.optional and not exists(keep.source):
@@ -279,13 +278,13 @@ def find_jail_problems(
     for daemon in spec.daemons:
         if daemon.pidfile is not None and "pid" in jail.namespaces:
             origin = daemon.origin.replace(key="pidfile", value=daemon.pidfile)
-            reason = "nothing outlives the jail: this daemon ends with the master all the same"
+            reason = "a smart daemon cannot outlive the master in a jail with a pid namespace"
             found.append(Problem(origin, reason, daemon.name, is_error=False))
     return found
 
 
 def _find_seen_mounts(jail: Jail, origin: Origin, mounts: Sequence[str]) -> list[Problem]:
-    """Return a notice about what is mounted below the root of a jail, and not named by it."""
+    """Warn about mounts below the jail's root that the configuration does not mention."""
     assert jail.root is not None
     root = os.path.realpath(jail.root)
     named = (f"{root}/proc", *(keep.source for keep in jail.keeps))
@@ -297,6 +296,6 @@ def _find_seen_mounts(jail: Jail, origin: Origin, mounts: Sequence[str]) -> list
     ]
     if not seen:
         return []
-    reason = f"the jail has what is mounted at {', '.join(seen)}, which uWSGI hides"
-    advice = "namespace-hide-mounts = true hides it here, too"
+    reason = f"unlike in uWSGI, these mounts are visible in the jail: {', '.join(seen)}"
+    advice = "set namespace-hide-mounts = true to hide them"
     return [Problem(origin, reason, "", advice, is_error=False)]

@@ -1,6 +1,6 @@
-"""What this machine and our place on it are like, as far as reading can tell: rows for `doctor`.
+"""Read-only `doctor` checks of the host: capabilities, limits, directories and modules.
 
-What must be tried is in `check.trials`. Nothing here changes anything.
+Checks that exercise a kernel feature are in `check.probes`.
 """
 
 from __future__ import annotations
@@ -36,33 +36,37 @@ CAPABILITIES = {
     "sys_nice": 23,
     "sys_resource": 24,
 }
-"""What a master uses, and the numbers of capability.h."""
+"""The capabilities that a master uses, with their numbers from linux/capability.h."""
 _USES = {
     "chown": "chown in hooks",
-    "dac_override": "files of other users",
-    "fowner": "modes of files of other users",
-    "kill": "signals to other users' daemons",
-    "setgid": "gid of daemons",
-    "setuid": "uid of daemons",
-    "setpcap": "caps of daemons",
-    "net_admin": "networks of jails",
-    "sys_chroot": "jails, enter",
-    "sys_ptrace": "what smart daemons of other users execute, enter",
-    "sys_admin": "namespaces, mounts, jails, enter",
-    "sys_nice": "nice below 0",
-    "sys_resource": "limits above the hard ones, oom_score below ours",
+    "dac_override": "accessing files of other users",
+    "fowner": "changing the mode of other users' files",
+    "kill": "signaling daemons of other users",
+    "setgid": "the gid setting",
+    "setuid": "the uid setting",
+    "setpcap": "the caps setting",
+    "net_admin": "jail networking",
+    "sys_chroot": "jails and lowsuper enter",
+    "sys_ptrace": "identifying smart daemons of other users, and lowsuper enter",
+    "sys_admin": "namespaces, mounts, jails and lowsuper enter",
+    "sys_nice": "negative nice values",
+    "sys_resource": "raising hard limits and lowering oom_score",
 }
 INITIAL = {"pid": 0xEFFFFFFC, "user": 0xEFFFFFFD}
-"""Inode numbers of the machine's first namespaces: see linux/proc_ns.h."""
+"""Inode numbers of the initial namespaces; see linux/proc_ns.h."""
 _MODULES = {
-    "prctl": (MISSING, "enter, caps and the process title fail", "pip install python-prctl"),
-    "pyroute2": (DEGRADED, "networks of jails cannot be set up", "pip install pyroute2"),
-    "cryptography": (DEGRADED, "no legions", "pip install 'lowsuper[legion]'"),
+    "prctl": (
+        MISSING,
+        "lowsuper enter, caps and process titles are unavailable",
+        "pip install python-prctl",
+    ),
+    "pyroute2": (DEGRADED, "jail networking is unavailable", "pip install pyroute2"),
+    "cryptography": (DEGRADED, "legions are unavailable", "pip install 'lowsuper[legion]'"),
 }
 
 
 def list_rows() -> Iterator[Row]:
-    """Yield all rows of this module."""
+    """Run all read-only host checks and yield their results."""
     yield _look_at_kernel()
     yield _look_at_container()
     status = _read_status()
@@ -106,9 +110,10 @@ def _look_at_kernel() -> Row:
 
 
 def _look_at_container() -> Row:
-    """Tell by what hints a container is seen; it is no failing."""
+    """Report signs of running in a container. The result is informational only."""
     hints = [path for path in ("/.dockerenv", "/run/.containerenv") if os.path.exists(path)]
-    kind = _read_text("/run/systemd/container").strip() or os.environ.get("container", "")  # noqa: SIM112  # its name
+    # lowercase by convention
+    kind = _read_text("/run/systemd/container").strip() or os.environ.get("container", "")  # noqa: SIM112
     if not kind:
         for word in _read_text("/proc/1/environ").split("\0"):
             if word.startswith("container="):
@@ -118,37 +123,46 @@ def _look_at_container() -> Row:
     for space, inode in INITIAL.items():
         try:
             if os.stat(f"/proc/self/ns/{space}").st_ino != inode:
-                hints.append(f"a {space} namespace of its own")
+                hints.append(f"private {space} namespace")
         except OSError:
             hints.append(f"no /proc/self/ns/{space}")
-    return Row("container", OK, ", ".join(hints) or "none: the machine's own namespaces")
+    return Row("container", OK, ", ".join(hints) or "none detected")
 
 
 def _look_at_capabilities(status: dict[str, str]) -> Iterator[Row]:
-    """Yield one row, and one for each capability that root lacks."""
+    """Yield a summary of the capabilities and, for root, a result for each missing one."""
     name = "capabilities"
     have = int(status.get("CapEff", "0"), 16)
     lacking = [each for each, number in CAPABILITIES.items() if not have >> number & 1]
     if lacking and os.geteuid():
-        effect = "daemons run as this user, and nothing is done that takes root"
+        effect = "daemons run as the current user; features that require root are unavailable"
         seen = f"uid {os.geteuid()} lacks {len(lacking)} of {len(CAPABILITIES)}"
-        yield Row(name, DEGRADED, seen, effect, "run it as root")
+        yield Row(name, DEGRADED, seen, effect, "run lowsuper as root")
         return
-    yield Row(name, OK, "all that lowsuper uses" if not lacking else "all but the following")
+    yield Row(
+        name,
+        OK,
+        "all required capabilities are present"
+        if not lacking
+        else "all present except the following",
+    )
     for each in lacking:
-        effect = f"what takes it fails and says so: {_USES[each]}"
-        advice = f"in docker: --cap-add {each.upper()}; in a unit: CapabilityBoundingSet="
+        effect = f"required for {_USES[each]}"
+        advice = (
+            f"in Docker, use --cap-add {each.upper()}; in a systemd unit, check "
+            "CapabilityBoundingSet="
+        )
         yield Row(f"capability {each}", DEGRADED, "lacking", effect, advice)
 
 
 def _look_at_restrictions(status: dict[str, str]) -> Iterator[Row]:
-    """Yield the rows of what takes rights away from whatever we start. See proc_pid_status(5)."""
+    """Check for restrictions that daemons inherit: securebits, no_new_privs and seccomp."""
     import prctl
 
     bits = prctl.get_securebits()
     if bits:
-        effect = "root's programs may lack capabilities, and daemons inherit that"
-        yield Row("securebits", DEGRADED, f"{bits:#x}", effect, "start lowsuper without them")
+        effect = "daemons inherit the securebits and may lack capabilities even as root"
+        yield Row("securebits", DEGRADED, f"{bits:#x}", effect, "start lowsuper without securebits")
     else:
         yield Row("securebits", OK, "none")
     found = []
@@ -159,44 +173,54 @@ def _look_at_restrictions(status: dict[str, str]) -> Iterator[Row]:
     if not found:
         yield Row("seccomp, no_new_privs", OK, "neither")
         return
-    effect = "daemons inherit it; set-user-id programs do not work under no_new_privs"
-    advice = "under systemd: NoNewPrivileges=no; in docker: --security-opt seccomp=unconfined"
+    effect = "daemons inherit these restrictions; no_new_privs disables set-user-ID programs"
+    advice = (
+        "under systemd, set NoNewPrivileges=no; in Docker, use --security-opt seccomp=unconfined"
+    )
     yield Row("seccomp, no_new_privs", DEGRADED, " and ".join(found), effect, advice)
 
 
 def _look_at_filters(status: dict[str, str]) -> Row:
-    """Tell whether daemons can get a seccomp filter of their own. See seccomp(2)."""
+    """Check whether seccomp filters can be installed for daemons. See seccomp(2)."""
     name, machine = "seccomp filters", os.uname().machine
     actions = _read_text("/proc/sys/kernel/seccomp/actions_avail")
-    effect = "daemons with seccomp do not start; those of jails may make any system call"
+    effect = "daemons that set seccomp cannot start; jailed daemons get no default filter"
     if machine not in MACHINES:
-        return Row(name, MISSING, f"none for {machine}", effect, "seccomp = off")
+        return Row(name, MISSING, f"unsupported on {machine}", effect, "set seccomp = off")
     if "errno" not in actions.split():
-        advice = "a kernel with CONFIG_SECCOMP_FILTER, or seccomp = off"
-        return Row(name, MISSING, "the kernel has none", effect, advice)
+        advice = "use a kernel with CONFIG_SECCOMP_FILTER, or set seccomp = off"
+        return Row(name, MISSING, "unsupported by the kernel", effect, advice)
     if int(status.get("CapEff", "0"), 16) >> CAPABILITIES["sys_admin"] & 1:
-        return Row(name, OK, f"for {machine}")
-    effect = "daemons with seccomp get no_new_privs; those of jails may make any system call"
-    return Row(name, DEGRADED, "lacking sys_admin", effect, "run it as root, with sys_admin")
+        return Row(name, OK, f"supported on {machine}")
+    effect = "daemons that set seccomp also get no_new_privs; jailed daemons get no default filter"
+    return Row(
+        name,
+        DEGRADED,
+        "CAP_SYS_ADMIN is missing",
+        effect,
+        "run lowsuper as root with CAP_SYS_ADMIN",
+    )
 
 
 def _look_at_limits() -> Iterator[Row]:
-    """Yield the rows of open files and processes."""
+    """Check the limits on open files and processes."""
     import resource
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     seen = f"{_name_limit(soft)} soft, {_name_limit(hard)} hard"
-    effect = "a master needs up to 5 for each daemon, and says when they are used up"
+    effect = "the master needs up to 5 file descriptors per daemon and may run out"
     if 0 <= hard < FEW_FILES:
-        advice = "raise LimitNOFILE= of the unit, or ulimit -Hn"
+        advice = "raise LimitNOFILE= in the systemd unit, or ulimit -Hn"
         yield Row("open files", DEGRADED, seen, effect, advice)
     else:
         yield Row("open files", OK, seen)
     limits = dict(_find_process_limits())
     seen = ", ".join(f"{name} {_name_limit(limit)}" for name, limit in limits.items())
     if any(0 <= limit < FEW_PROCESSES for limit in limits.values()):
-        effect = "a daemon that cannot be started for it is tried again, later and later"
-        advice = "raise TasksMax= of the unit, pids.max of the cgroup (docker: --pids-limit)"
+        effect = "at the process limit, daemon starts fail and are retried with increasing delays"
+        advice = (
+            "raise TasksMax= in the systemd unit, or the cgroup's pids.max (Docker: --pids-limit)"
+        )
         yield Row("processes", DEGRADED, seen, effect, advice)
     else:
         yield Row("processes", OK, seen)
@@ -207,7 +231,7 @@ def _name_limit(number: int) -> str:
 
 
 def _find_process_limits() -> Iterator[tuple[str, int]]:
-    """Yield what limits the number of processes, and to how many; -1: it does not."""
+    """Yield the name and value of each process limit; -1 means unlimited."""
     import resource
 
     yield "RLIMIT_NPROC", resource.getrlimit(resource.RLIMIT_NPROC)[0]
@@ -221,7 +245,7 @@ def _find_process_limits() -> Iterator[tuple[str, int]]:
     for line in _read_text("/proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         for controller in {"", "pids"} & set(controllers.split(",")) & mounts.keys():
-            # The limits above it count as well; the nearest one that there is tells enough.
+            # Limits of ancestor cgroups also apply. Report only the nearest one.
             while path.startswith("/"):
                 limit = read_number(f"{mounts[controller]}{path}/pids.max")
                 if limit >= 0:
@@ -234,29 +258,29 @@ def _look_at_proc() -> Row:
     name = "/proc"
     options = _find_mount_options("/proc")
     if options is None:
-        return Row(name, MISSING, "is not mounted", "nothing works", "mount -t proc proc /proc")
+        return Row(name, MISSING, "not mounted", "lowsuper cannot run", "mount -t proc proc /proc")
     hidden = [each for each in options.split(",") if each.startswith("hidepid=")]
     if not hidden or hidden[0] in ("hidepid=0", "hidepid=off"):
         return Row(name, OK, "shows all processes")
     if os.geteuid() == 0:
-        return Row(name, OK, f"{hidden[0]}, which root sees through")
-    effect = "daemons of other users are not seen, and not adopted"
+        return Row(name, OK, f"{hidden[0]}, which does not affect root")
+    effect = "daemons of other users are hidden and cannot be adopted"
     return Row(name, DEGRADED, hidden[0], effect, "mount -o remount,hidepid=0 /proc")
 
 
 def _find_mount_options(place: str) -> str | None:
-    """Return the options of the file system that is mounted at a place last; None: none is."""
+    """Return the options of the topmost mount at a path, or None if nothing is mounted."""
     return {mount.mount_point: mount.super_options for mount in _read_mounts()}.get(place)
 
 
 def _look_at_terminals() -> Row:
-    """See TIOCSTI in ioctl_tty(2): what runs on a terminal types into it as its user does."""
+    """Check whether TIOCSTI can inject terminal input. See ioctl_tty(2)."""
     name = "terminals"
-    pushes = read_number("/proc/sys/dev/tty/legacy_tiocsti")  # Linux 6.2
+    pushes = read_number("/proc/sys/dev/tty/legacy_tiocsti")  # since Linux 6.2
     if pushes == 0:
-        return Row(name, OK, "refuse TIOCSTI but with CAP_SYS_ADMIN")
-    seen = "allow TIOCSTI" + ("" if pushes == 1 else ", as all before Linux 6.2")
-    effect = "what lowsuper enter runs in a jail can type into the terminal that it is run on"
+        return Row(name, OK, "TIOCSTI requires CAP_SYS_ADMIN")
+    seen = "TIOCSTI is allowed" + ("" if pushes == 1 else " (cannot be disabled before Linux 6.2)")
+    effect = "a program run with lowsuper enter can inject input into your terminal"
     advice = "enter only jails that you trust"
     if pushes == 1:
         advice = "sysctl dev.tty.legacy_tiocsti=0"
@@ -267,14 +291,16 @@ def _look_at_runtime_directory() -> Row:
     name = "runtime directory"
     path = find_directory(os.environ)
     if not path:
-        effect = "no control socket: the commands that talk to a master do not find it"
-        advice = "set XDG_RUNTIME_DIR or LOWSUPER_RUNTIME_DIR, or the option runtime-dir"
+        effect = "no control socket: subcommands such as status cannot reach the master"
+        advice = "set XDG_RUNTIME_DIR, LOWSUPER_RUNTIME_DIR or the runtime-dir option"
         return Row(name, DEGRADED, "none for this user", effect, advice)
     reason = _judge_directory(path)
     if reason:
-        effect = "no control socket: the commands that talk to a master do not find it"
-        return Row(name, DEGRADED, f"{path} {reason}", effect, "choose one with runtime-dir")
-    kind = "on a tmpfs" if _is_on_tmpfs(path) else "not on a tmpfs: what is left outlives a reboot"
+        effect = "no control socket: subcommands such as status cannot reach the master"
+        return Row(
+            name, DEGRADED, f"{path}: {reason}", effect, "set runtime-dir to another directory"
+        )
+    kind = "on a tmpfs" if _is_on_tmpfs(path) else "not on a tmpfs: stale files survive a reboot"
     return Row(name, OK, f"{path}, {kind}")
 
 
@@ -284,16 +310,16 @@ def _look_at_state_directory() -> Row:
     reason = _judge_directory(path)
     if not reason:
         return Row(name, OK, path)
-    effect = "a master with smart daemons does not start"
-    advice = "choose one with state-dir, of which only root and the master's user decide"
-    return Row(name, DEGRADED, f"{path} {reason}", effect, advice)
+    effect = "a master with smart daemons cannot start"
+    advice = "set state-dir to a directory that only root and the master's user can modify"
+    return Row(name, DEGRADED, f"{path}: {reason}", effect, advice)
 
 
 def _judge_directory(path: str) -> str:
     reason = Facts(os.environ).judge_state_directory(path, None)
     if reason or os.access(_find_existing(path), os.W_OK):
         return reason
-    return "cannot be written"  # it is mounted read-only
+    return "not writable"  # read-only mount
 
 
 def _find_existing(path: str) -> str:
@@ -303,7 +329,7 @@ def _find_existing(path: str) -> str:
 
 
 def _is_on_tmpfs(path: str) -> bool:
-    """Tell by the mount table, as Python has no statfs(2) with the type."""
+    """Look up the file system type in the mount table, as Python lacks statfs(2)."""
     place = os.path.realpath(_find_existing(path))
     try:
         mount = proc.mount_containing(place)
@@ -313,7 +339,7 @@ def _is_on_tmpfs(path: str) -> bool:
 
 
 def _look_at_unit() -> Row:
-    """Tell what the systemd unit that we are in does to what outlives us."""
+    """Check KillMode= and Delegate= of the systemd unit that contains this process."""
     name = "systemd unit"
     path = next(
         (
@@ -325,12 +351,12 @@ def _look_at_unit() -> Row:
     )
     unit = next((part for part in reversed(path.split("/")) if part.endswith(".service")), "")
     if not os.path.isdir("/run/systemd/system"):
-        return Row(name, OK, "systemd does not run here")
+        return Row(name, OK, "systemd is not running")
     if not unit:
-        return Row(name, OK, "not in a service (its unit may be another than that of this shell)")
+        return Row(name, OK, "not running in a service; the master's unit was not checked")
     settings = _ask_systemd(unit)
     if not settings:
-        return Row(name, OK, f"{unit}; systemctl does not tell more")
+        return Row(name, OK, f"{unit}; cannot read its settings with systemctl")
     mode, delegate = settings.get("KillMode", ""), settings.get("Delegate", "")
     seen = f"{unit}: KillMode={mode}, Delegate={delegate}"
     effects, advice = [], []
@@ -342,7 +368,7 @@ def _look_at_unit() -> Row:
         advice.append("Delegate=yes")
     if not effects:
         return Row(name, OK, seen)
-    return Row(name, DEGRADED, seen, "; ".join(effects), f"in the unit: {', '.join(advice)}")
+    return Row(name, DEGRADED, seen, "; ".join(effects), f"set {', '.join(advice)} in the unit")
 
 
 def _ask_systemd(unit: str) -> dict[str, str]:
@@ -363,6 +389,6 @@ def _look_at_modules() -> Iterator[Row]:
 
     for name, (state, effect, advice) in _MODULES.items():
         if find_spec(name) is None:
-            yield Row(f"module {name}", state, "is not installed", effect, advice)
+            yield Row(f"module {name}", state, "not installed", effect, advice)
         else:
-            yield Row(f"module {name}", OK, "is installed")
+            yield Row(f"module {name}", OK, "installed")

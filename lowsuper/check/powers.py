@@ -1,6 +1,6 @@
-"""What a configuration asks for that a master without root's powers cannot have. Pure.
+"""Find settings that need privileges the master lacks. Performs no I/O.
 
-A start that needs such a power fails each time, and is tried again and again.
+A daemon with such a setting would fail at every start and be retried repeatedly.
 """
 
 from __future__ import annotations
@@ -16,29 +16,28 @@ if TYPE_CHECKING:
     from lowsuper.core.model import DaemonSpec, MasterSpec
     from lowsuper.core.values import Origin
 
-AS_ROOT = "start lowsuper as root, or leave it out"
+AS_ROOT = "run lowsuper as root, or remove this setting"
 
 
 class Powers(Record):
-    """What the process that becomes the master may do."""
+    """The capabilities and limits with which the master would start."""
 
     uid: int
     caps: frozenset[str]  # effective capabilities, as in capabilities(7) without CAP_
-    nice: int  # the lowest that it can give
-    oom_score: int  # its own, below which it cannot go
-    hard: Mapping[str, int]  # of each resource the hard limit; -1: none
-    first_port: int  # that needs no power
+    nice: int  # lowest nice value that can be set
+    oom_score: int  # current oom_score_adj, which is also the lowest that can be set
+    hard: Mapping[str, int]  # hard limit of each resource; -1 means unlimited
+    first_port: int  # lowest unprivileged port
 
 
 def find_denied(
     spec: MasterSpec, powers: Powers, judge_writing: Callable[[str], str]
 ) -> Iterator[Problem]:
-    """Yield what will fail.
+    """Yield a warning for each setting that would fail for lack of privileges.
 
     Args:
-        spec: the configuration.
-        powers: of who checks it, who is taken for who starts it.
-        judge_writing: returns why a file or a directory cannot be written to, or "".
+        privileges: Those of the current process, assumed to match the master's.
+        check_writable: Returns an error message if a path is not writable, else "".
     """
     if spec.jail is not None and "sys_admin" not in powers.caps:
         origin = next((each for each in spec.origins if each.key.startswith("namespace")), None)
@@ -60,34 +59,29 @@ def find_denied(
 
 
 def find_denied_inside(spec: MasterSpec, powers: Powers) -> Iterator[Problem]:
-    """Yield what will fail in a jail whose root is nobody outside, whoever starts it.
-
-    Args:
-        spec: with such a jail.
-        powers: of who starts it.
-    """
+    """Yield warnings for settings that fail in a jail with a user namespace, even for root."""
     for daemon in spec.daemons:
         for key, value, cap in _list_needs(daemon, powers):
-            # The processor and the memory are not the jail's own.
+            # The kernel checks these capabilities in the initial user namespace.
             if cap in ("sys_nice", "sys_resource") and key != "caps":
-                reason = f"root of the jail may not do that: it takes CAP_{cap.upper()} outside"
+                reason = f"requires CAP_{cap.upper()} on the host, which the jail's root user lacks"
                 origin = daemon.origin.replace(key=key, value=value)
-                yield _doubt(origin, reason, daemon.name, "leave it out")
+                yield _doubt(origin, reason, daemon.name, "remove this setting")
 
 
 def _doubt(origin: Origin, reason: str, daemon: str = "", advice: str = "") -> Problem:
-    """Return a warning: who checks a file need not be who runs it."""
+    """Create a warning rather than an error, since another user may run the master."""
     return Problem(origin, reason, daemon, advice, is_error=False)
 
 
 def _explain(powers: Powers, cap: str) -> str:
-    return f"uid {powers.uid} may not do that: it takes CAP_{cap.upper()}"
+    return f"requires CAP_{cap.upper()}, which uid {powers.uid} lacks"
 
 
-def _list_needs(  # noqa: C901  # a table
+def _list_needs(  # noqa: C901  # one branch per setting
     daemon: DaemonSpec, powers: Powers
 ) -> Iterator[tuple[str, str, str]]:
-    """Yield key, value and capability for what takes one."""
+    """Yield (key, value, capability) for each setting that requires a capability."""
     if daemon.ns_pid:
         yield "ns_pid", "true", "sys_admin"
     for credential in daemon.credentials:
@@ -109,7 +103,7 @@ def _list_needs(  # noqa: C901  # a table
         if most >= 0 and not 0 <= limit.hard <= most:
             yield f"rlimit_{limit.resource}", f"{limit.soft}:{limit.hard}", "sys_resource"
     for endpoint in (each.endpoint for each in daemon.listen):
-        if 0 < endpoint.port < powers.first_port:  # a socket file has none
+        if 0 < endpoint.port < powers.first_port:  # the port is 0 for Unix sockets
             yield "listen", endpoint.text, "net_bind_service"
     for number in daemon.caps or ():
         yield "caps", CAPABILITIES[number], CAPABILITIES[number]

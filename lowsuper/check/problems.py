@@ -1,10 +1,11 @@
-"""What is wrong with a configuration on this machine.
+"""Check a configuration against the users, programs and files of a system.
 
-Pure: what it needs to know of the machine comes as `Facts`.
+This module performs no I/O; all queries go through `SystemFacts`.
 """
 
 from __future__ import annotations
 
+from lowsuper.check.reasons import BAD_EXECUTABLE_FORMAT, READ_ONLY
 from lowsuper.core.command import find_program
 from lowsuper.core.errors import PlanError
 from lowsuper.core.hook import Exec
@@ -23,10 +24,10 @@ if TYPE_CHECKING:
     from lowsuper.process.plan import Identity
 
     EnvFile = tuple[Sequence[EnvChange], Sequence[tuple[str, str, bool]]]
-    """Changes of an environment; reason, advice and whether it is an error, for each problem."""
+    """A parsed envfile: its environment changes, and (reason, advice, is_error) per problem."""
 
     class Facts(Protocol):
-        """What is asked of the machine: see `check.facts`."""
+        """Queries about the host or a jail. An `identity` of None means the master's user."""
 
         def resolve_identity(
             self,
@@ -36,58 +37,58 @@ if TYPE_CHECKING:
             daemon: str = "",
             add_groups: Sequence[str] = (),
         ) -> Identity | None:
-            """Return whom to become, or raise PlanError."""
+            """Resolve user and group names to IDs, or raise PlanError."""
 
         def is_directory(self, path: str) -> bool:
-            """Tell whether a path is a directory."""
+            """Return whether the path is a directory."""
 
         def is_there(self, path: str) -> bool:
-            """Tell whether there is anything at a path."""
+            """Return whether the path exists."""
 
         def find_program(self, program: str, directory: str, path: str = "") -> str:
-            """Return the path of a program, or "", with a PATH of the daemon's own or ""."""
+            """Return the path of a program, or "" if not found. `path` overrides PATH."""
 
         def judge_credential(self, path: str, identity: Identity | None) -> str:
-            """Return why a file cannot be given to a daemon, or ""."""
+            """Return an error message if the file cannot be used as a credential, else ""."""
 
         def read_envfile(self, path: str, identity: Identity | None) -> EnvFile:
-            """Return what an `envfile` asks for, and what is wrong with it."""
+            """Parse an `envfile`; return its variables and its problems."""
 
         def name_further_groups(self, number: str) -> str:
-            """Return the groups that the user of a number would have by name, or ""."""
+            """Return the supplementary group IDs of a numeric user, separated by commas."""
 
         def judge_program(self, path: str, identity: Identity | None, *, by_shell: bool) -> str:
-            """Return why a program cannot be executed, or ""."""
+            """Return an error message if the program cannot be executed, else ""."""
 
         def is_program(self, path: str) -> bool:
-            """Tell whether a path is a file that could be executed."""
+            """Return whether the path is an executable ELF file or #! script."""
 
         def judge_pidfile(self, path: str) -> str:
-            """Return why what is at a path would not be believed, or ""."""
+            """Return why an existing pidfile would be rejected, else ""."""
 
         def judge_writing(self, path: str, identity: Identity | None) -> str:
-            """Return why someone cannot write to a file or into a directory, or ""."""
+            """Return an error message if the user cannot write to the path, else ""."""
 
         def find_state_directory(self, path: str | None, identity: Identity | None) -> str:
-            """Return where a master keeps the records of smart daemons."""
+            """Return the directory in which the master stores records of smart daemons."""
 
         def judge_state_directory(self, path: str, identity: Identity | None) -> str:
-            """Return why a master cannot keep its records in a directory, or ""."""
+            """Return an error message if the path cannot be the state directory, else ""."""
 
         def judge_timezone(self, name: str) -> str:
-            """Return why a time zone is not known, or ""."""
+            """Return an error message if the time zone is unknown, else ""."""
 
         def judge_cgroup(self, path: str) -> str:
-            """Return why a cgroup cannot be at a path, or ""."""
+            """Return an error message if the path cannot be used as a cgroup, else ""."""
 
         def judge_controller(self, controller: str) -> str:
-            """Return why this machine has no such controller of cgroups, or ""."""
+            """Return an error message if the cgroup controller is unavailable, else ""."""
 
         def name_writers(self, directory: str, identity: Identity | None) -> str:
-            """Return who besides root and someone can replace files of a directory, or ""."""
+            """Describe an untrusted user that can replace files in a directory, or return ""."""
 
 
-_LATER = "the file is noticed as soon as it is there"
+_LATER = "the file will be detected once it is created"
 _LOG_HOOKS = ("logfile-chmod", "logfile-chown")
 ETCD_FILES = ("legion-etcd-ca", "legion-etcd-cert", "legion-etcd-key")
 _DIRECTORY_FIELDS = (
@@ -108,12 +109,12 @@ class _Checker:
         self._spec = spec
         self._facts = facts
         self._problems: list[Problem] = []
-        # What a hook may still make is missed with a warning only.
+        # A missing path is only a warning if a hook might create it.
         self._is_final = all(hook.origin.key in _LOG_HOOKS for hook in spec.hooks)
         self._file = spec.files[0] if spec.files else "command line"
 
     def check(self) -> list[Problem]:
-        """Return what was found."""
+        """Run all checks and return the problems found."""
         spec = self._spec
         self._check_places()
         user = self._resolve(spec.user, spec.group, self._origin("uid"), add_groups=spec.add_groups)
@@ -129,7 +130,7 @@ class _Checker:
         return self._problems
 
     def _origin(self, key: str, value: str = "") -> Origin:
-        """Return the place of one of the master's own options."""
+        """Return the file and line at which a master option was set."""
         for origin in reversed(self._spec.origins):
             if origin.key == key and value in ("", origin.value):
                 return origin
@@ -159,10 +160,10 @@ class _Checker:
             return None
 
     def _check_places(self) -> None:
-        """Check the master's own directories."""
+        """Check the directories and the cgroup that the master's options refer to."""
         chdir = self._spec.chdir
         if chdir is not None and not self._facts.is_directory(chdir):
-            self._say_missing(self._origin("chdir", chdir), "is not a directory")
+            self._say_missing(self._origin("chdir", chdir), "not a directory")
         for field, key in _DIRECTORY_FIELDS:
             self._check_parent(key, getattr(self._spec, field))
         if self._spec.cgroup is not None and (why := self._facts.judge_cgroup(self._spec.cgroup)):
@@ -177,7 +178,7 @@ class _Checker:
             self._check_parent("touch-logreopen", path, is_watched=True)
 
     def _check_parent(self, key: str, path: str | None, *, is_watched: bool = False) -> None:
-        """Check the directory of a file; one that is only watched may come later."""
+        """Check that a file's directory exists. For a watched file, only warn."""
         if path is None:
             return
         parent = join_path(self._spec.chdir or "", path).rpartition("/")[0] or "."
@@ -185,7 +186,7 @@ class _Checker:
             return
         if self._facts.is_directory(parent):
             return
-        origin, reason = self._origin(key, path), f"there is no directory {parent}"
+        origin, reason = self._origin(key, path), f"directory {parent} does not exist"
         if is_watched:
             self._say(origin, reason, advice=_LATER, is_error=False)
         else:
@@ -193,16 +194,18 @@ class _Checker:
 
     def _say_missing(self, origin: Origin, reason: str, daemon: str = "", advice: str = "") -> None:
         if not self._is_final:
-            advice = "; ".join(text for text in (advice, "unless a hook makes it") if text)
+            advice = "; ".join(
+                text for text in (advice, "ignore this if a hook creates it") if text
+            )
         self._say(origin, reason, daemon, advice, is_error=self._is_final)
 
     def _check_state_directory(self, master: Identity | None) -> None:
         path = self._facts.find_state_directory(self._spec.state_dir, master)
         reason = self._facts.judge_state_directory(path, master)
         if reason:
-            advice = "name a directory of which only root and the master's user decide"
-            if "read-only" in reason:
-                advice = "name places that can be written to with state-dir and runtime-dir"
+            advice = "use a directory that only root and the master's user can modify"
+            if reason.endswith(READ_ONLY):
+                advice = "set state-dir and runtime-dir to writable directories"
             self._say(
                 self._origin("state-dir", path), reason, advice=advice, is_error=self._is_final
             )
@@ -217,7 +220,7 @@ class _Checker:
             self._say(hook.origin, problem[0], advice=problem[1], is_error=True)
 
     def _check_legions(self) -> None:
-        """Check whom the agent becomes, the commands of hooks, and the files for etcd."""
+        """Check the legion user, the legion hook commands and the TLS files for etcd."""
         spec = self._spec
         if spec.legion_user is not None:
             origin = self._origin("legion-user")
@@ -237,7 +240,7 @@ class _Checker:
             for key, path in zip(ETCD_FILES, files, strict=False):
                 if path is not None and not self._facts.is_there(path):
                     origin = self._origin(key, f"{legion.name} {path}")
-                    self._say_missing(origin, f"there is no file {path}")
+                    self._say_missing(origin, f"file {path} does not exist")
 
     def _check_daemon(self, daemon: DaemonSpec, master: Identity | None) -> None:
         identity = master
@@ -255,7 +258,7 @@ class _Checker:
             directory = join_path(directory, daemon.chdir)
             if not self._facts.is_directory(directory):
                 origin = daemon.origin.replace(key="chdir", value=daemon.chdir)
-                self._say_missing(origin, "is not a directory", daemon.name)
+                self._say_missing(origin, "not a directory", daemon.name)
                 return
         self._check_touch(daemon)
         self._check_log(daemon)
@@ -263,32 +266,32 @@ class _Checker:
         self._check_compound(daemon)
         self._check_timezone(daemon)
         if daemon.root is not None:
-            return  # what it runs is in there, behind links that mean something else out here
+            return  # symlinks inside the daemon's root would resolve differently on the host
         path = self._find_path(daemon, identity)
         problem = self._judge(daemon.command, directory, identity, path)
         origin = daemon.origin.replace(key="command", value=daemon.command.text)
         is_relative = not directory.startswith("/") and "/" in find_program(daemon.command)
         if is_relative and not find_program(daemon.command).startswith("/"):
-            where = "it is looked for in the directory where lowsuper is started"
-            advice = "chdir = %d makes that the directory of the file"
+            where = "the path is relative to the directory in which lowsuper is started"
+            advice = "set chdir = %d to use the directory of the configuration file"
             if problem is None:
                 self._say(origin, where, daemon.name, advice, is_error=False)
             else:
                 problem = problem[0], f"{where}; {advice}"
         if problem is not None:
-            # A mount may be what brings it.
+            # One of the daemon's mounts may provide the program.
             self._say(origin, problem[0], daemon.name, problem[1], is_error=not daemon.mounts)
 
     def _check_number(self, daemon: DaemonSpec) -> None:
-        """Tell what a daemon lacks whose user is a number."""
+        """Warn if a numeric uid causes the daemon to lose its supplementary groups."""
         groups = self._facts.name_further_groups(daemon.user or "")
         if groups:
             origin = daemon.origin.replace(key="uid", value=daemon.user or "")
-            reason = f"a number brings no further groups, and this user has {groups}"
-            self._say(origin, reason, daemon.name, "give the name for them", is_error=False)
+            reason = f"a numeric uid does not set the user's supplementary groups ({groups})"
+            self._say(origin, reason, daemon.name, "use the user name instead", is_error=False)
 
     def _find_path(self, daemon: DaemonSpec, identity: Identity | None) -> str:
-        """Return the daemon's own PATH, or "" if it has none; check its files of variables."""
+        """Check a daemon's envfiles and credentials; return its PATH, or "" if inherited."""
         changes: list[EnvChange] = []
         for file in daemon.envfile:
             found, problems = self._facts.read_envfile(file, identity)
@@ -308,23 +311,23 @@ class _Checker:
         return path
 
     def _check_isolation(self, daemon: DaemonSpec) -> None:
-        """Check the places of a daemon's root and mounts; those in its root are not looked at."""
+        """Check that the host paths in a daemon's root, netns and mounts settings exist."""
         if daemon.root is not None and not self._facts.is_directory(daemon.root):
             origin = daemon.origin.replace(key="root", value=daemon.root)
-            self._say_missing(origin, "is not a directory", daemon.name)
+            self._say_missing(origin, "not a directory", daemon.name)
         if daemon.netns is not None and not self._facts.is_there(daemon.netns):
             origin = daemon.origin.replace(key="netns", value=daemon.netns)
-            self._say_missing(origin, "is not there", daemon.name)
+            self._say_missing(origin, "no such file or directory", daemon.name)
         places = [keep.source for keep in daemon.mounts]
         if daemon.root is None:
             places += [keep.target for keep in daemon.mounts]
         for place in dict.fromkeys(places):
             if not self._facts.is_there(place):
                 origin = daemon.origin.replace(key="mounts", value=place)
-                self._say_missing(origin, "is not there", daemon.name)
+                self._say_missing(origin, "no such file or directory", daemon.name)
 
     def _check_limits(self, daemon: DaemonSpec) -> None:
-        """Check that there are controllers for a daemon's limits; who may use them is not known."""
+        """Check that the controllers for a daemon's cgroup limits exist, ignoring permissions."""
         for file in dict.fromkeys(setting.file for setting in daemon.cgroup):
             reason = self._facts.judge_controller(file.partition(".")[0])
             if reason:
@@ -338,23 +341,23 @@ class _Checker:
             parent = join_path(self._spec.chdir or "", path).rpartition("/")[0] or "/"
             if not self._facts.is_directory(parent):
                 origin = daemon.origin.replace(key="touch", value=path)
-                reason = f"there is no directory {parent}"
+                reason = f"directory {parent} does not exist"
                 self._say(origin, reason, daemon.name, _LATER, is_error=False)
 
     def _check_log(self, daemon: DaemonSpec) -> None:
-        """Check the terminal of a daemon, or the directory of its log file."""
+        """Check a daemon's terminal device and the directory of its log file."""
         if daemon.tty is not None and not self._facts.is_there(daemon.tty):
             origin = daemon.origin.replace(key="tty", value=daemon.tty)
-            self._say(origin, f"there is no file {daemon.tty}", daemon.name, is_error=False)
+            self._say(origin, f"file {daemon.tty} does not exist", daemon.name, is_error=False)
         if daemon.log is None or daemon.log.kind != "file":
             return
         path = join_path(self._spec.chdir or "", daemon.log.path)
         parent = path.rpartition("/")[0] or "/"
         origin = daemon.origin.replace(key="log", value=daemon.log.path)
         if self._facts.is_directory(path):
-            self._say(origin, "is a directory", daemon.name, "name a file in it", is_error=True)
+            self._say(origin, "path is a directory", daemon.name, "specify a file", is_error=True)
         elif not self._facts.is_directory(parent):
-            self._say_missing(origin, f"there is no directory {parent}", daemon.name)
+            self._say_missing(origin, f"directory {parent} does not exist", daemon.name)
 
     def _check_timezone(self, daemon: DaemonSpec) -> None:
         if daemon.timezone is None:
@@ -362,29 +365,28 @@ class _Checker:
         problem = self._facts.judge_timezone(daemon.timezone)
         if problem:
             origin = daemon.origin.replace(key="timezone", value=daemon.timezone)
-            advice = "see /usr/share/zoneinfo, which Debian has in tzdata"
+            advice = "see /usr/share/zoneinfo (package tzdata)"
             self._say(origin, problem, daemon.name, advice, is_error=True)
 
     def _check_compound(self, daemon: DaemonSpec) -> None:
         if not daemon.command.compound or daemon.kind == "oneshot":
             return
-        reason = "a shell runs this and stays: it is the daemon's first process"
+        reason = "compound command: the daemon's main process will be a shell"
         advice = ""
         if daemon.daemonize:
-            reason += ", and the pidfile will name it"
-            advice = "let one program be the command"
+            reason += ", and the pidfile will contain the shell's pid"
+            advice = "use a single command"
         origin = daemon.origin.replace(key="command", value=daemon.command.text)
         self._say(origin, reason, daemon.name, advice, is_error=False)
 
     def _check_pidfile(
         self, daemon: DaemonSpec, identity: Identity | None, master: Identity | None
     ) -> None:
-        """Check the pidfile of a smart daemon.
+        """Check a daemon's pidfile, if it has one.
 
         Args:
-            daemon: any daemon.
-            identity: whom it runs as.
-            master: whom the configuration's own `uid` and `gid` stand for.
+            identity: The user that the daemon runs as.
+            master: The user given by the master's `uid` and `gid` options.
         """
         if daemon.pidfile is None:
             return
@@ -396,11 +398,13 @@ class _Checker:
             return
         parent = path.rpartition("/")[0] or ("/" if path.startswith("/") else ".")
         if not self._facts.is_directory(parent):
-            reason = f"there is no directory {parent}"
+            reason = f"directory {parent} does not exist"
             if daemon.daemonize:
                 self._say_missing(origin, reason, daemon.name)
-            else:  # many a program makes the directory of its pidfile
-                advice = f"unless the program {'' if self._is_final else 'or a hook '}makes it"
+            else:  # many programs create the directory of their pidfile
+                advice = (
+                    f"ignore this if the program {'' if self._is_final else 'or a hook '}creates it"
+                )
                 self._say(origin, reason, daemon.name, advice, is_error=False)
             return
         if daemon.daemonize:
@@ -412,86 +416,85 @@ class _Checker:
             self._say(origin, reason, daemon.name, advice, is_error=False)
 
     def _judge_pidfile_itself(self, path: str) -> tuple[str, str] | None:
-        """Return reason and advice of what makes a path no pidfile."""
+        """Return (reason, advice) if the pidfile path is a directory or a program."""
         if self._facts.is_directory(path):
-            return "is a directory", "name a file in it"
+            return "path is a directory", "specify a file"
         if self._facts.is_program(path):
-            return "is a program, not a pidfile", "the pidfile comes first"
+            return "path is a program, not a pidfile", "put the pidfile before the command"
         return None
 
     def _doubt_written_pidfile(
         self, parent: str, identity: Identity | None, writer: Identity | None
     ) -> Iterator[tuple[str, str]]:
-        """Yield reason and advice of what is strange about a pidfile that lowsuper writes."""
+        """Yield (reason, advice) warnings about a pidfile that lowsuper writes."""
         denial = self._facts.judge_writing(parent, writer)
         if denial:
-            yield denial, "use a directory of that user"
+            yield denial, "use a directory that this user can write to"
         writers = self._facts.name_writers(parent, identity)
         if writers:
             advice = "use a directory that only root can write to, such as /run"
-            yield f"{writers} {parent}, and so replace the pidfile", advice
+            yield f"{writers} {parent} and could replace the pidfile", advice
 
     def _doubt_pidfile_of_program(
         self, daemon: DaemonSpec, path: str, parent: str, identity: Identity | None
     ) -> Iterator[tuple[str, str]]:
-        """Yield reason and advice of what is strange about a pidfile that the daemon writes."""
+        """Yield (reason, advice) warnings about a pidfile that the daemon writes."""
         oddity = self._facts.judge_pidfile(path)
         if oddity:
-            yield f"{oddity}, and is not believed", "remove it"
+            yield f"{oddity} and will be rejected", "remove it"
         elif self._facts.judge_writing(path, identity):
             denial = self._facts.judge_writing(parent, identity)
             if denial:
-                yield denial, "use a directory of that user"
+                yield denial, "use a directory that this user can write to"
         if daemon.chdir is not None and not path.startswith("/"):
-            reason = "is looked for in the master's directory, not in the daemon's chdir"
-            yield reason, "write its whole path"
+            reason = (
+                "the path is relative to the master's working directory, not the daemon's chdir"
+            )
+            yield reason, "use an absolute path"
 
     def _judge(
         self, command: Command, directory: str, identity: Identity | None, search: str = ""
     ) -> tuple[str, str] | None:
-        """Return reason and advice when a command's program cannot be run.
+        """Return (reason, advice) if a command cannot be executed.
 
         Args:
-            command: what is run.
-            directory: where.
-            identity: as whom.
-            search: the PATH that counts; "": that of all.
+            directory: The command's working directory.
+            identity: The user that runs the command.
+            search_path: The daemon's PATH, or "" for the master's.
         """
         if command.shell and not self._facts.is_there("/bin/sh"):
-            return "there is no /bin/sh, which runs this", "write one command without shell syntax"
+            return (
+                "the command requires /bin/sh, which does not exist",
+                "use a single command without shell syntax",
+            )
         program = find_program(command)
         if not program:
             return None
         path = self._facts.find_program(program, directory, search)
         if not path:
             if "/" in program:
-                return f"there is no file {join_path(directory, program)}", ""
-            place = f"the daemon's PATH, {search}" if search else "PATH"
-            advice = "write its whole path"
+                return f"file {join_path(directory, program)} does not exist", ""
+            place = f"the daemon's PATH ({search})" if search else "PATH"
+            advice = "use an absolute path"
             if " " in program:
-                advice = "the quotes around it make one word of all: leave them out"
+                advice = "remove the quotes, which make the arguments part of the program name"
             if "\xa0" in program:
-                advice = "what looks like a blank is a no-break space, as in copied text"
-            return f"there is no program {program} in {place}", advice
+                advice = "replace the no-break space (U+00A0) with an ordinary space"
+            return f"program {program} not found in {place}", advice
         reason = self._facts.judge_program(path, identity, by_shell=command.shell)
         if not reason:
             return None
-        advice = "begin it with #!/bin/sh" if "neither" in reason else ""
+        advice = "add #!/bin/sh as the first line" if reason == BAD_EXECUTABLE_FORMAT else ""
         return f"{path}: {reason}", advice
 
 
 def join_path(directory: str, path: str) -> str:
-    """Return a path as seen from a directory; "" is the working directory."""
+    """Resolve a path against a directory; an empty directory means the current one."""
     if path.startswith("/") or not directory:
         return path
     return f"{directory.rstrip('/')}/{path}"
 
 
 def find_problems(spec: MasterSpec, facts: Facts) -> list[Problem]:
-    """Return everything in a configuration that this machine cannot do, and some it does oddly.
-
-    Args:
-        spec: the configuration.
-        facts: the machine.
-    """
+    """Return the errors and warnings that apply to a configuration on the given system."""
     return _Checker(spec, facts).check()

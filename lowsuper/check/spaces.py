@@ -1,6 +1,6 @@
-"""Which namespaces and mounts this kernel, in this place, lets us make: each is tried.
+"""Probe which namespaces and mount operations are available.
 
-As everything in `trials`: in a child of its own, and in namespaces of its own.
+Each probe runs in a child process with private namespaces; see `check.probes`.
 """
 
 from __future__ import annotations
@@ -29,23 +29,23 @@ if TYPE_CHECKING:
 
 
 def probe_namespaces() -> Iterator[Row]:
-    """Yield a row for each kind of namespace."""
+    """Try to create each type of namespace and yield the results."""
     effects = {
-        "pid": "no jails; daemons with ns_pid, and others with namespaces = pid, do not start",
-        "mnt": "no jails; daemons with root, mounts or namespaces = mount do not start",
-        "user": "no jails with namespace-user; what asks for it fails and says why",
-        "time": "nothing: lowsuper does not use them",
+        "pid": "jails, and daemons with ns_pid or namespaces = pid, cannot start",
+        "mnt": "jails, and daemons with root, mounts or namespaces = mount, cannot start",
+        "user": "jails with namespace-user cannot start",
+        "time": "none: lowsuper does not use time namespaces",
     }
     for name, flag in KINDS:
         if name == "time":
             continue
         answer = attempt(lambda flag=flag: mount.unshare(flag))  # type: ignore[misc]
-        effect = effects.get(name, f"what asks for a namespace of this kind ({name}) fails")
-        advice = advise_on(answer.errno, f"a kernel with CONFIG_{name.upper()}_NS")
+        effect = effects.get(name, f"jails and daemons that need {name} namespaces cannot start")
+        advice = advise_on(answer.errno, f"use a kernel with CONFIG_{name.upper()}_NS")
         seen = WORKS
         if answer.errno and os.geteuid() and os.path.exists(f"/proc/self/ns/{name}"):
             answer = answer.replace(
-                call=f"the kernel has it, for root; unshare as uid {os.getuid()}"
+                call=f"supported, but requires root; unshare as uid {os.getuid()}"
             )
         yield judge_answer(
             f"namespace {'mount' if name == 'mnt' else name}",
@@ -58,44 +58,45 @@ def probe_namespaces() -> Iterator[Row]:
 
 
 def probe_mapping(root: str) -> Row:
-    """Return the row of mounts with other owners, tried for the file system of a directory."""
+    """Probe whether the file system of a directory supports idmapped mounts."""
     why = judge_mapping(root, (ANY_IDS, 1))
     if not why:
         return Row("idmapped mounts", OK, f"{WORKS} for {root}")
     reason, _, advice = why.partition("; ")
-    effect = "no jails with namespace-user there; what asks for it fails and says why"
+    effect = "jails with namespace-user cannot start on this file system"
     return Row("idmapped mounts", MISSING, reason, effect, advice)
 
 
 def probe_mounts(rows: list[Row]) -> Iterator[Row]:
-    """Yield the rows of what jails are made with, each tried in a mount namespace of its own.
-
-    Args:
-        rows: those of namespaces.
-    """
+    """Probe the mount operations that jails use, given the results of `probe_namespaces`."""
     base = next(row for row in rows if row.name == "namespace mount")
-    no_jails = "no jails, and no daemon with root or mounts; what asks for them fails and says why"
+    no_jails = "jails, and daemons with root or mounts, cannot start"
     for name, action, effect, missing in (
-        ("private mounts", _be_private, no_jails, "a kernel with mount namespaces"),
-        ("open_tree, move_mount", _try_trees, no_jails, "Linux 5.2 or later"),
+        ("private mounts", _be_private, no_jails, "use a kernel with mount namespaces"),
+        ("open_tree, move_mount", _try_trees, no_jails, "use Linux 5.2 or later"),
         (
             "mount_setattr",
             _try_setattr,
-            "read-only mounts of jails and daemons fail, and say so",
-            "Linux 5.12 or later",
+            "read-only mounts are unavailable for jails and daemons",
+            "use Linux 5.12 or later",
         ),
-        ("fsopen", _try_filesystem, no_jails, "Linux 5.2 or later"),
-        ("overlay", _try_overlay, "namespace-overlay fails", "a kernel with CONFIG_OVERLAY_FS"),
+        ("fsopen", _try_filesystem, no_jails, "use Linux 5.2 or later"),
+        (
+            "overlay",
+            _try_overlay,
+            "namespace-overlay is unavailable",
+            "use a kernel with CONFIG_OVERLAY_FS",
+        ),
         (
             "pivot_root",
             _try_pivot,
             no_jails,
             "boot with a root file system other than the initramfs (switch_root)",
         ),
-        ("proc of a jail", _try_proc, no_jails, "a container shows a whole /proc, unmasked"),
+        ("proc of a jail", _try_proc, no_jails, "run the container without masked paths in /proc"),
     ):
         if base.state != OK:
-            yield Row(name, MISSING, "not tried", effect, f"see {base.name}")
+            yield Row(name, MISSING, "not tested", effect, f"see {base.name}")
             continue
         answer = attempt(action)
         state = DEGRADED if name == "mount_setattr" else MISSING
@@ -117,7 +118,7 @@ def _try_trees() -> None:
 
 def _try_setattr() -> None:
     _be_private()
-    mount.restrict(mount.clone_tree("/"), mount.ATTR_RDONLY, "a tree")
+    mount.restrict(mount.clone_tree("/"), mount.ATTR_RDONLY, "test mount")
 
 
 def _try_filesystem() -> None:
@@ -126,11 +127,11 @@ def _try_filesystem() -> None:
 
 
 def _try_overlay() -> None:
-    """Mount two empty directories as one. What a jail has besides is an upper one in a tmpfs."""
+    """Mount an overlay of two empty directories. A real jail adds an upper layer on tmpfs."""
     _be_private()
     tree_fd = mount.make_filesystem("tmpfs")
     place_fd = os.open("/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    mount.attach(tree_fd, place_fd, "/")  # Linux before 6.15 takes nothing else for a layer
+    mount.attach(tree_fd, place_fd, "/")  # layers must be attached before Linux 6.15
     places = []
     for name in ("one", "two"):
         os.mkdir(name, dir_fd=tree_fd)

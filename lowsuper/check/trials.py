@@ -1,10 +1,10 @@
-"""What this kernel, in this place, lets us do: each thing is tried, none is guessed from a version.
+"""Probe kernel features by using them, instead of inferring them from the kernel version.
 
-A trial happens in a child of its own and in namespaces of its own, so that nothing of it stays,
-and it ends at a deadline. A row says what was seen, what lowsuper then does, and the way out.
+Each probe runs in a child process with a timeout, and in private namespaces where needed, so it
+leaves nothing behind. A result gives the observation, its consequence and a fix.
 
-Rule: what has a fallback is `degraded`, what has none is `missing`. Where a fallback would cost
-security there is none.
+An unavailable feature is `degraded` if lowsuper has a fallback, and `missing` otherwise. lowsuper
+has no fallbacks that would weaken security.
 """
 
 from __future__ import annotations
@@ -44,39 +44,40 @@ WORKS = "works"
 _RESOLVE = (("NO_XDEV", 1), ("NO_MAGICLINKS", 2), ("NO_SYMLINKS", 4), ("BENEATH", 8))
 _RESOLVE_IN_ROOT = 0x10
 _CONTAINER = (
-    "a container needs CAP_SYS_ADMIN and a seccomp filter that lets it pass (docker: --cap-add "
-    "SYS_ADMIN --security-opt seccomp=unconfined --security-opt apparmor=unconfined)"
+    "give the container CAP_SYS_ADMIN and a seccomp profile that allows the call "
+    "(Docker: --cap-add SYS_ADMIN --security-opt seccomp=unconfined --security-opt "
+    "apparmor=unconfined)"
 )
-_FILTER = "in a container a seccomp filter that lets it pass"
-_NO_KERNEL = "a kernel that has it"
-_AS_ROOT = "run it as root"
+_FILTER = "in a container, allow the system call in the seccomp profile"
+_NO_KERNEL = "use a kernel that supports this feature"
+_AS_ROOT = "run lowsuper as root"
 
 
 class Row(Record):
-    """One line of the table."""
+    """The result of one `doctor` check. The field names are JSON keys."""
 
     name: str
     state: str  # ok, degraded or missing
     seen: str
-    effect: str = ""  # what lowsuper does then
-    advice: str = ""  # the way out
+    effect: str = ""  # consequence if the feature is unavailable
+    advice: str = ""  # suggested fix
 
 
 class _Answer(Record):
-    """How a trial ended."""
+    """The return value or the error of a probe function."""
 
-    text: str = ""  # what it returned
-    errno: int = 0  # 0: well
-    call: str = ""  # what failed
+    text: str = ""  # return value
+    errno: int = 0  # 0 on success
+    call: str = ""  # the operation that failed
 
     @property
     def reason(self) -> str:
-        """Return what failed, in words."""
+        """The failed operation and its error message."""
         return f"{self.call}: {os.strerror(self.errno)}"
 
 
 def attempt(action: Callable[[], str | None], patience_ms: int = PATIENCE_MS) -> _Answer:
-    """Return how an action ends in a child of its own, which is killed at a deadline."""
+    """Run a function in a child process and return its outcome; kill the child on timeout."""
     read_fd, write_fd = os.pipe()
     pid = os.fork()
     if pid == 0:
@@ -95,7 +96,7 @@ def attempt(action: Callable[[], str | None], patience_ms: int = PATIENCE_MS) ->
         os.close(read_fd)
         os.waitpid(pid, 0)
     if not message:
-        return _Answer(errno=EPERM, call="a filter that kills")
+        return _Answer(errno=EPERM, call="probe killed, probably by a seccomp filter")
     found, errno, call = unix.decode_fields(message)
     return _Answer(found, int(errno), call)
 
@@ -106,7 +107,7 @@ def _answer(action: Callable[[], str | None]) -> tuple[str, str, str]:
     except KernelError as error:
         return "", str(error.errno), f"{error.call} {error.subject}".strip()
     except OSError as error:
-        return "", str(error.errno), str(error.filename or "a call")
+        return "", str(error.errno), str(error.filename or "system call")
 
 
 def judge_answer(
@@ -118,20 +119,20 @@ def judge_answer(
     advice: str,
     seen: str = WORKS,
 ) -> Row:
-    """Return the row of a trial; `state`, `effect` and `advice` are for one that failed."""
+    """Convert a probe outcome to a report row. `state`, `effect` and `advice` apply on failure."""
     if not answer.errno:
         return Row(name, OK, answer.text or seen)
     return Row(name, state, answer.reason, effect, advice)
 
 
 def advise_on(errno: int, missing: str = _NO_KERNEL) -> str:
-    """Return the way out of an errno."""
+    """Return the suggested fix for a probe that failed with `errno`."""
     if errno in (EPERM, EACCES):
         return _CONTAINER if os.geteuid() == 0 else _AS_ROOT
     if errno == ENOSYS:
         return f"{missing}; {_FILTER}"
     if errno == ENOSPC:
-        return "raise the limits /proc/sys/user/max_*_namespaces; 0 forbids them"
+        return "raise the limits in /proc/sys/user/max_*_namespaces (0 disables a namespace type)"
     return missing
 
 
@@ -139,8 +140,8 @@ def advise_on(errno: int, missing: str = _NO_KERNEL) -> str:
 
 
 def probe_calls() -> Iterator[Row]:
-    """Yield the rows of the calls that everything rests on."""
-    nothing = "nothing works: lowsuper does not start"
+    """Probe the basic system calls that lowsuper uses."""
+    nothing = "lowsuper cannot start"
     for name, action, version in (
         ("pidfd_open", _try_pidfd, "5.3"),
         ("close_range", _try_close_range, "5.9"),
@@ -148,22 +149,22 @@ def probe_calls() -> Iterator[Row]:
         ("subreaper", _try_subreaper, "3.4"),
     ):
         answer = attempt(action)
-        advice = advise_on(answer.errno, f"Linux {version} or later")
+        advice = advise_on(answer.errno, f"use Linux {version} or later")
         yield judge_answer(name, answer, state=MISSING, effect=nothing, advice=advice)
     yield _probe_openat2()
     yield judge_answer(
         "pidfd_send_signal to groups",
         attempt(_try_group_signal),
         state=DEGRADED,
-        effect="a process group is signalled by its number, and that of an adopted daemon not",
-        advice="Linux 6.9 or later",
+        effect="process groups are signaled by ID; the groups of adopted daemons are not signaled",
+        advice="use Linux 6.9 or later",
     )
     yield judge_answer(
         "PIDFD_GET_INFO",
         attempt(_try_exit_info),
         state=DEGRADED,
-        effect="how an adopted daemon has ended stays unknown",
-        advice="Linux 6.15 or later",
+        effect="the exit status of adopted daemons is unknown",
+        advice="use Linux 6.15 or later",
     )
 
 
@@ -198,21 +199,21 @@ def _try_exit_info() -> None:
     os.waitpid(pid, 0)
     info = exit_info(pidfd)
     if info is None or info.status != 7 << 8:
-        raise KernelError("ioctl", EOPNOTSUPP, "PIDFD_GET_INFO of a process that was reaped")
+        raise KernelError("ioctl", EOPNOTSUPP, "PIDFD_GET_INFO on a reaped process")
 
 
 def _probe_openat2() -> Row:
     name = "openat2"
     answer = attempt(lambda: _try_openat2(0))
     if answer.errno:
-        effect = "pidfiles are read in more steps; a jail's users and mount points are not found"
-        advice = advise_on(answer.errno, "Linux 5.6 or later")
+        effect = "reading pidfiles is slower; users and mount points in a jail cannot be resolved"
+        advice = advise_on(answer.errno, "use Linux 5.6 or later")
         return Row(name, DEGRADED, answer.reason, effect, advice)
     flags = (*_RESOLVE, ("IN_ROOT", _RESOLVE_IN_ROOT))
     refused = [flag for flag, bit in flags if attempt(lambda bit=bit: _try_openat2(bit)).errno]  # type: ignore[misc]
     if refused:
-        seen = f"refuses RESOLVE_{', RESOLVE_'.join(refused)}"
-        effect = "what depends on it fails and says so"
+        seen = f"unsupported flags: RESOLVE_{', RESOLVE_'.join(refused)}"
+        effect = "operations that need these flags fail"
         return Row(name, DEGRADED, seen, effect, _NO_KERNEL)
     return Row(name, OK, f"works, with RESOLVE_ {', '.join(flag for flag, _ in flags)}")
 
@@ -220,25 +221,25 @@ def _probe_openat2() -> Row:
 def _try_openat2(resolve: int) -> None:
     root_fd = os.open("/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     flags = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
-    # "." is on the same file system, below, and no link, whatever is asked.
+    # Opening "." satisfies every RESOLVE_* restriction.
     native.openat2(root_fd, ".", flags, resolve=resolve)
 
 
 def probe_inotify() -> Row:
-    """Return the row of inotify and its limits. See inotify(7)."""
+    """Probe inotify and check its limits. See inotify(7)."""
     name = "inotify"
     answer = attempt(_try_inotify)
     if answer.errno:
-        effect = "touch, touch-reload and pidfiles are not noticed; a master that needs them fails"
+        effect = "files cannot be watched; a master that uses touch, touch-reload or pidfiles fails"
         advice = "raise fs.inotify.max_user_instances" if answer.errno == EMFILE else _NO_KERNEL
         return Row(name, MISSING, answer.reason, effect, advice)
     place = "/proc/sys/fs/inotify"
     instances, watches = (
         read_number(f"{place}/max_user_{each}") for each in ("instances", "watches")
     )
-    seen = f"works; at most {instances} instances and {watches} watches for each user"
+    seen = f"works; at most {instances} instances and {watches} watches per user"
     if 0 <= instances < 16 or 0 <= watches < 1024:
-        effect = "many masters or many watched files may meet the limit, and say so"
+        effect = "running many masters or watching many files may exceed the limit"
         advice = "sysctl fs.inotify.max_user_instances=128 fs.inotify.max_user_watches=8192"
         return Row(name, DEGRADED, seen, effect, advice)
     return Row(name, OK, seen)
@@ -249,7 +250,7 @@ def _try_inotify() -> None:
 
 
 def read_number(path: str) -> int:
-    """Return the number in a file of /proc or a cgroup; -1: "max"; -2: it cannot be told."""
+    """Read an integer from a /proc or cgroup file; return -1 for "max" and -2 on error."""
     try:
         with open(path, "rb") as file:
             text = file.read().strip()
@@ -258,16 +259,16 @@ def read_number(path: str) -> int:
         return -2
 
 
-# Starting programs.
+# Process creation.
 
 
 def probe_spawn() -> Iterator[Row]:
-    """Yield the rows of what starts daemons."""
-    name, nothing = "helper program", "nothing can be started: lowsuper does not start"
+    """Probe the helper program and clone3, which are used to spawn daemons."""
+    name, nothing = "helper program", "lowsuper cannot start"
     try:
         spawner = Spawner()
     except OSError as error:
-        advice = "see pidfd_open" if error.errno == ENOSYS else "pip install lowsuper again"
+        advice = "see pidfd_open" if error.errno == ENOSYS else "reinstall lowsuper"
         yield Row(name, MISSING, str(error), nothing, advice)
         return
     spawner.close()
@@ -275,7 +276,7 @@ def probe_spawn() -> Iterator[Row]:
     advice = "install lowsuper on a file system that is not mounted noexec"
     if answer.errno and "clone" in answer.call:
         advice = advise_on(answer.errno)
-    seen = f"{HELPER} is executed by execveat"
+    seen = f"{HELPER} can be run with execveat"
     yield judge_answer(name, answer, state=MISSING, effect=nothing, advice=advice, seen=seen)
     if answer.errno:
         return
@@ -284,8 +285,8 @@ def probe_spawn() -> Iterator[Row]:
         "clone3",
         answer,
         state=DEGRADED,
-        effect="clone is used; a daemon enters its cgroup itself, 7 to 15 ms later",
-        advice=f"Linux 5.7 or later, on x86_64 or aarch64; {_FILTER}",
+        effect="falls back to clone; joining the cgroup adds 7 to 15 ms to each start",
+        advice=f"use Linux 5.7 or later on x86_64 or aarch64; {_FILTER}",
     )
 
 
@@ -302,37 +303,33 @@ def _try_spawn(way: int) -> None:
 
 
 def probe_domains(rows: list[Row]) -> Iterator[Row]:
-    """Yield the rows of cgroups, and of the rung that daemons get.
-
-    Args:
-        rows: those of namespaces.
-    """
+    """Probe cgroups and report the default kill domain, given the namespace results."""
     found = _Cgroups()
     yield found.probe()
     yield found.probe_birth()
     yield found.probe_controllers()
     pids = next(row for row in rows if row.name == "namespace pid")
     if found.is_usable:
-        seen, why = "cgroup", f"{found.path} can be used"
+        seen, why = "cgroup", f"{found.path} is usable"
         state, effect = OK, ""
     else:
-        seen, why = "shim", f"there is no cgroup to use: {found.problem}"
+        seen, why = "shim", f"no usable cgroup: {found.problem}"
         state = DEGRADED
-        effect = "each daemon gets a small process above it that kills what it leaves behind"
-    ns_pid = "can be had" if pids.state == OK else "cannot be had"
-    advice = "" if found.is_usable else "see the row cgroup v2"
+        effect = "each daemon runs under a small parent process that kills its leftover processes"
+    ns_pid = "is available" if pids.state == OK else "is unavailable"
+    advice = "" if found.is_usable else "see the cgroup v2 row"
     if not found.is_usable and pids.state == OK:
-        advice += "; or ns_pid = true for each daemon"
+        advice += ", or set ns_pid = true for each daemon"
     yield Row("kill domain", state, f"{seen}: {why}; ns_pid = true {ns_pid}", effect, advice)
 
 
 class _Cgroups:
-    """Tries what our own cgroup is good for."""
+    """Probes whether daemon cgroups can be created below the current cgroup."""
 
     def __init__(self) -> None:
         self.path, self.problem = "", ""
         self.is_usable = False
-        self._born: bool | None = None  # whether a child can be born in a leaf
+        self._born: bool | None = None  # whether CLONE_INTO_CGROUP works
         self._controllers: list[str] = []
         self._advice = ""
         self._try()
@@ -343,8 +340,9 @@ class _Cgroups:
         except UnsupportedError as error:
             self.problem = str(error)
             self._advice = (
-                "mount one: mkdir -p /sys/fs/cgroup/unified && mount -t cgroup2 none "
-                "/sys/fs/cgroup/unified; for controllers boot with systemd.unified_cgroup_hierarchy"
+                "run mkdir -p /sys/fs/cgroup/unified && mount -t cgroup2 none "
+                "/sys/fs/cgroup/unified; for controllers, boot with "
+                "systemd.unified_cgroup_hierarchy"
             )
             return
         except OSError as error:
@@ -361,20 +359,22 @@ class _Cgroups:
     def probe(self) -> Row:
         name = "cgroup v2"
         if not self.is_usable:
-            effect = "no cgroup for daemons: see the row kill domain"
+            effect = "daemons do not get their own cgroups; see the kill domain row"
             return Row(name, DEGRADED, self.problem, effect, self._advice)
         kind = "hybrid with v1" if any(proc.mounts("cgroup")) else "unified"
-        return Row(name, OK, f"{self.path} ({kind}) can be written, with cgroup.kill")
+        return Row(name, OK, f"{self.path} ({kind}) is writable and supports cgroup.kill")
 
     def probe_birth(self) -> Row:
         name = "birth in a cgroup"
         if not self.is_usable:
-            return Row(name, DEGRADED, "no cgroup", "see the row cgroup v2")
+            return Row(name, DEGRADED, "no cgroup", "see the cgroup v2 row")
         if self._born:
             return Row(name, OK, WORKS)
-        effect = "a daemon enters its cgroup itself, 7 to 15 ms later"
-        seen = "clone3 is refused, or kills the child: our cgroup was once killed"
-        return Row(name, DEGRADED, seen, effect, "see clone3; start lowsuper in a fresh cgroup")
+        effect = "joining the cgroup after clone adds 7 to 15 ms to each start"
+        seen = "CLONE_INTO_CGROUP fails: clone3 is blocked, or cgroup.kill was used on this cgroup"
+        return Row(
+            name, DEGRADED, seen, effect, "see the clone3 row, or start lowsuper in a new cgroup"
+        )
 
     def probe_controllers(self) -> Row:
         name = "cgroup controllers"
@@ -383,26 +383,27 @@ class _Cgroups:
             return Row(name, OK, f"{', '.join(wanted)} in {self.path}")
         have = f"only {', '.join(wanted)}" if wanted else "none"
         seen = f"{have} in {self.path or 'any v2 hierarchy'}"
-        effect = "limits by cgroup cannot be set, and a daemon that has some does not start"
+        effect = "daemons with cgroup limits cannot start"
         advice = (
-            "boot with the v2 hierarchy alone (systemd.unified_cgroup_hierarchy=1, or "
-            "cgroup_no_v1=all); under systemd: Delegate=yes; rlimit_* works everywhere"
+            "boot with cgroup v2 only (systemd.unified_cgroup_hierarchy=1 or "
+            "cgroup_no_v1=all); under systemd, set Delegate=yes; or use the rlimit_* "
+            "settings instead"
         )
         return Row(name, DEGRADED, seen, effect, advice)
 
 
 _CGROUP_ADVICE = {
-    EROFS: "mount the cgroup file system writable (docker: --cgroupns private and a rw mount)",
-    EACCES: "run as root, or let systemd delegate it: Delegate=yes in the unit",
-    EPERM: "run as root, or let systemd delegate it: Delegate=yes in the unit",
-    EBUSY: "start it in a cgroup without controllers for its children",
+    EROFS: "mount the cgroup file system read-write (Docker: --cgroupns private and a rw mount)",
+    EACCES: "run as root, or set Delegate=yes in the systemd unit",
+    EPERM: "run as root, or set Delegate=yes in the systemd unit",
+    EBUSY: "start lowsuper in a cgroup whose cgroup.subtree_control is empty",
     ENOENT: "cgroup.kill needs Linux 5.14 or later",
-    ENOSPC: "raise cgroup.max.descendants above it",
+    ENOSPC: "raise cgroup.max.descendants in the ancestor cgroups",
 }
 
 
 def _try_leaf(path: str) -> str:
-    """Make a cgroup in ours, kill what is in it, which is nobody, and remove it."""
+    """Test CLONE_INTO_CGROUP and cgroup.kill on a temporary child cgroup."""
     directory = f"{path}/lowsuper-doctor-{os.getpid()}"
     try:
         os.mkdir(directory)
@@ -410,7 +411,7 @@ def _try_leaf(path: str) -> str:
         raise KernelError("mkdir", error.errno or 0, directory) from None
     try:
         directory_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        # First, as a birth is refused after a kill.
+        # Test CLONE_INTO_CGROUP first, because it can fail after cgroup.kill.
         is_born = Spawner().probe_into_cgroup(directory_fd)
         fd = os.open("cgroup.kill", os.O_WRONLY | os.O_CLOEXEC, dir_fd=directory_fd)
         os.write(fd, b"1")

@@ -1,7 +1,7 @@
-"""What a jail with users of its own cannot have: here, and by what its file says.
+"""Checks for jails that have a user namespace.
 
-The mapping of its root is tried, in a child with mounts of its own, as no table of file systems
-would be right for long.
+Support for idmapped mounts is probed in a child process, because a fixed list of file systems would
+soon be outdated.
 """
 
 from __future__ import annotations
@@ -24,12 +24,7 @@ OPTION = "namespace-user"
 
 
 def find_user_problems(spec: MasterSpec, powers: Powers) -> list[Problem]:
-    """Return what a jail with `users` cannot have.
-
-    Args:
-        spec: with such a jail.
-        powers: of who checks it, who is taken for who starts it.
-    """
+    """Return the problems of a jail with `namespace-user`, given the master's privileges."""
     jail = spec.jail
     assert jail is not None
     assert jail.root is not None
@@ -38,18 +33,18 @@ def find_user_problems(spec: MasterSpec, powers: Powers) -> list[Problem]:
     origin = places.get(OPTION, Origin("", 0, OPTION, ""))
     found = list(find_denied_inside(spec, powers))
     if not os.path.isdir(jail.root):
-        return found  # which was said
+        return found  # the missing root is reported elsewhere
     if powers.uid == 0 and (why := judge_mapping(jail.root, jail.users)):
         found.append(Problem(origin, why))
     if is_open_to_all(jail.root):
-        reason = "root of the jail can make set-user-ID programs there, for users of the host"
+        reason = "the jail's root user can create set-user-ID programs here that host users can run"
         advice = f"chmod 700 {os.path.dirname(os.path.realpath(jail.root))}"
         found.append(Problem(places.get(jail.way, origin), reason, "", advice, is_error=False))
     return found
 
 
 def judge_mapping(root: str, wanted: tuple[int, int]) -> str:
-    """Return why the owners in a root cannot be mapped to these ids, or ""."""
+    """Return an error message if an idmapped mount of `root` cannot be created, else ""."""
     from lowsuper.check.trials import attempt
 
     def judge() -> str:
@@ -66,10 +61,10 @@ def judge_mapping(root: str, wanted: tuple[int, int]) -> str:
 
 
 def try_mapping(root: str, wanted: tuple[int, int]) -> None:
-    """Map the owners in a root, in a mount namespace of our own.
+    """Create an idmapped mount of `root` in a new mount namespace.
 
     Raises:
-        KernelError: that cannot be.
+        KernelError: The namespace or the mount cannot be created.
     """
     users_fd = users.make_namespace(wanted)
     mount.unshare(mount.NEWNS)
@@ -78,7 +73,7 @@ def try_mapping(root: str, wanted: tuple[int, int]) -> None:
 
 
 def is_open_to_all(path: str) -> bool:
-    """Tell whether every user may execute what is in a directory."""
+    """Return whether every user can run set-user-ID programs from a directory."""
     if os.statvfs(path).f_flag & (os.ST_NOSUID | os.ST_NOEXEC):
         return False
     path = os.path.realpath(path)
