@@ -1,7 +1,7 @@
-"""A supervisor for other people's daemons that reads uWSGI's attach-daemon files.
+"""A process supervisor for Linux that reads uWSGI attach-daemon configurations.
 
-For scripts it offers the client of a running master, `lowsuper.connect()`, and one with daemons of
-its own, `lowsuper.launch()`; see `lowsuper.client`.
+Use `lowsuper.connect()` to control a running master, or `lowsuper.launch()` to start a private
+master for the duration of a `with` block. See lowsuper-python(7).
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ __all__ = [
 
 
 def __getattr__(name: str) -> object:
-    """Load the client when it is asked for: a master has no use for it."""
+    """Import the client API on first use, so that a master never loads it."""
     if name in ("LaunchError", "Launched", "launch"):
-        from lowsuper.client import launch  # takes long to import, and few need it
+        from lowsuper.client import launch  # slow to import and rarely needed
 
         return getattr(launch, name)
     if name in __all__:

@@ -1,4 +1,4 @@
-"""`python3 -m lowsuper`: the same as the program `lowsuper`."""
+"""Entry point for `python3 -m lowsuper`."""
 
 import sys
 

@@ -1,6 +1,6 @@
-"""The command line: what is asked for, and the exit code.
+"""Entry point of the `lowsuper` command: dispatch a subcommand or start a master.
 
-Options on the command line are the configuration's own, as in uWSGI; only the verbs are ours.
+As in uWSGI, the command-line options of a master are configuration options.
 """
 
 from __future__ import annotations
@@ -24,38 +24,39 @@ usage: lowsuper [run] FILE.ini [--OPTION [VALUE]]...
        lowsuper [run] --OPTION [VALUE]...
        lowsuper run [FILE.ini] [--timeout TIME] [--strict] [--quiet] [--keep-logs DIR] -- COMMAND...
        lowsuper check FILE.ini [--json] [--exec]
-       lowsuper VERB [NAME]... [-n INSTANCE] [--OPTION]...
+       lowsuper SUBCOMMAND [NAME]... [-n INSTANCE] [--OPTION]...
        lowsuper enter [--user NAME] FILE|NAME|PID [-- COMMAND...]
        lowsuper doctor [FILE.ini] [--json]
        lowsuper boot [FILE.ini]
        lowsuper convert FILE
        lowsuper example [NAME]
-       lowsuper help [KEY|OPTION|VERB]
+       lowsuper help [KEY|OPTION|SUBCOMMAND]
        lowsuper --version | --help
 
-Looks after the daemons of a uWSGI configuration file: starts, restarts, reloads and stops them.
+A process supervisor: starts, restarts and stops the daemons of a uWSGI-style configuration.
 
-  run      stay in the foreground until the daemons are stopped (the default); with a COMMAND:
-           run that when they are ready, then stop them, and end with its exit status
-  check    read everything, start nothing, and report every problem
+  run      supervise the daemons in the foreground (default); with COMMAND, run it once
+           they are ready, then stop them and exit with its status
+  check    validate a configuration without starting anything
   enter    run a shell or a command in a jail
-  doctor   try what this machine lets lowsuper do, and say what to change
-  boot     be the master of a whole machine, behind lowsuper-init
-  convert  print what a file of uWSGI, supervisord, compose or systemd, or a Procfile, becomes
-  example  print one of the configurations that come with lowsuper, or their names
+  doctor   test which features this host supports, and suggest fixes
+  boot     bring up and supervise a whole system (started by lowsuper-init)
+  convert  convert a uWSGI, supervisord, Compose or systemd file, or a Procfile
+  example  list the example configurations, or print one
 
-A master that runs is asked, and told what to do, with these; VERB --help says more:
+Subcommands for a running supervisor (the master); see lowsuper SUBCOMMAND --help:
   status list why logs events tree plot legion wait is-active is-ready is-failed
   start stop restart try-restart signal reset-failed adopt
   reload diff apply reexec shutdown instances completion
-  poweroff reboot halt kexec, where lowsuper-init is process 1
+  poweroff reboot halt kexec (only if lowsuper-init is PID 1)
 
-Every option of a configuration file can be given on the command line:
+Every configuration option can also be given on the command line:
   lowsuper --attach-daemon "memcached -p 11311 -u nobody"
 
-Signals: SIGTERM and SIGINT stop, a second one kills; SIGHUP reloads; SIGUSR1 prints the state.
-Exit status: 0, or that of a control daemon (128 + n for signal n); 1 a hook failed; 78 the
-configuration is wrong; 125 lowsuper itself failed.
+Signals: SIGTERM or SIGINT shuts down gracefully, and a second one kills the daemons.
+SIGHUP reloads the configuration. SIGUSR1 logs the current state.
+Exit status: 0, or the status of a control daemon (128 + N for signal N); 1 if a hook failed;
+78 if the configuration is invalid; 125 if lowsuper itself failed.
 
 See lowsuper(8) and lowsuper.conf(5).
 """
@@ -71,18 +72,18 @@ def _install_importer() -> None:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the program with the given arguments, or those of the process; return its exit code."""
+    """Run lowsuper with `arguments` (default: sys.argv) and return the exit code."""
     _install_importer()
-    if "LOWSUPER_REEXEC" in os.environ:  # the program before this one has left us its daemons
+    if "LOWSUPER_REEXEC" in os.environ:  # resuming after `lowsuper reexec`
         return _guard(_resume)
     words = list(sys.argv[1:] if arguments is None else arguments)
-    if words[:1] != ["boot"]:  # which has to make /dev first
+    if words[:1] != ["boot"]:  # `boot` must mount /dev first
         _fill_standard_descriptors()
     return _guard(lambda: _dispatch(words))
 
 
 def _guard(act: Callable[[], int]) -> int:
-    """Return the exit code of what is done, or of what it has failed with, which is said."""
+    """Call a function and return its exit code; report exceptions on standard error."""
     try:
         return act()
     except (ConfigError, PlanError) as error:
@@ -96,14 +97,14 @@ def _guard(act: Callable[[], int]) -> int:
         return error.exit_code
     except BrokenPipeError:
         return EXIT_OWN_FAILURE
-    except Exception:  # a bug: whoever started us must be able to tell it from a daemon's failure
+    except Exception:  # a bug: use an exit code that differs from a daemon failure
         import traceback
 
         traceback.print_exc()
         return EXIT_OWN_FAILURE
 
 
-def _dispatch(words: list[str]) -> int:  # noqa: C901, PLR0911, PLR0912  # a table
+def _dispatch(words: list[str]) -> int:  # noqa: C901, PLR0911, PLR0912  # one case each
     match words:
         case ["help", word, *_] if word not in ("--help", "-h"):
             from lowsuper.ctl import entry
@@ -158,7 +159,7 @@ def _write(text: str, fd: int = 1) -> None:
 
 
 def _is_told_by_environment() -> bool:
-    """Tell whether variables name a file or a daemon, as images for uWSGI have UWSGI_INI."""
+    """Return whether an environment variable such as UWSGI_INI specifies a file or daemon."""
     if not any(name.startswith(("UWSGI_", "LOWSUPER_")) for name in os.environ):
         return False
     from lowsuper.config import arguments, options, text
@@ -171,25 +172,28 @@ def _is_told_by_environment() -> bool:
 
 
 def _is_file(verb: str) -> bool:
-    """Tell whether a file has the name of a verb that is newer than it may be; it is run then."""
+    """Return True, with a warning, if a file has the same name as the subcommand.
+
+    The file takes precedence because older releases lacked the subcommand and ran the file.
+    """
     if not os.path.isfile(verb):
         return False
-    _complain(f"runs the file {verb} that is here; in another directory {verb} is a command")
+    _complain(
+        f"using ./{verb} as the configuration; run the {verb} subcommand from another directory"
+    )
     return True
 
 
 def _ask_or_run(words: list[str]) -> int:
-    """Ask a running master if there is a verb for that, else be one."""
+    """Run a control subcommand if the arguments contain one; otherwise start a master."""
     if words[0] == "run":
         try:
             return _start(words[1:])
         except ConfigError as error:
             if _lacks_dashes(words[1:], error):
-                _complain(
-                    "run: a command to run with daemons stands behind --: run FILE -- COMMAND"
-                )
+                _complain("run: missing -- before the command; usage: lowsuper run FILE -- COMMAND")
             raise
-    # A configuration file has a dot or a slash: then nothing need be loaded that knows the verbs.
+    # File names usually contain a dot or a slash, so a normal start avoids this import.
     if any(word.replace("-", "").isalpha() and not word.startswith("-") for word in words):
         from lowsuper.ctl import main as ctl
 
@@ -200,11 +204,11 @@ def _ask_or_run(words: list[str]) -> int:
 
 
 def _lacks_dashes(words: list[str], error: ConfigError) -> bool:
-    """Tell whether what makes no sense may be meant for `run FILE -- COMMAND`."""
+    """Return whether the error suggests a missing `--` in `run FILE -- COMMAND`."""
     wrong = {each.origin.key for each in error.problems if each.origin.file == "command line"}
     if not wrong.isdisjoint(("--timeout", "--keep-logs", "--quiet", "-q")):
         return True
-    # Behind a file stands an option, another file or, by mistake, the command.
+    # A second operand that is not an existing file is probably the command.
     files = [word for word in words[:2] if not word.startswith("-")]
     return bool(wrong) and len(files) == 2 and not os.path.exists(files[1])
 
@@ -228,13 +232,13 @@ def _resume() -> int:
 
 
 def _serve(arguments: Sequence[str], teller: Listener) -> int:
-    """Be the master behind the process that runs a command, or behind lowsuper-init."""
+    """Run a master on behalf of `lowsuper run -- COMMAND` or lowsuper-init."""
     _fill_standard_descriptors()
     return _guard(lambda: _start(arguments, teller))
 
 
 def _fill_standard_descriptors() -> None:
-    """See that 0, 1 and 2 are open: what is opened next must not become a daemon's output."""
+    """Open closed descriptors 0 to 2 on /dev/null, so that no other file gets their numbers."""
     fd = os.open("/dev/null", os.O_RDWR)
     while fd <= 2:
         fd = os.open("/dev/null", os.O_RDWR)
@@ -242,5 +246,5 @@ def _fill_standard_descriptors() -> None:
 
 
 def _complain(text: str) -> None:
-    # Not sys.stderr, which is None if 2 was closed.
+    # sys.stderr is None if descriptor 2 was closed at startup.
     os.write(2, f"lowsuper: {text}\n".encode("utf-8", "backslashreplace"))

@@ -1,9 +1,9 @@
-"""Finds the modules of lowsuper in half the time that Python's own importer takes.
+"""An import hook that finds lowsuper's modules about twice as fast as the default finder.
 
-A start loads some seventy of them, and for each of these Python lists directories, tries every kind
-of file and builds the same few paths again. Here a module is two files whose names are known: its
-source, and what Python has compiled of it, which counts only while it fits the source, by the rules
-of PEP 3147 and PEP 552. Whatever is not as expected is left to Python's importer.
+A master imports about seventy modules at startup. For each one, the default finder lists
+directories and tries every file suffix. This finder checks only the source file and its bytecode
+cache, which it validates according to PEP 3147 and PEP 552. In any unexpected case it falls back to
+the default finder.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from types import CodeType, ModuleType
 else:
-    ModuleType = type(sys)  # whose module, types, takes longer to import than all of this
+    ModuleType = type(sys)  # importing `types` would take longer than loading this module
 
 PREFIX = "lowsuper."
-HEADER = 16  # bytes before the code: magic number, flags, time and size of the source
-LOW = 0xFFFFFFFF  # the bits of time and size that are compared
+HEADER = 16  # .pyc header: magic number, flags, source mtime and source size
+LOW = 0xFFFFFFFF  # the header stores only the low 32 bits of mtime and size
 
 
 class Loader(SourceFileLoader):
-    """Loads one module, whose code was found to be there."""
+    """Loads a module from bytecode that the finder has already read and validated."""
 
-    data: bytes | None = None  # of the compiled file
+    data: bytes | None = None  # contents of the .pyc file
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
-        """Return a new module that has what Python would ask for, and give it, one by one."""
+        """Create a module with its attributes preset, which is faster than importlib's way."""
         module = ModuleType(spec.name)
         package = spec.submodule_search_locations
         about = {
@@ -47,26 +47,26 @@ class Loader(SourceFileLoader):
         return module
 
     def get_code(self, fullname: str) -> CodeType | None:
-        """Return the code of the module, the first time without another look at its files."""
+        """Return the module's code object; the first call uses the preloaded bytecode."""
         if self.data is None:
             return super().get_code(fullname)
-        code: CodeType = loads(memoryview(self.data)[HEADER:])  # noqa: S302  # as Python does
+        code: CodeType = loads(memoryview(self.data)[HEADER:])  # noqa: S302  # a .pyc file
         self.data = None
-        _fix_co_filename(code, self.path)  # it may have been compiled elsewhere
+        _fix_co_filename(code, self.path)  # the file may have moved since it was compiled
         return code
 
 
 class Finder:
-    """Finds modules beside those that are there: see the module."""
+    """Meta path finder for lowsuper modules that have an up-to-date bytecode cache."""
 
     def __init__(self, directory: str, ending: str) -> None:
-        """Take where Python puts compiled files, and how their names end."""
+        """Store the name of the cache directory and the suffix of bytecode files."""
         self._directory, self._ending = directory, ending
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Return where a module is; None: that is for others to say."""
+        """Return the module's spec, or None to defer to the next finder."""
         if not path or not name.startswith(PREFIX):
             return None
         parent, last = path[0], name.rpartition(".")[2]
@@ -98,7 +98,7 @@ class Finder:
 
 
 def _read(path: str) -> bytes | None:
-    """Return what is in a file; None: it cannot be read."""
+    """Return the contents of a file, or None if it cannot be read."""
     try:
         fd = open_file(path, O_RDONLY | O_CLOEXEC)
     except OSError:
@@ -114,7 +114,7 @@ def _read(path: str) -> bytes | None:
 
 
 def install() -> None:
-    """Import what follows this way, unless compiled files are kept in a place of their own."""
+    """Add the finder to sys.meta_path, unless bytecode is cached outside __pycache__."""
     directory, _, name = cache_from_source("x.py").rpartition("/")
     if directory == "__pycache__" and not any(isinstance(each, Finder) for each in sys.meta_path):
         sys.meta_path.insert(0, Finder(directory, name.removeprefix("x")))

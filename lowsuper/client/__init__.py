@@ -1,16 +1,15 @@
-"""The client of a running master: what a script asks it, and tells it to do.
-
-    import lowsuper
+"""Python API for querying and controlling a running master.
 
     with lowsuper.connect() as master:
         print(master.status()["web"].state)
         master.restart("web", timeout=30)
 
-`which` finds the master, `master` has the verbs, `line` speaks over the socket, `daemon` has what
-comes back, and `bring_up` waits for what was started: see lowsuper-control(7) for the protocol.
-`launch`, which is not loaded with the rest, starts a master of one's own.
-Nothing here loads any of the supervisor. Times are seconds; points in time are those of
-CLOCK_MONOTONIC.
+`discovery` locates the master, `master` defines the Client class, `connection` implements the
+protocol of lowsuper-control(7), `daemon` defines the result types, and `startup` waits for daemons
+to become ready. `launch`, which is imported on demand, starts a private master.
+
+This package does not import the supervisor. Durations are in seconds, and timestamps use
+CLOCK_MONOTONIC unless stated otherwise.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Waits until daemons that were told to start are up, or have failed."""
+"""Wait for started daemons to become ready or fail."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ if TYPE_CHECKING:
     Tell = Callable[[list[Daemon]], None]
 
     class Master(AbstractContextManager["Master"], Protocol):
-        """A connection to a master: see `client.master.Client`."""
+        """The part of `client.master.Client` that this module uses."""
 
         name: str
 
         def status(self, names: Sequence[str] = ()) -> dict[str, Daemon]:
-            """Return daemons by their names."""
+            """Return the status of the daemons, keyed by name."""
 
         def why(self, name: str) -> Reasons:
-            """Return how a daemon came to be as it is."""
+            """Return a daemon's status and recent history."""
 
         def open_another(self) -> Master:
             """Return a second connection to the same master."""
@@ -37,38 +37,37 @@ if TYPE_CHECKING:
             """Return the description of the master."""
 
         def listen(self, *, end: float | None = None) -> Iterator[str]:
-            """Begin to hear what happens."""
+            """Subscribe to the master's events."""
 
         def fileno(self) -> int:
-            """Return the descriptor, for `select`."""
+            """Return the socket's file descriptor."""
 
         def drain(self) -> tuple[bool, bool]:
-            """Throw away what has come of a stream."""
+            """Discard pending stream data; return (data was pending, stream is still open)."""
 
         def request(self, do: str, *, names: Sequence[str]) -> dict[str, Any]:
-            """Ask for something, and return the answer."""
+            """Send a request and return the response."""
 
 
 _AT_REST = frozenset(("stopped", "failed", "done", "scheduled", "listening"))
 _MOVING = frozenset(("starting", "stopping", "looking", "waiting"))
-_MANY = 500  # names in a request; it may not have 1,000
+_MANY = 500  # stays well below the protocol's limit of 1,000 names per request
 
 
 def bring_up(
     master: Master, do: str, names: list[str], timeout: float | None, tell: Tell | None = None
 ) -> None:
-    """Ask for a start, and return when all of them are ready.
+    """Start or restart daemons and wait until all of them are ready.
 
     Args:
-        master: with the right to do it.
-        do: start, restart or try-restart.
-        names: of daemons, or patterns.
-        timeout: seconds; None: for ever.
-        tell: called each second with those that are still waited for.
+        do: "start", "restart" or "try-restart".
+        names: Daemon names or patterns.
+        timeout: Maximum wait in seconds, or None for no limit.
+        on_progress: Called every second with the daemons that are not ready yet.
 
     Raises:
-        ClientError: `failed`, one of them did not come up; the message says why.
-        WaitTimeoutError: they are not ready in time.
+        ClientError: A daemon failed to start (code `failed`).
+        WaitTimeoutError: The timeout expired.
     """
     end = None if timeout is None else monotonic() + timeout
     skipped: set[str] = set()
@@ -86,17 +85,16 @@ def bring_up(
 
 
 def await_up(master: Master, runs: dict[str, int], end: float | None, tell: Tell | None) -> None:
-    """Return when daemons are ready that are being started.
+    """Wait until daemons that are already starting become ready.
 
     Args:
-        master: their master.
-        runs: for each the last life that does not count.
-        end: on the clock of `time.monotonic`; None: never.
-        tell: called each second with those that are still waited for.
+        runs: Each daemon's run number before the start. Only a later run counts.
+        end: Deadline as a `time.monotonic` value, or None for no limit.
+        on_progress: Called every second with the daemons that are not ready yet.
 
     Raises:
-        ClientError: `failed`, one of them did not come up; the message says why.
-        WaitTimeoutError: they are not ready in time.
+        ClientError: A daemon failed to start (code `failed`).
+        WaitTimeoutError: The deadline passed.
     """
     if not runs:
         return
@@ -108,7 +106,7 @@ def await_up(master: Master, runs: dict[str, int], end: float | None, tell: Tell
 
 
 def tell_rest(master: Master, names: Sequence[str], aim: str, tell: Tell) -> None:
-    """Tell which daemons have not come to a state; one that cannot be asked now is no error."""
+    """Pass the daemons that have not reached a state to a callback; ignore query errors."""
     try:
         with master.open_another() as second:
             daemons = second.status(names).values()
@@ -126,17 +124,10 @@ def _is_there(daemon: Daemon, aim: str) -> bool:
 
 
 class _News:
-    """Waits until something has happened to daemons that are to come up."""
+    """Blocks until the master sends an event, and reports progress every second."""
 
     def __init__(self, master: Master, end: float | None, tell: Tell | None, when: str) -> None:
-        """Begin.
-
-        Args:
-            master: is asked.
-            end: on the clock of `time.monotonic`; None: never.
-            tell: called each second with those that are still waited for.
-            when: what `end` is, in words.
-        """
+        """Subscribe to events. `deadline_text` describes the deadline in the timeout error."""
         self._master, self._end, self._when = master, end, when
         self._tell, self._next = tell, monotonic() + SECOND
         self._subscribe()
@@ -161,7 +152,7 @@ class _News:
         self._poller.register(self._second, POLLIN)
 
     def wait(self, rest: list[str]) -> None:
-        """Return when something has happened, since these daemons are not ready."""
+        """Wait for the next event. `pending` names the daemons to list in progress reports."""
         while True:
             some, more = self._second.drain()
             if not more:
@@ -186,7 +177,7 @@ class _News:
             self._master.hello()  # this connection survives a re-exec, but not an exit
             self._subscribe()
         except ClientError:
-            text = f"the master {self._master.name} has ended meanwhile"
+            text = f"master {self._master.name} exited while the daemons were starting"
             raise ClientError("gone", text) from None
 
     def _ask(self, rest: list[str]) -> list[Daemon]:
@@ -196,7 +187,7 @@ class _News:
 def _find_coming(
     master: Master, names: list[str], runs: dict[str, int], watched: dict[str, int], *, is_new: bool
 ) -> list[str]:
-    """Return those of the names that are neither up nor have failed.
+    """Return the names of the daemons that are still starting; raise if one has failed.
 
     `watched` records the runs seen waiting for `min_uptime`. A later run means that the start
     failed, even if the restart delay was too short to observe.
@@ -225,17 +216,17 @@ def _find_coming(
 
 
 def _look_for_failed(master: Master, waiting: list[Daemon]) -> None:
-    """See that daemons do not wait for one that has failed, or is not tried for a while."""
+    """Raise ClientError if a required dependency has failed or is in backoff."""
     first = {name: daemon for daemon in waiting for name in daemon.requires}
     for each in _ask_of(master, list(first)):
         if each.state in ("failed", "backoff"):
-            words = f"{first[each.name].name} waits for {each.name}"
+            words = f"{first[each.name].name} is waiting for {each.name}"
             error = f"{words}; {_explain(master, each)}"
             raise ClientError("failed", error, vars(first[each.name]))
 
 
 def _ask_of(master: Master, names: list[str]) -> list[Daemon]:
-    """Return daemons by their exact names, however many there are."""
+    """Return the status of any number of daemons, given their exact names."""
     if not names:
         return []
     wanted = set(names)
@@ -251,4 +242,4 @@ def _explain(master: Master, daemon: Daemon) -> str:
         words = f"{daemon.exit.status}; {daemon.words}"
     else:
         words = daemon.words
-    return f"{daemon.name} did not come up: {words}"
+    return f"{daemon.name} failed to start: {words}"

@@ -1,4 +1,4 @@
-"""What a master tells of its daemons."""
+"""Result types that describe a daemon's status."""
 
 from __future__ import annotations
 
@@ -7,19 +7,18 @@ if TYPE_CHECKING:
     from typing import Any, Literal, TypeAlias
 
     Fields = dict[str, Any]
-    """One JSON object, as it came."""
+    """A decoded JSON object."""
     State: TypeAlias = Literal[
         "starting", "running", "ready", "stopping", "backoff", "stopped",
         "failed", "done", "waiting", "scheduled", "listening", "held", "looking", "",
     ]  # fmt: skip
-    """What a daemon does; "": an older master did not tell."""
+    """The state of a daemon; empty if an older master did not report it."""
 
 
 class _Object:
-    """A JSON object with its fields as attributes; what an older master lacks has a default."""
+    """Exposes JSON fields as attributes, with defaults for fields that older masters omit."""
 
     def __init__(self, fields: Fields) -> None:
-        """Take the fields."""
         self.__dict__ = fields
 
     def __repr__(self) -> str:
@@ -29,23 +28,23 @@ class _Object:
     def __eq__(self, other: object) -> bool:
         return type(self) is type(other) and vars(self) == vars(other)
 
-    __hash__ = None  # type: ignore[assignment]  # its fields may be changed
+    __hash__ = None  # type: ignore[assignment]  # mutable
 
 
 class Exit(_Object):
-    """How the last life of a daemon ended."""
+    """The exit status of a daemon's most recent run."""
 
-    status: str = ""  # in words: "exited with 3"
+    status: str = ""  # human-readable description
     code: int | None = None
-    signal: str | int | None = None  # that killed it
-    core: bool = False  # it left a core dump
-    oom: bool = False  # the kernel killed it for lack of memory
-    after: float | None = None  # how long it had run
-    monotonic: float | None = None  # when it was
+    signal: str | int | None = None  # the signal that killed the process
+    core: bool = False  # the process dumped core
+    oom: bool = False  # killed by the OOM killer
+    after: float | None = None  # duration of the run, in seconds
+    monotonic: float | None = None  # time of the exit
 
 
 class Daemon(_Object):
-    """A daemon as its master sees it. `vars()` of it is what the master sent."""
+    """A snapshot of a daemon's status. `vars()` returns the fields that the master sent."""
 
     name: str = ""
     state: State = ""
@@ -54,24 +53,24 @@ class Daemon(_Object):
     uid: int | None = None
     gid: int | None = None
     kill_domain: str | None = None  # pidns, cgroup or shim
-    run: int = 0  # counts its starts
-    since: float | None = None  # when this state, or its life, began
+    run: int = 0  # incremented at each start
+    since: float | None = None  # start time of the current state or run
     restarts: int = 0
     exit: Exit | None = None
-    next_try: float | None = None  # when it is started again
-    next_run: float | None = None  # of one that runs at certain times: Unix time
+    next_try: float | None = None  # time of the next restart attempt
+    next_run: float | None = None  # Unix time of the next scheduled run
     min_uptime_until: float | None = None  # when the start will count as successful
-    smart: bool = False  # it has a pidfile and survives the master
+    smart: bool = False  # has a pidfile and outlives the master
     pidfile: str | None = None
-    type: str = "simple"  # or oneshot
-    requires: list[str] = []  # noqa: RUF012  # daemons without which it does not run; never changed
+    type: str = "simple"  # simple or oneshot
+    requires: list[str] = []  # noqa: RUF012  # required dependencies; never mutated
     command: str = ""
-    words: str = ""  # its state, for people
-    leaf: str | None = None  # the directory of its cgroup
-    status_text: str | None = None  # what it says about itself (sd_notify)
+    words: str = ""  # human-readable description of the state
+    leaf: str | None = None  # cgroup directory
+    status_text: str | None = None  # last STATUS= text sent through sd_notify
 
     def __init__(self, fields: Fields) -> None:
-        """Take the fields."""
+        """Wrap a daemon object from a status response."""
         last = fields.get("exit")
         if type(last) is dict:
             fields["exit"] = Exit(last)
@@ -79,15 +78,15 @@ class Daemon(_Object):
 
     @property
     def is_active(self) -> bool:
-        """Return whether it runs, and is not about to start or to stop."""
+        """Whether the state is `running` or `ready`."""
         return self.state in ("running", "ready")
 
 
 class Reasons(Daemon):
-    """What `why` tells: a daemon, how it came to that, and what comes next."""
+    """The result of `Client.why`: a daemon's status, history and restart decision."""
 
-    failure: str | None = None  # of the last start
-    lines: list[str] = []  # noqa: RUF012  # the last ones that it wrote; never changed here
-    no_lines: str | None = None  # why there are none
-    history: list[Fields] = []  # noqa: RUF012  # the last notes: monotonic, time, line
-    decision: str = ""  # whether and when it is started again, and why
+    failure: str | None = None  # why the last start failed
+    lines: list[str] = []  # noqa: RUF012  # most recent output; never mutated
+    no_lines: str | None = None  # why no output is available
+    history: list[Fields] = []  # noqa: RUF012  # recent log events: monotonic, time, line
+    decision: str = ""  # whether, when and why the daemon will be restarted

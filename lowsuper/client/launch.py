@@ -1,10 +1,10 @@
-"""Daemons for as long as a `with` lasts.
+"""Run a private master and its daemons for the duration of a `with` block.
 
     with lowsuper.launch("services.ini") as master:
         print(master.status()["web"].pid)
 
-Another process (`run.attached`) is the parent of the master and of all that it starts. It stops
-everything when this one lets go of it or dies, whatever the reason, and sees that nothing is left.
+An intermediate process (`run.attached`) is the parent of the master. When the calling process
+closes its socket or dies, the intermediate process stops the master and every remaining process.
 """
 
 from __future__ import annotations
@@ -26,58 +26,61 @@ if TYPE_CHECKING:
     from typing import TypeAlias
 
     Value: TypeAlias = str | int | float | Sequence[str] | Mapping[str, str]
-    """Of one key. A sequence is the words of a command, else the key several times; a mapping is
-    the key several times, with NAME=value."""
+    """The value of a configuration key.
+
+    A sequence is the argument list for `command`, and repeats any other key. A mapping repeats the
+    key with NAME=value entries.
+    """
     Sections: TypeAlias = Mapping[str, str | Sequence[str] | Mapping[str, Value]]
-    """Daemons by their names, each with its keys, or only with its command; `lowsuper` has the
-    options of the master."""
+    """Maps each daemon name to its settings or just its command.
+
+    The `lowsuper` entry holds the master's options.
+    """
     Configuration: TypeAlias = str | os.PathLike[str] | Sections
 
 PACKET = 8192
 COMMANDS = ("command", "cmd")
-OPTIONS = ("lowsuper", "uwsgi", "machine")  # sections that are no daemons
+OPTIONS = ("lowsuper", "uwsgi", "machine")  # sections that do not define a daemon
 PROGRAM = "import sys; sys.path.append(sys.argv.pop()); from lowsuper import __main__"
-"""The same lowsuper, also where it is found by way of the working directory, which `-P` forbids."""
-LOG_BYTES = 6000  # of the master's log, in an error
+"""Runs this copy of lowsuper, even from the working directory, which `-P` omits from sys.path."""
+LOG_BYTES = 6000  # amount of the master's log to include in an error
 OTHERS = (
     *("LOWSUPER_RUNTIME_DIR", "LOWSUPER_INSTANCE", "LOWSUPER_SOCKET", "LOWSUPER_STATE_DIR"),
     *("LOWSUPER_CONTROL_SOCKET", "NOTIFY_SOCKET"),
 )
-"""Variables that speak of another master, or of who waits for this process."""
+"""Variables that refer to another master or service manager and must not be inherited."""
 
 
 class LaunchError(ClientError):
-    """Daemons did not come up, or something of them is left: the message has all that is known.
+    """The daemons of `launch` could not be started or could not be stopped.
 
-    Args:
+    Attributes:
         code: `bad-configuration`, `not-ready` or `left-behind`.
-        message: for people.
-        daemons: for each that has failed why, with the last lines that it wrote.
+        message: Human-readable description, including all available diagnostics.
+        daemons: The failure reason and last output of each failed daemon, keyed by name.
     """
 
     def __init__(self, code: str, message: str, daemons: dict[str, str] | None = None) -> None:
-        """Keep all of it."""
+        """Store the error code, the message and the per-daemon failures."""
         super().__init__(code, message)
         self.daemons = daemons or {}
 
 
 class Launched(Client):
-    """The client of a master that was launched here, with what the run has for itself."""
+    """A client connected to a master that was started by `launch`."""
 
     address: str = ""
-    """A loopback address that no other run has: `%(run-address)` in the configuration."""
+    """A loopback address unique to this launch: `%(run-address)` in the configuration."""
     directory: str = ""
-    """A directory that is gone afterwards: `%(run-dir)`."""
+    """A temporary directory that is removed on exit: `%(run-dir)` in the configuration."""
     environ: Mapping[str, str] = {}
-    """What the configuration has for who uses its daemons: `run-env = NAME=value`."""
+    """The variables that the configuration exports with `run-env = NAME=value`."""
 
     def describe(self, lines: int = 20) -> dict[str, str]:
-        """Return for each daemon its state in words, and the last lines that it wrote.
+        """Return each daemon's state and up to `lines` lines of output, keyed by name.
 
-        Nothing is raised for a master that is gone: a report of a failure must not fail.
-
-        Args:
-            lines: how many of them, at most.
+        This method is meant for failure reports, so it does not raise if the master has exited. The
+        error is returned under the key "master" instead.
         """
         found: dict[str, str] = {}
         try:
@@ -100,23 +103,23 @@ class Launched(Client):
 def launch(
     configuration: Configuration, *, timeout: float | None = 60.0, options: Sequence[str] = ()
 ) -> Iterator[Launched]:
-    """Start a master of one's own, and stop it at the end of the `with`.
+    """Start a private master, and stop it when the `with` block exits.
 
     Args:
-        configuration: the path of a file; or its text, which has more than one line; or a
-            dictionary, such as `{"web": {"command": ["./web", "-p", "80"], "uid": "www-data"}}`.
-        timeout: seconds until all daemons are ready; None: any time.
-        options: more of them, as on the command line: `["--kill-domain=shim"]`.
+        configuration: A file path, configuration text (any string that contains a newline), or a
+            dictionary such as `{"web": {"command": ["./web", "-p", "80"], "uid": "www-data"}}`.
+        timeout: Seconds to wait for all daemons to become ready, or None for no limit.
+        options: Additional command-line options, such as `["--kill-domain=shim"]`.
 
     Yields:
-        The client of the master, once all daemons are ready.
+        A client connected to the master, once all daemons are ready.
 
     Raises:
-        LaunchError: the configuration is wrong, or a daemon does not come up. At the end: something
-            could not be ended.
-        ValueError: the dictionary cannot be written as a configuration.
+        LaunchError: The configuration is invalid, a daemon failed to start, or a process could not
+            be stopped on exit.
+        ValueError: The dictionary cannot be represented as a configuration file.
     """
-    __tracebackhide__ = True  # from pytest, which would print all of this before the error
+    __tracebackhide__ = True  # omit this frame from pytest tracebacks
     front = _Front(configuration, timeout, options)
     try:
         with front.wait_ready() as front.master:
@@ -132,29 +135,28 @@ def launch(
 
 
 def list_launched() -> list[Launched]:
-    """Return the masters that this process has launched, and that have not ended."""
+    """Return the clients of all active `launch` blocks in this process."""
     return [front.master for front in _fronts if front.master is not None]
 
 
 class _Front:
-    """The process in front of a master, seen from here."""
+    """Handle for the `lowsuper run --attached` subprocess that owns a launched master."""
 
     def __init__(
         self, configuration: Configuration, timeout: float | None, options: Sequence[str]
     ) -> None:
-        """Start it."""
         text = None
         if isinstance(configuration, str) and "\n" in configuration:
             text = configuration
         elif isinstance(configuration, str | os.PathLike):
             path = os.fspath(configuration)
-            path = path if path.startswith("/") else f"./{path}"  # no option, whatever it is called
+            path = path if path.startswith("/") else f"./{path}"  # may start with a dash
         else:
             text = write_sections(configuration)
         self.failed: dict[str, str] = {}
         self.master: Launched | None = None
         self._pid = os.getpid()
-        self._log = tempfile.TemporaryFile(prefix="lowsuper-")  # noqa: SIM115  # closed by `end`
+        self._log = tempfile.TemporaryFile(prefix="lowsuper-")  # noqa: SIM115  # see close()
         self._link, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         words = [sys.executable, "-P", "-c", PROGRAM, "run", f"--attached={theirs.fileno()}"]
         words += [] if timeout is None else [f"--timeout={max(1, round(timeout * 1000))}ms"]
@@ -168,7 +170,7 @@ class _Front:
                     stderr=self._log,
                     pass_fds=(theirs.fileno(),),
                     env={name: each for name, each in os.environ.items() if name not in OTHERS},
-                    start_new_session=True,  # ^C is for us, and not for the daemons
+                    start_new_session=True,  # keep Ctrl-C from reaching the daemons
                 )
         except BaseException:
             self.let_go()
@@ -183,10 +185,10 @@ class _Front:
             with self._process.stdin as pipe:
                 pipe.write(text.encode("utf-8", "surrogateescape"))
         except BrokenPipeError:
-            return  # it has ended, and says why
+            return  # the subprocess has exited; its log has the reason
 
     def wait_ready(self) -> Launched:
-        """Return a client when all daemons are ready."""
+        """Wait until all daemons are ready and return a connected client."""
         __tracebackhide__ = True
         address = directory = ""
         environ: dict[str, str] = {}
@@ -208,28 +210,28 @@ class _Front:
             text = "\n".join(f"{name} is not ready: {why}" for name, why in self.failed.items())
             raise LaunchError("not-ready", text, self.failed)
         kind = "bad-configuration" if code == 78 else "not-ready"
-        raise LaunchError(kind, self.read_log() or f"lowsuper has ended with {code}")
+        raise LaunchError(kind, self.read_log() or f"lowsuper exited with status {code}")
 
     def read_log(self) -> str:
-        """Return the end of what the master has said."""
+        """Return the tail of the master's log."""
         size = os.fstat(self._log.fileno()).st_size
         data = os.pread(self._log.fileno(), LOG_BYTES, max(0, size - LOG_BYTES))
         return data.decode("utf-8", "replace").strip()
 
     def end(self) -> str:
-        """Stop everything, and return when nothing is left; otherwise return what is wrong."""
+        """Stop all processes and wait for them; return an error message, or "" on success."""
         if os.getpid() != self._pid:
-            return ""  # a child of a fork has no part in this
+            return ""  # a forked child does not own the subprocess
         _fronts.remove(self)
         self._link.close()
         try:
             code = self._process.wait()
-            return f"lowsuper has ended with {code}:\n{self.read_log()}" if code else ""
+            return f"lowsuper exited with status {code}:\n{self.read_log()}" if code else ""
         finally:
             self.let_go()
 
     def let_go(self) -> None:
-        """Close what is open here."""
+        """Close the socket and the log file."""
         self._link.close()
         self._log.close()
 
@@ -238,12 +240,12 @@ _fronts: list[_Front] = []
 
 
 def _find_package() -> str:
-    """Return the directory that this package is in."""
+    """Return the directory that contains the lowsuper package."""
     return os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 
 
 def _forget() -> None:
-    """Let go of everything in a child: who lives on must not keep the daemons alive."""
+    """Close inherited sockets after fork, so that the child cannot keep the daemons alive."""
     for front in _fronts:
         front.let_go()
     _fronts.clear()
@@ -252,20 +254,20 @@ def _forget() -> None:
 os.register_at_fork(after_in_child=_forget)
 
 
-# Dictionaries.
+# Conversion of dictionaries to INI text.
 
 
 def write_sections(sections: Sections) -> str:
-    """Return a dictionary as the text of a configuration.
+    """Convert a configuration dictionary to INI text.
 
     Raises:
-        ValueError: it cannot be written.
+        ValueError: A name, key or value cannot be represented.
     """
     lines: list[str] = []
     for name, keys in sections.items():
         is_daemon = name not in OPTIONS and not name.startswith("daemon:")
         if not name.strip() or "]" in name or "\n" in name:
-            raise ValueError(f"{name!r} cannot be the name of a daemon")
+            raise ValueError(f"invalid daemon name {name!r}")
         lines.append(f"[daemon:{name}]" if is_daemon else f"[{name}]")
         values = keys if hasattr(keys, "items") else {"command": keys}
         for key, value in values.items():
@@ -274,9 +276,9 @@ def write_sections(sections: Sections) -> str:
 
 
 def _write_values(name: str, key: str, value: Value) -> Iterator[str]:
-    """Return the values of a key as they are written, one a line."""
+    """Yield the escaped INI value for each occurrence of a key."""
     if "=" in key or key[:1] in ("", "[", ";", "#") or not key.isprintable():
-        raise ValueError(f"{name}: {key!r} cannot be a key")
+        raise ValueError(f"{name}: invalid key {key!r}")
     if isinstance(value, bool):
         texts = ["true" if value else "false"]
     elif isinstance(value, str | int | float):
@@ -291,6 +293,6 @@ def _write_values(name: str, key: str, value: Value) -> Iterator[str]:
         texts = list(value)
     for text in texts:
         if "\n" in text or "\0" in text:
-            raise ValueError(f"{name}: {key}: a value of a configuration has one line")
-        # A per cent sign is one, but for placeholders, which are why one writes one here.
+            raise ValueError(f"{name}: {key}: value must not contain a newline or NUL character")
+        # Percent signs are literal, except in %(name) placeholders.
         yield text.replace("%", "%%").replace("%%(", "%(")

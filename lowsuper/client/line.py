@@ -1,4 +1,4 @@
-"""Lines to a master and back, and what can go wrong with it."""
+"""The line-based connection to a master's control socket, and the client's exceptions."""
 
 from __future__ import annotations
 
@@ -18,43 +18,43 @@ if TYPE_CHECKING:
 
 _CHUNK = 1 << 18
 SECOND = 1.0
-"""After so long, and each time again, it is told on whom is waited."""
+"""Seconds between progress callbacks while waiting for a response."""
 _GONE = (ECONNRESET, EPIPE)
 
 
 class ClientError(LowsuperError):
-    """A request that failed.
+    """A request to the master failed.
 
-    Args:
-        code: a word for programs: those of lowsuper-control(7), or `no-master` (none runs, or it
-            is not to be reached), `several-masters`, `gone` (it ended while it was asked), `silent`
-            (it does not answer), `bad-answer`.
-        message: a line for people.
-        answer: what the master said, if it did.
+    Attributes:
+        code: An error code from lowsuper-control(7), or one of `no-master` (not running or
+            unreachable), `several-masters`, `gone` (the master exited during the request), `silent`
+            (no response) and `bad-answer` (malformed response).
+        message: Human-readable description.
+        answer: The master's response, or an empty dictionary if there was none.
     """
 
     exit_code = 1
 
     def __init__(self, code: str, message: str, answer: Fields | None = None) -> None:
-        """Keep all of it."""
+        """Store the error code, the message and the response."""
         super().__init__(message)
         self.code, self.message, self.answer = code, message, answer or {}
 
 
 class NoMasterError(ClientError):
-    """There is no master to ask: code `no-master` or `several-masters`."""
+    """No unique running master was found (code `no-master` or `several-masters`)."""
 
 
 class UnknownNameError(ClientError):
-    """The master has no such daemon: code `unknown-name`."""
+    """The master has no daemon with the given name (code `unknown-name`)."""
 
 
 class NotPermittedError(ClientError):
-    """The master does not take that from this user: code `not-permitted`."""
+    """The user is not permitted to make this request (code `not-permitted`)."""
 
 
 class WaitTimeoutError(ClientError, TimeoutError):
-    """What was waited for has not come in time: code `timeout`."""
+    """The timeout expired before the operation completed (code `timeout`)."""
 
 
 _ERRORS: dict[str, type[ClientError]] = {
@@ -65,14 +65,14 @@ _ERRORS: dict[str, type[ClientError]] = {
 
 
 class Line:
-    """A connection to the control socket of a master. It knows nothing of what is said."""
+    """Sends and receives JSON lines on a master's control socket."""
 
     def __init__(self, path: str, name: str, end: float | None) -> None:
-        """Connect; arguments and errors are those of `Client`."""
+        """Connect to the socket. See `Client` for the arguments and exceptions."""
         from lowsuper.control import running
 
         self._rest = b""
-        self._is_last = False  # nothing else can be asked
+        self._is_last = False  # true once no further request may be sent
         self._patience: float | None = None
         self._end = end
         try:
@@ -80,7 +80,7 @@ class Line:
         except OSError as error:
             raise _explain(error, path, name) from None
         self.pid = unix.peer_credentials(self.socket)[0]
-        self._who = f"the master {name}" + (f" (pid {self.pid})" if self.pid else "")
+        self._who = f"master {name}" + (f" (pid {self.pid})" if self.pid else "")
 
     def send(
         self, do: str, fields: Fields, patience: float | None, *, is_last: bool = False
@@ -88,12 +88,12 @@ class Line:
         """Send a request.
 
         Args:
-            do: its verb.
-            fields: its other members; those that are None are left out.
-            patience: seconds that this, and each part of what comes back, may take; None: for ever.
-            is_last: of this connection: what comes back is a stream.
+            do: The request type.
+            fields: The other request fields. None values are omitted.
+            timeout: Seconds allowed for sending and for each read, or None for no limit.
+            is_last: The response is a stream, so no further request can follow.
         """
-        assert not self._is_last, "a stream is the last request of its connection"
+        assert not self._is_last, "cannot reuse a connection after a stream or a timeout"
         self._is_last = is_last
         wanted = {name: value for name, value in fields.items() if value is not None}
         data = jsonline.encode({"do": do, **wanted}).encode() + b"\n"
@@ -109,16 +109,16 @@ class Line:
         except OSError as error:
             if error.errno not in _GONE:
                 raise
-            # It may have said why before it went: too-many, not-permitted.
+            # The master may have sent an error (too-many, not-permitted) before closing.
 
     def read(self) -> str | None:
-        """Return the next line without its end; None: there is none any more."""
+        """Return the next line without its newline, or None at end of file."""
         parts = [self._rest]
         while b"\n" not in parts[-1]:
             try:
                 data = self._receive()
             except TimeoutError:
-                self._is_last = True  # an answer that comes late is not one to what is asked next
+                self._is_last = True  # a late response would be matched with the next request
                 raise self._silent() from None
             if not data:
                 return None
@@ -127,10 +127,10 @@ class Line:
         return b"".join((*parts, last)).decode("utf-8", "surrogateescape")
 
     def read_answer(self, meanwhile: Callable[[], None] | None = None) -> str:
-        """Return the next line, which must come.
+        """Return the next line, calling `on_tick` every second until it arrives.
 
-        Args:
-            meanwhile: called each second until it does.
+        Raises:
+            ClientError: The connection was closed or timed out.
         """
         if meanwhile is not None and not self._rest:
             end = None if self._patience is None else monotonic() + self._patience
@@ -140,12 +140,12 @@ class Line:
                 meanwhile()
         line = self.read()
         if line is None:
-            text = f"{self._who} has ended the connection without an answer"
+            text = f"{self._who} closed the connection without responding"
             raise ClientError("gone", text)
         return line
 
     def has_come(self, patience: float) -> bool:
-        """Return whether something comes within so many seconds."""
+        """Return whether the socket becomes readable within `timeout` seconds."""
         from select import POLLIN, poll
 
         poller = poll()
@@ -153,13 +153,10 @@ class Line:
         return bool(poller.poll(max(0.0, patience) * 1000))
 
     def read_until(self, end: float | None) -> Iterator[str]:
-        """Return the lines that come, until the master ends.
-
-        Args:
-            end: on the clock of `time.monotonic`; None: never.
+        """Yield lines until the master closes the connection.
 
         Raises:
-            WaitTimeoutError: it is `end`.
+            WaitTimeoutError: The deadline, a `time.monotonic` value, has passed.
         """
         while True:
             self.socket.settimeout(None if end is None else max(0.001, end - monotonic()))
@@ -168,13 +165,13 @@ class Line:
             except ClientError:
                 if end is None or monotonic() < end:
                     raise
-                raise WaitTimeoutError("timeout", "it took too long") from None
+                raise WaitTimeoutError("timeout", "timed out") from None
             if line is None:
                 return
             yield line
 
     def take(self) -> list[str] | None:
-        """Return the lines that have come by now; None: there will be no more."""
+        """Return the available lines without blocking, or None at end of file."""
         self.socket.settimeout(0)
         try:
             data = self._receive()
@@ -184,7 +181,7 @@ class Line:
         return [line.decode("utf-8", "surrogateescape") for line in lines] if data else None
 
     def drain(self) -> tuple[bool, bool]:
-        """Throw away what has come; return whether there was any, and more will come."""
+        """Discard pending data; return (data was pending, connection is still open)."""
         self.socket.settimeout(0)
         some = bool(self._rest)
         self._rest = b""
@@ -198,7 +195,7 @@ class Line:
             some = True
 
     def _receive(self) -> bytes:
-        """Return what has come; nothing: the master has gone."""
+        """Read from the socket, treating a connection reset as end of file."""
         try:
             return self.socket.recv(_CHUNK)
         except OSError as error:
@@ -207,26 +204,28 @@ class Line:
             return b""
 
     def parse(self, line: str) -> Fields:
-        """Return what a line says.
+        """Decode a response line.
 
         Raises:
-            ClientError: the request has failed.
+            ClientError: The response is malformed or reports an error.
         """
         try:
             answer = jsonline.decode(line)
         except (ValueError, RecursionError) as error:
-            raise ClientError("bad-answer", f"{self._who} answers nonsense: {error}") from None
+            raise ClientError("bad-answer", f"invalid response from {self._who}: {error}") from None
         if not isinstance(answer, dict):
-            raise ClientError("bad-answer", f"{self._who} answers nonsense: no object")
+            raise ClientError(
+                "bad-answer", f"invalid response from {self._who}: expected a JSON object"
+            )
         if answer.get("ok", True) is not True:
             code, message = str(answer.get("error")), str(answer.get("message"))
             if code == "unknown-verb":
-                message += f"; if a newer release has it, restart {self._who}"
+                message += f"; if lowsuper was upgraded, restart {self._who}"
             raise _ERRORS.get(code, ClientError)(code, message, answer)
         return answer
 
     def _silent(self) -> ClientError:
-        text = f"{self._who} has not answered for {self._patience or 0:.3g} s"
+        text = f"{self._who} did not respond within {self._patience or 0:.3g} s"
         if self._end is not None and monotonic() >= self._end:
             return WaitTimeoutError("timeout", text)
         return ClientError("silent", text)
@@ -234,8 +233,10 @@ class Line:
 
 def _explain(error: OSError, path: str, name: str) -> ClientError:
     if error.errno in (ENOENT, ECONNREFUSED):
-        return NoMasterError("no-master", f"no master {name} runs: nobody listens to {path}")
+        return NoMasterError(
+            "no-master", f"master {name} is not running: no process is listening on {path}"
+        )
     if error.errno in (EACCES, EPERM):
-        text = f"{path}: {error.strerror}; be root or the master's user (see control-allow)"
+        text = f"{path}: {error.strerror}; run as root or as the master's user (see control-allow)"
         return NotPermittedError("not-permitted", text)
     return NoMasterError("no-master", f"{path}: {error.strerror}")

@@ -1,4 +1,4 @@
-"""A running master, as its clients see it: the verbs."""
+"""The Client class, with one method for each control request."""
 
 from __future__ import annotations
 
@@ -17,62 +17,62 @@ if TYPE_CHECKING:
     from lowsuper.client.daemon import Fields
 
     Names = str | Iterable[str]
-    """One name, or several; verbs that ask take patterns such as `web*`, too."""
+    """One or more daemon names. Queries also accept patterns such as `web*`."""
     Aim = Literal["running", "ready", "stopped", "exited"]
-    """What can be waited for."""
+    """A state that `Client.wait` can wait for."""
     Tell = Callable[[list[Daemon]], None]
-    """Is told, each second, on whom is waited."""
+    """Progress callback, called every second with the daemons that are still pending."""
 
 PATIENCE = 10.0
-"""Seconds that an answer may take, where nothing is waited for."""
+"""Response timeout in seconds for requests that do not wait for a daemon."""
 
 
 class Client:
-    """One connection to a master. It is not for several threads at once."""
+    """A connection to a running master. Not thread-safe."""
 
     def __init__(self, path: str, name: str = "", *, end: float | None = None) -> None:
-        """Connect.
+        """Connect to a master's control socket.
 
         Args:
-            path: of the control socket.
-            name: of the instance, for messages.
-            end: on the clock of `time.monotonic`, when no answer is waited for any more: then there
-                is a WaitTimeoutError. None: each has its own time.
+            path: Path of the control socket.
+            name: Instance name to use in error messages.
+            end: Deadline for all requests, as a `time.monotonic` value. Once it passes, requests
+                raise WaitTimeoutError. If None, only per-request timeouts apply.
 
         Raises:
-            NoMasterError: nobody listens there.
-            NotPermittedError: the socket may not be used by this user.
+            NoMasterError: No process is listening on the socket.
+            NotPermittedError: The user lacks permission to use the socket.
         """
         self.path, self.name = path, name or os.path.basename(path).removesuffix(".sock")
         self._line, self._end = Line(path, self.name, end), end
         self.pid = self._line.pid
-        """Of the master; with a jail of the process outside. 0: in another pid namespace."""
+        """The master's pid (with a jail, the outer process), or 0 if it is not visible here."""
 
     def sees(self, instance: object) -> bool:
-        """Return whether the pids and paths that the master tells are those that are here.
+        """Return whether the pids and paths that the master reports are valid in this process.
 
-        They are not where it is in a jail, or in a container that this process is not in.
+        They are not valid if the master is in a jail or in a different container.
 
         Args:
-            instance: as it told.
+            instance: The result of `hello`.
         """
         if not isinstance(instance, dict) or instance.get("jail"):
             return False
         return bool(self.pid == instance.get("pid", self.pid))
 
     def find_jail(self, instance: object) -> int:
-        """Return the process above all those of the master's jail, as it is known here.
+        """Return the pid of the common ancestor of all processes in the master's jail.
 
-        0: it is in no jail, or in another container than this process.
+        Return 0 if the master has no jail or runs in a different container.
 
         Args:
-            instance: as it told.
+            instance: The result of `hello`.
         """
         if not isinstance(instance, dict) or not instance.get("jail"):
             return 0
         return self.pid if self.pid == instance.get("pid") else 0
 
-    # The connection.
+    # Low-level protocol access.
 
     def __enter__(self) -> Self:
         return self
@@ -86,15 +86,15 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """Let go of the connection; nothing that was asked for is undone."""
+        """Close the connection. Requests that were already sent are not cancelled."""
         self._line.socket.close()
 
     def fileno(self) -> int:
-        """Return the descriptor, for `select`."""
+        """Return the socket's file descriptor, for use with `select`."""
         return self._line.socket.fileno()
 
     def open_another(self) -> Client:
-        """Return a second connection to the same master; the caller closes it."""
+        """Open a new connection to the same master. The caller must close it."""
         return Client(self.path, self.name, end=self._end)
 
     def request(
@@ -105,129 +105,128 @@ class Client:
         meanwhile: Callable[[], None] | None = None,
         **fields: object,
     ) -> Fields:
-        """Send one request and return its answer.
+        """Send a request and return the decoded response.
 
         Args:
-            do: the verb of the protocol.
-            patience: seconds that the answer may take; None: for ever.
-            meanwhile: called each second until it comes.
-            fields: of the request; those that are None are left out.
+            do: The request type; see lowsuper-control(7).
+            patience: Response timeout in seconds, or None for no limit.
+            meanwhile: Called every second until the response arrives.
+            fields: The request fields. None values are omitted.
 
         Raises:
-            ClientError: the master says no, is gone, or does not answer.
+            ClientError: The master rejected the request, exited or did not respond.
         """
         self._line.send(do, fields, patience)
         return self.parse(self._line.read_answer(meanwhile))
 
     def request_line(self, do: str, *, patience: float | None = PATIENCE, **fields: object) -> str:
-        """Do the same, but return the answer as the line that it is, and do not judge it."""
+        """Send a request and return the raw response line, without checking it for errors."""
         self._line.send(do, fields, patience)
         return self._line.read_answer()
 
     def parse(self, line: str) -> Fields:
-        """Return what a line says.
+        """Decode a response line.
 
         Raises:
-            ClientError: the request has failed.
+            ClientError: The response is malformed or reports an error.
         """
         return self._line.parse(line)
 
     def stream(self, do: str, *, end: float | None = None, **fields: object) -> Iterator[Fields]:
-        """Send one request and return what comes, until the master ends or the client is closed.
+        """Send a streaming request and iterate over the responses until the connection closes.
 
-        Nothing else can be asked on this connection afterwards.
+        The connection cannot be used for further requests.
 
         Args:
-            do: the verb of the protocol.
-            end: on the clock of `time.monotonic`; None: never.
-            fields: of the request.
+            do: The request type; see lowsuper-control(7).
+            end: Deadline as a `time.monotonic` value, or None for no limit.
+            fields: The request fields.
 
         Raises:
-            ClientError: the master says no.
-            WaitTimeoutError: it is `end`.
+            ClientError: The master rejected the request.
+            WaitTimeoutError: The deadline passed.
         """
         return map(self.parse, self.stream_lines(do, end=end, **fields))
 
     def stream_lines(self, do: str, *, end: float | None = None, **fields: object) -> Iterator[str]:
-        """Send one request and return the lines that come."""
+        """Send a streaming request and iterate over the raw response lines."""
         self._line.send(do, fields, PATIENCE, is_last=True)
         return self._line.read_until(end)
 
     def listen(self, names: Names = (), *, end: float | None = None) -> Iterator[str]:
-        """Ask for events; return their lines. What happens after this has returned is among them.
+        """Subscribe to events on this connection and iterate over them as raw JSON lines.
+
+        The subscription is active by the time this method returns.
 
         Args:
-            names: of the daemons; none: all, and the master.
-            end: on the clock of `time.monotonic`, when to listen no longer; None: never.
+            names: The daemons to watch. Default: all daemons and the master.
+            end: Deadline as a `time.monotonic` value, or None for no limit.
 
         Raises:
-            ClientError: the master says no.
+            ClientError: The master rejected the request.
         """
         lines = self.stream_lines("events", end=end, names=_list(names) or None)
         self.parse(self._line.read_answer())
         return lines
 
     def take_lines(self) -> list[str] | None:
-        """Return the lines of a stream that have come by now, for who waits with `select`.
-
-        None: the master has ended it.
-        """
+        """Return the available stream lines without blocking, or None if the stream is closed."""
         return self._line.take()
 
     def drain(self) -> tuple[bool, bool]:
-        """Throw away what has come of a stream; return whether there was any, and more will come.
+        """Discard pending stream data; return (data was pending, stream is still open).
 
-        For who waits with `select`, and only wants to know that something has happened.
+        Use this with `select` when only the occurrence of an event matters.
         """
         return self._line.drain()
 
-    # What is asked.
+    # Queries.
 
     def hello(self) -> Fields:
-        """Return what the master says of itself: name, pid, version, files, phase, since, jail."""
+        """Return information about the master: name, pid, version, files, phase, since, jail."""
         found: Fields = self.request("hello")["instance"]
         return found
 
     def status(self, names: Names = ()) -> dict[str, Daemon]:
-        """Return the daemons by name, in the order of the configuration.
+        """Return the status of the daemons, keyed by name, in configuration order.
 
         Args:
-            names: exact ones or patterns; none: all.
+            names: Daemon names or patterns. Default: all daemons.
 
         Raises:
-            UnknownNameError: one of them stands for nothing.
+            UnknownNameError: A name or pattern matches no daemon.
         """
         return _by_name(self.request("status", names=_list(names) or None))
 
     def why(self, name: str) -> Reasons:
-        """Return how a daemon came to be as it is, and what comes next."""
+        """Return a daemon's status with its history, last output and restart decision."""
         return Reasons(self.request("why", name=name))
 
     def starts(self, names: Names = ()) -> list[dict[str, Any]]:
-        """Return how the first start of each daemon went, as lowsuper-control(7) has it."""
+        """Return the timing and result of each daemon's first start; see lowsuper-control(7)."""
         found: list[dict[str, Any]] = self.request("starts", names=_list(names) or None)["daemons"]
         return found
 
     def logs(self, name: str, lines: int | None = None) -> list[str]:
-        """Return the last lines that a daemon wrote.
+        """Return the most recent lines of a daemon's output.
 
         Raises:
-            ClientError: `not-possible`, its output goes to where it cannot be read again.
+            ClientError: The log destination cannot be read back (code `not-possible`).
         """
         found: list[str] = self.request("logs", name=name, lines=lines)["lines"]
         return found
 
     def events(self, names: Names = (), *, timeout: float | None = None) -> Iterator[Fields]:
-        """Return what happens from now on, one object at a time, until the master ends.
+        """Iterate over new events until the master exits.
 
-        It is on a connection of its own, so more can be asked meanwhile.
+        The events use a separate connection, so this client remains usable.
 
         Args:
-            names: of the daemons; none: all, and the master.
-            timeout: seconds until the end of it all; None: for ever.
+            names: The daemons to watch. Default: all daemons and the master.
+            timeout: Total time to listen in seconds, or None for no limit.
 
         Raises:
-            WaitTimeoutError: the time is over.
+            WaitTimeoutError: The timeout expired.
         """
         end = None if timeout is None else monotonic() + timeout
         second = self.open_another()
@@ -239,7 +238,7 @@ class Client:
         return _read_events(second, events)
 
     def diff(self) -> Fields:
-        """Return what a reload would change: `added`, `removed`, `changed`, `master`."""
+        """Return the pending configuration changes: `added`, `removed`, `changed`, `master`."""
         found: Fields = self._ask_for_files("diff")["changes"]
         return found
 
@@ -249,14 +248,15 @@ class Client:
         patience: float | None = None,
         meanwhile: Callable[[], None] | None = None,
     ) -> Fields:
-        """Ask about the configuration, which a master in a jail cannot read.
+        """Send a request that reads the configuration files, using a new connection.
 
-        This connection may have gone into the jail with an earlier request.
+        An earlier request may have passed this connection to the master inside the jail, which
+        cannot read the files.
         """
         with self.open_another() as second:
             return second.request(do, patience=patience, meanwhile=meanwhile)
 
-    # What is to be done.
+    # Actions.
 
     def start(
         self,
@@ -266,17 +266,17 @@ class Client:
         timeout: float | None = None,
         tell: Tell | None = None,
     ) -> None:
-        """Start daemons that do not run.
+        """Start daemons that are not running.
 
         Args:
-            names: of the daemons.
-            wait: until they are ready, or have failed.
-            timeout: seconds to wait; None: for ever.
-            tell: called each second with those that are still waited for.
+            names: Daemon names or patterns.
+            wait: Block until all daemons are ready or one has failed.
+            timeout: Maximum wait in seconds, or None for no limit.
+            tell: Called every second with the daemons that are not ready yet.
 
         Raises:
-            ClientError: `failed`, one of them did not come up; the message says why.
-            WaitTimeoutError: they are not ready in time.
+            ClientError: A daemon failed to start (code `failed`).
+            WaitTimeoutError: The timeout expired.
         """
         self._bring_up("start", names, wait, timeout, tell)
 
@@ -288,7 +288,7 @@ class Client:
         timeout: float | None = None,
         tell: Tell | None = None,
     ) -> None:
-        """Stop daemons, and start them; arguments and errors are those of `start`."""
+        """Restart daemons. See `start` for the arguments and exceptions."""
         self._bring_up("restart", names, wait, timeout, tell)
 
     def try_restart(
@@ -299,7 +299,7 @@ class Client:
         timeout: float | None = None,
         tell: Tell | None = None,
     ) -> None:
-        """Restart those of the daemons that run."""
+        """Restart daemons only if they are running. See `start` for the arguments."""
         self._bring_up("try-restart", names, wait, timeout, tell)
 
     def stop(
@@ -310,16 +310,16 @@ class Client:
         timeout: float | None = None,
         tell: Tell | None = None,
     ) -> None:
-        """Stop daemons, and keep them stopped.
+        """Stop daemons. They are not restarted automatically.
 
         Args:
-            names: of the daemons.
-            wait: until nothing of them is left.
-            timeout: seconds to wait; None: as long as it takes, which their own deadlines limit.
-            tell: called each second with those that are still waited for.
+            names: Daemon names or patterns.
+            wait: Block until all their processes have exited.
+            timeout: Maximum wait in seconds. If None, only the daemons' stop timeouts apply.
+            tell: Called every second with the daemons that have not stopped yet.
 
         Raises:
-            WaitTimeoutError: something is left.
+            WaitTimeoutError: The timeout expired.
         """
         names = _list(names)
         self.request("stop", names=names)
@@ -327,13 +327,10 @@ class Client:
             self.wait(names, "stopped", timeout=timeout, tell=tell)
 
     def reload(self, names: Names = ()) -> None:
-        """Let the master read its configuration again, or tell daemons to reload theirs.
-
-        Args:
-            names: none: the master. Otherwise each of them gets its reload signal.
+        """Reload the master's configuration, or send the named daemons their reload signal.
 
         Raises:
-            ClientError: `failed`, the configuration is wrong, and nothing was changed.
+            ClientError: The configuration is invalid and was not loaded (code `failed`).
         """
         if names:
             self.request("reload", patience=None, names=_list(names))
@@ -343,17 +340,17 @@ class Client:
     def apply(
         self, *, wait: bool = False, timeout: float | None = None, tell: Tell | None = None
     ) -> Fields:
-        """Change what differs in the configuration, and leave the rest running.
+        """Apply configuration changes without restarting unchanged daemons.
 
         Args:
-            wait: until what starts for that is ready, or has failed.
-            timeout: seconds that all of it may take; None: any number.
-            tell: called each second with those that are still waited for.
+            wait: Block until the new and changed daemons are ready or one has failed.
+            timeout: Maximum total time in seconds, or None for no limit.
+            tell: Called every second with the daemons that are still pending.
 
         Raises:
-            ClientError: `failed`, the configuration is wrong, and nothing was changed; or one of
-                the daemons did not come up.
-            WaitTimeoutError: the master was not at rest, or they are not ready, in time.
+            ClientError: The configuration is invalid and was not applied, or a daemon failed to
+                start (code `failed`).
+            WaitTimeoutError: Daemons were still starting or stopping when the timeout expired.
         """
         end = None if timeout is None else monotonic() + timeout
         try:
@@ -361,7 +358,7 @@ class Client:
         except ClientError as error:
             if error.code != "silent":
                 raise
-            text = f"daemons are still being started or ended after {timeout:g} s"
+            text = f"daemons are still starting or stopping after {timeout:g} s"
             raise WaitTimeoutError("timeout", text) from None
         if wait:
             self.await_up(answer, end, tell=tell)
@@ -370,35 +367,31 @@ class Client:
     def await_up(
         self, answer: Fields, end: float | None = None, *, tell: Tell | None = None
     ) -> None:
-        """Return when those are ready that start for an `apply`; its errors are the same.
+        """Wait until the daemons started by `apply` are ready. Raises the same exceptions.
 
         Args:
-            answer: of `apply`.
-            end: on the clock of `time.monotonic`; None: never.
-            tell: called each second with those that are still waited for.
+            answer: The result of `apply`.
+            end: Deadline as a `time.monotonic` value, or None for no limit.
+            tell: Called every second with the daemons that are not ready yet.
         """
         from lowsuper.client.bring_up import await_up
 
         await_up(self, answer.get("runs", {}), end, tell)
 
     def signal(self, names: Names, signal: str | int) -> None:
-        """Send a signal to daemons: "HUP", "SIGHUP" or 1."""
+        """Send a signal to daemons. The signal is a name or number: "HUP", "SIGHUP" or 1."""
         self.request("signal", names=_list(names), signal=signal)
 
     def reset_failed(self, names: Names) -> None:
-        """Forget the failures of daemons, so that they count as stopped."""
+        """Clear the failure state of daemons, so that they are reported as stopped."""
         self.request("reset-failed", names=_list(names))
 
     def adopt(self, name: str, pid: int) -> None:
-        """Take a process for a smart daemon whose pidfile was refused."""
+        """Adopt process `pid` as the smart daemon `name`, after its pidfile was rejected."""
         self.request("adopt", name=name, pid=pid)
 
     def legions(self, names: Names = ()) -> list[dict[str, Any]]:
-        """Return what the master's agent knows of legions, as lowsuper-control(7) has it.
-
-        Args:
-            names: of legions; none: all.
-        """
+        """Return the status of the named legions (default: all); see lowsuper-control(7)."""
         found: list[dict[str, Any]] = self.request("legion", names=_list(names) or None)["legions"]
         return found
 
@@ -411,24 +404,25 @@ class Client:
         past: dict[str, int] | None = None,
         tell: Tell | None = None,
     ) -> dict[str, Daemon]:
-        """Wait until all of some daemons have come to a state.
+        """Wait until all the given daemons have reached a state.
 
         Args:
-            names: of the daemons.
-            state: running, ready, stopped (nothing of it is left) or exited (since now).
-            timeout: seconds; None: for ever.
-            past: for each name the run that does not count any more.
-            tell: called each second with those that are still waited for.
+            names: Daemon names or patterns.
+            state: "running", "ready", "stopped" (no process remains) or "exited" (the daemon has
+                exited since this call).
+            timeout: Maximum wait in seconds, or None for no limit.
+            past: A run number for each name. Only a later run satisfies the wait.
+            tell: Called every second with the daemons that are still pending.
 
         Returns:
-            The daemons, as they were when they came to it.
+            The status of each daemon when it reached the state.
 
         Raises:
-            WaitTimeoutError: they did not in time.
-            ClientError: `failed`, it cannot come any more.
+            WaitTimeoutError: The timeout expired.
+            ClientError: A daemon can no longer reach the state (code `failed`).
         """
         fields = {"names": _list(names), "for": state, "timeout": timeout, "past": past}
-        # The master keeps the time; if it does not, it is the master that has failed.
+        # The master enforces the timeout. This longer one only detects an unresponsive master.
         patience = None if timeout is None else timeout + PATIENCE
         meanwhile = self._meanwhile(_list(names), state, tell)
         return _by_name(self.request("wait", patience=patience, meanwhile=meanwhile, **fields))
@@ -436,7 +430,7 @@ class Client:
     def _meanwhile(
         self, names: Iterable[str], aim: str, tell: Tell | None
     ) -> Callable[[], None] | None:
-        """Return what tells on whom is waited; None: nobody wants to know."""
+        """Return a function that passes the pending daemons to `tell`, if `tell` is given."""
         if tell is None:
             return None
         from lowsuper.client.bring_up import tell_rest
@@ -444,11 +438,11 @@ class Client:
         return lambda: tell_rest(self, list(names), aim, tell)
 
     def shutdown(self, *, kill: bool = False, wait: bool = True) -> None:
-        """Stop the master and all plain daemons.
+        """Stop the master and all plain daemons. Smart daemons keep running.
 
         Args:
-            kill: at once, with SIGKILL.
-            wait: until the master has ended.
+            kill: Send SIGKILL immediately instead of stopping gracefully.
+            wait: Block until the master has exited.
         """
         if not wait:
             self.request("shutdown", kill=kill)
@@ -457,16 +451,16 @@ class Client:
             pass
 
     def reexec(self, timeout: float | None = None) -> Fields:
-        """Have the master become the program that is installed now; no daemon notices.
+        """Re-execute the master as the installed version, without interrupting the daemons.
 
         Args:
-            timeout: seconds to wait for it; None: any number.
+            timeout: Maximum wait in seconds, or None for no limit.
 
         Returns:
-            What the new program says of itself, as `hello`.
+            Information about the new master, in the format of `hello`.
 
         Raises:
-            ClientError: it stays what it is; the text says why.
+            ClientError: The re-exec failed, and the old master keeps running.
         """
         found: Fields = self.request("reexec", patience=timeout)["instance"]
         return found
@@ -474,12 +468,12 @@ class Client:
     def watch_shutdown(
         self, *, kill: bool = False, end: float | None = None, asks: bool = True
     ) -> Iterator[Fields]:
-        """Stop the master; return on whom it waits, until it has ended.
+        """Shut down the master and yield progress reports until it exits.
 
         Args:
-            kill: at once, with SIGKILL.
-            asks: False: somebody else stops it.
-            end: on the clock of `time.monotonic`, when to wait no longer; None: never.
+            kill: Send SIGKILL immediately instead of stopping gracefully.
+            end: Deadline as a `time.monotonic` value, or None for no limit.
+            asks: If False, only observe a shutdown that is requested elsewhere.
         """
         from lowsuper.linux.native import pidfd_open
 
@@ -488,7 +482,7 @@ class Client:
             try:
                 pidfd = pidfd_open(self.pid)
             except OSError:
-                pidfd = -1  # not ours to see, or gone already: the connection tells
+                pidfd = -1  # not visible or already gone; rely on the connection closing
         try:
             yield from self.stream("shutdown", end=end, kill=kill, wait=True, watch=not asks)
             if pidfd >= 0:
@@ -514,7 +508,7 @@ def _read_events(second: Client, events: Iterator[Fields]) -> Iterator[Fields]:
 
 
 def _wait_end(pidfd: int) -> None:
-    """Wait until a process has ended, for a while: it has said goodbye already."""
+    """Wait a limited time for the master to exit after it has closed the connection."""
     from select import POLLIN, poll
 
     poller = poll()

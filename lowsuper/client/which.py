@@ -1,4 +1,4 @@
-"""Which master is meant, of those that run."""
+"""Find running masters and select the one to connect to."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ if TYPE_CHECKING:
 
     from lowsuper.control.running import Instance
 
-NEW = 3.0  # seconds for which a master that has begun may have no socket yet
-PAUSE = 0.03  # seconds between two looks whether there is one
+NEW = 3.0  # seconds during which a new master may not have a control socket yet
+PAUSE = 0.03  # seconds between connection attempts
 
 
 def connect(
@@ -26,22 +26,22 @@ def connect(
     patience: float = 0.0,
     end: float | None = None,
 ) -> Client:
-    """Connect to a running master; the caller closes the client, or uses it in a `with`.
+    """Connect to a running master. Close the client, or use it as a context manager.
 
     Args:
-        target: the name of an instance, its configuration file (a word with a slash or .ini at its
-            end), or the path of its control socket. None: what LOWSUPER_SOCKET or else
-            LOWSUPER_INSTANCE says, else the only one that runs, or the only one of several that
-            has the daemons, or whose file is in the working directory.
-        names: of the daemons that it is about, if it is about any.
-        patience: seconds for a master that is just being started; 0: it must be there.
-        end: on the clock of `time.monotonic`, when no answer is waited for any more; None: each has
-            its own time.
+        target: An instance name, a configuration file (containing a slash or ending in .ini) or the
+            path of a control socket. Defaults to LOWSUPER_SOCKET, then LOWSUPER_INSTANCE, then the
+            only running master. Among several masters, the one that has all of `names` is chosen,
+            and then the one whose configuration file is in the working directory.
+        names: Daemon names, used to choose among several masters.
+        patience: Seconds to wait for the master to start.
+        end: Deadline for all requests, as a `time.monotonic` value. If None, only per-request
+            timeouts apply.
 
     Raises:
-        NoMasterError: it does not run, or none or several do; the message lists those that do.
-        UnknownNameError: of several none has these daemons.
-        NotPermittedError: its socket may not be used by this user.
+        NoMasterError: No master or more than one matches. The message lists the candidates.
+        UnknownNameError: Several masters are running, but none has all of `names`.
+        NotPermittedError: The user lacks permission to use the control socket.
     """
     last = monotonic() + patience
     while True:
@@ -52,17 +52,14 @@ def connect(
         except NoMasterError as error:
             if error.code != "no-master" or monotonic() >= last:
                 raise
-        sleep(PAUSE)  # nothing tells of a directory that is not there yet
+        sleep(PAUSE)  # poll, because the runtime directory may not exist yet
 
 
 def find_masters(target: str | None = None) -> list[Instance]:
-    """Return the masters that may be meant, at least one.
-
-    Args:
-        target: as in `connect`.
+    """Return the running masters that match `target` (see `connect`).
 
     Raises:
-        NoMasterError: there is none.
+        NoMasterError: No master matches.
     """
     if target is None:
         path, target = os.environ.get("LOWSUPER_SOCKET"), os.environ.get("LOWSUPER_INSTANCE")
@@ -73,18 +70,18 @@ def find_masters(target: str | None = None) -> list[Instance]:
     found = list_instances()
     if not target:
         if not found:
-            raise NoMasterError("no-master", "no master runs")
+            raise NoMasterError("no-master", "no master is running")
         return found
     named = [each for each in found if each.name == target]
     if not named:
-        raise NoMasterError("no-master", f"no master {target} runs{_alternatives(target)}")
+        raise NoMasterError("no-master", f"master {target} is not running{_alternatives(target)}")
     return named[:1]
 
 
 def list_instances() -> list[Instance]:
-    """Return the masters that run: `name`, `pid`, `file`, and the path of the `socket`.
+    """Return the running masters, each with `name`, `pid`, `file` and `socket` attributes.
 
-    Those of the user who asks come first, then those of root's that others may talk to.
+    The current user's masters come first, followed by root's masters that the user can access.
     """
     from lowsuper.control import running
 
@@ -112,18 +109,19 @@ def _find_by_path(path: str) -> list[Instance]:
         if S_ISSOCK(os.stat(path).st_mode):
             return [_at_socket(path)]
     except OSError:
-        pass  # a file that was removed may still be run
+        pass  # a master may still be running a file that was deleted
     found = running.select(list_instances(), path)
     if not found:
-        raise NoMasterError("no-master", f"no master runs {path}{_alternatives('')}")
+        raise NoMasterError("no-master", f"no master is running {path}{_alternatives('')}")
     return found
 
 
 def _choose(
     found: list[Instance], names: Sequence[str], target: str | None, end: float | None
 ) -> Instance:
-    """Return the one of several masters that is meant."""
-    # The second `run` of a file is called NAME-PID, and its command has LOWSUPER_SOCKET.
+    """Select one of several masters by daemon names, then by working directory."""
+    # Additional runs of the same file are named NAME-PID. Skip them: their commands find them
+    # through LOWSUPER_SOCKET.
     found = [each for each in found if not each.name.endswith(f"-{each.pid}")] or found
     if len(found) > 1 and names and "*" not in names:
         found = _find_owners(found, names, end)
@@ -138,10 +136,10 @@ def _choose(
 
 
 def _find_owners(found: list[Instance], names: Sequence[str], end: float | None) -> list[Instance]:
-    """Return the masters that have all of these daemons.
+    """Return the masters that have all the named daemons.
 
     Raises:
-        ClientError: there is none.
+        ClientError: No such master exists.
     """
     owners: list[Instance] = []
     problem: ClientError | None = None
@@ -160,11 +158,11 @@ def _find_owners(found: list[Instance], names: Sequence[str], end: float | None)
 
 
 def connect_instance(found: Instance, end: float | None = None) -> Client:
-    """Connect to a master that was found; `end` and the errors are those of `connect`."""
+    """Connect to a discovered master. See `connect` for the deadline and exceptions."""
     last = monotonic() + NEW
     while monotonic() < last and _is_new(found.pid):
-        # It has the lock already; the first daemons do not wait for the socket, whose file may be
-        # there before somebody listens, or be that of a master before.
+        # A new master takes its lock and starts daemons before it listens. Until then the socket
+        # file may be missing, not yet listening, or left over from an earlier master.
         if found.socket:
             try:
                 return Client(found.socket, found.name, end=end)
@@ -173,14 +171,14 @@ def connect_instance(found: Instance, end: float | None = None) -> Client:
         sleep(0.01)
         found = next((each for each in list_instances() if each.pid == found.pid), found)
     if not found.socket:
-        who = f"the master {found.name} (pid {found.pid})"
-        text = f"{who} has no control socket where it is looked for; name it with LOWSUPER_SOCKET"
+        who = f"master {found.name} (pid {found.pid})"
+        text = f"cannot find the control socket of {who}; set LOWSUPER_SOCKET to its path"
         raise NoMasterError("no-master", text)
     return Client(found.socket, found.name, end=end)
 
 
 def _is_new(pid: int) -> bool:
-    """Tell whether a process has begun only just now."""
+    """Return whether a process started less than STARTUP_GRACE seconds ago."""
     try:
         ticks = proc.stat(pid).starttime
     except OSError:
@@ -191,11 +189,11 @@ def _is_new(pid: int) -> bool:
 def _alternatives(target: str) -> str:
     found = list_instances()
     if not found:
-        return "; none does"
+        return "; no other master was found"
     from lowsuper.core.units import nearest_name
 
     near = nearest_name(target, [each.name for each in found])
-    hint = f"; did you mean {near}?" if near else "; there are:"
+    hint = f"; did you mean {near}?" if near else "; running masters:"
     return f"{hint}\n{_table(found)}"
 
 
