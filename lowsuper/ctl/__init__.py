@@ -1,1 +1,1 @@
-"""The verbs of the command line that a running master answers."""
+"""Subcommands that query or control a running master."""

@@ -1,4 +1,4 @@
-"""The verbs that change something, and what they say about it."""
+"""Subcommands that change the state of daemons or of the master."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from lowsuper.ctl.verbs import Call
 
 LONG = 50
-"""Characters of an old and a new value that still stand in one line."""
+"""Maximum combined length of an old and a new value that `diff` prints on one line."""
 
 _GONE = frozenset(("stopped", "failed", "done", "scheduled", "listening"))
 _AT_REST = _GONE | {"backoff", "waiting"}
@@ -31,12 +31,12 @@ def start(call: Call) -> int:
 
 
 def restart(call: Call) -> int:
-    """Stop daemons, and start them."""
+    """Restart daemons."""
     return _bring_up(call, lambda master: master.restart)
 
 
 def try_restart(call: Call) -> int:
-    """Restart those that run."""
+    """Restart daemons only if they are running."""
     return _bring_up(call, lambda master: master.try_restart)
 
 
@@ -62,10 +62,10 @@ def signal(call: Call) -> int:
         word, names = _find_signal(names)
     if call.has("all"):
         if names:
-            raise UsageError("signal: names, or --all, but not both")
+            raise UsageError("signal: --all cannot be combined with daemon names")
         names = ["*"]
     if not names:
-        raise UsageError("signal needs names: lowsuper signal SIGNAL NAME...")
+        raise UsageError("signal: missing daemon name; usage: lowsuper signal SIGNAL NAME...")
     _require_signal(word)
     with call.connect(names) as master:
         _on_running(master, names, lambda: master.signal(names, word))
@@ -73,7 +73,7 @@ def signal(call: Call) -> int:
 
 
 def _find_signal(words: list[str]) -> tuple[str, list[str]]:
-    """Part the words into the signal, which is the first or else the last, and the names."""
+    """Split the operands into the signal (first or last operand) and the daemon names."""
     for word, names in ((words[0], words[1:]), (words[-1], words[:-1])):
         try:
             _require_signal(word)
@@ -93,7 +93,7 @@ def _require_signal(word: str) -> None:
 
 
 def _on_running(master: Client, names: list[str], ask: Callable[[], None]) -> None:
-    """Ask for what only running daemons can do; say so if that is why it is not possible."""
+    """Send a request; change its error code to `not-running` if a daemon is inactive."""
     from lowsuper.client import ClientError
 
     try:
@@ -107,16 +107,16 @@ def _on_running(master: Client, names: list[str], ask: Callable[[], None]) -> No
 
 
 def reset(call: Call) -> int:
-    """Forget the failures of daemons; without names of all."""
+    """Clear the failure state of the named daemons (default: all)."""
     with call.connect() as master:
         master.reset_failed(call.names or "*")
     return _done(call, {"names": list(call.names)})
 
 
 def adopt(call: Call) -> int:
-    """Take a process for a smart daemon: NAME PID."""
+    """Adopt a running process as a smart daemon: `adopt NAME PID`."""
     if len(call.names) != 2 or not call.names[1].isdecimal():
-        raise UsageError("adopt takes a name and a pid: lowsuper adopt NAME PID")
+        raise UsageError("adopt: expected a name and a pid; usage: lowsuper adopt NAME PID")
     name, pid = call.names[0], int(call.names[1])
     with call.connect((name,)) as master:
         master.adopt(name, pid)
@@ -129,7 +129,7 @@ def adopt(call: Call) -> int:
 
 
 def reload(call: Call) -> int:
-    """Have the master read its configuration again, or daemons theirs."""
+    """Reload the master's configuration, or reload the named daemons."""
     from lowsuper.client import ClientError
 
     with call.connect() as master:
@@ -141,7 +141,7 @@ def reload(call: Call) -> int:
             changes = master.diff()
         except ClientError as error:
             if error.code not in ("unknown-verb", "not-possible", "failed"):
-                raise  # the reload itself says what is wrong with the files
+                raise  # configuration errors are reported by the reload below
         if not call.has("json") and not call.has("quiet"):
             daemons = master.status().values()
             screen.write(format_changes(changes, same="") + _tell_restarts(daemons))
@@ -162,7 +162,7 @@ def diff(call: Call) -> int:
 
 
 def apply(call: Call) -> int:
-    """Change what differs, and leave the rest running."""
+    """Apply configuration changes without restarting unchanged daemons."""
     with call.connect() as master:
         end = call.end
         with Waiting(call) as line:
@@ -179,26 +179,25 @@ def apply(call: Call) -> int:
 
 
 def _tell_restarts(daemons: Iterable[Daemon]) -> str:
-    """Return in a line what a reload does to the daemons, whatever differs."""
+    """Return a line that counts the daemons that a reload restarts and leaves running."""
     there = [each for each in daemons if each.state not in _GONE]
     smart = sum(each.smart for each in there)
     plain = len(there) - smart
-    parts = [f"{plain} daemon{'s restart' if plain != 1 else ' restarts'}"] if plain else []
-    parts += [f"{smart} smart one{'s run' if smart != 1 else ' runs'} on"] if smart else []
-    return f"{', '.join(parts)} (apply: only what differs)\n" if plain else ""
+    parts = [f"restarting {plain} daemon{'s' if plain != 1 else ''}"] if plain else []
+    parts += [f"leaving {smart} smart daemon{'s' if smart != 1 else ''} running"] if smart else []
+    return f"{', '.join(parts)} (use apply to restart only changed daemons)\n" if plain else ""
 
 
 def format_changes(
-    changes: dict[str, Any], *, color: bool = False, same: str = "nothing differs\n"
+    changes: dict[str, Any], *, color: bool = False, same: str = "no changes\n"
 ) -> str:
-    """Return the differences between what runs and what the files say.
+    """Format the differences between the running configuration and the files.
 
-    Each field has a line with its old and new value, or three if they are long.
+    Each field takes one line, or three if its values are long.
 
     Args:
-        changes: as the master tells them.
-        color: for a terminal.
-        same: what is returned if there are none.
+        changes: The result of `Client.diff`.
+        unchanged_text: The text to return if there are no differences.
     """
     values: dict[str | None, list[str]] = {}
     for each in changes.get("values", ()):
@@ -235,7 +234,7 @@ def _add_time_unit(name: str, text: str | None) -> str | None:
 
 
 def _format_value(fields: dict[str, Any]) -> str:
-    """Return what a field was and is to be; only its name where the master does not tell."""
+    """Format a field's old and new value, or just its name if the master withholds them."""
     key, old, new = fields["key"], fields["old"], fields["new"]
     if old is None and new is None:
         return f"{key} {fields.get('variable', '')}".rstrip()
@@ -247,7 +246,7 @@ def _format_value(fields: dict[str, Any]) -> str:
 
 
 def reexec(call: Call) -> int:
-    """Have the master, or all that run, become the program that is installed now."""
+    """Re-execute one master, or all masters, as the installed version."""
     from lowsuper.client import Client, ClientError, list_instances
 
     if not call.has("all"):
@@ -259,7 +258,7 @@ def reexec(call: Call) -> int:
         try:
             with Client(each.socket, each.name, end=call.last) as master:
                 _replace(call, master)
-        except ClientError as error:  # it may be older than this, or in a jail
+        except ClientError as error:  # the master may be too old, or in a jail
             complain(f"{each.name}: {error.message}")
             code = FAILED
     return code
@@ -271,12 +270,12 @@ def _replace(call: Call, master: Client) -> None:
     if call.has("json"):
         put_json({"instance": after})
     elif not call.has("quiet"):
-        was = f", it was {before['version']}" if before["version"] != after["version"] else ""
-        screen.write(f"{after['name']}: is lowsuper {after['version']} now{was}\n")
+        was = f" (was {before['version']})" if before["version"] != after["version"] else ""
+        screen.write(f"{after['name']}: now running lowsuper {after['version']}{was}\n")
 
 
 def shutdown(call: Call) -> int:
-    """Stop everything; say on whom it waits."""
+    """Shut down the master and report which daemons are still stopping."""
     from lowsuper.client import WaitTimeoutError
 
     with call.connect() as master:
@@ -289,8 +288,10 @@ def shutdown(call: Call) -> int:
                 for answer in master.watch_shutdown(kill=call.has("kill"), end=call.end):
                     teller.take(answer)
         except WaitTimeoutError:
-            words = "; ".join(teller.waiting) or "it has not ended"
-            raise WaitTimeoutError("timeout", f"after {call.timeout:g} s: {words}") from None
+            words = "; ".join(teller.waiting) or "the master is still running"
+            raise WaitTimeoutError(
+                "timeout", f"timed out after {call.timeout:g} s: {words}"
+            ) from None
     return _done(call, {})
 
 

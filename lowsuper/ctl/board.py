@@ -1,7 +1,7 @@
-"""What `status --watch` shows on a terminal, and what its keys do. Pure.
+"""State and key handling of the `status --watch` dashboard. Performs no I/O.
 
-There is a table with one daemon chosen, and a page about that one. What is to be done with it is
-asked back first, where it ends the daemon.
+The dashboard shows either a table with one selected daemon or a detail page for that daemon.
+Stopping or restarting a daemon requires confirmation.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ SEQUENCES = {
 }
 VERBS = {"r": "restart", "s": "stop", "a": "start"}
 PAGES = {"w": "why", ENTER: "why", "l": "logs"}
-HELP = "up/down choose  w why  l logs  r restart  s stop  a start  q quit"
+HELP = "up/down select  w why  l logs  r restart  s stop  a start  q quit"
 PAGE_HELP = "up/down scroll  esc back  r restart  s stop  a start  q quit"
 REVERSE, RESET = "\x1b[7m", "\x1b[m"
 
 
 def split_keys(text: str) -> Iterator[str]:
-    """Yield the names of the keys that were pressed; one that is a letter is called by it."""
+    """Split terminal input into key names. Unmapped characters are yielded unchanged."""
     while text:
         length = next((n for n in (4, 3, 1) if text[:n] in SEQUENCES and len(text) >= n), 1)
         yield SEQUENCES.get(text[:length], text[:length])
@@ -44,42 +44,42 @@ def split_keys(text: str) -> Iterator[str]:
 
 
 class Order(Record):
-    """What is to be done: a verb of the protocol for one daemon."""
+    """A start, stop or restart request for the daemon in a table row."""
 
     verb: str
     row: str
 
 
 def _mark(line: str) -> str:
-    """Return a line in reverse, whatever colours are in it."""
+    """Return the line in reverse video, even if it contains color codes."""
     return f"{REVERSE}{line.replace(RESET, RESET + REVERSE)}{RESET}"
 
 
 class Board:
-    """Which daemon is chosen, and which page is open."""
+    """The dashboard's selection, scroll position and open page."""
 
     def __init__(self) -> None:
-        """Begin with the table and its first daemon."""
-        self.rows: list[str] = []  # MASTER/DAEMON of each
-        self.chosen = 0  # its number among them
-        self.page = ""  # why or logs; "": the table
-        self.top = 0  # first line that is shown
-        self.note = ""  # what came of the last order
-        self.question: Order | None = None  # that waits for a yes
+        """Start in the table view with the first daemon selected."""
+        self.rows: list[str] = []  # row identifiers: MASTER/DAEMON
+        self.chosen = 0  # index into rows
+        self.page = ""  # "why" or "logs"; empty for the table
+        self.top = 0  # first visible line
+        self.note = ""  # result of the last request
+        self.question: Order | None = None  # awaiting confirmation
         self.is_over = False
 
     def keep_rows(self, rows: list[str]) -> None:
-        """Take the daemons that there are now; the chosen one stays chosen wherever it is."""
+        """Replace the rows, keeping the same daemon selected if it still exists."""
         name = self.rows[self.chosen] if self.chosen < len(self.rows) else ""
         self.rows = rows
         self.chosen = rows.index(name) if name in rows else min(self.chosen, max(0, len(rows) - 1))
 
     def press(self, key: str, height: int) -> Order | None:
-        """Take a key; return what is to be done.
+        """Handle a key press and return the request to send, if any.
 
         Args:
-            key: as `split_keys` names it.
-            height: lines of a page.
+            key: A key name from `split_keys`.
+            height: The page height in lines.
         """
         if self.question is not None:
             order, self.question = self.question, None
@@ -106,23 +106,23 @@ class Board:
     def show_table(
         self, lines: Sequence[tuple[str, int]], height: int, *, is_marked: bool = True
     ) -> list[str]:
-        """Return as many lines of the table as there is room for, the chosen one among them.
+        """Return the visible table lines, scrolled to include the selected daemon.
 
         Args:
-            lines: each with the number of its daemon; -1: it is a head.
-            height: how many can be shown.
-            is_marked: the chosen one is seen to be chosen.
+            lines: Pairs of text and row index. Headers have the index -1.
+            height: The number of lines available.
+            highlight: Show the selected row in reverse video.
         """
         place = next((at for at, (_, row) in enumerate(lines) if row == self.chosen), 0)
         self.top = max(place - height + 1, min(self.top, place))
         if place < height:
-            self.top = 0  # with the heads
+            self.top = 0  # keep the headers visible
         shown = lines[self.top : self.top + height]
         chosen = self.chosen if is_marked else None
         return [_mark(line) if row == chosen else line for line, row in shown]
 
     def show_page(self, lines: Sequence[str], height: int, width: int) -> list[str]:
-        """Return the part of a page that there is room for; of logs the end, unless one scrolls."""
+        """Return the visible part of a detail page. Logs are scrolled from the end."""
         parts = [
             line[at : at + width] for line in lines for at in range(0, max(1, len(line)), width)
         ]
@@ -132,11 +132,7 @@ class Board:
         return parts[first : first + height]
 
     def describe(self, summary: str) -> list[str]:
-        """Return the last two lines: how all are, or what is asked; and the keys.
-
-        Args:
-            summary: how many daemons are how.
-        """
+        """Return the two footer lines: the summary or a prompt, and the key bindings."""
         if self.question is not None:
             name = self.question.row.rpartition("/")[2]
             return [f"{self.question.verb} {name}?", "y yes  any other key: no"]

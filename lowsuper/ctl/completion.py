@@ -1,7 +1,7 @@
-r"""`lowsuper completion SHELL`: a script that completes verbs, their options, and live names.
+"""`lowsuper completion SHELL`: generate a completion script for bash, zsh or fish.
 
-It is made from the tables of `lowsuper.ctl`. Names are asked of the master when the key is
-pressed; where there is none, nothing is offered.
+Subcommands and options come from the tables in `ctl.subcommands`. The script queries the master for
+daemon names at completion time, and offers none if no master is running.
 """
 
 from __future__ import annotations
@@ -18,46 +18,48 @@ if TYPE_CHECKING:
 
 SHELLS = ("bash", "zsh", "fish")
 OTHERS = {
-    "run": "run a configuration, or a command with its daemons",
-    "check": "report what is wrong with a configuration",
-    "enter": "a shell or a command in a jail",
-    "doctor": "try what this machine lets lowsuper do",
-    "boot": "be the master of a machine",
-    "convert": "make a configuration from the file of another program",
-    "example": "the configurations that come with lowsuper",
-    "help": "an overview, or what a key or an option means",
-    "version": "the version",
+    "run": "supervise daemons, optionally for the duration of a command",
+    "check": "validate a configuration",
+    "enter": "run a shell or a command in a jail",
+    "doctor": "test which features this host supports",
+    "boot": "bring up and supervise a whole system",
+    "convert": "convert the configuration of another supervisor",
+    "example": "list or print example configurations",
+    "help": "show help for a key, option or subcommand",
+    "version": "print the version",
 }
 _VALUES = {
     "color": "auto always never",
     "signal": "HUP INT QUIT USR1 USR2 TERM KILL STOP CONT",
-    "instance": "",  # those that run
+    "instance": "",  # completed dynamically from the running masters
 }
 
 
 def write(call: Call) -> int:
-    """Print the script for a shell."""
+    """Print the completion script for a shell."""
     shell = call.names[0]
     if shell not in SHELLS:
-        raise UsageError(f"completion: {shell}: there is one for {', '.join(SHELLS)}")
+        raise UsageError(
+            f"completion: unsupported shell {shell}; expected one of {', '.join(SHELLS)}"
+        )
     screen.write({"bash": make_bash, "zsh": make_zsh, "fish": make_fish}[shell]())
     return 0
 
 
 def describe_verbs() -> dict[str, str]:
-    """Return all verbs, and what each does."""
-    assert OTHERS.keys() == set(OTHER_VERBS), "each has its words"
+    """Return the one-line description of every subcommand, keyed by name."""
+    assert OTHERS.keys() == set(OTHER_VERBS), "every subcommand must have a description"
     return {**{name: verb.text for name, verb in VERBS.items()}, **OTHERS}
 
 
 def list_switches(verb: str) -> tuple[OptionSpec, ...]:
-    """Return the options of a verb."""
+    """Return the options that a subcommand accepts."""
     own = tuple(each for each in SWITCHES if each.name in VERBS[verb].switches)
     return (*own, *COMMON)
 
 
 def _words(verb: str) -> str:
-    """Return the options of a verb as words; a letter is that of the first that has it."""
+    """Return a subcommand's long and short options as a space-separated list."""
     found: dict[str, None] = {}
     for each in list_switches(verb):
         found[f"--{each.name}"] = None
@@ -67,16 +69,16 @@ def _words(verb: str) -> str:
 
 
 def _with_names() -> list[str]:
-    """Return the verbs that take names of daemons."""
+    """Return the subcommands that accept daemon names."""
     return [name for name, verb in VERBS.items() if verb.names != NONE and name != "completion"]
 
 
 _BASH = """\
-# Completion of lowsuper for bash: source <(lowsuper completion bash)
+# bash completion for lowsuper: source <(lowsuper completion bash)
 _lowsuper() {
     local cur=${COMP_WORDS[COMP_CWORD]} line=${COMP_LINE:0:COMP_POINT} word verb= before= master=()
     local words=() i
-    # The shell parts words at colons and equal signs, too, which names may hold.
+    # COMP_WORDS is also split at ":" and "=", which daemon names may contain.
     read -ra words <<< "$line"
     [[ $line == *[[:space:]] ]] && words+=("")
     local last=$((${#words[@]} - 1)) whole
@@ -125,7 +127,7 @@ _lowsuper() {
             local files=($(compgen -f -- "$whole"))
             COMPREPLY+=("${files[@]}") ;;
     esac
-    # What stands in front of the last colon or equal sign is not replaced.
+    # Readline replaces only the text after the last ":" or "=".
     local front=${whole%%"$cur"}
     COMPREPLY=("${COMPREPLY[@]#"$front"}")
 }
@@ -134,14 +136,14 @@ complete -o filenames -F _lowsuper lowsuper
 
 
 def _list_keys() -> str:
-    """Return the keys of daemons and the options, for `help`."""
+    """Return all daemon keys and master options, as completions for `lowsuper help`."""
     from lowsuper.config import keys, options
 
     return " ".join(dict.fromkeys((*keys.NAMES, *options.NAMES)))
 
 
 def make_bash() -> str:
-    """Return the script for bash."""
+    """Return the bash completion script."""
     valued = [each for each in (*SWITCHES, *COMMON) if each.metavar and each.name != "instance"]
     letters = [f"-{each.letter}" for each in valued if each.letter and each.letter != "n"]
     cases = "\n".join(f'                {name}) found="{_words(name)}" ;;' for name in VERBS)
@@ -159,7 +161,7 @@ def make_bash() -> str:
 
 _ZSH = """\
 #compdef lowsuper
-# Completion of lowsuper for zsh: lowsuper completion zsh > a directory of fpath/_lowsuper
+# zsh completion for lowsuper: save this script as _lowsuper in a directory in $fpath.
 _lowsuper_names() {
     local -a found
     found=(${(f)"$(_call_program names command lowsuper $1 list 2>/dev/null)"})
@@ -189,7 +191,7 @@ _lowsuper() {
             if [[ $words[CURRENT-1] == (-n|--instance) ]]; then
                 _lowsuper_instances
             else
-                _describe -t verbs verb verbs
+                _describe -t verbs subcommand verbs
                 _files
             fi ;;
 %(cases)s
@@ -223,7 +225,7 @@ def _zsh_options(verb: str) -> Iterator[str]:
 
 
 def make_zsh() -> str:
-    """Return the script for zsh."""
+    """Return the zsh completion script."""
     verbs = "\n".join(
         " " * 8 + _quote(f"{name}:{text.replace(':', ',')}")
         for name, text in describe_verbs().items()
@@ -242,11 +244,11 @@ def make_zsh() -> str:
 
 
 def make_fish() -> str:
-    """Return the script for fish."""
+    """Return the fish completion script."""
     verbs = describe_verbs()
     every = " ".join(verbs)
     lines = [
-        "# Completion of lowsuper for fish: lowsuper completion fish | source",
+        "# fish completion for lowsuper: lowsuper completion fish | source",
         "function __lowsuper_master",
         "    set -l words (commandline -opc)",
         "    for i in (seq 2 (count $words))",

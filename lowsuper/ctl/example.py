@@ -1,4 +1,4 @@
-"""`lowsuper example [NAME]`: the configurations that come with lowsuper, to read and to copy."""
+"""`lowsuper example [NAME]`: list or print the bundled example configurations."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ _ENDING = ".ini"
 _HELP = """\
 usage: lowsuper example [NAME]
 
-Prints the example of that name, or all names: lowsuper example celery > celery.ini
+Print the example configuration NAME, or list all examples:
+  lowsuper example celery > celery.ini
 """
 
 
 def main(words: Sequence[str]) -> int:
-    """Print an example, or a table of them; return 1 if there is none of that name."""
+    """Print an example or list all examples; return 1 if the name is unknown."""
     import lowsuper
 
     directory = os.path.join(lowsuper.__path__[0], "examples")
@@ -42,8 +43,8 @@ def main(words: Sequence[str]) -> int:
         from lowsuper.core.units import nearest_name
 
         near = nearest_name(name, names)
-        hint = f"did you mean {near}?" if near else "lowsuper example lists them"
-        complain(f"example: there is none named {name}; {hint}")
+        hint = f"did you mean {near}?" if near else "run lowsuper example for a list"
+        complain(f"example: unknown example {name}; {hint}")
         return FAILED
     screen.write(texts[name])
     return 0
@@ -55,7 +56,7 @@ def _read(path: str) -> str:
 
 
 def _summarize(text: str) -> str:
-    """Return the first sentence of the comment at the top."""
+    """Return the first sentence of the file's leading comment."""
     lines: list[str] = []
     for line in text.splitlines():
         if not line.startswith("; "):

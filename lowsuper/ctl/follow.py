@@ -1,4 +1,4 @@
-"""`logs --follow` for several daemons: their lines as they come, each with its daemon's name."""
+"""`logs --follow` for several daemons: interleave their output, prefixed by daemon name."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ COLORS = ("36", "33", "35", "32", "34")
 
 
 def follow(call: Call, master: Client, lines: int | None) -> int:
-    """Print what daemons wrote last, and what they write, until the master ends.
+    """Print the daemons' recent output, then new output until the master exits.
+
+    Each daemon uses a separate connection.
 
     Args:
-        call: what was typed, with the names or patterns.
-        master: a connection; each daemon gets one more.
-        lines: how many of the last lines of each; None: as the master likes.
+        lines: The number of recent lines per daemon, or None for the master's default.
     """
     names, end = tuple(master.status(call.names)), call.end
     width = max(map(len, names))
@@ -48,20 +48,20 @@ def follow(call: Call, master: Client, lines: int | None) -> int:
 
 
 def _find_patience(end: float | None) -> float | None:
-    """Return how long to wait, in ms.
+    """Return the milliseconds left until the deadline, or None if there is no deadline.
 
     Raises:
-        WaitTimeoutError: not at all any more.
+        WaitTimeoutError: The deadline has passed.
     """
     if end is None:
         return None
     if monotonic() >= end:
-        raise WaitTimeoutError("timeout", "it took too long")
+        raise WaitTimeoutError("timeout", "timed out")
     return (end - monotonic()) * 1000 + 1
 
 
 def _print_new(call: Call, stream: Client, label: str) -> bool:
-    """Print what has come; return whether there may be more."""
+    """Print the available lines of a log stream; return whether the stream is still open."""
     found = stream.take_lines()
     if found is None:
         return False
@@ -70,7 +70,7 @@ def _print_new(call: Call, stream: Client, label: str) -> bool:
         try:
             answer = stream.parse(line)
         except ClientError as error:
-            complain(str(error))  # the others have some
+            complain(str(error))  # keep following the other daemons
             return False
         if call.has("json"):
             screen.write(f"{line}\n")

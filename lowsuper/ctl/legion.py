@@ -1,4 +1,4 @@
-"""`lowsuper legion`: the nodes of each legion, who is the lord, and why there is none."""
+"""`lowsuper legion`: show the nodes and the lord (leader) of each legion (cluster)."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ HEADS = ("NODE", "VALOR", "", "SEEN", "VOTES FOR", "KIND", "UUID", "SCROLL")
 
 
 def show(call: Call) -> int:
-    """Print what the master's agent knows."""
+    """Print the status of the master's legions."""
     with call.connect(()) as master:
         found = master.legions(call.names)
     is_lord = bool(found) and all(each["state"] == "lord" for each in found)
@@ -31,12 +31,12 @@ def show(call: Call) -> int:
     limit = screen.width() if screen.is_terminal() else 0
     screen.write("\n".join(format_legion(each, limit) for each in found))
     if not found:
-        screen.write("nothing is known of a legion\n")
+        screen.write("no legion status available\n")
     return 0
 
 
 def format_legion(legion: dict[str, Any], width: int = 0) -> str:
-    """Return a legion as lines, as wide as the terminal; 0: as wide as they are."""
+    """Format a legion's state and node table. A `width` of 0 disables truncation."""
     rows = [
         (
             node["name"],

@@ -1,4 +1,4 @@
-"""The way into the verbs: from what is typed to the function that does it, and the exit code."""
+"""Parse a control command line, run its subcommand and map errors to exit codes."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ if TYPE_CHECKING:
 
 
 def find_verb(words: Sequence[str]) -> int:
-    """Return at which place of a command line its verb is; -1: it is no request to a master.
+    """Return the index of the control subcommand in the arguments, or -1 if there is none.
 
-    Before a verb there may be common options; whatever else comes first is a configuration file or
-    an option of it.
+    Only common options may precede a subcommand. Any other leading argument is a configuration file
+    or a configuration option.
     """
     place = 0
     while place < len(words):
@@ -56,7 +56,7 @@ def find_verb(words: Sequence[str]) -> int:
 
 
 def main(words: Sequence[str]) -> int | None:
-    """Do what was typed; return the exit code, or None: there is no verb in it."""
+    """Run a control subcommand and return its exit code, or None if none was given."""
     if find_verb(words) < 0:
         text = explain_unknown(words[0])
         if text:
@@ -69,13 +69,13 @@ def main(words: Sequence[str]) -> int | None:
         complain(str(error))
         return USAGE
     except BrokenPipeError:
-        return BROKEN_PIPE  # who read it has enough
+        return BROKEN_PIPE  # the reader, such as head(1), has exited
     except KeyboardInterrupt:
         return INTERRUPTED
 
 
 def explain_unknown(word: str) -> str:
-    """Return what is wrong with a word that looks like a verb; "": it may be something else."""
+    """Return an error message for a mistyped subcommand, or "" for a file or an option."""
     from os.path import lexists
 
     if not word.replace("-", "").isalpha() or word.startswith("-") or lexists(word):
@@ -84,16 +84,16 @@ def explain_unknown(word: str) -> str:
 
     near = ELSEWHERE.get(word.lower()) or nearest_name(word, (*VERBS, *OTHER_VERBS))
     hint = f"did you mean {near}?" if near else _explain_key(word) or "see lowsuper --help"
-    return f"{word} is neither a verb nor a file; {hint}"
+    return f"{word}: no such subcommand or file; {hint}"
 
 
 def _explain_key(word: str) -> str:
-    """Return where another supervisor's word belongs that is a key of a daemon; "": it is none."""
+    """Return a hint if the argument corresponds to a daemon configuration key, else ""."""
     from lowsuper.config.hints import find_name
     from lowsuper.config.keys import NAMES
 
     key = word if word in NAMES else find_name(word, NAMES)
-    return f"in a file it is {key} = ... of a daemon: see lowsuper help {key}" if key else ""
+    return f"set {key} in the daemon's configuration (see lowsuper help {key})" if key else ""
 
 
 def _do(call: Call) -> int:
@@ -111,7 +111,7 @@ def _do(call: Call) -> int:
 
 
 def _fail(call: Call, error: LowsuperError) -> int:
-    """Say what went wrong; return the exit code."""
+    """Report an error and return its exit code."""
     from lowsuper.client import ClientError
 
     if not isinstance(error, ClientError):
@@ -129,7 +129,7 @@ def _fail(call: Call, error: LowsuperError) -> int:
 
 
 def _suggest(call: Call, error: ClientError) -> str:
-    """Return the nearest names for those that are unknown."""
+    """Return a "did you mean" suffix for an unknown daemon name, or ""."""
     if error.code != "unknown-name":
         return ""
     from lowsuper.core.units import nearest_name
@@ -145,19 +145,19 @@ def _suggest(call: Call, error: ClientError) -> str:
 
 
 def _say_all(verb: str) -> str:
-    """Return how a verb is typed that is to be about all daemons."""
+    """Return the command line that applies a subcommand to all daemons."""
     if "all" in VERBS[verb].switches:
         return f"{verb} --all"
     return verb if VERBS[verb].names == ANY else f"{verb} '*'"
 
 
 def find_function(verb: str) -> Callable[[Call], int]:
-    """Return what does the work of a verb."""
+    """Import and return the function that implements a subcommand."""
     module, _, name = VERBS[verb].function.partition(".")
-    return getattr(_load(module), name)  # type: ignore[no-any-return]  # as the table says
+    return getattr(_load(module), name)  # type: ignore[no-any-return]
 
 
-def _load(module: str) -> ModuleType:  # noqa: PLR0911  # a table
+def _load(module: str) -> ModuleType:  # noqa: PLR0911  # one lazy import per module
     if module == "status":
         from lowsuper.ctl import status
 
@@ -191,14 +191,14 @@ def _load(module: str) -> ModuleType:  # noqa: PLR0911  # a table
     return tree
 
 
-# What was typed.
+# Argument parsing.
 
 
 def parse(words: Sequence[str]) -> Call:
-    """Return the call that a command line is; options stand before or after names.
+    """Parse a control command line. Options may appear before or after the names.
 
     Raises:
-        UsageError: an option is unknown or lacks its value, or the names are too few or too many.
+        UsageError: An option is invalid, or the number of names is wrong.
     """
     place = find_verb(words)
     verb = words[place]
@@ -258,14 +258,14 @@ def _require_names(call: Call) -> None:
     verb, count = VERBS[call.verb], len(call.names)
     wanted = _synopsis(call.verb)
     if verb.names == NONE and count:
-        raise UsageError(f"{call.verb} takes no names: {wanted}")
+        raise UsageError(f"{call.verb}: unexpected argument; usage: {wanted}")
     if verb.names == ONE and count != 1:
-        raise UsageError(f"{call.verb} takes one name: {wanted}")
+        raise UsageError(f"{call.verb}: expected exactly one argument; usage: {wanted}")
     if verb.names == SOME and not count and not call.has("all"):
-        hint = "; --all for all of them" if "all" in verb.switches else ""
-        raise UsageError(f"{call.verb} needs names: {wanted}{hint}")
+        hint = "; use --all for all daemons" if "all" in verb.switches else ""
+        raise UsageError(f"{call.verb}: missing daemon name; usage: {wanted}{hint}")
     if call.has("all") and count and call.verb != "signal":
-        raise UsageError(f"{call.verb}: names, or --all, but not both")
+        raise UsageError(f"{call.verb}: --all cannot be combined with daemon names")
 
 
 # Help.
@@ -278,7 +278,7 @@ def _synopsis(name: str) -> str:
 
 
 def explain_verb(name: str) -> str:
-    """Return the help of a verb."""
+    """Return the --help text of a subcommand."""
     verb = VERBS[name]
     own = [each for each in SWITCHES if each.name in verb.switches]
     taken = {each.letter for each in own}

@@ -1,4 +1,4 @@
-"""Daemons as the verbs print them: a table for people, JSON for programs."""
+"""Print daemon status as text or JSON."""
 
 from __future__ import annotations
 
@@ -16,17 +16,11 @@ if TYPE_CHECKING:
 
 
 MANY = 200
-"""With more daemons than that, reading files about each takes longer than all the rest."""
+"""Above this number of daemons, reading their memory usage dominates the run time of `status`."""
 
 
 def render_status(call: Call, answer: dict[str, Any], memory: Memory) -> tuple[str, list[Daemon]]:
-    """Return the answer to `status` as it is printed, and the daemons in it.
-
-    Args:
-        call: what was typed.
-        answer: of the master.
-        memory: reads that of the daemons.
-    """
+    """Format a status response; return the text and the daemons that it lists."""
     from lowsuper.client import Daemon
 
     if call.has("json"):
@@ -52,7 +46,7 @@ def render_status(call: Call, answer: dict[str, Any], memory: Memory) -> tuple[s
 
 
 def judge(daemons: Iterable[Daemon]) -> int:
-    """Return the exit code of `status NAME...`: 0, or that of the first that does not run."""
+    """Return the LSB status code of the first inactive daemon, or 0 if there is none."""
     from os.path import lexists
 
     for daemon in daemons:
@@ -65,7 +59,7 @@ def judge(daemons: Iterable[Daemon]) -> int:
 
 
 def put_daemons(call: Call, daemons: Iterable[Daemon]) -> None:
-    """Print a line for each daemon, or all as JSON."""
+    """Print one line per daemon, or a single object with --json."""
     if call.has("quiet"):
         return
     if call.has("json"):
@@ -80,7 +74,7 @@ def _line_of(daemon: Daemon) -> str:
 
 
 def fields_of(daemon: Daemon) -> dict[str, object]:
-    """Return a daemon as the JSON object that it was."""
+    """Convert a Daemon back to a JSON-serializable dictionary."""
     fields = dict(vars(daemon))
     if daemon.exit is not None:
         fields["exit"] = vars(daemon.exit)
@@ -88,7 +82,7 @@ def fields_of(daemon: Daemon) -> dict[str, object]:
 
 
 def put_json(fields: dict[str, object]) -> None:
-    """Print one object as the answer to a verb."""
+    """Print a successful result as a JSON object."""
     from lowsuper.core import jsonline
 
     screen.write(jsonline.encode({"schema": 1, "ok": True, **fields}) + "\n")

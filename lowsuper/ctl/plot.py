@@ -1,7 +1,7 @@
-"""`lowsuper plot`: the start of the daemons as a chart, one SVG file that needs nothing else.
+"""`lowsuper plot`: draw the startup timeline as a self-contained SVG file.
 
-A row is a daemon: a thin line while it waits for others, a bar from its start until it is ready.
-The chain that made the start as long as it was has a colour of its own.
+Each daemon has a row, with a dotted line while it waits for dependencies and a bar from its start
+until it is ready. The critical path is highlighted.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ if TYPE_CHECKING:
 
 
 APART = 60.0
-"""Seconds without any start after which the next one belongs to no start of all any more."""
+"""Starts that follow a gap of this many seconds are not part of the initial startup."""
 
 WIDTH, ROW, TOP, MARGIN = 960, 24, 64, 16
-LETTER = 6.8  # how wide one is, about, at 12 pixels
-NAME_LETTERS, NOTE = 24, 230  # of the names on the left; pixels for the notes on the right
+LETTER = 6.8  # approximate character width in pixels, for a 12 px font
+NAME_LETTERS, NOTE = 24, 230  # name length in characters; annotation width in pixels
 
-COLORS = {  # of each class in light and in dark surroundings
+COLORS = {  # CSS class: (light theme, dark theme)
     "paper": ("#ffffff", "#0d1117"),
     "ink": ("#1f2328", "#e6edf3"),
     "soft": ("#59636e", "#9198a1"),
@@ -39,20 +39,20 @@ COLORS = {  # of each class in light and in dark surroundings
 
 
 class Start(Record):
-    """How a daemon was started, in seconds since the first one began."""
+    """Timing of a daemon's start, in seconds since the first daemon started."""
 
     name: str
     began: float
-    ready: float | None  # None: it is not yet
-    first: str = ""  # for whom it waited longest
-    freed: float = 0.0  # when that one was ready
+    ready: float | None  # None if not ready yet
+    first: str = ""  # the dependency that became ready last
+    freed: float = 0.0  # when that dependency became ready
     failure: str = ""
 
 
 def show(call: Call) -> int:
-    """Print the chart."""
+    """Print the startup timeline as SVG or JSON."""
     if screen.is_terminal() and not call.has("json"):
-        raise UsageError("plot writes an SVG file: lowsuper plot > start.svg")
+        raise UsageError("plot: refusing to write SVG to a terminal; use lowsuper plot > start.svg")
     with call.connect() as master:
         found = master.starts(call.names)
         name = master.name
@@ -65,10 +65,10 @@ def show(call: Call) -> int:
 
 
 def arrange(found: Iterable[dict[str, Any]]) -> tuple[list[Start], list[str]]:
-    """Return the starts that belong together, first ones first, and the names of other daemons.
+    """Return the timings of the initial startup in order, and the names of all other daemons.
 
     Args:
-        found: as the master tells them.
+        records: The result of `Client.starts`.
     """
     known = {each["name"]: each for each in found}
     begun = sorted((each for each in known.values() if each["began"]), key=lambda x: x["began"])
@@ -90,7 +90,7 @@ def arrange(found: Iterable[dict[str, Any]]) -> tuple[list[Start], list[str]]:
 
 
 def find_chain(starts: Sequence[Start]) -> list[str]:
-    """Return the daemons, last one first, without which all would have been ready earlier."""
+    """Return the dependency chain that determined the total startup time, last daemon first."""
     by_name = {each.name: each for each in starts}
     last = max((x for x in starts if x.ready is not None), key=lambda x: x.ready or 0, default=None)
     chain: list[str] = []
@@ -101,12 +101,12 @@ def find_chain(starts: Sequence[Start]) -> list[str]:
 
 
 def draw(name: str, starts: Sequence[Start], others: Sequence[str]) -> str:
-    """Return the chart.
+    """Return the timeline as an SVG document.
 
     Args:
-        name: of the master.
-        starts: in the order of the rows.
-        others: daemons that are only named.
+        name: The instance name, for the title.
+        starts: One timing per row.
+        others: Daemons to list in a footnote.
     """
     end = max((each.ready or each.began for each in starts), default=0.0)
     chain = find_chain(starts)
@@ -126,10 +126,10 @@ def draw(name: str, starts: Sequence[Start], others: Sequence[str]) -> str:
         body += _draw_row(each, TOP + ROW * index, left, scale, end=end, is_slow=each.name in chain)
     notes = []
     if len(chain) > 1:
-        notes.append(f"Orange made it as long as it was: {' → '.join(reversed(chain))}")
+        notes.append(f"Critical path (orange): {' → '.join(reversed(chain))}")
     if others:
         some = ", ".join(others[:8]) + (", ..." if len(others) > 8 else "")
-        notes.append(f"Not part of it: {some}")
+        notes.append(f"Not part of the initial startup: {some}")
     body += [
         _text(MARGIN, bottom + 28 + 18 * number, _shorten(note, 135), "soft")
         for number, note in enumerate(notes)
@@ -146,7 +146,7 @@ def draw(name: str, starts: Sequence[Start], others: Sequence[str]) -> str:
 
 
 def _style() -> str:
-    """Return the rules; many programs know neither variables nor dark surroundings."""
+    """Return the style sheet. It avoids CSS variables, which many SVG viewers lack."""
     lines = ["text { font: 12px system-ui, 'DejaVu Sans', sans-serif }"]
     lines += [".title { font-size: 16px; font-weight: bold }", ".wait { stroke-dasharray: 2 3 }"]
     for dark in (False, True):
@@ -158,7 +158,7 @@ def _style() -> str:
 
 
 def _draw_axis(left: float, scale: float, end: float, bottom: int) -> list[str]:
-    """Return a line and its time for some five round ones."""
+    """Return about five labeled grid lines at round time values."""
     step = 1e-3
     while end / step > 6:
         step = next((x for x in (step * 2, step * 5) if end / x <= 6), step * 10)
@@ -172,7 +172,7 @@ def _draw_axis(left: float, scale: float, end: float, bottom: int) -> list[str]:
 
 
 def _draw_links(starts: Sequence[Start], left: float, scale: float) -> list[str]:
-    """Return for each daemon that waited a line from who was ready last to its own start."""
+    """Return the lines that connect each daemon to the last dependency it waited for."""
     rows = {each.name: index for index, each in enumerate(starts)}
     lines = []
     for index, each in enumerate(starts):
@@ -192,7 +192,7 @@ def _draw_row(
     if start.ready is None:
         note = "not ready" + (f": {start.failure}" if start.failure else "")
     else:
-        note = format_seconds(took) if took >= 1e-3 else "at once"
+        note = format_seconds(took) if took >= 1e-3 else "ready immediately"
     if start.first:
         note += f"; waited {format_seconds(start.began)} for {start.first}"
     words = f"{start.name}: {note}"
@@ -223,6 +223,6 @@ def _shorten(text: str, letters: int) -> str:
 
 
 def _escape(text: str) -> str:
-    """Return a text as it stands in XML, which cannot hold all characters."""
+    """Escape text for XML, including characters that XML cannot represent."""
     text = screen.clean(text).encode("utf-8", "replace").decode()
     return text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")

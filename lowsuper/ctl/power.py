@@ -1,4 +1,4 @@
-"""`lowsuper poweroff` and its like: a signal to lowsuper-init, and on whom the master waits."""
+"""`lowsuper poweroff`, `reboot`, `halt` and `kexec`: signal lowsuper-init and show progress."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ if TYPE_CHECKING:
     from lowsuper.ctl.verbs import Call
 
 SIGNALS = {"halt": 37, "poweroff": 38, "reboot": 39, "kexec": 40}
-"""SIGRTMIN+3 and on, as C libraries count: see lowsuper-init(8)."""
+"""SIGRTMIN+3 to SIGRTMIN+6 in glibc's numbering; see lowsuper-init(8)."""
 
 INIT = "lowsuper-init"
 MARK = b"LOWSUPER_INIT_FD="
-"""What lowsuper-init has in its program, by whatever name it was installed."""
+"""A string that identifies the lowsuper-init executable regardless of its file name."""
 MOST_BYTES = 1 << 22
 
 
 class NotInitError(LowsuperError):
-    """Process 1 is something else, or does not listen to us."""
+    """PID 1 is not lowsuper-init, or cannot be signaled by this user."""
 
 
 def end(call: Call) -> int:
-    """End the machine; say on whom that waits."""
+    """Shut down the system and report which daemons are still stopping."""
     from lowsuper.client import ClientError, WaitTimeoutError
 
     require_init(call.verb)
@@ -34,43 +34,41 @@ def end(call: Call) -> int:
         return 0
     try:
         master = call.connect()
-    except ClientError:  # it is started again, or cannot be: lowsuper-init does without
+    except ClientError:  # lowsuper-init can shut down without a running master
         send(call.verb)
         return 0
     with master, Waiting(call) as line:
         teller = ShutdownTeller(call, line, is_seen=master.sees(master.hello()))
         answers = master.watch_shutdown(end=call.end, asks=False)
-        first = next(answers, None)  # from here on nothing is missed
+        first = next(answers, None)  # subscribe before signaling, to miss no report
         send(call.verb)
         try:
             for answer in answers if first is not None else ():
                 teller.take(answer)
         except WaitTimeoutError:
-            words = "; ".join(teller.waiting) or "it has not ended"
-            raise WaitTimeoutError("timeout", f"after {call.timeout:g} s: {words}") from None
+            words = "; ".join(teller.waiting) or "the master is still running"
+            raise WaitTimeoutError(
+                "timeout", f"timed out after {call.timeout:g} s: {words}"
+            ) from None
     return 0
 
 
 def require_init(verb: str) -> None:
-    """See that process 1 is lowsuper-init.
-
-    Raises:
-        NotInitError: it is not.
-    """
+    """Raise NotInitError unless PID 1 is lowsuper-init."""
     try:
         with open("/proc/1/comm", encoding="utf-8", errors="replace") as file:
             name = file.read().strip()
     except OSError as error:
-        raise NotInitError(f"{verb}: /proc/1/comm: {error.strerror}") from None
+        raise NotInitError(f"{verb}: cannot read /proc/1/comm: {error.strerror}") from None
     if name != INIT and not has_mark():
         raise NotInitError(
-            f"{verb}: process 1 is {name}, not {INIT}: use its own {verb}, or lowsuper shutdown to "
-            "stop the daemons"
+            f"{verb}: PID 1 is {name}, not {INIT}; use the system's {verb} command, or "
+            "lowsuper shutdown to stop only the daemons"
         )
 
 
 def has_mark() -> bool:
-    """Return whether process 1 is lowsuper-init by another name, such as /init."""
+    """Return whether PID 1 is lowsuper-init installed under another name, such as /init."""
     try:
         with open("/proc/1/exe", "rb") as program:
             return MARK in program.read(MOST_BYTES)
@@ -79,12 +77,12 @@ def has_mark() -> bool:
 
 
 def send(verb: str) -> None:
-    """Ask lowsuper-init for the end of the machine.
+    """Send lowsuper-init the signal for a shutdown subcommand.
 
     Raises:
-        NotInitError: we may not.
+        NotInitError: Permission was denied.
     """
     try:
         os.kill(1, SIGNALS[verb])
     except PermissionError:
-        raise NotInitError(f"{verb}: only root may do that") from None
+        raise NotInitError(f"{verb}: must be run as root") from None

@@ -1,7 +1,6 @@
-"""Processes of daemons, as the client sees them: memory and the tree, from cgroups and /proc.
+"""Read the memory usage and process trees of daemons from cgroups and /proc.
 
-What is read here is for people. A pid may have gone to another process meanwhile: nothing is done
-to any of them.
+The results are for display only, so pid reuse is harmless: no process is ever signaled.
 """
 
 from __future__ import annotations
@@ -23,19 +22,19 @@ _BYTES = 65536
 
 
 class Process(Record):
-    """A process in /proc."""
+    """Information about a process, read from /proc. The field names are JSON keys."""
 
     pid: int
     parent: int
-    state: str  # its letter: see proc(5)
+    state: str  # state letter; see proc(5)
     name: str
-    command: str  # its arguments, or its name where there are none
-    memory: int | None  # resident, in bytes
-    waits_in: str = ""  # the function of the kernel that it sleeps in
+    command: str  # command line, or the name in brackets if it is empty
+    memory: int | None  # resident set size in bytes
+    waits_in: str = ""  # wchan: the kernel function in which the process sleeps
 
 
 def _read(path: str, dir_fd: int | None = None) -> bytes:
-    """Return the beginning of a file; b"": it is gone, or not for us."""
+    """Return the first 64 KiB of a file, or b"" if it cannot be read."""
     try:
         fd = os.open(path, _READ, dir_fd=dir_fd)
     except OSError:
@@ -57,28 +56,28 @@ def _read_all(path: str) -> bytes:
 
 
 class Memory:
-    """Reads how much memory daemons take."""
+    """Reads the memory usage of daemons."""
 
     def __init__(self, *, is_seen: bool, jail: int = 0) -> None:
-        """Begin.
+        """Set up the translation of the master's pids.
 
         Args:
-            is_seen: the master's pids and paths are those that we see.
-            jail: the process above its jail, in which they are others; 0: there is none.
+            pids_visible: The pids and paths that the master reports are valid in this process.
+            jail: The pid of the jail's outer process, or 0 if there is no jail.
         """
         self._is_seen = is_seen
         self._pids = find_jailed(jail) if jail else {}
-        self._unaccounted: set[str] = set()  # directories whose children account for no memory
+        self._unaccounted: set[str] = set()  # parent cgroups without memory accounting
 
     def read(self, daemons: Iterable[Daemon]) -> list[int | None]:
-        """Return the memory of each daemon in bytes; None: it is not known."""
+        """Return each daemon's memory usage in bytes, or None where it is unknown."""
         if not self._is_seen:
             pids = [self._pids.get(each.pid or 0) for each in daemons]
             return [resident(pid) if pid else None for pid in pids]
         return [self._read_one(each.leaf, each.pid) for each in daemons]
 
     def _read_one(self, leaf: str | None, pid: int | None) -> int | None:
-        """Return what the cgroup accounts for, else the sum of what is resident."""
+        """Return the cgroup's memory.current, or else the total RSS of its processes."""
         if leaf is None:
             return None if not pid else resident(pid)
         parent = leaf.rpartition("/")[0]
@@ -86,7 +85,7 @@ class Memory:
             text = _read(f"{leaf}/memory.current")
             if text:
                 return int(text)
-            if os.path.isdir(leaf):  # the controller is not enabled for this one and its siblings
+            if os.path.isdir(leaf):  # the memory controller is off for its siblings too
                 self._unaccounted.add(parent)
         pids = _read(f"{leaf}/cgroup.procs").split()
         if len(pids) == 1:
@@ -98,18 +97,18 @@ class Memory:
 
 
 def resident(pid: int) -> int | None:
-    """Return the resident memory of a process in bytes; None: it is gone, or a zombie."""
+    """Return the RSS of a process in bytes, or None if the process has exited."""
     fields = _read(f"/proc/{pid}/statm").split()
     if not fields:
         return None
     return int(fields[1]) * _PAGE or None
 
 
-# The tree.
+# Process trees.
 
 
 def members(daemon: Daemon) -> list[int]:
-    """Return the pids of a daemon's processes: of its cgroup, and all that descend from it."""
+    """Return the pids of a daemon's main process, its cgroup members and their descendants."""
     found = set()
     if daemon.leaf:
         for directory, _, _ in os.walk(daemon.leaf):
@@ -120,7 +119,7 @@ def members(daemon: Daemon) -> list[int]:
 
 
 def descend(pids: Iterable[int]) -> list[int]:
-    """Return the pids of processes, and of all that descend from them."""
+    """Return the given pids together with the pids of all their descendants."""
     found = set(pids) - {0}
     ahead = list(found)
     while ahead:
@@ -132,11 +131,7 @@ def descend(pids: Iterable[int]) -> list[int]:
 
 
 def find_jailed(outside: int) -> dict[int, int]:
-    """Return the pids that processes of a jail have here, by those that they have there.
-
-    Args:
-        outside: the process above them.
-    """
+    """Map pids inside a jail to local pids, given the pid of the jail's outer process."""
     found: dict[int, int] = {}
     ahead = children(outside)
     while ahead:
@@ -146,7 +141,7 @@ def find_jailed(outside: int) -> dict[int, int]:
             numbers = proc.status(pid).get("NSpid", "").split()
         except OSError:
             continue  # the process has exited
-        # Here, in the jail if that is a pid namespace, and in those below it.
+        # NSpid lists the local pid first, then the pid in each nested pid namespace.
         if len(numbers) > 1:
             found[int(numbers[1])] = pid
         else:
@@ -155,7 +150,7 @@ def find_jailed(outside: int) -> dict[int, int]:
 
 
 def children(pid: int) -> list[int]:
-    """Return the pids of a process's children, zombies among them."""
+    """Return the pids of a process's children, including zombies."""
     try:
         tasks = os.listdir(f"/proc/{pid}/task")
     except OSError:
@@ -166,7 +161,7 @@ def children(pid: int) -> list[int]:
 
 
 def read_process(pid: int) -> Process | None:
-    """Return what /proc tells of a process; None: it is gone."""
+    """Read a process's details from /proc, or return None if it no longer exists."""
     try:
         stat = proc.stat(pid)
     except OSError:
@@ -181,5 +176,5 @@ def read_process(pid: int) -> Process | None:
 
 
 def read_processes(pids: Sequence[int]) -> dict[int, Process]:
-    """Return those of the processes that are there, by pid."""
+    """Return the details of the processes that still exist, keyed by pid."""
     return {pid: found for pid in pids if (found := read_process(pid)) is not None}

@@ -1,4 +1,4 @@
-"""Where the verbs write to: colours for terminals only, and nothing that steers one."""
+"""Terminal output helpers: colors, terminal size and escaping of control characters."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ write = stdio.write
 
 
 def clean(text: str) -> str:
-    r"""Return a text that steers no terminal: what cannot be printed is escaped, as in `\x1b`."""
+    r"""Escape non-printable characters, as in `\x1b`, so that text is safe for a terminal."""
     if text.isprintable():
         return text
     return "".join(
@@ -26,21 +26,19 @@ def clean(text: str) -> str:
 
 
 def clean_line(text: str) -> str:
-    """Return a line of a daemon's output: tabs stay, what steers a terminal does not."""
+    """Escape non-printable characters other than tabs in a line of daemon output."""
     return "\t".join(map(clean, text.split("\t")))
 
 
 def is_terminal(fd: int = 1) -> bool:
-    """Return whether somebody looks at it."""
+    """Return whether the descriptor refers to a terminal."""
     return os.isatty(fd)
 
 
 def wants_color(when: str, environ: Mapping[str, str] = os.environ) -> bool:
-    """Return whether to use colours: see https://no-color.org.
+    """Return whether to use color, based on the --color value, NO_COLOR and TERM.
 
-    Args:
-        when: what --color said: always, never, or anything else.
-        environ: for NO_COLOR and TERM.
+    See https://no-color.org.
     """
     if when in ("always", "never"):
         return when == "always"
@@ -48,7 +46,7 @@ def wants_color(when: str, environ: Mapping[str, str] = os.environ) -> bool:
 
 
 def width(fd: int = 1) -> int:
-    """Return the number of columns of the terminal; 0: there is none."""
+    """Return the terminal width in columns, or 0 if the descriptor is not a terminal."""
     try:
         return os.get_terminal_size(fd).columns
     except OSError:
@@ -56,5 +54,5 @@ def width(fd: int = 1) -> int:
 
 
 def paint(text: str, color: str) -> str:
-    """Return the text in a colour; none for ""."""
+    """Wrap text in an ANSI color sequence, unless `color` is empty."""
     return f"\x1b[{color}m{text}\x1b[m" if color else text

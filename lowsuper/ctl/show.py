@@ -1,4 +1,4 @@
-"""The verbs that look: nothing here changes anything."""
+"""Read-only subcommands: why, logs, events, wait, instances and the is-* tests."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ if TYPE_CHECKING:
 
 
 STARTING = 10.0
-"""Seconds for which `wait` looks for a master that is just being started."""
+"""Seconds that `lowsuper wait` allows for the master itself to start."""
 
 
 # is-active, is-ready, is-failed
 
 
 def is_active(call: Call) -> int:
-    """Say whether all of them run."""
+    """Print the daemons' states; return 0 if all are running."""
     return _ask(call, lambda daemon: daemon.is_active, all)
 
 
 def is_ready(call: Call) -> int:
-    """Say whether all of them are ready."""
+    """Print the daemons' states; return 0 if all are ready."""
     return _ask(call, lambda daemon: bool(daemon.ready), all)
 
 
 def is_failed(call: Call) -> int:
-    """Say whether one of them was given up."""
+    """Print the daemons' states; return 0 if at least one has failed."""
     return _ask(call, lambda daemon: daemon.state == "failed", any)
 
 
@@ -56,7 +56,7 @@ def _ask(
 
 
 def why(call: Call) -> int:
-    """Print one screen about each daemon; without names about those that are not well."""
+    """Print a report for each named daemon, or by default for each unhealthy daemon."""
     from time import CLOCK_MONOTONIC, clock_gettime
 
     with call.connect() as master:
@@ -74,24 +74,24 @@ def why(call: Call) -> int:
     screen.write("\n".join(format_why(each, now, color=color) for each in found))
     if not found:
         count = len(daemons)
-        screen.write(f"nothing is wrong with {count} daemon{'' if count == 1 else 's'}\n")
+        screen.write(f"no problems found in {count} daemon{'' if count == 1 else 's'}\n")
     return 0
 
 
 def _is_well(daemon: Daemon) -> bool:
-    """Return whether a daemon is as somebody wants it, and does not end again and again."""
+    """Return whether a daemon is intentionally inactive, or ready and not in a restart loop."""
     from time import CLOCK_MONOTONIC, clock_gettime
 
-    from lowsuper.ctl.table import UNREADY, describe_note, find_state
+    from lowsuper.ctl.table import UNREADY, find_state, is_flapping
 
     is_up = daemon.is_active and find_state(daemon) != UNREADY
     is_at_rest = daemon.state in ("stopped", "done", "scheduled", "listening")
-    note = describe_note(daemon, clock_gettime(CLOCK_MONOTONIC))
-    return is_at_rest or (is_up and not note.startswith("restarted "))
+    now = clock_gettime(CLOCK_MONOTONIC)
+    return is_at_rest or (is_up and not is_flapping(daemon, now))
 
 
 def format_why(reasons: Reasons, now: float, *, color: bool = False) -> str:
-    """Return what is known of a daemon, as one screen."""
+    """Format the `lowsuper why` report of one daemon."""
     from lowsuper.ctl.table import COLORS
 
     state = screen.clean(reasons.state)
@@ -100,13 +100,13 @@ def format_why(reasons: Reasons, now: float, *, color: bool = False) -> str:
     lines = [f"{screen.clean(reasons.name)}: {state} ({screen.clean(reasons.words)})"]
     lines += [f"  {head:<12} {text}" for head, text in _why_rows(reasons, now) if text]
     if reasons.history:
-        lines += ["", "What happened"]
+        lines += ["", "Recent events"]
         lines += [
             f"  {_ago(note.get('monotonic'), now):>16}  {screen.clean(str(note.get('line', '')))}"
             for note in reasons.history
         ]
     if reasons.lines:
-        lines += ["", "The last lines that it wrote"]
+        lines += ["", "Recent output"]
         lines += [f"  {screen.clean_line(line)}" for line in reasons.lines]
     return "\n".join(lines) + "\n"
 
@@ -127,7 +127,7 @@ def _why_rows(reasons: Reasons, now: float) -> list[tuple[str, str]]:
         last = ended.status
         if ended.after is not None:
             last += f" after {format_seconds(ended.after)}"
-        last += ", killed for lack of memory" if ended.oom else ""
+        last += ", killed by the OOM killer" if ended.oom else ""
         last += ", core dumped" if ended.core and "core" not in ended.status else ""
         ago = _ago(ended.monotonic, now)
         last += f", {ago}" if ago else ""
@@ -140,7 +140,7 @@ def _why_rows(reasons: Reasons, now: float) -> list[tuple[str, str]]:
         ("process", process),
         ("kill domain", f"{domain}, {reasons.leaf}" if reasons.leaf else domain),
         ("pidfile", reasons.pidfile or ""),
-        ("says", reasons.status_text or ""),
+        ("status", reasons.status_text or ""),
         ("restarts", str(reasons.restarts)),
         ("last exit", last),
         ("failure", reasons.failure or ""),
@@ -155,10 +155,10 @@ def _why_rows(reasons: Reasons, now: float) -> list[tuple[str, str]]:
 
 
 def logs(call: Call) -> int:
-    """Print the last lines that daemons wrote, and with --follow those to come."""
+    """Print the daemons' recent output and, with --follow, new output as it arrives."""
     count = call.options.get("lines")
     if count is not None and not (count.isascii() and count.isdigit()):
-        raise UsageError(f"--lines {count}: is not a number")
+        raise UsageError(f"--lines {count}: must be a non-negative integer")
     lines = None if count is None else int(count)
     with call.connect() as master:
         if call.has("follow"):
@@ -183,7 +183,7 @@ def logs(call: Call) -> int:
             try:
                 _put_lines(call, line, master.parse(line))
             except LowsuperError as error:
-                complain(str(error))  # the others have some
+                complain(str(error))  # continue with the other daemons
     return 0
 
 
@@ -194,13 +194,13 @@ def _put_lines(call: Call, line: str, answer: dict[str, Any]) -> None:
     found = answer.get("lines")
     if found is None:
         found = [answer["line"]] if "line" in answer else []
-    # The daemon's own bytes: only a terminal must be spared.
+    # Escape control characters only on a terminal; pipes get the output unchanged.
     treat = screen.clean_line if screen.is_terminal() else str
     screen.write("".join(f"{treat(each)}\n" for each in found))
 
 
 def events(call: Call) -> int:
-    """Print what happens, one JSON object a line, until the master ends."""
+    """Print events as JSON lines until the master exits."""
     with call.connect() as master:
         for line in master.listen(call.names, end=call.end):
             screen.write(line + "\n")
@@ -211,11 +211,11 @@ def events(call: Call) -> int:
 
 
 def wait(call: Call) -> int:
-    """Wait until daemons have come to a state."""
+    """Wait until the daemons reach the requested state."""
     aims: tuple[Aim, ...] = ("running", "ready", "stopped", "exited")
     states = [each for each in aims if call.has(each)]
     if len(states) > 1:
-        raise UsageError(f"--{states[0]} or --{states[1]}, but not both")
+        raise UsageError(f"--{states[0]} and --{states[1]} are mutually exclusive")
     patience = STARTING if call.timeout is None else min(STARTING, call.timeout)
     aim = states[0] if states else "ready"
     with Waiting(call) as line, call.connect(patience=patience) as master:
@@ -228,7 +228,7 @@ def wait(call: Call) -> int:
 
 
 def instances(call: Call) -> int:
-    """Print the masters that run."""
+    """List the running masters."""
     from lowsuper.client import ClientError, list_instances
 
     found = list_instances()

@@ -1,4 +1,4 @@
-"""`lowsuper status` and `list`: the daemons of all masters that may be meant."""
+"""`lowsuper status` and `lowsuper list`: show the daemons of all matching masters."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 
 
 def status(call: Call) -> int:
-    """Print the table of each master; the exit code is about the daemons if there are names."""
+    """Print each master's status table. With names, the exit code reflects their state."""
     import gc
 
-    gc.disable()  # it would look at thousands of objects, all of which are needed
+    gc.disable()  # a collection would scan thousands of live objects and free nothing
     if call.has("watch"):
         from lowsuper.ctl.watch import watch
 
@@ -37,14 +37,14 @@ def status(call: Call) -> int:
 
 
 def ask_each(call: Call) -> tuple[list[tuple[str, dict[str, Any], Memory]], int]:
-    """Ask all masters that may be meant for their daemons.
+    """Request the daemon status from every matching master, and report failed requests.
 
     Returns:
-        For each that has some of them a line about it, its answer, and what reads the memory of
-        its daemons; and the exit code for those that did not answer, which is said.
+        A (heading, response, memory reader) tuple for each master that responded, and the exit code
+        for the first failure, or 0.
 
     Raises:
-        ClientError: none has answered.
+        ClientError: All requests failed.
     """
     from lowsuper.client import ClientError, which
     from lowsuper.ctl.procs import Memory
@@ -64,7 +64,7 @@ def ask_each(call: Call) -> tuple[list[tuple[str, dict[str, Any], Memory]], int]
             found.append((f"{each.name}  {each.file}".rstrip(), answer, memory))
     if not found:
         raise problems[0]
-    # Another master may have nothing of that name, or nothing to say to this user.
+    # With several masters, it is normal that some lack the daemon or deny access.
     problems = [each for each in problems if each.code not in ("unknown-name", "not-permitted")]
     for problem in problems:
         complain(problem.message)
@@ -72,7 +72,7 @@ def ask_each(call: Call) -> tuple[list[tuple[str, dict[str, Any], Memory]], int]
 
 
 def names(call: Call) -> int:
-    """Print the names, one a line."""
+    """Print the daemon names, one per line."""
     answers, code = ask_each(call)
     found = [fields["name"] for _, answer, _ in answers for fields in answer["daemons"]]
     if call.has("json"):

@@ -1,4 +1,4 @@
-"""The table of `status`: columns as wide as they need be, and what each state looks like."""
+"""Format the status table and fit it to the terminal width."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 HEADS = ("NAME", "STATE", "PID", "UPTIME", "RESTARTS", "LAST EXIT", "DOMAIN", "MEMORY", "NOTE")
 RIGHT = frozenset(("PID", "UPTIME", "RESTARTS", "MEMORY"))
 SPARE = ("DOMAIN", "MEMORY", "UPTIME")
-"""Columns that a narrow terminal does without, in this order: what is wrong is in the others."""
-LONGEST_LAST = 24  # characters of the last column for which others are left out
-SHORTEST_NAME = 16  # characters of a longer one that are left
+"""The columns to drop on a narrow terminal, in order. None of them shows a failure."""
+LONGEST_LAST = 24  # width reserved for the last column before others are dropped
+SHORTEST_NAME = 16  # names are never truncated below this width
 COLORS = {
     "running": GREEN,
     "ready": GREEN,
@@ -32,24 +32,24 @@ COLORS = {
 NOTHING = "-"
 UNREADY = "not ready"
 OFTEN, SOON = 3, 60
-"""So many restarts, the last of them so many seconds ago, are worth a note."""
+"""A restart loop is noted after this many restarts, if the uptime is below this many seconds."""
 _STATE = HEADS.index("STATE")
 
 
 def format_seconds(seconds: float) -> str:
-    """Return a length of time, as in `format_duration`."""
-    from lowsuper.core.units import SECOND, format_duration  # `status` does without
+    """Format a duration given in seconds."""
+    from lowsuper.core.units import SECOND, format_duration  # `status` avoids this import
 
     return format_duration(int(max(0.0, seconds) * SECOND))
 
 
 def format_uptime(seconds: float) -> str:
-    """Return how long something has run, in whole seconds."""
+    """Format an uptime, rounded down to whole seconds."""
     return format_seconds(int(seconds)) if seconds >= 1 else "0 s"
 
 
 def format_short(seconds: float) -> str:
-    """Return a length of time where there is little room for it: `45s`, `3m20s`, `5h2m`, `3d4h`."""
+    """Format a duration compactly: `45s`, `3m20s`, `5h2m`, `3d4h`."""
     rest = int(max(0.0, seconds))
     if rest < 60:
         return f"{rest}s"
@@ -61,7 +61,7 @@ def format_short(seconds: float) -> str:
 
 
 def format_size(size: int | None) -> str:
-    """Return a number of bytes as people write it: `812K`, `3.4M`, `12G`."""
+    """Format a byte count with a binary unit: `812K`, `3.4M`, `12G`."""
     if size is None:
         return NOTHING
     amount, unit = size / 1024, "K"
@@ -73,7 +73,7 @@ def format_size(size: int | None) -> str:
 
 
 def format_exit(last: Exit | None, now: float) -> str:
-    """Return how the last life ended in a few words: `exit 3, 5s ago`."""
+    """Format the LAST EXIT column, such as `exit 3, 5s ago`."""
     if last is None:
         return NOTHING
     if last.signal:
@@ -89,25 +89,30 @@ def format_exit(last: Exit | None, now: float) -> str:
     return words if last.monotonic is None else f"{words}, {format_short(now - last.monotonic)} ago"
 
 
+def is_flapping(daemon: Daemon, now: float) -> bool:
+    """Return whether a running daemon appears to be in a restart loop."""
+    return daemon.restarts >= OFTEN and daemon.is_active and now - (daemon.since or now) < SOON
+
+
 def describe_note(daemon: Daemon, now: float) -> str:
-    """Return what is worth to be said besides: when it is tried again, what it says of itself."""
+    """Return the NOTE column: the next start, the sd_notify status or details of the state."""
     if daemon.next_try is not None:
         return f"next try in {format_short(daemon.next_try - now + 0.999)}"
     if daemon.next_run is not None and not daemon.pid:
         return f"runs in {format_short(daemon.next_run - time() + 0.999)}"
     if daemon.status_text:
         return clean(daemon.status_text)
-    if daemon.restarts >= OFTEN and daemon.is_active and now - (daemon.since or now) < SOON:
+    if is_flapping(daemon, now):
         return f"restarted {daemon.restarts} times"
     if daemon.state in _QUIET and find_state(daemon) != UNREADY:
         return ""
-    # The state says so already, and there is little room.
+    # The STATE column already shows "not ready".
     words = daemon.words.removeprefix("up, not ready: ")
     return clean(words) if words != daemon.state else ""
 
 
 def find_state(daemon: Daemon) -> str:
-    """Return the word for people: one that runs and is not ready is not well."""
+    """Return the state to display, which is "not ready" for a running but unready daemon."""
     is_told = "ready" in vars(daemon)
     is_late = (
         daemon.state == "running" and is_told and not daemon.ready and daemon.type != "oneshot"
@@ -121,12 +126,11 @@ _QUIET = frozenset(("running", "ready", "stopped", "done", "scheduled", "listeni
 def build_rows(
     daemons: Sequence[Daemon], now: float, memory: Sequence[int | None]
 ) -> list[tuple[str, ...]]:
-    """Return the cells of each daemon, as `HEADS` has them.
+    """Return one row of cells per daemon, in the order of `HEADERS`.
 
     Args:
-        daemons: one for each row.
         now: CLOCK_MONOTONIC in seconds.
-        memory: of each, in bytes.
+        memory: Each daemon's memory usage in bytes.
     """
     rows: list[tuple[str, ...]] = []
     for daemon, size in zip(daemons, memory, strict=True):
@@ -155,15 +159,13 @@ def format_table(
     width: int = 0,
     folds: bool = False,
 ) -> str:
-    """Return a table with a line of heads; columns at the end without any cell are left out.
+    """Format a table with a header line, omitting empty trailing columns.
 
     Args:
-        rows: the cells of each row.
-        heads: of the columns.
-        color: paint the states.
-        width: of the terminal, where `SPARE` columns are left out if need be, and lines that are
-            still too long are cut; 0: nothing is.
-        folds: what would be cut of the last column goes on below instead.
+        color: Colorize the header and the states.
+        width: The terminal width, or 0 for no limit. To fit, `OPTIONAL_COLUMNS` are dropped first,
+            and then lines are truncated.
+        wrap: Wrap the last column instead of truncating it.
     """
     columns = list(zip(*rows, strict=True)) if rows else [()] * len(heads)
     while len(columns) > 1 and not any(columns[-1]):
@@ -180,7 +182,7 @@ def format_table(
         for head, size in sizes.items()
     ]
     shape = "  ".join(parts).format
-    lines = [shape(*row).rstrip() for row in rows]  # which has no place for cells that are left out
+    lines = [shape(*row).rstrip() for row in rows]  # the format skips dropped columns
     first = shape(*heads).rstrip()
     if width:
         if folds:
@@ -196,7 +198,7 @@ def format_table(
 
 
 def _fold(line: str, start: int, width: int) -> str:
-    """Return a line whose last cell, from `start` on, has as many lines as it needs."""
+    """Wrap the last cell of a line, which begins at column `start`."""
     size, text = width - start, line[start:]
     if len(line) <= width:
         return line
@@ -212,7 +214,7 @@ def _fold(line: str, start: int, width: int) -> str:
 
 
 def _leave_out(sizes: dict[str, int], width: int) -> None:
-    """Take columns out of a table that is too wide for a terminal."""
+    """Remove optional columns from `sizes` until the table fits the width."""
     for head in SPARE:
         total = sum(sizes.values()) + 2 * (len(sizes) - 1)
         last = sizes[next(reversed(sizes))]
@@ -224,7 +226,7 @@ def _leave_out(sizes: dict[str, int], width: int) -> None:
 def _shorten_names(
     rows: Sequence[tuple[str, ...]], sizes: dict[str, int], width: int
 ) -> Sequence[tuple[str, ...]]:
-    """Return the rows with names that leave room for the last column, as far as they stay names."""
+    """Truncate long names, down to MIN_NAME_WIDTH, to make space for the last column."""
     first, *_, last = sizes
     total = sum(sizes.values()) + 2 * (len(sizes) - 1) - max(0, sizes[last] - LONGEST_LAST)
     size = max(sizes[first] - (total - width), SHORTEST_NAME)
@@ -235,7 +237,7 @@ def _shorten_names(
 
 
 def _paint_state(line: str, row: tuple[str, ...]) -> str:
-    """Paint the state in a line that begins with the name."""
+    """Colorize the state cell in a formatted row."""
     state = row[_STATE]
     start = line.find(f" {state}", len(row[0])) + 1
     end = start + len(state)
@@ -245,7 +247,7 @@ def _paint_state(line: str, row: tuple[str, ...]) -> str:
 
 
 def summarize(daemons: Sequence[Daemon]) -> str:
-    """Return how many there are of each state: `5 daemons: 4 running, 1 backoff`."""
+    """Return the number of daemons per state: `5 daemons: 4 running, 1 backoff`."""
     counts: dict[str, int] = {}
     for daemon in daemons:
         state = find_state(daemon)
@@ -256,17 +258,17 @@ def summarize(daemons: Sequence[Daemon]) -> str:
 
 
 def format_state(legion: dict[str, Any]) -> str:
-    """Return who is the lord of a legion, or why there is none, in a line."""
+    """Return a line that names a legion's lord or explains why it has none."""
     if legion["lord"] is None:
         state = f"no lord: {legion['note']}" if legion["note"] else "no lord"
     elif legion["lease"] is not None:
-        verb = "gives up the lordship, in" if legion["state"] == "resigning" else "is the lord, for"
+        verb = "is resigning as lord, in" if legion["state"] == "resigning" else "is the lord, for"
         state = f"this node {verb} {legion['lease']:.1f} s at most"
     else:
         state = f"{legion['lord']} is the lord"
     if legion["state"] == "suspended":
-        state = f"this node keeps out: {legion['note']}"
+        state = f"this node is suspended: {legion['note']}"
     quorum = f", {legion['quorum']} needed" if legion["quorum"] else ""
-    # Where etcd elects nobody votes.
+    # Elections through etcd have no votes.
     votes = f" (votes: {legion['votes']}{quorum})" if legion["votes"] or quorum else ""
     return f"{legion['name']}: {state}{votes}\n"

@@ -1,4 +1,4 @@
-"""`lowsuper tree`: the processes of each daemon, and zombies with the parent that does not wait."""
+"""`lowsuper tree`: show each daemon's process tree, including unreaped zombies."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ if TYPE_CHECKING:
 
 STATES = {
     "R": "running",
-    "D": "in an uninterruptible call",
+    "D": "in uninterruptible sleep",
     "T": "stopped by a signal",
     "t": "stopped by a tracer",
     "Z": "a zombie",
 }
-"""The states worth a word; sleeping is not."""
+"""Descriptions of process states. Ordinary sleep is not shown."""
 
 
 def show(call: Call) -> int:
-    """Print the processes of each daemon."""
+    """Print the process tree of each daemon."""
     with call.connect() as master:
         daemons = master.status(call.names)
         instance = master.hello()
@@ -48,9 +48,13 @@ def show(call: Call) -> int:
         screen.write(jsonline.encode({"schema": 1, "ok": True, "daemons": trees}) + "\n")
         return 0
     if jail:
-        screen.write(f"in a jail; pids are those outside of it{_describe_root(pids.get(1, 0))}\n")
+        screen.write(
+            f"the daemons run in a jail; showing pids on the host{_describe_root(pids.get(1, 0))}\n"
+        )
     elif not is_seen:
-        screen.write("the processes in another pid namespace are seen from there\n")
+        screen.write(
+            "cannot list processes in another pid namespace; run lowsuper tree inside it\n"
+        )
     color = screen.wants_color(call.options.get("color", "auto"))
     limit = screen.width() if screen.is_terminal() else 0
     lines: list[str] = []
@@ -61,13 +65,13 @@ def show(call: Call) -> int:
 
 
 def _describe_root(first: int) -> str:
-    """Return what root of a jail is outside, if it is not root there."""
+    """Describe the host uid of the jail's root user, or return "" if it is not remapped."""
     try:
         with open(f"/proc/{first}/uid_map", encoding="ascii") as file:
             inside, outside, _ = file.readline().split()
     except (OSError, ValueError):
-        return ""  # it has ended
-    return f", where its root is uid {outside}" if inside == "0" != outside else ""
+        return ""  # the process has exited
+    return f", where the jail's root user is uid {outside}" if inside == "0" != outside else ""
 
 
 def _fields(process: Process) -> dict[str, object]:
@@ -81,14 +85,7 @@ def _fields(process: Process) -> dict[str, object]:
 def format_tree(
     daemon: Daemon, processes: dict[int, Process], *, color: bool = False, width: int = 0
 ) -> list[str]:
-    """Return the lines for one daemon.
-
-    Args:
-        daemon: what the processes belong to.
-        processes: by pid.
-        color: paint the state.
-        width: of the terminal, where lines are cut; 0: they are not.
-    """
+    """Return the lines of a daemon's process tree. A `width` of 0 disables truncation."""
     state: str = daemon.state
     if color:
         state = screen.paint(state, COLORS.get(state, screen.YELLOW))
@@ -97,7 +94,7 @@ def format_tree(
     below: dict[int, list[Process]] = {}
     for each in processes.values():
         below.setdefault(each.parent, []).append(each)
-    # Not by recursion: a daemon may nest its processes as deep as it likes.
+    # Iterate instead of recursing, because the tree can be arbitrarily deep.
     ahead = [(each, "", each is roots[-1]) for each in reversed(roots)]
     while ahead:
         process, indent, is_last = ahead.pop()
@@ -114,7 +111,7 @@ def _describe(process: Process, processes: dict[int, Process]) -> str:
         parent = processes.get(process.parent) or read_process(process.parent)
         who = f"{screen.clean(parent.name)} ({parent.pid})" if parent else f"pid {process.parent}"
         name = screen.clean(process.name)
-        return f"{process.pid} {name}: zombie, its parent {who} does not wait for it"
+        return f"{process.pid} {name}: zombie, not reaped by its parent {who}"
     words = f"{process.pid} {screen.clean(process.command)}"
     state = STATES.get(process.state, "") if process.state != "R" else ""
     if state and process.waits_in:

@@ -1,4 +1,4 @@
-"""The table of verbs, with their options and what does the work; the help comes from it."""
+"""Definitions of the control subcommands: options, handlers, help texts and exit codes."""
 
 from __future__ import annotations
 
@@ -13,109 +13,118 @@ if TYPE_CHECKING:
     from lowsuper.client import Client, ClientError
 
 
-# Exit codes: the init scripts' (LSB), and that of timeout(1).
+# Exit codes follow LSB init scripts and timeout(1).
 FAILED, USAGE, UNKNOWN_VERB, NO_PERMISSION, NO_SUCH_DAEMON, NOT_RUNNING = 1, 2, 3, 4, 5, 7
 STATUS_DEAD_WITH_PIDFILE, STATUS_NOT_RUNNING, STATUS_UNKNOWN = 1, 3, 4
 TIMED_OUT, INTERRUPTED, BROKEN_PIPE = 124, 130, 141
 
-# How many names a verb takes.
+# The number of names that a subcommand accepts.
 NONE, ANY, SOME, ONE = "none", "any", "some", "one"
 
 
 class Verb(Record):
-    """A verb."""
+    """Definition of a control subcommand."""
 
-    group: str
-    function: str  # MODULE.FUNCTION of this package: (Call) -> exit code
-    text: str  # what it does, in a few words
+    function: str  # handler, as MODULE.FUNCTION in this package: (Invocation) -> exit code
+    text: str  # one-line description
     names: str = NONE
-    words: str = ""  # what is written behind it, where that is not NAME
+    words: str = ""  # operand synopsis, if it differs from the default
     switches: tuple[str, ...] = ()
 
 
 COMMON = (
-    OptionSpec("instance", "n", "NAME", "the master of this name, configuration file or socket"),
-    OptionSpec("json", "", "", "one JSON object for programs"),
-    OptionSpec("quiet", "q", "", "print nothing but errors"),
-    OptionSpec("timeout", "", "TIME", "wait no longer than that (exit status 124)"),
-    OptionSpec("no-block", "", "", "do not wait until it is done"),
-    OptionSpec("color", "", "WHEN", "auto, always or never"),
+    OptionSpec("instance", "n", "NAME", "select the master by name, configuration file or socket"),
+    OptionSpec("json", "", "", "print the result as JSON"),
+    OptionSpec("quiet", "q", "", "print only errors"),
+    OptionSpec("timeout", "", "TIME", "maximum time to wait (exit status 124 on timeout)"),
+    OptionSpec("no-block", "", "", "do not wait for the operation to finish"),
+    OptionSpec("color", "", "WHEN", "use color: auto, always or never"),
     HELP,
 )
-"""Options that every verb takes; where one means nothing it does nothing."""
+"""Options that every subcommand accepts. They are ignored where they do not apply."""
 
 SWITCHES = (
-    OptionSpec("watch", "w", "", "show it again whenever something happens"),
-    OptionSpec("memory", "m", "", "memory, too, where many daemons are not shown on a terminal"),
-    OptionSpec("all", "a", "", "all daemons; with reexec all masters"),
-    OptionSpec("follow", "f", "", "go on with what is written from now on"),
-    OptionSpec("lines", "n", "N", "the last N lines"),
-    OptionSpec("signal", "s", "SIGNAL", "name or number"),
-    OptionSpec("running", "", "", "until it runs"),
-    OptionSpec("ready", "", "", "until it is ready (the default)"),
-    OptionSpec("stopped", "", "", "until nothing of it is left"),
-    OptionSpec("exited", "", "", "until it has ended once more"),
-    OptionSpec("kill", "", "", "at once, with SIGKILL"),
-    OptionSpec("is-lord", "", "", "exit status 0 if this node is the lord of all of them, else 1"),
+    OptionSpec("watch", "w", "", "update the table continuously"),
+    OptionSpec("memory", "m", "", "show memory usage even in piped output of over 200 daemons"),
+    OptionSpec("all", "a", "", "select all daemons (reexec: all masters)"),
+    OptionSpec("follow", "f", "", "keep printing new output"),
+    OptionSpec("lines", "n", "N", "show the last N lines"),
+    OptionSpec("signal", "s", "SIGNAL", "signal to send, by name or number"),
+    OptionSpec("running", "", "", "wait until the daemons are running"),
+    OptionSpec("ready", "", "", "wait until the daemons are ready (default)"),
+    OptionSpec("stopped", "", "", "wait until the daemons have no processes left"),
+    OptionSpec("exited", "", "", "wait for the next exit of each daemon"),
+    OptionSpec("kill", "", "", "send SIGKILL instead of stopping gracefully"),
+    OptionSpec("is-lord", "", "", "exit 0 if this node is lord of all selected legions, else 1"),
 )
-"""Options of some verbs. A letter that a common one has, too, is the verb's behind the verb."""
+"""Subcommand-specific options. After the subcommand, their letters override the common ones."""
 
-LOOK, STEER, MASTER, MACHINE = "Look", "Steer", "Master", "Machine"
 
 VERBS = {
     "status": Verb(
-        LOOK, "status.status", "the daemons in a table", ANY, switches=("watch", "memory")
+        "status.status", "show the status of daemons", ANY, switches=("watch", "memory")
     ),
-    "list": Verb(LOOK, "status.names", "the names of the daemons", ANY),
-    "why": Verb(LOOK, "show.why", "what happened to daemons, and what comes next", ANY),
-    "logs": Verb(LOOK, "show.logs", "what they wrote", ANY, switches=("follow", "lines")),
-    "events": Verb(LOOK, "show.events", "what happens, one JSON object a line", ANY),
-    "tree": Verb(LOOK, "tree.show", "the processes of each daemon", ANY),
-    "plot": Verb(LOOK, "plot.show", "the start as a chart: lowsuper plot > start.svg", ANY),
+    "list": Verb("status.names", "list daemon names", ANY),
+    "why": Verb("show.why", "explain why daemons are in their current state", ANY),
+    "logs": Verb("show.logs", "show the output of daemons", ANY, switches=("follow", "lines")),
+    "events": Verb("show.events", "stream events as JSON lines", ANY),
+    "tree": Verb("tree.show", "show the process tree of each daemon", ANY),
+    "plot": Verb("plot.show", "draw the startup timeline: lowsuper plot > start.svg", ANY),
     "legion": Verb(
-        LOOK,
         "legion.show",
-        "the nodes of each legion, and the lord",
+        "show the nodes and the lord (leader) of each legion (cluster)",
         ANY,
         switches=("is-lord",),
     ),
     "wait": Verb(
-        LOOK,
         "show.wait",
-        "wait for daemons",
+        "wait until daemons reach a state",
         SOME,
         "NAME... [--running|--ready|--stopped|--exited]",
         ("running", "ready", "stopped", "exited", "all"),
     ),
-    "is-active": Verb(LOOK, "show.is_active", "exit status 0 if all of them run", SOME),
-    "is-ready": Verb(LOOK, "show.is_ready", "exit status 0 if all of them are ready", SOME),
-    "is-failed": Verb(LOOK, "show.is_failed", "exit status 0 if one of them was given up", SOME),
-    "start": Verb(STEER, "act.start", "start daemons", SOME, switches=("all",)),
-    "stop": Verb(STEER, "act.stop", "stop daemons, and keep them down", SOME, switches=("all",)),
-    "restart": Verb(STEER, "act.restart", "stop daemons, and start them", SOME, switches=("all",)),
-    "try-restart": Verb(STEER, "act.try_restart", "the same if they run", SOME, switches=("all",)),
-    "signal": Verb(STEER, "act.signal", "send a signal", SOME, "SIGNAL NAME...", ("signal", "all")),
-    "reset-failed": Verb(STEER, "act.reset", "forget failures", ANY, switches=("all",)),
-    "adopt": Verb(STEER, "act.adopt", "take a process for a smart daemon", SOME, "NAME PID"),
+    "is-active": Verb("show.is_active", "exit 0 if all named daemons are running", SOME),
+    "is-ready": Verb("show.is_ready", "exit 0 if all named daemons are ready", SOME),
+    "is-failed": Verb("show.is_failed", "exit 0 if any named daemon has failed", SOME),
+    "start": Verb("act.start", "start daemons", SOME, switches=("all",)),
+    "stop": Verb("act.stop", "stop daemons and keep them stopped", SOME, switches=("all",)),
+    "restart": Verb("act.restart", "restart daemons", SOME, switches=("all",)),
+    "try-restart": Verb(
+        "act.try_restart",
+        "restart daemons only if they are running",
+        SOME,
+        switches=("all",),
+    ),
+    "signal": Verb(
+        "act.signal", "send a signal to daemons", SOME, "SIGNAL NAME...", ("signal", "all")
+    ),
+    "reset-failed": Verb("act.reset", "clear the failure state of daemons", ANY, switches=("all",)),
+    "adopt": Verb(
+        "act.adopt", "adopt a running process as a smart (pidfile) daemon", SOME, "NAME PID"
+    ),
     "reload": Verb(
-        MASTER, "act.reload", "read the configuration again; of daemons: have them do it", ANY
+        "act.reload",
+        "reload the configuration and restart plain daemons, or reload the named daemons",
+        ANY,
     ),
-    "diff": Verb(MASTER, "act.diff", "what a reload would change"),
-    "apply": Verb(MASTER, "act.apply", "change what differs, and leave the rest running"),
+    "diff": Verb("act.diff", "show pending configuration changes"),
+    "apply": Verb("act.apply", "apply configuration changes, leaving unchanged daemons running"),
     "reexec": Verb(
-        MASTER, "act.reexec", "become the installed release; the daemons run on", switches=("all",)
+        "act.reexec",
+        "upgrade the master to the installed version without stopping daemons",
+        switches=("all",),
     ),
-    "shutdown": Verb(MASTER, "act.shutdown", "stop everything", switches=("kill",)),
-    "instances": Verb(MASTER, "show.instances", "the masters that run"),
+    "shutdown": Verb("act.shutdown", "stop the master and its plain daemons", switches=("kill",)),
+    "instances": Verb("show.instances", "list running masters"),
     "completion": Verb(
-        MASTER, "completion.write", "a script that completes all this in a shell", ONE, "SHELL"
+        "completion.write", "print a completion script for bash, zsh or fish", ONE, "SHELL"
     ),
-    "poweroff": Verb(MACHINE, "power.end", "stop everything, and switch the machine off"),
-    "reboot": Verb(MACHINE, "power.end", "stop everything, and start the machine again"),
-    "halt": Verb(MACHINE, "power.end", "stop everything, and leave the machine on"),
-    "kexec": Verb(MACHINE, "power.end", "stop everything, and start the kernel that is loaded"),
+    "poweroff": Verb("power.end", "shut down and power off the system"),
+    "reboot": Verb("power.end", "shut down and reboot the system"),
+    "halt": Verb("power.end", "shut down and halt the system"),
+    "kexec": Verb("power.end", "shut down and boot the kernel loaded with kexec"),
 }
-"""All verbs, in the order of the help."""
+"""All control subcommands, in the order in which the help lists them."""
 
 ELSEWHERE = {
     **dict.fromkeys(("tail", "log", "journal"), "logs"),
@@ -135,39 +144,39 @@ ELSEWHERE = {
     "enable": "start",
     "disable": "stop",
 }
-"""What other supervisors call our verbs."""
+"""Maps the subcommands of other supervisors to lowsuper's, for "did you mean" hints."""
 
 OTHER_VERBS = (
     *("run", "check", "enter", "doctor", "boot", "convert", "example", "help", "version"),
 )
-"""Those that ask no master."""
+"""Subcommands that do not contact a running master."""
 
 SEE_ALSO = "See lowsuper(8) for the exit status and lowsuper.conf(5) for the configuration.\n"
 
 
 class UsageError(LowsuperError):
-    """What was typed is not understood."""
+    """The command line is invalid."""
 
     exit_code = USAGE
 
 
 class Call(Record):
-    """One verb as it was typed."""
+    """A parsed command line: the subcommand, its operands and its options."""
 
     verb: str
     names: tuple[str, ...]
-    options: dict[str, str]  # by long name; "" where nothing follows
+    options: dict[str, str]  # keyed by long name; "" for an option without a value
 
     def has(self, name: str) -> bool:
         """Return whether an option was given."""
         return name in self.options
 
     def connect(self, names: Sequence[str] | None = None, *, patience: float = 0.0) -> Client:
-        """Connect to the master that is meant: see `client.connect`.
+        """Connect to the master that the command line selects; see `client.connect`.
 
         Args:
-            names: of daemons, by which it is found among several; None: all names are such.
-            patience: seconds for a master that is just being started.
+            names: Daemon names for choosing among several masters. Default: all operands.
+            timeout: Seconds to wait for the master to start.
         """
         from lowsuper import client
 
@@ -177,24 +186,24 @@ class Call(Record):
 
     @property
     def timeout(self) -> float | None:
-        """The seconds that may be waited for; None: any number of them."""
+        """The value of --timeout in seconds, or None for no limit."""
         return float(self.options["timeout"]) if "timeout" in self.options else None
 
     @property
     def end(self) -> float | None:
-        """The same as a point in time, of `time.monotonic`, if it begins now."""
+        """The `time.monotonic` value at which --timeout expires if it starts now."""
         from time import monotonic
 
         return None if self.timeout is None else monotonic() + self.timeout
 
     @property
     def last(self) -> float | None:
-        """The same for a master that does not answer; one that does says itself what was late."""
+        """The deadline plus one second, which lets the master report the timeout in detail."""
         return None if self.end is None else self.end + 1
 
 
 def exit_code(call: Call, error: ClientError) -> int:
-    """Return the exit code for a request that failed."""
+    """Return the exit code for a failed request."""
     code = error.code
     if code == "timeout":
         return TIMED_OUT
@@ -210,7 +219,7 @@ def exit_code(call: Call, error: ClientError) -> int:
 
 
 def complain(text: str) -> None:
-    """Write a line to standard error."""
+    """Print an error message to standard error."""
     from lowsuper.ctl.screen import clean, write
 
     write("".join(f"lowsuper: {clean(line)}\n" for line in text.split("\n")), fd=2)

@@ -1,4 +1,7 @@
-"""On whom a verb waits, said after a second: on a terminal on one line that is gone at the end."""
+"""Progress messages for subcommands that wait for daemons.
+
+On a terminal, a single line is updated in place and erased at the end.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +18,16 @@ if TYPE_CHECKING:
     from lowsuper.client import Daemon
     from lowsuper.ctl.verbs import Call
 
+_WAITING_FOR = "waiting for "
 AGAIN = 10.0
-"""Seconds after which the same is said again where lines stay."""
+"""Seconds before an unchanged progress message is repeated, when not on a terminal."""
 
 
 class Waiting:
-    """Says on whom a verb waits; to be used in a `with` that ends before anything else is said."""
+    """Shows pending daemons on standard error. Exit the `with` block before other output."""
 
     def __init__(self, call: Call) -> None:
-        """Begin with nothing."""
+        """Start the elapsed-time counter; --quiet and --json disable the output."""
         self._is_quiet = call.has("quiet") or call.has("json")
         self.is_terminal = screen.is_terminal(2)
         self._begin = monotonic()
@@ -41,15 +45,15 @@ class Waiting:
         self.clear()
 
     def clear(self) -> None:
-        """Take the line away."""
+        """Erase the progress line from the terminal."""
         if self.is_terminal and self._before:
             screen.write("\r\x1b[K", 2)
             self._before = ""
 
     def tell(self, daemons: Sequence[Daemon]) -> None:
-        """Say that it is these; called about each second."""
+        """Show the daemons that are still pending. Called about once per second."""
         texts = []
-        # First those that others wait for.
+        # List dependencies before the daemons that wait for them.
         for each in sorted(daemons, key=lambda each: each.state == "waiting"):
             is_told = each.state == "backoff" and each.exit is not None
             last = f", last exit: {each.exit.status}" if is_told and each.exit else ""
@@ -57,7 +61,7 @@ class Waiting:
         self.put(texts)
 
     def put(self, texts: Sequence[str]) -> None:
-        """Say that it is these, each in a few words."""
+        """Show a progress message built from one description per pending daemon."""
         if self._is_quiet or not texts:
             return
         words = screen.clean(", ".join(texts))
@@ -74,22 +78,16 @@ class Waiting:
 
 
 class ShutdownTeller:
-    """Says on whom the end of a master waits, as the master tells it.
+    """Reports which daemons are delaying the master's shutdown.
 
-    Where it goes to no terminal each has a line on standard output, and again when it takes long.
+    When not on a terminal, it periodically prints one line per daemon to standard output.
     """
 
-    PAUSE = 1.0  # seconds between two lines about the same ones
-    GRACE = 0.3  # seconds that are not worth a line
+    PAUSE = 1.0  # seconds between reports about the same daemons
+    GRACE = 0.3  # waits shorter than this many seconds are not reported
 
     def __init__(self, call: Call, line: Waiting, *, is_seen: bool) -> None:
-        """Begin.
-
-        Args:
-            call: what was typed.
-            line: for a terminal.
-            is_seen: the pids that the master tells are those that we see.
-        """
+        """Start timing. `pids_visible` says whether the master's pids are valid here."""
         self._call, self._line, self._begin = call, line, monotonic()
         self._is_seen = is_seen
         self._names: list[str] = []
@@ -97,7 +95,7 @@ class ShutdownTeller:
         self.waiting: list[str] = []
 
     def take(self, answer: dict[str, Any]) -> None:
-        """Take one line of the stream."""
+        """Handle one progress report from the master."""
         found = answer.get("waiting")
         if found is None:
             return
@@ -113,7 +111,7 @@ class ShutdownTeller:
                 texts = [
                     describe_waiting({**x, "seconds": 0}, is_seen=self._is_seen) for x in found
                 ]
-                self._line.put([each.removeprefix("waiting for ") for each in texts])
+                self._line.put([each.removeprefix(_WAITING_FOR) for each in texts])
             return
         longest = max((float(each.get("seconds") or 0) for each in found), default=0.0)
         longest = max(longest, monotonic() - self._begin)
@@ -125,24 +123,24 @@ class ShutdownTeller:
 
 
 def describe_waiting(fields: dict[str, Any], *, is_seen: bool) -> str:
-    """Return on whom the master waits, for how long, and what that process does.
+    """Describe a daemon that is still stopping: its pid, wait time and process state.
 
     Args:
-        fields: as the master tells them.
-        is_seen: the pid is one that we see.
+        fields: An entry of the `waiting` list in the master's report.
+        pids_visible: The pid is valid in this pid namespace.
     """
     from lowsuper.ctl.procs import read_process
     from lowsuper.ctl.table import format_seconds
     from lowsuper.ctl.tree import STATES
 
     pid, state = fields.get("pid"), str(fields.get("process_state") or "")
-    words = f"waiting for {screen.clean(str(fields.get('name')))}"
+    words = f"{_WAITING_FOR}{screen.clean(str(fields.get('name')))}"
     if pid:
         words += f", pid {pid}"
     if fields.get("seconds"):
         words += f", for {format_seconds(fields['seconds'])}"
     if state in STATES and state != "R":
-        words += f": it is {STATES[state]}"
+        words += f": process is {STATES[state]}"
         process = read_process(pid) if is_seen and state == "D" and pid else None
         if process is not None and process.waits_in:
             words += f" ({process.waits_in})"

@@ -1,7 +1,7 @@
-"""`lowsuper status --watch`: the table, drawn again whenever something has happened.
+"""`lowsuper status --watch`: redraw the status table after each event.
 
-The masters are asked only then. In a terminal the length of time that daemons run goes on
-meanwhile, their memory is read from time to time, and there are keys: see `ctl.board`.
+The masters are queried only after an event. On a terminal, uptime and memory usage are also
+refreshed every second, and `ctl.dashboard` handles the keyboard.
 """
 
 from __future__ import annotations
@@ -27,21 +27,21 @@ if TYPE_CHECKING:
 
 BEGIN, END, HOME = "\x1b[?1049h\x1b[?25l", "\x1b[?25h\x1b[?1049l", "\x1b[H\x1b[J"
 PAUSE = 0.1
-"""Seconds at least between two requests, however much happens."""
+"""Minimum number of seconds between status requests."""
 
 TICK = 1.0
-"""Seconds between two drawings in a terminal when nothing happens."""
+"""Seconds between redraws on a terminal when there are no events."""
 
 ESCAPE_PAUSE = 0.05
-"""Seconds in which the rest of a key comes that begins with an escape."""
+"""Seconds to wait for the rest of an escape sequence."""
 
 
 class _EndedError(Exception):
-    """Somebody wants us to end."""
+    """A termination signal arrived, or the terminal was closed."""
 
 
 def watch(call: Call) -> int:
-    """Show the table again and again until the user or the master ends it."""
+    """Show a live status table until the user quits or all masters exit."""
     sources: list[_Source] = []
     problem: ClientError | None = None
     try:
@@ -65,10 +65,10 @@ def watch(call: Call) -> int:
 
 
 class _Source:
-    """A master, and what it last told of its daemons."""
+    """The connections to one master and its latest status response."""
 
     def __init__(self, call: Call, master: Client, head: str) -> None:
-        """Listen to it; `head`: a line above its table, where there are several."""
+        """Subscribe to events. `heading` labels the table when there are several masters."""
         self._call, self.master, self.head = call, master, head
         self.second = master.open_another()
         try:
@@ -79,16 +79,16 @@ class _Source:
             raise
 
     def close(self) -> None:
-        """Let go of both connections."""
+        """Close the request and event connections."""
         self.master.close()
         self.second.close()
 
     def ask(self) -> None:
-        """Look at its daemons again."""
+        """Fetch the current status from the master."""
         self.answer: dict[str, Any] = self.master.request("status", names=self._call.names or None)
 
     def render(self, *, is_drawn: bool) -> tuple[str, list[Daemon]]:
-        """Return the table, and the daemons in it."""
+        """Return the formatted table and the daemons that it lists."""
         fresh = {**self.answer, "daemons": [dict(fields) for fields in self.answer["daemons"]]}
         if is_drawn:
             fresh["monotonic"] = clock_gettime(CLOCK_MONOTONIC)
@@ -98,17 +98,17 @@ class _Source:
 
 
 class _Watch:
-    """The tables and what makes them change."""
+    """Event loop that redraws the tables and handles key presses."""
 
     def __init__(self, call: Call, sources: list[_Source], terminal: _Screen) -> None:
         self._call, self._sources, self._terminal = call, sources, terminal
         self._is_drawn = terminal.is_terminal and not call.has("json")
         self._before = ""
         self._board = Board()
-        self._rows: dict[str, tuple[_Source, Daemon]] = {}  # by MASTER/DAEMON
+        self._rows: dict[str, tuple[_Source, Daemon]] = {}  # keyed by MASTER/DAEMON
 
     def run(self) -> int:
-        """Draw until the user has enough, or all masters have ended."""
+        """Run until the user quits or all masters exit; return the exit code."""
         poller = poll()
         for source in self._sources:
             poller.register(source.second, POLLIN)
@@ -125,7 +125,7 @@ class _Watch:
                 self._take_keys()
             changed = [each for each in self._sources if each.second.fileno() in ready]
             if changed:
-                # What comes at the same time is one change.
+                # Coalesce a burst of events into one refresh.
                 poll().poll(max(0.0, asked + PAUSE - monotonic()) * 1000)
             for source in changed:
                 if not self._renew(source):
@@ -137,7 +137,7 @@ class _Watch:
         return 0
 
     def _renew(self, source: _Source) -> bool:
-        """Ask a master again; return whether it is still there."""
+        """Refresh a master's status; return False if the master has exited."""
         _, more = source.second.drain()
         if more:
             try:
@@ -145,7 +145,7 @@ class _Watch:
             except ClientError as error:
                 if error.code != "gone":
                     raise
-                return False  # Race: it has ended since
+                return False  # the master exited after sending the event
         return more
 
     def _draw(self) -> int:
@@ -192,10 +192,10 @@ class _Watch:
         end = [last[: size.columns], screen.paint(keys[: size.columns], screen.DIM)]
         screen.write(HOME + "\n".join([*shown, "", *(end if self._terminal.has_keys else end[:1])]))
 
-    # The chosen one.
+    # The selected daemon.
 
     def _read_page(self, lines: int) -> list[str]:
-        """Return what there is to read about the chosen daemon."""
+        """Return the `why` report or the logs of the selected daemon."""
         from lowsuper.ctl.show import format_why
 
         source, daemon = self._rows[self._board.rows[self._board.chosen]]
@@ -211,7 +211,7 @@ class _Watch:
 
     def _take_keys(self) -> None:
         text = os.read(0, 256).decode("utf-8", "replace")
-        if not text:  # the terminal is gone
+        if not text:  # the terminal was closed
             raise _EndedError
         if text.endswith("\x1b"):
             poller = poll()
@@ -225,7 +225,7 @@ class _Watch:
                 source, daemon = self._rows[order.row]
                 try:
                     source.master.request(order.verb, names=[daemon.name])
-                    self._board.note = f"{order.verb} {daemon.name}: asked for"
+                    self._board.note = f"{order.verb} {daemon.name}: requested"
                 except ClientError as error:
                     self._board.note = screen.clean(error.message)
 
@@ -233,20 +233,20 @@ class _Watch:
         from lowsuper.ctl.verbs import complain
 
         self._terminal.leave()
-        complain("the master has ended")
+        complain("the master has exited")
         return code or 1
 
 
 class _Screen:
-    """The terminal, which one has for oneself in a `with`."""
+    """Context manager that switches the terminal to full-screen mode and restores it."""
 
     def __init__(self, *, has_keys: bool) -> None:
-        """Change nothing yet; `has_keys`: somebody may press some."""
+        """Create the wakeup pipe. `has_keys` enables keyboard input on a terminal."""
         self.is_terminal = screen.is_terminal()
         self.has_keys = has_keys and self.is_terminal and os.isatty(0)
         self.wake_fd, self._write_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
-        """Becomes readable when the window has changed."""
-        self._modes: list[Any] | None = None  # of the terminal before; None: it is not ours
+        """Becomes readable when a signal such as SIGWINCH arrives."""
+        self._modes: list[Any] | None = None  # saved termios attributes; None while inactive
 
     def __enter__(self) -> Self:
         self._before = signal.set_wakeup_fd(self._write_fd, warn_on_full_buffer=False)
@@ -271,7 +271,7 @@ class _Screen:
         os.close(self._write_fd)
 
     def _take(self) -> None:
-        """Begin a screen of our own, on which what is typed is not seen."""
+        """Switch to the alternate screen and disable echo and line buffering."""
         if not self.is_terminal:
             return
         self._modes = []
@@ -280,12 +280,12 @@ class _Screen:
 
             self._modes = termios.tcgetattr(0)
             modes = termios.tcgetattr(0)
-            modes[3] &= ~(termios.ICANON | termios.ECHO)  # ^C and ^Z stay what they are
+            modes[3] &= ~(termios.ICANON | termios.ECHO)  # keep ISIG for Ctrl-C and Ctrl-Z
             termios.tcsetattr(0, termios.TCSANOW, modes)
         screen.write(BEGIN)
 
     def leave(self) -> None:
-        """Give the terminal back as it was; once is enough."""
+        """Restore the terminal. Safe to call more than once."""
         if self._modes is None:
             return
         modes, self._modes = self._modes, None
@@ -299,10 +299,10 @@ class _Screen:
         raise _EndedError
 
     def _note(self, _number: int, _frame: FrameType | None) -> None:
-        """Have the loop wake up, which the number in its pipe does."""
+        """Do nothing: installing a handler is enough to trigger the wakeup descriptor."""
 
     def _stop(self, _number: int, _frame: FrameType | None) -> None:
-        """Be stopped by ^Z with the terminal as the shell wants it, and go on later."""
+        """Handle Ctrl-Z: restore the terminal, stop, and return to full screen on SIGCONT."""
         self.leave()
         os.kill(os.getpid(), signal.SIGSTOP)
         self._take()

@@ -457,3 +457,11 @@ def test_shutdown_names_what_it_waits_for():
         waiting.describe_waiting(fields, is_seen=True)
         == "waiting for db, for 3.2 s: it is stopped by a signal"
     )
+
+
+@pytest.mark.parametrize(
+    ("restarts", "status_text", "healthy"), [(5, "serving", False), (0, "restarted workers", True)]
+)
+def test_why_detects_restart_loops_regardless_of_status_text(restarts, status_text, healthy):
+    fields = {"state": "ready", "restarts": restarts, "status_text": status_text}
+    assert show._is_well(Reasons(fields)) is healthy
