@@ -11,7 +11,9 @@ KNOWN = {1: "1ad232e9b14f"}
 
 def test_messages_of_the_agent_have_a_number():
     forms = {
-        kind.wire_name: {name: wanted.__name__ for name, wanted in fields.items()}
+        kind.wire_name: {
+            name: getattr(wanted, "wire_name", wanted.__name__) for name, wanted in fields.items()
+        }
         for kind, fields in messages._TYPES.items()
     }
     digest = sha256(repr(sorted(forms.items())).encode()).hexdigest()[:12]
