@@ -5,7 +5,7 @@ Loaded when a configuration has such a key.
 
 from __future__ import annotations
 
-from lowsuper.config.choice import choose
+from lowsuper.config.values import choose
 from lowsuper.core.early import find_needs
 from lowsuper.core.model import EARLY, MANUAL, ON_DEMAND, WITH_MASTER, is_timed, min_uptime_of
 from lowsuper.core.units import format_duration

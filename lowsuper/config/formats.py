@@ -7,6 +7,8 @@ merged or repeated parts, and of XML no entities but the five of the language it
 
 from __future__ import annotations
 
+import sys
+
 from lowsuper.config.logic import ENDS
 from lowsuper.config.text import (
     JSON,
@@ -39,6 +41,10 @@ class FormatError(ValueError):
         """Keep where and why, as a phrase."""
         super().__init__(reason)
         self.line, self.reason, self.advice = line, reason, advice
+
+
+class _YamlSyntaxError(FormatError):
+    """A YAML syntax error, which uWSGI's more lenient parser may accept."""
 
 
 def parse_text(text: str, magic: dict[str, str], kind: str, wanted: str = "") -> Parsed:
@@ -77,50 +83,55 @@ def parse_text(text: str, magic: dict[str, str], kind: str, wanted: str = "") ->
 # YAML.
 
 
-def _parse_yaml(text: str) -> Iterator[Section]:
-    """Yield line, name and entries of each mapping at the top."""
+def compose_yaml(text: str) -> Any:  # noqa: ANN401  # PyYAML has no types
+    """Return the root node of a YAML document, or None if the document is empty.
+
+    Unlike loaded values, nodes keep their line numbers and the original text of scalars.
+
+    Raises:
+        FormatError: PyYAML is not installed, or the text is not valid YAML.
+    """
     try:
-        import yaml  # an extra, and many files are ini
+        import yaml  # optional dependency
     except ImportError:
-        reason = "YAML needs PyYAML, which is not installed"
-        raise FormatError(
-            0, reason, "pip install 'lowsuper[yaml]', or apt install python3-yaml"
-        ) from None
+        advice = "apt install python3-yaml"
+        if sys.prefix != sys.base_prefix:  # a virtual environment does not see Debian's package
+            advice = f"{sys.prefix}/bin/python -m pip install PyYAML"
+        raise FormatError(0, "YAML needs PyYAML, which is not installed", advice) from None
     try:
         text.encode()
+        return yaml.compose(text, Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader))
     except UnicodeEncodeError as error:
         line = text.count("\n", 0, error.start) + 1
         raise FormatError(line, "is not in UTF-8, which YAML is", "save it as UTF-8") from None
-    try:
-        top = _compose(yaml, text)
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
-        raise FormatError(mark.line + 1 if mark else 0, f"is not YAML: {error.problem}") from None
-    except yaml.YAMLError as error:
+        raise _YamlSyntaxError(
+            mark.line + 1 if mark else 0, f"is not YAML: {error.problem}"
+        ) from None
+    except (yaml.YAMLError, ValueError) as error:
         raise FormatError(0, f"is not YAML: {error}") from None
     except RecursionError:
         raise FormatError(0, "is nested too deeply") from None
-    if not isinstance(top, yaml.MappingNode):
+
+
+def _parse_yaml(text: str) -> Iterator[Section]:
+    """Yield the line number, name and entries of each top-level mapping."""
+    try:
+        top = compose_yaml(text)
+    except _YamlSyntaxError as error:
+        try:
+            top = compose_yaml(_straighten(text))
+        except FormatError:
+            raise error from None
+    if top is None or top.id != "mapping":
         return
     for name, node in top.value:
         section, number = str(name.value), name.start_mark.line + 1
-        if isinstance(node, yaml.MappingNode):
+        if node.id == "mapping":
             yield number, section, (each for pair in node.value for each in _read_yaml(*pair))
         else:
             yield number, section, iter(())
-
-
-def _compose(yaml: Any, text: str) -> Any:  # noqa: ANN401  # PyYAML has no types
-    """Return the nodes of a text: not values, as they have lines, and texts as written."""
-    loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
-    try:
-        return yaml.compose(text, Loader=loader)
-    except yaml.MarkedYAMLError:
-        try:
-            return yaml.compose(_straighten(text), Loader=loader)
-        except yaml.YAMLError:
-            pass
-        raise
 
 
 def _straighten(text: str) -> str:

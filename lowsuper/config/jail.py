@@ -6,6 +6,7 @@ and namespaces, by `unshare` and `unshare2`; and of what it joins, by `setns`.
 
 from __future__ import annotations
 
+from lowsuper.config.options import NETWORK
 from lowsuper.core.jail import ANY_IDS, CHROOT, NAMESPACE, PIVOT, UNSHARE, Jail
 from lowsuper.core.units import nearest_name, parse_bool, parse_int
 from lowsuper.core.values import Keep, Problem
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from lowsuper.config.option import Option
+    from lowsuper.config.options import OptionRow
+    from lowsuper.core.model import MasterSpec
 
 NAMESPACES = {
     "ns": "mount",
@@ -353,3 +356,42 @@ def _read_keeps(
         except ValueError as error:
             problems.append(Problem(option.origin, str(error)))
     return tuple(keeps)
+
+
+def add_jail(
+    spec: MasterSpec, options: Sequence[tuple[OptionRow, Option]], problems: list[Problem]
+) -> MasterSpec:
+    """Return `spec` with the jail that the options describe, appending to `problems`."""
+    by_field = _group_by_field(options)
+    jail, new_problems = read_jail(by_field)
+    problems += new_problems
+    if "netns" in by_field or "links" in by_field:
+        from lowsuper.config.network import add_network  # even fewer have
+
+        jail, new_problems = add_network(jail, by_field)
+        problems += new_problems
+    if jail is not None and not jail.has_cgroups and spec.kill_domain == "cgroup":
+        origin = next(each for each in reversed(spec.origins) if each.key == "kill-domain")
+        reason = "there are no cgroups in a jail"
+        problems.append(Problem(origin, reason, advice="leave it out"))
+    if jail is not None and jail.users is not None and spec.setns_socket is not None:
+        origin = next(each for each in reversed(spec.origins) if each.key == "setns-socket")
+        reason = "cannot be had with namespace-user: who joins would be root outside"
+        problems.append(Problem(origin, reason, advice="leave one of them out"))
+    return spec.replace(jail=jail)
+
+
+def _group_by_field(options: Sequence[tuple[OptionRow, Option]]) -> dict[str, list[Option]]:
+    by_field: dict[str, list[Option]] = {}
+    for row, option in options:
+        field = row.field
+        if row.kind == NETWORK:
+            # The value is a boolean or a namespace to join; the last occurrence wins.
+            try:
+                parse_bool(option.value)
+            except ValueError:
+                field = "netns"
+            else:
+                by_field.pop("netns", None)
+        by_field.setdefault(field, []).append(option)
+    return by_field

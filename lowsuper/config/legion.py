@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from lowsuper.config.ciphers import SUITES
 from lowsuper.config.expand import suggest
+from lowsuper.config.options import LEGION_SMART
 from lowsuper.config.stats import parse_endpoint
 from lowsuper.core.command import parse_command
 from lowsuper.core.legion import LEGION_EVENTS, Etcd, Legion, LegionHook
@@ -18,7 +19,9 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from lowsuper.config.daemons import DaemonBuilder
     from lowsuper.config.option import Option
+    from lowsuper.config.options import OptionRow
     from lowsuper.core.model import DaemonSpec, MasterSpec
     from lowsuper.core.units import Ns
     from lowsuper.core.values import Endpoint, Origin
@@ -61,6 +64,22 @@ def redact(name: str, value: str) -> str:
         head, colon, _ = value.partition(":")
         return f"{head}:{HIDDEN}" if colon else head
     return value
+
+
+def hide_secret(row: OptionRow, option: Option) -> Option:
+    """Return a legion option with the secret removed from its origin."""
+    redacted = redact(row.names[0], option.origin.value)
+    return option.replace(origin=option.origin.replace(value=redacted))
+
+
+def add_daemon(daemons: DaemonBuilder, row: OptionRow, option: Option) -> None:
+    """Add the daemon defined by `legion-attach-daemon` or one of its smart variants."""
+    if row.kind == LEGION_SMART:
+        name, rest = split_name(option.value, "a pidfile and a command")
+        daemons.add_smart(option.replace(value=rest), daemonize=bool(row.field), legion=name)
+    else:
+        name, command = split_name(option.value, "a command")
+        daemons.add_command(option.replace(value=command), control=False, legion=name)
 
 
 def split_name(value: str, what: str) -> tuple[str, str]:

@@ -5,7 +5,7 @@ Loaded when a configuration has such a key.
 
 from __future__ import annotations
 
-from lowsuper.config.choice import choose
+from lowsuper.config.values import choose
 from lowsuper.core.units import SECOND, Ns, parse_duration, parse_int
 
 RESTARTS = ("always", "on-failure", "never")

@@ -5,7 +5,7 @@ Loaded when a configuration has such a key.
 
 from __future__ import annotations
 
-from lowsuper.config.choice import choose
+from lowsuper.config.values import choose, parse_name
 from lowsuper.core.model import MANUAL, ON_DEMAND, is_timed, starts_with_master
 from lowsuper.core.units import nearest_name
 from lowsuper.core.values import Readiness
@@ -58,8 +58,6 @@ def parse_names(text: str) -> tuple[str, ...]:
     Raises:
         ValueError: there is none, or one that no daemon and no group can have.
     """
-    from lowsuper.config.values import parse_name
-
     words = text.replace(",", " ").replace(";", " ").split()
     if not words:
         raise ValueError("is empty")

@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+from lowsuper.core.units import nearest_name
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
 # The types defined in lowsuper.conf(5). A setting with a special format declares that format
 # instead, such as "NAME=VALUE" or "stop|exit".
 ADDRESS = "address"
@@ -42,3 +48,23 @@ def parse_name(text: str) -> str:
         if not (char.isascii() and char.isalnum()) and char not in NAME_MARKS:
             raise ValueError(f"holds {char!r}; names have letters, digits and {NAME_MARKS} only")
     return text
+
+
+def choose(text: str, words: Sequence[str], spellings: Mapping[str, str] | None = None) -> str:
+    """Return the word that a text is, in small or capital letters.
+
+    Args:
+        text: as it is written.
+        words: all that it can be.
+        spellings: other ways to write some of them.
+
+    Raises:
+        ValueError: it is none of them.
+    """
+    word = text.strip().lower()
+    word = (spellings or {}).get(word, word)
+    if word not in words:
+        near = nearest_name(word, words)
+        hint = f"; did you mean {near}?" if near else ""
+        raise ValueError(f"is none of {', '.join(words)}{hint}")
+    return word

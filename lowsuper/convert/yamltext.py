@@ -6,8 +6,8 @@ PyYAML reads it; without its own types, since `1.50`, `010` and `yes` are texts 
 from __future__ import annotations
 
 import re
-import sys
 
+from lowsuper.config.formats import FormatError, compose_yaml
 from lowsuper.convert.form import ConvertError
 
 TYPE_CHECKING = False
@@ -31,28 +31,19 @@ def load(text: str) -> Value:
     Raises:
         ConvertError: there is no PyYAML, the text is too large, or it is no YAML.
     """
-    try:
-        import yaml
-    except ImportError:
-        way = "apt install python3-yaml"
-        if sys.prefix != sys.base_prefix:  # where Debian's package is not seen
-            way = f"{sys.prefix}/bin/python -m pip install PyYAML"
-        raise ConvertError(f"needs PyYAML: {way}") from None
     if len(text) > MOST_BYTES:
         raise ConvertError(f"is larger than {MOST_BYTES >> 10} KiB")
-    if not text.isascii() and any("\ud800" <= char <= "\udfff" for char in text):
-        raise ConvertError("is not in UTF-8: save it as that")
     depth = 0
     for bracket in re.findall(r"[][{}]", text):
         depth += 1 if bracket in "[{" else -1
         if depth > _DEEPEST:  # for which PyYAML would take long
             raise ConvertError("is nested too deeply")
     try:
-        node = yaml.compose(text, Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader))
-    except (yaml.YAMLError, ValueError) as error:
-        raise ConvertError(" ".join(str(error).split())) from None
-    except RecursionError:
-        raise ConvertError("is nested too deeply") from None
+        node = compose_yaml(text)
+    except FormatError as error:
+        location = f"line {error.line}: " if error.line else ""
+        advice = f"; {error.advice}" if error.advice else ""
+        raise ConvertError(location + " ".join(error.reason.split()) + advice) from None
     return None if node is None else _Builder().build(node, 0)
 
 

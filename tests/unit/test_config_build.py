@@ -4,7 +4,7 @@ import pytest
 from config_world import CWD, errors_of, load_lines, load_text, problems_of, warnings_of
 
 from lowsuper.config import options
-from lowsuper.config.build import DEFAULT_LOG_DATE
+from lowsuper.config.handlers import DEFAULT_LOG_DATE
 from lowsuper.config.known import APPLICATION, CRON, LOGS, REFUSED
 from lowsuper.core.jail import Jail
 from lowsuper.core.model import PHASES, MasterSpec

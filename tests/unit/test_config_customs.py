@@ -12,7 +12,7 @@ from config_world import (
     warnings_of,
 )
 
-from lowsuper.config.build import DEFAULT_LOG_DATE
+from lowsuper.config.handlers import DEFAULT_LOG_DATE
 from lowsuper.config.stats import parse_endpoint
 from lowsuper.core.hook import ChangeDirectory, Write
 from lowsuper.core.model import fill_in

@@ -46,7 +46,7 @@ PURE = {
 STDLIB_OF_PURE = {"_collections", "_signal", "collections"}
 STDLIB_OF_PURE_BY_MODULE = {
     "core.bpf": {"struct"},
-    "config.formats": {"xml", "yaml"},
+    "config.formats": {"sys", "xml", "yaml"},
     "config.logic": {"re"},
     "config.network": {"ipaddress"},
     "config.readiness": {"re"},
