@@ -1,1 +1,6 @@
-"""From configuration files to a `MasterSpec`; only `files` reads anything."""
+"""Parse and validate configuration files into a `MasterSpec`.
+
+Only `config.read.files` performs I/O. Unless documented otherwise, value parsers (`parse_*`) raise
+ValueError with a message for the user. A `problems` parameter is a list, owned by the caller, to
+which errors and warnings are appended.
+"""

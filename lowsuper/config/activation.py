@@ -1,7 +1,4 @@
-"""The daemon keys for when a daemon is started and replaced, and what is wrong with them. Pure.
-
-Loaded when a configuration has such a key.
-"""
+"""Parse and validate the keys that control when a daemon is started and replaced."""
 
 from __future__ import annotations
 
@@ -29,42 +26,40 @@ _SPELLINGS = {
 }
 _STAYS = ("pidfile", "legion", "stdin", "tty", "control")
 _ALONE = (
-    ("pidfile", "which names one process"),
-    ("legion", "of which only one may run"),
-    ("control", "whose end is that of the master"),
-    ("tty", "which one program has at a time"),
-    ("stdin", "which one program reads"),
+    ("pidfile", "which can identify only one process"),
+    ("legion", "which allows only one running instance"),
+    ("control", "which stops the master when the daemon exits"),
+    ("tty", "which two processes cannot share"),
+    ("stdin", "which only one process can read"),
 )
-"""What a daemon cannot have of which two run for a moment."""
+"""The keys that conflict with `overlap`, each with the reason."""
 
 
 def parse_start(text: str) -> str:
-    """Return when a daemon is started: auto, early, on-demand or manual.
-
-    Raises:
-        ValueError: it is none of these.
-    """
+    """Parse the start mode: auto, early, on-demand or manual."""
     return choose(text, STARTS, _SPELLINGS)
 
 
 def find_problems(daemons: Iterable[DaemonSpec]) -> Iterator[Finding]:
-    """Yield daemon, key, reason and advice of all that is wrong, and whether it is an error."""
+    """Yield (daemon, key, reason, advice, is_error) for each invalid start setting."""
     for daemon in daemons:
         if daemon.start != WITH_MASTER and is_timed(daemon):
-            reason = "contradicts at and every, which say when it is started"
-            yield daemon.name, "start", reason, "leave one out", True
+            reason = "conflicts with `at` and `every`, which schedule the daemon's starts"
+            yield daemon.name, "start", reason, "remove one of them", True
         elif daemon.start == MANUAL and daemon.control:
-            reason = "contradicts control, with which nothing runs without this daemon"
-            yield daemon.name, "start", reason, "leave one out", True
+            reason = "conflicts with control, which requires the daemon to be running"
+            yield daemon.name, "start", reason, "remove one of them", True
         elif daemon.start == MANUAL and daemon.pidfile is not None:
-            reason = "contradicts pidfile: a next master would have to start it to find it running"
-            yield daemon.name, "start", reason, "leave one out", True
+            reason = (
+                "conflicts with pidfile: a new master would not adopt a manually started daemon"
+            )
+            yield daemon.name, "start", reason, "remove one of them", True
         elif daemon.start == ON_DEMAND:
             yield from _find_undemanded(daemon)
         elif daemon.start == EARLY:
             for need in find_needs(daemon):
-                reason = f"contradicts {need}: at that time there is nothing but the daemon itself"
-                yield daemon.name, "start", reason, "leave one out", True
+                reason = f"conflicts with {need}, which is unavailable during early boot"
+                yield daemon.name, "start", reason, "remove one of them", True
         if daemon.overlap:
             yield from _find_clashes(daemon)
         yield from _find_ineffective(daemon)
@@ -76,20 +71,20 @@ def _find_ineffective(daemon: DaemonSpec) -> Iterator[Finding]:
         reason = "ignored for a oneshot or scheduled daemon, which succeeds by exiting"
         yield daemon.name, "min_uptime", reason, "remove it", False
     if daemon.idle_stop is not None and daemon.start != ON_DEMAND:
-        reason = "does nothing here: nobody would start it again"
+        reason = "requires on-demand start, or the daemon would never be started again"
         yield daemon.name, "idle_stop", reason, "add start = on-demand", True
 
 
 def _find_clashes(daemon: DaemonSpec) -> Iterator[Finding]:
-    """Yield why two of a daemon cannot run for a moment."""
+    """Yield the errors and warnings for a daemon that uses `overlap`."""
     for key, why in _ALONE:
         if getattr(daemon, key):
-            yield daemon.name, "overlap", f"contradicts {key}, {why}", "leave one out", True
+            yield daemon.name, "overlap", f"conflicts with {key}, {why}", "remove one of them", True
     if is_timed(daemon):
         return
     if daemon.kind != "simple":
-        reason = "contradicts type = oneshot: it does something once, and ends"
-        yield daemon.name, "overlap", reason, "leave one out", True
+        reason = "conflicts with type = oneshot, which runs once and exits"
+        yield daemon.name, "overlap", reason, "remove one of them", True
     elif daemon.ready is None:
         reason = "stops the old process once the new one has run for min_uptime, ready or not"
         yield daemon.name, "overlap", reason, "add ready = ...", False
@@ -103,14 +98,14 @@ def _find_clashes(daemon: DaemonSpec) -> Iterator[Finding]:
 
 
 def _find_undemanded(daemon: DaemonSpec) -> Iterator[Finding]:
-    """Yield why nobody can start a daemon by a connection."""
+    """Yield the errors that prevent socket activation of a daemon."""
     if not daemon.listen:
-        reason = "there is no socket at which it could be asked for"
+        reason = "on-demand start requires a listening socket"
         yield daemon.name, "start", reason, "add listen = ADDRESS", True
     if daemon.kind != "simple":
-        reason = "contradicts type = oneshot, which serves nobody"
-        yield daemon.name, "start", reason, "leave one out", True
+        reason = "conflicts with type = oneshot, which does not serve connections"
+        yield daemon.name, "start", reason, "remove one of them", True
     for key in _STAYS:
         if getattr(daemon, key):
-            reason = f"contradicts {key}, which is for daemons that are there all the time"
-            yield daemon.name, "start", reason, "leave one out", True
+            reason = f"conflicts with {key}, which requires a continuously running daemon"
+            yield daemon.name, "start", reason, "remove one of them", True

@@ -1,7 +1,7 @@
-"""Options from the command line and from the environment, as uWSGI takes them.
+"""Parse options from the command line and the environment, using uWSGI's syntax.
 
-`--key value`, `--key=value`, a bare `--key` for a flag, letters such as `-M` and `-d FILE`, and
-files as the remaining words, which are read after all options.
+Accepted forms are `--key value`, `--key=value`, `--flag` and short options such as `-M` and `-d
+FILE`. The remaining arguments are configuration files, which are read after all options.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ COMMAND_LINE = "command line"
 ENVIRONMENT = "environment"
 
 _MOST_MEANT = 6
-"""So many long options are named for a short form that is not enough."""
+"""Maximum number of candidates listed for an ambiguous option prefix."""
 _PREFIXES = ("UWSGI_", "LOWSUPER_")
 _INTERNAL = frozenset(
     (
@@ -42,11 +42,11 @@ _COMMANDS = {
     "stop": "lowsuper shutdown",
     **dict.fromkeys(("pause", "suspend", "resume"), "lowsuper stop and lowsuper start"),
 }
-"""What `uwsgi --NAME PIDFILE` asks a running master for, and who does it here."""
+"""The lowsuper equivalents of the `uwsgi --NAME PIDFILE` control commands."""
 
 
 class _Words:
-    """The words of a command line, taken from the front."""
+    """Splits command-line arguments into options and configuration files."""
 
     def __init__(self, words: Sequence[str]) -> None:
         self._words = list(words)
@@ -57,7 +57,7 @@ class _Words:
         self.problems: list[Problem] = []
 
     def parse(self) -> None:
-        """Sort all words into options and files."""
+        """Parse all arguments into `options`, `files` and `problems`."""
         while self._at < len(self._words):
             word = self._words[self._at]
             self._at += 1
@@ -77,15 +77,17 @@ class _Words:
         if not known and (full := self._complete(name, word)):
             name, known = full, True
         if name in _COMMANDS:
-            reason = "asks a running uWSGI for something"
-            self._fault(word, reason, f"a running lowsuper is asked by {_COMMANDS[name]}")
+            reason = "unsupported uWSGI control command"
+            self._fault(word, reason, f"use {_COMMANDS[name]}")
         elif not known:
             found = options.find_by_start(name) if name else []
-            advice = f"it could be {', '.join(found)}" if 1 < len(found) <= _MOST_MEANT else ""
+            advice = (
+                f"possible matches: {', '.join(found)}" if 1 < len(found) <= _MOST_MEANT else ""
+            )
             advice = advice or suggest(name, options.list_names(), 0.7)
             if not advice:
-                advice = f"for a placeholder write --set-ph {name}=VALUE"
-            self._fault(word, "there is no such option", advice)
+                advice = f"to define a placeholder, use --set-ph {name}=VALUE"
+            self._fault(word, "unknown option", advice)
         elif equals:
             self._put(name, value)
         elif self._declared.get(name, options.takes_argument(name)):
@@ -94,7 +96,7 @@ class _Words:
             self._put(name, "")
 
     def _complete(self, start: str, word: str) -> str:
-        """Return the one long option that begins so, as getopt_long(3) does, or ""."""
+        """Expand an unambiguous option prefix like getopt_long(3), or return ""."""
         found = options.find_by_start(start) if start else []
         rows = {id(row) for name in found if (row := options.find_row(name)) is not None}
         if len(found) == 1 or (len(rows) == 1 and all(map(options.find_row, found))):
@@ -105,7 +107,7 @@ class _Words:
         for place, letter in enumerate(word[1:], 2):
             name = options.find_short(letter)
             if not name:
-                self._fault(word, f"there is no option -{letter}")
+                self._fault(word, f"unknown option -{letter}")
                 return
             if word[place:] and options.may_take_argument(name):
                 self._put(name, word[place:])
@@ -120,7 +122,7 @@ class _Words:
 
     def _put_next(self, name: str, word: str) -> None:
         if self._at >= len(self._words):
-            self._fault(word, "needs a value")
+            self._fault(word, "missing value")
             return
         self._put(name, self._words[self._at])
         self._at += 1
@@ -137,13 +139,12 @@ class _Words:
 
 
 def parse_arguments(words: Sequence[str]) -> tuple[Option, ...]:
-    """Return the options of a command line, and `ini` for each word that is a file.
+    """Parse a command line into options; each file argument becomes an `ini` option.
 
-    Args:
-        words: without the program's name and without what is the command line tool's own.
+    The arguments exclude the program name and any options handled by the subcommand.
 
     Raises:
-        ConfigError: an option does not exist or lacks its value.
+        ConfigError: An option is unknown or its value is missing.
     """
     parser = _Words(words)
     parser.parse()
@@ -154,9 +155,9 @@ def parse_arguments(words: Sequence[str]) -> tuple[Option, ...]:
 
 
 def parse_environment(environ: Mapping[str, str]) -> tuple[Option, ...]:
-    """Return the options that `UWSGI_*` and `LOWSUPER_*` variables give.
+    """Return the options set by `UWSGI_*` and `LOWSUPER_*` environment variables.
 
-    `UWSGI_TOUCH_RELOAD=/x` is `touch-reload = /x`; names that are no option are placeholders.
+    `UWSGI_TOUCH_RELOAD=/x` means `touch-reload = /x`. Unknown names become placeholders.
     """
     found: list[Option] = []
     for variable, value in environ.items():

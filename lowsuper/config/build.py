@@ -1,7 +1,6 @@
-"""From the options that were read to a `MasterSpec`, or to all that is wrong with them.
+"""Build a `MasterSpec` from the expanded options, collecting all errors and warnings.
 
-Pure. One function per kind of option; the daemons are `daemons`' work, `judge` looks whether the
-result fits together, and `idle` keeps what does nothing.
+`handlers` parses the individual options, and `validate` checks the result for consistency.
 """
 
 from __future__ import annotations
@@ -38,25 +37,25 @@ _COMMAND_KINDS = (
     *(options.DAEMON, options.DAEMON2, options.SMART, options.EXEC_HOOK, options.TOUCH_EXEC),
     *(options.LEGION_DAEMON, options.LEGION_SMART, options.CRON),
 )
-"""In which `;` and `#` are the shell's."""
+"""Option kinds whose values are commands, where `;` and `#` are shell syntax."""
 _NAME_FIELDS = ("user", "group", "add_groups")
 
 
 class Builder:
-    """Collects one specification; `build` does it, once."""
+    """Dispatches options to their handlers and assembles a `MasterSpec`. Single use."""
 
     def __init__(self, reading: Reading, directories: Mapping[str, tuple[EnvChange, ...]]) -> None:
         self._reading = reading
         self._draft = SpecDraft(reading, directories)
-        self._sockets: list[Option] = []  # each `socket`
+        self._sockets: list[Option] = []  # the `socket` options
         self._origins: list[Origin] = []
         self._machine: list[Option] = []
 
     def build(self) -> MasterSpec:
-        """Return the specification.
+        """Build and validate the specification.
 
         Raises:
-            ConfigError: with everything that is wrong, and the warnings too.
+            ConfigError: The configuration is invalid; the exception also lists the warnings.
         """
         for option in self._reading.options:
             if options.normalize(option.name) == options.IGNORE and not option.daemon:
@@ -96,7 +95,7 @@ class Builder:
         return spec.replace(notices=tuple(problems))
 
     def _say_last(self, spec: MasterSpec) -> None:
-        """Say what there is to say once for the whole configuration."""
+        """Add the warnings that are reported once for the whole configuration."""
         if self._draft.comments is not None:
             self._draft.comments.finish()
         if self._draft.ignored is not None:
@@ -109,7 +108,7 @@ class Builder:
             self._draft.problems += find_daemons_elsewhere(self._reading)
 
     def _add_rooms(self, spec: MasterSpec) -> MasterSpec:
-        """Return the specification with machine, jail, cgroup and legions, where there are any."""
+        """Add the machine, jail, cgroup and legion settings, if configured."""
         if self._machine:
             spec = self._add_machine(spec)
         if self._draft.jail:
@@ -132,15 +131,15 @@ class Builder:
         return str(name or DEFAULT_NAME)
 
     def _hang_up(self, daemon: DaemonSpec) -> DaemonSpec:
-        """Let a shell or a login on a terminal be stopped by SIGHUP, as shells ignore SIGTERM."""
+        """Default to SIGHUP for stopping a shell or login on a tty, as shells ignore SIGTERM."""
         if daemon.tty is None or not is_interactive(daemon.command):
             return daemon
         if self._draft.daemons.find_origin(daemon.name, "stopsignal") != daemon.origin:
-            return daemon  # the file says by which
+            return daemon  # stopsignal is set explicitly
         return daemon.replace(stop_signal=SIGHUP)
 
     def _take_key(self, option: Option) -> None:
-        """Take a line of a section that is not the master's."""
+        """Process a line of a [daemon:NAME] or [machine] section."""
         if option.daemon == MACHINE:
             self._machine.append(option)
         elif not is_block_line(option.name):
@@ -161,7 +160,7 @@ class Builder:
             self._draft.daemons.add_key(option)
 
     def _take(self, option: Option) -> None:
-        """Apply one option, or say why not."""
+        """Process a master option, recording any error or warning."""
         row = options.find_row(option.name)
         if row is not None and row.kind == options.LEGION:
             from lowsuper.config.legion import hide_secret
@@ -170,9 +169,11 @@ class Builder:
         if row is None:
             self._take_other(option)
         elif has_unknown(option.value):
-            self._draft.warn(option, "was not looked at: a command gives its value", "use --exec")
+            self._draft.warn(
+                option, "not checked because the value comes from a command", "use --exec"
+            )
         elif "\0" in option.value:
-            self._draft.error(option, "holds a NUL byte")
+            self._draft.error(option, "must not contain a NUL byte")
         elif self._draft.compat is None or not self._draft.compat.is_ignored(row):
             self._origins.append(option.origin.replace(key=row.names[0]))
             if options.is_announced(row, option.name):
@@ -180,7 +181,7 @@ class Builder:
             self._apply(row, option)
 
     def _apply(self, row: OptionRow, option: Option) -> None:
-        """Apply an option, without the comment behind its value if it cannot be read with it."""
+        """Run an option's handler; on failure, retry with any inline comment removed."""
         has_mark = row.kind not in _COMMAND_KINDS and may_hold_comment(option.value)
         if has_mark and row.kind in _TEXT_KINDS and not row.names[0].startswith("procname"):
             self._draft.get_comments().judge_text(option, is_name=row.field in _NAME_FIELDS)
@@ -211,40 +212,40 @@ class Builder:
                 self._take_unread(row, option, str(error))
 
     def _take_unread(self, row: OptionRow, option: Option, reason: str) -> None:
-        """Take what cannot be read as uWSGI does, if its daemons start all the same."""
+        """Report an invalid value as a warning if uWSGI tolerates it, otherwise as an error."""
         if options.is_flag(row):
-            self._draft.warn(option, f"{reason}, and counts as true, as in uWSGI")
+            self._draft.warn(option, f"{reason}; treated as true, as in uWSGI")
             HANDLERS[row.kind](self._draft, row, option.replace(value="true"))
         elif not option.value and options.is_idle_if_empty(row):
-            self._draft.warn(option, "has no value, so it is left out")
+            self._draft.warn(option, "ignored because the value is empty")
         elif row.kind == options.ENV and "=" not in option.value:
-            self._draft.warn(option, f"{reason}, so that variable is taken away, as in uWSGI")
+            self._draft.warn(option, f"{reason}; unsetting the variable, as in uWSGI")
             self._draft.env.append(EnvChange(option.value, None))
         elif row.field == "log_maxsize":
-            self._draft.warn(option, f"{reason}, so the log is not rotated")
+            self._draft.warn(option, f"{reason}; the log will not be rotated by size")
         else:
             self._draft.error(option, reason)
 
     def _take_other(self, option: Option) -> None:
-        """Judge an option that is not applied."""
+        """Process an option that has no handler."""
         if option.name == keys.SOCKET:
             self._sockets.append(option)
         else:
             self._draft.get_ignored().take(option)
 
     def _bind_sockets(self, spec: MasterSpec) -> MasterSpec:
-        """Give the addresses of `socket` to daemons that ask for them; else say that it is idle."""
+        """Resolve `listen = socket`, or report `socket` as ignored if no daemon uses it."""
         wanted = (each.endpoint.kind for daemon in spec.daemons for each in daemon.listen)
         if keys.SOCKET not in wanted:
             for option in self._sockets:
                 self._draft.ignore(option.name, option.origin)
             return spec
-        from lowsuper.config.sockets import bind_sockets  # few files have daemons that ask
+        from lowsuper.config.sockets import bind_sockets  # lazy for fast startup
 
         return bind_sockets(spec, self._sockets, self._draft.daemons, self._draft.problems)
 
     def _add_machine(self, spec: MasterSpec) -> MasterSpec:
-        from lowsuper.config.machine import read_machine  # few files have one
+        from lowsuper.config.machine import read_machine  # lazy for fast startup
 
         machine, clients, problems = read_machine(self._machine)
         self._draft.problems += problems
@@ -253,7 +254,7 @@ class Builder:
         return spec.replace(machine=machine, daemons=(*more, *spec.daemons))
 
     def _add_cgroup(self, spec: MasterSpec) -> MasterSpec:
-        from lowsuper.config.cgroups import read_cgroup  # few files have one
+        from lowsuper.config.cgroups import read_cgroup  # lazy for fast startup
 
         fields, problems = read_cgroup(self._draft.cgroup)
         self._draft.problems += problems
@@ -261,18 +262,14 @@ class Builder:
 
 
 def _hook_rank(hook: tuple[str, Hook]) -> int:
-    """Return the place of a hook's kind; as in uWSGI, in a phase one kind comes after the other."""
+    """Return the sort key that orders the hooks of a phase by kind, as in uWSGI."""
     return options.HOOK_KINDS.index(hook[0])
 
 
 def build_spec(reading: Reading, directories: Mapping[str, tuple[EnvChange, ...]]) -> MasterSpec:
-    """Return what the options mean.
-
-    Args:
-        reading: the options, as `dialect` read them.
-        directories: the changes that each directory named by `envdir` asks for.
+    """Build a `MasterSpec`; `directories` holds the contents of each `envdir`.
 
     Raises:
-        ConfigError: with all problems; its warnings are among them.
+        ConfigError: The configuration is invalid; the exception also lists the warnings.
     """
     return Builder(reading, directories).build()

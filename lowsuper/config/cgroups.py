@@ -1,7 +1,6 @@
-"""The values of `cgroup_*` keys and of `cgroup-opt`: what is written to a cgroup's files.
+"""Parsers for the `cgroup_*` daemon keys and the master's cgroup options.
 
-Loaded when a configuration has such a key: few have. The files are those of version 2: see
-cgroups(7) and the kernel's cgroup-v2 document.
+Values are converted to the format of the cgroup v2 interface files; see cgroups(7).
 """
 
 from __future__ import annotations
@@ -16,8 +15,8 @@ if TYPE_CHECKING:
     from lowsuper.config.option import Option
 
 UNLIMITED = ("max", "unlimited", "infinity", "none")
-PERIOD = 100_000  # microseconds, the kernel's own
-SHORTEST, LONGEST = 1_000, 1_000_000  # a period, and the least quota
+PERIOD = 100_000  # microseconds; the kernel's default
+SHORTEST, LONGEST = 1_000, 1_000_000  # period bounds; also the minimum quota
 _MOST = (1 << 63) - 1
 
 
@@ -26,7 +25,7 @@ def _parse_bytes(text: str) -> str:
         return "max"
     size = parse_size(text)
     if size > _MOST:
-        raise ValueError(f"is more than {_MOST}")
+        raise ValueError(f"must be at most {_MOST}")
     return str(size)
 
 
@@ -47,54 +46,54 @@ def _parse_flag(text: str) -> str:
 
 
 def _parse_cpu(text: str) -> str:
-    """Return `QUOTA PERIOD` in microseconds, of a share of one processor or of just these two."""
+    """Convert a CPU percentage or `QUOTA PERIOD` (microseconds) to a cpu.max value."""
     words = text.split()
     if len(words) == 1 and words[0].endswith("%"):
         return f"{_parse_percent(words[0][:-1])} {PERIOD}"
     if not 1 <= len(words) <= 2:
-        raise ValueError("is neither a share such as 50% nor QUOTA PERIOD")
+        raise ValueError("invalid CPU limit; expected a percentage such as 50%, or QUOTA PERIOD")
     quota = words[0].lower()
     if quota not in UNLIMITED and not quota.isdigit():
-        raise ValueError("is neither a share such as 50% nor QUOTA PERIOD")
+        raise ValueError("invalid CPU limit; expected a percentage such as 50%, or QUOTA PERIOD")
     least = parse_int(words[1], SHORTEST, LONGEST) if len(words) == 2 else PERIOD
     if quota in UNLIMITED:
         return f"max {least}"
     if len(words) == 1:
-        hint = "the % of a share is doubled in these files (50%%), and a quota needs its period"
-        raise ValueError(f"is neither a share nor QUOTA PERIOD: {hint}")
+        hint = "write a percentage with a doubled % (50%%), or specify both QUOTA and PERIOD"
+        raise ValueError(f"invalid CPU limit; {hint}")
     return f"{parse_int(quota, SHORTEST)} {least}"
 
 
 def _parse_percent(number: str) -> int:
-    """Return that share of a period, in microseconds."""
+    """Convert a percentage of one CPU to a quota in microseconds."""
     whole, dot, fraction = number.partition(".")
     if not (whole + fraction).isascii() or not (whole + fraction).isdigit() or (dot and not whole):
-        raise ValueError("is not a share such as 50%, or 250% for two and a half processors")
+        raise ValueError("invalid percentage; expected a value such as 50%, or 250% for 2.5 CPUs")
     hundredths = int((fraction + "00")[:2])
     share = (int(whole) * 100 + hundredths) * PERIOD // 10_000
     if not SHORTEST <= share <= PERIOD * 100_000:
-        raise ValueError("is not between 1% and 10000000%")
+        raise ValueError("must be between 1% and 10000000%")
     return share
 
 
 def _parse_list(text: str) -> str:
-    """Return a list such as `0-3,6`; blanks and semicolons part like commas."""
+    """Parse a cpuset list such as `0-3,6`; spaces and semicolons also separate items."""
     words = text.replace(",", " ").replace(";", " ").split()
     if not words:
-        raise ValueError("is empty")
+        raise ValueError("must not be empty")
     for word in words:
         first, dash, last = word.partition("-")
         numbers = (first, last) if dash else (first,)
         if not all(number.isascii() and number.isdigit() for number in numbers):
-            raise ValueError("is not a list such as 0-3,6")
+            raise ValueError("expected a list such as 0-3,6")
         if dash and int(first) > int(last):
-            raise ValueError(f"{word} ends before it begins")
+            raise ValueError(f"invalid range {word}: start is greater than end")
     return ",".join(words)
 
 
 def _parse_plain(text: str) -> str:
     if not text.strip():
-        raise ValueError("is empty")
+        raise ValueError("must not be empty")
     return text.strip()
 
 
@@ -114,7 +113,7 @@ FILES: dict[str, Callable[[str], str]] = {
     "cpuset.cpus": _parse_list,
     "cpuset.mems": _parse_list,
 }
-"""The files of a cgroup that have a key, and how a value of it is read."""
+"""The parser for each cgroup interface file that has a daemon key."""
 
 OLD_NAMES = {
     "memory.limit_in_bytes": "memory.max",
@@ -128,57 +127,45 @@ OLD_NAMES = {
     "blkio.throttle.write_bps_device": "io.max",
     "freezer.state": "cgroup.freeze",
 }
-"""Files of version 1, and what has taken their place."""
+"""The cgroup v2 replacements for cgroup v1 files."""
 
 
 def parse_setting(file: str, text: str) -> tuple[CgroupSetting]:
-    """Return what is written to a file of a cgroup.
-
-    Args:
-        file: its name, one of `FILES`.
-        text: as written.
-
-    Raises:
-        ValueError: it is no value of that file.
-    """
+    """Parse the value for one of the cgroup interface files in `FILES`."""
     return (CgroupSetting(file, FILES[file](text)),)
 
 
 def parse_option(text: str) -> CgroupSetting:
-    """Return what a `cgroup-opt` writes: FILE=VALUE, or as in uWSGI FILE:VALUE.
+    """Parse a `cgroup-opt` value: FILE=VALUE, or FILE:VALUE as in uWSGI.
 
-    A file that has no key takes any value, as it is.
-
-    Raises:
-        ValueError: it is none.
+    Values for files that are not in `FILES` are passed through.
     """
     file, mark, value = text.partition("=")
     if not mark:
         file, mark, value = text.partition(":")
     file = file.strip()
     if not mark or not file:
-        raise ValueError("is not FILE=VALUE, such as memory.max=512M")
+        raise ValueError("expected FILE=VALUE, such as memory.max=512M")
     if file in OLD_NAMES:
-        hint = f"version 2, which lowsuper uses, has {OLD_NAMES[file]}"
-        raise ValueError(f"{file} is of cgroups version 1; {hint}")
+        hint = f"use the cgroup v2 file {OLD_NAMES[file]}"
+        raise ValueError(f"unsupported cgroup v1 file {file}; {hint}")
     if "/" in file or "." not in file or file.startswith("."):
         near = nearest_name(file.replace("_", "."), FILES)
         hint = f"; did you mean {near}?" if near else ""
-        raise ValueError(f"{file} is not the name of a cgroup's file{hint}")
+        raise ValueError(f"invalid cgroup file name {file}{hint}")
     parse = FILES.get(file, _parse_plain)
     try:
         return CgroupSetting(file, parse(value))
     except ValueError as error:
-        raise ValueError(f"the value of {file} {error}") from None
+        raise ValueError(f"invalid value for {file}: {error}") from None
 
 
 def read_cgroup(
     taken: Mapping[str, Sequence[Option]],
 ) -> tuple[dict[str, object], list[Problem]]:
-    """Return the fields of `MasterSpec` for `cgroup`, `cgroup-opt` and `cgroup-dir-mode`.
+    """Parse the master's cgroup options into `MasterSpec` fields and a list of problems.
 
-    Args:
-        taken: the options by field, in file order.
+    The options are grouped by field, in file order.
     """
     from lowsuper.core.units import parse_mode
 
@@ -191,10 +178,14 @@ def read_cgroup(
     for option in taken.get("cgroup", ()):
         path = option.value.rstrip("/")
         if not path.startswith("/"):
-            fault(option, "is not an absolute path", "begin it with /sys/fs/cgroup/")
+            fault(option, "must be an absolute path", "use a path under /sys/fs/cgroup/")
         elif fields.get("cgroup", path) != path:
-            reason = "a process is in one cgroup only (version 2), and another one was given"
-            fault(option, reason, "leave one out; one hierarchy has all controllers")
+            reason = "conflicts with an earlier cgroup option"
+            fault(
+                option,
+                reason,
+                "remove one of them, because cgroup v2 has a single hierarchy for all controllers",
+            )
         fields["cgroup"] = path
     settings = []
     for option in taken.get("cgroup_settings", ()):
@@ -203,7 +194,12 @@ def read_cgroup(
         except ValueError as error:
             fault(option, str(error))
         if "cgroup" not in taken:
-            fault(option, "does nothing without cgroup", "add cgroup = PATH", is_error=False)
+            fault(
+                option,
+                "has no effect without the cgroup option",
+                "add cgroup = PATH",
+                is_error=False,
+            )
     fields["cgroup_settings"] = tuple(settings)
     for option in taken.get("cgroup_mode", ()):
         try:

@@ -1,6 +1,6 @@
-"""The ciphers of a legion: what there is to know of them without loading any.
+"""Properties of the legion ciphers, available without importing a crypto library.
 
-Sizes are those of OpenSSL, which uWSGI takes a key and a vector of.
+Key and IV sizes match OpenSSL, which uWSGI uses.
 """
 
 from __future__ import annotations
@@ -9,18 +9,18 @@ from lowsuper.core.record import Record
 
 
 class Suite(Record):
-    """One cipher. Its name is OpenSSL's, in lower case."""
+    """Key size, IV size and security properties of a cipher."""
 
     key: int  # bytes
-    iv: int  # bytes; 0: it takes none
-    weak: str = ""  # why it should not be chosen: a phrase
-    modern: bool = False  # authenticated, and only among lowsuper nodes
+    iv: int  # bytes; 0 if no IV is used
+    weak: str = ""  # description of the weakness, if any
+    modern: bool = False  # authenticated; not compatible with uWSGI nodes
 
 
-_SMALL = "has blocks of 64 bits"
-_PLAIN = "shows which parts of a packet are equal"
-_STREAM = "shows two packets at once to who has both, since the key stream is always the same"
-_ENDLESS = "cannot be shared with uWSGI, whose key stream goes on from packet to packet"
+_SMALL = "uses 64-bit blocks"
+_PLAIN = "reveals identical blocks in a packet"
+_STREAM = "reuses the same keystream for every packet"
+_ENDLESS = "is incompatible with uWSGI, which continues the keystream across packets"
 
 SUITES: dict[str, Suite] = {
     "aes-256-gcm": Suite(32, 12, modern=True),
@@ -49,9 +49,9 @@ SUITES["rc4"] = Suite(16, 0, _ENDLESS)
 
 
 def is_endless(cipher: str) -> bool:
-    """Return whether uWSGI goes on with the key stream where its last packet has ended.
+    """Return whether uWSGI continues this cipher's keystream across packets.
 
-    OpenSSL begins anew with all others when uWSGI sets a context up again for the next packet. A
-    receiver would have to count what it has not heard, and even two uWSGI do not get along.
+    OpenSSL resets all other ciphers when uWSGI reinitializes the context. With these, a lost packet
+    desynchronizes the receiver, even between two uWSGI nodes.
     """
     return SUITES[cipher].weak == _ENDLESS

@@ -1,52 +1,40 @@
-"""What the options of the control socket mean: where it is, whose, and who may do what."""
+"""Parsers for the control socket's path, owner and access rules."""
 
 from __future__ import annotations
 
 from lowsuper.core.model import ControlRule
 
 READ = ("hello", "status", "events", "logs", "wait", "why", "legion", "starts")
-"""The verbs that change nothing."""
+"""The read-only control requests."""
 VERBS = (
     *READ,
     *("start", "stop", "restart", "try-restart", "reset-failed", "reload", "signal"),
     *("diff", "apply", "adopt", "shutdown", "reexec"),
 )
-"""All verbs of the protocol."""
+"""All requests of the control protocol."""
 
 
 def parse_socket(text: str) -> str:
-    """Return an absolute path, or `none`.
-
-    Raises:
-        ValueError: it is neither.
-    """
+    """Parse the control socket path: an absolute path or `none`."""
     if text != "none" and (not text.startswith("/") or text.endswith("/")):
-        raise ValueError("is neither the absolute path of a file nor none")
+        raise ValueError("must be an absolute file path or none")
     return text
 
 
 def parse_owner(text: str) -> tuple[str, str | None]:
-    """Return user and group of `USER[:GROUP]`; None: it names no group.
-
-    Raises:
-        ValueError: it is not that.
-    """
+    """Parse `USER[:GROUP]`; the group is None if omitted."""
     user, colon, group = text.partition(":")
     if not user or (colon and not group):
-        raise ValueError("is not USER or USER:GROUP")
+        raise ValueError("expected USER or USER:GROUP")
     return user, group or None
 
 
 def parse_rule(text: str) -> ControlRule:
-    """Return the meaning of `USER|@GROUP VERB[,VERB...]|read|all`.
-
-    Raises:
-        ValueError: it is not that.
-    """
+    """Parse an access rule: `USER|@GROUP REQUEST[,REQUEST...]|read|all`."""
     who, _, words = text.strip().partition(" ")
     names = [word for word in words.replace(",", " ").split() if word]
     if not who.removeprefix("@") or not names:
-        raise ValueError("is not USER or @GROUP and what it may do: read, all, or verbs")
+        raise ValueError("expected USER or @GROUP followed by read, all or a list of requests")
     verbs: list[str] = []
     for name in names:
         if name == "all":
@@ -56,5 +44,7 @@ def parse_rule(text: str) -> ControlRule:
         elif name in VERBS:
             verbs.append(name)
         else:
-            raise ValueError(f"holds {name!r}, which is none of read, all, {', '.join(VERBS)}")
+            raise ValueError(
+                f"unknown request {name!r}; expected one of read, all, {', '.join(VERBS)}"
+            )
     return ControlRule(who, tuple(dict.fromkeys(verbs)))

@@ -1,7 +1,4 @@
-"""Daemons that run at certain times: their keys, and uWSGI's options of the `cron` family. Pure.
-
-Loaded when a configuration has one.
-"""
+"""Parsers for the keys of scheduled daemons and for uWSGI's `cron` options."""
 
 from __future__ import annotations
 
@@ -10,53 +7,43 @@ from lowsuper.core.crontab import parse_fields
 from lowsuper.core.record import Record
 from lowsuper.core.units import SECOND, Ns, parse_duration, parse_int
 
-_NEVER = "is a time that never comes"
-_MOST = 1 << 31  # of any number
+_NEVER = "the schedule never matches any date"
+_MOST = 1 << 31
 _NOT_UNIQUE = ("", "0", "false", "no", "off")
 _KEYS = ("minute", "hour", "day", "month", "week", "unique", "harakiri", "legion")
 
 
 class Cron(Record):
-    """What an option of the family asks for."""
+    """A job defined by one of uWSGI's `cron` options."""
 
-    at: str  # as `core.crontab` has it
+    at: str  # five crontab fields
     command: str
     legion: str | None = None
-    harakiri: Ns | None = None  # the longest run; 0: any; None: as cron-harakiri says
-    unique: bool = False  # a run that is not over keeps the next one from beginning
+    harakiri: Ns | None = None  # timeout; 0: unlimited; None: use cron-harakiri
+    unique: bool = False  # skip a run while the previous run is still active
 
 
 def parse_at(text: str) -> tuple[str, ...]:
-    """Return five fields: see `core.crontab`.
-
-    Raises:
-        ValueError: they are none.
-    """
+    """Parse a five-field crontab expression."""
     return (parse_fields(text),)
 
 
 def parse_every(text: str) -> Ns:
-    """Return the time from one start to the next.
-
-    Raises:
-        ValueError: it is none, or less than a second.
-    """
+    """Parse the interval between scheduled runs, which must be at least one second."""
     every = parse_duration(text)
     if every < SECOND:
-        raise ValueError("is less than 1 s: something that runs all the time has no `every`")
+        raise ValueError("must be at least 1 s; remove `every` to run the daemon continuously")
     return every
 
 
 def read(form: str, text: str) -> Cron:
-    """Return what an option asks for: `MINUTE HOUR DAY MONTH WEEKDAY COMMAND`.
+    """Parse a uWSGI cron option: `MINUTE HOUR DAY MONTH WEEKDAY COMMAND`.
 
-    Args:
-        form: "legion", with the name of one in front; "keys", `KEY=VALUE,... COMMAND`; "unique",
-            one run at a time; or "".
-        text: its value.
+    `form` selects a variant: "legion" (prefixed with a legion name), "keys" (`KEY=VALUE,...
+    COMMAND`), "unique" (no overlapping runs) or "".
 
     Raises:
-        ValueError: it is not that, or no time is like it.
+        ValueError: The syntax is invalid or the schedule never matches.
     """
     cron = _read_keys(text) if form == "keys" else _read_fields(text, has_legion=form == "legion")
     parse_fields(cron.at)
@@ -69,7 +56,7 @@ def _read_fields(text: str, *, has_legion: bool) -> Cron:
         legion, _, text = text.strip().partition(" ")
     parts = text.split(None, 5)
     if len(parts) < 6:
-        raise ValueError("is not MINUTE HOUR DAY MONTH WEEKDAY COMMAND")
+        raise ValueError("expected MINUTE HOUR DAY MONTH WEEKDAY COMMAND")
     return Cron(_translate(*map(_parse_number, parts[:5])), parts[5], legion)
 
 
@@ -81,9 +68,9 @@ def _read_keys(text: str) -> Cron:
         text = rest
     unknown = next((key for key in values if key not in _KEYS), None)
     if unknown is not None:
-        raise ValueError(f"{unknown} is none of {', '.join(_KEYS)}")
+        raise ValueError(f"unknown key {unknown}; expected one of {', '.join(_KEYS)}")
     if not text.strip():
-        raise ValueError("has no command behind its keys")
+        raise ValueError("missing command after the keys")
     harakiri = values.get("harakiri")
     return Cron(
         _translate(*(_parse_number(values.get(key, "-1")) for key in _KEYS[:5])),
@@ -99,13 +86,13 @@ def _parse_number(text: str) -> int:
 
 
 def _translate(minute: int, hour: int, day: int, month: int, week: int) -> str:
-    """Return the fields for uWSGI's numbers, where -N stands for all that N divides.
+    """Convert uWSGI cron numbers, where -N means every multiple of N, to crontab fields.
 
-    There day and weekday have to fit both if one of them is such a -N, else one of them. Here that
-    is so if one of them begins with a star.
+    uWSGI requires both day and weekday to match if either is negative; otherwise one match is
+    enough. A crontab requires both if either field starts with `*`.
 
     Raises:
-        ValueError: no time is like that, or five fields cannot say it.
+        ValueError: The schedule never matches or has no crontab equivalent.
     """
     week = 0 if week == 7 else week
     for value, last in ((minute, 59), (hour, 23), (day, 31), (month, 12), (week, 6)):
@@ -115,20 +102,20 @@ def _translate(minute: int, hour: int, day: int, month: int, week: int) -> str:
     weekdays = str(week) if week >= 0 else _step(week)
     if day < -1 and week >= 0:
         if week:
-            raise ValueError("has every so many days and a weekday, which no crontab has together")
-        weekdays = "*/8"  # Sunday alone
+            raise ValueError("a day interval cannot be combined with a weekday")
+        weekdays = "*/8"  # Sunday only
     return f"{_step(minute)} {_step(hour)} {days} {_list_multiples(month, 12)} {weekdays}"
 
 
 def _step(value: int) -> str:
-    """Return a field that begins with 0."""
+    """Convert a uWSGI cron number to a zero-based crontab field."""
     if value >= 0:
         return str(value)
     return "*" if value == -1 else f"*/{-value}"
 
 
 def _list_multiples(value: int, last: int) -> str:
-    """Return a field that begins with 1."""
+    """Convert a uWSGI cron number to a one-based crontab field."""
     if value >= 0:
         if value == 0:
             raise ValueError(_NEVER)

@@ -1,4 +1,4 @@
-"""Options that a configuration declares itself: `declare-option = NAME=template`."""
+"""User-defined options, created with `declare-option = NAME=template`."""
 
 from __future__ import annotations
 
@@ -11,29 +11,24 @@ if TYPE_CHECKING:
 
 
 class CustomOptions:
-    """The declared options of one configuration."""
+    """Stores and expands the options defined with `declare-option`."""
 
     def __init__(self, problems: list[Problem]) -> None:
-        """Start with none.
-
-        Args:
-            problems: what is wrong is appended here; the list stays the caller's.
-        """
         self._problems = problems
         self._templates: dict[str, str] = {}
-        self.used: set[str] = set()  # names of those that stood somewhere
+        self.used: set[str] = set()
 
     def __contains__(self, name: str) -> bool:
-        """Tell whether there is such an option."""
+        """Return whether an option with this name has been declared."""
         return name in self._templates
 
     def declare(self, option: Option) -> None:
-        """Take a `declare-option` in."""
+        """Register the template of a `declare-option` line."""
         name, equals, template = option.value.partition("=")
         if not equals:
-            self._fault(option, "is not NAME=template")
+            self._fault(option, "expected NAME=template")
         elif options.is_reserved(name):
-            reason = f"{name} is an option already, which this does not replace"
+            reason = f"ignored because {name} is a built-in option"
             self._problems.append(Problem(option.origin, reason, is_error=False))
         else:
             self._templates[name] = template
@@ -42,11 +37,9 @@ class CustomOptions:
         self._problems.append(Problem(option.origin, reason))
 
     def expand(self, option: Option, outer: tuple[str, ...] = ()) -> list[Option]:
-        """Return the options that one of these stands for, or the option itself.
+        """Expand a declared option recursively; return any other option unchanged.
 
-        Args:
-            option: any option.
-            outer: the declared ones through which it came.
+        `outer` lists the options being expanded, to detect cycles.
         """
         template = self._templates.get(option.name)
         if template is None or option.daemon or options.is_reserved(option.name):

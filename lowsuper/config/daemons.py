@@ -1,4 +1,4 @@
-"""The daemons of a configuration: commands, keyval lines and [daemon:NAME] sections alike."""
+"""Build daemon specifications from `attach-*` options and [daemon:NAME] sections."""
 
 from __future__ import annotations
 
@@ -22,48 +22,43 @@ if TYPE_CHECKING:
     from lowsuper.core.values import Command
 
 NEED_PIDFILE = ("freq", "daemonize", "notify_pid")
-"""The keys that say something of the pidfile; without one they do nothing: see `idle`."""
+"""Keys that have no effect without a pidfile."""
 _STAYS = ("pidfile", "ready", "watchdog", "health", "control")
 _CONTRADICT = {"at": ("every", *_STAYS), "every": ("timezone", *_STAYS)}
-"""What a daemon that runs at certain times cannot have."""
+"""The keys that conflict with each scheduling key."""
 _MOST_PROPOSALS = 20
-"""So many unknown keys are compared with all names, which takes a part of a millisecond each."""
-_COMMA_ADVICE = "a comma that belongs to the command needs quotes around it or a \\ before it"
+"""Maximum number of unknown keys that get a spelling suggestion, which is slow."""
+_COMMA_ADVICE = "if the comma is part of the command, quote it or escape it with \\"
 
 
 class _Draft:
-    """A daemon that is being put together."""
+    """The settings collected so far for one daemon."""
 
     def __init__(self, origin: Origin, name: str = "") -> None:
         self.origin = origin
-        self.name = name  # "" until it is known
+        self.name = name  # "" until assigned
         self.fields: dict[str, object] = {}
-        self.origins: dict[str, Origin] = {}  # of each field that was given, right or wrong
-        self.broken = False  # something was wrong with it already
-        self.unknown = False  # something was not looked up
+        self.origins: dict[str, Origin] = {}  # by field, including invalid values
+        self.broken = False  # an error has been reported
+        self.unknown = False  # a value depends on a command that was not run
 
 
 class DaemonBuilder:
-    """Collects daemons in the order of the files."""
+    """Collects daemon definitions in configuration order."""
 
     def __init__(self, problems: list[Problem]) -> None:
-        """Start without daemons.
-
-        Args:
-            problems: what is wrong is appended here; the list stays the caller's.
-        """
         self._problems = problems
         self._drafts: list[_Draft] = []
         self._sections: dict[str, _Draft] = {}
-        self._near: dict[str, str] = {}  # a proposal for each name that is no key
-        self._by_name: dict[str, _Draft] = {}  # once all have one
-        self._unlimited: list[_Draft] = []  # commands of `cron` that may run for any time
+        self._near: dict[str, str] = {}  # cached suggestions for unknown keys
+        self._by_name: dict[str, _Draft] = {}  # filled by `finish`
+        self._unlimited: list[_Draft] = []  # cron jobs without an explicit timeout
 
     def add_command(self, option: Option, *, control: bool, legion: str | None = None) -> None:
-        """Take an `attach-daemon`, `attach-control-daemon` or `legion-attach-daemon` in.
+        """Add the daemon defined by `attach-daemon` or its control or legion variant.
 
         Raises:
-            ValueError: the command cannot be read.
+            ValueError: The command is invalid.
         """
         draft = _Draft(option.origin)
         draft.fields["command"] = parse_command(option.value)
@@ -72,12 +67,10 @@ class DaemonBuilder:
         self._drafts.append(draft)
 
     def add_smart(self, option: Option, *, daemonize: bool, legion: str | None = None) -> None:
-        """Take a `smart-attach-daemon`, or with `daemonize` a `smart-attach-daemon2`, in.
-
-        Those of a legion, too.
+        """Add the daemon defined by `smart-attach-daemon` or one of its variants.
 
         Raises:
-            ValueError: the command cannot be read.
+            ValueError: The command is invalid.
         """
         draft = _Draft(option.origin)
         try:
@@ -94,10 +87,10 @@ class DaemonBuilder:
         self._drafts.append(draft)
 
     def add_cron(self, option: Option, cron: Cron) -> None:
-        """Take a `cron` or one of its family in.
+        """Add a scheduled daemon for a uWSGI cron job.
 
         Raises:
-            ValueError: the command cannot be read.
+            ValueError: The command is invalid.
         """
         draft = _Draft(option.origin)
         draft.fields |= {"command": parse_command(cron.command), "at": (cron.at,)}
@@ -111,15 +104,15 @@ class DaemonBuilder:
         self._drafts.append(draft)
 
     def limit_crons(self, harakiri: Ns) -> None:
-        """Limit the time of those commands that have no limit of their own."""
+        """Apply the default timeout to cron jobs without an explicit timeout."""
         for draft in self._unlimited:
             draft.fields["start_timeout"] = harakiri
 
     def add_keyval(self, option: Option) -> None:
-        """Take an `attach-daemon2` in.
+        """Add the daemon defined by an `attach-daemon2` option.
 
         Raises:
-            ValueError: the list itself cannot be read.
+            ValueError: The key-value list is malformed.
         """
         draft = _Draft(option.origin)
         in_command = False
@@ -130,12 +123,12 @@ class DaemonBuilder:
             in_command = self._take_item(draft, item, in_command=in_command)
         if blank:
             origin = draft.origin.replace(key=", ".join(blank), value="")
-            reason = "uWSGI would have ignored this, as there is a blank in front"
+            reason = "uWSGI would ignore this key because of the leading space"
             self._problems.append(Problem(origin, reason, _label(draft), is_error=False))
         self._drafts.append(draft)
 
     def add_key(self, option: Option) -> None:
-        """Take one line of a [daemon:NAME] section in, or its head (an option without a name)."""
+        """Add a line of a [daemon:NAME] section; an unnamed option is the section header."""
         draft = self._sections.get(option.daemon)
         if draft is None:
             draft = _Draft(option.origin, option.daemon)
@@ -146,7 +139,7 @@ class DaemonBuilder:
             return
         if has_unknown(option.value):
             draft.unknown = True
-            reason = "was not looked at: a command gives its value"
+            reason = "not checked because the value comes from a command"
             self._problems.append(
                 Problem(option.origin, reason, draft.name, "use --exec", is_error=False)
             )
@@ -156,36 +149,34 @@ class DaemonBuilder:
             self._refuse(draft, option.origin, option.name, "")
         elif option.bare and not key.is_flag:
             draft.origins[key.field] = option.origin
-            self._fault(draft, option.origin, "needs a value")
+            self._fault(draft, option.origin, "missing value")
         elif key.field == "name" and option.value != draft.name:
-            self._fault(draft, option.origin, "the section has a name already")
+            self._fault(draft, option.origin, "conflicts with the name in the section header")
         else:
             self._set(draft, key, option.value, option.origin)
 
     def find_origin(self, name: str, key: str) -> Origin:
-        """Return where a finished daemon got a key from.
+        """Return the source location of a daemon's key, or of the daemon if the key is unset.
 
-        Args:
-            name: the daemon's.
-            key: any name of the key.
+        Call this only after `finish`.
         """
         draft = self._by_name[name]
         row = keys.find_key(key)
         return draft.origins.get(row.field if row else "", draft.origin)
 
     def list_names(self) -> list[str]:
-        """Return the names of all daemons, also of those of which no more could be read."""
+        """Return the names of all daemons, including those with invalid definitions."""
         return [draft.name for draft in self._drafts if draft.name]
 
     def finish(self) -> tuple[DaemonSpec, ...]:
-        """Return the daemons, each with its name.
+        """Assign names to the daemons and return their specifications.
 
-        Also those that are wrong, as far as they could be read: `check` looks at the rest of them
-        too, and what has a problem is never run.
+        Invalid daemons are included so that `check` can validate their remaining settings. A
+        configuration with errors is never run.
         """
         for draft in self._drafts:
             if "command" not in draft.fields and not draft.broken and not draft.unknown:
-                self._fault(draft, draft.origin, "there is no command", "add command = ...")
+                self._fault(draft, draft.origin, "missing command", "add command = ...")
             self._join_namespaces(draft)
             self._judge_terminal(draft)
             self._judge_times(draft)
@@ -196,45 +187,45 @@ class DaemonBuilder:
         return tuple(_build_daemon(draft) for draft in read)
 
     def _join_namespaces(self, draft: _Draft) -> None:
-        """Let `pid` among the namespaces be `ns_pid`; refuse two network namespaces."""
+        """Set `ns_pid` if `namespaces` includes pid, and reject conflicting namespace keys."""
         if "netns" in draft.fields and "net" in _parts(draft.fields.get("namespaces", ())):
             origin = draft.origins["netns"]
-            reason = "contradicts net among the namespaces: a daemon joins one or has its own"
-            self._fault(draft, origin, reason, "leave one out")
+            reason = "conflicts with namespaces = net, which creates a new network namespace"
+            self._fault(draft, origin, reason, "remove one of them")
         if "pid" not in _parts(draft.fields.get("namespaces", ())):
             return
         if draft.fields.get("ns_pid") is False:
             origin = draft.origins["ns_pid"]
-            self._fault(draft, origin, "contradicts pid among the namespaces", "leave one out")
+            self._fault(draft, origin, "conflicts with namespaces = pid", "remove one of them")
         draft.fields["ns_pid"] = True
 
     def _judge_terminal(self, draft: _Draft) -> None:
-        """Refuse another place for what is on a terminal."""
+        """Reject `stdin` and `log` for a daemon that runs on a terminal."""
         for field in ("stdin", "log") if "tty" in draft.fields else ():
             if draft.fields.get(field):
-                reason = "contradicts tty, which is its standard input, output and error"
-                self._fault(draft, draft.origins[field], reason, "leave one out")
+                reason = "conflicts with tty, which sets standard input, output and error"
+                self._fault(draft, draft.origins[field], reason, "remove one of them")
 
     def _judge_times(self, draft: _Draft) -> None:
-        """Let what runs at certain times do something once; refuse what contradicts that."""
+        """Apply the defaults of scheduled and on-demand daemons, and reject conflicting keys."""
         fields = draft.fields
         if fields.get("start") == ON_DEMAND:
-            fields.setdefault("restart", "on-failure")  # one that ends well waits to be called
+            fields.setdefault("restart", "on-failure")  # after success, wait for a connection
         for key, others in _CONTRADICT.items():
             if key not in fields:
                 continue
             wrong = [each for each in others if fields.get(each)]
             for field in wrong:
-                reason = f"contradicts {key}, with which it does something at its time, and ends"
-                self._fault(draft, draft.origins[field], reason, "leave one out")
+                reason = f"conflicts with `{key}`, which makes the daemon a scheduled job"
+                self._fault(draft, draft.origins[field], reason, "remove one of them")
             if not wrong:
                 fields["kind"] = "oneshot"
                 fields.setdefault("restart", "never")
             return
         for field in ("timezone", "jitter"):
             if field in fields:
-                reason = "does nothing without at or every"
-                self._fault(draft, draft.origins[field], reason, "add one")
+                reason = "has no effect without `at` or `every`"
+                self._fault(draft, draft.origins[field], reason, "add a schedule")
 
     # Names.
 
@@ -242,10 +233,10 @@ class DaemonBuilder:
         try:
             values.parse_name("" if not option.name and not option.value else draft.name)
         except ValueError as error:
-            self._fault(draft, option.origin, f"the name {error}")
+            self._fault(draft, option.origin, f"invalid name: {error}")
 
     def _name_all(self, drafts: list[_Draft]) -> None:
-        """Give a name to each daemon, from its program where it has none; refuse duplicates."""
+        """Reject duplicate names, and name each unnamed daemon after its program."""
         taken: dict[str, _Draft] = {}
         for draft in drafts:
             draft.name = draft.name or str(draft.fields.get("name", ""))
@@ -254,12 +245,12 @@ class DaemonBuilder:
                 self._fault(
                     draft,
                     draft.origins.get("name", draft.origin),
-                    f"the daemon of {place.file}:{place.line} has the same name",
+                    f"duplicate daemon name; first defined at {place.file}:{place.line}",
                 )
             elif draft.name:
                 taken[draft.name] = draft
         counts: dict[str, int] = {}
-        # What runs all the time has the first choice.
+        # Long-running daemons are named before cron jobs, so they get the unsuffixed names.
         for draft in sorted(drafts, key=_is_cron):
             if not draft.name:
                 base = name = _program_of(draft) or ("cron" if _is_cron(draft) else "daemon")
@@ -273,7 +264,7 @@ class DaemonBuilder:
     # Keys.
 
     def _take_item(self, draft: _Draft, item: Item, *, in_command: bool) -> bool:
-        """Take one item in; return whether the next one may be a part of the command."""
+        """Apply an `attach-daemon2` item; return whether the next may belong to the command."""
         origin = Origin(draft.origin.file, draft.origin.line, item.key, item.value or "")
         key = keys.find_key(item.key)
         if key is None:
@@ -282,7 +273,7 @@ class DaemonBuilder:
             return in_command
         if item.value is None and not key.is_flag:
             draft.origins[key.field] = origin
-            self._fault(draft, origin, "needs a value", _COMMA_ADVICE if in_command else "")
+            self._fault(draft, origin, "missing value", _COMMA_ADVICE if in_command else "")
         elif key.field == "command":
             self._set(draft, key, item.value or "", origin)
         else:
@@ -303,14 +294,14 @@ class DaemonBuilder:
         draft.fields[key.field] = parsed
 
     def _refuse(self, draft: _Draft, origin: Origin, name: str, advice: str) -> None:
-        """Say what is wrong with a key that is not in the table."""
+        """Report an unknown daemon key, with a spelling suggestion if available."""
         near = self._near.get(name, "")
         if name not in self._near:
             likeness = 0.6 if len(self._near) < _MOST_PROPOSALS else 1
             near = suggest(keys.normalize(name), keys.list_names(), likeness)
             self._near[name] = near
         both = "; or ".join(text for text in (near, advice) if text)
-        self._fault(draft, origin, "a daemon has no such key", both)
+        self._fault(draft, origin, "unknown daemon key", both)
 
     def _fault(self, draft: _Draft, origin: Origin, reason: str, advice: str = "") -> None:
         draft.broken = True
@@ -336,12 +327,12 @@ def _parts(value: object) -> tuple[object, ...]:
 
 
 def _label(draft: _Draft) -> str:
-    """Return the best name of a daemon so far."""
+    """Return the daemon name to use in messages before names are assigned."""
     return draft.name or str(draft.fields.get("name", "")) or _program_of(draft)
 
 
 def _program_of(draft: _Draft) -> str:
-    """Return a name made from what the daemon runs, or ""."""
+    """Derive a daemon name from the command, or return ""."""
     if "command" not in draft.fields:
         return ""
     return keys.clean_name(find_program_name(_command_of(draft).text))

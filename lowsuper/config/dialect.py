@@ -1,9 +1,11 @@
-"""Read uWSGI's ini dialect: from files, arguments and environment to a list of options.
+"""Read files, arguments and environment variables into a flat list of options.
 
-Rule 1: no I/O; what is needed is asked for (`requests`). Rule 2: what uWSGI reads is read alike,
-in the same order: magic variables in the raw text, options in the order of the lines with some
-acting at once (`include`, `for`, `set`, `strict`, ...), then `$(...)`, `@(...)` and `%(...)` over
-all values, then `inherit`. Rule 3: everything wrong is collected, and no value loses its place.
+The reader performs no I/O; it yields the requests defined in `requests`. It collects all errors and
+keeps the source location of every value.
+
+The processing order matches uWSGI: magic variables in the raw text; options in line order, with
+directives (`include`, `for`, `set`, `strict`, ...) executed immediately; `$(...)`, `@(...)` and
+`%(...)` in all values; and finally `inherit`.
 """
 
 from __future__ import annotations
@@ -39,14 +41,13 @@ if TYPE_CHECKING:
 _SECTIONS = ("uwsgi", "lowsuper")
 _MOST_OPTIONS = 100_000
 _MOST_REPEATS = 2_000
-"""How often files are read again: of some that each load the next one twice, the last would be
-read 2, 4, 8, ... times."""
+"""Maximum number of repeated file reads; nested includes can grow exponentially."""
 _MOST_PROPOSALS = 20
-"""How many names are looked for among all that there are, which takes milliseconds each."""
+"""Maximum number of spelling suggestions; each takes milliseconds to compute."""
 
 
 def split_section(asked: str) -> tuple[str, str]:
-    """Return the path and the section of `file:section`; the section may be ""."""
+    """Split `file:section` into path and section; the section is "" if omitted."""
     scheme, _ = expand.split_scheme(asked)
     head, slash, tail = asked.rpartition("/") if scheme else ("", "", asked)
     path, colon, section = tail.rpartition(":")
@@ -54,50 +55,44 @@ def split_section(asked: str) -> tuple[str, str]:
 
 
 class Reader:
-    """One reading of a configuration; `read` does it, once."""
+    """Resolves includes, blocks and references in a configuration. Single use."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
-        """Start with nothing read.
-
-        Args:
-            environ: for `$(NAME)` and `if-env`; it is copied.
-        """
         self._environ = dict(environ)
         self._options: list[Option] = []
-        self._first: dict[str, Option] = {}  # by name as written, and with hyphens
+        self._first: dict[str, Option] = {}  # by original and normalized name
         self._problems: list[Problem] = []
-        self._files: dict[str, bool] = {}  # in order; whether there is any text in each
+        self._files: dict[str, bool] = {}  # in read order; True if not empty
         self._used: set[str] = set()
-        self._unset: set[str] = set()  # environment variables that are missed
-        self._custom: CustomOptions | None = None  # once there is a `declare-option`
+        self._unset: set[str] = set()  # unset environment variables already reported
+        self._custom: CustomOptions | None = None  # created by the first `declare-option`
         self._facts: dict[str, str] = {}
         self._first_magic: dict[str, str] = {}
-        self._last_file = ""  # as it was written
-        self._chain: list[tuple[str, str]] = []  # the files being read, with their sections
-        self._inner_chain: tuple[tuple[str, str], ...] = ()  # the same for the last one finished
+        self._last_file = ""  # path as written
+        self._chain: list[tuple[str, str]] = []  # include stack of (file, section)
+        self._inner_chain: tuple[tuple[str, str], ...] = ()  # stack of the last completed file
         self._daemon_files: set[str] = set()
         self._strict = False
         self._elsewhere: list[str] = []
         self._foreign = ""
-        self._reads = 0  # of files
-        self._is_full = False  # there are as many options as there can be, or as many reads
+        self._reads = 0  # number of file reads
+        self._is_full = False  # the option limit or read limit was reached
         self._proposals = 0
         self._opener: Option | None = None
         self._block = logic.Block((), is_loop=False)
-        self._nested: Origin | None = None  # of a block in a block
-        self._unopened_ends = 0  # that are to be passed over
+        self._nested: Origin | None = None  # the last nested block reported
+        self._unopened_ends = 0  # end markers of rejected blocks to skip
 
     def read(self, arguments: Sequence[Option]) -> Asking[Reading]:
-        """Return all options that the arguments and what they load amount to.
+        """Return the expanded options of `arguments` and of all files that they include.
 
-        Args:
-            arguments: the options of environment and command line, in this order.
+        `arguments` holds the environment options followed by the command-line options.
         """
         for argument in arguments:
             yield from self._add(argument)
         if self._opener is not None:
             origin = self._opener.origin
-            self._fault(origin, "the block has no end", "close it with endif or endfor")
+            self._fault(origin, "unterminated block", "close it with endif or endfor")
             self._opener = None
         yield from self._expand_all()
         yield from self._inherit_all()
@@ -117,7 +112,7 @@ class Reader:
             self._foreign,
         )
 
-    # Problems and facts.
+    # Error reporting and lookups.
 
     def _fault(self, origin: Origin, reason: str, advice: str = "") -> None:
         self._problems.append(Problem(origin, reason, advice=advice))
@@ -133,7 +128,7 @@ class Reader:
         return self._facts[name]
 
     def _find_first(self, name: str) -> str | None:
-        """Return the first value of an option, which counts as a use of it."""
+        """Return the first value of an option and mark the option as used."""
         option = self._first.get(name) or self._first.get(options.normalize(name))
         if option is None:
             return None
@@ -141,14 +136,14 @@ class Reader:
         return option.value
 
     def _suggest(self, name: str, known: Collection[str]) -> str:
-        """Return a proposal for a name that does not exist; of many names for the first ones."""
+        """Suggest a replacement for an unknown name, limiting the number of fuzzy searches."""
         self._proposals += 1
         return expand.suggest(name, known, 0.6 if self._proposals <= _MOST_PROPOSALS else 1)
 
-    # One option after the other.
+    # Option processing.
 
     def _add(self, option: Option, *, in_block: bool = False) -> Asking[None]:
-        """Take one option in, as uWSGI's add_exported_option does."""
+        """Add an option and execute it if it is a directive, like uWSGI's add_exported_option."""
         keyword = "" if option.placeholder else options.find_reader_option(option.name)
         if option.daemon and not logic.is_block_line(option.name):
             keyword = ""
@@ -172,16 +167,16 @@ class Reader:
             yield from self._act(keyword, option, in_block=in_block)
 
     def _has_room(self, option: Option, count: int) -> bool:
-        """Tell whether so many more options can be taken in; say it once if not."""
+        """Return whether `count` more options fit the limit; report an overflow once."""
         if self._is_full:
             return False
         if len(self._options) + count > _MOST_OPTIONS:
             self._is_full = True
-            self._fault(option.origin, f"there would be more than {_MOST_OPTIONS} options")
+            self._fault(option.origin, f"too many options (limit: {_MOST_OPTIONS})")
         return not self._is_full
 
     def _require_known(self) -> None:
-        """Refuse placeholders that were not declared, wherever `strict` stands."""
+        """Reject undeclared placeholders in the whole configuration, for `strict` mode."""
         declared = self._custom or ()
         known: dict[str, None] = {}
         for option in self._options:
@@ -189,7 +184,7 @@ class Reader:
             if is_open and not options.is_option(option.name):
                 known = known or dict.fromkeys(options.list_names())
                 advice = self._suggest(option.name, known) or "define a placeholder with set-ph"
-                self._fault(option.origin, "strict: there is no such option", advice)
+                self._fault(option.origin, "unknown option in strict mode", advice)
 
     def _repeat(self, option: Option) -> Asking[None]:
         if not self._has_room(option, len(self._block.items)):
@@ -201,19 +196,19 @@ class Reader:
 
     def _end_block(self, option: Option) -> None:
         if self._opener is None and not self._unopened_ends:
-            self._fault(option.origin, "there is no open block here")
+            self._fault(option.origin, "no open block to close")
         elif self._opener is None:
             self._unopened_ends -= 1
         self._opener = None
 
     def _else_block(self, option: Option) -> None:
         if self._opener is None or self._block.is_loop:
-            self._fault(option.origin, "there is no open if here")
+            self._fault(option.origin, "no matching if block")
         else:
             self._block = logic.switch_to_else(self._block)
 
     def _act(self, keyword: str, option: Option, *, in_block: bool) -> Asking[None]:
-        """Do what an option does while files are read."""
+        """Execute a directive such as `include`, `set` or `for`."""
         if logic.is_opener(keyword):
             yield from self._open(keyword, option, in_block=in_block)
         elif keyword in FORMATS and keyword != "inherit":
@@ -224,7 +219,7 @@ class Reader:
             self._set_strict(option)
         elif keyword in ("declare-option", "declare-option2"):
             if self._custom is None:
-                from lowsuper.config.custom import CustomOptions  # few files declare any
+                from lowsuper.config.custom import CustomOptions  # lazy for fast startup
 
                 self._custom = CustomOptions(self._problems)
             self._custom.declare(option)
@@ -233,7 +228,7 @@ class Reader:
 
     def _open(self, keyword: str, option: Option, *, in_block: bool) -> Asking[None]:
         if in_block:
-            # Its end will come too; once is enough for a block that is repeated.
+            # Skip the nested block's end marker, and report it only once inside a loop.
             self._unopened_ends = 1
             if self._nested != option.origin:
                 self._fault(option.origin, "blocks cannot be nested, as in uWSGI")
@@ -243,7 +238,7 @@ class Reader:
         if isinstance(block, Failure):
             if keyword == "for-readline":
                 advice = block.advice or expand.advise_on_path(option.value, option.origin.file)
-                reason = f"{block.reason}, so it has no lines, as in uWSGI"
+                reason = f"{block.reason}; treated as an empty file, as in uWSGI"
                 self._warn(option.origin, reason, advice)
             else:
                 self._fault(option.origin, block.reason, block.advice)
@@ -255,12 +250,12 @@ class Reader:
             self._strict = parse_bool(strip_comment(option.value))
         except ValueError as error:
             self._strict = True
-            self._warn(option.origin, f"{error}, and counts as true, as in uWSGI")
+            self._warn(option.origin, f"{error}; treated as true, as in uWSGI")
 
     def _set(self, option: Option, *, only_placeholder: bool, in_block: bool) -> Asking[None]:
         name, equals, value = option.value.partition("=")
         if not equals:
-            self._fault(option.origin, "is not NAME=value")
+            self._fault(option.origin, "expected NAME=value")
             return
         if only_placeholder and options.is_reserved(name):
             self._fault(option.origin, f"{name} is an option and cannot be a placeholder")
@@ -289,11 +284,11 @@ class Reader:
     # Files.
 
     def _load(self, option: Option, *, is_template: bool, inherited: bool = False) -> Asking[None]:
-        """Read the file that an option names, at the place of the option."""
+        """Read the file named by an option and insert its options at the current position."""
         asked, section = split_section(option.value)
         path = asked or self._last_file
         if not path:
-            self._fault(option.origin, "no file was read yet")
+            self._fault(option.origin, "missing file name, and no previous file to use")
             return
         if not self._may_read(option):
             return
@@ -303,13 +298,13 @@ class Reader:
             self._fault(option.origin, source.reason, advice)
             return
         if source.text == UNKNOWN:
-            self._warn(option.origin, "was not run, so what it holds is unknown")
+            self._warn(option.origin, "command not run, so its output was not checked")
             return
         self._last_file = path
         link = (source.path or path, section)
         if link in self._chain:
             chain = " -> ".join(":".join(filter(None, each)) for each in [*self._chain, link])
-            self._fault(option.origin, f"includes itself: {chain}")
+            self._fault(option.origin, f"include cycle: {chain}")
             return
         if source.path:
             self._files[source.path] = bool(source.text.strip())
@@ -323,19 +318,22 @@ class Reader:
         self._chain.pop()
 
     def _may_read(self, option: Option) -> bool:
-        """Count the reading of a file; refuse it once too many were read before."""
+        """Count a file read and return whether it is within the limit on repeated reads."""
         self._reads += 1
         if self._reads - len(self._files) > _MOST_REPEATS and not self._is_full:
             self._is_full = True
-            reason = f"more than {_MOST_REPEATS} files are loaded again: do they load each other?"
+            reason = (
+                f"more than {_MOST_REPEATS} repeated includes; check for files that include "
+                "each other"
+            )
             self._fault(option.origin, reason)
         return not self._is_full
 
     def _parse(self, kind: str, text: str, magic: dict[str, str], section: str) -> Parsed | None:
-        """Return what the file just read holds, or None after saying what is wrong with it."""
+        """Parse a file in the given format; on failure, record the error and return None."""
         if kind == INI:
             return parse_lines(text, magic)
-        from lowsuper.config import formats  # most files are ini
+        from lowsuper.config import formats  # lazy for fast startup
 
         try:
             return formats.parse_text(text, magic, kind, section)
@@ -357,13 +355,13 @@ class Reader:
         with_daemons = with_daemons and link[0] not in self._daemon_files
         if with_daemons:
             self._daemon_files.add(link[0])
-        # A file that is loaded inside a block has blocks of its own.
+        # An included file may open blocks even if the include is inside a block.
         outer, self._opener = self._opener, None
         outer_block = self._block
         yield from self._take_lines(path, parsed, wanted, with_daemons=with_daemons, fixed=fixed)
         if outer is not None:
             if self._opener is not None:
-                self._fault(self._opener.origin, "the block has no end in this file")
+                self._fault(self._opener.origin, "unterminated block at end of file")
             self._opener, self._block = outer, outer_block
 
     def _build_magic(
@@ -380,7 +378,7 @@ class Reader:
     def _judge_sections(
         self, option: Option, path: str, parsed: Parsed, wanted: tuple[str, ...]
     ) -> None:
-        """Warn when a file has no section that is read."""
+        """Warn if a file has no section that lowsuper reads."""
         names = [name for _, name in parsed.headers]
         self._elsewhere += (
             f"{path}:{line.section}"
@@ -389,13 +387,13 @@ class Reader:
         )
         if any(name in wanted or is_apart(name) for name in names):
             return
-        from lowsuper.config import hints  # only once something is wrong
+        from lowsuper.config import hints  # lazy for fast startup
 
         foreign = hints.recognize(parsed)
         self._foreign = self._foreign or foreign
-        near = f"it looks like {foreign}" if foreign else self._suggest(wanted[0], names)
+        near = f"this looks like {foreign}" if foreign else self._suggest(wanted[0], names)
         text = " or ".join(f"[{name}]" for name in wanted)
-        self._warn(option.origin.replace(value=path), f"has no section {text}", near)
+        self._warn(option.origin.replace(value=path), f"missing section {text}", near)
 
     def _take_lines(
         self, path: str, parsed: Parsed, wanted: tuple[str, ...], *, with_daemons: bool, fixed: bool
@@ -426,13 +424,13 @@ class Reader:
         for line in parsed.lines:
             if not line.section:
                 origin = Origin(path, line.number, line.key, line.value)
-                self._warn(origin, "stands before any section and is ignored", "put it in [uwsgi]")
+                self._warn(origin, "option outside a section is ignored", "put it in [uwsgi]")
                 return
 
     def _take_daemon(
         self, path: str, section: str, lines: Sequence[Line], *, fixed: bool
     ) -> Asking[None]:
-        """Take one [daemon:NAME] section in, or [machine]; its blocks are its own."""
+        """Add the lines of a [daemon:NAME] or [machine] section; blocks are local to it."""
         outer, outer_block, self._opener = self._opener, self._block, None
         daemon = section.removeprefix(DAEMON_PREFIX).strip() or section
         if section == MACHINE_SECTION:
@@ -440,13 +438,13 @@ class Reader:
         for line in lines:
             yield from self._add(_option_of(path, line, daemon, fixed=fixed))
         if self._opener is not None:
-            self._fault(self._opener.origin, "the block has no end in this section")
+            self._fault(self._opener.origin, "unterminated block at end of section")
         self._opener, self._block = outer, outer_block
 
-    # After all files.
+    # Expansion, after all files have been read.
 
     def _expand_all(self) -> Asking[None]:
-        """Replace `$(...)`, then `@(...)`, then `%(...)`, each in all values."""
+        """Expand `$(...)`, `@(...)` and `%(...)` in all values, in that order."""
         for index, option in enumerate(self._options):
             self._replace(index, self._pass(option, "$", self._environ.get))
         for index, option in enumerate(self._options):
@@ -461,7 +459,7 @@ class Reader:
         def look_up(name: str) -> str | None:
             place = places.get(name, places.get(options.normalize(name)))
             if place is None:
-                from lowsuper.config import ports  # few files need one of its names
+                from lowsuper.config import ports  # lazy for fast startup
 
                 place = places.get(ports.DEFAULT + name)
             if place is None:
@@ -474,7 +472,7 @@ class Reader:
             self._replace(index, self._put_in(option, look_up, places))
 
     def _find_ports(self, found: dict[str, str], look_up: expand.LookUp) -> Asking[None]:
-        """Find the port of each `listen`, by the names of daemon and socket; choose those of 0."""
+        """Index `listen` ports by daemon and socket name, allocating a free port for port 0."""
         counts: dict[str, int] = {}
         for index, option in enumerate(self._options):
             if option.name != "listen" or not option.daemon:
@@ -492,7 +490,7 @@ class Reader:
                 found.setdefault(port.value.partition(" ")[2].strip(), port.port)
 
     def _put_in(self, option: Option, look_up: expand.LookUp, places: Collection[str]) -> str:
-        """Return the value with its placeholders replaced; tell of the first that there is not."""
+        """Expand the placeholders in a value and warn about the first undefined placeholder."""
         unknown: list[str] = []
 
         def find(key: str) -> str | None:
@@ -503,28 +501,31 @@ class Reader:
 
         value = self._pass(option, "%", find)
         row = options.find_row(option.name)
-        # The format of a uWSGI's request log has %(...) of its own.
+        # uWSGI's request log format uses %(...) for its own variables.
         if option.daemon or (row is not None and row.kind != options.LOG):
             if unknown:
-                reason = f"nothing defines %({unknown[0]}), so it stays as it is"
+                reason = f"undefined placeholder %({unknown[0]}) is left unexpanded"
                 self._warn(option.origin, reason, self._suggest(unknown[0], places))
             if "$(" in value and not option.fixed:
                 self._tell_unset(option, value)
         return value
 
     def _tell_unset(self, option: Option, value: str) -> None:
-        """Tell once of each environment variable that a value wants and that there is not."""
+        """Warn once about each unset environment variable that a value references."""
         for begin, end in expand.find_references(value, "$"):
             name = value[begin + 2 : end - 1]
-            # In other letters it is a command of the shell, as in `$(date)`.
+            # A name that is not uppercase is probably a shell command, as in `$(date)`.
             if name.isidentifier() and name.isupper() and name not in self._unset:
                 self._unset.add(name)
-                reason = f"there is no environment variable {name}, so $({name}) stays as it is"
-                advice = f"start lowsuper with it; what env sets is ${name} in a command"
+                reason = f"environment variable {name} is not set, so $({name}) is left unexpanded"
+                advice = (
+                    f"set it before starting lowsuper, or use ${name} in a command for a "
+                    "variable set by env"
+                )
                 self._warn(option.origin, reason, advice)
 
     def _index_names(self) -> dict[str, int]:
-        """Return the place of each name's first option; names as written come first."""
+        """Map each option name to its first index; exact spellings take precedence."""
         places: dict[str, int] = {}
         for index, option in enumerate(self._options):
             if not option.daemon:
@@ -545,14 +546,14 @@ class Reader:
     def _replace(self, index: int, value: str) -> None:
         option = self._options[index]
         if value != option.value:
-            # What was not looked up is shown as it was written.
+            # Messages show an unresolved value as it was written.
             shown = option.origin.value if expand.has_unknown(value) else value
             origin = option.origin.replace(value=shown)
             self._options[index] = option.replace(value=value, origin=origin)
 
     def _inherit_all(self) -> Asking[None]:
-        """Load what `inherit` names after everything else; its values are not expanded."""
-        # The files through which each option came; those read first came through none.
+        """Load the `inherit` files last, without expanding their values."""
+        # Track each option's include stack to detect cycles; existing options have none.
         chains: list[tuple[tuple[str, str], ...]] = [()] * len(self._options)
         index = 0
         while index < len(self._options):

@@ -1,7 +1,7 @@
-"""The three passes over all values: `$(ENV)`, `@(file)`, `%(placeholder)`.
+"""Expand `$(ENV)`, `@(file)` and `%(placeholder)` references in option values.
 
-Pure but for what `@(...)` asks. As in uWSGI a replacement may hold another reference, which is
-replaced in its turn; only what `@(...)` brings is not searched for further files.
+As in uWSGI, expansion is recursive, except that text inserted by `@(...)` is not searched for
+further file references.
 """
 
 from __future__ import annotations
@@ -20,32 +20,20 @@ if TYPE_CHECKING:
 
 _MOST_ROUNDS = 1_000
 LONGEST = 1 << 17
-"""The longest value with references: Linux takes no longer argument. See execve(2)."""
+"""Maximum length of an expanded value: the per-argument limit of execve(2)."""
 _SCHEMES = ("http", "https", "fd", "data", "sym", "section", "call", "emperor", "symzero")
 
 
 class ExpandError(ValueError):
-    """A reference cannot be replaced.
-
-    Args:
-        reason: a phrase for the operator.
-        advice: the way out, or "".
-    """
+    """A reference in an option value cannot be expanded."""
 
     def __init__(self, reason: str, advice: str = "") -> None:
-        """Keep both."""
         super().__init__(reason)
         self.reason, self.advice = reason, advice
 
 
 def find_references(value: str, symbol: str, start: int = 0) -> list[tuple[int, int]]:
-    """Return where each outermost `symbol(...)` begins and ends, in order.
-
-    Args:
-        value: the text.
-        symbol: one character.
-        start: where to begin to look.
-    """
+    """Return the start and end offsets of each outermost `symbol(...)`, from `start` on."""
     opened: list[int] = []
     closed: dict[int, int] = {}
     for at in range(start, len(value)):
@@ -64,18 +52,13 @@ def find_references(value: str, symbol: str, start: int = 0) -> list[tuple[int, 
 
 
 def replace_references(value: str, symbol: str, look_up: LookUp) -> str:
-    """Return the value with each `symbol(name)` replaced by what `look_up` says.
-
-    Args:
-        value: the text.
-        symbol: `$` or `%`.
-        look_up: returns the replacement, or None to leave the reference as it stands.
+    """Replace each `symbol(name)` with `look_up(name)`, unless that returns None.
 
     Raises:
-        ExpandError: the replacements never end, or the value becomes too long.
+        ExpandError: A reference is circular, or a size limit is exceeded.
     """
     start = 0
-    # What is being put in: each name, and how much of the value stands behind its replacement.
+    # Active expansions: the name, and the length of the text after its replacement.
     inside: list[tuple[str, int]] = []
     for _ in range(_MOST_ROUNDS):
         for begin, end in find_references(value, symbol, start):
@@ -92,21 +75,17 @@ def replace_references(value: str, symbol: str, look_up: LookUp) -> str:
         else:
             return value
         require_length(value)
-    raise ExpandError(f"holds more than {_MOST_ROUNDS} references")
+    raise ExpandError(f"too many references (limit: {_MOST_ROUNDS})")
 
 
 def require_length(value: str) -> None:
-    """Refuse a value that could not be an argument of a program.
-
-    Raises:
-        ExpandError: it is too long.
-    """
+    """Raise ExpandError if a value is too long to be a program argument."""
     if len(value) > LONGEST:
-        raise ExpandError(f"is longer than {LONGEST >> 10} KiB after what it refers to is put in")
+        raise ExpandError(f"value exceeds {LONGEST >> 10} KiB after expansion")
 
 
 def split_scheme(path: str) -> tuple[str, str]:
-    """Return the scheme and the rest of `exec://cmd`; the scheme is "" for a plain path."""
+    """Split `scheme://rest` into its parts; the scheme is "" for a plain path."""
     scheme, separator, rest = path.partition("://")
     if separator and (scheme == "exec" or scheme in _SCHEMES):
         return scheme, rest
@@ -114,11 +93,11 @@ def split_scheme(path: str) -> tuple[str, str]:
 
 
 def read_source(path: str) -> Asking[FileText | Failure]:
-    """Ask for the text of a path, `-` or `exec://command`; refuse other schemes."""
+    """Request the contents of a path, `-` or `exec://command`; reject other URL schemes."""
     scheme, rest = split_scheme(path)
     if scheme and scheme != "exec":
         return Failure(
-            f"lowsuper does not read from {scheme}://",
+            f"unsupported scheme {scheme}://",
             "use a file, or exec:// with a command that fetches it",
         )
     answer = yield (RunCommand(rest) if scheme else ReadFile(path))
@@ -127,10 +106,10 @@ def read_source(path: str) -> Asking[FileText | Failure]:
 
 
 def replace_files(value: str) -> Asking[str]:
-    """Return the value with each `@(file)` and `@(exec://command)` replaced.
+    """Expand each `@(file)` and `@(exec://command)` in a value.
 
     Raises:
-        ExpandError: one cannot be read.
+        ExpandError: A source cannot be read, or the result is too long.
     """
     parts: list[str] = []
     start = 0
@@ -149,7 +128,7 @@ def replace_files(value: str) -> Asking[str]:
 
 
 def _to_number(text: str) -> int:
-    """Return the number that a text begins with, as strtoll(3) does."""
+    """Parse the leading integer of a string, like strtoll(3)."""
     stripped = text.lstrip()
     sign = stripped[:1] if stripped[:1] in ("-", "+") else ""
     digits = ""
@@ -177,17 +156,10 @@ def _apply_operator(operator: str, left: str, right: str) -> str:
 
 
 def compute_placeholder(name: str, look_up: LookUp) -> str | None:
-    """Return the value of what stands between `%(` and `)`.
+    """Evaluate the expression inside `%(...)`; return None for an undefined placeholder.
 
-    A name alone is looked up. With blanks it is a pipeline from left to right of names, numbers,
-    `+ - * /` and `++ --`; two operands without an operator are joined as texts.
-
-    Args:
-        name: the text between the parentheses.
-        look_up: returns the first value of an option, or None.
-
-    Returns:
-        None when there is no such option and the reference stays.
+    The expression is a single name, or space-separated names, numbers and operators (`+ - * / ++
+    --`) evaluated left to right. Adjacent operands are concatenated.
     """
     if " " not in name:
         return look_up(name)
@@ -209,33 +181,26 @@ def compute_placeholder(name: str, look_up: LookUp) -> str | None:
 
 
 def advise_on_path(path: str, base: str) -> str:
-    """Return advice for a file that could not be read.
-
-    Args:
-        path: as written.
-        base: the file in which it was written.
-    """
+    """Return a hint for an unreadable `path` that is referenced in the file `base`."""
     if "$(" in path or "%(" in path or "@(" in path:
-        return "this option acts before $(...), @(...) and %(...) are replaced, as in uWSGI"
+        return "this option is processed before $(...), @(...) and %(...) are expanded, as in uWSGI"
     if path.startswith(("/", "-")) or base in ("command line", "environment"):
         return ""
-    return "relative paths start at the working directory; %d is the directory of this file"
+    return "paths are relative to the working directory; use %d for the directory of this file"
 
 
 def has_unknown(value: str) -> bool:
-    """Tell whether a value holds something that was not looked up."""
+    """Return whether a value depends on the output of a command that was not run."""
     return UNKNOWN in value
 
 
 def suggest(name: str, known: Collection[str], likeness: float = 0.6) -> str:
-    """Return `did you mean NAME?`, or ""; other supervisors' names for the same are known.
+    """Return a hint such as "did you mean NAME?" for an unknown name, or "".
 
-    Args:
-        name: what was written.
-        known: the names that can stand there.
-        likeness: how like one must be, from 0 to 1; at 1 none is looked for, which takes long.
+    Key names of other supervisors are recognized. `cutoff` is the minimum similarity from 0 to 1; a
+    value of 1 skips the slow fuzzy search.
     """
-    from lowsuper.config.hints import find_advice  # only once something is wrong
+    from lowsuper.config.hints import find_advice  # lazy for fast startup
 
     advice = find_advice(name, known)
     near = "" if advice or likeness == 1 else nearest_name(name, known, likeness)

@@ -1,7 +1,7 @@
-"""Answer what the reader of configurations asks: files, globs, commands and facts.
+"""Perform I/O for the configuration reader: files, globs, commands and host information.
 
-A file that is named in a configuration may be anything, also a device or a FIFO: reading is
-bounded in size and in time, and never blocks on the opening.
+A configured path may be a device or a FIFO, so opening never blocks and reads have size and time
+limits.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ if TYPE_CHECKING:
     from lowsuper.core.model import MasterSpec
 
 MOST_BYTES = 4 << 20
-"""The largest file that is read."""
+"""Maximum file size in bytes."""
 LONGEST_LINE = 1 << 20
-"""The longest line of a file, in bytes."""
+"""Maximum line length in bytes."""
 PATIENCE = 10.0
-"""Seconds for a FIFO or a command to give all it has."""
+"""Timeout in seconds for reading a FIFO or the output of a command."""
 
 _CHUNK = 1 << 16
 _KEYS = {"nofile": "max-fd", "nproc": "limit-nproc", "as": "limit-as"}
@@ -48,28 +48,21 @@ _ROOTS = (None, "0", "root")
 
 
 class _UnreadableError(Exception):
-    """A source cannot be read; its text is the phrase."""
+    """A file or command output cannot be read; the message is shown to the user."""
 
 
 class Source:
-    """Answers requests from the running system."""
+    """Executes the configuration reader's I/O requests on the real system."""
 
     def __init__(
         self, environ: Mapping[str, str], *, runs_commands: bool = True, is_reload: bool = False
     ) -> None:
-        """Keep what the answers depend on.
-
-        Args:
-            environ: the environment of `@(exec://...)` commands.
-            runs_commands: False: `@(exec://...)` is answered by "unknown".
-            is_reload: what `if-reload` asks for.
-        """
         self._environ = dict(environ)
         self._runs_commands = runs_commands
         self._is_reload = is_reload
 
     def answer(self, request: Request) -> Answer:
-        """Return the answer to a request; nothing is raised for what the system refuses."""
+        """Execute a request. System errors are returned as a `RequestFailure`, not raised."""
         answer: Answer
         match request:
             case ReadFile(path):
@@ -98,16 +91,13 @@ def load_config(
     runs_commands: bool = True,
     is_reload: bool = False,
 ) -> MasterSpec:
-    """Return the configuration that a command line and an environment ask for.
+    """Load the configuration specified by command-line arguments and the environment.
 
-    Args:
-        arguments: options and files, without the program's name.
-        environ: the environment that lowsuper was started with.
-        runs_commands: False: `@(exec://...)` is not run and its options are left out.
-        is_reload: what `if-reload` asks for.
+    If `runs_commands` is false, options that use `@(exec://...)` are skipped. `is_reload` is the
+    value of the `if-reload` condition.
 
     Raises:
-        ConfigError: something is wrong; it holds everything that is.
+        ConfigError: The configuration is invalid; the exception lists all problems.
     """
     source = Source(environ, runs_commands=runs_commands, is_reload=is_reload)
     reader = load(arguments, environ)
@@ -123,10 +113,11 @@ def load_config(
 
 
 def _follow_links(spec: MasterSpec) -> MasterSpec:
-    """Let each start of a daemon go through the links in `chdir`, which may lead elsewhere by then.
+    """Make daemons resolve symlinks in the master's `chdir` path again at every start.
 
-    Without one the daemons are where the master is, as it may not enter its directory any more.
-    One with a relative pidfile stays there, too, since the master looks for that file there.
+    If the path has no symlinks, daemons inherit the working directory, because the master may no
+    longer have permission to enter it. So do daemons with a relative pidfile, which the master
+    resolves against its own working directory.
     """
     if spec.chdir is None or spec.jail is not None:
         return spec
@@ -144,12 +135,12 @@ def _follow_links(spec: MasterSpec) -> MasterSpec:
 
 
 def _fit_limits(spec: MasterSpec) -> MasterSpec:
-    """Return the configuration with limits for all daemons that can be set, and what that changed.
+    """Clamp the global resource limits and nice value to the permitted range, with warnings.
 
-    uWSGI goes on where it may not raise a limit, so such a file starts here as well. The answer is
-    the same before and after the master has become another user.
+    uWSGI also starts when it cannot raise a limit. The result is the same before and after the
+    master drops privileges.
     """
-    import resource  # few files limit all daemons
+    import resource  # lazy for fast startup
 
     limits: list[ResourceLimit] = []
     notices: list[Problem] = []
@@ -160,16 +151,20 @@ def _fit_limits(spec: MasterSpec) -> MasterSpec:
             limits.append(limit)
             continue
         limits.append(ResourceLimit(limit.resource, highest, highest))
-        notices.append(_notice(spec, _KEYS[limit.resource], f"cannot be more than {highest} here"))
+        notices.append(
+            _notice(spec, _KEYS[limit.resource], f"reduced to the current hard limit of {highest}")
+        )
     nice = spec.nice
     if nice is not None and nice < 0 and not _will_have(spec, "sys_nice"):
         nice = None
-        notices.append(_notice(spec, "prio", "cannot be less than 0 here, and is left out"))
+        notices.append(
+            _notice(spec, "prio", "ignored because a negative value requires CAP_SYS_NICE")
+        )
     return spec.replace(limits=tuple(limits), nice=nice, notices=(*spec.notices, *notices))
 
 
 def _will_have(spec: MasterSpec, name: str) -> bool:
-    """Tell whether the master has a capability when it starts daemons."""
+    """Return whether the master will have a capability when it starts daemons."""
     from lowsuper.linux.capabilities import read_sets
 
     number = CAPABILITIES.index(name)
@@ -202,23 +197,23 @@ def _explain(error: OSError) -> str:
 
 
 def _read_text(path: str) -> FileText:
-    """Return a file's text, its absolute path and inode.
+    """Return a file's text, absolute path and inode number.
 
     Raises:
-        OSError: it cannot be opened or read.
-        _UnreadableError: it is not what a configuration can be.
+        OSError: The file cannot be opened or read.
+        _UnreadableError: The file is not usable as a configuration file.
     """
     if path == "-":
         return FileText(_decode(_read_all(0)), "")
     if not path:
-        raise _UnreadableError("there is no path")
+        raise _UnreadableError("missing path")
     if "\0" in path:
-        raise _UnreadableError("the path holds a NUL byte")
+        raise _UnreadableError("path must not contain a NUL byte")
     file_fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY)
     try:
         mode = os.fstat(file_fd).st_mode
         if stat.S_ISDIR(mode):
-            raise _UnreadableError("is a directory, not a file")
+            raise _UnreadableError("must be a file, not a directory")
         text = _decode(_read_all(file_fd))
     finally:
         os.close(file_fd)
@@ -227,10 +222,10 @@ def _read_text(path: str) -> FileText:
 
 
 def _read_all(file_fd: int) -> bytes:
-    """Return everything up to the end, waiting for a FIFO for at most `PATIENCE` seconds.
+    """Read a file descriptor until EOF.
 
     Raises:
-        _UnreadableError: it takes too long or is too large.
+        _UnreadableError: `TIMEOUT` or `MAX_BYTES` is exceeded.
     """
     chunks: list[bytes] = []
     size = 0
@@ -239,7 +234,7 @@ def _read_all(file_fd: int) -> bytes:
     poll.register(file_fd, select.POLLIN)
     while True:
         if time.monotonic() > deadline or not poll.poll(max(0, deadline - time.monotonic()) * 1000):
-            raise _UnreadableError(f"gave no end of file within {PATIENCE:.0f} s")
+            raise _UnreadableError(f"read timed out after {PATIENCE:.0f} s")
         try:
             chunk = os.read(file_fd, _CHUNK)
         except BlockingIOError:
@@ -249,21 +244,21 @@ def _read_all(file_fd: int) -> bytes:
         chunks.append(chunk)
         size += len(chunk)
         if size > MOST_BYTES:
-            raise _UnreadableError(f"is larger than {MOST_BYTES >> 20} MiB")
+            raise _UnreadableError(f"file is larger than {MOST_BYTES >> 20} MiB")
 
 
 def _decode(data: bytes) -> str:
-    """Return bytes as text; what is not UTF-8 comes out again as the same bytes.
+    """Decode UTF-8, preserving invalid bytes as surrogates.
 
     Raises:
-        _UnreadableError: it is no text.
+        _UnreadableError: The data is binary, is UTF-16 or has an overlong line.
     """
     if data.startswith((b"\xff\xfe", b"\xfe\xff")):
-        raise _UnreadableError("is in UTF-16; save it as UTF-8")
+        raise _UnreadableError("unsupported encoding UTF-16; save the file as UTF-8")
     at = data.find(b"\0")
     if at >= 0:
         line = data.count(b"\n", 0, at) + 1
-        raise _UnreadableError(f"holds a NUL byte in line {line}: it is not a text file")
+        raise _UnreadableError(f"not a text file: NUL byte in line {line}")
     if len(data) > LONGEST_LINE:
         for number, line_bytes in enumerate(data.split(b"\n"), 1):
             if len(line_bytes) > LONGEST_LINE:
@@ -272,7 +267,7 @@ def _decode(data: bytes) -> str:
 
 
 def _read_directory(path: str) -> tuple[tuple[str, str], ...] | Failure:
-    """Return the variables of a daemontools directory; an empty text removes one."""
+    """Read the variables of a daemontools envdir; an empty value unsets its variable."""
     found: list[tuple[str, str]] = []
     try:
         names = sorted(os.listdir(path))
@@ -283,7 +278,7 @@ def _read_directory(path: str) -> tuple[tuple[str, str], ...] | Failure:
         if name.startswith(".") or not os.path.isfile(full):
             continue
         if "=" in name:
-            return Failure(f"{name} is not the name of a variable")
+            return Failure(f"invalid variable name {name}")
         answer = _answer(lambda full=full: _read_variable(full))  # type: ignore[misc]
         if isinstance(answer, Failure):
             return Failure(f"{name}: {answer.reason}", answer.advice)
@@ -292,7 +287,7 @@ def _read_directory(path: str) -> tuple[tuple[str, str], ...] | Failure:
 
 
 def _read_variable(path: str) -> FileText:
-    """Return the value in one file: trailing blanks go, NUL bytes are newlines."""
+    """Read an envdir file, stripping trailing whitespace and converting NULs to newlines."""
     file_fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     try:
         data = _read_all(file_fd)
@@ -311,7 +306,7 @@ def _test_path(path: str, kind: str) -> bool:
 
 
 def _list_glob(pattern: str) -> tuple[str, ...]:
-    """Return the paths that match, directories with a slash; the pattern itself if none does."""
+    """Expand a glob, adding a slash to directories; return the pattern if nothing matches."""
     import glob
 
     paths = sorted(glob.glob(pattern))
@@ -320,23 +315,23 @@ def _list_glob(pattern: str) -> tuple[str, ...]:
 
 
 def _find_port(key: str, host: str) -> str | Failure:
-    """Return a port that is free, and stays so until this process ends."""
+    """Reserve a free port for the lifetime of this process."""
     from lowsuper.linux.ports import hold_port
 
     try:
         return str(hold_port(key, host))
     except OSError as error:
-        return Failure(_explain(error), "write an address of this machine, such as 127.0.0.1:0")
+        return Failure(_explain(error), "use a local address, such as 127.0.0.1:0")
 
 
 # Commands.
 
 
 def _run(text: str, environ: Mapping[str, str]) -> str:
-    """Return what a shell command writes to its standard output.
+    """Run a shell command and return its standard output.
 
     Raises:
-        _UnreadableError: it fails, or does not end in time.
+        _UnreadableError: The command fails or times out.
     """
     import subprocess
 
@@ -354,23 +349,23 @@ def _run(text: str, environ: Mapping[str, str]) -> str:
             status = process.wait(PATIENCE)
         except (_UnreadableError, subprocess.TimeoutExpired):
             _kill_group(process.pid)
-            raise _UnreadableError(f"the command did not end within {PATIENCE:.0f} s") from None
+            raise _UnreadableError(f"command timed out after {PATIENCE:.0f} s") from None
     if status:
-        raise _UnreadableError(f"the command ended with status {status}")
+        raise _UnreadableError(f"command exited with status {status}")
     return _decode(output)
 
 
 def _kill_group(pid: int) -> None:
-    """Kill a session leader that we started and have not reaped, with its group."""
+    """Kill the process group of a child that has not been reaped yet."""
     try:
         os.killpg(pid, 9)
     except OSError as error:
-        # Race: the command may have ended between the timeout and here.
+        # The command may have exited since the timeout.
         if error.errno != errno.ESRCH:
             raise
 
 
-# Facts.
+# Host information.
 
 
 def _find_user() -> str:

@@ -1,8 +1,8 @@
-"""The text of a configuration in YAML, JSON or XML, as the lines that an ini file would have.
+"""Convert YAML, JSON and XML configurations to the equivalent INI lines.
 
-Pure. As in uWSGI magic variables are replaced first, in the raw text; a list gives its key once for
-each of its items. What a parser would add of its own stays out: no types (`022` is not 18), no
-merged or repeated parts, and of XML no entities but the five of the language itself.
+As in uWSGI, magic variables are expanded in the raw text first, and a list repeats its key for each
+item. Values stay strings (`022` does not become 18). YAML merges and custom XML entities are not
+supported.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from typing import Any, TypeAlias
 
     Entry: TypeAlias = tuple[int, str, str, bool]
-    """Line, key and value as they were written, and whether there is no value."""
+    """A tuple of line number, key, raw value and whether the value is missing."""
     Section: TypeAlias = tuple[int, str, Iterator[Entry]]
 
 _CONSTANTS = {"true": "1", "false": "0", "null": "0"}
@@ -35,10 +35,9 @@ _SECTIONS = ("uwsgi", "lowsuper")
 
 
 class FormatError(ValueError):
-    """A text is not what its format says."""
+    """A YAML, JSON or XML file cannot be parsed."""
 
     def __init__(self, line: int, reason: str, advice: str = "") -> None:
-        """Keep where and why, as a phrase."""
         super().__init__(reason)
         self.line, self.reason, self.advice = line, reason, advice
 
@@ -48,16 +47,13 @@ class _YamlSyntaxError(FormatError):
 
 
 def parse_text(text: str, magic: dict[str, str], kind: str, wanted: str = "") -> Parsed:
-    """Return what a file holds.
+    """Parse a YAML, JSON or XML configuration file.
 
-    Args:
-        text: the whole file.
-        magic: a value for each magic variable, by its character.
-        kind: YAML, JSON or XML.
-        wanted: the section that was asked for, or ""; in XML it is an attribute, `id`.
+    `magic` maps each magic variable's character to its value. `selected` is the requested section
+    (in XML, the `id` attribute), or "".
 
     Raises:
-        FormatError: it cannot be read.
+        FormatError: The file is malformed.
     """
     text, odd = expand_all_magic(text.removeprefix("\ufeff"), magic)
     if kind == XML:
@@ -69,12 +65,12 @@ def parse_text(text: str, magic: dict[str, str], kind: str, wanted: str = "") ->
         try:
             for number, key, value, is_empty in entries:
                 if is_empty and not is_apart(section) and key not in ENDS:
-                    reason = "has no value, and is passed over as in uWSGI"
-                    odd.append(Oddity(number, key, reason, "write true, or leave it out"))
+                    reason = "ignored because the value is missing, as in uWSGI"
+                    odd.append(Oddity(number, key, reason, "set it to true or remove it"))
                 else:
                     lines.append(Line(number, section, key, value, is_empty))
         except FormatError:
-            # What another tool's file has in its own parts is no business of ours.
+            # Ignore errors in sections that belong to other tools.
             if section == wanted or section in _SECTIONS or is_apart(section):
                 raise
     return Parsed(tuple(lines), tuple(headers), tuple(odd))
@@ -103,16 +99,16 @@ def compose_yaml(text: str) -> Any:  # noqa: ANN401  # PyYAML has no types
         return yaml.compose(text, Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader))
     except UnicodeEncodeError as error:
         line = text.count("\n", 0, error.start) + 1
-        raise FormatError(line, "is not in UTF-8, which YAML is", "save it as UTF-8") from None
+        raise FormatError(line, "invalid UTF-8 in YAML file", "save it as UTF-8") from None
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         raise _YamlSyntaxError(
-            mark.line + 1 if mark else 0, f"is not YAML: {error.problem}"
+            mark.line + 1 if mark else 0, f"invalid YAML: {error.problem}"
         ) from None
     except (yaml.YAMLError, ValueError) as error:
-        raise FormatError(0, f"is not YAML: {error}") from None
+        raise FormatError(0, f"invalid YAML: {error}") from None
     except RecursionError:
-        raise FormatError(0, "is nested too deeply") from None
+        raise FormatError(0, "nesting is too deep") from None
 
 
 def _parse_yaml(text: str) -> Iterator[Section]:
@@ -135,9 +131,9 @@ def _parse_yaml(text: str) -> Iterator[Section]:
 
 
 def _straighten(text: str) -> str:
-    """Return YAML for what only uWSGI's own parser reads, line by line.
+    """Convert uWSGI's lenient YAML dialect to standard YAML, preserving line numbers.
 
-    There a value may begin with `%` or `@`, and what is in a block may stand further to the right.
+    uWSGI allows unquoted values that start with `%` or `@`, and extra indentation in blocks.
     """
     lines, indent = text.split("\n"), ""
     for place, line in enumerate(lines):
@@ -151,7 +147,7 @@ def _straighten(text: str) -> str:
         elif start:
             indent = blanks = indent or blanks
         value = value.strip()
-        if value[:1] in ("|", ">"):  # a text of several lines, which may look like keys
+        if value[:1] in ("|", ">"):  # the lines of a block scalar could be mistaken for keys
             return text
         if value[:1] not in ("", "#", "'", '"', "[", "{", "&", "*", "!"):
             value = "'" + value.partition(" #")[0].rstrip().replace("'", "''") + "'"
@@ -164,7 +160,7 @@ def _read_yaml(name: Any, node: Any) -> Iterator[Entry]:  # noqa: ANN401  # PyYA
     for item in items:
         number = item.start_mark.line + 1
         if item.id != "scalar" or name.id != "scalar":
-            raise FormatError(number, f"{key} is neither a text nor a list of texts")
+            raise FormatError(number, f"{key} must be a string or a list of strings")
         is_empty = item.tag.endswith(":null") and not item.value
         yield number, key, item.value, is_empty
 
@@ -173,47 +169,51 @@ def _read_yaml(name: Any, node: Any) -> Iterator[Entry]:  # noqa: ANN401  # PyYA
 
 
 class _JsonText:
-    """Walks through the two outer levels of a JSON text, so that each key has its line."""
+    """Scans the top two levels of a JSON document, tracking line numbers."""
 
     def __init__(self, text: str) -> None:
-        from json import JSONDecoder  # few files are JSON
+        from json import JSONDecoder  # lazy for fast startup
 
         self._text = text
         self._decoder = JSONDecoder()
         self._counted, self._line = 0, 1
 
     def find_line(self, at: int) -> int:
-        """Return the line of a place; places come in their order."""
+        """Return the line number of an offset. Offsets must not decrease between calls."""
         self._line += self._text.count("\n", self._counted, at)
         self._counted = at
         return self._line
 
     def skip(self, at: int) -> int:
-        """Return the place of the next character that is no white space."""
+        """Return the offset of the next non-whitespace character."""
         while self._text[at : at + 1] in (" ", "\t", "\r", "\n"):
             at += 1
         return at
 
     def read(self, at: int) -> tuple[object, int]:
-        """Return the value at a place, and where it ends."""
+        """Decode the JSON value at an offset; return the value and its end offset."""
         try:
             return self._decoder.raw_decode(self._text, at)
         except RecursionError:
-            raise FormatError(self.find_line(at), "is nested too deeply") from None
+            raise FormatError(self.find_line(at), "nesting is too deep") from None
         except ValueError as error:
             place = getattr(error, "pos", at)
             line = self._text.count("\n", 0, place) + 1
-            raise FormatError(line, f"is not JSON: {getattr(error, 'msg', error)}") from None
+            raise FormatError(line, f"invalid JSON: {getattr(error, 'msg', error)}") from None
 
     def expect(self, at: int, marks: str) -> int:
-        """Return the place behind one of some marks, or refuse what is there."""
+        """Consume one of the expected characters and return the next offset.
+
+        Raises:
+            FormatError: A different character was found.
+        """
         if self._text[at : at + 1] not in tuple(marks):
             line = self._text.count("\n", 0, at) + 1
-            raise FormatError(line, f"is not JSON: {' or '.join(marks)} is missing")
+            raise FormatError(line, f"invalid JSON: expected {' or '.join(marks)}")
         return at + 1
 
     def walk(self, at: int, end: str) -> Iterator[tuple[str, int]]:
-        """Yield key ("" in a list) and place of each member of what is opened at a place."""
+        """Yield (key, offset) for each member of an object or array; array keys are ""."""
         at = self.skip(at + 1)
         while self._text[at : at + 1] != end:
             key: object = ""
@@ -230,26 +230,28 @@ class _JsonText:
                     self.expect(at, '"')
 
     def read_entries(self, place: int) -> Iterator[Entry]:
-        """Yield the entries of an object."""
+        """Yield the configuration entries of the JSON object at an offset."""
         for key, at in self.walk(place, "}"):
             is_list = self._text[at] == "["
             for item in [each for _, each in self.walk(at, "]")] if is_list else [at]:
                 number = self.find_line(item)
                 value, end = self.read(item)
                 if isinstance(value, list | dict):
-                    raise FormatError(number, f"{key} is neither a text nor a list of texts")
+                    raise FormatError(number, f"{key} must be a string or a list of strings")
                 written = self._text[item:end]
                 text = value if isinstance(value, str) else _CONSTANTS.get(written, written)
                 yield number, key, text, False
 
 
 def _parse_json(text: str) -> Iterator[Section]:
-    """Yield line, name and entries of each object in the outermost one."""
+    """Yield the line number, name and entries of each top-level JSON member."""
     found = _JsonText(text)
     start = found.skip(0)
     value, end = found.read(start)
     if found.skip(end) != len(text):
-        raise FormatError(text.count("\n", 0, end) + 1, "is not JSON: there is something behind it")
+        raise FormatError(
+            text.count("\n", 0, end) + 1, "invalid JSON: extra data after the document"
+        )
     if not isinstance(value, dict):
         return
     for section, at in found.walk(start, "}"):
@@ -267,14 +269,14 @@ _PARSERS: dict[str, Callable[[str], Iterator[Section]]] = {
 
 
 class _XmlReader:
-    """Takes the events of expat, and keeps the elements of the first section that is meant."""
+    """Collects the options of the first matching XML section from expat events."""
 
     def __init__(self, wanted: str) -> None:
-        from xml.parsers import expat  # few files are XML
+        from xml.parsers import expat  # lazy for fast startup
 
         self._wanted = wanted
-        self._path: list[str] = []  # the elements that are open
-        self._depth = 0  # of the section's elements, once it is open
+        self._path: list[str] = []  # stack of open elements
+        self._depth = 0  # depth of the option elements; 0 outside the section
         self._is_done = False
         self._texts: list[str] = []
         self._number = 0
@@ -290,18 +292,18 @@ class _XmlReader:
         parser.EntityDeclHandler = self._refuse_entity
 
     def read(self, text: str) -> None:
-        """Read everything.
+        """Parse an XML document into `lines` and `headers`.
 
         Raises:
-            FormatError: it declares entities, or a value has elements in it.
-            self.error: it is not XML.
+            FormatError: The document declares entities, or an option has child elements.
+            ExpatError: The XML is malformed.
         """
-        # What was no UTF-8 is what it was again, for the encoding that the file declares.
+        # Restore the original bytes so that expat can apply the declared encoding.
         self._parser.Parse(text.encode("utf-8", "surrogateescape"), True)
 
     def _refuse_entity(self, name: str, *_: object) -> None:
-        line, reason = self._parser.CurrentLineNumber, f"declares an entity, {name}"
-        raise FormatError(line, reason, "write the text in its place")
+        line, reason = self._parser.CurrentLineNumber, f"unsupported XML entity declaration {name}"
+        raise FormatError(line, reason, "replace the entity with its text")
 
     def _open(self, name: str, attributes: dict[str, str]) -> None:
         self._path.append(name)
@@ -309,7 +311,9 @@ class _XmlReader:
         if self._depth and depth == self._depth:
             self._key, self._number = name, number
         elif self._depth and self._key != "app":
-            raise FormatError(number, f"{self._key} holds an element, {name}, and not a text")
+            raise FormatError(
+                number, f"{self._key} must contain only text, but contains the element {name}"
+            )
         elif not self._depth and depth < 3 and name in _SECTIONS:
             asked = attributes.get("id", self._wanted)
             is_meant = not self._is_done and (not self._wanted or asked == self._wanted)
@@ -322,7 +326,7 @@ class _XmlReader:
         self._path.pop()
         if self._depth and depth == self._depth:
             value = "".join(self._texts).strip()
-            # <app> is the only one that uWSGI looks into, for what it mounts.
+            # <app> is the only nested element in uWSGI; it mounts an application.
             key = "mount" if self._key == "app" else self._key
             self.lines.append(Line(self._number, self.headers[-1][1], key, value, not value))
         elif self._depth and depth == self._depth - 1:
@@ -335,5 +339,5 @@ def _parse_xml(text: str, wanted: str, odd: list[Oddity]) -> Parsed:
     try:
         reader.read(text)
     except reader.error as error:
-        raise FormatError(getattr(error, "lineno", 0), f"is not XML: {error}") from None
+        raise FormatError(getattr(error, "lineno", 0), f"invalid XML: {error}") from None
     return Parsed(tuple(reader.lines), tuple(reader.headers), tuple(odd))

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from lowsuper.core.values import Origin
 
 DEFAULT_LOG_DATE = "%a %b %e %H:%M:%S %Y"
-"""What `log-date` without a format means: ctime(3)'s."""
+"""The default `log-date` format, which matches ctime(3)."""
 
 _DOMAIN_TYPES = ("auto", "cgroup", "shim")
 
@@ -58,8 +58,8 @@ class SpecDraft:
         self.jail: list[tuple[OptionRow, Option]] = []
         self.cgroup: dict[str, list[Option]] = {}
         self.legions: LegionBuilder | None = None
-        self.cron_timeout = Ns(0)  # the longest time for a `cron`; 0: any
-        self.default_log: Option | None = None  # of daemons that have none of their own
+        self.cron_timeout = Ns(0)  # 0 means unlimited
+        self.default_log: Option | None = None  # for daemons without a `log` key
         self.daemons = DaemonBuilder(self.problems)
         self.comments: Comments | None = None
         self.ignored: Idle | None = None
@@ -116,7 +116,7 @@ def _handle_flag(draft: SpecDraft, row: OptionRow, option: Option) -> None:
 
 def _handle_text(draft: SpecDraft, row: OptionRow, option: Option) -> None:
     if not option.value:
-        raise ValueError("needs a value")
+        raise ValueError("missing value")
     if option.name == "procname" and row.field in draft.fields:
         return
     draft.fields[row.field] = option.value
@@ -126,7 +126,7 @@ def _handle_text(draft: SpecDraft, row: OptionRow, option: Option) -> None:
 
 def _handle_directory(draft: SpecDraft, row: OptionRow, option: Option) -> None:
     if not option.value.startswith("/"):
-        raise ValueError("is not an absolute path: begin it with /")
+        raise ValueError("must be an absolute path")
     draft.fields[row.field] = option.value
 
 
@@ -145,7 +145,7 @@ def _handle_duration(draft: SpecDraft, row: OptionRow, option: Option) -> None:
 
 def _handle_texts(draft: SpecDraft, row: OptionRow, option: Option) -> None:
     if not option.value:
-        raise ValueError("needs a value")
+        raise ValueError("missing value")
     draft.lists.setdefault(row.field, []).append(option.value)
 
 
@@ -161,21 +161,21 @@ def _handle_hook(draft: SpecDraft, row: OptionRow, option: Option) -> None:
 
 def _handle_env(draft: SpecDraft, _row: OptionRow, option: Option) -> None:
     if option.value[:1] in ("", "#"):
-        return  # an empty line or a comment of a file that for-readline has read
+        return  # a blank line or comment from a for-readline file
     name, equals, value = option.value.partition("=")
     if not equals or not name.strip():
-        raise ValueError("is not NAME=value")
+        raise ValueError("expected NAME=value")
     draft.env.append(EnvChange(name, value))
 
 
 def _handle_unenv(draft: SpecDraft, _row: OptionRow, option: Option) -> None:
     if not option.value or "=" in option.value:
-        raise ValueError("is not the name of a variable")
+        raise ValueError("invalid variable name")
     draft.env.append(EnvChange(option.value, None))
 
 
 def _handle_envdir(draft: SpecDraft, _row: OptionRow, option: Option) -> None:
-    # As in uWSGI, what envdir says comes after all of env.
+    # As in uWSGI, envdir is applied after all env options.
     draft.late_env.extend(draft.envdirs.get(option.value, ()))
 
 
@@ -206,7 +206,7 @@ def _handle_log_prefix(draft: SpecDraft, row: OptionRow, option: Option) -> None
     try:
         draft.fields[row.field] = parse_bool(option.value)
     except ValueError:
-        draft.ignore(option.name, option.origin)  # in uWSGI it is the same as log-date
+        draft.ignore(option.name, option.origin)  # uWSGI treats this as log-date
 
 
 def _handle_log(draft: SpecDraft, row: OptionRow, option: Option) -> None:
@@ -216,7 +216,7 @@ def _handle_log(draft: SpecDraft, row: OptionRow, option: Option) -> None:
         draft.default_log = option
         return
     if row.field == "log_format" and option.value not in logs.FORMATS:
-        # In uWSGI's files it is how an application's requests are logged.
+        # In uWSGI, this option sets the request log format.
         draft.ignore(option.name, option.origin)
         return
     draft.fields[row.field] = logs.parse_option(row.field, option.value)
@@ -228,7 +228,7 @@ def _handle_name(draft: SpecDraft, row: OptionRow, option: Option) -> None:
 
 def _handle_kill_domain(draft: SpecDraft, row: OptionRow, option: Option) -> None:
     if option.value not in _DOMAIN_TYPES:
-        raise ValueError(f"is none of {', '.join(_DOMAIN_TYPES)}")
+        raise ValueError(f"must be one of {', '.join(_DOMAIN_TYPES)}")
     draft.fields[row.field] = option.value
 
 
@@ -263,8 +263,8 @@ def _handle_cron(draft: SpecDraft, row: OptionRow, option: Option) -> None:
     try:
         draft.daemons.add_cron(option, cron.read(row.field, option.value))
     except ValueError as error:
-        # The daemons of the file run all the same.
-        draft.warn(option, f"is not run: {error}")
+        # An invalid cron job must not prevent the daemons from starting.
+        draft.warn(option, f"cron job ignored: {error}")
     else:
         draft.get_compat().announce(option)
 

@@ -1,6 +1,6 @@
-"""What people bring from other tools: their names for our keys, and how their files look.
+"""Hints for users of other supervisors: equivalent key names and file type detection.
 
-Pure, and only for messages: nothing here changes what a file means.
+Hints are used only in messages; they never change the meaning of a configuration.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ OTHER_NAMES = {
     "tasksmax": "cgroup_pids_max",
     "cpuquota": "cgroup_cpu_max",
     "cpuweight": "cgroup_cpu_weight",
-    # compose files, circus, and what one guesses
+    # Compose, circus and common guesses
     "depends_on": "requires",
     "env_file": "envfile",
     "working_dir": "chdir",
@@ -79,19 +79,19 @@ OTHER_NAMES = {
     "logto": "log",
     "program": "command",
 }
-"""Keys of other supervisors, in lower case, and ours that come nearest."""
+"""The closest lowsuper key for each lowercase key of another supervisor."""
 
-_EACH = "write a section for each"
+_EACH = "define one section per process"
 ADVICE = {
-    "autostart": "leave it out: each daemon is started that has no start = manual",
-    "wantedby": "leave it out: each daemon is started",
+    "autostart": "remove it; daemons start automatically unless start = manual is set",
+    "wantedby": "remove it; daemons start automatically",
     **dict.fromkeys(("numprocs", "instances", "replicas", "scale"), _EACH),
-    "priority": "requires and after say what comes first",
-    "redirect_stderr": "leave it out: both go to log",
-    "execstartpre": "write a section with type = oneshot, and name it in requires",
-    "image": "a program is run here, not an image: give its command",
+    "priority": "use `requires` or `after` to set the start order",
+    "redirect_stderr": "remove it; `log` captures both stdout and stderr",
+    "execstartpre": "define a daemon with type = oneshot and list it in `requires`",
+    "image": "container images are not supported; specify a command",
 }
-"""What to do about keys of other supervisors that have no counterpart."""
+"""Advice for keys of other supervisors that have no lowsuper equivalent."""
 
 _SECTIONS = (
     (("program:", "group:", "eventlistener:"), ("supervisord", "supervisorctl"), "supervisord"),
@@ -104,12 +104,7 @@ _SECTIONS = (
 
 
 def find_name(name: str, known: Collection[str]) -> str:
-    """Return the known name that another tool's, or one in other letters, surely means, or "".
-
-    Args:
-        name: as it was written.
-        known: the names that can stand there.
-    """
+    """Return the valid name for another tool's key or a differently cased key, or ""."""
     word = name.strip().lower()
     for each in (word, word.replace("-", "_"), word.replace("_", "-")):
         if each in known and each != name:
@@ -121,23 +116,23 @@ def find_name(name: str, known: Collection[str]) -> str:
 
 
 def find_advice(name: str, known: Collection[str]) -> str:
-    """Return what to write in place of another tool's name, as a phrase, or ""."""
+    """Return advice on replacing another tool's key, or ""."""
     near = find_name(name, known)
     return f"did you mean {near}?" if near else ADVICE.get(name.lower().replace("-", "_"), "")
 
 
 def advise_on_file(foreign: str, path: str) -> str:
-    """Return the way out for a file of another tool, as `recognize` named it, or ""."""
+    """Suggest `lowsuper convert` if it supports the file type from `detect_file_type`."""
     can_be_read = foreign.endswith(("supervisord", "Procfile", "compose", "systemd"))
-    return f"lowsuper convert {path} makes one of it" if can_be_read else ""
+    return f"convert it with: lowsuper convert {path}" if can_be_read else ""
 
 
 def recognize(parsed: Parsed) -> str:
-    """Return whose file a text without a section of ours looks like: "a file of supervisord"."""
+    """Describe another tool's file, such as "a Procfile"; return "" if unrecognized."""
     for prefixes, names, tool in _SECTIONS:
         for _, header in parsed.headers:
             if header in names or (prefixes and header.startswith(prefixes)):
-                return f"a file of {tool}"
+                return f"a configuration file for {tool}"
     first = next((line.key.partition(" ")[0] for line in parsed.lines if not line.section), "")
     is_process = len(first) > 1 and first.endswith(":") and first[:-1].isidentifier()
     return "a Procfile" if is_process and not parsed.headers else ""

@@ -1,8 +1,7 @@
-"""What hooks do: the handlers, and the syntax of what follows each of them.
+"""Parse hooks of the form `HANDLER:ARGUMENTS`.
 
-`HANDLER:ARGUMENTS`, where the arguments are cut at blanks as in uWSGI. Besides, a word that holds
-blanks can be put into quotes, and what is wrong is found when the file is read, not when the hook
-runs.
+Arguments are separated by spaces, as in uWSGI. Unlike in uWSGI, they can be quoted, and syntax
+errors are reported at load time rather than when the hook runs.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ if TYPE_CHECKING:
     from lowsuper.core.hook import Deed
     from lowsuper.core.values import Origin
 
-# See mount(2); the kernel's own numbers, in linux/mount.h.
+# Values from linux/mount.h; see mount(2).
 MOUNT_FLAGS = {
     "defaults": 0,
     "rw": 0,
@@ -76,7 +75,7 @@ _TESTS = {
 _WAIT = """n=0; until %s; do
 [ $n -lt "$2" ] || { echo "$1 did not come within $2 s" >&2; exit 1; }
 n=$((n + 1)); sleep 1; done"""
-"""As uWSGI does: there is no event for all that can be waited for."""
+"""A polling loop, as in uWSGI, because not every condition has a kernel notification."""
 _PATIENCE = 60
 _WRITE_WHEN_READ = 'until test -p "$1"; do sleep 1; done; printf %s "$2" >"$1"'
 
@@ -84,42 +83,42 @@ _OF_UWSGI = ("alarm", "call", "callint", "callintret", "callret", "retryrpc", "r
 
 
 class IdleError(ValueError):
-    """A handler of uWSGI's does nothing here; the text says why, and what does it instead."""
+    """A uWSGI hook handler has no effect in lowsuper and is ignored with a warning."""
 
 
 def take_word(text: str) -> tuple[str, str]:
-    """Return the first word of a text and what follows it after one blank.
+    """Split off the first, optionally quoted, word and return it with the remaining text.
 
     Raises:
-        ValueError: a quote has no end.
+        ValueError: A quote is unterminated.
     """
     if text[:1] in ("'", '"'):
         word, quote, rest = text[1:].partition(text[0])
         if not quote or (rest and rest[0] != " "):
-            raise ValueError(f"has a {text[0]} without an end")
+            raise ValueError(f"missing closing {text[0]}")
         return word, rest[1:]
     word, _, rest = text.partition(" ")
     return word, rest
 
 
 def _split(text: str, count: int, usage: str) -> list[str]:
-    """Return `count` words, none of them empty, the last of which is all the rest."""
+    """Split text into `count` non-empty fields; the last field holds the remainder."""
     words: list[str] = []
     rest = text
     for _ in range(count - 1):
         word, rest = take_word(rest)
         words.append(word)
     if not all(words) or not rest:
-        raise ValueError(f"is not {usage}")
+        raise ValueError(f"expected {usage}")
     return [*words, rest]
 
 
 def _parse_path(text: str, usage: str) -> str:
     word, rest = take_word(text)
-    # As in uWSGI, a path alone may hold blanks as it is.
+    # As in uWSGI, a single path argument may contain unquoted spaces.
     path = text if rest else word
     if not path:
-        raise ValueError(f"is not {usage}")
+        raise ValueError(f"expected {usage}")
     return path
 
 
@@ -127,27 +126,25 @@ def _parse_flags(text: str, known: dict[str, int]) -> list[int]:
     found = []
     for name in text.split(",") if text else ():
         if name not in known and "=" in name and known is MOUNT_FLAGS:
-            raise ValueError(f"has no flag {name}: put the flags first, as in: defaults {text}")
+            raise ValueError(
+                f"unknown flag {name}; put flags before filesystem options, as in: defaults {text}"
+            )
         if name not in known:
             near = nearest_name(name, known)
-            advice = f": did you mean {near}?" if near else f": it is none of {', '.join(known)}"
-            raise ValueError(f"has no flag {name}{advice}")
+            advice = f"; did you mean {near}?" if near else f"; expected one of {', '.join(known)}"
+            raise ValueError(f"unknown flag {name}{advice}")
         found.append(known[name])
     return found
 
 
 def parse_mount(text: str) -> Mount:
-    """Return what `FSTYPE SOURCE DIRECTORY [FLAGS [DATA]]` stands for.
-
-    Raises:
-        ValueError: it is not that.
-    """
+    """Parse a mount hook: `FSTYPE SOURCE DIRECTORY [FLAGS [DATA]]`."""
     usage = "FSTYPE SOURCE DIRECTORY [FLAGS [DATA]]"
     fstype, source, rest = _split(text, 3, usage)
     target, rest = take_word(rest)
     names, data = take_word(rest)
     if not target:
-        raise ValueError(f"is not {usage}")
+        raise ValueError(f"expected {usage}")
     flags = 0
     for flag in _parse_flags(names, MOUNT_FLAGS):
         flags |= flag
@@ -155,14 +152,10 @@ def parse_mount(text: str) -> Mount:
 
 
 def parse_unmount(text: str) -> Unmount:
-    """Return what `DIRECTORY [FLAGS]` stands for.
-
-    Raises:
-        ValueError: it is not that.
-    """
+    """Parse an unmount hook: `DIRECTORY [FLAGS]`."""
     target, names = take_word(text)
     if not target:
-        raise ValueError("is not DIRECTORY [FLAGS]")
+        raise ValueError("expected DIRECTORY [FLAGS]")
     flags = _parse_flags(names, UMOUNT_FLAGS)
     number = 0
     for flag in flags:
@@ -195,7 +188,7 @@ def _parse_append(text: str) -> Write:
 def _parse_append_line(text: str) -> Write:
     path, rest = take_word(text)
     if not path:
-        raise ValueError("is not FILE [TEXT]")
+        raise ValueError("expected FILE [TEXT]")
     return Write(path, f"{rest}\n", append=True)
 
 
@@ -228,7 +221,7 @@ def _parse_sticky(text: str) -> ChangeMode:
 def _parse_chown(text: str) -> ChangeOwner:
     path, user, group = _split(text, 3, "FILE USER GROUP")
     if " " in group:
-        raise ValueError("is not FILE USER GROUP")
+        raise ValueError("expected FILE USER GROUP")
     return ChangeOwner(path, user, group)
 
 
@@ -239,18 +232,18 @@ def _parse_cd(text: str) -> ChangeDirectory:
 def _parse_putenv(text: str) -> SetVariable:
     name, equals, value = text.partition("=")
     if not name.strip():
-        raise ValueError("is not NAME=value")
+        raise ValueError("expected NAME=value")
     return SetVariable(EnvChange(name, value if equals else None))
 
 
 def _parse_exit(text: str) -> Exit:
     if text and not (text.isascii() and text.isdigit() and int(text) < 256):
-        raise ValueError("is not a status from 0 to 255")
+        raise ValueError("exit status must be between 0 and 255")
     return Exit(int(text or 0))
 
 
 def _run_script(script: str, *words: str) -> Exec:
-    """Return the run of a shell script with arguments, which the shell does not read as code."""
+    """Return an action that runs a shell script, passing arguments as positional parameters."""
     return Exec(Command(" ".join(words), ("/bin/sh", "-c", script, "sh", *words)))
 
 
@@ -267,7 +260,7 @@ def _parse_wait(subject: str) -> Callable[[str], Exec]:
 
 def _parse_hostname(text: str) -> Write:
     if not text or " " in text:
-        raise ValueError("is not a host name")
+        raise ValueError("invalid hostname")
     return Write("/proc/sys/kernel/hostname", text)
 
 
@@ -306,43 +299,36 @@ HANDLERS: dict[str, Callable[[str], Deed]] = {
     "putenv": _parse_putenv,
     "exit": _parse_exit,
 }
-"""What stands before the colon, and how what follows it is read."""
+"""The argument parser for each hook handler name."""
 
 
 def parse_handler(text: str) -> tuple[Deed, bool]:
-    """Return what `HANDLER:ARGUMENTS` stands for, and whether it is kept out of messages.
+    """Parse `HANDLER:ARGUMENTS`; return the action and whether to hide it in messages.
 
     Raises:
-        IdleError: it is one of uWSGI's that does nothing here.
-        ValueError: there is no such handler, or its arguments are wrong.
+        IgnoredHandlerError: The handler is specific to uWSGI.
+        ValueError: The handler is unknown or its arguments are invalid.
     """
     name, colon, rest = text.partition(":")
     private = name.startswith("!")
     name = name.removeprefix("!")
     if not colon:
-        raise ValueError("is not HANDLER:ARGUMENTS, such as exec:COMMAND")
+        raise ValueError("expected HANDLER:ARGUMENTS, such as exec:COMMAND")
     parse = HANDLERS.get(name)
     if parse is not None:
         return parse(rest), private
     if name in _OF_UWSGI:
-        raise IdleError(f"does nothing here: {name} is for what is inside uWSGI")
+        raise IdleError(f"ignored because the {name} handler is specific to uWSGI")
     if name == "wait_for_socket":
-        raise IdleError("does nothing here: let a daemon have ready = unix:PATH or tcp:PORT")
+        raise IdleError(
+            "unsupported handler ignored; set ready = unix:PATH or tcp:PORT on a daemon instead"
+        )
     near = nearest_name(name, HANDLERS)
-    raise ValueError(f"there is no handler {name}" + (f": did you mean {near}?" if near else ""))
+    raise ValueError(f"unknown hook handler {name}" + (f"; did you mean {near}?" if near else ""))
 
 
 def parse_hook(kind: str, phase: str, origin: Origin) -> Hook:
-    """Return the hook that an option stands for.
-
-    Args:
-        kind: one of `options.HOOK_KINDS`.
-        phase: one of PHASES.
-        origin: the option, by the name to show, and its value.
-
-    Raises:
-        ValueError: the value is wrong.
-    """
+    """Parse the hook option in `origin`; `kind` is one of `options.HOOK_KINDS`."""
     text, path = origin.value, ""
     if kind == options.DEED:
         phase, deed, private = _parse_deed(phase, text)
@@ -356,14 +342,10 @@ def parse_hook(kind: str, phase: str, origin: Origin) -> Hook:
 
 
 def _parse_deed(field: str, text: str) -> tuple[str, Deed, bool]:
-    """Return what an option stands for that is a handler by another name.
+    """Parse an option that is shorthand for a hook, such as `print` or `chdir2`.
 
-    Args:
-        field: the phase, and the handler unless the text begins with it.
-        text: what was written.
-
-    Returns:
-        The phase, the deed, and whether it is kept out of messages.
+    `field` holds the phase, followed by the handler unless `text` names it. Return the phase, the
+    action and whether to hide the action in messages.
     """
     phase, _, handler = field.partition(" ")
     if not handler:
@@ -371,33 +353,24 @@ def _parse_deed(field: str, text: str) -> tuple[str, Deed, bool]:
     if handler == "writen":
         path, equals, line = text.partition("=")
         if not equals or not path:
-            raise ValueError("is not FILE=TEXT")
+            raise ValueError("expected FILE=TEXT")
         return phase, Write(path, f"{line}\n"), False
     return phase, HANDLERS[handler](text), False
 
 
 def make_wait(subject: str, patience: int, origin: Origin) -> Hook:
-    """Return the hook that waits for something before the others of its phase.
+    """Create the hook for a `wait-for-*` option, which fails after `timeout` seconds.
 
-    Args:
-        subject: a key of `_TESTS`.
-        patience: seconds, after which it fails.
-        origin: the option, whose value is the name of what is waited for.
+    `subject` is a key of `_TESTS`; `origin.value` is the path or interface to wait for.
     """
     return Hook("as-root", _wait_for(subject, origin.value, patience), origin)
 
 
 def make_log_hook(phase: str, program: str, value: str, origin: Origin) -> Hook:
-    """Return the hook that changes the log file, which is standard error by then.
+    """Create a hook that runs chmod or chown on the log file.
 
-    By its descriptor, since others may change what its path means; and a failure is only said, as
-    in uWSGI.
-
-    Args:
-        phase: the one before which the file is opened.
-        program: chmod or chown.
-        value: its first argument.
-        origin: the option.
+    The file must be open as standard error before `phase`. It is addressed by descriptor because
+    another user could replace the path. As in uWSGI, a failure is only logged.
     """
     words = (program, value, "/proc/self/fd/2")
     return Hook(phase, Exec(Command(" ".join(words), words), safe=True), origin)

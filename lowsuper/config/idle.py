@@ -1,7 +1,7 @@
-"""The keys that do nothing: what there is to say of them, in as few lines as possible.
+"""Warnings about unknown options and options that have no effect.
 
-Pure. An application server's options are named in one line, whatever their number; addresses to
-be fetched at certain times in a line each, since somebody else has to do it.
+Ignored options are grouped into one warning per category. Each scheduled URL fetch gets a separate
+warning, because the user has to replace it.
 """
 
 from __future__ import annotations
@@ -20,46 +20,40 @@ if TYPE_CHECKING:
     from lowsuper.core.hook import Hook
 
 _MOST_PROPOSALS = 20
-"""How many unknown keys are compared with all names, which takes milliseconds for each."""
+"""Maximum number of spelling suggestions; each takes milliseconds to compute."""
 
 _MOST_NAMES = 50
-_UNKNOWN = "there is no such option, and nothing uses it as a placeholder"
-_UNKNOWN_ALL = "there are no such options, and nothing uses them as placeholders"
+_UNKNOWN = "unknown option or unused placeholder"
+_UNKNOWN_ALL = "unknown options or unused placeholders"
 
 _REASONS = {
-    options.IDLE_APPLICATION: "lowsuper runs no application, so these do nothing here",
-    options.IDLE_LOCK: "a configuration has one master at a time, so these do nothing here",
-    options.IDLE_LOG: "what is written goes to logto or the key log, so these do nothing here",
+    options.IDLE_APPLICATION: "ignoring uWSGI application server options",
+    options.IDLE_LOCK: "ignoring uWSGI lock options (lowsuper already allows only one master per configuration)",
+    options.IDLE_LOG: "ignoring unsupported uWSGI logging options (use logto or log instead)",
 }
 
 
 class Idle:
-    """Collects the options that are not applied."""
+    """Collects unknown and ignored options and reports them as grouped warnings."""
 
     def __init__(self, reading: Reading, problems: list[Problem]) -> None:
-        """Start with none.
-
-        Args:
-            reading: tells which placeholders are used, and what was refused already.
-            problems: what there is to say is appended here; the list stays the caller's.
-        """
         self._options, self._used = reading.options, reading.used
         self._refused = {each.origin for each in reading.problems if each.is_error}
         self._problems = problems
-        self._idle: dict[str, dict[str, Origin]] = {}  # by what they are about, and by name
-        self._unused: set[str] = set()  # names that are no option
-        self._unlike: list[Option] = []  # one of each that is like no other
+        self._idle: dict[str, dict[str, Origin]] = {}  # by category, then by name
+        self._unused: set[str] = set()  # unknown names seen so far
+        self._unlike: list[Option] = []  # unknown options without a suggestion
         self._governed: set[str] | None = None  # the sections that have a pidfile
 
     def take(self, option: Option) -> None:
-        """Judge an option that is not applied."""
+        """Classify an option without a handler as unsupported, ignored or unknown."""
         refusal = options.explain_refusal(option.name)
         kind = "" if refusal else options.find_idle(option.name)
         if refusal:
             reason, advice = refusal
             self._problems.append(Problem(option.origin, reason, advice=advice))
         elif kind == options.IDLE_CRON:
-            reason = "does nothing here: lowsuper fetches no addresses"
+            reason = "ignored because lowsuper does not fetch URLs"
             self._warn(option, reason, "use cron with a command such as curl")
         elif kind:
             self.add(options.normalize(option.name), option.origin, kind)
@@ -67,11 +61,11 @@ class Idle:
             self._warn_unused(option)
 
     def add(self, name: str, origin: Origin, kind: str = options.IDLE_APPLICATION) -> None:
-        """Count an option among those that do nothing."""
+        """Record an ignored option for the summary warning."""
         self._idle.setdefault(kind, {}).setdefault(name, origin)
 
     def drop_key(self, option: Option) -> bool:
-        """Tell whether a key about the pidfile does nothing in a section, as there is none."""
+        """Warn and return True if a pidfile-related key is in a section without a pidfile."""
         if self._governed is None:
             self._governed = {
                 each.daemon
@@ -84,10 +78,10 @@ class Idle:
         return True
 
     def drop_items(self, option: Option) -> Option:
-        """Return an `attach-daemon2` without the items that do nothing, as there is no pidfile.
+        """Remove pidfile-related items from an `attach-daemon2` option without a pidfile.
 
         Raises:
-            ValueError: the list itself cannot be read.
+            ValueError: The key-value list is malformed.
         """
         items = parse_items(option.value)
         fields = [key.field if (key := keys.find_key(each.key)) else "" for each in items]
@@ -103,11 +97,11 @@ class Idle:
         return option if len(kept) == len(items) else option.replace(value=format_items(kept))
 
     def _warn_of_key(self, origin: Origin, daemon: str) -> None:
-        reason, advice = "does nothing without a pidfile", "add pidfile = FILE, or leave it out"
+        reason, advice = "has no effect without a pidfile", "add pidfile = FILE, or remove this key"
         self._problems.append(Problem(origin, reason, daemon, advice, is_error=False))
 
     def finish(self) -> None:
-        """Name what does nothing, in a line for each reason."""
+        """Add one summary warning per category of ignored options."""
         if len(self._unlike) == 1:
             self._warn(self._unlike[0], _UNKNOWN, "")
         elif self._unlike:
@@ -126,13 +120,13 @@ class Idle:
 
     def _warn_unused(self, option: Option) -> None:
         if option.origin in self._refused:
-            return  # `strict` has said it
+            return  # already reported by `strict`
         first, _, rest = option.name.partition(" ")
         first = first.rstrip(":")
         if first != option.name and options.is_option(first):
             after = f"={option.value}" if option.value else ""
             advice = f"did you mean {first} = {rest.strip()}{after}?"
-            self._warn(option, "there is no such option: a key ends at the =", advice)
+            self._warn(option, "unknown option (missing = after the option name)", advice)
             return
         if option.name in self._unused:
             return
@@ -145,33 +139,29 @@ class Idle:
             self._unlike.append(option)
 
     def announce_parting(self, hooks: Sequence[Hook]) -> None:
-        """Tell that hooks of the end are done at a reload, if the file may be uWSGI's as well."""
+        """Warn that exit hooks also run on reload, if the file may be shared with uWSGI."""
         hook = next((each for each in hooks if each.phase == "as-user-atexit"), None)
         if hook is not None and options.IDLE_APPLICATION in self._idle:
-            reason = "is done at each reload as well, as in uWSGI"
+            reason = "this hook also runs on every reload, as in uWSGI"
             advice = f"if it is for uWSGI only, add ignore-options = {hook.origin.key}"
-            advice += ", else an empty one"
+            advice += "; otherwise add an empty ignore-options to silence this warning"
             self._problems.append(Problem(hook.origin, reason, advice=advice, is_error=False))
 
 
-NO_DAEMON = "there is no daemon in it"
+NO_DAEMON = "no daemons defined"
 DAEMON_ADVICE = "add attach-daemon = COMMAND, or a section [daemon:NAME] with command = COMMAND"
 
 
 def find_daemons_elsewhere(reading: Reading) -> list[Problem]:
-    """Return a warning if a file without daemons has them in another form, or in another section.
-
-    Args:
-        reading: of which no daemon has come.
-    """
+    """Explain a lack of daemons caused by an unselected section or another tool's format."""
     if reading.elsewhere:
         sections = " ".join(f"[{place.rpartition(':')[2]}]" for place in reading.elsewhere)
-        reason = f"{NO_DAEMON}, but in {sections}"
-        advice = f"name the section: {' or '.join(reading.elsewhere)}"
+        reason = f"{NO_DAEMON} in the selected section, but found some in {sections}"
+        advice = f"specify the section: {' or '.join(reading.elsewhere)}"
     elif reading.foreign:
         from lowsuper.config.hints import advise_on_file
 
-        reason = f"{NO_DAEMON}: it looks like {reading.foreign}"
+        reason = f"{NO_DAEMON}: this looks like {reading.foreign}"
         advice = advise_on_file(reading.foreign, reading.files[0]) or DAEMON_ADVICE
     else:
         return []

@@ -1,7 +1,7 @@
-"""Options of uWSGI's master that reach its daemons, its hooks and its log.
+"""Support for uWSGI master options that affect daemons, hooks and the log file.
 
-Pure. Limits are set in the daemons, never on the master. What a file that uWSGI still runs may not
-want to have done here is named at the start, and `ignore-options` turns it off.
+Resource limits apply to daemons, never to the master. A file shared with uWSGI may not intend these
+options for lowsuper, so a startup warning lists them and `ignore-options` disables them.
 """
 
 from __future__ import annotations
@@ -31,57 +31,48 @@ _MIB = 1 << 20
 
 
 class Inherited:
-    """Collects these options, and applies them to a specification."""
+    """Collects uWSGI compatibility options and applies them to a `MasterSpec`."""
 
     def __init__(self, problems: list[Problem]) -> None:
-        """Start with none.
-
-        Args:
-            problems: what there is to say is appended here; the list stays the caller's.
-        """
         self._problems = problems
-        self._ignored: set[str] | None = None  # None: nobody has thought of it
-        self._acting: dict[str, Option] = {}  # what is named at the start
+        self._ignored: set[str] | None = None  # None if `ignore-options` is absent
+        self._acting: dict[str, Option] = {}  # options listed in the startup warning
         self._limits: dict[str, int] = {}
         self._log_file: dict[str, Option] = {}
-        self._logger: Option | None = None  # the first that names a file for all lines
+        self._logger: Option | None = None  # the first unnamed file logger
         self._waits: list[tuple[str, Option]] = []
         self._patience: dict[str, int] = {}
         self._shell = ""
         self._jailed = False
 
     def ignore(self, option: Option) -> None:
-        """Take the names of `ignore-options`; it counts for the whole configuration."""
+        """Record the names in `ignore-options`, which applies to the whole configuration."""
         self._ignored = self._ignored or set()
         for name in option.value.replace(",", " ").split():
             row = options.find_row(name)
             if row is None:
-                reason, near = f"there is no option {name}", suggest(name, list(options.NAMES))
+                reason, near = f"unknown option {name}", suggest(name, list(options.NAMES))
                 self._problems.append(Problem(option.origin, reason, advice=near))
             else:
                 self._ignored.update(row.names)
 
     @property
     def is_settled(self) -> bool:
-        """Tell whether the file says what is for uWSGI only, so that nothing need be announced."""
+        """Whether `ignore-options` is present, which silences compatibility warnings."""
         return self._ignored is not None
 
     def is_ignored(self, row: OptionRow) -> bool:
-        """Tell whether an option is to do nothing more."""
+        """Return whether an option is disabled by, or is itself, `ignore-options`."""
         return row.kind == options.IGNORE or (
             self._ignored is not None and row.names[0] in self._ignored
         )
 
     def announce(self, option: Option) -> None:
-        """Remember an option that is to be named at the start."""
+        """Add an option to the compatibility warning printed at startup."""
         self._acting[options.normalize(option.name)] = option
 
     def take(self, row: OptionRow, option: Option) -> None:
-        """Take one of these options in.
-
-        Raises:
-            ValueError: its value cannot be read.
-        """
+        """Record a compatibility option; raise ValueError if its value is invalid."""
         match row.kind:
             case options.LIMIT:
                 self._take_limit(row.field, option)
@@ -102,22 +93,22 @@ class Inherited:
                 self._jailed = True
 
     def _take_logger(self, option: Option) -> None:
-        """Keep a log file; other loggers, and those for some lines only, do nothing here."""
+        """Record the first `file:` logger and warn about any other logger."""
         plugin, _, path = option.value.partition(":")
         if plugin == "file" and path and self._logger is None:
             self._logger = option
         else:
-            reason = "does nothing here: there is one log, and a file for it is file:PATH"
+            reason = "ignored because only a single file:PATH logger is supported"
             self._problems.append(Problem(option.origin, reason, is_error=False))
 
     def _set_log(self, spec: MasterSpec) -> MasterSpec:
-        """Return the specification with the log file of `logger`, unless it has one."""
+        """Use the `logger` file as the master's log unless another log file is configured."""
         option = self._logger
         if option is None or spec.logto or spec.logto2 or spec.daemonize or spec.daemonize2:
             return spec
         self.announce(option)
         path = option.value.partition(":")[2]
-        # What is wrong with the file is looked up by this name.
+        # Errors about the log file look up their source location under "logto".
         origin = option.origin.replace(key="logto", value=path)
         return spec.replace(logto=path, origins=(*spec.origins, origin))
 
@@ -125,13 +116,13 @@ class Inherited:
         try:
             self._limits[field] = parse_limit(field, option.value)
         except ValueError as error:
-            # uWSGI would have started all the same.
+            # Only a warning, because uWSGI starts despite an invalid limit.
             self._problems.append(
-                Problem(option.origin, f"{error}, and limits nothing", is_error=False)
+                Problem(option.origin, f"{error}; no limit is applied", is_error=False)
             )
 
     def _list_hooks(self, spec: MasterSpec) -> list[Hook]:
-        """Return what is to be done at the start for these options."""
+        """Return the startup hooks for the `wait-for-*` and `logfile-*` options."""
         from lowsuper.config.hooks import make_log_hook, make_wait
 
         found = []
@@ -148,9 +139,14 @@ class Inherited:
             return found
         for program, option in self._log_file.items():
             if is_rotated:
-                reason = "does nothing for a log file that is rotated, which keeps the mode it has"
+                reason = "ignored for a rotated log file, which keeps its existing permissions"
                 self._problems.append(
-                    Problem(option.origin, reason, advice="change it once by hand", is_error=False)
+                    Problem(
+                        option.origin,
+                        reason,
+                        advice="change the file's permissions manually",
+                        is_error=False,
+                    )
                 )
                 continue
             value = option.value
@@ -161,7 +157,7 @@ class Inherited:
         return found
 
     def apply(self, spec: MasterSpec) -> MasterSpec:
-        """Return the specification with what these options change, and say what acts."""
+        """Return `spec` with the compatibility options applied, and add the startup warning."""
         spec = self._set_log(spec)
         if self._waits or self._log_file:
             spec = spec.replace(hooks=(*self._list_hooks(spec), *spec.hooks))
@@ -178,22 +174,17 @@ class Inherited:
         if self._acting and self._ignored is None:
             names = " ".join(self._acting)
             first = next(iter(self._acting.values())).origin.replace(key="", value="")
-            reason = f"these options act here as in uWSGI: {', '.join(self._acting)}"
-            advice = f"if they are for uWSGI only, add ignore-options = {names}, else an empty one"
+            reason = f"these uWSGI options also take effect in lowsuper: {', '.join(self._acting)}"
+            advice = (
+                f"if they are for uWSGI only, add ignore-options = {names}; otherwise add an "
+                "empty ignore-options to silence this warning"
+            )
             self._problems.append(Problem(first, reason, advice=advice, is_error=False))
         return spec.replace(limits=limits, nice=nice)
 
 
 def parse_limit(field: str, text: str) -> int:
-    """Return a limit: of address space in MiB or with a unit, else a number.
-
-    Args:
-        field: nofile, nproc, as or nice.
-        text: as it was written.
-
-    Raises:
-        ValueError: it is none.
-    """
+    """Parse a nofile, nproc, as or nice value. The default unit for `as` is MiB."""
     if field == "nice":
         return parse_int(text, -20, 19)
     if field == "as" and not text.strip().isdigit():
@@ -202,7 +193,7 @@ def parse_limit(field: str, text: str) -> int:
 
 
 def _change_shell(spec: MasterSpec, shell: str) -> MasterSpec:
-    """Return the specification with another shell for the commands that need one."""
+    """Return `spec` with all daemon and hook shell commands using `shell`."""
 
     def change(command: Command) -> Command:
         return command.replace(argv=(shell, *command.argv[1:])) if command.shell else command

@@ -1,7 +1,7 @@
-"""The options of a jail: the ways into one, and what goes with them. Pure.
+"""Parse and validate the jail options.
 
-A jail is made of what it has of its own: a root, by one of `namespace`, `chroot` and `pivot-root`,
-and namespaces, by `unshare` and `unshare2`; and of what it joins, by `setns`.
+A jail can have a root directory (`namespace`, `chroot` or `pivot-root`), new namespaces (`unshare`,
+`unshare2`) and namespaces that it joins (`setns`).
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ NAMESPACES = {
     "pid": "pid",
     "cgroup": "cgroup",
 }
-"""The words of `unshare`, uWSGI's and more, and what lowsuper calls the namespaces."""
-_WITHOUT_EFFECT = ("files", "sysvsem")  # shared with nobody; uWSGI has them, too
+"""The canonical namespace type for each name that `unshare` accepts."""
+_WITHOUT_EFFECT = ("files", "sysvsem")  # accepted as in uWSGI; never shared anyway
 _IMPOSSIBLE = {
-    "user": "is not supported: it takes ids to go with it; namespace-user = true has them, with"
-    " namespace",
+    "user": "is not supported because it needs an ID mapping; use namespace with namespace-user "
+    "= true",
     "io": "cannot be unshared: see unshare(2)",
     "parent": "cannot be unshared: see unshare(2)",
 }
@@ -46,50 +46,38 @@ _HOSTNAME_MOST = 64  # HOST_NAME_MAX
 _SOCKET_MOST = 107  # sun_path, less the final NUL
 _SHARED = ("cgroup", "ipc", "mnt", "net", "pid", "time", "user", "uts")
 _PREFIXES = ("ro:", "optional:", "mapped:")
-_IDS = 1 << 16  # that a jail has; nobody and nogroup are the last but one
-_LAST_ID = (1 << 32) - 2  # the next one means "none"
+_IDS = 1 << 16  # default ID range size; includes nobody and nogroup
+_LAST_ID = (1 << 32) - 2  # (uid_t) -1 is reserved
 
 
 def parse_path(text: str) -> str:
-    """Return an absolute path without empty parts and dots.
-
-    Raises:
-        ValueError: it is not absolute, or goes up.
-    """
+    """Normalize an absolute path, rejecting `..` components."""
     if not text.startswith("/"):
-        raise ValueError(f"{text or 'it'} is not an absolute path: begin it with /")
+        raise ValueError(f"{text or 'the value'} must be an absolute path")
     parts = [part for part in text.split("/") if part not in ("", ".")]
     if ".." in parts:
-        raise ValueError(f"{text} has .. in it: write where it leads")
+        raise ValueError(f"path {text} must not contain ..")
     return "/" + "/".join(parts)
 
 
 def parse_namespace(text: str) -> tuple[str, str | None]:
-    """Return root and host name of `ROOT[:HOSTNAME]`.
-
-    Raises:
-        ValueError: it is not that.
-    """
+    """Parse `ROOT[:HOSTNAME]`; the hostname is None if omitted."""
     path, _, hostname = text.partition(":")
     root = parse_path(path)
     if root == "/":
-        raise ValueError("the root of the host is no jail: name another directory")
+        raise ValueError("the jail root must not be /; specify another directory")
     plain = hostname.replace("-", "").replace(".", "").replace("_", "")
     if hostname and not (plain.isalnum() and plain.isascii()):
-        raise ValueError(f"{hostname} is no host name: letters, digits, - and . make one")
+        raise ValueError(f"invalid hostname {hostname}; use only letters, digits, hyphens and dots")
     if len(hostname) > _HOSTNAME_MOST:
-        raise ValueError(f"the host name is longer than {_HOSTNAME_MOST}")
+        raise ValueError(f"hostname must be at most {_HOSTNAME_MOST} characters long")
     return root, hostname or None
 
 
 def parse_keep(text: str, root: str) -> Keep:
-    """Return what `namespace-keep-mount` means in a jail with this root.
+    """Parse `namespace-keep-mount`: `[ro:][optional:][mapped:]SOURCE[:TARGET]`.
 
-    It is `PATH`, the same inside and outside, or below the root; or `SOURCE:TARGET`. In front of
-    that may be `ro:`, `optional:` and `mapped:`.
-
-    Raises:
-        ValueError: it is not that.
+    TARGET defaults to SOURCE, without the `root` prefix if SOURCE is inside the jail.
     """
     found = set()
     while (prefix := next((each for each in _PREFIXES if text.startswith(each)), "")) != "":
@@ -102,21 +90,17 @@ def parse_keep(text: str, root: str) -> Keep:
     else:
         target = source[len(root) :] if f"{source}/".startswith(f"{root}/") else source
     if target in ("", "/"):
-        raise ValueError("the root of the jail itself is what namespace names")
+        raise ValueError("cannot mount over the jail root, which is set by the namespace option")
     if f"{target}/".startswith("/proc/"):
-        raise ValueError("the jail has a /proc of its own")
+        raise ValueError("cannot mount over the jail's private /proc")
     return Keep(source, target, "ro:" in found, "optional:" in found, "mapped:" in found)
 
 
 def parse_unshare(text: str) -> tuple[str, ...]:
-    """Return the namespaces, by lowsuper's names, of a list such as `fs,ipc`.
-
-    Raises:
-        ValueError: one of them is none, or the list is empty.
-    """
+    """Parse a list such as `fs,ipc` into canonical namespace types."""
     words = text.replace(",", " ").lower().split()
     if not words:
-        raise ValueError(f"names no namespace: there are {', '.join(NAMESPACES)}")
+        raise ValueError(f"must not be empty; expected any of {', '.join(NAMESPACES)}")
     found = []
     for word in words:
         if word in _IMPOSSIBLE:
@@ -125,76 +109,57 @@ def parse_unshare(text: str) -> tuple[str, ...]:
             found.append(NAMESPACES[word])
         elif word not in _WITHOUT_EFFECT:
             near = nearest_name(word, NAMESPACES)
-            hint = f"did you mean {near}?" if near else f"there are {', '.join(NAMESPACES)}"
-            raise ValueError(f"there is no namespace {word}; {hint}")
+            hint = f"did you mean {near}?" if near else f"expected one of {', '.join(NAMESPACES)}"
+            raise ValueError(f"unknown namespace {word}; {hint}")
     return tuple(found)
 
 
 def parse_root(text: str) -> str:
-    """Return the root of `chroot`.
-
-    Raises:
-        ValueError: it is none.
-    """
+    """Parse a jail's root directory, which must not be `/`."""
     root = parse_path(text)
     if root == "/":
-        raise ValueError("the root of the host is no other root: name another directory")
+        raise ValueError("the jail root must not be /; specify another directory")
     return root
 
 
 def parse_pivot(text: str) -> tuple[str, str | None]:
-    """Return the new root of `NEW [OLD]`, and where in it the old one goes.
+    """Parse `NEW [OLD]` into the new root and the old root's mount point inside it.
 
-    As in uWSGI OLD is a path outside, below NEW.
-
-    Raises:
-        ValueError: it is not that.
+    As in uWSGI, OLD is a host path below NEW.
     """
     words = text.split()
     if not 1 <= len(words) <= 2:
-        raise ValueError("is neither NEW_ROOT nor NEW_ROOT OLD_ROOT")
+        raise ValueError("expected NEW_ROOT [OLD_ROOT]")
     root = parse_root(words[0])
     if len(words) == 1:
         return root, None
     old = parse_path(words[1])
     if not old.startswith(f"{root}/"):
-        raise ValueError(f"{old}, where the old root is to go, is not below {root}")
+        raise ValueError(f"the old root's mount point {old} must be below {root}")
     return root, old[len(root) :]
 
 
 def parse_socket(text: str) -> str:
-    """Return the path of a unix socket.
-
-    Raises:
-        ValueError: it is none, or too long.
-    """
+    """Parse the absolute path of a Unix socket."""
     path = parse_path(text)
     if len(path.encode("utf-8", "surrogateescape")) > _SOCKET_MOST:
-        raise ValueError(f"is longer than the {_SOCKET_MOST} bytes of unix(7)")
+        raise ValueError(f"socket path must be at most {_SOCKET_MOST} bytes long")
     return path
 
 
 def parse_skip(text: str) -> tuple[str, ...]:
-    """Return the names in /proc/PID/ns, with or without `_for_children`, of a list.
-
-    Raises:
-        ValueError: one of them is none.
-    """
+    """Parse a list of /proc/PID/ns entry names, including `*_for_children`."""
     words = text.replace(",", " ").split()
     for word in words:
         if word.removesuffix("_for_children") not in _SHARED:
             near = nearest_name(word, _SHARED)
-            hint = f"did you mean {near}?" if near else f"there are {', '.join(_SHARED)}"
-            raise ValueError(f"there is no {word} in /proc/self/ns; {hint}")
+            hint = f"did you mean {near}?" if near else f"expected one of {', '.join(_SHARED)}"
+            raise ValueError(f"unknown namespace {word}; {hint}")
     return tuple(words)
 
 
 def parse_users(text: str) -> tuple[int, int] | None:
-    """Return the ids of `BASE`, `BASE:COUNT` or a truth value: the first one, and how many.
-
-    Raises:
-        ValueError: it is none of these.
-    """
+    """Parse `BASE[:COUNT]` or a boolean into (first ID, count); None means disabled."""
     try:
         return (ANY_IDS, _IDS) if parse_bool(text) else None
     except ValueError:
@@ -203,20 +168,20 @@ def parse_users(text: str) -> tuple[int, int] | None:
         base = parse_int(first, 1, _LAST_ID)
         return base, parse_int(count, 1, _LAST_ID - base + 1) if colon else _IDS
     except ValueError as error:
-        raise ValueError(f"{error}: write true, or BASE:COUNT as in /etc/subuid") from None
+        raise ValueError(f"{error}; use true, or BASE:COUNT as in /etc/subuid") from None
 
 
 def read_jail(options: Mapping[str, Sequence[Option]]) -> tuple[Jail | None, list[Problem]]:
-    """Return the jail that options ask for, if they do, and what is wrong with them.
+    """Return the configured jail (or None) and any problems.
 
-    Args:
-        options: as read, in their order: those that make a jail by their name, the others by the
-            field of `Jail` that they are for.
+    `options` groups the options by the `field` of their definition, in file order.
     """
     if not any(options.get(maker) for maker in _MAKERS):
         fields = ("keeps", "net", "overlay", "hides_mounts", "seccomp")
         _, problems = _read_users(options, "")
-        return None, problems + _notice(options, fields, "does nothing without namespace")
+        return None, problems + _notice(
+            options, fields, "has no effect without the namespace option"
+        )
     problems = _refuse_two_roots(options)
     jail = _read_root(options, problems)
     if jail is None:
@@ -232,7 +197,7 @@ def read_jail(options: Mapping[str, Sequence[Option]]) -> tuple[Jail | None, lis
     problems += found
     jail = jail.replace(seccomp=_read_seccomp(options, problems), users=users)
     if jail.way != NAMESPACE:
-        reason = f"does nothing with {jail.way}, only with namespace"
+        reason = f"has no effect with {jail.way}; requires the namespace option"
         problems += _notice(options, ("keeps", "overlay", "hides_mounts"), reason)
         return jail.replace(overlay=False, hides_mounts=False), problems
     return jail.replace(keeps=_read_keeps(jail, options, problems)), problems
@@ -253,15 +218,15 @@ def _refuse_two_roots(options: Mapping[str, Sequence[Option]]) -> list[Problem]:
     return [
         Problem(
             other.origin,
-            f"there is {ways[0].name}, too: a jail has one root",
-            advice="leave one of them out",
+            f"conflicts with {ways[0].name}, which also sets the jail root",
+            advice="remove one of them",
         )
         for other in ways[1:]
     ]
 
 
 def _read_root(options: Mapping[str, Sequence[Option]], problems: list[Problem]) -> Jail | None:
-    """Return a jail with its root and the namespaces that are its way's; None: that is bad."""
+    """Create a jail with its root and default namespaces; return None for an invalid root."""
     way = next((each for each in _ROOTS if options.get(each)), UNSHARE)
     bare = Jail(None, way=way, namespaces=(), post_jail="")
     if way == UNSHARE:
@@ -282,10 +247,10 @@ def _read_root(options: Mapping[str, Sequence[Option]], problems: list[Problem])
 def _read_namespaces(
     jail: Jail, options: Mapping[str, Sequence[Option]], problems: list[Problem]
 ) -> Jail:
-    """Add those of `unshare` and `unshare2`.
+    """Add the namespaces of `unshare` and `unshare2` to a jail.
 
-    That the latter are made after the root was changed makes no difference, but for uWSGI's
-    post-jail hooks, which come after the first and before that.
+    uWSGI applies `unshare2` after changing the root. That matters only for post-jail hooks, which
+    run between `unshare` and the root change.
     """
     own = list(jail.namespaces)
     for option in (*options.get(UNSHARE, ()), *options.get("unshare2", ())):
@@ -318,20 +283,17 @@ def _read_seccomp(
     for option in reversed(options.get("seccomp", ())):
         if option.value:
             return (option.value,)
-        problems.append(Problem(option.origin, "is empty"))
+        problems.append(Problem(option.origin, "must not be empty"))
     return None
 
 
 def _read_users(
     options: Mapping[str, Sequence[Option]], way: str
 ) -> tuple[tuple[int, int] | None, list[Problem]]:
-    """Return the ids of a jail, and what is wrong with them.
+    """Return the jail's user namespace ID range and any problems.
 
-    What asks for this and cannot have it is an error: it would be trusted.
-
-    Args:
-        options: see `read_jail`.
-        way: into the jail; "": there is none.
+    An unusable `namespace-user` is an error, not a warning, because users rely on it for security.
+    `method` is the option that creates the jail, or "" without a jail.
     """
     users, problems = None, []
     for option in options.get("users", ()):
@@ -341,8 +303,8 @@ def _read_users(
             problems.append(Problem(option.origin, str(error)))
             continue
         if users is not None and way != NAMESPACE:
-            reason = f"cannot be had with {way}, only with namespace" if way else "needs namespace"
-            problems.append(Problem(option.origin, reason, advice="write namespace = ROOT"))
+            reason = f"not supported with {way}" if way else "requires the namespace option"
+            problems.append(Problem(option.origin, reason, advice="use namespace = ROOT"))
     return users, problems
 
 
@@ -366,18 +328,18 @@ def add_jail(
     jail, new_problems = read_jail(by_field)
     problems += new_problems
     if "netns" in by_field or "links" in by_field:
-        from lowsuper.config.network import add_network  # even fewer have
+        from lowsuper.config.network import add_network  # lazy for fast startup
 
         jail, new_problems = add_network(jail, by_field)
         problems += new_problems
     if jail is not None and not jail.has_cgroups and spec.kill_domain == "cgroup":
         origin = next(each for each in reversed(spec.origins) if each.key == "kill-domain")
-        reason = "there are no cgroups in a jail"
-        problems.append(Problem(origin, reason, advice="leave it out"))
+        reason = "per-daemon cgroups are unavailable in a jail"
+        problems.append(Problem(origin, reason, advice="remove it"))
     if jail is not None and jail.users is not None and spec.setns_socket is not None:
         origin = next(each for each in reversed(spec.origins) if each.key == "setns-socket")
-        reason = "cannot be had with namespace-user: who joins would be root outside"
-        problems.append(Problem(origin, reason, advice="leave one of them out"))
+        reason = "conflicts with namespace-user: a joining process would be root on the host"
+        problems.append(Problem(origin, reason, advice="remove one of them"))
     return spec.replace(jail=jail)
 
 

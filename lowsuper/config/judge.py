@@ -1,7 +1,4 @@
-"""Whether the parts of a configuration fit together.
-
-Pure. Each function looks at one kind of contradiction; what is wrong is appended to the problems.
-"""
+"""Consistency checks across the settings of a configuration."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ _ROOTS = ("0", "root")
 
 
 class Judge:
-    """Looks at one specification."""
+    """Checks a `MasterSpec` for conflicting settings."""
 
     def __init__(
         self,
@@ -29,14 +26,6 @@ class Judge:
         add_idle: Callable[[str, Origin], None],
         problems: list[Problem],
     ) -> None:
-        """Take what is to be judged.
-
-        Args:
-            spec: the specification.
-            daemons: knows where each key was written.
-            add_idle: takes an option that does nothing, and where it stands.
-            problems: what is wrong is appended here; the list stays the caller's.
-        """
         self._spec, self._daemons, self._add_idle, self._problems = (
             spec,
             daemons,
@@ -45,7 +34,7 @@ class Judge:
         )
 
     def judge(self) -> None:
-        """Look at everything."""
+        """Run all checks and append the results to the problem list."""
         self._judge_listen()
         self._judge_output()
         self._judge_credentials()
@@ -60,7 +49,7 @@ class Judge:
         self._judge_stats()
 
     def _judge_listen(self) -> None:
-        """Refuse a descriptor that is to be two things."""
+        """Reject a readiness descriptor that collides with a listening socket."""
         for daemon in self._spec.daemons:
             ready = daemon.ready
             if not daemon.listen or ready is None or ready.kind != "fd":
@@ -68,11 +57,11 @@ class Judge:
             last = 2 + len(daemon.listen)
             if int(ready.target) <= last:
                 origin = self._daemons.find_origin(daemon.name, "ready")
-                reason = f"the descriptors from 3 to {last} are those of listen"
+                reason = f"file descriptors 3 to {last} are used by the listen sockets"
                 self._problems.append(Problem(origin, reason, daemon.name, f"use fd:{last + 1}"))
 
     def _judge_output(self) -> None:
-        """Refuse to wait for a line that nobody but the daemon will ever see."""
+        """Reject `ready = log:` when the daemon's output is not captured."""
         if self._spec.jail is not None:
             where = "in a jail"
         elif self._spec.daemons_honour_stdin:
@@ -82,11 +71,11 @@ class Judge:
         for daemon in self._spec.daemons:
             if daemon.ready is not None and daemon.ready.kind == "log" and daemon.log is None:
                 origin = self._daemons.find_origin(daemon.name, "ready")
-                reason = f"{where} it writes straight to the master's output, where nobody reads it"
+                reason = f"daemon output is not captured {where}"
                 self._problems.append(Problem(origin, reason, daemon.name, "add log = FILE"))
 
     def _judge_credentials(self) -> None:
-        """Refuse those for which there is no place, and those that would take another's."""
+        """Reject credentials that have duplicate names or cannot be mounted."""
         drops = self._spec.user not in (None, *_ROOTS) or self._spec.group not in (None, *_ROOTS)
         for daemon in self._spec.daemons:
             if not daemon.credentials:
@@ -94,24 +83,33 @@ class Judge:
             reason, advice = "", "use envfile"
             names = [each.name for each in daemon.credentials]
             if len(set(names)) < len(names):
-                reason, advice = "has a name that another one has", "give each its own"
+                reason, advice = (
+                    "duplicate credential name",
+                    "use a unique name for each credential",
+                )
             elif self._spec.jail is not None:
-                reason = "there is no place for it in a jail"
+                reason = "credentials are not supported in a jail"
             elif daemon.root is not None:
-                reason = "there is no place for it in a root of the daemon's own"
+                reason = "credentials are not supported for a daemon with a separate root directory"
             elif drops and not self._spec.master_as_root:
-                reason = "the master drops its privileges and can mount nothing"
+                reason = "cannot mount credentials after the master drops privileges"
                 advice = "set master-as-root = true"
             if reason:
                 origin = self._daemons.find_origin(daemon.name, "credential")
                 self._problems.append(Problem(origin, reason, daemon.name, advice))
 
     def _require_cgroups(self) -> None:
-        """Refuse limits of a cgroup where daemons get none."""
+        """Reject cgroup limits when daemons do not run in separate cgroups."""
         if self._spec.jail is not None and not self._spec.jail.has_cgroups:
-            reason, advice = "there are no cgroups in a jail", "use cgroup and cgroup-opt"
+            reason, advice = (
+                "per-daemon cgroups are unavailable in a jail",
+                "use cgroup and cgroup-opt",
+            )
         elif self._spec.kill_domain == "shim":
-            reason, advice = "needs a cgroup, and kill-domain = shim makes none", "use auto"
+            reason, advice = (
+                "cgroup limits are unavailable with kill-domain = shim",
+                "use kill-domain = auto",
+            )
         else:
             return
         for daemon in self._spec.daemons:
@@ -120,21 +118,21 @@ class Judge:
                 self._problems.append(Problem(origin, reason, daemon.name, advice))
 
     def _require_caps(self) -> None:
-        """Refuse daemons whose start takes a capability that the master does not keep."""
+        """Reject daemon settings that require capabilities the master drops."""
         from lowsuper.config.isolation import find_lost
 
         drops = self._spec.user not in (None, *_ROOTS)
         for daemon in self._spec.daemons:
             for key, names in find_lost(daemon, self._spec.caps or ()):
                 if drops and key in ("uid", "gid"):
-                    continue  # it is the same as the master's
+                    continue  # the daemon runs as the master's user
                 origin = self._daemons.find_origin(daemon.name, key)
-                reason = f"the master does not keep {', '.join(names)}, which it takes"
-                advice = "add it to cap, or set master-as-root = true"
+                reason = f"requires capabilities that the master drops: {', '.join(names)}"
+                advice = "add them to cap, or set master-as-root = true"
                 self._problems.append(Problem(origin, reason, daemon.name, advice))
 
     def _judge_logs(self) -> None:
-        """Refuse what cannot be done with logs."""
+        """Check the log rotation and ring buffer settings."""
         keys_of_file = ("log_maxsize", "log_max_age", "log_backups", "log_backupname")
         fields = [field for field in keys_of_file if getattr(self._spec, field) is not None]
         rotated = [
@@ -159,15 +157,15 @@ class Judge:
             if hook.phase == "post-jail" and (
                 self._spec.jail is None or not self._spec.jail.post_jail
             ):
-                reason = "does nothing without a jail"
+                reason = "has no effect without a jail"
                 if self._spec.jail is not None:
                     reason = (
-                        f"does nothing with {self._spec.jail.way}, only with namespace or unshare"
+                        f"has no effect with {self._spec.jail.way}; requires namespace or unshare"
                     )
                 self._problems.append(Problem(hook.origin, reason, is_error=False))
 
     def _judge_stats(self) -> None:
-        """Refuse statistics that cannot be served, and notice what says nothing of any."""
+        """Check the stats and metrics addresses, and flag an unused `chmod-socket`."""
         served = {"stats": self._spec.stats, "metrics": self._spec.metrics}
         for origin in self._spec.origins:
             if origin.key == "chmod-socket":
@@ -176,25 +174,25 @@ class Judge:
             elif origin.key not in served:
                 continue
             elif self._spec.jail is not None:
-                reason = "is not available for a jail: what is in it could not be reached there"
-                advice = "leave it out, and use lowsuper status --json"
+                reason = "not supported in a jail"
+                advice = "remove it and use lowsuper status --json"
                 self._problems.append(Problem(origin, reason, advice=advice))
             elif self._spec.stats is not None and self._spec.stats == self._spec.metrics:
-                reason = "is where the other of stats and metrics is served"
+                reason = "stats and metrics cannot share an address"
                 self._problems.append(Problem(origin, reason, advice="use two addresses"))
 
     def _refuse_clashes(self) -> None:
-        """Refuse daemons that would take each other's, or the master's, pidfile for their own."""
+        """Reject a pidfile that is shared with another daemon or with the master."""
         for name, reason in find_clashes(self._spec):
             origin = self._daemons.find_origin(name, "pidfile")
-            advice = "give each a pidfile of its own"
+            advice = "use a separate pidfile for each daemon"
             self._problems.append(Problem(origin, reason, name, advice))
 
     def _judge_order(self) -> None:
-        """Refuse an order and a readiness that cannot come about."""
+        """Check the dependency, readiness and health check settings."""
         if not any(map(has_order, self._spec.daemons)):
             return
-        from lowsuper.config.readiness import find_problems  # many files have neither
+        from lowsuper.config.readiness import find_problems  # lazy for fast startup
 
         found = find_problems(self._spec.daemons, self._daemons.list_names())
         for name, key, reason, advice, is_error in found:
@@ -202,14 +200,14 @@ class Judge:
             self._problems.append(Problem(origin, reason, name, advice, is_error=is_error))
 
     def _judge_starts(self) -> None:
-        """Refuse starts that cannot come about."""
+        """Check the `start`, `idle_stop`, `overlap` and `min_uptime` settings."""
         usual = ("auto", None, False, None)
         if all(
             (each.start, each.idle_stop, each.overlap, each.min_uptime) == usual
             for each in self._spec.daemons
         ):
             return
-        from lowsuper.config.activation import find_problems  # many files have none
+        from lowsuper.config.activation import find_problems  # lazy for fast startup
 
         for name, key, reason, advice, is_error in find_problems(self._spec.daemons):
             origin = self._daemons.find_origin(name, key)
@@ -217,7 +215,7 @@ class Judge:
 
 
 def has_order(daemon: DaemonSpec) -> bool:
-    """Tell whether a daemon has something that only fits together with other things."""
+    """Return whether a daemon has dependency, readiness or health check settings."""
     return (
         daemon.ready is not None
         or daemon.kind != "simple"

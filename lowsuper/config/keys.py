@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 SOCKET = "socket"
-"""As an address of `listen`: those of the option `socket`."""
+"""The `listen` value that refers to the addresses of the master's `socket` options."""
 
 
 class Key(Record):
@@ -39,14 +39,14 @@ class Key(Record):
 
 def _parse_text(text: str) -> str:
     if not text:
-        raise ValueError("is empty")
+        raise ValueError("must not be empty")
     if "\0" in text:
-        raise ValueError("holds a NUL byte")
+        raise ValueError("must not contain a NUL byte")
     return text
 
 
 def clean_name(text: str) -> str:
-    """Return a text made fit for a name; "" when nothing is left."""
+    """Convert text to a valid daemon name; return "" if no valid characters remain."""
     kept = (
         char if char.isascii() and (char.isalnum() or char in NAME_MARKS) else "-" for char in text
     )
@@ -54,11 +54,7 @@ def clean_name(text: str) -> str:
 
 
 def parse_touch(text: str) -> tuple[str, ...]:
-    """Return the files of `a;b;"c;d"`: quotes and backslashes protect a semicolon.
-
-    Raises:
-        ValueError: a quote has no end, or there is no file.
-    """
+    """Parse a path list such as `a;b;"c;d"`; quotes and backslashes escape semicolons."""
     files: list[str] = []
     current: list[str] = []
     quote = ""
@@ -82,239 +78,195 @@ def parse_touch(text: str) -> tuple[str, ...]:
         else:
             current.append(char)
     if quote:
-        raise ValueError(f"a {quote} has no end")
+        raise ValueError(f"missing closing {quote}")
     files.append("".join(current).strip())
     found = tuple(name for name in files if name)
     if not found:
-        raise ValueError("is empty")
+        raise ValueError("must not be empty")
     return found
 
 
 def parse_pidfile(text: str) -> str:
-    """Return the path of a pidfile, as written.
-
-    Raises:
-        ValueError: it is empty, or surely a directory's.
-    """
+    """Validate a pidfile path and return it unchanged."""
     path = _parse_text(text)
     if path.rpartition("/")[2] in ("", ".", ".."):
-        raise ValueError("names a directory, not a file")
+        raise ValueError("must be a file, not a directory")
     return path
 
 
 def parse_tty(text: str) -> str:
-    """Return the path of a terminal, which may be named as getty has it: ttyS0.
-
-    Raises:
-        ValueError: it is neither a name nor an absolute path.
-    """
+    """Parse a terminal path; a bare name such as ttyS0 is relative to /dev."""
     path = text if text.startswith("/") else f"/dev/{text}"
     if not text or path.endswith("/") or "\0" in text:
-        raise ValueError("is not a terminal such as /dev/ttyS0")
+        raise ValueError("expected a terminal device such as /dev/ttyS0")
     return path
 
 
 def parse_env(text: str) -> tuple[EnvChange, ...]:
-    """Return what `NAME=value` asks for.
-
-    Raises:
-        ValueError: it is not that.
-    """
+    """Parse an environment assignment of the form `NAME=value`."""
     name, equals, value = text.partition("=")
     name = name.strip()
     if not equals or not is_variable(name) or "\0" in value:
-        raise ValueError("is not NAME=value")
+        raise ValueError("expected NAME=value")
     return (EnvChange(name, value),)
 
 
 def is_variable(name: str) -> bool:
-    """Tell whether a text is fit for the name of an environment variable."""
+    """Return whether a string is a valid environment variable name."""
     return bool(name) and not any(char in "=\0" or char.isspace() for char in name)
 
 
 def parse_envfile(text: str) -> tuple[str, ...]:
-    """Return a path, with its `-` if it has one.
-
-    Raises:
-        ValueError: there is none.
-    """
+    """Validate an environment file path, keeping the `-` prefix that makes it optional."""
     _parse_text(text.removeprefix("-"))
     return (text,)
 
 
 def parse_credential(text: str) -> tuple[Credential, ...]:
-    """Return what `NAME:FILE` asks for.
-
-    Raises:
-        ValueError: it is not that.
-    """
+    """Parse a credential of the form `NAME:FILE`."""
     name, colon, path = text.partition(":")
     name, path = name.strip(), path.strip()
     if not colon or not path or "\0" in path:
-        raise ValueError("is not NAME:FILE")
+        raise ValueError("expected NAME:FILE")
     if name in ("", ".", "..") or "/" in name or not name.isprintable() or len(name) > 200:
-        raise ValueError(f"has a name, {name!r}, that is not fit for a file")
+        raise ValueError(f"invalid credential name {name!r}; must be a valid file name")
     return (Credential(name, path),)
 
 
 def parse_listen(text: str) -> tuple[Listen, ...]:
-    """Return what `ADDRESS [NAME]` asks for; `socket` for those of the option of that name.
-
-    Raises:
-        ValueError: it is not that.
-    """
+    """Parse `ADDRESS [NAME]`; the address `socket` refers to the `socket` options."""
     from lowsuper.config.stats import parse_endpoint
 
     address, _, name = text.strip().partition(" ")
     name = name.strip()
     if name and (":" in name or not name.isascii() or not name.isprintable() or " " in name):
-        raise ValueError(f"has a name, {name!r}, that holds something else than ASCII, or a colon")
+        raise ValueError(
+            f"invalid socket name {name!r}; must be printable ASCII without spaces or colons"
+        )
     if address == SOCKET:
         return (Listen(Endpoint(address, SOCKET, ""), name),)
     if address.endswith(":0") and address[0] not in "/@":
-        raise ValueError("has the port 0, which is a free one only in a section [daemon:NAME]")
+        raise ValueError(
+            "port 0 (automatic allocation) is supported only in a [daemon:NAME] section"
+        )
     return (Listen(parse_endpoint(address), name),)
 
 
 def parse_patience(text: str) -> units.Ns:
-    """Return a length of time that is more than nothing.
-
-    Raises:
-        ValueError: it is none.
-    """
+    """Parse a duration that must be greater than 0."""
     patience = units.parse_duration(text)
     if not patience:
-        raise ValueError("is not more than 0")
+        raise ValueError("must be greater than 0")
     return patience
 
 
 def parse_maxsize(text: str) -> int:
-    """Return a size of a log file: see `config.logs`."""
+    """Parse the size at which a log file is rotated."""
     from lowsuper.config import logs
 
     return logs.parse_maxsize(text)
 
 
 def parse_backups(text: str) -> int:
-    """Return a number of old log files: see `config.logs`."""
+    """Parse the number of rotated log files to keep."""
     from lowsuper.config import logs
 
     return logs.parse_backups(text)
 
 
 def parse_umask(text: str) -> int:
-    """Return a file mode creation mask.
-
-    Raises:
-        ValueError: it is none.
-    """
+    """Parse an octal umask."""
     mask = units.parse_mode(text)
     if mask > 0o777:
-        raise ValueError("is more than 777")
+        raise ValueError("must be at most 777")
     return mask
 
 
 def parse_nice(text: str) -> int:
-    """Return a nice value.
-
-    Raises:
-        ValueError: it is none.
-    """
+    """Parse a nice value from -20 to 19."""
     return units.parse_int(text, -20, 19)
 
 
 def parse_oom_score(text: str) -> int:
-    """Return a value of oom_score_adj.
-
-    Raises:
-        ValueError: it is none.
-    """
+    """Parse an oom_score_adj value from -1000 to 1000."""
     return units.parse_int(text, -1000, 1000)
 
 
 def parse_caps(text: str) -> tuple[int, ...]:
-    """Return the capabilities of a list: see `config.isolation`."""
+    """Parse a list of capability names."""
     from lowsuper.config import isolation
 
     return isolation.parse_caps(text)
 
 
 def parse_seccomp(text: str) -> tuple[str, ...]:
-    """Return `off`, `default` or a path, whose file `config.seccomp` reads."""
+    """Parse a seccomp policy name: `off`, `default` or a file that is read later."""
     return (_parse_text(text),)
 
 
 def parse_namespaces(text: str) -> tuple[str, ...]:
-    """Return the namespaces of a list: see `config.isolation`."""
+    """Parse a list of namespace types."""
     from lowsuper.config import isolation
 
     return isolation.parse_namespaces(text)
 
 
 def parse_hostname(text: str) -> str:
-    """Return a host name: see `config.isolation`."""
+    """Validate and return a hostname."""
     from lowsuper.config import isolation
 
     return isolation.parse_hostname(text)
 
 
 def parse_legion(text: str) -> str:
-    """Return the name of a legion.
-
-    Raises:
-        ValueError: it is none.
-    """
+    """Validate and return a legion name."""
     if not text or " " in text:
-        raise ValueError("is not the name of a legion")
+        raise ValueError("invalid legion name")
     return text
 
 
 def parse_netns(text: str) -> str:
-    """Return the path of a network namespace: see `config.isolation`."""
+    """Parse a network namespace name or path."""
     from lowsuper.config import isolation
 
     return isolation.parse_netns(text)
 
 
 def parse_root(text: str) -> str:
-    """Return an absolute path: see `config.isolation`."""
+    """Parse the absolute path of a daemon's root directory."""
     from lowsuper.config import isolation
 
     return isolation.parse_place(text)
 
 
 def parse_mounts(text: str) -> object:
-    """Return mounts, parted by semicolons as the files of `touch`: see `config.isolation`."""
+    """Parse a semicolon-separated list of bind mounts."""
     from lowsuper.config import isolation
 
     return isolation.parse_mounts(parse_touch(text))
 
 
 def parse_ready(text: str) -> object:
-    """Return how a daemon shows that it is ready: see `config.readiness`."""
+    """Parse a readiness probe."""
     from lowsuper.config import readiness
 
     return readiness.parse_ready(text)
 
 
 def parse_health(text: str) -> object:
-    """Return how a daemon shows that it is well: see `config.readiness`."""
+    """Parse a health check probe."""
     from lowsuper.config import readiness
 
     return readiness.parse_health(text)
 
 
 def parse_count(text: str) -> int:
-    """Return a number of times, which is not 0.
-
-    Raises:
-        ValueError: it is none.
-    """
+    """Parse a positive count."""
     return units.parse_int(text, 1, 1_000_000)
 
 
 def parse_policy(name: str) -> Callable[[str], object]:
-    """Return what parses a value of `config.policy`, which few configurations need."""
+    """Return a lazily importing wrapper for `config.daemon.restart.parse_<name>`."""
 
     def parse(text: str) -> object:
         from lowsuper.config import policy
@@ -325,28 +277,28 @@ def parse_policy(name: str) -> Callable[[str], object]:
 
 
 def parse_type(text: str) -> str:
-    """Return the type of a daemon: see `config.readiness`."""
+    """Parse the daemon type: simple or oneshot."""
     from lowsuper.config import readiness
 
     return readiness.parse_type(text)
 
 
 def parse_start(text: str) -> str:
-    """Return when a daemon is started: see `config.activation`."""
+    """Parse the start mode: auto, early, on-demand or manual."""
     from lowsuper.config import activation
 
     return activation.parse_start(text)
 
 
 def parse_access(text: str) -> str:
-    """Return which processes may notify: see `config.readiness`."""
+    """Parse `notify_access`: main or all."""
     from lowsuper.config import readiness
 
     return readiness.parse_access(text)
 
 
 def parse_time(name: str) -> Callable[[str], object]:
-    """Return what parses a value of `config.cron`, which few configurations need."""
+    """Return a lazily importing wrapper for `config.daemon.cron.parse_<name>`."""
 
     def parse(text: str) -> object:
         from lowsuper.config import cron
@@ -357,21 +309,21 @@ def parse_time(name: str) -> Callable[[str], object]:
 
 
 def parse_names(text: str) -> tuple[str, ...]:
-    """Return the names of a list: see `config.readiness`."""
+    """Parse a list of daemon or group names."""
     from lowsuper.config import readiness
 
     return readiness.parse_names(text)
 
 
 def parse_output(text: str) -> object:
-    """Return where output goes: see `config.logs`."""
+    """Parse a daemon's log destination."""
     from lowsuper.config import logs
 
     return logs.parse_output(text)
 
 
 def _limit(resource: str, value_type: str) -> Key:
-    """Return the row of a resource limit."""
+    """Declare the `rlimit_*` key for a resource."""
 
     def parse_limit(text: str) -> object:
         from lowsuper.config import isolation
@@ -382,7 +334,7 @@ def _limit(resource: str, value_type: str) -> Key:
 
 
 def _cgroup(file: str, value_type: str) -> Key:
-    """Return the row of a file of the daemon's cgroup."""
+    """Declare the `cgroup_*` key for a cgroup interface file."""
 
     def parse_setting(text: str) -> object:
         from lowsuper.config import cgroups
@@ -496,26 +448,26 @@ KEYS = (
 _TEXT_PARSERS = (_parse_text, parse_pidfile, parse_env, parse_envfile, parse_output)
 
 NAMES = {name: key for key in KEYS for name in key.names}
-"""Every name of a daemon key."""
+"""Daemon keys by name, including aliases."""
 
 
 def normalize(name: str) -> str:
-    """Return a key's name with underscores for hyphens."""
+    """Normalize a key name by replacing hyphens with underscores."""
     return name.strip().replace("-", "_")
 
 
 def find_key(name: str) -> Key | None:
-    """Return the row of a key, hyphen and underscore alike, or None."""
+    """Look up a daemon key, treating hyphens and underscores as equivalent."""
     return NAMES.get(normalize(name))
 
 
 def takes_text(key: Key) -> bool:
-    """Tell whether a key takes a path, a name or the like: any text, with all that is in it."""
+    """Return whether a key accepts free-form text, such as a path or a user name."""
     return key.parse in _TEXT_PARSERS
 
 
 def can_read(text: str) -> bool:
-    """Tell whether an item of `attach-daemon2` other than its command is right."""
+    """Return whether text is a valid `attach-daemon2` item other than the command."""
     name, equals, value = text.partition("=")
     key = find_key(name)
     if key is None or key.field == "command" or not (equals or key.is_flag):
@@ -528,5 +480,5 @@ def can_read(text: str) -> bool:
 
 
 def list_names() -> list[str]:
-    """Return every known name, for suggestions."""
+    """Return all daemon key names, for spelling suggestions."""
     return list(NAMES)

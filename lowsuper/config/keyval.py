@@ -1,8 +1,8 @@
-r"""The text of `attach-daemon2`: `key=value,key=value`.
+"""Parse the `key=value,key=value` syntax of `attach-daemon2`.
 
-As in uWSGI a comma ends an item, the first `=` ends the key, and a backslash protects any
-character. Unlike there quotes protect commas, blanks around commas do not count, and a key may
-stand without `=`.
+As in uWSGI, a comma ends an item, the first `=` ends the key, and a backslash escapes any
+character. Unlike in uWSGI, commas can be quoted, whitespace around commas is ignored, and `=` is
+optional.
 """
 
 from __future__ import annotations
@@ -11,16 +11,16 @@ from lowsuper.core.record import Record
 
 
 class Item(Record):
-    """One item of the list."""
+    """One `key=value` item of a comma-separated list."""
 
     key: str
     value: str | None  # None: written without "="
-    blank: bool  # blanks stood before the key, for which uWSGI would have ignored it
+    blank: bool  # the key has leading whitespace, so uWSGI would ignore it
 
 
 class _Part(Record):
-    text: str  # with backslashes taken out
-    equals: int  # place of the first "=" that was not protected, or -1
+    text: str  # with escapes removed
+    equals: int  # index of the first unescaped "=", or -1
 
 
 def _split(text: str) -> list[_Part]:
@@ -47,18 +47,18 @@ def _split(text: str) -> list[_Part]:
             quote = "" if quote else char
         current.append(char)
     if quote:
-        raise ValueError(f"a {quote} has no end")
+        raise ValueError(f"missing closing {quote}")
     parts.append(_Part("".join(current), equals))
     return parts
 
 
 def parse_items(text: str) -> list[Item]:
-    """Return the items of a keyval line, without empty ones.
+    """Split a key-value list into its non-empty items.
 
-    Quotes stay in the values: those of a command are for the command.
+    Quotes are kept in the values because the command parser needs them.
 
     Raises:
-        ValueError: a quote has no end.
+        ValueError: A quote is unterminated.
     """
     items: list[Item] = []
     for part in _split(text):
@@ -74,14 +74,14 @@ def parse_items(text: str) -> list[Item]:
 
 
 def unquote(value: str) -> str:
-    """Return a value without the quotes that stand around the whole of it."""
+    """Remove a pair of quotes that encloses the entire value."""
     if len(value) > 1 and value[0] in "\"'" and value.find(value[0], 1) == len(value) - 1:
         return value[1:-1]
     return value
 
 
 def format_items(items: list[Item]) -> str:
-    """Return a text that `parse_items` reads as these items."""
+    """Format items as a key-value list; the inverse of `parse_items`."""
     texts: list[str] = []
     for item in items:
         text = _protect(item.key)

@@ -1,8 +1,7 @@
-"""The names of uWSGI's options that lowsuper knows but does not apply.
+"""The uWSGI options that lowsuper recognizes but does not implement.
 
-The list is that of uWSGI 2.0 with all its plugins. Most are an application server's and do nothing
-here; some are commands or logs that are missed, and are named; a few would change what runs, and
-are refused.
+The list covers uWSGI 2.0 with all plugins. Most options are ignored with a warning. A few are
+rejected, because ignoring them would change what runs.
 """
 
 from __future__ import annotations
@@ -193,29 +192,29 @@ log-drain log-encoder log-filter log-route log-socket log-syslog log-truncate lo
 """
 
 APPLICATION = frozenset((_APPLICATION + _APPLICATION_FLAGS).split())
-"""Names that do nothing: of workers, requests, routers, caches, the emperor and its vassals."""
+"""Ignored application server options: workers, requests, routers, caches and the Emperor."""
 
 CRON = frozenset(_CRON.split())
-"""Addresses that uWSGI fetches at certain times."""
+"""Options that fetch URLs on a schedule."""
 
 LOGS = frozenset(_LOGS.split())
-"""What uWSGI does with lines of its log, and with those of daemons."""
+"""Options that filter, encode or route log lines."""
 
 LOCKS = frozenset(("flock", "flock2", "flock-wait", "flock-wait2"))
-"""What lets only one master run."""
+"""Options that use a lock file to prevent a second master."""
 
 REFUSED = {
-    "exit": ("ends the start here", ""),
-    "immediate-gid": ("is not available", "use gid"),
-    "immediate-uid": ("is not available", "use uid"),
-    "inject-after": ("is not available", "use include"),
-    "inject-before": ("is not available", "use include"),
-    "resolve": ("is not available", "write the address into a file and use @(file)"),
+    "exit": ("this option aborts startup", ""),
+    "immediate-gid": ("unsupported option", "use gid"),
+    "immediate-uid": ("unsupported option", "use uid"),
+    "inject-after": ("unsupported option", "use include"),
+    "inject-before": ("unsupported option", "use include"),
+    "resolve": ("unsupported option", "write the address into a file and use @(file)"),
 }
-"""Names that would change what runs, each with the reason and the way out."""
+"""Rejected options, each with its error message and advice."""
 
 WITHOUT_ARGUMENT = frozenset((*_APPLICATION_FLAGS.split(), "exit", "log-syslog", "log-truncate"))
-"""Those that take no argument on the command line; all others take one."""
+"""The options in this module that take no command-line argument."""
 
 SHORT = {
     "A": "sharedarea",
@@ -244,4 +243,4 @@ SHORT = {
     "y": "yaml",
     "z": "socket-timeout",
 }
-"""The letters of some of them on the command line."""
+"""The long names of uWSGI's short command-line options."""

@@ -1,7 +1,6 @@
-"""What the options of the Legion mean: nodes, addresses, secrets, hooks, and times that fit.
+"""Parse and validate legion options: nodes, addresses, secrets, hooks and timeouts.
 
-A secret goes from its line into `core.values.Secret` and nowhere else: what messages show of the
-line comes from `redact`.
+Secrets are stored only in `Secret` objects. Option values shown in messages pass through `redact`.
 """
 
 from __future__ import annotations
@@ -27,10 +26,10 @@ if TYPE_CHECKING:
     from lowsuper.core.values import Endpoint, Origin
 
 HIDDEN = "***"
-LARGEST_VALOR = 65535  # uWSGI keeps 16 bits of it
+LARGEST_VALOR = 65535  # uWSGI stores the valor in 16 bits
 SHORT_SECRET = 16
-RELOAD_MERCY = 8 * SECOND  # of who has not asked for another
-LONGEST_LINK = 15  # bytes of the name of a network link
+RELOAD_MERCY = 8 * SECOND  # the default of `reload-mercy`
+LONGEST_LINK = 15  # bytes in an interface name
 LEAST_PATIENCE = SECOND // 5
 ETCD_TTL = 15 * SECOND
 _TIMES = {
@@ -44,16 +43,16 @@ _ETCD_FILES = {
     "legion-etcd-cert": "certificate",
     "legion-etcd-key": "key",
 }
-_SYNTAX = "is not NAME ADDRESS VALOR CIPHER:SECRET [IV]"
-_NEXT_SYNTAX = "is not NAME CIPHER:SECRET [IV]"
+_SYNTAX = "expected NAME ADDRESS VALOR CIPHER:SECRET [IV]"
+_NEXT_SYNTAX = "expected NAME CIPHER:SECRET [IV]"
 
 
 def redact(name: str, value: str) -> str:
-    """Return what may be shown of the value of an option of the Legion."""
+    """Return the value of a legion option with its secret masked."""
     if name in ("legion", "legion-mcast"):
         head, colon, _ = value.partition(" ")[2].partition(" ")[2].partition(" ")[2].partition(":")
         if not colon:
-            # Whatever it is, a part of it may have been meant as the secret.
+            # Any part of a malformed value could be the secret.
             first = value.partition(" ")[0].partition(":")[0]
             return value if first == value else f"{first} {HIDDEN}"
         return f"{value[: value.index(' ' + head + ':')]} {head}:{HIDDEN}"
@@ -83,26 +82,26 @@ def add_daemon(daemons: DaemonBuilder, row: OptionRow, option: Option) -> None:
 
 
 def split_name(value: str, what: str) -> tuple[str, str]:
-    """Return the first word of a value, and the rest.
+    """Split a value into the legion name and the remainder.
 
     Raises:
-        ValueError: there is only one.
+        ValueError: The remainder, described by `expected`, is missing.
     """
     name, _, rest = value.strip().partition(" ")
     if not rest.strip():
-        raise ValueError(f"is not the name of a legion and {what}")
+        raise ValueError(f"expected a legion name followed by {what}")
     return name, rest.strip()
 
 
 def margin(tolerance: Ns) -> Ns:
-    """Return how much a lease ends before the promises that it rests on: see the election."""
+    """Return the safety margin by which the lord's lease expires before its peers' promises."""
     return min(SECOND, tolerance // 10)
 
 
 def longest_patience(legion: Legion) -> Ns:
-    """Return how long a daemon of a legion may take to end, so that a lost packet costs nothing.
+    """Return the longest stop timeout at which a legion daemon survives one lost packet.
 
-    A uWSGI says less of what it has heard, so its word is older.
+    The uWSGI protocol acknowledges less precisely, which costs one more announcement interval.
     """
     if legion.etcd is not None:
         return legion.etcd.ttl * 2 // 3 - SECOND
@@ -111,9 +110,10 @@ def longest_patience(legion: Legion) -> Ns:
 
 
 def usual_patience(legion: Legion) -> Ns:
-    """Return how long a daemon may take that says nothing of it: a short outage ends none then.
+    """Return the default stop timeout of a legion daemon, chosen to tolerate short outages.
 
-    It is asked to end so long before the lease is over, and that is as old as the last echo.
+    The daemon is stopped this long before the lease expires, and the lease runs from the last
+    acknowledgement.
     """
     if legion.etcd is not None:
         return legion.etcd.ttl // 3
@@ -121,22 +121,17 @@ def usual_patience(legion: Legion) -> Ns:
 
 
 class LegionBuilder:
-    """Collects the legions of a configuration; `finish` puts them into it."""
+    """Collects legion options and adds the resulting legions to a `MasterSpec`."""
 
     def __init__(self, problems: list[Problem]) -> None:
-        """Begin with none.
-
-        Args:
-            problems: what is wrong is appended here; the list stays the caller's.
-        """
         self._problems = problems
         self._legions: dict[str, Legion] = {}
         self._times: dict[str, Ns] = {}
         self._ttl = 1
         self._scroll_size: int | None = None
-        self._later: list[tuple[str, Option]] = []  # what is said of a legion
+        self._later: list[tuple[str, Option]] = []  # applied once all legions are defined
         self._origins: dict[tuple[str, str], Origin] = {}  # by option and legion
-        self._refused: set[str] = set()  # legions whose own line is wrong: enough is said of them
+        self._refused: set[str] = set()  # invalid legions; suppresses follow-up errors
         self._takers: dict[str, Callable[[str, str, Option], None]] = {
             "legion-node": self._add_node,
             "legion-link": self._set_link,
@@ -151,10 +146,10 @@ class LegionBuilder:
         }
 
     def take(self, name: str, option: Option) -> None:
-        """Take one option in, whose origin has no secret.
+        """Record a legion option whose origin has already been redacted.
 
         Raises:
-            ValueError: its value cannot be.
+            ValueError: The value is invalid.
         """
         value = option.value.strip()
         if name in ("legion", "legion-mcast", "legion-etcd"):
@@ -176,10 +171,10 @@ class LegionBuilder:
         else:
             if name == "legion-nopreempt" and " " not in value:
                 option = option.replace(value=f"{value} true")
-            split_name(option.value, "what is said of it")
+            split_name(option.value, "a value")
             self._later.append((name, option))
 
-    # Legions.
+    # Legion definitions.
 
     def _add(self, option: Option, value: str, *, multicast: bool) -> None:
         words = value.split(" ", 3)
@@ -189,7 +184,7 @@ class LegionBuilder:
         cipher, secret, iv = _parse_secret(rest)
         address = parse_address(place)
         if multicast and not is_group(address):
-            raise ValueError(f"has an address that is no multicast group: {place}; write legion")
+            raise ValueError(f"{place} is not a multicast address; use the legion option instead")
         self._put(
             option,
             Legion(
@@ -209,55 +204,57 @@ class LegionBuilder:
     def _add_etcd(self, option: Option, value: str) -> None:
         words = value.split()
         if not 2 <= len(words) <= 3:
-            raise ValueError("is not NAME http://HOST:PORT[,http://HOST:PORT...] [TTL]")
+            raise ValueError("expected NAME http://HOST:PORT[,http://HOST:PORT...] [TTL]")
         servers = parse_servers(words[1])
         ttl = parse_duration(words[2]) if len(words) == 3 else ETCD_TTL
         if not 3 * SECOND <= ttl <= 600 * SECOND:
-            raise ValueError("has a TTL that is not between 3 s and 10 min")
+            raise ValueError("TTL must be between 3 s and 10 min")
         etcd = Etcd(servers, ttl)
         self._put(option, Legion(words[0], option.origin, 1, etcd=etcd))
 
     def _put(self, option: Option, legion: Legion) -> None:
         if legion.name in self._legions:
             place = self._legions[legion.name].origin
-            raise ValueError(f"is a second legion of this name; {place.file}:{place.line} has one")
+            raise ValueError(f"duplicate legion name; first defined at {place.file}:{place.line}")
         self._legions[legion.name] = legion
 
     def _judge_secret(self, option: Option, cipher: str, secret: str, iv: str) -> None:
         suite = SUITES[cipher]
         size = len(secret.encode("utf-8", "surrogateescape"))
         if suite.weak:
-            self._warn(option, f"has a weak cipher: {cipher} {suite.weak}", _BETTER)
+            self._warn(option, f"weak cipher: {cipher} {suite.weak}", _BETTER)
         if size < SHORT_SECRET:
-            least = f"take {SHORT_SECRET} characters at least"
-            self._warn(option, "has a short secret, which can be guessed", least)
+            least = f"use at least {SHORT_SECRET} characters"
+            self._warn(option, "the secret is short enough to be guessed", least)
         elif size > suite.key and not suite.modern:
-            reason = f"has a secret of which {cipher} takes the first {suite.key} bytes only"
+            reason = f"{cipher} uses only the first {suite.key} bytes of the secret"
             self._warn(option, reason, "shorten it")
         if iv and suite.modern:
-            self._warn(option, f"has an IV, which {cipher} does not take from here", "leave it out")
+            self._warn(option, f"{cipher} ignores the configured IV", "remove it")
 
-    # What is said of one.
+    # Per-legion settings.
 
     def _add_node(self, name: str, rest: str, _option: Option) -> None:
         legion, node = self._legions[name], parse_address(rest)
         if legion.address is not None and legion.address.kind != node.kind:
             own = "IPv6" if legion.address.kind == "udp6" else "IPv4"
-            raise ValueError(f"cannot be reached from {legion.address.text}: use an {own} address")
+            raise ValueError(
+                f"node is unreachable from {legion.address.text}; use an {own} address"
+            )
         self._legions[name] = legion.replace(nodes=(*legion.nodes, node))
 
     def _set_link(self, name: str, rest: str, _option: Option) -> None:
         address = self._legions[name].address
         if address is None or not (is_group(address) or address.kind == "udp6"):
-            raise ValueError(f"is for multicast groups and IPv6, and {name} has neither")
+            raise ValueError(f"requires legion {name} to have a multicast or IPv6 address")
         if len(rest.encode("utf-8", "surrogateescape")) > LONGEST_LINK or "/" in rest:
-            raise ValueError("is not NAME and the name of a network link, such as eth0")
+            raise ValueError("expected a legion name followed by an interface name, such as eth0")
         self._legions[name] = self._legions[name].replace(link=rest)
 
     def _set_next_secret(self, name: str, rest: str, option: Option) -> None:
         legion = self._legions[name]
         if legion.etcd is not None:
-            raise ValueError(f"is for legions with a secret, and {name} is one of legion-etcd")
+            raise ValueError(f"legion {name} uses etcd and has no shared secret")
         if ":" not in rest:
             raise ValueError(_NEXT_SYNTAX)
         cipher, secret, iv = _parse_secret(rest)
@@ -283,14 +280,14 @@ class LegionBuilder:
     def _set_user(self, name: str, rest: str, _option: Option) -> None:
         user, colon, password = rest.partition(":")
         if not (user and colon and password):
-            raise ValueError("is not NAME USER:PASSWORD")
+            raise ValueError("expected NAME USER:PASSWORD")
         etcd = self._require_etcd(name)
         changed = etcd.replace(user=user, password=Secret(password))
         self._legions[name] = self._legions[name].replace(etcd=changed)
 
     def _set_file(self, name: str, rest: str, option: Option) -> None:
         if not rest.startswith("/"):
-            raise ValueError("is not NAME and an absolute path")
+            raise ValueError("expected a legion name followed by an absolute path")
         field = _ETCD_FILES[option.origin.key.replace("_", "-")]
         changed = self._require_etcd(name).replace(**{field: rest})
         self._legions[name] = self._legions[name].replace(etcd=changed)
@@ -298,16 +295,18 @@ class LegionBuilder:
     def _require_etcd(self, name: str) -> Etcd:
         etcd = self._legions[name].etcd
         if etcd is None:
-            raise ValueError(f"is for legions of legion-etcd, which {name} is not")
+            raise ValueError(f"requires legion {name} to be defined with legion-etcd")
         return etcd
 
     def _add_hook(self, name: str, rest: str, option: Option) -> None:
         event = option.origin.key.replace("_", "-").removeprefix("legion-")
         kind, colon, text = rest.partition(":")
         if not colon or kind not in ("cmd", "exec", "log", "signal", "alarm"):
-            raise ValueError("is not NAME and cmd:COMMAND, exec:COMMAND or log:TEXT")
+            raise ValueError(
+                "expected a legion name followed by cmd:COMMAND, exec:COMMAND or log:TEXT"
+            )
         if kind in ("signal", "alarm"):
-            raise ValueError(f"has {kind}:, which belongs to uWSGI's applications; use cmd:")
+            raise ValueError(f"unsupported uWSGI action {kind}; use cmd:COMMAND")
         if kind == "log":
             hook = LegionHook(event, option.origin, text=text)
         else:
@@ -315,22 +314,22 @@ class LegionBuilder:
         legion = self._legions[name]
         self._legions[name] = legion.replace(hooks=(*legion.hooks, hook))
 
-    # All together.
+    # Validation.
 
     def finish(self, spec: MasterSpec) -> MasterSpec:
-        """Return the specification with its legions."""
+        """Validate the collected legions and add them to `spec`."""
         spec = self._drop_crons(spec)
         for name, option in self._later:
-            legion, rest = split_name(option.value, "what is said of it")
+            legion, rest = split_name(option.value, "a value")
             if legion not in self._legions:
                 if legion not in self._refused:
-                    self._fault(option.origin, f"there is no legion {legion}", self._near(legion))
+                    self._fault(option.origin, f"unknown legion {legion}", self._near(legion))
                 continue
             try:
                 self._takers[name](legion, rest, option)
             except ValueError as error:
                 self._fault(option.origin, str(error))
-        times = {field: time for field, time in self._times.items() if time}  # 0: as in uWSGI
+        times = {field: time for field, time in self._times.items() if time}  # 0 means the default
         size = {} if self._scroll_size is None else {"scroll_max_size": self._scroll_size}
         legions = {
             name: _name_links(legion).replace(**times, **size, multicast_ttl=self._ttl)
@@ -348,38 +347,42 @@ class LegionBuilder:
 
     def _judge(self, spec: MasterSpec, legion: Legion) -> None:
         if spec.jail is not None:
-            reason = f"is not available with {spec.jail.way}: the process that hears the network"
-            reason += " could not be started in there"
+            reason = f"not supported with {spec.jail.way}: the legion agent"
+            reason += " cannot be started in a jail"
             self._fault(
-                legion.origin, reason, "leave the jail to the daemons: root =, namespaces ="
+                legion.origin,
+                reason,
+                "isolate individual daemons with the root and namespaces keys instead",
             )
         if legion.etcd is not None:
             return
         if not legion.nodes:
             advice = f"add legion-node = {legion.name} ADDRESS for each other node"
-            self._say(legion.origin, "has no other nodes", advice)
+            self._say(legion.origin, "no other nodes are configured", advice)
         places = (*legion.nodes, *filter(None, [legion.address]))
         if any(_is_of_one_link(place) for place in places):
-            reason = "has an address that is one of each link, and no link"
-            self._fault(legion.origin, reason, f"add legion-link = {legion.name} LINK")
+            reason = "a link-local address requires an interface"
+            self._fault(legion.origin, reason, f"add legion-link = {legion.name} INTERFACE")
         known, least = _count_nodes(legion)
         origin = self._origins.get(("legion-quorum", legion.name), legion.origin)
         if legion.quorum == 0:
-            reason = "has no quorum: each part of a network that falls apart has its own lord"
+            reason = "no quorum is set, so each side of a network partition would elect a lord"
             self._say(legion.origin, reason, f"add legion-quorum = {legion.name} N")
         elif known and legion.quorum > known:
-            reason = f"is reached only if more than the {known} nodes listed here send to this one"
-            self._say(origin, reason, "add legion-node lines, or lower it")
+            reason = f"quorum exceeds the {known} configured nodes"
+            self._say(origin, reason, "add legion-node lines, or lower the quorum")
         elif least > 1 and 2 * legion.quorum <= least:
-            reason = f"is not more than half of {least} nodes: there can be two lords"
+            reason = f"quorum is not a majority of {least} nodes, so two lords could be elected"
             self._say(origin, reason, f"use {least // 2 + 1}")
         if legion.quorum > 1 and longest_patience(legion) < LEAST_PATIENCE:
-            reason = f"is too short for a legion-freq of {format_duration(legion.freq)}"
+            reason = (
+                f"legion-tolerance is too short for a legion-freq of {format_duration(legion.freq)}"
+            )
             advice = f"use {format_duration(5 * legion.freq)} or more"
             self._fault(self._origins.get(("legion-tolerance", ""), legion.origin), reason, advice)
 
     def _judge_addresses(self, legions: dict[str, Legion]) -> None:
-        """Refuse two legions that cannot both have their address; a group can be shared."""
+        """Reject legions that share a unicast address; multicast groups can be shared."""
         taken: dict[tuple[str, int], str] = {}
         for legion in legions.values():
             place = legion.address
@@ -387,29 +390,29 @@ class LegionBuilder:
                 continue
             other = taken.setdefault((place.host, place.port), legion.name)
             if other != legion.name:
-                reason = f"has the address of the legion {other}, whose packets come there"
-                self._fault(legion.origin, reason, "give each a port of its own")
+                reason = f"address is already used by legion {other}"
+                self._fault(legion.origin, reason, "use a separate port for each legion")
 
     def _drop_crons(self, spec: MasterSpec) -> MasterSpec:
-        """Leave out each `legion-cron` of a legion that there is not, which uWSGI never runs."""
+        """Drop `legion-cron` jobs of undefined legions with a warning; uWSGI never runs them."""
         kept = []
         for daemon in spec.daemons:
             if daemon.legion in (None, *self._legions) or not daemon.starts_late:
                 kept.append(daemon)
             else:
-                reason = f"is not run: there is no legion {daemon.legion}"
+                reason = f"cron job ignored: unknown legion {daemon.legion}"
                 self._problems.append(Problem(daemon.origin, reason, is_error=False))
         return spec.replace(daemons=tuple(kept))
 
     def _fit(self, daemon: DaemonSpec, spec: MasterSpec, legions: dict[str, Legion]) -> DaemonSpec:
-        """Return a daemon with a stop_timeout that fits its legion."""
+        """Set or validate a daemon's stop timeout so that it stops before the lease expires."""
         if daemon.legion is None:
             return daemon
         legion = legions.get(daemon.legion)
         if legion is None and daemon.legion in self._refused:
             return daemon
         if legion is None:
-            reason = f"there is no legion {daemon.legion}"
+            reason = f"unknown legion {daemon.legion}"
             problem = Problem(daemon.origin, reason, daemon.name, self._near(daemon.legion))
             self._problems.append(problem)
             return daemon
@@ -421,23 +424,23 @@ class LegionBuilder:
         if daemon.stop_timeout > longest:
             least = legion.tolerance + (daemon.stop_timeout - longest)
             reason = (
-                f"its stop_timeout of {format_duration(daemon.stop_timeout)} is too long: "
-                "another node may start it before it has ended here"
+                f"stop_timeout of {format_duration(daemon.stop_timeout)} is too long: "
+                "another node could start the daemon before it has stopped on this node"
             )
-            advice = f"use {format_duration(longest)} at most"
+            advice = f"use at most {format_duration(longest)}"
             if legion.etcd is None:
                 advice += f", or legion-tolerance = {-(-least // SECOND)}"
             self._problems.append(Problem(daemon.origin, reason, daemon.name, advice))
         return daemon
 
     def _judge_order(self, daemons: tuple[DaemonSpec, ...]) -> None:
-        """Refuse daemons that count on one that mostly runs elsewhere."""
+        """Reject dependencies on a legion daemon from outside its legion."""
         legion_of = {daemon.name: daemon.legion for daemon in daemons}
         for daemon in daemons:
             for other in (*daemon.requires, *daemon.wants, *daemon.after):
                 legion = legion_of.get(other)
                 if legion is not None and legion != daemon.legion:
-                    reason = f"it comes after {other}, which runs on the lord of {legion} only"
+                    reason = f"depends on {other}, which runs only on the lord of {legion}"
                     advice = f"add legion = {legion}"
                     self._problems.append(Problem(daemon.origin, reason, daemon.name, advice))
 
@@ -451,18 +454,18 @@ class LegionBuilder:
         self._problems.append(Problem(origin, reason, advice=advice, is_error=False))
 
 
-_BETTER = "use aes-256-gcm where all nodes are lowsuper, else aes-256-cbc"
+_BETTER = "use aes-256-gcm if all nodes run lowsuper, otherwise aes-256-cbc"
 
 
 def _is_of_one_link(place: Endpoint) -> bool:
-    """Return whether an address of IPv6 means nothing without a link, and has none."""
+    """Return whether an address is link-local IPv6 without a zone ID."""
     start = place.host.lower()[:4]
     is_one = start[:3] in ("fe8", "fe9", "fea", "feb") or start in ("ff02", "ff12")
     return place.kind == "udp6" and is_one and "%" not in place.host
 
 
 def _name_links(legion: Legion) -> Legion:
-    """Return a legion whose addresses have its link where they need one."""
+    """Add the legion's interface as the zone ID of its link-local addresses."""
 
     def name(place: Endpoint) -> Endpoint:
         needs = legion.link and _is_of_one_link(place)
@@ -473,9 +476,10 @@ def _name_links(legion: Legion) -> Legion:
 
 
 def _count_nodes(legion: Legion) -> tuple[int, int]:
-    """Return how many nodes there are at most and at least; 0 and 0: as many as join a group.
+    """Return the maximum and minimum number of nodes, or (0, 0) for multicast.
 
-    One file for all nodes lists this one as well, which is seen if it names its own address.
+    The node list may include the local node, which cannot be detected if it binds to a wildcard
+    address.
     """
     if any(map(is_group, legion.nodes)) or legion.address is None:
         return 0, 0
@@ -488,36 +492,26 @@ def _count_nodes(legion: Legion) -> tuple[int, int]:
 
 
 def _parse_secret(text: str) -> tuple[str, str, str]:
-    """Return the parts of CIPHER:SECRET [IV]; without the last one it is "".
-
-    Raises:
-        ValueError: there is no such cipher, or no secret.
-    """
+    """Parse `CIPHER:SECRET [IV]`; the IV is "" if omitted."""
     cipher, _, secret = text.strip().partition(":")
     secret, _, iv = secret.partition(" ")
     cipher = cipher.lower()
     if cipher not in SUITES:
         hint = suggest(cipher, [each for each, suite in SUITES.items() if not suite.weak])
-        raise ValueError(
-            f"has a cipher that there is not: {cipher}" + (f"; {hint}" if hint else "")
-        )
+        raise ValueError(f"unknown cipher {cipher}" + (f"; {hint}" if hint else ""))
     if not secret:
-        raise ValueError("has no secret behind the cipher")
+        raise ValueError("missing secret after the cipher name")
     return cipher, secret, iv.strip()
 
 
 def parse_address(text: str) -> Endpoint:
-    """Return an address for datagrams: HOST:PORT, :PORT, [IPV6]:PORT or [IPV6%LINK]:PORT.
-
-    Raises:
-        ValueError: it is none.
-    """
+    """Parse a UDP address: HOST:PORT, :PORT, [IPV6]:PORT or [IPV6%INTERFACE]:PORT."""
     if text.startswith(("/", "@")) or ":" not in text:
-        raise ValueError(f"has an address that is not HOST:PORT or [IPV6]:PORT: {text}")
+        raise ValueError(f"invalid address {text}; expected HOST:PORT or [IPV6]:PORT")
     head, percent, rest = text.partition("%")
     link, bracket, port = rest.partition("]")
     if percent and not (link and bracket):
-        raise ValueError(f"has an address that is not [IPV6%LINK]:PORT: {text}")
+        raise ValueError(f"invalid address {text}; expected [IPV6%INTERFACE]:PORT")
     place = parse_endpoint(f"{head}]{port}" if percent else text)
     host = f"{place.host}%{link}" if link else place.host
     return place.replace(text=text, host=host, kind="udp" if place.kind == "tcp" else "udp6")
@@ -531,11 +525,7 @@ def is_group(address: Endpoint) -> bool:
 
 
 def parse_servers(text: str) -> tuple[str, ...]:
-    """Return the URLs of `http(s)://HOST:PORT,...`; one without a scheme has the first one's.
-
-    Raises:
-        ValueError: it is not that.
-    """
+    """Parse comma-separated etcd URLs; a URL without a scheme inherits the previous scheme."""
     scheme, found = "", []
     for part in text.split(","):
         head, slashes, rest = part.partition("://")
@@ -545,7 +535,7 @@ def parse_servers(text: str) -> tuple[str, ...]:
             rest = part
         host, colon, port = rest.rstrip("/").rpartition(":")
         if scheme not in ("http", "https") or not (host and colon) or "/" in host:
-            raise ValueError("is not NAME http://HOST:PORT[,http://HOST:PORT...] [TTL]")
+            raise ValueError("expected NAME http://HOST:PORT[,http://HOST:PORT...] [TTL]")
         parse_int(port, 1, 65535)
         found.append(f"{scheme}://{host}:{port}")
     return tuple(found)
@@ -555,4 +545,4 @@ def _parse_valor(text: str) -> int:
     try:
         return parse_int(text, 0, LARGEST_VALOR)
     except ValueError as error:
-        raise ValueError(f"has a valor that {error}") from None
+        raise ValueError(f"invalid valor: {error}") from None

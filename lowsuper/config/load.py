@@ -1,6 +1,6 @@
-"""Configuration text to a `MasterSpec`: sans-IO, with all problems at once.
+"""Load a configuration into a `MasterSpec` without performing I/O.
 
-`load` is the way in; `config.files.load_config` drives it on a running system.
+`load` is a generator; `config.read.files.load_config` executes its requests.
 """
 
 from __future__ import annotations
@@ -23,16 +23,13 @@ __all__ = ["load", "parse_arguments", "parse_environment"]
 
 
 def load(arguments: Sequence[str], environ: Mapping[str, str]) -> Asking[MasterSpec]:
-    """Return what a command line and an environment ask for.
+    """Build a `MasterSpec` from uWSGI-style arguments and the environment.
 
-    A generator: it yields requests (see `requests`) and is sent the answers.
-
-    Args:
-        arguments: options and files, as on uWSGI's command line.
-        environ: for `UWSGI_*` and `LOWSUPER_*` options, `$(NAME)` and `if-env`.
+    This generator yields I/O requests and receives their responses. `environ` supplies the
+    `UWSGI_*` and `LOWSUPER_*` options, `$(NAME)` and `if-env`.
 
     Raises:
-        ConfigError: something is wrong; it holds everything that is.
+        ConfigError: The configuration is invalid; the exception lists all problems.
     """
     given = (*parse_environment(environ), *parse_arguments(arguments))
     reading = yield from Reader(environ).read(given)
@@ -45,14 +42,14 @@ def load(arguments: Sequence[str], environ: Mapping[str, str]) -> Asking[MasterS
             directories[option.value] = yield from _read_directory(option, problems)
     reading = reading.replace(problems=tuple(problems))
     if any("seccomp" in f"{option.name}={option.value}" for option in reading.options):
-        from lowsuper.config.seccomp import build_with_files  # few configurations name any
+        from lowsuper.config.seccomp import build_with_files  # lazy for fast startup
 
         return (yield from build_with_files(reading, directories))
     return build_spec(reading, directories)
 
 
 def _choose_shell(reading: Reading) -> Asking[Reading]:
-    """Leave out each `binsh` that is not there, as uWSGI does."""
+    """Drop `binsh` options whose shell does not exist, as uWSGI does."""
     missing = set()
     for option in reading.options:
         if option.name == "binsh" and not (yield JudgePath(option.value, "file")):
@@ -63,7 +60,7 @@ def _choose_shell(reading: Reading) -> Asking[Reading]:
 
 
 def _read_directory(option: Option, problems: list[Problem]) -> Asking[tuple[EnvChange, ...]]:
-    """Ask for one `envdir`; an empty file removes its variable."""
+    """Read an `envdir` directory; an empty file unsets its variable."""
     answer = yield ReadDirectory(option.value)
     if isinstance(answer, Failure):
         problems.append(Problem(option.origin, answer.reason, advice=answer.advice))

@@ -1,7 +1,7 @@
-"""The blocks of a configuration: `for`, `for-glob`, `if-env`, ... up to `endfor` or `endif`.
+"""Loop and conditional blocks, such as `for` ... `endfor` and `if-env` ... `endif`.
 
-As in uWSGI a block repeats each of its lines by itself, and blocks do not nest. Unlike there a
-condition is judged once, at the opening line.
+As in uWSGI, a loop repeats each line individually and blocks do not nest. Unlike in uWSGI, a
+condition is evaluated only once, at the opening line.
 """
 
 from __future__ import annotations
@@ -32,9 +32,10 @@ _MOST_ITEMS = 100_000
 
 
 class Block(Record):
-    """What an opening line makes of the lines below it.
+    """An evaluated loop or conditional block.
 
-    Each line is repeated once per item, with the item for `%(_)`; None leaves `%(_)` alone.
+    Each line is repeated once per item, with the item substituted for `%(_)`. An item of None
+    leaves `%(_)` unchanged.
     """
 
     items: tuple[str | None, ...]
@@ -42,31 +43,28 @@ class Block(Record):
 
 
 def is_opener(name: str) -> bool:
-    """Tell whether an option (its name with hyphens) opens a block."""
+    """Return whether a normalized directive name opens a block."""
     return name in OPENERS_FOR or name.startswith("if")
 
 
 def is_block_line(name: str) -> bool:
-    """Tell whether a line belongs to blocks, and so may stand in a daemon's section too."""
+    """Return whether a name is a block directive; these are also valid in daemon sections."""
     name = find_reader_option(name)
     return bool(name) and (is_opener(name) or name in ENDS or name == "else")
 
 
 def switch_to_else(block: Block) -> Block:
-    """Return the block that an `else` makes of an `if`."""
+    """Return the `else` branch of a conditional block."""
     return Block(() if block.items else (None,), is_loop=False)
 
 
 def open_block(
     name: str, value: str, environ: Mapping[str, str], find_option: Callable[[str], str | None]
 ) -> Asking[Block | Failure]:
-    """Return the block that an opening line begins.
+    """Evaluate the opening line of a loop or conditional block.
 
-    Args:
-        name: the option, with hyphens.
-        value: its value.
-        environ: the environment.
-        find_option: returns the first value of an option so far, or None.
+    `name` must be normalized. `find_option` returns the first value of an option read so far, or
+    None.
     """
     if name in OPENERS_FOR:
         return (yield from _open_loop(name, value))
@@ -88,7 +86,7 @@ def _open_loop(name: str, value: str) -> Asking[Block | Failure]:
     if name == "for-times":
         count = int(value) if value.isascii() and value.isdigit() and len(value) < 9 else -1
         if not 0 <= count <= _MOST_ITEMS:
-            return Failure(f"is not a number of times up to {_MOST_ITEMS}")
+            return Failure(f"must be an integer between 0 and {_MOST_ITEMS}")
         return Block(tuple(str(number) for number in range(1, count + 1)), is_loop=True)
     if name == "for-glob":
         paths = yield ListGlob(value)
@@ -104,7 +102,7 @@ def _open_loop(name: str, value: str) -> Asking[Block | Failure]:
 
 
 def _compare(value: str, look_up: Callable[[str], str | None], *, wanted: bool) -> Block:
-    """Return the block of `if-env = NAME` or `if-env = NAME=value`."""
+    """Evaluate an `if-env` or `if-opt` condition: `NAME` or `NAME=value`."""
     name, equals, expected = value.partition("=")
     found = look_up(name)
     holds = found is not None and (not equals or found == expected)
@@ -112,7 +110,7 @@ def _compare(value: str, look_up: Callable[[str], str | None], *, wanted: bool) 
 
 
 def _judge(kind: str, value: str) -> Asking[bool | Failure]:
-    """Return whether a condition other than env and opt holds."""
+    """Evaluate a path, reload, plugin or hostname condition."""
     if kind in _PATH_KINDS:
         answer = yield JudgePath(value, _PATH_KINDS[kind])
         assert isinstance(answer, bool)
@@ -120,16 +118,16 @@ def _judge(kind: str, value: str) -> Asking[bool | Failure]:
     if kind == "reload":
         return (yield AskFact("reload")) == "1"
     if kind == "plugin":
-        return False  # lowsuper has none
+        return False  # lowsuper has no plugins
     hostname = yield AskFact("hostname")
     assert isinstance(hostname, str)
     return hostname == value if kind == "hostname" else _matches(value, hostname)
 
 
 def _matches(pattern: str, text: str) -> bool | Failure:
-    import re  # takes longer to import than most files to read
+    import re  # lazy for fast startup
 
     try:
         return re.search(pattern, text) is not None
     except re.error as error:
-        return Failure(f"is not a regular expression: {error}")
+        return Failure(f"invalid regular expression: {error}")

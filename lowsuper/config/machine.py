@@ -1,7 +1,6 @@
-"""The section [machine]: what `lowsuper boot` makes of the machine before the daemons start.
+"""Parse the [machine] section, which `lowsuper boot` applies before starting daemons.
 
-Pure. Loaded when a configuration has such a section: few have. A new key is a row here, a field of
-`core.machine.Machine`, and a step of `init.steps`.
+A new key needs a row here, a field in the machine specification and a step in `init.steps`.
 """
 
 from __future__ import annotations
@@ -33,44 +32,33 @@ DHCP = "dhcp"
 
 
 def parse_modules(text: str) -> tuple[str, ...]:
-    """Return the names of kernel modules.
-
-    Raises:
-        ValueError: there is none, or one is no name.
-    """
+    """Parse a non-empty list of kernel module names."""
     names = text.replace(",", " ").split()
     if not names:
-        raise ValueError("is empty")
+        raise ValueError("must not be empty")
     for name in names:
         if not name.replace("-", "_").isidentifier() and not name.replace("-", "").isalnum():
-            raise ValueError(f"{name} is not the name of a module, such as virtio_net")
+            raise ValueError(f"invalid module name {name}; expected a name such as virtio_net")
     return tuple(names)
 
 
 def parse_sysctl(text: str) -> tuple[Write, ...]:
-    """Return what is written to which file of /proc/sys for `NAME=VALUE`.
+    """Convert `NAME=VALUE` to a write to a file under /proc/sys.
 
-    A / in the name is a dot of a file's name, as in sysctl.conf(5).
-
-    Raises:
-        ValueError: it is not that.
+    In a dotted name, a slash stands for a literal dot, as in sysctl.conf(5).
     """
     name, equals, value = (part.strip() for part in text.partition("="))
     if not equals or not name or not value:
-        raise ValueError("is not NAME=VALUE, such as net.ipv4.ip_forward=1")
+        raise ValueError("expected NAME=VALUE, such as net.ipv4.ip_forward=1")
     parts = name.split(".") if "." in name else name.split("/")
     words = [part.replace("/", ".") for part in parts]
     if any(word in ("", ".", "..") or "\0" in word for word in words):
-        raise ValueError(f"{name} is not the name of a kernel parameter")
+        raise ValueError(f"invalid kernel parameter name {name}")
     return (Write(SYSCTLS + "/".join(words), f"{value}\n"),)
 
 
 def parse_mount(text: str) -> tuple[Mount, ...]:
-    """Return the mount of `SOURCE:TARGET:TYPE[:OPTIONS]`; the source may hold colons.
-
-    Raises:
-        ValueError: it is not that.
-    """
+    """Parse a mount of the form `SOURCE:TARGET:TYPE[:OPTIONS]`; SOURCE may contain colons."""
     parts = text.split(":")
     for place in range(1, len(parts) - 1):
         target, fstype = parts[place], parts[place + 1]
@@ -79,13 +67,15 @@ def parse_mount(text: str) -> tuple[Mount, ...]:
             break
     else:
         raise ValueError(
-            "is not SOURCE:TARGET:TYPE[:OPTIONS], such as /dev/vda2:/data:ext4:noatime"
+            "expected SOURCE:TARGET:TYPE[:OPTIONS], such as /dev/vda2:/data:ext4:noatime"
         )
     tag = source.partition("=")[0]
     if tag in _TAGS:
-        raise ValueError(f"names a file system by its {tag}: name the device, or use fstab = true")
+        raise ValueError(
+            f"mounting by {tag} is not supported; specify the device, or use fstab = true"
+        )
     if not source:
-        raise ValueError("lacks the source: a device, or any word for a type that needs none")
+        raise ValueError("missing source; specify a device, or any name for a virtual filesystem")
     flags, data = 0, []
     for option in filter(None, options.split(",")):
         if option in MOUNT_FLAGS:
@@ -97,92 +87,64 @@ def parse_mount(text: str) -> tuple[Mount, ...]:
 
 
 def parse_interface(text: str) -> tuple[Interface, ...]:
-    """Return the interface of `NAME,dhcp` or `NAME,address=...,gateway=...`.
-
-    Raises:
-        ValueError: it is not that; the text has all that is wrong.
-    """
-    from lowsuper.config.network import PLAIN, build_link  # long, and many have none
+    """Parse a network interface: `NAME,dhcp` or `NAME,address=...,gateway=...`."""
+    from lowsuper.config.network import PLAIN, build_link  # lazy for fast startup
 
     name, *items = (part.strip() for part in text.split(","))
     own = [item for item in items if item != DHCP]
     link, reasons = build_link(PLAIN, name, own)
     is_dynamic = len(own) < len(items)
     if is_dynamic and link is not None and (link.addresses or link.gateways):
-        reasons = ["has addresses of its own, and dhcp: leave one out"]
+        reasons = ["dhcp conflicts with a static address or gateway; remove one of them"]
     if link is None or reasons:
         raise ValueError("; ".join(reasons))
     return (Interface(link, dhcp=is_dynamic),)
 
 
 def parse_nameservers(text: str) -> tuple[str, ...]:
-    """Return the addresses of name servers.
-
-    Raises:
-        ValueError: one is none.
-    """
+    """Parse a non-empty list of DNS server addresses."""
     from lowsuper.config.network import parse_server
 
     found = tuple(map(parse_server, text.replace(",", " ").split()))
     if not found:
-        raise ValueError("is empty")
+        raise ValueError("must not be empty")
     return found
 
 
 def parse_button(text: str) -> str:
-    """Return what the power button does.
-
-    Raises:
-        ValueError: it is nothing that a machine can do.
-    """
+    """Parse the power button action."""
     return _choose(text, (*KINDS, NONE))
 
 
 def parse_on_crash(text: str) -> str:
-    """Return what lowsuper-init does when no master stays up.
-
-    Raises:
-        ValueError: it is nothing that it can do.
-    """
+    """Parse the action that lowsuper-init takes when the master keeps crashing."""
     return _choose(text, ON_CRASH)
 
 
 def _choose(text: str, known: Sequence[str]) -> str:
     if text not in known:
-        raise ValueError(f"is none of {', '.join(known)}")
+        raise ValueError(f"must be one of {', '.join(known)}")
     return text
 
 
 def parse_watchdog(text: str) -> units.Ns:
-    """Return the time after which a watchdog resets the machine: whole seconds, at least 2.
-
-    Raises:
-        ValueError: it is none.
-    """
+    """Parse the hardware watchdog timeout: a whole number of seconds, at least 2."""
     time = units.parse_duration(text)
     if time < 2 * units.SECOND or time % units.SECOND:
-        raise ValueError("is not a number of whole seconds, at least 2")
+        raise ValueError("must be a whole number of seconds, at least 2")
     return time
 
 
 def parse_deadline(text: str) -> units.Ns:
-    """Return how long a shutdown may take.
-
-    Raises:
-        ValueError: it is too short for anything.
-    """
+    """Parse the system shutdown timeout."""
     time = units.parse_duration(text)
     if not units.SECOND <= time <= 86_400 * units.SECOND:
-        raise ValueError("is not between 1 s and a day")
+        raise ValueError("must be between 1 second and 1 day")
     return time
 
 
 def parse_check(text: str) -> tuple[Command, ...]:
-    """Return a command that checks file systems.
-
-    Raises:
-        ValueError: it cannot be read.
-    """
+    """Parse a filesystem check command."""
     return (parse_command(text),)
 
 
@@ -210,28 +172,24 @@ NAMES = {name: key for key in MACHINE_KEYS for name in key.names}
 def read_machine(
     options: Sequence[Option],
 ) -> tuple[Machine, tuple[DaemonSpec, ...], list[Problem]]:
-    """Return the machine that a section asks for, its daemons, and everything that is wrong.
-
-    Args:
-        options: its lines, in their order.
-    """
+    """Parse the [machine] section into its settings, DHCP client daemons and problems."""
     fields: dict[str, object] = {}
     problems: list[Problem] = []
-    origins: list[Origin] = []  # of the links
+    origins: list[Origin] = []  # one per network interface
     for option in options:
         if is_block_line(option.name):
             continue
         key = NAMES.get(normalize(option.name))
         if key is None:
-            reason, near = "a machine has no such key", suggest(option.name, list(NAMES))
+            reason, near = "unknown [machine] key", suggest(option.name, list(NAMES))
             problems.append(Problem(option.origin, reason, advice=near))
         elif has_unknown(option.value):
-            reason = "was not looked at: a command gives its value"
+            reason = "not checked because the value comes from a command"
             problems.append(Problem(option.origin, reason, advice="use --exec", is_error=False))
         elif option.bare and not key.is_flag:
-            problems.append(Problem(option.origin, "needs a value"))
+            problems.append(Problem(option.origin, "missing value"))
         elif "\0" in option.value:
-            problems.append(Problem(option.origin, "holds a NUL byte"))
+            problems.append(Problem(option.origin, "must not contain a NUL byte"))
         else:
             try:
                 _add(key, option.value, fields)
@@ -249,10 +207,10 @@ def read_machine(
 
 
 def make_client(link: Link, origin: Origin) -> DaemonSpec:
-    """Return the daemon that gets an interface its address, and is ready when it has one.
+    """Create the DHCP client daemon for an interface; it is ready once it has a lease.
 
-    A smart one: the address stays when the master is started again. The server knows the machine by
-    its hardware address alone (-C), and so gives it the one that a firmware or another init had.
+    It has a pidfile so that the lease survives a master restart. It sends no client ID (-C), so the
+    server assigns the same address as it did to the firmware or another init.
     """
     text = f"busybox udhcpc -C -f -R -t 5 -T 2 -A 10 -i {link.name} -s {LEASE}"
     return DaemonSpec(

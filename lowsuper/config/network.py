@@ -1,7 +1,4 @@
-"""The network of a jail: the values of `namespace-net` and `namespace-net-link`.
-
-Pure. Loaded when a configuration has such a link: few have.
-"""
+"""Parse and validate the jail network options `namespace-net` and `namespace-net-link`."""
 
 from __future__ import annotations
 
@@ -25,108 +22,98 @@ if TYPE_CHECKING:
 LINK_OPTION = "namespace-net-link"
 VETH, MACVLAN = "veth", "macvlan"
 KINDS = (VETH, MACVLAN)
-PLAIN = "plain"  # a link of the machine's own, which nobody makes
+PLAIN = "plain"  # an existing host interface
 NAME_LENGTH = 15
-"""The longest name of a link, in bytes: IFNAMSIZ less its NUL byte."""
+"""Maximum length of an interface name in bytes: IFNAMSIZ minus the NUL."""
 
 _RESERVED = ("all", "default", "lo")  # the first two are directories of /proc/sys/net
 _MTU_LEAST, _MTU_LEAST_IPV6, _MTU_MOST = 68, 1280, 65535
 
 
 def parse_link_name(text: str) -> str:
-    """Return the name of a link: see dev_valid_name() of the kernel.
-
-    Raises:
-        ValueError: it is none.
-    """
+    """Validate a network interface name; see dev_valid_name() in the kernel."""
     if not text:
-        raise ValueError("is no name of a link: it is empty")
+        raise ValueError("interface name must not be empty")
     if len(text.encode("utf-8", "surrogateescape")) > NAME_LENGTH:
-        raise ValueError(f"{text} is no name of a link: it is longer than {NAME_LENGTH} bytes")
+        raise ValueError(f"interface name {text} is longer than {NAME_LENGTH} bytes")
     if text in (".", ".."):
-        raise ValueError(f"{text} is no name of a link")
+        raise ValueError(f"invalid interface name {text}")
     for char in text:
         if not char.isascii() or not char.isprintable() or char in " /:%,=":
-            raise ValueError(f"{text} is no name of a link: it holds {char!r}")
+            raise ValueError(f"invalid character {char!r} in interface name {text}")
     if text in _RESERVED:
-        raise ValueError(f"{text} is no name for a link: it has a meaning of its own")
+        raise ValueError(f"interface name {text} is reserved")
     return text
 
 
 def parse_address(text: str) -> str:
-    """Return an address with the length of its network's prefix, as the kernel writes it.
-
-    Raises:
-        ValueError: it is not that, or no address of one host.
-    """
+    """Parse a unicast address in CIDR notation and return its canonical form."""
     example = "fd00::2/64" if ":" in text else "10.9.0.2/24"
     if "%" in text:
-        raise ValueError(f"{text} has a zone: leave the % out")
+        raise ValueError(f"unsupported zone ID in {text}; remove the % suffix")
     if "/" not in text:
-        raise ValueError(f"{text or 'it'} lacks the length of its prefix: write it as {example}")
+        raise ValueError(
+            f"missing prefix length in {text!r}; expected an address such as {example}"
+        )
     _, _, length = text.partition("/")
     if not (length.isascii() and length.isdigit()):
-        raise ValueError(f"{text} is no address with a prefix such as {example}")
+        raise ValueError(f"invalid address {text}; expected CIDR notation such as {example}")
     try:
         found = ip_interface(text)
     except ValueError:
-        raise ValueError(f"{text} is no address with a prefix such as {example}") from None
+        raise ValueError(
+            f"invalid address {text}; expected CIDR notation such as {example}"
+        ) from None
     if found.is_multicast or found.is_unspecified or found.is_loopback:
-        raise ValueError(f"{text} is no address that a link can have")
+        raise ValueError(f"{text} cannot be assigned to an interface")
     network = found.network
     if network.num_addresses > 2:
         if found.version == 4 and found.ip == network.broadcast_address:
             raise ValueError(f"{text} is the broadcast address of its network")
         if found.ip == network.network_address:
-            raise ValueError(f"{text} is the network, not an address in it")
+            raise ValueError(f"{text} is a network address, not a host address")
     return str(found)
 
 
 def parse_gateway(text: str) -> str:
-    """Return an address.
-
-    Raises:
-        ValueError: it is none, or not of one host.
-    """
+    """Parse the unicast IP address of a gateway."""
     if "/" in text:
-        raise ValueError(f"{text} is a network: a gateway is one address, without /")
+        raise ValueError(f"gateway {text} must not have a prefix length")
     if "%" in text:
-        raise ValueError(f"{text} has a zone: leave the % out")
+        raise ValueError(f"unsupported zone ID in {text}; remove the % suffix")
     try:
         found = ip_address(text)
     except ValueError:
-        raise ValueError(f"{text or 'it'} is no address such as 10.9.0.1 or fd00::1") from None
+        raise ValueError(
+            f"invalid IP address {text!r}; expected an address such as 10.9.0.1 or fd00::1"
+        ) from None
     if found.is_multicast or found.is_unspecified or found.is_loopback:
-        raise ValueError(f"{text} is no address that a gateway can have")
+        raise ValueError(f"{text} cannot be used as a gateway address")
     return str(found)
 
 
 def parse_server(text: str) -> str:
-    """Return the address of a server, which may be this machine.
-
-    Raises:
-        ValueError: it is none.
-    """
+    """Parse the IP address of a server; loopback addresses are allowed."""
     try:
         found = ip_address(text)
     except ValueError:
-        raise ValueError(f"{text or 'it'} is no address such as 10.9.0.1 or fd00::1") from None
+        raise ValueError(
+            f"invalid IP address {text!r}; expected an address such as 10.9.0.1 or fd00::1"
+        ) from None
     if found.is_multicast or found.is_unspecified:
-        raise ValueError(f"{text} is no address of a server")
+        raise ValueError(f"{text} cannot be used as a server address")
     return str(found)
 
 
 def parse_mac(text: str) -> str:
-    """Return an Ethernet address of one host.
-
-    Raises:
-        ValueError: it is none.
-    """
+    """Parse a unicast MAC address."""
     parts = text.lower().split(":")
     if len(parts) != 6 or any(len(part) != 2 or part.strip("0123456789abcdef") for part in parts):
-        raise ValueError(f"{text or 'it'} is no Ethernet address such as 02:00:0a:09:00:02")
+        raise ValueError(
+            f"invalid MAC address {text!r}; expected an address such as 02:00:0a:09:00:02"
+        )
     if int(parts[0], 16) & 1 or not any(int(part, 16) for part in parts):
-        raise ValueError(f"{text} is no Ethernet address of one host")
+        raise ValueError(f"{text} is not a unicast MAC address")
     return ":".join(parts)
 
 
@@ -135,7 +122,7 @@ def _parse_mtu(text: str) -> int:
 
 
 _KEYS: dict[str, tuple[str, Callable[[str], object], tuple[str, ...]]] = {
-    # key: field, parser, kinds that have it
+    # key: (field, parser, link types that accept the key)
     "address": ("addresses", parse_address, (*KINDS, PLAIN)),
     "gateway": ("gateways", parse_gateway, (*KINDS, PLAIN)),
     "mtu": ("mtu", _parse_mtu, (*KINDS, PLAIN)),
@@ -149,10 +136,7 @@ _SEVERAL = ("addresses", "gateways", "peer_addresses")
 
 
 def parse_link(text: str) -> tuple[Link | None, list[str]]:
-    """Return the link of `KIND:NAME,key=value,...`, and what is wrong with it, in phrases.
-
-    None when something is.
-    """
+    """Parse `KIND:NAME,key=value,...` into (link, errors); the link is None on error."""
     head, *items = (part.strip() for part in text.split(","))
     kind, colon, name = (part.strip() for part in head.partition(":"))
     if not colon or kind not in KINDS:
@@ -161,7 +145,7 @@ def parse_link(text: str) -> tuple[Link | None, list[str]]:
 
 
 def build_link(kind: str, name: str, items: Sequence[str]) -> tuple[Link | None, list[str]]:
-    """Return the link of a kind, a name and texts `key=value`, as `parse_link` does."""
+    """Build a network link from `key=value` items; return (link or None, errors)."""
     reasons: list[str] = []
     try:
         parse_link_name(name)
@@ -180,26 +164,26 @@ def build_link(kind: str, name: str, items: Sequence[str]) -> tuple[Link | None,
 
 def _explain_kind(kind: str, colon: str) -> str:
     if kind in KINDS:
-        return f"{kind} lacks the name of the link: write {kind}:NAME"
+        return f"missing interface name; use {kind}:NAME"
     near = nearest_name(kind, KINDS) if colon else ""
-    hint = f"did you mean {near}:NAME?" if near else f"begin with {VETH}:NAME"
-    return f"{kind or 'it'} is no kind of link; {hint}"
+    hint = f"did you mean {near}:NAME?" if near else f"expected {VETH}:NAME or {MACVLAN}:NAME"
+    return f"unknown link type {kind!r}; {hint}"
 
 
 def _take(kind: str, item: str, fields: dict[str, object]) -> None:
-    """Take one `key=value` in; raises ValueError."""
+    """Parse one `key=value` item into `fields`; raise ValueError if it is invalid."""
     key, equals, value = (part.strip() for part in item.partition("="))
     key = key.replace("_", "-")
     known = [each for each, row in _KEYS.items() if kind != PLAIN or PLAIN in row[2]]
     if key not in known:
         near = nearest_name(key, known)
-        hint = f"did you mean {near}?" if near else f"there are {', '.join(known)}"
-        raise ValueError(f"a link has no {key or 'key without a name'}; {hint}")
+        hint = f"did you mean {near}?" if near else f"expected one of {', '.join(known)}"
+        raise ValueError(f"unknown link parameter {key!r}; {hint}")
     field, parse, kinds = _KEYS[key]
     if kind not in kinds:
-        raise ValueError(f"{key} is for {kinds[0]}, not for {kind}")
+        raise ValueError(f"{key} applies only to {kinds[0]}, not to {kind}")
     if not equals:
-        raise ValueError(f"{key} needs a value")
+        raise ValueError(f"missing value for {key}")
     try:
         parsed = parse(value)
     except ValueError as error:
@@ -207,10 +191,10 @@ def _take(kind: str, item: str, fields: dict[str, object]) -> None:
     if field in _SEVERAL:
         several = _texts(fields.get(field))
         if parsed in several:
-            raise ValueError(f"{key}={value} is there twice")
+            raise ValueError(f"duplicate {key}={value}")
         fields[field] = (*several, parsed)
     elif field in fields:
-        raise ValueError(f"{key} is there twice")
+        raise ValueError(f"duplicate parameter {key}")
     else:
         fields[field] = parsed
 
@@ -220,13 +204,15 @@ def _texts(value: object) -> tuple[object, ...]:
 
 
 def _judge(link: Link) -> list[str]:
-    """Return what does not go together, in phrases."""
+    """Return an error message for each inconsistency in a link's parameters."""
     reasons = []
     own = [ip_interface(text) for text in link.addresses]
     if link.kind == MACVLAN and link.parent is None:
-        reasons.append("a macvlan needs link=NAME, the host's link that it is on")
+        reasons.append("macvlan requires link=NAME, the parent interface on the host")
     if link.bridge is not None and link.peer_addresses:
-        reasons.append("peer-address is for a link without a bridge, which has the address then")
+        reasons.append(
+            "peer-address conflicts with bridge; assign the address to the bridge instead"
+        )
     everything = (*link.addresses, *link.peer_addresses)
     if link.mtu is not None and link.mtu < _MTU_LEAST_IPV6 and any(":" in a for a in everything):
         reasons.append(f"mtu={link.mtu}: IPv6 needs at least {_MTU_LEAST_IPV6}")
@@ -239,20 +225,20 @@ def _judge(link: Link) -> list[str]:
 
 
 def _judge_gateway(text: str, own: list[Interface]) -> str:
-    """Return why a gateway cannot be reached from these addresses, in a phrase, or ""."""
+    """Return an error message if the gateway is unreachable from the addresses, else ""."""
     gateway = ip_address(text)
     if any(gateway == interface.ip for interface in own):
-        return f"gateway={text} is the address of the link itself"
+        return f"gateway={text} is the interface's own address"
     if gateway.version == 6 and gateway.is_link_local:
-        return ""  # as every link has an address of that network
+        return ""  # every interface has a link-local address
     alike = [interface.network for interface in own if interface.version == gateway.version]
     if any(gateway in network or network.num_addresses == 1 for network in alike):
-        return ""  # of a network of one address, as clouds give it, the gateway is on the link
-    return f"gateway={text} is in the network of none of its addresses"
+        return ""  # with a /32 or /128, common in clouds, the gateway is on-link
+    return f"gateway={text} is not in any of the interface's subnets"
 
 
 def format_link(link: Link) -> str:
-    """Return the text that `parse_link` makes this link of."""
+    """Format a network link as an option value; the inverse of `parse_link`."""
     words = [f"{link.kind}:{link.name}"]
     for key, (field, _, _) in _KEYS.items():
         value = getattr(link, field)
@@ -264,20 +250,18 @@ def format_link(link: Link) -> str:
 def add_network(
     jail: Jail | None, options: Mapping[str, Sequence[Option]]
 ) -> tuple[Jail | None, list[Problem]]:
-    """Return a jail with the network that options ask for, and what is wrong with them.
+    """Apply the network options to a jail; return the updated jail and any problems.
 
-    Args:
-        jail: without; None: there is none.
-        options: `netns`, the last of which counts, and `links`; as read, in their order.
+    `options` has the keys `links` and `netns`; the last `netns` option wins.
     """
     names, links = options.get("netns", ()), options.get("links", ())
     if jail is None:
-        reason = "does nothing without namespace"
+        reason = "has no effect without the namespace option"
         return None, [Problem(each.origin, reason, is_error=False) for each in (*names, *links)]
     if names:
         return _join_network(jail, names[-1], links)
     if not jail.net:
-        reason, advice = "is for a jail with a network of its own", "set namespace-net = true"
+        reason, advice = "requires a private network namespace", "set namespace-net = true"
         return jail, [Problem(each.origin, reason, advice=advice) for each in links]
     found, problems = read_links(links)
     return jail.replace(links=found), problems
@@ -288,12 +272,12 @@ def _join_network(
 ) -> tuple[Jail, list[Problem]]:
     problems = []
     for link in links:
-        reason = f"is for a jail with a network of its own, but this one joins {option.value}"
-        advice = "set namespace-net = true, or make the link in that network"
+        reason = f"requires a private network namespace, but the jail joins {option.value}"
+        advice = "set namespace-net = true, or create the interface in that namespace"
         problems.append(Problem(link.origin, reason, advice=advice))
     if jail.joins is not None:
-        reason = "contradicts setns, which joins a network as well"
-        problems.append(Problem(option.origin, reason, advice="leave one out"))
+        reason = "conflicts with setns, which also joins a network namespace"
+        problems.append(Problem(option.origin, reason, advice="remove one of them"))
     try:
         jail = jail.replace(net=False, netns=parse_netns(option.value))
     except ValueError as error:
@@ -302,11 +286,7 @@ def _join_network(
 
 
 def read_links(options: Sequence[Option]) -> tuple[tuple[Link, ...], list[Problem]]:
-    """Return the links of these options, and what is wrong with them.
-
-    Args:
-        options: each with one link, in their order.
-    """
+    """Parse `namespace-net-link` options; return the links and any problems."""
     links: list[Link] = []
     problems: list[Problem] = []
     for option in options:
@@ -319,17 +299,17 @@ def read_links(options: Sequence[Option]) -> tuple[tuple[Link, ...], list[Proble
 
 
 def _find_clashes(link: Link, others: Sequence[Link]) -> list[str]:
-    """Return what a link has that one of a jail only can have, in phrases."""
+    """Return an error message for each conflict between a link and the jail's other links."""
     reasons = []
     for other in others:
         if link.name == other.name:
-            reasons.append(f"there is another link {link.name}")
+            reasons.append(f"duplicate interface name {link.name}")
         if link.host_name is not None and link.host_name == other.host_name:
-            reasons.append(f"host-name={link.host_name} is that of another link")
+            reasons.append(f"host-name={link.host_name} is already used by another link")
         if link.mac is not None and link.mac == other.mac:
-            reasons.append(f"mac={link.mac} is that of another link")
+            reasons.append(f"mac={link.mac} is already used by another link")
         reasons += [
-            f"address={address} is that of another link"
+            f"address={address} is already used by another link"
             for address in link.addresses
             if address in other.addresses
         ]
@@ -344,8 +324,8 @@ def _find_clashes(link: Link, others: Sequence[Link]) -> list[str]:
         if own and len(ways) > 1:
             name, text = ways[0]
             reasons.append(
-                f"gateway={own[-1]}: there is one for IPv{version}, {text} of {name}; "
-                "one default route is all"
+                f"gateway={own[-1]}: {name} already has the IPv{version} gateway {text}; "
+                "only one default route is allowed"
             )
     return reasons
 
@@ -353,21 +333,18 @@ def _find_clashes(link: Link, others: Sequence[Link]) -> list[str]:
 def find_link_problems(
     origins: Sequence[Origin], has_link: Callable[[str], bool], *, is_final: bool
 ) -> list[Problem]:
-    """Return what links lack of the host's.
+    """Report bridges and parent interfaces that do not exist on the host.
 
-    Args:
-        origins: of the options of a configuration.
-        has_link: tells whether the host has a link of a name.
-        is_final: no hook can make what is missing.
+    They are errors if `is_final` is true, which means that no hook can create them.
     """
     found = []
-    advice = "make it first" if is_final else "unless a hook makes it"
+    advice = "create it first" if is_final else "ignore this warning if a hook creates it"
     for origin in origins:
         link = parse_link(origin.value)[0] if origin.key == LINK_OPTION else None
         if link is None:
             continue
         for key, name in (("bridge", link.bridge), ("link", link.parent)):
             if name is not None and not has_link(name):
-                reason = f"there is no {key} {name}"
+                reason = f"{key} {name} does not exist"
                 found.append(Problem(origin, reason, "", advice, is_error=is_final))
     return found

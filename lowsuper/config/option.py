@@ -1,4 +1,4 @@
-"""The options of a configuration, between reading and building."""
+"""The records passed from the configuration reader to the specification builder."""
 
 from __future__ import annotations
 
@@ -7,24 +7,24 @@ from lowsuper.core.values import Origin, Problem
 
 
 class Option(Record):
-    """One option, as it is to be applied."""
+    """A configuration option with its value and source location."""
 
     name: str
     value: str
     origin: Origin
     daemon: str = ""  # the NAME of its [daemon:NAME] section, or MACHINE, or ""
     bare: bool = False  # written without "="
-    fixed: bool = False  # its value is not expanded any more
-    placeholder: bool = False  # it was said to be one, or comes from the environment
+    fixed: bool = False  # the value is exempt from expansion
+    placeholder: bool = False  # declared as a placeholder, or an unknown environment option
 
 
 class Reading(Record):
-    """The result of reading."""
+    """The expanded options of a configuration and the problems found while reading it."""
 
     options: tuple[Option, ...]
     problems: tuple[Problem, ...]
-    files: tuple[str, ...]  # absolute, in the order of reading
-    empty: tuple[str, ...]  # those of them without any text
-    used: frozenset[str]  # names that some %(name) or if-opt asked for
-    elsewhere: tuple[str, ...] = ()  # FILE:SECTION with a daemon that was not asked for
-    foreign: str = ""  # whose file the first one looks like, if it is not ours
+    files: tuple[str, ...]  # absolute paths, in read order
+    empty: tuple[str, ...]  # the files that are empty
+    used: frozenset[str]  # names referenced by %(name) or if-opt
+    elsewhere: tuple[str, ...] = ()  # unselected FILE:SECTIONs that define daemons
+    foreign: str = ""  # description of another tool's file format, if detected

@@ -1,8 +1,7 @@
-"""The one table of the instance's options, and how their names are looked up.
+"""The table of master options, and lookup by name.
 
-An option is known in one of three ways: it acts while files are read (`READER_OPTIONS`), it is
-applied (`OPTIONS`), or it is one of uWSGI's that lowsuper does not apply (`config.known`): most do
-nothing, a few are refused. Any other key is a placeholder.
+A known option is a reader directive (`READER_OPTIONS`), a setting (`OPTIONS`), or a uWSGI option
+that lowsuper ignores or rejects (`config.advice.uwsgi_options`). Any other key is a placeholder.
 """
 
 from __future__ import annotations
@@ -10,14 +9,14 @@ from __future__ import annotations
 from lowsuper.config import values
 from lowsuper.core.record import Record
 
-# How a value is read and where it goes; `config.build` has one function for each.
+# Option kinds. `config.handlers` maps each kind to a handler.
 FLAG = "flag"  # a bool field
-TEXT = "text"  # a field with one text; empty is an error
+TEXT = "text"  # a non-empty string field
 DIRECTORY = "directory"  # a field with an absolute path
 MODE = "mode"
 DURATION = "duration"
 TEXTS = "texts"  # appended to a tuple field
-EXEC_HOOK = "exec-hook"  # `field` is the phase, of this kind and the next three
+EXEC_HOOK = "exec-hook"  # for this and the next three kinds, `field` is the phase
 HOOK = "hook"
 MOUNT_HOOK = "mount-hook"
 UMOUNT_HOOK = "umount-hook"
@@ -30,14 +29,14 @@ DAEMON = "daemon"  # `field` is "control", or ""
 DAEMON2 = "daemon2"
 SMART = "smart"  # `field` is "daemonize", or ""
 LOG_DATE = "log-date"
-LOG_PREFIX = "log-prefix"  # a boolean, or a text of uWSGI's, which does nothing
-LOG = "log"  # `field` says which function of `config.logs` reads it
+LOG_PREFIX = "log-prefix"  # a boolean; uWSGI's string form is ignored
+LOG = "log"  # `field` selects the parser in `config.daemon.logs`
 NAME = "name"
-PREFIX = "prefix"  # a text that a blank is added to
-RUNG = "rung"
-CONTROL = "control"  # `field` says which function of `config.control` reads it
+PREFIX = "prefix"  # a string with a space appended
+RUNG = "kill-domain"
+CONTROL = "control"  # `field` selects the parser in `control`
 CAPS = "caps"
-NAMESPACE = "namespace"  # `field` is a key of what `config.jail` reads, up to JAIL_FLAG
+NAMESPACE = "namespace"  # from here to JAIL_FLAG, parsed by `jail`
 CHROOT = "chroot"
 PIVOT = "pivot"
 UNSHARE = "unshare"
@@ -47,23 +46,23 @@ SETNS_SKIP = "setns-skip"
 KEEP = "keep"
 SECCOMP = "seccomp"
 JAIL_FLAG = "jail-flag"
-USERS = "users"  # a boolean, or ids
-NETWORK = "network"  # a boolean, or what network is joined
+USERS = "users"  # a boolean or an ID range
+NETWORK = "network"  # a boolean or a network namespace to join
 LINK = "link"
 STATS = "stats"  # an address
 STATS_MODE = "stats-mode"
-CGROUP = "cgroup"  # `field` is of what `config.cgroups` reads
-LEGION = "legion"  # `config.legion` reads it
-LEGION_DAEMON = "legion-daemon"  # `field` is as of DAEMON
-LEGION_SMART = "legion-smart"  # `field` is as of SMART
-CRON = "cron"  # `field` says how `config.cron` reads it
-ACCEPTED = "accepted"  # what it asks for is always so
-DEED = "deed"  # a hook: `field` is the phase, and the handler that gets the value
-WAIT = "wait"  # a hook that waits: `field` is what for
-WAIT_TIMEOUT = "wait-timeout"  # `field` is of which of them, as in WAITS
-LIMIT = "limit"  # of the master, for its daemons: `field` is of what
-LOG_FILE = "log-file"  # who may read the log file: `field` is the program that changes that
-LOGGER = "logger"  # uWSGI's other way to name a log file
+CGROUP = "cgroup"  # parsed by `config.daemon.cgroups`
+LEGION = "legion"  # parsed by `legion`
+LEGION_DAEMON = "legion-daemon"  # `field` as for DAEMON
+LEGION_SMART = "legion-smart"  # `field` as for SMART
+CRON = "cron"  # `field` selects the syntax variant
+ACCEPTED = "accepted"  # accepted, but the behavior is always enabled
+DEED = "hook-shorthand"  # shorthand for a hook; `field` is the phase and the handler
+WAIT = "wait"  # `field` is the type of object to wait for
+WAIT_TIMEOUT = "wait-timeout"  # `field` is "interface" or "fs"
+LIMIT = "limit"  # a limit for all daemons; `field` is the resource
+LOG_FILE = "log-file"  # log file permissions; `field` is "chmod" or "chown"
+LOGGER = "logger"  # uWSGI's alternative to logto
 BINSH = "binsh"
 JAILED = "jailed"
 IGNORE = "ignore-options"
@@ -73,7 +72,7 @@ class OptionRow(Record):
     """The declaration of a master option. Its description is in the manual."""
 
     names: tuple[str, ...]  # the canonical name, then its aliases
-    kind: str  # selects the handler in `config.build`
+    kind: str  # selects the handler in `config.handlers`
     field: str  # a field of MasterSpec, or an argument for the handler
     value_type: str  # see `config.values`
     short: str = ""  # the short command-line option
@@ -273,18 +272,18 @@ OPTIONS = (
         values.BOOLEAN,
     ),
 )
-"""Every option that is applied."""
+"""All master options that lowsuper implements."""
 
 HOOK_KINDS = (*(HOOK, MOUNT_HOOK, UMOUNT_HOOK, EXEC_HOOK, DEED, TOUCH_HOOK, TOUCH_EXEC),)
-"""In the order in which a phase runs its hooks, which is uWSGI's: `config.hooks` reads them."""
+"""The hook kinds, in the order in which they run within a phase, as in uWSGI."""
 
 INHERITED_KINDS = (LIMIT, LOGGER, LOG_FILE, WAIT, WAIT_TIMEOUT, BINSH, JAILED)
-"""What `config.inherited` reads."""
+"""The option kinds handled by `uwsgi_compat`."""
 
 DAEMON_KINDS = frozenset((DAEMON, DAEMON2, SMART, LEGION_DAEMON, LEGION_SMART, CRON))
 FLAG_KINDS = frozenset((FLAG, ACCEPTED, JAILED, LOG_PREFIX))
 OPTIONAL_KINDS = frozenset((LOG_DATE, STATS_MODE))
-"""What may have an argument on the command line, in the same word only: `-C666`."""
+"""Option kinds with an optional argument, which must be attached, as in `-C666`."""
 
 READER_OPTIONS = {
     "ini": True,
@@ -338,43 +337,39 @@ READER_OPTIONS = {
     "endif": False,
     "end-if": False,
 }
-"""What acts while files are read, and whether it takes an argument on the command line."""
+"""The reader directives, and whether each takes an argument on the command line."""
 
 IDLE_APPLICATION, IDLE_LOG, IDLE_CRON, IDLE_LOCK = "application", "log", "cron", "lock"
 
 NAMES = {name: row for row in OPTIONS for name in row.names}
-"""Every name of an option that is applied."""
+"""Master options by name, including aliases."""
 
 
 def normalize(name: str) -> str:
-    """Return an option's name with hyphens for underscores."""
+    """Normalize an option name by replacing underscores with hyphens."""
     return name.replace("_", "-")
 
 
 def find_row(name: str) -> OptionRow | None:
-    """Return the row of an option that is applied, hyphen and underscore alike, or None."""
+    """Look up a master option, treating hyphens and underscores as equivalent."""
     return NAMES.get(name) or NAMES.get(normalize(name))
 
 
 def find_reader_option(name: str) -> str:
-    """Return the name of an option that acts while files are read, or ""."""
+    """Return the normalized name if it is a reader directive, otherwise ""."""
     name = normalize(name)
     return name if name in READER_OPTIONS else ""
 
 
 def explain_refusal(name: str) -> tuple[str, str] | None:
-    """Return why an option is refused, and advice or ""; None if it is not."""
-    from lowsuper.config.known import REFUSED  # long, and many files hold only applied options
+    """Return the error message and advice for a rejected uWSGI option, otherwise None."""
+    from lowsuper.config.known import REFUSED  # lazy for fast startup
 
     return REFUSED.get(normalize(name))
 
 
 def find_idle(name: str) -> str:
-    """Return what an option of uWSGI's that does nothing here is about, or "" for all others.
-
-    Returns:
-        One of IDLE_APPLICATION, IDLE_LOG, IDLE_CRON and IDLE_LOCK.
-    """
+    """Return the `IGNORED_*` category of an ignored uWSGI option, otherwise ""."""
     from lowsuper.config.known import APPLICATION, CRON, LOCKS, LOGS
 
     for kind, names in (
@@ -389,23 +384,18 @@ def find_idle(name: str) -> str:
 
 
 def is_daemon(name: str) -> bool:
-    """Tell whether an option makes a daemon."""
+    """Return whether an option defines a daemon."""
     row = find_row(name)
     return row is not None and row.kind in DAEMON_KINDS
 
 
 def is_announced(row: OptionRow, name: str) -> bool:
-    """Tell whether an option is named at the start: a file of uWSGI's may not want it here.
-
-    Args:
-        row: the option's.
-        name: how it was written.
-    """
+    """Return whether an option may be meant only for uWSGI and needs a startup warning."""
     return row.kind in (LIMIT, LOG_FILE) or normalize(name).startswith("fs-")
 
 
 def is_option(name: str) -> bool:
-    """Tell whether a name is an option of any kind."""
+    """Return whether a name is a known lowsuper or uWSGI option."""
     return (
         find_row(name) is not None
         or bool(find_reader_option(name))
@@ -415,24 +405,27 @@ def is_option(name: str) -> bool:
 
 
 def is_reserved(name: str) -> bool:
-    """Tell whether a name cannot be a placeholder; `log` came late, and files may have theirs."""
+    """Return whether a name is an option and therefore cannot be a placeholder.
+
+    `log` is exempt because older files may use it as a placeholder.
+    """
     return name != "log" and is_option(name)
 
 
 def list_applied() -> list[str]:
-    """Return the names of the options that do something here."""
+    """Return the names of all options and directives that lowsuper implements."""
     return [*NAMES, *READER_OPTIONS]
 
 
 def list_names() -> list[str]:
-    """Return every known name, for suggestions: what is applied comes first."""
+    """Return all known option names, with the implemented options first."""
     from lowsuper.config.known import APPLICATION, CRON, LOCKS, LOGS, REFUSED
 
     return [*list_applied(), *REFUSED, *sorted(CRON | LOGS | LOCKS), *sorted(APPLICATION)]
 
 
 def find_short(letter: str) -> str:
-    """Return the name of the option that has a letter on the command line, or ""."""
+    """Return the long name of a short command-line option, or ""."""
     from lowsuper.config.known import SHORT
 
     for row in OPTIONS:
@@ -448,21 +441,21 @@ _IDLE_IF_EMPTY = frozenset(
         *(EXEC_HOOK, TOUCH_EXEC, DAEMON, UNENV, STATS),
     )
 )
-"""Names and kinds of options with which uWSGI starts if they have no value."""
+"""Names and kinds of options for which uWSGI tolerates an empty value."""
 
 
 def is_idle_if_empty(row: OptionRow) -> bool:
-    """Tell whether an option without a value is one left out, as files made of templates have."""
+    """Return whether an empty value, common in templated files, disables the option."""
     return row.names[0] in _IDLE_IF_EMPTY or row.kind in _IDLE_IF_EMPTY
 
 
 def is_flag(row: OptionRow) -> bool:
-    """Tell whether an option is only on or off."""
+    """Return whether an option is a boolean flag."""
     return row.kind in FLAG_KINDS or row.names[0] == "logfile-chown"
 
 
 def takes_argument(name: str) -> bool:
-    """Tell whether a known option is followed by an argument on the command line."""
+    """Return whether a known option requires an argument on the command line."""
     from lowsuper.config.known import WITHOUT_ARGUMENT
 
     row = find_row(name)
@@ -475,12 +468,12 @@ def takes_argument(name: str) -> bool:
 
 
 def may_take_argument(name: str) -> bool:
-    """Tell whether an option can have an argument that follows its letter at once."""
+    """Return whether a short option accepts an optional attached argument."""
     row = find_row(name)
     return row is not None and row.kind in OPTIONAL_KINDS
 
 
 def find_by_start(start: str) -> list[str]:
-    """Return the options that a short form of a long option may mean, as getopt_long(3) has it."""
+    """Return the long option names that start with a prefix."""
     start = normalize(start)
     return [name for name in dict.fromkeys(list_names()) if name.startswith(start)]

@@ -1,6 +1,7 @@
-"""Pidfiles in a configuration: the line of `smart-attach-daemon`, and whose pidfiles are the same.
+"""Parse `smart-attach-daemon` values and detect shared pidfiles.
 
-Pure: paths are compared as texts. That two meet through a link only the lock of a pidfile tells.
+Paths are compared as strings. Aliases through links are detected only at run time, by the pidfile
+lock.
 """
 
 from __future__ import annotations
@@ -15,22 +16,21 @@ if TYPE_CHECKING:
     from lowsuper.core.model import MasterSpec
     from lowsuper.core.units import Ns
 
-_SYNTAX = "write PIDFILE COMMAND, or PIDFILE,FREQ COMMAND"
+_SYNTAX = "expected PIDFILE COMMAND or PIDFILE,FREQ COMMAND"
 _OTHER_FORM = "needs attach-daemon2 or a [daemon:NAME] section"
 
 
 class SmartLineError(ValueError):
-    """The value of `smart-attach-daemon` cannot be read."""
+    """A `smart-attach-daemon` value is invalid."""
 
     def __init__(self, reason: str, advice: str = _SYNTAX) -> None:
-        """Keep what is wrong and the way out."""
         super().__init__(reason)
         self.reason = reason
         self.advice = advice
 
 
 class SmartLine(Record):
-    """What stands in `smart-attach-daemon = PIDFILE[,FREQ] COMMAND`."""
+    """The fields of `smart-attach-daemon = PIDFILE[,FREQ] COMMAND`."""
 
     pidfile: str
     freq: Ns | None  # None: not given
@@ -38,62 +38,60 @@ class SmartLine(Record):
 
 
 def parse_smart(text: str) -> SmartLine:
-    """Return the parts of `PIDFILE[,FREQ] COMMAND`.
+    """Parse `PIDFILE[,FREQ] COMMAND`.
 
-    As in uWSGI the first blank ends the pidfile, which is cut at its first comma; so it can hold
-    neither. Unlike there a tab is a blank, and what is missing or no number is an error.
+    As in uWSGI, the pidfile cannot contain a space or a comma. Unlike in uWSGI, a tab is also a
+    separator.
 
     Raises:
-        SmartLineError: a part is missing or cannot be what it should be.
+        SmartDaemonSyntaxError: A field is missing or invalid.
     """
     head, command = _cut_at_blank(text.strip(" \t"))
     if not head:
-        raise SmartLineError("needs a pidfile and a command")
+        raise SmartLineError("missing pidfile and command")
     if head[0] in "\"'" or head.endswith("\\"):
-        reason = "a quote or \\ protects no blank in a pidfile"
-        raise SmartLineError(reason, f"a pidfile with blanks {_OTHER_FORM}")
+        reason = "the pidfile path cannot be quoted or escaped"
+        raise SmartLineError(reason, f"a pidfile with spaces {_OTHER_FORM}")
     pidfile, comma, after = head.partition(",")
     if not pidfile:
-        raise SmartLineError("there is no pidfile before the comma")
+        raise SmartLineError("missing pidfile before the comma")
     try:
         keys.parse_pidfile(pidfile)
     except ValueError as error:
-        raise SmartLineError(f"the pidfile {error}") from None
+        raise SmartLineError(f"invalid pidfile: {error}") from None
     freq = _parse_freq(after) if comma else None
     if not command:
-        raise SmartLineError("there is no command after the pidfile")
+        raise SmartLineError("missing command after the pidfile")
     if command.startswith(","):
-        raise SmartLineError("there is a blank before the comma of FREQ")
+        raise SmartLineError("unexpected space before the comma")
     if "/" not in pidfile and "pid" not in pidfile.lower():
         advice = f"{_SYNTAX}; if this really is the pidfile, write ./{pidfile}"
-        raise SmartLineError(f"{pidfile} stands where the pidfile belongs", advice)
+        raise SmartLineError(f"{pidfile} does not look like a pidfile", advice)
     return SmartLine(pidfile, freq, command)
 
 
 def _cut_at_blank(text: str) -> tuple[str, str]:
-    """Return what stands before the first blank or tab, and what follows."""
+    """Split text at the first space or tab."""
     end = min((at for at in (text.find(" "), text.find("\t")) if at >= 0), default=len(text))
     return text[:end], text[end:].strip(" \t")
 
 
 def _parse_freq(text: str) -> Ns:
     if not text:
-        raise SmartLineError("there is no FREQ after the comma", "write PIDFILE,10 COMMAND")
+        raise SmartLineError("missing FREQ after the comma", "for example, use PIDFILE,10 COMMAND")
     try:
         return keys.parse_patience(text)
     except ValueError as error:
-        advice = "write PIDFILE,10 COMMAND"
+        advice = "for example, use PIDFILE,10 COMMAND"
         if not text[0].isdigit():
             advice += f"; a pidfile with a comma {_OTHER_FORM}"
-        raise SmartLineError(f"FREQ {error}", advice) from None
+        raise SmartLineError(f"invalid FREQ: {error}", advice) from None
 
 
 def normalize_path(directory: str, path: str) -> str:
-    """Return a path without `//`, `.` and `..`; a relative one is seen from a directory.
+    """Resolve a path against `directory` and collapse `//`, `.` and `..` lexically.
 
-    Args:
-        directory: "" is the working directory, which is not known here.
-        path: as it was written.
+    If `directory` is "", a relative path stays relative.
     """
     whole = path if path.startswith("/") or not directory else f"{directory}/{path}"
     kept: list[str] = []
@@ -106,10 +104,9 @@ def normalize_path(directory: str, path: str) -> str:
 
 
 def find_clashes(spec: MasterSpec) -> Iterator[tuple[str, str]]:
-    """Yield daemons whose pidfile is somebody else's too: the daemon's name, and why, a phrase.
+    """Yield (daemon name, message) for each daemon whose pidfile is already in use.
 
-    Args:
-        spec: paths in it are seen from its `chdir`.
+    Relative paths are resolved against the master's `chdir`.
     """
     directory = spec.chdir or ""
     taken: dict[str, str] = {}
@@ -119,7 +116,7 @@ def find_clashes(spec: MasterSpec) -> Iterator[tuple[str, str]]:
         ("safe-pidfile", spec.safe_pidfile),
     ):
         if path is not None:
-            taken[normalize_path(directory, path)] = f"is the master's own {key}"
+            taken[normalize_path(directory, path)] = f"already used as the master's {key}"
     for daemon in spec.daemons:
         if daemon.pidfile is None:
             continue
@@ -128,4 +125,4 @@ def find_clashes(spec: MasterSpec) -> Iterator[tuple[str, str]]:
             yield daemon.name, taken[path]
         else:
             place = f"{origin.file}:{origin.line}" if origin.line else origin.file
-            taken[path] = f"is the pidfile of {daemon.name} ({place}) too"
+            taken[path] = f"already used as the pidfile of {daemon.name} ({place})"

@@ -1,6 +1,6 @@
-"""Ports that are free: `listen = 127.0.0.1:0`, and `%(port:NAME)` for whoever wants to know.
+"""Automatic port allocation (`listen = 127.0.0.1:0`) and the `%(port:NAME)` placeholder.
 
-The port is chosen while the configuration is read, so that all that follows has a number before it.
+Ports are allocated while the configuration is read, so later stages see only real port numbers.
 """
 
 from __future__ import annotations
@@ -14,26 +14,24 @@ if TYPE_CHECKING:
 
 PREFIX = "port:"
 RUN = {"run-address": "127.0.0.1", "run-dir": "/tmp"}  # noqa: S108  # as written in files
-"""What `lowsuper run` gives each run for itself, and what a master has that is no run."""
+"""Default values of the placeholders that `lowsuper run` sets for each invocation."""
 DEFAULT = "default:"
-"""Before the name of a placeholder: its value where the configuration defines none."""
+"""Name prefix for a placeholder's fallback value, used if the configuration sets none."""
 
 
 class Found(Record):
-    """An address of `listen` with its port."""
+    """A `listen` value with its port resolved."""
 
-    value: str  # as it is to be
-    port: str  # "": it is no address with one
-    failure: Failure | None = None  # why there is none; the port is any, so that no more is wrong
+    value: str  # with the allocated port substituted
+    port: str  # "" if the address has no port
+    failure: Failure | None = None  # if set, `port` is a dummy to avoid further errors
 
 
 def find_port(daemon: str, number: int, value: str) -> Asking[Found]:
-    """Return what a daemon's `listen` means.
+    """Resolve the port of a `listen` value, allocating a free port if it is 0.
 
-    Args:
-        daemon: its name.
-        number: of the line, among those of this daemon; with it a reload has the same port.
-        value: `ADDRESS [NAME]`.
+    `number` is the position among the daemon's `listen` keys. It identifies the socket, so that a
+    reload gets the same port.
     """
     address, blank, name = value.strip().partition(" ")
     host, colon, port = address.rpartition(":")
@@ -48,10 +46,8 @@ def find_port(daemon: str, number: int, value: str) -> Asking[Found]:
 
 
 def look_up(name: str, ports: dict[str, str]) -> str | None:
-    """Return the value of a placeholder that lowsuper defines itself; None: it is none.
+    """Return the value of a built-in placeholder, or None if there is no such placeholder.
 
-    Args:
-        name: the placeholder.
-        ports: by the names of daemons, and of their sockets.
+    `ports` maps daemon and socket names to ports.
     """
     return ports.get(name.removeprefix(PREFIX)) if name.startswith(PREFIX) else RUN.get(name)

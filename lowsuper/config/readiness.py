@@ -1,7 +1,4 @@
-"""The daemon keys for readiness and order, and what is wrong with them together. Pure.
-
-Loaded when a configuration has such a key.
-"""
+"""Parse and validate readiness probes, health checks and dependencies."""
 
 from __future__ import annotations
 
@@ -16,10 +13,10 @@ if TYPE_CHECKING:
 
     from lowsuper.core.model import DaemonSpec
 
-    Finding = tuple[str, str, str, str, bool]  # daemon, key, reason, advice, whether an error
+    Finding = tuple[str, str, str, str, bool]  # daemon, key, reason, advice, is_error
 
 KINDS = ("exec", "tcp", "unix", "http", "file", "log", "pidfile", "notify", "fd")
-CHECKS = ("exec", "tcp", "unix", "http")  # those that can be looked at again and again
+CHECKS = ("exec", "tcp", "unix", "http")  # repeatable probes, usable as health checks
 TYPES = ("simple", "oneshot")
 ACCESS = ("main", "all")
 _WORDS = ("pidfile", "notify")  # kinds without a target
@@ -31,95 +28,77 @@ _CHECKS = "exec:COMMAND, tcp:HOST:PORT, unix:PATH or http://HOST:PORT/PATH"
 _LONGEST_UNIX = 107  # bytes of sun_path, less the NUL: see unix(7)
 _LONGEST_EXPRESSION = 1000
 _FDS = range(3, 1024)
-_MOST_PROPOSALS = 20  # for names that do not exist; each takes long where there are many daemons
+_MOST_PROPOSALS = 20  # suggestions are slow with many daemons
 
 
 def parse_type(text: str) -> str:
-    """Return the type of a daemon: simple or oneshot.
-
-    Raises:
-        ValueError: it is neither.
-    """
+    """Parse the daemon type: simple or oneshot."""
     return choose(text, TYPES)
 
 
 def parse_access(text: str) -> str:
-    """Return which processes of a daemon may notify: main or all.
-
-    Raises:
-        ValueError: it is neither.
-    """
+    """Parse `notify_access`: main or all."""
     return choose(text, ACCESS)
 
 
 def parse_names(text: str) -> tuple[str, ...]:
-    """Return the names of a list, parted by commas, semicolons or blanks, each of them once.
-
-    Raises:
-        ValueError: there is none, or one that no daemon and no group can have.
-    """
+    """Parse names separated by commas, semicolons or whitespace, removing duplicates."""
     words = text.replace(",", " ").replace(";", " ").split()
     if not words:
-        raise ValueError("is empty")
+        raise ValueError("must not be empty")
     for word in words:
         if any(char in word for char in "*?["):
-            raise ValueError(f"{word} is a pattern: write each name")
+            raise ValueError(f"wildcards are not supported in {word}; list each name")
         try:
             parse_name(word)
         except ValueError as error:
-            raise ValueError(f"the name {word} {error}") from None
+            raise ValueError(f"invalid name {word}: {error}") from None
     return tuple(dict.fromkeys(words))
 
 
 def parse_ready(text: str) -> Readiness:
-    """Return how it is known that a daemon is ready.
-
-    Raises:
-        ValueError: it is none of the ways.
-    """
+    """Parse a readiness probe of the form `KIND[:TARGET]`."""
     kind, colon, target = text.strip().partition(":")
     kind, target = kind.strip().lower(), target.strip()
     if kind not in KINDS:
         near = nearest_name(kind, KINDS)
-        hint = f"; did you mean {near}?" if near else f"; write {_HOWS}"
-        raise ValueError(f"there is no way {kind or text!r} to be ready{hint}")
+        hint = f"; did you mean {near}?" if near else f"; expected {_HOWS}"
+        raise ValueError(f"unknown readiness probe {kind or text!r}{hint}")
     if kind in _WORDS:
         if colon:
-            raise ValueError(f"{kind} takes nothing after it")
+            raise ValueError(f"{kind} takes no argument")
         return Readiness(kind)
     if not target:
-        raise ValueError(f"needs something after {kind}:")
+        raise ValueError(f"missing argument after {kind}:")
     if "\0" in target:
-        raise ValueError("holds a NUL byte")
+        raise ValueError("must not contain a NUL byte")
     parse = _TARGETS.get(kind)
     return Readiness(kind, target if parse is None else parse(target))
 
 
 def parse_health(text: str) -> Readiness:
-    """Return how it is seen that a daemon is well.
-
-    Raises:
-        ValueError: it is none of the ways.
-    """
+    """Parse a health check probe: exec, tcp, unix or http."""
     kind = text.partition(":")[0].strip().lower()
     if kind in KINDS and kind not in CHECKS:
-        raise ValueError(f"{kind} tells when it is ready, and nothing afterwards; write {_CHECKS}")
+        raise ValueError(f"{kind} cannot be used as a health check; expected {_CHECKS}")
     if kind not in KINDS:
-        raise ValueError(f"there is no such check; write {_CHECKS}")
+        raise ValueError(f"unknown health check; expected {_CHECKS}")
     return parse_ready(text)
 
 
 def _parse_http(target: str) -> str:
-    """Return //HOST:PORT/PATH."""
+    """Normalize an HTTP probe target to //HOST:PORT/PATH."""
     address, _, path = target.removeprefix("//").partition("/")
     if not target.startswith("//") or not address:
-        raise ValueError("is not http://HOST:PORT/PATH")
+        raise ValueError("expected http://HOST:PORT/PATH")
     if not (path.isascii() and path.isprintable()) or " " in path or "#" in path:
-        raise ValueError("has a path that is none: write %20 for a blank, and no #")
+        raise ValueError(
+            "invalid URL path; percent-encode spaces (%20), # and non-ASCII characters"
+        )
     if ":" not in address.rpartition("]")[2]:
         address += ":80"
     if address.startswith(":"):
-        raise ValueError("needs a host before the port")
+        raise ValueError("missing host before the port")
     return f"//{_parse_tcp(address)}/{path}"
 
 
@@ -127,51 +106,51 @@ def _parse_expression(text: str) -> str:
     import re
 
     if len(text) > _LONGEST_EXPRESSION:
-        raise ValueError(f"is longer than {_LONGEST_EXPRESSION} characters")
+        raise ValueError(
+            f"regular expression must be at most {_LONGEST_EXPRESSION} characters long"
+        )
     try:
         re.compile(text)
     except (re.error, OverflowError, RecursionError) as error:
-        raise ValueError(f"is no regular expression of Python's: {error}") from None
+        raise ValueError(f"invalid Python regular expression: {error}") from None
     return text
 
 
 def _parse_path(target: str) -> str:
     if target.endswith("/"):
-        raise ValueError("names a directory")
+        raise ValueError("must be a file, not a directory")
     return target
 
 
 def _parse_unix(target: str) -> str:
     if len(target.encode("utf-8", "surrogateescape")) > _LONGEST_UNIX:
-        raise ValueError(f"is longer than {_LONGEST_UNIX} bytes, which no socket can be")
+        raise ValueError(f"socket path must be at most {_LONGEST_UNIX} bytes long")
     if target == "@":
-        raise ValueError("needs a name after the @")
+        raise ValueError("missing socket name after @")
     return _parse_path(target)
 
 
 def _parse_fd(target: str) -> str:
     if not (target.isascii() and target.isdigit()) or int(target) not in _FDS:
-        raise ValueError(f"is not a descriptor from {_FDS[0]} to {_FDS[-1]}")
+        raise ValueError(f"file descriptor must be between {_FDS[0]} and {_FDS[-1]}")
     return str(int(target))
 
 
 def _parse_tcp(target: str) -> str:
-    """Return HOST:PORT with a host that needs no look-up; without one it is localhost."""
+    """Normalize `[HOST:]PORT`; HOST must be an IP address or localhost (the default)."""
     host, colon, port = target.rpartition(":")
     if not (port.isascii() and port.isdigit() and 1 <= int(port[:6]) <= 65535):
-        raise ValueError("is not HOST:PORT with a port from 1 to 65535")
+        raise ValueError("expected HOST:PORT with a port from 1 to 65535")
     if not colon or host in ("", "*", "localhost"):
         return f"localhost:{int(port)}"
     if host.startswith("[") and host.endswith("]"):
         if not is_ipv6(host[1:-1]):
-            raise ValueError(f"{host} is not an address of IPv6")
+            raise ValueError(f"invalid IPv6 address {host}")
     elif ":" in host:
-        raise ValueError(f"an address of IPv6 needs brackets: [{host}]:{port}")
+        raise ValueError(f"an IPv6 address must be in brackets: [{host}]:{port}")
     elif not is_ipv4(host):
-        # To ask for it could take long, and whoever answers would decide.
-        raise ValueError(
-            f"{host} is a name, which is not looked up: write its address, or localhost"
-        )
+        # A DNS lookup could block, and would let the DNS server choose the probe's target.
+        raise ValueError(f"cannot use hostname {host}; specify an IP address or localhost")
     return f"{host}:{int(port)}"
 
 
@@ -183,11 +162,11 @@ _TARGETS = {
     "log": _parse_expression,
     "fd": _parse_fd,
 }
-"""What becomes of the words after the kind; those of a command stay as they are."""
+"""The target parser for each probe kind; exec commands are kept unchanged."""
 
 
 def is_ipv4(text: str) -> bool:
-    """Tell whether a text is four numbers with dots between: see inet_pton(3)."""
+    """Return whether text is a dotted-decimal IPv4 address; see inet_pton(3)."""
     parts = text.split(".")
     return len(parts) == 4 and all(_is_byte(part) for part in parts)
 
@@ -198,7 +177,7 @@ def _is_byte(text: str) -> bool:
 
 
 def is_ipv6(text: str) -> bool:
-    """Tell whether a text is an address of IPv6 without a scope: see inet_pton(3)."""
+    """Return whether text is an IPv6 address without a zone ID; see inet_pton(3)."""
     head, double, tail = text.partition("::")
     groups = [group for side in (head, tail) if side for group in side.split(":")]
     count = len(groups)
@@ -213,15 +192,13 @@ def is_ipv6(text: str) -> bool:
 _HEX = "0123456789abcdefABCDEF"
 
 
-# What is wrong with the daemons as a whole.
+# Consistency checks.
 
 
 def find_problems(daemons: Sequence[DaemonSpec], names: Iterable[str] = ()) -> Iterator[Finding]:
-    """Yield daemon, key, reason and advice of all that is wrong, and whether it is an error.
+    """Yield (daemon, key, reason, advice, is_error) for each probe or dependency problem.
 
-    Args:
-        daemons: all of a configuration, as far as they could be read.
-        names: of those that could not.
+    `names` lists further valid dependency targets: daemons that could not be parsed.
     """
     for daemon in daemons:
         yield from _find_contradictions(daemon)
@@ -240,43 +217,52 @@ def _find_contradictions(daemon: DaemonSpec) -> Iterator[Finding]:
             ("pidfile", daemon.pidfile),
         ):
             if value is not None:
-                reason = "contradicts type = oneshot, which is ready when it has ended well"
-                yield daemon.name, key, reason, "leave one out", True
+                reason = "conflicts with type = oneshot, which is ready when it exits successfully"
+                yield daemon.name, key, reason, "remove one of them", True
     elif daemon.start_timeout is not None and daemon.ready is None and daemon.pidfile is None:
-        reason = "means nothing without ready: it is ready as soon as it runs"
+        reason = "has no effect without a readiness probe"
         yield daemon.name, "start_timeout", reason, f"add ready = {_HOWS}", True
 
 
 def _find_idle_checks(daemon: DaemonSpec) -> Iterator[Finding]:
     for key in ("health_every", "health_fails", "health_grace"):
         if daemon.health is None and getattr(daemon, key) is not None:
-            yield daemon.name, key, "does nothing without health", f"add health = {_CHECKS}", True
+            yield (
+                daemon.name,
+                key,
+                "has no effect without a health check",
+                f"add health = {_CHECKS}",
+                True,
+            )
 
 
 def _find_unready(daemon: DaemonSpec, ready: Readiness) -> Iterator[Finding]:
     if ready.kind == "pidfile" and daemon.pidfile is None:
-        yield daemon.name, "ready", "there is no pidfile", "add pidfile = FILE", True
+        yield daemon.name, "ready", "no pidfile is configured", "add pidfile = FILE", True
     if ready.kind == "log":
         yield from _find_unheard(daemon)
     if ready.kind == "notify" and daemon.root is not None and "net" in daemon.namespaces:
-        reason = "no socket can be reached from a root and a network namespace of its own"
-        yield daemon.name, "ready", reason, "use fd:N, or do without one of both", True
+        reason = (
+            "the notify socket is unreachable with both a separate root and a private "
+            "network namespace"
+        )
+        yield daemon.name, "ready", reason, "use fd:N, or remove one of those settings", True
     if ready.kind == "notify" and daemon.command.compound and daemon.notify_access != "all":
-        reason = "a shell stays as the daemon's main process, and only that one may notify"
+        reason = "only the main process may notify, and this command's main process is a shell"
         yield daemon.name, "ready", reason, "add notify_access = all", False
 
 
 def _find_unheard(daemon: DaemonSpec) -> Iterator[Finding]:
-    """Yield why no line of a daemon can be seen."""
+    """Yield an error if `ready = log:` is used but the daemon's output is not captured."""
     if daemon.tty is not None:
-        reason = "what it writes goes to its terminal, where nobody else reads it"
-        yield daemon.name, "ready", reason, "leave one of ready and tty out", True
+        reason = "output sent to a terminal is not captured"
+        yield daemon.name, "ready", reason, "remove either ready or tty", True
     elif daemon.log is None and (daemon.pidfile is not None or daemon.stdin):
         key = "stdin" if daemon.stdin else "a pidfile"
-        reason = f"with {key} it writes straight to the master's output, where nobody reads it"
+        reason = f"the output of a daemon with {key} is not captured by default"
         yield daemon.name, "ready", reason, "add log = ring, or log = FILE", True
     elif daemon.log is not None and daemon.log.kind in ("null", "stdout", "stderr"):
-        reason = f"with log = {daemon.log.kind} nobody reads what it writes"
+        reason = f"output is not captured with log = {daemon.log.kind}"
         yield daemon.name, "ready", reason, "use log = ring, or log = FILE", True
 
 
@@ -288,14 +274,26 @@ def _find_disorder(daemons: Sequence[DaemonSpec], known: set[str]) -> Iterator[F
         for key in ("requires", "wants", "after"):
             for other in getattr(daemon, key):
                 if other == daemon.name:
-                    yield daemon.name, key, f"{other} is this daemon itself", "leave it out", True
+                    yield (
+                        daemon.name,
+                        key,
+                        f"{other} cannot depend on itself",
+                        "remove the dependency",
+                        True,
+                    )
                 elif other not in known:
                     if other not in near and len(near) < _MOST_PROPOSALS:
                         near[other] = nearest_name(other, known)
                     advice = f"did you mean {near[other]}?" if near.get(other) else ""
-                    yield daemon.name, key, f"there is no daemon {other}", advice, True
+                    yield daemon.name, key, f"unknown daemon {other}", advice, True
                 elif other in called and (key, called[other].start) != ("after", MANUAL):
-                    yield daemon.name, key, _explain_called(called[other]), "leave it out", True
+                    yield (
+                        daemon.name,
+                        key,
+                        _explain_called(called[other]),
+                        "remove the dependency",
+                        True,
+                    )
         others = (*daemon.requires, *daemon.wants, *daemon.after)
         edges[daemon.name] = tuple(other for other in dict.fromkeys(others) if other != daemon.name)
     for circle in find_circles(edges):
@@ -303,24 +301,26 @@ def _find_disorder(daemons: Sequence[DaemonSpec], known: set[str]) -> Iterator[F
         key = next(
             key for key in ("requires", "wants", "after") if circle[1] in getattr(first, key)
         )
-        reason = f"none of these can be the first: {' -> '.join(circle)}"
-        yield first.name, key, reason, "leave one out", True
+        reason = f"dependency cycle: {' -> '.join(circle)}"
+        yield first.name, key, reason, "remove one dependency", True
 
 
 def _explain_called(daemon: DaemonSpec) -> str:
-    """Return why no start can depend on that of a daemon."""
+    """Return the error for depending on a scheduled, on-demand or manual daemon."""
     if is_timed(daemon):
-        return f"{daemon.name} runs at certain times only, so nothing can wait for it"
+        return f"cannot depend on scheduled daemon {daemon.name}"
     if daemon.start == ON_DEMAND:
-        return f"{daemon.name} is started on demand: its sockets are open before others start"
-    return f"{daemon.name} is started only when somebody asks, so nothing can wait for it"
+        return (
+            f"cannot depend on on-demand daemon {daemon.name}, whose sockets are already open "
+            "at startup"
+        )
+    return f"cannot depend on {daemon.name}, which has start = manual"
 
 
 def find_circles(edges: dict[str, tuple[str, ...]]) -> Iterator[tuple[str, ...]]:
-    """Yield a circle of each set of daemons that wait for each other, its first name last again.
+    """Yield dependency cycles, each as a path that starts and ends with the same name.
 
-    Args:
-        edges: the names that each name comes after, and not itself; they need not be keys.
+    `edges` maps each name to its dependencies, excluding itself. A dependency need not be a key.
     """
     done: set[str] = set()
     for start in edges:

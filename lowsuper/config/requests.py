@@ -1,7 +1,7 @@
-"""What the reader of configurations asks the world for, and what it is told.
+"""The I/O requests of the configuration reader, and their responses.
 
-The reader is a generator: it yields a request and is sent the answer. `config.files` answers
-from the running system, tests answer from dicts.
+The reader is a generator that yields requests and receives responses. `config.read.files` executes
+them on the real system; tests use dictionaries.
 """
 
 from __future__ import annotations
@@ -14,61 +14,61 @@ if TYPE_CHECKING:
     from typing import TypeAlias, TypeVar
 
 UNKNOWN = "\ufdd0"
-"""Stands in a value for what was not looked up; it is no character of any text."""
+"""A Unicode noncharacter that marks the output of a command that was not run."""
 
 
 class ReadFile(Record):
-    """Ask for the text of a file; answered by `FileText` or `Failure`."""
+    """Request to read a file. The response is `FileText` or `RequestFailure`."""
 
     path: str  # relative to the working directory; "-" is the standard input
 
 
 class RunCommand(Record):
-    """Ask for what a command writes, as `@(exec://...)` does; answered by `FileText` or `Failure`.
+    """Request to run an `exec://` command. The response is `FileText` or `RequestFailure`.
 
-    The path of the answer is empty, and its text is `UNKNOWN` if commands must not be run.
+    The response has no path. Its text is `UNKNOWN` if running commands is disabled.
     """
 
     text: str
 
 
 class ListGlob(Record):
-    """Ask for the sorted paths that match a pattern; answered by a tuple of texts."""
+    """Request to expand a glob pattern. The response is a sorted tuple of paths."""
 
     pattern: str
 
 
 class JudgePath(Record):
-    """Ask whether a path is readable (`exists`), a `file` or a `dir`; answered by a bool."""
+    """Request to test if a path is readable (`exists`), a `file` or a `dir`; returns a bool."""
 
     path: str
     kind: str
 
 
 class ReadDirectory(Record):
-    """Ask for a directory's regular files; answered by a tuple of (name, text) or `Failure`."""
+    """Request to read an envdir. The response is (name, text) pairs or `RequestFailure`."""
 
     path: str
 
 
 class AskFact(Record):
-    """Ask for a fact of the machine; answered by a text.
+    """Request for a named piece of host information. The response is a string.
 
-    Names: cwd, hostname, cpus, uid, user, gid, group, time, micros, version, binary.
+    Names: cwd, hostname, cpus, uid, user, gid, group, time, micros, version, binary, reload.
     """
 
     name: str
 
 
 class FindPort(Record):
-    """Ask for a free TCP port; answered by its number as a text, or `Failure`."""
+    """Request for a free TCP port. The response is a decimal string or `RequestFailure`."""
 
-    key: str  # for whom: the same has the same port again
-    host: str  # an address of this machine, or "" for all
+    key: str  # requests with the same key get the same port
+    host: str  # a local address, or "" for all addresses
 
 
 class FileText(Record):
-    """The text of a file, and what the magic variables say of it."""
+    """A file's contents, with the metadata needed for magic variables."""
 
     text: str
     path: str = ""  # absolute; a symbolic link is not followed
@@ -76,7 +76,7 @@ class FileText(Record):
 
 
 class Failure(Record):
-    """Why there is no answer, as a phrase."""
+    """The error response to an I/O request."""
 
     reason: str
     advice: str = ""
@@ -91,4 +91,4 @@ if TYPE_CHECKING:
     )
     T = TypeVar("T")
     Asking: TypeAlias = Generator[Request, Answer, T]
-    """A generator that asks, is answered, and returns a T."""
+    """A generator that yields I/O requests, receives responses and returns a T."""

@@ -1,7 +1,7 @@
-"""The files that `seccomp` names: which system calls daemons may make. Pure.
+"""Load the seccomp policy files that list a daemon's permitted system calls.
 
-A line has one word: the NAME of a call that is allowed, -NAME of one that is not, whatever else is
-said, or @default. What follows a # is a comment.
+Each line holds NAME to allow a call, -NAME to deny it (which takes precedence), or @default. A #
+starts a comment.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ if TYPE_CHECKING:
     from lowsuper.core.values import EnvChange
 
 _MOST_FAULTS = 20
-"""So many wrong lines are told; a file with more is another kind of file."""
+"""Maximum errors reported per file; a file with more is probably not a policy file."""
 
 
 def build_with_files(
     reading: Reading, directories: Mapping[str, tuple[EnvChange, ...]]
 ) -> Asking[MasterSpec]:
-    """Return what `config.build.build_spec` does, with what the files say.
+    """Build a `MasterSpec` and load the seccomp policy files that it references.
 
     Raises:
-        ConfigError: with all that is wrong, in the files, too.
+        ConfigError: The configuration or a policy file is invalid.
     """
     try:
         spec = build_spec(reading, directories)
@@ -48,10 +48,7 @@ def build_with_files(
 
 
 def _read_files(spec: MasterSpec) -> Asking[tuple[MasterSpec, list[Problem]]]:
-    """Return a configuration with what its files say, and what is wrong with them.
-
-    A generator, as `config.load`: it asks for the files, each once.
-    """
+    """Read each seccomp policy file once; return the updated `spec` and any problems."""
     problems: list[Problem] = []
     known: dict[str, tuple[str, ...]] = {ANY_CALL: (), USUAL_CALLS: ()}
     daemons = []
@@ -78,25 +75,25 @@ def _read(
     known: dict[str, tuple[str, ...]],
     problems: list[Problem],
 ) -> Asking[tuple[str, ...]]:
-    """Return one with the words of its file, which `known` has for the next one as well."""
+    """Return the policy name followed by the rules in its file, using `cache`."""
     name = seccomp[0]
     if name not in known:
         answer = yield ReadFile(name)
         known[name] = ()
         if isinstance(answer, Failure):
-            advice = answer.advice or f"it is {ANY_CALL}, {USUAL_CALLS} or a file"
+            advice = answer.advice or f"expected {ANY_CALL}, {USUAL_CALLS} or a file"
             problems.append(Problem(origin, answer.reason, daemon, advice))
         else:
             assert isinstance(answer, FileText)
             before = len(problems)
             known[name] = parse_calls(answer.text, answer.path or name, problems)
             if not known[name] and len(problems) == before:
-                problems.append(Problem(origin, "names no system call", daemon))
+                problems.append(Problem(origin, "the policy file lists no system calls", daemon))
     return (name, *known[name])
 
 
 def parse_calls(text: str, path: str, problems: list[Problem]) -> tuple[str, ...]:
-    """Return the words of a file; what is none is told with its line."""
+    """Return the rules of a seccomp policy file, appending invalid lines to `problems`."""
     from lowsuper.core.seccomp import INCLUDE, list_names
 
     names = list_names()
@@ -109,9 +106,12 @@ def parse_calls(text: str, path: str, problems: list[Problem]) -> tuple[str, ...
         if word == INCLUDE or word.removeprefix("-") in names:
             found.append(word)
             continue
-        reason, advice = "there is no such system call", ""
+        reason, advice = "unknown system call", ""
         if len(word.split()) > 1:
-            reason, advice = "is more than one word", "write each name in a line of its own"
+            reason, advice = (
+                "expected a single system call name",
+                "put each name on a separate line",
+            )
         elif near := nearest_name(word.removeprefix("-"), names):
             advice = f"did you mean {near}?"
         problems.append(Problem(Origin(path, number, word, ""), reason, "", advice))

@@ -1,4 +1,4 @@
-"""The addresses of `socket`, for daemons that ask for them by `listen = socket`."""
+"""Resolve `listen = socket` to the addresses of the master's `socket` options."""
 
 from __future__ import annotations
 
@@ -19,14 +19,7 @@ if TYPE_CHECKING:
 def bind_sockets(
     spec: MasterSpec, sockets: Sequence[Option], daemons: DaemonBuilder, problems: list[Problem]
 ) -> MasterSpec:
-    """Return the specification in which each asker has these addresses.
-
-    Args:
-        spec: the specification.
-        sockets: each `socket`, in order.
-        daemons: knows where each key was written.
-        problems: what is wrong is appended here; the list stays the caller's.
-    """
+    """Return `spec` with each `listen = socket` replaced by the addresses in `sockets`."""
     found: list[Endpoint] = []
     for option in sockets:
         try:
@@ -39,7 +32,7 @@ def bind_sockets(
             changed.append(_replace_sockets(daemon, found))
             continue
         origin = daemons.find_origin(daemon.name, "listen")
-        reason = "asks for the addresses of socket, and there is no such option"
+        reason = "no socket option is defined"
         problems.append(Problem(origin, reason, daemon.name, "add socket = ADDRESS"))
         changed.append(daemon.replace(listen=()))
     return spec.replace(daemons=tuple(changed))

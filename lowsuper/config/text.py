@@ -1,7 +1,7 @@
-"""The text of one configuration file: lines, sections and magic variables.
+"""Parse INI files and expand uWSGI's magic variables.
 
-Pure. Magic variables are replaced in the raw text before anything is understood, as in uWSGI;
-only the line structure is kept here, where uWSGI lets a `%` at the end of a line swallow it.
+As in uWSGI, magic variables are expanded before parsing. Unlike in uWSGI, a `%` at the end of a
+line does not consume the newline.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from lowsuper.core.record import Record
 DAEMON_PREFIX = "daemon:"
 MACHINE_SECTION = "machine"
 MACHINE = "[machine]"
-"""What an option of that section has in place of a daemon's name; no daemon can have it."""
+"""The pseudo daemon name of options in the [machine] section; not a valid real name."""
 _BLANKS = " \t\r"
 _COMMENT_MARKS = frozenset(";#\"'")
 
@@ -24,7 +24,7 @@ FORMATS = {
     **dict.fromkeys(("json", "js"), JSON),
     **dict.fromkeys(("xml", "xmlconfig"), XML),
 }
-"""The options that load a file, with its format; "": the ending tells."""
+"""The format loaded by each include option; "" selects it by file extension."""
 
 _ENDINGS = {
     ".yaml": YAML,
@@ -36,32 +36,32 @@ _ENDINGS = {
 
 
 def find_format(path: str) -> str:
-    """Return the format that the ending of a path stands for."""
+    """Return the configuration format for a path's extension, defaulting to INI."""
     return next((kind for ending, kind in _ENDINGS.items() if path.lower().endswith(ending)), INI)
 
 
 def may_hold_comment(value: str) -> bool:
-    """Tell whether a value has something in it that could be a comment, or quotes."""
+    """Return whether a value contains a comment character or a quote."""
     return not _COMMENT_MARKS.isdisjoint(value)
 
 
 def is_apart(section: str) -> bool:
-    """Tell whether a section's lines are no options of the master."""
+    """Return whether a section is [daemon:NAME] or [machine]."""
     return section.startswith(DAEMON_PREFIX) or section == MACHINE_SECTION
 
 
 class Line(Record):
-    """One `key = value` of a file."""
+    """One `key = value` line of a configuration file."""
 
     number: int
     section: str
     key: str
     value: str
-    bare: bool  # there was no "="
+    bare: bool  # written without "="
 
 
 class Oddity(Record):
-    """One line that is wrong, or only strange."""
+    """A syntax error or warning for one line of a configuration file."""
 
     number: int
     text: str
@@ -71,7 +71,7 @@ class Oddity(Record):
 
 
 class Parsed(Record):
-    """What one file holds."""
+    """The lines, section headers and syntax issues of a configuration file."""
 
     lines: tuple[Line, ...]
     headers: tuple[tuple[int, str], ...]  # line and name of each section
@@ -87,13 +87,9 @@ def hash_path(path: str) -> str:
 
 
 def build_magic(name: str, path: str, inode: int, section: str) -> dict[str, str]:
-    """Return the magic variables that concern one file.
+    """Return the file-specific magic variables, such as `%p` and `%d`.
 
-    Args:
-        name: the file as it was asked for, without the section.
-        path: its absolute path.
-        inode: its number.
-        section: the section asked for, or "".
+    `name` is the path as written, `path` is absolute, and `section` is the selected section or "".
     """
     directory, _, base = path.rpartition("/")
     stem, dot, extension = base.rpartition(".")
@@ -116,7 +112,7 @@ def build_magic(name: str, path: str, inode: int, section: str) -> dict[str, str
 
 
 FIRST_MAGIC = "OPSDENCXIJ"
-"""The magic variables of the first file that was not included; in lower case, of each file."""
+"""Magic variables for the first top-level file; lowercase refers to the current file."""
 FACT_MAGIC = {
     "v": "cwd",
     "h": "hostname",
@@ -130,7 +126,7 @@ FACT_MAGIC = {
     "V": "version",
     "b": "binary",
 }
-"""The magic variables that are facts of the machine, with the names of the facts."""
+"""Magic variables that hold host information, with their `GetHostInfo` names."""
 
 
 _ALWAYS = {"%": "%", "(": "%(", "[": "\033"}
@@ -147,11 +143,7 @@ def find_magic(text: str) -> set[str]:
 
 
 def expand_magic(line: str, magic: dict[str, str]) -> tuple[str, list[str]]:
-    """Replace the magic variables of one line.
-
-    Returns:
-        The new line, and the `%x` that mean nothing and were taken out.
-    """
+    """Expand magic variables in a line; also return the unknown ones, which are removed."""
     if "%" not in line:
         return line, []
     parts: list[str] = []
@@ -171,21 +163,21 @@ def expand_magic(line: str, magic: dict[str, str]) -> tuple[str, list[str]]:
 
 
 _RARE = frozenset("tTijIJb")
-"""The magic variables that hardly anybody wants in the middle of a word: times, inodes, hashes."""
+"""Magic variables that are rarely intended inside a word, such as times and hashes."""
 _HEX = frozenset("0123456789abcdefABCDEF")
 
 
 def _find_accident(raw: str) -> str:
-    """Return why a magic variable of a line was hardly meant to be one, or ""."""
+    """Return a warning if a line seems to use a magic variable by accident, else ""."""
     at = raw.find("%")
     while at >= 0:
         char, after = raw[at + 1 : at + 2], raw[at + 2 : at + 3]
         name = raw[at : at + 3]
         if char.isdigit() and after in _HEX and after:
-            return f"{name} is read as a magic variable, %{char}, and {after}"
+            return f"{name} is read as the magic variable %{char} followed by {after}"
         joins = (raw[at - 1 : at] if at else "") + after
         if char in _RARE and any(map(_is_of_word, joins)):
-            return f"%{char} is a magic variable also inside a longer word"
+            return f"%{char} is expanded as a magic variable even inside a word"
         at = raw.find("%", at + 2)
     return ""
 
@@ -195,20 +187,20 @@ def _is_of_word(char: str) -> bool:
 
 
 def _warn_of_magic(number: int, raw: str, lost: list[str]) -> Oddity | None:
-    """Return a warning when magic variables did what the user will not have wanted."""
+    """Return a warning for unknown or probably unintended magic variables, or None."""
     if lost:
         names = " ".join(lost)
-        reason = f"{names} stands for nothing and is taken out, as in uWSGI"
-        return Oddity(number, raw.strip(), reason, "write %% for one %")
+        reason = f"unknown magic variable {names} is removed, as in uWSGI"
+        return Oddity(number, raw.strip(), reason, "use %% for a literal %")
     if "date " in raw and "+%" in raw.replace("+%%", ""):
-        reason = "% starts a magic variable also inside a command"
-        return Oddity(number, raw.strip(), reason, "write %% for each % that date should see")
+        reason = "% starts a magic variable even inside a command"
+        return Oddity(number, raw.strip(), reason, "use %% for each % in the date format")
     accident = _find_accident(raw) if "%" in raw else ""
-    return Oddity(number, raw.strip(), accident, "write %% for one %") if accident else None
+    return Oddity(number, raw.strip(), accident, "use %% for a literal %") if accident else None
 
 
 def expand_all_magic(text: str, magic: dict[str, str]) -> tuple[str, list[Oddity]]:
-    """Replace the magic variables of a whole text; return it, and what is odd about them."""
+    """Expand magic variables in a whole file; return the text and any warnings."""
     if "%" not in text:
         return text, []
     magic = _ALWAYS | magic
@@ -224,7 +216,7 @@ def expand_all_magic(text: str, magic: dict[str, str]) -> tuple[str, list[Oddity
 
 
 def _goes_on(lines: list[Line], number: int, raw: str) -> bool:
-    """Tell whether a line was meant as the rest of the one before, which ends in a backslash."""
+    """Return whether a line looks like a backslash continuation of the previous line."""
     before = lines[-1] if lines else None
     if before is None or before.number != number - 1 or before.key.startswith("-"):
         return False
@@ -232,31 +224,26 @@ def _goes_on(lines: list[Line], number: int, raw: str) -> bool:
 
 
 def _parse_section(stripped: str, number: int) -> tuple[str, Oddity | None]:
-    """Return the name of `[name]`, with what is odd about it."""
+    """Parse a `[name]` header; return the name and a syntax issue or None."""
     end = stripped.find("]")
     if end < 0:
-        return "", Oddity(number, stripped, "a section's name must end with ]", is_error=True)
+        return "", Oddity(number, stripped, "missing ] in section header", is_error=True)
     rest = stripped[end + 1 :].strip(_BLANKS)
     if rest and rest[0] not in ";#":
-        return stripped[1:end].strip(), Oddity(number, stripped, "what follows the ] is ignored")
+        return stripped[1:end].strip(), Oddity(number, stripped, "text after ] is ignored")
     return stripped[1:end].strip(), None
 
 
 def parse_lines(text: str, magic: dict[str, str]) -> Parsed:
-    """Return the options and sections of a file, and what is odd in it.
-
-    Args:
-        text: the whole file.
-        magic: a value for each magic variable, by its character.
-    """
+    """Parse an INI file; `magic` maps each magic variable's character to its value."""
     lines: list[Line] = []
     headers: list[tuple[int, str]] = []
     odd: list[Oddity] = []
     magic = _ALWAYS | magic
     section = ""
     if "\r" in text.rstrip("\r") and "\n" not in text:
-        advice = "write it again with LF at the ends: tr '\\r' '\\n'"
-        odd.append(Oddity(0, "", "ends its lines in CR only, so it is one line", advice, True))
+        advice = "convert them to LF with: tr '\\r' '\\n'"
+        odd.append(Oddity(0, "", "unsupported CR line endings", advice, True))
         return Parsed((), (), tuple(odd))
     for number, raw in enumerate(text.removeprefix("\ufeff").split("\n"), 1):
         stripped = raw.strip(_BLANKS)
@@ -270,10 +257,10 @@ def parse_lines(text: str, magic: dict[str, str]) -> Parsed:
         else:
             key, equals, value = expanded.partition("=")
             if _goes_on(lines, number, raw):
-                reason = (
-                    "the next line is one of its own: there are no continued lines, as in uWSGI"
+                reason = "line continuation is not supported, as in uWSGI"
+                odd.append(
+                    Oddity(number - 1, lines[-1].key, reason, "put the value on a single line")
                 )
-                odd.append(Oddity(number - 1, lines[-1].key, reason, "write it in one line"))
             lines.append(
                 Line(number, section, key.strip(_BLANKS), value.strip(_BLANKS), not equals)
             )

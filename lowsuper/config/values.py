@@ -1,4 +1,4 @@
-"""The value types of settings, and validation of daemon and instance names."""
+"""The value types of settings, and parsers for names and enumerated values."""
 
 from __future__ import annotations
 
@@ -27,44 +27,34 @@ TIME_RANGE = "TIME[..TIME]"
 USER = "user"
 
 NAME_LENGTH = 64
-"""The longest name of a daemon or an instance, in bytes: it becomes a directory's name."""
+"""Maximum length in bytes of a daemon or instance name, which is used as a directory name."""
 
 NAME_MARKS = "-_.@:+"
 
 
 def parse_name(text: str) -> str:
-    """Return the name of a daemon or an instance.
-
-    Raises:
-        ValueError: it is not fit for the name of a directory.
-    """
+    """Validate a daemon or instance name, which must be safe as a directory name."""
     if not text:
-        raise ValueError("is empty")
+        raise ValueError("must not be empty")
     if len(text.encode("utf-8", "surrogateescape")) > NAME_LENGTH:
-        raise ValueError(f"is longer than {NAME_LENGTH} bytes")
+        raise ValueError(f"must be at most {NAME_LENGTH} bytes long")
     if text.startswith("."):
-        raise ValueError("begins with a dot")
+        raise ValueError("must not start with a dot")
     for char in text:
         if not (char.isascii() and char.isalnum()) and char not in NAME_MARKS:
-            raise ValueError(f"holds {char!r}; names have letters, digits and {NAME_MARKS} only")
+            raise ValueError(
+                f"invalid character {char!r}; names may contain only letters, digits and "
+                f"{NAME_MARKS}"
+            )
     return text
 
 
 def choose(text: str, words: Sequence[str], spellings: Mapping[str, str] | None = None) -> str:
-    """Return the word that a text is, in small or capital letters.
-
-    Args:
-        text: as it is written.
-        words: all that it can be.
-        spellings: other ways to write some of them.
-
-    Raises:
-        ValueError: it is none of them.
-    """
+    """Match text against `choices` and their `aliases`, ignoring case."""
     word = text.strip().lower()
     word = (spellings or {}).get(word, word)
     if word not in words:
         near = nearest_name(word, words)
         hint = f"; did you mean {near}?" if near else ""
-        raise ValueError(f"is none of {', '.join(words)}{hint}")
+        raise ValueError(f"must be one of {', '.join(words)}{hint}")
     return word

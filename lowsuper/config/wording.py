@@ -1,4 +1,4 @@
-"""Problems as text for people and as JSON for programs."""
+"""Format configuration errors and warnings as text or JSON."""
 
 from __future__ import annotations
 
@@ -12,25 +12,25 @@ if TYPE_CHECKING:
     from lowsuper.core.values import Origin, Problem
 
 SCHEMA = 1
-"""Version of the JSON form; it changes when a field goes or changes its meaning."""
+"""Version of the JSON output; incremented when a field is removed or changes meaning."""
 
 _LONGEST_VALUE = 160
 
 
 def clean_text(text: str) -> str:
-    """Return a text in one line, without control characters, and not endless."""
+    """Escape unprintable characters and truncate long text for display."""
     shown = "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
     return shown if len(shown) <= _LONGEST_VALUE else shown[:_LONGEST_VALUE] + "..."
 
 
 def format_place(origin: Origin) -> str:
-    """Return `file:line`, or the file alone where there are no lines."""
+    """Format a source location as `file:line`, or `file` if there is no line number."""
     return f"{origin.file}:{origin.line}" if origin.line else origin.file
 
 
 def show_value(origin: Origin) -> str:
-    """Return the value of an option without a secret of the Legion, wherever its line stands."""
-    # In a file, on the command line, or in the environment.
+    """Return an option's value for display, with any legion secret redacted."""
+    # The key may come from a file, the command line or the environment.
     name = origin.key.lstrip("-").lower().replace("_", "-").removeprefix("uwsgi-")
     if not name.startswith("legion"):
         return origin.value
@@ -38,18 +38,18 @@ def show_value(origin: Origin) -> str:
     from lowsuper.config.options import find_row
 
     row = find_row(name)
-    # One that there is not was meant to be one that there is.
+    # An unknown name may be a misspelled option that contains a secret.
     return redact("legion" if row is None else row.names[0], origin.value)
 
 
 def explain(error: Exception) -> list[str]:
-    """Return a line for each thing that is wrong with a configuration, or what an error says."""
+    """Return one line per configuration problem in an exception, or else its message."""
     problems = error.problems if isinstance(error, ConfigError | PlanError) else ()
     return [format_problem(problem) for problem in problems] or [str(error)]
 
 
 def format_problem(problem: Problem) -> str:
-    """Return the line for a problem: `file:line: error: daemon: key=value: reason; advice`."""
+    """Format a problem as `file:line: error: daemon: key=value: reason; advice`."""
     origin = problem.origin
     parts = [clean_reason(format_place(origin)), "error" if problem.is_error else "warning"]
     if problem.daemon:
@@ -62,7 +62,7 @@ def format_problem(problem: Problem) -> str:
 
 
 def clean_reason(text: str) -> str:
-    """Return a reason in one line, whatever it quotes."""
+    """Escape newlines and other unprintable characters."""
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
 
 
@@ -100,13 +100,8 @@ def describe_daemon(daemon: DaemonSpec) -> dict[str, object]:
 
 
 def format_json(problems: Iterable[Problem], spec: MasterSpec | None) -> str:
-    """Return the JSON form of a check.
-
-    Args:
-        problems: all of them.
-        spec: the configuration, or None when it could not be read.
-    """
-    import json  # only when it is asked for
+    """Format the result of `lowsuper check` as JSON; `spec` is None if loading failed."""
+    import json  # lazy for fast startup
 
     daemons = () if spec is None else spec.daemons
     report = {
