@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from lowsuper.config import keys, options
 from lowsuper.config.daemons import NEED_PIDFILE
-from lowsuper.config.expand import has_unknown
+from lowsuper.config.expand import EXEC_ADVICE, has_unknown
 from lowsuper.config.handlers import HANDLERS, SpecDraft
 from lowsuper.config.judge import Judge
 from lowsuper.config.logic import is_block_line
@@ -170,7 +170,7 @@ class Builder:
             self._take_other(option)
         elif has_unknown(option.value):
             self._draft.warn(
-                option, "not checked because the value comes from a command", "use --exec"
+                option, "not checked because the value comes from a command", EXEC_ADVICE
             )
         elif "\0" in option.value:
             self._draft.error(option, "must not contain a NUL byte")

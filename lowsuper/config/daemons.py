@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.config import keys, values
-from lowsuper.config.expand import has_unknown, suggest
+from lowsuper.config.expand import EXEC_ADVICE, has_unknown, suggest
 from lowsuper.config.keyval import parse_items, unquote
 from lowsuper.config.pidfiles import SmartLineError, parse_smart
 from lowsuper.core.command import find_program_name, parse_command
@@ -141,7 +141,7 @@ class DaemonBuilder:
             draft.unknown = True
             reason = "not checked because the value comes from a command"
             self._problems.append(
-                Problem(option.origin, reason, draft.name, "use --exec", is_error=False)
+                Problem(option.origin, reason, draft.name, EXEC_ADVICE, is_error=False)
             )
             return
         key = keys.find_key(option.name)

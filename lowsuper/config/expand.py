@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 
     LookUp: TypeAlias = Callable[[str], str | None]
 
+EXEC_ADVICE = "use --exec"
+"""The advice that marks a warning about a value from a command that was not run."""
+
 _MOST_ROUNDS = 1_000
 LONGEST = 1 << 17
 """Maximum length of an expanded value: the per-argument limit of execve(2)."""

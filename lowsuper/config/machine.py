@@ -6,7 +6,7 @@ A new key needs a row here, a field in the machine specification and a step in `
 from __future__ import annotations
 
 from lowsuper.config import values
-from lowsuper.config.expand import has_unknown, suggest
+from lowsuper.config.expand import EXEC_ADVICE, has_unknown, suggest
 from lowsuper.config.hooks import MOUNT_FLAGS
 from lowsuper.config.isolation import parse_hostname, parse_place
 from lowsuper.config.keys import Key, normalize
@@ -185,7 +185,7 @@ def read_machine(
             problems.append(Problem(option.origin, reason, advice=near))
         elif has_unknown(option.value):
             reason = "not checked because the value comes from a command"
-            problems.append(Problem(option.origin, reason, advice="use --exec", is_error=False))
+            problems.append(Problem(option.origin, reason, advice=EXEC_ADVICE, is_error=False))
         elif option.bare and not key.is_flag:
             problems.append(Problem(option.origin, "missing value"))
         elif "\0" in option.value:
