@@ -28,7 +28,7 @@ _UNKNOWN_ALL = "unknown options or unused placeholders"
 
 _REASONS = {
     options.IDLE_APPLICATION: "ignoring uWSGI application server options",
-    options.IDLE_LOCK: "ignoring uWSGI lock options (lowsuper already allows only one master per configuration)",
+    options.IDLE_LOCK: "ignoring uWSGI lock options (lowsuper does its own locking)",
     options.IDLE_LOG: "ignoring unsupported uWSGI logging options (use logto or log instead)",
 }
 
