@@ -24,7 +24,6 @@ from lowsuper.cgroup.paths import (
     find_mount,
     is_delegated,
     own_directory,
-    read_text,
 )
 from lowsuper.cgroup.tree import remove_instance
 from lowsuper.core.errors import KernelError
@@ -504,6 +503,6 @@ def _has(directory_fd: int, file: str) -> bool:
 def _read(path: str) -> str:
     """Return the text of a file, "" if there is none or no more."""
     try:
-        return read_text(path)
+        return proc.read_file(path)
     except OSError:
         return ""

@@ -35,7 +35,7 @@ def own_directory() -> str:
         UnsupportedError: there is no v2 hierarchy here, or not this process's part of it.
     """
     mount = find_mount()
-    own = find_own(read_text("/proc/self/cgroup"))
+    own = find_own(proc.read_file("/proc/self/cgroup"))
     if mount is None or own is None:
         raise UnsupportedError("no cgroup v2 hierarchy is mounted")
     # One that begins with /.. is outside of our cgroup namespace, as after an nsenter.
@@ -73,12 +73,6 @@ def is_delegated(path: str) -> bool:
         except OSError:
             continue  # it has none, or we may not see it
     return False
-
-
-def read_text(path: str) -> str:
-    """Return the text of a file of proc(5)."""
-    with open(path, encoding="utf-8", errors="surrogateescape") as file:
-        return file.read()
 
 
 class Place(Record):

@@ -242,8 +242,7 @@ def _find_lost(status: dict[str, str], *, has_own_users: bool) -> int:
     Who joins a user namespace has all there, whatever it had before.
     """
     if has_own_users:
-        with open("/proc/sys/kernel/cap_last_cap", "rb") as file:
-            ours = (2 << int(file.read())) - 1
+        ours = (2 << int(proc.read_file("/proc/sys/kernel/cap_last_cap"))) - 1
     else:
         ours = int(proc.status()["CapBnd"], 16)
     return ours & ~int(status["CapBnd"], 16)
@@ -275,15 +274,9 @@ def _compare(directory_fd: int) -> tuple[int, list[tuple[int, int]]]:
 def _read_children(pid: int) -> list[int]:
     """Return the children of a process's first thread, which is all of a master's."""
     try:
-        fd = os.open(f"/proc/{pid}/task/{pid}", _DIRECTORY)
+        return [int(word) for word in proc.read_file(f"/proc/{pid}/task/{pid}/children").split()]
     except OSError:
-        return []  # it is gone, which the caller finds out
-    try:
-        return [int(word) for word in proc.read_file("children", fd).split()]
-    except OSError:
-        return []
-    finally:
-        os.close(fd)
+        return []  # the process has exited; the caller checks for that
 
 
 # What to become.

@@ -294,10 +294,9 @@ def read_mount_ids() -> frozenset[int]:
 
 def read_mount_id(fd: int) -> int:
     """Return the id of the mount that a descriptor is on. See proc_pid_fdinfo(5)."""
-    with open(f"/proc/self/fdinfo/{fd}", "rb") as file:
-        for line in file:
-            if line.startswith(b"mnt_id:"):
-                return int(line[7:])
+    for line in proc.read_file(f"/proc/self/fdinfo/{fd}").splitlines():
+        if line.startswith("mnt_id:"):
+            return int(line[7:])
     raise KernelError("fdinfo", EINVAL, str(fd))
 
 

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.linux import proc
+
 
 def find_lock_holder(fd: int) -> int:
     """Return the pid of the process that holds a flock on an open file, or 0. See proc_locks(5)."""
     status = os.fstat(fd)
     device = f"{os.major(status.st_dev):02x}:{os.minor(status.st_dev):02x}"
-    with open("/proc/locks", encoding="ascii", errors="replace") as file:
-        text = file.read()
+    text = proc.read_file("/proc/locks")
     found = 0
     for line in text.splitlines():
         fields = line.split()

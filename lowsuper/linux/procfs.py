@@ -297,8 +297,7 @@ def cgroup_of(pid: int) -> str:
     afterwards. Paths are relative to our own cgroup namespace; see cgroups(7).
     """
     try:
-        with open(f"/proc/{pid}/cgroup", "rb", buffering=0) as file:
-            data = file.read()
+        data = os.fsencode(proc.read_file(f"/proc/{pid}/cgroup"))
     except OSError as error:
         if error.errno in (*_GONE, EACCES, EPERM):
             return ""

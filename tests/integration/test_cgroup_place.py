@@ -24,6 +24,6 @@ def test_cgroup_outside_of_the_namespace_is_no_place(monkeypatch):
         "/proc/self/mountinfo": "30 24 0:26 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n",
         "/proc/self/cgroup": "0::/../../other\n",
     }
-    monkeypatch.setattr(paths, "read_text", texts.__getitem__)
+    monkeypatch.setattr("lowsuper.linux.proc.read_file", texts.__getitem__)
     with pytest.raises(UnsupportedError, match="does not show our own cgroup"):
         paths.own_directory()
