@@ -1,1 +1,1 @@
-"""The cgroup v2 tree of a master, and the limits in it."""
+"""Management of a master's cgroup v2 subtree and its resource limits."""

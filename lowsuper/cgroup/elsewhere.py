@@ -1,6 +1,6 @@
-"""Cgroups of smart daemons that an earlier master has made in another place than ours.
+"""Access to smart daemons' cgroups that a previous master created in another subtree.
 
-Loaded when a record names one.
+Imported only when a pidfile record refers to such a cgroup.
 """
 
 from __future__ import annotations
@@ -15,13 +15,10 @@ from lowsuper.linux.native import move_high
 
 
 def open_leaf(path: str) -> Leaf | None:
-    """Return the leaf of a smart daemon wherever it is; None: it is not there, or not ours.
+    """Open a smart daemon's cgroup by absolute path; return None if missing or untrusted.
 
-    An earlier master may have been started in another cgroup. The caller's to close or release;
-    its release takes the empty directories of that master away, too.
-
-    Args:
-        path: absolute, as `Leaf.path` was.
+    The previous master may have run in a different cgroup. The caller closes or releases the
+    result; releasing it also removes that master's empty directories.
     """
     mount = find_mount()
     found = find_leaf(path)
@@ -36,7 +33,7 @@ def open_leaf(path: str) -> Leaf | None:
     try:
         parent_fd = os.open(parent, DIRECTORY)
         directory_fd = os.open(name, DIRECTORY | os.O_NOFOLLOW, dir_fd=parent_fd)
-        # Another file system could be mounted on a directory below.
+        # Another file system could be mounted inside the cgroup hierarchy.
         is_right = os.fstat(directory_fd).st_dev == os.stat(mount[0]).st_dev
         is_right = is_right and is_private(directory_fd)
     except (FileNotFoundError, NotADirectoryError, PermissionError):
@@ -52,7 +49,7 @@ def open_leaf(path: str) -> Leaf | None:
 
 
 def _remove_above(leaf: str) -> None:
-    """Remove the empty directories above a leaf of another place, unless a master uses them."""
+    """Remove the empty instance directories above a leaf unless a master has locked them."""
     path = leaf.rpartition("/")[0].rpartition("/")[0]
     parent, _, name = path.rpartition("/")
     fds: list[int] = []
@@ -62,7 +59,7 @@ def _remove_above(leaf: str) -> None:
         flock(fds[1], LOCK_EX | LOCK_NB)
         remove_instance(name, fds[1], fds[0])
     except (FileNotFoundError, PermissionError, BlockingIOError):
-        pass  # it is gone, not ours, or in use
+        pass  # already removed, owned by another user, or in use
     finally:
         for fd in reversed(fds):
             os.close(fd)

@@ -1,4 +1,4 @@
-"""One cgroup of v2: whether somebody is in it, who, its off switch, its files and its removal."""
+"""Operations on a single v2 cgroup: list or kill its processes, access files, remove it."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ if TYPE_CHECKING:
     from lowsuper.core.units import Ns
 
 
-PAGE = 4096  # what the kernel gives at once of these files
-LONGEST_LINE = 256  # of those that have several
-MAX_DEPTH = 16  # of cgroups that a daemon has made in its own
+PAGE = 4096  # the most that one read of a cgroup file returns
+LONGEST_LINE = 256  # in multi-line cgroup files
+MAX_DEPTH = 16  # nesting limit for cgroups that a daemon creates
 
 
 class Leaf:
-    """The cgroup of one run. `directory_fd` is the leaf's own; `release` or `close` closes it."""
+    """The cgroup of one run of a daemon. Call `release` or `close` when done."""
 
     __slots__ = (
         "_controllers",
@@ -47,33 +47,33 @@ class Leaf:
         controllers: Container[str] = ("memory",),
         tidy: Callable[[str], None] | None = None,
     ) -> None:
-        """Take over `directory_fd`.
+        """Take ownership of `directory_fd`.
 
         Args:
-            path: absolute, as we see the v2 mount.
-            directory_fd: of the leaf.
-            parent_fd: of the directory above.
-            controllers: those that the directory above gives it, now and later.
-            tidy: of a leaf in another place: called with `path` after its removal; the descriptor
-                of the directory above is the leaf's, too.
+            path: Absolute path of the cgroup directory.
+            directory_fd: Descriptor of that directory.
+            parent_fd: Descriptor of its parent.
+            controllers: Live view of the controllers that the parent enables.
+            on_removed: For a cgroup in another subtree, called with `path` after removal. If given,
+                this object also owns `parent_fd`.
         """
         self.path: Final = path
         self.directory_fd, self._parent_fd = directory_fd, parent_fd
         self._controllers, self._tidy = controllers, tidy
         self._events_fd = -1
         self._ooms = (0, 0)
-        self.is_gone = False  # `vanish` has removed it
-        self.limited = False  # it is for one run, and for no next one
-        # Gives it a deadline; None: nobody can. See `domain.Domains`.
+        self.is_gone = False  # set by `remove_if_empty`
+        self.limited = False  # if true, the next run must not reuse this cgroup
+        # Sets a deadline at which the cgroup is killed; None if that is unsupported.
         self.fencer: Callable[[Leaf, Ns], bool] | None = None
 
     @property
     def id(self) -> int:
-        """What PIDFD_GET_INFO tells as the cgroup of a process in it."""
+        """The cgroup ID, as reported by PIDFD_GET_INFO."""
         return os.fstat(self.directory_fd).st_ino
 
     def is_populated(self) -> bool:
-        """Return whether a live process is in it, or below it; zombies do not count."""
+        """Return whether the cgroup or a descendant contains a process other than a zombie."""
         if self._events_fd < 0:
             return is_populated(self.directory_fd)
         try:
@@ -81,31 +81,30 @@ class Leaf:
         except OSError as error:
             if error.errno not in (ENOENT, ENODEV):
                 raise
-            return False  # somebody has removed it, so it was empty
+            return False  # only an empty cgroup can have been removed
 
     def vanish(self) -> bool:
-        """Remove the directory if no live process is in it; return whether it is gone.
+        """Remove the cgroup if it has no live processes; return whether it was removed.
 
-        That tells as much as `is_populated` and is all that is left to be done, where no next run
-        takes the leaf over. One that counts what was killed for lack of memory stays until it was
-        asked, and so does one in which the daemon has made cgroups.
+        For a cgroup that will not be reused, this combines `is_populated` and cleanup in one system
+        call. The cgroup is kept if its OOM counters may still be needed or if it has child cgroups.
         """
         if self._tidy is None and "memory" not in self._controllers:
             try:
                 self.is_gone = remove_cgroup(self.path.rpartition("/")[2], self._parent_fd)
             except OSError:
-                return False  # `release` tells why
+                return False  # `release` reports the error
         return self.is_gone
 
     @property
     def is_watched(self) -> bool:
-        """Return whether `events_fd` was asked for."""
+        """Whether `events_fd` has opened cgroup.events."""
         return self._events_fd >= 0
 
     def events_fd(self) -> int:
-        """Return a descriptor that epoll reports as urgent when `is_populated` may have changed.
+        """Return a descriptor that reports EPOLLPRI when `is_populated` may have changed.
 
-        It stays the leaf's.
+        The caller must not close it.
         """
         if self._events_fd < 0:
             flags = os.O_RDONLY | os.O_CLOEXEC
@@ -114,18 +113,18 @@ class Leaf:
         return self._events_fd
 
     def forget_ooms(self) -> None:
-        """Let `find_oom` be about what happens from now on."""
+        """Record the OOM counters so that `find_oom` reports only later kills."""
         try:
             if "memory" in self._controllers:
                 self._ooms = _count_ooms(self.directory_fd)
         except OSError:
-            return  # those before are told again, at worst
+            return  # at worst, earlier kills are reported again
 
     def find_oom(self) -> str:
-        """Return which memory was out when processes in it were killed for that; "": none was.
+        """Describe the memory limit that caused an OOM kill in the cgroup, or return "".
 
-        See memory.events in the kernel's cgroup-v2 document. Without the controller there is none.
-        What cannot be read is not told: that the daemon has ended is the news.
+        This needs the memory controller; see memory.events in the kernel's cgroup-v2 documentation.
+        Read errors are ignored so that the daemon's exit is still reported.
         """
         if "memory" not in self._controllers:
             return ""
@@ -138,24 +137,24 @@ class Leaf:
             return ""
         if reached > self._ooms[1] and most.isdigit():
             return f"memory.max {format_size(int(most))}"
-        return "of the machine, or of a cgroup above its own"
+        return "host memory or a parent cgroup's limit"
 
     def kill(self) -> None:
-        """SIGKILL every process in it, frozen ones too; see cgroup.kill, Linux 5.14."""
+        """Kill every process in the cgroup, even if frozen (cgroup.kill, Linux 5.14)."""
         write_at(self.directory_fd, "cgroup.kill", b"1")
 
     def members(self) -> list[int]:
-        """Return the pids of its processes, also of those in cgroups that the daemon made in it.
+        """Return the PIDs in the cgroup and its descendants.
 
-        Zombies are among them where the kernel still lists them. One of another pid namespace
-        that we do not see is 0.
+        The list may include zombies. A process outside our PID namespace is listed as 0.
         """
         return _members_below(self.directory_fd, MAX_DEPTH)
 
     def holds(self, pid: int) -> bool:
-        """Return whether a process is in it, or below it; the caller has a pidfd and polls that.
+        """Return whether a process is in the cgroup or one of its descendants.
 
-        A process of root may have gone elsewhere.
+        A root process can move itself out. To rule out PID reuse, the caller must hold a pidfd and
+        poll it afterwards.
         """
         from lowsuper.linux import procfs
 
@@ -163,7 +162,7 @@ class Leaf:
         return path == self.path or path.startswith(f"{self.path}/")
 
     def close(self) -> None:
-        """Close the descriptors and leave the directory alone."""
+        """Close the descriptors without removing the cgroup."""
         if self._events_fd >= 0:
             os.close(self._events_fd)
         os.close(self.directory_fd)
@@ -171,10 +170,10 @@ class Leaf:
             os.close(self._parent_fd)
 
     def release(self) -> None:
-        """Close the descriptors and remove the directory; one that is populated stays.
+        """Close the descriptors and remove the cgroup unless it is populated.
 
-        What is populated is of a smart daemon, or stays for the sweep of the next master; its
-        deadline, if it has one, stays, too.
+        A populated cgroup either belongs to a smart daemon or is cleaned up by the next master. Its
+        kill deadline, if any, stays in effect.
         """
         if self.limited and self.fencer is not None and not self.is_populated():
             self.fencer(self, 0)
@@ -185,7 +184,7 @@ class Leaf:
             if self._tidy is not None:
                 self._tidy(self.path)
         except OSError as error:
-            # A user who is master now cannot remove what root has made elsewhere.
+            # An unprivileged master cannot remove a cgroup that root created in another subtree.
             if error.errno not in (EACCES, EPERM) or self._tidy is None:
                 raise KernelError("rmdir", error.errno or 0, self.path) from error
         finally:
@@ -193,10 +192,10 @@ class Leaf:
 
 
 def remove_cgroup(name: str, dir_fd: int, depth: int = 0) -> bool:
-    """Remove a cgroup, and up to `depth` levels of empty ones in it; return whether it is gone.
+    """Remove a cgroup and up to `depth` levels of children; return whether it is gone.
 
-    One that is populated stays, with all below it: a daemon that lives may have made itself
-    cgroups that it has no use for yet.
+    A populated cgroup keeps all its children, because a running daemon may have created them for
+    later use.
     """
     try:
         os.rmdir(name, dir_fd=dir_fd)
@@ -225,9 +224,9 @@ def remove_cgroup(name: str, dir_fd: int, depth: int = 0) -> bool:
 
 
 def _members_below(directory_fd: int, depth: int) -> list[int]:
-    """Return the pids of the processes in a cgroup and in those in it."""
+    """Return the PIDs in a cgroup and up to `depth` levels of its descendants."""
     pids = [int(line) for line in read_at(directory_fd, "cgroup.procs").split()]
-    # Nearly all have none below; a cgroup's directory counts its subdirectories as links.
+    # Child cgroups are rare, and the link count reveals them without a directory scan.
     has_below = depth and os.fstat(directory_fd).st_nlink > 2
     for entry in os.scandir(directory_fd) if has_below else ():
         if not entry.is_dir(follow_symlinks=False):
@@ -244,7 +243,7 @@ def _members_below(directory_fd: int, depth: int) -> list[int]:
 
 
 def _count_ooms(directory_fd: int) -> tuple[int, int]:
-    """Return how often a process was killed for lack of memory, and how often the limit was met."""
+    """Return the number of OOM kills and the number of times the memory limit was hit."""
     events = {}
     for line in read_at(directory_fd, "memory.events").decode().splitlines():
         name, _, number = line.partition(" ")
@@ -253,23 +252,20 @@ def _count_ooms(directory_fd: int) -> tuple[int, int]:
 
 
 def is_populated(directory_fd: int) -> bool:
-    """Return whether a live process is in a cgroup, or below it."""
+    """Return whether a cgroup or one of its descendants contains a live process."""
     return b"populated 1" in read_at(directory_fd, "cgroup.events", most=256)
 
 
 def read_at(dir_fd: int, path: str, most: int = 0) -> bytes:
-    """Return the text of a file of a cgroup; empty if that has been removed.
+    """Read a cgroup file; return b"" if the cgroup has been removed.
 
-    Args:
-        dir_fd: of the cgroup.
-        path: of the file in it.
-        most: bytes that it can have, where that is known: one read is enough then.
+    If the file's maximum size is known, pass it as `max_size` to use a single read.
     """
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC, dir_fd=dir_fd)
         try:
             text = part = os.read(fd, most or PAGE)
-            # The kernel fills a read as far as whole lines fit: see seq_read_iter() there.
+            # Each read returns as many whole lines as fit; see seq_read_iter() in Linux.
             while len(part) > PAGE - LONGEST_LINE and not most:
                 part = os.read(fd, PAGE)
                 text += part
@@ -277,14 +273,14 @@ def read_at(dir_fd: int, path: str, most: int = 0) -> bytes:
         finally:
             os.close(fd)
     except OSError as error:
-        # EOPNOTSUPP: cgroup.procs of a threaded cgroup, whose processes its root has.
+        # EOPNOTSUPP: a threaded cgroup lists its processes in the thread root instead.
         if error.errno not in (ENOENT, ENODEV, EOPNOTSUPP):
             raise KernelError("read", error.errno or 0, path) from error
         return b""
 
 
 def write_at(dir_fd: int, path: str, text: bytes) -> None:
-    """Write to a file of a cgroup; a process that has ended meanwhile is no error."""
+    """Write to a cgroup file, ignoring ESRCH for a process that has already exited."""
     fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC, dir_fd=dir_fd)
     try:
         os.write(fd, text)

@@ -1,14 +1,13 @@
-"""The controllers of cgroup v2: where they are, how leaves get them, and the limits in a leaf.
+"""Enable cgroup v2 controllers and apply resource limits.
 
-Loaded when a configuration sets a limit of a cgroup. A cgroup has the controllers that the one
-above it enables for its children (`cgroup.subtree_control`), and, but for the root of the
-hierarchy, one that does so must hold no process itself (the no-internal-process rule, see
-cgroups(7)). So a master that wants limits leaves the cgroup that it was started in for a leaf of
-its own, `master` beside `dumb` and `smart`. What else is in there is not moved, but for its own
-children.
+Imported only when the configuration sets a cgroup limit. A cgroup has the controllers that its
+parent enables in `cgroup.subtree_control`. Except at the root of the hierarchy, that parent must
+not contain processes (the "no internal processes" rule in cgroups(7)). The master therefore moves
+itself and its descendants into a leaf named `master`, next to `dumb` and `smart`. It never moves
+unrelated processes.
 
-systemd lets nobody but itself touch the cgroups of a unit that is not delegated; one that is has an
-extended attribute (`user.delegate`).
+Under systemd, only the cgroups of a delegated unit may be modified. They are marked with the
+extended attribute `user.delegate`.
 """
 
 from __future__ import annotations
@@ -38,29 +37,26 @@ if TYPE_CHECKING:
     from lowsuper.core.values import CgroupSetting
 
 SUBTREE = "cgroup.subtree_control"
-MARK = "user.lowsuper"  # of a cgroup that was made for `cgroup`
-SHOWN = 3  # processes that a message names
-ROUNDS = 10  # of moving children that fork meanwhile
+MARK = "user.lowsuper"  # extended attribute of a cgroup created for the `cgroup` option
+SHOWN = 3  # processes listed in an error message
+ROUNDS = 10  # children may fork while they are being moved
 
 _SCOPE = "systemd-run --scope -p Delegate=yes lowsuper ..."
-_DELEGATE = f"set Delegate=yes in the unit, or start it with {_SCOPE}"
+_DELEGATE = f"set Delegate=yes in the unit, or run {_SCOPE}"
 
 
 def find_controllers(settings: Iterable[CgroupSetting]) -> set[str]:
-    """Return the names of the controllers that settings need: `memory` for `memory.max`."""
+    """Return the controllers that settings require, such as `memory` for `memory.max`."""
     return {setting.file.partition(".")[0] for setting in settings} - {"cgroup"}
 
 
 def write_settings(directory_fd: int, path: str, settings: Iterable[CgroupSetting]) -> None:
-    """Write settings to the files of a cgroup; the last one of a file counts.
+    """Write settings to a cgroup; if a file is set more than once, the last value wins.
 
-    Args:
-        directory_fd: of the cgroup; stays the caller's.
-        path: of the same, for messages.
-        settings: what to write.
+    `path` is used only in error messages.
 
     Raises:
-        KernelError: one of them cannot be set.
+        KernelError: A setting cannot be applied.
     """
     for file, value in {setting.file: setting.value for setting in settings}.items():
         try:
@@ -76,15 +72,15 @@ def _explain_file(directory_fd: int, path: str, file: str, errno: int) -> str:
     if errno != ENOENT:
         return ""
     if controller != "cgroup" and controller not in _words(directory_fd, "cgroup.controllers"):
-        return f"the controller {controller} is not enabled for {path}"
-    return f"the controller {controller} of this kernel has no such file"
+        return f"the {controller} controller is not enabled for {path}"
+    return f"this kernel's {controller} controller does not support the setting"
 
 
 def limit(tree: Tree, directory_fd: int, path: str, settings: Sequence[CgroupSetting]) -> None:
-    """Set the limits of a new leaf; controllers that it lacks are enabled first.
+    """Apply limits to a new leaf cgroup, enabling any missing controllers first.
 
     Raises:
-        KernelError: one of them cannot be set; the text says which, and the way out.
+        KernelError: A limit cannot be applied.
     """
     has = _words(directory_fd, "cgroup.controllers")
     for setting in settings:
@@ -102,10 +98,10 @@ def limit(tree: Tree, directory_fd: int, path: str, settings: Sequence[CgroupSet
 
 
 def enable(tree: Tree, wanted: set[str]) -> None:
-    """Let the leaves of an instance have controllers; the master may have to move for it.
+    """Enable controllers for an instance's leaf cgroups, moving the master if necessary.
 
     Raises:
-        KernelError: they cannot be had; the text says why, and the way out.
+        KernelError: A controller is unavailable.
     """
     if missing := wanted - _words(tree.base_fd, "cgroup.controllers"):
         _enable_above(tree, missing)
@@ -120,10 +116,10 @@ def _enable_above(tree: Tree, missing: set[str]) -> None:
     for controller in sorted(missing - available):
         what = f"+{controller} to {path}/{SUBTREE}"
         raise KernelError("write", ENOENT, what, explain_missing(path, controller))
-    is_root = not _has(tree.parent_fd, "cgroup.type")  # the root of the hierarchy has no type
+    is_root = not _has(tree.parent_fd, "cgroup.type")  # the root cgroup has no type
     if not is_root and _is_systemd() and not _is_within_delegated(path):
         what = f"+{min(missing)} to {path}/{SUBTREE}"
-        reason = f"{path} is systemd's own, which would undo it: {_DELEGATE}"
+        reason = f"{path} is managed by systemd, which would revert the change; {_DELEGATE}"
         raise KernelError("write", EPERM, what, reason)
     moves = not is_root and os.getpid() in _members(tree.parent_fd)
     if moves:
@@ -150,11 +146,11 @@ def _add(directory_fd: int, path: str, wanted: set[str]) -> None:
 
 
 def _move_in(tree: Tree) -> None:
-    """Move the master, and its children where it was, into its own leaf."""
+    """Move the master and its descendants from the parent cgroup into the `master` leaf."""
     try:
         os.mkdir(MASTER, 0o755, dir_fd=tree.base_fd)
     except FileExistsError:
-        pass  # of an earlier master, or of this one
+        pass  # created earlier by this or a previous master
     except OSError as error:
         raise KernelError("mkdir", error.errno or 0, f"{tree.path}/{MASTER}") from error
     leaf_fd = os.open(MASTER, DIRECTORY, dir_fd=tree.base_fd)
@@ -175,13 +171,13 @@ def _move(directory_fd: int, pid: int) -> None:
     try:
         _write(directory_fd, "cgroup.procs", str(pid))
     except ProcessLookupError:
-        return  # it has ended meanwhile
+        return  # the process has already exited
     except OSError as error:
         raise KernelError("write", error.errno or 0, f"{pid} to cgroup.procs") from error
 
 
 def _members(directory_fd: int) -> list[int]:
-    """Return the processes of a cgroup; those that we cannot see are 0."""
+    """Return the PIDs in a cgroup, with 0 for processes outside our PID namespace."""
     return list(map(int, read_at(directory_fd, "cgroup.procs").split()))
 
 
@@ -197,9 +193,9 @@ def _is_below(pid: int, ancestor: int) -> bool:
 
 
 def withdraw(tree: Tree) -> None:
-    """Undo `enable`, and go back to where the master was, if nobody needs the controllers.
+    """Disable unused controllers and move the master back to its original cgroup.
 
-    A smart daemon that runs on keeps its limits, and so the controllers and the master's leaf stay.
+    Nothing changes while a smart daemon is running, because it must keep its limits.
     """
     if not _words(tree.base_fd, SUBTREE) or b"populated 1" in read_at(
         tree.smart_fd, "cgroup.events"
@@ -215,7 +211,7 @@ def withdraw(tree: Tree) -> None:
     try:
         _write(tree.parent_fd, "cgroup.procs", "0")
     except OSError as error:
-        if error.errno != EBUSY:  # somebody else's children there have controllers
+        if error.errno != EBUSY:  # EBUSY: other child cgroups still use controllers
             raise KernelError("write", error.errno or 0, "0 to cgroup.procs") from error
 
 
@@ -228,7 +224,7 @@ def _take(directory_fd: int, enabled: set[str]) -> None:
         try:
             _write(directory_fd, SUBTREE, f"-{controller}")
         except OSError as error:
-            if error.errno != EBUSY:  # below it is in use
+            if error.errno != EBUSY:  # EBUSY: a child cgroup still uses the controller
                 raise KernelError(
                     "write", error.errno or 0, f"-{controller} to {SUBTREE}"
                 ) from error
@@ -238,16 +234,11 @@ def _list_children(directory_fd: int) -> list[str]:
     return [entry.name for entry in os.scandir(directory_fd) if entry.is_dir(follow_symlinks=False)]
 
 
-# Why not, in words.
+# Diagnostics.
 
 
 def explain_missing(path: str, controller: str) -> str:
-    """Return why a cgroup does not have a controller, and the way out.
-
-    Args:
-        path: its directory.
-        controller: `memory`.
-    """
+    """Explain why the cgroup at `path` lacks a controller and how to enable it."""
     mount = find_mount()
     root = mount[0].rstrip("/") if mount is not None else ""
     above = path
@@ -261,15 +252,15 @@ def explain_missing(path: str, controller: str) -> str:
 def _explain_not_passed(above: str, controller: str) -> str:
     file = f"{above}/{SUBTREE}"
     if _is_systemd():
-        return f"{file} does not pass {controller} on: {_DELEGATE}"
-    return f"{file} does not pass {controller} on: echo +{controller} > {file}"
+        return f"{controller} is not enabled in {file}; {_DELEGATE}"
+    return f"{controller} is not enabled in {file}; run echo +{controller} > {file}"
 
 
 def explain_absent(controller: str) -> str:
-    """Return why the whole hierarchy does not have a controller; "" if it has."""
+    """Explain why a controller is missing from the v2 hierarchy; return "" if present."""
     mount = find_mount()
     if mount is None:
-        return "no cgroup v2 hierarchy is mounted: boot with systemd.unified_cgroup_hierarchy=1"
+        return "no cgroup v2 hierarchy is mounted; boot with systemd.unified_cgroup_hierarchy=1"
     point = mount[0].rstrip("/")
     if controller in _read(f"{point}/cgroup.controllers").split():
         return ""
@@ -280,27 +271,26 @@ def explain_absent(controller: str) -> str:
             continue
         if hierarchy != "0":
             return (
-                f"the controller {controller} is in a version 1 hierarchy here, so not in {point}: "
-                f"boot with systemd.unified_cgroup_hierarchy=1, or cgroup_no_v1={old}"
+                f"the {controller} controller is bound to cgroup v1 and unavailable in "
+                f"{point}; boot with systemd.unified_cgroup_hierarchy=1 or "
+                f"cgroup_no_v1={old}"
             )
         if on == "0":
-            return f"the kernel was booted without {controller}: cgroup_enable={controller}"
-    return f"there is no controller {controller} in {point}: this kernel, or container, lacks it"
+            return f"the {controller} controller is disabled; boot with cgroup_enable={controller}"
+    return f"this kernel or container provides no {controller} controller in {point}"
 
 
 def _explain_busy(directory_fd: int, path: str) -> str:
-    """Return who is in the way of enabling controllers for the children of a cgroup."""
+    """Describe the processes that prevent a cgroup from enabling controllers."""
     others = [pid for pid in _members(directory_fd) if pid != os.getpid()]
     names = [f"{pid} ({_read(f'/proc/{pid}/comm').strip()})" for pid in others[:SHOWN]]
     more = f" and {len(others) - SHOWN} more" if len(others) > SHOWN else ""
     who = f"{', '.join(names)}{more}" if others else "other processes"
-    return (
-        f"{who} in {path} would be in the way: start lowsuper in a cgroup of its own, {_way_out()}"
-    )
+    return f"{path} also contains {who}; start lowsuper in a dedicated cgroup {_way_out()}"
 
 
 def _way_out() -> str:
-    return f"with {_SCOPE}" if _is_systemd() else "or with cgroup = PATH"
+    return f"with {_SCOPE}" if _is_systemd() else "or set cgroup = PATH"
 
 
 def _is_systemd() -> bool:
@@ -319,18 +309,18 @@ def _is_within_delegated(path: str) -> bool:
 
 
 class Place:
-    """The cgroup that `cgroup` names, with the master in it. `leave` at the end."""
+    """The cgroup that the `cgroup` option puts the master in. Call `leave` before exit."""
 
     def __init__(self, spec: MasterSpec, instance: str, origin: str | None = None) -> None:
-        """Make it if need be, write its settings, and move this process there.
+        """Create the cgroup if necessary, apply its settings and move this process into it.
 
         Args:
-            spec: with a `cgroup`.
-            instance: of this master, for a leaf in it where it cannot hold processes.
-            origin: the cgroup that this process came from, if it has moved before a re-exec.
+            spec: A configuration in which `cgroup` is set.
+            instance: Names the leaf to use if the cgroup itself cannot contain processes.
+            origin: The original cgroup, if this process already moved before a re-exec.
 
         Raises:
-            KernelError: that cannot be done; nothing was changed.
+            KernelError: The cgroup cannot be set up or entered.
         """
         assert spec.cgroup is not None
         self.path, self._instance, self._settings = spec.cgroup, instance, spec.cgroup_settings
@@ -339,14 +329,14 @@ class Place:
             return
         if reason := explain_place(self.path):
             raise KernelError("cgroup", EOPNOTSUPP, self.path, reason)
-        self.origin = own_directory()  # where the master came from
+        self.origin = own_directory()  # `leave` returns to this cgroup
         try:
             os.mkdir(self.path, 0o755 if spec.cgroup_mode is None else spec.cgroup_mode)
             _mark(self.path)
         except FileExistsError:
-            pass  # somebody else's, another master's, or that of one that was killed
+            pass  # created by the administrator or by another, possibly killed, master
         except OSError as error:
-            advice = "make the one above it first" if error.errno == ENOENT else ""
+            advice = "create the parent cgroup first" if error.errno == ENOENT else ""
             raise KernelError("mkdir", error.errno or 0, self.path, advice) from error
         try:
             if spec.cgroup_mode is not None:
@@ -358,20 +348,20 @@ class Place:
             raise
 
     def renew(self, spec: MasterSpec) -> None:
-        """Write the settings of a new configuration.
+        """Apply the cgroup settings of a reloaded configuration.
 
         Raises:
-            KernelError: one cannot be set, or another cgroup is wanted.
+            KernelError: A setting cannot be applied, or the cgroup path has changed.
         """
         if spec.cgroup != self.path:
-            advice = "no reload moves the master to another cgroup: stop, and start again"
+            advice = "a reload cannot change the master's cgroup; restart the master"
             raise KernelError("cgroup", EBUSY, spec.cgroup or self.path, advice)
         if spec.cgroup_settings != self._settings:
             self._set(spec.cgroup_settings)
             self._settings = spec.cgroup_settings
 
     def _set(self, settings: Sequence[CgroupSetting]) -> None:
-        """Write settings to its files; controllers are enabled above it if need be."""
+        """Write cgroup settings, enabling controllers in the parent as needed."""
         if not settings:
             return
         directory_fd = os.open(self.path, DIRECTORY)
@@ -395,7 +385,7 @@ class Place:
             os.close(directory_fd)
 
     def _enter(self) -> None:
-        """Move this process there, into a leaf in it where its children have controllers."""
+        """Move this process into the cgroup, or into a leaf if subtree controllers forbid that."""
         try:
             _write_path(f"{self.path}/cgroup.procs", "0")
         except OSError as error:
@@ -411,9 +401,9 @@ class Place:
             raise KernelError("write", error.errno or 0, f"{leaf}/cgroup.procs") from error
 
     def leave(self) -> None:
-        """Go back to where this process was; what is empty and was made here goes.
+        """Return to the original cgroup and remove empty cgroups that lowsuper created.
 
-        One that has become another user cannot, and leaves the directory behind.
+        After dropping privileges this is not permitted, and the directories remain.
         """
         try:
             _write_path(f"{self.origin}/cgroup.procs", "0")
@@ -428,23 +418,23 @@ class Place:
             finally:
                 os.close(base_fd)
         except FileNotFoundError:
-            pass  # it was never needed, or is removed
+            pass  # never created, or already removed
         finally:
             os.close(parent_fd)
         if _is_marked(self.path):
             try:
                 os.rmdir(self.path)
             except OSError as error:
-                if error.errno not in (EBUSY, ENOENT):  # others are in there, or smart daemons
+                if error.errno not in (EBUSY, ENOENT):  # EBUSY: processes are still running
                     raise KernelError("rmdir", error.errno or 0, self.path) from error
 
 
 def _mark(path: str) -> None:
-    """Note that a cgroup was made here: the last master that leaves it removes it."""
+    """Mark a cgroup as created by lowsuper, so that the last master to leave removes it."""
     try:
         os.setxattr(path, MARK, b"1")
     except OSError:
-        return  # before Linux 5.7: it stays
+        return  # unsupported before Linux 5.7; the cgroup will not be removed
 
 
 def _is_marked(path: str) -> bool:
@@ -455,18 +445,19 @@ def _is_marked(path: str) -> bool:
 
 
 def explain_place(path: str) -> str:
-    """Return why a cgroup cannot be at a path, and the way out; "" if it can."""
+    """Explain why `path` cannot be a v2 cgroup; return "" if it can."""
     parent = proc.mount_containing(os.path.dirname(path))
     kind, options = ("", "") if parent is None else (parent.fstype, parent.super_options)
     mount = find_mount()
-    where = f"; version 2 is mounted on {mount[0]}" if mount is not None else ""
+    where = f" (cgroup v2 is mounted on {mount[0]})" if mount is not None else ""
     if kind == "cgroup":
         names = options.partition("rw,")[2] or options
         return (
-            f"that is the version 1 hierarchy of {names}, and lowsuper uses version 2 only{where}: "
-            "boot with systemd.unified_cgroup_hierarchy=1, or cgroup_no_v1=all"
+            f"the path is in the cgroup v1 hierarchy {names}, but only v2 is "
+            f"supported{where}; boot with systemd.unified_cgroup_hierarchy=1 or "
+            "cgroup_no_v1=all"
         )
-    return "" if kind == "cgroup2" else f"it is not in a cgroup hierarchy{where}"
+    return "" if kind == "cgroup2" else f"the path is not in a cgroup hierarchy{where}"
 
 
 # Files.
@@ -501,7 +492,7 @@ def _has(directory_fd: int, file: str) -> bool:
 
 
 def _read(path: str) -> str:
-    """Return the text of a file, "" if there is none or no more."""
+    """Return the contents of a file, or "" if it cannot be read."""
     try:
         return proc.read_file(path)
     except OSError:

@@ -1,4 +1,4 @@
-"""Where cgroups are: the mount, the master's own place, and whose a path in it is."""
+"""Locate the cgroup v2 mount and the master's cgroup, and map cgroup paths to daemons."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from lowsuper.core.record import Record
 from lowsuper.linux import proc
 
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
-PREFIX = "lowsuper-"  # of the directory of an instance
-MASTER = "master"  # in it, for the master itself
+PREFIX = "lowsuper-"  # an instance's directory is PREFIX + instance name
+MASTER = "master"  # leaf cgroup of the master process
 MAX_NAME = 200
 
 
@@ -32,29 +32,29 @@ def own_directory() -> str:
     """Return the directory of this process's v2 cgroup.
 
     Raises:
-        UnsupportedError: there is no v2 hierarchy here, or not this process's part of it.
+        UnsupportedError: No cgroup v2 mount contains this process's cgroup.
     """
     mount = find_mount()
     own = find_own(proc.read_file("/proc/self/cgroup"))
     if mount is None or own is None:
         raise UnsupportedError("no cgroup v2 hierarchy is mounted")
-    # One that begins with /.. is outside of our cgroup namespace, as after an nsenter.
+    # A path starting with /.. is outside our cgroup namespace, for example after nsenter.
     directory = None if own.startswith("/..") else _below_mount(mount, own)
     if directory is None:
-        raise UnsupportedError(f"the cgroup v2 mount {mount[0]} does not show our own cgroup {own}")
+        raise UnsupportedError(f"cgroup {own} is not visible in the cgroup v2 mount {mount[0]}")
     if not os.path.exists(f"{directory}/cgroup.procs"):
-        raise UnsupportedError(f"{directory} is no cgroup: something is mounted over it")
+        raise UnsupportedError(f"cgroup {directory} is hidden by another mount")
     return directory
 
 
 def home_directory(instance: str) -> str:
-    """Return where the directory of an instance is made: our own cgroup, as a rule.
+    """Return the parent for an instance's cgroup subtree, normally the current cgroup.
 
-    A master that is in its own leaf came from two levels above. What systemd started in a subgroup
-    of a delegated unit (DelegateSubgroup) has the unit's, which holds no process.
+    If the master has moved into its `master` leaf, the parent is two levels up. With systemd's
+    DelegateSubgroup, it is the unit's cgroup, which contains no processes.
 
     Raises:
-        UnsupportedError: as `own_directory`.
+        UnsupportedError: See `own_directory`.
     """
     own = own_directory()
     leaf = f"/{PREFIX}{instance[:MAX_NAME]}/{MASTER}"
@@ -65,27 +65,27 @@ def home_directory(instance: str) -> str:
 
 
 def is_delegated(path: str) -> bool:
-    """Return whether systemd has marked a cgroup as somebody else's business."""
+    """Return whether systemd has marked a cgroup as delegated."""
     for name in ("trusted.delegate", "user.delegate"):
         try:
             if os.getxattr(path, name) == b"1":
                 return True
         except OSError:
-            continue  # it has none, or we may not see it
+            continue  # the attribute is missing or unreadable
     return False
 
 
 class Place(Record):
-    """What the path of a leaf tells."""
+    """The parsed components of a daemon's cgroup path."""
 
     instance: str  # name of the instance's directory without "lowsuper-"
     kind: str  # "dumb" or "smart"
     daemon: str
-    run: str  # "7", or "7-1" where there was a 7 already
+    run: str  # "7", or "7-1" if "7" already existed
 
 
 def parse_leaf(name: str, daemon: str) -> tuple[int, int] | None:
-    """Return the order of a leaf among those of a daemon; None: it is of another one."""
+    """Return the sort key of a leaf cgroup's name, or None if it is another daemon's."""
     found, _, run = name.rpartition(".")
     number, dash, again = run.partition("-")
     if found != daemon or not _is_number(number) or (dash and not _is_number(again)):
@@ -98,7 +98,7 @@ def _is_number(text: str) -> bool:
 
 
 def find_leaf(path: str) -> tuple[str, Place] | None:
-    """Return the innermost leaf in a path, which may go on below it, and what it tells."""
+    """Return the innermost daemon cgroup in `path` and its parsed components, or None."""
     parts = path.split("/")
     for index in range(len(parts) - 3, -1, -1):
         instance, kind, leaf = parts[index : index + 3]
@@ -115,20 +115,20 @@ def find_leaf(path: str) -> tuple[str, Place] | None:
 
 
 def describe_path(path: str) -> Place | None:
-    """Return what the path of a cgroup tells, or of one inside of a leaf; None: it is not ours.
+    """Parse a path at or below a daemon's cgroup; return None for any other path.
 
-    Where leaves are in leaves (a daemon may be another lowsuper) it is the innermost that counts.
-    Anybody with a delegated part of the hierarchy can make directories of such names: `is_ours`.
+    If lowsuper instances are nested, the innermost leaf is used. Any user with a delegated subtree
+    can create such names, so verify the path with `is_trusted`.
     """
     found = find_leaf(path)
     return None if found is None else found[1]
 
 
 def find_place(path: str) -> Place | None:
-    """Return whose a process is by the directory of its cgroup; None: nobody's of lowsuper's.
+    """Identify the daemon that owns a cgroup directory, or return None.
 
-    The innermost leaf counts that only root or we can have made: what the user of a daemon makes
-    in a part of the hierarchy that was delegated to it does not take it out of that daemon.
+    The innermost leaf that passes `is_trusted` is used, so a daemon cannot change its identity by
+    creating cgroups in a subtree that was delegated to it.
     """
     while (found := find_leaf(path)) is not None:
         leaf, place = found
@@ -139,11 +139,7 @@ def find_place(path: str) -> Place | None:
 
 
 def is_ours(path: str) -> bool:
-    """Return whether only root or we can have made a leaf, and put processes into it.
-
-    Args:
-        path: of the leaf's directory, or of one inside of it.
-    """
+    """Return whether only root or our user can control the leaf that contains `path`."""
     found = find_leaf(path)
     if found is None:
         return False
@@ -158,10 +154,10 @@ def is_ours(path: str) -> bool:
 
 
 def is_private(directory_fd: int) -> bool:
-    """Return whether nobody but root and we may move a process into a cgroup.
+    """Return whether only root or our user can move a process into a cgroup.
 
-    That needs leave to write to its cgroup.procs, and to that of the common ancestor; so where
-    somebody else owns directories above, he still cannot bring anything in here.
+    A move needs write access to cgroup.procs in both the target and the common ancestor, so owning
+    a parent directory is not enough.
     """
     try:
         for path in ("cgroup.procs", "."):
@@ -169,16 +165,12 @@ def is_private(directory_fd: int) -> bool:
             if status.st_uid not in (0, os.geteuid()) or status.st_mode & 0o022:
                 return False
     except FileNotFoundError:
-        return False  # it is no cgroup, or was removed
+        return False  # not a cgroup, or removed
     return True
 
 
 def directory_of(path: str) -> str:
-    """Return the directory of a v2 cgroup, as it is mounted here; "" if it is not visible.
-
-    Args:
-        path: in the hierarchy, as in proc_pid_cgroup(5).
-    """
+    """Convert a path from /proc/PID/cgroup to a directory; return "" if it is not visible."""
     mount = find_mount()
     if mount is None or not path.startswith("/") or path.startswith("/.."):
         return ""
@@ -194,7 +186,7 @@ def _below_mount(mount: tuple[str, str], path: str) -> str | None:
 
 
 def format_size(size: int) -> str:
-    """Return a size as people write it: `64M`; 4097 has no shorter name."""
+    """Format a byte count with the largest unit that divides it exactly, such as `64M`."""
     for unit in ("", "k", "M", "G"):
         if size < 1024 or size % 1024:
             return f"{size}{unit}"

@@ -1,14 +1,13 @@
-"""The cgroup v2 rung of the kill domain: one leaf per run of a daemon.
+"""The cgroup v2 kill domain, with one leaf cgroup per run of a daemon.
 
-    <the master's own cgroup>/lowsuper-INSTANCE/dumb/NAME.RUN     dies with the master
-                                              /smart/NAME.RUN    outlives it
-                                              /master           the master, if it drops to a user
-                                                                or sets limits
+An instance creates `lowsuper-INSTANCE` in the master's original cgroup. Inside it, `dumb/NAME.RUN`
+holds a plain daemon, which is killed when the master exits, and `smart/NAME.RUN` holds a smart
+daemon, which keeps running. The master moves to `master` if it drops privileges or sets limits.
 
-Unless limits are set (`cgroup.limits`) no controller is enabled, so the rule against
-processes in inner cgroups is not touched, and a leaf is nothing but a set of processes with an off
-switch (`cgroup.kill`, Linux 5.14). The directory is locked (flock) while a master uses it: two
-masters of one configuration would sweep each other's daemons away.
+Controllers are enabled only when limits are set (see `cgroup.limits`). Otherwise the "no internal
+processes" rule does not apply, and a leaf only groups processes for `cgroup.kill` (Linux 5.14). A
+master holds a flock on the instance directory, because two masters with the same configuration
+would kill each other's daemons as leftovers.
 """
 
 from __future__ import annotations
@@ -39,25 +38,25 @@ if TYPE_CHECKING:
     from typing import Final
 
 
-PATIENCE = 8.0  # seconds; a guard takes up to 5 for what is slow to die
+PATIENCE = 8.0  # seconds; a guard waits up to 5 s for killed processes to exit
 LOCK_PAUSE = 0.02
-SWEEP = 0.1  # how long one who only looks whether it is empty may have a lock
+SWEEP = 0.1  # seconds for which cleanup by another process may hold the lock
 
 
 class LockedError(LowsuperError):
     """Another master holds the lock of an instance."""
 
     def __init__(self, pid: int) -> None:
-        """Remember who; 0: unknown."""
+        """Store the PID of the lock holder, or 0 if unknown."""
         super().__init__(f"locked by {pid}")
         self.pid = pid
 
 
 class Tree:
-    """The directories of one instance, locked. Made by `open_tree`; `close` unlocks."""
+    """The locked cgroup subtree of one instance. See `open_tree`; `close` unlocks it."""
 
     def __init__(self, path: str, parent_fd: int, base_fd: int) -> None:
-        """Take over the descriptors: of the parent and of the instance's own directory."""
+        """Take ownership of the descriptors of the parent and instance directories."""
         self.path: Final = path
         self.parent_fd: Final = parent_fd
         self.base_fd: Final = base_fd
@@ -65,7 +64,7 @@ class Tree:
             _make_directory(name, base_fd)
         self.dumb_fd: Final = os.open("dumb", DIRECTORY, dir_fd=base_fd)
         self.smart_fd: Final = os.open("smart", DIRECTORY, dir_fd=base_fd)
-        # Those that an earlier master has enabled; `limits.enable` adds to them.
+        # Controllers enabled by a previous master; `limits.enable` adds to this set.
         self.controllers = set(read_at(self.dumb_fd, "cgroup.subtree_control").decode().split())
 
     @property
@@ -74,10 +73,10 @@ class Tree:
         return self.path.rpartition("/")[2]
 
     def make(self, name: str, *, smart: bool = False) -> Leaf:
-        """Make the leaf `name`; a `smart` one outlives the master.
+        """Create a leaf cgroup; with `smart`, its processes outlive the master.
 
         Raises:
-            KernelError: mkdir failed, e.g. ENOSPC when a limit on descendants is reached.
+            KernelError: mkdir failed, for example because of a limit on descendants.
         """
         leaf = wanted = name[:MAX_NAME]
         kind, parent_fd = ("smart", self.smart_fd) if smart else ("dumb", self.dumb_fd)
@@ -86,7 +85,7 @@ class Tree:
             try:
                 os.mkdir(leaf, 0o755, dir_fd=parent_fd)
             except FileExistsError:
-                leaf = f"{wanted}-{number}"  # what not even SIGKILL ended is still in the old one
+                leaf = f"{wanted}-{number}"  # the old leaf holds unkillable processes
             except OSError as error:
                 raise KernelError("mkdir", error.errno or 0, path) from error
             else:
@@ -95,11 +94,9 @@ class Tree:
         raise KernelError("mkdir", EEXIST, f"{self.path}/{kind}/{wanted}")
 
     def open(self, kind: str, daemon: str | None = None) -> Iterator[Leaf]:
-        """Open one by one the leaves of one kind, "dumb" or "smart"; each is the caller's to close.
+        """Yield the leaf cgroups of one kind, "dumb" or "smart"; the caller closes each.
 
-        Args:
-            kind: which directory to look into.
-            daemon: only those of this daemon, the earliest run first.
+        If `daemon` is given, yield only that daemon's leaves, oldest run first.
         """
         parent_fd = self.smart_fd if kind == "smart" else self.dumb_fd
         names = os.listdir(parent_fd)
@@ -110,11 +107,11 @@ class Tree:
             try:
                 directory_fd = os.open(name, DIRECTORY | os.O_NOFOLLOW, dir_fd=parent_fd)
             except (FileNotFoundError, NotADirectoryError):
-                continue  # the cgroup's own files are in the list, too
+                continue  # the listing includes cgroup interface files
             yield Leaf(f"{self.path}/{kind}/{name}", move_high(directory_fd), parent_fd)
 
     def find_smart(self, daemon: str) -> list[Leaf]:
-        """Return the populated leaves of a smart daemon, earliest first; the caller's to close."""
+        """Return a smart daemon's populated cgroups, oldest first; the caller closes them."""
         found = []
         for leaf in self.open("smart", daemon):
             if leaf.is_populated():
@@ -124,10 +121,9 @@ class Tree:
         return found
 
     def sweep(self) -> int:
-        """Kill what an earlier master left in dumb/ and return in how many leaves there was some.
+        """Kill plain daemons left by a previous master; return how many cgroups had processes.
 
-        The directories go too, and those in smart/ that are empty. Waits for the end of what was
-        killed.
+        Waits for the processes to exit, then removes their cgroups and the empty ones in smart/.
         """
         found = 0
         for leaf in self.open("dumb"):
@@ -143,10 +139,10 @@ class Tree:
         return found
 
     def delegate(self, uid: int, gid: int) -> None:
-        """Hand the directories to a user, before the master becomes that user.
+        """Delegate the subtree to a user before the master switches to that user.
 
-        A process may be moved only by who can write cgroup.procs of the common ancestor, so the
-        master itself moves below the delegated directory. See cgroups(7), "delegation".
+        Moving a process requires write access to cgroup.procs in the common ancestor, so the master
+        moves into the delegated subtree. See "delegation" in cgroups(7).
         """
         _make_directory(MASTER, self.base_fd)
         write_at(self.base_fd, f"{MASTER}/cgroup.procs", b"0")
@@ -154,11 +150,11 @@ class Tree:
             for file in ("", "cgroup.procs", "cgroup.threads", "cgroup.subtree_control"):
                 path = f"{directory}/{file}" if file else directory
                 os.chown(path, uid, gid, dir_fd=self.base_fd, follow_symlinks=False)
-        # For a guard that the master starts later, when it is that user.
+        # Needed by a guard that is started after privileges are dropped.
         os.chown("dumb/cgroup.kill", uid, gid, dir_fd=self.base_fd, follow_symlinks=False)
 
     def close(self, remove: bool) -> None:
-        """Close, and with `remove` take the empty directories away."""
+        """Unlock the subtree and, with `remove`, delete its empty cgroups."""
         if remove:
             remove_instance(self.name, self.base_fd, self.parent_fd)
         for fd in (self.dumb_fd, self.smart_fd, self.base_fd, self.parent_fd):
@@ -166,18 +162,17 @@ class Tree:
 
 
 def open_tree(instance: str, patience: float = PATIENCE) -> Tree:
-    """Make, or take over, and lock the directories of an instance below our own cgroup.
+    """Create or reuse an instance's cgroup subtree, and lock it.
 
-    The guard of a master that was killed shares its lock until it has cleaned up, so a next
-    master that is quick waits for it.
+    After a master is killed, its guard holds the lock until cleanup is complete.
 
     Args:
-        instance: a name that is the same at every start of the same configuration.
-        patience: how many seconds to wait for such a guard.
+        instance: A name that is stable across starts of the same configuration.
+        timeout: Seconds to wait for such a guard.
 
     Raises:
-        UnsupportedError: this machine or sandbox does not let us; the text says why.
-        LockedError: another master holds the lock.
+        UnsupportedError: The host or sandbox does not allow the use of cgroup v2.
+        LockedError: Another master holds the lock.
     """
     parent = home_directory(instance)
     path = f"{parent.rstrip('/')}/{PREFIX}{instance[:MAX_NAME]}"
@@ -193,7 +188,7 @@ def open_tree(instance: str, patience: float = PATIENCE) -> Tree:
         if base_fd >= 0:
             os.close(base_fd)
         os.close(parent_fd)
-        raise UnsupportedError(f"cgroup v2: cannot make {path}: {error.strerror}") from error
+        raise UnsupportedError(f"cgroup v2: cannot create {path}: {error.strerror}") from error
     except LockedError:
         os.close(parent_fd)
         raise
@@ -201,16 +196,16 @@ def open_tree(instance: str, patience: float = PATIENCE) -> Tree:
         os.stat("cgroup.kill", dir_fd=tree.dumb_fd)
     except OSError as error:
         tree.close(remove=True)
-        why = f"cgroup v2: no cgroup.kill (Linux 5.14): {error.strerror}"
+        why = f"cgroup v2: cgroup.kill is unavailable (requires Linux 5.14): {error.strerror}"
         raise UnsupportedError(why) from error
     return tree
 
 
 def _lock_directory(name: str, parent_fd: int, patience: float) -> int:
-    """Return the descriptor of a locked directory, which the caller closes.
+    """Create and lock a directory; return its descriptor, which the caller closes.
 
     Raises:
-        LockedError: it is locked by a master that lives, or for longer than `patience`.
+        LockedError: A running master holds the lock, or the timeout expired.
     """
     now = time.monotonic()
     deadline, most = now + patience, now + min(patience, SWEEP)
@@ -219,10 +214,10 @@ def _lock_directory(name: str, parent_fd: int, patience: float) -> int:
         try:
             fd = os.open(name, DIRECTORY, dir_fd=parent_fd)
         except FileNotFoundError:
-            continue  # removed since, by who had the lock
+            continue  # the lock holder has just removed it
         try:
             flock(fd, LOCK_EX | LOCK_NB)
-            # Race: whoever had the lock removed the directory just before it let go of it.
+            # The previous holder may have removed the directory just before unlocking it.
             if safepath.is_named(fd, name, parent_fd):
                 return fd
         except BlockingIOError as error:
@@ -233,7 +228,7 @@ def _lock_directory(name: str, parent_fd: int, patience: float) -> int:
             if now >= deadline or (now >= most and is_running(holder)):
                 os.close(fd)
                 raise LockedError(holder) from error
-            time.sleep(LOCK_PAUSE)  # nothing tells of the end of a lock
+            time.sleep(LOCK_PAUSE)  # there is no notification when a lock is released
         except OSError:
             os.close(fd)
             raise
@@ -241,12 +236,10 @@ def _lock_directory(name: str, parent_fd: int, patience: float) -> int:
 
 
 def sweep_unlocked(ended: str) -> None:
-    """Remove what masters that are gone have left in our own cgroup.
+    """Remove the cgroups that exited masters left in the current cgroup.
 
-    Of most it is the empty directories; what lives there is their next master's.
-
-    Args:
-        ended: how the names of instances begin that have no next master.
+    Processes are normally left for the instance's next master. They are killed only if the instance
+    name starts with `transient_prefix`, because such an instance never starts again.
     """
     parent = own_directory()
     for entry in os.listdir(parent):
@@ -254,7 +247,7 @@ def sweep_unlocked(ended: str) -> None:
             try:
                 tree = open_tree(entry.removeprefix(PREFIX), patience=0)
             except (LockedError, UnsupportedError):
-                continue  # it runs, or is not ours to touch
+                continue  # still running, or owned by another user
             tree.sweep()
             tree.close(remove=True)
         elif entry.startswith(PREFIX):
@@ -262,23 +255,23 @@ def sweep_unlocked(ended: str) -> None:
 
 
 def _remove_abandoned(parent: str, name: str) -> None:
-    """Remove the directories of an instance if they are empty, and nobody has their lock."""
+    """Remove an instance's cgroups if they are empty and unlocked."""
     fds: list[int] = []
     try:
         fds.append(os.open(parent, DIRECTORY))
         fds.append(os.open(name, DIRECTORY | os.O_NOFOLLOW, dir_fd=fds[0]))
-        # A master that is about to start waits for as long as this takes: see `_lock_directory`.
+        # A starting master tolerates this brief lock; see `_lock_directory`.
         flock(fds[1], LOCK_EX | LOCK_NB)
         remove_cgroup(name, fds[0], MAX_DEPTH)
     except OSError:
-        return  # it is gone, not ours, or in use
+        return  # already removed, owned by another user, or in use
     finally:
         for fd in reversed(fds):
             os.close(fd)
 
 
 def _open_new(leaf: str, parent_fd: int) -> int:
-    """Return a descriptor of a leaf that was just made, and that goes if there is none."""
+    """Open a newly created leaf cgroup, removing it again on failure."""
     try:
         return move_high(os.open(leaf, DIRECTORY, dir_fd=parent_fd))
     except OSError:
@@ -294,16 +287,16 @@ def _make_directory(name: str, dir_fd: int) -> None:
 
 
 def remove_instance(name: str, base_fd: int, parent_fd: int) -> None:
-    """Remove the directories of an instance whose lock we have, as far as they are empty."""
-    # In "smart" daemons may live, in "master" the master itself; the guard tries again. An empty
-    # leaf is left where a process of ours kept the daemon, not the leaf.
+    """Remove an instance's empty cgroups. The caller must hold the instance's lock."""
+    # "smart" may still contain daemons, and "master" this process; the guard retries later. An
+    # empty leaf can remain if a helper process, rather than the cgroup, tracked the daemon.
     for group, depth in (("dumb", 0), ("smart", 1), (MASTER, 0)):
         remove_cgroup(group, base_fd, depth)
     remove_cgroup(name, parent_fd)
 
 
 def _wait_until_empty(leaf: Leaf, seconds: float = 5.0) -> None:
-    """Wait for the end of killed processes; one that hangs in the kernel is left behind."""
+    """Wait for killed processes to exit, giving up on any that are stuck in the kernel."""
     import select
     from time import monotonic
 
