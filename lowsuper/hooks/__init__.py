@@ -1,1 +1,1 @@
-"""Runs what a configuration wants done at each phase of a master."""
+"""Run the configured hooks at each phase of the master's startup and shutdown."""

@@ -1,9 +1,9 @@
-"""What hooks do to files and mounts, each in a process of its own.
+"""File and mount actions of hooks, each run in a worker process.
 
-A mount of a server that does not answer, a FIFO that nobody reads or a dead disk can hold such a
-call for ever, so the master does none of them itself. The process is a plain fork of the master:
-it has the same privileges, directory, umask and namespaces, and needs no program to be there,
-which a jail may not have. It keeps none of the master's descriptors and dies with it.
+An unresponsive file server, a FIFO without a reader or a failed disk can block these calls forever,
+so the master never makes them itself. The worker is a plain fork: it has the master's privileges,
+working directory, umask and namespaces, and needs no executable inside a jail. It closes the
+master's descriptors and is killed when the master exits.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from lowsuper.core.hook import FileDeed
     from lowsuper.linux.loop import Loop
 
-RESULT_BYTES = 4096  # PIPE_BUF: one write that is all there or not at all
+RESULT_BYTES = 4096  # PIPE_BUF, so the write is atomic
 
 MS_REMOUNT, MS_BIND, MS_REC = 0x20, 0x1000, 0x4000
 MS_PROPAGATION = 1 << 17 | 1 << 18 | 1 << 19 | 1 << 20  # unbindable, private, slave, shared
@@ -49,21 +49,18 @@ AT_RECURSIVE = 0x8000
 
 
 class DeedProcess:
-    """One deed on its way; closes its descriptors when it has ended."""
+    """A worker process that performs one file or mount action of a hook."""
 
     __slots__ = ("_done", "_loop", "_on_end", "_pidfd", "_result_fd", "pid")
 
     def __init__(self, loop: Loop, deed: FileDeed, on_end: Callable[[int, str], None]) -> None:
-        """Begin with it.
+        """Start the worker.
 
-        Args:
-            loop: tells its end.
-            deed: what to do.
-            on_end: called once with the wait status, and with what there is to say: why it failed,
-                or, with status 0, what is strange.
+        `on_done` is called once with the wait status and a message: an error or, if the status is
+        0, an optional warning.
 
         Raises:
-            KernelError: there can be no further process.
+            KernelError: The process cannot be created.
         """
         self._loop, self._on_end, self._done = loop, on_end, False
         self._result_fd, write_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
@@ -75,24 +72,24 @@ class DeedProcess:
         loop.watch(self._pidfd, READ, self.on_exit)
 
     def on_exit(self) -> None:
-        """It has ended; it stays a zombie until the loop comes to its SIGCHLD."""
+        """Report the worker's result. The SIGCHLD handler reaps the worker later."""
         status = None if self._done else pidfd.peek_status(self._pidfd)
         if status is None:
             return
         try:
             text = os.read(self._result_fd, RESULT_BYTES)
-        except BlockingIOError:  # nothing was written, and a process that was killed had not closed
+        except BlockingIOError:  # no message, and the killed worker's pipe is still open
             text = b""
         self.abandon()
         self._on_end(status, text.decode("utf-8", "surrogateescape"))
 
     def kill(self) -> None:
-        """SIGKILL it."""
+        """Send SIGKILL to the worker."""
         if not self._done:
             pidfd.send_signal(self._pidfd, SIGKILL)
 
     def abandon(self) -> None:
-        """Do not wait for its end any more."""
+        """Stop waiting for the worker and close its descriptors."""
         if not self._done:
             self._done = True
             self._loop.unwatch(self._pidfd)
@@ -101,7 +98,7 @@ class DeedProcess:
 
 
 def _do_alone(deed: FileDeed) -> int:
-    """Do a deed in the new process; return its exit status."""
+    """Perform an action in the worker process and return the exit status."""
     try:
         text, status = do(deed), 0
     except LowsuperError as error:
@@ -114,10 +111,10 @@ def _do_alone(deed: FileDeed) -> int:
 
 
 def do(deed: FileDeed) -> str:
-    """Do a deed; return what is strange about it, or "".
+    """Perform a file or mount action; return a warning, or "" if there is none.
 
     Raises:
-        LowsuperError: it could not be done.
+        LowsuperError: The action failed.
     """
     match deed:
         case Mount():
@@ -157,7 +154,7 @@ def _change(deed: Unlink | MakeDirectory | ChangeMode | ChangeOwner) -> None:
 
 
 def _write(path: str, text: str, flags: int) -> None:
-    """Write a text, through links and into FIFOs and devices as in uWSGI."""
+    """Write text to a file, FIFO or device, following symbolic links as uWSGI does."""
     data = text.encode("utf-8", "surrogateescape")
     call = "open"
     try:
@@ -175,12 +172,12 @@ def _write_fifo(path: str, text: str) -> str:
     except KernelError as error:
         if error.call != "open" or error.errno not in (ENXIO, ENODEV):
             raise
-        return f"nobody reads {path}; nothing was written"
+        return f"FIFO {path} has no reader; nothing was written"
     return ""
 
 
 def _mount(deed: Mount) -> None:
-    """Mount something; a bind mount gets its flags too, which mount(2) does not do in one call."""
+    """Mount a file system. A bind mount needs extra calls to apply its flags."""
     source, target = os.fsencode(deed.source), os.fsencode(deed.target)
     flags = deed.flags
 
@@ -203,7 +200,7 @@ def _mount(deed: Mount) -> None:
         if flags & MS_PROPAGATION:
             mount(flags & (MS_PROPAGATION | MS_REC))
     except KernelError:
-        # Rather nothing than something that can be written to.
+        # Do not leave a writable mount behind when a restricted one was requested.
         lib.lowsuper_umount(target, MNT_DETACH)
         raise
 

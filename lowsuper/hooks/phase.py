@@ -1,7 +1,7 @@
-"""Runs the hooks of one phase in a process that has no master yet, and waits for their end.
+"""Run the hooks of one phase synchronously, before the master has started.
 
-They are those of post-jail where uWSGI has them between `unshare` and the change of root. Nothing
-else goes on meanwhile; who wants to stop them kills this process, and they die with it.
+This is used for post-jail hooks, which uWSGI runs between `unshare` and the change of root. They
+can be interrupted only by killing this process, which also kills them.
 """
 
 from __future__ import annotations
@@ -33,10 +33,9 @@ EXIT_HOOK = 1
 
 
 class PhaseEndedError(LowsuperError):
-    """A hook has failed, or wants everything to end."""
+    """A hook failed or requested that lowsuper exit."""
 
     def __init__(self, text: str, code: int) -> None:
-        """Keep what is to be said, and the exit code."""
         super().__init__(text)
         self.exit_code = code
 
@@ -48,17 +47,12 @@ def run_phase(
     spawner: Spawner,
     null_fd: int,
 ) -> None:
-    """Run hooks, one after the other; those that change the environment change this process's.
+    """Run hooks in order. Environment changes made by hooks apply to this process.
 
-    Args:
-        hooks: in their order.
-        env: what the configuration changes in the environment.
-        log: where lines go.
-        spawner: to start commands with.
-        null_fd: standard input of commands.
+    `env` holds the configured environment changes; `null_fd` is the standard input of commands.
 
     Raises:
-        PhaseEndedError: one has failed.
+        PhaseAbortedError: A hook failed or requested an exit.
     """
     phase = _Phase(log, spawner, null_fd, env)
     try:
@@ -83,12 +77,12 @@ class _Phase:
         self._hooks = Hooks(self._loop, spawner, self._children, self, null_fd=null_fd)
 
     def run(self, hook: Hook) -> None:
-        """Run one hook until it has ended."""
+        """Run one hook to completion."""
         title = hook.origin.key if hook.private else f"{hook.origin.key}: {hook.origin.value}"
         if self._do_itself(hook.deed, title):
             return
         self.say_line(f"running {title}")
-        self._log.flush()  # before what it says
+        self._log.flush()  # keep this line ahead of the hook's output
         self._ended = None
         self._hooks.run(hook, self._surroundings.environment)
         while (ended := self._ended) is None:
@@ -100,10 +94,10 @@ class _Phase:
             why = ended.problem or format_status(ended.status)
             if not (isinstance(hook.deed, Exec) and hook.deed.safe):
                 raise PhaseEndedError(f"{title}: {why}; stopping", EXIT_HOOK)
-            self.say_line(f"{title}: {why}; going on")
+            self.say_line(f"{title}: {why}; continuing")
 
     def _do_itself(self, deed: Deed, title: str) -> bool:
-        """Do what is this process's own business; return False for what others can do."""
+        """Perform an action that affects this process; return False for any other action."""
         match deed:
             case Print(text=text):
                 self.say_line(text)
@@ -118,7 +112,7 @@ class _Phase:
         return True
 
     def close(self) -> None:
-        """Write the lines, close the loop, and keep what was changed."""
+        """Export the environment changes, flush the log and close the event loop."""
         self._surroundings.hand_on()
         self._log.flush()
         self._loop.close()
@@ -130,20 +124,20 @@ class _Phase:
                 callback()
             os.waitpid(pid, os.WNOHANG)
 
-    # What hooks want of their owner.
+    # The HookOwner protocol.
 
     def say(self, note: Note) -> None:
-        """Tell the operator."""
+        """Log an event."""
         self.say_line(format_note(note))
 
     def say_line(self, line: str) -> None:
-        """Tell the operator a line."""
+        """Log a line of text."""
         self._log.put(line)
 
     def hook_ended(self, event: HookEnded) -> None:
-        """Take the end of the hook."""
+        """Record the result of the current hook."""
         self._ended = event
 
     def put_over(self, life: Life) -> None:
-        """Release a life after the hook."""
+        """Release the run's resources after the hook has finished."""
         self._over.append(life)

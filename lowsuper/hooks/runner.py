@@ -1,9 +1,9 @@
-"""Runs hooks, one at a time, and tells how each has ended.
+"""Run hooks one at a time and report their results.
 
-A command gets a shim for a kill domain, whatever daemons get: all that it starts is below that,
-in whatever session. When it has ended with 0, what it left running is let go of, as in uWSGI,
-where hooks are used to start things; when it has failed or is killed, all of it is killed first.
-What touches files or mounts is done by a process of its own (`hooks.handlers`).
+A command always runs under a shim, regardless of the daemons' kill domain type, so its descendants
+are tracked even across sessions. If the command succeeds, its background processes keep running,
+because uWSGI hooks are commonly used to start programs. If it fails or is killed, they are killed
+first. File and mount actions run in a worker (see `hooks.file_actions`).
 """
 
 from __future__ import annotations
@@ -33,23 +33,23 @@ if TYPE_CHECKING:
     from lowsuper.process.spawn import Spawner
 
     class Owner(Protocol):
-        """Whose hooks these are."""
+        """The callbacks through which a `HookRunner` logs and reports results."""
 
         def say(self, note: Note) -> None:
-            """Tell the operator."""
+            """Log an event."""
 
         def say_line(self, line: str) -> None:
-            """Tell the operator something that no machine has decided."""
+            """Log a line of text."""
 
         def hook_ended(self, event: HookEnded) -> None:
-            """Take the end of a hook."""
+            """Handle the result of a hook."""
 
         def put_over(self, life: Life) -> None:
-            """Release a life after this turn."""
+            """Release the run's resources after this event loop iteration."""
 
 
 FAILED = 1 << 8  # the wait status of exit(1)
-STUCK = Ns(5 * SECOND)  # after SIGKILL; by then only a system call that does not end holds it
+STUCK = Ns(5 * SECOND)  # a process that survives SIGKILL this long is stuck in the kernel
 TIMER = "(hook)"  # no daemon can have this name
 
 
@@ -67,16 +67,16 @@ class Hooks:
         limits: tuple[Limit, ...] = (),
         timer: str = TIMER,
     ) -> None:
-        """Run nothing yet.
+        """Create an idle runner.
 
         Args:
-            loop: to watch what runs with.
-            spawner: to start commands with.
-            children: whom to call when a child of the master has ended.
-            owner: is told what happens.
-            null_fd: standard input of commands; their output is the master's.
-            limits: resource limits of commands.
-            timer: of the loop, for this object alone.
+            loop: The event loop.
+            spawner: Starts commands.
+            children: The master's exit callbacks, by child PID.
+            owner: Receives log output and results.
+            null_fd: Standard input of commands. They inherit the master's output.
+            limits: Resource limits for commands.
+            timer: A timer key that is unique to this runner.
         """
         self._timer = timer
         self._loop, self._spawner, self._children, self._owner = loop, spawner, children, owner
@@ -88,7 +88,7 @@ class Hooks:
         self._deed: DeedProcess | None = None
 
     def run(self, hook: Hook, environment: Environment) -> None:
-        """Begin with a hook; the owner's `hook_ended` follows, perhaps at once."""
+        """Start a hook. The owner receives the result, possibly before this call returns."""
         self._title = hook.origin.key
         if not hook.private:
             self._title += f": {hook.origin.value}"
@@ -98,12 +98,12 @@ class Hooks:
             case Exec():
                 self._execute(hook.origin.key, deed, environment)
             case ChangeDirectory() | SetVariable() | Print() | Exit():
-                raise AssertionError(f"the master's own business: {deed}")
+                raise AssertionError(f"action must run in the master process: {deed}")
             case _:
                 self._fork(deed)
 
     def kill(self) -> None:
-        """SIGKILL what runs, if anything does; its end is told in 5 seconds even if it stays."""
+        """Kill the running hook, if any. A result is reported within 5 s even if it survives."""
         self._killed = True
         if self._life is not None:
             self._life.kill()
@@ -114,15 +114,15 @@ class Hooks:
         self._loop.set_timer(self._timer, Ns(monotonic_ns() + STUCK), self._give_up)
 
     def _give_up(self) -> None:
-        """Nothing has come of SIGKILL."""
+        """Abandon a hook that has survived SIGKILL, and report it as failed."""
         life, deed = self._life, self._deed
         self._owner.say_line(
-            f"{self._title}: still there {STUCK // SECOND} s after SIGKILL "
-            "(a dead disk or network file system?); given up"
+            f"{self._title}: still running {STUCK // SECOND} s after SIGKILL "
+            "(unresponsive disk or network file system?); no longer waiting"
         )
         if deed is not None:
             deed.abandon()
-        self._end(FAILED, "was given up")
+        self._end(FAILED, "did not exit after SIGKILL")
         if life is not None:
             self._owner.put_over(life)
 
@@ -142,7 +142,7 @@ class Hooks:
         def post(event: DaemonEvent) -> None:
             nonlocal result
             if self._life is not life:
-                return  # it was given up
+                return  # the hook was abandoned
             match event:
                 case SpawnFailed():
                     result = -1
@@ -176,11 +176,13 @@ class Hooks:
         self._children[child.pid] = life.on_exit
 
     def _let_go(self, life: Life) -> None:
-        """Let what a command has left running live on, with its shim and without the master."""
+        """Let a command's background processes, and their shim, outlive the master."""
         spawn.send_survive(life.channel_fd)
-        self._owner.say_line(f"{self._title}: left processes running, which live on by themselves")
+        self._owner.say_line(
+            f"{self._title}: left background processes running; they are not supervised"
+        )
 
-    # What touches files and mounts.
+    # File and mount actions.
 
     def _fork(self, deed: FileDeed) -> None:
         from lowsuper.hooks.handlers import DeedProcess
