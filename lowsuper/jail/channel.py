@@ -1,11 +1,14 @@
-"""The socketpair between the two sides of a jail, and the end of it that is inside.
+"""The socket pair that connects a jailed master to the outer process.
 
-Both sides send packets of words that are parted by NUL bytes, some with descriptors. From inside:
-`place PATH DEVICE INODE KIND`, `hold` with a descriptor to keep open while the jail lives,
-`entered`, `ready`, `reload`, `applied`, `failed CODE TEXT`, `finished CODE` and `front WORDS`.
-From outside: `go`, `log` with the descriptor of a log file that was opened again, `client`, whom
-`jail.control` has let in, and `daemons`, those of a new configuration, as the files are outside.
-The end of the socketpair tells each side that the other is dead.
+Messages consist of NUL-separated fields and may carry descriptors. EOF means that the peer has
+exited.
+
+The jail sends `place PATH DEVICE INODE KIND` (a mount point was created), `hold` (a descriptor to
+keep open until the jail exits), `entered`, `ready`, `reload`, `applied`, `failed CODE TEXT`,
+`finished CODE` and `front FIELDS`.
+
+The outer process sends `go`, `log` (a reopened log file), `client` (a connection accepted by
+`jail.control`) and `daemons` (daemon specifications from a new configuration).
 """
 
 from __future__ import annotations
@@ -27,18 +30,18 @@ EXIT_FAILED = 125
 
 
 def send(channel: _socket.socket, *words: str, fds: tuple[int, ...] = ()) -> None:
-    """Send a packet.
+    """Send a message to the other side of the jail.
 
     Raises:
-        OSError: the other side does not take it now, or is dead.
+        OSError: The socket buffer is full or the peer has exited.
     """
     channel.sendmsg([unix.encode_fields(words)[:PACKET]], unix.pack_fds(fds))
 
 
 def receive(channel: _socket.socket) -> tuple[list[str], list[int]]:
-    """Return the words of a packet, and its descriptors, which the caller closes.
+    """Receive a message; return its fields and descriptors, which the caller closes.
 
-    There are no words when the other side is dead.
+    The list of fields is empty if the peer has exited.
     """
     space = _socket.CMSG_SPACE(8)
     packet, rights, _, _ = channel.recvmsg(PACKET, space, _socket.MSG_CMSG_CLOEXEC)
@@ -47,43 +50,37 @@ def receive(channel: _socket.socket) -> tuple[list[str], list[int]]:
 
 
 def _read(fd: int) -> bytes:
-    """Return all of a file, and close it."""
+    """Read a file from the beginning and close its descriptor."""
     with open(fd, "rb") as file:
         file.seek(0)
         return file.read()
 
 
 class Gate:
-    """The end that the master in the jail has. It does not outlive the process outside."""
+    """The jailed master's connection to the outer process. EOF terminates the master."""
 
     __slots__ = ("_channel", "_daemons", "_is_free", "fd", "name", "pid", "server")
 
     def __init__(self, channel: _socket.socket, name: str, pid: int) -> None:
-        """Begin closed to clients.
-
-        Args:
-            channel: our end.
-            name: of the instance.
-            pid: of the process outside, as it is known there.
-        """
+        """Wrap the socket. `name` is the instance name and `pid` the outer process's host PID."""
         self._channel, self.fd, self.name, self.pid = channel, channel.fileno(), name, pid
-        self.server: Callable[[], Server] | None = None  # of clients
+        self.server: Callable[[], Server] | None = None  # returns the control server
         self._is_free, self._daemons = False, b""
 
     def tell(self, *words: str, fds: tuple[int, ...] = ()) -> None:
-        """Let the process outside know something."""
+        """Send a message to the outer process, or exit if that process is gone."""
         try:
             send(self._channel, *words, fds=fds)
         except ConnectionError:
             os._exit(EXIT_FAILED)
 
     def wait_until_free(self) -> None:
-        """Wait for leave to begin."""
+        """Block until the outer process allows the master to start."""
         while not self._is_free:
             self.take()
 
     def take(self) -> None:
-        """Wait for a packet, and do what it says."""
+        """Wait for one message from the outer process and handle it."""
         words, fds = receive(self._channel)
         match words:
             case ["go"]:
@@ -97,25 +94,25 @@ class Gate:
             case ["daemons"]:
                 self._daemons = _read(fds[0])
             case _:
-                os._exit(EXIT_FAILED)  # the process outside is dead
+                os._exit(EXIT_FAILED)  # the outer process has exited
 
     def _take_client(self, pid: int, uid: int, verbs: str, client_fd: int, data_fd: int) -> None:
-        from lowsuper.control.rights import Peer  # with the server, which few starts need
+        from lowsuper.control.rights import Peer  # deferred to keep startup fast
 
         data = _read(data_fd)
         made = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM, 0, fileno=move_high(client_fd))
         if self.server is None:
-            made.close()  # it ends already
+            made.close()  # the master is exiting
             return
         allowed = None if verbs == "*" else frozenset(verbs.split(","))
         self.server().take(made, Peer(pid, uid, allowed), data)
 
     @property
     def is_offered(self) -> bool:
-        """Whether there are daemons of a new configuration, for who applies it."""
+        """Whether new daemon specifications are waiting to be applied."""
         return bool(self._daemons)
 
     def take_daemons(self) -> bytes:
-        """Return them as `jail.handover` has encoded them, once; b"": there are none."""
+        """Return and clear the pending encoded daemon specifications, or b"" if none."""
         daemons, self._daemons = self._daemons, b""
         return daemons

@@ -1,10 +1,10 @@
-"""The ways into a jail other than `namespace`: chroot, pivot-root, unshare, and what is joined.
+"""Jail setup for the `chroot`, `pivot-root`, `unshare` and `setns` options.
 
-The order is uWSGI's: what is joined, then `unshare`, then its post-jail hooks, then the root. But
-whatever is mounted here is seen here only: a jail with a root of its own has mounts of its own, and
-so has one with a pid namespace, since it needs a /proc that shows it.
+The order follows uWSGI: join namespaces, unshare, run post-jail hooks, change the root. Unlike in
+uWSGI, mounts never reach the host: a jail with a new root gets a mount namespace, as does a jail
+with a PID namespace, which needs a matching /proc.
 
-What a jail has of its own it does not join.
+A namespace type that the jail creates is never joined.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ _DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 class Joined(Record):
     """A namespace to join."""
 
-    kind: int  # NEW*
+    kind: int  # CLONE_NEW* flag
     fd: int
 
 
 def find_own(jail: Jail) -> int:
-    """Return the kinds of namespaces that a jail has of its own, as NEW* flags."""
+    """Return the CLONE_NEW* flags of the namespaces that a jail creates."""
     own = mount.NEWNET if jail.net else 0
     for name in jail.namespaces:
         own |= KINDS[name]
@@ -54,10 +54,10 @@ def find_own(jail: Jail) -> int:
 
 
 def join(joined: Sequence[Joined]) -> None:
-    """Join namespaces, and close their descriptors.
+    """Join namespaces and close their descriptors.
 
-    That of processes, which is for children only, was joined by our parent. The one of mounts comes
-    last: its root is our root and directory then.
+    The parent has already joined the PID namespace, which affects only children. The mount
+    namespace is joined last because that changes the root and working directories.
     """
     for each in sorted(joined, key=lambda each: each.kind == mount.NEWNS):
         if each.kind != mount.NEWPID:
@@ -71,24 +71,24 @@ def enter(
     hold: Callable[[int], None],
     between: Callable[[], None],
 ) -> None:
-    """Move this process, which must be single-threaded, into a jail that is not `namespace`'s.
+    """Move this single-threaded process into a chroot, pivot-root or unshare jail.
 
-    It is in the right pid namespace already, and has joined what is to be joined.
+    The process must already be in its PID namespace and in all namespaces to be joined.
 
     Args:
-        jail: what to make.
-        tell: called for each mount point right after it was made.
-        hold: called with a descriptor of each mount point: see `root.enter`.
-        between: called when the namespaces are made, before the root is changed.
+        jail: The jail's configuration.
+        on_created: Called for each mount point that is created.
+        hold_lock: Called with a lock on each mount point; see `root.enter`.
+        before_chroot: Called after namespaces are created and before the root changes.
 
     Raises:
-        KernelError: a step failed; this process is of no use any more.
+        KernelError: Setup failed partway, so the process must exit.
     """
     own = find_own(jail)
     mount.unshare(own & ~mount.NEWPID)
     if own & mount.NEWNS:
         if jail.way == PIVOT:
-            mount.make_private("/")  # as in uWSGI; pivot_root wants it
+            mount.make_private("/")  # required by pivot_root, and matches uWSGI
         else:
             mount.make_slave("/")
     if jail.root is None:
@@ -108,9 +108,10 @@ def enter(
 
 
 def _find_proc(own: int) -> int:
-    """Return a tree for /proc, which the caller closes: a fresh one for a new pid namespace.
+    """Return a detached mount for the jail's /proc; the caller closes it.
 
-    That of the host keeps what its owner has chosen, such as hidepid.
+    A new PID namespace needs a new procfs. Otherwise the host's mount is cloned, which preserves
+    options such as hidepid.
     """
     if own & mount.NEWPID:
         return root.make_proc()
@@ -120,7 +121,7 @@ def _find_proc(own: int) -> int:
 def _show_own_processes(
     jail: Jail, tell: Callable[[Place], None], hold: Callable[[int], None]
 ) -> None:
-    """Mount a /proc where the one that is there shows another pid namespace."""
+    """Mount a new /proc if the current one belongs to a different PID namespace."""
     is_alien = not _sees_itself()
     if "pid" not in jail.namespaces and not is_alien:
         return
@@ -138,11 +139,10 @@ def _sees_itself() -> bool:
     try:
         return os.readlink("/proc/self") == str(os.getpid())
     except OSError:
-        return False  # there is no process of our number in the namespace that it shows
+        return False  # /proc belongs to a PID namespace that does not contain this process
 
 
 def _change_root(path: str) -> None:
-    """See chroot(2)."""
     try:
         os.chroot(path)
     except OSError as error:
@@ -151,7 +151,7 @@ def _change_root(path: str) -> None:
 
 
 def _pivot(path: str, old_root: str | None) -> None:
-    """Make a directory, which need not be a mount, the root; the old one goes to `old_root`."""
+    """Pivot into `path`, which need not be a mount point; keep the old root at `old_root`."""
     root.go_to_tree(mount.clone_tree(path), path)
     if old_root is None:
         mount.pivot_here()
@@ -161,7 +161,7 @@ def _pivot(path: str, old_root: str | None) -> None:
     except KernelError as error:
         advice = error.advice
         if error.errno == ENOENT:
-            advice = f"make the directory {path}{old_root}, or leave it out of pivot-root"
+            advice = f"create the directory {path}{old_root}, or omit it from pivot-root"
         elif error.errno == EINVAL:
             advice = f"{path}{old_root} must be a directory below {path}"
         raise KernelError(error.call, error.errno or 0, f"{path}{old_root}", advice) from None

@@ -1,8 +1,9 @@
-"""The control socket of a master that lives in a jail: what the process outside does about it.
+"""Control socket handling in the outer process of a jail.
 
-It lets clients in, as it owns the socket and knows the users of the host, and answers what concerns
-itself. A client that asks for anything else is handed to the master in the jail for good: with its
-connection, what it has sent, and the word about who it is; `jail.channel` is the other end of that.
+The outer process owns the socket and can resolve host users, so it authenticates clients. It
+handles the requests that concern itself. For any other request, it permanently transfers the
+connection, the buffered input and the client's credentials to the jailed master through
+`jail.channel`.
 """
 
 from __future__ import annotations
@@ -38,34 +39,34 @@ if TYPE_CHECKING:
     from lowsuper.linux.loop import Loop
 
     class Jailer(Protocol):
-        """The process outside of a jail: see `master.jailer`."""
+        """The interface of a jail's outer process that the request handler uses."""
 
-        offered: MasterSpec | None  # to the master in the jail, which may take its daemons
+        offered: MasterSpec | None  # sent to the jailed master but not yet applied
 
         @property
         def spec(self) -> MasterSpec:
-            """The configuration."""
+            """The current configuration."""
 
         @property
         def phase(self) -> str:
-            """What the process outside is about to do."""
+            """The lifecycle phase, such as "running" or "stopping"."""
 
         @property
         def is_open(self) -> bool:
-            """Whether there is a master in the jail to whom clients can be passed."""
+            """Whether a jailed master is available to accept forwarded clients."""
 
         def preview(self) -> MasterSpec:
-            """Read the configuration again, and change nothing; or raise what is wrong with it."""
+            """Load the configuration without applying it; raise an error if it is invalid."""
 
         def post_master(self, event: Signalled) -> None:
-            """Queue an event for the machine."""
+            """Queue an event for the jail's state machine."""
 
         def send(self, words: list[str], fds: tuple[int, ...] = ()) -> None:
-            """Send words, and descriptors, to the master in the jail."""
+            """Send a message and descriptors to the jailed master."""
 
 
 def _needs_more(before: MasterSpec, after: MasterSpec) -> bool:
-    """Return whether the master of a jail lacks something that it cannot load or be given there."""
+    """Return whether new daemons need modules, ports or log files that the jail lacks."""
     is_sealed = before.jail is not None and before.jail.is_elsewhere
     if is_sealed and set(list_modules(after)) - set(list_modules(before)):
         return True
@@ -80,51 +81,46 @@ def _needs_more(before: MasterSpec, after: MasterSpec) -> bool:
 def _compare(
     read: Callable[[], MasterSpec], before: MasterSpec
 ) -> tuple[MasterSpec, changes.Changes]:
-    """Return the configuration as the files are now, and what is new in it."""
+    """Load the configuration and return it with its differences from `before`."""
     running = {daemon.name: daemon for daemon in before.daemons}
     new = keep_names(before, running, preview(lambda: changes.require_text(before, read())))
     return new, changes.compare(before, running, new)
 
 
 def _find_offer(read: Callable[[], MasterSpec], before: MasterSpec) -> Iterator[bytes]:
-    """Give the daemons for the master in the jail, and the configuration that they are of.
+    """Yield the encoded daemons for the jailed master, then the new configuration.
 
     Raises:
-        RequestError: it is wrong, or differs in more than its daemons.
+        RequestError: The configuration is invalid or its changes require a reload.
     """
     new, differ = _compare(read, before)
     if differ.master:
         what = ", ".join(differ.master)
-        raise RequestError(NOT_POSSIBLE, f"{what}: only a reload changes that, and the jail")
+        raise RequestError(
+            NOT_POSSIBLE, f"cannot apply changes to {what}; use reload, which recreates the jail"
+        )
     if _needs_more(before, new):
-        why = "the jail was made without what the new daemons need of lowsuper; use reload"
+        why = "the new daemons need features that the running jail was created without; use reload"
         raise RequestError(NOT_POSSIBLE, why)
     yield reading.dump(encode_daemons(new.daemons))
     yield from reading.pack(new, {daemon.name: daemon for daemon in before.daemons})
 
 
 class OuterAnswers:
-    """Answers what concerns the process outside, and has the rest passed on."""
+    """Handles control requests for the outer process and forwards the rest to the jail."""
 
     def __init__(self, loop: Loop, jailer: Jailer, name: str) -> None:
-        """Begin.
-
-        Args:
-            loop: of the process outside.
-            jailer: the process outside.
-            name: of the instance.
-        """
         self._jailer, self._name = jailer, name
         self._asides = Asides(loop)
         self._loadings = Loadings()
 
     @property
     def is_settled(self) -> bool:
-        """Return whether all is done that was posted: it is at the end of each turn."""
+        """Always true: the outer process handles all queued events in each loop iteration."""
         return True
 
     def begin(self, request: Request, connection: Connection) -> Job:
-        """Return the job that answers a request, or passes its client on."""
+        """Return a job that responds to a request or forwards the client to the jail."""
         match request.verb:
             case "hello":
                 return self._hello()
@@ -140,36 +136,36 @@ class OuterAnswers:
                 return self._pass(connection)
 
     def pass_on(self, connection: _socket.socket, peer: Peer, data: bytes) -> None:
-        """Hand a client to the master in the jail.
+        """Transfer a client connection to the jailed master.
 
         Raises:
-            RequestError: it does not take it.
+            RequestError: The connection cannot be sent.
         """
         verbs = "*" if peer.verbs is None else ",".join(sorted(peer.verbs))
         words = ["client", str(peer.pid), str(peer.uid), verbs]
         self._send(words, data, connection.fileno())
 
     def _send(self, words: list[str], data: bytes, *fds: int) -> None:
-        """Send a packet to the master in the jail, whose last descriptor is a file with data."""
+        """Send a message to the jailed master, with `data` in a memfd as the last descriptor."""
         data_fd = native.memfd_create(words[0])
         try:
             with open(data_fd, "wb", closefd=False) as file:
                 file.write(data)
             self._jailer.send(words, (*fds, data_fd))
         except OSError as error:
-            text = f"the jail does not take this now: {error.strerror}"
+            text = f"cannot forward the request to the jail: {error.strerror}"
             raise RequestError(NOT_POSSIBLE, text) from None
         finally:
             os.close(data_fd)
 
     def loading(self) -> None:
-        """Take note that the configuration is being read again."""
+        """Record that a configuration reload has started."""
         self._loadings.begin()
 
     def loaded(
         self, spec: MasterSpec | None, _differ: changes.Changes | None, lines: list[str]
     ) -> None:
-        """Take note that it was, and of what was said; None: it is wrong."""
+        """Report a reload's result to waiting clients; `spec` is None if the reload failed."""
         self._loadings.tell(Loading(None if spec is None else changes.Changes(), lines))
 
     def _hello(self) -> Job:
@@ -187,7 +183,7 @@ class OuterAnswers:
     def _pass(self, connection: Connection) -> Job:
         del connection
         if not self._jailer.is_open:
-            raise RequestError(NOT_POSSIBLE, f"there is no jail to ask now: {self._jailer.phase}")
+            raise RequestError(NOT_POSSIBLE, f"the jail is unavailable while {self._jailer.phase}")
         yield PASS
 
     def _diff(self, connection: Connection) -> Job:
@@ -198,17 +194,17 @@ class OuterAnswers:
         yield from self._asides.answer(connection, lambda _: iter((compare(),)))
 
     def _apply(self, connection: Connection) -> Job:
-        """Send the new daemons in, and the client after them: who runs there does the rest."""
+        """Send the new daemons to the jailed master, then forward the client to apply them."""
         jailer = self._jailer
         if not jailer.is_open:
-            raise RequestError(NOT_POSSIBLE, f"there is no jail to ask now: {jailer.phase}")
+            raise RequestError(NOT_POSSIBLE, f"the jail is unavailable while {jailer.phase}")
         known = {daemon.name: daemon for daemon in jailer.spec.daemons}
         data = yield from self._asides.gather(
             connection, lambda _: _find_offer(jailer.preview, jailer.spec), reading.PATIENCE
         )
         if not data:
-            raise RequestError(FAILED, f"the configuration: {late(reading.PATIENCE)}")
-        if data.startswith(b"{"):  # it is refused
+            raise RequestError(FAILED, f"cannot load the configuration: {late(reading.PATIENCE)}")
+        if data.startswith(b"{"):  # a JSON error response
             yield data
             return
         file = BytesIO(data)
@@ -220,7 +216,7 @@ class OuterAnswers:
 
     def _reload(self, connection: Connection) -> Job:
         jailer = self._jailer
-        # One that is asked for while there is no time for it comes later.
+        # A reload that is requested while the jail is busy is deferred.
         found = yield from self._loadings.wait(
             connection,
             lambda: jailer.post_master(Signalled(SIGHUP)),
@@ -237,9 +233,9 @@ class OuterAnswers:
         if not request.wait:
             yield answer()
             return
-        yield answer(waiting=[])  # as the jail may be gone before it says anything
+        yield answer(waiting=[])  # the jail may exit before it can respond
         if self._jailer.is_open:
-            # It was told to stop; what is waited for is known inside.
+            # The jailed master is already stopping; only it knows which daemons remain.
             connection.line = b'{"do":"shutdown","wait":true,"watch":true}\n'
             yield PASS
         yield PARK

@@ -1,8 +1,8 @@
-"""What the process outside a jail decides: when the jail is made, ended, and made again.
+"""The state machine that decides when a jail is created, stopped and recreated.
 
-Pure. The master lives in the jail and looks after the daemons; the process that was launched stays
-outside, where the configuration, the log, the FIFO and the pidfile are. `step` maps its state and
-what happened to a new state and to what is to be done, as `core.daemon` and `core.master` do.
+The jailed master supervises the daemons. The outer process stays on the host with the
+configuration, log, FIFO and pidfile. As in `core.daemon` and `core.master`, `step` is a pure
+function from a state and an event to a new state and actions.
 """
 
 from __future__ import annotations
@@ -59,112 +59,112 @@ RUN, RELOAD, STOP = "run", "reload", "stop"
 MAKING, MADE, REMOVING = "making", "made", "removing"
 
 
-# What happens.
+# Events.
 
 
 class JailEntered(Record):
-    """The mounts are made; the master waits for leave to begin."""
+    """The jail's mounts are set up, and its master is waiting for permission to start."""
 
 
 class JailReady(Record):
-    """Every daemon was started once."""
+    """The jailed master has started every daemon once."""
 
 
 class JailAsksReload(Record):
-    """Somebody in the jail asked its master for a reload."""
+    """A process inside the jail requested a reload."""
 
 
 class JailEnded(Record):
-    """The jail's first process has ended, and so has everything in it."""
+    """All processes in the jail have exited."""
 
     status: int  # raw wait status
-    code: int | None = None  # what its master ended with; None: it died
-    failure: str = ""  # why the jail could not be made
-    shared: bool = False  # its pid namespace was another jail's
+    code: int | None = None  # exit code reported by the jailed master; None if it crashed
+    failure: str = ""  # error message if jail setup failed
+    shared: bool = False  # the jail had joined another jail's PID namespace
 
 
 class JailTimer(Record):
-    """The timer has fired."""
+    """The timer set by `SetJailTimer` has expired."""
 
 
 class NetworkMade(Record):
-    """The links were made, or, with a problem, not; nothing more is done about them now."""
+    """Creation of the jail's network links has finished; `problem` describes any failure."""
 
     problem: str = ""
 
 
 class NetworkRemoved(Record):
-    """Nothing is left of the links but what the problem tells."""
+    """Removal of the jail's network links has finished; `problem` describes any failure."""
 
     problem: str = ""
 
 
-# What is to be done.
+# Actions.
 
 
 class MakeJail(Record):
-    """Make it; JailEntered or JailEnded follows."""
+    """Create the jail. The result is a `JailEntered` or `JailExited` event."""
 
 
 class LetJailGo(Record):
-    """Let its master begin."""
+    """Allow the jailed master to start."""
 
 
 class SignalJail(Record):
-    """Send a signal to its master."""
+    """Send a signal to the jailed master."""
 
     signal: int
 
 
 class KillJail(Record):
-    """SIGKILL everything in it."""
+    """Send SIGKILL to every process in the jail."""
 
 
 class SetJailTimer(Record):
-    """Set the only timer; None: no timer."""
+    """Set the state machine's single timer, or cancel it if `at` is None."""
 
     at: Ns | None
 
 
 class SayLine(Record):
-    """Tell the operator."""
+    """Write a line to the log."""
 
     text: str
 
 
 class MakeNetwork(Record):
-    """Make the links of the jail that was entered; NetworkMade follows."""
+    """Create the jail's network links. The result is a `NetworkCreated` event."""
 
 
 class KillNetwork(Record):
-    """Go on with that no longer; NetworkMade follows all the same."""
+    """Abort the creation of network links. A `NetworkCreated` event still follows."""
 
 
 class RemoveNetwork(Record):
-    """Remove what is left of the links of a dead jail; NetworkRemoved follows."""
+    """Remove an exited jail's network links. The result is a `NetworkRemoved` event."""
 
 
 class Outside(Record):
-    """The state of the process outside."""
+    """The state of a jail, as tracked by the outer process."""
 
     phase: str = PREPARING
     goal: str = RUN
     todo: tuple[Hook, ...] = ()
-    hook: Hook | None = None  # the running one
-    going: bool = False  # its master was let go
-    ready: bool = False  # and has started every daemon
+    hook: Hook | None = None  # currently running
+    going: bool = False  # the jailed master was allowed to start
+    ready: bool = False  # the jailed master has started every daemon
     announced: bool = False
-    stops: int = 0  # how often a stop was asked for
-    spawns: int = 0  # makings that count for the pause before the next
+    stops: int = 0  # number of stop requests
+    spawns: int = 0  # starts that count towards the restart delay
     makings: int = 0
-    since: Ns = Ns(0)  # of the last making
-    again: str = ""  # why a reload was asked for while there was no time for it
+    since: Ns = Ns(0)  # when the jail was last created
+    again: str = ""  # reason for a deferred reload
     bucket: Ns = Ns(0)  # rate limit on reloads: see `take_token`
-    brutal: bool = False  # a reload does not wait for the daemons
-    code: int | None = None  # what the program ends with, whatever the jail does
-    network: str = ""  # "": it has no links; making, made, removing
-    failure: str = ""  # why they could not be made
-    ended: JailEnded | None = None  # is dead, but its links are still there
+    brutal: bool = False  # reload by killing the daemons instead of stopping them
+    code: int | None = None  # overrides the jail's exit code
+    network: str = ""  # CREATING, CREATED or REMOVING; "" if the jail has no links
+    failure: str = ""  # error message if the links could not be created
+    ended: JailEnded | None = None  # exit event, deferred until the links are removed
 
 
 if TYPE_CHECKING:
@@ -178,7 +178,7 @@ if TYPE_CHECKING:
 
 
 def build_inner(spec: MasterSpec) -> MasterSpec:
-    """Return the configuration of the master in the jail: without what is done outside."""
+    """Return the jailed master's configuration, minus options the outer process handles."""
     assert spec.jail is not None
     chdir, kill_domain = spec.chdir, spec.kill_domain
     if chdir is not None and spec.jail.is_elsewhere:
@@ -198,7 +198,7 @@ def build_inner(spec: MasterSpec) -> MasterSpec:
         logto=None,
         logto2=None,
         touch_reload=(),
-        cgroup=None,  # the process outside has entered it, and this one with it
+        cgroup=None,  # inherited from the outer process
         cgroup_settings=(),
         master_fifo=(),
         kill_domain=kill_domain,
@@ -207,13 +207,10 @@ def build_inner(spec: MasterSpec) -> MasterSpec:
 
 
 def step(spec: MasterSpec, state: Outside, event: Event, now: Ns) -> Result:  # noqa: C901, PLR0911, PLR0912
-    """Return the new state and what is to be done, in order.
+    """Handle one event; return the new state and the actions to perform in order.
 
-    Args:
-        spec: the configuration in force; at `Loaded` already the new one.
-        state: the state.
-        event: what happened.
-        now: CLOCK_MONOTONIC in nanoseconds.
+    For a configuration-loaded event, `spec` is already the new configuration. `now` is
+    CLOCK_MONOTONIC in nanoseconds.
     """
     match event:
         case Boot():
@@ -254,17 +251,20 @@ def step(spec: MasterSpec, state: Outside, event: Event, now: Ns) -> Result:  # 
         case JailTimer() if state.phase == WAITING and state.hook is None:
             return _prepare(spec, state, now)
         case JailTimer() if state.phase == WAITING:
-            return state, (SetJailTimer(Ns(now + SECOND)),)  # a hook of the last one dies still
+            return state, (SetJailTimer(Ns(now + SECOND)),)  # a killed hook has not exited yet
         case JailTimer() if state.phase == ALIVE and state.goal == RUN and state.again:
             return _reload(spec, state, state.again, state.brutal, now)
         case JailTimer() if state.phase == ALIVE and state.stops > 1:
-            return state, (SayLine("the jail does not end; killing it"), KillJail())
+            return state, (
+                SayLine("timed out waiting for the jail to stop; killing it"),
+                KillJail(),
+            )
         case _:
             return state, ()
 
 
 def describe_phase(state: Outside) -> str:
-    """Return what the process outside is at, in the words that a master has for it."""
+    """Return the jail's lifecycle phase, using the same names as an unjailed master."""
     if state.phase == ENDED:
         return "ended"
     if state.goal == STOP:
@@ -284,7 +284,7 @@ def _prepare(spec: MasterSpec, state: Outside, now: Ns) -> Result:
 
 
 def _advance(spec: MasterSpec, state: Outside, now: Ns) -> Result:
-    """Run the next hook or, when there is none, go on."""
+    """Run the next hook; after the last one, create the jail or start its master."""
     done: list[Action] = []
     while state.todo:
         hook, state = state.todo[0], state.replace(todo=state.todo[1:])
@@ -312,10 +312,10 @@ def _advance(spec: MasterSpec, state: Outside, now: Ns) -> Result:
 
 
 def _give_up(state: Outside, code: int) -> Result:
-    """End with `code` as soon as nothing lives any more."""
+    """Kill the jail, if any, and exit with `code` once cleanup is complete."""
     state = state.replace(goal=STOP, code=code, todo=())
     if state.ended is not None:
-        return state, ()  # the end comes when the network is removed
+        return state, ()  # exit after the network links are removed
     if state.phase == ALIVE:
         return state, (KillJail(),)
     return state.replace(phase=ENDED), (SetJailTimer(None), Finish(code))
@@ -328,13 +328,13 @@ def _hook_ended(spec: MasterSpec, state: Outside, status: int, problem: str, now
     if state.goal == STOP:
         return _give_up(state, 0 if state.code is None else state.code)
     if state.phase == WAITING:
-        return state, ()  # it was killed when the jail died
+        return state, ()  # the hook was killed because the jail exited
     if status == 0:
         return _advance(spec, state, now)
     why = problem or format_status(status)
     text = "" if hook.private else f": {hook.origin.value}"
     safe = isinstance(hook.deed, Exec) and hook.deed.safe
-    consequence = "going on" if safe else "stopping"
+    consequence = "continuing" if safe else "stopping"
     say = SayLine(f"{hook.origin.key}{text}: {why}; {consequence}")
     state, actions = _advance(spec, state, now) if safe else _give_up(state, EXIT_HOOK)
     return state, (say, *actions)
@@ -355,12 +355,12 @@ def _signalled(spec: MasterSpec, state: Outside, signal: int, now: Ns) -> Result
 
 def _say_state(state: Outside, now: Ns) -> tuple[Action, ...]:
     if state.phase != ALIVE:
-        return (SayLine(f"the jail: {state.phase}"),)
-    line = SayLine(f"the jail: up for {format_duration(Ns(now - state.since))}")
+        return (SayLine(f"jail: {state.phase}"),)
+    line = SayLine(f"jail: up for {format_duration(Ns(now - state.since))}")
     return (line, SignalJail(SIGUSR1)) if state.going else (line,)
 
 
-def _fifo(  # noqa: PLR0911  # a table
+def _fifo(  # noqa: PLR0911  # one return per command
     spec: MasterSpec, state: Outside, command: str, now: Ns
 ) -> Result:
     why = f"master-fifo {command}"
@@ -390,13 +390,17 @@ def _fifo(  # noqa: PLR0911  # a table
 def _stop(  # noqa: PLR0911
     state: Outside, signal: int, why: str, now: Ns
 ) -> Result:
-    """Stop the jail's master; asked again let it kill its daemons; asked a third time kill all."""
+    """Handle a stop request, escalating on each repetition.
+
+    The first request stops the master gracefully, the second makes it kill its daemons, and the
+    third kills the whole jail.
+    """
     if state.phase == ENDED:
         return state, ()
     was = state.goal
     state = state.replace(goal=STOP, stops=state.stops + 1)
     if state.phase == ALIVE and not state.going and state.code is None:
-        state = state.replace(code=0)  # nothing ran in it that could have failed
+        state = state.replace(code=0)  # no daemon has run, so none has failed
     if state.hook is not None:
         kill: tuple[Action, ...] = (KillJail(),) if state.phase == ALIVE else ()
         return state, (SayLine(f"{why}: stopping"), KillHook(), *kill)
@@ -406,9 +410,9 @@ def _stop(  # noqa: PLR0911
     if not state.going or state.stops > 2:
         return state, (SayLine(f"{why}: killing the jail"), KillJail())
     if was == RELOAD and state.stops == 1:
-        return state, (SayLine(f"{why}: stopping"),)  # its master is stopping already
+        return state, (SayLine(f"{why}: stopping"),)  # the reload already signalled it
     if state.stops == 2:
-        # Another number than before: two of the same that wait are one.
+        # Use a different signal, because identical pending signals are merged.
         other = SIGTERM if signal == SIGINT else SIGINT
         return state, (SignalJail(other), SetJailTimer(Ns(now + GRACE)))
     return state, (SignalJail(signal),)
@@ -416,14 +420,14 @@ def _stop(  # noqa: PLR0911
 
 def _reload(spec: MasterSpec, state: Outside, why: str, brutal: bool, now: Ns) -> Result:
     if state.goal == STOP or state.phase == ENDED:
-        return state, (SayLine(f"reload ({why}): it is stopping; ignored"),)
+        return state, (SayLine(f"reload ({why}) ignored during shutdown"),)
     if spec.exit_on_reload:
         return _stop(state, SIGTERM, f"{why} with exit-on-reload", now)
     busy = state.goal == RELOAD or state.phase == PREPARING or state.ended is not None
     if busy or (state.phase == ALIVE and not state.ready):
         return state.replace(again=why, brutal=state.brutal or brutal), ()
     bucket, delay = take_token(state.bucket, now)
-    if delay and state.phase == ALIVE:  # otherwise the timer is in use, and nothing runs
+    if delay and state.phase == ALIVE:  # in other phases the timer is taken and no daemon runs
         say = SayLine(format_note(MasterThrottles("reload", delay)))
         brutal = brutal or (state.brutal and bool(state.again))
         return state.replace(again=why, brutal=brutal), (say, SetJailTimer(Ns(now + delay)))
@@ -432,7 +436,7 @@ def _reload(spec: MasterSpec, state: Outside, why: str, brutal: bool, now: Ns) -
 
 
 def _loaded(spec: MasterSpec, state: Outside, now: Ns) -> Result:
-    """End the jail, to make a new one; nothing of lowsuper is inside that could do more."""
+    """Apply a reloaded configuration by stopping the jail so that it is recreated."""
     if state.ended is not None:
         return state.replace(goal=RELOAD if state.goal == RUN else state.goal), ()
     if state.phase == WAITING:
@@ -441,7 +445,7 @@ def _loaded(spec: MasterSpec, state: Outside, now: Ns) -> Result:
     if state.phase != ALIVE or state.goal != RUN:
         return state, ()
     state = state.replace(goal=RELOAD)
-    say = SayLine("ending the jail, to make a new one")
+    say = SayLine("stopping the jail to recreate it")
     return state, (say, KillJail() if state.brutal else SignalJail(SIGTERM))
 
 
@@ -455,21 +459,21 @@ def _ready(spec: MasterSpec, state: Outside, now: Ns) -> Result:
 
 
 def _network_made(spec: MasterSpec, state: Outside, problem: str, now: Ns) -> Result:
-    """Go on with what comes once the jail was entered; without its network it is of no use."""
-    if state.ended is not None:  # meanwhile
+    """Continue startup after network setup, or kill the jail if the setup failed."""
+    if state.ended is not None:  # the jail exited during network setup
         return state.replace(network=REMOVING), (RemoveNetwork(),)
     state = state.replace(network=MADE)
     if state.goal == STOP:
-        return state, ()  # it is being killed
+        return state, ()  # the jail is already being killed
     if problem:
-        return state.replace(failure=f"the jail: {problem}"), (KillJail(),)
+        return state.replace(failure=f"jail: {problem}"), (KillJail(),)
     return step(spec, state, JailEntered(), now)
 
 
 def _hold_end(state: Outside, event: JailEnded) -> Result:
-    """Remove the links of a jail that has ended before anything comes of its end.
+    """Defer a jail's exit event until its network links are removed.
 
-    The kernel removes them, too, but some time later, and a new jail would find them still there.
+    The kernel removes them only asynchronously, so they could conflict with those of a new jail.
     """
     done: list[Action] = [SetJailTimer(None)]
     if state.hook is not None:
@@ -491,9 +495,9 @@ def _network_removed(spec: MasterSpec, state: Outside, problem: str, now: Ns) ->
 
 
 def _ended(spec: MasterSpec, state: Outside, event: JailEnded, now: Ns) -> Result:
-    """Everything in the jail has ended: end, too, or make it again."""
+    """Handle the jail's exit by either exiting or recreating the jail."""
     done: list[Action] = [SetJailTimer(None)]
-    if state.hook is not None:  # a post-jail hook runs still
+    if state.hook is not None:  # a post-jail hook is still running
         done.append(KillHook())
     if event.failure:
         done.append(SayLine(event.failure))
@@ -513,21 +517,21 @@ def _ended(spec: MasterSpec, state: Outside, event: JailEnded, now: Ns) -> Resul
     spawns = count_spawns(state.spawns, age)
     pause = pause_before_start(spawns, age, None)
     state = state.replace(spawns=spawns)
-    how = "could not be made" if event.failure else f"died: {format_status(event.status)}"
+    how = "setup failed" if event.failure else f"died ({format_status(event.status)})"
     if event.code == 0:
-        how = "ended with the pid namespace that it had joined,"
+        how = "exited with its shared PID namespace"
     after = f"in {format_duration(pause)}" if pause else "now"
-    done.append(SayLine(f"the jail {how} after {format_duration(age)}; made again {after}"))
+    done.append(SayLine(f"jail {how} after {format_duration(age)}; recreating it {after}"))
     if state.hook is None and not pause:
         return _then(done, _prepare(spec, state, now))
     return state, (*done, SetJailTimer(Ns(now + max(pause, 1))))
 
 
 def _is_final(spec: MasterSpec, state: Outside, event: JailEnded) -> bool:
-    """Tell whether a jail that ended without being asked to is not made again."""
+    """Return whether a jail that exited on its own should stay stopped."""
     if event.code is None or (event.failure and state.makings > 1):
         return False
-    # When a pid namespace ends, SIGTERM goes to all that is in it, also to who has joined it.
+    # A jail that shuts down sends SIGTERM to its whole PID namespace, including joined jails.
     control = any(daemon.control for daemon in spec.daemons)
     return event.code != 0 or control or not event.shared
 

@@ -1,24 +1,22 @@
-"""Into a jail that runs: find it, join its namespaces, and become a command there.
+"""Find a running jail, join its namespaces and execute a command in it.
 
-Three processes. The one that was called stays where it is and looks after the terminal
-(`process.terminal`). The *usher*, its child, joins the namespaces and the root, and forks the
-third, which becomes the command. The usher stays to reap it: the first process of a pid namespace
-cannot end while somebody in it is not reaped, and the process that was called may be stopped for
-as long as its user likes. The usher itself is outside of the pid namespace, so the jail does not
-see it.
+Three processes are involved. The invoked process stays on the host and manages the terminal
+(`process.terminal`). Its child, the intermediate process, joins the namespaces and root directory,
+forks the command and reaps it. The invoked process cannot do the reaping: its user may suspend it
+indefinitely, and an unreaped process prevents a PID namespace's init from exiting. The intermediate
+process stays outside the PID namespace and is invisible to the jail.
 
-What comes into the jail's sight, the third process before its exec, has nothing of the host: its
-root and namespaces are the jail's, only 0, 1 and 2 are open (which are the caller's choice), its
-memory is not dumpable (no /proc/PID/mem, exe or fd for processes that lack CAP_SYS_PTRACE), and it
-imports nothing. The command gets no capability that the process it joined could not have either:
-a program of the jail that root runs by `enter` is not to be a way out of it.
+The command's process exposes nothing of the host before exec. It has the jail's root and
+namespaces, keeps only the caller's descriptors 0, 1 and 2, imports nothing and is not dumpable
+(/proc/PID/mem, exe and fd require CAP_SYS_PTRACE). It gets no capability that the target process
+could not have, so running a jailed program with `enter` does not let that program escape.
 
-See setns(2), pid_namespaces(7), user_namespaces(7). setns(2) takes a pidfd since Linux 5.8.
+See setns(2), pid_namespaces(7) and user_namespaces(7). setns(2) accepts a pidfd since Linux 5.8.
 """
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` takes long to import
+import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 import os
 from errno import EACCES, EINVAL, ENOENT, ENOTDIR, EPERM, ESRCH
 
@@ -53,28 +51,28 @@ NO_LOGIN = ("nologin", "false", "true", "sync")  # "shells" of users who may not
 DEFAULT_SHELL = "/bin/sh"
 
 _DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
-_NEEDS_ROOT = "only root may enter a jail: it takes CAP_SYS_ADMIN, CAP_SYS_CHROOT, CAP_SYS_PTRACE"
+_NEEDS_ROOT = "entering a jail requires root (CAP_SYS_ADMIN, CAP_SYS_CHROOT and CAP_SYS_PTRACE)"
 _JOIN_ADVICE = {
     EPERM: _NEEDS_ROOT,
-    ESRCH: "it has just ended",
-    EINVAL: "joining by pidfd needs Linux 5.8",
+    ESRCH: "the process has just exited",
+    EINVAL: "setns with a pidfd requires Linux 5.8",
 }
 
 
 class NoJailError(LowsuperError):
-    """There is nothing to enter; the text says why."""
+    """The jail to enter, or the requested user in it, cannot be found."""
 
 
 class Inside(Record):
-    """A process to join, and what of it is not ours."""
+    """A jailed process whose namespaces and restrictions `lowsuper enter` adopts."""
 
-    pid: int  # in our /proc
-    pidfd: int  # of the same
-    root_fd: int  # its root directory
-    kinds: int  # CLONE_NEW*: the namespaces that are not ours
-    lost: int  # bit n: it can never have capability n, and we could
+    pid: int  # in our PID namespace
+    pidfd: int
+    root_fd: int  # the target's root directory
+    kinds: int  # CLONE_NEW* flags of the namespaces that differ from ours
+    lost: int  # mask of capabilities in our bounding set but not in the target's
     no_new_privs: bool
-    is_filtered: bool  # it may not make all system calls, and we may
+    is_filtered: bool  # the target has a seccomp filter and this process has none
 
     def close(self) -> None:
         """Close the descriptors."""
@@ -83,7 +81,7 @@ class Inside(Record):
 
 
 class Order(Record):
-    """What to become, all of it in the words of the jail."""
+    """The command to execute, with paths and credentials resolved inside the jail."""
 
     argv: tuple[str, ...]
     programs: tuple[str, ...]  # paths to try in this order
@@ -93,40 +91,41 @@ class Order(Record):
 
 
 class _Look(Record):
-    """What tells a process in a jail from others, and a jail's first process from its daemons."""
+    """Process attributes used to recognize the first process of a jail."""
 
     inside: Inside
     place: tuple[tuple[int, int], ...]  # device and inode of its root and its namespaces
-    is_elsewhere: bool  # that is another place than ours
-    is_like_us: bool  # runs the program that we do, as our user
+    is_elsewhere: bool  # its root or namespaces differ from ours
+    is_like_us: bool  # same executable and UID as this process
     exe: tuple[int, int]  # device and inode
-    start_stack: int  # where exec(2) has put its stack: the same in a fork, random in others
+    start_stack: int  # randomized by exec but preserved by fork
     name: str
 
 
-# Finding.
+# Finding the jail.
 
 
 def find_jail(pid: int, *, is_master: bool = False) -> Inside:
-    """Return the process to join for a pid; the caller closes it.
+    """Return the jailed process to join for a PID; the caller closes the result.
 
-    A process that is elsewhere may have made a jail as well, as a lowsuper in a container or a
-    network namespace does: then the jail is meant, not the place around it.
+    If the process is itself in a container or namespace and has also created a jail, that inner
+    jail is chosen.
 
     Args:
-        pid: of the process outside, which made the jail, or of any process in it.
-        is_master: it was found in a file, which may be a lie: it must be a lowsuper of ours.
+        pid: The outer process or any process in the jail.
+        is_master: The PID comes from an untrusted file, so the process must have our executable and
+            UID.
 
     Raises:
-        NoJailError: there is no such process, or no jail.
-        KernelError: it cannot be looked at.
+        NoJailError: The process or the jail does not exist.
+        KernelError: The process cannot be inspected.
     """
     look = _look(pid)
     if look is None:
-        raise NoJailError(f"there is no process {pid}")
+        raise NoJailError(f"process {pid} does not exist")
     if is_master and not look.is_like_us:
         look.inside.close()
-        raise NoJailError(f"process {pid} ({look.name}) is not a lowsuper of ours")
+        raise NoJailError(f"process {pid} ({look.name}) is not a lowsuper master run by this user")
     found = [look]
     try:
         for child in _read_children(pid):
@@ -138,7 +137,7 @@ def find_jail(pid: int, *, is_master: bool = False) -> Inside:
             else:
                 found.append(below)
         if has_ended(look.inside.pidfd):
-            raise NoJailError(f"process {pid} has just ended")
+            raise NoJailError(f"process {pid} has just exited")
         chosen = _choose(look, found[1:])
         found.remove(chosen)
     finally:
@@ -148,12 +147,11 @@ def find_jail(pid: int, *, is_master: bool = False) -> Inside:
 
 
 def _choose(outer: _Look, found: list[_Look]) -> _Look:
-    """Return which child of the process outside is the first process of its jail.
+    """Select the jail's first process among the children of the outer process.
 
-    It is a fork of it, or, if the process outside has executed itself anew since, at least runs
-    the same program. Daemons with namespaces of their own do neither.
-
-    Without such a fork one that is elsewhere is itself what is to be joined.
+    That child is a fork of the outer process or, after a re-exec, at least has the same executable.
+    Neither is true of daemons with private namespaces. If there is no such fork and `outer` is
+    itself jailed, `outer` is returned.
     """
     same = [each for each in found if each.exe == outer.exe]
     forks = [each for each in same if each.start_stack == outer.start_stack]
@@ -163,21 +161,21 @@ def _choose(outer: _Look, found: list[_Look]) -> _Look:
     if len(chosen) == 1:
         return chosen[0]
     pid = outer.inside.pid
-    text = f"process {pid} ({outer.name}) is not in a jail and has none"
+    text = f"process {pid} ({outer.name}) is not in a jail and has not created one"
     if chosen:
         text = f"process {pid} ({outer.name}) has several jails"
     if found:
         names = ", ".join(f"{each.inside.pid} ({each.name})" for each in found)
-        text += f"; with namespaces of their own run {names}, and can be entered by pid"
+        text += f"; to enter the namespaces of a child, specify its pid: {names}"
     raise NoJailError(text)
 
 
 def _look(pid: int) -> _Look | None:
-    """Return what a process is, pinned by a pidfd; None: there is none that lives."""
+    """Open a pidfd for a process and read its attributes; return None if it has exited."""
     try:
         pidfd = open_pidfd(pid)
     except KernelError as error:
-        # A thread's number is EINVAL, and ENOENT since Linux 6.15.
+        # A thread ID gives EINVAL, or ENOENT since Linux 6.15.
         if error.errno not in (ESRCH, EINVAL, ENOENT):
             raise
         return None
@@ -191,7 +189,7 @@ def _look(pid: int) -> _Look | None:
     if look is None:
         os.close(pidfd)
         return None
-    # Race: the pidfd's process may have ended, and the number be another's, before it was read.
+    # The process may have exited, and its PID been reused, before /proc was read.
     if has_ended(pidfd):
         look.inside.close()
         return None
@@ -218,7 +216,7 @@ def _read_look(pid: int, pidfd: int) -> _Look | None:
         if root_fd >= 0:
             os.close(root_fd)
         if error.errno in (ENOENT, ESRCH):
-            return None  # it is a zombie, or gone
+            return None  # the process has exited
         advice = _NEEDS_ROOT if error.errno in (EACCES, EPERM) else ""
         raise KernelError("open", error.errno or 0, place, advice) from None
     finally:
@@ -237,9 +235,9 @@ def _read_look(pid: int, pidfd: int) -> _Look | None:
 
 
 def _find_lost(status: dict[str, str], *, has_own_users: bool) -> int:
-    """Return the capabilities of our bounding set that one with this status does not have.
+    """Return the mask of capabilities in our bounding set that the target process lacks.
 
-    Who joins a user namespace has all there, whatever it had before.
+    Joining a user namespace grants a full set, regardless of the previous one.
     """
     if has_own_users:
         ours = (2 << int(proc.read_file("/proc/sys/kernel/cap_last_cap"))) - 1
@@ -249,21 +247,21 @@ def _find_lost(status: dict[str, str], *, has_own_users: bool) -> int:
 
 
 def _is_filtered(status: dict[str, str]) -> bool:
-    """Tell whether one with this status has a seccomp filter, and we have none."""
+    """Return whether the target process has a seccomp filter while this process has none."""
     return proc.status().get("Seccomp", "0") == "0" and status.get("Seccomp", "0") != "0"
 
 
 def _compare(directory_fd: int) -> tuple[int, list[tuple[int, int]]]:
-    """Return the flags of the namespaces of a process that are not ours, and what all of them are.
+    """Compare a process's namespaces with ours.
 
-    Each of these is a device and an inode.
+    Return the CLONE_NEW* flags of those that differ, and the device and inode of every namespace.
     """
     kinds, found = 0, []
     for name, flag in KINDS:
         try:
             ours = os.stat(f"/proc/self/ns/{name}")
         except FileNotFoundError:
-            continue  # this kernel has none such
+            continue  # the kernel lacks this namespace type
         theirs = os.stat(f"ns/{name}", dir_fd=directory_fd)
         found.append((theirs.st_dev, theirs.st_ino))
         if not os.path.samestat(theirs, ours):
@@ -272,27 +270,27 @@ def _compare(directory_fd: int) -> tuple[int, list[tuple[int, int]]]:
 
 
 def _read_children(pid: int) -> list[int]:
-    """Return the children of a process's first thread, which is all of a master's."""
+    """Return the children of a process's main thread, which is a master's only thread."""
     try:
         return [int(word) for word in proc.read_file(f"/proc/{pid}/task/{pid}/children").split()]
     except OSError:
         return []  # the process has exited; the caller checks for that
 
 
-# What to become.
+# Preparing the command.
 
 
 def prepare(inside: Inside, command: Sequence[str], user: str, term: str) -> Order:
-    """Return what to become, by the jail's own users.
+    """Build the command to execute, using the jail's user database.
 
     Args:
-        inside: where.
-        command: with its arguments; none: the user's shell.
-        user: name or number; "": root.
-        term: the type of the terminal; "": unknown.
+        target: The jailed process to join.
+        command: Program and arguments; if empty, the user's shell.
+        user: User name or UID; if empty, root.
+        term: Value of TERM, or "" if unknown.
 
     Raises:
-        NoJailError: the jail does not know the user.
+        NoJailError: The user does not exist in the jail.
     """
     passwd.use_files(passwd.read_files(f"/proc/self/fd/{inside.root_fd}"))
     try:
@@ -329,8 +327,8 @@ def _find_user(user: str) -> User:
     if found is not None:
         return found
     if user in ("", "root", "0"):
-        return passwd.User("root", 0, 0, "/")  # of a jail without a passwd file
-    raise NoJailError(f"there is no user {user} in the jail")
+        return passwd.User("root", 0, 0, "/")  # the jail may have no passwd file
+    raise NoJailError(f"user {user} does not exist in the jail")
 
 
 def _list_programs(name: str) -> tuple[str, ...]:
@@ -339,20 +337,20 @@ def _list_programs(name: str) -> tuple[str, ...]:
     return tuple(f"{directory}/{name}" for directory in DEFAULT_PATH.split(":"))
 
 
-# The usher.
+# The intermediate process.
 
 
 def usher(
     inside: Inside, order: Order, channel_fd: int, *, mask: set[int], in_front: bool
 ) -> Never:
-    """Be the usher, a fresh fork: join, fork the command, and look after it until it has ended.
+    """In a newly forked process, join the jail, fork the command and wait for it.
 
     Args:
-        inside: where.
-        order: what to become.
-        channel_fd: our end of what `process.terminal` describes.
-        mask: the signals that are blocked in the command.
-        in_front: put the command into the foreground of the terminal that is 0.
+        target: The jailed process to join.
+        invocation: The command to execute.
+        channel_fd: Connection to the parent; see `process.terminal`.
+        mask: Signals to block in the command.
+        foreground: Make the command the foreground job of the terminal on standard input.
     """
     try:
         _usher(inside, order, channel_fd, mask, in_front)
@@ -368,7 +366,7 @@ def _usher(inside: Inside, order: Order, channel_fd: int, mask: set[int], in_fro
     from lowsuper.jail.preload import seal
     from lowsuper.process.terminal import attend
 
-    # Whatever comes, it must live to reap: only SIGKILL and SIGSTOP are left.
+    # Block all signals, because this process must survive to reap the command.
     _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
     native.close_all_but(0, 1, 2, channel_fd, inside.pidfd, inside.root_fd)
     prctl.set_dumpable(False)
@@ -382,20 +380,20 @@ def _usher(inside: Inside, order: Order, channel_fd: int, mask: set[int], in_fro
         try:
             os.close(channel_fd)
             if calls:
-                native.filter_calls(calls)  # while we may
+                native.filter_calls(calls)  # must precede dropping privileges
             _become(inside, order, own_pidfd, mask, in_front)
         except (LowsuperError, OSError) as error:
             _complain(str(error))
         finally:
             os._exit(EXIT_FAILED)
     os.close(own_pidfd)
-    # In a group of its own, out of reach of what the user's shell does to the job.
+    # A separate process group is not affected by the shell's job control.
     os.setpgid(0, 0)
     attend(pid, channel_fd)
 
 
 def _join(inside: Inside) -> None:
-    """Join the namespaces, the one of processes for our next child; then the root."""
+    """Join the target's namespaces and root. The PID namespace applies only to children."""
     if inside.kinds & mount.NEWUSER:
         native.leave_keyring()
     if inside.kinds:
@@ -414,9 +412,9 @@ def _join(inside: Inside) -> None:
 
 
 def _build_filter(lost: int) -> bytes:
-    """Return the default filter of who lacks these capabilities; b"": there is none here.
+    """Build the default seccomp filter for the remaining capabilities; b"" if unsupported.
 
-    That of another process cannot be had without stopping it: see PTRACE_SECCOMP_GET_FILTER.
+    The target's own filter cannot be read without stopping it; see PTRACE_SECCOMP_GET_FILTER.
     """
     from lowsuper.core.seccomp import build_filter
     from lowsuper.core.units import CAPABILITIES
@@ -429,13 +427,13 @@ def _build_filter(lost: int) -> bytes:
 
 
 def _become(inside: Inside, order: Order, parent_fd: int, mask: set[int], in_front: bool) -> None:
-    """Be the third process: become the command."""
+    """Set up credentials, signals and working directory, then execute the command."""
     os.setpgid(0, 0)
     if in_front:
         os.tcsetpgrp(0, os.getpid())
     _become_user(inside, order)
     mount.set_parent_death_signal(_signal.SIGKILL)
-    # Race: the usher was killed before that.
+    # The parent may have been killed before the death signal was set.
     if wait_readable(parent_fd, 0):
         os._exit(EXIT_FAILED)
     os.close(parent_fd)
@@ -450,12 +448,12 @@ def _become(inside: Inside, order: Order, parent_fd: int, mask: set[int], in_fro
 
 
 def _become_user(inside: Inside, order: Order) -> None:
-    import prctl  # is loaded
+    import prctl  # already loaded before imports were disabled
 
     user = order.user
     try:
         if inside.lost:
-            # What is inheritable would come through the exec of a program by root.
+            # Root would regain inheritable capabilities at exec.
             prctl.cap_inheritable.limit()
         for number in range(64):
             if inside.lost >> number & 1:
@@ -470,18 +468,18 @@ def _become_user(inside: Inside, order: Order) -> None:
 
 
 def _execute(order: Order) -> Never:
-    """Execute the command; if that fails, say why, and end as env(1) does."""
+    """Execute the command, or print an error and exit with the status env(1) would use."""
     code, reason = EXIT_NOT_FOUND, os.strerror(ENOENT)
     for path in order.programs:
         try:
-            os.execve(path, order.argv, order.environment)  # noqa: S606  # no shell is wanted
+            os.execve(path, order.argv, order.environment)  # noqa: S606  # deliberately no shell
         except OSError as error:
             if error.errno not in (ENOENT, ENOTDIR):
                 code, reason = EXIT_NOT_EXECUTABLE, error.strerror or ""
             elif code == EXIT_NOT_FOUND and _is_there(path):
-                reason = "it is there, but what is to run it (its #! line, its loader) is not"
+                reason = "its #! interpreter or dynamic loader is missing"
     names = order.argv[0] if len(order.programs) > 2 else " or ".join(order.programs)
-    _complain(f"{names} in the jail: {reason}")
+    _complain(f"cannot execute {names} in the jail: {reason}")
     os._exit(code)
 
 

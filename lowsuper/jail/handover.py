@@ -1,7 +1,7 @@
-"""New daemons on their way into a jail, whose master reads no files: `apply` hands them over.
+"""Transfer daemon specifications into a jail for `lowsuper apply`.
 
-The process outside encodes them, `jail.channel` brings them in, and the master there takes them.
-In between they are plain values: see `core.serialize`.
+A jailed master cannot read the configuration files. The outer process serializes the daemons with
+`core.serialize` and sends them through `jail.channel`.
 """
 
 from __future__ import annotations
@@ -22,28 +22,25 @@ if TYPE_CHECKING:
 
 
 def encode_daemons(daemons: tuple[DaemonSpec, ...]) -> bytes:
-    """Return daemons as bytes, for `take_daemons`."""
+    """Serialize daemon specifications for `take_daemons`."""
     return marshal.dumps(to_plain(daemons))
 
 
 def take_daemons(gate: Gate, spec: MasterSpec, say: Callable[[str], None]) -> MasterSpec | None:
-    """Return a configuration with the daemons that came in; None: there are none to be had.
+    """Return `spec` updated with the daemons received from the outer process.
 
-    Args:
-        gate: where they came in.
-        spec: the configuration of the master in the jail.
-        say: tells the operator why.
+    If none were received or they are invalid in the jail, log the reason and return None.
     """
     data = gate.take_daemons()
     if not data:
-        say("apply: the process outside has sent no daemons")
+        say("apply: no daemon configuration was received from outside the jail")
         return None
-    # Rule: it is read by a master in a jail only, and comes from the process that made the jail.
+    # Unmarshalling is safe here: the data comes from the trusted outer process.
     daemons = to_value(marshal.loads(data), find_classes((command, model, values)))  # noqa: S302
     spec = spec.replace(daemons=daemons)
     try:
         resolve(spec)
-    except PlanError as error:  # the jail has not the users that its root had outside
+    except PlanError as error:  # the jail's user database can differ from the one validated
         say(f"{error.problem.daemon}: {error.problem.reason}; nothing was changed")
         return None
     gate.tell("applied")

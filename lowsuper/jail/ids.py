@@ -1,7 +1,8 @@
-"""The ids that the users of a jail have outside of it: which ones, and that nobody else has them.
+"""Allocate an exclusive range of host UIDs and GIDs for a jail's user namespace.
 
-The kernel keeps no account of that, so a jail locks its ids as a range of bytes in one file of the
-machine: see "Open file description locks" in fcntl(2). The lock ends with the process outside.
+The kernel does not track such ranges, so each jail locks the corresponding bytes of one host-wide
+file; see "Open file description locks" in fcntl(2). The lock is released when the outer process
+exits.
 """
 
 from __future__ import annotations
@@ -24,23 +25,21 @@ if TYPE_CHECKING:
 
     from lowsuper.core.jail import Jail
 
-    Ids = tuple[int, int]  # the first one, and how many
+    Ids = tuple[int, int]  # first ID and count
 
 DIRECTORY, NAME = "/run/lowsuper", "ids"
 FIRST, END = 0x2400_0000, 0x7000_0000
-"""Where ids are chosen: useradd(8) gives none so high away, to users or by subuid(5), and what is
-higher is not safe with old programs, nor free on machines with systemd."""
+"""Bounds for automatic ID allocation.
+
+useradd(8) and subuid(5) stay below this range. Higher IDs break old programs or are reserved by
+systemd.
+"""
 _SUBORDINATE = ("/etc/subuid", "/etc/subgid")
 _ACCOUNTS = ("/etc/passwd", "/etc/group")
 
 
 def list_choices(key: str, count: int) -> Iterator[Ids]:
-    """Yield the ranges that a jail may have, the one that it is to have first.
-
-    Args:
-        key: what the jail is known by: it has the same order at every start.
-        count: how many ids it needs.
-    """
+    """Yield candidate ranges of `count` IDs, in an order that depends only on `key`."""
     places = (END - FIRST) // count
     start = crc32(key.encode("utf-8", "surrogateescape")) % places if places else 0
     for place in range(places):
@@ -48,21 +47,22 @@ def list_choices(key: str, count: int) -> Iterator[Ids]:
 
 
 def overlaps(one: Ids, other: Ids) -> bool:
-    """Tell whether two ranges have an id in common."""
+    """Return whether two ID ranges overlap."""
     return one[0] < other[0] + other[1] and other[0] < one[0] + one[1]
 
 
 def _read(paths: Iterable[str], first: int, count: int) -> Iterator[Ids]:
-    """Yield the ids that files give to users; `count` is the field that says how many, 0: one.
+    """Yield the ID ranges listed in colon-separated files such as /etc/subuid.
 
-    Who has users elsewhere, such as in a directory service, writes BASE.
+    `first` and `count` are field indexes; a `count` of 0 means one ID per line. Directory services
+    are not consulted, so sites that use them must configure BASE explicitly.
     """
     for path in paths:
         try:
             with open(path, "rb") as file:
                 lines = file.read().splitlines()
         except OSError:
-            continue  # there are none
+            continue  # the file is optional
         for line in lines:
             fields = line.split(b":")
             numbers = fields[first : first + 1] + (fields[count : count + 1] if count else [b"1"])
@@ -71,16 +71,13 @@ def _read(paths: Iterable[str], first: int, count: int) -> Iterator[Ids]:
 
 
 def prepare(jail: Jail, name: str) -> tuple[Jail, Joined, int]:
-    """Return a jail with its ids, its user namespace, and the descriptor that holds the ids.
+    """Allocate IDs and create a user namespace for the jail of instance `name`.
 
-    The caller closes both.
-
-    Args:
-        jail: with `users`.
-        name: of the instance.
+    Return the jail with its ID range filled in, the namespace and the lock descriptor. The caller
+    closes the last two.
 
     Raises:
-        KernelError: there are no such ids, or no such namespace.
+        KernelError: The IDs are unavailable or the namespace cannot be created.
     """
     assert jail.users is not None
     ids, ids_fd = take(jail.users, f"{name}:{jail.root}")
@@ -92,21 +89,19 @@ def prepare(jail: Jail, name: str) -> tuple[Jail, Joined, int]:
 
 
 def describe_ids(jail: Jail) -> str:
-    """Return what the operator is told of the ids of a jail."""
+    """Return a log line that describes a jail's UID mapping."""
     assert jail.users is not None
     base, count = jail.users
-    return f"the jail's users from 0 to {count - 1} are {base} to {base + count - 1} outside"
+    return f"jail UIDs 0 to {count - 1} map to host UIDs {base} to {base + count - 1}"
 
 
 def take(wanted: Ids, key: str) -> tuple[Ids, int]:
-    """Return the ids for a jail, and the descriptor that holds them, which the caller closes.
+    """Reserve an ID range; return it and the lock descriptor, which the caller closes.
 
-    Args:
-        wanted: as `Jail.users`.
-        key: see `list_choices`.
+    `requested` has the format of `Jail.users`. For `key`, see `candidate_ranges`.
 
     Raises:
-        KernelError: they are another's, or there are none.
+        KernelError: The range is in use, or no free range exists.
     """
     fd = _open_locks()
     try:
@@ -121,24 +116,24 @@ def take(wanted: Ids, key: str) -> tuple[Ids, int]:
 
 
 def _choose(fd: int, count: int, key: str) -> Ids:
-    """Lock and return ids that nobody has."""
+    """Lock and return an unused ID range."""
     taken = [*_read(_ACCOUNTS, 2, 0), *_read(_SUBORDINATE, 1, 2)]
     for ids in list_choices(key, count):
         if not any(overlaps(ids, other) for other in taken) and _lock(fd, ids):
             return ids
-    raise KernelError("namespace-user", EBUSY, "", "no ids are left: write BASE:COUNT")
+    raise KernelError("namespace-user", EBUSY, "", "no free ID range; specify BASE:COUNT")
 
 
 def _lock_own(fd: int, ids: Ids) -> None:
     if not _lock(fd, ids):
-        raise _refuse(ids, "another jail has ids among them: give each its own")
+        raise _refuse(ids, "the ID range overlaps that of another jail; choose a different range")
 
 
 def refuse_users(ids: Ids) -> None:
-    """Raise KernelError if a user or group of the machine has one of these ids."""
+    """Raise KernelError if the ID range includes a host user or group."""
     own = next((each[0] for each in _read(_ACCOUNTS, 2, 0) if overlaps(ids, each)), None)
     if own is not None:
-        advice = f"{own} is a user or group of this machine: take others, such as {FIRST}"
+        advice = f"ID {own} belongs to a host user or group; choose another base, such as {FIRST}"
         raise _refuse(ids, advice)
 
 
@@ -147,7 +142,7 @@ def _refuse(ids: Ids, advice: str) -> KernelError:
 
 
 def _open_locks() -> int:
-    """Return the file in which ids are locked, which the caller closes."""
+    """Open the host-wide ID lock file; the caller closes the descriptor."""
     path = f"{DIRECTORY}/{NAME}"
     try:
         directory_fd = safepath.open_trusted(DIRECTORY, sticky=True, make=True)
@@ -163,7 +158,7 @@ def _open_locks() -> int:
 
 
 def _lock(fd: int, ids: Ids) -> bool:
-    """Lock ids; return False if somebody else has some of them."""
+    """Lock an ID range; return False if any part of it is already locked."""
     request = pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, *ids, 0)  # struct flock
     try:
         fcntl.fcntl(fd, fcntl.F_OFD_SETLK, request)

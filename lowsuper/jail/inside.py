@@ -1,16 +1,15 @@
-"""The first process of a jail: it makes the jail around itself, and becomes the master in it.
+"""The jail's first process, which sets up the jail and then runs the master in it.
 
-`master.jailer` is the process outside, whose child this is.
-
-Rule: of the descriptors of before the change of root the jail has 0, 1 and 2, its end of the
-socketpair, /dev/null, and the spawner's (the helper program, the master's own pidfd): each is a
-door. That of the helper is read-only, and so is what /proc/PID/exe shows of it: root in the jail,
-even without any capability, could write another program for the host to run.
+Every descriptor opened before the change of root is a possible escape route. Apart from daemon logs
+and listening sockets, the jail keeps only the standard streams, its channel to the outer process,
+/dev/null and the spawner's descriptors (the helper executable and the master's pidfd). The helper
+is read-only, also through /proc/PID/exe. Otherwise root in the jail, even without capabilities,
+could overwrite a program that the host runs.
 """
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` takes long to import
+import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 import os
 from errno import ESRCH
 from time import monotonic
@@ -39,7 +38,7 @@ if TYPE_CHECKING:
     from lowsuper.jail.root import Place
 
     class Supervise(Protocol):
-        """Runs a master until it has ended; returns its exit code."""
+        """A function that runs a master to completion and returns its exit code."""
 
         def __call__(
             self,
@@ -51,39 +50,34 @@ if TYPE_CHECKING:
             spawner: Spawner,
             null_fd: int,
         ) -> int:
-            """Run it, with a way in, and a descriptor of /dev/null."""
+            """Run the master with a channel to the outer process and a /dev/null descriptor."""
 
 
-_FOR_ALL = 0o005  # to read and to execute
+_FOR_ALL = 0o005  # read and execute permission for others
 
 
 def live(
     spec: MasterSpec, gate: Gate, outer_pidfd: int, supervise: Supervise, joined: list[Joined]
 ) -> Never:
-    """Make the jail around this process, a fresh fork, and run the master.
+    """Set up the jail in this newly forked process, run the master and exit.
 
-    Args:
-        spec: with the jail.
-        gate: to the process outside.
-        outer_pidfd: of that process.
-        supervise: runs the master.
-        joined: the namespaces that the jail has not of its own.
+    `joined` lists the existing namespaces that the jail joins.
     """
     logs = (daemon.log.fd for daemon in spec.daemons if daemon.log and daemon.log.fd >= 0)
     native.close_all_but(0, 1, 2, gate.fd, outer_pidfd, *(each.fd for each in joined), *logs)
     try:
         _die_with(outer_pidfd)
-        # A ^C at the terminal is for the process outside, which passes it on.
+        # Only the outer process should receive Ctrl-C from the terminal; it forwards the signal.
         os.setsid()
         code = _enter_and_run(spec, gate, outer_pidfd, supervise, joined)
     except PlanError as error:
         text, code = _explain(error.problem), error.exit_code
     except LowsuperError as error:
-        text, code = f"the jail: {error}", error.exit_code
+        text, code = f"jail: {error}", error.exit_code
     except OSError as error:
-        text, code = f"the jail: {error}", EXIT_FAILED
-    except Exception as error:  # a bug; `traceback` may not be at hand
-        text, code = f"the jail: {format_traceback(error)}", EXIT_FAILED
+        text, code = f"jail: {error}", EXIT_FAILED
+    except Exception as error:  # a bug; `traceback` may no longer be importable
+        text, code = f"jail: {format_traceback(error)}", EXIT_FAILED
     else:
         gate.tell("finished", str(code))
         os._exit(code)
@@ -92,15 +86,15 @@ def live(
 
 
 def _die_with(outer_pidfd: int) -> None:
-    """End when the process outside does."""
+    """Arrange for this process to be killed when the outer process exits."""
     mount.set_parent_death_signal(_signal.SIGKILL)
-    # Race: it was killed before that.
+    # The parent may have been killed before the death signal was set.
     if wait_readable(outer_pidfd, 0):
         os._exit(EXIT_FAILED)
 
 
 def _explain(problem: Problem) -> str:
-    """Return a problem in words; there is no file in the jail to point to."""
+    """Format a configuration problem without its file name, which is outside the jail."""
     where = f"{problem.origin.key}={problem.origin.value}"
     text = ": ".join(filter(None, (problem.daemon, where, problem.reason)))
     return f"{text}; {problem.advice}" if problem.advice else text
@@ -116,7 +110,7 @@ def _enter_and_run(
     spawner = _open_spawner(jail)
     null_fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
     if jail.net or jail.netns is not None:
-        from lowsuper.network import namespace  # while something can be imported
+        from lowsuper.network import namespace  # before imports are disabled
 
         namespace.prepare(jail)
 
@@ -148,7 +142,7 @@ def _enter(
     joined: list[Joined],
     between: Callable[[], None],
 ) -> None:
-    """Make the jail around this process; closes what it is given of the outside."""
+    """Move this process into the jail, closing `outer_pidfd` and the namespace descriptors."""
     jail = spec.jail
     assert jail is not None
 
@@ -172,7 +166,7 @@ def _enter(
     if jail.way == NAMESPACE:
         root.enter(jail, tell, hold, users_fd)
         if users_fd >= 0:
-            _die_with(outer_pidfd)  # again, as it is another user now
+            _die_with(outer_pidfd)  # the change of user cleared the death signal
             os.close(users_fd)
     else:
         from lowsuper.jail import chroot
@@ -182,11 +176,11 @@ def _enter(
 
 
 def _open_spawner(jail: Jail) -> Spawner:
-    """Return a spawner whose helper nobody in another root can write to."""
+    """Return a spawner whose helper executable cannot be modified from inside the jail."""
     if not jail.is_elsewhere:
         return Spawner()
     if jail.users is not None and os.stat(HELPER).st_mode & _FOR_ALL != _FOR_ALL:
-        return _copy_spawner()  # of an installation that is root's alone
+        return _copy_spawner()  # only the host's root can execute the installed helper
     directory, _, name = HELPER.rpartition("/")
     try:
         tree_fd = mount.clone_tree(directory)
@@ -202,9 +196,9 @@ def _open_spawner(jail: Jail) -> Spawner:
 
 
 def _copy_spawner() -> Spawner:
-    """Return a spawner with a sealed copy of the helper, where mounts cannot be read-only.
+    """Return a spawner that uses a sealed in-memory copy of the helper executable.
 
-    See memfd_create(2) and F_ADD_SEALS of fcntl(2).
+    This is the fallback when a read-only mount cannot be used. See memfd_create(2).
     """
     fd = native.memfd_create("lowsuper-helper", sealable=True)
     try:
@@ -227,12 +221,13 @@ def _run_hooks(spec: MasterSpec, spawner: Spawner, null_fd: int) -> None:
 
 
 def end_rest(patience: float) -> None:
-    """Ask whatever is left in this pid namespace to end, and wait for it, `patience` seconds.
+    """Send SIGTERM to the rest of this PID namespace and wait up to `timeout` seconds.
 
-    What smart daemons and others left behind dies with us anyway, but by SIGKILL.
+    Without this, remaining processes such as smart daemons would get only SIGKILL when the master
+    exits.
     """
     if os.getpid() != 1:
-        raise AssertionError("kill(-1) is for the first process of a pid namespace only")
+        raise AssertionError("kill(-1) must be called only by PID 1 of a namespace")
     end = monotonic() + patience
     try:
         os.kill(-1, _signal.SIGTERM)

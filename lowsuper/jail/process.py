@@ -1,4 +1,4 @@
-"""One jail as the process outside has it: a child that makes it, and what is known of that."""
+"""Fork and track a jail's first process from the outer process."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class Cell:
-    """A jail from its first process on until all that was in it is dead."""
+    """The outer process's handle on a jail, from fork to cleanup."""
 
     def __init__(
         self,
@@ -31,22 +31,20 @@ class Cell:
         joined: Sequence[Joined],
         live: Callable[[_socket.socket, int], Never],
     ) -> None:
-        """Fork that process; the caller must be single-threaded.
+        """Fork the jail's first process. The caller must be single-threaded.
 
-        Args:
-            jail: what to make.
-            joined: the namespaces that it has not of its own.
-            live: is that process; gets its end of the socketpair, and a pidfd of this one.
+        `child_main` runs in the child and receives its end of the socket pair and a pidfd of the
+        parent. `joined` lists the existing namespaces that the jail joins.
 
         Raises:
-            OSError: there is none.
+            OSError: The process cannot be created.
         """
         self.jail = jail
         self.is_shared = any(each.kind == mount.NEWPID for each in joined)
         self.is_entered = False
-        self.places: list[Place] = []  # that were made in its root
-        self.held: list[int] = []  # descriptors of mount points
-        self.code: int | None = None  # what its master has ended with, or could not begin
+        self.places: list[Place] = []  # created in the jail's root
+        self.held: list[int] = []  # descriptors that lock mount points
+        self.code: int | None = None  # exit code reported by the child
         self.failure = ""
         self.channel, theirs = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
         own_pidfd = native.pidfd_open(os.getpid())
@@ -64,27 +62,27 @@ class Cell:
             theirs.close()
             os.close(own_pidfd)
         self.channel.setblocking(False)
-        self.pidfd = native.pidfd_open(self.pid)  # our child that nobody has reaped
+        self.pidfd = native.pidfd_open(self.pid)  # an unreaped child's PID cannot be reused
 
     def reap(self) -> JailEnded:
-        """Reap the process that has ended; return how."""
+        """Reap the jail's first process and return its exit event."""
         status = pidfd.reap(self.pidfd)
         os.close(self.pidfd)
         self.channel.close()
         return JailEnded(status or 0, self.code, self.failure, self.is_shared)
 
     def clear(self) -> list[str]:
-        """Remove the mount points that were made, when all is dead; return what is wrong."""
+        """Remove the mount points created for an exited jail; return any error messages."""
         for fd in self.held:
             os.close(fd)
         return root.remove_places(self.jail.root or "/", self.places)
 
 
 def _fork(is_first: bool, joined: Sequence[Joined]) -> int:
-    """Fork into a new pid namespace, one that is joined, or ours; return as os.fork does."""
+    """Like `os.fork`, but start the child in a new, joined or current PID namespace."""
     other = next((each.fd for each in joined if each.kind == mount.NEWPID), -1)
     if not is_first:
-        native.set_child_subreaper()  # what is left when it has died comes to us
+        native.set_child_subreaper()  # adopt the jail's orphans
         if other < 0:
             return os.fork()
     own = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
@@ -99,11 +97,11 @@ def _fork(is_first: bool, joined: Sequence[Joined]) -> int:
         except OSError as error:
             if error.errno != ENOMEM or is_first:
                 raise
-            advice = "the first process of the pid namespace has ended"
+            advice = "the init process of the PID namespace has exited"
             raise KernelError("fork", ENOMEM, "", advice) from None
         finally:
-            # From here on no other child may be the first of the new namespace. The child itself
-            # cannot go back up.
+            # Later children must not start in the jail's PID namespace. Only the parent can switch
+            # back.
             if pid != 0:
                 mount.setns(own, mount.NEWPID)
     finally:

@@ -1,16 +1,14 @@
-"""From the host into a jail: namespaces, mounts, a new root. And what has to go when it is dead.
+"""Set up the namespaces, mounts and root directory of a `namespace` jail.
 
-`enter` runs in the process that is to be the jail's first. Nothing that it does is seen outside,
-but for mount points that were missing: those it makes in the jail's root, reports, and
-`remove_places` removes them once the jail is dead. Not earlier: the removal of a mount point that
-another namespace uses succeeds, and unmounts it there. So that this does not happen to another jail
-of the same root, each jail has a shared flock(2) on its mount points while it lives, and who
-removes one needs an exclusive one.
+`enter` runs in the jail's first process. Its only effect on the host is to create missing mount
+points in the jail's root. `remove_mount_points` deletes them, but only after the jail exits,
+because deleting a mount point unmounts it in other namespaces. To protect other jails with the same
+root, each jail holds a shared flock(2) on its mount points, and removal requires an exclusive lock.
 
-Rule: propagation becomes private before anything else; a tree that was cloned before that would
-stay shared, and what is attached to it would come to the host. The trees to keep are attached after
-the pivot, so that a link in the jail cannot lead a mount out of it. On the way to a mount point
-only links of root are followed: any other user could lead a mount over /etc.
+The order matters. Propagation is made private first; a tree cloned earlier would stay shared and
+leak mounts to the host. Bind mounts are attached after the pivot, so that a symbolic link cannot
+redirect them out of the jail. Only links owned by root are followed; otherwise any user could
+redirect a mount onto /etc.
 """
 
 from __future__ import annotations
@@ -36,8 +34,10 @@ if TYPE_CHECKING:
 TERMINALS, PTMX = "/dev/pts", "/dev/ptmx"
 _PLACE = os.O_PATH | os.O_CLOEXEC
 _TAKES_PATHS = (EINVAL, EBADF, EOPNOTSUPP)
-"""What fsconfig(2) answers before Linux 6.13 to a descriptor of an overlay's layer; in 6.12 it is
-EBADF, in 6.1 EOPNOTSUPP."""
+"""Errors from fsconfig(2) before Linux 6.13 when an overlay layer is a descriptor.
+
+Linux 6.12 returns EBADF, and 6.1 returns EOPNOTSUPP.
+"""
 _DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 _MOST_LINKS = 40  # as in path_resolution(7)
 _STRICT = 0x04 | 0x08  # RESOLVE_NO_SYMLINKS | RESOLVE_BENEATH
@@ -45,9 +45,9 @@ _PROC = mount.ATTR_NOSUID | mount.ATTR_NODEV | mount.ATTR_NOEXEC
 
 
 class Place(Record):
-    """A mount point, or a directory above one, that was made in a jail's root."""
+    """A mount point, or one of its parent directories, created in a jail's root."""
 
-    path: str  # in the jail, absolute, without links
+    path: str  # canonical absolute path inside the jail
     device: int
     inode: int
     is_directory: bool
@@ -56,21 +56,20 @@ class Place(Record):
 def enter(
     jail: Jail, tell: Callable[[Place], None], hold: Callable[[int], None], users_fd: int = -1
 ) -> None:
-    """Move this process, which must be single-threaded, into a jail with namespaces for good.
+    """Move this single-threaded process permanently into a `namespace` jail.
 
-    The other ways into a jail are in `jail.chroot`.
-
-    The descriptors that it has stay open: each is a door to the host, for the caller to close.
+    Open descriptors still give access to the host; the caller must close them. For other jail
+    types, see `jail.chroot`.
 
     Args:
-        jail: what to make.
-        tell: called for each mount point right after it was made.
-        hold: called with a descriptor of each mount point, which it must not close; a duplicate is
-            to be kept open while the jail lives.
-        users_fd: the user namespace of the jail; -1: it has none. See `jail.users`.
+        jail: The jail's configuration.
+        on_created: Called for each mount point that is created.
+        hold_lock: Called with a borrowed descriptor that locks a mount point. It must keep a
+            duplicate open until the jail exits.
+        userns_fd: The jail's user namespace, or -1. See `jail.users`.
 
     Raises:
-        KernelError: a step failed; this process is of no use any more.
+        KernelError: Setup failed partway, so the process must exit.
     """
     network = mount.NEWNET if jail.net else 0
     cgroup = mount.NEWCGROUP if "cgroup" in jail.namespaces else 0
@@ -86,13 +85,13 @@ def enter(
             own_trees.append((path, make()))
         for keep in jail.keeps:
             if jail.users is not None and keep.target == TERMINALS:
-                continue  # it has its own
+                continue  # the jail has a private devpts
             tree_fd = _clone_kept(keep, users_fd)
             if tree_fd >= 0:
                 trees.append((keep, tree_fd))
         _change_root(jail, users_fd)
         if jail.users is not None:
-            # The host's root is nobody in the new one, and could make no mount point there.
+            # Host UID 0 is unmapped in the new root and could not create mount points there.
             mount.set_file_ids(jail.users[0], jail.users[0])
         _attach_all(jail, own_trees, trees, tell, hold)
     finally:
@@ -115,7 +114,7 @@ def _set_hostname(name: str) -> None:
 
 
 def _change_root(jail: Jail, users_fd: int) -> None:
-    """Have the jail's root, with what is mounted in it, for ours."""
+    """Pivot into the jail's root directory, including its submounts."""
     assert jail.root is not None
     below: list[tuple[str, int]] = []
     try:
@@ -131,7 +130,7 @@ def _change_root(jail: Jail, users_fd: int) -> None:
 
 
 def _make_root(jail: Jail, users_fd: int) -> int:
-    """Return the new root, attached nowhere; the caller closes it."""
+    """Return a detached mount of the jail's root; the caller closes it."""
     assert jail.root is not None
     if users_fd < 0:
         if jail.overlay:
@@ -149,7 +148,7 @@ def _make_root(jail: Jail, users_fd: int) -> int:
 
 
 def _list_own(ids: tuple[int, int] | None) -> Iterator[tuple[str, Callable[[], int]]]:
-    """Yield where a jail has something that the host has not, and what makes it."""
+    """Yield the path and factory function of each file system private to the jail."""
     yield "/proc", make_proc
     if ids is not None:
         yield "/dev", lambda: users.make_devices(ids[0])
@@ -157,7 +156,7 @@ def _list_own(ids: tuple[int, int] | None) -> Iterator[tuple[str, Callable[[], i
 
 
 def _clone_kept(keep: Keep, users_fd: int) -> int:
-    """Return the tree to keep, which the caller closes; -1: there is none, and need not be."""
+    """Clone a bind mount's source; return its descriptor, or -1 if optional and missing."""
     try:
         if keep.mapped and users_fd >= 0:
             tree_fd = users.clone_mapped(keep.source, users_fd, is_whole=True)
@@ -168,7 +167,7 @@ def _clone_kept(keep: Keep, users_fd: int) -> int:
             raise
         if keep.optional:
             return -1
-        advice = f"make it, or write optional:{keep.source} in namespace-keep-mount"
+        advice = f"create it, or specify optional:{keep.source} in namespace-keep-mount"
         raise KernelError(error.call, ENOENT, keep.source, advice) from None
     if keep.read_only:
         try:
@@ -180,20 +179,20 @@ def _clone_kept(keep: Keep, users_fd: int) -> int:
 
 
 def go_to_tree(tree_fd: int, path: str) -> None:
-    """Attach a tree at a directory, and go there; closes the descriptor of the tree."""
+    """Attach a mount tree at `path`, change into it and close `tree_fd`."""
     try:
         place_fd = _open_place(path)
         try:
             mount.attach(tree_fd, place_fd, path)
         finally:
             os.close(place_fd)
-        os.fchdir(tree_fd)  # by its path it could be another one by now
+        os.fchdir(tree_fd)  # the path may have been replaced meanwhile
     finally:
         os.close(tree_fd)
 
 
 def _open_place(path: str) -> int:
-    """Return a directory, O_PATH, which the caller closes."""
+    """Open a directory with O_PATH; the caller closes it."""
     try:
         return os.open(path, _DIRECTORY)
     except OSError as error:
@@ -201,14 +200,10 @@ def _open_place(path: str) -> int:
 
 
 def _make_overlay(root: str, lower_fd: int, attributes: int = 0) -> int:
-    """Return a mount of the root on which what is written stays in memory; the caller closes it.
+    """Return an overlay of `root` that keeps writes in memory; the caller closes it.
 
-    File systems that are mounted below the root are not seen in it.
-
-    Args:
-        root: its path.
-        lower_fd: the directory that is there, which is closed.
-        attributes: ATTR_* of the mount.
+    Submounts of `root` are not visible in the overlay. `lower_fd` refers to `root` and is closed.
+    `attributes` holds ATTR_* flags.
     """
     fds: list[int] = []
     try:
@@ -217,8 +212,8 @@ def _make_overlay(root: str, lower_fd: int, attributes: int = 0) -> int:
             os.mkdir(name, dir_fd=fds[0])
             fds.append(os.open(name, _DIRECTORY, dir_fd=fds[0]))
         fds.append(lower_fd)
-        # Linux before 6.15 takes no layer of a mount that is attached nowhere. This one goes with
-        # the old root; the overlay has a copy of it.
+        # Before Linux 6.15, a layer cannot be on a detached mount. This mount disappears with the
+        # old root; the overlay keeps its own copy.
         mount.attach(fds[0], fds[3], root)
         status = os.fstat(fds[3])
         os.chmod(f"/proc/self/fd/{fds[1]}", stat.S_IMODE(status.st_mode))
@@ -229,7 +224,7 @@ def _make_overlay(root: str, lower_fd: int, attributes: int = 0) -> int:
         except KernelError as error:
             if error.call != "fsconfig" or error.errno not in _TAKES_PATHS:
                 raise
-        # Linux before 6.13 takes paths only.
+        # Before Linux 6.13, layers must be given as paths.
         keys = ("lowerdir", "upperdir", "workdir")
         numbers = (fds[3], fds[1], fds[2])
         texts = tuple((key, f"/proc/self/fd/{fd}") for key, fd in zip(keys, numbers, strict=True))
@@ -246,7 +241,7 @@ def _attach_all(
     tell: Callable[[Place], None],
     hold: Callable[[int], None],
 ) -> None:
-    """Attach /proc and the like, then what is kept, in the new root."""
+    """Attach the private file systems, then the bind mounts, in the new root."""
     points = _Points(_nobody, _nobody) if jail.overlay else _Points(tell, hold)
     if jail.users is not None:
         points.root_id = jail.users[0]
@@ -260,11 +255,11 @@ def _attach_all(
 
 
 def _attach_ptmx(points: _Points) -> None:
-    """Let terminals be had in a root that has only their names: /dev/ptmx is that of /dev/pts.
+    """Bind /dev/pts/ptmx to /dev/ptmx so that the jail can allocate pseudoterminals.
 
-    The host's own would not do, since it belongs to whatever `pts` is beside it.
+    The host's /dev/ptmx would not work, because the kernel looks for `pts` next to the node.
     """
-    # The root may be read-only: a jail that needs no terminal works without.
+    # This fails on a read-only root, which is harmless if the jail needs no terminal.
     with contextlib.suppress(KernelError):
         tree_fd = mount.clone_tree(f"{TERMINALS}/ptmx")
         try:
@@ -274,17 +269,17 @@ def _attach_ptmx(points: _Points) -> None:
 
 
 def make_proc() -> int:
-    """Return a fresh proc of our pid namespace, attached nowhere; the caller closes it."""
+    """Return a detached procfs mount for this PID namespace; the caller closes it."""
     return mount.make_filesystem("proc", attributes=_PROC)
 
 
 def attach_proc(proc_fd: int, tell: Callable[[Place], None], hold: Callable[[int], None]) -> None:
-    """Attach a tree at /proc, whose directory is made, and told, where it is missing."""
+    """Attach a mount at /proc, creating and reporting the directory if it is missing."""
     _Points(tell, hold).attach(proc_fd, "/proc")
 
 
 def _nobody(_place: object) -> None:
-    """Nobody need know what was made in memory: it goes with the jail."""
+    """Ignore a mount point in an overlay, which needs no locking or cleanup."""
 
 
 def read_mount_ids() -> frozenset[int]:
@@ -301,24 +296,24 @@ def read_mount_id(fd: int) -> int:
 
 
 class _Points:
-    """Finds mount points in the new root, and makes those that are missing."""
+    """Attaches mounts in the jail's root, creating missing mount points."""
 
     def __init__(self, made: Callable[[Place], None], hold: Callable[[int], None]) -> None:
-        """Begin; `own`, once it is set, are the mounts on which something may be made."""
+        """Store the callbacks. Setting `own_mount_ids` restricts creation to those mounts."""
         self._made, self._hold = made, hold
         self.own: frozenset[int] | None = None
-        self.root_id = 0  # whose links are followed
+        self.root_id = 0  # symbolic links owned by this UID are followed
 
     def attach(self, tree_fd: int, path: str) -> None:
-        """Attach a tree at a path, absolute and without `..`.
+        """Attach a mount tree at an absolute path that contains no `..`.
 
         Raises:
-            KernelError: it is no directory, or one where none is wanted, or cannot be made.
+            KernelError: The mount point has the wrong file type or cannot be created.
         """
         is_directory = stat.S_ISDIR(os.fstat(tree_fd).st_mode)
         target_fd = self._find(path, is_directory)
         try:
-            # Race: another jail of this root has ended, and its mount points are removed.
+            # Another jail with the same root may be removing its mount points concurrently.
             while not self._lock(target_fd, is_directory):
                 os.close(target_fd)
                 target_fd = -1
@@ -329,7 +324,7 @@ class _Points:
                 os.close(target_fd)
 
     def _lock(self, place_fd: int, is_directory: bool) -> bool:
-        """Keep others from removing a mount point; return False if it is removed already."""
+        """Lock a mount point against removal; return False if it was already removed."""
         lock_fd = _open_lock(place_fd, is_directory)
         if lock_fd >= 0:
             try:
@@ -339,11 +334,11 @@ class _Points:
         return os.fstat(place_fd).st_nlink > 0
 
     def _find(self, path: str, is_directory: bool) -> int:
-        """Return a mount point, O_PATH, which the caller closes; made if it is missing."""
+        """Open a mount point with O_PATH, creating it if missing; the caller closes it."""
         fd = os.open("/", _DIRECTORY)
         names = _split(path)
         links = 0
-        left = len(names)  # of the path itself; what is before that comes from a link
+        left = len(names)  # components left in `path`; any before them come from a symlink
         try:
             while names:
                 as_directory = is_directory or len(names) > 1
@@ -371,21 +366,21 @@ class _Points:
     def _step_down(
         self, parent_fd: int, name: str, path: str, as_directory: bool, is_linked: bool
     ) -> int:
-        """Return what has a name, O_PATH, links themselves; made if it is missing."""
+        """Open one path component with O_PATH and O_NOFOLLOW, creating it if missing."""
         flags = _PLACE | os.O_NOFOLLOW
         try:
             return os.open(name, flags, dir_fd=parent_fd)
         except FileNotFoundError:
             if is_linked:
-                advice = "there is a link that leads nowhere"
+                advice = "the path contains a dangling symbolic link"
                 raise KernelError("open", ELOOP, path, advice) from None
         except OSError as error:
             raise KernelError("open", error.errno or 0, path) from None
         if self.own is not None and read_mount_id(parent_fd) not in self.own:
-            advice = "it is in what another namespace-keep-mount shows, where nothing is made"
+            advice = "cannot create a mount point inside another namespace-keep-mount"
             raise KernelError("mkdir", ENOENT, path, advice)
         if not _make_entry(parent_fd, name, path, as_directory):
-            return os.open(name, flags, dir_fd=parent_fd)  # another jail's: not ours to remove
+            return os.open(name, flags, dir_fd=parent_fd)  # another jail created it and removes it
         fd = os.open(name, flags, dir_fd=parent_fd)
         status = os.fstat(fd)
         self._made(Place(_path_of(fd, path), status.st_dev, status.st_ino, as_directory))
@@ -397,29 +392,29 @@ def _split(path: str) -> list[str]:
 
 
 def _read_link(fd: int, path: str, count: int, root_id: int) -> str:
-    """Return where a link on the way to `path` leads, if it is one that we follow."""
+    """Return a symbolic link's target after checking its owner and the link limit."""
     if count > _MOST_LINKS:
         raise KernelError("open", ELOOP, path)
     owner = os.fstat(fd).st_uid
     target = os.readlink("", dir_fd=fd)
     if owner not in (root_id, os.geteuid()):
-        advice = f"there is a link to {target} that belongs to user {owner}, and not to root"
+        advice = f"the symbolic link to {target} is owned by uid {owner} instead of root"
         raise KernelError("open", EACCES, path, advice)
     return target
 
 
 def _check_kind(fd: int, path: str, is_directory: bool) -> None:
     if stat.S_ISDIR(os.fstat(fd).st_mode) != is_directory:
-        wanted = "a directory" if is_directory else "not a directory"
-        advice = f"what is mounted on it is {wanted}, so this must be, too"
+        wanted = "a directory" if is_directory else "a file"
+        advice = f"the mount point must be {wanted} to match the source"
         errno = ENOTDIR if is_directory else EISDIR
         raise KernelError("namespace-keep-mount", errno, path, advice)
 
 
 def _open_lock(place_fd: int, is_directory: bool) -> int:
-    """Return a descriptor with a shared lock of a mount point, which the caller closes; -1: none.
+    """Take a shared lock on a mount point; return a descriptor to close, or -1.
 
-    A mount point that is neither a directory nor an empty file was not made by a jail.
+    Only directories and empty files are locked, because jails create nothing else.
     """
     status = os.fstat(place_fd)
     fd = -1
@@ -430,10 +425,10 @@ def _open_lock(place_fd: int, is_directory: bool) -> int:
             fd = os.open(f"/proc/self/fd/{place_fd}", os.O_RDONLY | os.O_CLOEXEC)
         else:
             return -1
-        # Not for long: who removes one has it.
+        # This blocks only briefly, while another process removes the mount point.
         fcntl.flock(fd, fcntl.LOCK_SH)
     except OSError:
-        # Of file systems without locks, such as some network's.
+        # Some network file systems do not support locks.
         if fd >= 0:
             os.close(fd)
         return -1
@@ -441,12 +436,12 @@ def _open_lock(place_fd: int, is_directory: bool) -> int:
 
 
 def _make_entry(parent_fd: int, name: str, path: str, as_directory: bool) -> bool:
-    """Make a mount point; return False if there is something of that name by now."""
+    """Create a mount point; return False if the name already exists."""
     call = "mkdir" if as_directory else "open"
     try:
         if as_directory:
             os.mkdir(name, dir_fd=parent_fd)
-            os.chmod(name, 0o755, dir_fd=parent_fd)  # noqa: S103  # whatever the umask
+            os.chmod(name, 0o755, dir_fd=parent_fd)  # noqa: S103  # override the umask
         else:
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
             os.close(os.open(name, flags, 0o600, dir_fd=parent_fd))
@@ -455,13 +450,13 @@ def _make_entry(parent_fd: int, name: str, path: str, as_directory: bool) -> boo
     except OSError as error:
         advice = ""
         if error.errno == EROFS:
-            advice = "the root is read-only: make it there, or set namespace-overlay = true"
+            advice = "create the mount point in advance, or set namespace-overlay = true"
         raise KernelError(call, error.errno or 0, path, advice) from None
     return True
 
 
 def _path_of(fd: int, path: str) -> str:
-    """Return the path of a descriptor without links; without /proc, `path`, made before it."""
+    """Return a descriptor's canonical path, or `path` if /proc is not mounted yet."""
     try:
         return os.readlink(f"/proc/self/fd/{fd}")
     except OSError:
@@ -469,10 +464,10 @@ def _path_of(fd: int, path: str) -> str:
 
 
 def remove_places(root: str, places: Iterable[Place]) -> list[str]:
-    """Remove mount points that a jail, dead by now, has made in its root; return what is wrong.
+    """Remove the mount points that an exited jail created; return any error messages.
 
-    Only what is still the very same and empty is removed; links, which the jail may have put in
-    place of a directory, are not followed.
+    An entry is removed only if it is empty and still has the same inode. Symbolic links are not
+    followed, because the jail may have planted them.
     """
     problems = []
     for place in reversed(list(places)):
@@ -481,8 +476,8 @@ def remove_places(root: str, places: Iterable[Place]) -> list[str]:
         except OSError as error:
             why = error.strerror
             if isinstance(error, BlockingIOError):
-                why = "another jail uses it"
-            problems.append(f"{root}{place.path} is left behind: {why}")
+                why = "in use by another jail"
+            problems.append(f"cannot remove mount point {root}{place.path}: {why}")
     return problems
 
 
@@ -516,10 +511,10 @@ def _remove_place(root: str, place: Place) -> None:
 
 
 def _take_alone(fd: int) -> None:
-    """Lock a mount point that no jail uses; raises BlockingIOError if one does."""
+    """Lock a mount point exclusively; raise BlockingIOError if a jail is using it."""
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         raise
     except OSError:
-        return  # of a file system without locks
+        return  # the file system does not support locks

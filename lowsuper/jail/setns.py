@@ -1,11 +1,11 @@
-"""Namespaces over a unix socket: sharing our own, and joining those of another master.
+"""Share namespaces with another master, or join its namespaces, over a UNIX socket.
 
-The form is uWSGI's, so that each can join the other: the client connects and says nothing; the
-server sends one message, the word `uwsgi-setns` and the number of descriptors as a C int, with the
-descriptors of its /proc/self/ns, and closes.
+The protocol is compatible with uWSGI. The client connects and sends nothing. The server sends one
+message and closes the connection. That message contains `uwsgi-setns`, the descriptor count as a C
+int, and the descriptors from /proc/PID/ns.
 
-Rule: nothing that comes is trusted. A descriptor is a namespace if the kernel says so, of which it
-is asked without touching the file, which may be on a file system that never answers.
+Received data is untrusted. Each descriptor is verified to be a namespace without accessing the
+file, which could be on an unresponsive file system.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ MOST = 64  # descriptors, as in uWSGI
 OPTION, MODE = "setns-socket", 0o600
 TIMER = "setns"
 AGAIN = 1 * SECOND  # as in uWSGI
-PATIENCE = 10 * SECOND  # for the message, once connected
+PATIENCE = 10 * SECOND  # from connecting until the response arrives
 NS_GET_NSTYPE = 0xB703  # ioctl_nsfs(2); Linux 4.11
 NEWTIME = 0x80
 NAMES = {
@@ -50,16 +50,16 @@ NAMES = {
     "cgroup": mount.NEWCGROUP,
     "time": NEWTIME,
 }
-"""Their names in /proc/PID/ns, and the flags of setns(2). Those of users are not shared."""
+"""setns(2) flags by name in /proc/PID/ns. User namespaces are never shared."""
 _INT = calcsize("i")
 
 
 class RefusedError(LowsuperError):
-    """What came over the socket is not what it should be."""
+    """The peer sent an invalid namespace-sharing message."""
 
 
 def is_trusted(uid: int) -> bool:
-    """Tell whether a peer may have our namespaces, or give us its own."""
+    """Return whether a peer with this UID may exchange namespaces with this process."""
     return uid in (0, os.geteuid())
 
 
@@ -67,7 +67,7 @@ def is_trusted(uid: int) -> bool:
 
 
 class Share:
-    """The socket at which others get the namespaces of a process."""
+    """A socket server that sends a process's namespace descriptors to clients."""
 
     def __init__(
         self,
@@ -79,18 +79,13 @@ class Share:
         find: Callable[[], int],
         say: Callable[[str], None],
     ) -> None:
-        """Listen.
+        """Listen on `path`, replacing a stale socket if there is one.
 
-        Args:
-            path: of the socket; one that nobody listens at any more is replaced.
-            skip: names of /proc/PID/ns that are not shared.
-            loop: tells of clients.
-            watcher: tells when somebody removes the socket.
-            find: returns the pid, whose process we have not reaped; 0: there is none now.
-            say: tells the operator a line.
+        `skip` lists the entries of /proc/PID/ns to withhold. `get_pid` returns the unreaped process
+        whose namespaces are shared, or 0 if there is currently none.
 
         Raises:
-            KernelError: the path is in use, or cannot be.
+            KernelError: The path is in use or cannot be bound.
         """
         self.path, self.skip = path, skip
         self._find, self._say = find, say
@@ -105,7 +100,7 @@ class Share:
         )
 
     def close(self) -> None:
-        """Remove the socket, if it is still ours."""
+        """Stop listening and remove the socket file unless it has been replaced."""
         self._entrance.close()
 
     def _take(self, client: _socket.socket) -> None:
@@ -119,16 +114,17 @@ class Share:
     def _serve(self, client: _socket.socket) -> None:
         _, uid, _ = unix.peer_credentials(client)
         if not is_trusted(uid):
-            self._say(f"{OPTION} {self.path}: user {uid} may not join; refused")
+            self._say(f"{OPTION} {self.path}: permission denied for uid {uid}")
             return
         pid = self._find()
         if not pid:
-            return  # it comes again
+            return  # the client will retry
         fds: list[int] = []
         try:
             directory = f"/proc/{pid}/ns"
             for name in filter(self._shares, os.listdir(directory)):
-                fds.append(os.open(f"{directory}/{name}", os.O_RDONLY | os.O_CLOEXEC))  # noqa: PERF401  # what is open is closed
+                # keep partial results for cleanup
+                fds.append(os.open(f"{directory}/{name}", os.O_RDONLY | os.O_CLOEXEC))  # noqa: PERF401
             text = WORD + len(fds).to_bytes(_INT, sys.byteorder)
             client.sendmsg([text], unix.pack_fds(fds))
         finally:
@@ -149,10 +145,10 @@ def share(
     find: Callable[[], int],
     say: Callable[[str], None],
 ) -> Share | None:
-    """Return the socket that a configuration asks for: the one of before, another, or none.
+    """Keep, replace or close the namespace server to match the configuration.
 
     Raises:
-        KernelError: it cannot be had; the one of before is closed.
+        KernelError: The new socket cannot be bound. The previous one is already closed.
     """
     path, skip = spec.setns_socket, spec.setns_skip
     if before is not None:
@@ -168,7 +164,7 @@ def share(
 
 
 class Joiner:
-    """Asks another master for its namespaces, until it has them."""
+    """Requests another master's namespaces, retrying until they are available."""
 
     def __init__(
         self,
@@ -179,14 +175,10 @@ class Joiner:
         fail: Callable[[str], None],
         say: Callable[[str], None],
     ) -> None:
-        """Begin; nothing is called back at once.
+        """Schedule the first attempt. No callback runs before this returns.
 
-        Args:
-            loop: tells of answers.
-            jail: what joins; what it has of its own is left out.
-            take: gets the descriptors, and closes them.
-            fail: gets what is wrong with the answer.
-            say: tells the operator what is waited for.
+        `on_received` takes ownership of the namespaces, excluding the types that `jail` creates
+        itself. `on_error` receives a message if the peer or its response is invalid.
         """
         assert jail.joins is not None
         self._loop, self._path, self._own = loop, jail.joins, find_own(jail)
@@ -196,7 +188,7 @@ class Joiner:
         self._loop.set_timer(TIMER, self._loop.now(), self._connect)
 
     def close(self) -> None:
-        """Ask no more."""
+        """Cancel the request and any retries."""
         self._loop.cancel_timer(TIMER)
         self._disconnect()
 
@@ -207,7 +199,7 @@ class Joiner:
             self._socket = None
 
     def _wait(self, reason: str) -> None:
-        """Try again in a while, as uWSGI does; say why once."""
+        """Schedule a retry, as uWSGI does, and log the reason if it has changed."""
         self._disconnect()
         if reason != self._said:
             self._said = reason
@@ -223,14 +215,14 @@ class Joiner:
             self._socket.connect(self._path)
             _, uid, _ = unix.peer_credentials(self._socket)
         except OSError as error:
-            self._wait(error.strerror or "no answer")
+            self._wait(error.strerror or "no response")
             return
         if not is_trusted(uid):
             self.close()
-            self._fail(f"setns {self._path}: it is user {uid} who listens there, not root")
+            self._fail(f"setns {self._path}: the server runs as uid {uid} instead of root")
             return
         self._loop.set_timer(
-            TIMER, Ns(self._loop.now() + PATIENCE), lambda: self._wait("it does not answer")
+            TIMER, Ns(self._loop.now() + PATIENCE), lambda: self._wait("no response")
         )
 
     def _on_answer(self) -> None:
@@ -245,7 +237,7 @@ class Joiner:
             self._fail(f"setns {self._path}: {error}")
             return
         if joined is None:
-            self._wait("it has none to share now")
+            self._wait("the server has no namespaces to share yet")
             return
         self.close()
         for each in joined:
@@ -255,13 +247,14 @@ class Joiner:
 
 
 def receive(connection: _socket.socket) -> list[Joined] | None:
-    """Return the namespaces that come, which the caller closes; None: the peer has closed.
+    """Receive namespace descriptors, which the caller closes; return None on EOF.
 
-    Those that we are in already are left out; of several of a kind the last counts, as in uWSGI.
+    Namespaces that this process is already in are omitted. If a type occurs twice, the last one
+    wins, as in uWSGI.
 
     Raises:
-        BlockingIOError: nothing has come.
-        RefusedError: it is no message of that form, or one of its descriptors no namespace.
+        BlockingIOError: No message has arrived.
+        SetnsProtocolError: The message is malformed or a descriptor is not a namespace.
     """
     size = len(WORD) + _INT
     space = _socket.CMSG_SPACE(MOST * _INT)
@@ -279,26 +272,26 @@ def receive(connection: _socket.socket) -> list[Joined] | None:
 
 
 def _judge(text: bytes, fds: list[int], *, is_cut: bool) -> dict[int, int]:
-    """Return the descriptors that are to be joined, by their kind."""
+    """Validate a response and return the descriptors to join, by CLONE_NEW* flag."""
     if is_cut:
-        raise RefusedError("it sends more than a master that shares its namespaces does")
+        raise RefusedError("invalid response: too much data or too many descriptors")
     if text != WORD + len(fds).to_bytes(_INT, sys.byteorder) or not fds:
-        raise RefusedError("this is no answer of a master that shares its namespaces")
+        raise RefusedError("invalid response: expected a uwsgi-setns message")
     kinds = {fd: find_kind(fd) for fd in fds}
     return {kind: fd for fd, kind in kinds.items() if kind}
 
 
 def find_kind(fd: int) -> int:
-    """Return the kind of a namespace, NEW*; 0: we are in it.
+    """Return a namespace's CLONE_NEW* flag, or 0 if this process is already in it.
 
     Raises:
-        RefusedError: it is none, or of a kind that is not joined.
+        SetnsProtocolError: The descriptor is not a namespace of a supported type.
     """
     link = os.readlink(f"/proc/self/fd/{fd}")
     name, _, number = link.partition(":[")
     if name not in NAMES or not number.removesuffix("]").isdigit():
-        what = "a namespace of users" if name == "user" else f"{link}, which is no namespace"
-        raise RefusedError(f"it sends {what}")
+        what = "a user namespace" if name == "user" else f"{link}, which is not a namespace"
+        raise RefusedError(f"invalid response: received {what}")
     if ioctl(fd, NS_GET_NSTYPE) != NAMES[name]:
-        raise RefusedError(f"it sends {link}, of which the kernel says something else")
+        raise RefusedError(f"invalid response: namespace type mismatch for {link}")
     return 0 if os.readlink(f"/proc/self/ns/{name}") == link else NAMES[name]

@@ -1,15 +1,15 @@
-"""A user namespace for a jail: root in it is nobody outside, and may only what concerns the jail.
+"""User namespaces, which map root in a jail to an unprivileged host UID.
 
-The process outside makes the namespace. The first process of the jail makes all mounts as the
-host's root, in a mount namespace that nobody else sees, and joins last; the mounts are copied then,
-and what is copied into a lesser user namespace is locked. So root in the jail can neither unmount
-what was mounted for it, nor make it writable, nor have devices where there were none.
+The outer process creates the namespace. The jail's first process sets up all mounts as host root in
+a private mount namespace, and joins the user namespace last. Mounts copied into a less privileged
+namespace are locked, so root in the jail cannot unmount them or clear their ro and nodev flags.
 
-Files keep the owners that they have: the root is shown through an idmapped mount. Devices do not
-work in it, since the node of a disk would be the jail's own now; a /dev in memory has a few that
-are anybody's. What is kept of the host is mapped only if that is asked for, as root would own it.
+The root directory is an idmapped mount, so file ownership on disk is unchanged. It is mounted
+nodev, because the jail would own any disk device node in it; a tmpfs on /dev provides the harmless
+devices. Bind mounts from the host are idmapped only on request, since root in the jail would own
+the host root's files.
 
-See user_namespaces(7), mount_namespaces(7) ("Restrictions on mount namespaces").
+See user_namespaces(7) and "Restrictions on mount namespaces" in mount_namespaces(7).
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ DEVICES = {
     "tty": (5, 0),
     "ptmx": (5, 2),
 }
-"""What every program may have, by major and minor number."""
+"""Major and minor numbers of the devices that are safe for any program."""
 _DIRECTORIES = {"pts": 0o755, "shm": 0o1777}
 _LINKS = {
     "fd": "/proc/self/fd",
@@ -46,27 +46,27 @@ _LINKS = {
 }
 _STRICT = 0x04 | 0x08  # RESOLVE_NO_SYMLINKS | RESOLVE_BENEATH
 _TERMINALS = mount.ATTR_NOSUID | mount.ATTR_NOEXEC
-_TTY = 5  # the group of terminals, on all distributions
-_LEAVE_OUT = "or leave namespace-user out"
+_TTY = 5  # GID of the tty group on all distributions
+_LEAVE_OUT = "or disable namespace-user"
 _ADVICE = {
-    EPERM: f"it takes all rights of the machine's root, which containers lack, {_LEAVE_OUT}",
-    EINVAL: f"it takes a kernel with CONFIG_USER_NS, {_LEAVE_OUT}",
+    EPERM: f"run with full root privileges on the host, which containers lack, {_LEAVE_OUT}",
+    EINVAL: f"use a kernel with CONFIG_USER_NS, {_LEAVE_OUT}",
     ENOSPC: f"raise /proc/sys/user/max_user_namespaces, {_LEAVE_OUT}",
 }
 _MAP_ADVICE = {
-    EPERM: "the file system is of a container, or mapped already: take another for the root,"
-    f" {_LEAVE_OUT}",
-    EINVAL: "this file system, or this kernel for it, cannot map owners: put the root on ext4, xfs"
-    f" or btrfs, {_LEAVE_OUT}",
-    ENOSYS: f"mapping owners takes Linux 5.12, {_LEAVE_OUT}",
+    EPERM: "the file system belongs to a container or is already idmapped; move the jail's root "
+    f"to another one, {_LEAVE_OUT}",
+    EINVAL: "idmapped mounts are unsupported on this file system; put the jail's root on ext4, "
+    f"xfs or btrfs, {_LEAVE_OUT}",
+    ENOSYS: f"idmapped mounts require Linux 5.12; upgrade the kernel, {_LEAVE_OUT}",
 }
 
 
 def make_namespace(ids: tuple[int, int]) -> int:
-    """Return a user namespace whose ids from 0 on are these outside; the caller closes it.
+    """Create a user namespace mapped to the host range `ids`; the caller closes it.
 
     Raises:
-        KernelError: there is none to be had.
+        KernelError: The namespace cannot be created.
     """
     told_fd, tell_fd = os.pipe()
     end_fd, hold_fd = os.pipe()
@@ -94,7 +94,7 @@ def make_namespace(ids: tuple[int, int]) -> int:
 
 
 def _be_in_one(tell_fd: int, end_fd: int) -> Never:
-    """Be a process that has a new user namespace, until somebody else holds it."""
+    """In a child, create a user namespace and keep it alive until the parent opens it."""
     try:
         try:
             mount.unshare(mount.NEWUSER)
@@ -122,10 +122,10 @@ def _write_maps(pid: int, ids: tuple[int, int]) -> None:
 
 
 def open_output() -> None:
-    """Let the jail write to our standard output and error by /dev/stdout and /dev/stderr.
+    """Allow the jail to reopen output pipes through /dev/stdout and /dev/stderr.
 
-    These open them again, which a pipe of the host's root allows to nobody else. One without a name
-    is seen by those alone who have it.
+    By default only a pipe's owner can reopen it. Relaxing the mode is safe, because an anonymous
+    pipe is reachable only through a process that has it open.
     """
     for fd in (1, 2):
         if os.readlink(f"/proc/self/fd/{fd}").startswith("pipe:["):
@@ -133,9 +133,9 @@ def open_output() -> None:
 
 
 def join(users_fd: int) -> None:
-    """Be root of a user namespace from now on, and nobody outside; single-threaded only.
+    """Join a user namespace as its root user. The process must be single-threaded.
 
-    The signal at the death of the parent is to be asked for again.
+    This clears the parent death signal, so the caller must set it again.
     """
     native.leave_keyring()
     mount.setns(users_fd, mount.NEWUSER)
@@ -145,10 +145,10 @@ def join(users_fd: int) -> None:
 
 
 def clone_mapped(path: str, users_fd: int, *, is_whole: bool) -> int:
-    """Return a copy of the mounts at and below `path` with its owners mapped, and without devices.
+    """Return a detached, idmapped, nodev clone of the mount tree at `path`.
 
     Raises:
-        KernelError: one of its file systems cannot.
+        KernelError: A file system in the tree does not support idmapped mounts.
     """
     tree_fd = mount.clone_tree(path, is_whole=is_whole)
     try:
@@ -163,10 +163,10 @@ def clone_mapped(path: str, users_fd: int, *, is_whole: bool) -> int:
 
 
 def clone_below(path: str, users_fd: int) -> Iterator[tuple[str, int]]:
-    """Yield what is mounted below a directory: where, relative to it, and a copy, to be closed.
+    """Yield the relative path and a clone of each submount; the caller closes the clones.
 
-    A file system that is seen nowhere else is the jail's, and mapped. Others are the host's, whose
-    root would be the jail's; these, and those that cannot map, are left as they are.
+    A file system is idmapped only if it supports that and is mounted nowhere else. Mapping one that
+    the host also uses would give the jail ownership of the host root's files.
     """
     root = f"{os.path.realpath(path)}/"
     mounts = [*mount.list_devices()]
@@ -184,7 +184,7 @@ def _clone_one(place: str, users_fd: int) -> int:
 
 
 def attach_below(place: str, tree_fd: int) -> None:
-    """Attach what `clone_below` has yielded, in the new root, which is the working directory."""
+    """Attach a clone from `clone_submounts` in the new root, the working directory."""
     here_fd = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         place_fd = native.openat2(here_fd, place, os.O_PATH | os.O_CLOEXEC, resolve=_STRICT)
@@ -199,16 +199,13 @@ def attach_below(place: str, tree_fd: int) -> None:
 
 
 def make_devices(base: int) -> int:
-    """Return what is to be /dev of the jail, attached nowhere; the caller closes it.
+    """Return a detached tmpfs for /dev, owned by host ID `base`; the caller closes it.
 
-    Nodes in memory rather than mounts of the host's: /dev/ptmx makes terminals in the /dev/pts that
-    is beside the node itself.
-
-    Args:
-        base: what root of the jail is outside.
+    The nodes are created rather than bind-mounted, because /dev/ptmx allocates terminals in the
+    `pts` directory next to the original node.
 
     Raises:
-        KernelError: it cannot be made.
+        KernelError: The file system or a node cannot be created.
     """
     texts = (("mode", "0755"), ("uid", str(base)), ("gid", str(base)))
     tree_fd = mount.make_filesystem("tmpfs", attributes=mount.ATTR_NOSUID, texts=texts)
@@ -230,15 +227,14 @@ def make_devices(base: int) -> int:
 
 
 def _give(name: str, mode: int, owner: int, dir_fd: int) -> None:
-    """Set owner and mode, whatever the umask."""
     os.chown(name, owner, owner, dir_fd=dir_fd)
     os.chmod(name, mode, dir_fd=dir_fd)
 
 
 def make_terminals(ids: tuple[int, int]) -> int:
-    """Return terminals of the jail's own, attached nowhere; the caller closes it.
+    """Return a detached private devpts mount for the jail; the caller closes it.
 
-    Those of the host belong to its users. See "devpts" in the kernel's documentation.
+    The host's terminals belong to host users. See "devpts" in the kernel documentation.
     """
     base, count = ids
     texts = (("gid", str(base + min(_TTY, count - 1))), ("mode", "0620"), ("ptmxmode", "0666"))
