@@ -1,1 +1,1 @@
-"""Everything that speaks to the kernel: each module owns one subject, none decides."""
+"""Wrappers for Linux kernel interfaces, one per module, without supervision policy."""

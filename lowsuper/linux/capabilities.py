@@ -1,8 +1,8 @@
-"""Which capabilities the master keeps, when it becomes another user or stays root.
+"""Restrict the master's capabilities, whether it switches user or stays root.
 
-They are the permitted, effective, inheritable and ambient ones from then on, and the only ones in
-the bounding set: what the master executes has them, too, whoever it is, and nothing ever gets
-another one, neither as root nor by a set-user-ID program. See capabilities(7).
+All five sets (permitted, effective, inheritable, ambient and bounding) get the same value. Child
+programs inherit these capabilities and cannot gain others, even as root or through a set-user-ID
+file. See capabilities(7).
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from errno import EPERM
 
-import prctl  # dear: `master.process` loads this module only when it is asked to
+import prctl  # slow to import, so the master loads this module only on demand
 
 from lowsuper.core.errors import KernelError
 from lowsuper.core.units import CAPABILITIES
@@ -21,10 +21,10 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-_MOST = 64  # as many as a set has room for
+_MOST = 64  # bits in a capability set
 _SETS = ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb")
 _FLAGS = (prctl.CAP_PERMITTED, prctl.CAP_EFFECTIVE, prctl.CAP_INHERITABLE)
-_ADVICE = "to choose capabilities, lowsuper has to be started as root, and to have them"
+_ADVICE = "start lowsuper as root with all of the requested capabilities"
 
 
 def list_known() -> list[int]:
@@ -34,16 +34,16 @@ def list_known() -> list[int]:
         try:
             prctl.capbset_read(cap)
         except (OSError, ValueError):
-            break  # the kernel does not know it, or python-prctl does not
+            break  # unknown to the kernel or to python-prctl
         known.append(cap)
     return known
 
 
 def prepare(caps: Collection[int]) -> None:
-    """Bound what this process can ever have, and keep it over a change of the user that follows.
+    """Reduce the bounding set to `caps` and keep them across the next change of user.
 
     Raises:
-        KernelError: the kernel refused.
+        KernelError: prctl(2) failed.
     """
     cap = -1
     try:
@@ -57,14 +57,14 @@ def prepare(caps: Collection[int]) -> None:
 
 
 def finish(caps: Collection[int]) -> None:
-    """Keep these capabilities and no others, after a change of the user, and see that it took.
+    """Set exactly these capabilities after a change of user, and verify the result.
 
     Raises:
-        KernelError: the kernel refused.
+        KernelError: The capabilities cannot be set.
     """
     names = " ".join(map(format_capability, sorted(caps)))
     others = [cap for cap in list_known() if cap not in caps]
-    # What is permitted must go last, and come first.
+    # The permitted set must be reduced last and extended first.
     changes = [(others, flag, False) for flag in reversed(_FLAGS) if others]
     changes += [(list(caps), flag, True) for flag in _FLAGS if caps]
     try:
@@ -79,22 +79,24 @@ def finish(caps: Collection[int]) -> None:
     wanted = sum(1 << cap for cap in caps)
     for name, found in read_sets().items():
         if found != wanted:
-            advice = f"asked for {wanted:x}, got {found:x}: is python-prctl older than the kernel?"
+            advice = (
+                f"expected {wanted:x}, got {found:x}; python-prctl may be older than the kernel"
+            )
             raise KernelError("capset", EPERM, name, advice)
 
 
 def read_sets() -> dict[str, int]:
-    """Return the five sets of this process. See proc_pid_status(5); CapAmb: Linux 4.3."""
+    """Return this process's five capability sets. CapAmb requires Linux 4.3."""
     return {name: int(text, 16) for name, text in proc.status().items() if name in _SETS}
 
 
 def format_capability(cap: int) -> str:
-    """Return the name of a capability, or its number where we know none."""
+    """Return the name of a capability, or its number if the name is unknown."""
     return CAPABILITIES[cap] if 0 <= cap < len(CAPABILITIES) else str(cap)
 
 
 def find_unknown(caps: Collection[int]) -> list[str]:
-    """Return the names of those that this kernel lacks, or that we do not have ourselves."""
+    """Return the names of the capabilities that the kernel or this root process lacks."""
     known = list_known()
     missing = [cap for cap in sorted(caps) if cap not in known]
     if os.geteuid() == 0:

@@ -1,4 +1,4 @@
-"""Files that are written whole or not at all, and removed where they may be gone."""
+"""Atomic file replacement and idempotent removal."""
 
 from __future__ import annotations
 
@@ -6,24 +6,20 @@ import os
 
 
 def fill_and_rename(fd: int, data: bytes, names: tuple[str, str], dir_fd: int, mode: int) -> None:
-    """Write all of a new file and give it its name; closes `fd`.
+    """Write `data` to the temporary file `fd`, close it and rename it into place.
 
-    Args:
-        fd: the new file.
-        data: all that it will hold.
-        names: its temporary name and the one that it will have, in the directory `dir_fd`.
-        dir_fd: stays the caller's.
-        mode: of the file, whatever the umask.
+    `names` holds the temporary and final names in `dir_fd`. The umask does not affect `mode`.
 
     Raises:
-        OSError: it did not work; the temporary file is gone, and `name` as it was.
+        OSError: The write or rename failed. The temporary file is removed and the target is
+            unchanged.
     """
     temporary, name = names
     try:
         try:
             os.fchmod(fd, mode)
             done = 0
-            while done < len(data):  # what does not fit fails at the next write
+            while done < len(data):  # after a short write, the next one reports the error
                 done += os.write(fd, data[done:])
         finally:
             os.close(fd)
@@ -34,7 +30,7 @@ def fill_and_rename(fd: int, data: bytes, names: tuple[str, str], dir_fd: int, m
 
 
 def unlink_if_there(name: str, dir_fd: int) -> None:
-    """Remove a name of a directory; its absence is no error."""
+    """Remove a directory entry if it exists."""
     try:
         os.unlink(name, dir_fd=dir_fd)
     except FileNotFoundError:

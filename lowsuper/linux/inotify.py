@@ -1,17 +1,17 @@
-"""Tells when a file was touched, made, replaced or removed: inotify, see inotify(7).
+"""Detect when files are touched, created, replaced or removed; see inotify(7).
 
-Of a touch file its identity, size and time count, compared at each event that concerns it; a
-symbolic link that is switched elsewhere (`current -> release-42`) counts. A pidfile is looked at
-more closely, as what it holds matters: a link is not followed, an empty new file counts, and so
-does what is written to a file that stays open. A directory that does not exist yet is waited for in
-the nearest one that does; that one further up is moved away is not noticed.
+A touch file has changed if its inode, size or mtime differs after an event. This includes
+retargeting a symbolic link (`current -> release-42`). For a pidfile the contents matter: links are
+not followed, and both a new empty file and a write without a close count as changes. If a directory
+does not exist yet, its nearest existing ancestor is watched. Renaming a higher ancestor is not
+detected.
 
-Where the kernel has no watch left for a file, it is looked at every few seconds instead. So is one
-on a file system that others may change, too, of which inotify tells only what is done here.
+A file is polled every few seconds if no inotify watch is available, or if it is on a shared file
+system, where inotify reports only local changes.
 
-Anybody may be able to flood such a directory with events. Those about other files are told by
-their name; when the descriptor wakes us too often it is left alone for a while, and what has come
-then is read at once, or thrown away and all files looked at.
+Other users may be able to flood a watched directory. Events for unrelated files are filtered by
+name. After too many wake-ups, the descriptor is read only periodically; a large backlog is
+discarded and every file is checked instead.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from lowsuper.core.units import Ns
     from lowsuper.linux.loop import Loop
 
-    Look = tuple[int, ...] | None  # what tells one state of a file from another
+    Look = tuple[int, ...] | None  # stat fields that reveal a change; None if the file is missing
     File = tuple[str, Callable[[], None]]
 
 IN_MODIFY, IN_ATTRIB, IN_CLOSE_WRITE = 0x2, 0x4, 0x8
@@ -50,28 +50,28 @@ IN_FILE = IN_ATTRIB | IN_CLOSE_WRITE | IN_DELETE_SELF | IN_MOVE_SELF
 IN_GONE = IN_DELETE_SELF | IN_MOVE_SELF | IN_UNMOUNT | IN_IGNORED
 
 TOUCH, PIDFILE, PLAIN = 1, 2, 3
-"""Kinds: a touch file, a pidfile, and a file of which the caller has named the events."""
+"""Watch types: a touch file, a pidfile, or a file with a caller-supplied event mask."""
 
 READ_BYTES = 64 * 1024
 LONGEST_EVENT = 16 + 256
-MAX_READS = 100  # far more than the longest queue (fs.inotify.max_queued_events) takes
-MAX_WAKES = 40  # of the descriptor in a second; more are a flood
-PAUSE: Ns = SECOND // 20  # of the descriptor in a flood, and between two calls about one file
-BURST = 4  # calls without one: making, filling and closing a pidfile are three events
-TICK: Ns = SECOND // 50  # two ticks of the slowest clock that gives files their times
+MAX_READS = 100  # more than enough to drain a full queue (fs.inotify.max_queued_events)
+MAX_WAKES = 40  # per second; more count as a flood
+PAUSE: Ns = SECOND // 20  # between reads during a flood, and between callbacks for one file
+BURST = 4  # undelayed callbacks; creating, writing and closing a pidfile are three events
+TICK: Ns = SECOND // 50  # two ticks of the coarsest file timestamp clock
 ARM_TRIES = 3
-SCARCE = (EMFILE, ENFILE, ENOMEM, ENOSPC)  # what others have is missing here
-GLANCE: Ns = 3 * SECOND  # from one look to the next at files of which inotify does not tell all
+SCARCE = (EMFILE, ENFILE, ENOMEM, ENOSPC)
+GLANCE: Ns = 3 * SECOND  # for files that inotify cannot watch reliably
 SHARED = {
     *("9p", "afs", "ceph", "cifs", "fakeowner", "fuse", "lustre", "nfs", "nfs4"),
     *("prl_fs", "smb3", "smbfs", "vboxsf", "virtiofs", "vmhgfs"),
 }
-"""File systems that others change, too, without a word to this kernel."""
+"""File system types that other hosts can modify without an inotify event."""
 _EVENT = Struct("iIII")  # struct inotify_event: watch, mask, cookie, length of the name
 
 
 def look_at(path: str) -> Look:
-    """Return what tells one state of a touch file from another; None when there is none to see."""
+    """Return the stat fields that reveal changes to a touch file, or None on error."""
     try:
         status = os.stat(path)
     except OSError:
@@ -80,12 +80,12 @@ def look_at(path: str) -> Look:
 
 
 def look_at_pidfile(path: str) -> Look:
-    """Return the same of a pidfile: a link is a file like others, and whose it is counts too."""
+    """Return the lstat fields that reveal changes to a pidfile, or None on error."""
     try:
         status = os.lstat(path)
     except OSError:
         return None
-    # The time of the last change of the inode: that of its contents can be set by its owner.
+    # Include the ctime, because the file's owner can forge the mtime.
     return (
         status.st_dev,
         status.st_ino,
@@ -97,7 +97,7 @@ def look_at_pidfile(path: str) -> Look:
 
 
 def list_shared() -> set[int]:
-    """Return the devices of all mounted file systems that others may change, too."""
+    """Return the device numbers of all mounted network and shared file systems."""
     found: set[int] = set()
     try:
         mounts = proc.mounts()
@@ -111,7 +111,7 @@ def list_shared() -> set[int]:
 
 
 class Row:
-    """One file and whom to call."""
+    """A watched file with its callback and last known state."""
 
     __slots__ = (
         "burst", "callback", "called", "is_due", "is_recent", "kind", "look", "mask", "number",
@@ -121,18 +121,17 @@ class Row:
     def __init__(
         self, number: int, path: str, callback: Callable[[], None], kind: int, mask: int
     ) -> None:
-        """Begin with a file that does not exist."""
         self.number, self.path, self.callback, self.kind = number, path, callback, kind
-        self.mask = mask | IN_GONE  # what it wants to know; another file may want more
+        self.mask = mask | IN_GONE  # the kernel watch may be shared and have a wider mask
         self.look: Look = None
-        self.is_recent = False  # another change may have left it looking the same
+        self.is_recent = False  # a second change in the same tick would be invisible
         self.called: Ns = 0
-        self.burst = 0  # calls that need not wait
-        self.is_due = False  # a call waits
-        self.watches: dict[int, bytes | None] = {}  # the name in a directory; None: any event
+        self.burst = 0  # callbacks still allowed without a delay
+        self.is_due = False  # a delayed callback is pending
+        self.watches: dict[int, bytes | None] = {}  # name filter per watch; None matches all
 
     def look_again(self) -> bool:
-        """Return whether the file may have changed since the last look."""
+        """Refresh the stored signature and return whether the file may have changed."""
         if self.kind == TOUCH:
             look = look_at(self.path)
             changed = look != self.look
@@ -144,7 +143,7 @@ class Row:
         return changed
 
     def is_being_made(self) -> bool:
-        """Return whether it is a touch file that is new and empty: it is about to be written."""
+        """Return whether a new touch file is still empty and presumably about to be written."""
         if self.kind != TOUCH or os.path.islink(self.path):
             return False
         look = look_at(self.path)
@@ -152,35 +151,32 @@ class Row:
 
 
 class Watcher:
-    """Watches files by path; its one descriptor is its own."""
+    """Watches files by path, using a single inotify instance."""
 
     def __init__(self, loop: Loop) -> None:
-        """Begin with no file and no descriptor: without files to watch there is no inotify."""
+        """Create an empty watcher. The inotify instance exists only while files are watched."""
         self._loop = loop
         self._fd = -1
         self._rows: dict[int, Row] = {}
         self._last = 0
-        self._users: dict[int, dict[bytes | None, set[int]]] = {}  # watch, name: numbers of rows
-        self._key = f"watch\0{id(self)}"  # of timers; no daemon has a name with such a character
-        self._second: Ns = 0  # when the one began in which...
-        self._wakes = 0  # ...the descriptor woke us so often
-        self._is_paused = self._is_blind = False  # what came in the flood was not looked through
-        self._lacking: dict[int, str] = {}  # numbers of rows without a watch: the limit to raise
-        self._remote: set[int] = set()  # numbers of rows on file systems that others change
-        self._devices: dict[int, bool] = {}  # whether they do
+        self._users: dict[int, dict[bytes | None, set[int]]] = {}  # entry IDs by watch and name
+        self._key = f"watch\0{id(self)}"  # timer key; NUL avoids clashes with daemon names
+        self._second: Ns = 0  # start of the current one-second window
+        self._wakes = 0  # wake-ups in that window
+        self._is_paused = self._is_blind = False  # flood handling
+        self._lacking: dict[int, str] = {}  # sysctl to raise, by ID of an unwatched entry
+        self._remote: set[int] = set()  # IDs of entries on shared file systems
+        self._devices: dict[int, bool] = {}  # whether each device is shared
 
     def replace(self, files: Sequence[File], pidfiles: Sequence[File] = ()) -> list[str]:
-        """Watch exactly these files from now on, besides those that were added.
+        """Replace the watched touch files and pidfiles; return warnings about failed watches.
 
-        Args:
-            files: touch files, with what to call when they have changed.
-            pidfiles: the same; the callback comes at most every 50 ms for each of them, but
-                for the first few changes, and always once more after the last change. It comes
-                now and then without one. Of a file that was watched before, every change is
-                told; of a new one, none before this returns.
+        Both arguments list (path, callback) pairs. Watches created by `add` are unaffected. No
+        change is lost for a file that was already watched; for a new file, only changes after this
+        call are reported.
 
-        Returns:
-            What cannot be watched, in words.
+        After a short burst, a pidfile's callback runs at most every 50 ms. It always runs after the
+        last change and may also run spuriously.
         """
         before: dict[tuple[int, str], tuple[Look, bool]] = {}
         for row in list(self._rows.values()):
@@ -200,18 +196,18 @@ class Watcher:
                 row.look_again()
                 look, is_due = before.get((kind, row.path), (row.look, False))
                 if is_due or look != row.look:
-                    missed.append(callback)  # its event is lost with the old watch
+                    missed.append(callback)  # the event was lost with the old watch
         if self._lacking:
             number, limit = next(iter(self._lacking.items()))
             more = f" and {len(self._lacking) - 1} more" if len(self._lacking) > 1 else ""
-            what = f"{self._rows[number].path}{more}: no inotify watch is left (raise {limit})"
-            problems.append(f"{what}; looked at every {GLANCE // SECOND} s instead")
+            what = f"{self._rows[number].path}{more}: inotify limit reached (raise {limit})"
+            problems.append(f"{what}; polling every {GLANCE // SECOND} s instead")
         for callback in missed:
             callback()
         return [problem for problem in problems if problem]
 
     def hand_over(self) -> list[SavedWatch]:
-        """Return what the files of `replace` look like, for the program that this becomes."""
+        """Return the signatures of the touch files and pidfiles, to be saved for a re-exec."""
         return [
             (row.kind, row.path, row.look, row.is_due)
             for row in self._rows.values()
@@ -219,7 +215,7 @@ class Watcher:
         ]
 
     def resume(self, known: Iterable[SavedWatch]) -> None:
-        """Tell what has changed since the program before this one has looked; after `replace`."""
+        """Run the callbacks of files that changed during a re-exec. Call `replace` first."""
         before = {(kind, path): (look and tuple(look), due) for kind, path, look, due in known}
         for row in tuple(self._rows.values()):
             look, is_due = before.get((row.kind, row.path), (row.look, False))
@@ -229,18 +225,18 @@ class Watcher:
                 row.callback()
 
     def add(self, path: str, callback: Callable[[], None], mask: int) -> int:
-        """Watch a file for the events of `mask` and for its removal; return a number for `remove`.
+        """Watch a file for `mask` events and for removal; return an ID for `remove`.
 
-        What has changed before this returns is not told. The callback comes at most every 50 ms,
-        and always once more after the last event; when the file is gone it comes a last time.
+        Earlier changes are not reported. The callback is rate-limited to one call per 50 ms and
+        always runs after the last event, including the file's removal.
 
-        To wait for a lock: add IN_CLOSE_WRITE of the lock file, and only then try once more. The
-        holder's file is closed a moment before its lock goes if it is killed (__fput() in the
-        kernel), so a callback is repeated after 50 ms. Attempts must not open the file for
-        writing: closing that would be an event for all who wait.
+        To wait for a lock, watch the lock file for IN_CLOSE_WRITE and then try the lock again. A
+        killed holder's close event comes just before its lock is released (__fput() in Linux), so
+        each callback is repeated after 50 ms. Lock attempts must not open the file for writing,
+        because closing it would wake all waiters.
 
         Raises:
-            KernelError: the file is not there, or cannot be watched.
+            KernelError: The file does not exist or cannot be watched.
         """
         self._open()
         row = self._insert(path, callback, PLAIN, mask)
@@ -254,9 +250,9 @@ class Watcher:
         return row.number
 
     def expect(self, path: str, callback: Callable[[], None]) -> int:
-        """Watch a path as `replace` does for a pidfile; return a number for `remove`.
+        """Watch a path like a pidfile; return an ID for `remove`.
 
-        There need not be anything at it, nor its directory. Not for one who calls `replace`.
+        Neither the file nor its directory has to exist. A call to `replace` discards this watch.
         """
         mask = IN_DIRECTORY | IN_FILE | IN_MODIFY
         row = self._insert(os.path.abspath(path), callback, PIDFILE, mask)
@@ -268,7 +264,7 @@ class Watcher:
         return row.number
 
     def remove(self, number: int) -> None:
-        """Stop to watch what `add` or `expect` gave this number; not doing so is no error."""
+        """Remove a watch created by `add` or `expect`. Unknown IDs are ignored."""
         row = self._rows.pop(number, None)
         if row is None:
             return
@@ -280,7 +276,7 @@ class Watcher:
             self.close()
 
     def close(self) -> None:
-        """Watch nothing."""
+        """Remove all watches and close the inotify instance."""
         for number in self._rows:
             self._loop.cancel_timer(f"{self._key}\0{number}")
         self._loop.cancel_timer(self._key)
@@ -305,7 +301,7 @@ class Watcher:
         row = self._rows[self._last] = Row(self._last, path, callback, kind, mask)
         return row
 
-    # The watches of a row.
+    # Kernel watches.
 
     def _arm(self, row: Row) -> str:
         """Watch a file and its directory, or the nearest directory that exists."""
@@ -330,7 +326,7 @@ class Watcher:
         return problem
 
     def _is_remote(self, path: str) -> bool:
-        """Return whether a file, or the nearest directory, is where others may change it."""
+        """Return whether a path, or its nearest existing ancestor, is on a shared file system."""
         while True:
             try:
                 device = os.stat(path).st_dev
@@ -340,19 +336,19 @@ class Watcher:
                     return False
                 path = os.path.dirname(path)
         if os.major(device):
-            return False  # a disk, and ours alone
+            return False  # a local block device
         if device not in self._devices:
             self._devices[device] = device in list_shared()
         return self._devices[device]
 
     def _glance_later(self) -> None:
         if self._lacking or self._remote:
-            return  # it is to come already
+            return  # the timer is already set
         at = self._loop.now() + GLANCE
         self._loop.set_timer(f"{self._key}\0glance", at, self._glance)
 
     def _glance(self) -> None:
-        """Look at the files of which not all is told, and try again to get a watch."""
+        """Poll the files that inotify cannot cover, and retry any missing watches."""
         numbers = {*self._lacking, *self._remote}
         self._lacking.clear()
         self._remote.clear()
@@ -363,9 +359,9 @@ class Watcher:
                 self._look_again(row, is_known=True)
 
     def _arm_file(self, row: Row, watches: dict[int, bytes | None]) -> None:
-        # A link's target lies in another directory, whose events would not be seen; and what does
-        # not exist yet cannot be watched, its directory will tell. Masks of one file add up: a
-        # touch file may be the pidfile of another daemon.
+        # Watch the file itself, because a symlink's target may be in another directory. The
+        # directory watch covers a missing file. Masks are merged, since a touch file may also be
+        # another daemon's pidfile.
         mask = IN_FILE if row.kind == TOUCH else IN_FILE | IN_MODIFY | IN_DONT_FOLLOW
         try:
             watches[native.inotify_add(self._fd, row.path, mask | IN_MASK_ADD)] = None
@@ -385,18 +381,18 @@ class Watcher:
                     if error.errno in SCARCE:
                         raise
                     if directory in ("/", ""):
-                        return f"{row.path} cannot be watched: {error}"
+                        return f"cannot watch {row.path}: {error}"
                     directory, name = os.path.split(directory)
-            # The target of a link may lie in the same directory, and not exist yet.
+            # A symlink's target may be created later in the same directory.
             is_link = row.kind == TOUCH and os.path.islink(row.path)
             watches[watch] = None if is_link else os.fsencode(name)
-            # Race: the next directory was made before the one above it was watched.
+            # Retry if the subdirectory was created before its parent was watched.
             if directory == home or not os.path.isdir(os.path.join(directory, name)):
                 break
         return ""
 
     def _use(self, row: Row, watches: dict[int, bytes | None]) -> None:
-        """Make these the watches of a row, and remove those that no row has any more."""
+        """Replace an entry's kernel watches and remove those that are no longer used."""
         for watch, name in row.watches.items():
             users = self._users.get(watch)
             if users is not None and (watch not in watches or watches[watch] != name):
@@ -425,24 +421,24 @@ class Watcher:
             self._loop.set_timer(self._key, now + PAUSE, self._on_pause_end)
 
     def _on_pause_end(self) -> None:
-        """Take what has come in the meantime; when that is nothing, the flood is over."""
+        """Process queued events, and stop throttling if there were none."""
         if self._take_events():
-            if self._is_paused:  # and not closed by a callback
+            if self._is_paused:  # false if a callback closed the watcher
                 self._loop.set_timer(self._key, self._loop.now() + PAUSE, self._on_pause_end)
             return
         self._is_paused, self._wakes = False, 0
         self._loop.watch(self._fd, 1, self._on_wake)
         if self._is_blind:
-            # The end of a watch (IN_IGNORED) may have been among what was not looked through.
+            # The discarded events may have included the removal of a watch (IN_IGNORED).
             self._look_at_all()
 
     def _take_events(self) -> bool:
-        """Read what there is and call whom it concerns; return whether there was something."""
+        """Read and dispatch pending events; return whether there were any."""
         events = self._read()
         if len(events) <= READ_BYTES - LONGEST_EVENT:
             self._look_through(events)
             return bool(events)
-        # More wait. To look at all files takes less than to look through thousands of events.
+        # Checking every file is cheaper than parsing a backlog of thousands of events.
         for _ in range(MAX_READS):
             if len(self._read()) <= READ_BYTES - LONGEST_EVENT:
                 break
@@ -450,8 +446,8 @@ class Watcher:
         return True
 
     def _look_at_all(self) -> None:
-        """See which files have changed; in a flood without a look at all their watches."""
-        # A file that is what it was has the watches that it had, but for rare cases.
+        """Check every file for changes. During a flood, skip renewing unchanged watches."""
+        # An unchanged file almost always still has valid watches.
         self._is_blind = self._is_paused
         for row in list(self._rows.values()):
             if row.number in self._rows:  # an earlier callback may have removed it
@@ -487,7 +483,7 @@ class Watcher:
     def _concerned(
         self, users: dict[bytes | None, set[int]], name: bytes, mask: int
     ) -> Iterable[int]:
-        """Return the rows that an event is for; one without a name is about the directory."""
+        """Return the IDs of the entries that match an event. A nameless event matches any name."""
         if name:
             numbers = users.get(name, set()) | users.get(None, set())
         else:
@@ -495,12 +491,10 @@ class Watcher:
         return [number for number in numbers if self._rows[number].mask & mask]
 
     def _look_again(self, row: Row, *, being_made: bool = False, is_known: bool = False) -> None:
-        """Call if the file has changed.
+        """Run a file's callback if the file has changed.
 
-        Args:
-            row: the file.
-            being_made: all that is known is that the file is new.
-            is_known: its watches are right unless it looks different.
+        `just_created` means that only IN_CREATE was seen. With `keep_watches`, the kernel watches
+        of an existing file are renewed only if it changed.
         """
         if row.kind == PLAIN:
             self._call_soon(row, again=True)
@@ -508,10 +502,10 @@ class Watcher:
         if not is_known or row.look is None:
             self._arm(row)
         if being_made and row.is_being_made():
-            return  # its closing will tell
+            return  # wait for IN_CLOSE_WRITE
         before = row.look
-        # Race: a pidfile that was made and removed before we looked is what it was, and is not
-        # what its daemon's master takes it for.
+        # Report every pidfile event: a file that was created and removed since the last check looks
+        # unchanged, but the master may have read it in between.
         if not row.look_again() and (is_known or row.kind != PIDFILE):
             return
         if is_known and row.look != before:
@@ -523,7 +517,7 @@ class Watcher:
             self._call_soon(row)
 
     def _call_soon(self, row: Row, *, again: bool = False) -> None:
-        """Call now, or at the end of the pause since the last call; with `again` then, too."""
+        """Run a callback now or when the rate limit allows; with `repeat`, also once later."""
         now = self._loop.now()
         if now >= row.called + PAUSE:
             row.burst = BURST
@@ -533,7 +527,7 @@ class Watcher:
             row.called = now
             row.callback()
         if row.number in self._rows and (again or not is_free):
-            # The time of a call that waits already is moved for what is to be told again only.
+            # Only `repeat` postpones a callback that is already pending.
             at = now + PAUSE if again else row.called + PAUSE
             row.is_due = True
             self._loop.set_timer(f"{self._key}\0{row.number}", at, lambda: self._on_due(row))

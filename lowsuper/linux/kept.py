@@ -1,4 +1,4 @@
-"""Descriptors that stay open when this process becomes another program by execve(2)."""
+"""Mark and collect the file descriptors that must stay open across a re-exec."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ if TYPE_CHECKING:
 
 
 class Kept(int):
-    """The number of such a descriptor, in what is handed over; -1: there is none."""
+    """A descriptor in the saved state that stays open across a re-exec; -1 means none."""
 
     __slots__ = ()
 
 
 def find_kept(value: object) -> list[int]:
-    """Return the descriptors in whatever dictionaries, lists and tuples hold."""
+    """Return every `InheritedFd` found in nested dictionaries, lists and tuples."""
     found: list[int] = []
     rest = [value]
     while rest:
@@ -32,6 +32,6 @@ def find_kept(value: object) -> list[int]:
 
 
 def let_survive(fds: Iterable[int], *, survive: bool) -> None:
-    """Have the next execve(2) keep these descriptors, or close them as usual."""
+    """Set whether the descriptors stay open across the next execve(2)."""
     for fd in fds:
         os.set_inheritable(fd, survive)

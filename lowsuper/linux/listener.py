@@ -1,7 +1,7 @@
-"""Sockets that listen at an address of the configuration, and those that let clients in there.
+"""Bind listening sockets to configured addresses and accept connections on them.
 
-Rule: a socket file is removed only while it is ours, and what is in its place only if it is a
-socket that nobody listens to.
+A socket file is removed on close only if it has not been replaced. An existing file is replaced on
+bind only if it is a stale socket.
 """
 
 from __future__ import annotations
@@ -27,32 +27,32 @@ if TYPE_CHECKING:
     from lowsuper.linux.loop import Loop
 
     T = TypeVar("T")
-    Left = tuple[int, int, int, int]  # socket and directory; device and inode of the file
+    Left = tuple[int, int, int, int]  # socket fd, directory fd, file device, file inode
 
     class Companions(Protocol):
-        """Files that belong to a socket file, and are made again with it."""
+        """Files that accompany a socket file and are recreated with it."""
 
         def watched(self) -> list[str]:
-            """Return their paths."""
+            """Return the paths to watch for removal."""
 
         def mend(self) -> bool:
-            """Make again what was removed, or say by an error why not; return if there was any."""
+            """Recreate missing files; return whether any were missing, or raise on failure."""
 
 
 BACKLOG = 128
-LONGEST_PATH = 107  # of a socket: see unix(7)
+LONGEST_PATH = 107  # size of sun_path without the NUL; see unix(7)
 RESOLVE_NO_SYMLINKS = 0x04
 LOOK = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 
-ACCEPTS = 8  # clients in one turn
-REST: Ns = 1_000_000_000  # after there were no descriptors left
-AGAIN: Ns = 50_000_000  # for a file that was removed twice
-LATER: Ns = 10_000_000_000  # after it could not be made again
+ACCEPTS = 8  # per event loop iteration
+REST: Ns = 1_000_000_000  # after running out of descriptors
+AGAIN: Ns = 50_000_000  # when a file is removed again before it can be watched
+LATER: Ns = 10_000_000_000  # after a failure to recreate the socket file
 IN_ATTRIB, IN_MOVE_SELF = 0x4, 0x800
 
 
 class Listener:
-    """A socket that listens, and its file if it has one."""
+    """A listening socket and, for a UNIX socket, its file."""
 
     __slots__ = ("_dir_fd", "_key", "_made", "_name", "fd", "path", "socket")
 
@@ -66,21 +66,21 @@ class Listener:
         backlog: int = BACKLOG,
         guarded: bool = False,
     ) -> None:
-        """Listen.
+        """Bind and listen, or take over an inherited socket with the same address.
 
         Args:
-            option: that asks for it, for messages.
-            endpoint: where.
-            mode: of the file; None: as the umask is.
-            owner: user and group of the file; -1: who makes it.
-            backlog: how many may wait to be let in.
-            guarded: nobody else may be able to put another file in its place.
+            option: Configuration option to name in errors.
+            endpoint: Address to bind.
+            mode: Mode of the socket file, or None to apply the umask.
+            owner: UID and GID of the socket file; -1 keeps the default.
+            backlog: See listen(2).
+            guarded: Require a directory in which other users cannot replace the file.
 
         Raises:
-            KernelError: it cannot be had.
+            KernelError: The address cannot be bound.
         """
         self._dir_fd, self._name, self._made = -1, "", (0, 0)
-        self.path = endpoint.host if endpoint.kind == "unix" else ""  # of its file
+        self.path = endpoint.host if endpoint.kind == "unix" else ""  # the socket file
         self._key = _key_of(endpoint)
         if self._key in _left:
             self._resume(*_left.pop(self._key))
@@ -110,24 +110,24 @@ class Listener:
             self.close()
             advice = error.advice if isinstance(error, KernelError) else ""
             if not advice and error.errno == EADDRINUSE:
-                advice = "another process listens there"
+                advice = "another process is listening on this address"
             number = error.errno or 0
             if isinstance(error, _socket.gaierror):
-                number, advice = EINVAL, "there is no such address"
+                number, advice = EINVAL, "cannot resolve the address"
             raise KernelError(option, number, endpoint.text, advice) from None
         _open[self._key] = self
 
     def hand_over(self) -> Left:
-        """Return what is left to the program that this process becomes."""
+        """Return the descriptors and file identity to save for a re-exec."""
         return Kept(self.fd), Kept(self._dir_fd), *self._made
 
     def leave(self) -> None:
-        """Leave the socket open for the next `Listener` of this address; this one is over."""
+        """Detach the open socket so that the next `Listener` for this address takes it over."""
         del _open[self._key]
         _left[self._key] = self.socket.detach(), self._dir_fd, *self._made
 
     def _resume(self, fd: int, dir_fd: int, *made: int) -> None:
-        """Go on with a socket that is open already; who else has it open notices nothing."""
+        """Take over an open socket without affecting other processes that share it."""
         self.fd, self.socket = fd, _socket.socket(fileno=fd)
         self._dir_fd, self._name = dir_fd, self.path.rpartition("/")[2]
         self._made = made[0], made[1]
@@ -137,10 +137,10 @@ class Listener:
         directory, _, name = self.path.rpartition("/")
         self._dir_fd, is_trusted = open_place(directory or "/", guarded=guarded)
         make_room(name, self._dir_fd, None if guarded else owner[0])
-        # The kernel takes no long paths here. By way of /proc it is the directory that was judged.
+        # Binding through /proc avoids the path length limit and uses the verified directory.
         place = f"/proc/self/fd/{self._dir_fd}/{name}"
         if is_trusted and len(os.fsencode(self.path)) <= LONGEST_PATH:
-            place = self.path  # which others see, as in ss(8)
+            place = self.path  # so that ss(8) shows the real path
         if mode is None:
             self.socket.bind(place)
         else:
@@ -159,24 +159,24 @@ class Listener:
 
     @property
     def file(self) -> tuple[int, int] | None:
-        """Device and inode of its file, if it has one."""
+        """The device and inode of the socket file, or None if there is no file."""
         return self._made if self._name else None
 
     def accept(self) -> _socket.socket:
-        """Return a connection with who has waited for the longest time; it never blocks.
+        """Accept a connection and return it as a non-blocking socket.
 
         Raises:
-            BlockingIOError: nobody waits.
-            OSError: ECONNABORTED, that client is gone; or there is no descriptor for it.
+            BlockingIOError: No connection is pending.
+            OSError: The client disconnected (ECONNABORTED) or no descriptor is available.
         """
-        # `_accept` is what socket.socket.accept is made of.
+        # `_accept` is the primitive behind socket.socket.accept.
         fd, _ = self.socket._accept()  # type: ignore[attr-defined]
         made = _socket.socket(self.socket.family, _socket.SOCK_STREAM, 0, fileno=move_high(fd))
         made.setblocking(False)
         return made
 
     def is_there(self) -> bool:
-        """Return whether the name of its file, if it has one, leads to it."""
+        """Return False if the socket file has been removed or replaced."""
         if not self._name:
             return True
         try:
@@ -209,10 +209,10 @@ class Listener:
             os.close(parent_fd)
 
     def close(self, *, remove: bool = True) -> None:
-        """Listen no more; remove the file, if that is wanted, it is still this one, and we may.
+        """Close the socket and, with `remove`, unlink its file unless that was replaced.
 
         Raises:
-            KernelError: it cannot be removed; all else is done.
+            KernelError: The file cannot be removed. The descriptors are closed regardless.
         """
         if _open.get(self._key) is self:
             del _open[self._key]
@@ -223,7 +223,7 @@ class Listener:
             if remove and self._name and self.is_there():
                 os.unlink(self._name, dir_fd=self._dir_fd)
         except PermissionError:
-            return  # whoever dropped privileges leaves it; the next master replaces it
+            return  # privileges were dropped; the next master replaces the stale file
         except OSError as error:
             raise KernelError("unlink", error.errno or 0, self.path) from None
         finally:
@@ -231,8 +231,8 @@ class Listener:
             self._dir_fd = -1
 
 
-_open: dict[str, Listener] = {}  # those of this process, by address
-_left: dict[str, Left] = {}  # of the program that it was before, until somebody listens there
+_open: dict[str, Listener] = {}  # active listeners, by address
+_left: dict[str, Left] = {}  # inherited or detached sockets that no Listener has claimed
 _may_bind = True
 
 
@@ -260,7 +260,7 @@ def close_unclaimed(keep: Iterable[Endpoint]) -> None:
 
 
 def hand_over() -> dict[str, Left]:
-    """Return all that is open, for `resume` in the program that this process becomes."""
+    """Return all listening sockets, to be passed to `resume` after a re-exec."""
     unclaimed: dict[str, Left] = {
         key: (Kept(fd), Kept(dir_fd), device, inode)
         for key, (fd, dir_fd, device, inode) in _left.items()
@@ -269,27 +269,27 @@ def hand_over() -> dict[str, Left]:
 
 
 def open_ahead(option: str, endpoint: Endpoint, backlog: int) -> None:
-    """Listen at an address while this process may, for whoever does so in it later.
+    """Bind an address while still privileged, for a later `Listener` to take over.
 
     Raises:
-        KernelError: it cannot be had.
+        KernelError: The address cannot be bound.
     """
     Listener(option, endpoint, None, (-1, -1), backlog=backlog).leave()
 
 
 def resume(left: Mapping[str, Left]) -> None:
-    """Have whoever listens at one of these addresses go on with the socket that is there."""
+    """Register inherited sockets so that new listeners reuse them instead of binding."""
     _left.update(left)
 
 
 def open_place(directory: str, *, guarded: bool = False) -> tuple[int, bool]:
-    """Return the directory of a socket file, which the caller closes, and if only we change it.
+    """Open a socket's directory; return a descriptor to close and whether it is trusted.
 
-    Where others can change what the path leads to, it has to be free of links: then they can
-    lead it to no place that is not theirs already. A guarded socket is at no such place.
+    A path that other users can modify must contain no symbolic links, so that they cannot redirect
+    it outside their own directories. With `guarded`, such a path is rejected.
 
     Raises:
-        KernelError: it cannot be reached, or others lead it who knows where.
+        KernelError: The directory is inaccessible or unsafe.
     """
     try:
         return safepath.open_trusted(directory, sticky=True), True
@@ -303,15 +303,12 @@ def open_place(directory: str, *, guarded: bool = False) -> tuple[int, bool]:
 
 
 def make_room(name: str, dir_fd: int, owner: int | None) -> None:
-    """Remove a socket of ours that nobody listens to any more, and nothing else.
+    """Remove a socket file if no process is listening on it.
 
-    Args:
-        name: of the socket file.
-        dir_fd: of its directory.
-        owner: the user that it would belong to; -1: us; None: whose it is does not matter.
+    The file must belong to root, our user or `owner`. If `owner` is None, any owner is accepted.
 
     Raises:
-        KernelError: EADDRINUSE, there is something else.
+        KernelError: EADDRINUSE if the file exists and must not be removed.
     """
 
     def refuse(why: str) -> KernelError:
@@ -322,29 +319,25 @@ def make_room(name: str, dir_fd: int, owner: int | None) -> None:
     except FileNotFoundError:
         return
     if not stat.S_ISSOCK(status.st_mode):
-        raise refuse("something else than a socket is there")
+        raise refuse("the file exists and is not a socket")
     probe = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
     try:
         probe.setblocking(False)
         probe.connect(f"/proc/self/fd/{dir_fd}/{name}")
     except OSError as error:
         if error.errno != ECONNREFUSED:
-            raise refuse("another process listens there") from None
+            raise refuse("another process is listening on this address") from None
     else:
-        raise refuse("another process listens there")
+        raise refuse("another process is listening on this address")
     finally:
         probe.close()
     if owner is not None and status.st_uid not in (0, os.geteuid(), owner):
-        raise refuse(f"a socket of uid {status.st_uid} is there; remove it")
+        raise refuse(f"a stale socket owned by uid {status.st_uid} exists; remove it")
     os.unlink(name, dir_fd=dir_fd)
 
 
 def close_each(close: Callable[[T], None], held: Iterable[T]) -> None:
-    """Close all of these; what fails with one is raised when all is done.
-
-    Raises:
-        OSError: of the last that failed.
-    """
+    """Call `close` on every item, then raise the last OSError, if any."""
     problem: OSError | None = None
     for each in held:
         try:
@@ -356,7 +349,7 @@ def close_each(close: Callable[[T], None], held: Iterable[T]) -> None:
 
 
 class Entrance:
-    """Lets clients in at an address, and makes its file again when somebody has removed it."""
+    """Accepts connections on a socket and recreates the socket file if it is removed."""
 
     __slots__ = (
         "_companions", "_is_full", "_keys", "_listen", "_listener", "_loop", "_numbers", "_problem",
@@ -375,33 +368,33 @@ class Entrance:
         is_full: Callable[[], bool] = lambda: False,
         companions: Companions | None = None,
     ) -> None:
-        """Let clients in from now on.
+        """Create the socket and start accepting connections.
 
         Args:
-            loop: tells of clients.
-            watcher: tells of files that are removed.
-            say: tells the operator a line.
-            key: of timers of the loop, for this object alone.
-            listen: makes the socket.
-            take: gets each connection, which never blocks, and closes it.
-            is_full: tells whether clients have to wait until the next turn.
-            companions: other files that are looked after with this one.
+            loop: The event loop.
+            watcher: Detects the removal of files.
+            log_line: Writes a line to the log.
+            key: A timer key that is unique to this object.
+            listen: Creates the socket.
+            on_client: Takes ownership of each new non-blocking connection.
+            is_full: Returns True to defer accepting until the next loop iteration.
+            companions: Other files to recreate along with the socket file.
 
         Raises:
-            KernelError: of `listen`.
+            KernelError: `listen` failed.
         """
         self._loop, self._watcher, self._say = loop, watcher, say
         self._listen, self._take, self._is_full = listen, take, is_full
         self._companions = companions
-        self._keys = f"{key}\0rest", f"{key}\0file"  # no daemon has a name with such a character
-        self._numbers: list[int] = []  # of the files that are watched
-        self._problem = ""  # why one cannot be made again
+        self._keys = f"{key}\0rest", f"{key}\0file"  # NUL avoids clashes with daemon names
+        self._numbers: list[int] = []
+        self._problem = ""  # last error from recreating the files
         self._listener = listen()
         self._open()
         self._watch()
 
     def close(self) -> None:
-        """Let nobody in any more, and remove the file."""
+        """Stop accepting connections and remove the socket file."""
         self._unwatch()
         self._shut()
         self._listener.close()
@@ -426,7 +419,7 @@ class Entrance:
             except OSError as error:
                 if error.errno == ECONNABORTED:
                     continue
-                # They wait on, and with them the socket is readable: not all the time.
+                # Pending clients keep the socket readable, so pause to avoid a busy loop.
                 self._shut()
                 self._loop.set_timer(self._keys[0], self._loop.now() + REST, self._open)
                 return
@@ -436,23 +429,23 @@ class Entrance:
                 client.close()
                 raise
 
-    # The file.
+    # The socket file.
 
     def _watch(self) -> None:
-        """Be told when a file is removed, or another takes its place."""
+        """Watch the socket file and its companions for removal or replacement."""
         self._unwatch()
         companions = () if self._companions is None else self._companions.watched()
         for path in (self._listener.path, *companions):
             if not path:
                 continue
             try:
-                # An open socket or file outlives its name; what tells is the number of its links.
+                # Unlinking an open file only changes its link count, which raises IN_ATTRIB.
                 number = self._watcher.add(path, self._look, IN_ATTRIB | IN_MOVE_SELF)
             except OSError as error:
                 if error.errno != ENOENT:
-                    self._say(f"{path} is not watched: {error.strerror}")
+                    self._say(f"cannot watch {path}: {error.strerror}")
                     continue
-                # Race: somebody removes one after the other.
+                # Another process is still removing the files one by one.
                 self._loop.set_timer(self._keys[1], self._loop.now() + AGAIN, self._look)
             else:
                 self._numbers.append(number)
@@ -464,25 +457,25 @@ class Entrance:
         self._numbers.clear()
 
     def _look(self) -> None:
-        """See whether the files are still ours, and make them again where they are not."""
+        """Recreate removed or replaced files, log the outcome and retry later on failure."""
         path = self._listener.path
         try:
             renewed = self._renew()
         except (OSError, LowsuperError) as error:
             if str(error) != self._problem:
                 self._problem = str(error)
-                self._say(f"{path} was removed, and cannot be made again: {error}; trying on")
+                self._say(f"cannot recreate removed socket {path}: {error}; will retry")
             self._unwatch()
             self._loop.set_timer(self._keys[1], self._loop.now() + LATER, self._look)
         else:
             if renewed:
-                self._say(f"{path} was removed or replaced; made again")
+                self._say(f"{path} was removed or replaced; recreated it")
             if renewed or self._problem:
                 self._problem = ""
                 self._watch()
 
     def _renew(self) -> bool:
-        """Make again what was removed; return whether there was something."""
+        """Recreate the socket and its companion files; return whether any were missing."""
         renewed = self._companions is not None and self._companions.mend()
         if self._listener.is_there():
             return renewed

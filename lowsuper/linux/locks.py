@@ -1,4 +1,4 @@
-"""Who holds the lock of a file: asked when somebody does."""
+"""Identify the process that holds a file lock."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ def find_lock_holder(fd: int) -> int:
     found = 0
     for line in text.splitlines():
         fields = line.split()
-        # "1: FLOCK ADVISORY WRITE PID MAJOR:MINOR:INODE 0 EOF", and "1: -> ..." for who waits
+        # Format: "1: FLOCK ADVISORY WRITE PID MAJOR:MINOR:INODE 0 EOF"; waiters have "1: -> ...".
         if fields[1] != "FLOCK" or fields[5].rpartition(":")[2] != str(status.st_ino):
             continue
         found = max(0, int(fields[4]))
-        # Some file systems (btrfs, overlayfs) show another device there than stat(2) does.
+        # On btrfs and overlayfs the device can differ from the one that stat(2) reports.
         if fields[5].startswith(f"{device}:"):
             break
     return found

@@ -1,17 +1,20 @@
-"""The event loop: epoll over whatever has a descriptor, one signalfd, one timerfd.
+"""The event loop, built on epoll with one signalfd and one timerfd.
 
-It owns the clock and decides nothing. It sleeps until something happens: there is no periodic
-wake-up, and with no timer set the timerfd is disarmed.
+There is no periodic wake-up, and the timerfd is disarmed when no timer is set.
 
-Rule 1: `unwatch` before `close`. After a close alone, epoll may go on to report a descriptor whose
-open file something else still holds, under a number that may belong to another file by then.
-Rule 2: a callback may unwatch, close and watch whatever it likes; what epoll had reported for a
-number that was unwatched in the same turn is dropped.
-Rule 3: orders come last in a turn. Who gives one may have seen what else was reported, and counts
-on it: to a stop, a daemon that has just been executed is one that runs.
-Rule 4: an error that a callback has not foreseen is the end of that callback only, where there is
-somebody to tell. Its descriptor rests for a moment, as it would be reported again at once; so does
-one that the kernel has no room for in the epoll.
+Call `unwatch` before closing a descriptor. Otherwise, if a duplicate is still open, epoll keeps
+reporting events under a number that may have been reused.
+
+A callback may watch, unwatch and close any descriptor. Pending events for a descriptor that was
+unwatched in the same iteration are dropped.
+
+Descriptors that deliver commands are handled last in each iteration, because the sender may already
+have observed the other events. For example, a stop command must treat a daemon that has just been
+executed as running.
+
+If an error handler is set, an unexpected exception aborts only its callback. The descriptor is then
+suspended briefly to avoid a busy loop. The same happens if epoll lacks the resources to register
+it.
 """
 
 from __future__ import annotations
@@ -30,37 +33,36 @@ if TYPE_CHECKING:
     from lowsuper.core.units import Ns
 
 READ, WRITE, URGENT, HANGUP = select.EPOLLIN, select.EPOLLOUT, select.EPOLLPRI, 0
-"""What to watch for; HANGUP alone is always reported, so it is the empty mask."""
+"""Event masks for `watch`. HANGUP is empty because epoll always reports hangups."""
 
-MAX_EVENTS = 128  # of one turn; what is left comes with the next
-FEW = 2  # events of a turn: the end of one child is a pidfd and a signal
+MAX_EVENTS = 128  # per iteration; the rest are reported in the next one
+FEW = 2  # one child exit causes two events: its pidfd and SIGCHLD
 GIVEN = 0.001  # seconds
 REST: Ns = 1_000_000_000
-SILENCE: Ns = 60_000_000_000  # about an error that comes again and again
+SILENCE: Ns = 60_000_000_000  # minimum interval between reports of the same error
 
 
 class Loop:
-    """Calls back for descriptors, signals and timers. Closes only what it made itself."""
+    """Dispatches descriptor, signal and timer events. Never closes a caller's descriptor."""
 
     def __init__(self, tell: Callable[[str], None] | None = None) -> None:
-        """Make the epoll and the timer.
+        """Create the epoll instance and the timerfd.
 
-        Args:
-            tell: gets a line about each error of a callback, after which the loop goes on; None:
-                such an error ends `run_turn`.
+        `on_error` receives a message for each exception in a callback, and the loop continues. If
+        it is None, exceptions propagate from `run_once`.
         """
         self._tell = tell
         self._epoll = select.epoll(sizehint=MAX_EVENTS, flags=select.EPOLL_CLOEXEC)
         self._callbacks: dict[int, tuple[Callable[[], None], int]] = {}  # with their masks
-        self._resting: dict[int, Ns] = {}  # descriptors that are in no epoll, and until when
-        self._told: tuple[str, Ns] = "", 0  # the last error, and until when it is not told again
+        self._resting: dict[int, Ns] = {}  # resume times of suspended descriptors
+        self._told: tuple[str, Ns] = "", 0  # last error, and until when it is suppressed
         self._unwatched: set[int] = set()
         self._orders: set[int] = set()
         self._timers: dict[str, tuple[Ns, Callable[[], None]]] = {}
         self._heap: list[tuple[Ns, str]] = []
         self._armed: Ns = 0
-        self.max_timers: int | None = None  # fired in one turn, earliest first; None: no limit
-        self._has_time = True  # there is little else to do, and nothing was given away yet
+        self.max_timers: int | None = None  # per iteration, earliest first; None: no limit
+        self._has_time = True  # the loop is nearly idle and has not yielded the CPU yet
         self._timer_fd = native.timerfd_create()
         self._signal_fd = -1
         self.watch(self._timer_fd, READ, self._on_timer)
@@ -72,27 +74,23 @@ class Loop:
     def watch(
         self, fd: int, mask: int, callback: Callable[[], None], *, orders: bool = False
     ) -> None:
-        """Call back when `fd` is ready for `mask`, hangs up or fails; it stays the caller's.
+        """Run `callback` in each iteration in which `fd` is ready, hung up or in error.
 
-        Args:
-            fd: what is watched.
-            mask: READ and so on.
-            callback: called in each turn in which it is ready.
-            orders: somebody gives orders there.
+        The caller still owns `fd`. Set `run_last` for descriptors that deliver commands.
         """
         try:
             self._epoll.register(fd, mask)
         except OSError as error:
             if self._tell is None or error.errno not in (ENOMEM, ENOSPC):
                 raise
-            self._tell(f"{_name(callback)} has to wait: epoll: {error.strerror}; tried again")
+            self._tell(f"epoll: cannot register {_name(callback)}: {error.strerror}; will retry")
             self._resting[fd] = monotonic_ns() + REST
         self._callbacks[fd] = callback, mask
         if orders:
             self._orders.add(fd)
 
     def unwatch(self, fd: int) -> None:
-        """Stop watching `fd`, which the caller may close now. Not being watched is no error."""
+        """Stop watching `fd` so that it can be closed. An unknown descriptor is ignored."""
         if self._callbacks.pop(fd, None) is not None:
             if self._resting.pop(fd, None) is None:
                 self._forget(fd)
@@ -104,10 +102,10 @@ class Loop:
             self._epoll.unregister(fd)
         except OSError as error:
             if error.errno not in (ENOMEM, ENOSPC):
-                raise  # else its close does it, or the next turn
+                raise  # otherwise close() or the next iteration unregisters it
 
     def watch_signals(self, signals: Iterable[int], callback: Callable[[int], None]) -> None:
-        """Block `signals` for good and call back with the number of each that arrives."""
+        """Block `signals` permanently and pass each received signal number to `callback`."""
         self._signal_fd = native.signalfd_create(signals)
 
         left: list[int] = []
@@ -123,26 +121,26 @@ class Loop:
         self.watch(self._signal_fd, READ, on_signals, orders=True)
 
     def set_timer(self, key: str, at: Ns, callback: Callable[[], None]) -> None:
-        """Call back once at the time `at`; a timer of the same key is replaced."""
+        """Run `callback` once at time `at`, replacing any timer with the same key."""
         self._timers[key] = (at, callback)
         heappush(self._heap, (at, key))
 
     def time_of(self, key: str) -> Ns:
-        """Return when a timer is due; 0: there is none."""
+        """Return a timer's expiry time, or 0 if it is not set."""
         timer = self._timers.get(key)
         return 0 if timer is None else timer[0]
 
     def cancel_timer(self, key: str) -> None:
-        """Forget a timer; there need not be one."""
+        """Cancel a timer if it is set."""
         self._timers.pop(key, None)
 
     def run_turn(self, after: Callable[[], None], *, sleeps: bool = True) -> None:
-        """Sleep until something happens, then call back for all that has happened.
+        """Wait for events and run their callbacks once.
 
         Args:
-            after: called after each callback, so that what follows from the first event does not
-                wait for the others.
-            sleeps: if nothing has happened; else the turn is over at once.
+            after: Called after each callback, so that the effects of one event are not delayed by
+                the others.
+            block: If false, return immediately when no event is pending.
         """
         self._arm()
         if self._resting:
@@ -157,32 +155,32 @@ class Loop:
             if fd in self._unwatched:
                 continue
             if fd not in self._callbacks:
-                self._forget(fd)  # what `unwatch` could not do
+                self._forget(fd)  # `unwatch` failed to unregister it
                 continue
             if not self.attempt(self._callbacks[fd][0]):
                 self._let_rest(fd)
             after()
 
     def give_way(self) -> None:
-        """Let a process that was just started have the processor, if little else has happened.
+        """Sleep briefly so that a newly started process can run, unless the loop is busy.
 
-        It may be behind us on our own while another one is idle: of an idle processor the kernel of
-        a virtual machine believes that the host has taken it away. To wait for its program to be
-        executed is not enough, since we would go on before the first instruction of that.
+        The child may be queued on our CPU while another is idle, because a guest kernel treats idle
+        virtual CPUs as preempted. Waiting for its exec is not enough: the master would resume
+        before the new program's first instruction.
         """
         if self._has_time:
             self._has_time = False
             sleep(GIVEN)
 
     def attempt(self, step: Callable[..., object], *arguments: object) -> bool:
-        """Take a step, and tell what it has not foreseen; return whether it came to its end."""
+        """Call a function and report any exception to `on_error`; return whether it succeeded."""
         if self._tell is None:
             step(*arguments)
             return True
         try:
             step(*arguments)
-        except Exception as error:  # whatever it is, others have to be served, too
-            line = f"{_name(step)} has failed, the rest goes on: {format_traceback(error)}"
+        except Exception as error:  # one failure must not stop the other callbacks
+            line = f"unexpected error in {_name(step)}, continuing: {format_traceback(error)}"
             now = monotonic_ns()
             if line != self._told[0] or now >= self._told[1]:
                 self._told = line, now + SILENCE
@@ -191,13 +189,13 @@ class Loop:
         return True
 
     def _let_rest(self, fd: int) -> None:
-        """Leave a descriptor alone for a while, unless it is what ends this."""
+        """Stop polling a descriptor temporarily. The timerfd is never suspended."""
         if fd in self._callbacks and fd not in (self._timer_fd, *self._resting):
             self._forget(fd)
             self._resting[fd] = monotonic_ns() + REST
 
     def _end_rests(self) -> None:
-        """Watch again what has rested for long enough."""
+        """Resume polling the descriptors whose suspension has expired."""
         now = monotonic_ns()
         for fd, until in tuple(self._resting.items()):
             if until > now:
@@ -208,19 +206,19 @@ class Loop:
                 if error.errno in (ENOMEM, ENOSPC):
                     self._resting[fd] = now + REST
                     continue
-                if error.errno != EEXIST:  # it could not be taken out before
+                if error.errno != EEXIST:  # EEXIST: the earlier unregister failed
                     raise
             del self._resting[fd]
 
     def close(self) -> None:
-        """Close what the loop made."""
+        """Close the epoll instance, the timerfd and the signalfd."""
         self._epoll.close()
         native.close(self._timer_fd)
         if self._signal_fd >= 0:
             native.close(self._signal_fd)
 
     def _arm(self) -> None:
-        """Set the timerfd to the earliest timer that is still wanted."""
+        """Arm the timerfd for the earliest timer that has not been cancelled."""
         heap, timers = self._heap, self._timers
         while heap:
             at, key = heap[0]
@@ -249,14 +247,14 @@ class Loop:
 
 
 def _name(step: Callable[..., object]) -> str:
-    """Return what a step is, for those who look for it: `Life.on_exit of web`."""
+    """Return a callback's name for error messages, such as `DaemonRun.on_exit of web`."""
     owner = getattr(getattr(step, "__self__", None), "name", "")
     what = getattr(step, "__qualname__", "").replace(".<locals>", "").replace(".<lambda>", "")
     return f"{what} of {owner}" if isinstance(owner, str) and owner else what
 
 
 def format_traceback(error: BaseException) -> str:
-    """Return where an exception comes from, in one line, reading no file."""
+    """Format an exception and its traceback on one line, without reading source files."""
     places = []
     where = error.__traceback__
     while where is not None:

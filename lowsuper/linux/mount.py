@@ -1,7 +1,6 @@
-"""Namespaces and mounts: the calls that make a jail, thin and typed.
+"""Thin, stateless wrappers for namespace and mount system calls.
 
-No policy, no state. Each raises KernelError with the name of the call.
-See mount_namespaces(7), pid_namespaces(7).
+Failures raise KernelError with the name of the call. See mount_namespaces(7) and pid_namespaces(7).
 """
 
 from __future__ import annotations
@@ -44,8 +43,8 @@ ATTR_NOEXEC = 0x8
 _SET_STRING, _SET_FD, _CREATE = 1, 5, 6  # FSCONFIG_*
 
 _ADVICE = {
-    ENOSYS: "a jail needs Linux 5.12, and a container that lets it pass; see lowsuper doctor",
-    EPERM: "a jail needs CAP_SYS_ADMIN, which containers often lack; see lowsuper doctor",
+    ENOSYS: "a jail requires Linux 5.12 and access to this system call; run lowsuper doctor",
+    EPERM: "a jail requires CAP_SYS_ADMIN, which containers often lack; run lowsuper doctor",
 }
 
 
@@ -57,38 +56,36 @@ def _succeed(result: int, call: str, subject: str = "") -> int:
 
 
 def unshare(flags: int) -> None:
-    """Give this process namespaces of its own: NEW*; NEWPID is for its next child.
-
-    See unshare(2).
-    """
+    """Move this process into new namespaces. NEWPID applies only to future children."""
     _succeed(lib.lowsuper_unshare(flags), "unshare")
 
 
 def setns(fd: int, kind: int) -> None:
-    """Enter a namespace; its descriptor stays the caller's."""
+    """Join the namespace that `fd` refers to, leaving `fd` open."""
     _succeed(lib.lowsuper_setns(fd, kind), "setns")
 
 
 def set_parent_death_signal(signal: int) -> None:
-    """Get `signal` when the parent dies, until the user id changes. See PR_SET_PDEATHSIG(2const).
+    """Request `signal` when the parent exits; see PR_SET_PDEATHSIG(2const).
 
-    Race: the parent may have died before; look afterwards.
+    A change of UID clears the setting. The caller must check afterwards that the parent has not
+    already exited.
     """
     _succeed(lib.lowsuper_set_pdeathsig(signal), "prctl", "PR_SET_PDEATHSIG")
 
 
 def make_private(path: str) -> None:
-    """Let no mount at or below `path` spread to other namespaces, or come from them."""
+    """Disable mount propagation in both directions at and below `path`."""
     _set_propagation(path, _PRIVATE)
 
 
 def make_slave(path: str) -> None:
-    """Let no mount at or below `path` spread to other namespaces, but go on to take theirs."""
+    """Let mounts at and below `path` propagate into this namespace but not out of it."""
     _set_propagation(path, _SLAVE)
 
 
 def _set_propagation(path: str, kind: int) -> None:
-    # mount(2) rather than mount_setattr(2), which is not to be had everywhere, for the same.
+    # mount(2) is more widely available than mount_setattr(2).
     result = lib.lowsuper_mount(b"none", os.fsencode(path), b"", _MS_REC | kind, b"")
     _succeed(result, "mount", path)
 
@@ -105,17 +102,13 @@ def restrict(tree_fd: int, attributes: int, subject: str) -> None:
 
 
 def map_ids(tree_fd: int, users_fd: int, subject: str) -> None:
-    """Show the owners of files by the ids of a user namespace, in a tree that is not attached yet.
+    """Apply a user namespace's ID mapping to a detached mount tree.
 
-    Args:
-        tree_fd: the tree.
-        users_fd: the namespace.
-        subject: what to name in an error.
+    `subject` is used in error messages. See MOUNT_ATTR_IDMAP in mount_setattr(2); Linux 5.12.
 
     Raises:
-        KernelError: EINVAL: a file system that cannot; EPERM: one of another user namespace.
-
-    See mount_setattr(2), MOUNT_ATTR_IDMAP; Linux 5.12.
+        KernelError: EINVAL if a file system lacks support, or EPERM if it belongs to another user
+            namespace.
     """
     result = lib.lowsuper_mount_idmap(tree_fd, b"", _AT_EMPTY_PATH | _AT_RECURSIVE, users_fd)
     if result < 0:
@@ -123,25 +116,22 @@ def map_ids(tree_fd: int, users_fd: int, subject: str) -> None:
 
 
 def set_file_ids(uid: int, gid: int) -> None:
-    """Make and open files as this user and group; all else that this process may it keeps.
-
-    See setfsuid(2).
-    """
+    """Set the file system UID and GID while keeping all capabilities; see setfsuid(2)."""
     _succeed(lib.lowsuper_set_file_ids(uid, gid), "setfsuid", str(uid))
 
 
 def clone_tree(path: str, *, is_whole: bool = True) -> int:
-    """Return a copy of the mounts at and below `path`, attached nowhere; the caller closes it.
+    """Return a detached clone of the mount at `path`; the caller closes it.
 
-    Unless it `is_whole` those below are left out. Closing an unattached tree unmounts it. See
-    open_tree(2); Linux 5.2.
+    With `recursive`, submounts are included. Closing a detached tree unmounts it. See open_tree(2);
+    Linux 5.2.
     """
     flags = _OPEN_TREE_CLONE | os.O_CLOEXEC | (_AT_RECURSIVE if is_whole else 0)
     return _succeed(lib.lowsuper_open_tree(AT_FDCWD, os.fsencode(path), flags), "open_tree", path)
 
 
 def attach(tree_fd: int, target_fd: int, subject: str) -> None:
-    """Attach a tree at the directory or file of `target_fd` (O_PATH). Both stay the caller's.
+    """Attach a mount tree at `target_fd`, leaving both descriptors open.
 
     See move_mount(2); Linux 5.2.
     """
@@ -156,15 +146,10 @@ def make_filesystem(
     texts: tuple[tuple[str, str], ...] = (),
     fds: tuple[tuple[str, int], ...] = (),
 ) -> int:
-    """Return a new mount of a file system, attached nowhere; the caller closes it.
+    """Create a file system and return it as a detached mount; the caller closes it.
 
-    Args:
-        kind: its type, such as `proc`.
-        attributes: ATTR_* of the mount.
-        texts: its options.
-        fds: its options that are descriptors.
-
-    See fsopen(2), fsconfig(2), fsmount(2); Linux 5.2.
+    `attributes` holds ATTR_* flags. `options` and `fds` are the mount options with string and
+    descriptor values. See fsopen(2), fsconfig(2) and fsmount(2); Linux 5.2.
     """
     context = _succeed(lib.lowsuper_fsopen(kind.encode()), "fsopen", kind)
     null = ffi.NULL
@@ -182,22 +167,21 @@ def make_filesystem(
 
 
 def pivot_keeping(old_root: str) -> None:
-    """Make the working directory, which must be a mount, the root, and leave the old one in it.
+    """Pivot into the working directory, keeping the old root at the relative `old_root`.
 
-    Args:
-        old_root: a directory, relative to the working directory.
+    The working directory must be a mount point.
     """
     _succeed(lib.lowsuper_pivot_root(b".", os.fsencode(old_root)), "pivot_root", old_root)
     os.chdir("/")
 
 
 def _is_initramfs() -> bool:
-    """Return whether the root directory is that of the kernel's own first mount."""
+    """Return whether the root directory is the kernel's initial rootfs."""
     return any(mount.mount_point == "/" for mount in proc.mounts("rootfs"))
 
 
 def _cover_root() -> None:
-    """Move the mount that is the working directory over the root directory, and live in it."""
+    """Move the working directory's mount onto / and chroot into it."""
     flags = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
     here_fd = os.open(".", flags)
     root_fd = os.open("/", flags)
@@ -211,10 +195,10 @@ def _cover_root() -> None:
 
 
 def pivot_here() -> None:
-    """Make the working directory, which must be a mount, the root, and let go of the old one.
+    """Pivot into the working directory, which must be a mount, and detach the old root.
 
-    See pivot_root(2), "pivot_root(".", ".")". An initramfs stays the first of all mounts: there it
-    is covered, as switch_root(8) does, and a process with CAP_SYS_ADMIN could uncover it.
+    See pivot_root(2). An initramfs cannot be detached, so it is overmounted as in switch_root(8); a
+    process with CAP_SYS_ADMIN could uncover it.
     """
     result = lib.lowsuper_pivot_root(b".", b".")
     if result == -EINVAL and _is_initramfs():
@@ -226,7 +210,7 @@ def pivot_here() -> None:
 
 
 def list_mounts() -> Iterator[str]:
-    """Yield every mount point of this namespace, the first mounted first."""
+    """Yield the mount points of this namespace in mount order."""
     return (place for _, place in list_devices())
 
 

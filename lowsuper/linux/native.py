@@ -1,7 +1,7 @@
-"""System calls that Python 3.11 has none for, or only behind imports that cost too much.
+"""System calls that Python 3.11 lacks or provides only in modules that import slowly.
 
-Thin and typed: no policy, no state. Each raises KernelError with the name of the call.
-Rule: besides `process.spawn` and `linux.pidfd` nothing else imports the extension.
+The wrappers are thin and stateless, and raise KernelError with the name of the call. Other modules
+should access the C extension through this one.
 """
 
 from __future__ import annotations
@@ -22,14 +22,15 @@ try:
     from lowsuper import _native
 except ImportError as error:
     raise UnsupportedError(
-        f"lowsuper's compiled part is missing ({error}); run `pip install .` (or `pip install -e .`"
-        " in a source tree) with the Python that is to run it, or vagrant/provision.sh"
+        f"cannot import lowsuper's C extension ({error}); run `pip install .` (or `pip "
+        "install -e .` in a source tree) with this Python interpreter, or run "
+        "vagrant/provision.sh"
     ) from error
 
 ffi, lib = _native.ffi, _native.lib
 
 HIGH_FD = lib.LOWSUPER_HIGH_FD
-"""Descriptors from here on are the master's alone: children do not get a copy. See csrc/spawn.c."""
+"""Descriptors from this number up are not copied to spawned children."""
 _F_ADD_SEALS, _F_GET_SEALS = 1033, 1034
 _SEALS = 0xF  # F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW and F_SEAL_WRITE
 SIGNALS_AT_ONCE = 16
@@ -39,16 +40,16 @@ _exit_info = ffi.new("struct lowsuper_exit_info *")
 
 
 class Signal(Record):
-    """One signal that a signalfd has told."""
+    """A signal read from a signalfd."""
 
     signo: int
-    pid: int  # of the sender; 0: the kernel, or from outside of our pid namespace
-    uid: int  # of the sender
+    pid: int  # sender; 0 for the kernel or a process outside our PID namespace
+    uid: int  # sender's UID
     code: int  # si_code, see sigaction(2)
 
 
 class ExitInfo(Record):
-    """What the kernel still knows about a process: see `exit_info`."""
+    """A process's exit status and cgroup, as reported by PIDFD_GET_INFO."""
 
     status: int | None  # raw wait status; None: not reaped yet, or Linux before 6.15
     cgroup_id: int  # inode number of its cgroup v2 directory; 0: unknown
@@ -67,22 +68,22 @@ def close(fd: int) -> None:
 
 
 def move_high(fd: int) -> int:
-    """Return the descriptor under a number out of the way of those that children get.
+    """Move a descriptor to `HIGH_FD` or above, so that spawning does not copy it.
 
-    A child copies the master's low descriptors only: see `HIGH_FD`.
+    Return the new descriptor, or the original if it cannot be moved.
     """
     try:
         high = fcntl(fd, F_DUPFD_CLOEXEC, HIGH_FD)
     except OSError:
-        return fd  # so few are allowed that there is no high one; it works where it is, too
+        return fd  # RLIMIT_NOFILE is too low; the original descriptor still works
     os.close(fd)
     return high
 
 
 def signalfd_create(signals: Iterable[int]) -> int:
-    """Block `signals` in this thread for good; return a descriptor that tells them.
+    """Block `signals` permanently in this thread and return a non-blocking signalfd.
 
-    The caller closes it; it does not block. See signalfd(2).
+    The caller closes it. See signalfd(2).
     """
     mask = 0
     for signo in signals:
@@ -91,7 +92,7 @@ def signalfd_create(signals: Iterable[int]) -> int:
 
 
 def signalfd_read_infos(fd: int) -> list[Signal]:
-    """Return the signals that wait, and who sent them; there may be none."""
+    """Read all pending signals, with their senders, from a signalfd."""
     found: list[Signal] = []
     while True:
         count = _succeed(lib.lowsuper_signalfd_read(fd, _signals, SIGNALS_AT_ONCE), "read")
@@ -103,7 +104,7 @@ def signalfd_read_infos(fd: int) -> list[Signal]:
 
 
 def signalfd_read(fd: int) -> list[int]:
-    """Return the numbers of the signals that wait; there may be none."""
+    """Read all pending signals from a signalfd and return their numbers."""
     return [signal.signo for signal in signalfd_read_infos(fd)]
 
 
@@ -145,9 +146,10 @@ def timerfd_create(clock_id: int = CLOCK_MONOTONIC) -> int:
 
 
 def timerfd_settime(fd: int, at: int, *, wall: bool = False) -> None:
-    """Fire once at the absolute time `at` (ns), at once if it is past; 0 disarms.
+    """Arm a one-shot timer for the absolute time `at` in nanoseconds; 0 disarms it.
 
-    With `wall`, as at the creation, a read fails with ECANCELED once somebody has set the clock.
+    A time in the past expires immediately. Set `wall` for a real-time timer; a read then fails with
+    ECANCELED if the clock is changed.
     """
     _succeed(lib.lowsuper_timerfd_settime(fd, at, wall), "timerfd_settime")
 
@@ -164,29 +166,29 @@ _LITTLE = memoryview(b"\1\0").cast("H")[0] == 1
 
 
 def inotify_create() -> int:
-    """Return an inotify descriptor that does not block. The caller closes it. See inotify(7)."""
+    """Create a non-blocking inotify instance, which the caller closes."""
     return _succeed(lib.lowsuper_inotify(), "inotify_init1")
 
 
 def inotify_add(fd: int, path: str, mask: int) -> int:
-    """Watch `path`; return the number of the watch."""
+    """Add an inotify watch for `path` and return the watch descriptor."""
     return _succeed(
         lib.lowsuper_inotify_add(fd, os.fsencode(path), mask), "inotify_add_watch", path
     )
 
 
 def inotify_remove(fd: int, watch: int) -> None:
-    """Remove a watch; one that the kernel removed with its file is no error."""
+    """Remove an inotify watch unless the kernel has already removed it."""
     result = lib.lowsuper_inotify_remove(fd, watch)
-    # Race: the file was removed, and its watch with it, before the event for that was read.
+    # Deleting a file removes its watch, possibly before that event has been read.
     if result != -EINVAL:
         _succeed(result, "inotify_rm_watch")
 
 
 def read_peer_groups(fd: int) -> bytes:
-    """Return the supplementary groups of who has connected to a socket, four bytes for each.
+    """Return a socket peer's supplementary groups as packed 32-bit GIDs.
 
-    See SO_PEERGROUPS in socket(7). Python's getsockopt has no room for more than 256.
+    See SO_PEERGROUPS in socket(7). Python's getsockopt is limited to 256 groups.
     """
     room = ffi.new("char[]", 4 * MOST_GROUPS)
     size = _succeed(lib.lowsuper_peer_groups(fd, room, 4 * MOST_GROUPS), "getsockopt")
@@ -194,36 +196,29 @@ def read_peer_groups(fd: int) -> bytes:
 
 
 def openat2(dir_fd: int, path: str, flags: int, *, mode: int = 0, resolve: int = 0) -> int:
-    """Open `path` below `dir_fd`; return the descriptor, which the caller closes.
+    """Open `path` relative to `dir_fd` with RESOLVE_* flags (Linux 5.6).
 
-    Args:
-        dir_fd: a directory, or -100 (AT_FDCWD).
-        path: relative to it.
-        flags: of open(2); O_CLOEXEC is the caller's to give.
-        mode: of a file that is made.
-        resolve: RESOLVE_* flags.
-
-    See openat2(2); Linux 5.6.
+    `dir_fd` may be -100 (AT_FDCWD). O_CLOEXEC is not added automatically. The caller closes the
+    result.
     """
     encoded = os.fsencode(path)
     return _succeed(lib.lowsuper_openat2(dir_fd, encoded, flags, mode, resolve), "openat2", path)
 
 
 def set_child_subreaper(on: bool = True) -> None:
-    """Become the parent of orphans among our descendants. See PR_SET_CHILD_SUBREAPER(2const)."""
+    """Adopt orphaned descendants; see PR_SET_CHILD_SUBREAPER(2const)."""
     _succeed(lib.lowsuper_set_child_subreaper(on), "prctl", "PR_SET_CHILD_SUBREAPER")
 
 
 def filter_calls(code: bytes) -> None:
-    """Have a filter, of `core.seccomp`, decide on all our system calls. See seccomp(2)."""
+    """Install a seccomp filter, built by `core.seccomp`, in this process."""
     _succeed(lib.lowsuper_seccomp(code, len(code)), "seccomp")
 
 
 def leave_keyring() -> None:
-    """Give up the keys of the session that this process was started in.
+    """Detach this process from its inherited session keyring; see session-keyring(7).
 
-    Where the kernel has none, or a filter lets nobody get at them, it does nothing. See
-    session-keyring(7).
+    Does nothing if keyrings are unsupported or blocked by a seccomp filter.
     """
     result = lib.lowsuper_leave_keyring()
     if result not in (-ENOSYS, -EPERM):
@@ -239,7 +234,7 @@ def close_range(first: int, last: int = 0xFFFFFFFF, flags: int = 0) -> None:
 
 
 def close_all_but(*fds: int) -> None:
-    """Close every descriptor but these."""
+    """Close every descriptor except `fds`."""
     following = 0
     for fd in sorted(fds):
         if fd > following:
@@ -249,50 +244,50 @@ def close_all_but(*fds: int) -> None:
 
 
 def reap(pidfd: int) -> int | None:
-    """Return the raw wait status of a child that has ended, and let go of it.
+    """Reap a child and return its raw wait status, or None if it is still running.
 
-    None: it has not ended. Never waits. See waitid(2); P_PIDFD: Linux 5.4.
+    Never blocks. See P_PIDFD in waitid(2); Linux 5.4.
 
     Raises:
-        KernelError: ECHILD, it is not our child, or was reaped before.
+        KernelError: ECHILD if the process is not our child or was already reaped.
     """
     status = lib.lowsuper_reap(pidfd, False)
     return None if status == -EAGAIN else _succeed(status, "waitid")
 
 
 def peek_status(pidfd: int) -> int | None:
-    """Return the raw wait status of a child that has ended, and leave it a zombie.
+    """Return a child's raw wait status without reaping it, or None if it is running.
 
-    None: it has not ended. Takes less time than `reap`, which also takes the process apart.
+    This is faster than `reap`, which also frees the process's kernel resources.
 
     Raises:
-        KernelError: as `reap`.
+        KernelError: See `reap`.
     """
     status = lib.lowsuper_reap(pidfd, True)
     return None if status == -EAGAIN else _succeed(status, "waitid")
 
 
 def peek_child() -> int:
-    """Return the pid of some child that has ended and was not reaped, or 0. See waitid(2)."""
+    """Return the PID of any exited child without reaping it, or 0 if there is none."""
     return _succeed(lib.lowsuper_peek_child(), "waitid")
 
 
 def pidfd_send_signal(pidfd: int, signo: int, *, group: bool = False) -> None:
-    """Send a signal to a process, or to the process group of its number.
+    """Send a signal to a process or, with `group`, to the process group that it leads.
 
-    See pidfd_send_signal(2); Linux 5.1, `group` since 6.9 (EINVAL before).
+    See pidfd_send_signal(2); Linux 5.1. Before Linux 6.9, `group` fails with EINVAL.
     """
     _succeed(lib.lowsuper_send_signal(pidfd, signo, group), "pidfd_send_signal")
 
 
 def pidfd_get_info(pidfd: int) -> ExitInfo | None:
-    """Return how a process ended and where it lived, whoever its parent is.
+    """Return the exit status and cgroup of any process, or None if unsupported.
 
-    None: this kernel does not tell. See PIDFD_GET_INFO in linux/pidfd.h; Linux 6.13, the status
-    since 6.15 and only once the parent has reaped (EPOLLHUP on the pidfd).
+    PIDFD_GET_INFO requires Linux 6.13. The status requires 6.15 and is available only after the
+    parent has reaped the process (EPOLLHUP on the pidfd).
 
     Raises:
-        KernelError: ESRCH, it has ended and the kernel has forgotten how.
+        KernelError: ESRCH if the process has exited and the kernel kept no information.
     """
     result = lib.lowsuper_exit_info(pidfd, _exit_info)
     if result in (-ENOTTY, -EINVAL):
@@ -303,9 +298,9 @@ def pidfd_get_info(pidfd: int) -> ExitInfo | None:
 
 
 def pid_of(pidfd: int) -> int:
-    """Return the pid, in our /proc, of the process of a pidfd; -1: reaped, 0: not below us.
+    """Return a pidfd's PID; -1 if it was reaped, or 0 if outside our PID namespace.
 
-    See pidfd_open(2), proc_pid_fdinfo(5); Linux 5.3.
+    See pidfd_open(2) and proc_pid_fdinfo(5); Linux 5.3.
     """
     fd = os.open(f"/proc/self/fdinfo/{pidfd}", os.O_RDONLY | os.O_CLOEXEC)
     try:

@@ -1,4 +1,4 @@
-"""A netlink socket: questions to the kernel, and what it answers. See netlink(7)."""
+"""A minimal netlink client; see netlink(7)."""
 
 from __future__ import annotations
 
@@ -23,26 +23,26 @@ class Netlink:
     """A netlink socket."""
 
     def __init__(self, sock: _socket.socket | None = None) -> None:
-        """Take over a socket, or open one for addresses and routes."""
+        """Take ownership of `sock`, or open a NETLINK_ROUTE socket by default."""
         kind = _socket.SOCK_RAW | _socket.SOCK_CLOEXEC
         self._socket = sock or _socket.socket(NETLINK, kind, ROUTE)
         self._sequence = 0
 
     def close(self) -> None:
-        """Close it."""
+        """Close the socket."""
         self._socket.close()
 
     def ask(self, kind: int, flags: int, body: bytes, **attributes: bytes) -> Iterator[bytes]:
-        """Send a message; yield what it is answered with, without heads.
+        """Send a request and yield the payload of each response message.
 
         Args:
-            kind: of the message, as RTM_*.
-            flags: NLM_F_* besides REQUEST.
-            body: the struct of its kind.
-            **attributes: by their number, after an underscore.
+            kind: Message type, such as RTM_GETLINK.
+            flags: NLM_F_* flags in addition to REQUEST.
+            body: The packed structure for this message type.
+            **attributes: Netlink attributes, named `_N` for attribute type N.
 
         Raises:
-            OSError: the kernel refuses.
+            OSError: The kernel returned an error.
         """
         for name, value in attributes.items():
             body += _ATTRIBUTE.pack(4 + len(value), int(name[1:])) + value + bytes(-len(value) % 4)
@@ -66,17 +66,17 @@ class Netlink:
                 yield found
 
     def do(self, kind: int, flags: int, body: bytes, **attributes: bytes) -> None:
-        """Send a message that is answered with its success only.
+        """Send a request and wait for its acknowledgement.
 
         Raises:
-            OSError: the kernel refuses.
+            OSError: The kernel returned an error.
         """
         for _ in self.ask(kind, ACK | flags, body, **attributes):
             pass
 
 
 def read_attributes(data: bytes) -> dict[int, bytes]:
-    """Return the attributes that follow the struct of an answer, by their numbers."""
+    """Parse netlink attributes into a dictionary keyed by attribute type."""
     found = {}
     while len(data) >= _ATTRIBUTE.size:
         length, number = _ATTRIBUTE.unpack_from(data)

@@ -1,12 +1,12 @@
-"""The user database: of the machine, by way of NSS, or in a jail, of the jail's own files.
+"""User and group lookups, through NSS on the host or from a jail's own files.
 
-In a jail NSS must not be asked: names are to mean the jail's users, and glibc could be made to load
-a library from the jail into the master, which is root. So `use_files` reads the jail's passwd and
-group as text, once, for the whole process.
+NSS must not be used in a jail: names refer to the jail's users, and glibc could be tricked into
+loading a library from the jail into the privileged master. `use_files` switches the whole process
+to a parsed copy of the jail's passwd and group files.
 
-NSS may ask a network, which takes as long as it likes. Who reads the configuration for a master
-asks, by `keep_answers`, before there is a loop or in a process beside it, and the master has the
-answers from there, by `take_answers`.
+NSS can block on the network indefinitely. Lookups are therefore made while the configuration is
+loaded, before the event loop starts or in a worker. `start_caching` records the results, and
+`load_cache` installs them in the master.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _IN_ROOT = 0x10 | 0x02  # RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS
 
 
 class User(Record):
-    """One user, with the names of the fields that the module pwd has."""
+    """A passwd entry, with the same field names as in the `pwd` module."""
 
     wire_name = "User"
 
@@ -43,10 +43,10 @@ class User(Record):
 
 
 class Files:
-    """Users and groups as two texts have them."""
+    """Users and groups parsed from the contents of passwd and group files."""
 
     def __init__(self, passwd: str, group: str) -> None:
-        """Read passwd(5) and group(5); lines that are none are left out."""
+        """Parse passwd(5) and group(5) text, skipping malformed lines."""
         self.users: list[User] = []
         self.groups: dict[str, tuple[int, tuple[str, ...]]] = {}
         for line in passwd.splitlines():
@@ -67,40 +67,40 @@ class Files:
         return list(dict.fromkeys((gid, *found)))
 
 
-_files: Files | None = None  # of the jail that this process is in
+_files: Files | None = None  # set when this process is in a jail
 
 
 def use_files(files: Files | None) -> None:
-    """Take these files for the user database from now on; None: what NSS says."""
-    global _files  # noqa: PLW0603  # a process is in one jail, and never leaves it
+    """Use `files` for all further lookups, or NSS if it is None."""
+    global _files  # noqa: PLW0603  # a jail applies to the whole process
     _files = files
 
 
 _answers: Answers = {}
-_keeps = False  # what is asked from now on
+_keeps = False  # whether new lookup results are cached
 
 
 def keep_answers() -> Answers:
-    """Ask everything anew, and keep it: return where."""
-    global _answers, _keeps  # as there is one database
+    """Clear the cache, start recording lookup results and return the new cache."""
+    global _answers, _keeps  # the cache is process-wide
     _answers, _keeps = {}, True
     return _answers
 
 
 def take_answers(answers: Answers) -> None:
-    """Have these from now on; what is not among them is asked for, each time."""
-    global _keeps  # noqa: PLW0603  # see above
+    """Add results to the cache and stop recording; other lookups then always query NSS."""
+    global _keeps  # noqa: PLW0603  # the cache is process-wide
     _answers.update(answers)
     _keeps = False
 
 
 def hand_over() -> tuple[tuple[Any, ...], ...]:
-    """Return the answers for `resume`."""
+    """Return the cached lookups, to be passed to `resume` after a re-exec."""
     return tuple([(*question, answer) for question, answer in _answers.items()])
 
 
 def resume(known: tuple[tuple[Any, ...], ...]) -> None:
-    """Take the answers that the program before this one had."""
+    """Restore the lookup cache after a re-exec."""
     for *question, answer in known:
         _answers[tuple(question)] = answer
 
@@ -118,9 +118,9 @@ def _ask(key: str, look_up: Callable[..., T], *arguments: object) -> T:
 
 
 def read_files(root: str) -> Files:
-    """Return the users and groups of a root file system; without a file there are none.
+    """Read the users and groups under a root directory; missing files count as empty.
 
-    No link is followed out of it.
+    Symbolic links are resolved inside that root.
     """
     root_fd = os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -130,7 +130,7 @@ def read_files(root: str) -> Files:
 
 
 def _read(root_fd: int, path: str) -> str:
-    """Return the text of a regular file below a root; "" if there is none, or a huge one."""
+    """Read a regular file under a root directory; return "" if missing or too large."""
     flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
     try:
         fd = native.openat2(root_fd, path, flags, resolve=_IN_ROOT)
@@ -149,12 +149,12 @@ def _read(root_fd: int, path: str) -> str:
 
 
 def _is_number(text: str) -> bool:
-    """Tell whether a text is a uid or gid; the largest of 32 bits stands for none."""
+    """Return whether a string is a valid UID or GID. 0xFFFFFFFF is reserved."""
     return text.isascii() and text.isdigit() and len(text) <= 10 and int(text) < 0xFFFFFFFF
 
 
 def find_user(name: str) -> User | None:
-    """Return the user of a name, or None."""
+    """Look up a user by name; return None if unknown."""
     if _files is not None:
         return next((user for user in _files.users if user.pw_name == name), None)
     return _ask("_find_user", _find_user, name)
@@ -171,7 +171,7 @@ def _find_user(name: str) -> User | None:
 
 
 def find_user_by_number(uid: int) -> User | None:
-    """Return a user with this number, or None."""
+    """Look up a user by UID; return None if unknown."""
     if _files is not None:
         return next((user for user in _files.users if user.pw_uid == uid), None)
     return _ask("_find_user_by_number", _find_user_by_number, uid)
@@ -192,7 +192,7 @@ def _copy(entry: struct_passwd) -> User:
 
 
 def find_group(name: str) -> int | None:
-    """Return the number of the group of a name, or None."""
+    """Return the GID for a group name, or None if unknown."""
     if _files is not None:
         found = _files.groups.get(name)
         return None if found is None else found[0]
@@ -227,7 +227,7 @@ def list_groups() -> list[str]:
 
 
 def list_groups_of(name: str, gid: int) -> Sequence[int]:
-    """Return the numbers of a user's groups, its primary one `gid` among them."""
+    """Return the GIDs of a user's groups, including the primary group `gid`."""
     if _files is not None:
         return _files.groups_of(name, gid)
     return _ask("_list_groups_of", _list_groups_of, name, gid)

@@ -1,7 +1,6 @@
-"""Processes by pidfd: reap, signal, and ask how one ended.
+"""Signal, reap and query processes through pidfds.
 
-A process is never a bare number here: a pidfd is that process and no other, even after its pid has
-been given to the next one.
+Unlike a PID, a pidfd keeps referring to the same process after the PID is reused.
 """
 
 from __future__ import annotations
@@ -30,13 +29,13 @@ __all__ = [
     "tells_status",
 ]
 
-_NEEDED = "lowsuper needs Linux 5.10, and a container that lets it pass; see lowsuper doctor"
+_NEEDED = "lowsuper requires Linux 5.10 and permission to use this system call; run lowsuper doctor"
 
 
 def read_state(pid: int) -> str:
-    """Return what a process does now, as the letter of proc_pid_stat(5); "": there is none.
+    """Return a process's state letter from proc_pid_stat(5), or "" if it does not exist.
 
-    Only to inform, never to act on.
+    The PID may have been reused, so use the result only for diagnostics.
     """
     try:
         return proc.stat(pid).state
@@ -45,18 +44,18 @@ def read_state(pid: int) -> str:
 
 
 def is_running(pid: int) -> bool:
-    """Return whether a process has this pid now and is no zombie; as with `read_state`."""
+    """Return whether a PID currently belongs to a process that is not a zombie."""
     return read_state(pid) not in ("", "Z", "X")
 
 
 def open_pidfd(pid: int) -> int:
-    """Return a pidfd, which the caller closes. See pidfd_open(2); Linux 5.3.
+    """Open a pidfd, which the caller closes. See pidfd_open(2); Linux 5.3.
 
-    Race: the pid may belong to another process by now, unless it is an unreaped child's; so verify
-    afterwards what was opened.
+    Unless the process is an unreaped child, its PID may have been reused; verify its identity
+    afterwards.
 
     Raises:
-        KernelError: ESRCH, there is no such process.
+        KernelError: ESRCH if the process does not exist.
     """
     try:
         return native.pidfd_open(pid)
@@ -66,16 +65,13 @@ def open_pidfd(pid: int) -> int:
 
 
 def send_signal(pidfd: int, signal: int, *, group: bool = False) -> bool:
-    """Send a signal; return whether there was still somebody to get it.
+    """Send a signal; return whether a recipient still existed. Signal 0 only checks.
 
-    Args:
-        pidfd: the process; with `group` it must be our own child that we have not reaped.
-        signal: its number; 0 only asks.
-        group: send it to the process group that it leads. Before it has made that group (its
-            helper has not come to setsid yet) it gets the signal alone.
+    With `group`, the process must be our unreaped child, and its process group is signalled. If it
+    has not called setsid yet, only the process itself is.
 
     Raises:
-        KernelError: EPERM, EINVAL: no such signal.
+        KernelError: EPERM, or EINVAL for an invalid signal.
     """
     if group:
         try:
@@ -100,26 +96,22 @@ def _signal_group(pidfd: int, signal: int) -> None:
     except KernelError as error:
         if error.errno != EINVAL:
             raise
-        # Linux before 6.9. The pid stays its own, and its group's, until we reap it.
+        # Fallback before Linux 6.9. The PID cannot be reused until we reap the child.
         pid = native.pid_of(pidfd)
         if pid > 1:
             os.killpg(pid, signal)
 
 
 def signal_stranger(pidfd: int, signal: int, *, group: bool = True) -> bool:
-    """Send a signal to a process that need not be our child and, with `group`, to that it leads.
+    """Signal a process that need not be our child; return whether a recipient existed.
 
-    With PIDFD_SIGNAL_PROCESS_GROUP (Linux 6.9) the kernel takes the group from the very object
-    that the pidfd stands for (its struct pid), never from a number that another process may have
-    by now; it is safe though the process is reaped, and reaches what is left of its group then.
-    Before that the process gets it alone: killpg(2) of a number that is not our child's is a guess.
-    A process that leads no group gets it alone, too.
-
-    Returns:
-        Whether there was still somebody to get it.
+    With `group`, the process group that it leads is signalled. PIDFD_SIGNAL_PROCESS_GROUP (Linux
+    6.9) identifies the group by the pidfd's struct pid, so it is safe from PID reuse and works
+    after the leader is reaped. On older kernels killpg(2) could hit an unrelated group, so only the
+    process is signalled. The same applies if it is not a group leader.
 
     Raises:
-        KernelError: EPERM, EINVAL: no such signal.
+        KernelError: EPERM, or EINVAL for an invalid signal.
     """
     for whole in (True, False) if group else (False,):
         try:
@@ -133,8 +125,8 @@ def signal_stranger(pidfd: int, signal: int, *, group: bool = True) -> bool:
 
 
 def has_ended(pidfd: int) -> bool:
-    """Return whether a process has ended, reaped or not. See pidfd_open(2)."""
-    import select  # the loop has imported it already
+    """Return whether a process has exited, even if it has not been reaped."""
+    import select  # already loaded by the event loop
 
     poll = select.poll()
     poll.register(pidfd, select.POLLIN)
@@ -142,16 +134,15 @@ def has_ended(pidfd: int) -> bool:
 
 
 def exit_status(pidfd: int) -> int | None:
-    """Return the raw wait status of a process that has ended; None: it cannot be told (yet).
+    """Return an exited process's raw wait status, or None if it is not available yet.
 
-    It can be told of a child of ours that is a zombie, which it stays; and, since Linux 6.15, of
-    any process once its parent has reaped it. A pidfd is readable (EPOLLIN) from the death on and
-    hangs up (EPOLLHUP) when that has happened: so act on the first, and for the status watch for
-    `loop.HANGUP` alone, as the other would be told without end; bound that wait, since a parent
-    need not reap, and older kernels never tell.
+    The status is available for our own zombie children, which are not reaped, and since Linux 6.15
+    for any reaped process. A pidfd reports EPOLLIN from the exit onwards and EPOLLHUP once the
+    process is reaped. To wait for the status, watch only `loop.HANGUP`, since EPOLLIN would fire
+    continuously. Use a timeout: the parent may never reap, and older kernels keep no status.
 
     Raises:
-        KernelError: `pidfd` is none.
+        KernelError: The descriptor is not a pidfd.
     """
     try:
         return peek_status(pidfd)
@@ -163,7 +154,7 @@ def exit_status(pidfd: int) -> int | None:
 
 
 def peek_child_status(pid: int) -> int | None:
-    """Return the wait status of a child without reaping it; None if it is no exited child."""
+    """Return a child's wait status without reaping it; None unless it is an exited child."""
     try:
         pidfd = open_pidfd(pid)
         try:
@@ -175,12 +166,12 @@ def peek_child_status(pid: int) -> int | None:
 
 
 def tells_status(pidfd: int) -> bool:
-    """Return whether `exit_status` of a process that has ended may be told later (Linux 6.13)."""
+    """Return whether the kernel may provide the exit status later (Linux 6.13)."""
     return exit_info(pidfd) is not None
 
 
 def exit_info(pidfd: int) -> ExitInfo | None:
-    """Return how a process ended and where it lived; None: the kernel does not tell (any more).
+    """Return a process's exit status and cgroup, or None if they are unavailable.
 
     See `native.pidfd_get_info`.
     """

@@ -1,8 +1,8 @@
-"""Free TCP ports that stay free for whom they were found.
+"""Allocate free TCP ports and keep them reserved.
 
-Each is held by a socket that is bound and never listens. Another one may then listen there if both
-have SO_REUSEADDR, as those of `linux.listener` have, while the kernel gives the port to nobody who
-asks for any: see inet_csk_get_port() in the kernel.
+Each port is held by a socket that is bound but never listens. Another socket with SO_REUSEADDR,
+such as those of `linux.listener`, can still listen on it, but the kernel does not assign it as an
+ephemeral port. See inet_csk_get_port() in Linux.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from errno import EINVAL
 from lowsuper.core.errors import KernelError
 from lowsuper.linux.native import move_high
 
-_held: dict[tuple[str, str], int] = {}  # the socket of each stays open as long as this process
+_held: dict[tuple[str, str], int] = {}  # the sockets stay open until this process exits
 
 
 def hold_port(key: str, host: str, port: int = 0) -> int:
-    """Return a free port; for the same arguments always the same one, since a reload asks again.
+    """Reserve a free port. The same key and host get the same port again after a reload.
 
     Args:
-        key: for whom it is.
-        host: an address of this machine; "": all.
-        port: one that a fork of this process has found, and still holds; 0: any.
+        key: Identifies the user of the port.
+        host: A local address, or "" for all addresses.
+        port: A port that a forked worker has reserved and still holds, or 0 for any.
 
     Raises:
-        KernelError: there is none at this address.
+        KernelError: No port can be bound on this address.
     """
     if (key, host) not in _held:
         family = _socket.AF_INET6 if host.startswith("[") else _socket.AF_INET
@@ -43,5 +43,5 @@ def hold_port(key: str, host: str, port: int = 0) -> int:
 
 
 def list_ports() -> list[tuple[str, str, int]]:
-    """Return the arguments with which another process holds the same ports."""
+    """Return the `reserve_port` arguments that let another process reserve the same ports."""
     return [(key, host, port) for (key, host), port in _held.items()]

@@ -1,14 +1,13 @@
-"""Processes as the kernel shows them: facts for `pidfile.judge` to judge.
+"""Read process attributes from /proc for pidfile verification.
 
-All facts of a process are read through one descriptor of its directory in /proc, between opening
-its pidfd and asking the pidfd whether it still lives: so they are of that process and no other,
-whatever its number is given to. What is read of a process is what that process wants to show
-(its name and command line above all): nothing here believes it.
+All attributes are read through one descriptor of /proc/PID, after opening a pidfd and before
+checking that the process is still alive. This rules out PID reuse. A process controls some
+attributes, notably its name and command line, so they are untrusted.
 
-What remains: to stat the executable of a process asks the file system it lies on, which blocks
-where that is a network file system that is dead. Nobody without privileges can bring that about
-unless FUSE's user_allow_other is set. The command line comes from anonymous memory only (Linux
-4.17), which unprivileged users cannot make wait (vm.unprivileged_userfaultfd is 0 since 5.11).
+Calling stat on the executable can block on an unresponsive network file system. Unprivileged users
+cannot cause that unless FUSE's user_allow_other is set. The command line is read only from
+anonymous memory (Linux 4.17), which they cannot stall either (vm.unprivileged_userfaultfd is 0
+since Linux 5.11).
 """
 
 from __future__ import annotations
@@ -34,39 +33,33 @@ _DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 READ = os.O_RDONLY | os.O_CLOEXEC
 _GONE = (ENOENT, ESRCH)
 _PF_KTHREAD = 0x0020_0000
-# _IOR(0xb7, 6 and 7, int) of linux/nsfs.h, as most machines number it; others say ENOTTY.
+# _IOR(0xb7, 6 and 7, int) from linux/nsfs.h on most architectures; others return ENOTTY.
 _NS_GET_PID_FROM_PIDNS = 0x8004_B706
 _NS_GET_TGID_FROM_PIDNS = 0x8004_B707
 
 
-# One process.
+# Process attributes.
 
 
 def open_process(pid: int) -> tuple[int, Process] | None:
-    """Return a pidfd and what it is a pidfd of.
+    """Return a pidfd and the attributes of a live process.
 
-    The caller closes the pidfd, and polls it again (POLLIN: it has ended) before it acts on
-    anything that it concluded from other sources, such as the cgroup.
+    The caller closes the pidfd, and must poll it again before acting on information from other
+    sources, such as the cgroup.
 
-    A process whose first thread has ended while others run is alive, though the kernel calls it a
-    zombie; its executable and command line are then read from one of those threads.
-
-    Args:
-        pid: in our pid namespace.
+    A process whose main thread has exited is shown as a zombie, but counts as alive while other
+    threads run. Its executable and command line are then read from one of those.
 
     Returns:
-        None: no live process has the number. It is free, of a zombie or of a mere thread, or it
-        ended meanwhile, or /proc hides it from us (hidepid, see proc(5)): it is not ours then.
+        None if the PID is unused, belongs to a zombie or a thread, or is hidden by hidepid.
 
     Raises:
-        KernelError: out of descriptors or memory, or /proc is not there.
-
-    See pidfd_open(2); Linux 5.3.
+        KernelError: Descriptors or memory are exhausted, or /proc is not mounted.
     """
     try:
         pidfd = native.pidfd_open(pid)
     except OSError as error:
-        # A thread's number is EINVAL, and ENOENT since Linux 6.15.
+        # A thread ID gives EINVAL, or ENOENT since Linux 6.15.
         if error.errno in (ESRCH, EINVAL, ENOENT):
             return None
         raise KernelError("pidfd_open", error.errno or 0, str(pid)) from None
@@ -84,14 +77,14 @@ def open_process(pid: int) -> tuple[int, Process] | None:
 
 
 def is_alive(pidfd: int) -> bool:
-    """Return whether a process still runs: see pidfd_open(2)."""
+    """Return whether the process that a pidfd refers to is still running."""
     poller = poll()
     poller.register(pidfd, POLLIN)
     return not poller.poll(0)
 
 
 def _read_process(pid: int, pidfd: int) -> Process | None:
-    """Return the facts about what has the number `pid`; None: it is gone."""
+    """Read a process's attributes, or return None if it no longer exists."""
     directory_fd = _open_directory(pid)
     if directory_fd < 0:
         return None
@@ -130,10 +123,10 @@ def _read_process(pid: int, pidfd: int) -> Process | None:
 
 
 def _open_directory(pid: int) -> int:
-    """Return a descriptor of /proc/PID, which the caller closes; -1: there is none.
+    """Open /proc/PID, which the caller closes; return -1 if it is missing or inaccessible.
 
     Raises:
-        KernelError: out of descriptors.
+        KernelError: No descriptor is available.
     """
     try:
         return os.open(f"/proc/{pid}", _DIRECTORY)
@@ -152,29 +145,29 @@ def _read_at(directory_fd: int, name: str, size: int) -> bytes:
 
 
 def _read_exe(directory_fd: int, name: str) -> tuple[str, tuple[int, int] | None]:
-    """Return the path, and device and inode, of what a process executes; "", None: unreadable."""
+    """Return the executable's path and (device, inode), or ("", None) if unreadable."""
     try:
         path = os.readlink(os.fsencode(name), dir_fd=directory_fd)
         status = os.stat(name, dir_fd=directory_fd)
     except OSError:
-        return "", None  # a kernel thread, no permission, or gone, which the caller finds out
+        return "", None  # kernel thread, no permission, or exited (the caller checks)
     return decode(path.removesuffix(b" (deleted)")), (status.st_dev, status.st_ino)
 
 
 def _read_argv(directory_fd: int, name: str) -> tuple[str, ...]:
-    """Return the command line, as far as it fits; () where there is none."""
+    """Return the arguments that fit in MAX_CMDLINE bytes, or () if unavailable."""
     try:
         data = _read_at(directory_fd, name, MAX_CMDLINE)
     except OSError:
-        return ()  # gone, which the caller finds out
+        return ()  # the process has exited; the caller checks for that
     words = data.split(b"\0")
     if not words[-1] or len(data) == MAX_CMDLINE:
-        words.pop()  # what comes after the last NUL is nothing, or was cut off
+        words.pop()  # the text after the last NUL is empty or truncated
     return tuple(map(decode, words))
 
 
 def _find_thread(directory_fd: int) -> str:
-    """Return a thread that runs on in a process whose first thread has ended, or ""."""
+    """Return "task/TID" for a live thread of a process whose main thread exited, or ""."""
     task_fd = os.open("task", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=directory_fd)
     try:
         for name in reversed(os.listdir(task_fd)):
@@ -186,9 +179,9 @@ def _find_thread(directory_fd: int) -> str:
 
 
 def _inode_of(pidfd: int) -> int:
-    """Return what is the same for all pidfds of a process, and of no other in this boot.
+    """Return a pidfd's inode number, which identifies the process uniquely until reboot.
 
-    0: this kernel has none; before Linux 6.9 all pidfds were one anonymous inode, as eventfds are.
+    Return 0 before Linux 6.9, where all pidfds share one anonymous inode with eventfds.
     """
     status = os.fstat(pidfd)
     event_fd = os.eventfd(0, os.EFD_CLOEXEC)
@@ -199,27 +192,24 @@ def _inode_of(pidfd: int) -> int:
 
 
 def decode(data: bytes) -> str:
-    """Return what the kernel says as text; odd bytes go through and back unchanged."""
+    """Decode bytes as UTF-8, preserving invalid bytes as surrogates."""
     return data.decode("utf-8", "surrogateescape")
 
 
 def born_at(start_ticks: int) -> Ns:
-    """Return when a process began, as a time of CLOCK_MONOTONIC.
+    """Convert a process's start time from clock ticks since boot to CLOCK_MONOTONIC.
 
-    Negative for one that began before a suspension that was longer than the time since.
-
-    Args:
-        start_ticks: `ProcessId.start`; counts what the machine was suspended, in steps of 10 ms.
+    The ticks include time spent suspended, so the result can be negative after a long suspend.
     """
     ahead = time.clock_gettime_ns(time.CLOCK_BOOTTIME) - time.monotonic_ns()
     return start_ticks * SECOND // os.sysconf("SC_CLK_TCK") - ahead
 
 
-# Where it belongs.
+# Ancestry, cgroups and PID namespaces.
 
 
 def parent_of(pid: int) -> int:
-    """Return the parent of what has this number now, or 0; only to inform, never to act on."""
+    """Return the parent PID, or 0. For diagnostics only, since the PID may be reused."""
     directory_fd = _open_directory(pid)
     if directory_fd < 0:
         return 0
@@ -230,7 +220,7 @@ def parent_of(pid: int) -> int:
 
 
 def _read_parent(directory_fd: int) -> int:
-    """Return the parent's number; 0: there is none in our namespace, or the process is gone."""
+    """Return the parent PID, or 0 if it is outside our namespace or the process is gone."""
     try:
         return proc.stat(dir_fd=directory_fd).ppid
     except OSError as error:
@@ -240,9 +230,9 @@ def _read_parent(directory_fd: int) -> int:
 
 
 def find_negligent(pid: int) -> str:
-    """Return the parent of a zombie in words, "" if the number is of none; only to inform.
+    """Describe a zombie's parent for a log message; return "" if `pid` is not a zombie.
 
-    A program that looks for its predecessor by kill(2) takes a zombie for a live one.
+    A daemon that checks for a previous instance with kill(2) mistakes a zombie for a live process.
     """
     try:
         stat = proc.stat(pid)
@@ -258,15 +248,13 @@ def find_negligent(pid: int) -> str:
 
 
 def is_below(pid: int, ancestor_pid: int) -> bool:
-    """Return whether a process is a child of another, or a child's child, and so on.
+    """Return whether one process is a descendant of another.
 
-    A process whose parents have ended is below the subreaper that it was given to, so this tells
-    whether it belongs to the daemon of a shim. Each step is verified: the parent's directory is
-    open when the child says once more who its parent is. The two ends are the caller's to pin:
-    it holds pidfds of both, and polls them afterwards.
+    Orphans are reparented to their subreaper, so this also shows whether a process belongs to a
+    shim's daemon. To rule out PID reuse, each parent PID is read again after the parent's /proc
+    directory is opened. The caller must hold pidfds for both processes and poll them afterwards.
 
-    Returns:
-        False for a process itself, and where either does not exist.
+    The result is False if the PIDs are equal or either process does not exist.
     """
     child_fd = _open_directory(pid)
     try:
@@ -278,7 +266,7 @@ def is_below(pid: int, ancestor_pid: int) -> bool:
             if _read_parent(child_fd) == parent:
                 os.close(child_fd)
                 child_fd = parent_fd
-            else:  # Race: the parent ended, so there is another one now, or the child ended too.
+            else:  # the child was reparented or has exited; retry
                 _close(parent_fd)
     finally:
         _close(child_fd)
@@ -291,10 +279,10 @@ def _close(fd: int) -> None:
 
 
 def cgroup_of(pid: int) -> str:
-    """Return the v2 cgroup of what has this number now, as a path of its hierarchy.
+    """Return a process's cgroup v2 path, or "" if it has none or does not exist.
 
-    "": it has none, or there is no such process. The caller holds a pidfd of it and polls that
-    afterwards. Paths are relative to our own cgroup namespace; see cgroups(7).
+    The path is relative to our cgroup namespace. To rule out PID reuse, the caller must hold a
+    pidfd and poll it afterwards.
     """
     try:
         data = os.fsencode(proc.read_file(f"/proc/{pid}/cgroup"))
@@ -307,22 +295,17 @@ def cgroup_of(pid: int) -> str:
 
 
 def translate(number: int, keeper_pid: int) -> int:
-    """Return the pid, in our namespace, of what has a number in another pid namespace.
+    """Translate a PID from a child PID namespace into ours.
 
-    What a daemon with `ns_pid` writes into its pidfile is such a number.
+    A daemon with `ns_pid` writes such a PID to its pidfile. `init_pid` is the namespace's init as
+    seen from our namespace; the caller must hold a pidfd for it and poll it afterwards. To rule out
+    PID reuse, pass the result to `open_process` and compare `inner_pid`.
 
-    Args:
-        number: in the namespace.
-        keeper_pid: of the namespace's init, in ours. The caller holds a pidfd of it, and polls
-            that afterwards.
+    Uses NS_GET_PID_FROM_PIDNS (Linux 6.11). On older kernels, or without permission to open the
+    namespace, all processes are scanned.
 
     Returns:
-        0: no process there has the number, or `keeper_pid` is not the init of a namespace below
-        ours. The answer is a number again, for `open_process`, and `inner_pid` is then compared
-        with the first one.
-
-    See NS_GET_PID_FROM_PIDNS in linux/nsfs.h; Linux 6.11. Before that, and where the namespace
-    must not be opened (ptrace(2)), all processes are looked through.
+        0 if there is no such process, or `init_pid` is not the init of a child namespace.
     """
     keeper_numbers = _read_numbers(str(keeper_pid))
     if len(keeper_numbers) < 2 or keeper_numbers[-1] != 1:
@@ -346,7 +329,7 @@ def translate(number: int, keeper_pid: int) -> int:
 
 
 def _ask_namespace(namespace_fd: int, number: int) -> int:
-    """Return the pid of a process, and 0 for a mere thread."""
+    """Translate a PID with the nsfs ioctls; return 0 if it is only a thread ID."""
     from fcntl import ioctl
 
     pid = ioctl(namespace_fd, _NS_GET_PID_FROM_PIDNS, number)
@@ -354,10 +337,10 @@ def _ask_namespace(namespace_fd: int, number: int) -> int:
 
 
 def _search(number: int, keeper_pid: int, depth: int) -> int:
-    """Look through all processes for the one that has `number` in the namespace of the keeper.
+    """Scan /proc for the process that has `inner_pid` in the namespace of `init_pid`.
 
-    Whatever lives in a pid namespace is below its init, except for what somebody put into it from
-    outside (setns(2)), which no daemon of the namespace can have written into a pidfile.
+    Only descendants of that init are considered. Any other process entered with setns(2) and cannot
+    be the daemon that wrote the pidfile.
     """
     for name in os.listdir("/proc"):
         if name.isdigit():
@@ -370,7 +353,7 @@ def _search(number: int, keeper_pid: int, depth: int) -> int:
 
 
 def _read_numbers(name: str) -> list[int]:
-    """Return the numbers of a process, from our pid namespace to its own; [] if it is gone."""
+    """Return a process's PID in each namespace, outermost first, or [] if it is gone."""
     try:
         return [int(word) for word in proc.status(name).get("NSpid", "").split()]
     except OSError as error:
@@ -381,11 +364,11 @@ def _read_numbers(name: str) -> list[int]:
 
 # The configured program.
 
-MAX_INTERPRETERS = 5  # the kernel follows as many (search_binary_handler)
-HEAD_BYTES = 256  # of a file, as far as the kernel reads a line with #!
+MAX_INTERPRETERS = 5  # the kernel's nesting limit (search_binary_handler)
+HEAD_BYTES = 256  # the kernel's limit for a #! line
 ELF = b"\x7fELF"
 
 
 ENV_FLAGS = frozenset(("-", "-i", "--ignore-environment", "-v", "--debug"))
 PLAIN_WORDS = frozenset("\"'\\#$")
-"""What makes a text of `env -S` more than words."""
+"""Characters that have a special meaning in the argument of `env -S`."""

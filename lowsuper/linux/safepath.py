@@ -1,14 +1,13 @@
-"""Who else could change what a path leads to.
+"""Resolve paths while verifying that other users cannot redirect them.
 
-A path is walked one component at a time, links included, by descriptors that nobody can swap.
-It is trusted when every directory that takes part in it (those that hold a link on the way too)
-belongs to root or to us and can be written by no other: then only root and we decide where it
-leads, now and later. The resolved path alone would not do: a user's `run -> /run` leads to a
-directory of root's, but it is the user who says to which one.
+A path is resolved one component at a time through descriptors. It is trusted if every directory
+involved, including those that contain symbolic links, is owned by root or our user and is not
+writable by others. Checking only the resolved path is not enough: a user's link `run -> /run`
+points to a root-owned directory, but the user can change it.
 
-Group-writable counts as written by others, whatever the group: members of group root are not
-root, and some containers run every program in it. The mode shows the mask of a POSIX ACL as the
-group's bits, so an ACL that lets others write counts too.
+A group-writable directory is untrusted regardless of its group, because some containers run every
+program in group root. The group bits also show the mask of a POSIX ACL, so write access through an
+ACL is detected too.
 """
 
 from __future__ import annotations
@@ -26,16 +25,16 @@ MAKE_MODE = 0o755
 
 
 class UntrustedError(LowsuperError):
-    """Somebody else could change where a path leads; the text says who and where."""
+    """Another user could modify or redirect a path."""
 
 
 def is_owned(status: os.stat_result) -> bool:
-    """Return whether a file is root's or ours and can be written by no other."""
+    """Return whether a file is owned by root or our user and writable only by its owner."""
     return status.st_uid in (0, os.geteuid()) and not status.st_mode & OTHERS_WRITE
 
 
 def is_named(fd: int, name: str, dir_fd: int) -> bool:
-    """Return whether an open file still has its name in a directory: a lock counts only then."""
+    """Return whether `name` still refers to an open file, as a lock file must."""
     try:
         return os.path.samestat(os.stat(name, dir_fd=dir_fd, follow_symlinks=False), os.fstat(fd))
     except FileNotFoundError:
@@ -43,7 +42,7 @@ def is_named(fd: int, name: str, dir_fd: int) -> bool:
 
 
 def is_trusted(path: str, dir_fd: int) -> bool:
-    """Return whether only root and we decide that the directory `path` leads to `dir_fd`."""
+    """Return whether `path` resolves to `dir_fd` and other users cannot redirect it."""
     try:
         fd = open_trusted(path)
     except (OSError, UntrustedError):
@@ -55,17 +54,17 @@ def is_trusted(path: str, dir_fd: int) -> bool:
 
 
 def open_trusted(path: str, *, sticky: bool = False, make: bool = False) -> int:
-    """Return an O_PATH descriptor of a trusted directory, which the caller closes.
+    """Open a trusted directory with O_PATH; the caller closes it.
 
     Args:
-        path: a directory.
-        sticky: accept directories that others can write to if they are sticky: there everybody
-            may add names, but not replace those of others.
-        make: make what is missing of it, with mode 0755.
+        path: The directory to open.
+        sticky: Accept shared directories with the sticky bit, in which users cannot replace each
+            other's entries.
+        create: Create missing directories with mode 0755.
 
     Raises:
-        UntrustedError: somebody else can change where it leads.
-        OSError: it cannot be reached or made.
+        UntrustedPathError: Another user could redirect the path.
+        OSError: The directory cannot be opened or created.
     """
     walk = _Walk(sticky, make)
     try:
@@ -77,18 +76,18 @@ def open_trusted(path: str, *, sticky: bool = False, make: bool = False) -> int:
 
 
 class _Walk:
-    """A walk from the root; `fd` is where it has come to and belongs to whoever made it."""
+    """Resolves a path from the root. `fd` is the current directory; the caller closes it."""
 
     __slots__ = ("_is_shared", "_links", "_make", "_sticky", "fd")
 
     def __init__(self, sticky: bool, make: bool) -> None:
         self._sticky, self._make = sticky, make
-        self._is_shared = False  # others can add names here
+        self._is_shared = False  # other users can create entries in the current directory
         self._links = 0
         self.fd = os.open("/", LOOK)
 
     def follow(self, path: str) -> None:
-        """Go on along `path`, and where its links lead."""
+        """Resolve `path` from the current directory, following symbolic links."""
         if path.startswith("/"):
             self._enter(os.open("/", LOOK))
         names = path.split("/")
@@ -117,7 +116,7 @@ class _Walk:
         return os.open(name, LOOK, dir_fd=self.fd)
 
     def _enter(self, fd: int) -> None:
-        """Take over `fd` as the place where the walk is, if it is a directory to be trusted."""
+        """Take ownership of `fd` as the current directory and verify that it is trusted."""
         os.close(self.fd)
         self.fd = fd
         status = os.fstat(fd)
@@ -127,14 +126,18 @@ class _Walk:
         if status.st_uid not in (0, os.geteuid()):
             raise UntrustedError(f"{where_is(fd)} belongs to uid {status.st_uid}")
         if self._is_shared and not (self._sticky and status.st_mode & stat.S_ISVTX):
-            raise UntrustedError(f"others than uid {status.st_uid} can write to {where_is(fd)}")
+            raise UntrustedError(
+                f"{where_is(fd)} is writable by users other than uid {status.st_uid}"
+            )
 
     def _read_link(self, fd: int) -> str:
         status = os.fstat(fd)
-        # Where others can add names, a link is somebody's word: its owner's, unless it is a hard
-        # link to one that root made elsewhere.
+        # In a shared directory, trust depends on the symlink's owner. Reject multiple links too:
+        # another user could have hard-linked a symlink that root created elsewhere.
         if self._is_shared and (status.st_uid not in (0, os.geteuid()) or status.st_nlink > 1):
-            raise UntrustedError(f"{where_is(fd)} is a link of uid {status.st_uid}")
+            raise UntrustedError(
+                f"{where_is(fd)} is an untrusted symbolic link (uid {status.st_uid})"
+            )
         self._links += 1
         if self._links > MAX_LINKS:
             raise OSError(ELOOP, os.strerror(ELOOP), where_is(fd))
@@ -142,16 +145,16 @@ class _Walk:
 
 
 def make_directory(name: str, dir_fd: int, mode: int) -> int:
-    """Make a directory with exactly this mode; return its descriptor, which the caller closes.
+    """Create a directory with exactly `mode`; return a descriptor that the caller closes.
 
     Raises:
-        OSError: it is there already, or cannot be made, or is not what was made.
+        OSError: The directory exists, cannot be created, or was replaced before it was opened.
     """
     os.mkdir(name, mode, dir_fd=dir_fd)
     flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
     fd = os.open(name, flags, dir_fd=dir_fd)
     try:
-        os.fchmod(fd, mode)  # whatever the umask; EPERM where it is another's by now
+        os.fchmod(fd, mode)  # override the umask; EPERM if another user replaced the directory
     except OSError:
         os.close(fd)
         raise
@@ -159,8 +162,8 @@ def make_directory(name: str, dir_fd: int, mode: int) -> int:
 
 
 def where_is(fd: int) -> str:
-    """Return where an open file is now, for a message; see proc_pid_fd(5)."""
+    """Return the current path of an open file, for use in messages."""
     try:
         return os.readlink(f"/proc/self/fd/{fd}")
     except OSError:
-        return "a directory on its path"
+        return "a directory in the path"

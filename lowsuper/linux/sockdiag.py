@@ -1,4 +1,4 @@
-"""Which sockets wait for connections at an address, in one network namespace. See sock_diag(7)."""
+"""Find listening and connected sockets in a network namespace; see sock_diag(7)."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ _PORT = Struct("!H")
 _NUMBER = Struct("=I")
 _LONG = Struct("=Q")
 
-# struct inet_diag_req_v2: family, protocol, extensions, states, port here; the rest is any.
+# struct inet_diag_req_v2: family, protocol, extensions, states, local port; the rest is wildcard.
 _INET_ASKED = Struct("=BBBxI2s46x")
-# struct inet_diag_msg: family, address here, interface, user, inode.
+# struct inet_diag_msg: family, local address, interface, UID, inode.
 _INET_FOUND = Struct("=B3x4x16s16xI8x12xII")
 _CGROUP_ID, _V6_ONLY = 21, 11  # INET_DIAG_*
 
@@ -35,31 +35,26 @@ _SHOW = 3  # UDIAG_SHOW_NAME | UDIAG_SHOW_VFS
 _NAME, _VFS = 0, 1  # UNIX_DIAG_*
 _FILE = Struct("=II")  # struct unix_diag_vfs: inode, device
 
-_LOOPBACK = 1  # the interface over which everything local comes
+_LOOPBACK = 1  # index of the loopback interface
 
 
 class Bound(Record):
-    """A socket that waits for connections."""
+    """A listening socket as reported by sock_diag."""
 
     inode: int  # what /proc/PID/fd shows as socket:[INODE]
-    cgroup_id: int = 0  # the v2 cgroup that it was made in; 0: the kernel does not tell
-    uid: int = -1  # of who made it; -1: unknown
+    cgroup_id: int = 0  # v2 cgroup in which the socket was created; 0 if unknown
+    uid: int = -1  # creator's UID; -1 if unknown
 
 
 def find_tcp(netlink: Netlink, host: str, port: int) -> tuple[Bound, ...]:
-    """Return the sockets that a connection from this machine would come to.
+    """Return the listening sockets that would receive a local connection to host:port.
 
-    There is one, or several that share the port (SO_REUSEPORT, see socket(7)). As the kernel has
-    it, one that is bound to the very address comes before one for all addresses, and one of IPv4
-    before one of IPv6 that takes both.
-
-    Args:
-        netlink: a socket for NETLINK_SOCK_DIAG, of the namespace that is asked about.
-        host: an address, as of this machine.
-        port: at it.
+    There can be several with SO_REUSEPORT. As in the kernel, an exact address takes precedence over
+    a wildcard, and IPv4 over dual-stack IPv6. `netlink` must be a NETLINK_SOCK_DIAG socket in the
+    network namespace to query.
 
     Raises:
-        OSError: this kernel does not tell.
+        OSError: The kernel does not support the query.
     """
     is_v4 = ":" not in host
     wanted = _socket.inet_pton(_socket.AF_INET if is_v4 else _socket.AF_INET6, host)
@@ -91,12 +86,7 @@ def _list_tcp(netlink: Netlink, family: int, port: int) -> Iterator[tuple[bytes,
 
 
 def is_local(sock: _socket.socket, host: str) -> bool:
-    """Return whether an address is one of this machine's.
-
-    Args:
-        sock: a fresh one of its family, which is bound to it, and stays the caller's.
-        host: the address.
-    """
+    """Return whether `host` is a local address, by binding the unused socket `sock` to it."""
     try:
         sock.bind((host, 0))
     except OSError as error:
@@ -105,15 +95,15 @@ def is_local(sock: _socket.socket, host: str) -> bool:
 
 
 def find_unix(netlink: Netlink, name: bytes, file: tuple[int, int] | None) -> tuple[Bound, ...]:
-    """Return the sockets that a connection to a name or a file would come to; as a rule one.
+    """Return the UNIX sockets, usually one, that listen on an abstract name or a file.
 
     Args:
-        netlink: as for `find_tcp`; of the namespace in which the listener was made.
-        name: an abstract one, with its NUL; b"" with a file.
-        file: device and inode of a socket file; None with a name.
+        netlink: A NETLINK_SOCK_DIAG socket in the listener's network namespace.
+        name: An abstract name including its leading NUL, or b"" for a file.
+        file: Device and inode of the socket file, or None for an abstract name.
 
     Raises:
-        OSError: this kernel does not tell.
+        OSError: The kernel does not support the query.
     """
     asked = _UNIX_ASKED.pack(_socket.AF_UNIX, 0, 0, _CLOSE | _LISTEN, 0, _SHOW, 0, 0)
     return _pick_unix(netlink, asked, _LISTEN, name, file)
@@ -122,7 +112,7 @@ def find_unix(netlink: Netlink, name: bytes, file: tuple[int, int] | None) -> tu
 def _pick_unix(
     netlink: Netlink, asked: bytes, state: int, name: bytes, file: tuple[int, int] | None
 ) -> tuple[Bound, ...]:
-    """Return those sockets of a name or a file that are in a state, or have none."""
+    """Return the UNIX sockets at an address that match `state` or are datagram sockets."""
     exact: list[Bound] = []
     near: list[Bound] = []
     for found in netlink.ask(_BY_FAMILY, DUMP, asked):
@@ -136,22 +126,19 @@ def _pick_unix(
         elif _VFS in more:
             file_inode, device = _FILE.unpack(more[_VFS])
             if file_inode == file[1] & 0xFFFFFFFF:
-                # Some file systems (btrfs, overlayfs) tell stat(2) another device than this.
+                # On btrfs and overlayfs, stat(2) can report a different device.
                 is_exact = device == _pack_device(file[0])
                 (exact if is_exact else near).append(Bound(inode))
     return tuple(exact or near)
 
 
 def is_connected(netlink: Netlink, listener: _socket.socket, file: tuple[int, int] | None) -> bool:
-    """Return whether any connection that came by way of a socket is open.
+    """Return whether any connection made to a listening socket is still open.
 
-    Args:
-        netlink: a socket for NETLINK_SOCK_DIAG, of the namespace that the listener was made in.
-        listener: it stays the caller's.
-        file: device and inode of its file; None: it has none.
+    `netlink` and `file` are as for `find_unix`.
 
     Raises:
-        OSError: this kernel does not tell.
+        OSError: The kernel does not support the query.
     """
     place = listener.getsockname()
     if listener.family == _socket.AF_UNIX:
@@ -168,7 +155,7 @@ def is_connected(netlink: Netlink, listener: _socket.socket, file: tuple[int, in
 
 
 def _pack_device(device: int) -> int:
-    """Return a device number as the kernel has it inside: see MKDEV in linux/kdev_t.h."""
+    """Convert a device number to the kernel's internal format (MKDEV in linux/kdev_t.h)."""
     import os
 
     return os.major(device) << 20 | os.minor(device)

@@ -1,7 +1,6 @@
-"""The state directory: made, opened and trusted as root's own.
+"""Locate, create and securely open the state directory.
 
-All is done below one descriptor of the directory, so a directory that is renamed goes on to be
-used.
+All access goes through one descriptor, so the directory stays in use even if it is renamed.
 """
 
 from __future__ import annotations
@@ -22,14 +21,14 @@ DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 def user_directory(environ: Mapping[str, str] = os.environ) -> str:
-    """Return our user's directory that is there without a login; "": HOME is not his.
+    """Return lowsuper's XDG state directory, or "" if this user does not own HOME.
 
-    See the XDG Base Directory Specification.
+    Unlike XDG_RUNTIME_DIR, this directory does not depend on a login session.
     """
     home = environ.get("HOME", "").rstrip("/")
     try:
         if not home.startswith("/") or os.stat(home).st_uid != os.geteuid():
-            return ""  # as after su or setpriv
+            return ""  # for example after su or setpriv
     except OSError:
         return ""
     base = environ.get("XDG_STATE_HOME", "").rstrip("/")
@@ -37,9 +36,9 @@ def user_directory(environ: Mapping[str, str] = os.environ) -> str:
 
 
 def user_directories(environ: Mapping[str, str] = os.environ) -> list[str]:
-    """Return where masters of an ordinary user may be; new ones go to the first.
+    """Return the runtime directories of a non-root user; new masters use the first.
 
-    That of a login is not known to who comes by cron or su, so all of them are looked at.
+    Clients search all of them, because XDG_RUNTIME_DIR is not set under cron or su.
     """
     login = environ.get("XDG_RUNTIME_DIR", "")
     found = [f"{login.rstrip('/')}/lowsuper"] if login.startswith("/") else []
@@ -47,23 +46,23 @@ def user_directories(environ: Mapping[str, str] = os.environ) -> list[str]:
 
 
 def default_directory(uid: int) -> str:
-    """Return where a master that runs as `uid` keeps its records unless it is told."""
+    """Return the default state directory for a master that runs as `uid`."""
     if uid == 0:
         return DEFAULT_DIRECTORY
     made = f"{DEFAULT_DIRECTORY}-{uid}"
-    # Root makes one for a master that drops its privileges.
+    # Root creates this directory for a master that drops privileges.
     home = "" if os.geteuid() != uid or os.path.isdir(made) else user_directory()
     return f"{home}/state" if home else made
 
 
 def prepare_for(directory: str, uid: int, gid: int) -> None:
-    """As root, make the state directory for a master that is about to become `uid`.
+    """As root, create the state directory for a master that will switch to `uid`.
 
-    Where somebody else could change where it leads, root makes nothing; then that master itself
-    makes it with its own rights, or says why it cannot.
+    If other users could redirect the path, nothing is created. The master then tries after dropping
+    privileges.
 
     Raises:
-        KernelError: it cannot be made, or another than `uid` has it.
+        KernelError: The directory cannot be created or belongs to another user.
     """
     directory, name = split(directory)
     path = f"{directory.rstrip('/')}/{name}"
@@ -86,7 +85,7 @@ def prepare_for(directory: str, uid: int, gid: int) -> None:
 
 
 def split(directory: str) -> tuple[str, str]:
-    """Return parent and name of a state directory, or say what is wrong with its path."""
+    """Validate a state directory path and split it into parent and name."""
     parent, _, name = directory.rstrip("/").rpartition("/")
     if not directory.startswith("/") or name in ("", ".", "..") or "\0" in directory:
         advice = "state-dir must be the absolute path of a directory"
@@ -102,18 +101,18 @@ def _open_or_make(name: str, parent_fd: int) -> int:
 
 
 def open_own(name: str, parent_fd: int) -> int:
-    """Open a directory that is ours alone, made if need be; the caller closes it.
+    """Open a private directory, creating it if necessary; the caller closes it.
 
     Raises:
-        KernelError, UntrustedError: somebody else owns it or can write to it.
+        UntrustedPathError: Another user owns the directory or can write to it.
     """
     fd = _open_or_make(name, parent_fd)
     status = os.fstat(fd)
     why = ""
     if status.st_uid != os.geteuid():
-        why = f"it belongs to uid {status.st_uid}"
+        why = f"the directory belongs to uid {status.st_uid}"
     elif status.st_mode & safepath.OTHERS_WRITE:
-        why = "others can write to it"
+        why = "the directory is writable by other users"
     if why:
         os.close(fd)
         raise safepath.UntrustedError(why)
@@ -121,27 +120,27 @@ def open_own(name: str, parent_fd: int) -> int:
 
 
 def _give(fd: int, uid: int, gid: int) -> None:
-    """Hand a directory to `uid`, if it is root's and has nothing in it."""
+    """Transfer an empty, root-owned directory to `uid`."""
     owner = os.fstat(fd).st_uid
     if owner == uid:
         return
     if owner != os.geteuid():
-        raise safepath.UntrustedError(f"it belongs to uid {owner}")
+        raise safepath.UntrustedError(f"the directory belongs to uid {owner}")
     if os.listdir(fd):
-        raise safepath.UntrustedError(f"it holds what belongs to uid {owner}")
+        raise safepath.UntrustedError(f"the directory belongs to uid {owner} and is not empty")
     os.fchmod(fd, DIRECTORY_MODE)
     os.fchown(fd, uid, gid)
 
 
 def refuse(path: str, error: OSError | safepath.UntrustedError) -> KernelError:
-    """Return what the operator is told of a state directory that cannot be used."""
-    advice = "state-dir = PATH keeps records elsewhere, where only root and this user can write"
+    """Build the error for an unusable state directory."""
+    advice = "set state-dir to a directory that only root and this user can write to"
     if isinstance(error, OSError):
         return KernelError("state-dir", error.errno or 0, path, advice)
     return KernelError("state-dir", EPERM, path, f"{error}; {advice}")
 
 
 def close_all(fds: list[int]) -> None:
-    """Close the descriptors of the way to a directory."""
+    """Close every descriptor in `fds`."""
     for fd in fds:
         os.close(fd)

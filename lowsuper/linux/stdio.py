@@ -1,4 +1,4 @@
-"""Standard output and error of a program that answers and ends."""
+"""Unbuffered output for short-lived subcommands."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ from lowsuper.core.errors import KernelError
 
 
 def write(text: str, fd: int = 1) -> None:
-    """Write a text to standard output, all of it.
+    """Write all of `text` to a descriptor, by default standard output.
 
-    Not through `sys.stdout`, which may be None, and whose buffer fails once more at the exit.
+    This bypasses `sys.stdout`, which may be None and would repeat a write error when flushed at
+    exit.
 
     Raises:
-        BrokenPipeError: who read it has enough.
-        KernelError: it cannot be written, as on a full disk.
+        BrokenPipeError: The reader closed the pipe.
+        KernelError: The write failed, for example on a full disk.
     """
     data = memoryview(text.encode("utf-8", "surrogateescape"))
     while data:
