@@ -1,4 +1,4 @@
-"""The `enter` command: a shell or another command in a jail that runs."""
+"""The `enter` subcommand, which runs a shell or command in a running jail."""
 
 from __future__ import annotations
 
@@ -25,25 +25,22 @@ if TYPE_CHECKING:
 USAGE = """\
 Usage: lowsuper enter [--user NAME] FILE|NAME|PID [--] [COMMAND [ARGUMENT]...]
 
-Runs COMMAND, or a shell, in a jail: in the namespaces, the root and with the users of the process
-PID, which may be the lowsuper that made the jail, or any process in it; or in that which the
-lowsuper that runs FILE, or the instance NAME, has made. Needs root.
+Run COMMAND, or a shell, with the namespaces, root directory and users of a
+running jail. Select the jail by configuration FILE, by instance NAME, or by
+the PID of its lowsuper process or of any process inside it. Requires root.
 
-  --user NAME  be this user of the jail; else root
+  --user NAME  run as this user of the jail (default: root)
 
-Ends with the exit status of the command, or 128 + N if signal N killed it; 127: there is no such
-command, 126: it cannot be executed, 125: the jail could not be entered.
+The exit status is that of COMMAND, or 128 + N if it was killed by signal N.
+It is 125 if the jail cannot be entered, 126 if COMMAND cannot be executed,
+and 127 if COMMAND is not found.
 """
 EXIT_USAGE = 125
-END_MS = 200  # how long the jail may take to end when the command was killed with it
+END_MS = 200  # after the command is killed, wait this long to see if the jail exits too
 
 
 def main(words: Sequence[str]) -> int:
-    """Run `lowsuper enter` and return its exit status.
-
-    Args:
-        words: what follows `enter` on the command line.
-    """
+    """Run `lowsuper enter` with the arguments after `enter`; return the exit status."""
     parser = OptionParser(words, (HELP, OptionSpec("user", "u", "NAME")))
     user = ""
     try:
@@ -73,44 +70,43 @@ def _refuse(text: str) -> int:
 
 
 def _find_jail(target: str) -> Inside:
-    """Return what to join for a pid, an instance, or the file that a master runs."""
+    """Return the jailed process to join, given a PID, instance name or configuration file."""
     if target.isascii() and target.isdigit():
         return enter.find_jail(int(target))
     directory = None
     pid = _find_instance(target, None)
     if not pid:
         if "/" not in target and not os.path.exists(target.partition(":")[0]):
-            raise enter.NoJailError(f"{target} is neither a file nor a master that runs")
+            raise enter.NoJailError(f"{target}: no such file or running instance")
         spec = load_config([target], os.environ, runs_commands=False)
         directory = spec.runtime_dir
         pid = _find_instance(target, directory) if directory else 0
         if not pid:
             return enter.find_jail(_read_pidfiles(target, spec), is_master=True)
     inside = enter.find_jail(pid)
-    # Race: that master may have ended, and another process have got the number, before it was
-    # pinned.
+    # The master may have exited, and its PID been reused, before the pidfd was opened.
     if _find_instance(target, directory) != pid:
         inside.close()
-        raise enter.NoJailError(f"the master of {target} has just ended")
+        raise enter.NoJailError(f"the master of {target} has just exited")
     return inside
 
 
 def _find_instance(target: str, directory: str | None) -> int:
-    """Return the pid of the master that has a name or runs a file; 0: none does."""
+    """Return the PID of the master with this name or configuration file, or 0."""
     if os.path.exists(target):
         return running.find_pid(target, directory)
     return next((each.pid for each in running.find_instances(directory) if each.name == target), 0)
 
 
 def _read_pidfiles(file: str, spec: MasterSpec) -> int:
-    """Return the pid that the pidfiles of a configuration name; whose that is is to be looked at.
+    """Read the master's PID from its configured pidfiles; the caller must verify it.
 
-    For a master that has no runtime directory.
+    This is the fallback for a master without a runtime directory.
 
     Raises:
-        NoJailError: they name none, or there are none.
+        NoJailError: No pidfile is configured or none contains a PID.
     """
-    reasons = ["none is in the runtime directory"]
+    reasons = ["not listed in the runtime directory"]
     for name in (spec.safe_pidfile, spec.pidfile, spec.pidfile2):
         if name:
             path = os.path.join(spec.chdir or "", name)
@@ -118,7 +114,7 @@ def _read_pidfiles(file: str, spec: MasterSpec) -> int:
             if reading.pid:
                 return reading.pid
             reasons.append(f"its pidfile {path} {reading.reason}")
-    raise enter.NoJailError(f"no master of {file} is known to run: {', '.join(reasons)}")
+    raise enter.NoJailError(f"cannot find a running master for {file}: {', '.join(reasons)}")
 
 
 def _enter(target: str, command: Sequence[str], user: str) -> int:
@@ -144,5 +140,5 @@ def _run(inside: Inside, order: Order) -> int:
         return enter.EXIT_FAILED
     code = os.waitstatus_to_exitcode(status)
     if code == -SIGKILL and wait_readable(inside.pidfd, END_MS):
-        sys.stderr.write(f"lowsuper: enter: the jail of process {inside.pid} has ended\n")
+        sys.stderr.write(f"lowsuper: enter: the jail of process {inside.pid} has exited\n")
     return code if code >= 0 else 128 - code

@@ -1,7 +1,7 @@
-"""What the master in a jail has imported before the change of root, as it cannot do so afterwards.
+"""Import the modules that a jailed master needs before its root directory changes.
 
-`sys.path` names directories of the host: a file that the jail has at such a path would be imported,
-and run as root. So the way to all files is closed when the root is another one.
+`sys.path` lists host directories. After the change of root, a file that the jail has at such a path
+would be imported and run as root, so imports from files are then disabled.
 """
 
 from __future__ import annotations
@@ -69,11 +69,11 @@ MODULES = {
     "json": ("lowsuper.core.jsonline",),
     "times": ("cronsim", "zoneinfo", "lowsuper.timers.timetable"),
 }
-"""What may be imported late, by what needs it: see `list_modules`."""
+"""Lazily imported modules, by the feature that needs them; see `list_modules`."""
 
 
 def list_modules(spec: MasterSpec) -> list[str]:
-    """Return the modules that the master of a configuration may want when it is in the jail."""
+    """Return the modules that a jailed master may need for this configuration."""
     from lowsuper.core.model import ON_DEMAND, is_attended, is_timed
 
     daemons, is_root = spec.daemons, spec.master_as_root
@@ -98,18 +98,18 @@ def list_modules(spec: MasterSpec) -> list[str]:
 
 
 def _list_ways(spec: DaemonSpec) -> set[str]:
-    """Return how it is looked whether a daemon is ready, and well."""
+    """Return the probe types of a daemon's readiness and health checks."""
     return {each.kind for each in (spec.ready, spec.health) if each is not None}
 
 
 def preload(spec: MasterSpec) -> None:
-    """Import all that the master of a configuration may want when it is in the jail."""
+    """Import every module that a jailed master may need for this configuration."""
     for name in list_modules(spec):
         __import__(name)
 
 
 def seal() -> None:
-    """Let Python import nothing any more but what is built into it."""
+    """Disable all further imports except those of built-in and frozen modules."""
     from _frozen_importlib import BuiltinImporter, FrozenImporter
 
     sys.path[:] = []
