@@ -1,4 +1,5 @@
-"""What lowsuper knows and decides: values, the machine of a daemon, the machine of the master.
+"""The configuration model and the state machines of the daemons and the master.
 
-Pure: state, event and time give a new state and actions. Nothing here touches the machine.
+This package performs no I/O. Its functions map a state, an event and the current time to a new
+state and a list of actions.
 """

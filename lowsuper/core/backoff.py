@@ -1,10 +1,9 @@
-"""How long to wait before a daemon is started again.
+"""Restart delays, and the token bucket that limits triggered actions.
 
-uWSGI's rule (`uwsgi_spawn_daemon`): a daemon that ends within 3 s waits as many seconds as it was
-spawned, less its age, at least 1 and at most `max_throttle` or 300. Different here: the
-age counts from the moment when the daemon really ran, not from the beginning of the pause before
-it, and `STABLE` resets the count, which uWSGI never does. A daemon with a `backoff` of its own
-waits twice as long each time, whatever its age.
+The default follows uWSGI's `uwsgi_spawn_daemon`. A daemon that exits within 3 s waits one second
+per previous start, minus its uptime: at least 1 s, and at most `max_throttle` (default: 300 s).
+Unlike in uWSGI, the uptime excludes the preceding delay, and a run of `STABLE_UPTIME` resets the
+count. If `backoff` is configured, the delay instead doubles with each counted start.
 """
 
 from __future__ import annotations
@@ -39,12 +38,12 @@ def take_token(full: Ns, now: Ns) -> tuple[Ns, Ns]:
 
 
 def pause_before_start(spawns: int, age: Ns, longest: Ns | None) -> Ns:
-    """Return the pause in nanoseconds before the next start.
+    """Return the default, uWSGI-style restart delay in nanoseconds.
 
     Args:
-        spawns: how often it was started since it last ran stably, at least 1.
-        age: how long the life that has just ended lasted.
-        longest: the configured `max_throttle`; None or 0: 300 s.
+        spawns: The number of starts since the last stable run; at least 1.
+        age: The duration of the last run.
+        max_delay: The configured `max_throttle`; None or 0 means 300 s.
     """
     if age > QUICK:
         return 0
@@ -53,20 +52,17 @@ def pause_before_start(spawns: int, age: Ns, longest: Ns | None) -> Ns:
 
 
 def count_spawns(spawns: int, age: Ns) -> int:
-    """Return the number of starts that count, after a life of `age` that was start `spawns`."""
+    """Return the start count after a run of duration `age`; a stable run resets it to 0."""
     return 0 if age >= STABLE else spawns
 
 
 def choose_pause(spec: DaemonSpec, spawns: int, age: Ns) -> Ns:
-    """Return the pause in nanoseconds before the next start of this daemon.
+    """Return a daemon's restart delay in nanoseconds.
 
-    Args:
-        spec: the daemon.
-        spawns: as in `pause_before_start`.
-        age: as there.
+    `spawns` and `age` are as in `default_restart_delay`.
     """
     if spec.backoff is None:
         return pause_before_start(max(spawns, 1), age, spec.max_throttle)
     first, longest = spec.backoff
-    # No shift beyond what any pause can be: it may have failed a million times.
+    # Cap the shift, because the daemon may have failed millions of times.
     return Ns(min(first << min(max(spawns - 1, 0), 40), longest))

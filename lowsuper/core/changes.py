@@ -1,4 +1,4 @@
-"""What differs between two configurations, as far as their daemons would notice. Pure."""
+"""Comparison of two configurations, for `diff`, `apply` and reload."""
 
 from __future__ import annotations
 
@@ -25,24 +25,25 @@ _SHARED = (
     "kill_domain",
     "jail",
 )
-"""What every daemon has of the master: one that differs changes all of them."""
+"""Master settings that daemons inherit; changing one of them affects every daemon."""
 
 _UNSEEN = ("name", "files", "empty", "daemons", "notices", "origins")
 
 
 def require_text(before: MasterSpec, after: MasterSpec) -> MasterSpec:
-    """Return a configuration that was read again, if none of its files has lost all its text.
+    """Return the new configuration, unless one of its files has become empty.
 
-    That is so for a moment while cp(1) or an editor writes it, and for longer on a full disk.
+    A file is briefly empty while cp(1) or an editor writes it, and stays empty on a full disk.
+    Loading it would stop all daemons that it defined.
 
     Raises:
-        ConfigError: one has, or the first has none: what it had would end.
+        ConfigError: The main file or a previously loaded file is newly empty.
     """
     known = {*before.files, *after.files[:1]} - {*before.empty}
     lost = [path for path in after.empty if path in known]
     if lost:
-        reason = "is empty, so all that was in it would end"
-        advice = "write it again, or leave a comment in it if that is meant"
+        reason = "empty file: loading it would stop the daemons it defined"
+        advice = "restore the file, or add a comment line if this is intended"
         raise ConfigError(
             [Problem(Origin(path, 0, "", ""), reason, advice=advice) for path in lost]
         )
@@ -50,7 +51,7 @@ def require_text(before: MasterSpec, after: MasterSpec) -> MasterSpec:
 
 
 def find_new_warnings(before: MasterSpec, after: MasterSpec) -> list[Problem]:
-    """Return what is odd in a configuration and was not in the one before, wherever it stands."""
+    """Return the warnings that only the new configuration has, ignoring line numbers."""
     known = {each.replace(origin=each.origin.replace(line=0)) for each in before.notices}
     return [
         each
@@ -60,24 +61,24 @@ def find_new_warnings(before: MasterSpec, after: MasterSpec) -> list[Problem]:
 
 
 class Value(Record):
-    """What a field was, and what it is to be."""
+    """The old and new value of a changed field."""
 
-    daemon: str  # "": the master's own
+    daemon: str  # "": a master setting
     field: str
     old: object
     new: object
 
 
 class Changes(Record):
-    """What differs. Names are those of daemons; keys are the fields of their specifications."""
+    """The differences between two configurations, by daemon name and field name."""
 
     added: tuple[str, ...] = ()
     removed: tuple[str, ...] = ()
-    changed: tuple[tuple[str, tuple[str, ...]], ...] = ()  # name, and what of it
-    master: tuple[str, ...] = ()  # the master's own
-    shared: bool = False  # it is among the master's own what every daemon has of it
-    values: tuple[Value, ...] = ()  # of all these fields
-    spared: tuple[str, ...] = ()  # changed, but nothing is ended for that
+    changed: tuple[tuple[str, tuple[str, ...]], ...] = ()  # (daemon, changed fields)
+    master: tuple[str, ...] = ()  # changed fields of the master
+    shared: bool = False  # a master setting that all daemons inherit has changed
+    values: tuple[Value, ...] = ()  # one entry per changed field
+    spared: tuple[str, ...] = ()  # changed daemons that need no restart
 
     def __bool__(self) -> bool:
         """Whether anything differs."""
@@ -85,17 +86,17 @@ class Changes(Record):
 
     @property
     def restarted(self) -> tuple[str, ...]:
-        """The daemons that have to be started again."""
+        """The changed daemons that must be restarted."""
         return tuple(name for name, _ in self.changed if name not in self.spared)
 
 
 def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: MasterSpec) -> Changes:
-    """Return what differs.
+    """Compare a new configuration with the one that is running.
 
     Args:
-        before: the configuration in force.
-        started: each daemon as it was last started, by name.
-        after: the new configuration, with the names that `core.names` finds for its daemons.
+        before: The active configuration.
+        started: The specification that each daemon was last started with, by name.
+        after: The new configuration, with daemon names assigned by `keep_names`.
     """
     master = tuple(
         field
@@ -130,16 +131,16 @@ def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: Master
 
 
 def _read(spec: MasterSpec, field: str) -> object:
-    """Return a field; the line on which a hook was written is nothing that differs."""
+    """Return a field's value for comparison, ignoring the line numbers of hooks."""
     if field != "hooks":
         return getattr(spec, field)
     return tuple(hook.replace(origin=hook.origin.replace(line=0)) for hook in spec.hooks)
 
 
 def _differ(before: DaemonSpec, after: DaemonSpec) -> tuple[str, ...]:
-    """Return the fields that differ; where and how a daemon was written is none of them."""
+    """Return the names of the fields that differ, ignoring `origin` and `stem`."""
     if before is after or before.replace(origin=after.origin, stem=after.stem) == after:
-        return ()  # as nearly all of thousands
+        return ()  # fast path: most daemons are unchanged
     return tuple(
         field
         for field in before.__match_args__

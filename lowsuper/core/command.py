@@ -1,8 +1,8 @@
-"""From the text of a command to what is executed, with a shell only where one is needed.
+"""Parsing of command lines, using a shell only where necessary.
 
-Rule 1: a text without shell syntax becomes an argument list that is executed directly, so that
-the pid is the daemon's. Rule 2: with shell syntax `/bin/sh -c` runs it; `exec ` is put in before
-one simple command only, and whatever is not surely one simple command is left as it is.
+A command without shell syntax is executed directly, so that the child's pid is the daemon's pid.
+Any other command runs under `/bin/sh -c`. `exec` is inserted only if the text is certain to be a
+single simple command.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _BUILTINS = frozenset(_BUILTIN_NAMES.split())
 _BLANKS = " \t"
 _OPERATORS = "|&;()\n"
 _EXPANDING = "*?[{$`"
-# Without any of these a text is words between blanks; other white space is no blank.
+# Text without these characters can use str.split(), which splits on more whitespace than a shell.
 _SPECIAL = frozenset("\"'\\#~<>\0\r\v\f\x1c\x1d\x1e\x1f" + _OPERATORS + _EXPANDING)
 
 
@@ -37,25 +37,25 @@ class _Word(Record):
     """One word of a command line, or an operator."""
 
     value: str  # with the quotes removed; for an operator the operator itself
-    start: int  # its place in the text
+    start: int  # offset in the command line
     end: int
     operator: bool = False
     quoted: bool = False
-    expands: bool = False  # the shell would put something else in its place
+    expands: bool = False  # subject to shell expansion
 
 
 class _Scanner:
-    """Cut a command line into words and operators as POSIX 2.3 says."""
+    """Splits a command line into tokens, following section 2.3 of the POSIX shell language."""
 
     def __init__(self, text: str) -> None:
         self._text = text
         self._at = 0
 
     def scan(self) -> Iterator[_Word]:
-        """Yield words and operators; a comment comes as the operator `#`.
+        """Yield words and operators; a comment is reported as the operator `#`.
 
         Raises:
-            ValueError: a quote or a substitution has no end.
+            ValueError: A quote or substitution is unterminated.
         """
         text = self._text
         while self._at < len(text):
@@ -97,7 +97,7 @@ class _Scanner:
                 quoted, expands = True, expands or part_expands
             elif char == "\\":
                 value.append(text[self._at + 1 : self._at + 2].replace("\n", "") or "")
-                # A backslash at the very end is kept by shells, each in its own way.
+                # Shells differ in how they treat a trailing backslash.
                 expands = expands or self._at + 1 == len(text)
                 quoted = True
                 self._at += 2
@@ -108,12 +108,12 @@ class _Scanner:
         return _Word("".join(value), start, self._at, quoted=quoted, expands=expands)
 
     def _is_tilde(self, word_start: int) -> bool:
-        """Tell whether a shell might put a home directory here."""
+        """Return whether a shell might perform tilde expansion at the current position."""
         text, at = self._text, self._at
         return text[at] == "~" and (at == word_start or text[at - 1] in "=:")
 
     def _scan_plain(self, *, in_double: bool = False) -> str:
-        """Take one unquoted character, or a whole substitution."""
+        """Consume one unquoted character or a whole substitution."""
         start = self._at
         if self._text[start] in "$`":
             self._skip_substitution(in_double=in_double)
@@ -124,7 +124,7 @@ class _Scanner:
     def _scan_single(self) -> str:
         end = self._text.find("'", self._at + 1)
         if end < 0:
-            raise ValueError("a ' has no end")
+            raise ValueError("unterminated single quote")
         part = self._text[self._at + 1 : end]
         self._at = end + 1
         return part
@@ -148,23 +148,23 @@ class _Scanner:
             else:
                 value.append(char)
                 self._at += 1
-        raise ValueError('a " has no end')
+        raise ValueError("unterminated double quote")
 
     def _skip_substitution(self, *, in_double: bool = False) -> None:
-        """Go past `$(...)`, `${...}`, a backquoted command, or a lone `$`."""
+        """Skip `$(...)`, `${...}`, a backquoted command, or a lone `$`."""
         text = self._text
         if text[self._at] == "`":
             self._at += 1
             while text[self._at : self._at + 1] not in ("`", ""):
                 self._at += 2 if text[self._at] == "\\" else 1
             if self._at >= len(text):
-                raise ValueError("a ` has no end")
+                raise ValueError("unterminated backquote")
             self._at += 1
             return
         opener = text[self._at + 1 : self._at + 2]
         self._at += 1
         if opener in ("(", "{"):
-            # In "${NAME:-it's}" an apostrophe is no quote.
+            # In "${NAME:-it's}", the apostrophe does not start a quoted string.
             self._skip_nested(opener, quotes=not (in_double and opener == "{"))
 
     def _skip_nested(self, opener: str, *, quotes: bool) -> None:
@@ -183,17 +183,17 @@ class _Scanner:
                 self._at += 2 if char == "\\" else 1
                 if not depth:
                     return
-        raise ValueError(f"a ${opener} has no end")
+        raise ValueError(f"unterminated ${opener} substitution")
 
 
 def _is_assignment(word: _Word, text: str) -> bool:
-    """Tell whether a shell would take the word for NAME=value."""
+    """Return whether a shell would parse the word as NAME=value."""
     name, equals, _ = text[word.start : word.end].partition("=")
     return bool(equals) and name.isascii() and name.isidentifier()
 
 
 def _is_redirection_number(words: list[_Word], index: int) -> bool:
-    """Tell whether a word is the 2 of `2>file`."""
+    """Return whether a word is the descriptor number of a redirection, as in `2>file`."""
     word = words[index]
     follower = words[index + 1] if index + 1 < len(words) else None
     return (
@@ -207,10 +207,9 @@ def _is_redirection_number(words: list[_Word], index: int) -> bool:
 
 
 def _simple_words(words: list[_Word]) -> list[_Word] | None:
-    """Return the words of one simple command without its redirections.
+    """Return the words of a simple command without its redirections.
 
-    Returns:
-        None when it is not one simple command: pipes, lists, here-documents, groups.
+    Return None for pipelines, lists, here-documents and groups.
     """
     plain: list[_Word] = []
     index = 0
@@ -230,7 +229,7 @@ def _simple_words(words: list[_Word]) -> list[_Word] | None:
 
 
 def _find_command_word(words: list[_Word] | None, text: str) -> _Word | None:
-    """Return the word before which `exec` can stand, or None when that is not certain."""
+    """Return the word before which `exec` can safely be inserted, or None."""
     if words is None:
         return None
     for word in words:
@@ -244,7 +243,7 @@ def _find_command_word(words: list[_Word] | None, text: str) -> _Word | None:
 
 
 def _needs_no_shell(words: list[_Word]) -> bool:
-    """Tell whether the words are the arguments as they stand."""
+    """Return whether the words can be used as argv without shell processing."""
     if any(word.operator or word.expands for word in words):
         return False
     first = words[0].value
@@ -255,7 +254,7 @@ _PLAIN = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ01234567
 
 
 def _split_plain(text: str) -> list[str]:
-    """Return the words of a text that has nothing special in it, else []: most lines are such."""
+    """Split a command that has no shell syntax (the common case); otherwise return []."""
     if not _PLAIN.issuperset(text):
         return []
     words = text.split()
@@ -263,17 +262,10 @@ def _split_plain(text: str) -> list[str]:
 
 
 def parse_command(text: str) -> Command:
-    """Return how to execute a command line.
-
-    Args:
-        text: what the user wrote.
-
-    Returns:
-        A command whose argv is the words of the text, or `/bin/sh -c` where the text has shell
-        syntax.
+    """Parse a command line into argv, using `/bin/sh -c` if it contains shell syntax.
 
     Raises:
-        ValueError: there is no command, a quote has no end, or there is a NUL byte.
+        ValueError: The command is empty, or contains an unterminated quote or a NUL byte.
     """
     if text.isascii() and _SPECIAL.isdisjoint(text):
         words_only = text.split()
@@ -281,15 +273,15 @@ def parse_command(text: str) -> Command:
         if "=" not in first and first not in _BUILTINS and first not in _RESERVED:
             return Command(text, tuple(words_only))
     if "\0" in text:
-        raise ValueError("holds a NUL byte")
+        raise ValueError("must not contain a NUL byte")
     plain = _split_plain(text)
     if plain:
         return Command(text, tuple(plain))
     words = list(_Scanner(text).scan())
     while words and words[-1].operator and words[-1].value in (";", "\n"):
-        words.pop()  # nothing comes after it, so it separates nothing
+        words.pop()  # a trailing separator has no effect
     if not words or (words[0].value == "" and not words[0].operator):
-        raise ValueError("there is no command")
+        raise ValueError("missing command")
     if _needs_no_shell(words):
         return Command(text, tuple(word.value for word in words))
     simple = _simple_words(words)
@@ -304,10 +296,10 @@ def parse_command(text: str) -> Command:
 def find_program_name(text: str) -> str:
     """Return the base name of the first program that a command line runs, or "".
 
-    Assignments and shell builtins (`cd /srv && ./run`) are passed over.
+    Assignments and shell builtins (`cd /srv && ./run`) are skipped.
 
     Raises:
-        ValueError: as `parse_command`.
+        ValueError: A quote or substitution is unterminated.
     """
     plain = _split_plain(text)
     if plain:
@@ -331,11 +323,7 @@ def find_program_name(text: str) -> str:
 
 
 def find_program(command: Command) -> str:
-    """Return the program that a command surely runs first, or "" when only a shell knows.
-
-    Args:
-        command: as `parse_command` made it.
-    """
+    """Return the program that a command runs, or "" if that depends on the shell."""
     if not command.shell:
         return command.argv[0]
     if command.compound:
@@ -345,15 +333,10 @@ def find_program(command: Command) -> str:
 
 
 def find_words(command: Command) -> tuple[str, ...]:
-    """Return the program that a command surely runs, and its arguments as it gets them.
+    """Return a command's program and arguments, as far as they are known without a shell.
 
-    An argument that a shell would put something else in place of is "".
-
-    Args:
-        command: as `parse_command` made it.
-
-    Returns:
-        () when only a shell knows the program.
+    An argument subject to shell expansion is returned as "". The result is empty if the program
+    itself cannot be determined.
     """
     if not command.shell:
         return command.argv
@@ -378,11 +361,7 @@ _SHELLS = frozenset(_SHELL_NAMES.split())
 
 
 def is_interactive(command: Command) -> bool:
-    """Tell whether a command surely runs a shell, or what lets somebody log in.
-
-    Args:
-        command: as `parse_command` made it.
-    """
+    """Return whether a command is known to run an interactive shell or a login program."""
     names = [word.rpartition("/")[2] for word in find_words(command)]
     if names[:1] == ["busybox"]:
         names = names[1:]

@@ -1,6 +1,6 @@
-"""When a daemon runs that does not run all the time: the five fields of crontab(5).
+"""Parsing and evaluation of five-field crontab(5) schedules.
 
-Pure: time and time zone are handed in. What reads the fields is loaded where there are any.
+The caller supplies the time and the time zone. cronsim is imported on first use.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from datetime import tzinfo
 
 LONGEST = 200
-"""Characters of the fields of one line."""
+"""The maximum length of a schedule, in characters."""
 
 _NAMES = {
     "@hourly": "0 * * * *",
@@ -25,65 +25,64 @@ _NAMES = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
 }
-_START = 1_600_000_000  # any time will do to see whether there is a next one
+_START = 1_600_000_000  # an arbitrary start time for checking that a schedule ever matches
 
 
 class NoReaderError(ValueError):
-    """What reads the fields is not installed."""
+    """The cronsim package, which parses schedules, is not installed."""
 
 
 def parse_fields(text: str) -> str:
-    """Return the five fields of `MINUTE HOUR DAY MONTH WEEKDAY`, or of a name such as @daily.
+    """Validate and normalize `MINUTE HOUR DAY MONTH WEEKDAY` or an alias such as @daily.
 
     Raises:
-        ValueError: they are wrong, or no time is like them.
-        NoReaderError: nobody can tell.
+        ValueError: The schedule is invalid or never matches.
+        CronsimMissingError: cronsim is not installed.
     """
     fields = _NAMES.get(text.strip().lower(), text)
     if len(fields) > LONGEST:
-        raise ValueError(f"is longer than {LONGEST} characters")
+        raise ValueError(f"schedule must not exceed {LONGEST} characters")
     count = len(fields.split())
     if count != 5:
-        raise ValueError(f"has {count} fields, not 5: minute, hour, day, month and weekday")
+        raise ValueError(f"expected 5 fields (minute, hour, day, month, weekday), got {count}")
 
     if find_next(fields, Ns(_START * SECOND), UTC) is None:
-        raise ValueError("is a time that never comes")
+        raise ValueError("schedule never matches any date")
     return " ".join(fields.split())
 
 
 def has_hour(fields: str) -> bool:
-    """Return whether fields name minute and hour, and not all or every so many of them."""
+    """Return whether a schedule has no wildcard in its minute and hour fields."""
     minute, hour, *_ = fields.split()
     return not (minute.startswith("*") or hour.startswith("*"))
 
 
 def find_next(fields: str, after: Ns, zone: tzinfo) -> Ns | None:
-    """Return the first time after another that is like the fields; None: there is none.
+    """Return the first time after `after` that matches the schedule, or None.
 
-    A time that the clock leaves out in spring counts at the end of the gap, and one that it has
-    twice in autumn counts once, unless it is one of every hour.
+    A time skipped by a daylight saving change matches at the end of the gap. A repeated time
+    matches once, unless the schedule runs every hour.
 
     Args:
-        fields: as from `parse_fields`.
+        fields: A schedule returned by `parse_schedule`.
         after: CLOCK_REALTIME in nanoseconds.
-        zone: whose time the fields mean.
 
     Raises:
-        ValueError: a field is wrong.
-        NoReaderError: there is nobody to ask.
+        ValueError: A field is invalid.
+        CronsimMissingError: cronsim is not installed.
     """
     from datetime import datetime
 
     try:
         from cronsim import CronSim, CronSimError
     except ImportError:
-        raise NoReaderError("cannot be read here: install the Python package cronsim") from None
+        raise NoReaderError("cannot parse schedules; install the Python package cronsim") from None
     try:
         times = CronSim(fields, datetime.fromtimestamp(after // SECOND, zone))
     except CronSimError as error:
-        raise ValueError(f"is wrong: {str(error).removeprefix('Bad ')}") from None
+        raise ValueError(f"invalid schedule: bad {str(error).removeprefix('Bad ')}") from None
     for time in times:
         found = Ns(round(time.timestamp()) * SECOND)
-        if found > after:  # one of the hour that comes twice may be past
+        if found > after:  # a match in a repeated daylight saving hour may be in the past
             return found
     return None

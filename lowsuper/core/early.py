@@ -1,7 +1,7 @@
-"""Which daemons can be started at a boot before there is a master. Pure.
+"""Rules for which daemons can start at boot before the master.
 
-That is done by lowsuper-init, which knows how to start a program and nothing else. See EARLY
-DAEMONS in lowsuper-init(8).
+lowsuper-init starts these daemons, and can do no more than spawn a program. See EARLY DAEMONS in
+lowsuper-init(8).
 """
 
 from __future__ import annotations
@@ -21,13 +21,16 @@ HARMLESS = frozenset(
         *("limits", "nice", "oom_score", "umask", "no_new_privs", "caps", "seccomp"),
     )
 )
-"""What such a daemon may have: its end is the master's business, and the rest is in its plan. Any
-other key needs the master, or another program, before the start."""
+"""The fields that an early daemon may set.
+
+They are either part of the spawn plan or only matter after the start. Any other field requires the
+master or another program to be running first.
+"""
 
 
 def find_needs(daemon: DaemonSpec) -> Iterator[str]:
-    """Yield the fields of a daemon for which it has to wait."""
-    defaults = type(daemon)._defaults  # type: ignore[attr-defined]  # of every record class
+    """Yield the configured fields of a daemon that prevent an early start."""
+    defaults = type(daemon)._defaults  # type: ignore[attr-defined]  # set by RecordMeta
     for name in daemon.__match_args__:
         if name not in HARMLESS and getattr(daemon, name) != defaults[name]:
             yield name
@@ -36,13 +39,13 @@ def find_needs(daemon: DaemonSpec) -> Iterator[str]:
 def find_bar(spec: MasterSpec) -> str:
     """Return why the daemons of a configuration cannot be started early, or ""."""
     if any(hook.phase not in ("as-user-atexit", "touch") for hook in spec.hooks):
-        return "there are hooks that come before all daemons"
+        return "startup hooks must run before any daemon"
     if (spec.user, spec.group) != (None, None) and not spec.master_as_root:
-        return "the master becomes another user before it starts daemons"
+        return "the master switches users before starting daemons"
     for name in ("chdir", "umask", "cgroup", "caps", "daemons_honour_stdin"):
         value = getattr(spec, name)
-        if value is not None and value is not False:  # a umask of 0 is one
-            return f"{name.replace('_', '-')} changes what daemons get of the master"
+        if value is not None and value is not False:  # 0 is a valid umask
+            return f"daemons must inherit the {name.replace('_', '-')} setting from the master"
     if spec.kill_domain == "shim":
-        return "kill-domain = shim is for daemons without a cgroup"
+        return "early daemons need a cgroup, but kill-domain = shim is set"
     return ""

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
         fds: dict[str, Fd]
 
     class SavedProgress(TypedDict, total=False):
-        """How far the current request of a client has got."""
+        """The progress of a client's current request."""
 
         subscribed: bool  # `events` has been acknowledged
         pending: dict[str, RunId]  # the daemons that `wait` still waits for
@@ -68,7 +68,7 @@ if TYPE_CHECKING:
 
         variables: list[SavedVariable]
         user: list[SavedVariable]
-        umask: int  # that the master was started with
+        umask: int  # the master's initial umask
         return_directory: str | None  # the working directory before a hook changed it
 
     class SavedFences(TypedDict):
@@ -122,13 +122,13 @@ if TYPE_CHECKING:
         partial_line: str
 
     class SavedRelays(TypedDict):
-        """See `notify.relay`."""
+        """The output relays and captured lines of daemons with `ready = log:`."""
 
         captures: dict[str, tuple[int, str]]  # the run and its unmatched lines
         relays: list[SavedRelay]
 
     class SavedReadiness(SavedNotifications):
-        """The same, and the state of readiness probes."""
+        """The sd_notify state together with the state of readiness probes."""
 
         marks: dict[str, Sequence[int]]
         pipes: dict[str, SavedPipe]
@@ -211,13 +211,13 @@ if TYPE_CHECKING:
         ends: dict[str, tuple[int, tuple[int, int], SavedOutputs, SavedOutputs]]
 
     class SavedTee(SavedTeeFiles):
-        """The same, and the allocation of ring buffers."""
+        """The tee process, its pipes and the allocation of ring buffers."""
 
         free: list[int]
         leaving: list[int]
 
     class SavedSubsystems(TypedDict):
-        """The parts that only some configurations need."""
+        """The state of the optional subsystems."""
 
         timetable: SavedTimetable | None
         legions: SavedLegions | None
@@ -225,7 +225,7 @@ if TYPE_CHECKING:
         idle: dict[str, tuple[Ns, Ns, bool]]  # see `core.idleness`
 
     class SavedState(SavedSubsystems):
-        """The whole state."""
+        """The complete state that a master passes on at a re-exec."""
 
         version: int
         release: str

@@ -1,6 +1,6 @@
-"""What has become of a daemon so far, as far as people ask for it. Pure.
+"""The restart counts, last exit and recent log events of each daemon.
 
-A chronicle is folded from the notes that the operator is told: it knows nothing that was not said.
+The history is derived only from log events, so it always agrees with the log.
 """
 
 from __future__ import annotations
@@ -27,25 +27,25 @@ if TYPE_CHECKING:
     from lowsuper.core.notes import Note
     from lowsuper.core.units import Ns
 
-KEPT = 10  # notes of each daemon
+KEPT = 10  # per daemon
 _FAULTS = (DaemonLate, DaemonSilent, DaemonUnwell)
 Failure = DaemonNotStarted | DaemonNotReady | DaemonLate | DaemonSilent | DaemonUnwell
 
 
 class Exit(Record):
-    """How a daemon's process ended last."""
+    """The most recent exit of a daemon's main process."""
 
     wire_name = "Exit"
 
-    status: int | None  # as wait(2) gives it; None: unknown
+    status: int | None  # wait status; None: unknown
     pid: int
-    age: Ns | None  # how long it had run; None: it was asked to end
+    age: Ns | None  # the duration of the run; None: the daemon was asked to stop
     at: Ns  # CLOCK_MONOTONIC
-    oom: str = ""  # what the kernel killed it for, if that was a lack of memory
+    oom: str = ""  # the memory limit that caused an OOM kill, or ""
 
 
 class Chronicle:
-    """The chronicle of one daemon. `record` adds to it."""
+    """The counters and recent events of one daemon, updated by `record`."""
 
     __slots__ = (
         "began",
@@ -63,36 +63,30 @@ class Chronicle:
     )
 
     def __init__(self) -> None:
-        """Begin with nothing."""
-        self.restarts = 0  # that nobody asked for
-        self.failures = 0  # runs that came to a bad end, or to none
-        self.origin = ""  # the daemon of which this is another instance: see `part`
+        self.restarts = 0  # automatic restarts only
+        self.failures = 0  # failed starts and failed runs
+        self.origin = ""  # for an old instance, the daemon it belongs to; see `split_off`
         self.exit: Exit | None = None
         self.failure: Failure | None = None
-        self.uid = self.gid = -1  # of the last program; -1: none was seen
+        self.uid = self.gid = -1  # of the last main process; -1: unknown
         self.rung = ""
         self.pid = 0
-        self.began = self.came = 0  # when it was first tried to start, and first ready or done
-        self.notes: list[tuple[Ns, Note]] = []  # the last ones; a deque takes ten times the room
+        self.began = self.came = 0  # 0: not yet; a completed oneshot counts as ready
+        self.notes: list[tuple[Ns, Note]] = []  # a deque would need ten times the memory
 
     def part(self, name: str) -> Chronicle:
-        """Return that of the process that runs, as if it was the first of a daemon of its own.
+        """Return a new history for the running process, which becomes an old instance.
 
         Args:
-            name: of the daemon that this chronicle goes on telling of.
+            name: The name of the daemon, which keeps the present history.
         """
         other = Chronicle()
         other.origin = name
         other.pid, other.uid, other.gid, other.rung = self.pid, self.uid, self.gid, self.rung
         return other
 
-    def record(self, note: Note, now: Ns) -> None:  # noqa: C901  # a table
-        """Take note of something that the operator is told of this daemon.
-
-        Args:
-            note: with the daemon's name.
-            now: CLOCK_MONOTONIC in nanoseconds.
-        """
+    def record(self, note: Note, now: Ns) -> None:  # noqa: C901  # one case per event
+        """Update the history with a log event that occurred at `now` (CLOCK_MONOTONIC)."""
         self.notes = [*self.notes[1 - KEPT :], (now, note)]
         if not self.came:
             self._record_first(note, now)
@@ -112,7 +106,7 @@ class Chronicle:
                 self.exit = Exit(status, pid, age, now)
             case DaemonGone(status=status, pid=pid, retry=retry):
                 self._gone(status, pid, now)
-                # 0: somebody asked for it, unless it was ended for a fault of its own.
+                # A delay of 0 means a requested restart, unless a fault caused the stop.
                 self._count(retry if isinstance(self.failure, _FAULTS) else retry or None)
             case DaemonReaped(status=status, pid=pid):
                 if self.exit is not None and self.exit.pid == pid:
@@ -128,7 +122,7 @@ class Chronicle:
                 pass
 
     def _record_first(self, note: Note, now: Ns) -> None:
-        """Take note of the first start, until it has come to something."""
+        """Record when the daemon first started and when it first became ready."""
         match note:
             case DaemonStarted() | DaemonFound() | DaemonNotStarted():
                 self.began = self.began or now
@@ -136,7 +130,7 @@ class Chronicle:
                 self.came = now
 
     def _gone(self, status: int | None, pid: int, now: Ns) -> None:
-        """The last of it is gone; of one that died by itself the end was told before."""
+        """Record the exit of a stopped daemon, unless DaemonDied has already reported it."""
         told = self.exit
         if told is None or told.pid != pid:
             self.exit = Exit(status, pid, None, now)

@@ -1,24 +1,22 @@
-"""What hooks do, as values: one class for each of uWSGI's hook actions."""
+"""Hook specifications, with one record class for each uWSGI hook action."""
 
 from __future__ import annotations
 
 from lowsuper.core.record import Record
 from lowsuper.core.values import Command, EnvChange, Origin
 
-# What a hook does.
-
 
 class Exec(Record):
-    """Run a command and wait for its end."""
+    """Run a command and wait for it to exit."""
 
     wire_name = "Exec"
 
     command: Command
-    safe: bool = False  # its failure is said, and nothing more
+    safe: bool = False  # a failure is logged but is not fatal
 
 
 class Mount(Record):
-    """Mount something, in the master's mount namespace: see mount(2)."""
+    """Mount a file system in the master's mount namespace; see mount(2)."""
 
     wire_name = "Mount"
 
@@ -30,17 +28,17 @@ class Mount(Record):
 
 
 class Unmount(Record):
-    """Unmount something: see umount2(2)."""
+    """Unmount a file system; see umount2(2)."""
 
     wire_name = "Unmount"
 
     target: str
     flags: int = 0  # MNT_*
-    recursive: bool = False  # and first what is mounted below it
+    recursive: bool = False  # unmount submounts first
 
 
 class Write(Record):
-    """Write a text to a file, which is made where it is missing."""
+    """Write text to a file, creating the file if necessary."""
 
     wire_name = "Write"
 
@@ -50,7 +48,7 @@ class Write(Record):
 
 
 class WriteFifo(Record):
-    """Write a text to a FIFO, if somebody reads it."""
+    """Write text to a FIFO if it has a reader."""
 
     wire_name = "WriteFifo"
 
@@ -67,7 +65,7 @@ class Unlink(Record):
 
 
 class MakeDirectory(Record):
-    """Make a directory."""
+    """Create a directory."""
 
     wire_name = "MakeDirectory"
 
@@ -81,11 +79,11 @@ class ChangeMode(Record):
 
     path: str
     mode: int
-    add: bool = False  # to what it has
+    add: bool = False  # add the bits to the current mode
 
 
 class ChangeOwner(Record):
-    """Change the owner and the group of a file; names or numbers."""
+    """Change the owner and group of a file, given as names or numeric ids."""
 
     wire_name = "ChangeOwner"
 
@@ -95,7 +93,7 @@ class ChangeOwner(Record):
 
 
 class ChangeDirectory(Record):
-    """Change the directory of the master, and so of all that it starts from then on."""
+    """Change the working directory of the master and of the processes it starts later."""
 
     wire_name = "ChangeDirectory"
 
@@ -103,7 +101,7 @@ class ChangeDirectory(Record):
 
 
 class SetVariable(Record):
-    """Change the environment of all that is started from then on."""
+    """Set or unset an environment variable for the processes started later."""
 
     wire_name = "SetVariable"
 
@@ -111,7 +109,7 @@ class SetVariable(Record):
 
 
 class Print(Record):
-    """Say a line."""
+    """Write a line to the log."""
 
     wire_name = "Print"
 
@@ -127,18 +125,18 @@ class Exit(Record):
 
 
 FileDeed = Mount | Unmount | Write | WriteFifo | Unlink | MakeDirectory | ChangeMode | ChangeOwner
-"""What a process of its own does for the master, since it may block."""
+"""Hook actions that may block and therefore run in a worker process."""
 
 Deed = Exec | FileDeed | ChangeDirectory | SetVariable | Print | Exit
 
 
 class Hook(Record):
-    """What is done at one phase. `MasterSpec.hooks` has them in their order within a phase."""
+    """An action to run in a given phase. Hooks of one phase run in configuration order."""
 
     wire_name = "Hook"
 
-    phase: str  # one of PHASES
+    phase: str  # one of HOOK_PHASES
     deed: Deed
-    origin: Origin  # its key and value are what messages show
-    private: bool = False  # the value is not shown
+    origin: Origin  # its key and value identify the hook in the log
+    private: bool = False  # keep the value out of the log
     path: str = ""  # the file that is watched, for `touch`

@@ -1,4 +1,4 @@
-"""Who a process is: the values that tell one process, and one program, from all others."""
+"""Records that uniquely identify a process or a program."""
 
 from __future__ import annotations
 
@@ -6,51 +6,46 @@ from lowsuper.core.record import Record
 
 
 class ProcessId(Record):
-    """One process of one boot, whatever happens to its number later."""
+    """Identifies a process within one boot, even if its pid is later reused."""
 
     pid: int
     start: int  # clock ticks since boot: field 22 of proc_pid_stat(5)
-    inode: int = 0  # of its pidfd, the same for every pidfd of it; 0: unknown (Linux before 6.9)
+    inode: int = 0  # the pidfd inode, unique per process; 0: unknown (before Linux 6.9)
 
 
 class Process(Record):
-    """A live process, pinned by a pidfd while it was looked at: see `linux.procfs`."""
+    """The attributes of a live process, read from /proc while holding a pidfd for it."""
 
     id: ProcessId
     uid: int  # effective
     gid: int
-    exe: str = ""  # what /proc/PID/exe links to; "" where it cannot be read
+    exe: str = ""  # the target of /proc/PID/exe; "" if unreadable
     exe_id: tuple[int, int] | None = None  # device and inode of the executable
-    argv: tuple[str, ...] = ()  # its command line, as far as it is legible
+    argv: tuple[str, ...] = ()  # the command line, if readable
     is_kernel: bool = False  # a kernel thread
-    inner_pid: int = 0  # its number in its own pid namespace
-    comm: str = ""  # what it calls itself: field 2 of proc_pid_stat(5)
-    since: int = 0  # when it began, ns of CLOCK_REALTIME by today's clock; 0: unknown
+    inner_pid: int = 0  # the pid in the process's own pid namespace
+    comm: str = ""  # the command name: field 2 of proc_pid_stat(5)
+    since: int = 0  # start time in ns, by the current CLOCK_REALTIME setting; 0: unknown
 
 
 class Program(Record):
-    """The configured program, looked up: what a process must run to be believed for it."""
+    """The resolved program that a process must be running to be accepted as the daemon."""
 
-    path: str  # as found
+    path: str  # the result of the program lookup
     exe_ids: tuple[tuple[int, int], ...]  # device and inode of the executable, or the interpreter
-    script: str = ""  # for an interpreter: what the command line must hold besides
-    script_path: str = ""  # the same as an absolute path, where it is a file
-    interpreter: str = (
-        ""  # base name of the executable that reads `process.script`, for its options
-    )
+    script: str = ""  # for an interpreter: the argument that the command line must contain
+    script_path: str = ""  # the absolute path of `script`, if it is a file
+    interpreter: str = ""  # base name of the interpreter, needed to parse its options
 
 
 NO_SCRIPT = "\0"
-"""A `Program.script` that no command line can hold: the configured one tells too little."""
-
-
-# Is it the same?
+"""A `script` value that never matches, for commands too vague to identify a process."""
 
 
 def is_same(one: ProcessId, other: ProcessId) -> bool:
-    """Tell whether two identities of one boot are of the same process.
+    """Return whether two identities from the same boot refer to the same process.
 
-    The inode of the pidfd decides where both have one; number and start time must agree anyway.
+    The pid and start time must match, and so must the pidfd inodes if both are known.
     """
     if one.inode and other.inode and one.inode != other.inode:
         return False

@@ -14,7 +14,7 @@ SAMPLES = 4  # per timeout
 
 
 class Idleness(Record):
-    """What is known about the use of a running daemon. Times are CLOCK_MONOTONIC."""
+    """The connection activity of a running daemon. Times are CLOCK_MONOTONIC."""
 
     since: Ns  # no connection has been seen after this time
     at: Ns  # the next sample

@@ -1,6 +1,7 @@
-"""JSON as the control socket speaks it: one value a line, without importing `json`.
+"""Single-line JSON encoding and decoding for the control protocol.
 
-What `json` itself calls does the work; importing the package takes longer than a whole request.
+This module uses the C accelerator `_json` directly, because importing `json` takes longer than a
+whole request.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class _Context:
-    """What the scanner of `_json` takes its settings from; those that `json.loads` has."""
+    """Settings for the `_json` scanner, based on the defaults of `json.loads`."""
 
     strict = True
     object_hook = object_pairs_hook = None
@@ -21,12 +22,12 @@ class _Context:
 
     @staticmethod
     def parse_constant(name: str) -> float:
-        """Refuse NaN and Infinity, which are no JSON."""
-        raise ValueError(f"{name} is no JSON")
+        """Reject NaN and Infinity, which are not valid JSON."""
+        raise ValueError(f"{name} is not valid JSON")
 
 
 def _refuse(value: object) -> object:
-    raise TypeError(f"{type(value).__name__} has no JSON form")
+    raise TypeError(f"{type(value).__name__} is not JSON serializable")
 
 
 def _build() -> tuple[Callable[[str, int], tuple[Any, int]], Callable[[Any, int], Any]]:
@@ -36,11 +37,11 @@ def _build() -> tuple[Callable[[str, int], tuple[Any, int]], Callable[[Any, int]
         encode = make_encoder(
             None, _refuse, encode_basestring_ascii, None, ":", ",", False, False, False
         )
-        scan = make_scanner(_Context)  # type: ignore[arg-type]  # any object with these will do
+        scan = make_scanner(_Context)  # type: ignore[arg-type]  # duck typing
         if scan('{"a":[1]}', 0) == ({"a": [1]}, 9) and "".join(encode([{}], 0)) == "[{}]":
             return scan, encode
     except (ImportError, TypeError, AttributeError):
-        pass  # a Python whose inner works are others
+        pass  # this Python has a different private API, so fall back to `json`
     import json
 
     encoder = json.JSONEncoder(separators=(",", ":"), allow_nan=False)
@@ -51,31 +52,31 @@ _scan, _encode = _build()
 
 
 def encode(value: object) -> str:
-    r"""Return a value as one line of ASCII, without its end; lone surrogates become `\udcXX`.
+    r"""Encode a value as ASCII JSON without a newline; lone surrogates become `\udcXX`.
 
     Raises:
-        TypeError: there is something in it that has no JSON form.
-        ValueError: a float that is no number, or a circle.
-        RecursionError: it is too deep.
+        TypeError: The value is not JSON serializable.
+        ValueError: The value contains a non-finite float or a circular reference.
+        RecursionError: The value is nested too deeply.
     """
     return "".join(_encode(value, 0))
 
 
-def decode(text: str) -> Any:  # noqa: ANN401  # only who asked knows what it is
-    """Return the value of a text.
+def decode(text: str) -> Any:  # noqa: ANN401  # depends on the data
+    """Decode a single JSON value.
 
     Raises:
-        ValueError: it is no JSON, or there is something behind it.
-        RecursionError: it is too deep.
+        ValueError: The text is not valid JSON, or has trailing data.
+        RecursionError: The value is nested too deeply.
     """
     text = text.strip(" \t\r\n")
     try:
         value, end = _scan(text, 0)
     except StopIteration as stop:
-        raise ValueError(f"no value at {stop.value}") from None
+        raise ValueError(f"expected a value at offset {stop.value}") from None
     except SystemError:
-        # It looks for the exception in `json.decoder`, which nobody has imported.
-        raise ValueError("it is no JSON") from None
+        # The scanner looks up its exception class in `json.decoder`, which is not imported.
+        raise ValueError("invalid JSON syntax") from None
     if end != len(text):
-        raise ValueError(f"more than one value: see {end}")
+        raise ValueError(f"extra data at offset {end}")
     return value

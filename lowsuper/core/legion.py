@@ -1,4 +1,4 @@
-"""What a configuration says of legions, as immutable values."""
+"""The configuration of legions (clusters that elect a leader), as immutable records."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from lowsuper.core.units import SECOND, Ns
 from lowsuper.core.values import Command, Endpoint, Origin, Secret
 
 LEGION_EVENTS = ("setup", "join", "lord", "unlord", "death", "node-joined", "node-left")
-"""What hooks of a legion follow."""
+"""The events that can trigger a legion hook."""
 
 
 class LegionHook(Record):
-    """What is done when something happens to a legion, or to this node in it."""
+    """A command to run, or a message to log, when a legion event occurs."""
 
     wire_name = "LegionHook"
 
     event: str  # one of LEGION_EVENTS
     origin: Origin
-    command: Command | None = None  # None: `text` is said
+    command: Command | None = None  # None: log `text` instead
     text: str = ""
 
 
@@ -27,45 +27,45 @@ class Etcd(Record):
     wire_name = "Etcd"
 
     servers: tuple[str, ...]  # URLs, http or https
-    ttl: Ns  # of the lease
-    ca: str | None = None  # files, in PEM: whom to believe...
-    certificate: str | None = None  # ...and who we are
+    ttl: Ns  # lifetime of the lease
+    ca: str | None = None  # PEM file with the trusted CA certificates
+    certificate: str | None = None  # PEM file with the client certificate
     key: str | None = None
     user: str | None = None
     password: Secret | None = None
 
 
 class Legion(Record):
-    """Nodes, one of which is the lord. In a message its `origin` has no secret."""
+    """The configuration of one legion. `origin` omits the secret, so it is safe to log."""
 
     wire_name = "Legion"
 
     name: str
     origin: Origin
     valor: int = 0  # 0: an arbiter, which votes and is never the lord; at most 65535
-    address: Endpoint | None = None  # where packets come in; None: etcd elects
-    multicast: bool = False  # the address is a group
-    nodes: tuple[Endpoint, ...] = ()  # where packets go to
-    cipher: str = ""  # as OpenSSL names it, or aes-256-gcm, chacha20-poly1305
+    address: Endpoint | None = None  # the UDP address to listen on; None: use etcd
+    multicast: bool = False  # `address` is a multicast group
+    nodes: tuple[Endpoint, ...] = ()  # the destinations of announcements
+    cipher: str = ""  # an OpenSSL cipher name, aes-256-gcm or chacha20-poly1305
     secret: Secret = Secret("")
     iv: str | None = None  # None: all "0"
-    next_cipher: str = ""  # of packets that are taken as well, while a secret is changed
+    next_cipher: str = ""  # also accepted for incoming packets, during secret rotation
     next_secret: Secret = Secret("")
     next_iv: str | None = None
     quorum: int = 0
-    nopreempt: bool = False  # a lord that is there stays it, whatever the valor of this node
+    nopreempt: bool = False  # never displace the current lord, even with a higher valor
     freq: Ns = Ns(3 * SECOND)
     tolerance: Ns = Ns(15 * SECOND)
     skew_tolerance: Ns = Ns(60 * SECOND)
-    death_on_lord_error: Ns = Ns(0)  # how long it keeps out after a lord hook has failed
+    death_on_lord_error: Ns = Ns(0)  # how long this node withdraws after a lord hook fails
     scroll: str = ""
-    scroll_max_size: int = 4096  # bytes; the lord's, if longer, is not shown
+    scroll_max_size: int = 4096  # in bytes; a longer scroll from the lord is not shown
     multicast_ttl: int = 1
-    link: str = ""  # on which the group is joined; "": on that of the way to it
+    link: str = ""  # the multicast interface; "": chosen by the routing table
     hooks: tuple[LegionHook, ...] = ()  # in file order
     etcd: Etcd | None = None
 
     @property
     def is_modern(self) -> bool:
-        """Whether packets are authenticated, and only lowsuper understands them."""
+        """Whether the cipher authenticates packets, a format that uWSGI does not support."""
         return self.cipher in ("aes-256-gcm", "chacha20-poly1305")

@@ -1,4 +1,4 @@
-"""What `[machine]` asks for: the values of a machine that lowsuper boots, and of its lease."""
+"""The `[machine]` section: host settings for a system that lowsuper boots."""
 
 from __future__ import annotations
 
@@ -14,47 +14,47 @@ if TYPE_CHECKING:
 
 RUNTIME = "/run/lowsuper"
 LEASE = f"{RUNTIME}/lease"
-"""The program that a DHCP client runs at each of its events; LEASE.NAME is there with a lease."""
+"""The event script for DHCP clients. This path plus `.NAME` exists while a lease is held."""
 
 HALT, POWEROFF, REBOOT, KEXEC = 1, 2, 3, 4
 KINDS = {"halt": HALT, "poweroff": POWEROFF, "reboot": REBOOT, "kexec": KEXEC}
-"""How a machine ends, as lowsuper-init has it: enum lowsuper_kind in init_messages.h."""
+"""The shutdown modes; the values match the C enum of lowsuper-init."""
 
 
 ON_CRASH = ("shell", "reboot", "hold")
-"""What lowsuper-init does when no master stays up, in the order of its numbers."""
+"""The actions of lowsuper-init when the master keeps crashing, in C enum order."""
 
 
 class Interface(Record):
-    """A network interface of the machine, which is there already."""
+    """The configuration of an existing network interface of the host."""
 
     wire_name = "Interface"
 
     link: Link
-    dhcp: bool = False  # its addresses come from a server
+    dhcp: bool = False  # obtain addresses through DHCP
 
 
 class Machine(Record):
-    """The section [machine]."""
+    """The host settings from the `[machine]` section."""
 
     wire_name = "Machine"
 
-    hostname: str | None = None  # None: what /etc/hostname says
-    modules: tuple[str, ...] = ()  # of the kernel, with what they need
-    sysctl: tuple[Write, ...] = ()  # files of /proc/sys
-    fsck: tuple[Command, ...] = ()  # before anything is mounted
+    hostname: str | None = None  # None: read /etc/hostname
+    modules: tuple[str, ...] = ()  # kernel modules, loaded with their dependencies
+    sysctl: tuple[Write, ...] = ()  # writes to /proc/sys
+    fsck: tuple[Command, ...] = ()  # run before any file system is mounted
     mounts: tuple[Mount, ...] = ()
     fstab: bool = False
     random_seed: str | None = None
-    rtc: bool = True  # set the clock by the hardware's, if the kernel has not
+    rtc: bool = True  # set the system clock from the hardware clock, unless the kernel has done so
     links: tuple[Interface, ...] = ()
     nameservers: tuple[str, ...] = ()
-    watchdog: Ns | None = None  # the machine is reset when the master hangs for so long
-    power_button: str = "poweroff"  # one of KINDS, or "none"
-    on_crash: str | None = None  # one of ON_CRASH; None: as lowsuper-init was told
-    shutdown_timeout: Ns | None = None  # None: the same
+    watchdog: Ns | None = None  # reset the host if the master hangs for this long
+    power_button: str = "poweroff"  # one of SHUTDOWN_MODES, or "none"
+    on_crash: str | None = None  # one of ON_CRASH; None: keep the setting of lowsuper-init
+    shutdown_timeout: Ns | None = None  # None: keep the setting of lowsuper-init
 
 
 def client_name(link: Link) -> str:
-    """Return the name of the daemon that gets an interface its address."""
+    """Return the name of the DHCP client daemon for an interface."""
     return f"dhcp-{link.name}"

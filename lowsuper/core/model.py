@@ -1,7 +1,7 @@
-"""What a configuration means, as immutable values: the result of `config.load`.
+"""The parsed configuration as immutable records: the result of `config.load`.
 
-Names of users, groups and paths are kept as written, since only the running system knows
-what they stand for: `process.plan` resolves them. Times are nanoseconds (`Ns`).
+User names, group names and paths are stored as written; the `process` package resolves them on the
+running system. Durations are in nanoseconds (`Ns`).
 """
 
 from __future__ import annotations
@@ -33,8 +33,7 @@ if TYPE_CHECKING:
 
 
 WITH_MASTER, EARLY, ON_DEMAND, MANUAL = "auto", "early", "on-demand", "manual"
-"""When a daemon is started: with the master, at a boot before it, by the first connection, or when
-somebody asks."""
+"""Start modes: with the master, at boot before it, on first connection, or on request."""
 
 OVERLAP_MIN_UPTIME = Ns(5 * SECOND)
 
@@ -48,92 +47,92 @@ PHASES = (
     "as-user-atexit",
     "touch",
 )
-"""The hook phases, in the order in which they come; `touch` comes whenever a file changes."""
+"""The hook phases in execution order; `touch` hooks run whenever their file changes."""
 
 
 class DaemonSpec(Record):
-    """One daemon, as configured. Its name is unique in the configuration."""
+    """The configuration of one daemon, identified by a unique name."""
 
     wire_name = "DaemonSpec"
 
     name: str
     command: Command
-    origin: Origin  # of the line, or of the section's first line
-    stem: str = ""  # of a name that was made from its program; "": somebody wrote the name
-    control: bool = False  # when it ends, so does the master, with its exit code
-    touch: tuple[str, ...] = ()  # files; a change of any restarts the daemon
+    origin: Origin  # the defining line or section header
+    stem: str = ""  # the program name that `name` was derived from; "": named explicitly
+    control: bool = False  # when the daemon exits, the master exits with the same code
+    touch: tuple[str, ...] = ()  # a change to any of these files restarts the daemon
     stop_signal: int = 15
     reload_signal: int | None = None  # None: stop_signal
-    stop_group: bool = True  # these signals go to its process group, too
-    stdin: bool = False  # keep the master's standard input; else /dev/null
+    stop_group: bool = True  # also send these signals to the process group
+    stdin: bool = False  # inherit the master's standard input instead of /dev/null
     user: str | None = None  # name or number; None: the master's
     group: str | None = None
-    ns_pid: bool = False  # a pid namespace of its own
-    ns_init: bool = True  # with lowsuper's small init as its pid 1
+    ns_pid: bool = False  # run in a private pid namespace
+    ns_init: bool = True  # run lowsuper's minimal init as pid 1 of that namespace
     chdir: str | None = None
-    max_throttle: Ns | None = None  # the longest pause between two starts; None: 300 s
+    max_throttle: Ns | None = None  # maximum restart delay; None: 300 s
     stop_timeout: Ns | None = None  # from the stop signal to SIGKILL; None: MasterSpec.reload_mercy
-    pidfile: str | None = None  # governed by this file: a smart daemon, which survives the master
-    freq: Ns = Ns(10 * SECOND)  # how long its pidfile may take to name it
+    pidfile: str | None = None  # makes this a smart daemon, which outlives the master
+    freq: Ns = Ns(10 * SECOND)  # how soon a valid pidfile is expected
     daemonize: bool = False  # lowsuper writes the pidfile, not the daemon
-    notify_pid: bool = False  # a stop or reload of the master is told to it by a signal
-    kind: str = "simple"  # "oneshot": it does something once, and is ready when that ended well
-    groups: tuple[str, ...] = ()  # names under which it can be addressed with others
-    ready: Readiness | None = None  # how it is known that it is ready; None: when it runs
-    start_timeout: Ns | None = None  # how long that may take; None: for ever
+    notify_pid: bool = False  # signal the smart daemon when the master stops or reloads
+    kind: str = "simple"  # "oneshot": runs to completion, and is ready after a successful exit
+    groups: tuple[str, ...] = ()  # names for addressing several daemons in one command
+    ready: Readiness | None = None  # None: ready as soon as the program is executed
+    start_timeout: Ns | None = None  # maximum time to become ready; None: no limit
     min_uptime: Ns | None = None  # from readiness to a successful start; see `min_uptime_of`
-    health: Readiness | None = None  # how it is seen that it is well; None: it is not looked at
-    health_every: Ns | None = None  # from one check to the next; None: 10 s
-    health_fails: int | None = None  # checks that fail in a row, and it is restarted; None: 3
-    health_grace: Ns | None = None  # from when it is ready to the first check; None: health_every
-    watchdog: Ns | None = None  # the longest silence before it is taken for dead
-    notify_access: str = ""  # "main" or "all" of its processes may notify; "": main, where needed
-    requires: tuple[str, ...] = ()  # daemons that must be ready first, and without which this stops
-    wants: tuple[str, ...] = ()  # daemons that must be ready first, if they can be had
-    after: tuple[str, ...] = ()  # daemons whose start must have an outcome first
+    health: Readiness | None = None  # None: no health checks
+    health_every: Ns | None = None  # interval between health checks; None: 10 s
+    health_fails: int | None = None  # consecutive failures that cause a restart; None: 3
+    health_grace: Ns | None = None  # from readiness to the first check; None: health_every
+    watchdog: Ns | None = None  # maximum interval between watchdog pings
+    notify_access: str = ""  # allowed sd_notify senders, "main" or "all"; "": main, if needed
+    requires: tuple[str, ...] = ()  # must be ready first; this daemon stops when they do
+    wants: tuple[str, ...] = ()  # started along with this daemon, but allowed to fail
+    after: tuple[str, ...] = ()  # ordering only: wait until their start succeeds or fails
     restart: str = "always"  # "on-failure", "never"
-    backoff: tuple[Ns, Ns] | None = None  # first and longest pause; None: as uWSGI does
-    max_restarts: tuple[int, Ns] | None = None  # so many in that time, and it is given up
-    on_give_up: str = "stop"  # "exit": the master ends, too
+    backoff: tuple[Ns, Ns] | None = None  # initial and maximum restart delay; None: as in uWSGI
+    max_restarts: tuple[int, Ns] | None = None  # restart limit as (count, interval)
+    on_give_up: str = "stop"  # "exit": a permanent failure shuts the master down
     success_codes: tuple[int, ...] = (0,)
-    quick_restart: bool | None = None  # its next process waits; None: see `core.spare`
+    quick_restart: bool | None = None  # keep a spare process; None: see `core.spare`
     log: Output | None = None  # None: the master's standard output and standard error
-    log_maxsize: int | None = None  # bytes at which its file is rotated
-    log_max_age: Ns | None = None  # of its file's oldest line, at which it is rotated
-    log_backups: int | None = None  # old files that are kept; None: 5
-    limits: tuple[ResourceLimit, ...] = ()  # a later one of the same resource counts
-    namespaces: tuple[str, ...] = ()  # of its own: mount, net, uts, ipc, cgroup; pid is `ns_pid`
-    hostname: str | None = None  # in a uts namespace of its own
-    netns: str | None = None  # path of a network namespace that it joins
-    root: str | None = None  # its root directory, in a mount namespace of its own
-    mounts: tuple[Keep, ...] = ()  # what is seen elsewhere, in a mount namespace of its own
+    log_maxsize: int | None = None  # rotate the log file at this size in bytes
+    log_max_age: Ns | None = None  # rotate the log file when its oldest line reaches this age
+    log_backups: int | None = None  # number of rotated files to keep; None: 5
+    limits: tuple[ResourceLimit, ...] = ()  # the last entry for a resource wins
+    namespaces: tuple[str, ...] = ()  # private namespaces: mount, net, uts, ipc, cgroup
+    hostname: str | None = None  # set in a private UTS namespace
+    netns: str | None = None  # path of a network namespace to join
+    root: str | None = None  # root directory, set in a private mount namespace
+    mounts: tuple[Keep, ...] = ()  # mounted in a private mount namespace
     nice: int | None = None  # None: the master's
     oom_score: int | None = None  # oom_score_adj of proc(5); None: the master's
     umask: int | None = None  # None: the master's
-    no_new_privs: bool = False  # nothing that it executes gains privileges
-    caps: tuple[int, ...] | None = None  # that it keeps; None: those of its user
-    seccomp: tuple[str, ...] | None = None  # see `core.seccomp`; None: the jail's
-    cgroup: tuple[CgroupSetting, ...] = ()  # of its leaf; a later one of the same file counts
-    env: tuple[EnvChange, ...] = ()  # its own, after all others
-    envfile: tuple[str, ...] = ()  # read at each start; - before one that need not be there
-    credentials: tuple[Credential, ...] = ()  # files that it alone can read
-    clean_env: bool = False  # nothing of the master's environment
-    tty: str | None = None  # its controlling terminal, and standard input, output and error
-    listen: tuple[Listen, ...] = ()  # sockets that the master opens and keeps for it
-    legion: str | None = None  # it runs only while this node is the lord of that legion
-    at: tuple[str, ...] = ()  # it runs at these times only: see `core.crontab`
-    every: Ns | None = None  # it runs that often
-    timezone: str | None = None  # of `at`; None: the machine's
-    jitter: Ns | None = None  # it runs up to so much later, by chance
-    starts_late: bool = False  # a minute of `at` that has begun counts at the master's start
+    no_new_privs: bool = False  # set PR_SET_NO_NEW_PRIVS; see prctl(2)
+    caps: tuple[int, ...] | None = None  # capabilities to keep; None: the user's default
+    seccomp: tuple[str, ...] | None = None  # see `core.spec.seccomp`; None: the jail's policy
+    cgroup: tuple[CgroupSetting, ...] = ()  # for the daemon's cgroup; the last entry per file wins
+    env: tuple[EnvChange, ...] = ()  # applied after all other environment changes
+    envfile: tuple[str, ...] = ()  # read at each start; a leading - marks an optional file
+    credentials: tuple[Credential, ...] = ()  # files that only this daemon can read
+    clean_env: bool = False  # do not inherit the master's environment
+    tty: str | None = None  # controlling terminal, also used for the standard streams
+    listen: tuple[Listen, ...] = ()  # opened by the master and kept across restarts
+    legion: str | None = None  # run only while this node is the lord of the named legion
+    at: tuple[str, ...] = ()  # cron schedules; see `core.spec.crontab`
+    every: Ns | None = None  # interval between scheduled runs
+    timezone: str | None = None  # time zone for `at`; None: the host's
+    jitter: Ns | None = None  # maximum random delay of a scheduled run
+    starts_late: bool = False  # also run if the master starts during a minute that matches `at`
     start: str = WITH_MASTER  # or EARLY, ON_DEMAND, MANUAL
-    overlap: bool = False  # the next instance is ready before the last one ends
-    idle_stop: Ns | None = None  # how long nobody may be connected; None: for ever
-    survives: bool = True  # the master, if it has a pidfile: not out of a jail's pid namespace
+    overlap: bool = False  # on restart, start the new instance before stopping the old one
+    idle_stop: Ns | None = None  # stop after this long without connections; None: never
+    survives: bool = True  # a smart daemon can outlive the master; False in a jail's pid namespace
 
 
 class ControlRule(Record):
-    """Who else than root and the master's user may ask what over the control socket."""
+    """The control commands that an additional user or group is allowed to send."""
 
     wire_name = "ControlRule"
 
@@ -153,74 +152,76 @@ class MasterSpec(Record):
     env: tuple[EnvChange, ...] = ()
     chdir: str | None = None
     umask: int | None = None
-    user: str | None = None  # the master drops to it after the as-root hooks
+    user: str | None = None  # the master switches to this user after the as-root hooks
     group: str | None = None
     add_groups: tuple[str, ...] = ()  # supplementary groups besides the user's own
-    no_initgroups: bool = False  # without those that the user has by name
+    no_initgroups: bool = False  # omit the supplementary groups from the group database
     caps: tuple[int, ...] | None = (
-        None  # that the master keeps from then on; None: those of its user
+        None  # capabilities kept after switching users; None: the user's default
     )
     master_as_root: bool = False  # user and group are the daemons' default, the master stays root
-    reload_mercy: Ns = Ns(8 * SECOND)  # stop_timeout of daemons that have none of their own
-    die_on_term: bool = True  # False: SIGTERM is a brutal reload, as in uWSGI 2.0
+    reload_mercy: Ns = Ns(8 * SECOND)  # the default stop_timeout
+    die_on_term: bool = True  # False: SIGTERM forces a reload, as in uWSGI 2.0
     exit_on_reload: bool = False
-    exit_when_done: bool = False  # when no daemon runs or will: see `core.master.phases`
+    exit_when_done: bool = False  # exit when no daemon is running or due to start
     pidfile: str | None = None  # written before privileges are dropped
-    pidfile2: str | None = None  # written after
+    pidfile2: str | None = None  # written after privileges are dropped
     safe_pidfile: str | None = None  # as pidfile, but removed only if it still holds our pid
     daemonize: str | None = None  # log file; go to the background before the first hook
     daemonize2: str | None = None  # log file; the caller waits until the daemons were started
     logto: str | None = None
     logto2: str | None = None  # opened after privileges are dropped
     log_date: str | None = None  # strftime format; None: lines carry no date
-    log_format: str = "text"  # of the master's own lines: text or json
-    log_prefix: bool | None = None  # names before the lines of daemons; None: on a terminal
+    log_format: str = "text"  # format of the master's log: text or json
+    log_prefix: bool | None = None  # prefix daemon output with its name; None: on a terminal
     log_maxsize: int | None = None  # bytes at which the log file is rotated
-    log_max_age: Ns | None = None  # of its oldest line, at which it is rotated
-    log_backups: int | None = None  # old files, PATH.1 the newest; None: named by the two below
-    log_backupname: str | None = None  # the old file; None: PATH.UNIXTIME
-    touch_logrotate: tuple[str, ...] = ()  # files whose change rotates all logs
-    touch_logreopen: tuple[str, ...] = ()  # files whose change has all logs opened again
+    log_max_age: Ns | None = None  # rotate the log file when its oldest line reaches this age
+    log_backups: int | None = None  # rotated files to keep, PATH.1 first; None: see log_backupname
+    log_backupname: str | None = None  # name of the rotated file; None: PATH.UNIXTIME
+    touch_logrotate: tuple[str, ...] = ()  # a change to any of these files rotates all logs
+    touch_logreopen: tuple[str, ...] = ()  # a change to any of these files reopens all logs
     touch_reload: tuple[str, ...] = ()
-    touch_settle: Ns = SECOND  # so long no other watched file may change before that counts
+    touch_settle: Ns = SECOND  # debounce time for watched files
     procname_master: str | None = None  # process title of the master
     auto_procname: bool = False
     procname_prefix: str = ""
     procname_append: str = ""
     daemons_honour_stdin: bool = False
-    limits: tuple[ResourceLimit, ...] = ()  # of its daemons, never its own
-    nice: int | None = None  # of its daemons
-    vacuum: bool = False  # remove pidfiles and fifos that we made at the end
+    limits: tuple[ResourceLimit, ...] = ()  # applied to the daemons, never to the master
+    nice: int | None = None  # the default for daemons
+    vacuum: bool = False  # on exit, remove the pidfiles and FIFOs that the master created
     master_fifo: tuple[str, ...] = ()  # slot 0, 1, ...
-    state_dir: str | None = None  # of the records of smart daemons; None: below /run/lowsuper
-    kill_domain: str = "auto"  # auto, cgroup or shim: the rung for daemons without ns_pid
-    cgroup: str | None = None  # directory of the cgroup that the master enters; made if missing
-    cgroup_settings: tuple[CgroupSetting, ...] = ()  # of that cgroup, in this order
-    cgroup_mode: int | None = None  # of that directory; None: 0755, or as it is
-    jail: Jail | None = None  # None: the master lives where it was started
-    runtime_dir: str | None = None  # of lock and control socket; None: /run/lowsuper, or the user's
+    state_dir: str | None = None  # holds the records of smart daemons; None: under /run/lowsuper
+    kill_domain: str = "auto"  # auto, cgroup or shim; for daemons without ns_pid
+    cgroup: str | None = None  # the cgroup directory that the master joins; created if missing
+    cgroup_settings: tuple[CgroupSetting, ...] = ()  # written to that cgroup in order
+    cgroup_mode: int | None = None  # mode of that directory; None: 0755, or unchanged if it exists
+    jail: Jail | None = None  # None: no jail
+    runtime_dir: str | None = (
+        None  # for the lock and control socket; None: /run/lowsuper or per user
+    )
     control_socket: str | None = None  # absolute, or "none"; None: in the runtime directory
-    control_mode: int | None = None  # None: 0660, or 0666 where others are allowed something
+    control_mode: int | None = None  # None: 0660, or 0666 if other users are granted access
     control_owner: tuple[str, str | None] | None = None  # user and group; None: the master's
     control_allow: tuple[ControlRule, ...] = ()
-    setns_socket: str | None = None  # at which other masters get our namespaces
-    setns_skip: tuple[str, ...] = ()  # those that they do not get, as in /proc/PID/ns
-    stats: Endpoint | None = None  # where uWSGI's statistics are served
-    stats_http: bool = False  # over HTTP
-    stats_minified: bool = False  # without white space
-    metrics: Endpoint | None = None  # where OpenMetrics are served
+    setns_socket: str | None = None  # socket through which other masters join our namespaces
+    setns_skip: tuple[str, ...] = ()  # namespaces not to share, named as in /proc/PID/ns
+    stats: Endpoint | None = None  # address of the uWSGI-compatible statistics server
+    stats_http: bool = False  # serve statistics over HTTP
+    stats_minified: bool = False  # omit whitespace from the statistics
+    metrics: Endpoint | None = None  # address of the OpenMetrics server
     legions: tuple[Legion, ...] = ()
-    legion_user: str | None = None  # whom the process of the legions becomes; None: a free uid
-    machine: Machine | None = None  # what `lowsuper boot` makes of the machine
-    socket_mode: int | None = None  # of the sockets of these; None: as the umask is
+    legion_user: str | None = None  # user of the legion agent; None: an unused uid
+    machine: Machine | None = None  # host setup for `lowsuper boot`
+    socket_mode: int | None = None  # mode of the stats and metrics sockets; None: from the umask
     exports: tuple[str, ...] = ()  # NAME=value, for the command of `run`
-    empty: tuple[str, ...] = ()  # those of `files` without any text
+    empty: tuple[str, ...] = ()  # the entries of `files` that are empty
     notices: tuple[Problem, ...] = ()  # warnings, to be shown by check and at start
-    origins: tuple[Origin, ...] = ()  # of the master's own options, in file order
+    origins: tuple[Origin, ...] = ()  # locations of the master's options, in file order
 
 
 def fill_in(spec: MasterSpec) -> MasterSpec:
-    """Return the configuration with the daemons' own defaults taken from the master's options."""
+    """Return the configuration with the master's defaults applied to each daemon."""
     defaults: dict[str, object] = {"stop_timeout": spec.reload_mercy, "nice": spec.nice}
     if spec.master_as_root and spec.caps is not None:
         defaults["caps"] = spec.caps
@@ -240,7 +241,7 @@ def fill_in(spec: MasterSpec) -> MasterSpec:
 
 
 def drop_machine(spec: MasterSpec) -> MasterSpec:
-    """Return a configuration without what only the master of a machine does."""
+    """Return the configuration without `[machine]` and its DHCP daemons, adding a warning."""
     assert spec.machine is not None
     names = {client_name(each.link) for each in spec.machine.links if each.dhcp}
     ours = {each.name for each in spec.daemons if each.name in names and each.origin.key == "link"}
@@ -249,7 +250,7 @@ def drop_machine(spec: MasterSpec) -> MasterSpec:
         return tuple(name for name in daemons if name not in ours)
 
     here = Origin(spec.files[0], 0, "[machine]", "")
-    reason = "does nothing here: it is for lowsuper boot"
+    reason = "section ignored; only lowsuper boot uses it"
     return spec.replace(
         machine=None,
         notices=(*spec.notices, Problem(here, reason, is_error=False)),
@@ -264,12 +265,12 @@ def drop_machine(spec: MasterSpec) -> MasterSpec:
 
 
 def has_smart(spec: MasterSpec) -> bool:
-    """Return whether a configuration has daemons that are governed by a pidfile."""
+    """Return whether a configuration has any smart daemon."""
     return any(daemon.pidfile is not None for daemon in spec.daemons)
 
 
 def is_timed(spec: DaemonSpec) -> bool:
-    """Return whether a daemon runs at certain times only."""
+    """Return whether a daemon runs on a schedule (`at` or `every`)."""
     return bool(spec.at) or spec.every is not None
 
 
@@ -285,15 +286,15 @@ def min_uptime_of(spec: DaemonSpec) -> Ns:
 
 
 def starts_with_master(spec: DaemonSpec) -> bool:
-    """Return whether a daemon is started with the master, and does not wait to be called.
+    """Return whether a daemon starts automatically with the master.
 
-    Others are called by their time, by a connection or by a person.
+    Other daemons are started by a schedule, a connection or an operator.
     """
     return spec.start in (WITH_MASTER, EARLY) and not is_timed(spec)
 
 
 def differs_in_health(before: DaemonSpec, after: DaemonSpec) -> bool:
-    """Return whether nothing of a daemon differs but its checks, which can change while it runs."""
+    """Return whether only the health check settings differ, which needs no restart."""
     if _read_health(before) == _read_health(after):
         return False
     same = after.replace(
@@ -312,6 +313,6 @@ def _read_health(spec: DaemonSpec) -> tuple[object, ...]:
 
 
 def is_attended(spec: DaemonSpec) -> bool:
-    """Return whether a daemon has something to tell of itself while it runs."""
+    """Return whether a daemon uses readiness, health checks, a watchdog or sd_notify."""
     tells = spec.ready is not None or spec.watchdog is not None or bool(spec.notify_access)
     return tells or spec.health is not None

@@ -1,8 +1,8 @@
-"""Which daemon of a new configuration is which of those that are there. Pure.
+"""Stable names for unnamed daemons across configuration changes.
 
-A daemon whose name was written is that name. Any other got one from its program and its place in
-the file, which changes with the lines around it: so a smart one is its pidfile, and a plain one its
-text, the n-th among equals. It keeps the name that it was shown under.
+A daemon without an explicit name is named after its program and its position in the file, which can
+change when other lines are edited. To preserve the name, a smart daemon is matched by its pidfile
+and a plain daemon by its command. Identical daemons are matched in file order.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ if TYPE_CHECKING:
 def keep_names(
     before: MasterSpec, started: Mapping[str, DaemonSpec], after: MasterSpec
 ) -> MasterSpec:
-    """Return the new configuration, in which who is there already has its old name.
+    """Return the new configuration, with existing daemons keeping their current names.
 
     Args:
-        before: the configuration in force.
-        started: each daemon that is there as it was last started, by name.
-        after: the new configuration.
+        before: The active configuration.
+        started: The specification that each daemon was last started with, by name.
+        after: The new configuration.
     """
     unnamed = [each for each in after.daemons if each.stem]
     if not unnamed or not started:
         return after
     named = {each.name for each in after.daemons if not each.stem}
     there = {name: each for name, each in started.items() if name not in named}
-    found: dict[str, str] = {}  # the name that it has in the file, and the one that it keeps
+    found: dict[str, str] = {}  # generated name -> preserved name
     for identify in (_by_pidfile, _by_all, _by_text):
         known: dict[Hashable, deque[str]] = {}
         for name, daemon in there.items():
@@ -44,7 +44,7 @@ def keep_names(
                     found[daemon.name] = same.popleft()
                     del there[found[daemon.name]]
     fresh = [each for each in unnamed if each.name not in found]
-    # A smart one that is in the file no more lives on, and is not ended for another's sake.
+    # A removed smart daemon keeps running. Reusing its name would stop it.
     taken = {*named, *found.values(), *(name for name, each in there.items() if each.pidfile)}
     found |= _choose_names(fresh, taken)
     if all(name == kept for name, kept in found.items()):
@@ -62,12 +62,12 @@ def _by_all(daemon: DaemonSpec, _: str) -> Hashable:
 
 
 def _by_text(daemon: DaemonSpec, _: str) -> Hashable:
-    """Return what it runs, or the relative pidfile of one whose directory is another now."""
+    """Identify a daemon by its command, or by its pidfile path regardless of `chdir`."""
     return (daemon.pidfile, "" if daemon.pidfile else daemon.command.text)
 
 
 def _choose_names(fresh: Sequence[DaemonSpec], taken: set[str]) -> dict[str, str]:
-    """Return names that nobody has, by those in the file: PROGRAM, PROGRAM-2, PROGRAM-3, ..."""
+    """Map each new daemon to the first unused name of PROGRAM, PROGRAM-2, PROGRAM-3, ..."""
     names = {}
     counts: dict[str, int] = {}
     for daemon in fresh:
@@ -81,7 +81,7 @@ def _choose_names(fresh: Sequence[DaemonSpec], taken: set[str]) -> dict[str, str
 
 
 def _rename(daemon: DaemonSpec, names: Mapping[str, str]) -> DaemonSpec:
-    """Return a daemon by its new name, which comes after others by theirs."""
+    """Apply a name mapping to a daemon and to its dependencies."""
 
     def follow(others: tuple[str, ...]) -> tuple[str, ...]:
         return tuple(names.get(other, other) for other in others)

@@ -1,10 +1,10 @@
-"""How long the master handles queued events before it polls for new ones. Pure.
+"""Time slicing and overload detection for the master's event queue.
 
-A turn of the event loop normally gets a short time slice, so that clients are served while a
+An event loop iteration normally gets a short time slice, so that clients are served while a
 thousand daemons start. If events keep arriving faster than the slices handle them, the queue never
 empties, which blocks requests and the release of descriptors. The master is then overloaded and
 applies backpressure: it handles every queued event before it accepts another, and fires only a few
-timers per turn, so that turns stay short.
+timers per iteration, so that iterations stay short.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from __future__ import annotations
 from lowsuper.core.units import SECOND, Ns
 
 SLICE: Ns = 5_000_000
-RECOVERY = SECOND  # the overload is over when no turn has exceeded its slice for this long
-EVENTS_PER_DAEMON = 4  # of one restart: exit, empty cgroup, exec, readiness
+RECOVERY = SECOND  # overload ends when no iteration has exceeded its slice for this long
+EVENTS_PER_DAEMON = 4  # per restart: exit, empty cgroup, exec, readiness
 OTHER_EVENTS = 32
 OVERLOAD_TIMERS = 8
 
@@ -22,20 +22,19 @@ class Pacer:
     """Assigns time slices and detects overload."""
 
     def __init__(self) -> None:
-        """Begin with an empty queue."""
         self.is_overloaded = False
-        self._slice_end: Ns | None = None  # None: the turn has not handled an event yet
+        self._slice_end: Ns | None = None  # None: no event handled in this iteration yet
         self._last_long_turn: Ns = 0
         self._was_settled = True
         self._posted_before = 0  # number of events posted before the current backlog
 
     @property
     def max_timers(self) -> int | None:
-        """How many timers, each of which may start a daemon, a turn may fire; None: all."""
+        """The maximum number of timers to fire per iteration, or None for no limit."""
         return OVERLOAD_TIMERS if self.is_overloaded else None
 
     def deadline(self, now: Ns) -> Ns | None:
-        """Return until when this turn may handle events; None: until the queue is empty."""
+        """Return the end of this iteration's time slice, or None to drain the queue."""
         if self._slice_end is None:
             self._slice_end = now + SLICE
             if now - self._last_long_turn >= RECOVERY:
@@ -43,13 +42,12 @@ class Pacer:
         return None if self.is_overloaded else self._slice_end
 
     def end_turn(self, now: Ns, *, is_settled: bool, posted: int, daemons: int) -> None:
-        """Record the result of a turn.
+        """Update the overload state at the end of an event loop iteration.
 
         Args:
-            now: CLOCK_MONOTONIC in nanoseconds.
-            is_settled: the queue is empty.
-            posted: total number of events queued so far.
-            daemons: number of daemons.
+            is_drained: The queue is empty.
+            posted: The total number of events queued so far.
+            daemons: The number of daemons.
         """
         if self._slice_end is not None and now >= self._slice_end:
             self._last_long_turn = now

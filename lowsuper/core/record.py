@@ -1,12 +1,11 @@
-# ruff: noqa: ANN001, ANN002, ANN003, ANN201, ANN204, ANN206, ANN401, D102, D103  # one half is typed
+# ruff: noqa: ANN001, ANN002, ANN003, ANN201, ANN204, ANN206, ANN401, D102, D103  # untyped fallback
 """Immutable values with named fields.
 
-What a frozen, slotted dataclass is to a type checker and to `match`, at a price that a
-supervisor can pay at every start: importing `dataclasses` takes longer than everything else
-that lowsuper does before its first daemon runs. A record is a tuple of its fields, so it is
-small, hashable and cheap to make; two records are equal only if their classes are the same.
+To type checkers and `match`, a record behaves like a frozen dataclass with slots. `dataclasses` is
+avoided because importing it would add substantially to the startup time. A record is a tuple of its
+fields, so it is small, hashable and cheap to create. Records of different classes are never equal.
 
-Rule: records do not inherit from each other.
+Record classes must not inherit from each other.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ else:
     try:
         from lowsuper._record import Record as Base
         from lowsuper._record import make_class
-    except ImportError:  # nothing is compiled, or this Python has other tuples: see record.c
+    except ImportError:  # the extension is not built or does not support this Python; see record.c
         make_class = None
 
     def dataclass_transform(**_):
@@ -35,7 +34,7 @@ class RecordMeta(type):
     """Turn the annotations of a class body into the fields of a tuple."""
 
     def __new__(mcs, name: str, bases: tuple[type, ...], namespace: dict[str, Any]) -> RecordMeta:
-        """Make the class; a value given to an annotation is the field's default."""
+        """Create a record class; a value assigned to a field becomes its default."""
         if bases and make_class is not None:
             return make_class(name, namespace)
         fields = tuple(namespace.get("__annotations__", ()))
@@ -48,18 +47,18 @@ class RecordMeta(type):
         return super().__new__(mcs, name, bases, namespace)
 
     def __instancecheck__(cls, value: object) -> bool:
-        """Return whether a value is a record: classes made in C do not descend from `Record`."""
+        """Return whether a value is a record. Classes created in C do not subclass `Record`."""
         return type.__instancecheck__(cls if make_class is None else Base, value)
 
     def __subclasscheck__(cls, other: type) -> bool:
-        """Return whether a class is one of records."""
+        """Return whether a class is a record class."""
         return type.__subclasscheck__(cls if make_class is None else Base, other)
 
 
 if TYPE_CHECKING:
 
     class Record(metaclass=RecordMeta):
-        """The base of every record: see the module."""
+        """The base class for immutable values with named fields."""
 
         __match_args__: ClassVar[tuple[str, ...]]
         wire_name: ClassVar[str]  # stored and public records only: see `core.serialize`
@@ -70,12 +69,12 @@ if TYPE_CHECKING:
 elif make_class is not None:
 
     class Record(metaclass=RecordMeta):
-        """The base of every record: see the module."""
+        """The base class for immutable values with named fields, implemented in C."""
 
 else:
 
     class Record(tuple, metaclass=RecordMeta):
-        """The base of every record: see the module."""
+        """The base class for immutable values with named fields, in pure Python."""
 
         def __new__(cls, *args, **named):
             fields = cls.__match_args__
@@ -118,7 +117,7 @@ else:
 if not TYPE_CHECKING:
 
     def _list_fields(record) -> tuple:
-        return tuple(record)  # which pickle hands to the class
+        return tuple(record)  # pickle passes these values to __new__
 
     def _show(record) -> str:
         pairs = zip(record.__match_args__, record, strict=True)

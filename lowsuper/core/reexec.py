@@ -1,7 +1,7 @@
-"""When a master may become another program, and whether it ever can. Pure.
+"""Rules for whether and when the master may re-execute itself.
 
-What lives in descriptors and in states goes over as it is. What is half done does not: it is over
-in a moment, so the master waits for that.
+Descriptors and state machine states are passed on unchanged. Some short operations cannot be passed
+on while in progress, so the master waits for them to finish.
 """
 
 from __future__ import annotations
@@ -39,47 +39,46 @@ class Snapshot(Record):
 
 
 def find_bar(spec: MasterSpec, *, has_cgroups: bool) -> str:
-    """Return why a master with this configuration stays the program that it is; "": it need not.
+    """Return why this configuration does not support a re-exec, or "" if it does.
 
     Args:
-        spec: the configuration.
-        has_cgroups: its daemons have cgroups of their own.
+        has_cgroups: Each daemon runs in its own cgroup.
     """
     for daemon in spec.daemons:
         if daemon.legion is None or daemon.pidfile is None:
             continue
         if daemon.ns_pid or spec.kill_domain == "shim" or not has_cgroups:
-            # Only who has started it can give it another lease.
-            return f"{daemon.name} is a smart daemon of a legion without a cgroup of its own"
+            # Only the master that started the daemon can renew its lease.
+            return f"{daemon.name} is a smart legion daemon that does not run in its own cgroup"
     return ""
 
 
 def find_risk(took: Ns, watchdog: Ns) -> str:
-    """Return why a machine must not get a master that begins so slowly; "": it may.
+    """Return an error message if a re-exec could trip the hardware watchdog, or "".
 
     Args:
-        took: how long its trial took.
-        watchdog: after how long without a word of the master the machine is reset; 0: never.
+        elapsed: The duration of the new program's dry run.
+        watchdog: The hardware watchdog timeout, or 0 if there is none.
     """
     if took < watchdog // 2 or not watchdog:
         return ""
     return (
-        f"the new program took {format_duration(took)} to begin, and the watchdog of the machine "
-        f"waits {format_duration(watchdog)} at most: reboot"
+        f"the new program took {format_duration(took)} to start, too long for the "
+        f"hardware watchdog timeout of {format_duration(watchdog)}; reboot instead"
     )
 
 
 def find_unfinished(
     master: Master, specs: Mapping[str, DaemonSpec], states: Mapping[str, State]
 ) -> str:
-    """Return what has to come to its end first, in words; "": nothing."""
+    """Describe the operation that must finish before a re-exec, or return ""."""
     # A start or reload that only waits for daemons to become ready may never finish.
     is_idle = master.todo == (STARTED,) or (master.phase == RUNNING and not master.todo)
     if not is_idle or master.hook is not None or master.loading:
         return "the master is starting, reloading or running a hook"
     for name, state in states.items():
         if _is_unfinished(specs[name], state):
-            return f"{name} is being started, or ends"
+            return f"{name} is starting or stopping"
     return ""
 
 
@@ -88,7 +87,7 @@ def _is_unfinished(spec: DaemonSpec, state: State) -> bool:
         case Starting() | Broken() | Stopping():
             return spec.pidfile is not None
         case Looking(held=held):
-            return not held  # else another master has its pidfile, perhaps for ever
+            return not held  # another master may hold the pidfile lock indefinitely
         case _:
             return False
 
@@ -105,10 +104,10 @@ def catch_up(
     """Return the event that brings a smart daemon's state up to date after a re-exec.
 
     Args:
-        state: the saved state.
-        result: of looking for the daemon again.
-        status: the wait status of the process in `state`, if it is known to have exited.
-        left: whether its kill domain still has processes.
+        state: The saved state.
+        result: The result of a new pidfile check.
+        status: The wait status of the process in `state`, if it is known to have exited.
+        has_processes: The daemon's kill domain is not empty.
     """
     if isinstance(result, Found) or isinstance(state, Looking):
         return result

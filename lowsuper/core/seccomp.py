@@ -1,10 +1,10 @@
-"""From the names of system calls to a filter for the kernel: see seccomp(2). Pure.
+"""Compilation of system call policies into seccomp(2) BPF filters.
 
-A `seccomp` of a daemon or a jail is a tuple of words: `off`, `default`, or the path of a file,
-which its words follow: NAME, -NAME and @default.
+A policy is a tuple whose first element is `off`, `default` or a file path. A path is followed by
+the entries of that file: NAME, -NAME or @default.
 
-What the default allows is what container engines allow: all calls but a few that are for the owner
-of a machine, and some only to who has a certain capability.
+The default policy resembles that of container engines. It denies a few host administration calls,
+and allows some others only with the corresponding capability.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from lowsuper.core.bpf import Code
 
 INCLUDE = "@default"
-"""In a file: all that the default allows."""
+"""The policy file entry that includes all system calls allowed by the default policy."""
 
 _NEVER = (
     "kexec_load kexec_file_load swapon swapoff nfsservctl sysfs _sysctl uselib ustat vm86 vm86old"
@@ -46,14 +46,14 @@ _BY_CAPABILITY = (
     ("sys_time", "clock_settime clock_settime64 settimeofday stime"),
     ("sys_tty_config", "vhangup"),
 )
-"""What the default allows only to who may have one of these capabilities."""
+"""System calls that the default policy allows only with one of the listed capabilities."""
 
 _ALWAYS = "execve exit exit_group restart_syscall rt_sigreturn sigreturn write"
 ALWAYS = frozenset(_ALWAYS.split())
-"""Without these no program can begin, or end."""
+"""System calls that every program needs in order to start and exit."""
 
-_NAMESPACES = 0x7E020000  # CLONE_NEW... of clone(2)
-_FAR = 255  # a conditional jump goes no further
+_NAMESPACES = 0x7E020000  # the CLONE_NEW* flags of clone(2)
+_FAR = 255  # the largest offset of a conditional jump
 
 
 _NO_NAMESPACES = (
@@ -65,13 +65,13 @@ _NO_NAMESPACES = (
 
 
 def list_names() -> frozenset[str]:
-    """Return the names of all system calls, of whatever machine."""
+    """Return the names of all system calls on all supported architectures."""
     architectures = (each for pair in MACHINES.values() for each in pair)
     return frozenset(name for each in architectures for name in read_numbers(each))
 
 
 def list_refused(caps: Collection[int] | None) -> frozenset[str]:
-    """Return what the default refuses to who has these capabilities; None: may have all."""
+    """Return the system calls that the default policy denies, given `caps` (None: all)."""
     refused = {*_NEVER.split()}
     for owners, calls in _BY_CAPABILITY:
         if caps is not None and not any(CAPABILITIES.index(one) in caps for one in owners.split()):
@@ -80,21 +80,21 @@ def list_refused(caps: Collection[int] | None) -> frozenset[str]:
 
 
 def build_filter(seccomp: tuple[str, ...], caps: Collection[int] | None, machine: str) -> bytes:
-    """Return a filter as seccomp(2) takes it: an array of struct sock_filter.
+    """Compile a policy into an array of struct sock_filter for seccomp(2).
 
-    What is refused is answered with EPERM. It is ENOSYS where libc has another way then: for
-    clone3, whose flags cannot be looked at, and for calls that are newer than we are.
+    Denied calls fail with EPERM. ENOSYS is used where libc then falls back to another call: for
+    clone3, whose flags a filter cannot inspect, and for calls newer than our tables.
 
     Args:
-        seccomp: which calls; not `off`.
-        caps: the capabilities that a daemon keeps; None: those of its user.
-        machine: as uname(2) has it.
+        seccomp: The policy; must not be `off`.
+        caps: The capabilities that the daemon keeps, or None for the user's default.
+        machine: The machine name from uname(2).
 
     Raises:
-        ValueError: we do not know the calls of this machine.
+        ValueError: The architecture is unsupported.
     """
     if machine not in MACHINES:
-        raise ValueError(f"there are no seccomp filters for {machine}, only for {_MACHINES}")
+        raise ValueError(f"seccomp filters are unsupported on {machine}; supported: {_MACHINES}")
     code: list[bpf.Instruction] = [(bpf.LOAD, 0, 0, bpf.ARCHITECTURE)]
     for architecture in MACHINES[machine]:
         numbers = read_numbers(architecture)
@@ -122,10 +122,10 @@ def _find_allowed(
 
 
 def _list_ranges(numbers: dict[str, int], allowed: set[str]) -> list[tuple[int, Code]]:
-    """Return the first number of each range, and what is done about it, in order."""
+    """Group system call numbers into sorted ranges of (first number, filter action)."""
     with_namespaces = "unshare" in allowed
     ranges: list[tuple[int, Code]] = [(0, bpf.ENOSYS)]
-    following = 0  # the number after the last one
+    following = 0  # the previous system call number plus 1
     for number, name in sorted((number, name) for name, number in numbers.items()):
         answer = bpf.ALLOW if name in allowed else bpf.EPERM
         if name == "clone3" and not (with_namespaces and name in allowed):
@@ -141,7 +141,7 @@ def _list_ranges(numbers: dict[str, int], allowed: set[str]) -> list[tuple[int, 
 
 
 def _choose(ranges: list[tuple[int, Code]]) -> Code:
-    """Return what finds the range of the number that was loaded: a binary search."""
+    """Generate a BPF binary search that selects the action for a system call number."""
     if len(ranges) == 1:
         return ranges[0][1]
     middle = len(ranges) // 2

@@ -27,11 +27,11 @@ _field_names: dict[type[Record], dict[str, str]] = {}
 
 
 class ForeignError(ValueError):
-    """What was written means nothing to this release; the text says what."""
+    """Serialized data cannot be decoded by this release."""
 
 
 def find_classes(modules: Iterable[ModuleType]) -> Classes:
-    """Return the records that are defined in these modules, by name."""
+    """Return the serializable record classes of these modules, keyed by wire name."""
     return {
         found.wire_name: found
         for module in modules
@@ -50,9 +50,9 @@ def field_names(record_type: type[Record]) -> Mapping[str, str]:
 
 
 def to_plain(value: Value) -> Plain:
-    """Return a record, or a tuple of whatever holds some, as a plain value."""
+    """Convert a record, tuple or scalar to a JSON-compatible value."""
     if isinstance(value, Record):
-        defaults = type(value)._defaults  # type: ignore[attr-defined]  # of every record class
+        defaults = type(value)._defaults  # type: ignore[attr-defined]  # set by RecordMeta
         fields: dict[str, Plain] = {CLASS: value.wire_name}
         for key, name in field_names(type(value)).items():
             part = getattr(value, name)
@@ -65,18 +65,14 @@ def to_plain(value: Value) -> Plain:
         return [to_plain(part) for part in value]
     if value is None or isinstance(value, str | int):
         return value
-    raise TypeError(f"a record holds no {type(value).__name__}")
+    raise TypeError(f"cannot serialize {type(value).__name__}")
 
 
-def to_value(plain: Plain, classes: Classes) -> Any:  # noqa: ANN401  # only who asked knows
-    """Return what `to_plain` was given.
-
-    Args:
-        plain: what it returned, perhaps in another release, after a way through JSON.
-        classes: the records that may occur in it.
+def to_value(plain: Plain, classes: Classes) -> Any:  # noqa: ANN401  # depends on the data
+    """Decode the result of `to_plain`, which may come from another release.
 
     Raises:
-        ForeignError: it has something that they have not.
+        IncompatibleStateError: A record type or field does not match `classes`.
     """
     if isinstance(plain, list):
         return tuple([to_value(part, classes) for part in plain])
@@ -87,13 +83,13 @@ def to_value(plain: Plain, classes: Classes) -> Any:  # noqa: ANN401  # only who
         return Secret(str(plain["text"]))
     known = classes.get(name) if isinstance(name, str) else None
     if known is None:
-        raise ForeignError(f"there is no {name} any more")
+        raise ForeignError(f"unknown record type {name}")
     fields = {field: to_value(part, classes) for field, part in plain.items() if field != CLASS}
     names = field_names(known)
     unknown = fields.keys() - names.keys()
     if unknown:
-        raise ForeignError(f"{name} has no {min(unknown)} any more")
+        raise ForeignError(f"unknown field {min(unknown)} in {name}")
     try:
         return known(**{names[key]: value for key, value in fields.items()})
-    except TypeError as error:  # a field without a default is new
+    except TypeError as error:  # this release added a field without a default
         raise ForeignError(str(error)) from None

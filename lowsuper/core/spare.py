@@ -1,7 +1,7 @@
-"""For which daemons the next process is prepared while theirs runs: see `process.spare`.
+"""Rules for which daemons get a pre-forked spare process to speed up a restart.
 
-One costs some 30 kB and a process, so by default only those have one that were started before, or
-that others wait for, and no more than `MOST`.
+A spare costs a process and about 30 kB. By default, only daemons that have already restarted or
+have dependents get one, up to `MAX_SPARES` in total. See `process.spare`.
 """
 
 from __future__ import annotations
@@ -20,18 +20,16 @@ MOST = 50
 
 
 def find_awaited(spec: MasterSpec) -> frozenset[str]:
-    """Return the daemons that others need to be ready."""
+    """Return the daemons that appear in the `requires` or `wants` of any daemon."""
     return frozenset(name for daemon in spec.daemons for name in (*daemon.requires, *daemon.wants))
 
 
 def wants_spare(spec: DaemonSpec, run: RunId, *, is_awaited: bool, others: int) -> bool:
-    """Return whether the process after this one is to be prepared.
+    """Return whether to prepare a spare process for a daemon's next run.
 
     Args:
-        spec: the daemon.
-        run: the next one.
-        is_awaited: others need it.
-        others: how many daemons have one.
+        run: The id of the next run.
+        spare_count: The number of daemons that already have a spare.
     """
     if spec.quick_restart is None and (others >= MOST or not (run > 2 or is_awaited)):
         return False
@@ -39,10 +37,10 @@ def wants_spare(spec: DaemonSpec, run: RunId, *, is_awaited: bool, others: int) 
 
 
 def can_be_prepared(spec: DaemonSpec) -> bool:
-    """Return whether a start can follow the end at once, and needs nothing that is made for it.
+    """Return whether a daemon restarts without delay and needs no per-run resources.
 
-    What is made for one start is a deadline, credentials, a pipe for its readiness. A listening
-    socket would be open twice: nobody could close it for good by ending the daemon.
+    Per-run resources are a legion deadline, credentials and a readiness pipe. Listening sockets are
+    also excluded: the spare would keep them open after the daemon has stopped.
     """
     follows = spec.restart != "never" and not spec.control and spec.kind != "oneshot"
     has_own = spec.legion or spec.credentials or spec.listen
@@ -54,7 +52,7 @@ def can_be_prepared(spec: DaemonSpec) -> bool:
 
 
 def is_to_run(state: State) -> bool:
-    """Return whether a daemon runs, or will as soon as what there is of it has ended."""
+    """Return whether a daemon is active and is not being stopped permanently or reloaded."""
     if isinstance(state, Stopping):
         return state.then not in (DOWN, RELOADED)
     return not isinstance(state, Down | Over)

@@ -1,7 +1,7 @@
-"""Who takes the place of whom, when a configuration changes. Pure.
+"""Ordering of daemons that take over an exclusive resource in a new configuration.
 
-A place is what two daemons cannot have at once: an address, a pidfile, a legion, or the very same
-command under two names. Who comes to a place starts when those that leave it have ended.
+An exclusive resource is an address, a pidfile, a legion, or an identical command under another
+name. The successor starts only after the predecessors that held the resource have exited.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ if TYPE_CHECKING:
 
     Successions = tuple[tuple[tuple[str, ...], tuple[str, ...]], ...]
 
-_ADDRESSES = ("tcp", "unix")  # kinds of readiness whose target is the daemon's own
+_ADDRESSES = ("tcp", "unix")  # readiness probes whose target is the daemon's own address
 
 
 def find_successions(started: Mapping[str, DaemonSpec], after: MasterSpec) -> Successions:
-    """Return for each place that changes hands who leaves it, and who comes to it.
+    """Return (predecessors, successors) for each resource that moves between daemons.
 
     Args:
-        started: each daemon that is there as it was last started, by name.
-        after: the new configuration.
+        started: The specification that each daemon was last started with, by name.
+        after: The new configuration.
     """
     wanted = {daemon.name: daemon for daemon in after.daemons}
     gone = tuple(name for name in started if name not in wanted)
@@ -38,11 +38,11 @@ def find_successions(started: Mapping[str, DaemonSpec], after: MasterSpec) -> Su
     leavers = _invert(leaving)
     heirs = _invert(coming)
     found = [(leavers[place], names) for place, names in heirs.items() if place in leavers]
-    # What was a plain one until now ran on this node all the same.
+    # A new legion daemon may be replacing a removed daemon that ran here outside any legion.
     members = tuple(name for name in coming if wanted[name].legion and name not in started)
     if gone and members:
         found.append((gone, members))
-    # What has a pidfile cannot be set aside, so that its next instance comes before its end.
+    # A running smart daemon cannot overlap with its new instance, so it must exit first.
     found += [
         ((name,), (name,))
         for name, before in started.items()
@@ -52,7 +52,7 @@ def find_successions(started: Mapping[str, DaemonSpec], after: MasterSpec) -> Su
 
 
 def _invert(places: Mapping[str, Iterable[Hashable]]) -> dict[Hashable, tuple[str, ...]]:
-    """Return who has each place, of the places of each."""
+    """Convert a mapping from daemons to resources into one from resources to daemons."""
     found: dict[Hashable, list[str]] = {}
     for name, each in places.items():
         for place in each:
@@ -61,7 +61,7 @@ def _invert(places: Mapping[str, Iterable[Hashable]]) -> dict[Hashable, tuple[st
 
 
 def _read(daemon: DaemonSpec) -> tuple[object, ...]:
-    """Return all that places are made of."""
+    """Return the fields that determine a daemon's exclusive resources."""
     ready = None if daemon.ready is None else (daemon.ready.kind, daemon.ready.target)
     return (
         *(daemon.command.argv, daemon.chdir, daemon.root),
@@ -70,7 +70,7 @@ def _read(daemon: DaemonSpec) -> tuple[object, ...]:
 
 
 def list_places(daemon: DaemonSpec) -> set[Hashable]:
-    """Return what nobody else can have while this daemon runs."""
+    """Return the resources that no other daemon can use while this daemon is running."""
     places: set[Hashable] = {("command", daemon.command.argv, daemon.chdir, daemon.root)}
     for each in daemon.listen:
         places.add((each.endpoint.kind, each.endpoint.host, each.endpoint.port))

@@ -1,8 +1,8 @@
-"""The shell between the machines and the world: events in, actions out.
+"""The event dispatcher that connects the state machines to the operating system.
 
-It holds the state of every daemon and of the master, hands each event to the machine it is for,
-and performs what comes out through `Effects`, in order. It decides nothing: there is no branch on
-a daemon's state here. `tests/sim` runs this very class in a simulated world.
+`Supervisor` holds the states of the master and the daemons, routes each event to its state machine,
+and performs the resulting actions in order through `Effects`. Policy decisions belong in the state
+machines. `tests/sim` runs the same class against a simulated system.
 """
 
 from __future__ import annotations
@@ -85,174 +85,169 @@ if TYPE_CHECKING:
     from lowsuper.core.notes import Note
     from lowsuper.core.units import Ns, RunId
 
-    # For the daemon of that name, or the master; or what the shell itself has to do yet.
+    # A queued event and its recipient: a daemon name, or None for the master or the supervisor.
     Item = tuple[str | None, "DaemonEvent | MasterEvent | ConfigRead"]
 
     class Runs(Protocol):
-        """What the shell can do to daemons. Results come back later, as events."""
+        """Operations on daemon processes. Asynchronous results arrive as events."""
 
         def spawn(self, spec: DaemonSpec, run: RunId) -> SpawnFailed | None:
-            """Start a program; what failed at once is returned, the rest comes as events."""
+            """Start a daemon's program. Return an immediate failure; other results are events."""
 
         def signal(
             self, name: str, run: RunId, signal: int, *, group: bool = True, wakes: bool = False
         ) -> None:
-            """Send a signal to a daemon and, with `group`, its group; or to what it left.
+            """Signal a daemon's main process or, if that has exited, its remaining processes.
 
-            With `wakes` they go on, if somebody has stopped them by SIGSTOP.
+            `group` includes the process group. `send_cont` also sends SIGCONT, in case the
+            processes are suspended.
             """
 
         def await_ready(self, spec: DaemonSpec, run: RunId) -> None:
-            """See when a daemon is ready; Unready and Ready follow. Its next state ends that."""
+            """Monitor readiness until the state changes, posting NotReady and Ready events."""
 
         def check(self, spec: DaemonSpec, run: RunId, at: Ns) -> None:
-            """See at a time whether a daemon is well; Checked follows, unless it moves."""
+            """Schedule a health check. HealthCheckResult follows unless the state changes."""
 
         def kill(self, name: str, run: RunId) -> None:
-            """SIGKILL everything of a daemon."""
+            """Send SIGKILL to all processes of a daemon."""
 
         def look(self, spec: DaemonSpec, run: RunId) -> Found | Absent | Unseen | HeldBy:
-            """See whether a smart daemon runs, and watch it if it does."""
+            """Check whether a smart daemon is running and, if so, start watching it."""
 
         def name(self, spec: DaemonSpec, run: RunId) -> Found | NotNamed:
-            """Write the pidfile of the program that runs."""
+            """Write the pidfile on behalf of a running daemon."""
 
         def unname(self, spec: DaemonSpec, run: RunId) -> None:
-            """Remove the pidfile that `name` has written, if it is still that one."""
+            """Remove the file created by `write_pidfile`, unless it has been replaced."""
 
         def leave(self, spec: DaemonSpec, run: RunId) -> None:
-            """Let go of a smart daemon and of its pidfile."""
+            """Stop watching a smart daemon and unlock its pidfile."""
 
         def set_timer(self, name: str, run: RunId, at: Ns) -> None:
-            """Set the daemon's only timer."""
+            """Set the daemon's timer, replacing any earlier deadline."""
 
         def cancel_timer(self, name: str) -> None:
-            """Forget the daemon's timer."""
+            """Cancel the daemon's timer."""
 
     class Effects(Protocol):
-        """What the shell can do to the world. Results come back later, as events."""
+        """The side effects available to the supervisor. Asynchronous results are events."""
 
         @property
         def runs(self) -> Runs:
-            """The daemons' part."""
+            """The operations on daemon processes."""
 
         def now(self) -> Ns:
             """Return CLOCK_MONOTONIC in nanoseconds."""
 
         def moved(self, name: str, state: State) -> None:
-            """Take note that a daemon is in another state now."""
+            """Handle a change of a daemon's state."""
 
         def rename(self, name: str, new: str) -> None:
-            """Let what runs of a daemon have another name from now on."""
+            """Transfer a daemon's running processes to a new name."""
 
         def forgot(self, name: str) -> None:
-            """Take note that there is no such daemon any more."""
+            """Release the resources of a daemon that has been removed."""
 
         def say(self, note: Note) -> None:
-            """Tell the operator."""
+            """Write an event to the log."""
 
         def say_stats(self, states: Mapping[str, State]) -> None:
-            """Tell the operator the state of every daemon."""
+            """Log the state of every daemon."""
 
         def failed(
             self, name: str | None, action: DaemonAction | MasterAction, error: Exception
         ) -> None:
-            """Tell of an error that an action has not foreseen, or raise it if it is the end.
+            """Log an unexpected error from an action, or raise it if it is fatal.
 
-            Args:
-                name: of the daemon; None: it is the master's.
-                action: what has failed.
-                error: why.
+            `name` is the affected daemon, or None for an action of the master.
             """
 
         def run_hook(self, hook: Hook) -> None:
-            """Run a hook; HookEnded follows."""
+            """Run a hook; HookFinished follows."""
 
         def kill_hook(self) -> None:
-            """SIGKILL the running hook; HookEnded follows whatever it does."""
+            """Send SIGKILL to the running hook; HookFinished always follows."""
 
         def load(self, *, applies: bool) -> None:
-            """Begin to read the files again, to apply them or all anew; `Supervisor.take` follows.
+            """Start rereading the configuration, for an apply if `incremental` is true.
 
-            There the daemons have the names that `core.names` finds for them.
+            The result goes to `Supervisor.post_config`, with daemon names assigned by `keep_names`.
             """
 
         def cancel_load(self) -> None:
-            """Read them no further; nothing follows."""
+            """Cancel the pending `load_config`; no result is posted."""
 
         def use(self, spec: MasterSpec, differs: Changes) -> Iterator[None]:
-            """Adopt a new configuration: environment, directory, logs, watched files.
+            """Switch to a new configuration's environment, directory, logs and watched files.
 
-            Args:
-                spec: the configuration.
-                differs: from the one in force.
-
-            Returns:
-                Slices of that work, none of which takes long.
+            The returned iterator performs the work in short steps.
             """
 
         def write_pidfiles(self, spec: MasterSpec, dropped: bool) -> None:
-            """Write the pidfiles for before or after the drop of privileges."""
+            """Write the master's pidfiles that are due before or after dropping privileges."""
 
         def drop_privileges(self, spec: MasterSpec) -> None:
-            """Become the configured user for good."""
+            """Switch permanently to the configured user."""
 
         def reopen_logs(self, rotate: bool) -> None:
-            """Open the log file again."""
+            """Reopen the log file, rotating it first if `rotate` is true."""
 
         def select_fifo(self, slot: int) -> None:
-            """Listen to another master FIFO."""
+            """Switch to the master FIFO in the given slot."""
 
         def announce(self) -> None:
-            """Tell whoever waits for the start."""
+            """Notify the parent process or service manager that startup is complete."""
 
         def finish(self, code: int) -> None:
-            """Clean up; the program ends with `code` after this turn."""
+            """Clean up, and exit with `code` after this event loop iteration."""
 else:
-    from _collections import deque  # without all else that is in `collections`
+    from _collections import deque  # avoids the cost of importing `collections`
 
 
 EINVAL = 22
 
 
 MASTER = ""
-"""The name under which the master has its timer: no daemon has it."""
+"""The name of the master's timer, which cannot be the name of a daemon."""
 
 
 class ConfigRead(Record):
-    """The files were read again and are good: what is in them is to take its place."""
+    """A validated new configuration that is queued for activation."""
 
     spec: MasterSpec
     applies: bool
 
 
 class Daemon:
-    """One daemon: the specification it was last started with, and its state."""
+    """A daemon's state and the specification it was last started with."""
 
     __slots__ = ("spec", "state")
 
     def __init__(self, spec: DaemonSpec) -> None:
-        """Begin down."""
         self.spec = spec
         self.state: State = machine.Down()
 
 
 class Supervisor:
-    """Holds the states and routes events and actions. `post` events, then `settle`."""
+    """Routes events to the state machines and performs their actions.
+
+    Queue events with `post` or `post_daemon`, then call `process_events`.
+    """
 
     def __init__(self, spec: MasterSpec, effects: Effects) -> None:
-        """Begin with nothing started; post a Boot to begin."""
+        """Create a supervisor with all daemons down; post a Boot event to start them."""
         self._effects = effects
         self._daemons: dict[str, Daemon] = {}
         self._states: dict[str, State] = {}
         self._specs: dict[str, DaemonSpec] = {}
         self._queue: deque[Item] = deque()
         self._inner: deque[Item] = deque()
-        self._adopting: Iterator[None] | None = None  # a configuration that takes its place
-        self._is_ending = False  # it will stop, as soon as it comes to that
-        self._late: list[str] = []  # daemons that are not started any more
+        self._adopting: Iterator[None] | None = None  # activation of a new configuration
+        self._is_ending = False  # a shutdown request has been queued
+        self._late: list[str] = []  # starts skipped because of that request
         self._moved = False
-        self._tells = False  # the master machine is about to hear that daemons have moved
+        self._tells = False  # a DaemonStateChanged event is queued
         self.posted = 0  # total number of events queued by `post` and `post_daemon`
         self.master = master.Master()
         self._place(spec)
@@ -269,15 +264,14 @@ class Supervisor:
 
     @property
     def is_settled(self) -> bool:
-        """Whether nothing is left to be done of what has happened."""
+        """Whether all queued events and their consequences have been handled."""
         return not (self._queue or self._inner or self._adopting)
 
     def resume(self, state: master.Master, daemons: Iterable[tuple[DaemonSpec, State]]) -> None:
-        """Go on as a supervisor that was where this one is now: nothing is done for that.
+        """Restore the states saved before a re-exec, without performing any action.
 
         Args:
-            state: of the master.
-            daemons: with the specification that each was last started with, in their order.
+            daemons: Each daemon's last started specification and its state, in file order.
         """
         self.master = state
         for spec, there in daemons:
@@ -287,32 +281,32 @@ class Supervisor:
         self._specs = {name: daemon.spec for name, daemon in self._daemons.items()}
 
     def has_any_of(self, legion: str) -> bool:
-        """Return whether anything of a legion's daemons may be there."""
+        """Return whether any daemon of a legion may still have processes."""
         return any(
             daemon.spec.legion == legion and not master.is_idle(daemon.state)
             for daemon in self._daemons.values()
         )
 
     def legion_of(self, name: str) -> str | None:
-        """Return the legion of a daemon; None: it runs on every node."""
+        """Return a daemon's legion, or None if it has none."""
         return self._daemons[name].spec.legion
 
     def post(self, event: MasterEvent) -> None:
-        """Queue an event for the master machine."""
+        """Queue an event for the master state machine."""
         self.posted += 1
         self._queue.append((None, event))
         self._is_ending = self._is_ending or _ends(self.spec, event)
 
     def post_daemon(self, name: str, event: DaemonEvent) -> None:
-        """Queue an event for one daemon; one that does not exist any more misses nothing."""
+        """Queue an event for a daemon. The event is dropped if the daemon no longer exists."""
         self.posted += 1
         self._queue.append((name or None, event))
 
     def settle(self, until: Ns | None = None) -> None:
-        """Handle every queued event, each with all that follows from it before the next one.
+        """Handle queued events, completing all consequences of each before the next.
 
         Args:
-            until: when to leave the rest for the next call; None: never.
+            until: The time at which to leave the rest for the next call; None for no limit.
         """
         queue, inner = self._queue, self._inner
         while (self._adopting or inner or queue) and (until is None or self._effects.now() < until):
@@ -321,19 +315,19 @@ class Supervisor:
                 continue
             name, event = (inner or queue).popleft()
             if type(event) is ConfigRead:
-                if self.master.loading:  # else it stops, since a moment ago
+                if self.master.loading:  # otherwise a shutdown has just begun
                     self._adopting = self._adopt(event.spec, applies=event.applies)
             elif name is None:
                 self._step_master(event)  # type: ignore[arg-type]  # the queue holds both kinds
             elif (daemon := self._daemons.get(name)) is None:
                 continue
             elif type(event) is Start and self._is_ending and master.is_idle(daemon.state):
-                self._late.append(name)  # a stop does not wait for the start of a thousand
+                self._late.append(name)  # do not delay the shutdown with further starts
             else:
                 self._step_daemon(name, daemon, event)  # type: ignore[arg-type]
 
     def _place(self, spec: MasterSpec) -> None:
-        """Take a configuration; daemons that it does not have stay until they are down."""
+        """Install a configuration. Removed daemons are kept until they are down."""
         self.spec = spec
         self._wanted = {daemon.name: daemon for daemon in spec.daemons}
         _import_decisions(spec)
@@ -348,9 +342,10 @@ class Supervisor:
         self._specs = {name: daemon.spec for name, daemon in self._daemons.items()}
 
     def _renew(self, name: str, daemon: Daemon) -> None:
-        """Let one of which nothing is there be what it is to be at its next start.
+        """Switch an inactive daemon to its newly configured specification.
 
-        Any other is ended with what it was started with, but its checks are others at once.
+        An active daemon keeps the specification it was started with, unless only its health check
+        settings have changed.
         """
         wanted = self._wanted.get(name)
         if wanted is None or wanted is daemon.spec:
@@ -371,7 +366,7 @@ class Supervisor:
         for action in actions:
             try:
                 self._perform_daemon(name, daemon.spec, action)
-            except Exception as error:  # it is this daemon's trouble, and no other's
+            except Exception as error:  # one daemon's error must not affect the others
                 self._effects.failed(name, action, error)
                 answer = _excuse_daemon(action, error)
                 if answer is not None:
@@ -380,7 +375,7 @@ class Supervisor:
             self._renew(name, daemon)
 
     def _tell_moves(self) -> None:
-        """Let the master hear that daemons have moved, once they have done all that follows."""
+        """Queue DaemonStateChanged, to be handled once the current event is complete."""
         if not self._tells:
             self._tells = True
             self._queue.appendleft((None, DaemonMoved()))
@@ -426,7 +421,7 @@ class Supervisor:
     def _perform_smart(
         self, name: str, spec: DaemonSpec, action: Look | Name | Unname | Leave
     ) -> None:
-        """Perform what concerns a daemon's pidfile."""
+        """Perform an action on a smart daemon's pidfile."""
         runs = self._effects.runs
         match action:
             case Look(run=run):
@@ -448,7 +443,7 @@ class Supervisor:
         for action in actions:
             try:
                 self._perform_master(action)
-            except Exception as error:  # as above
+            except Exception as error:  # a failed action must not skip the remaining ones
                 self._effects.failed(None, action, error)
                 answer = _excuse_master(action, error)
                 if answer is not None:
@@ -464,7 +459,7 @@ class Supervisor:
         match action:
             case Tell(name=name, event=event):
                 if isinstance(event, Start | Expel) and name in self._wanted:
-                    # Until now it was ended with the specification that it was started with.
+                    # The old specification was only needed to stop the previous run.
                     self._daemons[name].spec = self._specs[name] = self._wanted[name]
                 if name in self._daemons:
                     self._inner.append((name, self._complete(name, event)))
@@ -491,15 +486,15 @@ class Supervisor:
                 self._perform_process(action)
 
     def _set_aside(self, name: str, place: str) -> None:
-        """Let what runs of a daemon have another name, and the daemon be down."""
+        """Move a daemon's running instance to `alias` and mark the daemon as down."""
         there = self._daemons[name]
-        # It is there to end well: nobody starts it again, or looks at it.
+        # The old instance is never restarted or health-checked.
         spec = there.spec.replace(
             name=place, restart="never", on_give_up="stop", health=None, groups=()
         )
         self._effects.rename(name, place)
         for queue in (self._queue, self._inner):
-            for _ in range(len(queue)):  # what has happened to it and is not heard yet
+            for _ in range(len(queue)):  # redirect the queued events of this run
                 owner, event = queue.popleft()
                 is_its = owner == name and getattr(event, "run", None) == there.state.run
                 queue.append((place if is_its else owner, event))
@@ -513,7 +508,7 @@ class Supervisor:
             self._effects.moved(key, state)
 
     def _complete(self, name: str, event: DaemonEvent) -> DaemonEvent:
-        """Tell a Reload what becomes of the daemon's pidfile."""
+        """Set `pidfile_changed` on a Reload event; return other events unchanged."""
         wanted = self._wanted.get(name)
         if not isinstance(event, Reload) or wanted is None:
             return event
@@ -534,7 +529,7 @@ class Supervisor:
         | Announce
         | Finish,
     ) -> None:
-        """Perform what concerns the master's own process."""
+        """Perform an action that affects the master process itself."""
         effects = self._effects
         match action:
             case LoadConfig(applies=applies):
@@ -557,11 +552,11 @@ class Supervisor:
                 assert_never(action)
 
     def take(self, spec: MasterSpec | None, *, applies: bool) -> None:
-        """Take what `Effects.load` has read; None: it is bad, as was said."""
+        """Queue the result of `Effects.load_config`; None means an invalid configuration."""
         self._queue.append((None, LoadRefused() if spec is None else ConfigRead(spec, applies)))
 
     def _adopt(self, spec: MasterSpec, *, applies: bool) -> Iterator[None]:
-        """Let a configuration take its place, slice by slice; no event is handled meanwhile."""
+        """Activate a configuration in short steps. No events are handled in the meantime."""
         from lowsuper.core import changes, succession
 
         differs = changes.compare(self.spec, self._specs, spec)
@@ -569,7 +564,7 @@ class Supervisor:
         heirs = succession.find_successions(self._specs, spec)
         yield
         yield from self._effects.use(spec, differs)
-        self._moved = spec.chdir != self.spec.chdir  # relative pidfiles are others now
+        self._moved = spec.chdir != self.spec.chdir  # affects relative pidfile paths
         self._place(spec)
         yield
         loaded = Applied(differs.added, differs.removed, differs.restarted, heirs, differs.spared)
@@ -599,7 +594,7 @@ def _import_decisions(spec: MasterSpec) -> None:
 
 
 def _ends(spec: MasterSpec, event: MasterEvent) -> bool:
-    """Return whether an event makes the master stop, whatever it is at."""
+    """Return whether an event shuts the master down in every phase."""
     match event:
         case Signalled(signal=signal):
             return signal in (SIGINT, SIGQUIT) or (signal == SIGTERM and spec.die_on_term)
@@ -612,7 +607,7 @@ def _ends(spec: MasterSpec, event: MasterEvent) -> bool:
 
 
 def _excuse_daemon(action: DaemonAction, error: Exception) -> DaemonEvent | None:
-    """Return what an action that has failed means to its machine; None: it awaits no answer."""
+    """Return the event that reports a failed daemon action, or None if none is needed."""
     match action:
         case Spawn(run=run):
             number = error.errno if isinstance(error, OSError) else None
@@ -627,7 +622,7 @@ def _excuse_daemon(action: DaemonAction, error: Exception) -> DaemonEvent | None
 
 
 def _excuse_master(action: MasterAction, error: Exception) -> MasterEvent | None:
-    """Return the same of an action of the master."""
+    """Return the event that reports a failed master action, or None if none is needed."""
     match action:
         case RunHook():
             return HookEnded(-1, str(error))

@@ -1,8 +1,8 @@
-"""The numbers of system calls, for x86-64, aarch64, and the 32-bit programs that run on both.
+"""System call numbers for x86-64, aarch64 and their 32-bit compatibility modes.
 
-In each text a number comes before the name that has it; the names after that have the next ones.
-From 403 on all have the same: see Documentation/process/adding-syscalls.rst of Linux. To add a new
-call, put it at the end of `_SHARED`.
+In each table, a number applies to the name after it, and further names are numbered consecutively.
+From 403 on, all architectures use the same numbers; see Documentation/process/adding-syscalls.rst
+in the Linux source. Append new system calls to `_SHARED`.
 """
 
 from __future__ import annotations
@@ -203,7 +203,7 @@ io_pgetevents migrate_pages kexec_file_load
 """
 
 I386, X86_64, ARM, AARCH64 = 0x40000003, 0xC000003E, 0x40000028, 0xC00000B7
-"""What seccomp(2) calls these architectures: AUDIT_ARCH_... of linux/audit.h."""
+"""The architecture ids used by seccomp(2): AUDIT_ARCH_* from linux/audit.h."""
 
 _TEXTS = {
     X86_64: _X86_64 + _SHARED,
@@ -212,7 +212,7 @@ _TEXTS = {
     ARM: _ARM + _TIME64 + _SHARED,
 }
 MACHINES = {"x86_64": (X86_64, I386), "aarch64": (AARCH64, ARM)}
-"""The architectures whose programs a machine runs, by its name in uname(2)."""
+"""The native and compatibility architectures for each uname(2) machine name."""
 
 
 def read_numbers(architecture: int) -> dict[str, int]:

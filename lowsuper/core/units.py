@@ -1,7 +1,6 @@
-"""One text to one typed value, and back: booleans, durations, signals, modes, ids.
+"""Parsing and formatting of booleans, numbers, durations, sizes, signals and modes.
 
-Every parser takes the text as written and raises ValueError with a phrase that completes
-"key=value: ..."; none performs I/O.
+Parsers perform no I/O. They raise ValueError with a message that is printed after "KEY=VALUE: ".
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ if TYPE_CHECKING:
     import signal as _signal
     from collections.abc import Iterable
 else:
-    import _signal  # the constants of `signal`, without the enums that take long to build
+    import _signal  # avoids the cost of building the enums of `signal`
 
 SIGABRT: int = _signal.SIGABRT
 SIGCHLD: int = _signal.SIGCHLD
@@ -24,13 +23,13 @@ SIGTERM: int = _signal.SIGTERM
 SIGUSR1: int = _signal.SIGUSR1
 
 Ns = int
-"""Nanoseconds: of CLOCK_MONOTONIC where it is a time, else a length of time.
+"""A duration or a CLOCK_MONOTONIC timestamp, in nanoseconds.
 
-A plain alias: a NewType would cost a call at each addition.
+This is a plain alias, because a NewType would cost a function call for each addition.
 """
 
 RunId = int
-"""One life of one daemon: counts up from 1 per daemon; 0 means none yet."""
+"""Identifies one run of a daemon. Each daemon counts from 1; 0 means no run yet."""
 
 SECOND = 1_000_000_000
 
@@ -52,19 +51,16 @@ _LONGEST = 100 * 365 * 86_400 * SECOND
 
 
 def nearest_name(name: str, known: Iterable[str], likeness: float = 0.6) -> str:
-    """Return the known name that is most like `name`, or "".
+    """Return the candidate most similar to `name`, or "" if none is close.
 
-    Args:
-        name: what was written.
-        known: the names that exist.
-        likeness: from 0 to 1, how like it must be.
+    `cutoff` is the minimum similarity, from 0 to 1.
     """
     try:
-        import difflib  # only needed once something is wrong
+        import difflib  # only needed for error messages
     except ImportError:
-        return ""  # in a jail nothing can be imported any more
+        return ""  # the standard library may be unavailable inside a jail
 
-    # Comparing takes a hundred times as long as looking at the letters.
+    # Filter by shared letters first, which is a hundred times faster than difflib.
     letters = set(name)
     likely = [each for each in known if len(letters.intersection(each)) >= likeness * len(letters)]
     found = difflib.get_close_matches(name, likely, n=1, cutoff=likeness)
@@ -72,24 +68,24 @@ def nearest_name(name: str, known: Iterable[str], likeness: float = 0.6) -> str:
 
 
 def parse_bool(text: str) -> bool:
-    """Return the truth value of true/yes/on/1 or false/no/off/0; an empty text is true.
+    """Parse true/yes/on/1 or false/no/off/0. An empty string is true.
 
     Raises:
-        ValueError: it is none of these.
+        ValueError: The text is not a boolean.
     """
     word = text.strip().lower()
     if word in _TRUE:
         return True
     if word in _FALSE:
         return False
-    raise ValueError("is neither true nor false")
+    raise ValueError("invalid boolean; expected true or false")
 
 
 def strip_comment(text: str) -> str:
-    """Return a value without what stands behind it like a comment, and without quotes around it.
+    """Remove a trailing comment and surrounding quotes from a value.
 
-    For values that cannot be read as they are: a comment has a line of its own, and quotes mean
-    nothing, but people write both.
+    The file format supports neither, but both are common mistakes. This function is used for values
+    that fail to parse as written.
     """
     ends = [at for mark in ";#" if (at := text.find(mark)) >= 0]
     kept = text[: min(ends, default=len(text))].strip()
@@ -98,22 +94,22 @@ def strip_comment(text: str) -> str:
 
 
 def parse_int(text: str, least: int = 0, most: int = (1 << 63) - 1) -> int:
-    """Return a decimal number.
+    """Parse a decimal integer.
 
     Raises:
-        ValueError: it is no number, or not between `least` and `most`.
+        ValueError: The text is not an integer between `minimum` and `maximum`.
     """
     digits = text.strip()
     unsigned = digits[1:] if digits[:1] in ("+", "-") else digits
     if not (unsigned.isascii() and unsigned.isdigit()):
-        raise ValueError("is not a number")
+        raise ValueError("must be an integer")
     if len(unsigned) > 30 or not least <= int(digits) <= most:
-        raise ValueError(f"is not between {least} and {most}")
+        raise ValueError(f"must be between {least} and {most}")
     return int(digits)
 
 
 def _split_units(text: str) -> list[tuple[str, str]]:
-    """Return the (number, unit) pairs of `1m30s`; the caller judges both."""
+    """Split text such as `1m30s` into (number, unit) pairs without validating them."""
     pairs: list[tuple[str, str]] = []
     number = unit = ""
     for char in text.strip().lower().replace(" ", ""):
@@ -129,26 +125,26 @@ def _split_units(text: str) -> list[tuple[str, str]]:
 
 
 def parse_duration(text: str) -> Ns:
-    """Return the nanoseconds of `10s`, `1.5`, `2m`, `500ms`, `1m30s`; a bare number is seconds.
+    """Parse `10s`, `1.5`, `500ms` or `1m30s` into nanoseconds. The default unit is seconds.
 
     Raises:
-        ValueError: it is not a length of time.
+        ValueError: The duration is invalid or exceeds 100 years.
     """
     total = 0
     for number, unit in _split_units(text):
         whole, _, fraction = number.partition(".")
         if not whole + fraction or "." in fraction or unit not in _DURATION_UNITS:
-            raise ValueError("is not a length of time such as 10, 1.5, 500ms, 30s or 2m")
+            raise ValueError("invalid duration; expected a value such as 10, 1.5, 500ms, 30s or 2m")
         scale = _DURATION_UNITS[unit]
         total += int(whole or "0") * scale
         total += int(fraction or "0") * scale // 10 ** len(fraction)
     if total > _LONGEST:
-        raise ValueError("is more than a hundred years")
+        raise ValueError("must not exceed 100 years")
     return total
 
 
 def format_duration(time: Ns) -> str:
-    """Return a length of time as people write it: `340 ms`, `5.2 s`, `3 min 20 s`, `2 h 5 min`."""
+    """Format a duration for display: `340 ms`, `5.2 s`, `3 min 20 s`, `2 h 5 min`."""
     if time < SECOND:
         return f"{time // 1_000_000} ms"
     seconds = time // SECOND
@@ -163,16 +159,16 @@ def format_duration(time: Ns) -> str:
 
 
 def parse_size(text: str) -> int:
-    """Return the bytes of `4096`, `64k`, `10M`, `1G`: powers of 1024.
+    """Parse `4096`, `64k`, `10M` or `1G` into bytes. Units are powers of 1024.
 
     Raises:
-        ValueError: it is not a size.
+        ValueError: The size is invalid.
     """
     pairs = _split_units(text)
     number, unit = pairs[0]
     unit = unit.removesuffix("ib") or unit
     if len(pairs) > 1 or not number.isdigit() or unit not in _SIZE_UNITS:
-        raise ValueError("is not a size such as 4096, 64k, 10M or 1G")
+        raise ValueError("invalid size; expected a value such as 4096, 64k, 10M or 1G")
     return int(number) * _SIZE_UNITS[unit]
 
 
@@ -185,32 +181,32 @@ _CAPABILITY_NAMES = (
     " checkpoint_restore"
 )
 CAPABILITIES = tuple(_CAPABILITY_NAMES.split())
-"""The names of the capabilities 0, 1, ... without CAP_: see capabilities(7)."""
+"""Capability names without the CAP_ prefix, indexed by number; see capabilities(7)."""
 
 
 def parse_capability(text: str) -> int:
     """Return the number of a capability given by name: `net_raw`, `CAP_NET_RAW`.
 
     Raises:
-        ValueError: there is no such capability; the phrase holds the nearest name.
+        ValueError: The capability is unknown; the message suggests a similar name.
     """
     name = text.strip().lower().removeprefix("cap_")
     if name in CAPABILITIES:
         return CAPABILITIES.index(name)
     near = nearest_name(name, CAPABILITIES)
     hint = f"; did you mean {near}?" if near else ""
-    raise ValueError(f"there is no capability {name}{hint}")
+    raise ValueError(f"unknown capability {name}{hint}")
 
 
 def parse_mode(text: str) -> int:
-    """Return a file mode or umask written in octal digits.
+    """Parse an octal file mode or umask.
 
     Raises:
-        ValueError: it is not octal, or more than 7777.
+        ValueError: The text is not octal, or exceeds 7777.
     """
     digits = text.strip().lower().removeprefix("0o")
     if not digits or len(digits) > 5 or digits.strip("01234567") or int(digits, 8) > 0o7777:
-        raise ValueError("is not an octal mode such as 022")
+        raise ValueError("invalid mode; expected an octal number such as 022")
     return int(digits, 8)
 
 
@@ -236,16 +232,16 @@ def _realtime_signal(word: str) -> int:
 
 
 def parse_signal(text: str) -> int:
-    """Return the number of a signal given by number or name: `15`, `TERM`, `SIGTERM`, `RTMIN+3`.
+    """Parse a signal number or name: `15`, `TERM`, `SIGTERM`, `RTMIN+3`.
 
     Raises:
-        ValueError: there is no such signal; the phrase holds the nearest name.
+        ValueError: The signal is unknown; the message suggests a similar name.
     """
     word = text.strip().upper()
     if word.isascii() and word.isdigit():
         number = int(word) if len(word) < 4 else 0
         if not 1 <= number <= int(_signal.SIGRTMAX):
-            raise ValueError(f"is not a signal: they go from 1 to {int(_signal.SIGRTMAX)}")
+            raise ValueError(f"invalid signal number; expected 1 to {int(_signal.SIGRTMAX)}")
         return number
     word = word.removeprefix("SIG")
     numbers = signal_numbers()
@@ -253,11 +249,11 @@ def parse_signal(text: str) -> int:
     if found:
         return found
     near = nearest_name(word, numbers)
-    raise ValueError("there is no such signal" + (f"; did you mean {near}?" if near else ""))
+    raise ValueError("unknown signal" + (f"; did you mean {near}?" if near else ""))
 
 
 def signal_name(number: int) -> str:
-    """Return the usual name of a signal, `SIGTERM`, or "" where it has none."""
+    """Return a signal's canonical name, such as `SIGTERM`, or "" if it has none."""
     first = int(_signal.SIGRTMIN)
     if first <= number <= int(_signal.SIGRTMAX):
         return f"SIGRTMIN+{number - first}" if number > first else "SIGRTMIN"
@@ -269,10 +265,10 @@ def signal_name(number: int) -> str:
 
 
 _OTHER_SIGNAL_NAMES = frozenset(("CLD", "POLL", "IOT"))
-_signal_names: dict[int, str] = {}  # by number, once one was wanted
+_signal_names: dict[int, str] = {}  # filled on first use
 
 
 def exit_code(status: int) -> int:
-    """Return what a shell would call this wait status: the code, or 128 + the signal."""
+    """Convert a wait status to a shell-style exit code, with 128 + N for signal N."""
     signal = status & 0x7F
     return 128 + signal if signal else (status >> 8) & 0xFF

@@ -1,4 +1,4 @@
-"""The small values that a configuration is made of: where it stands, limits, links, output."""
+"""Small value types used in specifications, such as commands, limits and endpoints."""
 
 from __future__ import annotations
 
@@ -6,33 +6,33 @@ from lowsuper.core.record import Record
 
 
 class Origin(Record):
-    """Where a value was written."""
+    """The location and text of a configuration setting."""
 
     wire_name = "Origin"
 
     file: str  # path as given, or "command line" / "environment"
-    line: int  # counts from 1; 0 where there are no lines
+    line: int  # 1-based; 0 if the source has no lines
     key: str
     value: str
 
 
 class Problem(Record):
-    """One thing that is wrong, or strange, in a configuration."""
+    """An error or warning about the configuration."""
 
     wire_name = "Problem"
 
     origin: Origin
-    reason: str  # a phrase without a full stop: "there is no user of that name"
-    daemon: str = ""  # the daemon it concerns, or ""
-    advice: str = ""  # the way out: "did you mean pidfile?"
+    reason: str  # a phrase without a final period: "unknown user"
+    daemon: str = ""  # the affected daemon, or ""
+    advice: str = ""  # a suggested fix: "did you mean pidfile?"
     is_error: bool = True  # False: a warning
 
 
 class Command(Record):
-    """What a daemon or a hook runs.
+    """The parsed command line of a daemon or hook.
 
-    `argv` is never empty. With `shell`, argv is `("/bin/sh", "-c", text)` and `compound` tells
-    whether the shell stays as the parent of what it runs.
+    `argv` is never empty. If `shell` is true, `argv` is `("/bin/sh", "-c", text)`, and `compound`
+    indicates that the shell remains as the parent of the commands it runs.
     """
 
     wire_name = "Command"
@@ -44,55 +44,55 @@ class Command(Record):
 
 
 class ResourceLimit(Record):
-    """One resource limit of a daemon: see setrlimit(2). -1: no limit."""
+    """A setrlimit(2) limit for a daemon; -1 means unlimited."""
 
     wire_name = "ResourceLimit"
 
-    resource: str  # its name, in lower case and without RLIMIT_
+    resource: str  # in lower case, without the RLIMIT_ prefix
     soft: int  # in the unit of the system call
     hard: int
 
 
 class CgroupSetting(Record):
-    """What is written to a file of a cgroup: see cgroups(7)."""
+    """A value to write to a cgroup control file; see cgroups(7)."""
 
     wire_name = "CgroupSetting"
 
-    file: str  # its name in the cgroup's directory: "memory.max"
-    value: str  # in the kernel's own form
+    file: str  # a file name such as "memory.max"
+    value: str  # in the format that the kernel expects
 
 
 class Keep(Record):
-    """A directory or file of the host that is seen in another place: in a jail, or by a daemon."""
+    """A host file or directory to bind-mount into a jail or a daemon's mount namespace."""
 
     wire_name = "Keep"
 
-    source: str  # absolute, on the host
-    target: str  # absolute, in the jail or the root
+    source: str  # absolute path on the host
+    target: str  # absolute path inside the new root
     read_only: bool = False
-    optional: bool = False  # nothing at `config.files` is no error
-    mapped: bool = False  # its owners are users of the jail, where that has its own
+    optional: bool = False  # a missing source is not an error
+    mapped: bool = False  # map file owners into the jail's user namespace, if there is one
 
 
 class Link(Record):
-    """A network link of a jail's own. Addresses have the length of their prefix."""
+    """A network interface and its settings. Addresses include their prefix length."""
 
     wire_name = "Link"
 
-    kind: str  # veth: a pair, with its other end on the host; macvlan: on a link of the host
-    name: str  # in the jail
+    kind: str  # "veth" (with a peer on the host) or "macvlan" (on a host interface)
+    name: str  # the interface name inside the jail
     addresses: tuple[str, ...] = ()
-    gateways: tuple[str, ...] = ()  # of the default routes: one of IPv4, one of IPv6
-    mtu: int | None = None  # None: the kernel's
-    mac: str | None = None  # None: always the same, made of the names of instance and link
-    bridge: str | None = None  # the host's, that the other end of a veth is put on
-    peer_addresses: tuple[str, ...] = ()  # of that other end
-    host_name: str | None = None  # its name; None: made of the names of instance and link
-    parent: str | None = None  # the host's link that a macvlan is on
+    gateways: tuple[str, ...] = ()  # default gateways: at most one each for IPv4 and IPv6
+    mtu: int | None = None  # None: the kernel's default
+    mac: str | None = None  # None: derived from the instance and interface names
+    bridge: str | None = None  # the host bridge to attach the veth peer to
+    peer_addresses: tuple[str, ...] = ()  # addresses of the veth peer
+    host_name: str | None = None  # name of the veth peer; None: derived like `mac`
+    parent: str | None = None  # the host interface of a macvlan
 
 
 class Readiness(Record):
-    """How it is known that a daemon is ready."""
+    """The method and target of a readiness probe or health check."""
 
     wire_name = "Readiness"
 
@@ -101,69 +101,68 @@ class Readiness(Record):
 
 
 class Output(Record):
-    """Where the output of a daemon goes, both its standard output and its standard error."""
+    """The destination of a daemon's standard output and standard error."""
 
     wire_name = "Output"
 
-    kind: str  # stdout, stderr (the master's), null, file or ring; never configured: open
-    path: str = ""  # of a file, as written: relative to the master's directory
-    size: int = 0  # of a ring, in bytes
-    fd: int = -1  # of a file that is open already, out of reach of who starts the daemon
+    kind: str  # stdout, stderr (the master's), null, file or ring; internally also open
+    path: str = ""  # for "file": as configured, relative to the master's working directory
+    size: int = 0  # for "ring": the buffer size in bytes
+    fd: int = -1  # for "open": a file whose path the spawning process cannot access
 
 
 class Credential(Record):
-    """A file that is given to a daemon, and to nobody else."""
+    """A secret file that is made available to one daemon only."""
 
     wire_name = "Credential"
 
-    name: str  # under which the daemon finds it
-    path: str  # as written: relative to the master's directory
+    name: str  # the file name that the daemon sees
+    path: str  # as configured, relative to the master's working directory
 
 
 class EnvChange(Record):
-    """One change of an environment, in file order."""
+    """An environment variable to set or unset. Changes are applied in file order."""
 
     wire_name = "EnvChange"
 
     name: str
-    value: str | None  # None: remove it
+    value: str | None  # None: unset the variable
 
 
 class Listen(Record):
-    """A socket that a daemon finds open."""
+    """A socket that the master opens and passes to a daemon (socket activation)."""
 
     wire_name = "Listen"
 
     endpoint: Endpoint
-    name: str = ""  # by which the daemon knows it; "": the daemon's
+    name: str = ""  # the socket's name in LISTEN_FDNAMES; "": the daemon's name
 
 
 class Endpoint(Record):
-    """Where something is served."""
+    """A parsed socket address."""
 
     wire_name = "Endpoint"
 
-    text: str  # as it was written
-    kind: str  # tcp, tcp6, unix or abstract; udp, udp6
-    host: str  # address; of the last two: path, or name without its @
+    text: str  # as configured
+    kind: str  # tcp, tcp6, udp, udp6, unix or abstract
+    host: str  # an IP address, a socket path, or an abstract name without the @
     port: int = 0
 
 
 class Secret:
-    """A text that is never shown: not by repr, not by a message."""
+    """A string wrapper that keeps its value out of repr() and log messages."""
 
     __slots__ = ("text",)
 
     def __init__(self, text: str) -> None:
-        """Keep it."""
         self.text = text
 
     def __repr__(self) -> str:
-        """Return what may be seen of it."""
+        """Return a placeholder that hides the value."""
         return "Secret(...)"
 
     def __eq__(self, other: object) -> bool:
-        """Return whether the texts are the same."""
+        """Compare two secrets by value."""
         return isinstance(other, Secret) and other.text == self.text
 
     def __hash__(self) -> int:

@@ -1,8 +1,8 @@
-"""The daemon machine: what one daemon does next.
+"""The state machine of a single daemon.
 
-`step` is total and pure: given the specification, the state, an event and the time it returns the
-new state and the actions, and nothing else decides. `states` has the states, `plain` and `smart`
-the two tables, `common` what they share.
+`step` is a pure function that maps a specification, a state, an event and the current time to a new
+state and actions. It accepts any event in any state. `states` defines the states, `plain` and
+`smart` handle events for each kind of daemon, and `transitions` contains the code they share.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""What the tables of the daemon machine share: how a start, an end and a retry begin."""
+"""Start, stop and restart transitions shared by plain and smart daemons.
+
+Common parameters: `spawns` counts the starts since the last stable run, `restart_times` lists the
+restarts within the `max_restarts` window, and `first_attempt` means that the master state machine
+is waiting for the outcome of this start.
+"""
 
 from __future__ import annotations
 
@@ -61,28 +66,22 @@ if TYPE_CHECKING:
 
 
 ONESHOT = "oneshot"
-SAID_ONCE = ("notify", "fd", "log")  # kinds of readiness of which a later master hears nothing
+SAID_ONCE = ("notify", "fd", "log")  # a master that adopts the daemon has missed these
 HEALTH_EVERY = 10 * SECOND
 HEALTH_FAILS = 3
 
 
 def is_smart(spec: DaemonSpec) -> bool:
-    """Return whether the daemon is governed by a pidfile."""
+    """Return whether the daemon is tracked through a pidfile."""
     return spec.pidfile is not None
 
 
 def begin(
     spec: DaemonSpec, run: RunId, spawns: int, now: Ns, *, first: bool = False, recent: Times = ()
 ) -> Result:
-    """Begin the run after `run`, as soon as those are ready that the daemon needs.
+    """Start the run that follows `run`, once the daemon's dependencies are ready.
 
-    Args:
-        spec: the daemon.
-        run: the last run.
-        spawns: the starts since it last ran stably.
-        now: the time.
-        first: the outcome is told to the master machine, which has seen to those.
-        recent: when it was restarted lately.
+    For a first attempt, the master state machine has already checked the dependencies.
     """
     if not first and needs_others(spec):
         waiting = Backoff(run, spawns, now, recent, waits=True)
@@ -91,14 +90,14 @@ def begin(
 
 
 def needs_others(spec: DaemonSpec) -> bool:
-    """Return whether others have to be ready at each start of the daemon."""
+    """Return whether the daemon must wait for other daemons before every start."""
     return bool(spec.requires or spec.wants)
 
 
 def launch(
     spec: DaemonSpec, run: RunId, spawns: int, now: Ns, *, first: bool = False, recent: Times = ()
 ) -> Result:
-    """Begin the run after `run`; a smart daemon may be running already. Arguments: see `begin`."""
+    """Start the run that follows `run`; for a smart daemon, check the pidfile first."""
     if is_smart(spec):
         looking = Looking(run + 1, spawns, first, recent=recent)
         return looking, (CancelTimer(), Look(run + 1))
@@ -106,7 +105,7 @@ def launch(
 
 
 def spawn(run: RunId, spawns: int, now: Ns, *, first: bool = False, recent: Times = ()) -> Result:
-    """Start the program as `run`; `spawns` counts the starts before it."""
+    """Spawn the program with run id `run`; `spawns` counts the earlier starts."""
     return (
         Starting(run, now, spawns + 1, first, recent),
         (Spawn(run), SetTimer(run, now + SLOW_START)),
@@ -116,33 +115,29 @@ def spawn(run: RunId, spawns: int, now: Ns, *, first: bool = False, recent: Time
 def retry(
     spec: DaemonSpec, run: RunId, spawns: int, pause: Ns, now: Ns, *, recent: Times = ()
 ) -> Result:
-    """Begin the run after `run` after `pause`, or at once if there is none."""
+    """Start the run that follows `run` after `delay`, which may be 0."""
     if pause == 0:
         return begin(spec, run, spawns, now, recent=recent)
     return Backoff(run, spawns, now + pause, recent), (SetTimer(run, now + pause),)
 
 
 class Verdict(Record):
-    """What becomes of a daemon that has ended without being asked."""
+    """The result of applying the restart policy to a daemon that has exited."""
 
-    outcome: str  # AGAIN, or as in Over
-    pause: Ns | None = None  # before it starts again; None: it does not
+    outcome: str  # RESTART, or as in Finished
+    pause: Ns | None = None  # None: no restart
     recent: tuple[Ns, ...] = ()
-    reason: str = ""  # why it was given up
+    reason: str = ""  # why the daemon is marked as failed
 
 
 def judge_end(
     spec: DaemonSpec, status: int | None, *, spawns: int, recent: Times, age: Ns, now: Ns
 ) -> Verdict:
-    """Return what the daemon's restart policy makes of its end.
+    """Apply the restart policy to a daemon that has exited.
 
     Args:
-        spec: the daemon.
-        status: its wait status; None: unknown, or it could not even be started.
-        spawns: the starts since it last ran stably.
-        recent: when it was restarted lately.
-        age: how long it ran, for the pause.
-        now: the time.
+        status: The wait status; None if it is unknown or the start failed.
+        age: The duration of the run, which affects the restart delay.
     """
     is_oneshot = spec.kind == ONESHOT
     if has_succeeded(spec, status) and (is_oneshot or spec.restart != "always"):
@@ -154,7 +149,7 @@ def judge_end(
         recent = tuple(at for at in recent if now - at < window)
         if len(recent) >= most:
             times = f"{most} time{'' if most == 1 else 's'} within {format_duration(window)}"
-            return Verdict(FAILED, reason=f"it was restarted {times}")
+            return Verdict(FAILED, reason=f"restarted {times} (max_restarts)")
         recent = (*recent, now)
     return Verdict(AGAIN, choose_pause(spec, spawns, age), recent)
 
@@ -169,17 +164,7 @@ def follow(
     status: int | None = None,
     first: bool = False,
 ) -> Result:
-    """Nothing of it is left: do what was made of its end.
-
-    Args:
-        spec: the daemon.
-        run: the one that is over.
-        spawns: the starts since it last ran stably.
-        verdict: see `judge_end`.
-        now: the time.
-        status: of its last process.
-        first: the outcome is told to the master machine.
-    """
+    """Carry out a restart decision after the last process of `run` has exited."""
     if verdict.pause is None:
         return finish(spec, run, verdict, status, first=first)
     after, actions = retry(spec, run, spawns, verdict.pause, now, recent=verdict.recent)
@@ -187,26 +172,24 @@ def follow(
 
 
 def has_succeeded(spec: DaemonSpec, status: int | None) -> bool:
-    """Return whether a wait status is one of success for this daemon."""
+    """Return whether a wait status is an exit with one of the daemon's `success_codes`."""
     return status is not None and not status & 0x7F and (status >> 8) & 0xFF in spec.success_codes
 
 
 def conclude(spec: DaemonSpec, run: RunId, outcome: str, status: int | None) -> Result:
-    """Nothing of it is left, and it does not start again by itself."""
+    """Enter the Finished state and notify the master state machine."""
     leave = (Leave(run),) if is_smart(spec) else ()
     over = Over(run, outcome, status)
     return over, (CancelTimer(), *leave, DaemonConcluded(spec.name, outcome == FAILED, status))
 
 
 def come_up(spec: DaemonSpec, up: Up, *, first: bool, found: bool, now: Ns) -> tuple[Up, Actions]:
-    """Return the state of a daemon whose program runs, ready or not.
+    """Enter the Up state, and start monitoring readiness if the daemon needs it.
 
     Args:
-        spec: the daemon.
-        up: as it is when it is ready.
-        first: the outcome is told to the master machine.
-        found: it was not this master that started it: what it says only once was said already.
-        now: the time.
+        up: The state to use if the daemon is ready immediately.
+        adopted: The daemon was already running, so a one-time readiness notification is assumed to
+            have been sent.
     """
     ready = spec.ready
     is_oneshot = spec.kind == ONESHOT
@@ -232,7 +215,7 @@ def become_ready(
 
 
 def begin_checks(spec: DaemonSpec, run: RunId, now: Ns) -> Actions:
-    """Have it looked at from now on whether a daemon that has become ready is well."""
+    """Schedule the first health check of a daemon that has become ready."""
     if spec.health is None:
         return ()
     every = spec.health_every or HEALTH_EVERY
@@ -240,18 +223,18 @@ def begin_checks(spec: DaemonSpec, run: RunId, now: Ns) -> Actions:
 
 
 def go_down(spec: DaemonSpec, run: RunId, *, abandoned: bool = False) -> Result:
-    """Be down: there is no timer, nothing of it is watched, the master machine knows."""
+    """Enter the Down state, release the timer and pidfile, and notify the master."""
     leave = (Leave(run),) if is_smart(spec) else ()
     return Down(run), (CancelTimer(), *leave, DaemonDown(spec.name, abandoned))
 
 
 def unsettle(spec: DaemonSpec, first: bool) -> Actions:
-    """Tell the master machine that the first attempt failed, if it was the first."""
+    """Report a failed start to the master state machine if it was the first attempt."""
     return (DaemonSettled(spec.name, False, True),) if first else ()
 
 
 def sequel(event: Stop | Halt | Reload | Kill | Restart) -> str:
-    """Return what follows the stop that this event asks for."""
+    """Return the `Stopping.then` value for a stop caused by this event."""
     match event:
         case Reload():
             return RELOADED
@@ -262,8 +245,8 @@ def sequel(event: Stop | Halt | Reload | Kill | Restart) -> str:
 
 
 def patience(spec: DaemonSpec) -> Ns:
-    """Return how long the daemon may take to end."""
-    assert spec.stop_timeout is not None, "filled in from reload-mercy when configured"
+    """Return the time allowed between the stop signal and SIGKILL."""
+    assert spec.stop_timeout is not None, "stop_timeout must be set by apply_defaults"
     return spec.stop_timeout
 
 
@@ -276,7 +259,7 @@ def end(
     *,
     signal: int | None = None,
 ) -> tuple[Stopping, Actions]:
-    """Ask the daemon to end, by its stop signal or another; `then` says what follows."""
+    """Send `signal` (default: the stop signal) and enter the Stopping state."""
     wait = patience(spec)
     signal = spec.stop_signal if signal is None else signal
     if isinstance(state, Up):
@@ -293,14 +276,14 @@ def end(
 
 
 def end_for_next(spec: DaemonSpec, state: Up | Awaiting, now: Ns) -> Result:
-    """Ask the daemon to end for a reload; the master starts its next instance."""
+    """Stop the daemon with its reload signal; the master then starts it again."""
     return end(spec, state, "reload", RELOADED, now, signal=spec.reload_signal)
 
 
 def kill_now(
     state: Starting | Broken | Up, spawns: int, pid: int, then: str, now: Ns
 ) -> tuple[Stopping, Actions]:
-    """End it without asking."""
+    """Send SIGKILL without a graceful stop and enter the Stopping state."""
     deadline = now + STUCK
     stopping = Stopping(
         state.run, now, deadline, state.since, spawns, pid, then, killed=True, recent=state.recent
@@ -321,9 +304,9 @@ def end_rest(
     now: Ns,
     recent: Times = (),
 ) -> Result:
-    """Ask what is there of a daemon to end, gracefully; `then` says what follows.
+    """Gracefully stop the remaining processes of a daemon.
 
-    What it left behind may still hold its port, and must not run beside the next.
+    They may still hold the daemon's port, so they must exit before the next run starts.
     """
     deadline = now + patience(spec)
     stopping = Stopping(
@@ -357,11 +340,12 @@ def die(
     oom: str = "",
     unconfirmed: bool = False,
 ) -> Result:
-    """The daemon's own process ended without being asked.
+    """Handle the exit of a daemon's main process that was not asked to stop.
 
-    A smart one was looked for just now; unless it was `seen` that no other took its place, that
-    is to be done again before the next start. With `first` it had not been ready yet, and the
-    outcome is told to the master machine. With `unconfirmed` it had not reached `min_uptime`.
+    Args:
+        lookup_ok: False if the search for a smart daemon's new main process failed, and must be
+            repeated before the next start.
+        unconfirmed: The process had not reached `min_uptime`.
     """
     age = uptime = max(0, now - born)
     if unconfirmed or age < min_uptime_of(spec):
@@ -401,39 +385,39 @@ def die(
             oneshot = verdict.outcome == DONE
             note = Say(DaemonDone(spec.name, pid, known(status), age, oneshot))
         return after, (note, *unname, *actions)
-    # What `max_restarts` looks at is passed on; the count that makes pauses longer is its own.
+    # `restart_times` enforces `max_restarts`; `spawns` independently determines the backoff.
     if pause == 0 and not needs_others(spec):
         after, actions = spawn(run + 1, spawns, now, recent=verdict.recent)
     else:
         after, actions = retry(spec, run, spawns, pause, now, recent=verdict.recent)
     actions = (*actions, *unsettle(spec, first))
-    # The start comes before the words: whoever waits for the daemon waits for nothing else.
+    # Spawn before logging, to minimize restart latency.
     return after, (*unname, *actions, note)
 
 
 def finish(
     spec: DaemonSpec, run: RunId, verdict: Verdict, status: int | None, *, first: bool
 ) -> Result:
-    """It is at its end, whatever end that is; say so if it was given up."""
+    """Enter the Finished state, report the start outcome, and log a permanent failure."""
     over, actions = conclude(spec, run, verdict.outcome, status)
     if verdict.outcome == FAILED:
-        # One that runs at certain times is not given up.
+        # The failure of a scheduled daemon is not permanent: its next run still takes place.
         say = () if is_timed(spec) else (Say(DaemonGivenUp(spec.name, verdict.reason)),)
         return over, (
             *say,
             *unsettle(spec, first),
             *actions,
         )
-    # Those that come after a one-shot wait for its end.
+    # Daemons that depend on a oneshot wait for its completion.
     settled = (DaemonSettled(spec.name, verdict.outcome == DONE, first),) if first else ()
     return over, (*settled, *actions)
 
 
 def unname_after(spec: DaemonSpec, run: RunId) -> Actions:
-    """Remove the pidfile of a run that is over, if it was lowsuper that wrote it."""
+    """Remove the pidfile of a finished run if lowsuper wrote it."""
     return (Unname(run),) if spec.daemonize else ()
 
 
 def known(status: int | None) -> int:
-    """Return a wait status for one that nobody could tell: no success is made up."""
+    """Return the wait status, substituting exit code 1 if it is unknown."""
     return 1 << 8 if status is None else status

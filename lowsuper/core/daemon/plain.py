@@ -1,8 +1,11 @@
-# ruff: noqa: PLR0911, RET503  # tables of cases that end in assert_never
-"""The table of a daemon's states; what only a smart daemon does is in `smart`.
+# ruff: noqa: PLR0911, RET503  # exhaustive match statements that end in assert_never
+"""The entry point of the daemon state machine, and event handling for plain daemons.
 
-Rule 1: no clock, no I/O, no configuration text. Rule 2: an event that carries another run than
-the state's changes nothing. Rule 3: a daemon has at most one timer, and none when it is down.
+`smart` handles the states specific to smart daemons. Three invariants hold:
+
+- Handlers do not read the clock, perform I/O or parse configuration text.
+- An event that belongs to a different run changes nothing.
+- A daemon has at most one timer, and none when it is down.
 """
 
 from __future__ import annotations
@@ -86,18 +89,18 @@ if TYPE_CHECKING:
     from lowsuper.core.units import Ns
 
 TO_BACKGROUND = 5 * SECOND
-"""A plain daemon whose program exits with 0 within that time and leaves processes has put itself
-into the background, most likely."""
+"""The time window for detecting a plain daemon that forks into the background.
+
+Its main process must exit with 0 within this time and leave other processes running.
+"""
 
 
 def step(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns) -> Result:
-    """Return the new state and what is to be done, in order.
+    """Handle an event for a daemon; return the new state and the ordered actions.
 
     Args:
-        spec: the daemon as it was when it was last started; `stop_timeout` must be filled in.
-        state: its state.
-        event: what happened.
-        now: CLOCK_MONOTONIC in nanoseconds; never less than at the step before.
+        spec: The specification the daemon was last started with; `stop_timeout` must be set.
+        now: CLOCK_MONOTONIC in nanoseconds; must not decrease between calls.
     """
     if type(state) not in HEEDED[type(event)] or getattr(event, "run", state.run) != state.run:
         return state, ()
@@ -155,15 +158,15 @@ def _starting(spec: DaemonSpec, state: Starting, event: DaemonEvent, now: Ns) ->
             after, actions = _start_again(spec, state, event, now)
             return after, (*settled, *actions)
         case Exited():
-            # Race: the exit can be seen before the helper's record. The record, which then comes
-            # for a run that is over, has only its text left to give; the pause is the same.
+            # Race: the exit can arrive before the spawn helper's error report. The late report is
+            # then only logged; the restart delay is the same.
             return _ended_early(spec, state, event, now)
         case Stop() | Halt() | Reload() | Kill() | Restart():
-            # Nothing runs yet that could end gracefully.
+            # The program is not running yet, so a graceful stop is pointless.
             stopping, actions = kill_now(state, state.spawns, 0, sequel(event), now)
             return stopping, (*actions, *unsettle(spec, state.first))
         case Timer():
-            # One that hangs must not keep the master from being ready, or from a next reload.
+            # A hung spawn must not block the master's startup or the next reload.
             settled = unsettle(spec, state.first)
             slow = DaemonSlow(spec.name, now - state.since)
             return state.replace(first=False), (Say(slow), *settled)
@@ -174,7 +177,7 @@ def _starting(spec: DaemonSpec, state: Starting, event: DaemonEvent, now: Ns) ->
 
 
 def _ended_early(spec: DaemonSpec, state: Starting, event: Exited, now: Ns) -> Result:
-    """Its program ended before it was known that it ran."""
+    """Handle an exit that arrives before ExecOk."""
     if is_smart(spec):
         from lowsuper.core.daemon import smart
 
@@ -182,16 +185,16 @@ def _ended_early(spec: DaemonSpec, state: Starting, event: Exited, now: Ns) -> R
     up = Up(state.run, state.since, state.spawns, 0, recent=state.recent)
     up, settled = come_up(spec, up, first=state.first, found=False, now=now)
     after, actions = _ended(spec, up, event, now)
-    if isinstance(after, Up):  # in the background
+    if isinstance(after, Up):  # the program forked into the background
         return after, (CancelTimer(), *actions, *settled)
-    # One that would have been ready at once has not told so yet; any other says it itself.
+    # `handle_exit` reports the failed start only for a daemon that was not ready yet.
     return after, (*(unsettle(spec, state.first) if up.ready else ()), *actions)
 
 
 def _start_again(
     spec: DaemonSpec, state: Starting | Broken, failure: SpawnFailed, now: Ns
 ) -> Result:
-    """After a start that failed: the throttle, and one line that says what failed."""
+    """Log a spawn failure and apply the restart policy."""
     verdict = judge_end(
         spec, None, spawns=state.spawns, recent=state.recent, age=now - state.since, now=now
     )
@@ -211,7 +214,7 @@ def _broken(spec: DaemonSpec, state: Broken, event: DaemonEvent, now: Ns) -> Res
         case Emptied() if state.main_gone:
             return _start_again(spec, state, state.failure, now)
         case Stop() | Halt() | Reload() | Kill() | Restart():
-            # It is about to end by itself, but a stop relies on nobody's good will.
+            # The helper is about to exit anyway, but a stop must not depend on that.
             why = state.failure
             note = DaemonNotStarted(spec.name, why.step, why.errno, why.subject, None)
             stopping, actions = kill_now(state, state.spawns, 0, sequel(event), now)
@@ -245,11 +248,11 @@ def _up(spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns) -> Result:
 
 
 def _ended(spec: DaemonSpec, state: Up, event: Exited, now: Ns) -> Result:
-    """The daemon's own process ended without being asked."""
+    """Handle an unrequested exit of the main process, which may have daemonized."""
     age = now - state.since
     has_left = event.left and event.status == 0 and age < TO_BACKGROUND
     if has_left and not spec.control and spec.kind != ONESHOT:
-        # To end what it left and start it again would go on so for ever.
+        # Stopping the remaining processes and restarting the daemon would loop forever.
         note = DaemonInBackground(spec.name, state.pid, age)
         return state.replace(background=True), (Say(note),)
     return _died(spec, state, event, now)
@@ -280,7 +283,7 @@ def _stopping(  # noqa: C901, PLR0912
             gone = state.replace(main_gone=True, status=event.status)
             if not event.left:
                 return _gone(spec, gone, now)
-            # What is left is asked too: nobody else will tell it that its daemon has gone.
+            # Signal the remaining processes too, since they may not notice the main process's exit.
             ask = () if state.killed else (Signal(state.run, spec.stop_signal),)
             return gone, ask
         case Emptied() if state.main_gone:
@@ -296,7 +299,7 @@ def _stopping(  # noqa: C901, PLR0912
         case Kill():
             return _kill(spec, state.replace(then=DOWN), now)
         case Start():
-            # A daemon that is on its way down comes back once the last of it is gone.
+            # Start the daemon again once its last process has exited.
             return state.replace(then=AGAIN if state.then == DOWN else state.then), ()
         case Restart():
             return state.replace(then=RELOADED if state.then == RELOADED else AGAIN), ()
@@ -305,23 +308,23 @@ def _stopping(  # noqa: C901, PLR0912
         case ExecOk():
             return state.replace(pid=event.pid), ()
         case SpawnFailed() if not event.cloned:
-            # Race: it was told to end before it was known that there is nothing to end.
+            # Race: the stop request arrived before the report that no process was created.
             return _gone(spec, state, now)
         case _:
             return state, ()
 
 
 def _for_good(state: Stopping, now: Ns) -> Result:
-    """Nothing shall follow, so its patience with what survived SIGKILL has an end too."""
+    """Cancel any restart after this stop, and limit the wait for unkillable processes."""
     down = state.replace(then=DOWN)
     if not state.said_stuck or state.then == DOWN:
-        return down, ()  # its timer is set
+        return down, ()  # the timer is already set
     deadline = now + STUCK
     return down.replace(deadline=deadline), (SetTimer(state.run, deadline),)
 
 
 def _overdue(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
-    """The deadline passed: SIGKILL, or, long after it, say who does not go."""
+    """Send SIGKILL or, if that was already sent, report or abandon the stuck processes."""
     if not state.killed:
         return _kill(spec, state, now)
     waited = now - state.since
@@ -349,7 +352,7 @@ def _kill(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
 
 
 def _gone(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
-    """Nothing of the daemon is left: do what was to follow."""
+    """Take the step in `state.then` now that the daemon's last process has exited."""
     gone = DaemonGone(spec.name, state.pid, state.status, now - state.since)
     unname = unname_after(spec, state.run)
     match state.then:
@@ -407,6 +410,6 @@ def _over(spec: DaemonSpec, state: Over, event: DaemonEvent, now: Ns) -> Result:
 
             return smart.expel(state.run, why)
         case Stop() | Halt() | Reload() | Kill() | Reset():
-            return Down(state.run), ()  # the master machine does not count it any more
+            return Down(state.run), ()  # no DaemonDown: the master already counts it as inactive
         case _:
             return state, ()

@@ -1,4 +1,4 @@
-"""What any daemon does while its program runs, smart or not: readiness, and what people ask for."""
+"""Readiness, health checks and operator commands for running daemons of both kinds."""
 
 from __future__ import annotations
 
@@ -47,10 +47,10 @@ if TYPE_CHECKING:
     from lowsuper.core.units import Ns
 
 
-def step(  # noqa: PLR0911  # a table
+def step(  # noqa: PLR0911  # one case per event
     spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns
 ) -> Result | None:
-    """Return the new state and what is to be done; None: it depends on the kind of daemon."""
+    """Handle an event in the Up state; return None if `plain` or `smart` must handle it."""
     match event:
         case Ready() if not state.ready:
             up = state.replace(ready=True, first=False, finding="")
@@ -60,7 +60,7 @@ def step(  # noqa: PLR0911  # a table
         case Timer() if state.confirm_at:
             return _confirm(spec, state, now)
         case Absent() if state.confirm_at:
-            return state, ()  # the only timer is in use; `_confirm` checks the pidfile again
+            return state, ()  # the timer is in use; `_confirm_start` checks the pidfile again
         case Unready() if not state.ready:
             return state.replace(finding=event.finding), ()
         case Timer() if not state.ready:
@@ -85,7 +85,7 @@ def _confirm(spec: DaemonSpec, state: Up, now: Ns) -> Result:
 
 
 def ask(spec: DaemonSpec, state: Up | Awaiting, event: DaemonEvent, now: Ns) -> Result | None:
-    """Do what somebody asked for; None: the event is none of that kind."""
+    """Handle an operator command; return None for any other event."""
     match event:
         case Halt(why=why):
             return end(spec, state, why, DOWN, now)
@@ -103,7 +103,7 @@ def ask(spec: DaemonSpec, state: Up | Awaiting, event: DaemonEvent, now: Ns) -> 
 
 
 def _mind_health(spec: DaemonSpec, state: Up, event: Checked | Rechecked, now: Ns) -> Result:
-    """Take what came of a check: too many that fail in a row end it."""
+    """Count consecutive failed health checks, and stop the daemon at the limit."""
     if not state.ready:
         return state, ()
     if spec.health is None or isinstance(event, Rechecked):
@@ -116,7 +116,7 @@ def _mind_health(spec: DaemonSpec, state: Up, event: Checked | Rechecked, now: N
     if misses < (spec.health_fails or HEALTH_FAILS):
         return state.replace(misses=misses, finding=finding), (again,)
     note = DaemonUnwell(spec.name, state.pid, misses, finding)
-    # However it ends then, that is no end of its own, and no success.
+    # UNREADY counts the run as a failure even if the daemon then exits with 0.
     return _fail(spec, state, spec.stop_signal, UNREADY, note, why="health", now=now)
 
 
@@ -125,7 +125,9 @@ def _forget_misses(state: Up) -> Up:
 
 
 def _late(spec: DaemonSpec, state: Up, now: Ns) -> Result:
-    silent = "its command has not ended" if spec.kind == "oneshot" else "nothing was seen of it"
+    silent = (
+        "the command is still running" if spec.kind == "oneshot" else "readiness was not reported"
+    )
     finding = state.finding or silent
     note = DaemonLate(spec.name, state.pid, max(0, now - state.since), finding)
     why = "not ready in time"
@@ -142,9 +144,9 @@ def _fail(
     why: str,
     now: Ns,
 ) -> Result:
-    """End it for a fault of its own: what it has behind it still counts."""
+    """Stop a faulty daemon without resetting its failure counters."""
     after, actions = end(spec, state, why, then, now, signal=signal)
-    # What was never ready has not run, as far as the next pause goes.
+    # A run that never started successfully counts as zero uptime for the restart delay.
     born = now if isinstance(note, DaemonLate) or state.confirm_at else after.born
     after = after.replace(spawns=state.spawns, recent=state.recent, born=born)
     return after, (Say(note), *actions)

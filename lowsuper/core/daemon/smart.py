@@ -1,12 +1,13 @@
-# ruff: noqa: PLR0911, RET503  # tables of cases that end in assert_never
-"""The table of the states that only a smart daemon has: one that is governed by a pidfile.
+# ruff: noqa: PLR0911, RET503  # exhaustive match statements that end in assert_never
+"""Event handling for smart daemons, which are tracked through a pidfile.
 
-It survives the master: a Stop or a Reload lets go of it. Before each start it is asked whether
-it runs already, and after each start its pidfile has to name it. The process that the pidfile
-names may change (an upgrade in place), and is gone for good only when the pidfile names no other.
+A smart daemon outlives the master: Stop and Reload leave it running. Before each start, the master
+checks whether it is already running. After each start, the master waits for a valid pidfile. The
+main pid may change, as in an in-place upgrade, so the daemon counts as exited only if the pidfile
+identifies no successor.
 
 A slow start is not a failure. While a launch has live processes, `freq` only triggers a warning;
-nothing but `start_timeout` stops them.
+only `start_timeout` stops them.
 """
 
 from __future__ import annotations
@@ -93,22 +94,26 @@ if TYPE_CHECKING:
 
 
 DOUBT = 2 * SECOND
-"""How long the pidfile of a daemon that runs may be wrong before it is mentioned: programs remove
-it when they are about to end."""
+"""The delay before a running daemon's invalid pidfile is logged.
+
+Many programs remove their pidfile shortly before they exit.
+"""
 
 WRITE_AGAIN = 10 * SECOND
-"""How long after a pidfile could not be written it is tried again: a disk may have room by then."""
+"""The delay before a failed pidfile write is retried, for example on a full disk."""
 
 SUCCESSION = SECOND
-"""How long the pidfile may take to name another one when the named process has failed: the old
-process of an upgrade that went wrong takes its place again."""
+"""How long to wait for a new pid in the pidfile after the main process has failed.
+
+After a failed in-place upgrade, the old process restores its pid.
+"""
 
 
 def step(spec: DaemonSpec, state: Looking | Awaiting | Up, event: DaemonEvent, now: Ns) -> Result:
-    """Return the new state and what is to be done, in order."""
+    """Handle an event for a smart daemon; return the new state and the ordered actions."""
     if spec.legion is not None or not spec.survives:
-        # Of a legion's daemons there must not be two: what is let go of here could be the second.
-        # And one whose pid namespace ends with the master would be killed without its own signal.
+        # These daemons must not be left running. A legion daemon could end up on two nodes, and a
+        # daemon in the master's pid namespace would be killed without its stop signal.
         match event:
             case Stop():
                 event = Halt()
@@ -128,14 +133,14 @@ def step(spec: DaemonSpec, state: Looking | Awaiting | Up, event: DaemonEvent, n
 
 
 def _looking(spec: DaemonSpec, state: Looking, event: DaemonEvent, now: Ns) -> Result:
-    """It is asked whether the daemon runs."""
+    """Handle an event while checking whether the daemon is already running."""
     match event:
         case Found():
             return _found(spec, state, event, now)
         case Absent():
             return _absent(spec, state, event, now)
         case Unseen():
-            # To start it now could be to start a second one.
+            # Starting the daemon now could create a second instance.
             spawns = state.spawns + 1
             pause = choose_pause(spec, spawns, 0)
             wait = Backoff(state.run, spawns, now + pause, state.recent)
@@ -146,7 +151,7 @@ def _looking(spec: DaemonSpec, state: Looking, event: DaemonEvent, now: Ns) -> R
                 *unsettle(spec, state.first),
             )
         case HeldBy():
-            # It may be told again by the next who was quicker.
+            # This event can repeat if yet another master acquires the lock first.
             note = DaemonHeld(spec.name, spec.pidfile or "", event.holder)
             held = state.replace(first=False, held=True)
             return held, (Say(note), *unsettle(spec, state.first))
@@ -160,12 +165,12 @@ def _looking(spec: DaemonSpec, state: Looking, event: DaemonEvent, now: Ns) -> R
 
 
 def expel(run: RunId, why: str) -> Result:
-    """See whether it runs; it is ended if it does, and not started if it does not."""
+    """Look for a running instance of the daemon in order to stop it."""
     return Looking(run + 1, 0, expel=why), (CancelTimer(), Look(run + 1))
 
 
 def _expelling(spec: DaemonSpec, state: Looking, event: DaemonEvent, now: Ns) -> Result:
-    """It is asked whether the daemon runs, which it must not."""
+    """Handle an event while looking for a daemon that must not run on this node."""
     match event:
         case Found():
             up, actions = _found(spec, state, event, now)
@@ -183,7 +188,7 @@ def _expelling(spec: DaemonSpec, state: Looking, event: DaemonEvent, now: Ns) ->
             down, actions = go_down(spec, state.run)
             return down, (Say(DaemonFinding(spec.name, event.finding)), *actions)
         case Absent() | HeldBy():
-            return go_down(spec, state.run)  # one that another master has is that one's
+            return go_down(spec, state.run)  # a locked pidfile is left to the other master
         case Stop() | Halt() | Reload():
             return go_down(spec, state.run)
         case Start():
@@ -193,7 +198,7 @@ def _expelling(spec: DaemonSpec, state: Looking, event: DaemonEvent, now: Ns) ->
 
 
 def _found(spec: DaemonSpec, state: Looking | Awaiting, event: Found, now: Ns) -> Result:
-    """It runs, and it was not this master that started it."""
+    """Adopt a running daemon that this master did not start."""
     born = min(event.born, now)
     note = DaemonFound(
         spec.name, event.pid, event.uid, event.gid, event.rung, now - born, event.why
@@ -204,10 +209,10 @@ def _found(spec: DaemonSpec, state: Looking | Awaiting, event: Found, now: Ns) -
 
 
 def _absent(spec: DaemonSpec, state: Looking, event: Absent, now: Ns) -> Result:
-    """It does not run: start it, unless an earlier master did and it is not ready yet."""
+    """Start the daemon, unless processes from an earlier start still exist."""
     if event.left and event.ended:
-        # Nothing of it will be named any more, and it may hold the port.
-        found = DaemonFinding(spec.name, f"{event.finding}; ending what it has left behind first")
+        # The leftover processes will never write a pidfile, and may hold the daemon's port.
+        found = DaemonFinding(spec.name, f"{event.finding}; stopping leftover processes first")
         rest, actions = end_rest(
             spec,
             state.run,
@@ -244,14 +249,14 @@ def _absent(spec: DaemonSpec, state: Looking, event: Absent, now: Ns) -> Result:
 
 
 def launched(spec: DaemonSpec, state: Starting, pid: int, now: Ns) -> Result:
-    """Its program runs: it has to be named by its pidfile now."""
+    """Wait for the pidfile, or write it, after the start command was executed."""
     waiting = _await(spec, state, pid, now)
     ask = Name(state.run) if spec.daemonize else Look(state.run)
     return waiting, (SetTimer(state.run, waiting.deadline), ask)
 
 
 def launched_and_gone(spec: DaemonSpec, state: Starting, event: Exited, now: Ns) -> Result:
-    """Its program ended before it was known that it ran."""
+    """Handle an exit of the start command that arrives before ExecOk."""
     waiting = _await(spec, state, 0, now)
     after, actions = _awaiting(spec, waiting, event, now)
     return after, (SetTimer(state.run, waiting.deadline), *actions)
@@ -284,7 +289,7 @@ def _next_check(spec: DaemonSpec, since: Ns, wanted: Ns) -> Ns:
 def _awaiting(  # noqa: C901, PLR0912
     spec: DaemonSpec, state: Awaiting, event: DaemonEvent, now: Ns
 ) -> Result:
-    """Its pidfile has to name it."""
+    """Handle an event while waiting for a valid pidfile."""
     if state.gone and state.empty and isinstance(event, Halt | Restart | Reload):
         return _end_nothing(spec, state, event, now)
     asked = running.ask(spec, state, event, now)
@@ -299,7 +304,8 @@ def _awaiting(  # noqa: C901, PLR0912
         case NotNamed():
             return _give_up(spec, state.replace(finding=event.finding), now)
         case Exited():
-            # Race: what was named while the end of the one before was on its way here ends, too.
+            # Race: a new main process, found while the exit event of its predecessor was still
+            # queued, may have exited too.
             gone = state.replace(
                 gone=True, status=event.status, oom=event.oom, empty=not event.left
             )
@@ -314,12 +320,12 @@ def _awaiting(  # noqa: C901, PLR0912
         case PidfileTouched():
             return state, (Look(state.run),)
         case Timer() if now >= state.deadline:
-            # The file may lie where changes are not told, as on a network file system.
+            # inotify may miss the change, for example on a network file system.
             return state.replace(last=True), (Look(state.run),)
         case Stop():
             return _leave(spec, state, "stop", None)
         case Reload(changes=True):
-            return end_for_next(spec, state, now)  # which does not look for it where it is
+            return end_for_next(spec, state, now)  # the next run would check a different pidfile
         case Reload():
             return _leave(spec, state, "reload", None)
         case _:
@@ -329,7 +335,7 @@ def _awaiting(  # noqa: C901, PLR0912
 def _end_nothing(
     spec: DaemonSpec, state: Awaiting, event: Halt | Restart | Reload, now: Ns
 ) -> Result:
-    """Wait no more for a pidfile: nothing that could end is there."""
+    """Stop waiting for the pidfile of a daemon that has no processes left."""
     if isinstance(event, Restart):
         after, actions = begin(spec, state.run, 0, now)
         return after, (CancelTimer(), *unsettle(spec, state.first), *actions)
@@ -338,10 +344,10 @@ def _end_nothing(
 
 
 def _named(spec: DaemonSpec, state: Awaiting, event: Found, now: Ns) -> Result:
-    """The pidfile names a process that is believed."""
+    """Enter the Up state now that the pidfile identifies a verified process."""
     first, recent = state.first, state.recent
     if state.lost and event.pid == state.pid:
-        # Race: it was named while the end of what had launched it was on its way here.
+        # Race: the main process was found while the start command's exit event was still queued.
         up = Up(state.run, state.born, state.spawns, event.pid, recent=recent)
         up, actions = come_up(spec, up, first=first, found=False, now=now)
         return up, (CancelTimer(), *actions)
@@ -350,7 +356,7 @@ def _named(spec: DaemonSpec, state: Awaiting, event: Found, now: Ns) -> Result:
         up, actions = come_up(spec, up, first=first, found=False, now=now)
         moved = DaemonMoved(spec.name, state.pid, event.pid, event.why)
         return up, (CancelTimer(), Say(moved), *actions)
-    if state.told and not state.pid:  # an earlier master launched it
+    if state.told and not state.pid:  # started by an earlier master
         after, actions = _found(spec, state, event, now)
         return after, (CancelTimer(), *actions)
     up = Up(state.run, state.born, state.spawns, event.pid, recent=recent)
@@ -362,9 +368,9 @@ def _named(spec: DaemonSpec, state: Awaiting, event: Found, now: Ns) -> Result:
 
 
 def _unnamed(spec: DaemonSpec, state: Awaiting, now: Ns, *, seen: bool) -> Result:
-    """The pidfile names nobody who is believed, as far as it was seen: wait, or give the run up."""
+    """Keep waiting, or fail the run, after a pidfile check found no valid process."""
     has_failed = state.lost and bool(state.status) and seen
-    is_named_by_us = spec.daemonize and seen  # and there is nobody else to name
+    is_named_by_us = spec.daemonize and seen  # lowsuper writes the pidfile: no successor
     if state.lost and (state.empty or is_named_by_us or (has_failed and state.last)):
         return _lost_for_good(spec, state, now, seen=seen)
     if not state.lost and not state.empty:
@@ -417,14 +423,15 @@ def _lost_for_good(spec: DaemonSpec, state: Awaiting, now: Ns, *, seen: bool) ->
         recent=state.recent,
         oom=state.oom,
     )
-    # Every state but Up and Down that may follow sets a timer of its own.
+    # No CancelTimer is needed: every following state sets or cancels the timer itself.
     return after, actions
 
 
 def _give_up(spec: DaemonSpec, state: Awaiting, now: Ns) -> Result:
-    """No process was named in time, or none is left that could be: as after a quick crash.
+    """Fail a run that timed out or exited without a valid pidfile.
 
-    One that did run, and whose process has ended, is throttled by how long it ran.
+    The restart delay is that of an immediate crash, unless the daemon had a main process. In that
+    case the delay depends on the uptime of that process.
     """
     born = state.born if state.lost else now
     spawns = max(count_spawns(state.spawns, now - born), 1)
@@ -446,7 +453,7 @@ def _give_up(spec: DaemonSpec, state: Awaiting, now: Ns) -> Result:
         )
         return after, (Say(note), *actions, *unsettle(spec, state.first))
     if spec.control and launcher is not None:
-        # All of it has ended by itself: its status is the master's.
+        # The control daemon has exited completely, so the master exits with its status.
         note = DaemonNotReady(spec.name, state.finding, launcher, waited, False, None)
         down, actions = go_down(spec, state.run)
         rest = (
@@ -466,7 +473,7 @@ def _give_up(spec: DaemonSpec, state: Awaiting, now: Ns) -> Result:
 def _up(  # noqa: C901
     spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns
 ) -> Result:
-    """It runs."""
+    """Handle an event for a running smart daemon."""
     common = running.step(spec, state, event, now)
     if common is not None:
         return common
@@ -492,7 +499,7 @@ def _up(  # noqa: C901
             signal = spec.stop_signal if spec.notify_pid else None
             return _leave(spec, state, "stop", signal)
         case Reload(changes=True):
-            return end_for_next(spec, state, now)  # which does not look for it where it is
+            return end_for_next(spec, state, now)  # the next run would check a different pidfile
         case Reload():
             told = SIGHUP if spec.reload_signal is None else spec.reload_signal
             return _leave(spec, state, "reload", told if spec.notify_pid else None)
@@ -501,7 +508,7 @@ def _up(  # noqa: C901
 
 
 def _lost(spec: DaemonSpec, state: Up, event: Exited, now: Ns) -> Result:
-    """The named process has ended: is there another one?"""
+    """Check the pidfile for a successor after the main process has exited."""
     waiting = Awaiting(
         state.run,
         now,
@@ -522,12 +529,12 @@ def _lost(spec: DaemonSpec, state: Up, event: Exited, now: Ns) -> Result:
 
 
 def _doubt(spec: DaemonSpec, state: Up, finding: str, now: Ns) -> Result:
-    """The pidfile does not name the daemon any more: it runs all the same. Said once a run."""
+    """Handle a pidfile that no longer matches the running daemon; log this once per run."""
     note = DaemonDoubted(spec.name, state.pid, finding, renamed=spec.daemonize)
     if not state.ready:
-        return state, ()  # its only timer is another
+        return state, ()  # the timer is in use for `start_timeout`
     if spec.daemonize:
-        # Nobody but lowsuper is to touch it.
+        # lowsuper owns this pidfile, so it restores the file immediately.
         say = (Say(note),) if state.doubted == SURE else ()
         return state.replace(doubted=max(state.doubted, DOUBTED)), (*say, Name(state.run))
     if state.doubted == SURE:
@@ -538,14 +545,14 @@ def _doubt(spec: DaemonSpec, state: Up, finding: str, now: Ns) -> Result:
 
 
 def _look_again(state: Up) -> Result:
-    """The pidfile had time to name it, or the disk to take the pidfile."""
+    """Repeat the pidfile check or the failed write after its delay has expired."""
     if state.doubted == UNWRITTEN:
         return state, (Name(state.run),)
     return state.replace(doubted=ASKING), (Look(state.run),)
 
 
 def _stay_unnamed(spec: DaemonSpec, state: Up, event: NotNamed | Unseen, now: Ns) -> Result:
-    """Its pidfile cannot be written, or looked at: it runs all the same. Said once a run."""
+    """Handle a failure to read or write a running daemon's pidfile; log it once per run."""
     if isinstance(event, Unseen) and state.doubted >= UNNAMED:
         return state, ()
     note = DaemonDoubted(spec.name, state.pid, event.finding, False)
@@ -557,7 +564,7 @@ def _stay_unnamed(spec: DaemonSpec, state: Up, event: NotNamed | Unseen, now: Ns
 
 
 def _trust(state: Up) -> tuple[Up, tuple[DaemonAction, ...]]:
-    """Forget a doubt that was not told yet, and do not write what is right."""
+    """Cancel a pending mismatch warning or pidfile rewrite."""
     if state.doubted == UNWRITTEN:
         return state.replace(doubted=DOUBTED), (CancelTimer(),)
     if state.doubted not in (DOUBTING, ASKING):
@@ -567,7 +574,7 @@ def _trust(state: Up) -> tuple[Up, tuple[DaemonAction, ...]]:
 
 
 def _leave(spec: DaemonSpec, state: Up | Awaiting, why: str, signal: int | None) -> Result:
-    """Let go of it; with `signal` it is told, and nobody waits for what it makes of that."""
+    """Stop supervising the daemon, and send it `signal`, if given, without waiting."""
     tell = () if signal is None else (Signal(state.run, signal, group=spec.stop_group),)
     pid = 0 if isinstance(state, Awaiting) and state.gone else state.pid
     note = DaemonLeft(spec.name, pid, why, signal)

@@ -1,26 +1,31 @@
-r"""The states of one daemon.
+"""The states of a daemon.
 
-A plain daemon:
+The main transitions of a plain daemon:
 
-        Start            ExecOk              Exited, nothing left
-  Down -------> Starting -------> Up ------------------------------> Backoff (or at once Starting)
-   ^               |  SpawnFailed  \ Stop, Reload, Touched,              | Timer
-   |               |                \ Exited with something left         v
-   |               v                 v                              Starting
-   +----------- Broken           Stopping ---- deadline: SIGKILL, then Stuck is said
-   |  Exited       |                 | Exited and Emptied
-   +---------------+-----------------+--- then: down, or restart as after a crash
+    Down, Finished   Start                          -> Starting
+    Starting         ExecOk                         -> Up
+    Starting         SpawnFailed                    -> SpawnAborted
+    SpawnAborted     Exited                         -> (restart policy)
+    Up               Exited, no processes remain    -> (restart policy)
+    Up               Exited, processes remain       -> Stopping
+    Up               Stop, Reload, Restart          -> Stopping
+    Stopping         TimerExpired                   -> Stopping, after SIGKILL
+    Stopping         the last process exits         -> Down, Starting or (restart policy)
+    Backoff          TimerExpired                   -> Starting
 
-  A restart policy may make an end of it instead: Over, until somebody starts it.
+The restart policy selects Starting, Backoff or Finished.
 
-A smart one looks before each start, and waits for its pidfile after it; a Stop or Reload leaves
-it running:
+A smart daemon has a pidfile check before each start and waits for its pidfile afterwards:
 
-        Start            Absent              ExecOk               Found
-  Down -------> Looking -------> Starting -------> Awaiting ------------> Up
-                   |  Found                        |  ^    Exited          |
-                   +-----------------> Up          |  +--------------------+
-                   HeldBy: wait for Freed          | start_timeout: Stopping, as after a crash
+    Down, Finished   Start                          -> CheckingPidfile
+    CheckingPidfile  ProcessFound                   -> Up
+    CheckingPidfile  ProcessNotFound                -> Starting
+    CheckingPidfile  PidfileLocked                  -> CheckingPidfile, until PidfileUnlocked
+    Starting         ExecOk                         -> AwaitingPidfile
+    AwaitingPidfile  ProcessFound                   -> Up
+    AwaitingPidfile  start_timeout expires          -> Stopping
+    Up               Exited                         -> AwaitingPidfile
+    Up               Stop, Reload                   -> Down, leaving the daemon running
 """
 
 from __future__ import annotations
@@ -29,59 +34,77 @@ from lowsuper.core.events import SpawnFailed
 from lowsuper.core.record import Record
 from lowsuper.core.units import SECOND, Ns, RunId
 
-SLOW_START = 10 * SECOND  # a helper that has not reached execve by then is mentioned
-STUCK = 10 * SECOND  # what lives this long after SIGKILL is mentioned, or abandoned
+SLOW_START = 10 * SECOND  # warn if the spawn helper has not reached execve by then
+STUCK = 10 * SECOND  # warn about, and later abandon, processes that survive SIGKILL this long
 
 DOWN, RELOADED, AGAIN, CRASHED, UNREADY = "down", "reloaded", "again", "crashed", "unready"
-"""What follows a Stopping: nothing; here nothing, but the master starts the next instance; a
-start at once; a start under the throttle, or the master's end if it is a control daemon; a start
-under the throttle. Only what nothing follows is ever abandoned."""
+"""The values of `Stopping.then`, which selects the next step after a stop.
+
+- DOWN: stay stopped. Only in this case are unkillable processes eventually abandoned.
+- RELOADED: stay stopped until the master starts the daemon with the new configuration.
+- RESTART: start again immediately.
+- CRASHED: apply the restart policy, or shut the master down if this is a control daemon.
+- UNREADY: apply the restart policy, counting the run as a failure.
+"""
 
 DONE, EXITED, FAILED = "done", "exited", "failed"
-"""How a daemon is at its end: a one-shot has done what it had to do; it ended well, and its policy
-wants no more; it was given up."""
+"""The values of `Finished.outcome`.
+
+- DONE: a oneshot completed successfully.
+- EXITED: the daemon exited successfully and its policy requires no restart.
+- FAILED: the daemon failed and its policy allows no further restart.
+"""
 
 SURE, DOUBTING, ASKING, DOUBTED, UNNAMED, UNWRITTEN = range(6)
-"""Whether the pidfile of a smart daemon that runs still names it: yes; no, but it may be about to
-end; it is asked once more; no, which was said; it cannot be looked at, which was said; and it
-cannot be written, which was said and is tried again."""
+"""The values of `Up.pidfile_state`, for a running smart daemon.
+
+- PIDFILE_OK: the pidfile contains the daemon's pid.
+- PIDFILE_SUSPECT: it does not, but the daemon may be about to exit.
+- PIDFILE_RECHECK: the grace period has expired and a second check is pending.
+- PIDFILE_MISMATCH: the mismatch has been logged.
+- PIDFILE_UNREADABLE: the check failed, and the error has been logged.
+- PIDFILE_UNWRITABLE: writing failed; the error has been logged and the write will be retried.
+"""
 
 
 class Down(Record):
-    """No process of it exists and none is wanted, or it is smart and was let go of."""
+    """The daemon is stopped, or is a smart daemon that is no longer supervised."""
 
     wire_name = "Down"
 
-    run: RunId = 0  # the last one
+    run: RunId = 0  # the most recent run
 
 
 class Looking(Record):
-    """It is asked whether a smart daemon runs already; or another master governs its pidfile."""
+    """The master is checking whether a smart daemon is already running.
+
+    With `locked`, it is waiting for another master to release the pidfile.
+    """
 
     wire_name = "Looking"
 
-    run: RunId  # the next one
-    spawns: int  # starts since it last ran stably
+    run: RunId  # the upcoming run
+    spawns: int  # starts since the last stable run
     first: bool = False  # as in Starting
     held: bool = False
-    recent: tuple[Ns, ...] = ()  # when it was restarted, as far as `max_restarts` looks back
-    expel: str = ""  # why it is ended if it runs, and not started if it does not
+    recent: tuple[Ns, ...] = ()  # within the `max_restarts` window
+    expel: str = ""  # if set, stop the daemon if it is running, and do not start it
 
 
 class Starting(Record):
-    """Cloned; whether the program could be executed is not known yet."""
+    """The process has been created, but the result of execve is not known yet."""
 
     wire_name = "Starting"
 
     run: RunId
     since: Ns
-    spawns: int  # starts since it last ran stably, this one included
-    first: bool = False  # the first after a Start: its outcome is told to the master machine
+    spawns: int  # starts since the last stable run, including this one
+    first: bool = False  # the outcome of the first attempt after Start is reported to the master
     recent: tuple[Ns, ...] = ()
 
 
 class Broken(Record):
-    """A step failed; the helper's exit has not been seen yet."""
+    """A setup step failed, and the master is waiting for the spawn helper to exit."""
 
     wire_name = "Broken"
 
@@ -89,40 +112,42 @@ class Broken(Record):
     since: Ns
     spawns: int
     failure: SpawnFailed
-    main_gone: bool = False  # the helper is gone, something else of it is not
+    main_gone: bool = False  # the helper has exited, but other processes remain
     recent: tuple[Ns, ...] = ()
 
 
 class Awaiting(Record):
-    """A smart daemon was launched, or its process has ended, and its pidfile has to name one.
+    """The master is waiting for a smart daemon to write a valid pidfile.
 
-    `pid` is the launched process, or, with `lost`, the one that the pidfile had named.
+    This state follows a start, or the exit of the main process. `pid` is the start command or, with
+    `main_lost`, the former main process.
     """
 
     wire_name = "Awaiting"
 
     run: RunId
-    since: Ns  # when the waiting began
+    since: Ns  # when the wait began
     deadline: Ns
-    born: Ns  # when the launched or lost process began
+    born: Ns  # of the process `pid`
     spawns: int
-    pid: int  # 0: an earlier master launched it
+    pid: int  # 0: started by an earlier master
     first: bool = False  # as in Starting
     lost: bool = False
-    gone: bool = False  # that process has ended...
-    status: int | None = None  # ...like this, as far as it is known
-    oom: str = ""  # ...as in Exited
-    empty: bool = False  # ...and nothing else of it is there
-    elsewhere: bool = False  # ...well, at once: it may have asked another service for the daemon
-    told: bool = False  # the operator knows that it is being waited for
-    last: bool = False  # the deadline has passed: the next answer decides
-    finding: str = ""  # the last one
+    gone: bool = False  # the process `pid` has exited
+    status: int | None = None  # its wait status, if known
+    oom: str = ""  # as in Exited
+    empty: bool = False  # no other process of the daemon remains
+    # the command quickly exited with 0; another service may start the daemon
+    elsewhere: bool = False
+    told: bool = False  # the wait has been logged
+    last: bool = False  # the deadline has passed, so the next pidfile check is decisive
+    finding: str = ""  # why the last pidfile check failed
     recent: tuple[Ns, ...] = ()
     overdue: bool = False  # `freq` has passed, and the warning was logged
 
 
 class Up(Record):
-    """The program runs."""
+    """The daemon is running, but not necessarily ready."""
 
     wire_name = "Up"
 
@@ -131,36 +156,36 @@ class Up(Record):
     spawns: int
     pid: int
     ready: bool = True
-    background: bool = False  # its own process has ended, what it left behind is watched for it
-    doubted: int = 0  # see DOUBTED
-    first: bool = False  # as in Starting, until it is ready
-    finding: str = ""  # why it is not ready yet, or why its last check failed
+    background: bool = False  # the main process has exited and its descendants are supervised
+    doubted: int = 0  # one of the PIDFILE_* constants
+    first: bool = False  # as in Starting; cleared when the daemon is ready
+    finding: str = ""  # why the last readiness probe or health check failed
     recent: tuple[Ns, ...] = ()
-    misses: int = 0  # checks that have failed since the last that did not
+    misses: int = 0  # consecutive failed health checks
     confirm_at: Ns = 0  # when a ready process reaches `min_uptime`; 0: no such deadline is pending
 
 
 class Stopping(Record):
-    """It was asked to end, or its own process has ended and others of it have not."""
+    """The daemon's processes have been signalled, and the master is waiting for their exit."""
 
     wire_name = "Stopping"
 
     run: RunId
-    since: Ns  # when the ending began
-    deadline: Ns  # what is timed now: first the patience, after SIGKILL the time to complain
+    since: Ns  # when the stop began
+    deadline: Ns  # when to send SIGKILL or, after that, to report stuck processes
     born: Ns
     spawns: int
-    pid: int  # 0: it never ran
-    then: str  # DOWN, RELOADED, AGAIN, CRASHED or UNREADY
+    pid: int  # 0: the program was never executed
+    then: str  # DOWN, RELOADED, RESTART, CRASHED or UNREADY
     main_gone: bool = False
-    status: int | None = None  # of the daemon's own process, once it is gone
+    status: int | None = None  # wait status of the main process, once it has exited
     killed: bool = False
     said_stuck: bool = False
     recent: tuple[Ns, ...] = ()
 
 
 class Backoff(Record):
-    """Nothing of it is left; it starts again at `until`, or when those are ready that it needs."""
+    """The daemon is not running and restarts at `until` or once its dependencies are ready."""
 
     wire_name = "Backoff"
 
@@ -168,17 +193,17 @@ class Backoff(Record):
     spawns: int
     until: Ns
     recent: tuple[Ns, ...] = ()
-    waits: bool = False  # for those: the master machine tells when
+    waits: bool = False  # until the master sends DependenciesReady
 
 
 class Over(Record):
-    """Nothing of it is left, and it does not start again by itself."""
+    """The daemon has completed or failed and is not restarted automatically."""
 
     wire_name = "Over"
 
     run: RunId
     outcome: str  # DONE, EXITED or FAILED
-    status: int | None  # of its last process; None: it never ran, or it is unknown
+    status: int | None  # the last wait status; None: unknown, or the program never ran
 
 
 State = Down | Looking | Starting | Broken | Awaiting | Up | Stopping | Backoff | Over

@@ -1,7 +1,7 @@
-"""Which states of a daemon heed which events: the one place where "nothing happens" is said.
+"""The table of which daemon states handle which events.
 
-An event that is added needs a row, and `step` hands it to no state that its row does not name.
-What comes for another run than the state's is late, and heeded by none.
+Every event type needs a row. `step` ignores an event in any state that its row does not list, and
+also ignores events that belong to a different run.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ if TYPE_CHECKING:
     from lowsuper.core.events import DaemonEvent
 
 _THERE = (Starting, Broken, Awaiting, Up, Stopping)
-"""Something of it runs, or may run."""
+"""The states in which the daemon may have processes."""
 
 HEEDED: dict[type[DaemonEvent], tuple[type[State], ...]] = {
-    # Somebody wants something of it.
+    # Commands.
     events.Start: (Down, Looking, Stopping, Backoff, Over),
     events.Stop: (Looking, *_THERE, Backoff, Over),
     events.Reload: (Looking, *_THERE, Backoff, Over),
@@ -39,19 +39,19 @@ HEEDED: dict[type[DaemonEvent], tuple[type[State], ...]] = {
     events.Expel: (Down, Over),
     events.Reset: (*_THERE, Backoff, Over),
     events.Deliver: (Awaiting, Up),
-    # It tells something of itself.
+    # Readiness, health and timeouts.
     events.Ready: (Up,),
     events.Unready: (Up,),
     events.Checked: (Up,),
     events.Rechecked: (Up,),
     events.WatchdogMissed: (Up,),
     events.Timer: (Starting, Awaiting, Up, Stopping, Backoff),
-    # Its processes.
+    # Process events.
     events.ExecOk: (Starting, Stopping),
     events.SpawnFailed: (Starting, Stopping, Backoff),
     events.Exited: _THERE,
     events.Emptied: (Broken, Awaiting, Up, Stopping),
-    # The pidfile of a smart one.
+    # Pidfile events of smart daemons.
     events.PidfileTouched: (Awaiting, Up),
     events.Found: (Looking, Awaiting, Up),
     events.Absent: (Looking, Awaiting, Up),

@@ -1,7 +1,8 @@
-"""The master machine: phases, order, reload, shutdown and the exit code.
+"""The state machine of the master: startup, dependency order, reload and shutdown.
 
-`step` is total and pure, as that of `core.daemon` is: `phases` has it, `states` the state, `order`
-which daemon starts and ends when, `requests` what people ask of single daemons.
+`step` is a pure function that accepts any event in any state, like that of `core.daemon`. It is
+defined in `phases`. `states` defines the state, `dependencies` orders starts and stops, and
+`requests` handles commands for individual daemons.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Daemons of a legion, which run only while this node is its lord.
+"""Starting and stopping legion daemons, which run only while this node is the lord.
 
-Whether it is comes from outside: `legion.master`. While it is not, they are barred: no start,
-reload or apply begins with them. One that runs all the same, since it outlived an earlier master,
-is ended.
+The `legion` package reports leadership changes. On any other node, no start, reload or apply starts
+these daemons, and an instance left over from an earlier master is stopped.
 """
 
 from __future__ import annotations
@@ -26,23 +25,23 @@ if TYPE_CHECKING:
 
 
 def is_barred(state: Master, daemon: DaemonSpec) -> bool:
-    """Return whether a daemon must not run here now."""
+    """Return whether a daemon belongs to a legion of which this node is not the lord."""
     return daemon.legion is not None and daemon.legion not in state.lordships
 
 
 def choose(state: Master, daemons: Iterable[DaemonSpec]) -> list[DaemonSpec]:
-    """Return those of the daemons that are to run: nobody has stopped them, and they may."""
+    """Return the daemons that may run on this node and were not stopped manually."""
     held, mine = frozenset(state.held), (None, *state.lordships)
     return [each for each in daemons if each.name not in held and each.legion in mine]
 
 
 def choose_lasting(state: Master, daemons: Iterable[DaemonSpec]) -> list[DaemonSpec]:
-    """Return those of them that are to run all the time, not only when they are called."""
+    """Return the enabled daemons that start together with the master."""
     return [each for each in choose(state, daemons) if starts_with_master(each)]
 
 
 def find_counted(spec: MasterSpec, state: Master, daemons: Daemons) -> Names:
-    """Return the daemons that a reload is ending, and whose next instances it waits for."""
+    """Return the daemons that the current reload is stopping and expects to start again."""
     if state.phase != RELOADING or START in state.todo:
         return ()
     return tuple(
@@ -53,46 +52,44 @@ def find_counted(spec: MasterSpec, state: Master, daemons: Daemons) -> Names:
 
 
 def is_reloaded(daemon: State | None) -> bool:
-    """Return whether a reload is ending a daemon: the master starts its next instance."""
+    """Return whether a daemon is being stopped for a reload."""
     return isinstance(daemon, Stopping) and daemon.then == RELOADED
 
 
 def is_leaving(daemon: State | None) -> bool:
-    """Return whether a daemon is on its way down, and does not come back by itself."""
+    """Return whether a daemon is stopping and its own state machine will not restart it."""
     return isinstance(daemon, Stopping) and daemon.then in (RELOADED, DOWN)
 
 
 def bring_back(state: Master, names: Iterable[str], counted: Names, daemons: Daemons) -> Master:
-    """Let those of these daemons that are on their way down come back once they are there.
+    """Arrange for daemons that are currently stopping to start again once they are down.
 
-    That is a start like any other: they may have another configuration by now.
+    This is a regular start, because their configuration may have changed.
 
     Args:
-        state: the master's.
-        names: the daemons; none of them is returning yet.
-        counted: see `find_counted`, before it was known that they come back.
-        daemons: the state of each, by name.
+        names: The candidates; none of them may be in `state.restarting` yet.
+        reloading: The result of `find_reloading` from before the daemons were enabled.
     """
-    # A reload that is over, or has left them out, does not start their next instances.
+    # A reload that has completed, or that skipped these daemons, does not start them again.
     going = (name for name in names if is_leaving(daemons.get(name)) and name not in counted)
     return state.replace(returning=(*state.returning, *going))
 
 
 def expel(state: Master, wanted: Iterable[DaemonSpec], daemons: Daemons) -> Result:
-    """See of those daemons that must not run here whether they do, and end them."""
+    """Stop any running instances of smart daemons that are not allowed on this node."""
     actions: Actions = ()
     for daemon in wanted:
-        # What has no pidfile did not outlive the master that had started it.
+        # A plain daemon cannot have outlived an earlier master.
         if not is_barred(state, daemon) or daemon.pidfile is None:
             continue
         if order.is_idle(daemons.get(daemon.name, Down())):
-            why = f"this node is not the lord of the legion {daemon.legion}"
+            why = f"this node is not the lord of legion {daemon.legion}"
             actions = (*actions, Tell(daemon.name, Expel(why)))
     return state.replace(alive=state.alive + len(actions)), actions
 
 
 def say_barred(state: Master, wanted: Sequence[DaemonSpec]) -> Actions:
-    """Say of those that somebody wants to start why they are not."""
+    """Log each requested start that is refused because this node is not the lord."""
     return tuple(
         Say(DaemonBarred(daemon.name, daemon.legion))
         for daemon in wanted
@@ -101,7 +98,7 @@ def say_barred(state: Master, wanted: Sequence[DaemonSpec]) -> Actions:
 
 
 def change(spec: MasterSpec, state: Master, event: LordChanged, daemons: Daemons) -> Result:
-    """Start the daemons of a legion, or end them."""
+    """Start or stop a legion's daemons after this node gained or lost leadership."""
     if event.lord == (event.legion in state.lordships):
         return state, ()
     if event.lord:
@@ -112,7 +109,7 @@ def change(spec: MasterSpec, state: Master, event: LordChanged, daemons: Daemons
 
 def _gain(spec: MasterSpec, state: Master, legion: str, daemons: Daemons) -> Result:
     if START in state.todo:
-        return state, ()  # all are to be started yet
+        return state, ()  # the pending START task starts them
     wanted = [
         daemon
         for daemon in spec.daemons
@@ -127,7 +124,7 @@ def _gain(spec: MasterSpec, state: Master, legion: str, daemons: Daemons) -> Res
     ]
     state = state.replace(unsettled=state.unsettled + len(idle))
     names = tuple(each.name for each in wanted)
-    # What a reload is ending was barred then: it does not count on it.
+    # A reload in progress does not restart these daemons: they were disallowed when it began.
     state = bring_back(state, names, (), daemons)
     state, actions = order.start(state, idle)
     state, ends = order.stay(spec, state, names)
@@ -139,7 +136,7 @@ def _lose(spec: MasterSpec, before: Master, event: LordChanged, daemons: Daemons
     lordships = tuple(legion for legion in before.lordships if legion != event.legion)
     state = before.replace(lordships=lordships)
     names = tuple(daemon.name for daemon in spec.daemons if daemon.legion == event.legion)
-    # A reload counts on the next instance of what it is ending, which does not come now.
+    # A reload in progress must no longer wait for these daemons to start again.
     lost = sum(name in names for name in find_counted(spec, before, daemons))
     state = state.replace(
         unsettled=max(0, state.unsettled - lost),

@@ -1,8 +1,9 @@
-"""Which daemon is started when, and ended when: `requires`, `wants` and `after`.
+"""Start and stop ordering based on `requires`, `wants` and `after`.
 
-What a daemon requires has to be ready before it starts; what it wants or comes after must have had
-its chance. That counts for its whole life: what is ended with one that it requires comes back with
-it. Ends come in reverse. Where no daemon has such a key, all start and end at once.
+A daemon starts when its `requires` dependencies are ready, and its `wants` and `after` dependencies
+are ready or have failed. A daemon stopped along with a required dependency starts again when that
+dependency does. Daemons stop in reverse order. Without these keys, all daemons start and stop
+concurrently.
 """
 
 from __future__ import annotations
@@ -37,9 +38,9 @@ def has_order(spec: MasterSpec) -> bool:
 
 
 def find_waiting(spec: MasterSpec, state: Master) -> frozenset[str]:
-    """Return the daemons that the master starts by itself if they are down.
+    """Return the daemons that the master is going to start automatically.
 
-    At a start and a reload these are all, even before it has come to them.
+    During startup and reload, this includes daemons that have not been queued yet.
     """
     waiting = frozenset((*state.waiting, *state.resting))
     if state.phase not in (BOOTING, RELOADING):
@@ -54,7 +55,7 @@ def find_waiting(spec: MasterSpec, state: Master) -> frozenset[str]:
 
 
 def is_ready(state: State) -> bool:
-    """Return whether a daemon in this state is ready, or has done what it was there for."""
+    """Return whether a daemon is running and ready, or is a completed oneshot."""
     if isinstance(state, Up):
         return state.ready
     return has_finished(state)
@@ -66,7 +67,7 @@ def has_finished(state: State | None) -> bool:
 
 
 def is_idle(state: State) -> bool:
-    """Return whether nothing of a daemon is there, and nothing comes by itself."""
+    """Return whether a daemon has no processes and no pending restart."""
     return isinstance(state, Down | Over)
 
 
@@ -76,7 +77,7 @@ def is_serving(state: State | None) -> bool:
 
 
 def find_covers(state: Master, daemons: Daemons) -> dict[str, str]:
-    """Map each daemon that an old process is covering for to that process: see `overlap`."""
+    """Map each daemon whose old instance is still serving to that instance's alias."""
     return {
         name: place
         for name, place in state.aside
@@ -85,27 +86,28 @@ def find_covers(state: Master, daemons: Daemons) -> dict[str, str]:
 
 
 def spares_dependents(spec: MasterSpec, state: Master, daemons: Daemons) -> set[str]:
-    """Return the daemons whose restart or failure leaves running dependents alone.
+    """Return the daemons whose restart or failure does not stop their dependents.
 
-    A oneshot is only a precondition for starting them, and a covered daemon is still available.
+    A oneshot is only a precondition for starting them, and a daemon whose old instance is still
+    serving remains available.
     """
     oneshots = {each.name for each in spec.daemons if each.kind == ONESHOT}
     return oneshots.union(find_covers(state, daemons))
 
 
 def start(state: Master, daemons: Sequence[DaemonSpec]) -> Result:
-    """Start these daemons, which are idle, in file order; those that come after others wait."""
+    """Start inactive daemons in file order; queue those that must wait for other daemons."""
     heirs = find_heirs(state)
     later = tuple(each.name for each in daemons if is_ordered(each) or each.name in heirs)
     now = tuple(each.name for each in daemons if not (is_ordered(each) or each.name in heirs))
     state = state.replace(alive=state.alive + len(now), waiting=(*state.waiting, *later))
-    if state.waiting:  # somebody may wait for these
+    if state.waiting:  # a queued daemon may depend on the ones started now
         state = state.replace(coming=(*state.coming, *now))
     return state, tuple(Tell(name, Start()) for name in now)
 
 
 def start_waiting(spec: MasterSpec, state: Master, daemons: Daemons) -> Result:
-    """Start those of the waiting daemons whose turn has come."""
+    """Start the queued daemons whose dependencies are now satisfied."""
     wanted = {daemon.name: daemon for daemon in spec.daemons}
     state, actions = _give_up_lost(wanted, state, daemons)
     heirs = find_heirs(state)
@@ -133,17 +135,17 @@ def start_waiting(spec: MasterSpec, state: Master, daemons: Daemons) -> Result:
 
 
 def find_heirs(state: Master) -> frozenset[str]:
-    """Return the daemons that wait for the end of others, whose places they take."""
+    """Return the daemons that are waiting for a predecessor to release a resource."""
     return frozenset(name for _, heirs in state.successions for name in heirs)
 
 
 def find_leavers(state: Master) -> frozenset[str]:
-    """Return the daemons whose end others wait for, to take their places."""
+    """Return the daemons that must exit before their successors can start."""
     return frozenset(name for leavers, _ in state.successions for name in leavers)
 
 
 def _note_left(state: Master, names: Iterable[str]) -> Master:
-    """Take note that these daemons have left their places, or stay after all."""
+    """Stop waiting for these predecessors, which have exited or are no longer stopping."""
     gone, left = set(names), []
     for leavers, heirs in state.successions:
         rest = leavers if gone.isdisjoint(leavers) else tuple(n for n in leavers if n not in gone)
@@ -163,7 +165,7 @@ def _drop_waiting(state: Master, name: str) -> Master:
 
 
 def drop_waiting(state: Master, names: Names) -> Master:
-    """Start those of these daemons that wait for others no more."""
+    """Cancel the queued starts of these daemons."""
     for name in names:
         if name in state.waiting:
             state = _drop_waiting(state, name)
@@ -171,9 +173,9 @@ def drop_waiting(state: Master, names: Names) -> Master:
 
 
 def _is_free(daemon: DaemonSpec, unready: set[str], pending: set[str]) -> bool:
-    """Return whether none of those is left that a daemon comes after.
+    """Return whether a daemon's dependencies allow it to start.
 
-    Daemons are mostly ready in file order, so the last of many names is the one to look at first.
+    Daemons usually become ready in file order, so checking the last name first is fastest.
     """
     return (
         unready.isdisjoint(reversed(daemon.requires))
@@ -183,12 +185,12 @@ def _is_free(daemon: DaemonSpec, unready: set[str], pending: set[str]) -> bool:
 
 
 def _find_pending(state: Master) -> set[str]:
-    """Return those whose first attempt to start has no outcome yet, and will have one."""
+    """Return the daemons whose first start attempt is in progress or still expected."""
     return set(state.waiting).difference(state.blocked).union(state.coming, state.returning)
 
 
 def _give_up_lost(wanted: dict[str, DaemonSpec], state: Master, daemons: Daemons) -> Result:
-    """Count no more on waiting daemons that require what they will not get by itself."""
+    """Mark queued daemons as blocked if a required dependency is not going to start."""
     pending = _find_pending(state)
     lost = {
         name
@@ -200,7 +202,7 @@ def _give_up_lost(wanted: dict[str, DaemonSpec], state: Master, daemons: Daemons
     actions: Actions = ()
     hopeful = [name for name in state.waiting if name not in lost]
     more = bool(lost)
-    while more:  # who is lost may be required by one before it
+    while more:  # repeat, since an earlier daemon may require one that was just blocked
         more = False
         for name in hopeful:
             if name not in lost and not lost.isdisjoint(wanted[name].requires):
@@ -212,9 +214,9 @@ def _give_up_lost(wanted: dict[str, DaemonSpec], state: Master, daemons: Daemons
 
 
 def end(spec: MasterSpec, state: Master, names: Names, how: str, daemons: Daemons) -> Result:
-    """Tell these daemons to end, each when those of them that come after it are gone.
+    """Stop these daemons in reverse dependency order.
 
-    `how` is one of STOP, RELOAD and HALT, or why they are ended in words.
+    `mode` is STOP, RELOAD or TERMINATE. Any other text is the logged reason for a TERMINATE.
     """
     state = drop_waiting(state, names)
     gone = [name for name, _ in state.ending if name in names]
@@ -228,7 +230,7 @@ def end(spec: MasterSpec, state: Master, names: Names, how: str, daemons: Daemon
 
 
 def end_more(spec: MasterSpec, state: Master) -> Result:
-    """Tell those to end whose turn has come, last started first."""
+    """Stop the queued daemons whose dependents have stopped, in reverse start order."""
     if not state.ending:
         return state, ()
     free = {name for name, _ in state.ending}
@@ -247,7 +249,7 @@ def end_more(spec: MasterSpec, state: Master) -> Result:
 
 
 def stay(spec: MasterSpec, state: Master, names: Names) -> Result:
-    """Let these daemons not end after all, or come back by themselves; others may end now."""
+    """Remove these daemons from the stop order, and stop those that were waiting for them."""
     state = _note_left(state, tuple(name for name, _ in state.ending if name in names))
     state = state.replace(
         ending=tuple(pair for pair in state.ending if pair[0] not in names),
@@ -269,7 +271,7 @@ def _build_end(how: str) -> DaemonEvent:
 
 
 def note_down(spec: MasterSpec, state: Master, name: str) -> Result:
-    """Take note that nothing of a daemon is left; others may end now."""
+    """Record that a daemon is down, and stop the daemons that were waiting for it."""
     state = _note_left(state, (name,))
     if not (state.ending or state.leaving or state.coming):
         return state, ()
@@ -282,7 +284,7 @@ def note_down(spec: MasterSpec, state: Master, name: str) -> Result:
 
 
 def take_returning(state: Master, name: str) -> tuple[bool, Master]:
-    """Return whether a daemon that is gone is to be started again, and take note that it is."""
+    """Clear a stopped daemon's pending restart and return whether it had one."""
     if name not in state.returning or state.phase in (STOPPING, ENDED):
         return False, state
     returning = tuple(each for each in state.returning if each != name)
@@ -290,23 +292,23 @@ def take_returning(state: Master, name: str) -> tuple[bool, Master]:
 
 
 def note_settled(state: Master, name: str) -> Master:
-    """Take note that the first attempt to start a daemon has an outcome."""
+    """Record that a daemon's first start attempt has succeeded or failed."""
     if name not in state.coming:
         return state
     return state.replace(coming=tuple(each for each in state.coming if each != name))
 
 
 def block(spec: MasterSpec, state: Master, name: str) -> Master:
-    """Let nobody wait for those that require a daemon whose first attempt has failed.
+    """Mark the queued dependents of a daemon as blocked after its first attempt failed.
 
-    They start when it is ready after all.
+    They still start if the daemon becomes ready later.
     """
     others = with_dependents(spec, (name,))
     return _block(state, tuple(each for each in state.waiting if each in others))
 
 
 def _block(state: Master, names: Names) -> Master:
-    """Count on these waiting daemons no more."""
+    """Mark queued daemons as blocked, so that startup or reload does not wait for them."""
     names = tuple(name for name in names if name not in state.blocked)
     return state.replace(
         blocked=(*state.blocked, *names), unsettled=max(0, state.unsettled - len(names))
@@ -316,9 +318,9 @@ def _block(state: Master, names: Names) -> Master:
 def end_with_dependents(
     spec: MasterSpec, state: Master, names: Names, how: str, daemons: Daemons
 ) -> Result:
-    """End these daemons, and those that require them, which come back when these do.
+    """Stop these daemons and all daemons that require them.
 
-    Arguments: see `end`.
+    The dependents start again when their dependencies do. `mode` is as in `stop`.
     """
     others = tuple(
         name
@@ -326,16 +328,16 @@ def end_with_dependents(
         if name not in (*names, *state.waiting)
         and (not is_idle(daemons.get(name, Down())) or name in state.coming)
     )
-    if START not in state.todo:  # else all that is not held is to be started yet
+    if START not in state.todo:  # otherwise the pending START task starts them
         back = tuple(name for name in others if name not in (*state.held, *state.returning))
         state = state.replace(returning=(*state.returning, *back))
     return end(spec, state, (*names, *others), how, daemons)
 
 
 def resume(spec: MasterSpec, state: Master, daemons: Daemons) -> Result:
-    """Let those start again that have ended, and of which all is ready that they need."""
+    """Allow exited daemons to restart if their dependencies are now ready."""
     resting = {name: daemon for name in state.resting if _rests(daemon := daemons.get(name))}
-    ending = {name for name, _ in state.ending}  # and are not worth a start any more
+    ending = {name for name, _ in state.ending}  # about to stop, so not worth restarting
     covers = find_covers(state, daemons)
     free = tuple(
         daemon.name
@@ -353,10 +355,10 @@ def _rests(state: State | None) -> bool:
 
 
 def find_missing(daemon: DaemonSpec, daemons: Daemons) -> Names:
-    """Return the daemons without which this one does not start again now.
+    """Return the dependencies that currently prevent a daemon from restarting.
 
-    What it requires has to be ready. What it wants is waited for while an attempt to start it is
-    under way, or follows a life that was long enough.
+    A `requires` dependency must be ready. A `wants` dependency is awaited only while it is
+    starting, or is about to restart after a stable run.
     """
     return tuple(
         name
@@ -385,7 +387,7 @@ def _is_coming(state: State) -> bool:
 
 
 def with_required(spec: MasterSpec, names: Iterable[str]) -> Names:
-    """Return these daemons and all that they need or want, in file order."""
+    """Return these daemons and their transitive `requires` and `wants`, in file order."""
     wanted = {daemon.name: daemon for daemon in spec.daemons}
     found: set[str] = set()
     todo = [name for name in names if name in wanted]
@@ -398,7 +400,7 @@ def with_required(spec: MasterSpec, names: Iterable[str]) -> Names:
 
 
 def with_dependents(spec: MasterSpec, names: Iterable[str]) -> Names:
-    """Return these daemons and all that require one of them, in file order."""
+    """Return these daemons and all daemons that transitively require them, in file order."""
     found = set(names)
     grown = True
     while grown:
@@ -411,12 +413,12 @@ def with_dependents(spec: MasterSpec, names: Iterable[str]) -> Names:
 
 
 def is_done(spec: MasterSpec, state: Master, daemons: Daemons) -> bool:
-    """Return whether no daemon runs, and none will unless somebody asks for it."""
+    """Return whether no daemon is running and none will start automatically."""
     if state.phase != RUNNING or state.alive or state.todo or state.loading or not spec.daemons:
         return False
     if any(is_timed(each) or each.start == ON_DEMAND for each in spec.daemons):
         return False
-    # One that is down now was not started, since it requires one that was given up.
+    # A daemon that is still Down was never started, because a required dependency failed.
     pending = {*state.waiting, *state.held, *state.returning}.difference(state.blocked)
     return all(
         type(daemons.get(each.name)) is Over or (each.legion is None and each.name not in pending)
@@ -425,7 +427,7 @@ def is_done(spec: MasterSpec, state: Master, daemons: Daemons) -> bool:
 
 
 def judge(spec: MasterSpec, daemons: Daemons) -> int:
-    """Return the exit code of the first daemon that was given up; 0: all went well."""
+    """Return the exit code of the first failed daemon, or 0 if none failed."""
     for each in spec.daemons:
         end = daemons.get(each.name)
         if isinstance(end, Over) and end.outcome == FAILED:

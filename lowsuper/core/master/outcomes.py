@@ -1,4 +1,4 @@
-"""What becomes of the others when a daemon is up, down, or at its end."""
+"""The master's reaction when a daemon becomes ready, stops, completes or fails."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ EXIT_ABANDONED = 125
 
 
 def hear(spec: MasterSpec, state: Master, event: Outcome, daemons: Daemons) -> Result:
-    """Return the new state and what is to be done for other daemons, or for this one again."""
+    """Handle a daemon's notification, starting or stopping the daemons that it affects."""
     match event:
         case DaemonSettled():
             state = _settle(spec, state, event)
@@ -53,13 +53,13 @@ def hear(spec: MasterSpec, state: Master, event: Outcome, daemons: Daemons) -> R
             assert_never(event)
     if not state.waiting:
         return state, actions
-    # What one comes after may have been ready before another was down.
+    # A stop can also unblock a queued daemon whose dependencies were already ready.
     state, more = order.start_waiting(spec, state, daemons)
     return state, (*actions, *more)
 
 
 def is_fatal(spec: MasterSpec, state: Master, event: DaemonConcluded) -> bool:
-    """Return whether the master ends with this daemon."""
+    """Return whether this daemon's failure shuts the master down (`on_give_up = exit`)."""
     daemon = _find(spec, event.name)
     return (
         daemon is not None
@@ -84,7 +84,7 @@ def _settle(spec: MasterSpec, state: Master, event: DaemonSettled) -> Master:
 
 
 def _go_down(spec: MasterSpec, state: Master, name: str, *, ended: bool = True) -> Result:
-    """Nothing of it is left: forget it, or start it again if that is wanted."""
+    """Handle a stopped daemon: discard it if unconfigured, or restart it if required."""
     state, actions = order.note_down(spec, state.replace(alive=state.alive - 1), name)
     if state.phase == STOPPING:
         return state, actions
@@ -103,7 +103,7 @@ def _go_down(spec: MasterSpec, state: Master, name: str, *, ended: bool = True) 
     is_next = ended and state.phase == RELOADING and DRAIN not in state.todo
     again = returns or (is_next and starts_with_master(daemon))
     if again and legion.choose(state, (daemon,)):
-        # A reload has counted on the others.
+        # A start that is part of a reload has already been counted.
         state = state.replace(unsettled=state.unsettled + returns)
         state, more = order.start(state, (daemon,))
         actions = (*actions, *more)
@@ -111,15 +111,15 @@ def _go_down(spec: MasterSpec, state: Master, name: str, *, ended: bool = True) 
 
 
 def _find_let_down(spec: MasterSpec, state: Master, name: str) -> list[DaemonSpec]:
-    """Return those that nobody counts on already, and that will not start without a daemon."""
+    """Return the blocked daemons that directly require the named daemon."""
     return [each for each in spec.daemons if each.name in state.blocked and name in each.requires]
 
 
 def _conclude(spec: MasterSpec, state: Master, event: DaemonConcluded, daemons: Daemons) -> Result:
-    """It is at its end; those that require it cannot go on if it was given up."""
+    """Handle a finished daemon; if it failed, stop the daemons that require it."""
     name, returns = event.name, event.name in state.returning
     covered = next((owner for owner, place in state.aside if place == name), None)
-    # One that is to be restarted came to its end before it could be told to end.
+    # A daemon with a pending restart may have finished before it received the stop event.
     state, actions = _go_down(spec, state, name, ended=False)
     is_ending = state.phase in (STOPPING, ENDED)
     failed = event.failed

@@ -1,10 +1,11 @@
-"""Daemons of which the next instance is ready before the last one ends (`overlap`).
+"""Overlapping restarts, which start a new instance before stopping the old one.
 
-What runs is set aside: it becomes a daemon of its own, NAME~RUN, which no configuration has, and
-its place is free for a start as any other. The old process covers for the daemon until a new one
-has been ready for `min_uptime`, or the daemon is stopped. A broken release thus causes no outage.
-A run of a daemon that runs at certain times is set aside when the next one is due, and ends by
-itself.
+The running instance is renamed to NAME~RUN and becomes a separate daemon outside the configuration,
+so that NAME can start normally. The old instance keeps serving until a new one has been ready for
+`min_uptime`, or the daemon is stopped. A broken release thus causes no outage.
+
+An active run of a scheduled daemon is renamed in the same way when the next run is due, and is left
+to finish.
 """
 
 from __future__ import annotations
@@ -21,11 +22,11 @@ if TYPE_CHECKING:
     from lowsuper.core.model import MasterSpec
 
 READY = "the next one is ready"
-MOST_RUNS = 100  # of one daemon at the same time: one that never ends must not fill the machine
+MOST_RUNS = 100  # per daemon, so that a job that never exits cannot exhaust the host
 
 
 def find(spec: MasterSpec, state: Master, names: Names, daemons: Daemons) -> Names:
-    """Return those of the daemons that can be set aside now: they serve, and nothing ends them."""
+    """Return the named `overlap` daemons that are ready and not starting or stopping."""
     wanted = [each.name for each in spec.daemons if each.overlap and each.name in names]
     if not wanted or START in state.todo:
         return ()
@@ -43,7 +44,7 @@ def find(spec: MasterSpec, state: Master, names: Names, daemons: Daemons) -> Nam
 
 
 def set_aside(state: Master, names: Names, daemons: Daemons) -> Result:
-    """Set daemons aside that `find` has found; each has to be started then."""
+    """Rename the running instances to NAME~RUN. The caller must start the new instances."""
     pairs = tuple((name, f"{name}~{daemons[name].run}") for name in names)
     places = dict(pairs)
     begun = tuple(places.get(name, name) for name in state.begun)
@@ -54,11 +55,11 @@ def set_aside(state: Master, names: Names, daemons: Daemons) -> Result:
 def replace(
     spec: MasterSpec, state: Master, names: Names, daemons: Daemons
 ) -> tuple[Master, Actions, Names, Daemons]:
-    """Start the next instances of those of the daemons that can be set aside.
+    """Start an overlapping restart for each named daemon that allows one.
 
     Returns:
-        The state; what is to be done, nothing if there are none; the other daemons, of which the
-        last ones have to end first; and the states of all, as they are then.
+        The new state, the actions (empty if no daemon qualifies), the remaining daemons, which need
+        a normal restart, and the updated daemon states.
     """
     there = find(spec, state, names, daemons)
     if not there:
@@ -71,16 +72,16 @@ def replace(
 def begin_next(
     spec: MasterSpec, state: Master, there: Names, daemons: Daemons
 ) -> tuple[Master, Actions, Daemons]:
-    """Set daemons aside, and start their next instances.
+    """Rename the running instances of these daemons and start new ones.
 
     Returns:
-        The state; what is to be done; and the states of all, as they are then.
+        The new state, the actions and the updated daemon states.
     """
     state, actions = set_aside(state, there, daemons)
     fresh = [each for each in spec.daemons if each.name in there]
     state = state.replace(unsettled=state.unsettled + len(fresh))
     state, starts = order.start(state, fresh)
-    # Whoever looks at them in this very step finds that they have been told to start.
+    # Later code in the same step must see these daemons as starting.
     told = (name for name in there if name not in (*state.coming, *state.waiting))
     state = state.replace(coming=(*state.coming, *told))
     seen = {**daemons, **{name: Down(daemons[name].run) for name in there}}
@@ -88,7 +89,7 @@ def begin_next(
 
 
 def find_runs(state: Master, names: Names, daemons: Daemons) -> Names:
-    """Return those of the daemons that are due again while a run of theirs goes on by itself."""
+    """Return the running scheduled daemons that may start an additional concurrent run."""
     busy = {*(name for name, _ in state.ending), *state.leaving, *state.returning}
     others = [name for name, _ in state.aside]
     return tuple(
@@ -101,7 +102,7 @@ def find_runs(state: Master, names: Names, daemons: Daemons) -> Names:
 
 
 def find_aside(state: Master, names: Names) -> Names:
-    """Return what was set aside of these daemons, and is there yet."""
+    """Return the aliases of the remaining old instances of these daemons."""
     return tuple(place for name, place in state.aside if name in names)
 
 

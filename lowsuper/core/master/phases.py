@@ -1,10 +1,9 @@
-# ruff: noqa: PLR0911, RET503  # tables of cases that end in assert_never
-"""The master machine: phases, order, reload, shutdown and the exit code.
+# ruff: noqa: PLR0911, RET503  # exhaustive match statements that end in assert_never
+"""The entry point of the master state machine: startup, reload and shutdown.
 
-What is to be done is a list of tasks in the state: a hook, the pidfiles, the drop of privileges,
-"start the daemons", "wait until none is left". `step` works through it until a task has to wait;
-the event that ends the wait goes on from there. Pure like `core.daemon`; the daemons' states are
-handed in to be read.
+The state holds a list of tasks, such as running a hook, writing pidfiles, dropping privileges,
+starting the daemons or waiting for them to stop. `step` performs tasks until one has to wait, and
+continues when the awaited event arrives. Like `core.daemon`, this module performs no I/O.
 """
 
 from __future__ import annotations
@@ -95,13 +94,11 @@ EXIT_HOOK = 1
 
 
 def step(spec: MasterSpec, state: Master, event: MasterEvent, daemons: Daemons, now: Ns) -> Result:
-    """Return the new state and what is to be done, in order.
+    """Handle an event for the master; return the new state and the ordered actions.
 
     Args:
-        spec: the configuration in force; at `Loaded` already the new one.
-        state: the master's state.
-        event: what happened.
-        daemons: every daemon there is, by name, in file order; read only.
+        spec: The active configuration; for `ConfigReloaded`, already the new one.
+        daemons: The state of every daemon by name, in file order; not modified.
         now: CLOCK_MONOTONIC in nanoseconds.
     """
     state, actions = _answer(spec, state, event, daemons, now)
@@ -117,7 +114,7 @@ def step(spec: MasterSpec, state: Master, event: MasterEvent, daemons: Daemons, 
 
 
 def _go_on(spec: MasterSpec, state: Master, daemons: Daemons, now: Ns) -> Result:
-    """Do what had to wait until now."""
+    """Run a deferred reload, apply or triggered start if that is now possible."""
     actions: Actions = ()
     if (state.again or state.applies) and _is_free(state, daemons):
         state, actions = _catch_up(spec, state, daemons, now)
@@ -128,15 +125,16 @@ def _go_on(spec: MasterSpec, state: Master, daemons: Daemons, now: Ns) -> Result
 
 
 def has_told(actions: Actions) -> bool:
-    """Return whether daemons are told something: until it is done, their states are out of date.
+    """Return whether the actions send events to daemons.
 
-    Whoever performs it sends `DaemonMoved` afterwards, if the master `awaits_moves`.
+    The daemon states are stale until those events are handled. The caller must then send
+    `DaemonStateChanged` if `awaits_state_changes` is true.
     """
     return any(isinstance(each, Tell | TellAll) for each in actions)
 
 
 def awaits_moves(state: Master) -> bool:
-    """Return whether the master waits for something that a daemon does not tell it by itself."""
+    """Return whether the master has deferred work and needs `DaemonStateChanged` events."""
     return bool(state.resting or state.again or state.applies or state.due)
 
 
@@ -161,7 +159,7 @@ def _answer(  # noqa: C901, PLR0912
         case Loaded() | Applied():
             return _loaded(spec, state, event, daemons, now)
         case LoadRefused():
-            return state.replace(loading=False), ()  # they may be good by now: see `_catch_up`
+            return state.replace(loading=False), ()  # a deferred reload still runs and may succeed
         case HookEnded():
             return _hook_ended(spec, state, event, daemons, now)
         case HookTouched():
@@ -171,15 +169,15 @@ def _answer(  # noqa: C901, PLR0912
         case DaemonEnded():
             if state.phase in (STOPPING, ENDED):
                 return state, ()
-            # What could not be ended counts, however well this one has.
+            # Keep the exit code of an abandoned daemon even if the control daemon succeeded.
             ended = state.replace(code=exit_code(event.status) or state.code)
-            why = f"{event.name} has ended"
+            why = f"{event.name} exited"
             return _stop(spec, ended, why, daemons, now, asked=False, gone=1)
         case LordChanged():
             if state.phase in (STOPPING, ENDED):
                 return state, ()
             state, actions = legion.change(spec, state, event, daemons)
-            # What was to settle, and does not now, may have been the last one.
+            # A cancelled start may have been the last one that the current task was waiting for.
             state, more = _advance(spec, state, daemons, now)
             return state, (*actions, *more)
         case Due(names=names):
@@ -191,7 +189,7 @@ def _answer(  # noqa: C901, PLR0912
 
 
 def _boot(spec: MasterSpec) -> tuple[str | Hook, ...]:
-    # As in uWSGI, in-jail hooks need no jail; those of post-jail are run by who makes one.
+    # As in uWSGI, in-jail hooks also run without a jail. The jail setup runs the post-jail hooks.
     return (
         *find_hooks(spec, "asap", "pre-jail", "in-jail"),
         PIDFILES,
@@ -204,7 +202,7 @@ def _boot(spec: MasterSpec) -> tuple[str | Hook, ...]:
 
 
 def _advance(spec: MasterSpec, state: Master, daemons: Daemons, now: Ns) -> Result:
-    """Work through the tasks until one has to wait."""
+    """Perform pending tasks and touch hooks until one of them has to wait."""
     done: list[MasterAction] = []
     while state.hook is None and (state.todo or state.touched):
         if not state.todo:
@@ -230,7 +228,7 @@ def _advance(spec: MasterSpec, state: Master, daemons: Daemons, now: Ns) -> Resu
 
 
 def _run(spec: MasterSpec, state: Master, hook: Hook, daemons: Daemons, now: Ns) -> Result:
-    """Begin with a hook, or do what it says if that is the machine's own business."""
+    """Start a hook. The state machine handles `print` and `exit` hooks itself."""
     deed = hook.deed
     option, text = _title(hook)
     runs = Say(HookRuns(option, text))
@@ -240,7 +238,7 @@ def _run(spec: MasterSpec, state: Master, hook: Hook, daemons: Daemons, now: Ns)
         return state.replace(hook=hook), (runs, RunHook(hook))
     state = state.replace(code=deed.code)
     if state.phase == STOPPING:
-        # As in uWSGI, where this is the end at once: no other hook comes after it.
+        # uWSGI exits immediately here, so the remaining hooks are skipped.
         todo = tuple(task for task in state.todo if not isinstance(task, Hook))
         return state.replace(todo=todo), (runs,)
     state, actions = _stop(spec, state, option, daemons, now, asked=False)
@@ -248,12 +246,12 @@ def _run(spec: MasterSpec, state: Master, hook: Hook, daemons: Daemons, now: Ns)
 
 
 def _title(hook: Hook) -> tuple[str, str]:
-    """Return the option and the text of a hook as messages have them."""
+    """Return a hook's option name and value for the log, hiding a private value."""
     return hook.origin.key, "(private)" if hook.private else hook.origin.value
 
 
 def _perform(spec: MasterSpec, state: Master, task: str, daemons: Daemons, now: Ns) -> Result:
-    """Do one task that need not wait."""
+    """Perform one task whose preconditions are met."""
     match task:
         case "pidfiles" | "pidfiles2":
             return state, (WritePidfiles(dropped=task == PIDFILES2),)
@@ -283,35 +281,35 @@ def _perform(spec: MasterSpec, state: Master, task: str, daemons: Daemons, now: 
 
 
 def _drops(spec: MasterSpec) -> bool:
-    """Return whether the master becomes another user, or gives up capabilities."""
+    """Return whether the master is configured to switch users or drop capabilities."""
     wanted = (spec.user, spec.group, spec.caps)
     return not spec.master_as_root and any(each is not None for each in wanted)
 
 
 def _started(spec: MasterSpec, state: Master, daemons: Daemons, now: Ns) -> Result:
-    """Every daemon has been started once."""
+    """Complete a startup or reload after every daemon has had its first start attempt."""
     took = now - state.since
     wanted = legion.choose_lasting(state, spec.daemons)
     failed = sum(not order.is_ready(daemons.get(each.name, Down())) for each in wanted)
-    # A reload may have come before the end of the first start.
+    # A reload may have interrupted the initial startup.
     first = state.phase == BOOTING
     note = AllStarted(len(wanted), failed, took) if first else MasterReloaded(took)
-    # Whoever acts on the line finds that all others know it, too.
+    # Announce readiness first, so that it is visible to any program that reacts to the log line.
     say: Actions = (Say(note),) if state.booted else (Announce(), Say(note))
     return state.replace(phase=RUNNING, booted=True), say
 
 
 def _is_free(state: Master, daemons: Daemons) -> bool:
-    """Return whether files can be read again: no start or reload is under way that ends soon."""
+    """Return whether a reload may begin without interrupting a startup or another reload."""
     is_calm = state.phase == RUNNING or replacing.lacks_readiness(state, daemons)
     return is_calm and not state.loading
 
 
 def _catch_up(spec: MasterSpec, state: Master, daemons: Daemons, now: Ns) -> Result:
-    """Do what was asked for while it could not be done."""
+    """Start the deferred reload or apply."""
     again, brutal = state.again, state.again_brutal
     state = state.replace(again=False, again_brutal=False, applies=False)
-    if again:  # which brings in all that differs
+    if again:  # a reload includes everything that an apply would do
         return _reload(spec, state, "asked for meanwhile", brutal, daemons, now)
     return _apply(state, daemons)
 
@@ -353,7 +351,7 @@ def _fifo(spec: MasterSpec, state: Master, command: str, daemons: Daemons, now: 
 
 
 def _kill(spec: MasterSpec, state: Master, why: str, daemons: Daemons, now: Ns) -> Result:
-    """Stop everything without waiting for anybody."""
+    """Shut down immediately, as if two shutdown requests had arrived."""
     state, first = _stop(spec, state, why, daemons, now)
     if state.impatient or state.phase != STOPPING:
         return state, first
@@ -362,7 +360,7 @@ def _kill(spec: MasterSpec, state: Master, why: str, daemons: Daemons, now: Ns) 
 
 
 def _asked(spec: MasterSpec, state: Master, event: Asked, daemons: Daemons, now: Ns) -> Result:
-    """Do what somebody asked for through the control socket."""
+    """Handle a command from the control socket."""
     match event.verb:
         case "reload":
             return _reload(spec, state, f"reload ({event.who})", False, daemons, now)
@@ -374,12 +372,12 @@ def _asked(spec: MasterSpec, state: Master, event: Asked, daemons: Daemons, now:
             return _kill(spec, state, f"kill ({event.who})", daemons, now)
         case _ if state.phase in (STOPPING, ENDED):
             what = f"{' '.join((event.verb, *event.names))} ({event.who})"
-            return state, (Say(MasterIgnores(what, "it is stopping")),)
+            return state, (Say(MasterIgnores(what, "the master is shutting down")),)
         case _:
             known = {daemon.name for daemon in spec.daemons}
             names = tuple(name for name in event.names if name in known)
             state, actions = requests.ask(spec, state, event.verb, names, daemons)
-            # A daemon that waited, and waits no more, may have been the last one to settle.
+            # A cancelled start may have been the last one that the current task was waiting for.
             state, more = _advance(spec, state, daemons, now)
             return state, (*actions, *more)
 
@@ -387,9 +385,9 @@ def _asked(spec: MasterSpec, state: Master, event: Asked, daemons: Daemons, now:
 def _reload(  # noqa: PLR0917
     spec: MasterSpec, state: Master, why: str, brutal: bool, daemons: Daemons, now: Ns
 ) -> Result:
-    """Begin a reload by reading the files; nothing else happens until they are known good."""
+    """Start or defer a reload. Daemons are unaffected until the new files are validated."""
     if state.phase in (STOPPING, ENDED):
-        return state, (Say(MasterIgnores(f"reload ({why})", "it is stopping")),)
+        return state, (Say(MasterIgnores(f"reload ({why})", "the master is shutting down")),)
     if spec.exit_on_reload:
         return _stop(spec, state, f"{why} with exit-on-reload", daemons, now)
     pending = state.replace(again=True, again_brutal=state.again_brutal or brutal)
@@ -407,7 +405,7 @@ def _reload(  # noqa: PLR0917
 
 
 def _apply(state: Master, daemons: Daemons) -> Result:
-    """Begin to bring in what differs in the files, by reading them, as soon as that can be."""
+    """Start an apply by reading the configuration, or defer it if the master is busy."""
     if not _is_free(state, daemons):
         return state.replace(applies=True), ()
     return state.replace(loading=True, brutal=False), (LoadConfig(applies=True),)
@@ -416,7 +414,7 @@ def _apply(state: Master, daemons: Daemons) -> Result:
 def _loaded(
     spec: MasterSpec, state: Master, event: Loaded | Applied, daemons: Daemons, now: Ns
 ) -> Result:
-    """Let the daemons follow the new configuration, which is in place."""
+    """Update the daemons to match the newly activated configuration."""
     state = state.replace(loading=False)
     if state.phase in (STOPPING, ENDED):
         return state, ()
@@ -435,12 +433,12 @@ def _hear(
     daemons: Daemons,
     now: Ns,
 ) -> Result:
-    """Do what becomes of others, and of the master, when a daemon is up, down or at its end."""
+    """Handle a notification from a daemon, and shut down if it reports a fatal failure."""
     ends_all = isinstance(event, DaemonConcluded) and outcomes.is_fatal(spec, state, event)
     state, actions = outcomes.hear(spec, state, event, daemons)
     if isinstance(event, DaemonConcluded) and ends_all:
         code = 1 if event.status is None else exit_code(event.status) or 1
-        why = f"{event.name} was given up"
+        why = f"{event.name} failed"
         state, more = _stop(spec, state.replace(code=code), why, daemons, now, asked=False)
     else:
         state, more = _advance(spec, state, daemons, now)
@@ -457,23 +455,26 @@ def _stop(
     asked: bool = True,
     gone: int = 0,
 ) -> Result:
-    """Stop everything; asked a second time, do not wait any more.
+    """Start a graceful shutdown or, on the second request, kill the remaining daemons.
 
-    Without `asked` it is the master itself that has to stop. `gone` daemons are down but have not
-    been counted so yet.
+    Args:
+        requested: False if the master initiates the shutdown itself.
+        already_down: The number of stopped daemons that `active_count` still includes.
     """
     if state.phase == ENDED:
         return state, ()
     hook: Actions = (KillHook(),) if state.hook is not None else ()
     load: Actions = (CancelLoad(),) if state.loading else ()
     if state.phase == STOPPING and state.impatient:
-        return state, hook  # there may be several, and each may hang
+        return state, hook  # each further request kills one hook, since any of them may hang
     if state.phase == STOPPING and not state.asked:
-        # Race: what made the master stop can have come along with the first request, as when an
-        # init signals a whole cgroup.
-        return state.replace(asked=True), (Say(MasterIgnores(why, "it is stopping already")),)
+        # Race: the cause of the shutdown can coincide with the first request, as when an init
+        # system signals the whole cgroup.
+        return state.replace(asked=True), (
+            Say(MasterIgnores(why, "the master is already shutting down")),
+        )
     if state.phase == STOPPING:
-        # Some were not told to end yet, as others come first; and smart ones heed no Kill.
+        # Send Stop too: some daemons are still in the stop queue, and smart daemons ignore Kill.
         stop = (TellAll(Stop()),) if order.has_order(spec) else ()
         state = state.replace(impatient=True, ending=())
         return state, (Say(MasterKills(why)), *stop, TellAll(Kill()), *hook)
@@ -491,7 +492,7 @@ def _stop(
     else:
         ends = (TellAll(Stop()),)
     say: Actions = (Say(stops), *load, *ends, *hook)
-    # What is for the unprivileged user is not done by a master that never became it.
+    # Hooks meant for the unprivileged user must not run if privileges were never dropped.
     hooks = () if DROP in state.todo and _drops(spec) else find_hooks(spec, "as-user-atexit")
     todo = (DRAIN, *hooks, FINISH)
     state = state.replace(
@@ -529,7 +530,7 @@ def _timer_expired(spec: MasterSpec, state: Master, daemons: Daemons, now: Ns) -
 
 
 def _calmed(spec: MasterSpec, state: Master, daemons: Daemons, now: Ns) -> Result:
-    """No more files change: do what follows from those that did."""
+    """Restart daemons or reload now that the watched files have stopped changing."""
     from lowsuper.core.master import touches
 
     if state.changed:
@@ -546,7 +547,7 @@ def _calmed(spec: MasterSpec, state: Master, daemons: Daemons, now: Ns) -> Resul
 
 
 def _touched(spec: MasterSpec, state: Master, hook: Hook, daemons: Daemons, now: Ns) -> Result:
-    """Run a touch hook, after others; as in uWSGI, only while everything just runs."""
+    """Queue a touch hook. As in uWSGI, it is ignored outside the running phase."""
     if state.phase != RUNNING or hook not in spec.hooks or hook in state.touched:
         return state, ()
     return _advance(spec, state.replace(touched=(*state.touched, hook)), daemons, now)
@@ -556,7 +557,7 @@ def _hook_ended(
     spec: MasterSpec, state: Master, event: HookEnded, daemons: Daemons, now: Ns
 ) -> Result:
     hook = state.hook
-    assert hook is not None, "only a hook that runs can end"
+    assert hook is not None, "no hook is running"
     state = state.replace(hook=None)
     if event.status == 0:
         return _advance(spec, state, daemons, now)

@@ -1,7 +1,7 @@
-"""What a new configuration makes of the daemons that are there.
+"""Stopping and starting daemons to match a new configuration.
 
-A reload replaces every plain daemon; an apply touches only what differs. Nothing here waits: the
-tasks that a reload leaves in the state are `phases`' to work through.
+A reload restarts every plain daemon; an apply affects only the daemons that changed. Steps that
+have to wait are added to the state as tasks, which `phases` performs.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ def find_hooks(spec: MasterSpec, *phases: str) -> tuple[Hook, ...]:
 
 
 def lacks_readiness(state: Master, daemons: Daemons) -> bool:
-    """Return whether a start or a reload is over but for daemons that run and are not ready.
+    """Return whether a startup or reload is only waiting for daemons to become ready.
 
-    They may never be, and what mends that may be in the files. All else ends by itself.
+    That wait may last forever, and the fix may be a new configuration. All other waits are bounded.
     """
     there = [each for each in daemons.values() if not order.is_idle(each)]
     return (
@@ -63,11 +63,11 @@ def _is_unready(daemon: State) -> bool:
 
 
 def apply(spec: MasterSpec, state: Master, event: Applied, daemons: Daemons) -> Result:
-    """End what is not wanted any more, start what is new, replace what is different."""
+    """Stop removed daemons, start added daemons and restart changed daemons."""
     names = {daemon.name for daemon in spec.daemons}
     state = state.replace(
         held=tuple(name for name in state.held if name in names),
-        # What was to be restarted, and is not wanted any more, does not come back.
+        # Cancel the pending restarts of removed daemons.
         returning=tuple(name for name in state.returning if name in names),
     )
     covers = order.find_covers(state, daemons)
@@ -77,7 +77,7 @@ def apply(spec: MasterSpec, state: Master, event: Applied, daemons: Daemons) -> 
     gone = _forget(spec, daemons)
     removed = (*event.removed, *(place for name, place in state.aside if name in event.removed))
     state, ends = order.end(spec, state, removed, STOP, daemons)
-    # What was taken out just now, and is wanted again, has its end before it.
+    # A daemon that was removed and added again may still be stopping.
     wanted = (*event.added, *event.changed)
     there = tuple(name for name in wanted if not requests.is_absent(state, name, daemons))
     aside: Actions = ()
@@ -101,7 +101,7 @@ def apply(spec: MasterSpec, state: Master, event: Applied, daemons: Daemons) -> 
 
 
 def _forget(spec: MasterSpec, daemons: Daemons) -> Actions:
-    """Forget those daemons that are not wanted any more and of which nothing is there."""
+    """Discard the inactive daemons that are no longer configured."""
     wanted = {daemon.name for daemon in spec.daemons}
     return tuple(
         Forget(name)
@@ -123,14 +123,14 @@ def _expect(state: Master, successions: Successions, daemons: Daemons, kept: Nam
 
 
 def has_no_outcome(daemon: State | None) -> bool:
-    """Return whether the master machine will hear what comes of a daemon's first attempt."""
+    """Return whether a daemon has yet to report the outcome of its first start attempt."""
     return isinstance(daemon, Starting | Looking | Awaiting | Up) and daemon.first
 
 
 def find_survivors(spec: MasterSpec, state: Master, daemons: Daemons) -> Names:
     """Return the processes that a graceful reload leaves running.
 
-    An old process keeps covering for a broken release. A job that one reload has already
+    An old instance keeps serving in place of a broken release. A job that one reload has already
     restarted may finish, since the job itself may be requesting the reloads.
     """
     if state.brutal or not (state.aside or state.repeated):
@@ -182,11 +182,14 @@ def _resume_called(spec: MasterSpec, state: Master, served: Names, daemons: Daem
 def replace_all(
     spec: MasterSpec, state: Master, event: Loaded, daemons: Daemons, now: Ns
 ) -> Result:
-    """Replace every daemon by its new self: one by one or, with hooks between, all at once."""
-    # What was touched was a file of the old configuration.
+    """Restart the daemons for a reload.
+
+    Each daemon restarts independently, unless hooks or dependencies require all daemons to stop
+    first. Queued touch hooks belong to the old configuration and are discarded.
+    """
     names = {daemon.name for daemon in spec.daemons}
     phases = ("as-user",) if state.dropped else ("as-root", "as-user")
-    # As in uWSGI, where the old master ends: some files end a smart daemon there, to replace it.
+    # uWSGI runs the atexit hooks on reload; some configurations use them to stop a smart daemon.
     hooks = (*state.parting, *find_hooks(spec, *phases))
     ordered = order.has_order(spec)
     survivors = find_survivors(spec, state, daemons)
@@ -210,8 +213,8 @@ def replace_all(
     )
     state = _resume_called(spec, state, served, daemons)
     stopped = tuple(name for name in daemons if name not in served and name not in survivors)
-    # Starts that somebody asked for just now: each has an outcome yet, and an end before the next.
-    # Those that another reload is ending, and has counted on, are among the `wanted`.
+    # A start already in progress reports its own outcome, in addition to that of the new start.
+    # Daemons that an earlier reload is still stopping are counted in `autostart`.
     pending = sum(map(has_no_outcome, daemons.values()))
     actions: Actions
     if ordered and not state.brutal:
@@ -219,7 +222,7 @@ def replace_all(
         state, actions = order.end(spec, state, stopped, RELOAD, daemons)
     else:
         state = state.replace(waiting=(), blocked=(), ending=(), leaving=(), coming=())
-        # Killed, but still to be followed by the next one.
+        # Reload follows Kill so that the killed daemons are started again.
         actions = (TellAll(Kill()), TellAll(Reload())) if state.brutal else (TellAll(Reload()),)
         if served or survivors:
             actions = (*aside, *(Tell(name, Reload()) for name in reversed(stopped)))

@@ -1,7 +1,7 @@
-"""What somebody with the right to do so asks of single daemons: start, stop, restart, forgive.
+"""Operator commands for individual daemons: start, stop, restart and reset-failed.
 
-What was stopped so is held: no reload starts it. What such a request ends or starts never counts
-as a crash, and forgives those that were.
+A manually stopped daemon stays stopped across reloads. A requested stop or restart never counts as
+a crash, and resets the failure counters.
 """
 
 from __future__ import annotations
@@ -29,16 +29,14 @@ def ask(
     *,
     why: str = "restart",
 ) -> Result:
-    """Return the new state and what is to be done for these daemons.
+    """Apply a command to the named daemons; return the new state and the actions.
 
     Args:
-        spec: the configuration in force.
-        state: of a master that does not stop.
-        verb: start, stop, restart, try-restart or reset-failed; or allow, which lets those run at
-            their times again that somebody had stopped.
-        names: daemons, each of which `spec` has.
-        daemons: the state of each, by name.
-        why: they are restarted, a phrase.
+        state: The master's state, which must not be shutting down.
+        command: start, stop, restart, try-restart, reset-failed or allow. `allow` resumes the
+            schedule of manually stopped daemons.
+        names: Daemons that exist in `spec`.
+        reason: The reason for a restart, for the log.
     """
     restarts = verb in ("restart", "try-restart") and START not in state.todo
     if not restarts or not has_overlap(spec):
@@ -53,7 +51,7 @@ def ask(
     return state, (*actions, *more, *starts)
 
 
-def _ask(  # noqa: PLR0917  # as above
+def _ask(  # noqa: PLR0917
     spec: MasterSpec, state: Master, verb: str, names: Names, daemons: Daemons, why: str
 ) -> Result:
     if verb == "stop":
@@ -77,12 +75,12 @@ def _ask(  # noqa: PLR0917  # as above
 
 
 def has_overlap(spec: MasterSpec) -> bool:
-    """Return whether there are daemons whose next instance is started before the last one ends."""
+    """Return whether any daemon is configured with `overlap`."""
     return any(each.overlap for each in spec.daemons)
 
 
 def is_absent(state: Master, name: str, daemons: Daemons) -> bool:
-    """Return whether a daemon is idle and was not told to start either."""
+    """Return whether a daemon is inactive and has not been sent a Start event."""
     return order.is_idle(daemons.get(name, Down())) and name not in state.coming
 
 
@@ -92,7 +90,7 @@ def _start(spec: MasterSpec, state: Master, names: Names, daemons: Daemons) -> R
     counted = legion.find_counted(spec, state, daemons)
     state = state.replace(held=tuple(name for name in state.held if name not in names))
     if START in state.todo:
-        return state, ()  # all that is not held is to be started yet
+        return state, ()  # the pending START task starts them
     asked = [
         daemon
         for daemon in spec.daemons
@@ -110,7 +108,7 @@ def _start(spec: MasterSpec, state: Master, names: Names, daemons: Daemons) -> R
     state = legion.bring_back(state, known, counted, daemons)
     state, ends = order.stay(spec, state, known)
     state, more = order.start_waiting(spec, state, daemons)
-    # Who asks does not wait for the end of a pause.
+    # An explicit start skips the rest of the restart delay.
     now = tuple(Tell(name, Restart()) for name in known if isinstance(daemons.get(name), Backoff))
     return state, (*barred, *actions, *ends, *now, *more)
 
@@ -131,7 +129,7 @@ def begin_due(spec: MasterSpec, state: Master, daemons: Daemons, now: Ns) -> Res
 
 
 def _start_due(spec: MasterSpec, state: Master, due: frozenset[str], daemons: Daemons) -> Result:
-    """Start those daemons that were called, unless somebody has stopped them."""
+    """Start the triggered daemons, except those that were stopped manually."""
     wanted = legion.choose(state, (each for each in spec.daemons if each.name in due))
     idle = [
         each
@@ -162,7 +160,7 @@ def _stop(spec: MasterSpec, state: Master, names: Names, daemons: Daemons) -> Re
         from lowsuper.core.master import overlap
 
         names = (*names, *overlap.find_aside(state, names))
-    # A reload counts on the next instance of what it is ending, which does not come now.
+    # A reload in progress must no longer wait for these daemons to start again.
     lost = sum(name in held for name in legion.find_counted(spec, state, daemons))
     state = state.replace(
         unsettled=max(0, state.unsettled - lost),
@@ -175,7 +173,7 @@ def _stop(spec: MasterSpec, state: Master, names: Names, daemons: Daemons) -> Re
 
 
 def replace(spec: MasterSpec, state: Master, names: Names, daemons: Daemons) -> Result:
-    """End these daemons, none of which is absent, and start them again as they are configured."""
+    """Stop these active daemons and start them again with the current configuration."""
     missing = {*names}.difference(state.returning)
     wanted = (each for each in spec.daemons if each.name in missing and not is_timed(each))
     back = legion.choose(state, wanted)
@@ -191,7 +189,7 @@ def _restart(  # noqa: PLR0917
     why: str,
     others: Names = (),
 ) -> Result:
-    """Restart these daemons, right before others are started, which may have to wait for them."""
+    """Restart the named daemons. `others` are started next and may have to wait for them."""
     counted = legion.find_counted(spec, state, daemons)
     state = state.replace(held=tuple(name for name in state.held if name not in names))
     if START in state.todo:
@@ -216,12 +214,12 @@ def _restart_chosen(  # noqa: PLR0917
         for name in (daemon.name for daemon in spec.daemons)
         if name in affected and not is_absent(state, name, daemons) and name not in state.returning
     )
-    concerned = {*ended, *others, *state.waiting}  # which may wait for one of them
+    concerned = {*ended, *others, *state.waiting}  # any of these may depend on a restarted daemon
     if set(ended) <= set(names) and not any(
         order.is_ordered(daemon) for daemon in spec.daemons if daemon.name in concerned
     ):
-        # What is to end in its turn does so, and comes back; and what others have to hear the end
-        # of, unless a reload brings it back anyway.
+        # A Restart event produces no DaemonDown. Daemons in the stop queue, and predecessors that
+        # no reload is replacing, therefore complete their stop and are then started again.
         heard = {n for n in order.find_leavers(state) if not legion.is_reloaded(daemons.get(n))}
         heard.update(name for name, _ in state.ending)
         later = tuple(name for name in ended if name in heard)

@@ -26,7 +26,7 @@ BOOTING, RUNNING, RELOADING, STOPPING, ENDED = (
     "ended",
 )
 
-# Tasks, besides the hooks.
+# The entries of `MasterState.tasks` other than hooks.
 PIDFILES, DROP, PIDFILES2, START, DRAIN, STARTED, FINISH = (
     "pidfiles",
     "drop",
@@ -38,57 +38,59 @@ PIDFILES, DROP, PIDFILES2, START, DRAIN, STARTED, FINISH = (
 )
 
 STOP, RELOAD, HALT = "stop", "reload", "halt"
-"""How a daemon is told to end: the master stops; it reloads; somebody wants this one to end."""
+"""Stop modes: for a shutdown, for a reload, or at a request to stop this daemon."""
 
 
 class Master(Record):
-    """The master's state."""
+    """The state of the master state machine."""
 
     wire_name = "Master"
 
     phase: str = BOOTING
     todo: tuple[str | Hook, ...] = ()
-    hook: Hook | None = None  # the running one
-    touched: tuple[Hook, ...] = ()  # touch hooks whose turn comes when there is nothing to do
-    alive: int = 0  # daemons that were told to start and are not down again
-    waiting: tuple[str, ...] = ()  # daemons to start when those they come after are ready
-    unsettled: int = 0  # of them, those whose first attempt has no outcome yet
+    hook: Hook | None = None  # the running hook
+    touched: tuple[Hook, ...] = ()  # run when no task is pending
+    alive: int = 0  # daemons that were sent Start and are not down yet
+    waiting: tuple[str, ...] = ()  # daemons whose start is waiting for other daemons
+    unsettled: int = 0  # daemons whose first start attempt has no outcome yet
     since: Ns = 0  # when the phase began
-    booted: bool = False  # all daemons have had their first start, and that was told
-    dropped: bool = False  # privileges are gone for good
-    loading: bool = False  # a reload was asked for; the files are being read
-    brutal: bool = False  # that reload does not wait for anybody
-    parting: tuple[Hook, ...] = ()  # hooks of the old configuration that come at its end
-    again: bool = False  # another reload was asked for meanwhile
-    again_brutal: bool = False  # and that one does not wait for anybody
-    asked: bool = False  # somebody asked for the stop; else it stops for a reason of its own
-    impatient: bool = False  # asked to stop a second time
-    code: int = 0  # what the program will end with
-    held: tuple[str, ...] = ()  # daemons that somebody stopped, until somebody starts them
-    returning: tuple[str, ...] = ()  # daemons to be started again as soon as they are down
-    successions: Successions = ()  # daemons that leave a place, and those that wait for their end
-    due: tuple[str, ...] = ()  # daemons whose time has come, to be started when all others are
-    begun: tuple[str, ...] = ()  # of `unsettled`, those started so: nobody waits for their end
-    aside: tuple[tuple[str, str], ...] = ()  # daemons, and what was set aside of them: `overlap`
-    cut_short: tuple[str, ...] = ()  # of such daemons, those whose run a reload ends
+    booted: bool = False  # startup has completed and was announced
+    dropped: bool = False  # the master has dropped its privileges permanently
+    loading: bool = False  # the configuration is being read for a reload or apply
+    brutal: bool = False  # the current reload kills daemons without a graceful stop
+    parting: tuple[Hook, ...] = ()  # atexit hooks of the configuration being replaced
+    again: bool = False  # a reload was requested and had to be deferred
+    again_brutal: bool = False  # the deferred reload is a forced one
+    asked: bool = False  # False if the master initiated the shutdown itself
+    impatient: bool = False  # a second shutdown request has arrived
+    code: int = 0  # the master's exit code
+    held: tuple[str, ...] = ()  # stopped by an operator, until explicitly started
+    returning: tuple[str, ...] = ()  # daemons to start again as soon as they are down
+    successions: Successions = ()  # see `core.reload.succession`
+    # triggered daemons, to be started after the current startup or reload
+    due: tuple[str, ...] = ()
+    begun: tuple[str, ...] = ()  # pending starts that startup and reload do not wait for
+    aside: tuple[tuple[str, str], ...] = ()  # (daemon, alias); see `overlap`
+    # manual, on-demand and scheduled daemons that a reload is stopping
+    cut_short: tuple[str, ...] = ()
     repeated: tuple[str, ...] = ()  # daemons whose current run repeats one that a reload stopped
     survivors: tuple[str, ...] = ()  # processes that the last reload left running
     lordships: tuple[str, ...] = ()  # legions of which this node is the lord
-    applies: bool = False  # changes are to be brought in as soon as that can be
+    applies: bool = False  # an apply was requested and had to be deferred
     # Rate limits, by action: see `throttle`.
     buckets: tuple[tuple[str, Ns], ...] = ()  # when a full burst is allowed again
     delayed: tuple[tuple[str, Ns], ...] = ()  # when a delayed action may run
-    # Watched files, until nothing more changes:
-    changed: tuple[str, ...] = ()  # those of daemons
-    reloads: str = ""  # one for whose sake all is to be reloaded
-    stirred: Ns = 0  # when the first of them changed
-    calm: Ns = 0  # when that counts, unless another one changes
-    # Where daemons have an order:
-    resting: tuple[str, ...] = ()  # they ended, and start again when those are ready they need
-    coming: tuple[str, ...] = ()  # told to start, and the first attempt has no outcome yet
-    ending: tuple[tuple[str, str], ...] = ()  # to be told to end when those after them are gone
-    leaving: tuple[str, ...] = ()  # told to end, and not down yet
-    blocked: tuple[str, ...] = ()  # of those that wait, whose requirement is not to be had now
+    # Changes to watched files, collected until the files stop changing.
+    changed: tuple[str, ...] = ()  # files in the `touch` lists of daemons
+    reloads: str = ""  # a changed touch-reload file, or ""
+    stirred: Ns = 0  # when the first file changed
+    calm: Ns = 0  # when to act, unless another file changes first
+    # Dependency ordering.
+    resting: tuple[str, ...] = ()  # daemons that restart once their dependencies are ready
+    coming: tuple[str, ...] = ()  # sent Start; the first attempt has no outcome yet
+    ending: tuple[tuple[str, str], ...] = ()  # (daemon, stop mode); dependents must stop first
+    leaving: tuple[str, ...] = ()  # sent a stop event, and not down yet
+    blocked: tuple[str, ...] = ()  # waiting daemons with an unavailable required dependency
 
 
 if TYPE_CHECKING:

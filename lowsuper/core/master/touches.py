@@ -1,7 +1,7 @@
-"""Watched files: those that one deployment changes cause one restart.
+"""Debouncing of watched files, so that one deployment causes one restart.
 
-What follows from a change waits until nothing more has changed for a while. uWSGI looks at files
-once a second, so what changes within that time counts once there, too.
+The master acts only after no file has changed for `touch_settle`. uWSGI polls files once per
+second, which has a similar effect.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ if TYPE_CHECKING:
     from lowsuper.core.units import Ns
 
 LONGEST = 10 * SECOND
-"""A file that changes all the time delays nothing for longer, or for the settling time itself."""
+"""The longest delay for files that keep changing, unless `touch_settle` is longer."""
 
 
 def note(
     spec: MasterSpec, state: Master, event: ReloadTouched | Touched, now: Ns
 ) -> tuple[Master, Actions]:
-    """Take note that a file has changed, and wait for the next one."""
+    """Record a file change and extend the debounce deadline."""
     first = state.stirred if state.reloads or state.changed else now
     if isinstance(event, ReloadTouched):
         state = state.replace(reloads=state.reloads or event.path)
@@ -36,9 +36,9 @@ def note(
 
 
 def restart(spec: MasterSpec, state: Master, daemons: Daemons) -> Result:
-    """Restart the daemons whose files have changed, by the rules of `restart`.
+    """Restart the running daemons whose watched files have changed.
 
-    A reload for the sake of another file restarts the plain ones by itself.
+    Plain daemons are skipped if a touch-reload is pending, because it restarts them anyway.
     """
     wanted = [each for each in spec.daemons if not (state.reloads and each.pidfile is None)]
     actions: Actions = ()
