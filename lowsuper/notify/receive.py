@@ -26,6 +26,7 @@ from lowsuper.linux import procfs
 from lowsuper.linux.kept import Kept
 from lowsuper.linux.loop import READ
 from lowsuper.linux.pidfd import is_running
+from lowsuper.linux.unix import unpack_fds
 from lowsuper.notify.peers import Peer, Peers, find_top_pid, is_process
 
 TYPE_CHECKING = False
@@ -384,7 +385,7 @@ class Notifications:
             return False
         pid = uid = 0
         pidfd = -1
-        fds: list[int] = []
+        fds = unpack_fds(ancillary)
         for level, kind, value in ancillary:
             if level != _socket.SOL_SOCKET:
                 continue
@@ -392,9 +393,6 @@ class Notifications:
                 pid, uid, _ = _CREDENTIALS.unpack(value)
             elif kind == SCM_PIDFD:
                 pidfd = _INT.unpack(value)[0]
-            elif kind == _socket.SCM_RIGHTS:
-                whole = len(value) // _INT.size * _INT.size
-                fds += [number for (number,) in _INT.iter_unpack(value[:whole])]
         try:
             self._dispatch(pid, uid, pidfd, data, is_cut=bool(flags & _socket.MSG_TRUNC))
         finally:
