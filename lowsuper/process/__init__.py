@@ -1,1 +1,1 @@
-"""One process and all that it starts: plan, spawn, life, and what keeps them together."""
+"""Process creation and tracking: spawn plans, daemon runs and kill domains."""

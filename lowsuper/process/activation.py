@@ -1,8 +1,8 @@
-"""Daemons that the first connection starts (`start = on-demand`), as systemd.socket(5) has them.
+"""Socket activation (`start = on-demand`), as in systemd.socket(5).
 
-While such a daemon does not run the master watches the sockets that it keeps for it; who connects
-waits in their queue until the daemon is there. With `idle_stop` it ends when nobody was connected
-for that long. Who connects while it ends has it started again.
+While such a daemon is down, the master watches its sockets and clients wait in the listen backlog.
+With `idle_stop`, the daemon is stopped after that long without a connection. A client that connects
+during the stop causes a new start.
 """
 
 from __future__ import annotations
@@ -38,19 +38,19 @@ if TYPE_CHECKING:
     from lowsuper.linux.loop import Loop
 
     class Owner(Protocol):
-        """What it needs of the master."""
+        """The master methods that socket activation uses."""
 
         def post_master(self, event: Due) -> None:
-            """Queue an event for the master machine."""
+            """Queue an event for the master's state machine."""
 
         def post_daemon(self, name: str, event: DaemonEvent) -> None:
-            """Queue an event for the machine of a daemon."""
+            """Queue an event for a daemon's state machine."""
 
         def say_line(self, line: str) -> None:
-            """Tell the operator."""
+            """Write a line to the master's log."""
 
     class SocketOwner(Protocol):
-        """Keeps the sockets of daemons: see `master.daemons`."""
+        """The owner of the daemons' listening sockets."""
 
         def find_sockets(self, spec: DaemonSpec) -> Iterable[Listener]:
             """Return a daemon's sockets, or raise KernelError."""
@@ -60,11 +60,11 @@ if TYPE_CHECKING:
 
 
 CHECK_KEY = "idle check\0"
-KEY = "idle\0"  # of timers; no daemon has a name with such a character
+KEY = "idle\0"  # timer key prefix; daemon names cannot contain NUL
 
 
 class Activation:
-    """Watches the sockets of those daemons that are started on demand."""
+    """Starts on-demand daemons when a client connects and stops them when idle."""
 
     def __init__(
         self,
@@ -72,26 +72,19 @@ class Activation:
         owner: Owner,
         sockets: SocketOwner,
     ) -> None:
-        """Begin with no daemon.
-
-        Args:
-            loop: tells of connections.
-            owner: gets what follows.
-            sockets: keeps the sockets of daemons.
-        """
         self._loop, self._owner, self._find = loop, owner, sockets.find_sockets
         self._repair = sockets.repair_sockets
         self._arrivals = Latches()
         self._warned: set[str] = set()
         self._specs: dict[str, DaemonSpec] = {}
-        self._watched: dict[int, set[str]] = {}  # whom a connection at a socket is of interest to
-        self._called: set[str] = set()  # who was, and has not begun to run yet
-        self._idle: dict[str, Idleness] = {}  # of those that run and may end
+        self._watched: dict[int, set[str]] = {}  # daemon names by socket descriptor
+        self._called: set[str] = set()  # start requested, but not yet begun
+        self._idle: dict[str, Idleness] = {}  # running daemons with idle_stop
         self._held: tuple[str, ...] = ()
-        self._is_settled = False  # nothing has changed since `follow`
+        self._is_settled = False  # no change since `update_watches`
 
     def use(self, spec: MasterSpec | None) -> None:
-        """Take a configuration, before sockets that it does not have are closed; None: none."""
+        """Apply a configuration, or clear it with None. Call before closing old sockets."""
         for fd in self._watched:
             self._loop.unwatch(fd)
         self._watched.clear()
@@ -109,7 +102,7 @@ class Activation:
         return {name: (each.since, each.at, each.is_busy) for name, each in self._idle.items()}
 
     def resume(self, saved: Mapping[str, tuple[Ns, Ns, bool]]) -> None:
-        """Continue with the saved deadlines, after `use`."""
+        """Restore the saved `idle_stop` deadlines. Call after `configure`."""
         for name, times in saved.items():
             self._plan(self._specs[name], idleness.Idleness(*times, used=times[0]))
 
@@ -120,29 +113,29 @@ class Activation:
         self._collect(self._arrivals.cancel)
 
     def _collect(self, take: Callable[[str], bool]) -> None:
-        """Move the arrivals from the latches into the states; `follow` arms the latches again."""
+        """Mark daemons with a latched connection as busy; `update_watches` rearms the latches."""
         for name, state in self._idle.items():
             if take(name):
                 self._idle[name] = state.replace(is_busy=True)
         self._is_settled = False
 
     def moved(self, name: str) -> None:
-        """Take note that a daemon is in another state now."""
+        """Record that a daemon has changed state."""
         if name in self._specs:
             self._called.discard(name)
             self._is_settled = False
 
     def follow(self, states: Mapping[str, State], held: tuple[str, ...]) -> None:
-        """Watch what there is to be watched after all that has happened in a turn.
+        """Update the set of watched sockets at the end of an event loop iteration.
 
         Args:
-            states: of all daemons, by name.
-            held: those that somebody has stopped, and that nobody calls.
+            states: The state of every daemon, by name.
+            held: Manually stopped daemons, which a connection must not start.
         """
         if self._is_settled and held is self._held:
             return
         self._is_settled, self._held = True, held
-        self._called.difference_update(held)  # it was in vain
+        self._called.difference_update(held)  # their start requests were ignored
         for name, spec in self._specs.items():
             if isinstance(states.get(name), Down | Over):
                 with suppress(KernelError):  # reported by the next start
@@ -156,22 +149,22 @@ class Activation:
                 for listener in self._find(spec):
                     wanted.setdefault(listener.fd, set()).add(name)
             except KernelError:
-                self._call((name,))  # its start says what is wrong, and is tried again
+                self._call((name,))  # the start reports the error and is retried
         for fd in self._watched.keys() - wanted.keys():
             self._loop.unwatch(fd)
         for fd in wanted.keys() - self._watched.keys():
-            # Edge-triggered: a daemon that lets somebody wait is not told of all the time.
+            # Edge-triggered, so that a connection left in the backlog is reported only once.
             self._loop.watch(fd, READ | EPOLLET, partial(self._on_connection, fd))
         self._watched = wanted
 
     def _awaits(self, spec: DaemonSpec, state: State | None) -> bool:
-        """Return whether a daemon that does not run waits for a connection."""
+        """Return whether the next connection should start this stopped daemon."""
         self._forget(spec.name)
         is_idle = isinstance(state, Down) or (isinstance(state, Over) and state.outcome != FAILED)
         return is_idle and spec.name not in self._held and spec.name not in self._called
 
     def _on_connection(self, fd: int) -> None:
-        """Call those that do not run, and let the others know; none is told of the next one."""
+        """Unwatch the socket, start its stopped daemons and mark its running ones as busy."""
         self._loop.unwatch(fd)
         names = self._watched.pop(fd)
         for name in names & self._idle.keys():
@@ -184,10 +177,10 @@ class Activation:
         self._called.update(names)
         self._owner.post_master(Due(names))
 
-    # Those that run.
+    # Idle detection for running daemons.
 
     def _attend(self, spec: DaemonSpec) -> bool:
-        """See whether anybody needs a daemon that runs; return if the next connection matters."""
+        """Track a running daemon's idle time; return whether epoll must watch its sockets."""
         if spec.idle_stop is None:
             self._forget(spec.name)
             return False
@@ -196,7 +189,7 @@ class Activation:
         return not self._arm(spec) and not self._idle[spec.name].is_busy
 
     def _arm(self, spec: DaemonSpec) -> bool:
-        """Record the next connection. If this returns false, epoll is the fallback."""
+        """Arm a latch for the next connection; return False if epoll must be used instead."""
         try:
             self._arrivals.arm(spec.name, [each.fd for each in self._find(spec)])
         except KernelError as error:
@@ -246,7 +239,7 @@ class Activation:
         state, now, timeout = self._sample(name)
         if idleness.is_idle(state, now, timeout):
             self._forget(name)
-            why = f"nobody was connected for {format_duration(now - state.since)}"
+            why = f"no connections for {format_duration(now - state.since)}"
             self._owner.post_daemon(name, Halt(why))
 
     def begin_check(self, name: str) -> bool:
@@ -274,15 +267,15 @@ class Activation:
         self._loop.set_timer(CHECK_KEY + name, now + delay, settle)
 
     def close(self) -> None:
-        """Watch nothing any more."""
+        """Stop watching all sockets."""
         self.use(None)
 
 
 def _is_connected(listeners: Iterable[Listener]) -> bool:
-    """Return whether anybody is connected by way of one of these sockets.
+    """Return whether any of the listening sockets has an open connection.
 
     Raises:
-        OSError: the kernel does not tell.
+        OSError: The sock_diag(7) query failed.
     """
     kind = _socket.SOCK_RAW | _socket.SOCK_CLOEXEC
     netlink = Netlink(_socket.socket(NETLINK, kind, SOCK_DIAG))

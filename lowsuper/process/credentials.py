@@ -1,10 +1,11 @@
-"""Files that a daemon is given and nobody else: `credential`, as systemd's LoadCredential= has it.
+"""Secret files private to a daemon (`credential`), like systemd's LoadCredential=.
 
-Each start makes a file system in memory for them, which is attached in the daemon's own namespace
-of mounts. So the host has no place where they can be seen, and they go with the last process that
-could see them, whoever is killed. It is a ramfs, since a tmpfs may be swapped out.
+Each start creates an in-memory file system that is attached only in the daemon's mount namespace.
+The files have no path on the host and disappear with the namespace's last process, even after a
+crash. The file system is a ramfs, because a tmpfs can be swapped out.
 
-They are read as an `envfile` is: nobody has root read to them what they may not read.
+Source files get the same checks as an `envfile`, so that a user cannot trick root into disclosing
+another user's file.
 """
 
 from __future__ import annotations
@@ -25,16 +26,16 @@ if TYPE_CHECKING:
     from lowsuper.process.plan import SpawnPlan
 
 CALL = "credential"
-MOST_BYTES = 1 << 20  # of all of a daemon, as systemd has it
+MOST_BYTES = 1 << 20  # total per daemon, as in systemd
 RESOLVE_IN_ROOT = 0x10
 FILE_MODE, DIRECTORY_MODE = 0o400, 0o500
 
 
 def read_credential(path: str, uid: int) -> bytes:
-    """Return what is in a file for a user's daemon.
+    """Read a credential file for a daemon that runs as `uid`.
 
     Raises:
-        KernelError: it cannot be read, or is not to be trusted.
+        KernelError: The file is unreadable or untrusted.
     """
     try:
         return envfile.read_bytes(os.path.abspath(path), uid)
@@ -70,19 +71,19 @@ def _read_all(plan: SpawnPlan, uid: int, pid: int) -> list[tuple[str, bytes]]:
 
 
 def supply(plan: SpawnPlan, pid: int = 0) -> tuple[SpawnPlan, int]:
-    """Return the plan of one start with its credentials as a mount, whose descriptor is returned.
+    """Create the credentials mount; return the extended plan and the mount descriptor.
 
-    The caller closes that when the program was started. A probe passes the `pid` of its daemon
-    and gets the same contents, whatever has happened to the source files since.
+    The caller closes the descriptor after the spawn. A probe passes the `pid` of its daemon and
+    gets the same contents, even if the source files have changed.
 
     Raises:
-        OSError: they cannot be had.
+        OSError: The credentials cannot be read or mounted.
     """
     uid = os.geteuid() if plan.uid is None else plan.uid
     contents = _read_all(plan, uid, pid)
     size = sum(len(data) for _, data in contents)
     if size > MOST_BYTES:
-        advice = f"all of a daemon are larger than {MOST_BYTES} bytes"
+        advice = f"total size of credentials exceeds {MOST_BYTES} bytes"
         raise KernelError(CALL, EFBIG, plan.name, advice)
     os.makedirs(plan.credentials_at, 0o755, exist_ok=True)
     attributes = mount.ATTR_NOSUID | mount.ATTR_NODEV | mount.ATTR_NOEXEC
@@ -90,7 +91,7 @@ def supply(plan: SpawnPlan, pid: int = 0) -> tuple[SpawnPlan, int]:
     try:
         _fill(mount_fd, contents, uid)
         mount.restrict(mount_fd, mount.ATTR_RDONLY, CALL)
-        os.set_inheritable(mount_fd, True)  # the next child is the one that it is for
+        os.set_inheritable(mount_fd, True)  # inherited by the child that is spawned next
     except BaseException:
         os.close(mount_fd)
         raise
@@ -108,7 +109,7 @@ def _fill(mount_fd: int, contents: list[tuple[str, bytes]], uid: int) -> None:
                 rest = memoryview(data)
                 while rest:
                     rest = rest[os.write(fd, rest) :]
-                os.fchmod(fd, FILE_MODE)  # whatever the umask
+                os.fchmod(fd, FILE_MODE)  # override the umask
                 os.fchown(fd, uid, -1)
             finally:
                 os.close(fd)

@@ -1,9 +1,10 @@
-"""Fences: deadlines of kill domains that the guard keeps to, whatever becomes of the master.
+"""Fences: kill deadlines that the guard enforces even if the master hangs or dies.
 
-A fence belongs to a leaf. It is lifted when the leaf is given up empty; one of a daemon that lives
-on when its master lets go of it stays, and so does the guard. A guard that is dead, or does not
-answer, is replaced, and the next one gets all fences again before anything else is done; if there
-is no next one, everything that is fenced is killed: nothing is ever unfenced.
+Each fence belongs to a leaf cgroup and is removed when the leaf is released empty. If the daemon
+outlives the master, both the fence and the guard remain.
+
+A dead or unresponsive guard is replaced, and the new guard first receives all fences. If no guard
+can be started, every fenced cgroup is killed, so that none runs without its deadline.
 """
 
 from __future__ import annotations
@@ -38,24 +39,24 @@ PATIENCE: Ns = PATIENCE_MS * 1_000_000
 
 
 class FullError(KernelError):
-    """The guard has no room; another guard would not have any, either."""
+    """The guard cannot accept another kill domain; replacing it would not help."""
 
 
 class Fence:
-    """What the guard is told of one domain. `kill_fd` is the fence's."""
+    """The kill deadline of one cgroup. Owns `kill_fd`."""
 
     __slots__ = ("id", "kill_fd", "name", "noted", "survives", "until")
 
     def __init__(self, number: int, leaf: Leaf, *, survives: bool) -> None:
-        """Open the switch of the domain.
+        """Open the leaf's cgroup.kill file.
 
         Args:
-            number: for the guard.
-            leaf: the domain.
-            survives: it outlives the master, until its deadline.
+            number: Identifies the fence in messages to the guard.
+            leaf: The cgroup to kill.
+            survives: Whether the cgroup may outlive the master until its deadline.
 
         Raises:
-            KernelError: there is none (Linux 5.14), or no descriptor left.
+            KernelError: cgroup.kill is missing (before Linux 5.14), or no descriptor is available.
         """
         self.id, self.survives = number, survives
         self.name = leaf.path.rpartition("/")[2]
@@ -68,41 +69,41 @@ class Fence:
         self.kill_fd = move_high(fd)
 
     def hand_over(self) -> SavedFence:
-        """Return what `resume` takes."""
+        """Return the arguments for `resume` after a re-exec."""
         from lowsuper.linux.kept import Kept
 
         kill_fd = Kept(self.kill_fd)
         return self.id, self.name, int(self.survives), self.until, int(self.noted), kill_fd
 
     @classmethod
-    def resume(  # noqa: PLR0917  # as they go over
+    def resume(  # noqa: PLR0917  # same order as SavedFence
         cls, number: int, name: str, survives: int, until: Ns, noted: int, kill_fd: int
     ) -> Fence:
-        """Return the fence that the program before this one had; `kill_fd` is the fence's."""
+        """Restore a fence after a re-exec, taking ownership of `kill_fd`."""
         fence = cls.__new__(cls)
         fence.id, fence.name, fence.kill_fd = number, name, kill_fd
         fence.survives, fence.until, fence.noted = bool(survives), until, bool(noted)
         return fence
 
     def note(self, until: Ns) -> None:
-        """Take a deadline; guards of earlier masters are told, if they may have the domain."""
+        """Set the deadline; for a surviving cgroup, also publish it to earlier masters' guards."""
         self.until = until
         self.noted = self.survives and note_deadline(self.kill_fd, until)
 
     def kill(self) -> None:
-        """SIGKILL everything in the domain."""
+        """Send SIGKILL to every process in the cgroup."""
         try:
             os.write(self.kill_fd, b"1")
         except OSError:
             return  # ENODEV: the cgroup was removed, so it was empty
 
     def close(self) -> None:
-        """Close the switch; the guard has its own."""
+        """Close cgroup.kill; the guard keeps its own descriptor."""
         os.close(self.kill_fd)
 
 
 class Fences:
-    """The fences of one master."""
+    """Registers a master's kill deadlines with the guard process."""
 
     __slots__ = ("_asked", "_by_leaf", "_find_guard", "_last", "_replace_guard", "_say")
 
@@ -112,28 +113,25 @@ class Fences:
         replace_guard: Callable[[], None],
         say: Callable[[str], None],
     ) -> None:
-        """Begin with none.
+        """Create an empty registry.
 
-        Args:
-            find_guard: returns the guard, which is started if there is none.
-            replace_guard: ends the guard, starts another, and calls `renew_all`; both raise
-                KernelError when none can be started.
-            say: tells the operator a line.
+        `find_guard` returns the guard, starting one if necessary. `replace_guard` kills the guard,
+        starts another and calls `renew_all`. Both raise KernelError if no guard can be started.
         """
         self._find_guard, self._replace_guard, self._say = find_guard, replace_guard, say
         self._by_leaf: dict[int, Fence] = {}
         self._last = 0
-        self._asked: Ns = 0  # when the guard was asked what it has not answered yet
+        self._asked: Ns = 0  # time of the oldest unacknowledged request
 
     def __len__(self) -> int:
-        """Return how many there are."""
+        """Return the number of fences."""
         return len(self._by_leaf)
 
     def hand_over(self) -> SavedFences:
-        """Return what `resume` needs in the program that this process becomes.
+        """Return the state for `resume` after a re-exec.
 
-        The guard keeps to the deadlines meanwhile. That program has to know by which number the
-        guard has each domain: what is not renewed is killed.
+        The guard keeps enforcing the deadlines, so the new master needs the fence IDs to renew
+        them.
         """
         return {
             "last": self._last,
@@ -141,15 +139,15 @@ class Fences:
         }
 
     def resume(self, known: SavedFences) -> None:
-        """Go on with the deadlines of the program before this one, whose guard is there."""
+        """Restore the fences after a re-exec; the guard is still running."""
         self._last = known["last"]
         self._by_leaf = {each[0]: Fence.resume(*each[1:]) for each in known["fences"]}
 
     def set(self, leaf: Leaf, until: Ns, *, survives: bool) -> None:
-        """Let everything in a leaf be killed at `until`, CLOCK_BOOTTIME; in the past: at once.
+        """Schedule a leaf to be killed at `until` (CLOCK_BOOTTIME), or now if that has passed.
 
         Raises:
-            KernelError: nothing holds it; one that was there may be forgotten.
+            KernelError: The deadline cannot be enforced. An earlier deadline may have been dropped.
         """
         leaf.limited = True
         fence = self._by_leaf.get(leaf.id)
@@ -169,7 +167,7 @@ class Fences:
         self._by_leaf[leaf.id] = made
 
     def lift(self, leaf: Leaf) -> None:
-        """Forget the fence of a leaf, if it has one."""
+        """Remove a leaf's kill deadline, if it has one."""
         fence = self._by_leaf.pop(leaf.id, None)
         if fence is None:
             return
@@ -177,7 +175,7 @@ class Fences:
             fence.note(0)
             self._find_guard().drop(fence.id)
         except KernelError as error:
-            self._say(f"{fence.name}: {error}")  # the next guard is not told of it
+            self._say(f"{fence.name}: {error}")  # a new guard will not receive this fence
         fence.close()
 
     def _try_twice(self, act: Callable[[], None]) -> None:
@@ -186,12 +184,12 @@ class Fences:
         except FullError:
             raise
         except KernelError as error:
-            self._say(f"the guard does not do what it is told ({error}); starting another")
+            self._say(f"guard request failed: {error}; restarting the guard")
             self._replace_guard()
             act()
 
     def _renew(self, fence: Fence) -> None:
-        """Tell the guard of another deadline; that it has heard is seen at the next one."""
+        """Send a new deadline to the guard. A later renewal checks the acknowledgement."""
         guard = self._find_guard()
         if self._asked and monotonic_ns() - self._asked > PATIENCE:
             self.hear(guard)
@@ -203,10 +201,10 @@ class Fences:
         self._asked = self._asked or monotonic_ns()
 
     def _add(self, guard: Guard, fence: Fence) -> None:
-        """Tell the guard of a domain and wait until it has it.
+        """Register a fence with the guard and wait for the acknowledgement.
 
         Raises:
-            KernelError: it has not.
+            KernelError: The guard is full, dead or unresponsive.
         """
         guard.add(
             fence.id,
@@ -224,7 +222,9 @@ class Fences:
                     if number == fence.id:
                         return
                 case GuardFull(id=number) if number == fence.id:
-                    advice = f"the guard takes {MOST_DOMAINS} domains at most, or open files"
+                    advice = (
+                        f"the guard is out of descriptors or at its limit of {MOST_DOMAINS} domains"
+                    )
                     raise FullError("guard", ENOSPC, fence.name, advice)
                 case GuardExpired(id=number):
                     self._expire(number)
@@ -235,10 +235,10 @@ class Fences:
                     if left <= 0 or not wait_readable(guard.channel_fd, left):
                         raise KernelError("guard", ETIMEDOUT, fence.name)
                 case _:
-                    pass  # it answers to a question that nobody waits for any more
+                    pass  # reply to an abandoned request
 
     def hear(self, guard: Guard) -> bool:
-        """Take what the guard says; False: it says no more."""
+        """Handle the guard's pending messages; return False if its channel is closed."""
         while (message := guard.receive()) is not None:
             match message:
                 case GuardAdded():
@@ -252,44 +252,44 @@ class Fences:
         return True
 
     def _expire(self, number: int) -> None:
-        """The guard has killed a domain, and forgotten it."""
+        """Remove a fence whose cgroup the guard has killed."""
         for leaf_id, fence in self._by_leaf.items():
             if fence.id == number:
                 del self._by_leaf[leaf_id]
                 fence.close()
-                self._say(f"{fence.name}: its deadline has passed; the guard killed it")
+                self._say(f"{fence.name}: deadline expired; killed by the guard")
                 return
 
     def renew_all(self, guard: Guard) -> None:
-        """Tell another guard of all fences; what it does not take is killed."""
+        """Register all fences with a new guard, and kill the cgroups that it does not accept."""
         self._asked = 0
         for leaf_id, fence in tuple(self._by_leaf.items()):
             try:
                 self._add(guard, fence)
             except KernelError as error:
-                # One that the guard has just told to be over is not there any more.
+                # The fence is already gone if the guard has just reported its expiry.
                 if self._by_leaf.pop(leaf_id, None) is not None:
                     self._fall(fence, str(error))
 
     def fall(self, why: str) -> None:
-        """There is no guard: kill everything that is fenced."""
+        """Kill every fenced cgroup because no guard is available."""
         fences, self._by_leaf = self._by_leaf, {}
         for fence in fences.values():
             self._fall(fence, why)
 
     def _fall(self, fence: Fence, why: str) -> None:
-        self._say(f"{fence.name}: nothing holds its deadline ({why}); killing it")
+        self._say(f"{fence.name}: cannot enforce deadline: {why}; killing the daemon")
         fence.kill()
         fence.close()
 
     def close(self) -> None:
-        """Close what is ours; the guard keeps to the deadlines of what is left."""
+        """Close the master's descriptors; the guard keeps enforcing the remaining deadlines."""
         for fence in self._by_leaf.values():
             fence.close()
         self._by_leaf.clear()
 
 
 def explain_missing(name: str) -> KernelError:
-    """Return the error of a daemon that nothing could hold a deadline of."""
-    advice = "a daemon with ns-init = false needs cgroup v2 for a deadline, or ns-init = true"
+    """Return the error for a daemon whose kill deadline cannot be enforced."""
+    advice = "a kill deadline requires cgroup v2 or ns-init = true"
     return KernelError("fence", ENOENT, name, advice)

@@ -1,8 +1,8 @@
-"""Files of environment variables (`envfile`), read as root at each start of a daemon.
+"""Environment files (`envfile`), read as root at each start of a daemon.
 
-What they hold is never shown. They are opened as log files are (`logfile.c`): where others
-than root decide about the names, no link is followed, and the file is the daemon's user's or
-root's own; so nobody has root read to them what they may not read.
+Their contents never appear in messages. They are opened like log files (`logfile.c`): in a
+directory that non-root users can modify, symbolic links are not followed and the file must belong
+to root or the daemon's user. A user therefore cannot trick root into disclosing another file.
 """
 
 from __future__ import annotations
@@ -28,31 +28,26 @@ OTHERS_WRITE = 0o022
 
 
 def read_envfiles(spec: DaemonSpec, uid: int) -> list[EnvChange]:
-    """Return what all files of a daemon ask for, in order.
+    """Return the assignments of all of a daemon's environment files, in order.
 
     Raises:
-        KernelError: a file cannot be read.
+        KernelError: A file cannot be read.
     """
     return [each for path in spec.envfile for each in read_envfile(path, uid)]
 
 
 def read_envfile(path: str, uid: int) -> list[EnvChange]:
-    """Return what a file asks for; of one that begins with - and is not there, nothing.
-
-    The arguments and errors are those of `read_bytes`.
-    """
+    """Return the assignments in one environment file. See `read_bytes` for arguments."""
     return parse(read_bytes(path, uid), os.path.abspath(path.removeprefix("-")))
 
 
 def read_bytes(path: str, uid: int) -> bytes:
-    """Return what is in a file; of one that begins with - and is not there, nothing.
+    """Read a file for a daemon that runs as `uid`.
 
-    Args:
-        path: as configured.
-        uid: the daemon's user.
+    A leading "-" marks the path as optional: a missing file is then treated as empty.
 
     Raises:
-        KernelError: it cannot be read, or is not to be trusted, or is none.
+        KernelError: The file is unreadable, untrusted or not a regular file.
     """
     is_optional, path = path.startswith("-"), os.path.abspath(path.removeprefix("-"))
     reason = ffi.new("int32_t *")
@@ -70,35 +65,34 @@ def read_bytes(path: str, uid: int) -> bytes:
 def _read(fd: int, path: str, uid: int) -> bytes:
     status = os.fstat(fd)
     if not stat.S_ISREG(status.st_mode):
-        raise KernelError(CALL, EINVAL, path, "it is no plain file")
+        raise KernelError(CALL, EINVAL, path, "must be a regular file")
     if status.st_uid not in (0, os.geteuid(), uid):
-        raise KernelError(CALL, EPERM, path, f"it belongs to uid {status.st_uid}")
+        raise KernelError(CALL, EPERM, path, f"owned by untrusted uid {status.st_uid}")
     if status.st_mode & OTHERS_WRITE:
-        raise KernelError(CALL, EPERM, path, "others than its owner can write to it")
+        raise KernelError(CALL, EPERM, path, "must not be writable by group or others")
     parts, size = [], 0
     while piece := os.read(fd, MOST_BYTES):
         parts.append(piece)
         size += len(piece)
         if size > MOST_BYTES:
-            raise KernelError(CALL, EFBIG, path, f"it is larger than {MOST_BYTES} bytes")
+            raise KernelError(CALL, EFBIG, path, f"must not exceed {MOST_BYTES} bytes")
     return b"".join(parts)
 
 
 def parse(data: bytes, path: str) -> list[EnvChange]:
-    """Return what the lines `NAME=value` ask for.
+    """Parse `NAME=value` lines as sh does, but without expansion.
 
-    They are read as sh reads such lines, but nothing is expanded. Empty lines and those that begin
-    with # or ; say nothing, and `export ` before a name is passed over. A value in quotes may go
-    on over several lines, and a comment may follow it; in double quotes a backslash protects what
-    it does in sh. A value without quotes is all there is, as it stands.
+    Blank lines, lines that start with # or ;, and a leading `export ` are ignored. A quoted value
+    may span lines and be followed by a comment; in double quotes, backslash escapes work as in sh.
+    An unquoted value is the literal rest of the line.
 
     Raises:
-        KernelError: EINVAL, and the line; what is on it is not told.
+        KernelError: EINVAL, with the line number but never the line's contents.
     """
     if data.startswith((b"\xff\xfe", b"\xfe\xff")):
-        raise KernelError(CALL, EINVAL, path, "is in UTF-16; save it as UTF-8")
+        raise KernelError(CALL, EINVAL, path, "unsupported encoding UTF-16; save the file as UTF-8")
     if b"\n" not in data and b"\r" in data.rstrip(b"\r"):
-        raise KernelError(CALL, EINVAL, path, "ends its lines in CR only; write it again with LF")
+        raise KernelError(CALL, EINVAL, path, "unsupported CR line endings; convert them to LF")
     found: list[EnvChange] = []
     text = data.decode("utf-8", "surrogateescape").removeprefix("\ufeff")
     lines = enumerate(text.split("\n"), 1)
@@ -109,7 +103,7 @@ def parse(data: bytes, path: str) -> list[EnvChange]:
         name, equals, value = text.partition("=")
         name = name.removeprefix("export ").strip()
         if not equals or not name or "\0" in text or any(map(str.isspace, name)):
-            raise KernelError(CALL, EINVAL, f"{path}:{number}", "the line is not NAME=value")
+            raise KernelError(CALL, EINVAL, f"{path}:{number}", "expected NAME=value")
         value = value.lstrip()
         if value[:1] in ("'", '"'):
             _, _, rest = line.partition("=")
@@ -119,7 +113,7 @@ def parse(data: bytes, path: str) -> list[EnvChange]:
 
 
 def find_comments(data: bytes) -> list[int]:
-    """Return the lines whose value has no quotes and holds what looks like a comment."""
+    """Return the numbers of the lines whose unquoted value appears to contain a comment."""
     return [
         number
         for number, line in enumerate(data.split(b"\n"), 1)
@@ -130,12 +124,9 @@ def find_comments(data: bytes) -> list[int]:
 
 
 def _read_quoted(text: str, lines: Iterator[tuple[int, str]], place: str) -> str:
-    """Return a value in quotes, which takes further lines if it does not end on its own.
+    """Parse a quoted value, consuming further lines until the closing quote.
 
-    Args:
-        text: the rest of its first line, from the quote on.
-        lines: those that follow.
-        place: the first line, for errors.
+    `text` starts at the opening quote. `location` is FILE:LINE for error messages.
     """
     quote, rest = text[0], text[1:]
     inner: list[str] = []
@@ -146,19 +137,19 @@ def _read_quoted(text: str, lines: Iterator[tuple[int, str]], place: str) -> str
             break
         _, following = next(lines, (0, None))
         if following is None:
-            raise KernelError(CALL, EINVAL, place, "a quote has no end")
+            raise KernelError(CALL, EINVAL, place, "unterminated quote")
         rest = following
     behind = rest[end + 1 :]
     if behind.strip() and not (behind[0].isspace() and behind.lstrip()[0] == "#"):
-        raise KernelError(CALL, EINVAL, place, "there is something after the quotes")
+        raise KernelError(CALL, EINVAL, place, "unexpected text after the closing quote")
     value = "".join(inner)
     if "\0" in value:
-        raise KernelError(CALL, EINVAL, place, "the value holds a NUL byte")
+        raise KernelError(CALL, EINVAL, place, "value contains a NUL byte")
     return value if quote == "'" else _take_backslashes(value)
 
 
 def _find_end(text: str, quote: str) -> int:
-    """Return the place of the quote that ends a text, or -1."""
+    """Return the index of the closing quote, or -1."""
     at = 0
     while at < len(text):
         if text[at] == quote:
@@ -168,10 +159,7 @@ def _find_end(text: str, quote: str) -> int:
 
 
 def _take_backslashes(text: str) -> str:
-    """Return a text from double quotes: a backslash counts before $, `, ", itself and a line end.
-
-    See POSIX, Shell Command Language, 2.2.3.
-    """
+    """Resolve backslash escapes in double-quoted text (POSIX Shell Command Language, 2.2.3)."""
     if "\\" not in text:
         return text
     kept: list[str] = []

@@ -1,8 +1,8 @@
-"""What all that a master starts takes over from it: environment, directory and umask.
+"""The environment, working directory and umask that the master's children inherit.
 
-The configuration sets them at the start and at each reload, hooks change them in between. What
-hooks did to the environment lasts; the directory that a hook has left is gone back to at a
-reload, so that a relative one means the same again.
+The configuration sets them at start-up and on each reload, and hooks can change them. Variables set
+by hooks survive a reload. A hook's directory change is undone on reload, so that relative paths
+resolve as before.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ FAILED = 1 << 8  # the wait status of exit(1)
 
 
 class Surroundings:
-    """The surroundings of one master. `environment` is that of whatever is started next."""
+    """The environment, working directory and umask for the master's next child process."""
 
     def __init__(self, say: Callable[[str], None]) -> None:
-        """Take what the process has; `adopt` or `restore` is to follow."""
+        """Capture the current environment and umask. Call `configure` or `restore` next."""
         self._say = say
         self._inherited = dict(os.environ)
         self._umask = os.umask(0)
@@ -46,10 +46,10 @@ class Surroundings:
         self.environment = Environment({})
 
     def adopt(self, spec: MasterSpec) -> None:
-        """Set what a configuration says.
+        """Apply the configured environment, working directory and umask.
 
         Raises:
-            OSError: there is no directory `chdir`.
+            OSError: The `chdir` directory cannot be entered.
         """
         self.restore(spec.env)
         if spec.chdir is not None:
@@ -57,7 +57,7 @@ class Surroundings:
         os.umask(self._umask if spec.umask is None else spec.umask)
 
     def restore(self, env: tuple[EnvChange, ...]) -> None:
-        """Make the environment anew, and go back to the directory that a hook has left."""
+        """Rebuild the environment and undo any directory change made by a hook."""
         changes = (*env, *self._of_user, *self._of_hooks.values())
         self.environment = build_environment(self._inherited, changes)
         if self._left is not None:
@@ -68,7 +68,7 @@ class Surroundings:
             self._left = None
 
     def hand_on(self) -> None:
-        """Let whoever takes the surroundings of this process next have what hooks have changed."""
+        """Apply the hooks' variable changes to `os.environ`."""
         for change in self._of_hooks.values():
             if change.value is None:
                 os.environ.pop(change.name, None)
@@ -76,7 +76,7 @@ class Surroundings:
                 os.environ[change.name] = change.value
 
     def hand_over(self) -> SavedEnvironment:
-        """Return what hooks have changed, for `resume` in the program that this process becomes."""
+        """Return the state for `resume` after a re-exec."""
         return {
             "variables": [(each.name, each.value) for each in self._of_hooks.values()],
             "return_directory": self._left,
@@ -93,14 +93,14 @@ class Surroundings:
         self._left = saved["return_directory"]
 
     def follow(self, identity: Identity) -> None:
-        """Let HOME, USER and LOGNAME be those of the user that the master has become."""
+        """Set HOME, USER and LOGNAME after the master has switched user."""
         if identity.name:
             changes = identity_variables(identity).items()
             self._of_user = tuple(EnvChange(name, value) for name, value in changes)
             self.environment = change_environment(self.environment, self._of_user)
 
     def change(self, deed: ChangeDirectory | SetVariable) -> HookEnded:
-        """Do what a hook says, and return how that has ended."""
+        """Run a hook that sets a variable or changes directory, and return its result."""
         if isinstance(deed, SetVariable):
             self._of_hooks[deed.change.name] = deed.change
             self.environment = change_environment(self.environment, (deed.change,))

@@ -1,4 +1,4 @@
-"""The filter of a daemon's system calls, on this machine, for its plan."""
+"""Add a seccomp filter for the host architecture to a spawn plan."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ if TYPE_CHECKING:
 
 _MOST_KEPT = 64
 _kept: dict[tuple[object, ...], bytes] = {}
-"""Those that were made: most daemons have the same."""
+"""Cache of compiled filters; most daemons use the same one."""
 
 
 def add_filter(
     plan: SpawnPlan, seccomp: tuple[str, ...], caps: tuple[int, ...] | None
 ) -> SpawnPlan:
-    """Return the plan of a daemon that may not make all system calls.
+    """Return the plan with a seccomp filter added.
 
     Args:
-        plan: of the daemon.
-        seccomp: which ones: see `core.seccomp`.
-        caps: the capabilities that it keeps; None: those of its user.
+        plan: The daemon's plan.
+        seccomp: The filter rules; see `core.seccomp`.
+        caps: The capabilities that the daemon keeps, or None for its user's default.
 
     Raises:
-        KernelError: ENOSYS, there is no filter for this machine, and the configuration wants one.
+        KernelError: ENOSYS if a filter is configured but the architecture is unsupported.
     """
     if seccomp[0] == ANY_CALL:
         return plan

@@ -1,6 +1,7 @@
-"""The guard: a process that cleans up after a master that was killed, and keeps to deadlines.
+"""The guard: a process that cleans up after a killed master and enforces kill deadlines.
 
-The master starts it before the first daemon on the cgroup rung, and talks to it over a channel.
+The master starts it before the first daemon with a cgroup kill domain and controls it over a
+socket.
 """
 
 from __future__ import annotations
@@ -23,57 +24,56 @@ _SIZE = ffi.sizeof("struct lowsuper_guard_msg")
 _passed_fd = ffi.new("int32_t *")
 _CLOSED = Closed()
 MOST_DOMAINS = lib.LOWSUPER_GUARD_DOMAINS_MAX
-PATIENCE_MS = 1000  # with a guard that is slow to read what it is told, or to answer
+PATIENCE_MS = 1000  # for the guard to read or acknowledge a request
 _ADOPTED_UNTIL = "trusted.lowsuper.until"  # LOWSUPER_GUARD_XATTR
 
 
 class GuardReady(Record):
-    """The guard watches the master."""
+    """The guard has started monitoring the master."""
 
 
 class GuardFull(Record):
-    """The guard has no room for this domain, which is not guarded."""
+    """The guard rejected a kill domain because it is at capacity."""
 
     id: int
 
 
 class GuardAdded(Record):
-    """The guard has this domain now, with what it was added with."""
+    """The guard has registered a kill domain with the requested settings."""
 
     id: int
 
 
 class GuardExpired(Record):
-    """The deadline of a domain has passed; the guard killed it and has forgotten it."""
+    """The guard killed and unregistered a domain whose deadline expired."""
 
     id: int
 
 
 class Guard:
-    """The process that kills what must not outlive the master, and removes its cgroups.
+    """Handle to the process that kills daemons and removes cgroups when the master dies.
 
-    When the master dies it kills all of dumb/ and the domains that were added without `survives`,
-    removes the empty cgroups, and ends. A domain with a deadline is killed when that passes, even
-    while the master lives; one that survives the master keeps its deadline and the guard with it.
+    The guard kills everything in dumb/ and the domains added without `survives`, removes the empty
+    cgroups and exits. A domain is also killed when its deadline expires, even while the master
+    runs. A surviving domain with a deadline keeps the guard running.
     """
 
     __slots__ = ("_message", "channel_fd", "pid", "pidfd")
 
     def __init__(self, child: Child) -> None:
-        """Take over the descriptors of the guard's process."""
+        """Take ownership of the child's pidfd and channel."""
         self.pid, self.pidfd, self.channel_fd = child.pid, child.pidfd, child.channel_fd
         self._message = ffi.new("struct lowsuper_guard_msg *")
 
     def ready(self, timeout_ms: int = 5000) -> bool:
-        """Wait until it watches the master; start nothing that needs it before.
+        """Wait until the guard monitors the master; return False if it times out or dies.
 
-        Returns:
-            False when it has not said so in time or has died, which its pidfd tells.
+        Daemons that rely on the guard must not be started earlier.
         """
         return wait_readable(self.channel_fd, timeout_ms) and isinstance(self.receive(), GuardReady)
 
     def receive(self) -> GuardReady | GuardFull | GuardAdded | GuardExpired | Closed | None:
-        """Return what it says; None: nothing now."""
+        """Return the guard's next message, or None if none is pending."""
         message = self._message
         size = lib.lowsuper_receive(self.channel_fd, message, _SIZE, _passed_fd)
         if size == -EAGAIN:
@@ -91,7 +91,7 @@ class Guard:
                 return GuardAdded(message.id)
             case lib.LOWSUPER_GUARD_EXPIRED:
                 return GuardExpired(message.id)
-        raise AssertionError(f"the guard said {message.op}")
+        raise AssertionError(f"unexpected guard message {message.op}")
 
     def add(
         self,
@@ -103,18 +103,18 @@ class Guard:
         noted: bool = False,
         asks: bool = False,
     ) -> None:
-        """Guard a domain besides what is in dumb/.
+        """Register a kill domain, in addition to the cgroups in dumb/.
 
         Args:
-            domain: a number of the caller's choice; one in use is replaced.
-            kill_fd: its cgroup.kill, open for writing; stays the caller's.
-            survives: it is not killed when the master dies.
-            deadline: CLOCK_BOOTTIME at which it is killed unless renewed; 0: never.
-            noted: `note_deadline` has told the same, and may tell more when the master is dead.
-            asks: GuardAdded is wanted; GuardFull comes anyway.
+            domain: An ID chosen by the caller. Replaces any domain with the same ID.
+            kill_fd: The domain's cgroup.kill, open for writing. The caller keeps ownership.
+            survives: Do not kill the domain when the master dies.
+            deadline: CLOCK_BOOTTIME at which the domain is killed unless renewed, or 0 for never.
+            published: `publish_deadline` has stored the deadline, so a later master can extend it.
+            acknowledge: Request a GuardAdded reply. GuardFull is sent regardless.
 
         Raises:
-            KernelError: the guard is dead, or does not read what it is told.
+            KernelError: The guard is dead or is not reading requests.
         """
         flags = _flags(survives, noted, asks)
         self._send(lib.LOWSUPER_GUARD_ADD, domain, flags, deadline, kill_fd)
@@ -128,19 +128,19 @@ class Guard:
         noted: bool = False,
         asks: bool = False,
     ) -> None:
-        """Give a domain that was added other properties: see `add`."""
+        """Update the deadline and flags of a registered domain; see `add`."""
         self._send(lib.LOWSUPER_GUARD_RENEW, domain, _flags(survives, noted, asks), deadline)
 
     def drop(self, domain: int) -> None:
-        """Forget a domain; it is neither killed nor an error if there is none."""
+        """Unregister a domain without killing it. An unknown ID is ignored."""
         self._send(lib.LOWSUPER_GUARD_DROP, domain)
 
     def quit(self) -> None:
-        """Let it end at once without killing anything."""
+        """Make the guard exit immediately without killing anything."""
         self._send(lib.LOWSUPER_GUARD_QUIT, 0)
 
     def close(self) -> None:
-        """Close its descriptors; it goes on to watch the master."""
+        """Close the descriptors; the guard keeps monitoring the master."""
         os.close(self.pidfd)
         os.close(self.channel_fd)
 
@@ -150,7 +150,7 @@ class Guard:
         message.flags = flags
         result = lib.lowsuper_send(self.channel_fd, message, _SIZE, fd)
         if result == -EAGAIN and wait_writable(self.channel_fd, PATIENCE_MS):
-            # So many at once that it has not come to read them.
+            # A burst of requests had filled the socket buffer.
             result = lib.lowsuper_send(self.channel_fd, message, _SIZE, fd)
         if result:
             raise KernelError("sendmsg", -result, "guard")
@@ -165,17 +165,17 @@ def _flags(survives: bool, noted: bool, asks: bool) -> int:
 
 
 def note_deadline(kill_fd: int, deadline: Ns) -> bool:
-    """Tell the guards of earlier masters, who keep to a domain's deadline still, of another one.
+    """Store a deadline in an extended attribute, where earlier masters' guards read it.
 
-    Call it before the own guard is told. See xattr(7).
+    Call this before sending the deadline to the current guard. See xattr(7).
 
     Args:
-        kill_fd: cgroup.kill of a domain that outlives masters, with any access but O_PATH.
-        deadline: as of `Guard.add`.
+        kill_fd: The cgroup.kill of a domain that outlives the master; must not be O_PATH.
+        deadline: See `GuardProcess.add`.
 
     Returns:
-        False where it cannot be told (EPERM: we are not root): they kill the domain when they were
-        to, which is the safe side.
+        False on failure (EPERM without root). Earlier guards then enforce the old deadline, which
+        is safe.
     """
     try:
         os.setxattr(kill_fd, _ADOPTED_UNTIL, b"%d" % max(0, deadline))
@@ -185,8 +185,8 @@ def note_deadline(kill_fd: int, deadline: Ns) -> bool:
 
 
 def wait_writable(fd: int, timeout_ms: int) -> bool:
-    """Wait until a message can be sent."""
-    import select  # the loop has imported it already
+    """Wait until `fd` is writable; return False on timeout."""
+    import select  # already loaded by the event loop
 
     poll = select.poll()
     poll.register(fd, select.POLLOUT)
@@ -196,18 +196,17 @@ def wait_writable(fd: int, timeout_ms: int) -> bool:
 def start_guard(
     spawner: Spawner, instance_fd: int, parent_fd: int, name: str, *, leaf_fd: int = -1
 ) -> Guard:
-    """Start the process that cleans up after this one; see `Guard`.
+    """Start the guard for this master. The caller keeps ownership of all descriptors.
 
     Args:
-        spawner: of the master that it guards.
-        instance_fd: directory of the instance's cgroup, which has `dumb` and `smart`; may be
-            O_PATH; stays the caller's, as the others do.
-        parent_fd: directory above, for the removal of the instance's.
-        name: of the instance's directory in it.
-        leaf_fd: directory of the cgroup to start it in, or -1: ours.
+        spawner: The master's spawner.
+        instance_fd: The instance's cgroup, which contains `dumb` and `smart`; may be O_PATH.
+        parent_fd: Its parent directory, needed to remove it.
+        name: The name of the instance's cgroup in that directory.
+        leaf_fd: The cgroup to start the guard in, or -1 for the master's.
 
     Raises:
-        KernelError: dumb/cgroup.kill cannot be opened (Linux 5.14), or the guard not started.
+        KernelError: dumb/cgroup.kill (Linux 5.14) cannot be opened, or the spawn failed.
     """
     try:
         kill_fd = os.open("dumb/cgroup.kill", os.O_WRONLY | os.O_CLOEXEC, dir_fd=instance_fd)

@@ -1,6 +1,6 @@
-"""Which rung of the kill domain a daemon gets, and what the rungs need: cgroups and a guard.
+"""Choose each daemon's kill domain type, and manage the cgroup tree and the guard.
 
-The rungs, best first: `pidns` (ns_pid = true), `cgroup`, `shim`. What this machine offers is tried
+The types, strongest first, are `pidns` (ns_pid = true), `cgroup` and `shim`. Host support is probed
 once, when the first daemon needs it.
 """
 
@@ -38,9 +38,9 @@ if TYPE_CHECKING:
     from lowsuper.process.spawn import Spawner
 
 COMMAND_LINE = "cmdline"
-PATIENCE_MS = 5000  # for a guard that was told to go
-GUARD_PAUSE: Ns = 2 * SECOND  # before another try to have one
-GUARD_TIMER = "guard\0"  # no daemon has such a name
+PATIENCE_MS = 5000  # for the guard to exit
+GUARD_PAUSE: Ns = 2 * SECOND  # between attempts to start a guard
+GUARD_TIMER = "guard\0"  # daemon names cannot contain NUL
 
 
 class InstanceRunsError(LowsuperError):
@@ -48,9 +48,9 @@ class InstanceRunsError(LowsuperError):
 
 
 def instance_id(spec: MasterSpec) -> str:
-    """Return what tells this instance from all others of the machine, the same at every start.
+    """Return an instance ID that is unique on the host and stable across restarts.
 
-    A master without a file is never started a second time as the same one, so it gets its pid.
+    A master without a configuration file has no lasting identity, so its pid is used.
     """
     if not spec.files:
         return f"{COMMAND_LINE}-{os.getpid()}"
@@ -68,15 +68,10 @@ class Domains:
         children: dict[int, Callable[[], None]],
         say: Callable[[str], None],
     ) -> None:
-        """Try nothing yet.
+        """Initialize without probing the host.
 
-        `self_write` tells whether processes must enter their leaf themselves.
-
-        Args:
-            loop: to watch the guard with.
-            spawner: to start the guard with.
-            children: whom to call when a child of the master has ended.
-            say: tells the operator a line.
+        `children` is the master's table of exit callbacks by pid. The attribute `self_write` is set
+        later if children must move themselves into their cgroup.
         """
         self._loop, self._spawner, self._children, self._say = loop, spawner, children, say
         self._tree: Tree | None = None
@@ -88,14 +83,15 @@ class Domains:
         self._made: tuple[str, int, int] | None = None
 
     def begin(self, spec: MasterSpec, made: tuple[str, int, int] | None = None) -> None:
-        """Enter the cgroup that the configuration wants the master in, and `prepare`.
+        """Move the master into its configured cgroup, then call `prepare`.
 
         Args:
-            spec: the configuration.
-            made: path and descriptors of a locked tree whose daemons are ours; None: there is none.
+            spec: The configuration.
+            existing_tree: Path and descriptors of a locked tree that already holds this master's
+                daemons.
 
         Raises:
-            LowsuperError: it cannot be entered, or see `prepare`.
+            LowsuperError: The cgroup cannot be entered, or `prepare` failed.
         """
         self._made = made
         self._place = enter_place(spec)
@@ -106,7 +102,7 @@ class Domains:
             raise
 
     def hand_over(self) -> SavedDomains:
-        """Return what `resume` needs in the program that this process becomes."""
+        """Return the state for `resume` after a re-exec."""
         from lowsuper.linux.kept import Kept
 
         tree, guard = self._tree, self._guard
@@ -124,7 +120,7 @@ class Domains:
         }
 
     def resume(self, spec: MasterSpec, known: SavedDomains) -> None:
-        """Go on with the cgroups, their lock and the guard of the program before this one."""
+        """Restore the cgroup tree, its lock and the guard after a re-exec."""
         self._tried, self._controlled = known["tried"], known["controlled"]
         self._delegated, self.self_write = known["delegated"], known["self_write"]
         if known["origin"] is not None:
@@ -140,35 +136,35 @@ class Domains:
             self._own_fences().resume(known["fences"])
 
     def open_leaf(self, path: str, directory_fd: int, *, limited: bool) -> Leaf:
-        """Return the leaf of a daemon that runs already, which the caller closes."""
-        assert self._tree is not None, "the leaf is in it"
+        """Return the leaf cgroup of an already running daemon. The caller closes it."""
+        assert self._tree is not None, "a leaf requires a cgroup tree"
         leaf = Leaf(path, directory_fd, self._tree.dumb_fd, controllers=self._tree.controllers)
         leaf.limited, leaf.fencer = limited, self.fence_dumb
         return leaf
 
     def take_leaf(self, path: str, directory_fd: int) -> Leaf:
-        """Do the same for one that nobody has guarded yet.
+        """Like `open_leaf`, but start the guard first if necessary.
 
         Raises:
-            OSError: no guard can be started.
+            OSError: The guard cannot be started.
         """
         self._find_guard()
         return self.open_leaf(path, directory_fd, limited=False)
 
     def renew(self, spec: MasterSpec) -> None:
-        """Do what a reload asks of the master's own cgroup.
+        """Apply a reloaded configuration to the master's own cgroup.
 
         Raises:
-            KernelError: it cannot be done.
+            KernelError: The change cannot be applied.
         """
         renew_place(self._place, spec)
 
     def prepare(self, spec: MasterSpec) -> None:
-        """Make the cgroup tree if a daemon will need it, and sweep what an earlier master left.
+        """Create the cgroup tree if needed, and kill processes left by a previous master.
 
         Raises:
-            InstanceRunsError: another master runs this configuration.
-            UnsupportedError: kill-domain = cgroup was asked for and cannot be had.
+            InstanceRunningError: Another master is running this configuration.
+            UnsupportedError: kill-domain = cgroup is configured but unavailable.
         """
         if self._tried:
             return
@@ -189,40 +185,43 @@ class Domains:
         except LockedError as error:
             who = f"with pid {error.pid}" if error.pid else "in another pid namespace"
             raise InstanceRunsError(
-                f"{spec.files[0] if spec.files else spec.name} is already run by another lowsuper, "
-                f"{who}; stop that one first, or give one of them another name (instance = NAME)"
+                f"{spec.files[0] if spec.files else spec.name} is already in use by a "
+                f"master {who}; stop it first, or set a different name with instance = "
+                "NAME"
             ) from error
         except UnsupportedError as error:
             if spec.kill_domain == "cgroup":
                 raise
-            self._say(f"{error}; every daemon gets a shim of its own instead")
+            self._say(f"{error}; using one shim process per daemon instead")
             return
         if found:
-            self._say(f"killed what an earlier master left behind of {found} daemon(s)")
+            self._say(f"killed leftover processes of {found} daemon(s) from a previous master")
         self._tell_strangers(self._tree, spec)
         self._enable(self._tree, spec)
         self._probe(self._tree)
         if any(daemon.legion is not None for daemon in spec.daemons):
-            # The first start may be long in coming; who kills us before leaves an empty tree.
+            # A legion daemon may start much later. Without a guard, a master killed before then
+            # would leave an empty tree behind.
             self._start_guard(self._tree)
 
     def _tell_strangers(self, tree: Tree, spec: MasterSpec) -> None:
-        """Say which daemons run on that the configuration does not have as smart ones any more."""
+        """Log smart daemons that are still running but no longer configured with a pidfile."""
         names = {daemon.name for daemon in spec.daemons if daemon.pidfile is not None}
         for leaf in tree.open("smart"):
             place = paths.describe_path(leaf.path)
             if place is not None and place.daemon not in names and leaf.is_populated():
                 count = len(leaf.members())
                 self._say(
-                    f"{place.daemon} of an earlier configuration runs on in {leaf.path} "
-                    f"({count} process{'' if count == 1 else 'es'}); left alone"
+                    f"{place.daemon} from a previous configuration is still running in "
+                    f"{leaf.path} ({count} process{'' if count == 1 else 'es'}); leaving "
+                    "it running"
                 )
             leaf.close()
 
     def _enable(self, tree: Tree, spec: MasterSpec) -> None:
-        """Enable the controllers of all limits, before anything runs that could be in the way.
+        """Enable the required cgroup controllers before any running process can prevent it.
 
-        What fails is told when a daemon is to have the limit.
+        A failure is reported later, when a daemon's limit is applied.
         """
         settings = [setting for daemon in spec.daemons for setting in daemon.cgroup]
         if not settings:
@@ -236,14 +235,14 @@ class Domains:
             return
 
     def limit(self, leaf: Leaf, settings: Sequence[CgroupSetting]) -> None:
-        """Set the limits of a new leaf.
+        """Apply resource limits to a new leaf cgroup.
 
         Raises:
-            KernelError: one of them cannot be set; the text says why, and the way out.
+            KernelError: A limit cannot be set. The message includes the cause and a remedy.
         """
         from lowsuper.cgroup import limits
 
-        assert self._tree is not None, "the leaf is in it"
+        assert self._tree is not None, "a leaf requires a cgroup tree"
         leaf.limited = True
         limits.limit(self._tree, leaf.directory_fd, leaf.path, settings)
         if not self._controlled:
@@ -251,12 +250,12 @@ class Domains:
             self._probe(self._tree)  # the master may have moved
 
     def _probe(self, tree: Tree) -> None:
-        """Find out whether a process can be born in its leaf.
+        """Test whether CLONE_INTO_CGROUP works, and set `self_write` if it does not.
 
-        It could not where the kernel refuses clone3, and, from Linux 6.14 on, where the cgroup
-        that we are in was once killed with cgroup.kill: the kernel then takes the count of kills
-        of the parent's cgroup for the child's and kills it at birth. Entering a leaf from within
-        is always possible, but costs a grace period of RCU, 7 to 15 ms on an idle machine.
+        It fails where clone3 is blocked. Since Linux 6.14 it also fails if the master's cgroup was
+        ever killed with cgroup.kill: the kernel compares the kill counts of the two cgroups and
+        kills the new child. A child can always move itself, but that costs an RCU grace period, 7
+        to 15 ms on an idle host.
         """
         leaf = tree.make("probe")
         try:
@@ -264,27 +263,30 @@ class Domains:
         finally:
             leaf.release()
         if self.self_write:
-            self._say("daemons cannot be born in their cgroup here; they enter it, which is slower")
+            self._say(
+                "cannot use CLONE_INTO_CGROUP; daemons will join their cgroup after the "
+                "fork, which is slower"
+            )
 
     def choose(self, spec: DaemonSpec, master: MasterSpec) -> tuple[str, str]:
-        """Return the rung of a daemon, by name, and the role that its plan needs.
+        """Return a daemon's kill domain type and the helper role that implements it.
 
         Raises:
-            OSError: the rung that it should have cannot be had.
+            OSError: The required type is unavailable.
         """
         if spec.ns_pid and not spec.cgroup:
             return "pidns", NSINIT if spec.ns_init else EXEC
         try:
             self.prepare(master)
         except LowsuperError as error:
-            # Only after a reload that needs cgroups for the first time; tried again with the next.
+            # Only possible if a reload needs cgroups for the first time. Retry at the next start.
             self._tried = False
             raise KernelError("kill-domain", EBUSY, str(error)) from error
         if self._tree is None and spec.cgroup:
             from lowsuper.cgroup import limits
 
             file = spec.cgroup[0].file
-            why = limits.explain_absent(file.partition(".")[0]) or "no cgroup can be made here"
+            why = limits.explain_absent(file.partition(".")[0]) or "cannot create cgroups"
             raise KernelError("cgroup", EOPNOTSUPP, f"{file} = {spec.cgroup[0].value}", why)
         if spec.ns_pid:
             return "pidns", NSINIT if spec.ns_init else EXEC
@@ -296,18 +298,18 @@ class Domains:
 
     @property
     def instance(self) -> str:
-        """What tells this instance from others: see `instance_id`; "" without cgroups."""
+        """The instance ID used in cgroup names, or "" without cgroups."""
         return "" if self._tree is None else self._tree.name.removeprefix("lowsuper-")
 
     def find_smart(self, daemon: str) -> list[Leaf]:
-        """Return the populated leaves of a smart daemon of this instance, for the caller."""
+        """Return the populated leaf cgroups of a smart daemon. The caller closes them."""
         return [] if self._tree is None else self._tree.find_smart(daemon)
 
     def make_leaf(self, name: str, *, smart: bool = False) -> Leaf:
-        """Make a leaf for a daemon, guarded unless it is a `smart` one.
+        """Create a daemon's leaf cgroup, and start the guard unless the daemon is `smart`.
 
         Raises:
-            OSError: the leaf cannot be made, or no guard can be started.
+            OSError: The cgroup cannot be created or the guard cannot be started.
         """
         if self._tree is None:
             from lowsuper.process.deadlines import explain_missing
@@ -322,28 +324,27 @@ class Domains:
     # Deadlines.
 
     def fence(self, leaf: Leaf, until: Ns, *, survives: bool) -> None:
-        """Let everything that will be in a leaf be killed at `until`, before anything is in it.
-
-        The guard has confirmed it when this returns; `Leaf.fencer` renews it.
+        """Set a kill deadline on a still empty leaf and wait for the guard to confirm it.
 
         Args:
-            leaf: of `make_leaf`.
-            until: CLOCK_BOOTTIME.
-            survives: it outlives the master until then.
+            leaf: The result of `make_leaf`. Its fence callback renews the deadline.
+            until: The deadline, in CLOCK_BOOTTIME.
+            survives: Whether the leaf may outlive the master until the deadline.
 
         Raises:
-            KernelError: that cannot be had, or the time has come; start nothing.
+            KernelError: The deadline has passed or cannot be enforced. The daemon must not be
+                started.
         """
         if until <= clock_gettime_ns(CLOCK_BOOTTIME):
             raise KernelError("fence", ETIME, leaf.path.rpartition("/")[2])
         self._own_fences().set(leaf, until, survives=survives)
 
     def fence_dumb(self, leaf: Leaf, until: Ns) -> bool:
-        """Give a leaf another deadline, 0: none; False: nothing holds it."""
+        """Set a plain daemon's kill deadline (0 clears it); return whether that succeeded."""
         return self._fence(leaf, until, survives=False)
 
     def fence_smart(self, leaf: Leaf, until: Ns) -> bool:
-        """Do the same for a leaf that outlives the master."""
+        """Like `fence_plain`, for a leaf cgroup that outlives the master."""
         return self._fence(leaf, until, survives=True)
 
     def _fence(self, leaf: Leaf, until: Ns, *, survives: bool) -> bool:
@@ -353,7 +354,7 @@ class Domains:
             elif self._fences is not None:
                 self._fences.lift(leaf)
         except OSError as error:
-            self._say(f"{leaf.path.rpartition('/')[2]}: no deadline: {error}")
+            self._say(f"{leaf.path.rpartition('/')[2]}: cannot set kill deadline: {error}")
             return False
         return True
 
@@ -367,28 +368,28 @@ class Domains:
         return self._fences
 
     def _find_guard(self) -> Guard:
-        """Return the guard, which is started if there is none.
+        """Return the guard, starting it if necessary.
 
         Raises:
-            KernelError: it cannot be started.
+            KernelError: The guard cannot be started.
         """
         if self._guard is None:
             if self._tree is None:
-                raise KernelError("guard", EOPNOTSUPP, "", "there is no cgroup v2 here")
+                raise KernelError("guard", EOPNOTSUPP, "", "cgroup v2 is unavailable")
             self._start_guard(self._tree)
-        assert self._guard is not None, "it was just started"
+        assert self._guard is not None, "the guard must be running"
         return self._guard
 
     def _replace_guard(self) -> None:
-        """End a guard that does not do its work, or is dead, and start another.
+        """Replace an unresponsive or dead guard.
 
         Raises:
-            KernelError: none can be started; everything that was fenced is dead.
+            KernelError: No guard can be started. All fenced cgroups have been killed.
         """
         guard = self._guard
         if guard is not None:
             send_signal(guard.pidfd, SIGKILL)
-            # Never two: the other would keep to deadlines that are not renewed any more.
+            # Never run two guards: the old one would enforce outdated deadlines.
             _wait_until_ended(guard.pidfd)
             self._forget_guard(guard)
         try:
@@ -404,10 +405,10 @@ class Domains:
             self._guard.drop(0)  # domain ids start at 1
 
     def _on_guard_word(self) -> None:
-        """The guard has killed something, or says no more."""
+        """Handle messages or end of file on the guard's channel."""
         guard = self._guard
         if guard is not None and self._fences is not None and not self._fences.hear(guard):
-            self._loop.unwatch(guard.channel_fd)  # its pidfd tells the rest
+            self._loop.unwatch(guard.channel_fd)  # the pidfd reports the exit
 
     def _start_guard(self, tree: Tree) -> None:
         guard = start_guard(self._spawner, tree.base_fd, tree.parent_fd, tree.name)
@@ -433,11 +434,7 @@ class Domains:
         self._renew_guard("")
 
     def _renew_guard(self, trouble: str) -> None:
-        """Start another guard, and try again until there is one.
-
-        Args:
-            trouble: why it could not be had the last time, which was told.
-        """
+        """Start a new guard, retrying until that succeeds. `last_error` is not logged again."""
         if self._guard is not None or self._tree is None:
             return
         try:
@@ -445,14 +442,17 @@ class Domains:
         except OSError as error:
             why = str(error)
             if why != trouble:
-                self._say(f"no guard: {why}; daemons would outlive a killed master; tried again")
+                self._say(
+                    f"cannot start the guard: {why}; retrying (until then, daemons would "
+                    "outlive a killed master)"
+                )
             if self._fences is not None:
                 self._fences.fall(why)
             at = self._loop.now() + GUARD_PAUSE
             self._loop.set_timer(GUARD_TIMER, at, lambda: self._renew_guard(why))
         else:
             if trouble:
-                self._say("there is a guard again")
+                self._say("guard restarted")
 
     def _forget_guard(self, guard: Guard) -> None:
         self._guard = None
@@ -462,20 +462,21 @@ class Domains:
         guard.close()
 
     def delegate(self, uid: int, gid: int) -> None:
-        """Hand the cgroup tree to the user that the master is about to become."""
+        """Delegate the cgroup tree to the user that the master is about to switch to."""
         if self._tree is None:
             return
         if self._guard is None:
-            # As root: it can clean up what the user cannot.
+            # Start the guard as root, so that it can remove cgroups that the user cannot.
             self._start_guard(self._tree)
         self._tree.delegate(uid, gid)
         self._delegated = True
 
     def close(self) -> None:
-        """Send the guard away and remove the empty directories.
+        """Stop the guard and remove the empty cgroups.
 
-        A master that is not root any more cannot remove them, nor leave its own cgroup: the guard,
-        which is, does it when the master has ended. So does a guard that has deadlines to keep to.
+        A master that has dropped privileges can neither remove them nor leave its own cgroup, so
+        the guard stays and cleans up after the master exits. The guard also stays while it has
+        deadlines to enforce.
         """
         stays = self._delegated or bool(self._fences)
         for step in (
@@ -487,7 +488,7 @@ class Domains:
             try:
                 if step is not None:
                     step()
-            except OSError as error:  # the others are to go all the same
+            except OSError as error:  # the remaining steps must still run
                 self._say(str(error))
 
     def _close_fences(self) -> None:
@@ -524,10 +525,10 @@ class Domains:
 
 
 def enter_place(spec: MasterSpec) -> Place | None:
-    """Enter the cgroup that a configuration names; None: it names none.
+    """Move the master into its configured cgroup; return None if none is configured.
 
     Raises:
-        KernelError: it cannot be entered.
+        KernelError: The cgroup cannot be entered.
     """
     if spec.cgroup is None:
         return None
@@ -537,20 +538,20 @@ def enter_place(spec: MasterSpec) -> Place | None:
 
 
 def renew_place(place: Place | None, spec: MasterSpec) -> None:
-    """Do what a reload asks of the master's own cgroup.
+    """Apply a reloaded configuration to the master's own cgroup.
 
     Raises:
-        KernelError: it cannot be done.
+        KernelError: The change cannot be applied.
     """
     if place is not None:
         place.renew(spec)
     elif spec.cgroup is not None:
-        advice = "no reload moves the master to another cgroup: stop, and start again"
+        advice = "a reload cannot move the master to another cgroup; restart the master"
         raise KernelError("cgroup", EBUSY, spec.cgroup, advice)
 
 
 def leave_place(place: Place, say: Callable[[str], None]) -> None:
-    """Leave it, at the end."""
+    """Move the master out of its configured cgroup at shutdown, logging any error."""
     try:
         place.leave()
     except OSError as error:
@@ -558,13 +559,12 @@ def leave_place(place: Place, say: Callable[[str], None]) -> None:
 
 
 def _wait_until_ended(pidfd: int) -> None:
-    """Wait for the end of a child that was told to go."""
+    """Wait up to TIMEOUT_MS for a child to exit."""
     poll = select.poll()
     poll.register(pidfd, select.POLLIN)
     poll.poll(PATIENCE_MS)
 
 
 def _wait_for(pidfd: int) -> None:
-    """Wait for the end of a child that was told to go, and reap it."""
     _wait_until_ended(pidfd)
     process.reap(pidfd)

@@ -1,6 +1,7 @@
-"""Runs a start that was prepared: makes its place in the kill domain, and clones into it.
+"""Launch a prepared daemon: create its kill domain and clone the process into it.
 
-All that can be known beforehand comes in a `Start`; what lives afterwards is `process.life`'s.
+`PreparedStart` holds everything that can be computed in advance. `DaemonRun` tracks the process
+afterwards.
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ if TYPE_CHECKING:
 
 
 class Start(Record):
-    """All that one start of a daemon needs, but for its run and its deadline."""
+    """The inputs for starting a daemon, except the run ID and the kill deadline."""
 
     plan: SpawnPlan
-    packed: tuple[bytes, ...]  # the plan, as the helper reads it: see `spawn.pack_parts`
-    rung: str  # of the kill domain
-    survives: bool  # it outlives the master
-    settings: tuple[CgroupSetting, ...]  # of its cgroup, which it gets on any rung for them
+    packed: tuple[bytes, ...]  # the serialized plan; see `spawn.pack_parts`
+    rung: str  # "pidns", "cgroup" or "shim"
+    survives: bool  # the daemon outlives the master
+    settings: tuple[CgroupSetting, ...]  # these require a cgroup with any domain type
 
     @property
     def name(self) -> str:
@@ -39,16 +40,15 @@ class Start(Record):
         return self.plan.name
 
 
-RESERVE = 32  # descriptors, for what the master itself is asked to do
-START = 8  # those that one start takes for a moment
-AMPLE = 16  # times as many as are needed at the end are more than any daemon takes
+RESERVE = 32  # descriptors kept free for the master's own work
+START = 8  # descriptors that one start uses temporarily
+AMPLE = 16  # with a limit this many times the demand, counting is unnecessary
 
 
 class Launcher:
     """Starts the daemons of one master."""
 
     def __init__(self, spawner: Spawner, domains: Domains) -> None:
-        """Start nothing yet."""
         self._spawner, self._domains = spawner, domains
 
     def launch(
@@ -61,29 +61,29 @@ class Launcher:
         tell: Callable[[Leaf], None] | None = None,
         waits: bool = False,
     ) -> tuple[Child, Leaf | None]:
-        """Start a program; what becomes of it is told by the child.
+        """Spawn a daemon in its kill domain. The child's error pipe reports the result.
 
         Args:
-            start: what was prepared.
-            run: of the daemon.
-            last: the empty leaf of the run before, which is taken over.
-            until: CLOCK_BOOTTIME, when all of it has to be gone; 0: never.
-            tell: is called with the leaf of one that outlives the master, before it is in there.
-            waits: it gets as far as its first step; the rest is for a word: see `process.spare`.
+            start: The prepared start.
+            run: The ID of the new run.
+            previous_leaf: The empty cgroup of the previous run. Ownership passes to this method.
+            until: The kill deadline in CLOCK_BOOTTIME, or 0 for none.
+            on_leaf: Called with a smart daemon's cgroup before the process enters it.
+            waits: Pause the child before its first setup step; see `process.spare`.
 
         Returns:
-            The child and its leaf, if it has one; both are the caller's.
+            The child and its leaf cgroup, if any. The caller owns both.
 
         Raises:
-            OSError: nothing was started.
+            OSError: No process was started.
         """
         leaf = last
         try:
             if leaf is not None and (start.settings or start.rung != "cgroup"):
-                # Limits, and the counts of what met them, are those of one run.
+                # Limits and their event counters must not carry over to the next run.
                 leaf.release()
                 leaf = None
-            # Where no keeper can hold the deadline, the guard of the leaf does.
+            # Without a shim or namespace init, the guard enforces the deadline.
             guarded = bool(until) and start.plan.role == EXEC
             if start.rung == "cgroup" or start.settings or guarded:
                 leaf = leaf or self._domains.make_leaf(f"{start.name}.{run}", smart=start.survives)
@@ -109,15 +109,14 @@ class Launcher:
 
 
 class Reserve:
-    """Sees that the master keeps the descriptors that it needs to end what it has started.
+    """Keeps enough file descriptors free for the master to stop its daemons.
 
-    Each daemon takes some while it runs, and one or two more when it ends; a client, a file that
-    is read, or a guard that has to be replaced take others. What does not fit is refused at its
-    start.
+    Each daemon uses several descriptors while it runs and one or two more while it stops. Clients,
+    file reads and guard restarts need others. A start that would use up the reserve is refused.
     """
 
     def __init__(self) -> None:
-        """Ask for the limit, which the master has raised as far as it may."""
+        """Read RLIMIT_NOFILE, which the master has already raised as far as possible."""
         import resource
 
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
@@ -127,12 +126,12 @@ class Reserve:
         self._share = 0  # descriptors reserved for each of them
 
     def hold(self, names: Iterable[str], running: int, promised: int) -> None:
-        """Reserve descriptors for running daemons, so that no other displaces them in a reload.
+        """Reserve descriptors for running daemons, so that a reload cannot displace them.
 
         Args:
-            names: the daemons that may be stopped and started again.
-            running: how many daemons share the descriptors now in use.
-            promised: see `keep`.
+            names: The daemons that may be stopped and started again.
+            running: How many daemons share the descriptors now in use.
+            promised: See `require`.
         """
         self._holders.update(names)
         if running:
@@ -146,11 +145,7 @@ class Reserve:
             self._holders.discard(name)
 
     def admit(self, name: str, running: Container[str], promised: int) -> None:
-        """Refuse a start that does not fit, taking reservations into account.
-
-        Raises:
-            KernelError: EMFILE.
-        """
+        """Raise EMFILE unless enough unreserved descriptors are free to start the daemon."""
         if name in self._holders:
             self.keep(0)  # it fitted before; other starts and stops borrow descriptors briefly
         else:
@@ -158,14 +153,14 @@ class Reserve:
             self.keep(promised + absent * self._share)
 
     def is_ample(self, promised: int) -> bool:
-        """Return whether there are enough whatever daemons have taken: see `keep`."""
+        """Return whether the limit is so high that open descriptors need not be counted."""
         return self._limit >= AMPLE * (promised + self._wanted)
 
     def keep(self, promised: int) -> None:
-        """Refuse a start after which the master could not end what it has.
+        """Check that a start would leave enough descriptors to stop all daemons.
 
         Args:
-            promised: how many descriptors others will still need.
+            promised: How many more descriptors the other daemons will need.
 
         Raises:
             KernelError: EMFILE.
@@ -177,9 +172,9 @@ class Reserve:
 
 
 def count_fds() -> int:
-    """Return how many descriptors this process has open; 0 without a /proc.
+    """Return the number of open descriptors of this process, or 0 without /proc.
 
-    See proc_pid_fd(5): the size of the directory tells it since Linux 6.2.
+    Since Linux 6.2 that number is the size of the directory; see proc_pid_fd(5).
     """
     try:
         return os.stat("/proc/self/fd").st_size or len(os.listdir("/proc/self/fd"))

@@ -1,13 +1,12 @@
-"""One life of one daemon: from clone until the last of its processes is gone.
+"""Track one run of a daemon, from clone until its last process has exited.
 
-Rule: whatever fails in a callback (there may be no descriptor left) fails before the life has taken
-note of anything, so that the loop can call again.
+With a cgroup kill domain, the daemon is the master's child and its leaf cgroup reports when the
+remaining processes are gone. Otherwise the child is a keeper (a shim or namespace init), which
+reports over a channel and lives as long as any descendant.
 
-It watches the descriptors that tell about it and posts what happens; on the cgroup rung the
-daemon is our child and its leaf tells when the rest is gone, on the other rungs our child is the
-role between (the namespace's init, or the shim), which tells over its channel and lives as long
-as anything below it. Descriptors are closed by `release`, after the turn of the loop in which the
-life ended, so that the next start waits for no clean-up.
+A callback that can fail, for example with EMFILE, must fail before it changes any state, so that
+the event loop can call it again. `release` closes the descriptors after the loop iteration in which
+the run finished, so that cleanup does not delay the next start.
 """
 
 from __future__ import annotations
@@ -37,15 +36,15 @@ if TYPE_CHECKING:
     from lowsuper.process.signals import Asked
     from lowsuper.process.spawn import Child
 
-UNKNOWN = 1 << 8  # as a wait status: no success is made up
+UNKNOWN = 1 << 8  # wait status of exit(1): an unknown result must not look like success
 
 
 def ignore(_event: DaemonEvent) -> None:
-    """Take what nobody is told any more."""
+    """Discard an event of a released run."""
 
 
 class Life:
-    """Owns the child's descriptors and the leaf, if there is one."""
+    """One run of a daemon. Owns the child's descriptors and the leaf cgroup, if any."""
 
     __slots__ = (
         "_asked",
@@ -81,7 +80,7 @@ class Life:
         rung: str,
         post: Callable[[DaemonEvent], None],
     ) -> None:
-        """Take over the child and the leaf, and begin to watch."""
+        """Take ownership of the child and the leaf cgroup, and watch their descriptors."""
         self._loop, self.run, self._plan, self._child = loop, run, plan, child
         self.name = plan.name
         self._leaf, self._rung, self._post = leaf, rung, post
@@ -91,7 +90,7 @@ class Life:
         self._child_status = child.status
         self._main_status: int | None = None
         self._main_pid, self._main_pidfd = 0, -1
-        self._asked: Asked | None = None  # to end, the last time
+        self._asked: Asked | None = None  # of the last stop signal
         if child.error_fd >= 0:
             loop.watch(child.error_fd, HANGUP, self.on_outcome)
         loop.watch(child.pidfd, READ, self.on_exit)
@@ -101,7 +100,7 @@ class Life:
             self._main_pid = child.pid
 
     def hand_over(self) -> SavedRun:
-        """Return what is known of it, for the program that this process becomes."""
+        """Return the state for `resume` after a re-exec."""
         from lowsuper.linux.kept import Kept
 
         child, leaf = self._child, self._leaf
@@ -120,7 +119,7 @@ class Life:
         }
 
     def resume(self, known: SavedRun) -> None:
-        """Go on from where the life was that `hand_over` was asked of."""
+        """Restore the state saved by `save_state`."""
         self._ran = bool(known["ran"])
         self._main_pid, self._main_pidfd = known["main_pid"], known["main_pidfd"]
         self._main_status = known["main_status"]
@@ -137,7 +136,7 @@ class Life:
         self._plan = plan
 
     def on_outcome(self) -> None:
-        """The error pipe has hung up: the program runs, or a step failed."""
+        """Handle hangup of the error pipe: exec succeeded or a setup step failed."""
         if self._error_fd < 0:
             return
         fd, self._error_fd = self._error_fd, -1
@@ -145,7 +144,7 @@ class Life:
         try:
             outcome = spawn.read_outcome(fd)
         except OSError:
-            outcome = spawn.EXEC_OK  # nobody knows; one that does not run ends, and that is told
+            outcome = spawn.EXEC_OK  # if exec did fail, the exit is reported anyway
         finally:
             os.close(fd)
         match outcome:
@@ -159,27 +158,27 @@ class Life:
                 self._post(SpawnFailed(self.run, "", 0, "", cloned=True))
 
     def _tell_started(self) -> None:
-        """Say that the program runs, once both that and its pid are known."""
+        """Post the start event once exec has succeeded and the main pid is known."""
         if self._ran and self._main_pid:
             uid = os.geteuid() if self._plan.uid is None else self._plan.uid
             gid = os.getegid() if self._plan.gid is None else self._plan.gid
             self._post(ExecOk(self.run, self._main_pid, uid, gid, self._rung))
 
     def on_channel(self) -> None:
-        """The role has something to say."""
+        """Handle pending messages from the shim or namespace init."""
         while (message := spawn.receive(self._child.channel_fd)) is not None:
             match message:
                 case spawn.Started(pid=pid, pidfd=pidfd):
-                    # One that has ended meanwhile has no number any more; the role has.
+                    # A process that was already reaped has no pid; use the keeper's.
                     self._main_pid, self._main_pidfd = pid if pid > 0 else self._child.pid, pidfd
                     self._tell_started()
                 case spawn.MainExited(status=status, left=left, asked=signal):
                     self._main_status = status
                     if self._asked is not None and signal != self._asked.signal:
-                        self._asked = None  # Race: the daemon was gone when the role got to it
+                        self._asked = None  # Race: the daemon exited before the signal
                     if left:
                         self._end_main(status, left=True)
-                    # Else the role itself ends now, and its end is the end of the last.
+                    # Otherwise the keeper exits next, and `on_exit` reports it.
                 case spawn.Closed():
                     self._loop.unwatch(self._child.channel_fd)
                     return
@@ -192,7 +191,7 @@ class Life:
         self._post(Exited(self.run, status, left, oom))
 
     def on_exit(self) -> None:
-        """Our child has ended; it stays a zombie until the loop comes to its SIGCHLD."""
+        """Handle the child's exit. It remains a zombie until the loop handles SIGCHLD."""
         if self._child_gone:
             return
         if self._child_status is None:
@@ -207,7 +206,7 @@ class Life:
             left = True
             self._loop.watch(self._leaf.events_fd(), URGENT, self.on_leaf)
         self._child_gone = True
-        # It would be reported at every turn of the loop for as long as the rest of it lives.
+        # The pidfd stays readable and would wake the loop until the whole run is over.
         self._loop.unwatch(self._child.pidfd)
         if self._child.channel_fd >= 0:
             self._loop.unwatch(self._child.channel_fd)
@@ -222,21 +221,21 @@ class Life:
         self._end_main(status, left)
 
     def _has_left(self, leaf: Leaf) -> bool:
-        """Return whether processes are left in the leaf, which goes with one that was to end."""
+        """Return whether the leaf still has processes. After a stop, an empty leaf is removed."""
         was_told = self._is_ending or self._killed
         return not (was_told and leaf.vanish()) and leaf.is_populated()
 
     def _find_status(self) -> int | None:
-        """Return the raw wait status of our child; None: it lives."""
+        """Return the child's raw wait status, or None if it is still running."""
         try:
             return process.peek_status(self._child.pidfd)
         except KernelError as error:
             if error.errno != ECHILD:
                 raise
-            return UNKNOWN  # it was reaped when this could not be told
+            return UNKNOWN  # reaped before its status could be recorded
 
     def on_leaf(self) -> None:
-        """The leaf may be empty now."""
+        """Handle a cgroup.events change: finish the run if the cgroup is empty."""
         if self._leaf is not None and not self.over and not self._leaf.is_populated():
             self._loop.unwatch(self._leaf.events_fd())
             self.over = True
@@ -244,55 +243,55 @@ class Life:
 
     @property
     def pid(self) -> int:
-        """The pid of our child."""
+        """The pid of the master's direct child."""
         return self._child.pid
 
     @property
     def pids(self) -> tuple[int, ...]:
-        """The pids of which the master may be told as of our children."""
+        """The pids that this run may have in the master's table of exit callbacks."""
         return (self._child.pid,)
 
     def owns(self, callback: Callable[[], None]) -> bool:
-        """Return whether this is what the master calls for one of `pids`."""
+        """Return whether an exit callback belongs to this run."""
         return callback == self.on_exit
 
     @property
     def main_pid(self) -> int:
-        """The pid of the daemon's own process; 0: it has ended, or is not known yet."""
+        """The pid of the main process, or 0 if it has exited or is not known yet."""
         return 0 if self._main_gone else self._main_pid
 
     @property
     def known_pid(self) -> int:
-        """The pid of the daemon's own process, also when it has ended; 0: it is not known yet."""
+        """The pid of the main process, even after its exit, or 0 if not known yet."""
         return self._main_pid
 
     @property
     def known_pidfd(self) -> int:
-        """The pidfd of the same, which stays the life's; -1: there is none."""
+        """The pidfd of the main process, or -1. The run keeps ownership."""
         return self._main_pidfd if self._child.channel_fd >= 0 else self._child.pidfd
 
     @property
     def keeper_pid(self) -> int:
-        """The pid of the role between; 0: there is none."""
+        """The pid of the shim or namespace init, or 0 if there is none."""
         return self._child.pid if self._child.channel_fd >= 0 else 0
 
     @property
     def rung(self) -> str:
-        """The rung of the kill domain."""
+        """The kill domain type."""
         return self._rung
 
     @property
     def channel_fd(self) -> int:
-        """The channel to the role between; -1 if there is none. It stays the life's."""
+        """The channel to the shim or namespace init, or -1. The run keeps ownership."""
         return self._child.channel_fd
 
     @property
     def leaf(self) -> Leaf | None:
-        """The leaf on the cgroup rung, which stays the life's."""
+        """The leaf cgroup, if any. The run keeps ownership."""
         return self._leaf
 
     def has_others(self) -> bool:
-        """Return whether processes are in the domain, when its own or a named one has ended."""
+        """Return whether processes remain in the kill domain after the main process exited."""
         if self.over:
             return False
         if self._child.channel_fd >= 0 or not self._child_gone:
@@ -300,12 +299,13 @@ class Life:
         return self._leaf is not None and self._leaf.is_populated()
 
     def signal(self, signal: int, *, group: bool = True, asked: Asked | None = None) -> None:
-        """Signal the daemon's process and, with `group`, its group; or what is left of it.
+        """Signal the main process or, if it has exited, the remaining processes.
 
         Args:
-            signal: its number.
-            group: whoever was reached by the same signal, when it went to the group, gets no other.
-            asked: what another group in the domain has got.
+            signal: The signal number.
+            group: Also signal the process group. Its members are not signalled a second time when
+                the main process exits.
+            recipients: Processes that were already signalled through another process group.
         """
         if self.over:
             return
@@ -323,11 +323,11 @@ class Life:
             send_signal(self._child.pidfd, signal, group=group)
 
     def wake(self) -> None:
-        """Let the daemon's process and its group go on, if somebody has stopped them."""
+        """Send SIGCONT to the main process and its process group."""
         if self.over or self._main_gone:
             return
         if self._main_pidfd >= 0:
-            # Not by the role between, which keeps account of who was asked to end.
+            # Bypass the keeper, which would record this as the last stop signal.
             signal_stranger(self._main_pidfd, SIGCONT)
         elif self._child.channel_fd < 0:
             send_signal(self._child.pidfd, SIGCONT, group=True)
@@ -341,19 +341,19 @@ class Life:
         signal_members(self.members, signal, asked)
 
     def _note_group(self, signal: int) -> Asked | None:
-        """Return whom the group's signal will reach; None: nobody but the daemon's own process."""
+        """Return the other recipients of a process group signal, or None if none are known."""
         try:
             pids = self.members()
             if len(pids) <= 1:
-                return None  # as most are, and there may be thousands to stop
+                return None  # fast path: thousands of daemons may be stopping
             from lowsuper.process.signals import note_group
 
             return note_group(signal, self._main_pid, pids)
         except OSError:
-            return None  # to ask twice is better than not at all
+            return None  # signalling twice is better than not at all
 
     def members(self) -> list[int]:
-        """Return the pids of all its processes, as far as they can be seen."""
+        """Return the pids of all visible processes in the kill domain."""
         if self._child.channel_fd >= 0:
             from lowsuper.process.signals import list_below
 
@@ -361,11 +361,11 @@ class Life:
         return [] if self._leaf is None else self._leaf.members()
 
     def kill(self) -> None:
-        """SIGKILL all of it."""
+        """Send SIGKILL to every process in the kill domain."""
         if self.over:
             return
         if self._rung == "shim":
-            # The shim itself must live on: what it looks after would be lost without it.
+            # The shim must stay alive, or its descendants would escape.
             spawn.send_kill(self._child.channel_fd)
             return
         try:
@@ -374,17 +374,18 @@ class Life:
                 self._leaf.kill()
         finally:
             if not self._main_gone or self._child.channel_fd >= 0:
-                # Also where the helper is not in its leaf yet; a namespace ends with its init.
+                # The child may not be in its cgroup yet. Killing an init kills its namespace.
                 send_signal(self._child.pidfd, SIGKILL, group=True)
 
     def fence(self, until: Ns) -> bool:
-        """Let all of it be SIGKILLed at `until`, whatever becomes of us, unless told again.
+        """Schedule SIGKILL for the whole kill domain, even if the master hangs or dies.
 
         Args:
-            until: CLOCK_BOOTTIME, which counts a suspend; in the past: at once; 0: not any more.
+            until: The deadline in CLOCK_BOOTTIME, which includes suspend. A past time kills
+                immediately; 0 clears the deadline.
 
         Returns:
-            False if there is nothing that can hold it to that, and the caller is to end it.
+            False if the deadline cannot be enforced. The caller must then stop the daemon.
         """
         if self.over:
             return True
@@ -398,11 +399,10 @@ class Life:
         return has_ended(self._child.pidfd)
 
     def take_leaf(self) -> Leaf | None:
-        """Hand the empty leaf over to the next run, which saves it the making of one.
+        """Detach the empty leaf cgroup for reuse by the next run, or return None.
 
-        None if there is none, or if limits were set in it, or if it was ever killed: Linux 6.14
-        and later kill at birth what is cloned into a leaf that has been killed more often than the
-        cgroup of its parent.
+        A leaf is not reused if it has limits or was ever killed. Since Linux 6.14, a process dies
+        immediately if it is cloned into a cgroup that has been killed more often than its parent's.
         """
         leaf = self._leaf
         if leaf is None or not self.over or self._killed or leaf.limited or leaf.is_gone:
@@ -412,7 +412,7 @@ class Life:
         return leaf
 
     def release(self) -> None:
-        """Close everything; the life must be over, or is given up."""
+        """Close all descriptors of a finished or abandoned run."""
         for fd in (self._error_fd, self._child.pidfd, self._child.channel_fd, self._main_pidfd):
             if fd >= 0:
                 self._loop.unwatch(fd)
@@ -421,4 +421,4 @@ class Life:
             if self._leaf.is_watched:
                 self._loop.unwatch(self._leaf.events_fd())
             self._leaf.release()
-        self._post = ignore  # who was told may know this life: the two would keep each other
+        self._post = ignore  # break the reference cycle through the callback

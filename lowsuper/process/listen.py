@@ -1,7 +1,6 @@
-"""The sockets that daemons find open (`listen`): the master opens each once and keeps it.
+"""Listening sockets (`listen`) that the master opens once and passes to daemons.
 
-So nobody who connects is refused while a daemon is started again: whoever comes waits in the queue
-of the socket. See sd_listen_fds(3).
+While a daemon restarts, clients wait in the backlog instead of being refused. See sd_listen_fds(3).
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ if TYPE_CHECKING:
 
 OPTION = "listen"
 BACKLOG = 4096
-"""What net.core.somaxconn allows at most, as a rule; the kernel takes the lesser."""
-FIRST_PORT = 1024  # unless net.ipv4.ip_unprivileged_port_start says otherwise
+"""The usual value of net.core.somaxconn; the kernel uses the smaller of the two."""
+FIRST_PORT = 1024  # default of net.ipv4.ip_unprivileged_port_start
 
 
 def open_low_ports(daemons: Iterable[DaemonSpec]) -> None:
-    """Open the sockets that take a power, in a process that is about to lose it.
+    """Bind privileged ports before this process drops its privileges.
 
-    What cannot be opened is told when its daemon is started.
+    A failure is reported when the daemon starts.
     """
     for endpoint in list_low_ports(daemons):
         with contextlib.suppress(KernelError):
@@ -38,30 +37,26 @@ def open_low_ports(daemons: Iterable[DaemonSpec]) -> None:
 
 
 def list_low_ports(daemons: Iterable[DaemonSpec]) -> frozenset[Endpoint]:
-    """Return the addresses of daemons at which not everybody may listen."""
+    """Return the daemons' endpoints that use a privileged port."""
     found = (each.endpoint for daemon in daemons for each in daemon.listen)
     return frozenset(each for each in found if 0 < each.port < FIRST_PORT)
 
 
 class Sockets:
-    """The sockets of one master, by their addresses. Several daemons may share one."""
+    """The listening sockets of all daemons, by address. Daemons may share a socket."""
 
     def __init__(self) -> None:
-        """Begin without any."""
         self._listeners: dict[Endpoint, Listener] = {}
-        self._kept: set[Endpoint] = set()  # of daemons that survive us
+        self._kept: set[Endpoint] = set()  # used by daemons that outlive the master
         self._mode: int | None = None
         self._identities: Mapping[str, Identity] = {}
 
     def use(self, spec: MasterSpec, identities: Mapping[str, Identity]) -> None:
-        """Take a configuration: open what can be opened now, close what nobody wants any more.
+        """Apply a configuration: open new sockets and close those no longer used.
 
-        What cannot be opened is tried again, and told, when the daemon is started. A daemon that
-        may run already, or elsewhere, has its sockets opened then, too.
-
-        Args:
-            spec: the configuration.
-            identities: of its daemons; the file of a socket belongs to its daemon's user.
+        A failure is retried and reported when the daemon starts. The sockets of smart and legion
+        daemons are only opened then, because those daemons may already be running. A socket file is
+        owned by its daemon's entry in `identities`.
         """
         self._mode, self._identities = spec.socket_mode, identities
         wanted = {each.endpoint for daemon in spec.daemons for each in daemon.listen}
@@ -74,18 +69,18 @@ class Sockets:
                     continue
 
     def open(self, daemon: DaemonSpec) -> tuple[int, ...]:
-        """Return the descriptors of a daemon's sockets, which stay ours.
+        """Return the descriptors of a daemon's sockets. The caller must not close them.
 
         Raises:
-            KernelError: one cannot be opened.
+            KernelError: A socket cannot be opened.
         """
         return tuple(each.fd for each in self.find(daemon))
 
     def find(self, daemon: DaemonSpec) -> tuple[Listener, ...]:
-        """Return a daemon's sockets, which stay ours; those that are not open yet are opened.
+        """Return a daemon's sockets, opening them if needed. The caller must not close them.
 
         Raises:
-            KernelError: one cannot be opened.
+            KernelError: A socket cannot be opened.
         """
         identity = self._identities.get(daemon.name)
         owner = (-1, -1) if identity is None else (identity.uid, identity.gid)
@@ -93,7 +88,7 @@ class Sockets:
             endpoint = each.endpoint
             if endpoint not in self._listeners:
                 listener = Listener(OPTION, endpoint, self._mode, owner, backlog=BACKLOG)
-                os.set_blocking(listener.fd, True)  # as daemons expect it of a new socket
+                os.set_blocking(listener.fd, True)  # daemons expect a blocking socket
                 self._listeners[endpoint] = listener
             if daemon.pidfile is not None:
                 self._kept.add(endpoint)
@@ -124,7 +119,7 @@ class Sockets:
                 self._listeners.pop(each.endpoint).close()
 
     def close(self) -> None:
-        """Close all; the files of those that others still have stay."""
+        """Close all sockets, keeping the socket files of smart daemons."""
         close_each(self._close, list(self._listeners))
 
     def _close(self, endpoint: Endpoint) -> None:
@@ -139,7 +134,7 @@ def _is_shut_down(listener: Listener) -> bool:
 
 
 def _is_unlinked(listener: Listener) -> bool:
-    """Return whether the socket's path is known to no longer lead to it."""
+    """Return whether the socket file is known to have been removed or replaced."""
     if listener.file is None:
         return False
     try:

@@ -1,7 +1,7 @@
-"""From a specification and the facts of this machine to a spawn plan with nothing left to look up.
+"""Build fully resolved spawn plans from daemon specifications.
 
-The plan holds exactly what the helper (`steps.c`) will do, in bytes and numbers; no file is
-opened and nothing is started here.
+A plan describes in bytes and numbers exactly what the helper program will do. This module opens no
+files and starts no processes.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ if TYPE_CHECKING:
 EXEC, NSINIT, SHIM = "exec", "nsinit", "shim"
 
 LOG_FD = -2
-"""In place of a descriptor: `SpawnPlan.log`, opened by the helper for appending."""
+"""Placeholder descriptor for `SpawnPlan.log`, which the helper opens for appending."""
 
 
 class FdSource(Record):
-    """One descriptor of the daemon: `target` becomes a copy of `fd`, or of `path` opened.
+    """The source of the daemon's descriptor `target`: a copy of `fd`, or the file `path`.
 
-    `fd` is a descriptor of the master, which stays the master's, or LOG_FD; with `path` the helper
-    opens the file itself, after the chdir and uid steps have not happened yet, that is as root.
+    `fd` is LOG_FD or a descriptor that the master continues to own. The helper opens `path` before
+    it changes directory and user.
     """
 
     target: int
     fd: int = -1
     path: bytes = b""
-    flags: int = 0  # of open(2), for `path`
+    flags: int = 0  # open(2) flags for `path`
     mode: int = 0
 
 
@@ -40,7 +40,7 @@ _sources: dict[tuple[int, int], FdSource] = {}
 
 
 def find_source(target: int, fd: int) -> FdSource:
-    """Return the source that copies `fd`: one object for the thousands of daemons that have it."""
+    """Return a cached FdSource, so that thousands of daemons can share one object."""
     source = _sources.get((target, fd))
     if source is None:
         source = _sources[target, fd] = FdSource(target, fd)
@@ -53,62 +53,62 @@ class Limit(Record):
     resource: int
     soft: int
     hard: int
-    name: str = ""  # of the resource, for messages
+    name: str = ""  # resource name, for messages
 
 
 class Mount(Record):
-    """A directory or file of the host that is seen in another place, with what is mounted below."""
+    """A recursive bind mount of a host file or directory."""
 
     source: bytes
     target: bytes
     read_only: bool = False
-    fd: int = -1  # a tree of the master's, attached nowhere, in place of the source
+    fd: int = -1  # a detached mount owned by the master, used instead of `source`
 
 
 class SpawnPlan(Record):
-    """All that one start of a program needs.
+    """Everything the helper needs to start a program.
 
-    `programs` are tried in order until one can be executed, as execvp(3) does with PATH: the
-    search is made in the helper so that a dead file system in PATH cannot stop the master.
+    `programs` are tried in order, as execvp(3) does with PATH. The helper does the search, so that
+    a hung file system in PATH cannot block the master.
     """
 
-    name: str  # of the daemon, for messages
-    role: str  # EXEC, or what stays between the master and the program: NSINIT, SHIM
+    name: str  # daemon name, for messages
+    role: str  # EXEC, or the keeper process between master and daemon: NSINIT or SHIM
     programs: tuple[bytes, ...]
     argv: tuple[bytes, ...]
     envp: tuple[bytes, ...]
-    fds: tuple[FdSource, ...]  # targets not named are closed
+    fds: tuple[FdSource, ...]  # all other descriptors are closed
     new_pid_ns: bool = False
     chdir: bytes | None = None
     uid: int | None = None
     gid: int | None = None
     groups: tuple[int, ...] | None = None  # None: keep the master's
     limits: tuple[Limit, ...] = ()
-    settings: tuple[tuple[str, int], ...] = ()  # by their names in csrc/common/settings.c
-    namespaces: int = 0  # CLONE_NEW... of those that it gets besides the pid namespace
+    settings: tuple[tuple[str, int], ...] = ()  # named as in csrc/common/settings.c
+    namespaces: int = 0  # CLONE_NEW* flags, except for the pid namespace
     hostname: bytes | None = None
     netns: bytes | None = None  # path of a network namespace to enter
-    log: bytes | None = None  # absolute path of what LOG_FD stands for
+    log: bytes | None = None  # absolute path of the file for LOG_FD
     root: bytes | None = None
-    own_proc: bool = False  # with a /proc of its pid namespace
+    own_proc: bool = False  # mount a /proc for the new pid namespace
     mounts: tuple[Mount, ...] = ()
-    caps: int | None = None  # bit n: keep capability n; None: as the uid has it
-    filter: bytes = b""  # of its system calls: see `core.seccomp`
-    filter_is_vital: bool = True  # else it starts also where there can be none
-    has_tty: bool = False  # descriptor 0 is a terminal, to be the controlling one
-    dies_with_master: bool = True  # parent-death signal, and the roles' watch on the master
+    caps: int | None = None  # bit n keeps capability n; None: the user's default
+    filter: bytes = b""  # seccomp program; see `core.seccomp`
+    filter_is_vital: bool = True  # if false, start even where seccomp is unavailable
+    has_tty: bool = False  # make descriptor 0 the controlling terminal
+    dies_with_master: bool = True  # set the parent-death signal; keepers watch the master
     credentials: tuple[tuple[str, str], ...] = ()  # names and paths: see `process.credentials`
-    credentials_at: bytes = b""  # the directory where it finds them
+    credentials_at: bytes = b""  # the directory in which the credentials are mounted
     follows_mounts: bool = False  # the mount namespace is not for isolation: later mounts appear
 
 
 class Identity(Record):
-    """Whom a daemon runs as, looked up: see `check.facts`."""
+    """The resolved user and groups that a process runs as."""
 
     uid: int
     gid: int
     groups: tuple[int, ...]  # supplementary
-    name: str = ""  # "" for a number that no user has: the environment does not follow then
+    name: str = ""  # "" if the uid has no passwd entry; HOME and USER are then unchanged
     home: str = ""
 
 
@@ -119,17 +119,17 @@ NAMESPACES = {
     "ipc": 0x08000000,
     "net": 0x40000000,
 }
-"""CLONE_NEW... by the names of the configuration: see namespaces(7)."""
+"""CLONE_NEW* flags by configuration name; see namespaces(7)."""
 
 LOG_REASONS = (
     "",
-    " (a link, where others than root can change the names)",
-    " (neither a file, nor a FIFO or device in a place where only root can change the names)",
-    " (of another user, where others than root can change the names)",
-    " (a file with another name, where others than root can change the names)",
-    " (nobody reads it)",
+    " (symbolic link in a directory that non-root users can modify)",
+    " (must be a regular file, or a FIFO or device in a directory that only root can modify)",
+    " (owned by another user, in a directory that non-root users can modify)",
+    " (hard link in a directory that non-root users can modify)",
+    " (FIFO has no reader)",
 )
-"""By enum lowsuper_log_reason."""
+"""Error message suffixes, indexed by enum lowsuper_log_reason."""
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
@@ -151,12 +151,12 @@ OWN_PREFIX = "LOWSUPER_"
 
 
 class Environment:
-    """The variables of daemons, and, made once for all who share them, their bytes."""
+    """Environment variables, encoded once for all daemons that share them."""
 
     __slots__ = ("_places", "packed", "path", "variables")
 
     def __init__(self, variables: dict[str, str]) -> None:
-        """Take the variables over; they must not change any more."""
+        """Take ownership of `variables`, which must not be modified afterwards."""
         self.variables = variables
         self.packed = tuple(encode(f"{name}={value}") for name, value in variables.items())
         path = variables.get("PATH", DEFAULT_PATH)
@@ -175,16 +175,16 @@ class Environment:
 
 
 def identity_variables(identity: Identity) -> dict[str, str]:
-    """Return the variables that follow the user that a process becomes."""
+    """Return HOME, USER and LOGNAME for a user."""
     return {"HOME": identity.home, "USER": identity.name, "LOGNAME": identity.name}
 
 
 def build_environment(inherited: Mapping[str, str], changes: Sequence[EnvChange]) -> Environment:
-    """Return the environment of every daemon and hook.
+    """Return the base environment of daemons and hooks.
 
     Args:
-        inherited: the master's own; what is meant for the master alone is left out.
-        changes: of the configuration, in file order.
+        inherited: The master's environment. Variables addressed to the master are removed.
+        changes: The configured changes, in file order.
     """
     env = {
         name: value
@@ -228,21 +228,21 @@ def build_plan(
     log: str | None = None,
     own: Sequence[EnvChange] = (),
 ) -> SpawnPlan:
-    """Return the plan that runs `core.command`.
+    """Return the spawn plan for a command.
 
     Args:
-        name: of the daemon or hook, for messages.
-        command: what to run; a program without a slash is looked for in PATH, at each start.
-        env: its environment; HOME, USER and LOGNAME follow the identity.
+        name: The daemon or hook name, for messages.
+        command: A program name without a slash is looked up in PATH at each start.
+        env: The base environment. HOME, USER and LOGNAME are set from `identity`.
         role: EXEC, NSINIT or SHIM.
-        new_pid_ns: whether it gets a pid namespace of its own.
-        identity: whom to become, or None to stay what the master is.
-        chdir: where to run it, or None for the master's directory.
-        fds: its descriptors; all others are closed.
-        limits: resource limits to set.
-        settings: see `find_settings`.
-        log: absolute path of what LOG_FD among `fds` stands for.
-        own: changes of the environment that come after all others.
+        new_pid_ns: Whether to create a pid namespace.
+        identity: The user to run as, or None for the master's.
+        chdir: The working directory, or None for the master's.
+        fds: The descriptors to pass. All others are closed.
+        limits: The resource limits to set.
+        settings: See `find_settings`.
+        log: The absolute path of the file for LOG_FD.
+        env_overrides: Environment changes that are applied last.
     """
     if identity is not None and identity.name:
         env = Environment(env.variables | identity_variables(identity))
@@ -266,7 +266,7 @@ def build_plan(
 
 
 def find_settings(spec: DaemonSpec, names: Iterable[str]) -> tuple[tuple[str, int], ...]:
-    """Return which of the settings that are a number a daemon has, and their values."""
+    """Return (name, value) for each of the named numeric settings that the daemon sets."""
     found = []
     for name in names:
         value = getattr(spec, name)
@@ -276,13 +276,13 @@ def find_settings(spec: DaemonSpec, names: Iterable[str]) -> tuple[tuple[str, in
 
 
 def isolate(plan: SpawnPlan, spec: DaemonSpec) -> SpawnPlan:
-    """Return the plan of a daemon with what its keys take away.
+    """Return the plan with the daemon's namespaces, mounts and capabilities applied.
 
-    What would change something of the host's brings the namespace that keeps it from that.
+    A setting that would otherwise affect the host implies the matching namespace.
     """
     single = (spec.hostname, spec.netns, spec.root, spec.caps)
     if not (spec.namespaces or spec.mounts) and single == _NOTHING:
-        return plan  # as most are, and there may be thousands
+        return plan  # fast path: there may be thousands of daemons
     namespaces = {name for name in spec.namespaces if name in NAMESPACES}
     if spec.root is not None or spec.mounts:
         namespaces.add("mount")
@@ -304,12 +304,9 @@ def isolate(plan: SpawnPlan, spec: DaemonSpec) -> SpawnPlan:
 def add_credentials(
     plan: SpawnPlan, credentials: Sequence[Credential], directory: str
 ) -> SpawnPlan:
-    """Return a plan whose starts find credentials in a directory, as `process.credentials` does it.
+    """Return a plan that provides credentials in `directory`; see `process.credentials`.
 
-    Args:
-        plan: of a daemon.
-        credentials: its own.
-        directory: absolute; nothing else is in there.
+    The directory must be absolute and used for nothing else.
     """
     path = encode(directory)
     variable = b"CREDENTIALS_DIRECTORY="
@@ -326,10 +323,7 @@ def add_credentials(
 def give_terminal(plan: SpawnPlan, path: str, flags: int) -> SpawnPlan:
     """Return a plan with a controlling terminal as standard input, output and error.
 
-    Args:
-        plan: of a daemon.
-        path: of the terminal.
-        flags: to open it with: O_RDWR | O_NONBLOCK, as it may have no carrier yet.
+    `flags` should be O_RDWR | O_NONBLOCK, because the terminal may have no carrier yet.
     """
     terminal = FdSource(0, path=encode(path), flags=flags)
     rest = (source for source in plan.fds if source.target > 2)
@@ -340,13 +334,7 @@ FIRST_LISTEN_FD = 3
 
 
 def add_sockets(plan: SpawnPlan, fds: Sequence[int], names: Sequence[str]) -> SpawnPlan:
-    """Return a plan with listening sockets as sd_listen_fds_with_names(3) finds them.
-
-    Args:
-        plan: of a daemon.
-        fds: the sockets.
-        names: of each.
-    """
+    """Return a plan that passes listening sockets as sd_listen_fds_with_names(3) expects."""
     if not fds:
         return plan
     found = (
@@ -363,17 +351,14 @@ _LISTEN_VARIABLES = (b"LISTEN_FDS", b"LISTEN_FDNAMES", b"LISTEN_PID")
 
 
 def encode(text: str) -> bytes:
-    """Return the bytes of a text from the configuration or the environment, unchanged."""
+    """Encode configuration or environment text back to its original bytes."""
     return text.encode("utf-8", "surrogateescape")
 
 
-def describe_step(plan: SpawnPlan, step: str, arg: int) -> str:  # noqa: PLR0911  # a table
-    """Return what a failed step was about, for the message: a path, a number, or "".
+def describe_step(plan: SpawnPlan, step: str, arg: int) -> str:  # noqa: PLR0911  # one per step
+    """Return the path or value to show in the error for a failed setup step, or "".
 
-    Args:
-        plan: the plan that failed.
-        step: the step's name, as the helper has it.
-        arg: the index that came with the error.
+    `step` and the index `arg` come from the helper's error record.
     """
     match step:
         case "chdir":
@@ -405,7 +390,7 @@ def _decode(text: bytes | None) -> str:
     return (text or b"").decode("utf-8", "surrogateescape")
 
 
-def _describe_isolation(  # noqa: PLR0911  # a table
+def _describe_isolation(  # noqa: PLR0911  # one per step
     plan: SpawnPlan, step: str, arg: int
 ) -> str:
     match step:

@@ -1,4 +1,4 @@
-"""Which program a command runs: found in PATH, behind `env`, `#!` lines and interpreters."""
+"""Resolve the program that a command runs, through PATH, `env` and `#!` lines."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ if TYPE_CHECKING:
 
 
 def look_up_program(command: Command, path: tuple[str, ...], directory: str) -> Program | None:
-    """Return what a process must run to be taken for the daemon, whoever started it.
+    """Return the executable and script by which a daemon's process can be recognized.
 
-    What execve(2) would do is done in mind: PATH, #! lines, `env`. Reads files, and can wait for
-    a dead file system: for the start of the master, once per daemon, and not for its loop.
+    This emulates execvp(3) and env(1). It reads files and can block on a hung file system, so call
+    it only once per daemon, at start-up.
 
     Args:
-        command: as configured. Of a shell command what its one program surely is.
-        path: the directories of PATH.
-        directory: where the daemon starts, absolute.
+        command: The configured command. A shell command must run one identifiable program.
+        path: The directories of PATH.
+        directory: The daemon's absolute working directory.
 
     Returns:
-        None: only running it would tell, or there is no such program. `process.script` is NO_SCRIPT
-        for an interpreter whose script is not clear.
+        None if the program is missing or cannot be determined statically. The result's `script` is
+        NO_SCRIPT for an interpreter whose script is unknown.
     """
     from lowsuper.core.command import find_words
 
@@ -59,15 +59,15 @@ def look_up_program(command: Command, path: tuple[str, ...], directory: str) -> 
 
 
 def _skip_env(words: tuple[str, ...]) -> tuple[str, ...]:
-    """Return what env(1) executes, if that is what is run; () where it is not clear.
+    """Strip a leading env(1) invocation; return () if the command cannot be determined.
 
-    `env -S` as in #! lines is understood where its text is mere words.
+    `env -S` is supported if its string contains only plain words.
     """
     while words and os.path.basename(words[0]) == "env":
         words = _skip_env_options(words[1:])
         while words and "=" in words[0]:
             if words[0].startswith("PATH="):
-                return ()  # it looks elsewhere than we would
+                return ()  # env would search a different PATH
             words = words[1:]
     return words
 
@@ -87,7 +87,7 @@ def _skip_env_options(words: tuple[str, ...]) -> tuple[str, ...]:
         elif word in ("-u", "--unset"):
             words = words[1:]
         elif word not in ENV_FLAGS and not word.startswith("--unset="):
-            return ()  # another directory, or what is not known here
+            return ()  # --chdir or an unknown option
     return words
 
 
@@ -107,9 +107,9 @@ def _find_in_path(name: str, path: tuple[str, ...], directory: str) -> str:
 
 
 def _read_head(file: str) -> bytes:
-    """Return the first bytes of a regular file; b"": there is none.
+    """Return the first bytes of a regular file, or b"" on failure.
 
-    One that may be executed and not read is a binary, since an interpreter could not read it.
+    A file without read permission is assumed to be ELF, because an interpreter could not read it.
     """
     try:
         if not S_ISREG(os.stat(file).st_mode):
@@ -140,13 +140,13 @@ def _read_interpreter(head: bytes) -> tuple[str, ...]:
 def _describe_binary(
     found: str, file: str, words: tuple[str, ...], directory: str
 ) -> Program | None:
-    """Return what the process of a binary must look like.
+    """Return the executable and script that a process running this command would show.
 
     Args:
-        found: what the command names: the binary itself, or a script.
-        file: the binary.
-        words: its command line; "" stands for what only a shell knows.
-        directory: where it starts.
+        command_path: The file that the command names: the binary or a script.
+        file: The binary.
+        argv: Its command line, with "" for words that need shell expansion.
+        directory: The working directory.
     """
     from lowsuper.process.script import find_script, needs_script
 

@@ -1,4 +1,4 @@
-"""Resource limits by their names: the numbers differ between architectures. See setrlimit(2)."""
+"""Map resource limit names to their architecture-specific numbers; see setrlimit(2)."""
 
 from __future__ import annotations
 
@@ -12,13 +12,8 @@ if TYPE_CHECKING:
 
 
 def find_limits(inherited: Iterable[Limit], wanted: Iterable[ResourceLimit]) -> tuple[Limit, ...]:
-    """Return the limits of a daemon, one for each resource.
-
-    Args:
-        inherited: those of every daemon.
-        wanted: its own; the last one of a resource counts.
-    """
-    import resource  # the master has it from its start: see `master.process`
+    """Merge a daemon's resource limits into the defaults. The last one per resource wins."""
+    import resource  # already loaded at master start-up
 
     found = {limit.resource: limit for limit in inherited}
     for limit in wanted:

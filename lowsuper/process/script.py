@@ -1,8 +1,7 @@
-"""Which script an interpreter runs, read from its command line.
+"""Extract the script that an interpreter runs from its command line.
 
-The same reading is used for the command that is configured and for the process that a pidfile
-names, so what matters is that both come out alike; a line that cannot be read gives nothing, and
-is then no proof of anything.
+The configured command and the process in a pidfile are parsed alike, so consistency matters more
+than accuracy. A command line that cannot be parsed yields "", which never matches.
 """
 
 from __future__ import annotations
@@ -11,21 +10,21 @@ from lowsuper.core.record import Record
 
 
 class _Syntax(Record):
-    """The options of one kind of interpreter, as far as a word after them is not the script."""
+    """The option syntax of an interpreter, as far as needed to find the script argument."""
 
     values: str = ""  # letters that take a value, in the same word or the next
-    scripts: str = ""  # letters whose value is the script: a text, a module, a file
+    scripts: str = ""  # letters whose value is the script: code, a module or a file
     attached: str = ""  # letters that take the rest of their word
-    long_values: tuple[str, ...] = ()  # whole words that take the next word
-    long_scripts: tuple[str, ...] = ()  # whole words, the script is the next one
-    clusters: bool = True  # one dash begins a row of letters
+    long_values: tuple[str, ...] = ()  # options whose value is the next word
+    long_scripts: tuple[str, ...] = ()  # options that are followed by the script
+    clusters: bool = True  # short options can be combined, as in -abc
 
 
 _PYTHON = _Syntax("WXQ", "cm", long_values=("--check-hash-based-pycs",))
 _PERL = _Syntax("I", "eE", "0CDFMTVilmx")
 _RUBY = _Syntax("CEIr", "e", "0FKTWilx", ("--encoding", "--disable", "--enable"))
 _PHP = _Syntax("cdtz", "frS")
-# The -c of a shell is a mere flag: its text is the first word that is no option.
+# A shell's -c takes no value: the command string is the first operand.
 _SHELL = _Syntax("oO", long_values=("--rcfile", "--init-file"))
 _LUA = _Syntax("el")
 _AWK = _Syntax("Fv", "fE")
@@ -68,7 +67,7 @@ _SYNTAX |= dict.fromkeys(_OTHERS.split(), _PLAIN)
 _VERSION = "0123456789.-_"
 _BUILDS = frozenset(("cgi", "d", "dbg", "dm", "m", "mu", "t", "td", "u"))
 _MULTI_CALL = ("busybox", "coreutils", "toybox")
-# They wait for what they run, and what that is only they know.
+# These programs run an arbitrary command, so their executable does not identify a daemon.
 _WRAPPER_NAMES = (
     "bwrap chroot doas env firejail flock gdb ltrace nsenter runuser script setarch strace su sudo"
     " timeout unshare valgrind"
@@ -78,12 +77,12 @@ _LOADERS = ("ld-linux", "ld-musl", "ld.so", "ld64.so", "qemu-")
 
 
 def base_name(path: str) -> str:
-    """Return what comes after the last slash."""
+    """Return the last component of a path."""
     return path.rpartition("/")[2]
 
 
 def _find_syntax(program: str) -> _Syntax | None:
-    """Return the options of an interpreter by its base name: python3.11-dbg is a python."""
+    """Return an interpreter's syntax, ignoring version suffixes as in python3.11-dbg."""
     bare = program.rstrip(_VERSION)
     found = _SYNTAX.get(program) or _SYNTAX.get(bare)
     if found is None:
@@ -95,7 +94,7 @@ def _find_syntax(program: str) -> _Syntax | None:
 
 
 def _cut_digits(program: str) -> tuple[str, str]:
-    """Return what comes up to the last digit, and what comes after it: python3.13, t."""
+    """Split a name after its last digit: "python3.13t" becomes ("python3.13", "t")."""
     build = program
     for digit in "0123456789":
         build = build.rpartition(digit)[2]
@@ -103,10 +102,10 @@ def _cut_digits(program: str) -> tuple[str, str]:
 
 
 def needs_script(program: str) -> bool:
-    """Tell whether an executable says too little: what it is depends on its command line.
+    """Return whether an executable is an interpreter, wrapper, loader or multi-call binary.
 
-    Args:
-        program: its path or base name; without links, since /bin/httpd may be a busybox.
+    Such a process can only be identified by its command line. Resolve symbolic links in `program`
+    first, because /bin/httpd may be busybox.
     """
     name = base_name(program)
     return (
@@ -118,11 +117,10 @@ def needs_script(program: str) -> bool:
 
 
 def find_script(argv: tuple[str, ...], program: str) -> str:
-    """Return what an interpreter runs: a file, a module, a text, an applet; "" if unknown.
+    """Return the file, module, code or applet that an interpreter runs, or "" if unknown.
 
-    Args:
-        argv: the command line of the interpreter, its own name first.
-        program: path or base name of its executable, which decides the meaning of options.
+    `argv` includes argv[0]. `program` is the executable's path or name and selects the option
+    syntax.
     """
     name = base_name(program)
     if name in _WRAPPERS or not argv:
@@ -162,7 +160,7 @@ def _find_operand(words: tuple[str, ...], syntax: _Syntax) -> str:
 
 
 def _read_option(word: str, syntax: _Syntax) -> tuple[str, str]:
-    """Return ("script" or "value" or "", what of the value is in the word itself)."""
+    """Return an option's kind ("script", "value" or "") and its attached value, if any."""
     if word in syntax.long_scripts:
         return "script", ""
     if word in syntax.long_values:

@@ -1,8 +1,8 @@
-"""Signals to what a daemon has left behind: whoever was asked to end is not asked again.
+"""Signal a daemon's remaining processes without signalling any of them twice.
 
-A stop signal goes to the daemon's own process and to its group. Many programs take a second one
-for "at once" and lose their work, so when that process has ended, only those are asked that the
-first signal has not reached: they are in another group, or began after it.
+The stop signal goes to the main process and its process group. Many programs treat a second signal
+as a request to abort and lose work. After the main process exits, only the processes that missed
+the first signal are signalled: those in another group, or created later.
 """
 
 from __future__ import annotations
@@ -21,40 +21,40 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
 PF_FORKNOEXEC = 0x40
-SIGNALLED_AT_ONCE = 64  # processes, each of which takes a descriptor
+SIGNALLED_AT_ONCE = 64  # each process needs one pidfd
 
 
 class Seen(Record):
-    """A process as proc_pid_stat(5) shows it."""
+    """The fields of proc_pid_stat(5) that identify a signal's recipient."""
 
     group: int
-    start: int  # with the pid it stands for no other process of this boot
-    forked: bool  # it has not executed anything since its fork: PF_FORKNOEXEC in linux/sched.h
+    start: int  # start time; with the pid, unique within one boot
+    forked: bool  # has not called exec since its fork (PF_FORKNOEXEC in linux/sched.h)
 
 
 class Asked(Record):
-    """Who is about to get a signal to end that goes to a process group."""
+    """The members of a process group at the time when it was sent a stop signal."""
 
     signal: int
-    members: dict[int, Seen]  # by their pids
+    members: dict[int, Seen]  # by pid
 
     def has_reached(self, pid: int) -> bool:
-        """Return whether a process has got it then."""
+        """Return whether the process received the stop signal."""
         before = self.members.get(pid)
         now = None if before is None else _see(pid)
         if before is None or now is None or now.start != before.start:
             return False
-        # Race: what is between fork and execve has its parent's handlers, and loses the signal.
+        # Race: between fork and exec a process has its parent's handlers and loses the signal.
         return now.forked or not before.forked
 
 
 def note_group(signal: int, group: int, pids: Iterable[int]) -> Asked | None:
-    """Return what is to be remembered of a signal that a process group is about to get.
+    """Record the members of a process group that is about to be signalled.
 
     Args:
-        signal: its number. What fails is aborted, not asked: None.
-        group: the process that leads the group, and need not be remembered.
-        pids: all processes of the domain.
+        signal: The signal. SIGABRT is not a graceful stop, so the result is None.
+        group: The pid of the group leader, which is not recorded.
+        pids: All processes in the kill domain.
     """
     if signal == SIGABRT:
         return None
@@ -66,12 +66,12 @@ def _see(pid: int) -> Seen | None:
     try:
         stat = proc.stat(pid)
     except (FileNotFoundError, ProcessLookupError):
-        return None  # it has ended
+        return None  # the process has exited
     return Seen(stat.pgrp, stat.starttime, bool(stat.flags & PF_FORKNOEXEC))
 
 
 def leads_group(pidfd: int) -> bool:
-    """Return whether a signal to the group of a stranger reaches one: it leads it; Linux 6.9."""
+    """Return whether the process leads a group that its pidfd can signal (Linux 6.9)."""
     try:
         native.pidfd_send_signal(pidfd, 0, group=True)
     except KernelError:
@@ -80,12 +80,9 @@ def leads_group(pidfd: int) -> bool:
 
 
 def signal_members(find: Callable[[], Iterable[int]], signal: int, asked: Asked | None) -> None:
-    """Send a signal to all processes of a domain but those that have been asked.
+    """Signal every process in a kill domain, except the earlier `recipients`.
 
-    Args:
-        find: lists the processes of the domain; 0 is one that we do not see.
-        signal: its number.
-        asked: what the group of the daemon's own process got before that ended; None: nothing.
+    `list_members` returns the domain's pids, with 0 for a process outside this pid namespace.
     """
     pids = [pid for pid in find() if pid > 0 and (asked is None or not asked.has_reached(pid))]
     while pids:
@@ -93,7 +90,7 @@ def signal_members(find: Callable[[], Iterable[int]], signal: int, asked: Asked 
 
 
 def _signal_some(find: Callable[[], Iterable[int]], pids: list[int], signal: int) -> None:
-    """Send a signal to the last of these processes, and remove them from the list."""
+    """Signal one batch from the end of `pids` and remove it from the list."""
     pidfds: dict[int, int] = {}
     try:
         while pids and len(pidfds) < SIGNALLED_AT_ONCE:
@@ -101,12 +98,11 @@ def _signal_some(find: Callable[[], Iterable[int]], pids: list[int], signal: int
                 pidfds[pids[-1]] = open_pidfd(pids[-1])
             except KernelError as error:
                 if error.errno in (EMFILE, ENFILE) and pidfds:
-                    break  # there is room again in a moment
+                    break  # finishing this batch frees descriptors
                 if error.errno != ESRCH:
                     raise
             pids.pop()
-        # Race: the number may have been given to another process between the reading of the list
-        # and the pidfd. The pidfd pins it now, so a second look is the truth.
+        # Race: a pid may have been reused before its pidfd was opened, so check membership again.
         members = set(find())
         for pid, pidfd in pidfds.items():
             if pid in members:
@@ -117,9 +113,9 @@ def _signal_some(find: Callable[[], Iterable[int]], pids: list[int], signal: int
 
 
 def list_below(keeper_pid: int) -> list[int]:
-    """Return all processes below one whose pidfd the caller holds.
+    """Return all descendants of a process whose pidfd the caller holds.
 
-    See proc_pid_task_children(5); without CONFIG_PROC_CHILDREN there are none to be seen.
+    The result is empty without CONFIG_PROC_CHILDREN; see proc_pid_task_children(5).
     """
     found: list[int] = []
     ahead = [keeper_pid]

@@ -1,11 +1,11 @@
-"""The next processes of daemons that run, prepared up to their first step: see spare.c.
+"""Spares: pre-forked helper processes that make restarts faster; see spare.c.
 
-To clone and to execute the helper is most of a start. Where that was done beforehand a start is one
-word to a process that waits. It is used only if the daemon would get the same now: the same plan,
-and the same files under the numbers of its descriptors. All else is looked up after the word.
+Cloning and executing the helper takes most of the time of a start. A spare has done both and waits
+for one byte. It is used only if the plan and the files behind its descriptors are unchanged;
+everything else is resolved after it wakes up.
 
-For everybody else there is no such process: it is in a cgroup of its own, and ends with the master,
-with a reload, and with the daemon's.
+A spare has its own cgroup and is not counted as part of the daemon. It is killed when the master
+exits or reloads, or when its daemon is stopped.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ if TYPE_CHECKING:
     from lowsuper.process.launch import Launcher, Start
     from lowsuper.process.plan import SpawnPlan
 
-TIMER = "spare\0"  # no daemon has such a name
-AFTER: Ns = 4 * SECOND  # a daemon that dies earlier is not started again at once
-PATIENCE_MS = 1000  # for the end of what was killed
+TIMER = "spare\0"  # daemon names cannot contain NUL
+AFTER: Ns = 4 * SECOND  # a daemon that exits sooner is not restarted immediately anyway
+PATIENCE_MS = 1000  # for a killed spare to exit
 
 
 class Spare(Record):
-    """A process that waits."""
+    """A pre-forked helper process that waits to become a daemon's next run."""
 
     spec: DaemonSpec
-    run: RunId  # the one that it is for
+    run: RunId  # the run that it will become
     start: Start
     files: tuple[tuple[int, int], ...]  # see `identify_files`
     child: Child
@@ -47,13 +47,13 @@ class Spare(Record):
 
 
 def identify_files(plan: SpawnPlan) -> tuple[tuple[int, int], ...]:
-    """Return device and inode of each descriptor that a plan hands on."""
+    """Return the device and inode of each descriptor that a plan passes to the daemon."""
     found = [os.fstat(source.fd) for source in plan.fds if source.fd >= 0]
     return tuple((status.st_dev, status.st_ino) for status in found)
 
 
 class Spares:
-    """Has those of one master."""
+    """Manages the pre-forked spare processes of one master."""
 
     def __init__(
         self,
@@ -63,28 +63,24 @@ class Spares:
         spec: MasterSpec,
         prepare: Callable[[DaemonSpec], Start | None],
     ) -> None:
-        """Have none yet.
+        """Create an empty pool.
 
-        Args:
-            loop: tells when it is time to prepare one.
-            launcher: starts them.
-            children: what is called when a child has ended, by its pid.
-            spec: the configuration.
-            prepare: returns what a daemon would be started with now; None: there is no room.
+        `children` is the master's table of exit callbacks by pid. `prepare` returns a daemon's
+        current start parameters, or None if descriptors are scarce.
         """
         self._loop, self._launcher, self._children = loop, launcher, children
         self._prepare, self._awaited = prepare, find_awaited(spec)
         self._expected: dict[str, tuple[Ns, DaemonSpec, RunId]] = {}  # the earliest first
         self._waiting: dict[str, Spare] = {}
-        self._ending: dict[int, Spare] = {}  # by their pids
+        self._ending: dict[int, Spare] = {}  # by pid
 
     def use(self, spec: MasterSpec) -> None:
-        """Adopt a new configuration."""
+        """Apply a new configuration."""
         self._awaited = find_awaited(spec)
         self.renew()
 
     def expect(self, spec: DaemonSpec, run: RunId) -> None:
-        """Prepare a run once the one before, which has just begun, has lasted a while."""
+        """Schedule a spare for the next run of a daemon that has just started."""
         self.drop(spec.name)
         is_awaited, others = spec.name in self._awaited, len(self._expected) + len(self._waiting)
         if wants_spare(spec, run, is_awaited=is_awaited, others=others):
@@ -94,11 +90,11 @@ class Spares:
     def _set_timer(self) -> None:
         if self._expected and not self._loop.time_of(TIMER):
             at = next(iter(self._expected.values()))[0]
-            # Not in the past, as it would be called again in this turn.
+            # A timer in the past would fire again in this loop iteration.
             self._loop.set_timer(TIMER, max(at, self._loop.now()), self._on_timer)
 
     def _on_timer(self) -> None:
-        """Prepare one; the others get theirs in the next turns."""
+        """Create at most one spare per event loop iteration."""
         for name, (at, spec, run) in self._expected.items():
             if at <= self._loop.now():
                 del self._expected[name]
@@ -114,19 +110,15 @@ class Spares:
             files = identify_files(start.plan)
             child, leaf = self._launcher.launch(start, run, None, waits=True)
         except OSError:
-            return  # its next start is an ordinary one, which tells what is wrong
-        assert leaf is not None, "that is what the rung means"
+            return  # the next start runs without a spare and reports the error
+        assert leaf is not None, "a cgroup kill domain must have a leaf"
         spare = self._waiting[spec.name] = Spare(spec, run, start, files, child, leaf)
         self._children[child.pid] = lambda: self._on_exit(spare)
 
     def take(self, start: Start) -> tuple[Child, Leaf] | None:
-        """Let the process that waits be the daemon.
+        """Wake the daemon's spare and return its process and cgroup, which the caller owns.
 
-        Args:
-            start: what the daemon is to be started with.
-
-        Returns:
-            The process and its leaf, the caller's; None: there is none, or it is not good any more.
+        Return None if there is no spare or it no longer matches `start`.
         """
         spare = self._waiting.get(start.name)
         if spare is None:
@@ -137,18 +129,18 @@ class Spares:
         try:
             os.write(child.channel_fd, b"!")
         except OSError:
-            return None  # it has just ended
+            return None  # the spare has just exited
         os.close(child.channel_fd)
         del self._waiting[start.name], self._children[child.pid]
         return Child(child.pid, child.pidfd, child.error_fd, -1), spare.leaf
 
     def moved(self, name: str, state: State) -> None:
-        """Take note that a daemon is in another state now."""
+        """Discard a daemon's spare if its new state will not lead to a restart."""
         if (name in self._waiting or name in self._expected) and not is_to_run(state):
             self.drop(name)
 
     def drop(self, name: str) -> None:
-        """End the process that waits for a daemon, if there is one."""
+        """Kill or cancel a daemon's spare, if it has one."""
         self._expected.pop(name, None)
         spare = self._waiting.pop(name, None)
         if spare is not None:
@@ -156,12 +148,12 @@ class Spares:
             send_signal(spare.child.pidfd, SIGKILL)
 
     def renew(self) -> None:
-        """End all, which are out of date, and prepare them anew after a while."""
+        """Kill all spares and schedule replacements."""
         for spare in tuple(self._waiting.values()):
             self.expect(spare.spec, spare.run)
 
     def _on_exit(self, spare: Spare) -> None:
-        """One has ended, by us or by somebody else."""
+        """Release the descriptors and cgroup of a spare that has exited."""
         name, child = spare.spec.name, spare.child
         if self._waiting.get(name) is spare:
             del self._waiting[name]
@@ -171,10 +163,10 @@ class Spares:
         try:
             spare.leaf.release()
         except OSError:
-            return  # somebody else is in there: it is left to the sweep of the next master
+            return  # another process is in the cgroup; the next master cleans it up
 
     def close(self) -> None:
-        """Do as `renew` does, and wait for the end of all."""
+        """Like `renew`, but wait for the killed spares to exit."""
         self.renew()
         for pid, spare in tuple(self._ending.items()):
             wait_readable(spare.child.pidfd, PATIENCE_MS)

@@ -1,12 +1,11 @@
-"""From a spawn plan to a running process: stage 1 of a spawn, and what comes back from it.
+"""Spawn a process from a plan and read its reports.
 
-`Spawner.spawn` clones into the static program `lowsuper-helper` (main.c), which runs the
-steps of the plan and execs the daemon. How that went comes over the error pipe of the `Child`,
-which hangs up when it is known: give it to the loop, then call `read_outcome`. With the roles
-NSINIT and SHIM a small process stays between the master and the daemon; it talks over the child's
-channel: `receive`, `send_signal`, `send_signal_all`, `send_kill`, `send_survive`, `send_fence`.
+`Spawner.spawn` clones and executes the static program `lowsuper-helper`, which performs the plan's
+setup steps and executes the daemon. The child's error pipe hangs up when the result is known; call
+`read_outcome` then. With the roles NSINIT and SHIM, a small keeper process remains between master
+and daemon. `receive` and the `send_*` functions communicate with it.
 
-Rule: the master is single-threaded. A thread that forks during a spawn would inherit descriptors.
+The master must be single-threaded: a thread that forked during a spawn would inherit descriptors.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ if TYPE_CHECKING:
 HELPER = os.path.join(os.path.dirname(os.path.dirname(__file__)), "lowsuper-helper")
 
 AUTO, CLONE3, CLONE = lib.LOWSUPER_WAY_AUTO, lib.LOWSUPER_WAY_CLONE3, lib.LOWSUPER_WAY_CLONE
-"""How to clone; AUTO finds out. The others are for tests."""
+"""The clone system call to use. AUTO detects it; the others are for tests."""
 
 _ROLES = {
     EXEC: lib.LOWSUPER_ROLE_CHILD,
@@ -51,7 +50,7 @@ _OPTIONAL = (
     ("log", lib.LOWSUPER_HAS_LOG),
     ("netns", lib.LOWSUPER_HAS_NETNS),
 )
-"""Fields of a plan that may be None, and the flags that say that they are not."""
+"""The optional plan fields and the flags that mark them as present."""
 _OWN_PROC = lib.LOWSUPER_OWN_PROC
 _DIES_WITH_MASTER, _HAS_TTY = lib.LOWSUPER_DIES_WITH_MASTER, lib.LOWSUPER_HAS_TTY
 _STEP_EXECVE = lib.LOWSUPER_STEP_EXECVE
@@ -71,60 +70,57 @@ def _list_settings() -> Iterator[str]:
 
 
 SETTINGS = tuple(_list_settings())
-"""What the helper sets to a number that a daemon's key gives: names of fields of `DaemonSpec`."""
+"""Names of the `DaemonSpec` fields that the helper applies as numeric settings."""
 
 
 class ExecOk(Record):
-    """All steps were done and the program was executed."""
+    """All setup steps succeeded and the program was executed."""
 
 
 class StepFailed(Record):
-    """The helper could not do a step, and has ended with 127."""
+    """A setup step failed and the helper exited with status 127."""
 
     step: str
     errno: int
-    arg: int  # the index of what failed, where the plan has several
+    arg: int  # index of the failed item, if the step has several
 
 
 class DiedBefore(Record):
-    """The helper was killed before it came to execute the program."""
+    """The helper was killed before it could execute the program."""
 
 
 class Started(Record):
-    """A role has started the daemon's first process."""
+    """The shim or namespace init has started the daemon's main process."""
 
-    pid: int  # in our /proc
-    pidfd: int  # the receiver closes it; -1: no descriptor was left to pass it with
+    pid: int  # as seen in the master's /proc
+    pidfd: int  # closed by the receiver; -1 if descriptors ran out
 
 
 class MainExited(Record):
-    """The daemon's first process has ended."""
+    """The daemon's main process has exited."""
 
     status: int  # raw wait status
-    left: bool  # others of its domain still live, and the role stays with them
-    asked: int = 0  # the signal that it and its group got last; 0: none
+    left: bool  # other processes remain, so the keeper stays alive
+    asked: int = 0  # the last signal sent to the process group, or 0
 
 
 class Closed(Record):
-    """The role has ended, nothing more will come."""
+    """The helper process has exited and its channel is closed."""
 
 
 EXEC_OK, _DIED_BEFORE, _CLOSED = ExecOk(), DiedBefore(), Closed()
 
 
 class Child:
-    """What was cloned: the daemon's first process, or the role above it. The owner closes all."""
+    """A spawned daemon or helper process. The owner closes its descriptors."""
 
     __slots__ = ("channel_fd", "error_fd", "pid", "pidfd", "status")
 
     def __init__(self, pid: int, pidfd: int, error_fd: int, channel_fd: int) -> None:
-        """Take over the descriptors.
+        """Take ownership of the descriptors.
 
-        Args:
-            pid: in our pid namespace.
-            pidfd: of the same.
-            error_fd: hangs up when the outcome is known: see `read_outcome`.
-            channel_fd: of a role, else -1.
+        `pid` is in the master's pid namespace. `error_fd` hangs up when `read_outcome` can be
+        called. `channel_fd` is -1 if the helper executes the daemon directly.
         """
         self.pid, self.pidfd, self.error_fd, self.channel_fd = pid, pidfd, error_fd, channel_fd
         self.status: int | None = None  # raw wait status, if it was reaped before it was watched
@@ -145,16 +141,16 @@ def _find_flags(plan: SpawnPlan) -> int:
 
 
 def _join(strings: Sequence[bytes], name: str) -> bytes:
-    """Return the strings with a NUL byte behind each."""
+    """Concatenate the strings, terminating each with a NUL byte."""
     text = b"\0".join((*strings, b""))
     if text.count(b"\0") != len(strings):
-        raise KernelError("spawn", EINVAL, name, "a NUL byte in its command or environment")
+        raise KernelError("spawn", EINVAL, name, "command or environment contains a NUL byte")
     return text
 
 
 PROGRAMS, ENVIRONMENT = 0, 1
 _joined: list[tuple[Sequence[bytes], bytes]] = [((), b""), ((), b"")]
-"""The last of each that was joined: most daemons have the same."""
+"""Cache of the last joined program list and environment; most daemons share them."""
 
 
 def _join_shared(kind: int, strings: Sequence[bytes], name: str) -> bytes:
@@ -164,25 +160,23 @@ def _join_shared(kind: int, strings: Sequence[bytes], name: str) -> bytes:
 
 
 def pack(plan: SpawnPlan) -> bytes:
-    """Return the plan as the helper reads it: struct lowsuper_plan and what follows it.
+    """Serialize a plan for the helper: struct lowsuper_plan followed by its arrays.
 
-    The bytes may be kept and given to `Spawner.spawn` again for as long as the plan's descriptors
-    are open under the same numbers.
+    The result can be reused while the plan's descriptors stay open under the same numbers.
 
     Raises:
-        KernelError: as `pack_parts`.
+        KernelError: See `pack_parts`.
     """
     return b"".join(pack_parts(plan))
 
 
 def pack_parts(plan: SpawnPlan) -> tuple[bytes, ...]:
-    """Return the plan as `pack` does, in parts to be joined.
+    """Serialize a plan like `pack`, but return the parts without joining them.
 
-    Programs and environment, which many daemons share, are parts of their own: kept so, they take
-    memory once.
+    The program list and the environment are separate parts, so that daemons can share their memory.
 
     Raises:
-        KernelError: EINVAL, a NUL byte is in one of its strings.
+        KernelError: EINVAL if a string contains a NUL byte.
     """
     single = (plan.chdir, plan.root, plan.hostname, plan.log, plan.netns)
     strings = [text for text in single if text is not None]
@@ -237,7 +231,10 @@ def pack_parts(plan: SpawnPlan) -> tuple[bytes, ...]:
 
 _ADVICE = {
     ("execveat", EACCES): f"{HELPER} must be executable, and its file system not mounted noexec",
-    ("clone3", EBUSY): "a cgroup with controllers enabled for its children holds no process",
+    (
+        "clone3",
+        EBUSY,
+    ): "a cgroup that enables controllers for its children cannot contain processes",
     ("clone3", EPERM): "a pid namespace needs CAP_SYS_ADMIN",
     ("clone", EPERM): "a pid namespace needs CAP_SYS_ADMIN",
     ("clone3", ENOSPC): "too many pid namespaces, see user.max_pid_namespaces",
@@ -248,29 +245,25 @@ _ADVICE = {
 
 
 class Spawner:
-    """Starts programs. Holds two descriptors: the helper, and the pidfd of this process.
+    """Starts programs through the helper. Holds the helper file and the master's pidfd.
 
-    Make it in the process that is to be the master: a fork of it needs a new one, and so does who
-    ignores other signals from then on, since daemons are to ignore none.
+    Create a new instance after a fork, and after changing which signals are ignored, because
+    daemons must not inherit ignored signals.
     """
 
     __slots__ = ("_helper_fd", "_master_fd", "_request")
 
     def __init__(self, *, way: int = AUTO, helper: str = HELPER) -> None:
-        """Open the helper, so that it is at hand after a pivot.
-
-        Args:
-            way: how to clone; AUTO but for tests.
-            helper: the static program's path.
+        """Open the helper program, so that it remains available after pivot_root(2).
 
         Raises:
-            KernelError: it is not there.
+            KernelError: The helper cannot be opened.
         """
         try:
             self._helper_fd = os.open(helper, os.O_PATH | os.O_CLOEXEC)
         except OSError as error:
             raise KernelError(
-                "open", error.errno or 0, helper, "lowsuper is not installed completely"
+                "open", error.errno or 0, helper, "the lowsuper installation is incomplete"
             ) from None
         try:
             self._master_fd = open_pidfd(os.getpid())
@@ -283,18 +276,18 @@ class Spawner:
         request.ignored = lib.lowsuper_ignored_signals()
 
     def close(self) -> None:
-        """Close what `__init__` opened; what was spawned lives on."""
+        """Close the spawner's descriptors; spawned processes keep running."""
         os.close(self._helper_fd)
         os.close(self._master_fd)
 
     def identify_helper(self) -> tuple[int, int]:
-        """Return device and inode of the helper program, which may be out of reach by its path."""
+        """Return the device and inode of the helper program, whose path may be unreachable."""
         status = os.fstat(self._helper_fd)
         return status.st_dev, status.st_ino
 
     @property
     def way(self) -> int:
-        """How it clones: AUTO until the first success."""
+        """The clone system call in use, or AUTO before the first successful spawn."""
         return self._request.way
 
     def spawn(
@@ -307,24 +300,25 @@ class Spawner:
         fence: Ns = 0,
         waits: bool = False,
     ) -> Child:
-        """Start what the plan says; return as soon as the helper runs, in about 0.1 ms.
+        """Spawn a plan and return as soon as the helper runs, after about 0.1 ms.
 
         Args:
-            plan: what to start.
-            leaf_fd: directory of the cgroup to start it in, or -1; stays the caller's.
-            self_write: let the helper enter the cgroup itself, which is slower, where
-                `probe_into_cgroup` says that it cannot be born there.
-            packed: `pack(plan)`, if it is at hand.
-            fence: CLOCK_BOOTTIME from which on the program is not executed any more, and a role
-                kills everything in its domain, as with `send_fence`; 0: never.
-            waits: with the role EXEC: the first step comes after a byte that is written to the
-                child's channel; if that is closed before, it ends.
+            plan: The program and its setup.
+            leaf_fd: The cgroup directory to start in, or -1. The caller keeps ownership.
+            self_write: Make the helper join the cgroup itself. This is slower, but required if
+                `probe_into_cgroup` returns False.
+            packed: A cached result of `pack(plan)`.
+            fence: A CLOCK_BOOTTIME deadline, or 0. After it the program is not executed, and a
+                keeper kills its domain as with `send_fence`.
+            waits: For the role EXEC: wait for a byte on the channel before the first step, and exit
+                if the channel is closed.
 
         Returns:
             A child whose descriptors the caller closes.
 
         Raises:
-            KernelError: nothing was started. EBADF from fcntl: a descriptor of the plan is closed.
+            KernelError: No process was started. EBADF from fcntl means that a descriptor in the
+                plan is closed.
         """
         if packed is None:
             packed = pack(plan)
@@ -363,17 +357,17 @@ class Spawner:
         return Child(request.pid, request.pidfd, request.error_fd, request.channel_fd)
 
     def probe_into_cgroup(self, leaf_fd: int) -> bool:
-        """Return whether a child can be born in a cgroup: else `self_write` is needed.
+        """Return whether CLONE_INTO_CGROUP works. If not, `self_write` is required.
 
-        Since Linux 6.14 (and stable kernels that took the change) the child is killed at birth
-        when our own cgroup was ever killed by cgroup.kill and the other was not; seccomp filters
-        refuse clone3 altogether. Waits for the short life of one process.
+        Since Linux 6.14 (and in stable backports), the child is killed immediately if the master's
+        cgroup was ever killed with cgroup.kill and the target was not. Seccomp filters may also
+        block clone3. This waits for one short-lived process.
 
         Args:
-            leaf_fd: directory of an empty leaf that was never killed; stays the caller's.
+            leaf_fd: An empty cgroup that was never killed. The caller keeps ownership.
 
         Raises:
-            KernelError: the leaf is of no use, whoever enters it (EBUSY, EACCES, ...).
+            KernelError: The cgroup is unusable with either method (EBUSY, EACCES, ...).
         """
         request, way = self._request, self._request.way
         if way == CLONE:
@@ -402,10 +396,10 @@ _passed_fd = ffi.new("int32_t *")
 
 
 def read_outcome(error_fd: int) -> ExecOk | StepFailed | DiedBefore:
-    """Return how the steps went. Call it when `error_fd` has hung up; it stays the caller's.
+    """Read the result of a spawn after `error_fd` has hung up. The caller closes it.
 
-    The helper writes a record just before it executes the program, so that this one alone says
-    "executed", another one after it "not executed", and none at all "killed before".
+    The helper writes a record just before execve(2). That record alone means success, a further
+    record means failure, and no record means that the helper was killed.
     """
     try:
         records = os.read(error_fd, 4 * _ERROR.size)
@@ -420,7 +414,7 @@ def read_outcome(error_fd: int) -> ExecOk | StepFailed | DiedBefore:
 
 
 def receive(channel_fd: int) -> Started | MainExited | Closed | None:
-    """Return what a role says; None: nothing now. A descriptor in it is the caller's."""
+    """Return the keeper's next message, or None. The caller owns any descriptor in it."""
     size = lib.lowsuper_receive(channel_fd, _message, _MESSAGE_SIZE, _passed_fd)
     if size == -EAGAIN:
         return None
@@ -433,44 +427,46 @@ def receive(channel_fd: int) -> Started | MainExited | Closed | None:
         return Started(pid_of(pidfd) if pidfd >= 0 else 0, pidfd)
     if _message.op == _EXITED:
         return MainExited(_message.value, bool(_message.left), _message.asked)
-    raise AssertionError(f"a role said {_message.op}")
+    raise AssertionError(f"unexpected keeper message {_message.op}")
 
 
 def send_signal(channel_fd: int, signal: int) -> bool:
-    """Let the role signal the daemon and its process group; False: the role is gone."""
+    """Ask the keeper to signal the daemon's process group; return False if it is gone."""
     return _command(channel_fd, lib.LOWSUPER_SIGNAL, signal)
 
 
 def send_signal_all(channel_fd: int, signal: int) -> bool:
-    """Let the role signal everything in the daemon's domain; False: the role is gone."""
+    """Ask the keeper to signal the whole kill domain; return False if it is gone."""
     return _command(channel_fd, lib.LOWSUPER_SIGNAL_ALL, signal)
 
 
 def send_kill(channel_fd: int) -> bool:
-    """Let the role SIGKILL everything in the domain until nothing is left; False: it is gone."""
+    """Ask the keeper to send SIGKILL until the domain is empty; return False if it is gone."""
     return _command(channel_fd, lib.LOWSUPER_KILL, SIGKILL)
 
 
 def send_survive(channel_fd: int) -> bool:
-    """Let the role outlive the master, with all that it keeps; False: the role is gone.
+    """Allow the keeper and its domain to outlive the master; return False if it is gone.
 
-    Whatever the plan said: until this is sent it dies with the master, so that one that is killed
-    before it could make a note of its daemon leaves nothing. When the channel is closed, the role
-    lives on until its domain is empty, and obeys signals that are sent to it: the shim, and the
-    namespace's init once the daemon's first process is gone, take SIGTERM for `send_signal_all`
-    and SIGQUIT for `send_kill`. SIGKILL is for the namespace's init only: it ends the namespace,
-    while a shim that is killed takes nothing but the daemon's first process with it.
+    Until then the keeper dies with the master regardless of the plan, so a master killed before it
+    has recorded the daemon leaves nothing behind.
+
+    Once the channel is closed, the keeper runs until its domain is empty and is controlled by
+    signals. A shim, or a namespace init whose main process has exited, treats SIGTERM as
+    `send_signal_all` and SIGQUIT as `send_kill`. Use SIGKILL only on a namespace init: killing a
+    shim kills only the daemon's main process.
     """
     return _command(channel_fd, lib.LOWSUPER_SURVIVE, 0)
 
 
 def send_fence(channel_fd: int, until: Ns) -> bool:
-    """Let the role SIGKILL everything in the domain at `until`, CLOCK_BOOTTIME; 0: not any more.
+    """Ask the keeper to kill its domain at `until` (CLOCK_BOOTTIME); 0 cancels.
 
-    That holds when the master is stopped or dead, too, if the role survives it.
+    The deadline also applies while the master is stopped, and after its death if the keeper
+    survives.
 
     Returns:
-        False if the role is gone, or does not read what it is told.
+        False if the keeper is gone or is not reading requests.
     """
     try:
         return _command(channel_fd, lib.LOWSUPER_FENCE, 0, until)
@@ -483,7 +479,7 @@ def send_fence(channel_fd: int, until: Ns) -> bool:
 def _command(channel_fd: int, op: int, value: int, until: Ns = 0) -> bool:
     _message.op, _message.value, _message.until_ns = op, value, until
     result = lib.lowsuper_send(channel_fd, _message, _MESSAGE_SIZE, -1)
-    # Race: the role ended, and what it had to look after with it, before this was sent.
+    # Race: the keeper and its domain exited before the request was sent.
     if result in (-EPIPE, -ECONNRESET):
         return False
     if result:
@@ -492,8 +488,8 @@ def _command(channel_fd: int, op: int, value: int, until: Ns = 0) -> bool:
 
 
 def wait_readable(fd: int, timeout_ms: int) -> bool:
-    """Wait until `fd` is readable or has hung up; -1: without a limit."""
-    import select  # the loop has imported it already
+    """Wait until `fd` is readable or has hung up. A timeout of -1 waits indefinitely."""
+    import select  # already loaded by the event loop
 
     poll = select.poll()
     poll.register(fd, select.POLLIN)

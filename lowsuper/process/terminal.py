@@ -1,21 +1,21 @@
-"""A command elsewhere as the job that the user's shell knows: terminal, signals, exit status.
+"""Shell job control for an indirectly started command: terminal, signals, exit status.
 
-No second terminal is made: the command runs on the caller's own, in a process group of its own,
-which is put into the foreground while we would be there. What the terminal sends (^C, ^Z, a new
-window size) goes to it without us; what is sent to us is passed on; when it stops, we take the
-terminal back and stop, too, so that the user's shell takes over, and go on when we are continued.
+No pseudoterminal is created. The command runs on the caller's terminal in its own process group,
+which is in the foreground whenever the caller would be. Terminal signals (^C, ^Z, resizing) reach
+it directly, and signals sent to the caller are forwarded. When the command stops, the caller
+reclaims the terminal and stops too, so that the user's shell takes over.
 
-`Job` is the side of the process that was called, `attend` that of its child which is the command's
-parent. They talk over a SEQPACKET socketpair: `started PID`, `stopped SIGNAL` and `ended STATUS`
-one way, the number of a signal for the command's process group the other way. When the first has
-ended, the command is hung up on, and killed if that does not help.
+`TerminalJob` runs in the calling process and `monitor_command` in its child, the command's parent.
+They share a SEQPACKET socket pair. The monitor sends `started PID`, `stopped SIGNAL` and `ended
+STATUS`; the caller sends signal numbers for the command's process group. If the caller exits, the
+command receives SIGHUP and later SIGKILL.
 
-See credentials(7), "job control"; tcsetpgrp(3); termios(3).
+See credentials(7), tcsetpgrp(3) and termios(3).
 """
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` takes long to import
+import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 import _socket
 import os
 from select import POLLIN, poll
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Never
 
-HANG_UP_MS = 2000  # how long a command may take to end when nobody is there any more
+HANG_UP_MS = 2000  # from SIGHUP to SIGKILL after the caller has exited
 EXIT_FAILED = 125
 _PACKET = 64
 _STOPS = (_signal.SIGTSTP, _signal.SIGTTIN, _signal.SIGTTOU)
@@ -37,17 +37,14 @@ _PASSED = (
 )
 
 
-# The child.
+# The monitor process.
 
 
 def attend(pid: int, channel_fd: int, *, sweeps: bool = False) -> Never:
-    """Look after our child `pid`, with all signals blocked, until it has ended; then end.
+    """Relay signals and status for the child `pid`, and exit when it does.
 
-    Args:
-        pid: the command.
-        channel_fd: our end.
-        sweeps: we are a subreaper, so that what the command leaves behind comes to us. It is
-            killed if nobody is there any more to whom it goes next.
+    All signals must be blocked. Set `kill_orphans` if this process is a subreaper: the command's
+    leftover processes are then killed if the caller is no longer there to inherit them.
     """
     signal_fd = native.signalfd_create((_signal.SIGCHLD,))
     channel = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET, fileno=channel_fd)
@@ -67,7 +64,7 @@ def attend(pid: int, channel_fd: int, *, sweeps: bool = False) -> Never:
             try:
                 packet = channel.recv(_PACKET)
             except ConnectionResetError:
-                packet = b""  # it died before it had read all that we said
+                packet = b""  # the caller died with unread messages
             if packet:
                 _signal_group(pid, int(packet))
                 continue
@@ -83,7 +80,7 @@ def _reap(pid: int, channel: _socket.socket, *, sweeps: bool) -> None:
         if not found:
             return
         if found != pid:
-            continue  # an orphan that was handed to us
+            continue  # a reparented orphan
         if not os.WIFSTOPPED(status):
             _tell(channel, f"ended {status}")
             if sweeps:
@@ -93,22 +90,22 @@ def _reap(pid: int, channel: _socket.socket, *, sweeps: bool) -> None:
 
 
 def _kill_rest() -> None:
-    """SIGKILL our children, and theirs, which become ours then, until none is left."""
+    """Kill all children, including newly reparented ones, until none remain."""
     while pids := list_children():
         for pid in pids:
-            os.kill(pid, _signal.SIGKILL)  # a child's number is its own until we reap it
+            os.kill(pid, _signal.SIGKILL)  # the pid cannot be reused before it is reaped
             os.waitpid(pid, 0)
 
 
 def list_children() -> list[int]:
-    """Return the children of this process, which has one thread; [] where /proc does not tell.
+    """Return the children of this single-threaded process, or [] if /proc cannot list them.
 
-    See proc_pid_task_tid_children(5); Linux 3.5, and CONFIG_PROC_CHILDREN.
+    Requires Linux 3.5 and CONFIG_PROC_CHILDREN; see proc_pid_task_tid_children(5).
     """
     pid = os.getpid()
     try:
         if os.readlink("/proc/self") != str(pid):
-            return []  # it is of another pid namespace
+            return []  # /proc belongs to another pid namespace
         with open(f"/proc/self/task/{pid}/children", "rb") as file:
             return [int(word) for word in file.read().split()]
     except FileNotFoundError:
@@ -116,7 +113,7 @@ def list_children() -> list[int]:
 
 
 def _signal_group(pid: int, signal: int) -> None:
-    # The number is its own until we reap it. It, and not the group, before it has made that.
+    # The pid cannot be reused before it is reaped. The child may not have created its group yet.
     try:
         os.killpg(pid, signal)
     except ProcessLookupError:
@@ -127,48 +124,48 @@ def _tell(channel: _socket.socket, text: str) -> None:
     try:
         channel.send(text.encode())
     except (BrokenPipeError, ConnectionResetError):
-        return  # nobody is there any more, which `attend` finds out
+        return  # the caller has exited; `monitor_command` detects that
 
 
-# The process that was called.
+# The calling process.
 
 
 class Job:
-    """Stands for a command that is to run: the parent's side."""
+    """Runs a command as a shell job, forwarding signals and sharing the terminal."""
 
     def __init__(self, *more: int) -> None:
-        """Begin to take the signals, these too; look at the terminal."""
+        """Open the terminal and a signalfd for the forwarded signals and `extra_signals`."""
         self.mask: set[int] = _signal.pthread_sigmask(_signal.SIG_BLOCK, ())
         self.signal_fd = native.signalfd_create((*_PASSED, _signal.SIGCONT, *more))
-        # To give the terminal away from the background, and for `stop_here`.
+        # Needed to call tcsetpgrp(3) from the background, and for `suspend`.
         _signal.pthread_sigmask(_signal.SIG_BLOCK, _STOPS)
         self._channel: _socket.socket | None = None
         self._command = 0
         try:
             self._terminal_fd = os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
         except OSError:
-            self._terminal_fd = -1  # there is none, and so no jobs
-        self.in_front = self._is_lent = False  # until the command begins
+            self._terminal_fd = -1  # no terminal, so no job control
+        self.in_front = self._is_lent = False  # set when the command starts
         self._modes: list[int | list[bytes | int]] | None = None
         self._status: int | None = None
 
     def _is_interactive(self) -> bool:
-        """Return whether the command is to have the terminal from the beginning.
+        """Return whether the command should start in the terminal's foreground.
 
-        Not in a pipeline, whose other members may want it; it gets it when it asks for it.
+        In a pipeline other commands may need the terminal, so the command only gets it on first
+        access.
         """
         if not (os.isatty(0) and os.isatty(1)):
             return False
         try:
             return os.tcgetpgrp(0) == os.getpgrp()
         except OSError:
-            return False  # it is not that of our session
+            return False  # not the controlling terminal
 
     def run(self, start: Callable[[int], Never]) -> int | None:
-        """Run the command; return its raw wait status; None: it could not be started.
+        """Run the command; return its raw wait status, or None if it could not be started.
 
-        Args:
-            start: run in a child of ours; it is given its end of the channel for `attend`.
+        `start` is called in a child process with the channel descriptor for `monitor_command`.
         """
         pid, channel = self.begin(start)
         try:
@@ -179,9 +176,10 @@ class Job:
         return self._status
 
     def begin(self, start: Callable[[int], Never]) -> tuple[int, _socket.socket]:
-        """Start the command as `run` does; return the child's pid and our end of the channel.
+        """Start the command like `run`, but return the child's pid and channel without waiting.
 
-        The caller calls `take_packet` whenever that is readable, then `end`, and reaps the child.
+        The caller must call `read_packet` whenever the channel is readable, then call `finish` and
+        reap the child.
         """
         self.in_front = self._is_lent = self._is_interactive()
         self._modes = self._read_modes() if self.in_front else None
@@ -197,7 +195,7 @@ class Job:
         return pid, ours
 
     def end(self) -> int | None:
-        """Have the terminal again; return the raw wait status, or None, as `run` does."""
+        """Reclaim the terminal; return the raw wait status, or None if the start failed."""
         assert self._channel is not None
         self._channel.close()
         self._channel = None
@@ -225,12 +223,12 @@ class Job:
                     self.pass_on(number)
 
     def take_packet(self) -> bool:
-        """Take what the command's parent says; return False when it has ended."""
+        """Handle one message from the monitor process; return False at end of file."""
         assert self._channel is not None
         try:
             packet = self._channel.recv(_PACKET)
         except ConnectionResetError:
-            return True  # it ended before it had read all that we said; what it said comes next
+            return True  # the monitor exited with unread input; its messages are still queued
         if packet:
             self._take(packet.decode())
         return bool(packet)
@@ -248,8 +246,8 @@ class Job:
                 raise AssertionError(packet)
 
     def pass_on(self, signal: int) -> None:
-        """Send the command's process group a signal that was sent to us."""
-        # As when we began: a pipeline keeps the terminal until it is asked for it.
+        """Forward a signal to the command's process group."""
+        # As at the start, a command in a pipeline only gets the terminal on first access.
         if signal == _signal.SIGCONT and self.in_front and self._is_in_foreground():
             self._lend_terminal()
         self._send(signal)
@@ -259,12 +257,12 @@ class Job:
         try:
             self._channel.send(b"%d" % signal)
         except (BrokenPipeError, ConnectionResetError):
-            return  # Race: it has ended, which is told next.
+            return  # Race: the monitor has exited; the next read reports that.
 
     def _on_stop(self, signal: int) -> None:
-        """Stop as the command has; return when we have been continued, or could not stop."""
+        """Suspend this process because the command has stopped; return once continued."""
         if self._terminal_fd < 0:
-            return  # whoever stopped it without a terminal continues it
+            return  # without job control, the sender of the signal must continue the command
         wants_terminal = signal in (_signal.SIGTTIN, _signal.SIGTTOU)
         if wants_terminal and not self._is_lent and self._is_in_foreground():
             self._lend_terminal()
@@ -272,9 +270,8 @@ class Job:
             return
         self._take_terminal()
         if self.stop_here(signal if signal in _STOPS else _signal.SIGTSTP):
-            return  # that we were continued is told by the signal descriptor
-        # We are in an orphaned group, which the kernel does not stop: there is no shell to come
-        # back to.
+            return  # the signalfd reports SIGCONT
+        # The kernel does not stop an orphaned process group, since no shell could continue it.
         if wants_terminal and not self._is_in_foreground():
             self._send(_signal.SIGHUP)
         elif self.in_front:
@@ -282,13 +279,13 @@ class Job:
         self._send(_signal.SIGCONT)
 
     def stop_here(self, signal: int) -> bool:
-        """Stop our whole job; return whether we were stopped and are continued."""
+        """Stop this process group; return whether it was actually stopped and continued."""
         os.kill(0, signal)
-        _signal.pthread_sigmask(_signal.SIG_UNBLOCK, (signal,))  # here time passes
+        _signal.pthread_sigmask(_signal.SIG_UNBLOCK, (signal,))  # the process stops here
         _signal.pthread_sigmask(_signal.SIG_BLOCK, (signal,))
         return _signal.SIGCONT in _signal.sigpending()
 
-    # The terminal. It may be hung up at any time: what cannot be had then is not missed.
+    # Terminal operations. Errors are ignored because the terminal can hang up at any time.
 
     def _is_in_foreground(self) -> bool:
         try:
@@ -320,11 +317,11 @@ class Job:
             return None
 
     def _restore_modes(self) -> None:
-        """Undo what a command that was killed has done to the terminal."""
+        """Restore the terminal settings after the command was killed."""
         import termios
 
         if self._modes is not None:
             try:
                 termios.tcsetattr(0, termios.TCSADRAIN, self._modes)
             except termios.error:
-                return  # it is hung up
+                return  # the terminal has hung up

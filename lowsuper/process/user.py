@@ -1,6 +1,6 @@
-"""Users and groups: who a daemon and the master become, and how the master does it.
+"""Resolve users and groups, and drop the master's privileges.
 
-The user database is loaded only when a name, or a number's primary group, is asked for.
+The user database is loaded only to look up a name or the primary group of a uid.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ if TYPE_CHECKING:
 
 
 def resolve(spec: MasterSpec) -> dict[str, Identity]:
-    """Return whom each daemon becomes; those that stay what the master is are left out.
+    """Return each daemon's identity by name, omitting daemons that keep the master's.
 
     Raises:
-        PlanError: a user or group does not exist, or only root could become it.
+        PlanError: A user or group does not exist, or switching to it requires root.
     """
     found = {}
     master = resolve_master(spec) if os.geteuid() == 0 else None
@@ -45,18 +45,15 @@ def resolve(spec: MasterSpec) -> dict[str, Identity]:
 
 
 def list_unreachable(daemon: DaemonSpec, wanted: Identity, master: Identity) -> list[Problem]:
-    """Return what keeps a daemon from its user and group: the master has given up to be root.
+    """Return an error for each ID of a daemon that an unprivileged master cannot switch to.
 
-    Args:
-        daemon: that has a user or a group of its own.
-        wanted: whom it is to become.
-        master: who the master is by then.
+    `master` is the master's identity after it has dropped privileges.
     """
     pairs = (
         ("uid", daemon.user, wanted.uid, master.uid),
         ("gid", daemon.group, wanted.gid, master.gid),
     )
-    reason = "the master drops its privileges and cannot change to it"
+    reason = "cannot switch user or group after the master has dropped its privileges"
     return [
         Problem(
             daemon.origin.replace(key=key, value=text),
@@ -70,10 +67,12 @@ def list_unreachable(daemon: DaemonSpec, wanted: Identity, master: Identity) -> 
 
 
 def resolve_master(spec: MasterSpec) -> Identity | None:
-    """Return whom the master becomes after its as-root hooks, `add-gid` included; None: nobody.
+    """Return the identity that the master switches to after its as-root hooks, or None.
+
+    The result includes the `add-gid` groups.
 
     Raises:
-        PlanError: a user or group does not exist, or the master is not root.
+        PlanError: A user or group does not exist, or the master is not root.
     """
     if spec.master_as_root:
         return None
@@ -92,16 +91,16 @@ def resolve_master(spec: MasterSpec) -> Identity | None:
 
 
 def _name_user(spec: MasterSpec) -> str | None:
-    """Return the user of a configuration, by number if a name's groups are not wanted."""
+    """Return the configured user, as a number if `no-initgroups` is set."""
     user = passwd.find_user(spec.user) if spec.no_initgroups and spec.user else None
     return spec.user if user is None else str(user.pw_uid)
 
 
 def require_known(spec: MasterSpec) -> None:
-    """See that there are the capabilities that the master is to keep.
+    """Check that the capabilities that the master should keep are available.
 
     Raises:
-        PlanError: the kernel lacks one, or we do.
+        PlanError: The kernel or this process lacks one of them.
     """
     from lowsuper.linux.capabilities import find_unknown
 
@@ -111,22 +110,22 @@ def require_known(spec: MasterSpec) -> None:
 
 
 def describe_unknown(spec: MasterSpec, missing: list[str]) -> Problem:
-    """Return what is wrong with `cap`, given the names of what there is not."""
+    """Return the configuration error for unavailable capabilities."""
     known = (each for each in reversed(spec.origins) if each.key == "cap")
     origin = next(known, Origin("command line", 0, "cap", ""))
-    reason = f"this kernel, or this container, does not have {', '.join(missing)}"
-    return Problem(origin, reason, advice="leave it out")
+    reason = f"capability unavailable in this kernel or container: {', '.join(missing)}"
+    return Problem(origin, reason, advice="remove it")
 
 
 def become(identity: Identity | None, caps: tuple[int, ...] | None = None) -> None:
-    """Become another user for good, and keep some capabilities; see that it took.
+    """Permanently switch user and restrict capabilities, then verify the result.
 
     Args:
-        identity: whom to become, in all three ids; None: nobody else.
-        caps: the only capabilities from then on; None: those of the user.
+        identity: The new real, effective and saved IDs, or None to keep them.
+        caps: The only capabilities to keep, or None for the user's default.
 
     Raises:
-        KernelError: the kernel refused, or did something else than it was asked.
+        KernelError: The kernel rejected the change or did not apply it.
     """
     if caps is not None:
         from lowsuper.linux.capabilities import finish, prepare
@@ -139,7 +138,7 @@ def become(identity: Identity | None, caps: tuple[int, ...] | None = None) -> No
 
 
 def _change_ids(identity: Identity) -> None:
-    """Groups first, while that is still allowed; the user id last. See credentials(7)."""
+    """Set the groups while still privileged, then the uid; see credentials(7)."""
     try:
         os.setgroups(identity.groups)
         os.setresgid(identity.gid, identity.gid, identity.gid)
@@ -149,18 +148,18 @@ def _change_ids(identity: Identity) -> None:
     taken = os.getresuid(), os.getresgid(), set(os.getgroups())
     wanted = (identity.uid,) * 3, (identity.gid,) * 3, set(identity.groups)
     if taken != wanted:
-        raise AssertionError(f"asked to become {wanted}, became {taken}")
+        raise AssertionError(f"expected credentials {wanted}, got {taken}")
 
 
 _LARGEST_ID = (1 << 32) - 2
 
 
 class _UnknownError(Exception):
-    """A user or group is not known; args are key, value, reason, advice."""
+    """Unknown user or group. The arguments are key, value, reason and advice."""
 
 
 def read_own_identity() -> Identity:
-    """Return whom this process runs as; the name and the home are left empty."""
+    """Return the identity of this process, without user name and home directory."""
     return Identity(os.geteuid(), os.getegid(), tuple(os.getgroups()))
 
 
@@ -171,25 +170,18 @@ def resolve_identity(
     daemon: str = "",
     add_groups: Sequence[str] = (),
 ) -> Identity | None:
-    """Return whom to become for a `uid` and a `gid`, by name or number.
+    """Resolve the `uid` and `gid` settings, each a name or a number.
 
-    A user's name brings its primary group, its supplementary groups and its home; a number
-    brings the same but the supplementary groups, if the user database has it. A group given
-    beside it takes the primary group's place; alone it keeps the master's user.
-
-    Args:
-        user: as configured, or None.
-        group: as configured, or None.
-        origin: for the problem: where it was written; its key and value are replaced.
-        daemon: for the problem.
-        add_groups: further supplementary groups.
+    A user name supplies the primary group, supplementary groups and home directory. A numeric uid
+    with a passwd entry supplies the same, except for supplementary groups. `group` overrides the
+    primary group; without `user`, the master's user is kept. `origin` and `daemon` are used in
+    errors.
 
     Returns:
-        None when nothing is to change: nothing was asked for, or a master that is not root is
-        that user already.
+        None if nothing is configured, or an unprivileged master already runs as that user.
 
     Raises:
-        PlanError: a name is not known, a number needs a group, or the master is not root.
+        PlanError: A name is unknown, a numeric uid needs a group, or the master is not root.
     """
     if user is None and group is None and not add_groups:
         return None
@@ -203,15 +195,15 @@ def resolve_identity(
     if identity.uid == master.uid and (group is None or identity.gid == master.gid):
         return None
     key, value = ("uid", user) if user is not None else ("gid", group or "")
-    reason = f"lowsuper runs with uid {master.uid} and cannot become another user"
-    advice = f"start lowsuper as root, or leave {key} out"
+    reason = f"cannot switch user: lowsuper is running as uid {master.uid}"
+    advice = f"start lowsuper as root, or remove {key}"
     raise PlanError(Problem(origin.replace(key=key, value=value), reason, daemon, advice))
 
 
 def _list_unknown(
     error: _UnknownError, user: str | None, origin: Origin, daemon: str
 ) -> list[Problem]:
-    """Return what is not known: a group that is missing often has a user's name that is, too."""
+    """Convert a lookup error to problems. If the group is unknown, check the user too."""
     errors = [error]
     if user is not None and error.args[0] != "uid":
         try:
@@ -234,7 +226,7 @@ def _look_up(
         return Identity(master.uid, own, further)
     number = _parse_number(user, "uid")
     entry = _find_user(user, number, needs_entry=number is None or gid is None)
-    if entry is None:  # a number that nobody has, with a group
+    if entry is None:  # a uid without a passwd entry, and an explicit group
         return Identity(number or 0, gid or 0, further)
     gid = entry.pw_gid if gid is None else gid
     if number is not None:
@@ -244,11 +236,11 @@ def _look_up(
 
 
 def _parse_number(text: str, key: str) -> int | None:
-    """Return the number that a user or group was given as, or None for a name."""
+    """Parse a numeric user or group ID; return None for a name."""
     if not (text.isascii() and text.isdigit()):
         return None
     if len(text) > 10 or int(text) > _LARGEST_ID:
-        raise _UnknownError(key, text, f"is larger than {_LARGEST_ID}", "")
+        raise _UnknownError(key, text, f"must be at most {_LARGEST_ID}", "")
     return int(text)
 
 
@@ -257,19 +249,17 @@ def _find_user(user: str, number: int | None, *, needs_entry: bool) -> User | No
     if entry is not None or not needs_entry:
         return entry
     if number is not None:
-        reason = "no user has this number, so its group is not known"
-        raise _UnknownError("uid", user, reason, "give gid too")
+        reason = "cannot determine the primary group: uid has no passwd entry"
+        raise _UnknownError("uid", user, reason, "set gid as well")
     near = nearest_name(user, passwd.list_users())
-    raise _UnknownError(
-        "uid", user, "there is no user of that name", f"did you mean {near}?" if near else ""
-    )
+    raise _UnknownError("uid", user, "unknown user", f"did you mean {near}?" if near else "")
 
 
 def find_group(group: str, key: str) -> int:
-    """Return the number of a group given by name or number.
+    """Return the gid of a group given by name or number.
 
     Raises:
-        _UnknownError: there is no group of that name.
+        _UnknownIdError: The group does not exist.
     """
     number = _parse_number(group, key)
     if number is not None:
@@ -279,14 +269,14 @@ def find_group(group: str, key: str) -> int:
         return found
     near = nearest_name(group, passwd.list_groups())
     advice = f"did you mean {near}?" if near else ""
-    raise _UnknownError(key, group, "there is no group of that name", advice)
+    raise _UnknownError(key, group, "unknown group", advice)
 
 
 def find_user_number(user: str) -> int:
-    """Return the number of a user given by name or number.
+    """Return the uid of a user given by name or number.
 
     Raises:
-        PlanError: there is no user of that name.
+        PlanError: The user does not exist.
     """
     try:
         number = _parse_number(user, "uid")
@@ -297,10 +287,10 @@ def find_user_number(user: str) -> int:
 
 
 def find_group_number(group: str) -> int:
-    """Return the number of a group given by name or number.
+    """Return the gid of a group given by name or number.
 
     Raises:
-        PlanError: there is no group of that name.
+        PlanError: The group does not exist.
     """
     try:
         return find_group(group, "gid")
