@@ -1,1 +1,1 @@
-"""Daemons with a pidfile, which outlive the master: who is named there, and is it true."""
+"""Smart daemons, which outlive the master: pidfile reading, verification and adoption."""

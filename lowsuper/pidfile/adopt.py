@@ -1,9 +1,9 @@
-"""Governs smart daemons by their pidfiles: is it running, which process is it, whose is it?
+"""Find, adopt and track smart daemons through their pidfiles.
 
-For each pidfile that it governs a master holds a lock and the record of the daemon, which the next
-master will find (`pidfile.records`). `look` reads the pidfile and the record, finds out what the
-kernel says of the processes that they name, lets `pidfile.judge.decide` judge, and watches the
-process that is believed. Pidfds come first and are asked last: what was judged is what is watched.
+For each pidfile, the master holds a lock and keeps a record for the next master
+(`pidfile.records`). `find_running` reads the pidfile and the record, inspects the processes in
+them, lets `pidfile.verify.decide` choose one and watches it. A pidfd is opened before the
+inspection and polled after it, so the watched process is always the verified one.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 
 class Governor:
-    """Governs the smart daemons of one master."""
+    """Manages the smart daemons of one master."""
 
     def __init__(
         self,
@@ -57,17 +57,10 @@ class Governor:
         say: Callable[[str], None],
         helper: tuple[int, int],
     ) -> None:
-        """Govern nothing yet.
+        """Create a manager with no daemons.
 
-        Args:
-            loop: to watch with.
-            domains: of the master.
-            watcher: of the master's files.
-            children: whom to call when a process that may be our child has ended; shared.
-            begin_life: makes an empty life of a daemon and puts it among the master's lives.
-            post: takes events for a daemon.
-            say: tells the operator a line.
-            helper: device and inode of the helper program.
+        `children` is the master's table of exit callbacks by pid. `create_run` creates an empty run
+        and registers it with the master. `helper` is the device and inode of the helper program.
         """
         self._loop, self._watcher, self._children = loop, watcher, children
         self._begin_life, self._post, self._say = begin_life, post, say
@@ -78,42 +71,36 @@ class Governor:
         self._search: tuple[str, ...] = ()
         self._smart: tuple[DaemonSpec, ...] = ()
         self._helper = helper
-        self._words: Words | None = None  # of operators, once there is one
+        self._words: Words | None = None  # created on first use
 
     # Configuration.
 
     def use(
         self, spec: MasterSpec, identities: Mapping[str, Identity], search: tuple[str, ...]
     ) -> None:
-        """Take a configuration.
-
-        Args:
-            spec: of the master.
-            identities: of its daemons.
-            search: the directories of PATH.
-        """
+        """Apply a configuration. `search_path` lists the directories of PATH."""
         self._identities, self._search, self._registry.instance = identities, search, spec.name
         self._smart = tuple(daemon for daemon in spec.daemons if daemon.pidfile is not None)
 
     def open(self, spec: MasterSpec) -> None:
-        """Open the directory of records.
+        """Open the state directory.
 
         Raises:
-            KernelError: it cannot be had, or is not to be trusted.
+            KernelError: The directory is unavailable or untrusted.
         """
         self._registry.open(spec)
 
     def prepare_for(self, spec: MasterSpec, identity: Identity) -> None:
-        """Make the directory of records for the user that we are about to become.
+        """Create the state directory for the user that the master is about to switch to.
 
         Raises:
-            KernelError: it cannot be had.
+            KernelError: The directory cannot be created.
         """
         directory = spec.state_dir or statedir.default_directory(identity.uid)
         statedir.prepare_for(directory, identity.uid, identity.gid)
 
     def close(self) -> None:
-        """Let go of everything; the daemons run on."""
+        """Release all locks and descriptors; the daemons keep running."""
         for ward in self._wards.values():
             ward.let_go()
         self._wards.clear()
@@ -124,31 +111,28 @@ class Governor:
     # Re-exec: see `master.restore`.
 
     def hand_over(self) -> SavedSmart:
-        """Return the locks and records, for `resume` in the next program."""
+        """Return the locks and records for `resume` after a re-exec."""
         pidfiles = {name: ward.hand_over() for name, ward in self._wards.items()}
         return {"store": self._registry.hand_over(), "pidfiles": pidfiles}
 
     def prepare_exec(self) -> None:
-        """Let keepers outlive their channels, even if a full disk prevented their records."""
+        """Let keeper processes survive the re-exec, even if their records could not be saved."""
         for ward in self._wards.values():
             if ward.life is not None and not ward.life.over:
                 self._registry.leave(ward)
 
     def resume(self, specs: Mapping[str, DaemonSpec], saved: SavedSmart) -> None:
-        """Take over the locks and records; `look` follows for each daemon that runs."""
+        """Restore the locks and records. Call `find_running` next for each running daemon."""
         if saved["store"] is not None:
             self._registry.resume(*saved["store"])
         for name, pidfile in saved["pidfiles"].items():
             self._wards[name] = Ward.resume(specs[name], pidfile)
 
     def recall(self, spec: DaemonSpec, path: str, pid: int, alive_at: Ns) -> None:
-        """Remember a daemon's process after a re-exec from a release that saves no records.
+        """Rebuild a daemon's record after a re-exec from a release that passes no records.
 
-        Args:
-            spec: the daemon.
-            path: of its pidfile.
-            pid: of its main process.
-            alive_at: when that process was running; a younger one has only reused the pid.
+        `path` is the pidfile. The main process `pid` was running at `alive_at`; a process that
+        started later has merely reused the pid.
         """
         ward = self._wards[spec.name] = Ward(spec, path)
         if self._registry.store.load(path)[0] is not None:
@@ -160,10 +144,10 @@ class Governor:
             if procfs.born_at(found.id.start) <= alive_at:
                 ward.record = Recorded(path, records.boot_id(), main=found.id, exe=found.exe)
 
-    # The word of an operator, against a pidfile that is not believed.
+    # Manual adoption, which overrides the pidfile.
 
     def vouch(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
-        """Take somebody's word for which process a daemon is: see `vouch.Words.vouch`."""
+        """Register a process for manual adoption; see `ManualAdoptions.request`."""
         if self._words is None:
             from lowsuper.pidfile.vouch import Words
 
@@ -173,12 +157,12 @@ class Governor:
         return self._words.vouch(spec, pid, uid)
 
     def withdraw(self, name: str) -> None:
-        """Forget what was said of a daemon."""
+        """Cancel a daemon's pending manual adoption."""
         if self._words is not None:
             self._words.withdraw(name)
 
     def _take_word(self, ward: Ward) -> Found | None:
-        """Return the process that was vouched for, which is watched now; None: there is none."""
+        """Adopt the process that the operator specified, or return None if there is none."""
         word = None if self._words is None else self._words.find(ward.spec.name)
         if word is None:
             return None
@@ -189,24 +173,24 @@ class Governor:
         is_inner = ward.spec.ns_pid and not ward.spec.daemonize
         finding = ""
         if reading.pid != (found.inner_pid if is_inner else found.id.pid):
-            what = f"names {reading.pid}" if reading.pid else reading.reason
+            what = f"contains pid {reading.pid}" if reading.pid else reading.reason
             finding = f"the pidfile {ward.path} {what}"
         return self._take_over(ward, (os.dup(pidfd), found), Decision("named", why, finding))
 
-    # What the machine asks for.
+    # Actions requested by the state machine.
 
     @property
     def count(self) -> int:
-        """How many daemons it governs."""
+        """The number of managed smart daemons."""
         return len(self._wards)
 
     def holds(self, name: str) -> bool:
-        """Return whether it governs a daemon."""
+        """Return whether this master holds the lock on a daemon's pidfile."""
         ward = self._wards.get(name)
         return ward is not None and ward.lock is not None
 
     def look(self, spec: DaemonSpec, run: RunId) -> Found | Absent | Unseen | HeldBy:
-        """See whether a daemon runs, and watch it if it does."""
+        """Check whether a smart daemon is running, and start watching it if so."""
         ward = self._wards.get(spec.name)
         if ward is None:
             ward = self._wards[spec.name] = Ward(spec)
@@ -219,14 +203,14 @@ class Governor:
                     return held
             return self._take_word(ward) or self._look(ward)
         except (LowsuperError, OSError) as error:
-            return Unseen(run, f"the pidfile {ward.path} could not be looked at: {error}")
+            return Unseen(run, f"cannot check pidfile {ward.path}: {error}")
 
     def name(self, spec: DaemonSpec, run: RunId) -> Found | NotNamed:
-        """Write the pidfile of the program that runs."""
+        """Write the pidfile on behalf of a running daemon."""
         ward = self._wards[spec.name]
         life = ward.life
-        assert life is not None, "named only while it runs"
-        assert ward.run == run, "looked for before it was launched"
+        assert life is not None, "the daemon must be running"
+        assert ward.run == run, "the pidfile must be checked before the launch"
         pid = life.launched_pid or life.pid
         opened = procfs.open_process(pid) if pid else None
         if opened is None:
@@ -235,12 +219,12 @@ class Governor:
             write_pidfile(ward.path, pid)
         except KernelError as error:
             os.close(opened[0])
-            return NotNamed(run, f"the pidfile {ward.path} cannot be written: {error}")
+            return NotNamed(run, f"cannot write pidfile {ward.path}: {error}")
         ward.written = pid
         return self._accept(ward, life, opened, "lowsuper wrote its pidfile")
 
     def unname(self, spec: DaemonSpec, run: RunId) -> None:
-        """Remove the pidfile that `name` has written, if it is still that one."""
+        """Remove a pidfile that lowsuper wrote, unless it now contains another pid."""
         ward = self._wards.get(spec.name)
         if ward is None or not ward.written or ward.run != run:
             return
@@ -251,7 +235,7 @@ class Governor:
             self._say(f"{spec.name}: {error}")
 
     def leave(self, spec: DaemonSpec) -> None:
-        """Let go of a daemon's pidfile; its life is the master's to release."""
+        """Stop managing a daemon and unlock its pidfile. The caller releases the run."""
         ward = self._wards.pop(spec.name, None)
         if ward is None:
             return
@@ -266,20 +250,20 @@ class Governor:
         ward.let_go()
 
     def launching(self, spec: DaemonSpec, leaf: Leaf) -> None:
-        """Record where a launch is about to be.
+        """Record the cgroup in which a daemon is about to be launched.
 
-        A master that is killed from here on, before or after the launch, leaves a next one what it
-        needs to wait for the pidfile, or to end the launch.
+        If this master is killed from here on, the next one can wait for the pidfile or stop the
+        launch.
         """
         ward = self._wards[spec.name]
         ward.life, ward.survives = None, True
         self._registry.save(ward, Recorded(ward.path, records.boot_id(), leaf=leaf.path))
 
     def launched(self, spec: DaemonSpec, run: RunId, life: SmartLife, launch: Life) -> None:
-        """Take over a launch; one that is kept by a process of ours is recorded now.
+        """Track a launched daemon, and record its shim or namespace init if it has one.
 
-        A master that is killed before leaves a keeper that ends with its domain, as it was not
-        told to survive.
+        If the master is killed before this, that keeper kills its domain, because it has not been
+        allowed to survive.
         """
         ward = self._wards[spec.name]
         ward.run, ward.life = run, life
@@ -290,8 +274,8 @@ class Governor:
         try:
             opened = procfs.open_process(launch.pid)
         except OSError as error:
-            # There is a pidfile, and a keeper that ends with us.
-            self._say(f"{spec.name}: {error}; a next lowsuper will start it anew")
+            # Without a record, the keeper dies with the master.
+            self._say(f"{spec.name}: {error}; the next master will restart the daemon")
             return
         if opened is not None:
             os.close(opened[0])
@@ -300,10 +284,10 @@ class Governor:
             ward, Recorded(ward.path, records.boot_id(), keeper_kind=kind, keeper=keeper)
         )
 
-    # Looking.
+    # Process lookup.
 
     def _find_ended(self, run: RunId, pid: int, life: SmartLife) -> Found:
-        """Return what is said of a daemon that has ended, which will be told in a moment."""
+        """Return a placeholder result for a daemon whose exit is about to be reported."""
         return Found(run, pid, 0, 0, life.rung, self._loop.now(), "")
 
     def _look(self, ward: Ward) -> Found | Absent:
@@ -321,7 +305,7 @@ class Governor:
             if not decision.which or chosen is None:
                 return self._absent(ward, decision)
             if not procfs.is_alive(chosen[0]):
-                gone = f"the pidfile {ward.path} names {reading.pid}, which has just ended"
+                gone = f"the pidfile {ward.path} refers to pid {reading.pid}, which has just exited"
                 return self._absent(ward, decision.replace(finding=gone, telling=True))
             watched = ward.life is not None and ward.life.is_watching(chosen[1].id)
             if watched and decision.finding:
@@ -332,7 +316,7 @@ class Governor:
                 os.close(pidfd)
 
     def _open_recorded(self, ward: Ward) -> Opened | None:
-        """Return the process that is the daemon by our own knowledge, if it lives."""
+        """Open the watched or recorded main process, if it is still running."""
         life, record = ward.life, ward.record
         if life is not None and life.pid and not life.has_ended:
             opened = procfs.open_process(life.pid)
@@ -348,7 +332,7 @@ class Governor:
         return None
 
     def _open_named(self, ward: Ward, reading: Reading, recorded: Opened | None) -> Opened | None:
-        """Return the process that the pidfile names; it may be the very `recorded`."""
+        """Open the process in the pidfile. Return `recorded` itself if the pids are equal."""
         number = reading.pid
         is_inner = ward.spec.ns_pid and not ward.spec.daemonize
         if number and is_inner:
@@ -360,7 +344,7 @@ class Governor:
             return recorded
         opened = procfs.open_process(number)
         if opened is not None and is_inner and opened[1].inner_pid != reading.pid:
-            # Race: the number was given to another one between its translation and the pidfd.
+            # Race: the pid was reused between its translation and pidfd_open(2).
             os.close(opened[0])
             return None
         return opened
@@ -368,7 +352,7 @@ class Governor:
     def _make_claim(
         self, ward: Ward, reading: Reading, named: Opened | None, recorded: Opened | None
     ) -> Claim:
-        """Gather what the judgement needs, and nothing that it does not need."""
+        """Collect the facts that are needed to verify the process in the pidfile."""
         if named is recorded and named is not None:
             return Claim(reading, os.getpid())
         if named is None:
@@ -386,8 +370,8 @@ class Governor:
             directory = os.path.abspath(spec.chdir or ".")
             ward.program = program.look_up_program(spec.command, self._search, directory)
         identity = self._identities.get(spec.name)
-        # Who may write the file of a daemon says which of its own processes is watched, but not
-        # which of another user's.
+        # A pidfile owned by the daemon's user may select any process in the kill domain, but not
+        # another user's process outside it.
         users = () if identity is None or not in_domain else (identity.uid,)
         return Claim(
             reading,
@@ -402,10 +386,10 @@ class Governor:
         )
 
     def _find_other(self, spec: DaemonSpec, process: Process) -> str:
-        """Return which other daemon of this master a process is, in words; "": none is known.
+        """Return a description of the other daemon that a process belongs to, or "".
 
-        The path of its cgroup has not told. A process of ours that keeps a domain is told by the
-        daemon's record, or is our child.
+        This is the fallback when the cgroup path is inconclusive. Keepers are recognized by the
+        daemon's record, or as children of this master.
         """
         pid = process.id.pid
         for other in self._smart:
@@ -414,7 +398,7 @@ class Governor:
             ward = self._wards.get(other.name)
             if ward is not None and ward.lock is not None:
                 record = ward.record
-            else:  # it is looked at later, or another master governs it
+            else:  # not checked yet, or managed by another master
                 record = self._registry.store.load(os.path.abspath(other.pidfile or ""))[0]
             keeper = self._territory.find_keeper(record)
             if keeper and (keeper == pid or procfs.is_below(pid, keeper)):
@@ -431,16 +415,16 @@ class Governor:
         is_kept = opened[1].exe_id == self._helper and procfs.is_below(pid, above)
         return "another daemon of this master" if is_kept else ""
 
-    # What comes of it.
+    # Handling the lookup result.
 
     def _absent(self, ward: Ward, decision: Decision) -> Found | Absent:
-        """No process is believed; one of an earlier start may be there all the same."""
+        """Handle a lookup that accepted no process, adopting any left from an earlier start."""
         has_ended = False
         if ward.life is None:
             leaves = self._drop_foreign(
                 ward, self._territory.open_leaves(ward.spec.name, ward.record)
             )
-            # It has ended, if its record names it: else it would have been believed.
+            # A recorded main process would have been accepted if it were still running.
             has_ended = ward.record is not None and ward.record.main is not None
             first = find_first(leaves) if ward.spec.daemonize and not has_ended else 0
             keeper, leaves = self._open_keeper(ward, leaves)
@@ -448,15 +432,15 @@ class Governor:
                 self._begin(ward, leaves, keeper)
             opened = procfs.open_process(first) if first else None
             if opened is not None:
-                # The master was killed before it came to write the pidfile, or the file is gone.
+                # The pidfile was removed, or the master was killed before writing it.
                 why = f"it is the first process of its kill domain, though {decision.finding}"
                 return self._take_over(ward, opened, decision.replace(why=why))
-            has_ended = has_ended or ward.spec.daemonize  # and nobody but we would name another
+            has_ended = has_ended or ward.spec.daemonize  # only lowsuper writes this pidfile
         left = ward.life is not None and not ward.life.over
         return Absent(ward.run, decision.finding, left, decision.telling, left and has_ended)
 
     def _take_over(self, ward: Ward, opened: Opened, decision: Decision) -> Found:
-        """Watch a process that is believed; the pidfd is passed on."""
+        """Adopt a verified process and its kill domain, taking ownership of the pidfd."""
         found = opened[1]
         if ward.life is None:
             leaves = self._drop_foreign(
@@ -475,12 +459,12 @@ class Governor:
         return self._accept(ward, ward.life, opened, why)
 
     def _rewrite(self, ward: Ward) -> None:
-        """Write the pidfile of a daemon that runs and is not named by it."""
+        """Rewrite the missing or incorrect pidfile of a running daemon."""
         try:
             write_pidfile(ward.path, ward.written)
         except KernelError as error:
-            self._say(f"{ward.spec.name}: the pidfile {ward.path} cannot be written: {error}")
-            self._post(ward.spec.name, PidfileTouched())  # whose answer tries it again and again
+            self._say(f"{ward.spec.name}: cannot write pidfile {ward.path}: {error}")
+            self._post(ward.spec.name, PidfileTouched())  # makes the state machine retry
 
     def _accept(self, ward: Ward, life: SmartLife, opened: Opened, why: str) -> Found:
         """Watch the process and record it."""
@@ -496,9 +480,9 @@ class Governor:
         return Found(ward.run, found.id.pid, found.uid, found.gid, life.rung, born, why)
 
     def _drop_foreign(self, ward: Ward, leaves: list[Leaf]) -> list[Leaf]:
-        """Return the leaves that are not recorded for another pidfile; the others are released.
+        """Release the cgroups that are recorded for another pidfile and return the rest.
 
-        An earlier master may have known that daemon by the name that this one has now.
+        An earlier master may have used this daemon's name for a different daemon.
         """
         own = "" if ward.record is None else ward.record.leaf
         if all(leaf.path == own for leaf in leaves):
@@ -512,9 +496,10 @@ class Governor:
         return kept
 
     def _open_keeper(self, ward: Ward, leaves: list[Leaf]) -> tuple[int, list[Leaf]]:
-        """Return a pidfd of the keeper, or the leaves: a daemon is in one of the two domains.
+        """Return a daemon's kill domain as either (keeper pidfd, []) or (-1, leaf cgroups).
 
-        One in a pid namespace may have a leaf for its limits; its domain is the namespace.
+        A daemon in a pid namespace may have a cgroup for its limits, but its domain is the
+        namespace.
         """
         is_inner = ward.record is not None and ward.record.keeper_kind == "pidns"
         keeper = self._territory.open_keeper(ward.record) if is_inner or not leaves else -1
@@ -525,10 +510,7 @@ class Governor:
         return keeper, []
 
     def _begin(self, ward: Ward, leaves: list[Leaf], keeper: int) -> None:
-        """Begin a life of what was found, in these leaves, or with this keeper, or in no domain.
-
-        Leaves and pidfd become the life's.
-        """
+        """Create the run of an adopted daemon, which then owns `leaves` and the `keeper` pidfd."""
         life = ward.life = self._begin_life(ward.spec, ward.run)
         ward.survives = True
         before = ward.record or Recorded(ward.path, "")

@@ -1,7 +1,7 @@
-"""Where the processes of a smart daemon live: kill domains that an earlier master has made.
+"""Find and control the kill domains that an earlier master created for smart daemons.
 
-A domain is found by the record of the daemon, or by its cgroup: a leaf `smart/NAME.RUN` of this
-instance. Whether a process is in the domain is one of the proofs that it is the daemon.
+A domain is found through the daemon's record or its cgroup, `smart/NAME.RUN`. Membership of the
+domain is one way to verify the process in a pidfile.
 """
 
 from __future__ import annotations
@@ -32,16 +32,15 @@ if TYPE_CHECKING:
 
 
 class Territory:
-    """Finds and compares domains for one master."""
+    """Locates existing kill domains and checks which one a process belongs to."""
 
     __slots__ = ("_domains",)
 
     def __init__(self, domains: Domains) -> None:
-        """Look below the master's own cgroup, and where records say."""
         self._domains = domains
 
     def find_keeper(self, record: Recorded | None) -> int:
-        """Return the pid of the process of ours that keeps a daemon's domain; 0: none lives."""
+        """Return the pid of the recorded shim or namespace init, or 0 if it is not running."""
         pidfd = self.open_keeper(record)
         if pidfd < 0 or record is None or record.keeper is None:
             return 0
@@ -49,19 +48,19 @@ class Territory:
         return record.keeper.pid
 
     def open_keeper(self, record: Recorded | None) -> int:
-        """Return a pidfd of that process, which the caller closes; -1: none lives."""
+        """Return a pidfd for the recorded shim or namespace init, or -1. The caller closes it."""
         if record is None or record.keeper is None or record.boot_id != records.boot_id():
             return -1
         return open_same(record.keeper)
 
     def open_leaves(self, name: str, record: Recorded | None, path: str = "") -> list[Leaf]:
-        """Return the populated leaves of a daemon, which the caller releases.
+        """Return a daemon's populated leaf cgroups. The caller releases them.
 
         Args:
-            name: of the daemon.
-            record: of the daemon, which may name a leaf of another place: an earlier master may
-                have been started in another cgroup.
-            path: directory of the cgroup of a process of it, or "".
+            name: The daemon's name.
+            record: Its record. The leaf in it may be outside this master's tree, because an earlier
+                master may have run in another cgroup.
+            path: The cgroup directory of one of its processes, or "".
         """
         leaves = self._domains.find_smart(name)
         known = {leaf.path for leaf in leaves}
@@ -87,17 +86,17 @@ class Territory:
         return leaves
 
     def leaves_of(self, name: str, record: Recorded | None, process: Process) -> list[Leaf]:
-        """Return the same for a process that was found; none if it is in none of them."""
+        """Return a daemon's leaf cgroups if one of them contains `process`, otherwise []."""
         path = paths.directory_of(procfs.cgroup_of(process.id.pid))
         leaves = self.open_leaves(name, record, path)
         if any(_is_in(path, leaf.path) for leaf in leaves):
             return leaves
-        for leaf in leaves:  # what is in there, if anything, must not end with this process
+        for leaf in leaves:  # their members must not be killed along with this process
             leaf.release()
         return []
 
     def place(self, name: str, record: Recorded | None, process: Process) -> tuple[bool, str]:
-        """Return whether a process is in the domain of a daemon, and else in whose it is, or ""."""
+        """Return (True, "") if a process is in the daemon's domain, else (False, owner or "")."""
         keeper = self.find_keeper(record)
         if record is not None and keeper:
             # The init of a pid namespace may be the daemon itself (ns_init = false).
@@ -119,7 +118,7 @@ class Territory:
 
 
 def open_same(wanted: ProcessId) -> int:
-    """Return a pidfd of a process of this boot if it lives, which the caller closes; else -1."""
+    """Return a pidfd for exactly this process, or -1 if it has exited. The caller closes it."""
     opened = procfs.open_process(wanted.pid)
     if opened is None:
         return -1
@@ -131,10 +130,10 @@ def open_same(wanted: ProcessId) -> int:
 
 
 def find_first(leaves: list[Leaf]) -> int:
-    """Return the pid of the process in leaves that a start has begun with; 0: it has ended.
+    """Return the pid of the process originally launched in these cgroups, or 0.
 
-    Its parent is not in them, and it leads the session that a start makes. What it has left behind
-    does not, or there are several that cannot be told apart.
+    That process is a session leader whose parent is outside the cgroups. The result is 0 unless
+    exactly one process qualifies.
     """
     members = {pid for leaf in leaves for pid in leaf.members() if pid > 0}
     first = [pid for pid in members if procfs.parent_of(pid) not in members and _leads_session(pid)]
@@ -153,12 +152,12 @@ def _is_in(path: str, directory: str) -> bool:
 
 
 class LeafDomain:
-    """The cgroups that earlier masters made for a daemon: one, as a rule."""
+    """An adopted kill domain that consists of leaf cgroups, usually one."""
 
     __slots__ = ("_leaves", "_loop", "rung")
 
     def __init__(self, loop: Loop, leaves: list[Leaf], on_change: Callable[[], None]) -> None:
-        """Take over the leaves; `on_change` is called when they may be empty."""
+        """Take ownership of the cgroups. `on_change` is called when they may be empty."""
         self._loop, self._leaves, self.rung = loop, leaves, "cgroup"
         for leaf in leaves:
             leaf.forget_ooms()
@@ -166,85 +165,85 @@ class LeafDomain:
 
     @property
     def leaf(self) -> Leaf:
-        """The one that is recorded, which stays the domain's."""
+        """The cgroup in the daemon's record. The domain keeps ownership."""
         return self._leaves[0]
 
     def is_empty(self) -> bool:
-        """Return whether no live process is in them."""
+        """Return whether the cgroups contain no live process."""
         return not any(leaf.is_populated() for leaf in self._leaves)
 
     def find_oom(self) -> str:
-        """Return which memory was out when a process in them was killed for that, or ""."""
+        """Return which memory limit caused an OOM kill in the cgroups, or ""."""
         return next(filter(None, (leaf.find_oom() for leaf in self._leaves)), "")
 
     def members(self) -> list[int]:
-        """Return the pids of the processes in them."""
+        """Return the pids of all processes in the cgroups."""
         return [pid for leaf in self._leaves for pid in leaf.members()]
 
     def signal(self, signal: int, asked: Asked | None) -> None:
-        """Send a signal to every process in them that was not asked before."""
+        """Signal every process in the cgroups, except the earlier `recipients`."""
         signal_members(self.members, signal, asked)
 
     def kill(self) -> None:
-        """SIGKILL every process in them."""
+        """Send SIGKILL to every process in the cgroups."""
         for leaf in self._leaves:
             leaf.kill()
 
     def fence(self, until: Ns, pid: int) -> bool:
-        """See `Life.fence`; False also if a process is in none of them, 0: there is none."""
+        """Set the kill deadline; return False on failure or if a nonzero `pid` is outside."""
         for leaf in self._leaves:
             if leaf.fencer is None or not leaf.fencer(leaf, until):
                 return False
         return not pid or any(leaf.holds(pid) for leaf in self._leaves)
 
     def release(self) -> None:
-        """Stop to watch them; an empty directory goes."""
+        """Stop watching the cgroups and remove those that are empty."""
         for leaf in self._leaves:
             self._loop.unwatch(leaf.events_fd())
             leaf.release()
 
 
 class KeeperDomain:
-    """What a process of ours keeps that an earlier master started: shim.c, nsinit.c."""
+    """An adopted kill domain under a shim or namespace init from an earlier master."""
 
     __slots__ = ("_loop", "_pidfd", "rung")
 
     def __init__(self, loop: Loop, rung: str, pidfd: int, on_change: Callable[[], None]) -> None:
-        """Take over the keeper's pidfd. It ends with the last process of its domain."""
+        """Take ownership of the keeper's pidfd. The keeper exits when its domain is empty."""
         self._loop, self.rung, self._pidfd = loop, rung, pidfd
 
         def on_end() -> None:
-            # Once is enough: somebody may have killed the keeper, and not the daemon.
+            # Report only once: the daemon may keep running after its keeper was killed.
             on_change()
             loop.unwatch(pidfd)
 
         loop.watch(pidfd, READ, on_end)
 
     def is_empty(self) -> bool:
-        """Return whether the keeper has ended."""
+        """Return whether the keeper process has exited."""
         return has_ended(self._pidfd)
 
     def signal(self, signal: int, asked: Asked | None) -> None:
-        """Ask every process in it to end that was not asked before."""
-        send_signal(self._pidfd, SIGCONT)  # only its parent would learn that it was stopped
+        """Send a stop signal to every process in the domain, except the earlier `recipients`."""
+        send_signal(self._pidfd, SIGCONT)  # the keeper may be stopped without our knowledge
         if asked is None:
-            # Without a master it passes on this one only.
+            # A keeper without a master forwards only SIGTERM.
             send_signal(self._pidfd, SIGKILL if signal == SIGKILL else SIGTERM)
         else:
             signal_members(self.members, signal, asked)
 
     def members(self) -> list[int]:
-        """Return the pids of all processes that it keeps, as far as they can be seen."""
+        """Return the pids of the keeper's visible descendants."""
         pid = pid_of(self._pidfd)
         return list_below(pid) if pid > 0 else []
 
     def kill(self) -> None:
-        """SIGKILL every process in it."""
-        # A namespace ends with its init; a shim must live on until it has ended the others.
+        """Send SIGKILL to every process in the domain."""
+        # Killing an init kills its namespace, but a shim must stay alive to kill its descendants.
         send_signal(self._pidfd, SIGKILL if self.rung == "pidns" else SIGQUIT)
         send_signal(self._pidfd, SIGCONT)
 
     def release(self) -> None:
-        """Stop to watch it; the keeper goes on."""
+        """Stop watching the keeper process and leave it running."""
         self._loop.unwatch(self._pidfd)
         os.close(self._pidfd)

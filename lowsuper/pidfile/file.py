@@ -1,17 +1,15 @@
-"""Pidfiles: written whole or not at all, and read wherever a hostile user may have put them.
+"""Write pidfiles atomically and read them safely from untrusted directories.
 
-Written through a new file beside the old one, which takes its place by rename(2): whoever reads
-it sees one pid or the other, and a symbolic link there is replaced, not followed.
+Writes use a temporary file and rename(2). Readers see either the old or the new pid, and a symbolic
+link is replaced rather than followed.
 
-Read with the file pinned before it is opened: the last component is looked up with O_PATH, which
-reaches no driver, waits for no writer of a FIFO and follows no link; only what turns out to be a
-plain file with one name is opened then, by that same descriptor. So nothing that a user can put
-there blocks the master, or makes it read a file of somebody else. What was in a file is never
-quoted: it may be another's secret.
+Reads first open the last component with O_PATH, which invokes no driver, does not block on a FIFO
+and follows no link. Only a regular file with a single hard link is then reopened through that
+descriptor. A user therefore cannot block the master or make it read another user's file. File
+contents never appear in messages, because they could be secret.
 
-What remains: the directory itself is looked up like any other path, so one that lies on a dead
-network file system or in a FUSE of its user's can hang the master. (Root is not let into a user's
-FUSE unless the machine's fuse.conf has `user_allow_other`.)
+Limitation: the directory is resolved normally, so a hung network or FUSE file system can block the
+master. Root can only enter a user's FUSE mount if fuse.conf has `user_allow_other`.
 """
 
 from __future__ import annotations
@@ -48,7 +46,7 @@ MAX_LINE = 64
 MAX_BYTES = 64 * 1024
 MAX_DIGITS = 10
 MAX_PID = 1 << 22  # PID_MAX_LIMIT, see proc_sys_kernel(5)
-NAMES = 100  # of temporary files that may be taken
+NAMES = 100  # temporary file names to try
 TRIES = 10
 
 DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
@@ -58,7 +56,7 @@ WRITE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 RESOLVE_NO_XDEV, RESOLVE_NO_SYMLINKS, RESOLVE_BENEATH = 0x01, 0x04, 0x08
 RESOLVE = RESOLVE_NO_XDEV | RESOLVE_NO_SYMLINKS | RESOLVE_BENEATH
 
-IS_NOT_THERE = "is not there"
+IS_NOT_THERE = "does not exist"
 KINDS = {
     stat.S_IFLNK: "is a symbolic link",
     stat.S_IFIFO: "is a FIFO",
@@ -68,37 +66,37 @@ KINDS = {
     stat.S_IFSOCK: "is a socket",
 }
 REASONS = {
-    EACCES: "cannot be reached: Permission denied",
-    EINVAL: "has a name that no file can have",
+    EACCES: "cannot be accessed: Permission denied",
+    EINVAL: "has an invalid name",
     EISDIR: KINDS[stat.S_IFDIR],
-    ELOOP: "cannot be reached: too many symbolic links",
-    ENAMETOOLONG: "has too long a name",
+    ELOOP: "cannot be accessed: too many symbolic links",
+    ENAMETOOLONG: "cannot be accessed: file name too long",
     ENOENT: IS_NOT_THERE,
-    ENOTDIR: "cannot be reached: what should be its directory is none",
-    EXDEV: "is a mount of its own, which is not followed (mount its directory instead)",
+    ENOTDIR: "cannot be accessed: a path component is not a directory",
+    EXDEV: "is a mount point, which is unsupported (mount its directory instead)",
 }
 
 
 class _RefusedError(Exception):
-    """A file is not read, or there is no pid in it; the text is the reason."""
+    """A pidfile is unsafe to read or contains no valid pid."""
 
 
 def read_pidfile(path: str) -> Reading:
-    """Return what is at `path`; never blocks, and every oddity is a `reason`.
+    """Read a pidfile without blocking. Any problem is returned in `reason`, not raised.
 
-    Links are allowed in the directory, not in the last component, and that must not be a mount of
-    its own. Of the file only the first line counts: blanks, up to ten digits, blanks; it must end
-    within 64 bytes. A number without a newline may be half of one: see `Reading.complete`.
+    The directory may contain symbolic links, but the file must not be a link or a mount point. Only
+    the first line is used: at most 64 bytes, with up to ten digits and optional whitespace. A
+    number without a newline may be partly written; see `PidfileContents.complete`.
 
-    `owner` is that of the file whenever there is one, of a link or a FIFO too. `safe` is only
-    asked where there is a number: see `linux.safepath` for the directories.
+    `owner` is set whenever the file exists, even for a link or FIFO. `safe` is only evaluated if
+    there is a pid; see `linux.safepath`.
 
-    Takes about 0.05 ms. See openat2(2), Linux 5.6; without it the same is done in more steps.
+    Takes about 0.05 ms. Uses openat2(2) (Linux 5.6) if available.
     """
     try:
         dir_fd, name = _open_parent(path)
     except FileNotFoundError:
-        return Reading(reason=f"{IS_NOT_THERE}, and neither is its directory", missing=True)
+        return Reading(reason=f"{IS_NOT_THERE}, and neither does its directory", missing=True)
     except OSError as error:
         return Reading(reason=_explain(error))
     try:
@@ -112,16 +110,16 @@ def read_pidfile(path: str) -> Reading:
 
 
 def _open_parent(path: str) -> tuple[int, str]:
-    """Return the directory of `path`, which the caller closes, and the name in there."""
+    """Return a descriptor for the parent directory, which the caller closes, and the name."""
     directory, name = os.path.split(path)
     if name in ("", ".", ".."):
         raise IsADirectoryError(EISDIR, os.strerror(EISDIR), path)
     try:
         dir_fd = os.open(directory or ".", DIRECTORY)
-    except ValueError:  # a NUL, or what the encoding of file names does not have
+    except ValueError:  # a NUL byte or an unencodable character
         raise OSError(EINVAL, os.strerror(EINVAL), path) from None
     try:
-        is_possible = b"\0" not in os.fsencode(name)  # C would take the name to end there
+        is_possible = b"\0" not in os.fsencode(name)  # C would truncate the name
     except UnicodeEncodeError:
         is_possible = False
     if not is_possible:
@@ -131,7 +129,7 @@ def _open_parent(path: str) -> tuple[int, str]:
 
 
 def _read_at(dir_fd: int, name: str) -> Reading:
-    """Read a pidfile of a directory; `safe` is that of the file alone."""
+    """Read a pidfile relative to `dir_fd`. The result's `safe` ignores the directory."""
     for _ in range(TRIES):
         try:
             fd = _look(dir_fd, name)
@@ -155,16 +153,15 @@ def _read_at(dir_fd: int, name: str) -> Reading:
             )
         finally:
             os.close(fd)
-    return Reading(reason="is replaced again and again")
+    return Reading(reason="keeps being replaced")
 
 
 def _look(dir_fd: int, name: str) -> int:
-    """Return an O_PATH descriptor of a name in a directory, of a link itself."""
+    """Open a directory entry with O_PATH, without following links or crossing mounts."""
     try:
         return native.openat2(dir_fd, name, LOOK, resolve=RESOLVE)
     except KernelError as error:
-        # EPERM: a filter of system calls that does not know this one. Opening with O_PATH has no
-        # such error of its own.
+        # EPERM comes from a seccomp filter that predates openat2; O_PATH itself never causes it.
         if error.errno not in (ENOSYS, EPERM):
             raise
     fd = os.open(name, LOOK, dir_fd=dir_fd)
@@ -175,25 +172,20 @@ def _look(dir_fd: int, name: str) -> int:
 
 
 def _was_replaced(fd: int, dir_fd: int, name: str, status: os.stat_result) -> bool:
-    """Return whether a plain file with one name may have lost the one by which it was looked up.
+    """Return whether the entry through which `fd` was opened may have been unlinked or moved.
 
-    Race: a user makes a hard link to a file of root's, we look it up, the user removes the link,
-    and what we then see is a file with one name: root's. But a name that was removed stays removed
-    for who has looked it up, even if one like it is made again: the kernel calls it deleted. If it
-    is in its directory after the names were counted, it was the one that was counted.
+    Race: a user hard-links a file of root's and removes the link after it was opened here, so the
+    link count is 1 again. The kernel marks the opened entry as deleted, even if the name is
+    recreated. If the entry is still in its directory after the count was read, it is the only link.
 
-    Args:
-        fd: what was looked up, an O_PATH descriptor.
-        dir_fd: where.
-        name: as what.
-        status: of `fd`, from before this call.
+    `fd` is an O_PATH descriptor, and `status` must have been read from it before this call.
     """
     if not status.st_nlink:
         return True
     if not stat.S_ISREG(status.st_mode) or status.st_nlink > 1:
         return False
     if safepath.is_owned(os.fstat(dir_fd)):
-        return False  # nobody but root and us can play this there
+        return False  # only root and the master's user can modify the directory
     try:
         _wait_for_removals(dir_fd)
         directory = os.readlink(b"/proc/self/fd/%d" % dir_fd)
@@ -202,16 +194,16 @@ def _was_replaced(fd: int, dir_fd: int, name: str, status: os.stat_result) -> bo
         raise _RefusedError(_explain_proc(error)) from None
     where, _, what = now.rpartition(b"/")
     is_deleted = what.endswith(b" (deleted)") and what != os.fsencode(name)
-    # Elsewhere, the removal of what was moved there could be under way unseen.
+    # If the entry was moved to another directory, an unlink may be in progress there.
     return is_deleted or (where or b"/") != directory
 
 
 def _wait_for_removals(dir_fd: int) -> None:
-    """Let removals in a directory that are under way come to their end.
+    """Wait for unlink(2) and rename(2) calls in progress in a directory.
 
-    unlink(2) and rename(2) lower the count of names first and declare the name deleted after that,
-    under the directory's lock; listing the directory waits for that lock. Who may not list it is
-    not root, whose files this is about.
+    They decrement the link count before marking the entry as deleted, both under the directory
+    lock, and listing the directory waits for that lock. A permission error is ignored, because the
+    attack only matters to root.
     """
     try:
         list_fd = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=dir_fd)
@@ -225,7 +217,7 @@ def _wait_for_removals(dir_fd: int) -> None:
 
 
 def _mount_of(fd: int) -> str:
-    """Return the number of the mount of an open file, see proc_pid_fdinfo(5)."""
+    """Return the mount ID of an open file; see proc_pid_fdinfo(5)."""
     with open(f"/proc/self/fdinfo/{fd}", "rb") as file:
         for line in file:
             key, _, value = line.partition(b":")
@@ -235,11 +227,11 @@ def _mount_of(fd: int) -> str:
 
 
 def _read_start(fd: int, status: os.stat_result) -> bytes:
-    """Return the first bytes of what an O_PATH descriptor stands for, if it is a plain file."""
+    """Validate the file behind an O_PATH descriptor and return its first bytes."""
     if not stat.S_ISREG(status.st_mode):
-        raise _RefusedError(KINDS.get(stat.S_IFMT(status.st_mode), "is not a plain file"))
+        raise _RefusedError(KINDS.get(stat.S_IFMT(status.st_mode), "is not a regular file"))
     if status.st_nlink > 1:
-        raise _RefusedError("has another hard link")
+        raise _RefusedError("has more than one hard link")
     if status.st_size > MAX_BYTES:
         raise _RefusedError("is larger than 64 KiB")
     try:
@@ -255,10 +247,9 @@ def _read_start(fd: int, status: os.stat_result) -> bytes:
 
 
 def parse_pid(text: bytes) -> tuple[int, bool]:
-    """Return the pid of a pidfile's first line, and whether that line is complete.
+    """Return the pid on a pidfile's first line, and whether that line is complete.
 
-    Args:
-        text: how the file begins; all of it if it is shorter than 65 bytes.
+    `text` is the first 65 bytes of the file, or all of a shorter file.
     """
     if not text:
         raise _RefusedError("is empty")
@@ -267,38 +258,38 @@ def parse_pid(text: bytes) -> tuple[int, bool]:
         raise _RefusedError("has a first line of more than 64 bytes")
     digits = line.strip(b" \t\r")
     if digits.startswith(b"-") and digits[1:].isdigit():
-        raise _RefusedError("holds a negative number")
+        raise _RefusedError("contains a negative number")
     if not digits[:1].isdigit():
         raise _RefusedError("does not begin with a number")
     if not digits.isdigit():
-        raise _RefusedError("holds more than a number on its first line")
+        raise _RefusedError("contains extra text after the pid")
     if len(digits) > MAX_DIGITS or int(digits) > MAX_PID:
-        raise _RefusedError("holds a number that is larger than any pid")
+        raise _RefusedError("contains an out-of-range pid")
     if int(digits) == 0:
-        raise _RefusedError("holds the number 0")
+        raise _RefusedError("contains the invalid pid 0")
     return int(digits), bool(newline)
 
 
 def _explain(error: OSError) -> str:
-    return REASONS.get(error.errno or 0) or f"cannot be reached: {error.strerror}"
+    return REASONS.get(error.errno or 0) or f"cannot be accessed: {error.strerror}"
 
 
 def _explain_proc(error: OSError) -> str:
-    """Return the reason for an error at /proc/self/fd/N, which stands for a file."""
+    """Describe a failure to access a pidfile through /proc/self/fd."""
     if error.errno == EAGAIN:
-        return "is busy (somebody holds a lease on it)"
+        return "is busy (another process holds a lease on it)"
     is_missing = error.errno == ENOENT
     return f"cannot be read: {'/proc is not mounted' if is_missing else error.strerror}"
 
 
 def write_pidfile(path: str, pid: int) -> None:
-    """Write `pid` and a newline to `path`, mode 0644 whatever the umask.
+    """Atomically write `pid` and a newline to `path`, with mode 0644 regardless of umask.
 
-    If it fails, what was at `path` stays as it is. In a directory of an unprivileged user, that
-    user can take the file away again, but not make this write to anything else.
+    On failure the old file is unchanged. An unprivileged owner of the directory can remove the
+    file, but cannot redirect the write.
 
     Raises:
-        KernelError: the directory does not take the file, or `path` is a directory.
+        KernelError: The file cannot be created, or `path` is a directory.
     """
     try:
         dir_fd, name = _open_parent(path)
@@ -307,14 +298,14 @@ def write_pidfile(path: str, pid: int) -> None:
     try:
         _replace_beside(dir_fd, name, b"%d\n" % pid)
     except OSError as error:
-        advice = "all temporary names beside it are taken" if error.errno == EEXIST else ""
+        advice = "all temporary file names are in use" if error.errno == EEXIST else ""
         raise KernelError("pidfile", error.errno or 0, path, advice) from error
     finally:
         os.close(dir_fd)
 
 
 def _replace_beside(dir_fd: int, name: str, data: bytes) -> None:
-    """Replace a file by way of a temporary name that is free: others may have taken some."""
+    """Replace a file atomically, using the first unused temporary name."""
     for number in range(NAMES):
         temporary = f".{name[:50]}.{os.getpid()}.{number}"
         try:
@@ -327,16 +318,17 @@ def _replace_beside(dir_fd: int, name: str, data: bytes) -> None:
 
 
 def remove_pidfile(path: str, pid: int | None = None) -> str:
-    """Remove `path`; with `pid` only if that is what it holds. Its absence is no error.
+    """Remove a pidfile if it exists and contains `pid`; None matches any contents.
 
-    Return why it could not be seen what it holds, a phrase, or "".
+    Race: a file that another program creates between the read and the unlink is removed instead,
+    since Linux has no conditional unlink. Both steps use one directory descriptor, so no other
+    directory can be affected.
 
-    Race: between the look at the file and its removal another program may put its own in place,
-    and that goes then. There is no call that removes a name only while it means a given file. As
-    both steps go through one descriptor of the directory, nothing in another directory can be hit.
+    Returns:
+        The reason if the file was kept because no pid could be read, otherwise "".
 
     Raises:
-        KernelError: it cannot be removed.
+        KernelError: The file cannot be removed.
     """
     try:
         dir_fd, name = _open_parent(path)
@@ -359,7 +351,7 @@ def remove_pidfile(path: str, pid: int | None = None) -> str:
 
 
 def write_own(paths: Iterable[str], say: Callable[[str], None]) -> set[str]:
-    """Write our pid to each path; return those, absolute, that took it, and say what is wrong."""
+    """Write this process's pid to each path, log errors, and return the absolute paths written."""
     written = set()
     for path in paths:
         try:
@@ -371,11 +363,11 @@ def write_own(paths: Iterable[str], say: Callable[[str], None]) -> set[str]:
 
 
 def remove_own(paths: Iterable[str], say: Callable[[str], None]) -> None:
-    """Remove those of these pidfiles that hold our pid; say what is wrong."""
+    """Remove the pidfiles that contain this process's pid, logging any errors."""
     for path in paths:
         try:
             why = remove_pidfile(path, os.getpid())
             if why:
-                say(f"pidfile {path} stays: it {why}")
+                say(f"not removing pidfile {path}: the file {why}")
         except KernelError as error:
             say(str(error))

@@ -1,8 +1,8 @@
-"""One life of a smart daemon: its kill domain, and the process in it that its pidfile names.
+"""Track one run of a smart daemon: its kill domain and the process in its pidfile.
 
-The life begins with a launch, which `process.life.Life` looks after, or with a process that was
-found running, whose kill domain an earlier master has made: a leaf, or a process of ours that keeps
-the domain. The named process need not be our child, and may become another one (`follow`).
+A run starts either with a launch, tracked by `DaemonRun`, or with the adoption of a process whose
+kill domain an earlier master created. The main process need not be the master's child, and can
+change during the run (`watch_main`).
 """
 
 from __future__ import annotations
@@ -33,47 +33,48 @@ if TYPE_CHECKING:
     from lowsuper.process.signals import Asked
 
     class Informant(Protocol):
-        """Somebody who reaps what is not our child, and tells of it: see `init.channel`."""
+        """Reports exit statuses of processes that init reaps; see `init.channel`."""
 
         def await_status(self, pid: int, patience: Ns, tell: Callable[[int | None], None]) -> None:
-            """Tell the raw wait status of a process that has ended, or None, after `patience`."""
+            """Report an exited process's raw wait status to the callback, or None on timeout."""
 
         def forget(self, pid: int) -> None:
-            """Take no earlier process of this number for the one that has it now."""
+            """Discard any status stored for an earlier process with this pid."""
 
     class Domain(Protocol):
-        """The kill domain of a life that was found; whoever made it told nobody how to end it."""
+        """A kill domain that was created by an earlier master."""
 
         rung: str
 
         def is_empty(self) -> bool:
-            """Return whether no process is in it."""
+            """Return whether the domain contains no process."""
 
         def members(self) -> list[int]:
-            """Return the pids of its processes."""
+            """Return the pids of the domain's processes."""
 
         def signal(self, signal: int, asked: Asked | None) -> None:
-            """Send a signal to every process in it that was not asked before."""
+            """Signal every process in the domain, except the earlier `recipients`."""
 
         def kill(self) -> None:
-            """SIGKILL every process in it."""
+            """Send SIGKILL to every process in the domain."""
 
         def release(self) -> None:
-            """Stop to watch it, and close what belongs to it."""
+            """Stop watching the domain and close its descriptors."""
 
 
 NOBODY = ProcessId(0, 0)
-REAP_PATIENCE: Ns = 2 * SECOND  # for a parent that is not us to reap...
-START_PATIENCE: Ns = SECOND // 10  # ...and how long a next start may wait for that
-KEEPER_PATIENCE: Ns = SECOND // 10  # for a keeper to end after the last of its domain
+REAP_PATIENCE: Ns = 2 * SECOND  # for another parent to reap the daemon
+START_PATIENCE: Ns = SECOND // 10  # how long that wait may delay a restart
+KEEPER_PATIENCE: Ns = SECOND // 10  # for a keeper to exit once its domain is empty
 
 
 def find_patience(spec: DaemonSpec) -> Ns:
-    """Return how long the news of the end of a daemon may wait for its parent to reap it.
+    """Return how long a daemon's exit event may wait for its parent to reap it.
 
-    Where the exit status decides what the master ends with, long. A program that finds its own
-    pidfile, and a zombie of that number, does not start (celery, PostgreSQL): an init that is
-    worth its name reaps at once, so a moment. No daemon looks for what lowsuper writes.
+    The wait is long if the status determines the master's exit code. Otherwise it is short: some
+    programs (celery, PostgreSQL) refuse to start while their pidfile refers to a zombie, and init
+    normally reaps promptly. No wait is needed if lowsuper writes the pidfile, since the daemon does
+    not read it.
     """
     if spec.control:
         return REAP_PATIENCE
@@ -81,10 +82,11 @@ def find_patience(spec: DaemonSpec) -> Ns:
 
 
 class SmartLife:
-    """Owns the launch or the found domain, and the pidfd of the named process.
+    """One run of a smart daemon. Owns its kill domain and the main process's pidfd.
 
-    It posts ExecOk and SpawnFailed of a launch; Exited of the launched process until another one
-    is named, and of that one from then on; Emptied; and Reaped.
+    It posts the spawn result, the exit of the main process, its delayed exit status, and an event
+    when the domain is empty. The launched process is the main process until the pidfile identifies
+    another.
     """
 
     __slots__ = (
@@ -118,15 +120,10 @@ class SmartLife:
         patience: Ns,
         informant: Informant | None = None,
     ) -> None:
-        """Begin with nothing; `launched`, `adopt` and `follow` say what there is.
+        """Create an empty run, to be filled by `set_launch`, `adopt` and `watch_main`.
 
-        Args:
-            loop: to watch with.
-            name: of the daemon.
-            run: of the daemon.
-            post: takes the events.
-            patience: how long the news of its end may wait until its parent has reaped it.
-            informant: who tells its exit status where the kernel does not.
+        `timeout` is the result of `reap_timeout`. `status_source` supplies exit statuses that the
+        kernel does not report.
         """
         self._informant = informant
         self._loop, self.name, self.run, self._post, self._patience = (
@@ -138,40 +135,40 @@ class SmartLife:
         )
         self._launch: Life | None = None
         self._domain: Domain | None = None
-        self.identity = NOBODY  # of the named process
-        self._asked: Asked | None = None  # to end, the last time
-        self._pidfd = -1  # of the same; -1: it is the launched one, which `_launch` watches
-        self._ended = False  # the named process has ended...
-        self._told = False  # ...and that was posted
-        self._reaping = False  # ...and its parent is being waited for
+        self.identity = NOBODY  # of the main process
+        self._asked: Asked | None = None  # of the last stop signal
+        self._pidfd = -1  # of the main process; -1 if `_launch` watches it
+        self._ended = False  # the main process has exited
+        self._told = False  # its exit event has been posted
+        self._reaping = False  # waiting for its parent to reap it
         self._reports = False  # Reaped may follow, even after `release`
         self._released = False
-        self.reaped_pid = 0  # of the process that `Reaped` is about
-        self.over = False  # nothing of it is left
+        self.reaped_pid = 0  # the subject of the `Reaped` event
+        self.over = False  # no process of the run remains
 
     @property
     def pids(self) -> tuple[int, ...]:
-        """The pids of which the master may be told as of our children."""
+        """The pids that this run may have in the master's table of exit callbacks."""
         return (self.pid, *(self._launch.pids if self._launch is not None else ()))
 
     def owns(self, callback: Callable[[], None]) -> bool:
-        """Return whether this is what the master calls for one of `pids`."""
+        """Return whether an exit callback belongs to this run."""
         if callback == self.on_named_exit:
             return True
         return self._launch is not None and self._launch.owns(callback)
 
-    # How it begins.
+    # Setup.
 
     def launched(self, launch: Life) -> None:
-        """Take over the launch, whose `post` must be `on_launch`."""
+        """Take ownership of the launched run, which must post its events to `on_launch`."""
         self._launch = launch
 
     def adopt(self, domain: Domain) -> None:
-        """Take over a domain that was found; `on_domain` must be what it calls."""
+        """Take ownership of an existing kill domain, whose callback must be `on_domain`."""
         self._domain = domain
 
     def follow(self, identity: ProcessId, pidfd: int) -> None:
-        """Take a process for the daemon from now on; `pidfd` becomes this life's."""
+        """Make a process the daemon's main process, taking ownership of `pidfd`."""
         if identity == self.identity and not self._ended:
             os.close(pidfd)
             return
@@ -188,20 +185,20 @@ class SmartLife:
 
     @property
     def pid(self) -> int:
-        """The pid of the named process; 0 if there is none yet."""
+        """The pid of the main process, or 0 if the pidfile has not identified one yet."""
         return self.identity.pid
 
     @property
     def has_ended(self) -> bool:
-        """Return whether the named process has ended."""
+        """Whether the main process has exited."""
         return self._ended
 
     def is_watching(self, identity: ProcessId) -> bool:
-        """Return whether this is the named process, and has not ended."""
+        """Return whether `identity` is the main process and has not exited."""
         return not self._ended and identity == self.identity
 
     def let_survive(self) -> bool:
-        """Tell the keeper of the launch to survive us; False: it is gone."""
+        """Allow the keeper process to outlive the master; return False if it is gone."""
         return self._launch is None or spawn.send_survive(self._launch.channel_fd)
 
     @property
@@ -211,48 +208,48 @@ class SmartLife:
 
     @property
     def known_pid(self) -> int:
-        """The pid of the named process, or until there is one of the launched; 0: neither."""
+        """The pid from the pidfile if known, otherwise that of the launched process, or 0."""
         if self.pid or self._launch is None:
             return self.pid
         return self._launch.known_pid
 
     @property
     def known_pidfd(self) -> int:
-        """The pidfd of the same, which stays the life's; -1: there is none."""
+        """The pidfd for `known_pid`, or -1. The run keeps ownership."""
         if self._pidfd >= 0 or self._launch is None:
             return self._pidfd
         return self._launch.known_pidfd
 
     @property
     def keeper_pid(self) -> int:
-        """The pid of the process that keeps the domain of the launch; 0: there is none."""
+        """The pid of the shim or namespace init that this master launched, or 0."""
         return 0 if self._launch is None else self._launch.keeper_pid
 
     @property
     def leaf(self) -> Leaf | None:
-        """The leaf that the daemon is in, which stays the launch's or the domain's."""
+        """The daemon's leaf cgroup, if any. The run keeps ownership."""
         if self._launch is not None:
             return self._launch.leaf
         return self._domain.leaf if isinstance(self._domain, LeafDomain) else None
 
     @property
     def rung(self) -> str:
-        """The rung of the kill domain."""
+        """The kill domain type, or "process" if there is no domain."""
         if self._launch is not None:
             return self._launch.rung
         return self._domain.rung if self._domain is not None else "process"
 
-    # What happens to it.
+    # Event handlers.
 
     def on_launch(self, event: DaemonEvent) -> None:
-        """Take an event of the launch."""
+        """Handle an event from the launched process."""
         match event:
             case Exited(left=left) if self._told:
-                # The named process ended first; this is the launcher, or what it waited for.
+                # The main process exited earlier; this is the launcher's exit.
                 if not left:
                     self._tell_empty()
             case Exited() if self._pidfd >= 0:
-                pass  # the launcher only; the daemon's own end is told by its pidfd
+                pass  # only the launcher exited; the pidfd reports the daemon's exit
             case Exited(left=left):
                 self._ended = self._told = True
                 self.over = not left
@@ -267,7 +264,7 @@ class SmartLife:
             self._tell_empty()
         elif self._ended and not self._reaping:
             self._tell_end(exit_status(self._pidfd))
-        # Else the end of the named process comes right after.
+        # Otherwise the exit of the main process is reported next.
 
     def _tell_empty(self) -> None:
         if not self.over:
@@ -275,7 +272,7 @@ class SmartLife:
             self._post(Emptied(self.run))
 
     def on_domain(self) -> None:
-        """The found domain may be empty now."""
+        """Check whether the adopted kill domain has become empty."""
         if self._domain is None or self.over or not self._domain.is_empty():
             return
         if self._pidfd < 0:
@@ -283,14 +280,14 @@ class SmartLife:
         self._on_empty()
 
     def on_named_exit(self) -> None:
-        """The named process has ended, if its pidfd says so."""
+        """Handle the exit of the main process, if its pidfd confirms it."""
         if self._pidfd < 0 or self._ended or not has_ended(self._pidfd):
             return
-        status = exit_status(self._pidfd)  # should it fail, the loop calls again
+        status = exit_status(self._pidfd)  # if this raises, the loop retries
         self._ended = True
         self._loop.unwatch(self._pidfd)
         if self._is_keeper_busy():
-            # It reaps the process first and ends itself right after if that was the last one.
+            # If this was the last process, the keeper exits right after reaping it.
             at = self._loop.now() + KEEPER_PATIENCE
             self._loop.set_timer(f"{self.name} keeper", at, self._on_keeper_time)
         elif status is None and self._patience and self._is_told_later():
@@ -315,7 +312,7 @@ class SmartLife:
             self._tell_end(exit_status(self._pidfd))
 
     def _tell_end(self, status: int | None) -> None:
-        """Post the end of the named process."""
+        """Post the exit event of the main process, at most once."""
         if self._told:
             return
         self._told = True
@@ -335,11 +332,11 @@ class SmartLife:
         self._forget_whom_to_tell()
 
     def _is_told_later(self) -> bool:
-        """Return whether the exit status, which is not known yet, may be."""
+        """Return whether the exit status can become available after the process is reaped."""
         return self._informant is not None or tells_status(self._pidfd)
 
     def _report(self, patience: Ns, tell: Callable[[int | None], None]) -> None:
-        """Wait for the exit status; the wait outlives this life."""
+        """Wait asynchronously for the exit status, even beyond the release of this run."""
         informant, pid = self._informant, self.pid
 
         def finish(status: int | None) -> None:
@@ -350,30 +347,30 @@ class SmartLife:
 
         try:
             pidfd = os.dup(self._pidfd)
-        except OSError:  # there is no descriptor left
+        except OSError:  # out of descriptors
             tell(None)
             return
         wait_for_reaping(self._loop, pidfd, f"{self.name}.{self.run}", patience, finish)
 
     def _find_oom(self) -> str:
-        """Return which memory was out when processes of it were killed for that, or ""."""
+        """Return which memory limit caused an OOM kill in this run, or ""."""
         if self._launch is not None and self._launch.leaf is not None:
             return self._launch.leaf.find_oom()
         return self._domain.find_oom() if isinstance(self._domain, LeafDomain) else ""
 
     def _is_left(self) -> bool:
-        """Return whether processes of the domain are there, the named one having ended."""
+        """Return whether processes remain in the kill domain after the main process exited."""
         try:
             if self._launch is not None:
                 return self._launch.has_others()
             return self._domain is not None and not self._domain.is_empty()
         except OSError:
-            return True  # it is watched: that it is empty will be told
+            return True  # the domain is watched and will report when it is empty
 
-    # What is done to it.
+    # Actions.
 
     def signal(self, signal: int, *, group: bool = True) -> None:
-        """Signal the named process and, with `group`, its group; if it has ended, what it left."""
+        """Signal the main process and optionally its group or, after its exit, the remainder."""
         if self._pidfd >= 0 and not self._ended:
             if group:
                 self._asked = self._note_group(signal)
@@ -384,24 +381,24 @@ class SmartLife:
             self._domain.signal(signal, self._asked if group else None)
 
     def wake(self) -> None:
-        """Let the named process and its group go on, if somebody has stopped them."""
+        """Send SIGCONT to the main process and its process group."""
         if self._pidfd >= 0 and not self._ended:
             signal_stranger(self._pidfd, SIGCONT)
         elif self._launch is not None:
             self._launch.wake()
 
     def _note_group(self, signal: int) -> Asked | None:
-        """Return whom the signal to the named process's group will reach; None: unknown."""
+        """Return the recipients of a signal to the main process's group, or None if unknown."""
         domain = self._launch or self._domain
         if domain is None or not leads_group(self._pidfd):
             return None
         try:
             return note_group(signal, self.pid, domain.members())
         except OSError:
-            return None  # to ask twice is better than not at all
+            return None  # signalling twice is better than not at all
 
     def kill(self) -> None:
-        """SIGKILL all of it."""
+        """Send SIGKILL to the main process and the whole kill domain."""
         if self._launch is not None:
             self._launch.kill()
         if self._domain is not None and not self.over:
@@ -410,11 +407,10 @@ class SmartLife:
             signal_stranger(self._pidfd, SIGKILL)
 
     def fence(self, until: Ns) -> bool:
-        """Let all of it be SIGKILLed at `until`: see `process.life.Life.fence`.
+        """Schedule SIGKILL for the whole kill domain; see `DaemonRun.fence`.
 
-        Returns:
-            False also where no keeper of an earlier master can be told, and where the named process
-            is in no domain.
+        This also returns False if the keeper belongs to an earlier master, or if the main process
+        is outside the domain.
         """
         if self.over:
             return True
@@ -423,11 +419,11 @@ class SmartLife:
             is_held = self._launch.fence(until) and (not named or self._is_inside(named))
         else:
             is_held = isinstance(self._domain, LeafDomain) and self._domain.fence(until, named)
-        # One that has just ended is in no domain any more.
+        # A process that has just exited is no longer in any domain.
         return is_held or (bool(named) and has_ended(self._pidfd) and not self._is_left())
 
     def _is_inside(self, pid: int) -> bool:
-        """Return whether a process is in the domain of the launch."""
+        """Return whether a process is in the kill domain that this master created for the run."""
         assert self._launch is not None
         if self._launch.over:
             return False
@@ -438,10 +434,10 @@ class SmartLife:
         return procfs.is_below(pid, self._launch.keeper_pid)
 
     def take_leaf(self) -> None:
-        """Hand over nothing: the next run gets a fresh leaf."""
+        """Return None: the cgroup of a smart daemon is never reused."""
 
     def release(self) -> None:
-        """Close everything; what lives of it lives on."""
+        """Close all descriptors and leave any remaining processes running."""
         self._forget_named()
         self._reaping = False
         self._loop.cancel_timer(f"{self.name} keeper")
@@ -454,7 +450,7 @@ class SmartLife:
 
     def _forget_whom_to_tell(self) -> None:
         if self._released and not self._reports:
-            self._post = ignore  # see there
+            self._post = ignore  # break the reference cycle through the callback
 
     def _forget_named(self) -> None:
         if self._pidfd >= 0:
@@ -466,16 +462,10 @@ class SmartLife:
 def wait_for_reaping(
     loop: Loop, pidfd: int, key: str, patience: Ns, tell: Callable[[int | None], None]
 ) -> None:
-    """Wait until the parent of a process that has ended reaps it, but not for long.
+    """Wait asynchronously, up to `timeout`, for a zombie's parent to reap it.
 
-    A pidfd hangs up then, and PIDFD_GET_INFO tells the status (Linux 6.15).
-
-    Args:
-        loop: to wait with.
-        pidfd: of the process; is closed at the end.
-        key: of the timer.
-        patience: the longest wait.
-        tell: gets the raw wait status, or None.
+    The pidfd then hangs up and PIDFD_GET_INFO returns the status (Linux 6.15). `on_status` receives
+    the raw wait status or None, and `pidfd` is closed. `key` is the timer key prefix.
     """
     timer = f"{key} reaped {pidfd}"
 
@@ -486,6 +476,6 @@ def wait_for_reaping(
         os.close(pidfd)
         tell(status)
 
-    # Its end is known, and level-triggered: only the hang-up is news.
+    # The pidfd is already readable, so wait only for the hangup.
     loop.watch(pidfd, HANGUP, finish)
     loop.set_timer(timer, loop.now() + patience, finish)

@@ -1,15 +1,14 @@
-"""Records of smart daemons: what one master notes for the next, in the state directory.
+"""Records of smart daemons, stored in the state directory for the next master.
 
-One file per pidfile, `NAME-HASH.record`, replaced whole by rename(2). It need not outlive a loss
-of power: the boot id in it would not match any more. Whatever is not exactly what `save` writes
-counts as no record, and is told.
+Each pidfile has one `NAME-HASH.record`, replaced atomically with rename(2). It need not survive a
+power failure, because its boot ID would no longer match. A malformed record is logged and ignored.
 
-Beside it lies `NAME-HASH.lock`. Who holds its flock governs the pidfile, and only that master
-writes the record. Lock files stay: to remove one would need a second lock.
+The master that holds the flock on `NAME-HASH.lock` manages the pidfile and is the only writer of
+the record. Lock files are never removed, because that would require a second lock.
 
-All is done below one descriptor of the directory, so a directory that is renamed goes on to be
-used. If it is removed, `save` and `lock` fail and say so; it is not made anew, because another
-master could have taken the same locks in another new one.
+All operations use one directory descriptor, so renaming the directory is harmless. If it is
+removed, `save` and `lock` fail. It is not recreated, because another master might already hold the
+same locks in a new directory.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ KEYS = ("pidfile", "boot_id", "main", "exe", "leaf", "keeper_kind", "keeper")
 MAX_BYTES = 64 * 1024
 MAX_PID = 1 << 22
 MAX_HOLDER = 200
-FULL = (ENOSPC, EDQUOT, EIO, EROFS)  # what a file system says that takes nothing more
+FULL = (ENOSPC, EDQUOT, EIO, EROFS)  # errors of a file system that accepts no writes
 
 FILE_MODE = 0o600
 READ = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
@@ -51,33 +50,32 @@ _boot_id: list[str] = []
 
 
 class BrokenError(LowsuperError):
-    """What is in a file is not what `render` writes; the text says in a few words why."""
+    """A record or lock file is malformed or untrusted."""
 
 
 class HeldError(LowsuperError):
-    """Another master governs a pidfile.
+    """Another master holds the lock on a pidfile.
 
-    Args:
-        pid: of the process that holds the lock; 0: it is not to be seen from here.
-        holder: who that is, in words; never "".
+    Attributes:
+        pid: The lock holder, or 0 if it is not visible in this pid namespace.
+        holder: A nonempty description of the holder.
     """
 
     def __init__(self, pid: int, holder: str) -> None:
-        """Keep both."""
         super().__init__(f"held by {holder}")
         self.pid, self.holder = pid, holder
 
 
 def boot_id() -> str:
-    """Return the id of this boot, see random(4).
+    """Return the ID of the current boot; see random(4).
 
     Raises:
-        KernelError: /proc is not there.
+        KernelError: /proc is not mounted.
     """
     if not _boot_id:
         path = "/proc/sys/kernel/random/boot_id"
         try:
-            with open(path, "rb") as file:  # a codec could not be loaded after a drop
+            with open(path, "rb") as file:  # codecs may be unreadable after dropping privileges
                 _boot_id.append(file.read().strip().decode())
         except OSError as error:
             raise KernelError("open", error.errno or 0, path) from error
@@ -85,7 +83,7 @@ def boot_id() -> str:
 
 
 def render(recorded: Recorded) -> str:
-    """Return the text of a record: a line of version, lines `key value`, and an end."""
+    """Serialize a record as a version line, `key value` lines and an end marker."""
     lines = [VERSION]
     for key in KEYS:
         value = getattr(recorded, key)
@@ -99,22 +97,22 @@ def render(recorded: Recorded) -> str:
 
 
 def parse(text: str) -> Recorded:
-    """Return the record of a text that `render` made.
+    """Parse the output of `render`.
 
     Raises:
-        BrokenError: it is anything else.
+        InvalidRecordError: The text is malformed.
     """
     version, *lines = text.split("\n")
     if version != VERSION:
         is_other = version.startswith(VERSION.rpartition(" ")[0] + " ") and lines
-        raise BrokenError("is of another version of lowsuper" if is_other else "is not a record")
+        raise BrokenError("has an unsupported version" if is_other else "has an invalid format")
     if len(lines) < len(KEYS) + 2 or lines[len(KEYS) :] != [END, ""]:
-        raise BrokenError("is cut short or too long")
+        raise BrokenError("is truncated or too long")
     values = []
     for key, line in zip(KEYS, lines, strict=False):
         found, blank, value = line.partition(" ")
         if found != key or not blank:
-            raise BrokenError(f"has no {key} where it should be")
+            raise BrokenError(f"lacks the {key} field")
         values.append(value)
     pidfile, boot, main, exe, leaf, kind, keeper = values
     if not boot:
@@ -137,7 +135,7 @@ def _escape(text: str) -> str:
 def _unescape(text: str) -> str:
     parts = [part.replace("\\n", "\n") for part in text.split("\\\\")]
     if any("\\" in part for part in parts):
-        raise BrokenError("has an escape that is none")
+        raise BrokenError("contains an invalid escape sequence")
     return "\\".join(parts)
 
 
@@ -147,19 +145,19 @@ def _parse_process(text: str) -> ProcessId | None:
     words = text.split(" ")
     numbers = [int(word) for word in words if word.isascii() and word.isdigit() and len(word) < 20]
     if len(numbers) != 3 or [str(number) for number in numbers] != words:
-        raise BrokenError("has a process that is none")
+        raise BrokenError("contains an invalid process identity")
     if not 1 <= numbers[0] <= MAX_PID:
-        raise BrokenError("has a pid that is none")
+        raise BrokenError("contains an invalid pid")
     return ProcessId(*numbers)
 
 
 class Lock:
-    """The right to govern a pidfile. It ends with `release`, and with the process."""
+    """The exclusive lock for managing a pidfile, held until `release` or process exit."""
 
     __slots__ = ("_lock_fd", "_text_fd")
 
     def __init__(self, lock_fd: int, text_fd: int) -> None:
-        """Take over two descriptors of the lock file; only the first has the flock."""
+        """Take ownership of two descriptors for the lock file; only `lock_fd` holds the flock."""
         self._lock_fd, self._text_fd = lock_fd, text_fd
 
     def hand_over(self) -> tuple[int, int]:
@@ -167,7 +165,7 @@ class Lock:
         return Kept(self._lock_fd), Kept(self._text_fd)
 
     def release(self) -> None:
-        """Let go; the file stays. Who watches it for IN_CLOSE_WRITE is told after that."""
+        """Unlock the file, then close it, which wakes waiters with IN_CLOSE_WRITE."""
         if self._lock_fd < 0:
             return
         lock_fd, text_fd = self._lock_fd, self._text_fd
@@ -181,22 +179,22 @@ class Lock:
 
 
 class Store:
-    """The records of one directory. Made by `open_store`."""
+    """The records and locks in one state directory. Created by `open_store`."""
 
     def __init__(self, directory: str, dir_fd: int) -> None:
-        """Take over `dir_fd`."""
+        """Take ownership of `dir_fd`."""
         self.directory: Final = directory
         self._fd = dir_fd
         self._uid = os.geteuid()
 
     def hand_over(self) -> tuple[str, int]:
-        """Return the constructor's arguments for the next program."""
+        """Return the constructor arguments for use after a re-exec."""
         return self.directory, Kept(self._fd)
 
     def load(self, pidfile: str) -> tuple[Recorded | None, str]:
-        """Return the record of a pidfile, or None; and what is wrong with it, or "".
+        """Return a pidfile's record (or None) and an error message (or "").
 
-        The problem is a sentence for the operator; that there is no record is none.
+        A missing record is not an error.
         """
         pidfile = os.path.abspath(pidfile)
         name = f"{make_key(pidfile)}.record"
@@ -211,14 +209,14 @@ class Store:
         else:
             if os.path.abspath(recorded.pidfile) == pidfile:
                 return recorded, ""
-            why = "is that of another pidfile"
-        return None, f"the record of {pidfile}, {self.directory}/{name}, {why}; it counts as none"
+            why = "belongs to another pidfile"
+        return None, f"record {self.directory}/{name} for {pidfile} {why}; ignoring it"
 
     def load_all(self) -> Iterator[Recorded]:
-        """Yield every good record, those of other masters too; each is read when it is asked for.
+        """Lazily yield every valid record, including those of other masters.
 
         Raises:
-            KernelError: the directory cannot be read.
+            KernelError: The directory cannot be read.
         """
         try:
             names = [name for name in os.listdir(self._fd) if name.endswith(".record")]
@@ -228,20 +226,20 @@ class Store:
             try:
                 recorded = parse(self._read(name))
             except (OSError, BrokenError):
-                continue  # whoever governs it is told of that
+                continue  # reported by the master that manages this pidfile
             yield recorded
 
     def save(self, recorded: Recorded) -> None:
-        """Write a record in place of the one before. Hold its pidfile's lock.
+        """Atomically replace a record. The caller must hold the pidfile's lock.
 
         Raises:
-            KernelError: it could not be written; the one before is still there.
+            KernelError: The write failed. The previous record is intact.
         """
         key = make_key(recorded.pidfile)
         temporary = f"{key}.new"
         data = render(recorded).encode("utf-8", "surrogateescape")
         try:
-            # What a master left that was killed while it wrote: only who has the lock writes.
+            # Only the lock holder writes, so an existing file was left by a killed master.
             unlink_if_there(temporary, self._fd)
             fd = os.open(temporary, WRITE, FILE_MODE, dir_fd=self._fd)
             fill_and_rename(fd, data, (temporary, f"{key}.record"), self._fd, FILE_MODE)
@@ -249,10 +247,10 @@ class Store:
             raise self._explain("record", error, f"{key}.record") from error
 
     def remove(self, pidfile: str) -> None:
-        """Remove the record of a pidfile; its absence is no error. Hold the lock.
+        """Remove a pidfile's record if it exists. The caller must hold the lock.
 
         Raises:
-            KernelError: it cannot be removed.
+            KernelError: The record cannot be removed.
         """
         key = make_key(pidfile)
         for name in (f"{key}.new", f"{key}.record"):
@@ -262,39 +260,37 @@ class Store:
                 raise self._explain("unlink", error, name) from error
 
     def lock_path(self, pidfile: str) -> str:
-        """Return the path of a pidfile's lock, which exists once somebody has tried it.
+        """Return the path of a pidfile's lock file, which the first `lock` call creates.
 
-        To wait for the lock, watch this for IN_CLOSE_WRITE, try again, and then wait; an attempt
-        that fails makes no such event. That a killed holder's lock is free when the event comes
-        is what Linux does (see `lock`), not what it promises; so if an event brought nothing, try
-        once more a little later. A pidfd of `HeldError.pid` comes after both for certain.
+        To wait for the lock, watch this path for IN_CLOSE_WRITE, retry once, then wait. Failed
+        attempts cause no event. Linux releases a killed holder's lock before the event (see `lock`)
+        but does not guarantee that, so retry shortly after an unsuccessful wake-up. A pidfd for
+        `LockHeldError.pid` always becomes readable after both.
         """
         return f"{self.directory}/{make_key(pidfile)}.lock"
 
     def lock(self, pidfile: str, holder: str) -> Lock:
-        """Take the lock of a pidfile; never waits.
+        """Acquire a pidfile's lock without blocking.
 
-        Args:
-            pidfile: its path.
-            holder: who we are, in words, for the others: one line.
+        `holder` is a one-line description of this master, shown by other masters.
 
         Raises:
-            HeldError: another process has it, or another `Lock` of ours.
-            KernelError: it cannot be made.
+            LockHeldError: The lock is already held, possibly by this process.
+            KernelError: The lock file cannot be created.
         """
         name = f"{make_key(pidfile)}.lock"
         fds: list[int] = []
         try:
-            # The flock belongs to a descriptor that cannot write, so that an attempt which fails
-            # makes no IN_CLOSE_WRITE and does not wake those who wait, itself included.
+            # Lock a read-only descriptor, so that a failed attempt causes no IN_CLOSE_WRITE, which
+            # would wake all waiters including this one.
             lock_fd = self._open_lock(name)
             fds.append(lock_fd)
             flock(lock_fd, LOCK_EX | LOCK_NB)
             text_fd = move_high(os.open(name, SHARE, FILE_MODE, dir_fd=self._fd))
             fds.append(text_fd)
             _write_text(text_fd, _sign(holder))
-            # Race: the closing of a file is told before its lock is let go. What a killed process
-            # had open is closed from the highest number down, so this way the lock goes first.
+            # Race: the close event precedes the release of that file's lock. A killed process's
+            # descriptors are closed in descending order, so give the lock the higher number.
             fds[0] = fcntl(lock_fd, F_DUPFD_CLOEXEC, text_fd + 1)
             os.close(lock_fd)
         except BlockingIOError as error:
@@ -302,7 +298,9 @@ class Store:
             close_all(fds)
             raise held from error
         except BrokenError as error:
-            raise KernelError("lock", EPERM, f"{self.directory}/{name}", f"it {error}") from error
+            raise KernelError(
+                "lock", EPERM, f"{self.directory}/{name}", f"the file {error}"
+            ) from error
         except OSError as error:
             close_all(fds)
             raise self._explain("lock", error, name) from error
@@ -313,7 +311,7 @@ class Store:
         os.close(self._fd)
 
     def _open_lock(self, name: str) -> int:
-        """Return a descriptor of a lock file, made if need be."""
+        """Open a lock file read-only, creating it if necessary."""
         try:
             fd = os.open(name, READ, dir_fd=self._fd)
         except FileNotFoundError:
@@ -336,30 +334,30 @@ class Store:
         try:
             return data.decode("utf-8", "surrogateescape")
         except UnicodeDecodeError:
-            raise BrokenError("is not a record") from None
+            raise BrokenError("has an invalid format") from None
 
     def _judge(self, fd: int) -> None:
-        """See that an open file is a plain one, and ours alone."""
+        """Check that an open file is regular and writable only by the master's user."""
         status = os.fstat(fd)
         if not stat.S_ISREG(status.st_mode):
-            raise BrokenError("is not a plain file")
+            raise BrokenError("is not a regular file")
         if status.st_uid != self._uid:
             raise BrokenError(f"belongs to uid {status.st_uid}")
         if status.st_mode & safepath.OTHERS_WRITE or status.st_nlink != 1:
-            raise BrokenError("can be written by others")
+            raise BrokenError("is writable by other users or has multiple hard links")
 
     def _explain(self, call: str, error: OSError, name: str) -> KernelError:
         advice = ""
         if error.errno == ENOENT and not os.fstat(self._fd).st_nlink:
-            advice = "the state directory was removed; restart lowsuper to make a new one"
+            advice = "the state directory was removed; restart lowsuper to recreate it"
         return KernelError(call, error.errno or 0, f"{self.directory}/{name}", advice)
 
 
 def make_key(pidfile: str) -> str:
-    """Return the file name that stands for the path of a pidfile.
+    """Return the base name of a pidfile's record and lock files.
 
-    The end of it is legible, the hash (FNV-1a, 64 bits) tells paths apart; paths come from the
-    configuration, so nobody looks for two that are alike, and `load` would see it.
+    It combines the pidfile's name with a 64-bit FNV-1a hash of its path. A weak hash is enough:
+    paths come from the configuration, and `load` detects collisions.
     """
     path = os.path.abspath(pidfile)
     digest = 0xCBF29CE484222325
@@ -371,16 +369,14 @@ def make_key(pidfile: str) -> str:
 
 
 def open_store(directory: str) -> Store:
-    """Make the state directory if need be, and open it.
+    """Open the state directory, an absolute path, creating it if necessary.
 
-    Only root and we may be able to say where it is; it must be ours, written by us alone, and no
-    link itself. What is missing above it is made with mode 0755, itself with 0700.
-
-    Args:
-        directory: an absolute path.
+    Only root and the master's user may control its ancestors. The directory must be owned and
+    writable only by that user, and must not be a symbolic link. It is created with mode 0700, its
+    parents with 0755.
 
     Raises:
-        KernelError: it cannot be had; the advice names `state-dir`.
+        KernelError: The directory is unavailable. The message refers to `state-dir`.
     """
     directory, name = split(directory)
     try:
@@ -397,7 +393,7 @@ def open_store(directory: str) -> Store:
 
 
 def _write_text(fd: int, text: bytes) -> None:
-    """Say who has a lock; where the disk takes nothing, the kernel knows it all the same."""
+    """Write the holder's description to a lock file. The lock works even if this fails."""
     try:
         os.ftruncate(fd, 0)
         os.write(fd, text)
@@ -411,13 +407,13 @@ def _sign(holder: str) -> bytes:
 
 
 def _find_holder(fd: int) -> tuple[int, str]:
-    """Return who holds the flock of an open file: its pid, and what it says of itself."""
+    """Return the pid and description of the process that holds the flock on a file."""
     from lowsuper.linux.locks import find_lock_holder
 
     pid = find_lock_holder(fd)
     text = os.pread(fd, 4 * MAX_HOLDER, 0).decode("utf-8", "replace")
     number, _, holder = text.partition("\n")[0].partition(" ")
-    # Race: the text may be that of the holder before this one, which has not written its own yet.
+    # Race: a new holder may not have replaced its predecessor's description yet.
     if holder and (pid == 0 or number == str(pid)):
         return pid, holder
-    return pid, f"pid {pid}" if pid else "a process that is not to be seen from here"
+    return pid, f"pid {pid}" if pid else "an unknown process"

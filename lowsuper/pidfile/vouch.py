@@ -1,4 +1,4 @@
-"""The word of an operator, against a pidfile that is not believed: `lowsuper adopt`."""
+"""Manual adoption (`lowsuper adopt`) of a process whose pidfile is not trusted."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 
 class Words:
-    """Which process is which daemon, and who says so; until it is withdrawn."""
+    """The pending `lowsuper adopt` requests, by daemon name."""
 
     def __init__(
         self,
@@ -32,75 +32,74 @@ class Words:
         helper: tuple[int, int],
         find_other: Callable[[DaemonSpec, Process], str],
     ) -> None:
-        """Know of none yet.
+        """Create an empty set of requests.
 
-        Args:
-            registry: has the records.
-            territory: knows kill domains.
-            children: pids of the master's own processes.
-            helper: device and inode of the helper program.
-            find_other: tells which other daemon of the master a process is, or "".
+        `children` holds the pids of the master's children. `helper` is the device and inode of the
+        helper program. `find_other` returns the other daemon that a process belongs to, or "".
         """
         self._registry, self._territory, self._children = registry, territory, children
         self._helper, self._find_other = helper, find_other
         self._words: dict[str, tuple[int, Process, str]] = {}
 
     def find(self, name: str) -> tuple[int, Process, str] | None:
-        """Return a pidfd, which stays here, its process, and who says that it is this daemon."""
+        """Return a pending request as (borrowed pidfd, process, reason), or None."""
         return self._words.get(name)
 
     def close(self) -> None:
-        """Forget all."""
+        """Cancel all requests."""
         for name in tuple(self._words):
             self.withdraw(name)
 
     def vouch(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
-        """Take somebody's word for which process a daemon is, a part at a time.
+        """Validate and register a process for adoption, yielding to the event loop.
 
-        The next `look` goes by it, if the process lives until then; `withdraw` ends that.
+        The next pidfile check adopts the process, unless it has exited or `cancel` was called.
 
         Args:
-            spec: of a smart daemon that does not run.
-            pid: in our pid namespace.
-            uid: who says so. Who is not root may give away own processes only.
+            spec: A smart daemon that is not running.
+            pid: The process, in the master's pid namespace.
+            uid: The requesting user. Only root may specify another user's process.
 
         Raises:
-            WordError: it is no process, or one that cannot be this daemon.
+            AdoptionError: The process does not exist or cannot be adopted.
         """
         opened = procfs.open_process(pid)
         if opened is None:
             negligent = procfs.find_negligent(pid)
-            rest = f"; it has ended and was not reaped by {negligent}" if negligent else ""
-            raise WordError(f"there is no process {pid}{rest}")
+            rest = f"; it is a zombie not yet reaped by {negligent}" if negligent else ""
+            raise WordError(f"process {pid} is not running{rest}")
         pidfd, found = opened
         try:
             bar = yield from self._find_bar(spec, found)
             if bar:
-                raise WordError(f"process {pid} cannot be {spec.name}: {bar}")
+                raise WordError(f"cannot adopt process {pid} as {spec.name}: {bar}")
             if uid not in (0, found.uid):
-                why = f"process {pid} is of uid {found.uid}: only root may give that away"
+                why = (
+                    f"process {pid} belongs to uid {found.uid}; only root may adopt another "
+                    "user's process"
+                )
                 raise WordError(why, is_forbidden=True)
             try:
                 is_there = send_signal(pidfd, 0)
             except KernelError as error:
                 if error.errno != EPERM:
                     raise
-                raise WordError(f"process {pid} may not be signalled by lowsuper") from None
+                raise WordError(f"lowsuper has no permission to signal process {pid}") from None
             if not is_there:
-                raise WordError(f"process {pid} has just ended")
+                raise WordError(f"process {pid} has just exited")
             self.withdraw(spec.name)
-            self._words[spec.name] = os.dup(pidfd), found, f"uid {uid} says that it is this one"
+            self._words[spec.name] = os.dup(pidfd), found, f"adoption requested by uid {uid}"
         finally:
             os.close(pidfd)
 
     def withdraw(self, name: str) -> None:
-        """Forget what was said of a daemon."""
+        """Cancel a daemon's pending adoption request."""
         word = self._words.pop(name, None)
         if word is not None:
             os.close(word[0])
 
     def _find_bar(self, spec: DaemonSpec, found: Process) -> Generator[None, None, str]:
-        """Return why a process is not this daemon, whoever says so, or ""."""
+        """Return why a process cannot be adopted as this daemon, even by root, or ""."""
         own, path = os.getpid(), os.path.abspath(spec.pidfile or "")
         in_domain, other = self._territory.place(
             spec.name, self._registry.store.load(path)[0], found
@@ -112,9 +111,9 @@ class Words:
         if bar or in_domain:
             return bar
         if procfs.is_below(own, found.id.pid):
-            return "lowsuper was started by it"
+            return "it is an ancestor of the master"
         if found.id.pid in self._children:
-            return "it is a process of this master"
+            return "it is already managed by this master"
         other = self._find_other(spec, found) or self._find_keeper_of(found)
         if other:
             return f"it belongs to {other}"
@@ -122,12 +121,12 @@ class Words:
             if matches(recorded, found, records.boot_id()):
                 yield
                 if os.path.abspath(recorded.pidfile) != path:
-                    return f"it is the daemon of {recorded.pidfile}"
+                    return f"it is the daemon with pidfile {recorded.pidfile}"
             yield
         return ""
 
     def _find_keeper_of(self, found: Process) -> str:
-        """Return which process of lowsuper, of whichever master, keeps a process, or ""."""
+        """Describe the helper of any master that is an ancestor of the process, or return ""."""
         above = procfs.parent_of(found.id.pid)
         while above > 1:
             opened = procfs.open_process(above)
@@ -135,6 +134,6 @@ class Words:
                 return ""
             os.close(opened[0])
             if opened[1].exe_id == self._helper:
-                return f"a daemon that lowsuper's pid {above} keeps"
+                return f"the daemon under lowsuper helper process {above}"
             above = procfs.parent_of(above)
         return ""

@@ -1,4 +1,4 @@
-"""What a master holds of its smart daemons: the locks of their pidfiles, and their records."""
+"""The pidfile locks and records that a master holds for its smart daemons."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class Ward:
-    """What a master holds of one smart daemon while it governs it."""
+    """The lock, record and current run of one managed smart daemon."""
 
     __slots__ = (
         "holder",
@@ -48,18 +48,18 @@ class Ward:
     )
 
     def __init__(self, spec: DaemonSpec, path: str = "") -> None:
-        """Begin with the absolute path of the pidfile; by default it is resolved now."""
+        """Create an entry. `path` is the absolute pidfile path, resolved from `spec` by default."""
         self.spec, self.path = spec, path or os.path.abspath(spec.pidfile or "")
         self.run: RunId = 0
-        self.life: SmartLife | None = None  # of this run
+        self.life: SmartLife | None = None
         self.lock: Lock | None = None
-        self.holder: Holder | None = None  # another master that has the lock
+        self.holder: Holder | None = None  # set while another master holds the lock
         self.record: Recorded | None = None
-        self.is_saved = False  # it is on disk like this
-        self.trouble = ""  # with the state directory, as it was told
+        self.is_saved = False  # `record` matches the file on disk
+        self.trouble = ""  # the last logged state directory error
         self.program: Program | bool | None = False  # False: not looked up yet
-        self.written = 0  # what we wrote into the pidfile, or an earlier master for us
-        self.survives = False  # the keeper, if there is one, is to survive us
+        self.written = 0  # the pid that this or an earlier master wrote to the pidfile
+        self.survives = False  # the keeper, if any, will outlive the master
 
     def hand_over(self) -> SavedPidfile:
         """Return the state for `resume` after a re-exec."""
@@ -72,7 +72,7 @@ class Ward:
 
     @classmethod
     def resume(cls, spec: DaemonSpec, saved: SavedPidfile) -> Ward:
-        """Return the entry of the previous program, without reading any file."""
+        """Restore an entry after a re-exec, without reading any file."""
         ward = cls(spec, saved["path"])
         ward.is_saved = saved["is_saved"]
         if saved["lock"] is not None:
@@ -82,7 +82,7 @@ class Ward:
         return ward
 
     def let_go(self) -> None:
-        """Release the lock, or wait for it no more."""
+        """Release the lock, or stop waiting for it."""
         if self.holder is not None:
             self.holder.close()
             self.holder = None
@@ -92,7 +92,7 @@ class Ward:
 
 
 class Holder:
-    """Waits until another master may have let go of a lock: its end, or a change of the file."""
+    """Waits for the master that holds a pidfile lock to exit or close the lock file."""
 
     __slots__ = ("_loop", "_number", "_pidfd", "_watcher")
 
@@ -106,7 +106,7 @@ class Holder:
             loop.watch(self._pidfd, READ, on_change)
 
     def close(self) -> None:
-        """Wait no more."""
+        """Stop waiting for the lock."""
         self._watcher.remove(self._number)
         if self._pidfd >= 0:
             self._loop.unwatch(self._pidfd)
@@ -117,7 +117,7 @@ class Holder:
 class Registry:
     """The locks and records of one master, in its state directory."""
 
-    instance = ""  # the name of the configuration, for other masters
+    instance = ""  # the instance name, shown to other masters
 
     def __init__(
         self,
@@ -126,23 +126,23 @@ class Registry:
         post: Callable[[str, DaemonEvent], None],
         say: Callable[[str], None],
     ) -> None:
-        """Hold nothing yet; `open` comes first. See `pidfile.adopt.Governor`."""
+        """Create an empty registry. Call `open` before using it."""
         self._loop, self._watcher, self._post, self._say = loop, watcher, post, say
         self._opened: Store | None = None
-        self._asked = ""  # for this directory
-        self._owners: dict[str, str] | None = None  # pidfiles by leaf, once there is a need
+        self._asked = ""  # the configured directory path
+        self._owners: dict[str, str] | None = None  # pidfiles by cgroup, loaded on first use
 
     @property
     def store(self) -> Store:
-        """The directory of records."""
-        assert self._opened is not None, "opened with the configuration"
+        """The open record store."""
+        assert self._opened is not None, "the state directory must be open"
         return self._opened
 
     def open(self, spec: MasterSpec) -> None:
-        """Open the directory of records.
+        """Open the state directory.
 
         Raises:
-            KernelError: it cannot be had, or is not to be trusted.
+            KernelError: The directory is unavailable or untrusted.
         """
         directory = spec.state_dir or statedir.default_directory(os.geteuid())
         if self._opened is not None and directory == self._asked:
@@ -152,7 +152,7 @@ class Registry:
         self._opened, self._asked = store, directory
 
     def close(self) -> None:
-        """Close it; locks that are held stay held."""
+        """Close the state directory without releasing any locks."""
         if self._opened is not None:
             self._opened.close()
             self._opened = None
@@ -162,11 +162,11 @@ class Registry:
         return None if self._opened is None else (self._asked, *self._opened.hand_over())
 
     def resume(self, configured: str, directory: str, fd: int) -> None:
-        """Take over the directory that the previous program opened."""
+        """Take ownership of the state directory descriptor inherited across a re-exec."""
         self._opened, self._asked = records.Store(directory, fd), configured
 
     def owner_of(self, leaf: str) -> str:
-        """Return for which pidfile a cgroup is recorded; "": for none."""
+        """Return the pidfile whose record refers to a cgroup, or ""."""
         if self._owners is None:
             boot = records.boot_id()
             known = (each for each in self.store.load_all() if each.boot_id == boot)
@@ -174,10 +174,10 @@ class Registry:
         return self._owners.get(leaf, "")
 
     def take_lock(self, ward: Ward) -> HeldBy | None:
-        """Take the lock of a pidfile, and read its record; HeldBy: another master has it."""
+        """Lock a pidfile and load its record; return an event if another master holds the lock."""
         text = f"lowsuper with pid {os.getpid()} ({self.instance})"
         held: records.HeldError | None = None
-        # Race: the other may let go between a try that fails and the begin of the watch.
+        # Race: the holder may unlock between a failed attempt and the start of the watch.
         for _ in range(2):
             try:
                 ward.lock = self.store.lock(ward.path, text)
@@ -188,8 +188,8 @@ class Registry:
             except KernelError as error:
                 if error.errno not in records.FULL:
                     raise
-                # No lock was ever made for it, and none can be: it is tried again at each look.
-                self._tell_once(ward, f"{error}; nothing keeps another lowsuper away from it")
+                # The lock file cannot be created. Every pidfile check tries again.
+                self._tell_once(ward, f"{error}; continuing without a lock against other masters")
                 break
         if ward.lock is None and held is not None:
             return HeldBy(ward.run, held.holder)
@@ -221,9 +221,9 @@ class Registry:
         return on_change
 
     def save(self, ward: Ward, record: Recorded) -> None:
-        """Put a record on disk; a keeper whose record is there may survive us.
+        """Save a daemon's record, then allow its keeper process to outlive the master.
 
-        Where there is no room for it, the daemon is looked after all the same.
+        If the write fails, the daemon is still supervised.
         """
         ward.record, ward.is_saved = record, False
         if self._owners is not None and record.leaf:
@@ -231,29 +231,29 @@ class Registry:
         try:
             self.store.save(record)
         except (LowsuperError, OSError) as error:
-            self._tell_once(ward, f"{error}; it is known by its pidfile only")
+            self._tell_once(ward, f"{error}; the next master will have to rely on the pidfile")
             return
         ward.is_saved, ward.trouble = True, ""
         if not ward.survives and ward.life is not None:
             ward.survives = ward.life.let_survive()
 
     def leave(self, ward: Ward) -> None:
-        """See that a daemon that is let go of runs on, with its record if there is room by now."""
+        """Ensure that a daemon outlives the master, and retry saving its record if necessary."""
         if ward.record is not None and not ward.is_saved:
             self.save(ward, ward.record)
         if not ward.survives and ward.life is not None:
-            # Its pidfile has to do. This was asked for; what a killed master leaves needs a record.
+            # On a deliberate release the pidfile must suffice. Only a crash requires a record.
             ward.survives = ward.life.let_survive()
 
     def _tell_once(self, ward: Ward, trouble: str) -> None:
-        """Tell what is wrong with the state directory, unless it was the last thing told."""
+        """Log a state directory error, unless it repeats the previous one."""
         if trouble != ward.trouble:
             ward.trouble = trouble
             self._say(f"{ward.spec.name}: {trouble}")
 
 
 def _open_if_there(pid: int) -> int:
-    """Return a pidfd; -1: the process has ended, and its lock file was closed with it."""
+    """Return a pidfd, or -1 if the process is unknown or has exited."""
     if pid <= 0:
         return -1
     try:
