@@ -1,1 +1,1 @@
-"""Is it ready, does it live: what daemons tell by sd_notify(3), and what probes find out."""
+"""Readiness and health of daemons: probes, watchdogs and the sd_notify(3) protocol."""

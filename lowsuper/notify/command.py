@@ -1,4 +1,4 @@
-"""Readiness and health by a command: run as the daemon runs, it has to end with 0."""
+"""Readiness and health probes that run a command in the daemon's context."""
 
 from __future__ import annotations
 
@@ -20,16 +20,16 @@ if TYPE_CHECKING:
     from lowsuper.process.plan import SpawnPlan
     from lowsuper.process.spawn import Child
 
-WORDS_BYTES = 200  # of what a command says that are kept
+WORDS_BYTES = 200  # bytes of standard error kept for the failure message
 NOT_EXECUTED = (126, 127)  # exit codes of a shell that cannot find or execute its command
 _OWN_VARIABLES = (b"NOTIFY_SOCKET=", b"WATCHDOG_USEC=", b"WATCHDOG_PID=")
 
 
 class ExecProbe:
-    """A command ends with 0."""
+    """A probe that succeeds when a command exits with status 0."""
 
     def __init__(self, prober: Prober, crew: Crew, vantage: Vantage, plan: SpawnPlan) -> None:
-        """Begin to look; the prober is told what is found."""
+        """Start the command; results are reported to `prober`."""
         self._prober, self._crew, self._vantage = prober, crew, vantage
         self._plan = plan
         self._life: Life | None = None
@@ -63,7 +63,7 @@ class ExecProbe:
         self._prober.wait(self._prober.patience, self._on_silence)
 
     def _spawn(self) -> Child:
-        """Run the command, and listen to its standard error."""
+        """Spawn the command and watch its standard error."""
         crew = self._crew
         read_fd, write_fd = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         mount_fd = -1
@@ -84,7 +84,7 @@ class ExecProbe:
                 os.close(mount_fd)
 
     def _on_words(self) -> None:
-        """Keep the first of what it says; let it say whatever it likes."""
+        """Drain the command's standard error, keeping only the beginning."""
         try:
             data = os.read(self._error_fd, 4096)
         except BlockingIOError:
@@ -107,7 +107,7 @@ class ExecProbe:
                 self._failure = f"{event.step} {event.subject}: {os.strerror(event.errno)}"
             case Exited(status=status, left=left):
                 if left:
-                    life.kill()  # the next one, or the daemon, is not to meet it
+                    life.kill()  # leftovers must not disturb the daemon or the next probe
                 if life is self._life:
                     self._judge(status or 0)
                 if not left:
@@ -139,13 +139,13 @@ class ExecProbe:
 
     def _on_silence(self) -> None:
         patience = format_duration(self._prober.patience)
-        self._failure = f"did not end in {patience} and was killed"
+        self._failure = f"timed out after {patience} and was killed"
         self._prober.find(f"{self._title}: {self._failure}")
         if self._life is not None:
             self._life.kill()
 
     def close(self) -> None:
-        """Look no more."""
+        """Stop the probe and kill its command."""
         life, self._life = self._life, None
         self._mute()
         if life is not None:
@@ -153,14 +153,10 @@ class ExecProbe:
 
 
 def build_probe_plan(text: str, launch: Launch) -> SpawnPlan:
-    """Return the plan that runs a command as a daemon would run it, once, below a shim.
-
-    Args:
-        text: the command.
-        launch: of the daemon.
+    """Return a plan that runs a probe command under a shim, with the daemon's settings.
 
     Raises:
-        ValueError: the command cannot be read.
+        ValueError: The command cannot be parsed.
     """
     plan = launch.find_plan()
     command = build_plan(plan.name, parse_command(text), launch.environment)
@@ -175,7 +171,7 @@ def build_probe_plan(text: str, launch: Launch) -> SpawnPlan:
         envp=variables,
         new_pid_ns=False,
         own_proc=False,
-        # A root and mounts of its own are made once more; what else it has is joined or shared.
+        # The root and mounts are set up again; the other namespaces are joined or shared.
         namespaces=plan.namespaces & NAMESPACES["mount"],
         hostname=None,
         log=None,

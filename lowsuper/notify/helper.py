@@ -1,7 +1,7 @@
-"""A process that works beside the loop for probes: what takes long, or may never end.
+"""Worker processes for probe operations that are slow or may hang.
 
-It is a plain fork of the master, so it needs no program to be there, in a jail neither. It keeps
-none of the master's descriptors but its end of a channel, and dies with the master.
+A worker is a plain fork of the master, so it needs no executable, even in a jail. It keeps only its
+channel descriptor and dies with the master.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
 
     from lowsuper.linux.loop import Loop
 
-MESSAGE = 64 * 1024  # bytes of the longest
+MESSAGE = 64 * 1024  # bytes
 NOBODY = 65534
 LAST_WAIT_MS = 1000
 
 
 class Helper:
-    """One such process. What it says comes as messages, its end as an empty one."""
+    """A forked probe worker and the message channel to it."""
 
     __slots__ = ("_channel", "_loop", "_pidfd", "_take")
 
@@ -40,16 +40,16 @@ class Helper:
         work: Callable[[_socket.socket], None],
         take: Callable[[bytes], None],
     ) -> None:
-        """Start it.
+        """Fork the worker.
 
         Args:
-            loop: to listen with.
-            name: of the process, up to 15 characters.
-            work: what it does with its end of the channel; it ends when that returns.
-            take: is called with each message, and with b"" when the process is gone.
+            loop: The event loop.
+            name: The process name, up to 15 characters.
+            work: The worker's main function, called with its end of the channel.
+            on_message: Called with each message, and with b"" when the worker exits.
 
         Raises:
-            OSError: there can be no further process.
+            OSError: The process cannot be created.
         """
         self._loop, self._take = loop, take
         kind = _socket.SOCK_SEQPACKET | _socket.SOCK_CLOEXEC
@@ -64,10 +64,10 @@ class Helper:
         loop.watch(self._channel.fileno(), READ, self._on_readable)
 
     def send(self, data: bytes, fd: int = -1) -> None:
-        """Say something to it, with a copy of a descriptor.
+        """Send a message to the worker, optionally with a copy of `fd`.
 
         Raises:
-            OSError: it does not listen, or not now.
+            OSError: The channel is closed or full.
         """
         self._channel.sendmsg([data], unix.pack_fds([fd]) if fd >= 0 else ())
 
@@ -83,7 +83,7 @@ class Helper:
         self._take(data)
 
     def close(self, *, waits: bool = False) -> None:
-        """End it; with `waits` it is gone then, unless the kernel holds it."""
+        """Kill the worker. With `waits`, wait up to EXIT_TIMEOUT_MS and reap it."""
         if self._pidfd < 0:
             return
         self._loop.unwatch(self._channel.fileno())
@@ -103,7 +103,7 @@ def _work_alone(name: str, work: Callable[[_socket.socket], None]) -> int:
 
 
 def drop_rights() -> None:
-    """Be nobody from now on, if we are root: what is read next may be anybody's."""
+    """Switch from root to the user `nobody` before handling untrusted input."""
     if os.geteuid() != 0:
         return
     master = os.getppid()
@@ -112,5 +112,5 @@ def drop_rights() -> None:
         os.setresgid(NOBODY, NOBODY, NOBODY)
         os.setresuid(NOBODY, NOBODY, NOBODY)
     except OSError:
-        pass  # a root without that right has few others
+        pass  # root without CAP_SETUID or CAP_SETGID has few privileges to drop
     die_with(master)

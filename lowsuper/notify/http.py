@@ -1,7 +1,7 @@
-"""Readiness and health by HTTP: a server answers a request, and not with an error.
+"""HTTP readiness and health probes.
 
-The connection is made by the loop, from where the daemon is; see `notify.sockets`. What is said
-over it is the business of one process for all probes.
+The master connects from the daemon's network namespace (`notify.sockets`) and passes the connection
+to a worker process that all HTTP probes share.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ if TYPE_CHECKING:
     from lowsuper.linux.loop import Loop
 
     Tell = Callable[[str | None], None]
-    """Takes "" for a good answer, a phrase for another, None if the process is gone."""
+    """Receives "" on success, a reason on failure, or None if the worker has exited."""
 
 NAME = "lowsuper-http"
-LONGEST = 4096  # bytes of a request to the process
+LONGEST = 4096  # bytes per message to the worker
 THREAD_BYTES = 256 * 1024
 BODY_TIMEOUT = 0.25  # seconds; some servers wait for the client to close first
 READ_BYTES = 64 * 1024
@@ -37,27 +37,26 @@ REQUEST = (
 
 
 class Requests:
-    """Has the process that asks servers for the probes of one master."""
+    """Submits HTTP probe requests to a shared worker process, started on first use."""
 
     def __init__(self, loop: Loop) -> None:
-        """Start nothing yet."""
         self._loop = loop
         self._helper: Helper | None = None
         self._asked: dict[int, Tell] = {}
         self._count = 0
 
     def ask(self, fd: int, address: str, path: str, patience: Ns, tell: Tell) -> int:
-        """Ask the server at the other end of a connection; return a number for `forget`.
+        """Submit a GET request on an open connection; return an ID for `cancel`.
 
         Args:
-            fd: of the connection; it stays the caller's.
-            address: the server's, as HOST:PORT.
-            path: what is asked for.
-            patience: how long all of the answer may take.
-            tell: is called once.
+            fd: The connected socket. The caller keeps ownership.
+            address: The server, as HOST:PORT.
+            path: The request path.
+            timeout: The time limit for the whole response.
+            on_result: Called once with the result.
 
         Raises:
-            OSError: the process cannot be had, or not now.
+            OSError: The worker cannot be started or cannot accept the request.
         """
         if self._helper is None:
             self._helper = Helper(self._loop, NAME, serve, self._take)
@@ -68,11 +67,11 @@ class Requests:
         return self._count
 
     def forget(self, number: int) -> None:
-        """Tell nothing more of a request."""
+        """Discard the result of a pending request."""
         self._asked.pop(number, None)
 
     def renew(self) -> None:
-        """End the process, which does not answer; all requests are told so."""
+        """Kill an unresponsive worker and report None for all pending requests."""
         if self._helper is not None:
             self._helper.close()
             self._take(b"")
@@ -90,36 +89,36 @@ class Requests:
             tell(None)
 
     def close(self) -> None:
-        """End the process."""
+        """Kill the worker and discard all pending requests."""
         self._asked.clear()
         if self._helper is not None:
             self._helper.close(waits=True)
             self._helper = None
 
 
-# The process.
+# The worker process.
 
 
 def serve(channel: _socket.socket) -> None:
-    """Ask what the master wants to be asked, each in a thread, until it is gone."""
+    """Run each HTTP request in its own thread until the master closes the channel."""
     from _thread import stack_size
     from socket import socket
 
-    drop_rights()  # not before: where Python is others need not be able to read
+    drop_rights()  # after the imports: only root may be able to read the library
     stack_size(THREAD_BYTES)
     Client(channel, socket).run()
 
 
 class Client:
-    """Asks servers."""
+    """Performs HTTP probe requests inside the worker process."""
 
     def __init__(self, channel: _socket.socket, socket_type: type[socket]) -> None:
         """Take the channel to the master and the socket class, imported while still privileged."""
         self._channel, self._socket_type = channel, socket_type
-        self._open: dict[int, tuple[float, socket]] = {}  # until when, by number
+        self._open: dict[int, tuple[float, socket]] = {}  # deadline and socket by request ID
 
     def run(self) -> None:
-        """Take requests until the master is gone, and cut off what takes too long."""
+        """Accept requests and enforce their timeouts until the master closes the channel."""
         from _thread import start_new_thread
 
         while True:
@@ -144,10 +143,10 @@ class Client:
         for number, (end, sock) in tuple(self._open.items()):
             if end <= now:
                 self._open.pop(number, None)
-                try:  # noqa: SIM105  # contextlib takes long to import
-                    sock.shutdown(_socket.SHUT_RDWR)  # its thread finds the end of the answer
+                try:  # noqa: SIM105  # contextlib is slow to import
+                    sock.shutdown(_socket.SHUT_RDWR)  # the request's thread sees end of file
                 except OSError:
-                    pass  # it has just ended
+                    pass  # the request has just finished
 
     def _ask(self, sock: socket, request: bytes, number: int) -> None:
         """Send one request and report the result to the master."""
@@ -156,20 +155,20 @@ class Client:
             with sock.makefile("rb") as response:
                 finding = check_response(response.readline)
                 is_late = bool(finding) and number not in self._open
-                self._tell(number, "no answer in time" if is_late else finding)
+                self._tell(number, "request timed out" if is_late else finding)
                 # Read the body, or the server would log a broken pipe.
                 sock.settimeout(BODY_TIMEOUT)
                 while response.read1(READ_BYTES):
                     pass
         except OSError as error:
             is_late = number not in self._open or isinstance(error, TimeoutError)
-            self._tell(number, "no answer in time" if is_late else str(error) or repr(error))
+            self._tell(number, "request timed out" if is_late else str(error) or repr(error))
         finally:
             self._open.pop(number, None)
             sock.close()
 
     def _tell(self, number: int, finding: str) -> None:
-        """Tell the master, for whom only the first news of a request counts."""
+        """Send a result to the master, which uses only the first result of each request."""
         try:
             self._channel.sendmsg([f"{number} {finding}".encode("utf-8", "replace")])
         except ConnectionError:

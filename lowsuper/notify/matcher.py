@@ -67,7 +67,7 @@ def serve(channel: _socket.socket, *, opens_files: bool) -> None:
 
 
 class Job:
-    """The search for one daemon's line."""
+    """The search for one daemon's readiness line."""
 
     def __init__(
         self,
@@ -115,22 +115,22 @@ def _interrupt(_number: int, _frame: object) -> None:
 
 
 class LogReader:
-    """What came into a ring or a file since a moment: `read` it again and again."""
+    """Incrementally reads new output from a ring buffer or log file."""
 
     def __init__(self, fd: int, place: int, path: str, uid: int, mark: Look) -> None:
-        """Begin at a mark; see `open_source` and `find_end` in `notify.output`."""
+        """Start reading at `mark`; see `open_source` and `find_end` in `notify.output`."""
         self._fd, self._place, self._path, self._uid = fd, place, path, uid
         self._mark = mark
         self._at = 0 if mark is None else mark[2]
 
     def read(self) -> bytes:
-        """Return what is new; b"": nothing now."""
+        """Return new output, or b"" if there is none."""
         if self._place >= 0:
             data, self._at = read_ring(self._fd, self._at, self._place)
             return data
         if self._fd >= 0:
             if os.fstat(self._fd).st_size < self._at:
-                self._at = 0  # it was cut off
+                self._at = 0  # the file was truncated
             data = os.pread(self._fd, BLOCK, self._at)
             self._at += len(data)
             if data:
@@ -138,11 +138,11 @@ class LogReader:
         return self.read() if self._path and self._take_next() else b""
 
     def _take_next(self) -> bool:
-        """Go on with the file that has the name now; return whether it is another one."""
+        """Reopen the log if it was created or rotated; return whether the file changed."""
         try:
             fd = open_file(self._path, self._uid)
         except KernelError:
-            return False  # there is none yet, or not just now
+            return False  # not created yet, or being rotated
         status = os.fstat(fd)
         if self._fd >= 0:
             if os.path.samestat(status, os.fstat(self._fd)):
@@ -151,7 +151,7 @@ class LogReader:
             os.close(self._fd)
             self._at = 0
         elif self._mark is None or self._mark[:2] != (status.st_dev, status.st_ino):
-            self._at = 0  # another one than before the start
+            self._at = 0  # the file was replaced after the daemon started
         self._fd = fd
         return True
 

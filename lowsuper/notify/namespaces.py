@@ -1,7 +1,7 @@
-"""From where a daemon sees the world: its root directory and its network, looked at from outside.
+"""Access a daemon's root directory and namespaces from the master.
 
-The root is reached through /proc/PID/root, as the main process has it; a namespace is entered by
-this process for the moment of one call, which works as it is the only thread here.
+The root is reached through /proc/PID/root of the main process. Namespaces are entered for the
+duration of one call, which is safe because the master is single-threaded.
 """
 
 from __future__ import annotations
@@ -21,21 +21,16 @@ if TYPE_CHECKING:
 
     T = TypeVar("T")
 
-_SHARED = ("net", "ipc", "uts")  # namespaces of the daemon in which a command for it is run
+_SHARED = ("net", "ipc", "uts")  # the daemon's namespaces that a probe command joins
 
 
 class Vantage:
-    """From where a daemon sees the world."""
+    """Resolves paths and opens sockets inside a daemon's namespaces."""
 
     __slots__ = ("has_net", "has_root", "pid", "shared")
 
     def __init__(self, spec: DaemonSpec, pid: int) -> None:
-        """Take what is its own from its configuration.
-
-        Args:
-            spec: the daemon.
-            pid: of its main process; 0: unknown, so it is looked from here.
-        """
+        """Use the namespaces of the main process `pid`, or the master's if `pid` is 0."""
         self.pid = pid
         own = set(spec.namespaces)
         if spec.hostname is not None:
@@ -45,26 +40,24 @@ class Vantage:
         self.shared = tuple(name for name in _SHARED if name in own) if pid > 0 else ()
 
     def locate(self, path: str) -> str:
-        """Return where an absolute path of the daemon's is to be found from here."""
+        """Translate an absolute path in the daemon's root to a path usable by the master."""
         return f"/proc/{self.pid}/root{path}" if self.has_root else path
 
     def open_socket(self, family: int, kind: int, protocol: int = 0) -> _socket.socket:
-        """Return a socket of the daemon's network, which does not block.
+        """Return a nonblocking socket in the daemon's network namespace.
 
         Raises:
-            OSError: there can be none, or the daemon is gone.
+            OSError: The socket cannot be created, or the daemon has exited.
         """
         names = ("net",) if self.has_net else ()
         kind |= _socket.SOCK_NONBLOCK
         return self.within(names, lambda: _socket.socket(family, kind, protocol))
 
     def within(self, names: Sequence[str], call: Callable[[], T]) -> T:
-        """Return what `call` returns in namespaces of the daemon; we are back in ours then.
-
-        We are the only thread: see setns(2).
+        """Run `call` in the named namespaces of the daemon, then switch back; see setns(2).
 
         Raises:
-            OSError: of `call`, or the daemon is gone.
+            OSError: `call` failed, or the daemon has exited.
         """
         if not names:
             return call()
@@ -87,7 +80,7 @@ class Vantage:
 
 
 def has_own_root(spec: DaemonSpec) -> bool:
-    """Return whether a daemon may see other files than we do."""
+    """Return whether a daemon's view of the file system may differ from the master's."""
     return spec.root is not None or bool(spec.mounts) or "mount" in spec.namespaces
 
 
@@ -100,18 +93,15 @@ def current_directory() -> str:
 
 
 def resolve(spec: DaemonSpec, directory: str, path: str) -> str:
-    """Return the absolute path that a daemon means.
+    """Resolve a configured path against the daemon's working directory.
 
-    Args:
-        spec: the daemon.
-        directory: the master's, absolute.
-        path: of the configuration.
+    `directory` is the master's absolute working directory.
     """
     return os.path.join("/" if has_own_root(spec) else directory, spec.chdir or "", path)
 
 
 def find_before(spec: DaemonSpec, path: str) -> str:
-    """Return where an absolute path of a daemon's will lead to, as seen before it is started."""
+    """Map a daemon's absolute path to a host path, using its configured root and mounts."""
     over = [keep for keep in spec.mounts if f"{path}/".startswith(f"{keep.target.rstrip('/')}/")]
     if over:
         keep = max(over, key=lambda each: len(each.target))

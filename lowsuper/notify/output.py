@@ -36,7 +36,7 @@ class Matcher:
     """Shares one worker among probes, one request at a time. Without probes there is no worker."""
 
     def __init__(self, loop: Loop, *, opens_files: bool) -> None:
-        """Start nothing yet. Only a worker that `opens_files` keeps the master's privileges."""
+        """Create an idle matcher. Its worker keeps the master's privileges only if `opens_files`."""
         self._loop, self._serve = loop, partial(serve, opens_files=opens_files)
         self._helper: Helper | None = None
         self._probes: dict[int, OutputProbe] = {}
@@ -114,15 +114,15 @@ class OutputProbe:
         capture: Capture | None,
         mark: Look,
     ) -> None:
-        """Start the search.
+        """Start searching the daemon's output.
 
         Args:
-            prober: receives the result.
-            crew: locates the daemon's log.
-            spec: the daemon.
-            matchers: those of the master, by `opens_files`; a missing one is added.
-            capture: the lines of this run, or None to read the log.
-            mark: where the log ended before the start, or None if there was no log.
+            prober: Receives the result.
+            context: Locates the daemon's log.
+            spec: The daemon.
+            matchers: The master's matchers, by `opens_files`. A missing one is added.
+            capture: The lines of this run, or None to read the log.
+            mark: The end of the log before the start, or None if there was no log.
         """
         assert spec.ready is not None
         self._prober, self._crew, self._spec = prober, crew, spec
@@ -152,7 +152,7 @@ class OutputProbe:
         self._number = self._matcher.add(self)
         if self._capture is not None:
             self._capture.on_lines = partial(self._matcher.schedule, self._number)
-        self._prober.find(f"no line that it wrote matches {self._expression}")
+        self._prober.find(f"no output line matches {self._expression}")
         self._matcher.schedule(self._number)
 
     def next_request(self) -> tuple[int, Any, int]:
@@ -175,8 +175,8 @@ class OutputProbe:
                     self._matcher.schedule(self._number)
         else:
             self.close()
-            what = f"to match {self._expression} took more than {BUDGET:g} s of processor time"
-            self._prober.find(f"{what}, and was given up")
+            what = f"matching {self._expression} exceeded {BUDGET:g} s of CPU time"
+            self._prober.find(f"{what} and was aborted")
 
     def on_worker_exit(self) -> None:
         """Start again with a new worker, which is sent all unacknowledged lines."""
@@ -209,19 +209,20 @@ def needs_relay(spec: DaemonSpec, daemons: Iterable[DaemonSpec]) -> bool:
 
 
 def _path_of(spec: DaemonSpec) -> str:
-    """Return the path of a log that may get another file; "": it has none."""
+    """Return the absolute path of the daemon's log file, or "" for other log types."""
     is_file = spec.log is not None and spec.log.kind == "file"
     return os.path.abspath(spec.log.path) if spec.log is not None and is_file else ""
 
 
 def open_source(spec: DaemonSpec, rings: Rings | None) -> tuple[int, int]:
-    """Return a descriptor of a daemon's output, the caller's, and where its ring begins there.
+    """Open a daemon's output; return a descriptor and the offset of its ring buffer.
 
-    The descriptor is -1 for a file that has a path, and the place -1 where there is no ring.
+    The caller closes the descriptor. It is -1 for a log that is opened by path, and the offset is
+    -1 without a ring buffer.
 
     Raises:
-        KernelError: it is kept nowhere.
-        OSError: there is none, or not yet.
+        KernelError: The output is not stored.
+        OSError: The log is not available.
     """
     output = spec.log
     if output is not None and output.kind == "open":
@@ -229,12 +230,12 @@ def open_source(spec: DaemonSpec, rings: Rings | None) -> tuple[int, int]:
     if output is not None and output.kind == "file":
         return -1, -1
     if rings is None or not rings.has(spec.name):
-        raise KernelError("log", 0, spec.name, "what it writes is kept nowhere: add log = ring")
+        raise KernelError("log", 0, spec.name, "the daemon's output is not stored; add log = ring")
     return rings.open_ring(spec.name)
 
 
 def find_end(spec: DaemonSpec, rings: Rings | None) -> Look:
-    """Return where the output of a daemon ends now; None: there is none."""
+    """Return the current end position of a daemon's log, or None if there is no log."""
     path = _path_of(spec)
     if path:
         return look_at(path)

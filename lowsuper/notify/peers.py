@@ -1,4 +1,4 @@
-"""The daemons of one master that may notify, and to which of them a process belongs."""
+"""Map the senders of sd_notify(3) messages to the daemons that they belong to."""
 
 from __future__ import annotations
 
@@ -18,32 +18,32 @@ if TYPE_CHECKING:
     from lowsuper.core.units import Ns, RunId
 
     class Life(Protocol):
-        """What is asked of one life of a daemon."""
+        """The properties of a daemon run that identify its processes."""
 
         run: RunId
 
         @property
         def known_pid(self) -> int:
-            """The pid of its main process, also when that has ended; 0: not known yet."""
+            """The pid of the main process, even after its exit, or 0 if not known yet."""
 
         @property
         def known_pidfd(self) -> int:
-            """The pidfd of the same, which stays the life's; -1: there is none."""
+            """The pidfd of the main process, or -1. The run keeps ownership."""
 
         @property
         def keeper_pid(self) -> int:
-            """The pid of the process that keeps its domain; 0: there is none."""
+            """The pid of the shim or namespace init, or 0 if there is none."""
 
         @property
         def leaf(self) -> Leaf | None:
-            """Its leaf on the cgroup rung."""
+            """The run's leaf cgroup, if any."""
 
 
 PARENTS_MOST = 1000
 
 
 class Peer:
-    """One run of one daemon that may notify."""
+    """The sd_notify(3) state of one daemon run."""
 
     __slots__ = (
         "access_all",
@@ -65,43 +65,43 @@ class Peer:
     )
 
     def __init__(self, spec: DaemonSpec, run: RunId, life: Life, *, found: bool) -> None:
-        """Begin with a life that has said nothing; `found`: another master has started it."""
+        """Create the initial state. `adopted` means that another master started the run."""
         self.name, self.run, self.life = spec.name, run, life
         self.access_all = spec.notify_access == "all"
         self.interval: Ns = spec.watchdog or 0
-        self.main: tuple[int, int] = (0, 0)  # what it said is its main process: pid and inode
+        self.main: tuple[int, int] = (0, 0)  # pid and pidfd inode from MAINPID=
         self.found = found
-        self.awaited_until: Ns = 0  # as it has asked for; counts until it is ready
-        self.is_up = False  # it is ready, whoever said so
-        self.is_late = False  # it is waited for
-        self.is_ready = False  # it said so
-        self.is_fed = False  # its watchdog runs...
-        self.fed: Ns = 0  # ...since then
+        self.awaited_until: Ns = 0  # start deadline from EXTEND_TIMEOUT_USEC=
+        self.is_up = False  # ready, by any readiness method
+        self.is_late = False  # running, but not ready yet
+        self.is_ready = False  # has sent READY=1
+        self.is_fed = False
+        self.fed: Ns = 0
         self.status = self.phase = ""
-        self.said: set[str] = set()  # what the operator was told once
+        self.said: set[str] = set()  # kinds of message that were already logged
 
 
 class Peers:
-    """The daemons that may notify, by name."""
+    """The daemons that may send notifications, indexed by name, pid and cgroup."""
 
     def __init__(self, instance: Callable[[], str]) -> None:
-        """Begin with none; `instance` tells how this master's cgroups are named, or ""."""
+        """Create an empty table. `instance` returns the instance ID in cgroup names, or ""."""
         self._instance = instance
         self._peers: dict[str, Peer] = {}
-        self._leaves: dict[int | str, Peer] = {}  # by the inode of a leaf, and by its name
-        self._mains: dict[int, Peer] | None = None  # by pid; made anew where it may be wrong
+        self._leaves: dict[int | str, Peer] = {}  # by cgroup inode and by cgroup name
+        self._mains: dict[int, Peer] | None = None  # by pid; rebuilt when possibly stale
         self._is_fresh = False
 
     def names(self) -> tuple[str, ...]:
-        """Return the names of all."""
+        """Return the names of all registered daemons."""
         return tuple(self._peers)
 
     def get(self, name: str) -> Peer | None:
-        """Return the one with a name."""
+        """Return the peer with this daemon name, or None."""
         return self._peers.get(name)
 
     def add(self, peer: Peer) -> None:
-        """Know one more; the last of its name was removed."""
+        """Register a peer. Any earlier peer with the same name must have been removed."""
         self._peers[peer.name] = peer
         self._mains = None
         leaf = peer.life.leaf
@@ -109,13 +109,13 @@ class Peers:
             self._leaves |= {leaf.id: peer, leaf.path.rpartition("/")[2]: peer}
 
     def rename(self, peer: Peer, new: str) -> None:
-        """Let a daemon have another name, and its own free for the next."""
+        """Rename a peer, freeing its old name for the next run."""
         del self._peers[peer.name]
         peer.name = new
         self._peers[new] = peer
 
     def remove(self, name: str) -> Peer | None:
-        """Forget one, and return it if it was there."""
+        """Remove and return a peer, or return None if it is not registered."""
         peer = self._peers.pop(name, None)
         if peer is not None:
             self._mains = None
@@ -123,32 +123,30 @@ class Peers:
         return peer
 
     def name_main(self, peer: Peer, pid: int, inode: int) -> None:
-        """Take note that another process is the main one; the inode of its pidfd, 0: unknown."""
+        """Set a peer's main process. `inode` is that of its pidfd, or 0 if unknown."""
         peer.main = (pid, inode)
         self._mains = None
 
     def begin_turn(self) -> None:
-        """Numbers of processes may have changed since the last turn of the loop."""
+        """Mark the pid index as possibly stale at the start of an event loop iteration."""
         self._is_fresh = False
 
     def find_main(self, pid: int) -> Peer | None:
-        """Return the daemon whose main process has a number."""
+        """Return the daemon whose main process has this pid, or None."""
         if self._mains is not None:
             peer = self._mains.get(pid)
             if peer is not None or self._is_fresh:
                 return peer
-        self._is_fresh = True  # once a turn is enough, whoever asks
+        self._is_fresh = True  # rebuild at most once per loop iteration
         self._mains = {peer.life.known_pid: peer for peer in self._peers.values()}
         self._mains |= {peer.main[0]: peer for peer in self._peers.values() if peer.main[0]}
         self._mains.pop(0, None)
         return self._mains.get(pid)
 
     def find_home(self, pid: int, pidfd: int) -> Peer | None:
-        """Return the daemon in whose kill domain a process is, or was when it ended.
+        """Return the daemon whose kill domain contains a process, or did when it exited.
 
-        Args:
-            pid: of the process.
-            pidfd: of the same, which stays the caller's; -1: there is none.
+        `pidfd` may be -1. The caller keeps ownership.
         """
         info = exit_info(pidfd) if pidfd >= 0 else None
         if info is not None and (peer := self._leaves.get(info.cgroup_id)) is not None:
@@ -156,12 +154,12 @@ class Peers:
         path = paths.directory_of(procfs.cgroup_of(pid))
         place = paths.find_place(path) if path else None
         if place is not None and place.instance == self._instance():
-            leaf = f"{place.daemon}.{place.run}"  # of two with a name this is the right one
+            leaf = f"{place.daemon}.{place.run}"  # distinguishes overlapping runs
             return self._leaves.get(leaf) or self._peers.get(place.daemon)
         return self._find_kept(pid)
 
     def _find_kept(self, pid: int) -> Peer | None:
-        """Return the daemon whose top process is an ancestor of a process."""
+        """Return the daemon whose keeper or main process is an ancestor of `pid`."""
         keepers = {find_top_pid(peer.life): peer for peer in self._peers.values()}
         keepers.pop(0, None)
         if not keepers:
@@ -172,7 +170,7 @@ class Peers:
                 return None
             if (peer := keepers.get(parent)) is not None:
                 if not peer.life.known_pid:
-                    # Race: the keeper has not told the number of the process that it began with.
+                    # Race: the keeper has not reported the main pid yet.
                     self.name_main(peer, pid, 0)
                 return peer
             pid = parent
@@ -187,15 +185,10 @@ def find_top_pid(life: Life) -> int:
 
 
 def is_process(pidfd: int, peer: Peer, pid: int) -> bool:
-    """Return whether a sender is the very process, and not another one of the same number.
+    """Return whether a sender is the peer's main process and has not merely reused its pid.
 
-    Args:
-        pidfd: of the sender; -1: the kernel gives none.
-        peer: the daemon whose main process it is said to be.
-        pid: of the sender.
-
-    Before Linux 6.9 all pidfds are one inode, and the number has to do: that of a child which we
-    have not reaped is given to no other.
+    `pidfd` is -1 if the kernel supplies none. Before Linux 6.9 all pidfds share one inode, so only
+    the pid is compared; the pid of an unreaped child cannot be reused.
     """
     if pidfd < 0:
         return True

@@ -39,14 +39,14 @@ if TYPE_CHECKING:
     from lowsuper.notify.relay import Relays
     from lowsuper.notify.rivals import Rivals
 
-    Before = tuple[Look, Rivals | None]  # of a start: what was there, and who may have been
+    Before = tuple[Look, Rivals | None]  # file state and listeners before a start
 
 REPORT_INTERVAL: Ns = 60 * SECOND  # per daemon, for probes that cannot be run
 STARVED_GRACE: Ns = 3 * SECOND  # extends start_timeout while the master lacks resources
 
 
 class Probers:
-    """Looks whether the daemons of one master are ready, and whether they are well."""
+    """Runs the readiness probes and health checks of one master's daemons."""
 
     def __init__(
         self,
@@ -54,13 +54,6 @@ class Probers:
         post: Callable[[str, DaemonEvent], None],
         say: Callable[[str], None],
     ) -> None:
-        """Wait for nothing yet.
-
-        Args:
-            crew: what to work with.
-            post: takes Ready and Unready of a daemon.
-            say: tells the operator a line.
-        """
         self._crew, self._post, self._say = crew, post, say
         self._loop = crew.loop
         self._watcher = Watcher(crew.loop)
@@ -68,10 +61,10 @@ class Probers:
         self._checks: dict[str, Prober] = {}
         self._requests: Requests | None = None
         self._pipes: dict[str, Pipe] = {}
-        self._ahead: dict[str, Before] = {}  # of those that are just being started
+        self._ahead: dict[str, Before] = {}  # for daemons that are being started
         self._before: dict[str, tuple[Life, Before]] = {}
         self._resumed: dict[str, Look] = {}  # marks of smart daemons, from before a re-exec
-        self._held: dict[str, str] = {}  # what was said of who holds their addresses
+        self._held: dict[str, str] = {}  # the last logged address conflict per daemon
         self._matchers: dict[bool, Matcher] = {}
         self._reported: dict[str, Ns] = {}
         self.relays: Relays | None = None
@@ -96,7 +89,7 @@ class Probers:
             self._say(f"{name}: cannot run probe: {reason}; result unknown, retrying")
 
     def look_ahead(self, spec: DaemonSpec) -> None:
-        """Take note of what a run that begins now could be taken for."""
+        """Record existing files, output or listeners that could be mistaken for readiness."""
         if spec.ready is not None and spec.ready.kind == "log":
             from lowsuper.notify.output import find_end
 
@@ -105,7 +98,7 @@ class Probers:
             self._ahead[spec.name] = look_around(spec)
 
     def remember(self, spec: DaemonSpec, life: Life, *, found: bool) -> None:
-        """Keep what was there before a life; of one that is found that is not known."""
+        """Associate the pre-start baseline with a run. An adopted run may have none."""
         if found:
             look, rivals = self._resumed.pop(spec.name, None), look_around(spec)[1]
         else:
@@ -119,38 +112,38 @@ class Probers:
         return {name: pipe.hand_over() for name, pipe in self._pipes.items()}
 
     def resume_pipes(self, saved: Mapping[str, SavedPipe]) -> None:
-        """Take over the readiness pipes of the previous program."""
+        """Restore the readiness pipes after a re-exec."""
         self._pipes = {name: Pipe(self._loop, *pipe) for name, pipe in saved.items()}
 
     def list_marks(self) -> dict[str, Sequence[int]]:
-        """Return what was there before the lives of daemons, as far as `resume` needs it."""
+        """Return each daemon's pre-start file or log position, for `resume`."""
         return {name: look for name, (_, (look, _)) in self._before.items() if look is not None}
 
     def resume(self, marks: Mapping[str, Sequence[int]]) -> None:
-        """Take what `list_marks` has returned; `remember` follows for each daemon that runs."""
+        """Restore the result of `list_marks`. Call `attach_run` next for each running daemon."""
         self._resumed = {name: tuple(mark) for name, mark in marks.items()}
         self._ahead |= {name: (tuple(mark), None) for name, mark in marks.items()}
 
     def forget(self, name: str, life: Life) -> None:
-        """Forget what was there before a life."""
+        """Discard the pre-start baseline of a run."""
         if name in self._before and self._before[name][0] is life:
             del self._before[name]
 
     def open_pipe(self, name: str, run: RunId) -> int:
-        """Return the end of a pipe for a run that is about to start; the caller closes it.
+        """Create a run's readiness pipe and return the write end, which the caller closes.
 
         Raises:
-            OSError: out of descriptors.
+            OSError: No descriptor is available.
         """
         self.close_pipe(name)
-        # Not O_NONBLOCK on the end of the daemon, which does not expect that.
+        # The daemon expects its end to be blocking.
         read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
         os.set_blocking(read_fd, False)
         self._pipes[name] = Pipe(self._loop, run, native.move_high(read_fd))
         return write_fd
 
     def close_pipe(self, name: str) -> None:
-        """Close our end of the pipe of a daemon; there need not be one."""
+        """Close the read end of a daemon's readiness pipe, if it has one."""
         pipe = self._pipes.pop(name, None)
         if pipe is not None:
             pipe.close()
@@ -162,18 +155,11 @@ class Probers:
         pid: int,
         launch: Launch,
     ) -> None:
-        """Begin to wait for a run.
-
-        Args:
-            spec: the daemon, with `ready`.
-            run: of the daemon.
-            pid: of its main process; 0: unknown.
-            launch: what it was started with.
-        """
+        """Start the readiness probe of a run. `pid` is its main process, or 0 if unknown."""
         self.end(spec.name)
         prober = Prober(self._loop, spec.name, run, self._tell, report=self._report_unknown)
         self._probers[spec.name] = prober
-        assert spec.ready is not None, "nothing to wait for"
+        assert spec.ready is not None, "no readiness probe is configured"
         _, before = self._before.get(spec.name, (None, (None, None)))
         self._look(prober, spec, spec.ready, before, lambda: (pid, launch))
 
@@ -185,10 +171,10 @@ class Probers:
         find: Callable[[], tuple[int, Launch]],
         observer: CheckObserver | None,
     ) -> None:
-        """Look once, at a time: see `Attendance.check`."""
+        """Schedule one health check; see `ReadinessMonitor.check`."""
         self.end_check(spec.name)
         health = spec.health
-        assert health is not None, "nothing to look at"
+        assert health is not None, "no health check is configured"
         patience = min(max(spec.health_every or PATIENCE, SECOND), PATIENCE)
 
         def finish(*, failed: bool = False) -> None:
@@ -227,7 +213,7 @@ class Probers:
         before: Before,
         find: Callable[[], tuple[int, Launch]],
     ) -> None:
-        """Begin to look at a daemon in one of the ways."""
+        """Create and start a probe, retrying if it cannot be created."""
 
         def start() -> None:
             pid, launch = find()
@@ -237,7 +223,7 @@ class Probers:
 
         prober.attempt(start, lambda: self._look(prober, spec, how, before, find))
 
-    def _make(  # noqa: PLR0917  # a table
+    def _make(  # noqa: PLR0917  # the inputs of all probe types
         self,
         prober: Prober,
         place: Vantage,
@@ -252,7 +238,7 @@ class Probers:
                 path = place.locate(resolve(spec, launch.directory, target))
                 return FileProbe(prober, self._watcher, path, target, before=look)
             case "tcp" | "unix" | "http":
-                if rivals is not None:  # else it was started when nobody asked for readiness
+                if rivals is not None:  # None if `ready` was configured after the start
                     rivals.settle(place, launch.find_plan())
                 return self._connect(prober, place, spec, how, launch.directory, rivals=rivals)
             case "exec":
@@ -263,7 +249,9 @@ class Probers:
             case "fd":
                 pipe = self._pipes.get(spec.name)
                 if pipe is None or pipe.run != prober.run:
-                    raise KernelError("pipe", 0, spec.name, "it was started without one")
+                    raise KernelError(
+                        "pipe", 0, spec.name, "the daemon was started without a readiness pipe"
+                    )
                 return PipeProbe(prober, pipe, target)
             case "notify":
                 return NotifyProbe(prober)
@@ -275,7 +263,7 @@ class Probers:
                     prober, self._crew, spec, self._matchers, capture=capture, mark=look
                 )
             case _:
-                raise AssertionError(f"nothing to wait for: {how}")
+                raise AssertionError(f"unknown probe type: {how}")
 
     def _connect(
         self,
@@ -287,7 +275,7 @@ class Probers:
         *,
         rivals: Rivals | None,
     ) -> Probe:
-        """Begin to look at a socket."""
+        """Start a TCP, HTTP or Unix socket probe."""
         from lowsuper.notify.sockets import TcpProbe, UnixProbe
 
         target = how.target
@@ -307,7 +295,7 @@ class Probers:
         return self._requests
 
     def _tell(self, name: str, event: DaemonEvent) -> None:
-        """Post what was found; who holds an address is said, as the daemon may end of it."""
+        """Post a probe result. Also log an address conflict, which may make the daemon exit."""
         finding = event.finding if isinstance(event, Unready) else ""
         if isinstance(event, Ready):
             self._held.pop(name, None)
@@ -317,19 +305,19 @@ class Probers:
         self._post(name, event)
 
     def end(self, name: str) -> None:
-        """Wait no more for a daemon."""
+        """Cancel a daemon's readiness probe."""
         prober = self._probers.pop(name, None)
         if prober is not None:
             prober.close()
 
     def end_check(self, name: str) -> None:
-        """Look no more whether a daemon is well."""
+        """Cancel a daemon's health check."""
         prober = self._checks.pop(name, None)
         if prober is not None:
             prober.close()
 
     def close(self) -> None:
-        """Wait for nothing any more."""
+        """Cancel all probes and close their pipes, relays and workers."""
         for name in list(self._probers):
             self.end(name)
         for name in list(self._checks):
@@ -344,9 +332,9 @@ class Probers:
 
 
 def look_around(spec: DaemonSpec) -> Before:
-    """Return what is there that a daemon which is not started yet could be taken for."""
+    """Return the file state or listeners at a daemon's readiness target before it starts."""
     ready = spec.ready
-    assert ready is not None, "nothing to wait for"
+    assert ready is not None, "no readiness probe is configured"
     if ready.kind == "file":
         return look_at(find_before(spec, resolve(spec, current_directory(), ready.target))), None
     if ready.kind not in ("tcp", "unix", "http"):

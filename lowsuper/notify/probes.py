@@ -1,12 +1,11 @@
-"""Finds out when daemons are ready, and whether they are well, each in the way that is configured.
+"""Probe retry logic, and the file, pipe and sd_notify readiness probes.
 
-Where the kernel tells, nothing is asked twice: files and sockets appear by inotify, a pipe by
-epoll. Where only trying helps (a TCP port, a command, a socket to which nobody listens yet) it is
-tried again after a pause that grows from 20 ms to 1 s. Nothing is left that could wake the master
-once a daemon is ready, unless it has checks: each of those is one look.
+Probes are event-driven where possible: inotify for files and socket files, epoll for pipes. TCP
+ports, commands and sockets that are not listening yet are polled with a backoff from 20 ms to 1 s.
+Once a daemon is ready, only its health checks wake the master.
 
-It is looked from where the daemon is: below its own root, and in its own network namespace. A
-look at a file system that does not answer would block, so a path on one is not for this.
+Probes use the daemon's root directory and network namespace. A probed path on a hung file system
+blocks the master.
 """
 
 from __future__ import annotations
@@ -38,10 +37,10 @@ if TYPE_CHECKING:
     from lowsuper.process.spawn import Spawner
 
     class Probe(Protocol):
-        """One way to be ready; begins when it is made."""
+        """A readiness or health probe, which starts when it is constructed."""
 
         def close(self) -> None:
-            """Stop, and leave nothing that wakes the master."""
+            """Stop the probe and remove its timers and watches."""
 
     class CheckObserver(Protocol):
         """Distinguishes health checks from clients: see `process.activation`."""
@@ -53,21 +52,22 @@ if TYPE_CHECKING:
             """Note that no check is running any more."""
 
 
-PATIENCE: Ns = 10 * SECOND  # with a command, or a server that was asked
+PATIENCE: Ns = 10 * SECOND  # for a probe command or an HTTP request
 SHORTEST_PAUSE: Ns = SECOND // 50
 LONGEST_PAUSE: Ns = SECOND
-KEY = "ready\0"  # of timers; no daemon has a name with such a character
+KEY = "ready\0"  # timer key prefix; daemon names cannot contain NUL
 CHECK_KEY = "health\0"
 SHORT = (EAGAIN, EMFILE, ENFILE, ENOBUFS, ENOMEM)
-"""What the kernel says when it lacks something that it may have in a moment."""
+"""Errors that indicate a temporary resource shortage."""
 NOT_THERE = (ENOENT, ENOTDIR)
-HELD = " is held by "  # in what is found of an address at which another program listens
+HELD = " is held by "  # marks a probe result as an address conflict
 
 
 class Prober:
-    """The wait for one run of one daemon. Closed when it is ready, or by `close`.
+    """Schedules the retries of one probe and posts its results.
 
-    Or `once` a look at it, which is closed by whatever is found first.
+    A readiness probe runs until it succeeds or is closed. A health check (`once`) closes after its
+    first result.
     """
 
     def __init__(
@@ -81,16 +81,10 @@ class Prober:
         patience: Ns = PATIENCE,
         report: Callable[[str, str], None] | None = None,
     ) -> None:
-        """Begin without a probe, which is to be set at once.
+        """Create a runner. The caller sets `probe` next.
 
-        Args:
-            loop: to wait with.
-            name: of the daemon.
-            run: of the daemon.
-            post: takes Ready and Unready, or Checked.
-            once: it is a check of one that is ready.
-            patience: with a command, or a server that was asked.
-            report: called with the name and the reason when the probe cannot be run.
+        `timeout` limits a probe command or HTTP request. `report` is called with the daemon name
+        and a reason when the probe cannot be run.
         """
         self._report = report
         self.starved_at: Ns = 0  # when the master last lacked the resources to run the probe
@@ -103,7 +97,7 @@ class Prober:
         self.is_closed = False
 
     def succeed(self) -> None:
-        """It is ready, or well."""
+        """Report that the daemon is ready or healthy, and close the probe."""
         if not self.is_closed:
             self.close()
             self._post(self.name, Checked(self.run) if self._once else Ready(self.run))
@@ -118,16 +112,16 @@ class Prober:
             self._post(self.name, Unready(self.run, finding))
 
     def retry(self, call: Callable[[], None]) -> None:
-        """Call after a pause, which is longer than the last one."""
+        """Schedule `call` with exponential backoff."""
         self.wait(self._pause, call)
         self._pause = min(2 * self._pause, self.patience if self._once else LONGEST_PAUSE)
 
     def hurry(self) -> None:
-        """Something has changed: pauses are short again."""
+        """Reset the retry delay to its minimum."""
         self._pause = SHORTEST_PAUSE
 
     def wait(self, span: Ns, call: Callable[[], None]) -> None:
-        """Set the only timer."""
+        """Schedule `call` after `delay`, replacing any pending timer."""
         if not self.is_closed:
             self._loop.set_timer(self._key, self._loop.now() + span, call)
 
@@ -156,11 +150,11 @@ class Prober:
         self.retry(again)
 
     def cancel(self) -> None:
-        """Forget the timer."""
+        """Cancel the pending timer."""
         self._loop.cancel_timer(self._key)
 
     def close(self) -> None:
-        """Stop to wait."""
+        """Cancel the timer and close the probe."""
         if self.is_closed:
             return
         self.is_closed = True
@@ -169,23 +163,19 @@ class Prober:
             self.probe.close()
 
 
-# The ways.
+# Probe types.
 
 
 class FileProbe:
-    """Something was put at a path, or has changed there, since the daemon was started."""
+    """A probe that succeeds when a file is created or modified after the daemon starts."""
 
     def __init__(
         self, prober: Prober, watcher: Watcher, path: str, title: str, *, before: Look
     ) -> None:
-        """Begin to look; the prober is told what is found.
+        """Start watching the file.
 
-        Args:
-            prober: to tell.
-            watcher: of files.
-            path: as it is seen from here.
-            title: as the configuration has it.
-            before: what was there before the daemon was started; None: nothing that matters.
+        `path` is as seen by the master and `title` as configured. `before` is the file's state
+        before the start; with None, any existing file passes.
         """
         self._prober, self._watcher, self._path, self._title = prober, watcher, path, title
         self._before = before
@@ -197,25 +187,25 @@ class FileProbe:
             os.stat(self._path)
         except OSError as error:
             if error.errno in NOT_THERE:
-                self._prober.find(f"{self._title} is not there")
+                self._prober.find(f"{self._title} does not exist")
             else:
                 self._prober.find(f"{self._title}: {error.strerror}")
             return
         if self._before is not None and look_at(self._path) == self._before:
-            self._prober.find(f"{self._title} has not changed since before it was started")
+            self._prober.find(f"{self._title} has not changed since the daemon started")
         else:
             self._prober.succeed()
 
     def close(self) -> None:
-        """Look no more."""
+        """Stop watching the file."""
         self._watcher.remove(self._number)
 
 
 class PipeProbe:
-    """The daemon writes a newline to a descriptor that it was started with."""
+    """A probe that succeeds when the daemon writes a newline to its readiness descriptor."""
 
     def __init__(self, prober: Prober, pipe: Pipe, number: str) -> None:
-        """Begin to look; the prober is told what is found."""
+        """Start watching the pipe; results are reported to `prober`."""
         self._prober, self._pipe, self._number = prober, pipe, number
         pipe.on_change = self._look
         self._look()
@@ -224,28 +214,28 @@ class PipeProbe:
         if self._pipe.is_ready:
             self._prober.succeed()
         elif self._pipe.is_closed:
-            self._prober.find(f"it has closed descriptor {self._number} without a line")
+            self._prober.find(f"descriptor {self._number} was closed before a newline was written")
         else:
-            self._prober.find(f"nothing came over descriptor {self._number}")
+            self._prober.find(f"no newline received on descriptor {self._number}")
 
     def close(self) -> None:
-        """Look no more."""
+        """Stop watching the pipe."""
         self._pipe.on_change = None
 
 
 class NotifyProbe:
-    """The daemon notifies; whoever listens to it posts Ready."""
+    """The placeholder probe for `ready = notify`; `NotifyServer` reports the readiness."""
 
     def __init__(self, prober: Prober) -> None:
-        """Begin to look; the prober is told what is found."""
-        prober.find("it has not notified")
+        """Report that no notification has arrived yet."""
+        prober.find("no READY=1 notification received")
 
     def close(self) -> None:
-        """Look no more."""
+        """Do nothing; this probe holds no resources."""
 
 
 class Pipe:
-    """Our end of a pipe of which a daemon has the other; closes itself when it has told."""
+    """The read end of a readiness pipe. Closes itself on a newline or end of file."""
 
     __slots__ = ("_fd", "_loop", "is_closed", "is_ready", "on_change", "run")
 
@@ -258,7 +248,7 @@ class Pipe:
             loop.watch(fd, READ, self._on_readable)
 
     def hand_over(self) -> SavedPipe:
-        """Return the constructor's arguments for the next program."""
+        """Return the constructor arguments for use after a re-exec."""
         return self.run, Kept(self._fd), self.is_ready
 
     def _on_readable(self) -> None:
@@ -273,7 +263,7 @@ class Pipe:
                 self.on_change()
 
     def close(self) -> None:
-        """Look no more."""
+        """Unwatch and close the pipe."""
         if self._fd >= 0:
             self.is_closed = True
             self._loop.unwatch(self._fd)
@@ -281,11 +271,11 @@ class Pipe:
             self._fd = -1
 
 
-# All of them.
+# Context shared by all probe types.
 
 
 class Crew:
-    """What probes need of the master that they belong to."""
+    """The master's resources that probes use."""
 
     __slots__ = ("children", "find_output", "loop", "null_fd", "put_over", "spawner")
 
@@ -299,15 +289,15 @@ class Crew:
         null_fd: int,
         find_output: Callable[[DaemonSpec], tuple[Rings | None, int]],
     ) -> None:
-        """Take what it is made of.
+        """Store the resources.
 
         Args:
-            loop: to wait with.
-            spawner: to start commands with.
-            children: whom to call when a child of the master has ended.
-            put_over: releases a life after this turn.
-            null_fd: /dev/null.
-            find_output: returns who has the last lines of a daemon in memory, and its user.
+            loop: The event loop.
+            spawner: Starts probe commands.
+            children: The master's table of exit callbacks by pid.
+            defer_release: Releases a run after the current event loop iteration.
+            null_fd: A descriptor for /dev/null.
+            find_output: Returns the ring buffers that hold a daemon's output, and its uid.
         """
         self.loop, self.spawner, self.children = loop, spawner, children
         self.put_over, self.null_fd = put_over, null_fd
@@ -315,8 +305,8 @@ class Crew:
 
 
 class Launch(Record):
-    """With what a daemon was started."""
+    """The directory, environment and spawn plan that a daemon was started with."""
 
-    directory: str  # the master's, absolute
-    environment: Environment  # of all daemons
+    directory: str  # the master's absolute working directory
+    environment: Environment  # the base environment of all daemons
     find_plan: Callable[[], SpawnPlan]  # can raise OSError for an adopted daemon

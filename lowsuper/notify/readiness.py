@@ -1,7 +1,6 @@
-"""What daemons of one master tell of themselves, and what is found out: ready, alive, how they are.
+"""The master's interface to readiness probes, health checks and sd_notify(3) messages.
 
-Made when the first daemon needs it: with none of the keys `ready`, `watchdog` and `notify_access`
-it costs nothing, not even its import.
+This module is only imported when a daemon uses one of them.
 """
 
 from __future__ import annotations
@@ -48,16 +47,7 @@ class Attendance:
         say: Callable[[str], None],
         changed: Callable[[str], None],
     ) -> None:
-        """Wait for nothing yet, and listen to nobody.
-
-        Args:
-            crew: what to work with.
-            path: of the notification socket; "": there is no place for it.
-            instance: tells how this master's cgroups are named, or "".
-            post: takes what happens to a daemon.
-            say: tells the operator a line.
-            changed: is told the name of a daemon whose status or phase is another one.
-        """
+        """Create a monitor without opening any socket. See `NotifyServer` for the arguments."""
         self._probers = Probers(crew, post, say)
         self._notifications = Notifications(
             crew.loop, path=path, instance=instance, post=post, say=say, changed=changed
@@ -65,7 +55,7 @@ class Attendance:
         self._post = post
 
     def hand_over(self) -> SavedReadiness:
-        """Return what `resume` needs in the program that this process becomes."""
+        """Return the state for `resume` after a re-exec."""
         return {
             **self._notifications.hand_over(),
             "output": None if self._probers.relays is None else self._probers.relays.hand_over(),
@@ -74,7 +64,7 @@ class Attendance:
         }
 
     def resume(self, known: SavedReadiness) -> None:
-        """Go on listening; `begin` follows for each daemon that runs."""
+        """Restore the state after a re-exec. Call `track_run` next for each running daemon."""
         if output := known.get("output"):
             self._probers.find_relays().resume(output)
         self._notifications.resume(known)
@@ -82,16 +72,16 @@ class Attendance:
         self._probers.resume_pipes(known["pipes"])
 
     def prepare(self) -> None:
-        """Open what only root can."""
+        """Open the notification socket before the master drops privileges."""
         self._notifications.prepare()
 
-    # How a daemon starts.
+    # Starting a daemon.
 
     def equip(self, spec: DaemonSpec, plan: SpawnPlan) -> SpawnPlan:
-        """Return the plan of a daemon with the variables that it needs to notify.
+        """Return the plan with the sd_notify(3) variables added, if the daemon uses them.
 
         Raises:
-            KernelError: there can be no socket that it could reach.
+            KernelError: No socket that the daemon can reach is available.
         """
         if not receive.asks(spec):
             return plan
@@ -100,14 +90,14 @@ class Attendance:
         return plan.replace(envp=(*kept, *variables))
 
     def open_pipe(self, spec: DaemonSpec, run: RunId, plan: SpawnPlan) -> tuple[int, bytes]:
-        """Return an end of a pipe for a run with `ready = fd:N`, and its plan with that, packed.
+        """Create the pipe for `ready = fd:N`; return its write end and the packed plan.
 
-        The caller closes the end when the run was started.
+        The caller closes the write end after the spawn.
 
         Raises:
-            OSError: out of descriptors.
+            OSError: No descriptor is available.
         """
-        assert spec.ready is not None, "only who waits for a line needs a pipe"
+        assert spec.ready is not None, "a readiness pipe requires ready = fd:N"
         write_fd = self._probers.open_pipe(spec.name, run)
         number = int(spec.ready.target)
         fds = tuple(source for source in plan.fds if source.target != number)
@@ -121,7 +111,7 @@ class Attendance:
         daemons: Iterable[DaemonSpec],
         opened: list[int],
     ) -> SpawnPlan:
-        """Return the plan for a run with `ready = log:`: see `Relays.insert`."""
+        """Return the plan for a run with `ready = log:`; see `OutputRelays.insert`."""
         from lowsuper.notify.output import needs_relay
 
         if not needs_relay(spec, daemons):
@@ -132,23 +122,23 @@ class Attendance:
             return plan  # the probe reads the log instead; the start reports an unusable log
 
     def look_ahead(self, spec: DaemonSpec) -> None:
-        """Take note of what is there just before a daemon with `ready` is started."""
+        """Record the state of a daemon's readiness target just before the daemon starts."""
         self._probers.look_ahead(spec)
 
     def begin(self, spec: DaemonSpec, run: RunId, life: Life, *, found: bool) -> None:
-        """Listen to a run from now on; with `found` another master has started it."""
+        """Start monitoring a run. `adopted` means that another master started it."""
         if spec.ready is not None:
             self._probers.remember(spec, life, found=found)
         if receive.asks(spec):
             self._notifications.expect(spec, run, life, found=found)
 
-    # While it runs.
+    # Running daemons.
 
     def await_ready(self, spec: DaemonSpec, run: RunId, pid: int, launch: Launch) -> None:
-        """See when a daemon is ready; Unready and Ready follow."""
+        """Start a daemon's readiness probe, which posts its results as events."""
         self._probers.begin(spec, run, pid, launch)
         if self._notifications.is_ready(spec.name, run):
-            # Race: it notified before it was known that it could be executed.
+            # Race: READY=1 arrived before the result of exec.
             self._notifications.tell_ready(spec.name)
 
     def check(
@@ -159,20 +149,20 @@ class Attendance:
         find: Callable[[], tuple[int, Launch]],
         observer: CheckObserver | None,
     ) -> None:
-        """See at a time whether a daemon is well; Checked follows, unless it moves.
+        """Schedule one health check, which is cancelled if the daemon stops being ready.
 
         Args:
-            spec: the daemon, with `health`.
-            run: of the daemon.
-            at: when to look.
-            find: returns the pid of its main process then, and what it was started with.
-            observer: is notified of the check, and may postpone it.
+            spec: A daemon with a `health` setting.
+            run: Its current run.
+            at: The time of the check.
+            find_target: Returns the main pid and the launch context at that time.
+            observer: Is notified of the check and may postpone it.
         """
         self._probers.check(spec, run, at, find, observer)
 
     def moved(self, name: str, state: State) -> None:
-        """Take note that a daemon is in another state now."""
-        is_ready = getattr(state, "ready", None)  # that of Up; other states have none
+        """Update a daemon's probes and watchdog after a state change."""
+        is_ready = getattr(state, "ready", None)  # only the Up state has this attribute
         if is_ready is not False:
             self._probers.end(name)
             relays = self._probers.relays
@@ -184,37 +174,37 @@ class Attendance:
         self._notifications.runs(name, ready=is_ready)
 
     def awaited_until(self, name: str, run: RunId) -> Ns:
-        """Return until when a run that is not ready has asked to be waited for; 0: it has not."""
+        """Return the time to which a run's start timeout has been extended, or 0."""
         return max(self._notifications.awaited_until(name, run), self._probers.starved_until(name))
 
     def forget(self, name: str, life: Life) -> None:
-        """Listen no more to a life that is over."""
+        """Stop monitoring a finished run."""
         self._notifications.forget(name, life)
         self._probers.forget(name, life)
 
     def rename(self, name: str, new: str, life: Life) -> None:
-        """Go on listening to a life that is ready, and whose daemon has another name now."""
+        """Continue monitoring a ready run under a new daemon name."""
         self._notifications.rename(name, new)
         self._probers.forget(name, life)
 
     def close_pipe(self, name: str) -> None:
-        """Close our end of a daemon's pipe; there need not be one."""
+        """Close the read end of a daemon's readiness pipe, if it has one."""
         self._probers.close_pipe(name)
 
     def status_of(self, name: str) -> str | None:
-        """Return what a daemon last said of its status; None: nothing."""
+        """Return the daemon's last STATUS= text, or None."""
         return self._notifications.status_of(name)
 
     def phase_of(self, name: str) -> str:
-        """Return "reloading" or "stopping" if a daemon said so, else ""."""
+        """Return "reloading" or "stopping" if the daemon has reported that, otherwise ""."""
         return self._notifications.phase_of(name)
 
     def close(self) -> None:
-        """Wait for nothing any more, and close everything."""
+        """Cancel all probes and close the notification sockets."""
         self._probers.close()
         self._notifications.close()
 
 
 def make_launch(environment: Environment, find_plan: Callable[[], SpawnPlan]) -> Launch:
-    """Return with what a daemon of this master was started."""
+    """Return a launch context with the master's current working directory."""
     return Launch(current_directory(), environment, find_plan)

@@ -1,16 +1,15 @@
-"""What daemons tell by sd_notify(3): the sockets of one master, and whose words are believed.
+"""Receive and authenticate sd_notify(3) messages from daemons.
 
-A datagram counts for a daemon if the kernel says that its main process has sent it, or, with
-`notify_access = all`, any process of its kill domain: the number of the sender comes with each
-datagram (SCM_CREDENTIALS), and what pins the process behind it where the kernel has that
-(SCM_PIDFD, Linux 6.5). Without privileges nobody can pretend to be another, see unix(7).
+A datagram is accepted from a daemon's main process or, with `notify_access = all`, from any process
+in its kill domain. The kernel identifies the sender with SCM_CREDENTIALS and, since Linux 6.5,
+SCM_PIDFD. Unprivileged processes cannot forge these; see unix(7).
 
-There are two sockets at most, each made when the first daemon needs it: one with a path in the
-runtime directory, which stays the same over restarts of the master, and an abstract one, for
-daemons whose root directory is their own; abstract names belong to a network namespace.
+Up to two sockets are created on demand. One has a path in the runtime directory that is stable
+across master restarts. The other is abstract, for daemons with a separate root directory, and is
+only reachable from the master's network namespace.
 
-Anybody may send: so what is read in one turn of the loop, and in a while, is bounded. Who sends
-more than that waits in the kernel.
+Any process can send, so reading time is limited per loop iteration and per time window. Excess
+senders block in the kernel.
 """
 
 from __future__ import annotations
@@ -41,19 +40,19 @@ if TYPE_CHECKING:
     from lowsuper.notify.peers import Life
 
 
-SO_PASSPIDFD, SCM_PIDFD = 76, 4  # of linux/socket.h, as nearly all machines number them
-LONGEST = 4096  # bytes of a datagram, as systemd has it
+SO_PASSPIDFD, SCM_PIDFD = 76, 4  # from linux/socket.h; the same on most architectures
+LONGEST = 4096  # bytes, as in systemd
 LONGEST_STATUS = 200  # characters that are kept
-MOST_FDS = 8  # that are taken off a datagram, to be closed; the kernel closes the rest
+MOST_FDS = 8  # received per datagram and closed; the kernel discards the rest
 
-TURN: Ns = SECOND // 1000  # of work in one turn of the loop...
-SHARE: Ns = SECOND // 200  # ...and in...
-WINDOW: Ns = SECOND // 20  # ...this time: a tenth of a processor
-FLOOD_PATIENCE: Ns = SECOND  # for the watchdog of one that others keep from being heard
-QUIET: Ns = 60 * SECOND  # between two lines about strangers
-LONGEST_EXTENSION: Ns = 86_400 * SECOND  # from each time that it is asked for
+TURN: Ns = SECOND // 1000  # reading time per loop iteration
+SHARE: Ns = SECOND // 200  # reading time per WINDOW: 10% of one CPU
+WINDOW: Ns = SECOND // 20
+FLOOD_PATIENCE: Ns = SECOND  # extends a watchdog while reading is throttled
+QUIET: Ns = 60 * SECOND  # between log lines about unknown senders
+LONGEST_EXTENSION: Ns = 86_400 * SECOND  # per EXTEND_TIMEOUT_USEC= message
 LONGEST_WATCHDOG = 100 * 365 * 86_400 * SECOND
-KEY = "notify\0"  # of timers; no daemon has a name with such a character
+KEY = "notify\0"  # timer key prefix; daemon names cannot contain NUL
 RETRY_KEY = "notify retry\0"
 MAX_UNIDENTIFIED = 256
 
@@ -65,14 +64,14 @@ _ROOM = (
     + _socket.CMSG_SPACE(_INT.size * MOST_FDS)
 )
 _FLAGS = _socket.MSG_DONTWAIT | _socket.MSG_CMSG_CLOEXEC
-_DISABLED = (0, (1 << 64) - 1)  # of WATCHDOG_USEC
+_DISABLED = (0, (1 << 64) - 1)  # WATCHDOG_USEC values that disable the watchdog
 RESUME_GRACE: Ns = 2_000_000_000  # the longest delay of a watchdog deadline by a re-exec
 
 RELOADING, STOPPING = "reloading", "stopping"
 
 
 def asks(spec: DaemonSpec) -> bool:
-    """Return whether a daemon gets a socket to notify."""
+    """Return whether a daemon is given a NOTIFY_SOCKET."""
     by_ready = spec.ready is not None and spec.ready.kind == "notify"
     return by_ready or spec.watchdog is not None or bool(spec.notify_access)
 
@@ -90,34 +89,30 @@ class Notifications:
         say: Callable[[str], None],
         changed: Callable[[str], None],
     ) -> None:
-        """Open nothing yet.
+        """Create a server without opening any socket.
 
-        Args:
-            loop: to watch and to time with.
-            path: of the socket, in a directory that only we can write to; "": there is none.
-            instance: tells how this master's cgroups are named, or "".
-            post: takes what happens to a daemon.
-            say: tells the operator a line.
-            changed: is told the name of a daemon whose status or phase is another one.
+        `path` is the socket's path in a directory that only the master can write to, or "" for
+        none. `instance` returns the instance ID in cgroup names, or "". `on_change` is called with
+        the name of a daemon whose status text or phase has changed.
         """
         self._loop, self._path = loop, path
         self._post, self._say, self._changed = post, say, changed
         self._sockets: dict[str, _socket.socket] = {}  # by address
-        self._private = ""  # the address of the abstract one
+        self._private = ""
         self._peers = Peers(instance)
-        self._window: Ns = 0  # when the one began in which...
-        self._spent: Ns = 0  # ...so much was done
+        self._window: Ns = 0  # start of the current rate limit window
+        self._spent: Ns = 0  # time spent reading in this window
         self._is_paused = False
         self._quiet_until: Ns = 0
         self._unidentified: set[tuple[int, int]] = set()  # pid and uid of senders of READY=1
         self._unidentified_at: Ns = 0  # when a sender last could not be identified
-        self._deadlines: dict[str, tuple[Ns, Ns]] = {}  # saved by the previous program
-        self._known: dict[str, SavedPeer] = {}  # what daemons told the program before this one
+        self._deadlines: dict[str, tuple[Ns, Ns]] = {}  # saved before a re-exec
+        self._known: dict[str, SavedPeer] = {}  # saved before a re-exec
 
-    # Another program takes the place of this one: see `master.reexec`.
+    # Re-exec: see `master.reexec`.
 
     def hand_over(self) -> SavedNotifications:
-        """Return what `resume` needs to go on."""
+        """Return the state for `resume` after a re-exec."""
         peers = [*filter(None, map(self._peers.get, self._peers.names()))]
         return {
             "private": self._private,
@@ -132,7 +127,7 @@ class Notifications:
         }
 
     def resume(self, known: SavedNotifications) -> None:
-        """Go on with sockets that are open, and with what daemons have told; `expect` follows."""
+        """Restore the sockets and peer state. Call `register` next for each running daemon."""
         self._private, self._known = known["private"], known["peers"]
         self._deadlines = known["deadlines"]
         for address, fd in known["sockets"].items():
@@ -142,10 +137,10 @@ class Notifications:
     # The sockets.
 
     def variables(self, spec: DaemonSpec) -> tuple[bytes, ...]:
-        """Return what a daemon that asks for it gets into its environment.
+        """Return the NOTIFY_SOCKET and watchdog variables for a daemon.
 
         Raises:
-            KernelError: there can be no socket that it could reach.
+            KernelError: No socket that the daemon can reach is available.
         """
         found = [b"NOTIFY_SOCKET=" + os.fsencode(self._address_for(spec))]
         if spec.watchdog is not None:
@@ -155,7 +150,7 @@ class Notifications:
         return tuple(found)
 
     def prepare(self) -> None:
-        """Open the socket with a path, as long as that can be done."""
+        """Try to bind the socket in the runtime directory before privileges are dropped."""
         if self._path:
             self._try_path()
 
@@ -180,29 +175,31 @@ class Notifications:
             self._say(f"{error}; an abstract socket is used instead")
             self._path = ""
         if has_net:
-            advice = "a network namespace of its own needs the runtime directory"
+            advice = (
+                "a daemon in a separate network namespace needs access to the runtime directory"
+            )
             raise KernelError("bind", 0, "notification socket", advice)
         if not self._private:
             self._private = self._open(f"@lowsuper/notify/{os.urandom(8).hex()}")
         return self._private
 
     def _open(self, address: str) -> str:
-        """Make a socket unless it is there; return its address as a daemon gets it."""
+        """Bind a socket unless it is already open; return its NOTIFY_SOCKET address."""
         if address in self._sockets:
             return address
         sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM | _socket.SOCK_NONBLOCK)
         try:
             sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_PASSCRED, 1)
-            try:  # noqa: SIM105  # contextlib takes long to import
+            try:  # noqa: SIM105  # contextlib is slow to import
                 sock.setsockopt(_socket.SOL_SOCKET, SO_PASSPIDFD, 1)
             except OSError:
                 pass  # Linux before 6.5
             if address.startswith("@"):
                 sock.bind(b"\0" + os.fsencode(address[1:]))
             else:
-                _unlink(address)  # of a master that was killed: the instance is ours alone
+                _unlink(address)  # must be stale, since this master holds the instance lock
                 sock.bind(address)
-                # Who sends is judged, and any user may be a daemon's.
+                # Daemons can run as any user, and every sender is authenticated.
                 os.chmod(address, 0o666)  # noqa: S103
         except OSError as error:
             sock.close()
@@ -227,7 +224,7 @@ class Notifications:
     # The daemons.
 
     def expect(self, spec: DaemonSpec, run: RunId, life: Life, *, found: bool) -> None:
-        """Listen to a run from now on; of a daemon there is only one at a time."""
+        """Accept notifications from a run, replacing the daemon's previous run."""
         self._remove(spec.name)
         peer = Peer(spec, run, life, found=found)
         self._peers.add(peer)
@@ -242,13 +239,13 @@ class Notifications:
                 self._time(peer, max(fed + peer.interval, self._loop.now() + grace))
 
     def forget(self, name: str, life: Life) -> None:
-        """Listen no more to what is over."""
+        """Stop accepting notifications from a finished run."""
         peer = self._peers.get(name)
         if peer is not None and peer.life is life:
             self._remove(name)
 
     def rename(self, name: str, new: str) -> None:
-        """Go on listening to a daemon, which has another name now."""
+        """Move a daemon's notification state and watchdog to a new name."""
         peer = self._peers.get(name)
         if peer is None:
             return
@@ -265,36 +262,36 @@ class Notifications:
             self._starve(peer)
 
     def is_ready(self, name: str, run: RunId) -> bool:
-        """Return whether a run has said that it is ready."""
+        """Return whether a run has sent READY=1."""
         peer = self._peers.get(name)
         return peer is not None and peer.run == run and peer.is_ready
 
     def status_of(self, name: str) -> str | None:
-        """Return what a daemon last said of its status; None: nothing."""
+        """Return the daemon's last STATUS= text, or None."""
         peer = self._peers.get(name)
         return peer.status if peer is not None and peer.status else None
 
     def phase_of(self, name: str) -> str:
-        """Return "reloading" or "stopping" if a daemon said so, else ""."""
+        """Return "reloading" or "stopping" if the daemon has reported that, otherwise ""."""
         peer = self._peers.get(name)
         return "" if peer is None else peer.phase
 
     def tell_ready(self, name: str) -> None:
-        """Post once more that a daemon is ready."""
+        """Post a daemon's readiness event again."""
         peer = self._peers.get(name)
         if peer is not None:
             self._post(name, Ready(peer.run))
 
     def awaited_until(self, name: str, run: RunId) -> Ns:
-        """Return until when a run has asked to be waited for; 0: it has not."""
+        """Return the start deadline requested with EXTEND_TIMEOUT_USEC=, or 0."""
         peer = self._peers.get(name)
         return 0 if peer is None or peer.run != run or not peer.is_late else peer.awaited_until
 
     def runs(self, name: str, *, ready: bool | None) -> None:
-        """Take note that a daemon runs and is ready or not; None: that it does not.
+        """Record whether a daemon is ready; None means that it is not running.
 
-        The watchdog begins then; that of a daemon which an earlier master started begins when
-        it is fed for the first time, since it may feed a socket that is no more.
+        The watchdog starts when the daemon becomes ready. For an adopted daemon it starts with the
+        first ping, because the daemon may be using a socket that no longer exists.
         """
         peer = self._peers.get(name)
         if peer is None:
@@ -319,7 +316,6 @@ class Notifications:
             self._time(peer, peer.fed + peer.interval)
 
     def _starve(self, peer: Peer) -> None:
-        """End the watchdog, not the daemon."""
         if peer.is_fed:
             peer.is_fed = False
             self._loop.cancel_timer(KEY + peer.name)
@@ -328,7 +324,7 @@ class Notifications:
         self._loop.set_timer(KEY + peer.name, at, lambda: self._on_time(peer))
 
     def _on_time(self, peer: Peer) -> None:
-        """Look whether it was fed; what it sent in time may not be read yet."""
+        """Check a watchdog deadline, first reading any pings that are still queued."""
         for sock in self._sockets.values():
             self._on_readable(sock)
         if not peer.is_fed or self._peers.get(peer.name) is not peer:
@@ -337,9 +333,9 @@ class Notifications:
         if peer.access_all:  # the unidentified sender may have been one of its processes
             due = max(due, self._unidentified_at + peer.interval)
         if self._is_paused and due <= now < due + FLOOD_PATIENCE:
-            due = now + WINDOW  # it may be among those who wait to be heard
+            due = now + WINDOW  # the ping may be queued behind a flood
         if now < due:
-            # Feeding sets no timer: there may be thousands a second.
+            # Pings do not reset the timer, because there may be thousands per second.
             self._time(peer, due)
         else:
             self._miss(peer)
@@ -349,10 +345,10 @@ class Notifications:
         silence = self._loop.now() - peer.fed
         self._post(peer.name, WatchdogMissed(peer.run, silence))
 
-    # What comes in.
+    # Reading datagrams.
 
     def _on_readable(self, sock: _socket.socket) -> None:
-        """Read for a while, and then let others have their turn."""
+        """Read datagrams until none are left or the time budget is used up."""
         if self._is_paused:
             return
         began = now = self._loop.now()
@@ -378,7 +374,7 @@ class Notifications:
         self._loop.watch(sock.fileno(), READ, lambda: self._on_readable(sock))
 
     def _take_one(self, sock: _socket.socket) -> bool:
-        """Read one datagram and do what it says; return False if there is none."""
+        """Read and handle one datagram; return False if none is pending."""
         try:
             data, ancillary, flags, _ = sock.recvmsg(LONGEST, _ROOM, _FLAGS)
         except BlockingIOError:
@@ -398,7 +394,7 @@ class Notifications:
         finally:
             if pidfd >= 0:
                 os.close(pidfd)
-            # That of a BARRIER=1 is answered by its closing; to keep others was not promised.
+            # Closing acknowledges BARRIER=1. Storing other descriptors is unsupported.
             for fd in fds:
                 os.close(fd)
         return True
@@ -424,10 +420,10 @@ class Notifications:
         for pid, uid in senders:
             self._dispatch(pid, uid, -1, b"READY=1", is_cut=False)
 
-    # Who it is.
+    # Sender authentication.
 
     def _judge(self, pid: int, uid: int, pidfd: int) -> Peer | None:
-        """Return whose process has sent a datagram, if that one may; else say so."""
+        """Return the daemon of an authorized sender, or log the rejection and return None."""
         if pid <= 0:  # from outside of our pid namespace
             return None
         peer = self._peers.find_main(pid)
@@ -438,10 +434,13 @@ class Notifications:
             now = self._loop.now()
             if now >= self._quiet_until:
                 self._quiet_until = now + QUIET
-                why = "it is no daemon's"
+                why = "the sender does not belong to any daemon"
                 if not is_running(pid):
-                    why = "it has ended, so nobody knows whose it was; it should wait to be heard"
-                self._say(f"a notification of pid {pid} (uid {uid}) was refused: {why}")
+                    why = (
+                        "the sender exited before it could be identified; it should wait "
+                        "with BARRIER=1"
+                    )
+                self._say(f"rejected notification from pid {pid} (uid {uid}): {why}")
             return None
         if peer.access_all:
             return peer
@@ -449,18 +448,16 @@ class Notifications:
         self._say_once(
             peer,
             "refused",
-            f"a notification of pid {pid} (uid {uid}) was refused: the main process is {main}"
-            " (notify_access = all lets every process of it notify)",
+            f"rejected notification from pid {pid} (uid {uid}): the main process is "
+            f"{main}; set notify_access = all to accept any of the daemon's processes",
         )
         return None
 
-    # What it says.
+    # Message handling.
 
     def _take(self, peer: Peer, data: bytes, *, is_cut: bool) -> None:
         if is_cut:
-            self._say_once(
-                peer, "long", f"a notification of more than {LONGEST} bytes was not read"
-            )
+            self._say_once(peer, "long", f"ignored a notification longer than {LONGEST} bytes")
             return
         before = peer.status, peer.phase
         words: dict[bytes, bytes] = {}
@@ -479,7 +476,7 @@ class Notifications:
         if b"MAINPID" in words:
             self._take_main(peer, words[b"MAINPID"])
         if b"FDSTORE" in words:
-            self._say_once(peer, "store", "no descriptors are kept for it: FDSTORE was refused")
+            self._say_once(peer, "store", "FDSTORE is unsupported; descriptors were not stored")
         if (peer.status, peer.phase) != before:
             self._changed(peer.name)
 
@@ -513,7 +510,7 @@ class Notifications:
                 pass
 
     def _take_main(self, peer: Peer, value: bytes) -> None:
-        """Believe that another process is the main one, if it is the daemon's at all."""
+        """Apply MAINPID= if the process belongs to the daemon."""
         number = _number(value) or 0
         pid = procfs.translate(number, find_top_pid(peer.life)) or number
         if pid in (peer.life.known_pid, peer.main[0]):
@@ -527,9 +524,9 @@ class Notifications:
                 os.close(pidfd)
             if is_own:
                 self._peers.name_main(peer, pid, found.id.inode)
-                self._say_once(peer, "main", f"says that its main process is {pid}")
+                self._say_once(peer, "main", f"reported pid {pid} as its main process")
                 return
-        self._say_once(peer, "foreign", f"says that its main process is {number}, which is not its")
+        self._say_once(peer, "foreign", f"ignored MAINPID={number}: not a process of this daemon")
 
     def _say_once(self, peer: Peer, kind: str, text: str) -> None:
         if kind not in peer.said:
@@ -544,14 +541,14 @@ def _number(value: bytes | None) -> int | None:
 
 
 def clean(value: bytes) -> str:
-    """Return a text of a daemon made fit for a line."""
+    """Decode, sanitize and truncate text from a daemon for display on one line."""
     text = value[: 4 * LONGEST_STATUS].decode("utf-8", "replace")
     kept = "".join(char if char.isprintable() else "?" for char in text)
     return kept.strip()[:LONGEST_STATUS]
 
 
 def _unlink(path: str) -> None:
-    try:  # noqa: SIM105  # contextlib takes long to import
+    try:  # noqa: SIM105  # contextlib is slow to import
         os.unlink(path)
     except (FileNotFoundError, PermissionError):
-        pass  # not there; or made by root that we are no more: the next master removes it
+        pass  # after a privilege drop, the next master removes the file

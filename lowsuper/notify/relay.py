@@ -162,7 +162,6 @@ class Relays:
     """The relays of one master, and the captures of the daemons that are not ready yet."""
 
     def __init__(self, loop: Loop, log: Callable[[str], None]) -> None:
-        """Start with no relay."""
         self.loop, self.log = loop, log
         self.active: list[Relay] = []
         self.captures: dict[str, Capture] = {}

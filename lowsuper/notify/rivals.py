@@ -1,12 +1,11 @@
-"""Who listens at the address of a daemon and is not the daemon: another program was there first.
+"""Detect another program that was already listening on a daemon's readiness address.
 
-What begins to listen after the daemon was started counts for the daemon, whoever it is: a proxy,
-or a service that it asked for that. What did before counts if it is the daemon's: lowsuper has
-opened it for the daemon, a process of its kill domain has it open, or it was made in its cgroup.
-A daemon that another master has started has begun with its main process; who holds its address and
-is younger than that may be its proxy.
+A socket that starts listening after the daemon's start is attributed to the daemon, since it may
+belong to a proxy or a service acting for it. An older socket is attributed to the daemon only if
+lowsuper passed it, a process in the kill domain has it open, or it was created in the daemon's
+cgroup. For an adopted daemon, any holder that is newer than the main process is accepted.
 
-Kernels without sock_diag(7) do not tell who listens: there everybody counts.
+Without sock_diag(7), every listener is accepted.
 """
 
 from __future__ import annotations
@@ -35,41 +34,41 @@ if TYPE_CHECKING:
     from lowsuper.notify.peers import Life
     from lowsuper.process.plan import SpawnPlan
 
-TURN: Ns = SECOND // 500  # of looking through processes at a time
-STRIDE = 64  # descriptors between two looks at the clock
-MOST_NAMED = 8  # holders of which the oldest is looked for
+TURN: Ns = SECOND // 500  # time spent scanning /proc per loop iteration
+STRIDE = 64  # descriptors scanned between clock checks
+MOST_NAMED = 8  # holders examined to find the oldest
 _UNABLE = (EACCES, EAFNOSUPPORT, EINVAL, ENOENT, EOPNOTSUPP, EPERM, EPROTONOSUPPORT)
-_EVERYWHERE = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # where a connection to it goes
+_EVERYWHERE = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # connect(2) maps these to loopback
 
 
 class Rivals:
-    """Tells of one run of a daemon who holds its address."""
+    """Finds unrelated processes that listen on the readiness address of one daemon run."""
 
     _life: Life
     _found = False
 
     def __init__(self, vantage: Vantage) -> None:
-        """Know nothing yet; `vantage` is from where the address is seen before the start."""
+        """Create a detector that uses `view` until the daemon has started."""
         self.vantage = vantage
-        self._before: frozenset[int] | None = None  # inodes; None: to be found out
+        self._before: frozenset[int] | None = None  # socket inodes; None if not known yet
         self._given: frozenset[int] = frozenset()
         self._search: Iterator[tuple[int, str]] | None = None
         self._holders: list[tuple[int, str]] = []
-        self._known: tuple[frozenset[int], str, str] = (frozenset(), "", "")  # whose, where, words
+        self._known: tuple[frozenset[int], str, str] = (frozenset(), "", "")  # inodes, link, text
 
     def remember(self, list_bound: Callable[[], Iterable[Bound]]) -> None:
-        """Take note of what listens now, at the very start of the daemon."""
+        """Record the sockets that are listening just before the daemon starts."""
         try:
             self._before = frozenset(bound.inode for bound in list_bound())
         except OSError:
-            return  # the first look will do
+            return  # the first probe takes the baseline instead
 
     def attend(self, life: Life, *, found: bool) -> None:
-        """Take note of the life that has begun; with `found` another master has started it."""
+        """Set the daemon's run. `adopted` means that another master started it."""
         self._life, self._found = life, found
 
     def settle(self, vantage: Vantage, plan: SpawnPlan) -> None:
-        """Take note of how the daemon sees the world now that it runs, and what it was given."""
+        """Record the running daemon's namespaces and the sockets that were passed to it."""
         self.vantage = vantage
         given = (os.fstat(source.fd) for source in plan.fds if source.fd >= 0)
         self._given = frozenset(each.st_ino for each in given if stat.S_ISSOCK(each.st_mode))
@@ -77,15 +76,18 @@ class Rivals:
     # TCP.
 
     def list_tcp(self, host: str, port: int) -> tuple[Bound, ...]:
-        """Return what a connection to an address of this machine would come to."""
+        """Return the listening sockets that could accept a connection to a local address."""
         where = _EVERYWHERE.get(host, host)
         return _ask(self.vantage, lambda netlink: sockdiag.find_tcp(netlink, where, port))
 
     def find_tcp(self, host: str, port: int) -> str | None:
-        """Return who holds a port, in words; "": nobody else; None: ask again soon.
+        """Describe the unrelated process that listens on a port.
+
+        Returns:
+            The description, "" if there is no conflict, or None if the scan needs another call.
 
         Raises:
-            OSError: out of descriptors or memory.
+            OSError: Descriptors or memory ran out.
         """
         if self._before is not None and not self._before:
             return ""
@@ -102,7 +104,7 @@ class Rivals:
     # Unix sockets.
 
     def list_unix(self, path: str) -> tuple[Bound, ...]:
-        """Return what a connection to a path, or to `@NAME`, would come to."""
+        """Return the sockets that are bound to a path or to an abstract `@NAME`."""
         if path.startswith("@"):
             name = b"\0" + os.fsencode(path[1:])
             return _ask(self.vantage, lambda netlink: sockdiag.find_unix(netlink, name, None))
@@ -111,16 +113,16 @@ class Rivals:
         except OSError:
             return ()
         file = status.st_dev, status.st_ino
-        # Whoever was there before the daemon is not in a network that was made for it.
+        # An older listener cannot be in a network namespace created for the daemon.
         return _ask(None, lambda netlink: sockdiag.find_unix(netlink, b"", file))
 
     def find_unix(self, path: str) -> str | None:
-        """Return the same as `find_tcp` of a path, or of `@NAME`."""
+        """Like `find_tcp`, for a Unix socket path or an abstract `@NAME`."""
         if self._before is not None and not self._before:
             return ""
         return self._judge(self.list_unix(path))
 
-    # Whose it is.
+    # Identifying the owner of a socket.
 
     def _judge(self, bounds: tuple[Bound, ...]) -> str | None:
         inodes = frozenset(bound.inode for bound in bounds)
@@ -137,7 +139,7 @@ class Rivals:
         return self._look_through(bounds, inodes)
 
     def _look_through(self, bounds: tuple[Bound, ...], inodes: frozenset[int]) -> str | None:
-        """Look for a while who has the sockets open."""
+        """Continue scanning /proc for the sockets' holders; return None if time runs out."""
         if self._search is None:
             self._search = search_holders(inodes, self._life.known_pid)
             self._holders = []
@@ -168,8 +170,8 @@ class Rivals:
         ]
         if not holders:
             uid = bounds[0].uid
-            whose = "" if uid < 0 else f" of uid {uid}"
-            return "" if self._found else f"a process{whose} that cannot be seen from here"
+            whose = "" if uid < 0 else f" with uid {uid}"
+            return "" if self._found else f"an unknown process{whose}"
         start, place, oldest = min(holders, key=lambda each: each[0])
         if self._found:
             main = _look_at(self._life.known_pid)
@@ -182,15 +184,15 @@ class Rivals:
 
 
 def remember(rivals: Rivals, spec: DaemonSpec, ready: Readiness) -> None:
-    """Take note of who listens at the address of a daemon that is started just now."""
+    """Record the listeners on a daemon's readiness address just before it starts."""
     target = ready.target
     if ready.kind == "unix" and not target.startswith("@"):
         path = find_before(spec, resolve(spec, current_directory(), target))
         rivals.remember(lambda: rivals.list_unix(path))
     elif "net" in spec.namespaces:
-        rivals.remember(tuple)  # nobody is in a network that is made for it
+        rivals.remember(tuple)  # a new network namespace has no listeners
     elif spec.netns is not None:
-        return  # the daemon is not in it yet
+        return  # the daemon has not entered the namespace yet
     elif ready.kind == "unix":
         rivals.remember(lambda: rivals.list_unix(target))
     else:
@@ -199,7 +201,7 @@ def remember(rivals: Rivals, spec: DaemonSpec, ready: Readiness) -> None:
 
 
 def _ask(vantage: Vantage | None, ask: Callable[[Netlink], tuple[Bound, ...]]) -> tuple[Bound, ...]:
-    """Ask in the network of a daemon, or in ours; nobody is there where the kernel cannot tell."""
+    """Run a sock_diag(7) query in `view` or the master's namespace; () if unsupported."""
     kind = _socket.SOCK_RAW | _socket.SOCK_CLOEXEC
     try:
         if vantage is None:
@@ -233,14 +235,10 @@ def _look_at(pid: int) -> Process | None:
 
 
 def search_holders(inodes: Iterable[int], first: int) -> Iterator[tuple[int, str]]:
-    """Yield the pids of who has one of some sockets open, and where that can be seen.
+    """Yield (pid, /proc link) for each process that has one of the socket inodes open.
 
-    Args:
-        inodes: of the sockets.
-        first: the pid to begin with.
-
-    Yields:
-        (0, "") now and then, so that the caller can take a rest.
+    The scan starts with the pid `first`. It periodically yields (0, "") so that the caller can
+    pause.
     """
     names = frozenset(map(_name, inodes))
     looked = 0
@@ -249,7 +247,7 @@ def search_holders(inodes: Iterable[int], first: int) -> Iterator[tuple[int, str
         try:
             fds = os.listdir(f"/proc/{pid}/fd")
         except OSError:
-            continue  # it has ended, or is not ours to look into
+            continue  # the process has exited or is inaccessible
         for fd in fds:
             looked += 1
             if not looked % STRIDE:

@@ -1,7 +1,7 @@
-"""What lowsuper tells whoever has started it, by sd_notify(3): ready, reloading, stopping, alive.
+"""Report the master's state to its own service manager with sd_notify(3).
 
-Made only where NOTIFY_SOCKET is set. Its variables are never those of a daemon or a hook. Nothing
-waits here: what cannot be sent now is sent a little later.
+This is used only if NOTIFY_SOCKET is set; daemons and hooks never inherit that value. Sending never
+blocks: messages are queued and retried.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 BOOTING, READY, RELOADING, STOPPING = "booting", "ready", "reloading", "stopping"
 
-KEY, WATCHDOG_KEY, RELAY_KEY = "parent\0", "parent\0watchdog", "parent\0relay"  # of timers
+KEY, WATCHDOG_KEY, RELAY_KEY = "parent\0", "parent\0watchdog", "parent\0relay"  # timer keys
 PAUSE: Ns = SECOND // 10
 MOST_WAITING = 16
 MOST_BYTES = 8192
@@ -32,17 +32,13 @@ _LATER = (EAGAIN, ENOBUFS)
 
 
 class Outbox:
-    """Sends messages to a service manager; what cannot be sent now waits a little."""
+    """Sends datagrams to the service manager, queueing them while its socket is full."""
 
     def __init__(self, address: str, key: str) -> None:
-        """Open a socket of our own.
-
-        Args:
-            address: of NOTIFY_SOCKET.
-            key: of the timer.
+        """Open a socket for the NOTIFY_SOCKET `address`. `key` identifies the retry timer.
 
         Raises:
-            KernelError: it is no address that can be used.
+            KernelError: The address is invalid.
         """
         if address[:1] not in ("/", "@") or len(address) < 2:
             raise KernelError("NOTIFY_SOCKET", EINVAL, address)
@@ -56,7 +52,7 @@ class Outbox:
         self._socket = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM | _socket.SOCK_NONBLOCK)
 
     def attach(self, loop: Loop, say: Callable[[str], None]) -> None:
-        """Take whose callbacks send what has to wait, and who tells the operator a line."""
+        """Set the event loop for retries and the callback for logging errors."""
         self._loop, self._say = loop, say
 
     def close(self) -> None:
@@ -65,7 +61,7 @@ class Outbox:
         self._socket.close()
 
     def send(self, text: bytes) -> None:
-        """Send a message, now or a little later."""
+        """Send or queue a message. It is dropped if the queue is full."""
         if len(self._waiting) < MOST_WAITING:
             self._waiting.append(text)
         self._flush()
@@ -86,18 +82,18 @@ class Outbox:
 
 
 class Parent:
-    """Tells a service manager what becomes of this master."""
+    """Reports the master's state and watchdog pings to the service manager."""
 
     def __init__(self, address: str, *, interval: Ns, pid: int) -> None:
-        """Take an address, and open a socket of our own.
+        """Open a socket to the service manager.
 
         Args:
-            address: of NOTIFY_SOCKET.
-            interval: between two signs of life; 0: none are wanted.
-            pid: of the process that is to be looked after now; 0: the one that was started.
+            address: The value of NOTIFY_SOCKET.
+            interval: The time between watchdog pings, or 0 for none.
+            pid: The value for MAINPID=, or 0 to omit it.
 
         Raises:
-            KernelError: it is no address that can be used.
+            KernelError: The address is invalid.
         """
         self._outbox = Outbox(address, KEY)
         self._interval, self._pid = interval, pid
@@ -105,24 +101,14 @@ class Parent:
         self._loop: Loop
 
     def attach(self, loop: Loop, say: Callable[[str], None]) -> None:
-        """Begin with the signs of life.
-
-        Args:
-            loop: which they show to be alive; its callbacks send what has to wait.
-            say: tells the operator a line.
-        """
+        """Attach to the event loop and start sending watchdog pings from it."""
         self._loop = loop
         self._outbox.attach(loop, say)
         if self._interval:
             self._feed()
 
     def follow(self, phase: str, status: Callable[[], str]) -> None:
-        """Tell a phase, one of the four, unless it was told last.
-
-        Args:
-            phase: the one of the master now.
-            status: gives a line about it.
-        """
+        """Report the master's phase if it has changed. `status` returns the STATUS= text."""
         if phase == self._phase:
             return
         self._phase = phase
@@ -140,7 +126,7 @@ class Parent:
                 pass
 
     def close(self, code: int) -> None:
-        """Tell the exit code, as the first process of a container does, and close the socket."""
+        """Close the socket, first sending EXIT_STATUS= if this process is pid 1."""
         if os.getpid() == 1:
             self._outbox.send(b"EXIT_STATUS=%d" % code)
         self._loop.cancel_timer(WATCHDOG_KEY)
@@ -154,13 +140,10 @@ class Parent:
 def open_parent(
     environ: Mapping[str, str], loop: Loop, say: Callable[[str], None], *, in_background: bool
 ) -> Parent | None:
-    """Return what tells our service manager of us; None: there is none, or it cannot be told.
+    """Return an sd_notify client, or None if NOTIFY_SOCKET is unset or unusable.
 
-    Args:
-        environ: the variables that we were started with.
-        loop: whose callbacks send what has to wait, and which the signs of life show to be alive.
-        say: tells the operator a line.
-        in_background: we are a child of the process that was started.
+    `in_background` means that the master is a child of the process that the service manager
+    started.
     """
     address = environ.get("NOTIFY_SOCKET", "")
     if not address:
@@ -168,33 +151,29 @@ def open_parent(
     pid = os.getpid()
     span, whose = environ.get("WATCHDOG_USEC", ""), environ.get("WATCHDOG_PID", "")
     wanted = span.isdigit() and len(span) < 20 and (in_background or whose in ("", str(pid)))
-    # Half of what is allowed, as sd_watchdog_enabled(3) recommends.
+    # Half the timeout, as sd_watchdog_enabled(3) recommends.
     interval = max(int(span) * 1000 // 2, SECOND // 1000) if wanted and int(span) else 0
     try:
         parent = Parent(address, interval=interval, pid=pid if in_background else 0)
     except OSError as error:
-        say(f"{error}; nobody is told when this master is ready")
+        say(f"{error}; readiness will not be reported to the service manager")
         return None
     parent.attach(loop, say)
     return parent
 
 
 class Relay:
-    """Passes on what a master tells that is a child of the process which was started.
+    """Forwards notifications from a master in a child process to the service manager.
 
-    A service manager may believe only the process that it has started (NotifyAccess=main of
-    systemd.service(5)), and knows the sender of a message from the kernel. So the master is given
-    a socket of ours, where nobody but the master is believed.
+    With NotifyAccess=main, systemd accepts messages only from the process that it started. That
+    process therefore gives the master a separate socket and forwards only the master's messages.
     """
 
     def __init__(self, address: str) -> None:
-        """Open the socket.
-
-        Args:
-            address: of NOTIFY_SOCKET.
+        """Open the relay socket. `address` is the original NOTIFY_SOCKET.
 
         Raises:
-            KernelError: it is no address that can be used.
+            KernelError: The address is invalid.
         """
         self._outbox = Outbox(address, RELAY_KEY)
         self._socket = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM | _socket.SOCK_NONBLOCK)
@@ -204,25 +183,20 @@ class Relay:
         self._pid = 0
 
     def equip(self, environ: MutableMapping[str, str], parent: int) -> None:
-        """Have the variables of this process, the master, lead to the relay.
-
-        Args:
-            environ: the variables.
-            parent: the process that was started.
-        """
+        """Point the master's notification variables at the relay in the process `parent`."""
         name: bytes = self._socket.getsockname()
         environ["NOTIFY_SOCKET"] = "@" + name[1:].decode()
         if environ.get("WATCHDOG_PID") == str(parent):
             environ["WATCHDOG_PID"] = str(os.getpid())
 
     def attach(self, pid: int, loop: Loop, say: Callable[[str], None]) -> None:
-        """Begin to pass on what the master, `pid`, says."""
+        """Start forwarding messages from the master with this pid."""
         self._pid, self._loop = pid, loop
         self._outbox.attach(loop, say)
         loop.watch(self._socket.fileno(), READ, self.take)
 
     def take(self) -> None:
-        """Pass on all that has come."""
+        """Forward all pending messages from the master."""
         while True:
             try:
                 text, about, _, _ = self._socket.recvmsg(MOST_BYTES, _socket.CMSG_SPACE(12))
@@ -233,7 +207,7 @@ class Relay:
                 self._outbox.send(text)
 
     def close(self, code: int) -> None:
-        """Pass on the last; tell the exit code, as the first process of a container does."""
+        """Forward the last messages, send EXIT_STATUS= if this is pid 1, and close."""
         self.take()
         if os.getpid() == 1:
             self._outbox.send(b"EXIT_STATUS=%d" % code)

@@ -1,7 +1,7 @@
-"""Readiness by a socket: somebody who counts listens at it.
+"""Readiness and health probes that connect to a TCP or Unix socket.
 
-What listens there since before the daemon was started, and is not the daemon's, does not count:
-`notify.rivals` tells, and then nobody connects to it.
+If an unrelated process was listening before the daemon started, the probe fails without connecting;
+see `notify.address_conflicts`.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ if TYPE_CHECKING:
     from lowsuper.notify.rivals import Rivals
 
 CONNECT_PATIENCE: Ns = 2 * SECOND
-SLACK: Ns = 5 * SECOND  # that those who ask a server may be late
-NOBODY = "nobody listens"
+SLACK: Ns = 5 * SECOND  # extra time before the HTTP worker is considered hung
+NOBODY = "connection refused"
 LONGEST_UNIX = 107  # bytes of a path in sun_path, see unix(7)
 EVIDENCE = (ECONNREFUSED, ECONNRESET, EPIPE, ETIMEDOUT, EHOSTUNREACH, ENETUNREACH, *NOT_THERE)
 """Errors of connect(2) that every client would get. Any other error is the master's problem."""
@@ -51,7 +51,7 @@ NO_IPV6 = (EAFNOSUPPORT, EADDRNOTAVAIL)
 
 
 class UnixProbe:
-    """Somebody listens at a socket with a path, or with an abstract name: `@NAME`."""
+    """A probe that connects to a Unix socket path or an abstract `@NAME`."""
 
     def __init__(
         self,
@@ -63,7 +63,7 @@ class UnixProbe:
         *,
         rivals: Rivals | None,
     ) -> None:
-        """Begin to look; the prober is told what is found."""
+        """Start probing; results are reported to `prober`."""
         self._prober, self._watcher, self._vantage = prober, watcher, vantage
         self._rivals, self._path, self._title = rivals, path, title
         self._number = 0 if path.startswith("@") else watcher.expect(path, self._on_change)
@@ -87,12 +87,12 @@ class UnixProbe:
             errno = self._connect(kind)
             if errno != EPROTOTYPE:
                 break
-        if errno in (0, EAGAIN):  # EAGAIN: more than it can take wait already
+        if errno in (0, EAGAIN):  # EAGAIN: listening, but the backlog is full
             self._prober.succeed()
         elif errno in NOT_THERE and self._number:
-            self._prober.find(f"{self._title} is not there")
+            self._prober.find(f"{self._title} does not exist")
         else:
-            # No event tells when a socket that is there is listened to.
+            # listen(2) causes no inotify event, so poll.
             self._fail(describe_failure(errno, self._title))
 
     def _fail(self, why: str) -> None:
@@ -118,13 +118,13 @@ class UnixProbe:
             sock.close()
 
     def close(self) -> None:
-        """Look no more."""
+        """Stop watching the socket path."""
         if self._number:
             self._watcher.remove(self._number)
 
 
 class TcpProbe:
-    """Somebody listens at a port."""
+    """A probe that connects to a TCP port and optionally sends an HTTP request."""
 
     def __init__(
         self,
@@ -136,21 +136,16 @@ class TcpProbe:
         rivals: Rivals | None,
         requests: Requests | None = None,
     ) -> None:
-        """Begin to look; the prober is told what is found.
+        """Start probing; results are reported to `prober`.
 
-        Args:
-            prober: to tell.
-            loop: to wait with.
-            vantage: from where it is looked.
-            target: HOST:PORT, or with `requests` //HOST:PORT/PATH.
-            rivals: who else may have the port; None: that does not matter.
-            requests: asks who listens there by HTTP; None: that somebody listens is enough.
+        `target` is HOST:PORT, or //HOST:PORT/PATH if `http_worker` is given. If `conflicts` is
+        None, any listener is accepted.
         """
         self._prober, self._loop, self._vantage = prober, loop, vantage
         self._rivals, self._target, self._requests = rivals, target, requests
         self._title = target if requests is None else f"http:{target}"
         self._request = 0
-        self._findings: list[str] = []  # at the addresses before
+        self._findings: list[str] = []  # failures at the addresses tried so far
         self._addresses = split_target(target)
         self._next = 0
         self._socket: _socket.socket | None = None
@@ -184,7 +179,7 @@ class TcpProbe:
             self._judge(errno)
             return
         self._loop.watch(sock.fileno(), WRITE, self._on_outcome)
-        self._prober.wait(CONNECT_PATIENCE, lambda: self._fail("does not answer"))
+        self._prober.wait(CONNECT_PATIENCE, lambda: self._fail("connection timed out"))
 
     def _on_outcome(self) -> None:
         sock = self._socket
@@ -198,9 +193,9 @@ class TcpProbe:
     def _judge(self, errno: int) -> None:
         sock = self._socket
         if errno == 0 and sock is not None and sock.getsockname()[1] == self._addresses[0][1]:
-            # Where nobody listens at a port of ip_local_port_range, a socket that happens to get
-            # it for its own end connects to itself. Reset, it frees the port at once. Its other
-            # end cannot be asked for: a server may have reset the connection already.
+            # A socket can connect to itself if the target is an unused port in ip_local_port_range.
+            # Resetting it frees the port immediately. getpeername(2) is not used, because a real
+            # server may already have reset the connection.
             sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_LINGER, pack("ii", 1, 0))
             errno = ECONNREFUSED
         if errno == 0 and sock is not None and self._requests is not None:
@@ -212,7 +207,7 @@ class TcpProbe:
             self._fail(describe_failure(errno, self._title))
 
     def _ask(self, sock: _socket.socket, requests: Requests) -> None:
-        """Have the server asked, over the connection that was made."""
+        """Pass the established connection to the HTTP worker."""
         address, _, path = self._target.removeprefix("//").partition("/")
         patience = self._prober.patience
         self._request = requests.ask(sock.fileno(), address, f"/{path}", patience, self._on_answer)
@@ -247,7 +242,7 @@ class TcpProbe:
             self._socket = None
 
     def close(self) -> None:
-        """Look no more."""
+        """Cancel the pending connection or HTTP request."""
         if self._request and self._requests is not None:
             self._requests.forget(self._request)
         self._drop()
@@ -267,13 +262,10 @@ def describe_failure(errno: int, address: str) -> str:
 def wait_for_rival(
     prober: Prober, holder: str | None, title: str, again: Callable[[], None]
 ) -> bool:
-    """Tell who holds an address, if another does, and try again later; return whether one does.
+    """Report an address conflict and schedule a retry; return False if there is none.
 
-    Args:
-        prober: to tell.
-        holder: in words; "": nobody else; None: it is not known yet.
-        title: of the address.
-        again: is called later.
+    `holder` describes the other process. It is "" without a conflict and None while the scan is
+    incomplete.
     """
     if holder == "":
         return False
