@@ -36,7 +36,7 @@ class Matcher:
     """Shares one worker among probes, one request at a time. Without probes there is no worker."""
 
     def __init__(self, loop: Loop, *, opens_files: bool) -> None:
-        """Create an idle matcher. Its worker keeps the master's privileges only if `opens_files`."""
+        """Create an idle matcher. Its worker stays privileged only if `opens_files` is set."""
         self._loop, self._serve = loop, partial(serve, opens_files=opens_files)
         self._helper: Helper | None = None
         self._probes: dict[int, OutputProbe] = {}

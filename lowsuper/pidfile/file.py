@@ -32,6 +32,7 @@ from errno import (
 )
 
 from lowsuper.core.errors import KernelError
+from lowsuper.core.notes import PIDFILE_MISSING
 from lowsuper.linux import native, safepath
 from lowsuper.linux.files import fill_and_rename
 from lowsuper.pidfile.judge import Reading
@@ -56,7 +57,6 @@ WRITE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 RESOLVE_NO_XDEV, RESOLVE_NO_SYMLINKS, RESOLVE_BENEATH = 0x01, 0x04, 0x08
 RESOLVE = RESOLVE_NO_XDEV | RESOLVE_NO_SYMLINKS | RESOLVE_BENEATH
 
-IS_NOT_THERE = "does not exist"
 KINDS = {
     stat.S_IFLNK: "is a symbolic link",
     stat.S_IFIFO: "is a FIFO",
@@ -71,7 +71,7 @@ REASONS = {
     EISDIR: KINDS[stat.S_IFDIR],
     ELOOP: "cannot be accessed: too many symbolic links",
     ENAMETOOLONG: "cannot be accessed: file name too long",
-    ENOENT: IS_NOT_THERE,
+    ENOENT: PIDFILE_MISSING,
     ENOTDIR: "cannot be accessed: a path component is not a directory",
     EXDEV: "is a mount point, which is unsupported (mount its directory instead)",
 }
@@ -96,7 +96,7 @@ def read_pidfile(path: str) -> Reading:
     try:
         dir_fd, name = _open_parent(path)
     except FileNotFoundError:
-        return Reading(reason=f"{IS_NOT_THERE}, and neither does its directory", missing=True)
+        return Reading(reason=f"{PIDFILE_MISSING}, and neither does its directory", missing=True)
     except OSError as error:
         return Reading(reason=_explain(error))
     try:
