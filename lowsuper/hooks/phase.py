@@ -36,6 +36,7 @@ class PhaseEndedError(LowsuperError):
     """A hook failed or requested that lowsuper exit."""
 
     def __init__(self, text: str, code: int) -> None:
+        """Store the log message and the exit code."""
         super().__init__(text)
         self.exit_code = code
 

@@ -110,6 +110,7 @@ class OuterAnswers:
     """Handles control requests for the outer process and forwards the rest to the jail."""
 
     def __init__(self, loop: Loop, jailer: Jailer, name: str) -> None:
+        """Create the handler for the instance `name`."""
         self._jailer, self._name = jailer, name
         self._asides = Asides(loop)
         self._loadings = Loadings()

@@ -121,6 +121,7 @@ class Row:
     def __init__(
         self, number: int, path: str, callback: Callable[[], None], kind: int, mask: int
     ) -> None:
+        """Create an entry whose file counts as missing until `refresh` is called."""
         self.number, self.path, self.callback, self.kind = number, path, callback, kind
         self.mask = mask | IN_GONE  # the kernel watch may be shared and have a wider mask
         self.look: Look = None
