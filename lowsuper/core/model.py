@@ -156,9 +156,7 @@ class MasterSpec(Record):
     group: str | None = None
     add_groups: tuple[str, ...] = ()  # supplementary groups besides the user's own
     no_initgroups: bool = False  # omit the supplementary groups from the group database
-    caps: tuple[int, ...] | None = (
-        None  # capabilities kept after switching users; None: the user's default
-    )
+    caps: tuple[int, ...] | None = None  # kept after switching users; None: the user's default
     master_as_root: bool = False  # user and group are the daemons' default, the master stays root
     reload_mercy: Ns = Ns(8 * SECOND)  # the default stop_timeout
     die_on_term: bool = True  # False: SIGTERM forces a reload, as in uWSGI 2.0
@@ -213,7 +211,7 @@ class MasterSpec(Record):
     legions: tuple[Legion, ...] = ()
     legion_user: str | None = None  # user of the legion agent; None: an unused uid
     machine: Machine | None = None  # host setup for `lowsuper boot`
-    socket_mode: int | None = None  # mode of the stats and metrics sockets; None: from the umask
+    socket_mode: int | None = None  # for stats, metrics and `listen` sockets; None: by umask
     exports: tuple[str, ...] = ()  # NAME=value, for the command of `run`
     empty: tuple[str, ...] = ()  # the entries of `files` that are empty
     notices: tuple[Problem, ...] = ()  # warnings, to be shown by check and at start
