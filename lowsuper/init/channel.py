@@ -191,7 +191,7 @@ class Channel:
     def attach(self, world: MasterProcess, supervisor: Supervisor, _jail_fd: int = -1) -> None:
         """Register with the master's event loop and send the system settings to lowsuper-init."""
         self._world, self._supervisor = world, supervisor
-        world.observer, world.runs.informant, world.partner = self._look, self, self
+        world.observer, world.runs.smart.exit_source, world.partner = self._look, self, self
         world.loop.watch(self.fd, READ, self.take, orders=True)
         if self.failures and (supervisor.spec.logto or supervisor.spec.logto2):
             # Repeat the errors: the log file was not open earlier, and there may be no console.

@@ -121,16 +121,17 @@ def make_records(spec: MasterSpec, daemons: list[DaemonSpec]) -> Iterator[bytes]
 
 def make_preparer(spec: MasterSpec) -> Preparer:
     """Return a daemon preparer set up like that of a newly booted master."""
-    logs = SimpleNamespace(tee=None, logger=None)
-    owner: Any = SimpleNamespace(spec=spec, logs=logs)
+    logs: Any = SimpleNamespace(tee=None, logger=None)
     domains: Any = SimpleNamespace(choose=lambda _daemon, _master: ("cgroup", EXEC))
     surroundings: Any = SimpleNamespace(environment=build_environment(os.environ, spec.env))
     nothing: Any = None  # needed only for daemons that send notifications
     preparer = Preparer(
-        owner,
+        logs,
         domains,
         surroundings,
         nothing,
+        get_spec=lambda: spec,
+        legion_environment=lambda _daemon, environment: environment,
         null_fd=0,
         limits=(FILE_LIMIT,),
         find_place=lambda: "",

@@ -64,7 +64,7 @@ class Host:
 
     def fence(self, legion: str, until: Ns) -> None:
         """See that nothing of a legion's daemons is left at `until`, CLOCK_BOOTTIME."""
-        self._runs.fence(legion, until)
+        self._runs.signaller.fence(lambda name: self._supervisor.legion_of(name) == legion, until)
 
     def hook_environment(self) -> Environment:
         """Return the environment of hooks."""

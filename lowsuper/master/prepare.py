@@ -31,7 +31,6 @@ from lowsuper.process.user import resolve
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
-    from typing import Protocol
 
     from lowsuper.core.model import DaemonSpec, MasterSpec
     from lowsuper.core.values import EnvChange
@@ -42,20 +41,6 @@ if TYPE_CHECKING:
     from lowsuper.process.killdomain import Domains
     from lowsuper.process.listen import Sockets
     from lowsuper.process.plan import Identity, Limit, SpawnPlan
-
-    class Owner(Protocol):
-        """The master's process: see `master.process`."""
-
-        @property
-        def spec(self) -> MasterSpec:
-            """The configuration."""
-
-        @property
-        def logs(self) -> Logs:
-            """What writes and keeps their output."""
-
-        def adapt(self, spec: DaemonSpec, environment: Environment) -> Environment:
-            """Return the environment of a legion's daemon."""
 
 
 _STANDARD = FdSource(1, 1), FdSource(2, 2)
@@ -68,28 +53,20 @@ class Preparer:
 
     def __init__(
         self,
-        owner: Owner,
+        logs: Logs,
         domains: Domains,
         surroundings: Surroundings,
         attendance: Callable[[], Attendance],
         *,
+        get_spec: Callable[[], MasterSpec],
+        legion_environment: Callable[[DaemonSpec, Environment], Environment],
         null_fd: int,
         limits: tuple[Limit, ...],
         find_place: Callable[[], str],
     ) -> None:
-        """Prepare nothing yet.
-
-        Args:
-            owner: the master's process.
-            domains: the kill domains.
-            surroundings: environment and directory of what is started.
-            attendance: returns what listens to daemons that have something to tell.
-            null_fd: /dev/null; it stays the owner's.
-            limits: those that give daemons back what the master changed of its own.
-            find_place: returns the runtime directory.
-        """
         self._find_place = find_place
-        self._owner, self._domains, self._surroundings = owner, domains, surroundings
+        self._get_spec, self._legion_environment = get_spec, legion_environment
+        self._logs, self._domains, self._surroundings = logs, domains, surroundings
         self._attendance, self._null_fd, self._limits = attendance, null_fd, limits
         self._made: dict[str, tuple[DaemonSpec, Start]] = {}
         self._identities: Mapping[str, Identity] = {}
@@ -187,15 +164,15 @@ class Preparer:
             OSError: something of it cannot be had.
         """
         start = self._prepare(spec, anew=anew)
-        if self._owner.logs.tee is not None:
-            self._owner.logs.tee.aim(spec.name)
+        if self._logs.tee is not None:
+            self._logs.tee.aim(spec.name)
         return start
 
     def _prepare(self, spec: DaemonSpec, *, anew: bool) -> Start:
         made = self._made.get(spec.name)
         if made is not None and made[0] is spec and not anew:
             return made[1]
-        master, is_smart = self._owner.spec, spec.pidfile is not None
+        master, is_smart = self._get_spec(), spec.pidfile is not None
         rung, role = self._domains.choose(spec, master)
         stdin = 0 if spec.stdin or master.daemons_honour_stdin else self._null_fd
         output, log_path = self._find_output(spec)
@@ -241,7 +218,7 @@ class Preparer:
         environment = self._surroundings.environment
         if spec.clean_env:
             environment = Environment({"PATH": DEFAULT_PATH})
-        return environment if spec.legion is None else self._owner.adapt(spec, environment)
+        return environment if spec.legion is None else self._legion_environment(spec, environment)
 
     def _find_changes(self, spec: DaemonSpec) -> tuple[EnvChange, ...]:
         """Return what a daemon has of its own in its environment."""
@@ -254,11 +231,11 @@ class Preparer:
     def _find_output(self, spec: DaemonSpec) -> tuple[tuple[FdSource, FdSource], str | None]:
         """Return standard output and error, and the path of a log that the helper opens."""
         if spec.log is None:
-            tee = self._owner.logs.tee
+            tee = self._logs.tee
             return _STANDARD if tee is None else tee.plan(spec.name, self.uid_of(spec)), None
         from lowsuper.log.output import plan_output
 
-        return plan_output(spec, spec.log, self._null_fd, self._owner.logs.logger)
+        return plan_output(spec, spec.log, self._null_fd, self._logs.logger)
 
     def _find_limits(self, spec: DaemonSpec) -> tuple[Limit, ...]:
         if not spec.limits:
@@ -293,7 +270,7 @@ class Preparer:
         # One that a reload has taken out, or changed, may start again before its end comes: as who
         # it was, and never as root for want of a name.
         try:
-            return resolve(self._owner.spec.replace(daemons=(spec,))).get(spec.name)
+            return resolve(self._get_spec().replace(daemons=(spec,))).get(spec.name)
         except PlanError as error:
             subject = error.problem.origin.value
             raise KernelError("user", ENOENT, subject, error.problem.reason) from None

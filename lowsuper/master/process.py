@@ -7,7 +7,6 @@ privileges. It decides nothing about a daemon.
 
 from __future__ import annotations
 
-import os
 from time import monotonic_ns
 
 from lowsuper.core.errors import LowsuperError
@@ -23,15 +22,15 @@ from lowsuper.core.master import is_replacing
 from lowsuper.core.pacing import Pacer
 from lowsuper.linux import native
 from lowsuper.linux.loop import READ, Loop, format_traceback
-from lowsuper.master.access import Access, watch_files
+from lowsuper.master.access import Access
+from lowsuper.master.configure import ConfigApplier, preload_before_drop
 from lowsuper.master.daemons import Runs
 from lowsuper.master.files import Files, Reloading
 from lowsuper.master.logs import Logs
 from lowsuper.master.report import Report
-from lowsuper.master.runtime import Runtime, come_before_daemons, raise_file_limit, set_title
+from lowsuper.master.runtime import Runtime, come_before_daemons, raise_file_limit
 from lowsuper.master.subsystems import Subsystems
 from lowsuper.process.killdomain import Domains
-from lowsuper.process.user import become, resolve, resolve_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -44,7 +43,7 @@ if TYPE_CHECKING:
     from lowsuper.core.events import DaemonAction, DaemonEvent, MasterAction, MasterEvent
     from lowsuper.core.history import Chronicle
     from lowsuper.core.hook import Hook
-    from lowsuper.core.model import DaemonSpec, MasterSpec
+    from lowsuper.core.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.core.units import Ns
     from lowsuper.jail.channel import Gate
@@ -53,7 +52,7 @@ if TYPE_CHECKING:
     from lowsuper.master.early import Early
     from lowsuper.master.reexec import Partner, Reexec
     from lowsuper.process.life import Life
-    from lowsuper.process.plan import Environment, Limit
+    from lowsuper.process.plan import Limit
     from lowsuper.process.spawn import Spawner
 
 AGAIN = 100_000_000  # after a daemon could not be killed
@@ -111,7 +110,6 @@ class MasterProcess:
         self.observer: Callable[[], None] | None = None  # called when all was done in a turn
         self._pacer = Pacer()
         self._exit_code: int | None = None
-        self.dropped = False  # whether the master has switched to its configured user
         self.files = files
         self.rescues: list[Ns] = []  # when it re-executed itself after an internal error
         native.set_child_subreaper()
@@ -130,29 +128,45 @@ class MasterProcess:
         self.domains = Domains(runtime.loop, runtime.spawner, runtime.children, log.put)
         runtime.wake_guard = self.domains.wake_guard
         self.access = Access(runtime, log, self, claim, spec)
-        self.runs = Runs(
-            self,
-            runtime.loop,
-            runtime.spawner,
-            runtime.children,
+        self.subsystems = Subsystems(self, runtime, claim)
+        self.logs = Logs(
+            runtime,
+            log,
+            lambda daemon: self.runs.preparer.uid_of(daemon),  # noqa: PLW0108
+            is_jailed=gate is not None,
+        )
+        self.runs: Runs = Runs(
+            runtime,
             self.domains,
-            watcher=runtime.watcher,
-            surroundings=runtime.surroundings,
-            claim=claim,
-            null_fd=runtime.null_fd,
-            limits=runtime.limits,
+            self.logs,
+            claim,
+            get_spec=lambda: self.spec,
+            legion_deadline=self.subsystems.legion_deadline,
+            legion_environment=self.subsystems.legion_environment,
+            post=self.post_daemon,
+            log_line=log.put,
+            log_event=self.report.say,
+            on_status=self.told_status,
+        )
+        self.config = ConfigApplier(
+            runtime,
+            self.domains,
+            self.runs,
+            self.subsystems,
+            log=log,
+            logs=self.logs,
+            post_master=self.post_master,
+            post_daemon=self.post_daemon,
         )
         self._reloading = Reloading(
             runtime.loop,
             log,
             self.access,
             files,
-            accept=self._accept,
+            accept=self.config.prepare_reload,
             take=lambda spec, applies: self._supervisor.take(spec, applies=applies),
         )
         self.preview, self.cancel_load = self._reloading.preview, self._reloading.cancel
-        self.subsystems = Subsystems(self, runtime, claim)
-        self.logs = Logs(runtime, log, self.runs.uid_of, is_jailed=gate is not None)
         self.tail, self.follow = self.logs.tail, self.logs.follow
 
     def begin(self, spec: MasterSpec, early: Early | None) -> None:
@@ -164,13 +178,13 @@ class MasterProcess:
         runtime, log, gate = self.runtime, self.log, self._gate
         if early is not None:
             early.join(self.domains, self.logs, runtime.children, log.put)
-            self.runs.early = early
-        self._adopt(spec)
+            self.runs.starter.early = early
+        self.config.apply(spec)
         self.domains.begin(spec, None if early is None else early.tree)
         try:
-            if self.dropped or resolve_master(spec) is None:
-                self.runs.open_records(spec)
-                self.logs.use(spec, self._identities)
+            if self.config.has_final_user(spec):
+                self.runs.smart.open_records(spec)
+                self.config.use_logs(spec)
             self.access.begin(spec)
             self.subsystems.serve_stats(spec)
         except Exception:
@@ -300,9 +314,9 @@ class MasterProcess:
         if supervisor.is_settled:  # else what is known of it may still be wanted
             if self.observer is not None:
                 attempt(self.observer)
-            attempt(self.runs.end_turn)
+            attempt(self.runs.table.release_batch)
             if not is_replacing(supervisor.master):
-                self.runs.release_reservations()
+                self.runs.table.reserve.release()
         phase = self._supervisor.master.phase
         if not self._supervisor.master.loading:  # which was told
             attempt(lambda: self.access.tell(PHASES.get(phase, phase)))
@@ -401,20 +415,6 @@ class MasterProcess:
         legions = self.subsystems.legions
         return {} if legions is None else legions.views
 
-    def legion_of(self, name: str) -> str | None:
-        """Return the legion of a daemon; None: it runs on every node."""
-        return self._supervisor.legion_of(name)
-
-    def until_of(self, legion: str) -> Ns:
-        """Return until when this node is a legion's lord, CLOCK_BOOTTIME; 0: nothing limits it."""
-        legions = self.subsystems.legions
-        return 0 if legions is None else legions.until_of(legion)
-
-    def adapt(self, spec: DaemonSpec, environment: Environment) -> Environment:
-        """Return the environment of a legion's daemon."""
-        legions = self.subsystems.legions
-        return environment if legions is None else legions.adapt(spec, environment)
-
     # Hooks.
 
     def run_hook(self, hook: Hook) -> None:
@@ -437,7 +437,7 @@ class MasterProcess:
 
     def put_over(self, life: Life) -> None:
         """Release a life after this turn."""
-        self.runs.put_over(life)
+        self.runs.table.defer_release(life)
 
     # The configuration.
 
@@ -445,11 +445,6 @@ class MasterProcess:
         """Begin to read the files again, to apply them or all anew; `Supervisor.take` follows."""
         supervisor = self._supervisor
         self._reloading.begin(supervisor.spec, supervisor.specs, applies=applies)
-
-    def _accept(self, spec: MasterSpec) -> None:
-        """Have what a new configuration needs before it is in force."""
-        self.domains.renew(spec)
-        self.runs.open_records(spec)
 
     @property
     def is_offered(self) -> bool:
@@ -470,36 +465,12 @@ class MasterProcess:
         if self._answers is not None:
             self._answers.loaded(spec, differs, self._reloading.said)
             yield
-        attempt(lambda: self._adopt(spec))
+        attempt(lambda: self.config.apply(spec))
         yield
-        attempt(lambda: self.use_logs(spec))
+        attempt(lambda: self.config.use_logs(spec))
         yield
         attempt(lambda: self.access.use(spec))
         self.subsystems.use(spec)
-
-    def _adopt(self, spec: MasterSpec) -> None:
-        self.runtime.surroundings.adopt(spec)
-        self.configure(spec)
-        self.watch_files(spec)
-
-    def configure(self, spec: MasterSpec) -> None:
-        """Apply the users, listening sockets and process title of a configuration."""
-        self._identities = resolve(spec)
-        self.subsystems.watch_calls(spec)
-        self.runs.use(spec, self._identities)
-        if spec.procname_master or spec.auto_procname:
-            set_title(spec)
-
-    def use_logs(self, spec: MasterSpec) -> None:
-        """Apply the log settings, unless they have to wait for the privilege drop."""
-        if self.dropped or resolve_master(spec) is None:
-            self.logs.use(spec, self._identities)
-
-    def watch_files(self, spec: MasterSpec, locate: Callable[[str], str] = os.path.abspath) -> None:
-        """Watch the files of a configuration. `locate` makes a path absolute."""
-        post, post_daemon = self.post_master, self.post_daemon
-        for problem in watch_files(self.runtime.watcher, spec, post, post_daemon, locate):
-            self.say_line(problem)
 
     # The process.
 
@@ -511,45 +482,11 @@ class MasterProcess:
 
     def drop_privileges(self, spec: MasterSpec) -> None:
         """Become the configured user for good."""
-        import traceback  # noqa: F401  # the user may not be allowed to read the library
-
-        import lowsuper.core.messages
-        import lowsuper.process.auxiliary
-        import lowsuper.process.spare
-
-        if self._gate is None:  # files are read again, and perhaps wrong then
-            import lowsuper.config.wording
-            import lowsuper.control.reading
-
         self._prepare_for_clients()
-        if self.access.has_control_socket:
-            import lowsuper.control.answers
-            import lowsuper.control.rights
-            import lowsuper.log.tail  # noqa: F401  # as before
-
-        identity = resolve_master(spec)
-        if identity is None:
-            if spec.caps is not None:
-                # Root without CAP_DAC_OVERRIDE may not write in the directory above our cgroups.
-                self.domains.delegate(os.geteuid(), os.getegid())
-                become(None, spec.caps)
-            return
-        self.domains.delegate(identity.uid, identity.gid)
-        self.runs.prepare_for(spec, identity)
-        from lowsuper.log.streams import has_managed
-
-        if has_managed(spec):
-            from lowsuper.log.process import prepare_for
-
-            prepare_for(spec, identity)
-        become(identity, spec.caps)
-        self.dropped = True
-        self.runs.open_records(spec)
-        self.runtime.surroundings.follow(identity)
-        self.runs.forget_plans()
-        if spec.logto2:
-            self.log.open(spec.logto2)
-        self.logs.use(spec, self._identities)
+        preload_before_drop(
+            reads_config=self._gate is None, has_control_socket=self.access.has_control_socket
+        )
+        self.config.drop_privileges(spec)
 
     def reopen_logs(self, rotate: bool) -> None:
         """Open the log file again, and those that the log process writes."""

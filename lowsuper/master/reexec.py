@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from lowsuper.jail.channel import Gate
     from lowsuper.log.master import Log
     from lowsuper.master.access import Access
+    from lowsuper.master.configure import ConfigApplier
     from lowsuper.master.daemons import Runs
     from lowsuper.master.logs import Logs
     from lowsuper.master.report import Report
@@ -54,8 +55,8 @@ if TYPE_CHECKING:
 
         access: Access
         claim: Claim | None
+        config: ConfigApplier
         domains: Domains
-        dropped: bool
         files: Files | Gate
         log: Log
         logs: Logs
@@ -253,7 +254,7 @@ class Reexec:
             ],
             "timers": {name: self._loop.time_of(name) for name in (MASTER, *supervisor.states)},
             "limits": [(each.resource, each.soft, each.hard) for each in runtime.limits],
-            "dropped": master.dropped,
+            "dropped": master.config.dropped,
             "announce": Kept(on_started.fd if isinstance(on_started, Announcement) else -1),
             "log": master.log.hand_over(),
             "claim": master.claim.hand_over(),

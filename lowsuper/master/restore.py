@@ -61,7 +61,7 @@ class Restorer:
             claim=self.claim,
             limits=tuple(Limit(*each) for each in saved["limits"]),
         )
-        master.dropped, master.rescues = saved["dropped"], saved["rescues"]
+        master.config.dropped, master.rescues = saved["dropped"], saved["rescues"]
         self.supervisor = Supervisor(spec, master)
         self.supervisor.resume(snapshot.master, snapshot.daemons)
         master.bind(self.supervisor)
@@ -97,7 +97,7 @@ class Restorer:
         with self._step("the history"):
             master.report.resume(saved["chronicles"])
         with self._step("the configuration"):
-            master.configure(spec)
+            master.config.configure(spec)
         with self._step("the channel to init"):
             if self._partner is not None:
                 self._partner.attach(master, self.supervisor)
@@ -107,7 +107,7 @@ class Restorer:
         with self._step("the notification sockets"):
             runs.resume_readiness(saved["runs"])
         with self._step("the pidfiles"):
-            runs.resume_pidfiles(self._snapshot, self._locate)
+            runs.smart.resume(self._snapshot, self._locate)
         for spec, state in self._snapshot.daemons:
             with self._step(spec.name):
                 if deadline := saved["timers"][spec.name]:
@@ -127,7 +127,7 @@ class Restorer:
         with self._step("the stats sockets"):
             master.subsystems.resume_stats(spec, saved)
         with self._step("the file watches"):
-            master.watch_files(spec, self._locate)
+            master.config.watch_files(spec, self._locate)
             master.runtime.watcher.resume(saved["files"])
         with self._step("the master FIFO and the control socket"):
             master.access.resume(saved["access"])
@@ -149,7 +149,7 @@ class Restorer:
         """Restart what cannot be inherited, and catch up on what happened meanwhile."""
         master, spec = self.master, self._snapshot.spec
         with self._step("the logs"):
-            master.use_logs(spec)
+            master.config.use_logs(spec)
         for daemon, state in self._snapshot.daemons:
             with self._step(daemon.name):
                 master.runs.reactivate(daemon, state)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from lowsuper.control.instance import Claim
     from lowsuper.core.daemon import State
     from lowsuper.core.handover import SavedLegions, SavedSubsystems
-    from lowsuper.core.model import MasterSpec
+    from lowsuper.core.model import DaemonSpec, MasterSpec
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.core.units import Ns
     from lowsuper.legion.master import Legions
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from lowsuper.master.runtime import Runtime
     from lowsuper.process import activation
     from lowsuper.process.activation import Activation
+    from lowsuper.process.plan import Environment
     from lowsuper.stats import server
     from lowsuper.stats.server import Stats
     from lowsuper.timers.timetable import Timetable
@@ -57,8 +58,8 @@ class Subsystems:
             from lowsuper.process.activation import Activation
 
             master = self._master
-            self._activation = Activation(self._runtime.loop, master, master.runs)
-            master.runs.activation = self._activation
+            self._activation = Activation(self._runtime.loop, master, master.runs.starter)
+            master.runs.starter.activation = self._activation
         self._activation.use(spec)
 
     def serve_stats(self, spec: MasterSpec) -> None:
@@ -151,6 +152,16 @@ class Subsystems:
         if self._timetable is None or name in self._supervisor.master.held:
             return None
         return self._timetable.next_run(name)
+
+    def legion_deadline(self, legion: str) -> Ns:
+        """Return until when this node is a legion's lord, CLOCK_BOOTTIME; 0: nothing limits it."""
+        legions = self.legions
+        return 0 if legions is None else legions.until_of(legion)
+
+    def legion_environment(self, spec: DaemonSpec, environment: Environment) -> Environment:
+        """Return the environment of a legion's daemon."""
+        legions = self.legions
+        return environment if legions is None else legions.adapt(spec, environment)
 
     # Re-exec: see `master.restore`.
 

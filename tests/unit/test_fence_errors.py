@@ -7,14 +7,14 @@ from unittest.mock import Mock
 
 import pytest
 
-from lowsuper.master.daemons import Runs
+from lowsuper.master.signaller import RunSignaller
 
 
 @pytest.mark.parametrize(("errno", "stopped"), [(EMFILE, []), (EACCES, ["first"])])
 def test_remaining_deadlines_are_renewed(errno, stopped):
-    first, second, owner = Mock(over=False), Mock(over=False), Mock()
+    first, second, post = Mock(over=False), Mock(over=False), Mock()
     first.fence.side_effect = OSError(errno, "open")
-    owner.legion_of.return_value = "cluster"
-    Runs.fence(Mock(_lives={"first": first, "second": second}, _owner=owner), "cluster", 5)
+    table = Mock(current={"first": first, "second": second})
+    RunSignaller(Mock(), table, post, Mock()).fence(lambda _name: True, 5)
     second.fence.assert_called_once_with(5)
-    assert [call.args[0] for call in owner.post_daemon.call_args_list] == stopped
+    assert [call.args[0] for call in post.call_args_list] == stopped

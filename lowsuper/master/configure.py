@@ -1,0 +1,122 @@
+"""Applies a configuration to the master process, including the switch to its user."""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.master.access import watch_files
+from lowsuper.master.runtime import set_title
+from lowsuper.process.user import become, resolve, resolve_master
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.core.events import DaemonEvent, MasterEvent
+    from lowsuper.core.model import MasterSpec
+    from lowsuper.log.master import Log
+    from lowsuper.master.daemons import Runs
+    from lowsuper.master.logs import Logs
+    from lowsuper.master.runtime import Runtime
+    from lowsuper.master.subsystems import Subsystems
+    from lowsuper.process.killdomain import Domains
+
+
+class ConfigApplier:
+    """Passes a configuration to the master's components, and drops privileges."""
+
+    dropped = False  # whether the master has switched to its configured user
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        domains: Domains,
+        runs: Runs,
+        subsystems: Subsystems,
+        *,
+        log: Log,
+        logs: Logs,
+        post_master: Callable[[MasterEvent], None],
+        post_daemon: Callable[[str, DaemonEvent], None],
+    ) -> None:
+        self._runtime, self._domains, self._runs = runtime, domains, runs
+        self._subsystems, self._log, self._logs = subsystems, log, logs
+        self._post_master, self._post_daemon = post_master, post_daemon
+
+    def prepare_reload(self, spec: MasterSpec) -> None:
+        """Have what a new configuration needs before it is in force."""
+        self._domains.renew(spec)
+        self._runs.smart.open_records(spec)
+
+    def apply(self, spec: MasterSpec) -> None:
+        """Apply the environment, working directory, users, sockets and file watches."""
+        self._runtime.surroundings.adopt(spec)
+        self.configure(spec)
+        self.watch_files(spec)
+
+    def configure(self, spec: MasterSpec) -> None:
+        """Apply the users, listening sockets and process title of a configuration."""
+        self._identities = resolve(spec)
+        self._subsystems.watch_calls(spec)
+        self._runs.use(spec, self._identities)
+        if spec.procname_master or spec.auto_procname:
+            set_title(spec)
+
+    def watch_files(self, spec: MasterSpec, locate: Callable[[str], str] = os.path.abspath) -> None:
+        """Watch the files of a configuration. `locate` makes a path absolute."""
+        post, post_daemon = self._post_master, self._post_daemon
+        for problem in watch_files(self._runtime.watcher, spec, post, post_daemon, locate):
+            self._log.put(problem)
+
+    def has_final_user(self, spec: MasterSpec) -> bool:
+        """Return whether the master already runs as the user that must own its files."""
+        return self.dropped or resolve_master(spec) is None
+
+    def use_logs(self, spec: MasterSpec) -> None:
+        """Apply the log settings, unless they have to wait for the privilege drop."""
+        if self.has_final_user(spec):
+            self._logs.use(spec, self._identities)
+
+    def drop_privileges(self, spec: MasterSpec) -> None:
+        """Switch permanently to the configured user and capabilities, then open its files."""
+        identity = resolve_master(spec)
+        if identity is None:
+            if spec.caps is not None:
+                # Root without CAP_DAC_OVERRIDE may not write in the directory above our cgroups.
+                self._domains.delegate(os.geteuid(), os.getegid())
+                become(None, spec.caps)
+            return
+        self._domains.delegate(identity.uid, identity.gid)
+        self._runs.prepare_for(spec, identity)
+        from lowsuper.log.streams import has_managed
+
+        if has_managed(spec):
+            from lowsuper.log.process import prepare_for
+
+            prepare_for(spec, identity)
+        become(identity, spec.caps)
+        self.dropped = True
+        self._runs.smart.open_records(spec)
+        self._runtime.surroundings.follow(identity)
+        self._runs.forget_plans()
+        if spec.logto2:
+            self._log.open(spec.logto2)
+        self._logs.use(spec, self._identities)
+
+
+def preload_before_drop(*, reads_config: bool, has_control_socket: bool) -> None:
+    """Import the modules needed later, because the new user may be unable to read them."""
+    import traceback  # noqa: F401
+
+    import lowsuper.core.messages
+    import lowsuper.process.auxiliary
+    import lowsuper.process.spare
+
+    if reads_config:  # files are read again, and perhaps wrong then
+        import lowsuper.config.wording
+        import lowsuper.control.reading
+
+    if has_control_socket:
+        import lowsuper.control.answers
+        import lowsuper.control.rights
+        import lowsuper.log.tail  # noqa: F401

@@ -1,0 +1,224 @@
+"""Starts a daemon in three steps: prepare the run, spawn its process, track it."""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.core.errors import KernelError
+from lowsuper.core.events import (
+    Emptied,
+    Exited,
+    SpawnFailed,
+)
+from lowsuper.core.units import SIGKILL
+from lowsuper.linux.pidfd import send_signal
+from lowsuper.process.launch import Launcher
+from lowsuper.process.life import Life
+from lowsuper.process.plan import EXEC, SpawnPlan
+from lowsuper.process.spawn import Child, pack
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.cgroup.leaf import Leaf
+    from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.handover import SavedRuns
+    from lowsuper.core.model import DaemonSpec, MasterSpec
+    from lowsuper.core.units import Ns, RunId
+    from lowsuper.linux.listener import Listener
+    from lowsuper.master.early import Early
+    from lowsuper.master.prepare import Preparer
+    from lowsuper.master.readiness import ReadinessChecks
+    from lowsuper.master.run_table import RunTable
+    from lowsuper.master.runtime import Runtime
+    from lowsuper.master.signaller import RunSignaller
+    from lowsuper.master.smart import SmartDaemons
+    from lowsuper.process.activation import Activation
+    from lowsuper.process.killdomain import Domains
+    from lowsuper.process.launch import Start
+    from lowsuper.process.spare import Spares
+
+
+class DaemonStarter:
+    """Starts daemon processes and adds them to the run table."""
+
+    spares: Spares | None = None  # created on first use
+    early: Early | None = None  # daemons that lowsuper-init started before the master
+    activation: Activation | None = None  # watches the sockets of on-demand daemons
+    _wants_spares = False  # some daemon may need a spare process from its first run
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        table: RunTable,
+        preparer: Preparer,
+        domains: Domains,
+        *,
+        readiness: ReadinessChecks,
+        smart: SmartDaemons,
+        signaller: RunSignaller,
+        get_spec: Callable[[], MasterSpec],
+        legion_deadline: Callable[[str], Ns],
+        post: Callable[[str, DaemonEvent], None],
+        log_line: Callable[[str], None],
+    ) -> None:
+        self._runtime, self._loop, self._table = runtime, runtime.loop, table
+        self._preparer, self._domains = preparer, domains
+        self._readiness, self._smart, self._signaller = readiness, smart, signaller
+        self._get_spec, self._legion_deadline = get_spec, legion_deadline
+        self._post, self._log_line = post, log_line
+        self._launcher = Launcher(runtime.spawner, domains)
+
+    def configure(self, spec: MasterSpec) -> None:
+        """Apply a configuration to the spare processes."""
+        self._wants_spares = any(
+            each.quick_restart or each.requires or each.wants for each in spec.daemons
+        )
+        if self.spares is not None:
+            self.spares.use(spec)
+
+    def start(self, spec: DaemonSpec, run: RunId) -> SpawnFailed | None:
+        """Start a program; what failed at once is returned, the rest comes as events."""
+        opened: list[int] = []
+        try:
+            start = self._prepare(spec, run, opened)
+            child, leaf = self._spawn(spec, run, start)
+        except OSError as error:
+            if self._readiness.monitor is not None:
+                self._readiness.monitor.close_pipe(spec.name)
+            return fail_spawn(run, error)
+        finally:
+            for fd in opened:
+                os.close(fd)
+        self._loop.give_way()
+        try:
+            self._track(spec, run, start, child, leaf)
+        except Exception:
+            # The next start will not know of it.
+            self._signaller.kill(spec.name, run)
+            send_signal(child.pidfd, SIGKILL, group=True)
+            raise
+        return None
+
+    def _prepare(self, spec: DaemonSpec, run: RunId, opened: list[int]) -> Start:
+        """Create what one run needs. The caller closes the descriptors added to `opened`."""
+        self._table.reserve_fds(spec.name)
+        if spec.listen:
+            self.repair_sockets(spec)
+        start = self._preparer.prepare(spec, anew=bool(spec.envfile))
+        plan = self._preparer.started[spec.name] = start.plan
+        if spec.credentials:
+            from lowsuper.process.credentials import supply
+
+            plan, mount_fd = supply(plan)
+            opened.append(mount_fd)
+        if spec.ready is not None:
+            self._readiness.get_monitor().look_ahead(spec)
+            if spec.ready.kind == "fd":
+                write_fd, packed = self._readiness.get_monitor().open_pipe(spec, run, plan)
+                opened.append(write_fd)
+                return start.replace(plan=plan, packed=(packed,))
+            if spec.ready.kind == "log":
+                daemons = self._get_spec().daemons
+                plan = self._readiness.get_monitor().relay_output(spec, run, plan, daemons, opened)
+        return start if plan is start.plan else start.replace(plan=plan, packed=(pack(plan),))
+
+    def _spawn(self, spec: DaemonSpec, run: RunId, start: Start) -> tuple[Child, Leaf | None]:
+        """Return a run's process and cgroup, using an early-boot or spare process if possible."""
+        existing = None if self.early is None else self.early.take(start)
+        if existing is None and self.spares is not None:
+            existing = self.spares.take(start)
+        previous_leaf = self._table.retire(spec, takes_leaf=existing is None)
+        return existing or self._launcher.launch(
+            start,
+            run,
+            previous_leaf,
+            until=0 if spec.legion is None else self._legion_deadline(spec.legion),
+            tell=(lambda leaf: self._smart.record_launch(spec, leaf)) if start.survives else None,
+        )
+
+    def _track(
+        self, spec: DaemonSpec, run: RunId, start: Start, child: Child, leaf: Leaf | None
+    ) -> None:
+        if start.survives:
+            self._smart.track(spec, run, start, child, leaf)
+            return
+        self._readiness.track(spec, run, self._create_run(run, start.plan, child, leaf, start.rung))
+        self._loop.attempt(self._request_spare, spec, run)
+
+    def _create_run(
+        self, run: RunId, plan: SpawnPlan, child: Child, leaf: Leaf | None, rung: str
+    ) -> Life:
+        """Return a life of a daemon that ends with us, which is among the lives from now on."""
+
+        def post(event: DaemonEvent) -> None:
+            self._post(life.name, event)
+            if life.over and isinstance(event, Exited | Emptied):
+                self._table.defer_release(life)
+
+        life = Life(self._loop, run, plan, child=child, leaf=leaf, rung=rung, post=post)
+        self._table.current[life.name] = life
+        self._runtime.children[child.pid] = life.on_exit
+        return life
+
+    def _request_spare(self, spec: DaemonSpec, run: RunId) -> None:
+        """Have the next process of a daemon prepared, if it is worth it: see `core.spare`."""
+        if self.spares is None:
+            if run == 1 and not self._wants_spares:
+                return  # as with most daemons, for which it costs nothing, not even its import
+            from lowsuper.process.spare import Spares
+
+            self.spares = Spares(
+                self._loop,
+                self._launcher,
+                self._runtime.children,
+                self._get_spec(),
+                self._prepare_spare,
+            )
+        self.spares.expect(spec, run + 1)
+
+    def _prepare_spare(self, spec: DaemonSpec) -> Start | None:
+        """Return what a daemon would be started with now; None: there is no room for more."""
+        if not self._table.reserve.is_ample(self._table.count_stop_fds()):
+            return None
+        return self._preparer.prepare(spec, anew=bool(spec.envfile))
+
+    def resume(self, spec: DaemonSpec, run: RunId, saved: SavedRuns) -> None:
+        """Track a plain daemon that was running before a re-exec."""
+        known = saved["lives"].get(spec.name)
+        if known is None:
+            return
+        plan = SpawnPlan(name=spec.name, role=EXEC, programs=(), argv=(), envp=(), fds=())
+        leaf = None
+        if known["leaf"] is not None:
+            path, directory_fd, limited = known["leaf"]
+            leaf = self._domains.open_leaf(path, directory_fd, limited=limited)
+        life = self._create_run(run, plan, Child(*known["child"]), leaf, known["rung"])
+        life.resume(known)
+        self._readiness.track(spec, run, life)
+        self._request_spare(spec, run)
+
+    def find_sockets(self, spec: DaemonSpec) -> tuple[Listener, ...]:
+        """Return the sockets that are kept for a daemon: see `Preparer.find_sockets`."""
+        return self._preparer.find_sockets(spec)
+
+    def repair_sockets(self, spec: DaemonSpec) -> None:
+        """Repair a daemon's unusable sockets: see `Sockets.repair`."""
+
+        def before_close(fd: int) -> None:
+            self._log_line(f"{spec.name}: a listening socket is unusable; reopening it")
+            if self.activation is not None:
+                self.activation.release(fd)
+
+        self._preparer.repair_sockets(spec, before_close)
+
+
+def fail_spawn(run: RunId, error: OSError) -> SpawnFailed:
+    """Return what is said of a start that failed before there was a process."""
+    if isinstance(error, KernelError):
+        subject = error.subject
+        return SpawnFailed(
+            run, error.call, error.errno or 0, subject, cloned=False, advice=error.advice
+        )
+    return SpawnFailed(run, "open", error.errno or 0, str(error.filename or ""), cloned=False)
