@@ -294,7 +294,7 @@ def test_additional_seals_are_accepted(monkeypatch):
     state = {"version": state_file.VERSION, "tongue": state_file.lib.LOWSUPER_TONGUE}
     future_write = 0x10
     with monkeypatch.context() as patch:
-        patch.setattr(state_file, "SEALS", state_file.SEALS | future_write)
+        patch.setattr(state_file.native, "_SEALS", state_file.native._SEALS | future_write)
         fd = state_file.write(state)
     with open(fd, "rb"):
         assert state_file.read(fd) == state
