@@ -1,1 +1,1 @@
-"""The command `run FILE -- COMMAND`: daemons for as long as one command runs."""
+"""`lowsuper run FILE -- COMMAND`: runs daemons for the duration of one command."""

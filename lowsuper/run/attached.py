@@ -1,14 +1,14 @@
-"""The process in front of a master that a Python program has launched: see `client.launch`.
+"""The front process of a master launched by a Python program: see `client.launch`.
 
-It is that of `run FILE -- COMMAND`, and the program has the place of the command. They talk over a
-socketpair, in packets of words parted by NUL bytes: `own ADDRESS DIRECTORY`, `failed NAME WHY` for
-each daemon that is not ready or is given up, `export NAME VALUE`, `ready SOCKET`. The program says
-nothing: that it ends or closes its end, whatever the reason, stops everything.
+This works like `run FILE -- COMMAND`, with the program in place of the command. The front process
+sends messages of NUL-separated fields over a socketpair: `own ADDRESS DIRECTORY`, `failed NAME
+REASON` for each daemon that is not ready or has failed, `export NAME VALUE` and `ready SOCKET`. The
+program sends nothing. When it exits or closes its socket, all daemons are stopped.
 """
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` takes long to import
+import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 import _socket
 import os
 
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
     from lowsuper.run.decide import Action
     from lowsuper.run.own import Own
 
-TEXT = "-"  # in place of a file: the configuration is our standard input
+TEXT = "-"  # as a file name: read the configuration from standard input
 
 
 class AttachedStage(Stage):
-    """Has daemons for as long as somebody holds the other end of a socketpair."""
+    """Runs daemons for as long as a client holds the other end of a socketpair."""
 
     def __init__(
         self,
@@ -42,19 +42,18 @@ class AttachedStage(Stage):
         timeout: Ns | None,
         own: Own,
     ) -> None:
-        """Start nothing yet.
+        """Create the log directory, and send the run's address and directory to the client.
 
         Args:
-            link_fd: our end of the socketpair, which is closed when all has ended.
-            arguments: of the master.
-            serve: is a master with such arguments, in a child of ours; returns its exit code.
-            timeout: how long the daemons may take to be ready; None: any time.
-            own: what the run has for itself.
+            client_fd: Our end of the socketpair; closed when `run` returns.
+            arguments: The master's command line.
+            serve: Runs the master in a child process and returns its exit code.
+            timeout: Maximum time for the daemons to become ready, or None for no limit.
         """
         directory = f"{own.directory}/.lowsuper"
         name = f"{_find_stem(arguments)}-{own.directory.rpartition('-')[2]}"
         self._control = f"{directory}/{name}.sock"
-        # A daemon writes to a file itself: whatever it said before it died is there at once.
+        # Daemons write directly to files, so their last output is available as soon as they exit.
         logs = f"{own.directory}/.logs"
         os.mkdir(logs)
         open_to_all(logs)
@@ -74,7 +73,7 @@ class AttachedStage(Stage):
         self._say("own", own.address, own.directory)
 
     def run(self) -> int:
-        """Run it all; return the exit code."""
+        """Run the daemons until the client disconnects, and return the exit code."""
         try:
             return super().run()
         finally:
@@ -84,9 +83,9 @@ class AttachedStage(Stage):
         self._loop.watch(self._link.fileno(), READ, self._on_end)
 
     def _on_end(self) -> None:
-        """The program has ended, or wants no more."""
+        """Stop the daemons because the client has exited or closed its socket."""
         self._loop.unwatch(self._link.fileno())
-        # Before all are ready there is no command yet that could have ended.
+        # The command's exit is ignored until all daemons are ready, so also post SIGTERM.
         self._queue += [FrontSignalled(_signal.SIGTERM), CommandEnded(0)]
 
     def _perform(self, action: Action) -> None:
@@ -109,11 +108,11 @@ class AttachedStage(Stage):
         try:
             self._link.send(unix.encode_fields(words))
         except OSError:
-            return  # it has ended, which is told otherwise
+            return  # the client has disconnected, which `_on_disconnect` handles
 
 
 def take_text(directory: str) -> str:
-    """Write the configuration that is our standard input to a file of the run; return its path."""
+    """Save the configuration from standard input in `directory`, and return its path."""
     path = f"{directory}/services.ini"
     with open(path, "xb") as file, open(0, "rb", closefd=False) as source:
         while data := source.read(1 << 16):
@@ -122,8 +121,8 @@ def take_text(directory: str) -> str:
 
 
 def _find_stem(arguments: list[str]) -> str:
-    """Return what a master is called after its file, fit for the name of a socket."""
-    from lowsuper.config.keys import clean_name  # which the master needs, too
+    """Derive an instance name, usable in a socket path, from the configuration's file name."""
+    from lowsuper.config.keys import clean_name  # the master imports this module anyway
 
     files = [each for each in arguments if not each.startswith("-")]
     stem = os.path.splitext(os.path.basename(files[0]))[0] if files else ""

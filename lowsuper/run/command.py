@@ -1,4 +1,4 @@
-"""The command `run FILE -- COMMAND`: daemons for as long as one command runs."""
+"""The command line and entry point of `lowsuper run FILE -- COMMAND`."""
 
 from __future__ import annotations
 
@@ -20,19 +20,21 @@ if TYPE_CHECKING:
 USAGE = """\
 usage: lowsuper run [FILE] [OPTION]... -- COMMAND [ARGUMENT]...
 
-Starts the daemons, waits until all are ready, runs COMMAND, and stops everything when it has ended.
+Start the daemons, wait until all are ready, run COMMAND, and stop the daemons when COMMAND exits.
 
-  --timeout TIME   how long the daemons may take to be ready, as in 30s or 2m
-  --strict         end COMMAND when a daemon is given up, or the daemons are stopped
-  --quiet, -q      lowsuper and the daemons say nothing, unless something fails
-  --keep-logs DIR  keep what the daemons write in DIR/NAME.log, and why they failed in DIR/NAME.why
+  --timeout TIME   maximum time for the daemons to become ready, such as 30s or 2m
+  --strict         terminate COMMAND if a daemon fails permanently or the master stops
+  --quiet, -q      suppress the output of lowsuper and the daemons unless something fails
+  --keep-logs DIR  save daemon output in DIR/NAME.log and failure reports in DIR/NAME.why
 
-Ends with the exit status of COMMAND, or 128 + N if signal N killed it; 127: there is no such
-command, 126: it cannot be executed, 125: a daemon was not ready, or could not be ended, or was
-given up (--strict); 78: the configuration is wrong.
+The exit status is that of COMMAND, 128 + N if signal N killed COMMAND, or one of:
+   78  the configuration is invalid
+  125  a daemon did not become ready, could not be stopped, or failed (with --strict)
+  126  COMMAND cannot be executed
+  127  COMMAND was not found
 """
 EXIT_USAGE = 125
-ATTACHED = "--attached"  # a descriptor: a program has the place of the command (run.attached)
+ATTACHED = "--attached"  # takes the socket of a client that replaces COMMAND: see run.attached
 _OPTIONS = (
     OptionSpec("timeout", "", "TIME"),
     OptionSpec("strict"),
@@ -43,19 +45,19 @@ _OPTIONS = (
 
 
 class Wishes:
-    """What the command line asks for."""
+    """The parsed command line of `lowsuper run`."""
 
     __slots__ = ("arguments", "command", "keep", "link", "quiet", "strict", "timeout")
 
     def __init__(self, words: Sequence[str]) -> None:
-        """Take the words after `run`, one of which is `--`.
+        """Parse the arguments after `run`, which must include `--`.
 
         Raises:
-            ValueError: they make no sense; the text says why.
+            ValueError: The arguments are invalid.
         """
         split = words.index("--")
         self.command = list(words[split + 1 :])
-        self.arguments: list[str] = []  # for the configuration
+        self.arguments: list[str] = []  # passed to the master
         self.timeout: Ns | None = None
         self.keep: str | None = None
         self.link: int | None = None
@@ -70,7 +72,7 @@ class Wishes:
             else:
                 self._take(f"--{name}", value)
         if not self.command and self.link is None:
-            raise ValueError("there is no command after --")
+            raise ValueError("missing command after --")
 
     def _take(self, name: str, value: str) -> None:
         if name == "--keep-logs":
@@ -89,8 +91,8 @@ def main(words: Sequence[str], serve: Callable[[Sequence[str], Teller], int]) ->
     """Run `lowsuper run ... -- COMMAND` and return its exit status.
 
     Args:
-        words: what follows `run` on the command line.
-        serve: is a master with these arguments, in a child; returns its exit code.
+        argv: The arguments after `run`.
+        serve: Runs the master in a child process and returns its exit code.
     """
     if words[0] in ("--help", "-h"):
         sys.stdout.write(USAGE)
@@ -113,11 +115,11 @@ def main(words: Sequence[str], serve: Callable[[Sequence[str], Teller], int]) ->
     finally:
         left = own.remove()
         if left:
-            sys.stderr.write(f"lowsuper: run: cannot be removed: {left}\n")
+            sys.stderr.write(f"lowsuper: run: cannot remove {left}\n")
 
 
 def _build(wishes: Wishes, own: Own, serve: Callable[[Sequence[str], Teller], int]) -> Stage:
-    """Return what runs it all, in a process of its own in front of the master."""
+    """Create the runner for a command or, with --attached, for a client program."""
     front = os.getpid()
 
     def be_master(arguments: Sequence[str], teller: Teller) -> int:
@@ -125,7 +127,7 @@ def _build(wishes: Wishes, own: Own, serve: Callable[[Sequence[str], Teller], in
         try:
             return serve(arguments, teller)
         finally:
-            if os.getppid() != front:  # it was killed, and we are the last
+            if os.getppid() != front:  # the front process was killed and cannot clean up
                 own.remove()
 
     arguments = [*own.arguments, *wishes.arguments]

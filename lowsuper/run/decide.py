@@ -1,8 +1,8 @@
-# ruff: noqa: RET503  # tables of cases that end in assert_never
-"""What `run FILE -- COMMAND` does, decided: wait for the daemons, run the command, stop it all.
+# ruff: noqa: RET503  # match statements end in assert_never
+"""The state machine of `lowsuper run`: wait for the daemons, run the command, stop them.
 
-`step` is total and pure. `run.front` performs what it asks for and brings the events; the
-master, a process of its own, decides about the daemons as ever.
+`step` is pure and handles every event in every state. `run.front` performs the actions and supplies
+the events. The daemons are supervised by the master, a separate process.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from lowsuper.core.units import SECOND, SIGHUP, SIGINT, SIGKILL, SIGTERM, Ns
 ENDING = (SIGHUP, SIGINT, SIGTERM)
 EXIT_CONFIG, EXIT_FAILED = 78, 125
 PATIENCE: Ns = 10 * SECOND
-"""How long a command that is to end with its daemons may take, before it is killed."""
+"""The time that the command gets between SIGTERM and SIGKILL."""
 
 WAITING, RUNNING, STOPPING, ENDED = "waiting", "running", "stopping", "ended"
 
 
 class Front(Record):
-    """The state."""
+    """The state of the `lowsuper run` front process."""
 
     phase: str = WAITING
-    code: int | None = None  # what all ends with; None: the command's, which is not known yet
-    signals: int = 0  # how many asked for the end
-    master: bool = True  # the master lives
-    stopping: bool = False  # ...and stops
+    code: int | None = None  # the exit code; None until the command exits or the run fails
+    signals: int = 0  # the number of termination signals received
+    master: bool = True
+    stopping: bool = False
 
 
 # Events.
@@ -37,52 +37,52 @@ class AllReady(Record):
 
 
 class NotReady(Record):
-    """The daemons will not all be ready, or are not within the time given; which, was said."""
+    """A daemon failed to start or timed out. The details have already been printed."""
 
 
 class GivenUp(Record):
-    """A daemon was given up after it had been ready."""
+    """A daemon failed permanently after it had been ready."""
 
     name: str
 
 
 class MasterStopping(Record):
-    """The master stops for a reason of its own, which it has said."""
+    """The master has started to shut down, and has logged the reason."""
 
 
 class MasterEnded(Record):
-    """The master's process has ended."""
+    """The master process has exited."""
 
-    code: int  # 128 + n: by signal n
+    code: int  # 128 + N if killed by signal N
 
 
 class CommandEnded(Record):
-    """The command has ended, or could not be started."""
+    """The command has exited or could not be started."""
 
     code: int
 
 
 class FrontSignalled(Record):
-    """Somebody sent a signal to this process."""
+    """The front process received a signal."""
 
     signal: int
 
 
 class PatienceOver(Record):
-    """The command was asked to end, and has not."""
+    """The command did not exit in time after SIGTERM."""
 
 
 class Swept(Record):
-    """All that was left was ended."""
+    """The cleanup of leftover processes has finished."""
 
-    clean: bool  # nothing is there any more
+    clean: bool  # no process remains
 
 
 # Actions.
 
 
 class RunCommand(Record):
-    """Run the command in the foreground; CommandEnded follows."""
+    """Run the command in the foreground. Results in a CommandExited event."""
 
 
 class SignalCommand(Record):
@@ -92,29 +92,29 @@ class SignalCommand(Record):
 
 
 class SetPatience(Record):
-    """Let PatienceOver come after some time, unless the command ends before."""
+    """Post StopTimedOut after a delay, unless the command exits first."""
 
     after: Ns
 
 
 class StopMaster(Record):
-    """Let the master stop all daemons, smart ones too; MasterEnded follows."""
+    """Stop all daemons, including smart ones, and the master. Results in MasterExited."""
 
-    now: bool = False  # do not wait for any of them
+    now: bool = False  # kill the daemons instead of stopping them gracefully
 
 
 class Sweep(Record):
-    """End what the command has left behind, and look that nothing is left; Swept follows."""
+    """Terminate any leftover child processes. Results in a CleanupFinished event."""
 
 
 class SayFront(Record):
-    """Tell the operator."""
+    """Print a message to standard error."""
 
     text: str
 
 
 class FinishFront(Record):
-    """End with this code."""
+    """Exit the front process with this code."""
 
     code: int
 
@@ -136,13 +136,11 @@ if TYPE_CHECKING:
     Result = tuple[Front, tuple[Action, ...]]
 
 
-def step(state: Front, event: Event, *, strict: bool) -> Result:  # noqa: C901, PLR0911  # a table
-    """Return the new state and what is to be done, in order.
+# one case per event
+def step(state: Front, event: Event, *, strict: bool) -> Result:  # noqa: C901, PLR0911
+    """Return the new state and the actions to perform, in order.
 
-    Args:
-        state: the state.
-        event: what happened.
-        strict: a daemon that is given up ends the command.
+    With `strict`, the command is terminated when a daemon fails or the master stops.
     """
     match event:
         case AllReady() if state.phase == WAITING:
@@ -154,19 +152,19 @@ def step(state: Front, event: Event, *, strict: bool) -> Result:  # noqa: C901, 
         case MasterEnded():
             return _master_ended(state, event.code)
         case GivenUp() if state.phase == RUNNING and strict:
-            return _end_command(state, f"{event.name} was given up")
+            return _end_command(state, f"{event.name} has failed")
         case CommandEnded() if state.phase == RUNNING:
             return _stop(state if state.code is not None else state.replace(code=event.code))
         case FrontSignalled():
             return _signalled(state, event.signal)
         case PatienceOver() if state.phase == RUNNING:
-            say = SayFront("the command does not end; killing it")
+            say = SayFront("the command did not exit after SIGTERM; sending SIGKILL")
             return state, (say, SignalCommand(SIGKILL))
         case Swept() if state.phase == STOPPING:
             code = EXIT_FAILED if not event.clean or state.code is None else state.code
             return state.replace(phase=ENDED), (FinishFront(code),)
         case (
-            AllReady()  # again, of a jail that was made anew
+            AllReady()  # repeated after a jail restart
             | NotReady()
             | GivenUp()
             | CommandEnded()
@@ -179,7 +177,7 @@ def step(state: Front, event: Event, *, strict: bool) -> Result:  # noqa: C901, 
 
 
 def _stop(state: Front) -> Result:
-    """The command is not there, or not any more: stop the daemons."""
+    """Stop the daemons, because the command has exited or will not be started."""
     state = state.replace(phase=STOPPING)
     if not state.master:
         return state, (Sweep(),)
@@ -189,10 +187,10 @@ def _stop(state: Front) -> Result:
 
 
 def _end_command(state: Front, why: str) -> Result:
-    """End the command before its time; lowsuper has failed it."""
+    """Terminate the command because of a supervision failure, and set exit code 125."""
     if state.code is not None:
         return state, ()
-    say = SayFront(f"{why}: ending the command")
+    say = SayFront(f"{why}; terminating the command")
     return state.replace(code=EXIT_FAILED), (say, SignalCommand(SIGTERM), SetPatience(PATIENCE))
 
 
@@ -213,13 +211,13 @@ def _master_ended(state: Front, code: int) -> Result:
     was_stopping, state = state.stopping, state.replace(master=False, stopping=False)
     match state.phase:
         case "waiting":
-            # What a configuration that is wrong ends with is known to callers.
+            # Callers rely on the exit code for an invalid configuration.
             code = EXIT_CONFIG if code == EXIT_CONFIG else EXIT_FAILED
             return state.replace(phase=STOPPING, code=code), (Sweep(),)
         case "running" if was_stopping and code not in (EXIT_FAILED, 128 + SIGKILL):
-            return state, ()  # it was to end
+            return state, ()  # the exit was expected
         case "running":
-            return _end_command(state, f"what looks after the daemons has ended with {code}")
+            return _end_command(state, f"the master exited with status {code}")
         case "stopping" if code == EXIT_FAILED or not was_stopping or code == 128 + SIGKILL:
             return state.replace(code=EXIT_FAILED), (Sweep(),)
         case "stopping":
@@ -239,12 +237,15 @@ def _signalled(state: Front, signal: int) -> Result:
         case "running" if not again:
             return state, (SignalCommand(signal),)
         case "running":
-            say = SayFront("asked again: SIGKILL to everything")
+            say = SayFront(
+                "received a second termination signal; killing the command and all daemons"
+            )
             stop = (StopMaster(now=True),) if state.master else ()
             return state.replace(stopping=True), (say, SignalCommand(SIGKILL), *stop)
         case "stopping" if state.master and (again or signal == SIGINT):
-            # A first SIGTERM may be the one that the command has got too, from an init that
-            # signals all of a cgroup; ^C in a terminal comes here only after it has.
+            # A first SIGTERM may come from an init system that signalled the whole cgroup, command
+            # included. Ctrl-C reaches this process only after the command has exited, so it counts
+            # as a second request.
             return state, (StopMaster(now=True),)
         case _:
             return state, ()

@@ -1,13 +1,13 @@
-"""The process of `run FILE -- COMMAND`: it has the terminal, and is the one that was called.
+"""The front process of `lowsuper run`: the process that the user started, on the terminal.
 
-Below it are the master, in a session of its own and with our standard error as its output, and the
-command with its parent: see `process.terminal`. It is a subreaper (or the first process of a
-container) and reaps whatever loses its parent. `lowsuper.run.decide` decides.
+It has two children. The master runs in a separate session and writes to our standard error. The
+command monitor is the parent of the command (see `process.terminal`). The front process is a
+subreaper, or PID 1 of a container, and reaps orphans. `run.state_machine` makes the decisions.
 """
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` takes long to import
+import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 import _socket
 import os
 import sys
@@ -53,16 +53,16 @@ if TYPE_CHECKING:
 EXIT_FAILED, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 125, 126, 127
 LATE, PATIENCE = "late", "patience"
 GRACE: Ns = 2 * SECOND
-"""How much later than the master we find out that not all is ready: it can say what is not."""
+"""Added to the readiness timeout, so that the master can first report the unready daemons."""
 ECHO: Ns = 1 * SECOND
-"""How long a signal from the leader of our process group may come again, and mean the same."""
+"""A signal that our process group leader repeats within this time counts only once."""
 SWEEPS = ((1.0, 0), (2.0, _signal.SIGTERM), (2.0, _signal.SIGKILL))
-"""Seconds to wait for what is left, after a signal to it."""
-HELPER_PATIENCE = 10.0  # seconds more for what the master has started for itself
+"""The steps for terminating leftover processes: (seconds to wait, signal to send first)."""
+HELPER_PATIENCE = 10.0  # extra seconds for the master's helper processes to exit
 
 
 class Stage:
-    """Runs a command with daemons around it."""
+    """Starts the daemons, runs a command once they are ready, and then stops them."""
 
     def __init__(
         self,
@@ -74,15 +74,14 @@ class Stage:
         keep: str | None,
         quiet: bool = False,
     ) -> None:
-        """Start nothing yet.
+        """Store the options of the run.
 
         Args:
-            command: its words.
-            serve: is the master, in a child of ours; returns its exit code.
-            timeout: how long the daemons may take to be ready; None: any time.
-            strict: a daemon that is given up ends the command.
-            keep: an absolute path of a directory for what daemons write, and why they failed.
-            quiet: nobody but the command says anything, unless something fails.
+            serve: Runs the master in a child process and returns its exit code.
+            timeout: Maximum time for the daemons to become ready, or None for no limit.
+            strict: Terminate the command if a daemon fails permanently.
+            log_directory: An absolute path under which daemon output and failure reports are saved.
+            quiet: Print only the command's output, unless something fails.
         """
         self._command, self._serve = command, serve
         self._timeout, self._strict, self._keep, self._quiet = timeout, strict, keep, quiet
@@ -90,13 +89,13 @@ class Stage:
         self._queue: list[Event] = []
         self._code: int | None = None
         self._usher = 0
-        self._echoes: dict[int, Ns] = {}  # until when a signal of our group's leader is the same
+        self._echoes: dict[int, Ns] = {}  # by signal: until when a repeat is ignored
         self._is_up = self._is_jailed = self._was_stopped = False
 
     def run(self) -> int:
-        """Run it all; return the exit code."""
+        """Run the master and the command, and return the exit code."""
         native.set_child_subreaper()
-        # What the caller wants ignored (see nohup(1)) comes nevertheless, as it is blocked.
+        # Blocked signals reach the signalfd even if the caller ignores them, as nohup(1) does.
         self._ignored = [n for n in decide.ENDING if _signal.getsignal(n) == _signal.SIG_IGN]
         self._job = Job(_signal.SIGCHLD)
         ours, theirs = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
@@ -128,10 +127,10 @@ class Stage:
         return self._code
 
     def _begin(self) -> None:
-        """Watch what else there is; for who inherits from this."""
+        """Watch additional descriptors. Subclasses may override this."""
 
     def _be_master(self, channel_fd: int, front: int) -> Never:
-        """Be the master, away from the terminal; its output is our standard error."""
+        """Run the master in the forked child, detached from the terminal."""
         code = EXIT_FAILED
         try:
             os.setsid()
@@ -161,7 +160,7 @@ class Stage:
     def _on_late(self) -> None:
         if self._state.phase == decide.WAITING:
             assert self._timeout is not None
-            say(f"not ready after {format_duration(self._timeout)}")
+            say(f"timed out after {format_duration(self._timeout)} waiting for the daemons")
         self._queue.append(NotReady())
 
     def _on_signals(self) -> None:
@@ -175,9 +174,9 @@ class Stage:
                 self._queue.append(FrontSignalled(number))
 
     def _is_echo(self, number: int, sender: int) -> bool:
-        """Tell whether a signal was sent twice and meant once.
+        """Return whether a signal duplicates one that our process group leader just sent.
 
-        timeout(1) leads our process group, and signals first us and then all of the group.
+        timeout(1) signals first its child and then the whole process group.
         """
         if sender == 0 or sender != os.getpgrp():
             return False
@@ -194,7 +193,7 @@ class Stage:
             self._job.stop_here(number)
 
     def _reap(self) -> None:
-        """Reap all that has ended; some are orphans that were handed to us."""
+        """Reap all exited children, including reparented orphans."""
         while (pid := pidfd.peek_child()) != 0:
             _, status = os.waitpid(pid, os.WNOHANG)
             if pid == self._master:
@@ -203,7 +202,7 @@ class Stage:
                 self._queue.append(MasterEnded(exit_code(status)))
 
     def _on_packets(self) -> None:
-        """Take what the master says."""
+        """Read and handle the pending messages from the master."""
         while True:
             try:
                 packet = self._channel.recv(PACKET)
@@ -212,7 +211,7 @@ class Stage:
             except ConnectionResetError:
                 continue
             if not packet:
-                self._loop.unwatch(self._channel.fileno())  # it ends, which is told otherwise
+                self._loop.unwatch(self._channel.fileno())  # SIGCHLD reports the master's exit
                 return
             self._take(unix.decode_fields(packet))
 
@@ -234,19 +233,19 @@ class Stage:
                     say(why)
                 self._queue.append(NotReady())
             case ["given-up", name, why]:
-                self._tell(name, f"{name} was given up: {why}", why)
+                self._tell(name, f"{name} has failed: {why}", why)
                 self._queue.append(GivenUp(name))
             case ["stopping"]:
                 self._queue.append(MasterStopping())
             case _:
-                raise AssertionError(f"the master said {words}")
+                raise AssertionError(f"unexpected message from the master: {words}")
 
     def _export(self, name: str, value: str) -> None:
-        """Take a variable for the command."""
+        """Set a variable in the command's environment."""
         os.environ[name] = value
 
     def _tell(self, name: str, text: str, why: str) -> None:
-        """Say, and keep, why a daemon is not as it should be."""
+        """Print a daemon's failure report and, with --keep-logs, append it to NAME.why."""
         say(text)
         if self._keep is None:
             return
@@ -255,10 +254,10 @@ class Stage:
             with open(path, "a", encoding="utf-8", errors="surrogateescape") as file:
                 file.write(f"{name}: {why}\n")
         except OSError as error:
-            say(f"{path}: {error.strerror}")
+            say(f"cannot write {path}: {error.strerror}")
 
     def _on_usher(self) -> None:
-        """Take what the command's parent says; at its end the command has ended."""
+        """Handle a message from the command monitor. EOF means that the command has exited."""
         if self._job.take_packet():
             return
         self._loop.unwatch(self._usher)
@@ -266,7 +265,7 @@ class Stage:
         self._loop.cancel_timer(PATIENCE)
         status = self._job.end()
         if status is None:
-            say("what looks after the command has ended, and the command with it")
+            say("the command was killed because its parent process exited unexpectedly")
         self._queue.append(CommandEnded(EXIT_FAILED if status is None else exit_code(status)))
 
     # Actions.
@@ -296,9 +295,10 @@ class Stage:
 
     def _stop_master(self, *, now: bool) -> None:
         if not self._is_up:
-            os.kill(self._master, _signal.SIGTERM)  # it is ours, and not reaped
+            os.kill(self._master, _signal.SIGTERM)  # an unreaped child's PID cannot be reused
         elif self._is_jailed:
-            # The second ends the daemons, the third the jail; two of the same number are one.
+            # A second signal kills the daemons and a third kills the jail. Use different signals,
+            # because identical pending signals are merged.
             numbers = [_signal.SIGQUIT] if self._was_stopped else [_signal.SIGINT]
             if now and not self._was_stopped:
                 numbers.append(_signal.SIGQUIT)
@@ -311,27 +311,27 @@ class Stage:
                     # A master that is only draining its output no longer reads the channel.
                     os.kill(self._master, _signal.SIGQUIT)
             except OSError:
-                return  # Race: it is dead, which is told next.
+                return  # Race: the master has exited; SIGCHLD reports that next.
         self._was_stopped = True
 
     def _sweep(self) -> bool:
-        """End what is left below us; return whether nothing is."""
+        """Terminate the remaining child processes, and return whether all have exited."""
         for patience, number in SWEEPS:
             rest = [pid for pid in list_children() if not is_helper(pid)]
             if number == _signal.SIGTERM and rest:
                 names = ", ".join(map(describe, rest))
-                say(f"was left behind, and is ended now: {names}")
+                say(f"terminating leftover processes: {names}")
             if self._wait_for_end(patience, number):
                 return True
         if any(map(is_helper, list_children())) and self._wait_for_end(HELPER_PATIENCE, 0):
             return True
-        say(f"could not be ended: {', '.join(map(describe, list_children()))}")
+        say(f"cannot kill leftover processes: {', '.join(map(describe, list_children()))}")
         return False
 
     def _wait_for_end(self, patience: float, number: int) -> bool:
-        """Send a signal to all that is left but helpers, and to what comes; return whether it ends.
+        """Signal children, including newly reparented ones; return whether all exit in time.
 
-        Guard and log process of the master end by themselves when their work is done.
+        The master's guard and logger are not signalled, because they exit when their work is done.
         """
         poller = poll()
         poller.register(self._job.signal_fd, POLLIN)
@@ -339,7 +339,7 @@ class Stage:
         while not reap_all():
             for pid in list_children() if number else ():
                 if not is_helper(pid):
-                    os.kill(pid, number)  # a child's number is its own until we reap it
+                    os.kill(pid, number)  # an unreaped child's PID cannot be reused
                     os.kill(pid, _signal.SIGCONT)
             left = end - monotonic()
             if left <= 0 or not poller.poll(left * 1000):
@@ -350,17 +350,17 @@ class Stage:
     # The command.
 
     def _start(self, channel_fd: int) -> Never:
-        """Be the command's parent."""
+        """Run the command monitor: fork the command and wait for it."""
         _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
         native.set_child_subreaper()
         own_pidfd = native.pidfd_open(os.getpid())
         pid = os.fork()
         if pid == 0:
             self._become(own_pidfd)
-        # Of what we hold, the end tells others that the process in front is dead.
+        # Other processes detect the front process's exit by EOF on these descriptors.
         native.close_range(3, channel_fd - 1)
         native.close_range(channel_fd + 1)
-        # In a group of its own, out of reach of what the user's shell does to the job.
+        # A separate process group shields the monitor from the shell's job control.
         os.setpgid(0, 0)
         attend(pid, channel_fd, sweeps=True)
 
@@ -370,10 +370,11 @@ class Stage:
             if self._job.in_front:
                 os.tcsetpgrp(0, os.getpid())
             mount.set_parent_death_signal(_signal.SIGKILL)
-            # Race: it was killed before that.
+            # Race: the parent died before the parent-death signal was set.
             if wait_readable(parent_fd, 0):
                 os._exit(EXIT_FAILED)
-            for number in (_signal.SIGPIPE, _signal.SIGXFSZ):  # Python ignores them
+            # Python ignores these signals by default
+            for number in (_signal.SIGPIPE, _signal.SIGXFSZ):
                 _signal.signal(number, _signal.SIG_DFL)
             _signal.pthread_sigmask(_signal.SIG_SETMASK, self._job.mask)
             execute(self._command)
@@ -382,7 +383,7 @@ class Stage:
 
 
 def open_relay() -> Relay | None:
-    """Return what passes on to our service manager what the master tells; None: there is none."""
+    """Return a relay for the master's sd_notify messages, or None without a service manager."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:
         return None
@@ -391,13 +392,13 @@ def open_relay() -> Relay | None:
     try:
         return Relay(address)
     except KernelError:
-        return None  # the master says so
+        return None  # the master logs the error
 
 
 def execute(command: list[str]) -> Never:
-    """Execute a command; if that fails, say why, and end as env(1) does."""
+    """Execute a command. On failure, print the error and exit with 126 or 127 like env(1)."""
     try:
-        os.execvp(command[0], command)  # noqa: S606  # no shell is wanted
+        os.execvp(command[0], command)  # noqa: S606  # deliberately without a shell
     except (FileNotFoundError, NotADirectoryError) as error:
         say(f"{command[0]}: {error.strerror}")
         os._exit(EXIT_NOT_FOUND)
@@ -407,7 +408,7 @@ def execute(command: list[str]) -> Never:
 
 
 def reap_all() -> bool:
-    """Reap all children that have ended; return whether there is none left."""
+    """Reap all exited children, and return whether no child remains."""
     while True:
         try:
             pid, _ = os.waitpid(-1, os.WNOHANG)
@@ -418,15 +419,15 @@ def reap_all() -> bool:
 
 
 def is_helper(pid: int) -> bool:
-    """Tell whether a process is one that the master has started for itself."""
+    """Return whether a process runs lowsuper-helper, as the guard and the logger do."""
     try:
         return os.path.samefile(f"/proc/{pid}/exe", HELPER)
     except OSError:
-        return False  # it has ended, or is another user's
+        return False  # the process has exited or belongs to another user
 
 
 def describe(pid: int) -> str:
-    """Return a process in words."""
+    """Format a process as "pid PID (NAME)"."""
     try:
         with open(f"/proc/{pid}/comm", encoding="utf-8", errors="replace") as file:
             return f"pid {pid} ({file.read().strip()})"
@@ -435,8 +436,8 @@ def describe(pid: int) -> str:
 
 
 def say(text: str) -> None:
-    """Tell the operator."""
+    """Print a message to standard error, ignoring write errors."""
     try:
         os.write(2, f"lowsuper: run: {text}\n".encode("utf-8", "backslashreplace"))
     except OSError:
-        return  # nobody is there to read it
+        return  # there is nowhere to report the error

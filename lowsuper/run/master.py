@@ -1,10 +1,12 @@
-"""What the master of `run FILE -- COMMAND` tells the process in front of it, and is told.
+"""The master's side of the channel to the front process of `lowsuper run`.
 
-They talk over a socketpair, in packets of words parted by NUL bytes. From the master: `jailed` or
-`up`, how it is to be spoken to; `not-ready NAME WHY` for each daemon of which `refused` speaks;
-`export NAME=VALUE` for the command, `ready`, `given-up NAME WHY`, `stopping`. To it: `stop` and
-`kill`; its end is like a `stop`.
-The master of a jail has no such socket: what it tells goes through the process outside of it.
+Messages consist of NUL-separated fields and travel over a socketpair. The master first sends `up`
+(control it through the channel) or `jailed` (control it by signals). A failed startup sends
+`not-ready NAME REASON` for each affected daemon, then `refused`. The other messages are `export
+NAME=VALUE`, `ready`, `given-up NAME REASON` and `stopping`. The front process sends `stop` or
+`kill`; EOF counts as `stop`.
+
+A jailed master sends its messages through the process outside the jail.
 """
 
 from __future__ import annotations
@@ -36,18 +38,18 @@ if TYPE_CHECKING:
 
 WHO = "run"
 TIMER, TELL = "(front)", "(front tells)"  # no daemon can have such a name
-MOST_TOLD = 5  # for whom the command waits
+MOST_TOLD = 5  # daemons listed in a progress report
 LINES = 10
-MOST = 6000  # bytes of a text; a packet has room for it
+MOST = 6000  # bytes; a text of this size fits in one packet
 PACKET = 8192
-RING_BYTES = 64 * 1024  # of what a quiet daemon wrote last
-TELL_EVERY: Ns = 3 * SECOND  # for whom the command waits
+RING_BYTES = 64 * 1024  # recent output kept per daemon with --quiet
+TELL_EVERY: Ns = 3 * SECOND  # between reports of the daemons that are not ready yet
 HELD_PATIENCE: Ns = 3 * SECOND
-"""How long another program may hold the address of a daemon, which may be about to end it."""
+"""How long to wait for another program to release a daemon's address before the run fails."""
 
 
 class Teller:
-    """The master's side."""
+    """Reports daemon readiness and failures to `lowsuper run`, and receives its stop requests."""
 
     is_machine = False
     early = None
@@ -55,55 +57,54 @@ class Teller:
     def __init__(
         self, channel_fd: int, timeout: Ns | None, keep: str | None, *, quiet: bool = False
     ) -> None:
-        """Say nothing yet.
+        """Store the channel and the options of the run.
 
         Args:
-            channel_fd: our end of the socketpair.
-            timeout: how long the daemons may take to be ready, all together; None: any time.
-            keep: the directory where output goes that goes nowhere else; None: there is none.
-            quiet: say nothing, and let daemons say nothing, unless something fails.
+            timeout: Maximum time for all daemons to become ready, or None for no limit.
+            log_directory: Receives the output of daemons that have no `log` setting.
+            quiet: Suppress the output of the master and the daemons, unless something fails.
         """
         self.fd = channel_fd
         self._timeout, self._keep, self._quiet = timeout, keep, quiet
-        self._kept: dict[str, int] = {}  # what was opened outside of a jail, by path
+        self._kept: dict[str, int] = {}  # log files opened outside the jail, by path
         self._send_fd, self._prefix = channel_fd, b""
         self._world: MasterProcess
         self._supervisor: Supervisor
         self._began: Ns = 0
-        self._tell_at: Ns = 0  # when it is said next for whom the command waits
-        self._missing: list[str] | None = None  # what was not ready when this was last looked at
-        self._is_over = False  # ready or refused was told
+        self._tell_at: Ns = 0
+        self._missing: list[str] | None = None  # the daemons that were not ready at the last check
+        self._is_over = False  # `ready` or `refused` has been sent
         self._is_late = self._is_refused = False
-        self._is_heard = True  # what the master says is printed beside what the command writes
+        self._is_heard = True  # the master's log shares the command's standard error
         self._stops = False
         self._given_up: set[str] = set()
-        self._held: dict[str, tuple[Ns, str]] = {}  # addresses: since when, and what was found
+        self._held: dict[str, tuple[Ns, str]] = {}  # by daemon: first seen, and the probe's result
         self._ending: Ending | None = None
-        self._exports: tuple[str, ...] = ()  # for the command
+        self._exports: tuple[str, ...] = ()  # variables for the command's environment
         self.fixed: dict[str, object] = {}
-        """Fields of the master that are so whatever the configuration says."""
-        self.directory = ""  # of this run alone; "": there is none
+        """MasterSpec fields that override the configuration."""
+        self.directory = ""  # the run's temporary directory, if any
 
     def rename(self, name: str) -> bool:
-        """Choose another name: several runs of one file are several masters."""
+        """Append the PID to the instance name, so that one file can be run concurrently."""
         self.fixed["name"] = f"{name}-{os.getpid()}"
         return True
 
     def adapt(self, spec: MasterSpec) -> MasterSpec:
-        """Return a configuration as it is to be for a master behind another process."""
+        """Return the configuration with the overrides of `lowsuper run` applied."""
         spec = spec.replace(daemonize=None, daemonize2=None, **self.fixed)
         judge_exports(spec)
         self._exports = spec.exports
         pidfiles = [daemon.pidfile for daemon in spec.daemons if daemon.pidfile is not None]
         inner = f"{self.directory}/"
         if pidfiles and not spec.state_dir and all(each.startswith(inner) for each in pidfiles):
-            # No other master will ask for their records.
+            # The pidfiles are temporary, so no later master needs their records.
             spec = spec.replace(state_dir=f"{inner}.state")
         if "name" in self.fixed:
-            # A name that was chosen is all that no other master may have.
+            # With an explicit instance name, only the name must be unique, not the file.
             chosen = Origin("run", 0, "instance", spec.name)
             spec = spec.replace(origins=(*spec.origins, chosen))
-            # Who does not know that name has to find it, too.
+            # The command does not know the generated name, so export the socket path.
             directory = find_directory(os.environ, spec.runtime_dir).rstrip("/")
             path = spec.control_socket or f"{directory}/{spec.name}.sock"
             self._exports += (f"LOWSUPER_SOCKET={path}",)
@@ -119,10 +120,10 @@ class Teller:
         return spec.replace(daemons=tuple(daemons))
 
     def _choose_log(self, name: str, *, is_jailed: bool) -> Output:
-        """Return where the output of a daemon goes that goes nowhere else.
+        """Return the output destination for a daemon that has no `log` setting.
 
         Raises:
-            KernelError: its file cannot be opened.
+            KernelError: The log file cannot be opened.
         """
         if self._keep is None:
             return Output("ring", size=RING_BYTES)
@@ -136,8 +137,8 @@ class Teller:
         return Output("open", path, fd=self._kept[path])
 
     def begin_jailed(self) -> None:
-        """Be the process outside of a jail, to which signals are sent."""
-        import lowsuper.log.tail  # noqa: F401  # what is outside cannot be imported inside
+        """Report that this process supervises a jail and is controlled by signals."""
+        import lowsuper.log.tail  # noqa: F401  # cannot be imported inside the jail
         from lowsuper.linux import mount
 
         mount.set_parent_death_signal(SIGINT)
@@ -147,22 +148,19 @@ class Teller:
             is_gone = not os.read(self.fd, 1)
         except BlockingIOError:
             is_gone = False
-        if is_gone:  # Race: before it was to be told by a signal.
+        if is_gone:  # Race: the front process died before the parent-death signal was set.
             os._exit(1)
 
     def relay(self, words: list[str]) -> None:
-        """Pass on what the master in the jail tells."""
+        """Forward a message from the jailed master to the front process."""
         self._send(*words)
 
     def attach(self, world: MasterProcess, supervisor: Supervisor, jail_fd: int = -1) -> None:
-        """Watch the daemons of a master from now on.
+        """Start monitoring a master's daemons.
 
-        Args:
-            world: of the master.
-            supervisor: the same.
-            jail_fd: in a jail, where to send what the process outside is to pass on.
+        Inside a jail, `jail_fd` is the channel to the outer process, which forwards the messages.
         """
-        import lowsuper.log.tail  # noqa: F401  # a user that we become may not read the library
+        import lowsuper.log.tail  # noqa: F401  # may be unreadable after the privilege drop
 
         self._world, self._supervisor = world, supervisor
         if jail_fd >= 0:
@@ -171,7 +169,7 @@ class Teller:
             world.loop.watch(self.fd, READ, self.take, orders=True)
             self._send("up")
         self._began = world.loop.now()
-        # A log file has all lines.
+        # Lines that go to a log file are never suppressed.
         self._is_heard = supervisor.spec.logto is None and supervisor.spec.logto2 is None
         world.hold_lines(is_held=self._quiet and self._is_heard)
         if self._timeout is not None:
@@ -179,7 +177,7 @@ class Teller:
         world.observer = self._look
 
     def take(self) -> None:
-        """Take what the process in front says."""
+        """Handle `stop`, `kill` or EOF from the front process."""
         try:
             packet = os.read(self.fd, PACKET)
         except ConnectionResetError:
@@ -191,16 +189,17 @@ class Teller:
             return
         specs = self._supervisor.specs
         stays = [name for name, spec in specs.items() if spec.pidfile and not self._is_ours(name)]
-        why = WHO if packet else f"{WHO}: the process in front of the master is dead"
+        why = WHO if packet else f"{WHO}: the parent process exited"
         self._ending = Ending(self._world.loop, self._supervisor, why, stays=stays)
         if self._is_heard and not self._is_refused:
-            # The last line is the command's, unless this takes long.
+            # Suppress shutdown messages, unless it is slow, so that the command's output comes
+            # last.
             self._world.hold_lines(is_held=True)
             at = Ns(self._world.loop.now() + TELL_EVERY)
             self._world.loop.set_timer(TELL, at, lambda: self._world.hold_lines(is_held=False))
 
     def _is_ours(self, name: str) -> bool:
-        """Return whether a daemon did not run before, so that it is to end with us."""
+        """Return whether this run started the daemon, rather than adopting it."""
         chronicle = self._world.chronicles.get(name)
         return chronicle is None or not any(
             isinstance(note, DaemonFound) and note.age > at - self._began
@@ -208,10 +207,10 @@ class Teller:
         )
 
     def _be_late(self) -> None:
-        self._is_late = True  # `_look` comes at the end of this turn
+        self._is_late = True  # `_poll` runs at the end of this iteration
 
     def _look(self) -> None:
-        """See whether there is something to tell."""
+        """Report readiness, daemon failures and shutdown to the front process."""
         if self._ending is not None:
             self._ending.look()
         supervisor = self._supervisor
@@ -234,20 +233,24 @@ class Teller:
             and not (isinstance(state, Over) and state.outcome != "failed")
         ]
         if stops and self._missing is not None:
-            # The others were ready until they were asked to end.
+            # Exclude daemons that were ready until the shutdown stopped them.
             missing = [name for name in missing if name in self._missing]
         self._missing = missing
         failed = [name for name in missing if self._has_failed(name) or self._is_held(name)]
         if stops or self._is_late or failed:
             if failed and not self._is_late:
-                # Others may just be about to start; those that require these are not.
+                # Report the failed daemons and their dependents, but not daemons that are still
+                # starting.
                 missing = [each for each in missing if each in failed or is_idle(states[each])]
             for name in missing:
                 self._send("not-ready", name, self._explain(name))
             waited = format_duration(Ns(self._world.loop.now() - self._began))
             self._is_refused = True
             self._world.hold_lines(is_held=False)
-            self._send("refused", f"not all ready after {waited}" if self._is_late else "")
+            self._send(
+                "refused",
+                f"timed out after {waited} waiting for the daemons" if self._is_late else "",
+            )
         elif missing or supervisor.master.phase == BOOTING:
             self._tell_whom(missing)
             return
@@ -261,7 +264,7 @@ class Teller:
         self._world.loop.cancel_timer(TELL)
 
     def _tell_whom(self, missing: list[str]) -> None:
-        """Say now and then for whom the command waits, and why."""
+        """Periodically log the daemons that are not ready yet, with their states."""
         loop, supervisor = self._world.loop, self._supervisor
         now = loop.now()
         if now < self._tell_at:
@@ -270,15 +273,15 @@ class Teller:
             for name in missing[:MOST_TOLD]:
                 why = messages.describe_state(supervisor.states[name], now)
                 if name in supervisor.master.waiting:
-                    why = "waiting for others"
+                    why = "its dependencies are not ready"
                 self._world.say_line(f"run: waiting for {name}: {why}")
             if missing[MOST_TOLD:]:
-                self._world.say_line(f"run: and for {len(missing) - MOST_TOLD} more")
+                self._world.say_line(f"run: waiting for {len(missing) - MOST_TOLD} more")
         self._tell_at = Ns(now + TELL_EVERY)
-        loop.set_timer(TELL, self._tell_at, lambda: None)  # `_look` comes after it
+        loop.set_timer(TELL, self._tell_at, lambda: None)  # wakes the loop, which calls `_poll`
 
     def _has_failed(self, name: str) -> bool:
-        """Return whether a daemon's start has failed, and is not to be tried so often anyway."""
+        """Return whether a daemon failed to start and `max_restarts` grants no further attempt."""
         state, spec = self._supervisor.states[name], self._supervisor.specs[name]
         if isinstance(state, Over):
             return True
@@ -288,7 +291,7 @@ class Teller:
         return chronicle.restarts > 0 or chronicle.failure is not None
 
     def _is_held(self, name: str) -> bool:
-        """Return whether another program does not let go of the address of a daemon."""
+        """Return whether another program has held a daemon's address for too long."""
         state = self._supervisor.states[name]
         finding = state.finding if isinstance(state, Up) else ""
         if not finding:
@@ -303,7 +306,7 @@ class Teller:
         if now - since >= HELD_PATIENCE:
             return True
         at = Ns(since + HELD_PATIENCE)
-        self._world.loop.set_timer(f"{TIMER}{name}", at, lambda: None)  # `_look` comes after it
+        self._world.loop.set_timer(f"{TIMER}{name}", at, lambda: None)  # wakes the loop for `_poll`
         return False
 
     def _look_whether_given_up(self) -> None:
@@ -319,7 +322,7 @@ class Teller:
         self._given_up = failed
 
     def _explain(self, name: str) -> str:
-        """Return what is known of a daemon that is not as it should be, in lines."""
+        """Return a failure report with a daemon's state, last exit, command and recent output."""
         supervisor, now = self._supervisor, self._world.loop.now()
         state, spec = supervisor.states[name], supervisor.specs[name]
         waiting = name in supervisor.master.waiting
@@ -336,14 +339,14 @@ class Teller:
             if failure is not None:
                 words.append(f"failure: {failure}")
         if name in self._held and self._held[name][1] not in words[0]:
-            words.append(f"before that: {self._held[name][1]}")
+            words.append(f"earlier: {self._held[name][1]}")
         words.append(f"command: {spec.command.text}")
         try:
             lines = self._world.tail(spec, LINES).decode("utf-8", "replace").splitlines()
         except (LowsuperError, OSError):
-            lines = []  # it wrote to our standard error, where it can be seen
+            lines = []  # the output already went to our standard error
         if lines:
-            words += ["the last lines that it wrote:", *(f"  {line}" for line in lines)]
+            words += ["recent output:", *(f"  {line}" for line in lines)]
         return "\n  ".join(words)
 
     def _send(self, *words: str) -> None:
@@ -353,20 +356,20 @@ class Teller:
         try:
             os.write(self._send_fd, data[:PACKET])
         except (BrokenPipeError, ConnectionResetError):
-            return  # it is dead, which is told otherwise
+            return  # the front process has exited, which is detected elsewhere
 
 
 def judge_exports(spec: MasterSpec) -> None:
-    """See that what is to be in the command's environment can be there.
+    """Validate the `run-env` settings.
 
     Raises:
-        ConfigError: it cannot.
+        ConfigError: A setting is malformed or too long.
     """
     for origin in spec.origins:
         if origin.key != "run-env":
             continue
         name, equals, _ = origin.value.partition("=")
         if not equals or not is_variable(name):
-            raise ConfigError([Problem(origin, "is not NAME=value")])
+            raise ConfigError([Problem(origin, "expected NAME=value")])
         if len(os.fsencode(origin.value)) > MOST:
-            raise ConfigError([Problem(origin, f"is longer than {MOST} bytes")])
+            raise ConfigError([Problem(origin, f"must not be longer than {MOST} bytes")])

@@ -1,8 +1,8 @@
-"""What each run has for itself, so that two of the same file never meet.
+"""Private resources that keep concurrent runs of the same configuration apart.
 
-That is a loopback address and a directory, in the configuration `%(run-address)` and `%(run-dir)`.
-Who has an address holds an abstract socket of that name: it is known in the same network namespace
-as the address, and the kernel forgets it with the last process that has it.
+Each run gets a loopback address and a directory, available as `%(run-address)` and `%(run-dir)`. An
+address is reserved by binding an abstract socket named after it. Like the address, the socket
+belongs to the network namespace, and the kernel releases it when its last holder exits.
 """
 
 from __future__ import annotations
@@ -18,33 +18,35 @@ TRIES = 100
 
 
 class Own:
-    """The belongings of one run; the caller calls `remove` at its end."""
+    """The loopback address and temporary directory of one run. Call `remove` when done."""
 
     def __init__(self) -> None:
-        """Choose an address, and make the directory, in which every user may make files."""
+        """Reserve an address and create a world-writable temporary directory."""
         self._holder, self.address = _take_address()
         self.directory = ""
-        self.problem: KernelError | None = None  # why there is no directory; most runs need none
+        # deferred, since most runs do not use the directory
+        self.problem: KernelError | None = None
         base = os.environ.get("TMPDIR", "")
-        base = base.rstrip("/") if base.startswith("/") and os.path.isdir(base) else "/tmp"  # noqa: S108  # a name that nobody can guess
+        # The directory name below is unpredictable, so /tmp is safe.
+        base = base.rstrip("/") if base.startswith("/") and os.path.isdir(base) else "/tmp"  # noqa: S108
         path = f"{base}/lowsuper-{os.urandom(6).hex()}"
         try:
             os.mkdir(path, 0o700)
             open_to_all(path)
         except OSError as error:
-            advice = "set TMPDIR to a directory that can be written to"
+            advice = "set TMPDIR to a writable directory"
             self.problem = KernelError("mkdir", error.errno or 0, path, advice)
         else:
             self.directory = path
 
     @property
     def arguments(self) -> list[str]:
-        """What tells the configuration of it, which may have such names of its own."""
+        """The options that define the placeholders. The configuration may override them."""
         pairs = ((ADDRESS, self.address), (DIRECTORY, self.directory))
         return [f"--set-placeholder={DEFAULT}{name}={value}" for name, value in pairs if value]
 
     def remove(self) -> str:
-        """Give everything back; return what could not be removed and why, or ""."""
+        """Release the address and remove the directory; return an error message or ""."""
         self._holder.close()
         if not self.directory:
             return ""
@@ -53,7 +55,7 @@ class Own:
         except FileNotFoundError:
             return ""
         except OSError:
-            import shutil  # takes longer to import than most runs need to end
+            import shutil  # slow to import, and rarely needed
 
             try:
                 shutil.rmtree(self.directory)
@@ -65,16 +67,16 @@ class Own:
 
 
 def open_to_all(directory: str) -> None:
-    """Let every user make files in a directory, and nobody remove those of others, as in /tmp."""
-    os.chmod(directory, 0o1777)  # noqa: S103  # daemons run as users of their own
+    """Make a directory world-writable and sticky, like /tmp."""
+    os.chmod(directory, 0o1777)  # noqa: S103  # daemons may run as different users
 
 
 def _take_address() -> tuple[_socket.socket, str]:
-    """Return an address that no other run has, with the socket that says so; "": there is none."""
+    """Reserve a loopback address; return the reserving socket and the address, or ""."""
     holder = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
     for _ in range(TRIES):
         second, third, fourth = os.urandom(3)
-        # 127.0 is where everybody else is; the first and the last address of a net are special.
+        # Avoid the commonly used 127.0.0.0/16, and network and broadcast addresses.
         address = f"127.{max(1, second % 255)}.{third}.{min(254, max(1, fourth))}"
         try:
             holder.bind(f"\0lowsuper/{address}".encode())
