@@ -1,1 +1,1 @@
-"""The running master: it brings the machines of `core` and the rooms of the subjects together."""
+"""The running master, which connects the state machines of `core` to the operating system."""

@@ -1,8 +1,7 @@
-"""The ways in which others reach a master, and see what it is at.
+"""The master's external interfaces.
 
-They are its FIFO, the control socket, the socket at which it shares its namespaces, its pidfiles,
-files that are touched, and the service manager that has started it. Where there is a jail, they are
-the process outside's.
+These are the master FIFO, the control socket, the namespace socket, pidfiles, watched files and
+notifications to the service manager. With a jail, they belong to the process outside the jail.
 """
 
 from __future__ import annotations
@@ -42,32 +41,32 @@ if TYPE_CHECKING:
     from lowsuper.process.plan import Identity
 
     class Answers(server.Answers, Protocol):
-        """What clients of the control socket are answered."""
+        """A handler of control requests that is also notified of reloads."""
 
         def loading(self) -> None:
-            """Take note that the configuration is being read again."""
+            """Record that a configuration reload has started."""
 
         def loaded(self, spec: MasterSpec | None, differ: Changes | None, lines: list[str]) -> None:
-            """Take note that it was, what is new in it, and what was said; None: it is wrong."""
+            """Report a reload's changes and log lines. `spec` is None if the reload failed."""
 
     class Master(Protocol):
-        """Whom others reach by these ways."""
+        """The process that owns the interfaces: a master or a jail supervisor."""
 
         @property
         def spec(self) -> MasterSpec:
-            """The configuration."""
+            """The current configuration."""
 
         def post_master(self, event: MasterEvent) -> None:
-            """Take something that happens."""
+            """Queue an event for the master state machine."""
 
         def make_answers(self) -> Answers:
-            """Return what clients are answered; called once, when the first one comes."""
+            """Create the request handler. Called once, when the first client connects."""
 
 
 class Access:
-    """What is open to others."""
+    """Owns the master's FIFO, sockets, pidfiles and service manager connection."""
 
-    # Until there is a need for them:
+    # Created on first use.
     answers: Answers | None = None
     _fifo: MasterFifo | None = None
     _share: Share | None = None
@@ -88,17 +87,13 @@ class Access:
         *,
         find_jail: Callable[[], int] | None = None,
     ) -> None:
-        """Begin with the service manager, if there is one.
+        """Connect to the service manager if NOTIFY_SOCKET is set.
 
         Args:
-            runtime: of this process.
-            log: for messages, and what is said while files are read.
-            master: whom others reach.
-            claim: what makes it the only one of its kind, closed at the end; None: it is in a jail,
-                and reached by way of the process outside.
-            spec: the configuration.
-            find_jail: returns the pid of a process in the jail that this process stands for, or 0
-                while there is none; None: it stands for itself.
+            instance_lock: Released by `close`. None inside a jail, where clients connect through
+                the outer process.
+            find_jail: Given only in the process outside a jail. Returns the PID of a process in the
+                jail, or 0 while there is none.
         """
         self._find_jail = find_jail
         self._runtime, self._log, self._master, self._claim = runtime, log, master, claim
@@ -110,16 +105,16 @@ class Access:
             self._parent = open_parent(os.environ, runtime.loop, log.put, in_background=background)
 
     def begin(self, spec: MasterSpec) -> None:
-        """Open what a first configuration asks for.
+        """Open the master FIFO and the namespace socket of the initial configuration.
 
         Raises:
-            KernelError: it cannot be had.
+            KernelError: The FIFO or the socket cannot be opened.
         """
         self._use_fifo(spec)
         self._share_namespaces(spec)
 
     def use(self, spec: MasterSpec) -> None:
-        """Adopt another configuration; what cannot be had is said."""
+        """Apply a new configuration, logging any interface that cannot be opened."""
         self._rights = None
         for adopt in (self._use_fifo, self._share_namespaces):
             try:
@@ -133,7 +128,7 @@ class Access:
             self._make_fifo().use(spec.master_fifo)
 
     def _make_fifo(self) -> MasterFifo:
-        """Return the FIFO; until one is wanted it costs nothing."""
+        """Return the master FIFO, creating the object on first use."""
         if self._fifo is None:
             from lowsuper.control.fifo import MasterFifo
 
@@ -145,12 +140,12 @@ class Access:
         return self._fifo
 
     def select_fifo(self, slot: int) -> None:
-        """Listen to another master FIFO."""
+        """Switch to the master FIFO in the given slot."""
         if self._fifo is not None:
             self._fifo.choose(slot)
 
     def _share_namespaces(self, spec: MasterSpec) -> None:
-        """Let others join the namespaces, if the configuration wants that."""
+        """Open, update or close the socket configured by `setns-socket`."""
         if spec.setns_socket is None and self._share is None:
             return
         from lowsuper.jail.setns import share
@@ -166,10 +161,10 @@ class Access:
             say=self._log.put,
         )
 
-    # Another program takes the place of this one: see `master.reexec`.
+    # Re-exec: see `master.reexec`.
 
     def hand_over(self, *, at_once: bool) -> SavedAccess | None:
-        """Return what `resume` needs in the program that this process becomes; None: try again."""
+        """Return the re-exec state, or None if a client is busy and the caller must retry."""
         clients = [] if self._server is None else self._server.hand_over(at_once=at_once)
         if clients is None:
             return None
@@ -188,7 +183,7 @@ class Access:
             self._server.prepare_exec()
 
     def resume(self, known: SavedAccess) -> None:
-        """Take over the pidfiles, the FIFO and the control socket; `use` follows."""
+        """Take over the pidfiles, the FIFO and the control socket. Call `configure` next."""
         self._pidfiles = {*known["pidfiles"]}
         if known["fifo"] is not None:
             self._make_fifo().resume(*known["fifo"])
@@ -196,7 +191,7 @@ class Access:
             self._listen(self._master.spec.replace(control_socket=known["control_socket"]))
 
     def write_pidfiles(self, paths: Iterable[str | None]) -> None:
-        """Write our pid into those that are paths."""
+        """Write this process's PID to each path, skipping None."""
         wanted = [path for path in paths if path is not None]
         if wanted:
             from lowsuper.pidfile.file import write_own
@@ -206,7 +201,7 @@ class Access:
     # The control socket.
 
     def open_control_socket(self) -> None:
-        """Let clients in, once; the first daemons do not wait for that."""
+        """Open the control socket once. This is deferred so that daemons start sooner."""
         if not self._is_open:
             self._listen(self._master.spec)
 
@@ -228,11 +223,11 @@ class Access:
 
     @property
     def has_control_socket(self) -> bool:
-        """Whether there is one."""
+        """Whether the control socket is open."""
         return self._entrance is not None
 
     def serve(self) -> Server:
-        """Return what serves clients; until one comes it costs nothing."""
+        """Return the control server, creating it on first use."""
         if self._server is None:
             from lowsuper.control.server import Server
 
@@ -241,7 +236,7 @@ class Access:
         return self._server
 
     def _find_rights(self) -> Rights:
-        """Return who may ask what."""
+        """Return the cached access rules of the control socket."""
         if self._rights is None:
             from lowsuper.control.rights import resolve_rights
 
@@ -249,27 +244,27 @@ class Access:
         return self._rights
 
     def _find_identity(self) -> Identity | None:
-        """Return whom this process becomes, for good; in a jail it is the master that does."""
+        """Return the user that this process switches to. A jail supervisor never switches."""
         return None if self._find_jail is not None else resolve_master(self._master.spec)
 
-    # What becomes of the master.
+    # Status notifications and shutdown.
 
     def tell_loading(self) -> None:
-        """Tell the service manager, and who waits for it, that the files are being read again."""
+        """Notify the service manager and waiting clients that a reload has started."""
         if self._parent is not None:
-            self._parent.follow("reloading", lambda: "reading the files")
+            self._parent.follow("reloading", lambda: "reading the configuration")
         if self.answers is not None:
             self.answers.loading()
 
     def tell(self, phase: str, words: str = "") -> None:
-        """Tell the service manager what the master is at, and with how many daemons."""
+        """Send the master's phase and daemon count to the service manager."""
         if self._parent is not None:
             count = len(self._master.spec.daemons)
             text = f"{phase}: {count} daemon{'' if count == 1 else 's'}{words}"
             self._parent.follow(phase, lambda: text)
 
     def withdraw(self) -> None:
-        """Take away what others find in the file system."""
+        """Close the master FIFO and the namespace socket, and remove the pidfiles."""
         if self._fifo is not None:
             self._runtime.attempt(self._close_fifo)
         if self._share is not None:
@@ -284,10 +279,10 @@ class Access:
         self._fifo.close(remove=self._removes_fifo)
 
     def close(self, code: int) -> None:
-        """Let nobody in any more, and everybody out: who waits for that may start another one.
+        """Close the control socket, release the instance lock and disconnect the clients.
 
-        Args:
-            code: what the process ends with, for the service manager.
+        In this order, a client can start a new master as soon as it is disconnected. The exit code
+        is sent to the service manager.
         """
         for held in (self._entrance, self._claim, self._server):
             if held is not None:
@@ -304,14 +299,9 @@ def watch_files(
     post_daemon: Callable[[str, DaemonEvent], None],
     locate: Callable[[str], str] = os.path.abspath,
 ) -> list[str]:
-    """Watch exactly the files of a configuration; return what cannot be watched, in words.
+    """Replace all file watches with those of a configuration; return any error messages.
 
-    Args:
-        watcher: of files.
-        spec: the configuration.
-        post: gets what a file asks of the master.
-        post_daemon: gets the name of a daemon, and what a file asks of it.
-        locate: makes a path absolute.
+    A file change posts an event to the master or a daemon. `locate` makes a path absolute.
     """
 
     def tell_daemon(name: str, event: DaemonEvent) -> Callable[[], None]:

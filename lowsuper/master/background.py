@@ -1,4 +1,4 @@
-"""Going to the background: the caller gets its prompt back once the master is ready."""
+"""Daemonizes the master. The foreground process exits once the master is ready."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ FAILED = 125
 
 
 class Announcement:
-    """When called, lets the process exit that waits in the foreground."""
+    """A callback that lets the waiting foreground process exit successfully."""
 
     def __init__(self, fd: int) -> None:
-        """Take the write end of the pipe that it reads; -1 if no process waits."""
+        """Take the write end of the foreground process's pipe, or -1 if no process waits."""
         self.fd = fd
 
     def __call__(self) -> None:
@@ -29,14 +29,12 @@ class Announcement:
 
 
 def go_to_background(log_path: str) -> Callable[[], None]:
-    """Fork twice into a session of its own; returns only in the new process.
+    """Double-fork into a new session, and return only in the background process.
 
-    The caller of the program waits until the returned function is called, and then ends with
-    status 0; if the new process ends without that, the caller says so and ends with 125. To be
-    called while this is the only thread, and before any child or descriptor of the master exists.
-
-    Args:
-        log_path: where the new process will say what went wrong.
+    The foreground process exits with status 0 when the returned function is called. If the
+    background process exits first, the foreground process prints an error that refers to
+    `log_path`, and exits with 125. Call this before the master creates any thread, child or
+    descriptor.
     """
     read_fd, write_fd = os.pipe()
     child = os.fork()
@@ -45,7 +43,7 @@ def go_to_background(log_path: str) -> Callable[[], None]:
         os.waitpid(child, 0)
         if os.read(read_fd, 1):
             os._exit(0)
-        os.write(2, f"lowsuper: it ended before it was ready; see {log_path}\n".encode())
+        os.write(2, f"lowsuper: the master exited during startup; see {log_path}\n".encode())
         os._exit(FAILED)
     os.close(read_fd)
     os.setsid()

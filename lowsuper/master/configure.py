@@ -44,7 +44,7 @@ class ConfigApplier:
         self._post_master, self._post_daemon = post_master, post_daemon
 
     def prepare_reload(self, spec: MasterSpec) -> None:
-        """Have what a new configuration needs before it is in force."""
+        """Set up the cgroups and state directory of a configuration before it takes effect."""
         self._domains.renew(spec)
         self._runs.smart.open_records(spec)
 
@@ -112,7 +112,7 @@ def preload_before_drop(*, reads_config: bool, has_control_socket: bool) -> None
     import lowsuper.process.auxiliary
     import lowsuper.process.spare
 
-    if reads_config:  # files are read again, and perhaps wrong then
+    if reads_config:  # needed to reload the configuration and report its errors
         import lowsuper.config.wording
         import lowsuper.control.reading
 

@@ -116,49 +116,46 @@ class Runs:
     # Actions of the daemon state machine.
 
     def spawn(self, spec: DaemonSpec, run: RunId) -> SpawnFailed | None:
-        """Start a program; what failed at once is returned, the rest comes as events."""
+        """Start a daemon. An immediate failure is returned; later results are events."""
         return self.starter.start(spec, run)
 
     def signal(
         self, name: str, run: RunId, signal: int, *, group: bool = True, wakes: bool = False
     ) -> None:
-        """Send a signal to a daemon and, with `group`, its group; or to what it left behind.
-
-        With `wakes` they go on, if somebody has stopped them by SIGSTOP.
-        """
+        """Send a signal to a daemon: see `RunSignaller.signal`."""
         self.signaller.signal(name, run, signal, group=group, wakes=wakes)
 
     def kill(self, name: str, run: RunId) -> None:
-        """SIGKILL everything of a daemon."""
+        """Send SIGKILL to every process of a daemon."""
         self.signaller.kill(name, run)
 
     def await_ready(self, spec: DaemonSpec, run: RunId) -> None:
-        """See when a daemon is ready; Unready and Ready follow. Its next state ends that."""
+        """Probe a daemon until its state changes, posting Unready and Ready events."""
         self._readiness.await_ready(spec, run)
 
     def check(self, spec: DaemonSpec, run: RunId, at: Ns) -> None:
-        """See at a time whether a daemon is well; Checked follows, unless it moves."""
+        """Schedule a health check. A change of the daemon's state cancels the check."""
         self._readiness.check(spec, run, at, self.starter.activation)
 
     def look(self, spec: DaemonSpec, run: RunId) -> Found | Absent | Unseen | HeldBy:
-        """See whether a smart daemon runs, and watch it if it does."""
+        """Check whether a smart daemon is running and, if so, monitor it."""
         return self.smart.find_running(spec, run)
 
     def name(self, spec: DaemonSpec, run: RunId) -> Found | NotNamed:
-        """Write the pidfile of the program that runs."""
+        """Write a pidfile on behalf of a running daemon."""
         return self.smart.get_manager().name(spec, run)
 
     def unname(self, spec: DaemonSpec, run: RunId) -> None:
-        """Remove the pidfile that `name` has written, if it is still that one."""
+        """Remove a pidfile that the master wrote, unless it has been replaced."""
         self.smart.get_manager().unname(spec, run)
 
     def leave(self, spec: DaemonSpec, run: RunId) -> None:
-        """Let go of a smart daemon and of its pidfile."""
+        """Stop supervising a smart daemon, leaving its processes running."""
         self.smart.get_manager().leave(spec)
         self.table.detach(spec.name, run)
 
     def set_timer(self, name: str, run: RunId, at: Ns) -> None:
-        """Set the daemon's only timer."""
+        """Set a daemon's timer, replacing the previous one."""
         self._loop.set_timer(name, at, lambda: self._on_timer(name, run))
 
     def _on_timer(self, name: str, run: RunId) -> None:
@@ -170,33 +167,33 @@ class Runs:
         self._post(name, Timer(run))
 
     def cancel_timer(self, name: str) -> None:
-        """Forget the daemon's timer."""
+        """Cancel a daemon's timer."""
         self._loop.cancel_timer(name)
 
     # Client requests.
 
     def leaf_of(self, name: str) -> str | None:
-        """Return the directory of a daemon's cgroup; None: it has none."""
+        """Return the path of a daemon's cgroup, or None if it has no cgroup."""
         life = self.table.current.get(name)
         leaf = None if life is None or life.over else life.leaf
         return None if leaf is None else leaf.path
 
     def status_of(self, name: str) -> str | None:
-        """Return what a daemon last told of its status by sd_notify(3); None: nothing."""
+        """Return the last STATUS= text that a daemon sent with sd_notify(3), or None."""
         return None if self._readiness.monitor is None else self._readiness.monitor.status_of(name)
 
     def vouch(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
-        """Take somebody's word for which process a smart daemon is: see `Governor.vouch`."""
+        """Register a PID as a smart daemon's process, for `lowsuper adopt`."""
         return self.smart.get_manager().vouch(spec, pid, uid)
 
     def withdraw(self, name: str) -> None:
-        """Forget what was said of a smart daemon."""
+        """Discard the manual adoption request for a smart daemon."""
         self.smart.get_manager().withdraw(name)
 
     # Changes that affect several components.
 
     def use(self, spec: MasterSpec, identities: Mapping[str, Identity]) -> None:
-        """Adopt a new configuration, and who its daemons are."""
+        """Apply a configuration and the resolved users of its daemons."""
         running = (each.name for each in spec.daemons if each.name in self.table.current)
         self.table.reserve.hold(running, len(self.table.current), self.table.count_stop_fds())
         self.preparer.use(spec, identities)
@@ -207,26 +204,26 @@ class Runs:
         self.starter.configure(spec)
 
     def forget_plans(self, legion: str | None = None) -> None:
-        """Prepare daemons anew at their next start, or those of a legion: what they get differs."""
+        """Discard the cached spawn plans of all daemons, or of one legion's daemons."""
         self.preparer.forget(legion)
         if self.starter.spares is not None:
             self.starter.spares.renew()
 
     def prepare_for(self, spec: MasterSpec, identity: Identity) -> None:
-        """Have what is needed later, before the master becomes another user."""
+        """Set up the pidfile and readiness resources that require the master's privileges."""
         if has_smart(spec):
             self.smart.get_manager().prepare_for(spec, identity)
         if any(map(is_attended, spec.daemons)):
             self._readiness.get_monitor().prepare()
 
     def moved(self, name: str, state: State) -> None:
-        """Take note that a daemon is in another state now."""
+        """Update a daemon's checks and spare process after a state change."""
         self._readiness.on_state_change(name, state)
         if self.starter.spares is not None:
             self.starter.spares.moved(name, state)
 
     def rename(self, name: str, new: str) -> None:
-        """Let what runs of a daemon have another name from now on."""
+        """Move a daemon's current run, spawn plan and timer to a new name."""
         self.table.reserve.release(name)  # the old process keeps its descriptors
         life = self.table.current.pop(name)
         if self._readiness.monitor is not None:
@@ -246,7 +243,7 @@ class Runs:
             self.preparer.move_plan(life.name, None)
 
     def close(self) -> None:
-        """Let go of every run."""
+        """Release all runs, spare processes and sockets."""
         if self.starter.spares is not None:
             self.starter.spares.close()
         self.table.close()

@@ -1,8 +1,8 @@
-"""Daemons that were started at a boot before there was a master: see csrc/init/early.c.
+"""Adopts the daemons that lowsuper-init started before the master: see csrc/init/early.c.
 
-Each waits here for its start, which is an ordinary one, but that the process is there already. So
-all that becomes of it, also before that, is the master's business as ever. One that would be
-started with something else now makes room for that.
+The master starts such a daemon as usual, but reuses the existing process instead of spawning one.
+An exit before that point is handled like any other exit. If the daemon's spawn plan has changed,
+the existing process is killed and replaced.
 """
 
 from __future__ import annotations
@@ -30,35 +30,35 @@ if TYPE_CHECKING:
     from lowsuper.process.plan import SpawnPlan
 
 PLAN = "/etc/lowsuper/init.plan"
-"""What lowsuper-init reads; `lowsuper boot --plan` writes it."""
+"""The early-boot plan, written by `lowsuper boot --plan` and read by lowsuper-init."""
 
 RECORD = Struct("2IQ")  # struct lowsuper_early_record
 _HEAD = Struct("2i")  # struct lowsuper_early
 _DAEMON = Struct("7i")  # struct lowsuper_early_daemon
 MS = 1_000_000  # nanoseconds
-PATIENCE_MS = 3000  # for the end of those that no master takes, all together
+PATIENCE_MS = 3000  # total time for daemons that are not adopted to exit
 NULL = FdSource(0, path=b"/dev/null", flags=os.O_RDWR)
 
 
 class Begun(Record):
-    """A daemon that was started, and may have ended."""
+    """A daemon started by lowsuper-init. It may already have exited."""
 
     child: Child
     leaf: str  # path of its cgroup
     leaf_fd: int
-    ends: tuple[int, int]  # of the pipe that is its output; -1: it has the master's
-    packed: bytes  # what it was started with
+    ends: tuple[int, int]  # the output pipe; -1 if the daemon shares the master's output
+    packed: bytes  # the spawn plan that was used
 
 
 def pack_early(plan: SpawnPlan) -> bytes:
-    """Return a plan as lowsuper-init can use it, which has none of the master's descriptors."""
+    """Serialize a spawn plan for lowsuper-init, without the master's descriptors."""
     if not plan.has_tty:
         plan = plan.replace(fds=(NULL, FdSource(1, 1), FdSource(2, 2)))
     return pack(plan)
 
 
 def read_records(data: bytes) -> Iterator[tuple[int, int, bytes]]:
-    """Yield kind, value and content of each record of a plan."""
+    """Yield the kind, value and content of each record in an early-boot plan."""
     at = 0
     while at < len(data):
         kind, size, value = RECORD.unpack_from(data, at)
@@ -68,7 +68,7 @@ def read_records(data: bytes) -> Iterator[tuple[int, int, bytes]]:
 
 
 class Early:
-    """Has those of one boot until the master starts them."""
+    """Holds the daemons started by lowsuper-init until the master adopts them."""
 
     _domains: Domains
     _logs: Logs
@@ -76,11 +76,7 @@ class Early:
     _say: Callable[[str], None]
 
     def __init__(self, state_fd: int) -> None:
-        """Take over what lowsuper-init has left in this process.
-
-        Args:
-            state_fd: a file that says what; it is closed.
-        """
+        """Take over the processes and descriptors listed in `state_fd`, and close that file."""
         state = os.pread(state_fd, os.fstat(state_fd).st_size, 0)
         os.close(state_fd)
         with open(PLAN, "rb") as file:
@@ -113,39 +109,32 @@ class Early:
         children: dict[int, Callable[[], None]],
         say: Callable[[str], None],
     ) -> None:
-        """Get to know the master that will start them.
-
-        Args:
-            domains: has their cgroups.
-            logs: has their output.
-            children: what is called when a child has ended, by its pid.
-            say: tells the operator a line.
-        """
+        """Connect to the master's components, and record the exits of early daemons."""
         self._domains, self._logs, self._children, self._say = domains, logs, children, say
         for begun in self._begun.values():
             children[begun.child.pid] = lambda child=begun.child: _note_end(child)  # type: ignore[misc]
 
     def take(self, start: Start) -> tuple[Child, Leaf] | None:
-        """Return the process of a daemon that is to be started, and its leaf, the caller's.
+        """Transfer an early daemon's process and cgroup to the caller.
 
-        None if there is none, or none any more.
+        Returns None if there is no such process, or if it was killed because its plan is outdated.
 
         Raises:
-            OSError: nobody can guard it; it stays for the next try.
+            OSError: The cgroup cannot be guarded. The process is kept for the next attempt.
         """
         begun = self._begun.get(start.name)
         if begun is None:
             return None
         leaf = self._domains.take_leaf(begun.leaf, begun.leaf_fd)
         del self._begun[start.name]
-        self._children.pop(begun.child.pid, None)  # it may be reaped
+        self._children.pop(begun.child.pid, None)  # absent if the child was already reaped
         tee, has_pipe = self._logs.tee, begun.ends[0] >= 0
         has_own = tee is not None and tee.has(start.name)
         if begun.packed == pack_early(start.plan) and has_own == has_pipe:
             if tee is not None and has_pipe:
                 tee.use_pipe(start.name, begun.ends)
             return begun.child, leaf
-        self._say(f"{start.name} was started early with what is out of date: it starts again")
+        self._say(f"{start.name}: early-boot plan is outdated; restarting")
         leaf.kill()
         wait_readable(begun.child.pidfd, PATIENCE_MS)
         leaf.release()
@@ -153,7 +142,7 @@ class Early:
         return None
 
     def close(self) -> None:
-        """End those that were not taken, as there is no master for them."""
+        """Terminate the early daemons that the master has not adopted."""
         for begun in self._begun.values():
             send_signal(begun.child.pidfd, SIGTERM, group=True)
         end = monotonic_ns() // MS + PATIENCE_MS
@@ -165,7 +154,7 @@ class Early:
 
 
 def _note_end(child: Child) -> None:
-    """Keep how it has ended: nobody can ask once it is reaped."""
+    """Save a child's exit status, which is unavailable once the child is reaped."""
     child.status = peek_status(child.pidfd)
 
 

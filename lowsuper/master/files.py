@@ -1,4 +1,4 @@
-"""The configuration of a master: read at its start, and again whenever somebody wants that."""
+"""Loads the master's configuration at startup and on each reload."""
 
 from __future__ import annotations
 
@@ -20,29 +20,23 @@ if TYPE_CHECKING:
     from lowsuper.master.access import Access
 
     class Teller(Protocol):
-        """For whom a configuration is another one: see `master.start`."""
+        """Adjusts the configuration for a controlling process: see `master.start`."""
 
         @property
         def is_machine(self) -> bool:
-            """Whether it is the master of a machine."""
+            """Whether the master runs under lowsuper-init."""
 
         def adapt(self, spec: MasterSpec) -> MasterSpec:
-            """Return a configuration as it is to be for a master behind another process."""
+            """Return the configuration with the controlling process's overrides applied."""
 
 
 class Files:
-    """Reads the configuration as from the directory in which the master was started."""
+    """Reads the configuration relative to the directory in which the master was started."""
 
     _log: Log
 
     def __init__(self, arguments: list[str], start: str, teller: Teller | None) -> None:
-        """Read nothing yet.
-
-        Args:
-            arguments: of the command line.
-            start: the directory.
-            teller: for whom the configuration is to be another one; None: nobody.
-        """
+        """Store the command line, the initial directory and a copy of the environment."""
         self.arguments, self.start, self._teller = arguments, start, teller
         self.environ = dict(os.environ)
         self._path: str | None = None
@@ -50,14 +44,14 @@ class Files:
 
     @property
     def has_teller(self) -> bool:
-        """Whether this is the master behind another process, which it speaks to."""
+        """Whether `lowsuper run` or lowsuper-init controls this master."""
         return self._teller is not None
 
     def load(self) -> MasterSpec:
-        """Return the configuration to begin with.
+        """Return the initial configuration.
 
         Raises:
-            LowsuperError: it is wrong, or cannot be read.
+            LowsuperError: The configuration is invalid or unreadable.
         """
         users = passwd.keep_answers()
         spec = self.read(is_reload=False)
@@ -65,32 +59,29 @@ class Files:
         return self._adapt(spec)
 
     def follow(self, spec: MasterSpec, log: Log, path: str | None) -> None:
-        """Take note of the one that is in force, and of the log.
+        """Record the active configuration and the master's log, for later reloads.
 
-        Args:
-            spec: the configuration.
-            log: of the master.
-            path: of its file, whatever a configuration says; None: that has it.
+        `path`, if given, overrides the log file of every later configuration.
         """
         self._is_jailed, self._log, self._path = spec.jail is not None, log, path
 
     def preview(self) -> MasterSpec:
-        """Return what a reload would bring; for a process that ends with that.
+        """Return the configuration that a reload would load. For a short-lived worker.
 
         Raises:
-            LowsuperError: as above.
+            LowsuperError: The configuration is invalid or unreadable.
         """
         return self._adapt(self.read())
 
     def accept(self, spec: MasterSpec) -> MasterSpec:
-        """Return what was read again as it is to be from now on, and log as it says.
+        """Return a reloaded configuration with overrides, and apply its log settings.
 
         Raises:
-            LowsuperError: it is none for this master.
+            LowsuperError: The running master cannot switch to this configuration.
         """
         spec = self._adapt(spec)
         if (spec.jail is not None) != self._is_jailed:
-            raise LowsuperError("no reload makes a jail or leaves it: stop, and start again")
+            raise LowsuperError("cannot add or remove a jail during a reload; restart the master")
         path = self._path or spec.logto2 or spec.logto
         self._log.use(path and os.path.join(self.start, path), spec.log_date, spec.log_format)
         return spec
@@ -99,10 +90,10 @@ class Files:
         return spec if self._teller is None else self._teller.adapt(spec)
 
     def read(self, *, is_reload: bool = True) -> MasterSpec:
-        """Return what the files say, and change nothing.
+        """Read and validate the configuration without applying it.
 
         Raises:
-            LowsuperError: as above.
+            LowsuperError: The configuration is invalid or unreadable.
         """
         from lowsuper.config.files import load_config
         from lowsuper.core.model import fill_in
@@ -111,7 +102,7 @@ class Files:
         try:
             here = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         except PermissionError:
-            here = -1  # a user that we became since may not enter it, but is in it
+            here = -1  # the working directory became inaccessible when privileges were dropped
         try:
             if here >= 0:
                 _enter_or_root(self.start)
@@ -143,7 +134,7 @@ class Files:
 
 
 def _enter_or_root(start: str) -> None:
-    """Go to where lowsuper was started; a user that it became since may not enter it."""
+    """Change to the initial directory, or to / if it is no longer accessible."""
     try:
         os.chdir(start)
     except OSError:
@@ -151,10 +142,10 @@ def _enter_or_root(start: str) -> None:
 
 
 def _try_directory(spec: MasterSpec, start: str) -> str | None:
-    """Return the whole path of `chdir`, having entered it; None when nothing is to change.
+    """Change to the `chdir` directory and return its absolute path, or None if unset.
 
     Raises:
-        ConfigError: it cannot be entered.
+        ConfigError: The directory is inaccessible.
     """
     if spec.chdir is None:
         return None
@@ -166,15 +157,15 @@ def _try_directory(spec: MasterSpec, start: str) -> str | None:
 
         first = Origin(spec.files[0] if spec.files else "command line", 0, "chdir", spec.chdir)
         origin = next((each for each in spec.origins if each.key == "chdir"), first)
-        reason = f"{path} cannot be entered: {error.strerror}"
-        raise ConfigError([Problem(origin, reason, advice="make it first")]) from None
+        reason = f"cannot change directory to {path}: {error.strerror}"
+        raise ConfigError([Problem(origin, reason, advice="create the directory first")]) from None
     return path
 
 
 class Reloading:
-    """Has the configuration read beside the loop."""
+    """Reloads the configuration in a worker process, without blocking the event loop."""
 
-    _reader: Reader | None = None  # until there is a need for it
+    _reader: Reader | None = None  # created on first use
 
     def __init__(
         self,
@@ -186,42 +177,41 @@ class Reloading:
         accept: Callable[[MasterSpec], None],
         take: Callable[[MasterSpec | None, bool], None],
     ) -> None:
-        """Begin with nothing to read.
+        """Set the configuration source and the callbacks.
 
         Args:
-            loop: calls back.
-            log: where it is said what is wrong.
-            access: knows who waits for it.
-            files: the configuration; in a jail, who has it outside.
-            accept: has what a new configuration needs; LowsuperError or OSError: it cannot be had.
-            take: gets the new configuration, or None, and whether it is to be applied.
+            source: The loader or, inside a jail, the channel to the outer process.
+            prepare: Acquires the resources of a new configuration. Raises LowsuperError or OSError
+                to reject the configuration.
+            on_loaded: Receives the new configuration (None on failure) and whether the request was
+                `apply` rather than `reload`.
         """
         self._loop, self._log, self._access, self._files = loop, log, access, files
         self._accept, self._take = accept, take
-        self._applies = False  # what is being read is to be applied
+        self._applies = False  # the pending request is `apply` rather than `reload`
         self.said: list[str] = []
-        """What was said of the last one."""
+        """The lines logged while the configuration was last loaded."""
 
     def preview(self) -> MasterSpec:
-        """Return what a reload would bring; for a process that ends with that.
+        """Return the configuration that a reload would load. For a short-lived worker.
 
         Raises:
-            ConfigError, PlanError: it is wrong.
-            UnsupportedError: it cannot be read from here.
+            ConfigError, PlanError: The configuration is invalid.
+            UnsupportedError: The master runs inside a jail.
         """
         if isinstance(self._files, Files):
             return self._files.preview()
-        raise UnsupportedError("the configuration is outside of the jail")
+        raise UnsupportedError("cannot read the configuration from inside the jail")
 
     def begin(
         self, before: MasterSpec, started: Mapping[str, DaemonSpec], *, applies: bool = False
     ) -> None:
-        """Have the files read; what was being read is given up.
+        """Start reading the configuration, cancelling any read in progress.
 
         Args:
-            before: the configuration in force.
-            started: each daemon that is there as it was last started, by name.
-            applies: only what differs is to be done then.
+            current: The active configuration.
+            started: The specification that each daemon was last started with, by name.
+            applies: Apply only the differences instead of reloading everything.
         """
         self._applies = applies
         self._access.tell_loading()
@@ -236,18 +226,18 @@ class Reloading:
 
             self._on_read(take_daemons(self._files, before, self._log.put), [])
         else:
-            self._files.tell("reload")  # and what comes is another jail
+            self._files.tell("reload")  # the outer process replaces the whole jail
             self._take(None, False)
 
     def cancel(self) -> None:
-        """Read them no further, since the master stops."""
+        """Cancel a pending reload because the master is stopping."""
         if self._reader is not None:
             self._reader.close()
         if self._access.answers is not None:
             self._access.answers.loaded(None, None, ["the master is stopping"])
 
     def _on_read(self, spec: MasterSpec | None, lines: list[str]) -> None:
-        """Take what was read, with lines to be told; without a configuration they say why."""
+        """Log the reader's messages and deliver its result. `spec` is None on failure."""
         self._log.tap = self.said = []
         for line in lines:
             self._log.put(line)
@@ -260,14 +250,14 @@ class Reloading:
             for line in explain(error):
                 self._log.put(line)
         if spec is None:
-            self._log.put("nothing was changed: the new configuration is not good")
+            self._log.put("invalid configuration; keeping the current one")
         self._log.tap = None
         if spec is None and self._access.answers is not None:
             self._access.answers.loaded(None, None, self.said)
         self._take(spec, self._applies)
 
     def _judge(self, spec: MasterSpec) -> MasterSpec:
-        """Return what was read as it is to be in force."""
+        """Apply overrides to a new configuration and acquire its resources."""
         if isinstance(self._files, Files):
             spec = self._files.accept(spec)
         self._accept(spec)

@@ -1,7 +1,7 @@
-"""The process outside of a jail: it performs what `jail.decide` decides.
+"""The process outside a jail, which performs the actions of the jail's state machine.
 
-It is single-threaded, as the fork into a pid namespace needs it. Its child makes the jail around
-itself (`jail.inside`) and is the master in it; the two talk as `jail.channel` has it.
+This process must be single-threaded to fork into a PID namespace. Its child sets up the jail and
+runs the master inside it. `jail.channel` describes the messages between the two.
 """
 
 from __future__ import annotations
@@ -64,19 +64,20 @@ if TYPE_CHECKING:
     from lowsuper.process.life import Life
 
 TIMER, REST_TIMER, GO_TIMER = "jail", "rest", "go"
-REST_PATIENCE = 2 * SECOND  # for what ends with a master that has died
+REST_PATIENCE = 2 * SECOND  # for the remaining processes of a dead master to exit
 
 
 class Jailer:
-    """Makes the jail, watches it, and stands for it: to be run by the process launched."""
+    """Creates and monitors a jail, and forwards requests to the master inside it."""
 
-    # Until there is a need for them:
+    # Created on first use.
     _cell: Cell | None = None
-    _dead: tuple[Cell, decide.JailEnded] | None = None  # but not all that was in it
+    # the master has exited, but other processes remain
+    _dead: tuple[Cell, decide.JailEnded] | None = None
     _joiner: Joiner | None = None
-    offered: MasterSpec | None = None  # to the master in the jail, which may take its daemons
+    offered: MasterSpec | None = None  # sent to the jailed master for `apply`, not yet confirmed
     _links: Wiring | None = None
-    relay: Callable[[list[str]], None] | None = None  # gets what a `Teller` inside says
+    relay: Callable[[list[str]], None] | None = None  # forwards messages to `lowsuper run`
 
     def __init__(
         self,
@@ -88,25 +89,21 @@ class Jailer:
         *,
         claim: Claim,
     ) -> None:
-        """Prepare to make the jail of a configuration.
+        """Set up the event loop, external interfaces and cgroup of the outer process.
 
         Args:
-            spec: with a jail.
-            log: where lines go.
-            files: the configuration, to be read again.
-            announce: called once when every daemon was started.
-            supervise: runs the master, in the jail.
-            claim: what makes it the only master of its kind.
+            on_started: Called once, after all daemons have been started.
+            supervise: Runs the master inside the jail.
 
         Raises:
-            KernelError: this machine lacks something.
+            KernelError: A required kernel feature or resource is unavailable.
         """
         self._spec, self._log, self._claim, self.preview = spec, log, claim, files.preview
         self._announce, self._supervise = announce, supervise
         self._state = decide.Outside()
         self._queue: list[Event] = []
         self._exit_code: int | None = None
-        self._over: list[Life] = []  # of hooks
+        self._over: list[Life] = []  # finished hook runs that await release
         self._runtime = Runtime(log, self, lambda signal: self.post_master(Signalled(signal)))
         self._loop = self._runtime.loop
         self._access = Access(self._runtime, log, self, claim, spec, find_jail=self._find_jail)
@@ -118,7 +115,7 @@ class Jailer:
         self._cgroup = enter_place(spec)
 
     def run(self) -> int:
-        """Run until the jail has ended for good; return the exit code."""
+        """Supervise the jail until its final exit, and return the exit code."""
         self._queue.append(Boot())
         self._settle()
         self._access.open_control_socket()
@@ -152,7 +149,7 @@ class Jailer:
             for action in actions:
                 try:
                     self._perform(action)
-                except Exception as error:  # the jail is watched on
+                except Exception as error:  # keep supervising the jail
                     self._excuse(action, error)
         if self._state.goal == decide.STOP:
             self._access.tell("stopping", " in a jail")
@@ -160,9 +157,9 @@ class Jailer:
             self._access.tell("ready", " in a jail")
 
     def _excuse(self, action: Action, error: Exception) -> None:
-        """Tell of an error that an action has not foreseen, and what it means to the machine."""
+        """Log an action's unexpected error, then retry the action or post its failure event."""
         what = type(action).__name__
-        self.say_line(f"{what} has failed, the rest goes on: {format_traceback(error)}")
+        self.say_line(f"internal error in {what}; continuing: {format_traceback(error)}")
         match action:
             case decide.MakeJail():
                 self._give_up(str(error))
@@ -180,7 +177,7 @@ class Jailer:
                 return
 
     def _on_packets(self) -> None:
-        """Take what the jail says; at its end the process tells more than the socket does."""
+        """Read pending messages from the jail. Its exit is detected by pidfd, not by EOF."""
         cell = self._cell
         while cell is not None:
             try:
@@ -200,7 +197,7 @@ class Jailer:
             case ["place", path, device, inode, kind]:
                 cell.places.append(Place(path, int(device), int(inode), kind == "directory"))
             case ["hold"]:
-                pass  # its descriptor
+                pass  # the caller has stored the attached descriptor
             case ["entered"]:
                 cell.is_entered = True
                 self._queue.append(decide.JailEntered())
@@ -208,7 +205,7 @@ class Jailer:
                 self._queue.append(decide.JailReady())
             case ["reload"]:
                 self._queue.append(decide.JailAsksReload())
-            case ["applied"]:  # so would the next one
+            case ["applied"]:  # a restarted jail must use the applied configuration too
                 self._spec, self.offered = self.offered or self._spec, None
             case ["failed", code, text]:
                 cell.failure, cell.code = text, int(code)
@@ -217,7 +214,7 @@ class Jailer:
             case ["front", *rest] if self.relay is not None:
                 self.relay(rest)
             case _:
-                raise AssertionError(f"the jail said {words[0]}")
+                raise AssertionError(f"unexpected message from the jail: {words[0]}")
 
     def _on_jail_end(self) -> None:
         cell = self._cell
@@ -234,13 +231,14 @@ class Jailer:
         if "pid" in cell.jail.namespaces or ended.code is not None or _is_childless():
             self._bury()
         else:
-            # Without a pid namespace the rest is killed by the shims and the guard of its master,
-            # who are our children now. Smart daemons may be, too, and those live on.
+            # Without a PID namespace, the master's shims and guard kill the remaining processes.
+            # They are now our children, so wait for them. The wait needs a timeout because smart
+            # daemons may also be our children, and they keep running.
             at = Ns(self._loop.now() + REST_PATIENCE)
             self._loop.set_timer(REST_TIMER, at, self._bury)
 
     def _bury(self) -> None:
-        """The jail is dead, and all that does not outlive it."""
+        """Report the jail's exit and release its resources."""
         assert self._dead is not None
         cell, ended = self._dead
         self._dead = None
@@ -250,13 +248,13 @@ class Jailer:
             self.say_line(problem)
 
     def _end(self, ended: decide.JailEnded) -> None:
-        """There is no jail; hooks begin the next one where they have begun this one."""
+        """Queue the jail's exit event, and undo the environment changes made by hooks."""
         self._runtime.surroundings.restore(self._spec.env)
         self._queue.append(ended)
 
     # Actions.
 
-    def _perform(self, action: Action) -> None:  # noqa: C901, PLR0912  # a table
+    def _perform(self, action: Action) -> None:  # noqa: C901, PLR0912  # one case per action
         match action:
             case decide.SayLine(text=text):
                 self.say_line(text)
@@ -310,9 +308,9 @@ class Jailer:
                 raise AssertionError(action)
 
     def _begin(self) -> None:
-        """Make the jail, if need be when there is what it joins."""
+        """Create the jail, first waiting for any namespaces that it joins."""
         made = self._spec.jail
-        assert made is not None, "a reload keeps it"
+        assert made is not None, "a reload cannot remove the jail"
         if made.joins is None:
             self._make(made, [])
             return
@@ -325,9 +323,11 @@ class Jailer:
         self._joiner = Joiner(self._loop, made, take=take, fail=self._give_up, say=self.say_line)
 
     def _give_up(self, failure: str) -> None:
-        """The jail cannot be made."""
+        """Report that the jail could not be created."""
         self._joiner = None
-        self._end(decide.JailEnded(EXIT_FAILED << 8, EXIT_FAILED, f"the jail: {failure}"))
+        self._end(
+            decide.JailEnded(EXIT_FAILED << 8, EXIT_FAILED, f"cannot create the jail: {failure}")
+        )
 
     def _make(self, made: Jail, joined: list[Joined]) -> None:
         outer = os.getpid()
@@ -345,7 +345,7 @@ class Jailer:
                 made, users, ids_fd = prepare(made, self._claim.name)
                 self.say_line(describe_ids(made))
                 joined = [*joined, users]
-            self._log.flush()  # what is buffered must not be written twice
+            self._log.flush()  # otherwise the child would write the buffered lines again
             self._cell = cell = Cell(made, joined, be_master)
         except OSError as error:
             self._give_up(str(error))
@@ -363,33 +363,36 @@ class Jailer:
                 os.close(ids_fd)
 
     def _let_go(self) -> None:
-        self._log.flush()  # before what its master says to it
+        self._log.flush()  # our log lines must precede those of the jailed master
         try:
             self.send(["go"])
         except OSError as error:
             if error.errno not in (EPIPE, ECONNRESET):
                 raise
-            return  # Race: it is dead, which is told next.
+            return  # Race: the jail has exited; its pidfd reports that next.
 
     def _signal(self, signal: int) -> None:
-        self._log.flush()  # as before
+        self._log.flush()  # our log lines must precede those of the jailed master
         if self._cell is not None:
             pidfd.send_signal(self._cell.pidfd, signal)
 
     def _pass_log(self) -> None:
-        """Let the master in the jail write to the log file that was just opened."""
+        """Send the newly opened log file to the master in the jail."""
         if self._cell is not None:
             try:
                 self.send(["log"], (2,))
             except OSError as error:
-                self.say_line(f"the jail goes on to write to the old log file: {error.strerror}")
+                self.say_line(
+                    f"cannot send the new log file to the jail: {error.strerror}; the jail "
+                    "keeps using the old file"
+                )
 
     def _accept(self, spec: MasterSpec) -> None:
-        """Have what a new configuration needs before it is in force."""
+        """Update the jail's cgroup before a new configuration takes effect."""
         renew_place(self._cgroup, spec)
 
     def _reload(self, spec: MasterSpec | None, _: bool) -> None:
-        """Take the configuration that was read again."""
+        """Apply a reloaded configuration, or report a failed reload if `spec` is None."""
         if spec is None:
             self._queue.append(LoadRefused())
             return
@@ -411,16 +414,16 @@ class Jailer:
         return lambda: self._queue.append(ReloadTouched(path))
 
     def _find_jail(self) -> int:
-        """Return the pid of a process that is in the jail; 0: it is not made yet, or ends."""
+        """Return the jailed master's PID, or 0 while the jail is being created or stopped."""
         cell = self._cell
         is_there = cell is not None and cell.is_entered and self._state.goal == decide.RUN
         return cell.pid if cell is not None and is_there else 0
 
-    # Links.
+    # Network links.
 
     @property
     def _wiring(self) -> Wiring:
-        """What makes the links of the jail's network."""
+        """The manager of the jail's network links, created on first use."""
         if self._links is None:
             from lowsuper.network.links import Wiring
             from lowsuper.process.killdomain import instance_id
@@ -441,11 +444,11 @@ class Jailer:
 
         cell = self._cell
         if cell is None:
-            done("namespace-net-link: the jail has ended")  # which is told next
+            done("namespace-net-link: the jail has exited")  # the exit event follows
         else:
             self._wiring.make(cell.jail.links, cell.pid, cell.pidfd, done)
 
-    # Hooks, whose owner this is.
+    # Hooks.
 
     def _run_hook(self, hook: Hook) -> None:
         if isinstance(hook.deed, ChangeDirectory | SetVariable):
@@ -458,55 +461,55 @@ class Jailer:
         self._runtime.hooks.run(hook, environment)
 
     def say(self, note: Note) -> None:
-        """Tell the operator."""
+        """Write an event to the log."""
         from lowsuper.core.messages import format_note
 
         self.say_line(format_note(note))
 
     def say_line(self, line: str) -> None:
-        """Tell the operator a line."""
+        """Write a line to the log."""
         self._log.put(line)
 
     def hook_ended(self, event: HookEnded) -> None:
-        """Take the end of a hook."""
+        """Queue the result of a finished hook."""
         self._queue.append(event)
 
     def put_over(self, life: Life) -> None:
-        """Release a life after this turn."""
+        """Release a run's resources after this event loop iteration."""
         self._over.append(life)
 
     # Clients of the control socket.
 
     def make_answers(self) -> OuterAnswers:
-        """Return what they are answered here; the rest is, in the jail."""
+        """Create the handler for control requests that are served outside the jail."""
         from lowsuper.jail.control import OuterAnswers
 
         return OuterAnswers(self._loop, self, self._claim.name)
 
     @property
     def spec(self) -> MasterSpec:
-        """The configuration in force."""
+        """The current configuration."""
         return self._spec
 
     @property
     def phase(self) -> str:
-        """What it is at, in the words that a master has for it."""
+        """The jail's state, expressed as the name of a master phase."""
         return decide.describe_phase(self._state)
 
     @property
     def is_open(self) -> bool:
-        """Whether there is a master in the jail that can be asked."""
+        """Whether the master in the jail can accept requests."""
         return self._cell is not None and self._state.going
 
     def post_master(self, event: Event) -> None:
-        """Take something that happens."""
+        """Queue an event for the jail's state machine."""
         self._queue.append(event)
 
     def send(self, words: list[str], fds: tuple[int, ...] = ()) -> None:
-        """Send a packet to the master in the jail.
+        """Send a message to the master in the jail.
 
         Raises:
-            OSError: it does not take it now.
+            OSError: The jail is not running or cannot accept the message now.
         """
         if self._cell is None:
             raise KernelError("send", EPIPE)
@@ -514,7 +517,7 @@ class Jailer:
 
 
 def _is_childless() -> bool:
-    """Tell whether this process has no child at all."""
+    """Return whether this process has no children."""
     try:
         os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
     except ChildProcessError:

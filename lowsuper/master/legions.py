@@ -1,4 +1,4 @@
-"""The legions of a master, and what they ask of it; only a master that has some imports this."""
+"""Connects the `legion` package to the master. Imported only if a legion is configured."""
 
 from __future__ import annotations
 
@@ -20,61 +20,60 @@ if TYPE_CHECKING:
     from lowsuper.process.plan import Environment
 
     class Master(Protocol):
-        """The master's process: see `master.process`."""
+        """The parts of `MasterProcess` that legions use."""
 
         @property
         def runs(self) -> Runs:
-            """The daemons that run."""
+            """The component that starts and signals daemons."""
 
         def say(self, note: Note) -> None:
-            """Tell the operator."""
+            """Write an event to the log."""
 
         def say_line(self, line: str) -> None:
-            """Tell the operator something that no machine has decided."""
+            """Write a line to the log."""
 
         def put_over(self, life: Life) -> None:
-            """Release a life after this turn."""
+            """Release a run's resources after this event loop iteration."""
 
 
 class Host:
-    """What legions ask of the master: see `legion.master`."""
+    """Implements the master's callbacks for `legion.master`."""
 
     def __init__(
         self, master: Master, runtime: Runtime, supervisor: Supervisor, claim: Claim | None
     ) -> None:
-        """Speak for a master; `claim` has the place for what the agent has promised."""
         self._runs, self._runtime, self._supervisor = master.runs, runtime, supervisor
         self._claim = claim
         self.say, self.say_line, self.put_over = master.say, master.say_line, master.put_over
 
     def open_memory(self) -> int:
-        """Return a file that outlives the master, which the caller closes; -1: no place."""
+        """Open the agent's persistent promise file, or return -1. The caller closes it."""
         return -1 if self._claim is None else self._claim.open_file("legion")
 
     def post_master(self, event: MasterEvent) -> None:
-        """Queue an event for the master machine."""
+        """Queue an event for the master state machine."""
         if isinstance(event, LordChanged):
-            # What a daemon's environment says of the lord is made again.
+            # The environment in the cached spawn plans names the previous leader.
             self._runs.forget_plans(event.legion)
         self._supervisor.post(event)
 
     def is_busy(self, legion: str) -> bool:
-        """Return whether anything of a legion's daemons may be there."""
+        """Return whether any process of a legion's daemons may still be running."""
         return self._supervisor.has_any_of(legion)
 
     def fence(self, legion: str, until: Ns) -> None:
-        """See that nothing of a legion's daemons is left at `until`, CLOCK_BOOTTIME."""
+        """Arrange for a legion's daemons to be killed by a CLOCK_BOOTTIME deadline."""
         self._runs.signaller.fence(lambda name: self._supervisor.legion_of(name) == legion, until)
 
     def hook_environment(self) -> Environment:
-        """Return the environment of hooks."""
+        """Return the base environment for legion hooks."""
         return self._runtime.surroundings.environment
 
 
 def make_legions(
     master: Master, runtime: Runtime, supervisor: Supervisor, claim: Claim | None
 ) -> Legions:
-    """Return what takes the legions of a configuration; see `Host`."""
+    """Create the manager of the master's legions."""
     return Legions(
         runtime.loop,
         runtime.spawner,

@@ -1,4 +1,4 @@
-"""The logs of a master and of its daemons: who writes them, and who reads them."""
+"""Routes the output of the master and its daemons, and gives clients access to it."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Logs:
-    """The master's own log, and the log process where there is one."""
+    """Manages the master's log and the optional logger and tee processes."""
 
     def __init__(
         self,
@@ -31,19 +31,17 @@ class Logs:
         *,
         is_jailed: bool = False,
     ) -> None:
-        """Begin without a log process.
+        """Store the dependencies. The logger and the tee are started on demand.
 
         Args:
-            runtime: of the master.
-            log: its own.
-            uid_of: returns the user that a daemon runs as.
-            is_jailed: nothing but daemons is to run beside the master.
+            uid_of: Returns the UID that a daemon runs as.
+            is_jailed: Never start a tee, so that only the master and daemons run in the jail.
         """
         self._is_jailed = is_jailed
         self._drain: Drain | None = None
         self._runtime, self._log, self._uid_of = runtime, log, uid_of
-        self.logger: Logger | None = None  # what writes the logs that somebody has to
-        self.tee: Tee | None = None  # what passes on and keeps the output of daemons without a log
+        self.logger: Logger | None = None  # writes the logs that daemons cannot write directly
+        self.tee: Tee | None = None  # forwards and buffers the output of daemons without `log`
 
     def resume(self, tee: SavedTee | None) -> None:
         """Take over the tee process of the previous program."""
@@ -51,12 +49,12 @@ class Logs:
             self._make_tee(tee)
 
     def use(self, spec: MasterSpec, identities: Mapping[str, Identity]) -> None:
-        """Let the log process have the logs of a configuration; without any it costs nothing."""
+        """Apply the log settings, starting the tee and the logger if they are needed."""
         self._use_tee(spec)
         if self.logger is None:
             options = (spec.log_maxsize, spec.log_max_age, spec.log_backups, spec.log_backupname)
             if options == (None,) * 4 and all(daemon.log is None for daemon in spec.daemons):
-                return  # as most are, and need not even the import
+                return  # the common case; avoids the import
             from lowsuper.log.streams import has_managed
 
             if not has_managed(spec):
@@ -82,7 +80,7 @@ class Logs:
         self._log.moved = self.tee.renew_outputs
 
     def end_turn(self) -> None:
-        """Write the master's lines; those of an end after what the daemon wrote last."""
+        """Flush the master's log, placing exit messages after the daemon's last output."""
         ended, self._log.ended = self._log.ended, []
         if self.tee is not None:
             self.tee.end_turn()
@@ -94,11 +92,11 @@ class Logs:
         self._log.flush()
 
     def find_rings(self, spec: DaemonSpec) -> Rings | None:
-        """Return who has the last lines of a daemon in memory; None: nobody."""
+        """Return the process that buffers a daemon's recent output: tee, logger or None."""
         return self.tee if spec.log is None else self.logger
 
     def reopen(self, *, rotate: bool) -> None:
-        """Open the log file again, and those that the log process writes."""
+        """Reopen or rotate the master's log file and the logger's files."""
         if (
             self.logger is not None
             and self.logger.act(rotate=rotate)
@@ -108,10 +106,10 @@ class Logs:
         self._log.reopen(rotate)
 
     def tail(self, spec: DaemonSpec, lines: int) -> bytes:
-        """Return the last lines that a daemon wrote.
+        """Return the last lines of a daemon's output.
 
         Raises:
-            LowsuperError: there are none to be had; the text says why.
+            LowsuperError: The output is unavailable.
         """
         from lowsuper.log.tail import tail
 
@@ -120,15 +118,14 @@ class Logs:
     def follow(
         self, spec: DaemonSpec, wake: Callable[[], None], alone: Loop | None = None
     ) -> Follower:
-        """Return what tells all that a daemon writes from now on: see `log.tail`.
+        """Return a reader for a daemon's future output: see `log.tail`.
 
         Args:
-            spec: the daemon.
-            wake: called when there is more.
-            alone: the loop of a process that does nothing else; None: the master's.
+            wake: Called when new output is available.
+            worker_loop: The event loop of a worker process. Default: the master's loop.
 
         Raises:
-            LowsuperError: there is nothing to be had; the text says why.
+            LowsuperError: The output is unavailable.
         """
         from lowsuper.log.tail import Follower
 
@@ -139,10 +136,11 @@ class Logs:
         return Follower(spec, wake, loop=loop, watcher=watcher, rings=rings, uid=uid)
 
     def end_tee(self, stop_requests: int) -> None:
-        """Write the remaining output of the daemons, which have exited, and stop the tee.
+        """Write the remaining output of the exited daemons, and stop the tee.
 
         Args:
-            stop_requests: how many the master has received; the second ends the wait for a reader.
+            stop_requests: The number received so far. A second request ends the wait for a slow
+                reader.
         """
         from lowsuper.log.drain import Drain
 

@@ -1,7 +1,7 @@
-"""Prepares the start of a daemon: all that can be known beforehand, as one value.
+"""Computes everything that is needed to spawn a daemon, as one value.
 
-The specification goes once through users, environment, output, limits, sockets and kill domains.
-`process.launch` runs what comes of it, and `master.daemons` holds what runs then.
+The daemon's specification is resolved into a user, environment, output, limits, sockets and kill
+domain. `master.starter` spawns and tracks the process.
 """
 
 from __future__ import annotations
@@ -47,9 +47,9 @@ _STANDARD = FdSource(1, 1), FdSource(2, 2)
 
 
 class Preparer:
-    """Knows what the daemons of one master are started with, and keeps what it has prepared."""
+    """Builds and caches the spawn plans of daemons, and owns their listening sockets."""
 
-    _sockets: Sockets | None = None  # until there is a need for them
+    _sockets: Sockets | None = None  # created on first use
 
     def __init__(
         self,
@@ -70,12 +70,13 @@ class Preparer:
         self._attendance, self._null_fd, self._limits = attendance, null_fd, limits
         self._made: dict[str, tuple[DaemonSpec, Start]] = {}
         self._identities: Mapping[str, Identity] = {}
-        self._wanted: dict[str, DaemonSpec] = {}  # for whom these are
+        self._wanted: dict[str, DaemonSpec] = {}  # the daemons that `_identities` was resolved for
         self.started: dict[str, SpawnPlan] = {}  # the plans of running daemons, for their probes
-        self._resumed: dict[str, list[str]] = {}  # their environments before a re-exec
+        # environments of running daemons, saved by a re-exec
+        self._resumed: dict[str, list[str]] = {}
 
     def use(self, spec: MasterSpec, identities: Mapping[str, Identity]) -> None:
-        """Adopt a new configuration, and who its daemons are."""
+        """Apply a configuration and the resolved users of its daemons."""
         self._identities = identities
         self._wanted = {daemon.name: daemon for daemon in spec.daemons}
         self._made.clear()
@@ -83,7 +84,7 @@ class Preparer:
             self._listen_sockets.use(spec, identities)
 
     def forget(self, legion: str | None = None) -> None:
-        """Prepare all anew at their next start, or those of a legion: what they get differs."""
+        """Discard the cached spawn plans of all daemons, or of one legion's daemons."""
         for name, (spec, _) in tuple(self._made.items()):
             if legion is None or spec.legion == legion:
                 del self._made[name]
@@ -125,11 +126,11 @@ class Preparer:
         }
 
     def resume(self, environments: Mapping[str, list[str]]) -> None:
-        """Take the result of `hand_over`."""
+        """Restore the environments returned by `save_state`."""
         self._resumed = dict(environments)
 
     def repair_sockets(self, spec: DaemonSpec, before_close: Callable[[int], None]) -> None:
-        """Repair a daemon's unusable sockets: see `Sockets.repair`."""
+        """Reopen a daemon's unusable listening sockets, and discard the cached plans."""
 
         def release(fd: int) -> None:
             self._made.clear()  # plans refer to the descriptor
@@ -138,30 +139,30 @@ class Preparer:
         self._listen_sockets.repair(spec, release)
 
     def resume_sockets(self, spec: DaemonSpec) -> None:
-        """Take the sockets of a smart daemon that runs, which it has from an earlier program."""
+        """Take over a daemon's listening sockets after a re-exec."""
         try:
             self._listen_sockets.open(spec)
         except KernelError:
-            return  # it never had them; its next start says why
+            return  # they were never bound; the next start reports the error
 
     def find_sockets(self, spec: DaemonSpec) -> tuple[Listener, ...]:
-        """Return the sockets that are kept for a daemon; they stay ours.
+        """Return a daemon's listening sockets. The caller must not close them.
 
         Raises:
-            KernelError: one cannot be opened.
+            KernelError: A socket cannot be opened.
         """
         return self._listen_sockets.find(spec)
 
     def close(self) -> None:
-        """Close the sockets of daemons."""
+        """Close the listening sockets of all daemons."""
         if self._sockets is not None:
             self._sockets.close()
 
     def prepare(self, spec: DaemonSpec, *, anew: bool = False) -> Start:
-        """Return what a start of a daemon needs, as it was prepared before unless `anew`.
+        """Return the prepared start of a daemon, from the cache unless `refresh` is set.
 
         Raises:
-            OSError: something of it cannot be had.
+            OSError: A required file, socket or user is unavailable.
         """
         start = self._prepare(spec, anew=anew)
         if self._logs.tee is not None:
@@ -197,16 +198,18 @@ class Preparer:
             plan = give_terminal(plan, spec.tty, os.O_RDWR | os.O_NONBLOCK)
         plan = isolate(plan, spec)
         if spec.seccomp is not None:
-            from lowsuper.process.filter import add_filter  # few daemons have any
+            from lowsuper.process.filter import add_filter  # rarely needed
 
             plan = add_filter(plan, spec.seccomp, spec.caps)
         if spec.credentials:
             place = self._find_place()
             if not place:
-                raise KernelError("credential", 0, spec.name, "it needs the runtime directory")
+                raise KernelError(
+                    "credential", 0, spec.name, "credentials require a runtime directory"
+                )
             plan = add_credentials(plan, spec.credentials, f"{place}/credentials")
         if is_smart and role == EXEC:
-            # A keeper is told to survive us later, when there is a record of it.
+            # A keeper, by contrast, is told to outlive the master only after its record is written.
             plan = plan.replace(dies_with_master=False)
         if is_attended(spec):
             plan = self._attendance().equip(spec, plan)
@@ -221,7 +224,7 @@ class Preparer:
         return environment if spec.legion is None else self._legion_environment(spec, environment)
 
     def _find_changes(self, spec: DaemonSpec) -> tuple[EnvChange, ...]:
-        """Return what a daemon has of its own in its environment."""
+        """Return a daemon's environment changes from `envfile` and `env`."""
         if not spec.envfile:
             return spec.env
         from lowsuper.process.envfile import read_envfiles
@@ -246,7 +249,7 @@ class Preparer:
 
     @property
     def _listen_sockets(self) -> Sockets:
-        """What daemons find open; without one it costs nothing, not even its import."""
+        """The daemons' listening sockets, imported and created on first use."""
         if self._sockets is None:
             from lowsuper.process.listen import Sockets
 
@@ -259,16 +262,16 @@ class Preparer:
         return os.geteuid() if identity is None else identity.uid
 
     def _find_identity(self, spec: DaemonSpec) -> Identity | None:
-        """Return whom a daemon becomes; None: it stays what the master is.
+        """Return the user and groups for a daemon, or None to inherit the master's.
 
         Raises:
-            KernelError: there is no such user any more.
+            KernelError: The user no longer exists.
         """
         wanted = self._wanted.get(spec.name)
         if wanted is not None and (wanted.user, wanted.group) == (spec.user, spec.group):
             return self._identities.get(spec.name)
-        # One that a reload has taken out, or changed, may start again before its end comes: as who
-        # it was, and never as root for want of a name.
+        # A daemon that a reload has removed or changed may restart before it is stopped. It must
+        # run as its old user, and never fall back to root.
         try:
             return resolve(self._get_spec().replace(daemons=(spec,))).get(spec.name)
         except PlanError as error:

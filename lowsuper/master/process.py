@@ -1,8 +1,7 @@
-"""The master: performs what the supervisor's machines ask for, and brings events back.
+"""The master process: runs the event loop and performs the state machines' actions.
 
-It implements `core.supervisor.Effects` with the rooms and modules beside this one, each of which
-owns one subject, and holds what belongs to the process itself: its turns, its configuration, its
-privileges. It decides nothing about a daemon.
+`MasterProcess` implements `core.supervisor.Effects` by delegating to the other modules of this
+package. It makes no decisions about daemons.
 """
 
 from __future__ import annotations
@@ -55,26 +54,25 @@ if TYPE_CHECKING:
     from lowsuper.process.plan import Limit
     from lowsuper.process.spawn import Spawner
 
-AGAIN = 100_000_000  # after a daemon could not be killed
+AGAIN = 100_000_000  # after a failed attempt to kill a daemon
 EXIT_FAILED = 125
-PHASES = {"running": "ready", "ended": "stopping"}  # as a service manager calls them
+PHASES = {"running": "ready", "ended": "stopping"}  # names reported to the service manager
 
 
 class RefusalError(BaseException):
-    """The master must not go on: nothing that takes errors as they come takes this one."""
+    """Stops the master. Derives from BaseException to bypass the handlers that log and continue."""
 
     def __init__(self, why: Exception) -> None:
-        """Say why."""
         self.why = why
 
 
 class MasterProcess:
-    """Performs actions. Call `bind` before `run`."""
+    """Owns the master's components and runs its event loop. Call `bind` before `run`."""
 
-    # Until there is a need for them:
+    # Created on first use.
     _answers: MasterAnswers | None = None
     _reexec: Reexec | None = None
-    partner: Partner | None = None  # a process that speaks to this one, whatever program it is
+    partner: Partner | None = None  # the channel to lowsuper-init, which survives a re-exec
 
     def __init__(
         self,
@@ -88,30 +86,30 @@ class MasterProcess:
         claim: Claim | None = None,
         limits: tuple[Limit, ...] | None = None,
     ) -> None:
-        """Create the parts; `begin` or `master.restore` configures them.
+        """Create the components. `initialize` or `master.restore` configures them.
 
         Args:
-            spec: the configuration to begin with.
-            log: where lines go; closed by `run`.
-            files: the configuration, to be read again; in a jail, where clients come in who were
-                let into it, and who has the files outside.
-            announce: called once when every daemon was started.
-            spawner: where the helper program is out of reach by now; else one is made.
-            null_fd: /dev/null, which a jail may not have; -1: to be opened here.
-            claim: what makes it the only master of its kind; None: others take care of that.
-            limits: the original resource limits, if an earlier program has raised them.
+            log: Closed by `run`.
+            config_source: The configuration loader or, in a jail, the channel to the outer process,
+                which also passes in client connections.
+            on_started: Called once, after all daemons have been started.
+            spawner: Required if the helper program is no longer reachable, as in a jail.
+            null_fd: A descriptor for /dev/null, which a jail may lack; -1 opens it here.
+            instance_lock: None if another process holds the lock.
+            limits: The original resource limits, if they were raised before a re-exec.
 
         Raises:
-            LowsuperError: this machine lacks something.
+            LowsuperError: A required kernel feature or resource is unavailable.
         """
         self._gate = gate = None if isinstance(files, Files) else files
         self.on_started, self.log, self.claim = announce, log, claim
         self._supervisor: Supervisor
-        self.observer: Callable[[], None] | None = None  # called when all was done in a turn
+        # called after an iteration that handled all events
+        self.observer: Callable[[], None] | None = None
         self._pacer = Pacer()
         self._exit_code: int | None = None
         self.files = files
-        self.rescues: list[Ns] = []  # when it re-executed itself after an internal error
+        self.rescues: list[Ns] = []  # times of re-execs caused by internal errors
         native.set_child_subreaper()
         come_before_daemons()
         limits = raise_file_limit() if limits is None else limits
@@ -170,10 +168,10 @@ class MasterProcess:
         self.tail, self.follow = self.logs.tail, self.logs.follow
 
     def begin(self, spec: MasterSpec, early: Early | None) -> None:
-        """Prepare the first start. `early` has the daemons that lowsuper-init has started.
+        """Apply the initial configuration. `early` holds the daemons started by lowsuper-init.
 
         Raises:
-            LowsuperError: the host lacks something, or another master runs this configuration.
+            LowsuperError: A resource is unavailable, or another master runs this configuration.
         """
         runtime, log, gate = self.runtime, self.log, self._gate
         if early is not None:
@@ -200,34 +198,34 @@ class MasterProcess:
         self._supervisor = supervisor
         self.subsystems.bind(supervisor)
 
-    # What others ask of it.
+    # Queries.
 
     @property
     def spec(self) -> MasterSpec:
-        """The configuration."""
+        """The current configuration."""
         return self._supervisor.spec
 
     @property
     def loop(self) -> Loop:
-        """What calls back."""
+        """The event loop."""
         return self.runtime.loop
 
     @property
     def chronicles(self) -> dict[str, Chronicle]:
-        """What has become of each daemon."""
+        """The history of each daemon, by name."""
         return self.report.chronicles
 
     @property
     def instance_name(self) -> str:
-        """The name by which others find this master."""
+        """The instance name by which clients address this master."""
         return self._supervisor.spec.name if self.claim is None else self.claim.name
 
     def make_answers(self) -> MasterAnswers:
-        """Return what clients are answered."""
+        """Create the handler for control requests."""
         from lowsuper.control.answers import MasterAnswers
 
         owner = self._gate or self.claim
-        assert owner is not None, "somebody has let the client in"
+        assert owner is not None, "a client requires a control socket or a jail channel"
         outside = 0 if self._gate is None else self._gate.pid
         self._answers = MasterAnswers(
             self.loop, self._supervisor, self, name=owner.name, outside=outside
@@ -235,22 +233,21 @@ class MasterProcess:
         self.report.listener = self._answers.noted
         return self._answers
 
-    # Another program takes the place of this one: see `master.reexec`.
+    # Re-exec: see `master.reexec`.
 
     def become_installed(self, tell: Callable[[str], None]) -> None:
-        """Become the program that is installed now; this process answers its clients then.
+        """Request a re-exec into the installed release, which then responds to the client.
 
-        Args:
-            tell: gets why it stays what it is.
+        The callback receives the reason if the re-exec is cancelled later.
 
         Raises:
-            LowsuperError: that is clear at once.
+            LowsuperError: This master does not support re-exec.
         """
         self._make_reexec().begin(tell)
 
     def _make_reexec(self) -> Reexec:
         if self._reexec is None:
-            if self._gate is not None:  # the module cannot be imported there
+            if self._gate is not None:  # `master.reexec` cannot be imported in a jail
                 raise LowsuperError("cannot re-execute a master in a jail")
             from lowsuper.master.reexec import Reexec
 
@@ -258,20 +255,20 @@ class MasterProcess:
         return self._reexec
 
     def _survive(self) -> None:
-        """Go on as another program, since the loop of this one has failed; or return."""
+        """Re-execute after a failure of the event loop. Returns only if that is impossible."""
         self._supervisor.settle()
         try:
             self._make_reexec().become_at_once(self.rescues)
         except (LowsuperError, OSError) as error:
-            self.say_line(f"it cannot go on as a new program: {error}")
+            self.say_line(f"cannot recover by re-executing: {error}")
 
-    # Turns.
+    # The event loop.
 
     def run(self) -> int:
-        """Run until the master has finished; return the exit code.
+        """Run the event loop until the master has stopped, and return the exit code.
 
         Raises:
-            LowsuperError: it cannot become the user that it has to be. All is closed.
+            LowsuperError: Dropping privileges failed. All resources have been released.
         """
         supervisor, self.runtime.survive = self._supervisor, self._survive
         try:
@@ -289,20 +286,21 @@ class MasterProcess:
 
     def _run_turn(self) -> None:
         self.runtime.run_turn(self._settle, sleeps=self._supervisor.is_settled)
-        self._settle()  # of what was left, if nothing else has happened
+        self._settle()  # handles leftover events even if no callback ran
         self._end_turn()
 
     def _settle(self) -> None:
-        """Handle what was posted, for as long as a turn may take.
+        """Process queued events within this iteration's time budget.
 
-        To start a thousand daemons takes a while, and others want to be heard meanwhile.
+        The budget keeps the master responsive while it starts thousands of daemons.
         """
-        # What the agent is told of a legion's daemons includes those that are to be started.
+        # No budget with legions: the report to the agent must include daemons that are about to
+        # start.
         end = self._pacer.deadline(monotonic_ns()) if self.subsystems.legions is None else None
         self.runtime.attempt(lambda: self._supervisor.settle(end))
 
     def _end_turn(self) -> None:
-        """Do what nobody waits for: close what is over, write the lines."""
+        """Do an iteration's deferred work, such as releasing runs and flushing the log."""
         attempt, supervisor = self.runtime.attempt, self._supervisor
         self._pacer.end_turn(
             monotonic_ns(),
@@ -311,14 +309,14 @@ class MasterProcess:
             daemons=len(supervisor.states),
         )
         self.loop.max_timers = self._pacer.max_timers
-        if supervisor.is_settled:  # else what is known of it may still be wanted
+        if supervisor.is_settled:  # queued events may still refer to finished runs
             if self.observer is not None:
                 attempt(self.observer)
             attempt(self.runs.table.release_batch)
             if not is_replacing(supervisor.master):
                 self.runs.table.reserve.release()
         phase = self._supervisor.master.phase
-        if not self._supervisor.master.loading:  # which was told
+        if not self._supervisor.master.loading:  # otherwise keep the "reloading" status
             attempt(lambda: self.access.tell(PHASES.get(phase, phase)))
         self.subsystems.end_turn()
         attempt(self.logs.end_turn)
@@ -334,7 +332,7 @@ class MasterProcess:
         state = self._supervisor.master
         attempt(
             lambda: self.logs.end_tee(state.asked + state.impatient)
-        )  # it is in our cgroup, too
+        )  # before `domains.close`, because the tee is in the master's cgroup
         attempt(self.domains.close)
         if self._gate is not None:
             self._gate.server = None
@@ -347,24 +345,24 @@ class MasterProcess:
         return monotonic_ns()
 
     def hold_lines(self, *, is_held: bool) -> None:
-        """Tell the operator nothing for now, or what was kept back: see `Log.hold`."""
+        """Start holding back log lines, or write the lines held so far."""
         self.log.hold(is_held=is_held)
 
     def say_line(self, line: str) -> None:
-        """Tell the operator something that no machine has decided."""
+        """Write a line to the log."""
         self.log.put(line)
 
     def failed(
         self, name: str | None, action: DaemonAction | MasterAction, error: Exception
     ) -> None:
-        """Tell of an error that an action of a daemon, or our own, has not foreseen."""
+        """Handle an unexpected error in a daemon's action, or the master's if `name` is None."""
         if isinstance(action, DropPrivileges):
             raise RefusalError(error)
         what = f"{name or 'master'}: {type(action).__name__}"
-        line = f"{what} has failed, the rest goes on: {format_traceback(error)}"
+        line = f"{what}: internal error; continuing: {format_traceback(error)}"
         self.say_line(line)
         if isinstance(action, LoadConfig) and self._answers is not None:
-            self._answers.loaded(None, None, [line])  # for which clients wait
+            self._answers.loaded(None, None, [line])  # clients are waiting for the result
         if name is not None and isinstance(action, KillDomain):
             run, at = action.run, self.now() + AGAIN
             self.loop.set_timer(f"kill\0{name}", at, lambda: self.runs.kill(name, run))
@@ -372,96 +370,88 @@ class MasterProcess:
     # Daemons.
 
     def post_daemon(self, name: str, event: DaemonEvent) -> None:
-        """Queue an event for the machine of a daemon."""
+        """Queue an event for a daemon's state machine."""
         self._supervisor.post_daemon(name, event)
 
     def told_status(self, name: str) -> None:
-        """Take note that a daemon has told another status of itself."""
+        """Notify observers that a daemon has sent a new status text."""
         state = self._supervisor.states.get(name)
         if state is not None:
             self.moved(name, state)
 
     def moved(self, name: str, state: State) -> None:
-        """Take note that a daemon is in another state now."""
+        """Notify the master's components that a daemon has changed state."""
         if self._answers is not None:
             self._answers.moved(name, state)
         self.runs.moved(name, state)
         self.subsystems.moved(name, state)
 
     def post_master(self, event: MasterEvent) -> None:
-        """Queue an event for the master machine."""
+        """Queue an event for the master state machine."""
         self._supervisor.post(event)
 
     def rename(self, name: str, new: str) -> None:
-        """Let what runs of a daemon have another name from now on."""
+        """Move a daemon's current run to a new name, along with the run's history."""
         self.runs.rename(name, new)
         self.report.part(name, new)
 
     def forgot(self, name: str) -> None:
-        """Take note that there is no such daemon any more."""
+        """Discard the history of a removed daemon, and notify the request handler."""
         self.report.forget(name)
         if self._answers is not None:
             self._answers.forgot(name)
 
-    # What not every configuration needs: see `master.subsystems`.
+    # Optional features: see `master.subsystems`.
 
     def next_run(self, name: str) -> Ns | None:
-        """Return when a daemon runs next, CLOCK_REALTIME; None: at no certain time."""
+        """Return the CLOCK_REALTIME time of a daemon's next scheduled run, or None."""
         return self.subsystems.next_run(name)
 
     @property
     def legions(self) -> Mapping[str, View]:
-        """What is known of each legion."""
+        """This node's view of each legion, by name."""
         legions = self.subsystems.legions
         return {} if legions is None else legions.views
 
     # Hooks.
 
     def run_hook(self, hook: Hook) -> None:
-        """Run a hook; HookEnded follows."""
+        """Start a hook. Its result is posted as an event."""
         runtime, deed = self.runtime, hook.deed
         if isinstance(deed, ChangeDirectory | SetVariable):
             self.hook_ended(runtime.surroundings.change(deed))
             self.runs.forget_plans()
         else:
-            runtime.reap()  # a hook that looks for what has ended finds no zombie of ours
+            runtime.reap()  # so that a hook that checks for processes sees no zombies
             runtime.hooks.run(hook, runtime.surroundings.environment)
 
     def kill_hook(self) -> None:
-        """SIGKILL the running hook; HookEnded follows whatever it does."""
+        """Send SIGKILL to the running hook. A result is posted even if the hook survives."""
         self.runtime.hooks.kill()
 
     def hook_ended(self, event: HookEnded) -> None:
-        """Take the end of a hook."""
+        """Queue the result of a finished hook."""
         self._supervisor.post(event)
 
     def put_over(self, life: Life) -> None:
-        """Release a life after this turn."""
+        """Release a run's resources after this event loop iteration."""
         self.runs.table.defer_release(life)
 
     # The configuration.
 
     def load(self, *, applies: bool) -> None:
-        """Begin to read the files again, to apply them or all anew; `Supervisor.take` follows."""
+        """Start reading the configuration for `reload` or `apply`."""
         supervisor = self._supervisor
         self._reloading.begin(supervisor.spec, supervisor.specs, applies=applies)
 
     @property
     def is_offered(self) -> bool:
-        """Whether there are daemons to apply, in a jail."""
+        """Whether the process outside the jail has sent a configuration to apply."""
         return self._gate is not None and self._gate.is_offered
 
     def use(self, spec: MasterSpec, differs: Changes) -> Iterator[None]:
-        """Adopt a new configuration: identities, environment, directory, logs, watched files.
-
-        Args:
-            spec: the configuration.
-            differs: from the one in force.
-
-        Returns:
-            Slices of that work, none of which takes long.
-        """
-        attempt = self.runtime.attempt  # what cannot be had leaves the rest as it shall be
+        """Apply a new configuration in short steps, yielding to the event loop between them."""
+        attempt = self.runtime.attempt  # a failed step must not prevent the other steps
         if self._answers is not None:
             self._answers.loaded(spec, differs, self._reloading.said)
             yield
@@ -475,13 +465,13 @@ class MasterProcess:
     # The process.
 
     def write_pidfiles(self, spec: MasterSpec, dropped: bool) -> None:
-        """Write the pidfiles for before or after the drop of privileges."""
+        """Write the master's pidfiles that are due before or after the privilege drop."""
         self.access.write_pidfiles(
             (spec.pidfile2,) if dropped else (spec.pidfile, spec.safe_pidfile)
         )
 
     def drop_privileges(self, spec: MasterSpec) -> None:
-        """Become the configured user for good."""
+        """Switch permanently to the configured user and capabilities."""
         self._prepare_for_clients()
         preload_before_drop(
             reads_config=self._gate is None, has_control_socket=self.access.has_control_socket
@@ -489,28 +479,28 @@ class MasterProcess:
         self.config.drop_privileges(spec)
 
     def reopen_logs(self, rotate: bool) -> None:
-        """Open the log file again, and those that the log process writes."""
+        """Reopen or rotate the master's log file and the logger's files."""
         self.logs.reopen(rotate=rotate)
 
     def select_fifo(self, slot: int) -> None:
-        """Listen to another master FIFO."""
+        """Switch to the master FIFO in the given slot."""
         self.access.select_fifo(slot)
 
     def _prepare_for_clients(self) -> None:
-        """Have what they want first thing, for which no daemon had to wait."""
+        """Open the control socket and load the histories, both deferred during startup."""
         self.access.open_control_socket()
-        self.report.chronicles  # noqa: B018  # imports what they are made of
+        self.report.chronicles  # noqa: B018  # imports the history module
 
     def announce(self) -> None:
-        """Tell whoever waits for the start."""
+        """Notify the waiting parent process that startup is complete."""
         from lowsuper.master.release import settle
 
         settle()
-        # Who waits may ask, or look at the log, first thing.
+        # The notified process may immediately send a request or read the log.
         self._prepare_for_clients()
         self.log.flush()
         self.on_started()
 
     def finish(self, code: int) -> None:
-        """End after this turn."""
+        """Exit with this code once all queued events have been processed."""
         self._exit_code = code

@@ -49,7 +49,7 @@ class ReadinessChecks:
         self.next_checks: dict[str, Ns] = {}  # when each daemon's next health check is due
 
     def get_monitor(self) -> Attendance:
-        """What daemons tell of themselves; without one it costs nothing, not even its import."""
+        """Return the readiness monitor, importing and creating it on first use."""
         if self.monitor is None:
             from lowsuper.notify.probes import Crew
             from lowsuper.notify.readiness import Attendance
@@ -78,21 +78,21 @@ class ReadinessChecks:
         return self.monitor
 
     def track(self, spec: DaemonSpec, run: RunId, life: Life | SmartLife) -> None:
-        """Listen to a run that was just started, if it has something to tell."""
+        """Start accepting notifications from a newly spawned run."""
         if self.monitor is not None:
             self.monitor.begin(spec, run, life, found=False)
 
     def await_ready(self, spec: DaemonSpec, run: RunId) -> None:
-        """See when a daemon is ready; Unready and Ready follow. Its next state ends that."""
+        """Probe a daemon until its state changes, posting Unready and Ready events."""
         self.get_monitor().await_ready(spec, run, *self._find_launch(spec, run))
 
     def check(self, spec: DaemonSpec, run: RunId, at: Ns, activation: Activation | None) -> None:
-        """See at a time whether a daemon is well; Checked follows, unless it moves."""
+        """Schedule a health check. A change of the daemon's state cancels the check."""
         self.next_checks[spec.name] = at
         self.get_monitor().check(spec, run, at, lambda: self._find_launch(spec, run), activation)
 
     def _find_launch(self, spec: DaemonSpec, run: RunId) -> tuple[int, Launch]:
-        """Return the pid of a daemon's main process, and what it was started with."""
+        """Return the PID of a daemon's main process and the settings it was started with."""
         from lowsuper.notify.readiness import make_launch
 
         life = self._table.current.get(spec.name)

@@ -1,10 +1,9 @@
-"""`lowsuper reexec`: the master becomes the program that is installed now, and no daemon notices.
+"""`lowsuper reexec`: replaces the master with the installed release while daemons keep running.
 
-The process stays, and with it its children, its locks and its place in the cgroups; execve(2) puts
-another program into it. What the old one knows goes over in a sealed file without a name, as plain
-values (`core.serialize`) and the numbers of the descriptors that stay open (`linux.kept`);
-`master.resume` is the other side. After the execve there is no way back, so the new program is
-tried before, as a child: a dry run of `master.restore` that takes nothing over.
+execve(2) preserves the process, and with it the children, locks and cgroup membership. The state is
+passed in a sealed memfd, as JSON values and the numbers of inherited descriptors. `master.resume`
+reads it. Because execve cannot be undone, the new program first runs as a child and performs a dry
+run of `master.restore`.
 """
 
 from __future__ import annotations
@@ -68,62 +67,61 @@ if TYPE_CHECKING:
         subsystems: Subsystems
 
     class Partner(Protocol):
-        """The other end of a channel that goes over, too: see `init.channel`."""
+        """The channel to lowsuper-init, which survives a re-exec: see `init.channel`."""
 
         def find_unfinished(self) -> str:
-            """Return what has to come to its end first, in words; "": nothing."""
+            """Describe the operation that must finish before a re-exec, or return ""."""
 
         def find_risk(self, took: Ns) -> str:
-            """Return why a master may not be silent for so long; "": it may."""
+            """Return why the master must not pause for this long, or an empty string."""
 
         def hand_over(self) -> SavedInit:
-            """Return what is known of it."""
+            """Return the channel's state for a re-exec."""
 
 
 VARIABLE = "LOWSUPER_REEXEC"
-"""Tells the next program what it is to do, `try` or `resume`, and the descriptor of the state."""
+"""Passes the mode (`try` or `resume`) and the state file's descriptor to the new program."""
 MACHINE_VARIABLE = "LOWSUPER_REEXEC_BOOT"
-"""Has its place for `resume` in the master of a machine, where `lowsuper boot` takes it."""
+"""Replaces LOWSUPER_REEXEC for `resume` under lowsuper-init. `lowsuper boot` reads it."""
 
-TIMER = "reexec\0"  # no daemon has a name with such a character
-PAUSE: Ns = SECOND // 100  # before another look at what is half done
-PATIENCE: Ns = 60 * SECOND  # with that, and with the trial
-CLIENT_PATIENCE: Ns = 5 * SECOND  # with one that is being answered
+TIMER = "reexec\0"  # NUL cannot occur in a daemon name
+PAUSE: Ns = SECOND // 100  # between checks for operations in progress
+PATIENCE: Ns = 60 * SECOND  # for operations in progress and the dry run together
+CLIENT_PATIENCE: Ns = 5 * SECOND  # for a client to read its response
 CONTENT = "lowsuper can go on from here\n"
-"""What a trial says that went well."""
+"""Printed by a successful dry run. Older masters match this text, so it must not change."""
 MOST_RESCUES, RESCUE_WINDOW = 3, 60 * SECOND
-"""How often a master may survive a failure of its own in that time, before it ends in order."""
-RESCUE_PATIENCE: Ns = 10 * SECOND  # with the trial, while all else stands still
+"""The rate limit for recovery by re-exec after internal errors. Beyond it, the master stops."""
+RESCUE_PATIENCE: Ns = 10 * SECOND  # for the dry run of a recovery, which blocks the master
 LONGEST = 1 << 20  # bytes that are read from the end of the dry run's output
 TRIAL_FD = 3
 
 
 class Reexec:
-    """Makes a master another program, when somebody wants that."""
+    """Waits for a safe moment, tests the installed program with a dry run, and executes it."""
 
     def __init__(self, master: Master, supervisor: Supervisor) -> None:
-        """Do nothing yet.
+        """Check that the master supports re-exec.
 
         Raises:
-            LowsuperError: this master can never be re-executed.
+            LowsuperError: The master is controlled by `lowsuper run`.
         """
         files = master.files
-        assert isinstance(files, Files), "not in a jail"
+        assert isinstance(files, Files), "a jailed master cannot re-execute"
         if files.has_teller and master.partner is None:
             raise LowsuperError("cannot re-execute a master that another process controls")
         self._master, self._supervisor, self._files = master, supervisor, files
         self._loop, self._children = master.runtime.loop, master.runtime.children
-        self._tell: list[Callable[[str], None]] = []  # who wants it; empty: nobody does now
+        self._tell: list[Callable[[str], None]] = []  # one per pending request
         self._trial: Trial | None = None
         self._is_tried = False
         self._until: Ns = 0
-        self._began: Ns = 0  # of the trial
+        self._began: Ns = 0
 
     def begin(self, tell: Callable[[str], None]) -> None:
-        """Try the new program, and become it as soon as nothing is half done.
+        """Request a dry run and a re-exec as soon as no operation is in progress.
 
-        Args:
-            tell: gets why it stays what it is.
+        `on_failure` receives the reason if the re-exec is cancelled.
         """
         self._tell.append(tell)
         if len(self._tell) == 1:
@@ -131,18 +129,18 @@ class Reexec:
             self._look()
 
     def become_at_once(self, before: list[Ns]) -> None:
-        """Become the new program without the help of the loop, which has failed; or return.
+        """Re-execute synchronously to recover from a failure of the event loop.
 
         Args:
-            before: when that was necessary already.
+            previous: The times of earlier recoveries.
 
         Raises:
-            LowsuperError: it cannot be.
+            LowsuperError: A re-exec is not possible.
         """
         now = self._loop.now()
         rescues = [at for at in before if now - at < RESCUE_WINDOW]
         if len(rescues) >= MOST_RESCUES:
-            raise LowsuperError(f"it has failed {len(rescues)} times in a minute")
+            raise LowsuperError(f"the event loop has failed {len(rescues)} times within a minute")
         why = self._find_unfinished()
         known = None if why else self._save(at_once=True)
         if known is None:
@@ -163,12 +161,12 @@ class Reexec:
             os.close(state_fd)
 
     def close(self) -> None:
-        """Stay what this is, since it ends."""
+        """Cancel a pending re-exec because the master is stopping."""
         if self._tell:
-            self._give_up("the master stops")
+            self._give_up("the master is stopping")
 
     def _find_unfinished(self) -> str:
-        """Return what has to finish first, or an empty string."""
+        """Describe the operation that must finish before a re-exec, or return ""."""
         supervisor = self._supervisor
         reason = reexec.find_unfinished(supervisor.master, supervisor.specs, supervisor.states)
         for part in (self._master.subsystems.legions, self._master.partner):
@@ -191,21 +189,21 @@ class Reexec:
             self._give_up(format_traceback(error))
 
     def _advance(self) -> None:
-        """Go on if nothing is half done; else look again in a moment."""
+        """Proceed with the re-exec if no operation is in progress; otherwise poll again."""
         self._supervisor.settle()  # other timers of this iteration may have posted events
         known, why = None, self._find_unfinished()
         if self._trial is not None:
-            why = "the new program does not come to the end of its trial"
+            why = "the dry run of the new program timed out"
         elif not why and self._supervisor.is_settled:
-            # A client that does not take its answer keeps nobody from an upgrade.
+            # A client that does not read its response must not block an upgrade.
             is_late = self._loop.now() >= self._until - PATIENCE + CLIENT_PATIENCE
             known = self._save(at_once=is_late)
         if known is not None:
             self._go_on(known)
         elif self._supervisor.master.phase == STOPPING:
-            self._give_up("the master stops")
+            self._give_up("the master is stopping")
         elif self._loop.now() >= self._until:
-            self._give_up(why or "there is always something to do")
+            self._give_up(why or "timed out waiting for the master to become idle")
         else:
             self._loop.set_timer(TIMER, self._loop.now() + PAUSE, self._look)
 
@@ -223,10 +221,10 @@ class Reexec:
         self._loop.set_timer(TIMER, self._until, self._look)
 
     def _save(self, *, at_once: bool) -> SavedState | None:
-        """Return the state; None while a response is being sent, unless `at_once` is set.
+        """Return the state, or None while a response is being sent and `force` is false.
 
         Raises:
-            LowsuperError: the configuration does not permit a re-exec.
+            LowsuperError: The configuration does not permit a re-exec.
         """
         master, supervisor = self._master, self._supervisor
         if reason := reexec.find_bar(supervisor.spec, has_cgroups=bool(master.domains.instance)):
@@ -273,7 +271,7 @@ class Reexec:
         return state
 
     def _become(self, state_fd: int, fds: list[int]) -> None:
-        """Become the new program; this returns only by an error."""
+        """Execute the new program. Raises KernelError on failure, and never returns."""
         fds, program = [*fds, state_fd], [*find_program(self._files.start), *sys.argv[1:]]
         variable = MACHINE_VARIABLE if self._files.has_teller else VARIABLE
         environment = {**self._files.environ, variable: f"resume {state_fd}"}
@@ -307,32 +305,28 @@ class Reexec:
     def _give_up(self, why: str) -> None:
         if self._trial is not None:
             self._end_trial()
-        self._master.log.put(f"reexec: {why}; nothing has changed")
+        self._master.log.put(f"reexec: cancelled: {why}")
         tell, self._tell = self._tell, []
         for each in tell:
             each(why)
 
 
 class Trial:
-    """A child that is the new program, as far as that changes nothing.
+    """A child process that checks whether the new program can restore the saved state.
 
-    It is asked for its version: a release that knows nothing of all this tells that, and is no
-    second master.
+    The child gets `--version`, so that a release without re-exec support prints its version instead
+    of starting a second master.
     """
 
     def __init__(self, files: Files, state_fd: int) -> None:
-        """Start it; `finish` has to follow.
-
-        Args:
-            files: know how this program was started.
-            state_fd: of the state; it stays the caller's.
+        """Start the child. The caller must call `finish`, and still owns `state_fd`.
 
         Raises:
-            KernelError: it cannot be started.
+            KernelError: The program cannot be started.
         """
         program = [*find_program(files.start), "--version"]
         environment = {**files.environ, VARIABLE: f"try {TRIAL_FD}"}
-        # Unlike a pipe, a file takes any amount of warnings.
+        # Unlike a pipe, a file cannot fill up and block a child that prints many warnings.
         self._output = native.memfd_create("lowsuper-dry-run")
         actions = [(os.POSIX_SPAWN_DUP2, self._output, target) for target in (1, 2)]
         actions.append((os.POSIX_SPAWN_DUP2, state_fd, TRIAL_FD))
@@ -351,7 +345,7 @@ class Trial:
             raise
 
     def finish(self) -> str:
-        """End it if it has not ended, and close all; return what is wrong, "": nothing."""
+        """Kill the child if it still runs, and return an error message, or "" on success."""
         try:
             status = reap(self.pidfd)
             if status is None:
@@ -364,24 +358,23 @@ class Trial:
         if status == 0 and CONTENT in text:
             return ""
         last = text.strip().rpartition("\n")[2] or f"wait status {status}"
-        return f"the new program cannot go on from here: {last}"
+        return f"the new program cannot restore the master's state: {last}"
 
 
 def find_program(start: str) -> list[str]:
-    """Return how this program was started, without its arguments; what is there now is run.
+    """Return the command that started this program, without its arguments.
 
-    Args:
-        start: the directory in which it was started.
+    A relative script path is resolved against `start_directory`.
 
     Raises:
-        KernelError: it cannot be known.
+        KernelError: The command cannot be determined.
     """
     words = sys.orig_argv[: len(sys.orig_argv) - len(sys.argv) + 1]
     if not words or not sys.executable:
-        raise KernelError("reexec", EINVAL, "", "Python does not know how it was started")
+        raise KernelError("reexec", EINVAL, "", "cannot determine the interpreter's command line")
     if len(words) > 1 and not words[1].startswith("-"):
         script = os.path.join(start, words[1])
         if os.path.isfile(script) and os.access(script, os.X_OK):
-            return [script, *words[2:]]  # whose first line may name another Python by now
+            return [script, *words[2:]]  # an upgrade may have changed the script's #! line
         words[1] = script
     return [sys.executable, *words[1:]]

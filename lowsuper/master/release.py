@@ -1,8 +1,8 @@
-"""Keeps a master whole while another release is installed over it.
+"""Keeps lazy imports working while another release is installed over the running one.
 
-It imports some of its modules late. pip removes those of the release that runs, and puts others in
-their place; what was opened before stays readable, so the modules are also in one file, which a
-master holds open. `provision.sh install` has a tree for each release, and needs none of this.
+pip replaces the modules of the running release, but an open file stays readable. The modules are
+therefore also packed into an archive that the master holds open. `provision.sh install` uses a
+separate directory for each release and does not need the archive.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import gc
 import os
 import sys
-from zipimport import zipimporter  # Python has loaded it anyway
+from zipimport import zipimporter  # already loaded by the interpreter
 
 import lowsuper
 
@@ -21,23 +21,23 @@ if TYPE_CHECKING:
     from types import ModuleType
 
 ARCHIVE = "release.zip"
-"""Lies beside the modules. csrc/CMakeLists.txt makes it, but not for editable installs."""
+"""The module archive in the package directory. CMake builds it, except for editable installs."""
 
 
 class Release:
-    """Finds the modules of the release that was started, once another one has their place."""
+    """An import finder that uses the release's archive once the installed package is replaced."""
 
     def __init__(self, package: str, archive: int) -> None:
-        """Take the directory of the package, and its archive, which stays open until the end."""
+        """Take the package directory and the archive's descriptor, which is never closed."""
         self._module = f"{package}/__init__.py"
         self._place = _identify(self._module)
-        # Not "self": what answers a client aside is a fork that has closed all files.
+        # Not /proc/self: forked workers also import modules, and have closed the descriptor.
         self._archive = f"/proc/{os.getpid()}/fd/{archive}"
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        """Return where a module is; None: where it was, or it is none of ours."""
+        """Find a lowsuper module in the archive, or return None to use the normal import."""
         if not name.startswith("lowsuper.") or _identify(self._module) == self._place:
             return None
         directory = name.rpartition(".")[0].replace(".", "/")
@@ -53,10 +53,10 @@ def _identify(path: str) -> tuple[int, int, int] | None:
 
 
 def settle() -> None:
-    """Take note that what is there by now lives until the end of the master."""
-    gc.freeze()  # so no collection need look at it
+    """Freeze the objects created during startup, and open this release's module archive."""
+    gc.freeze()  # startup objects are permanent, so the collector can skip them
     if not sys.path:
-        return  # in a jail: all that it may want was imported before
+        return  # in a jail, all required modules were preloaded
     package = os.path.dirname(os.path.abspath(lowsuper.__file__))
     try:
         archive = os.open(f"{package}/{ARCHIVE}", os.O_RDONLY | os.O_CLOEXEC)

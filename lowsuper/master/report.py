@@ -1,4 +1,4 @@
-"""What the operator is told of the daemons, and what is remembered of it: their chronicles."""
+"""Logs events and records them in the history of each daemon."""
 
 from __future__ import annotations
 
@@ -15,24 +15,23 @@ if TYPE_CHECKING:
     from lowsuper.core.units import Ns
     from lowsuper.log.master import Log
 
-MOST_UNTOLD = 1000  # notes, after which they are taken into the chronicles though nobody asks
+MOST_UNTOLD = 1000  # events buffered before the histories are updated
 
 
 class Report:
-    """Tells and remembers."""
+    """Sends events to the log, to subscribed clients and to the daemon histories."""
 
     def __init__(self, log: Log) -> None:
-        """Begin with nothing to tell; `log` gets the lines."""
         self._log = log
         self.listener: Callable[[str | None, Note], None] | None = None
-        """Gets each note besides, and the name of its daemon, for clients that follow them."""
+        """Receives each event and its daemon's name, for clients that subscribe to events."""
         self._format: Callable[[Note], str] | None = None
         self._made: dict[str, Chronicle] | None = None
-        self._untold: list[tuple[Ns, Note]] = []  # that no chronicle has yet
+        self._untold: list[tuple[Ns, Note]] = []  # not yet added to a history
 
     @property
     def chronicles(self) -> dict[str, Chronicle]:
-        """What has become of each daemon; the first ones do not wait for the import of these."""
+        """The history of each daemon, updated lazily to keep its import out of startup."""
         from lowsuper.core.history import Chronicle
 
         made = self._made
@@ -47,7 +46,7 @@ class Report:
         return made
 
     def hand_over(self) -> dict[str, SavedHistory]:
-        """Return all chronicles, for `resume` in the program that this process becomes."""
+        """Return all daemon histories in the re-exec format."""
         from lowsuper.core.serialize import to_plain
 
         return {
@@ -69,10 +68,10 @@ class Report:
         }
 
     def resume(self, known: Mapping[str, SavedHistory]) -> None:
-        """Remember what the program before this one has told.
+        """Restore the daemon histories after a re-exec.
 
         Raises:
-            ForeignError: this release knows no such thing.
+            IncompatibleStateError: A history contains a record unknown to this release.
         """
         from lowsuper.core import history, notes
         from lowsuper.core.serialize import find_classes, to_value
@@ -96,18 +95,18 @@ class Report:
                 chronicle.notes.append((at, to_value(note, classes)))
 
     def say(self, note: Note) -> None:
-        """Tell a note."""
+        """Log an event, record it in its daemon's history and notify subscribers."""
         if self._format is None:
-            from lowsuper.core.messages import format_note  # the first daemon does not wait for it
+            from lowsuper.core.messages import format_note  # deferred to speed up startup
 
             self._format = format_note
         more = {"event": note.wire_name}
         name: str | None = None
         if "name" in note.__match_args__:
-            name = more["daemon"] = note.name  # type: ignore[union-attr]  # those that have one
+            name = more["daemon"] = note.name  # type: ignore[union-attr]  # checked above
             self._untold.append((monotonic_ns(), note))
             if len(self._untold) > MOST_UNTOLD:
-                self.chronicles  # noqa: B018  # brings them up to date
+                self.chronicles  # noqa: B018  # flushes the pending events
         if self.listener is not None:
             self.listener(name, note)
         if "status" in note.__match_args__:
@@ -115,7 +114,7 @@ class Report:
         self._log.put(self._format(note), **more)
 
     def say_states(self, states: Mapping[str, State]) -> None:
-        """Tell the state of every daemon."""
+        """Log the state of every daemon."""
         from lowsuper.core.messages import describe_past, describe_state
 
         now = monotonic_ns()
@@ -129,13 +128,13 @@ class Report:
             self._log.put(line)
 
     def part(self, name: str, new: str) -> None:
-        """Let what is known of the process of a daemon be known of another one, too."""
+        """Copy the history of a daemon's current process to a new name."""
         known = self.chronicles.get(name)
         if known is not None:
             self.chronicles[new] = known.part(name)
 
     def forget(self, name: str) -> None:
-        """Forget what has become of a daemon, but not what another one's last instance came to."""
+        """Drop a daemon's history. A replaced instance's failures count toward its successor."""
         known = self.chronicles.pop(name, None)
         origin = known and self.chronicles.get(known.origin)
         if known is not None and origin:

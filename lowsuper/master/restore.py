@@ -41,7 +41,7 @@ class Restorer:
     """Creates `master` and `supervisor`, and fills them from a snapshot."""
 
     def __init__(self, snapshot: Snapshot, partner: Listener | None) -> None:
-        """Create an empty master. `partner` is the channel to lowsuper-init, if there is one."""
+        """Create an unconfigured master. `init_channel` is None without lowsuper-init."""
         saved, spec = snapshot.saved, snapshot.spec
         self._snapshot, self._partner = snapshot, partner
         self._watched = {path for _, path, _, _ in saved["files"]}
@@ -169,5 +169,5 @@ class Restorer:
         with self._step("the module archive"):
             release.settle()
         before, now = self._snapshot.saved["release"], lowsuper.__version__
-        change = now if before == now else f"{now}, no longer {before}"
-        master.say_line(f"reexec: this is lowsuper {change}; its daemons run on")
+        change = now if before == now else f"{now} (previously {before})"
+        master.say_line(f"reexec: now running lowsuper {change}; daemons were not restarted")

@@ -1,4 +1,4 @@
-"""The entry point of the new program at `lowsuper reexec`, for the dry run and the real one."""
+"""The entry point of the new program during `lowsuper reexec` and its dry run."""
 
 from __future__ import annotations
 
@@ -32,22 +32,22 @@ MODULES = (
     *(values, command, events, hook, jail, legion, machine, model),
     *(states, master_states, passwd),
 )
-"""Whose records are in what goes over."""
+"""The modules that define the records in the saved state."""
 
 
 def main(variable: str, take_partner: TakePartner) -> int:
-    """Do what the program before this one wants; return the exit code.
+    """Perform the dry run or resume the master, and return the exit code.
 
     Args:
-        variable: of the environment; says what that is.
-        take_partner: returns who speaks for the master, of what `reexec.Partner` has handed over.
+        variable: The environment variable that holds the mode and the state's descriptor.
+        restore_channel: Recreates the channel to lowsuper-init from its saved state.
 
     Raises:
-        LowsuperError: its state means nothing to this release.
+        LowsuperError: The saved state is incompatible with this release.
     """
     way, _, number = os.environ.pop(variable).partition(" ")
     if not number.isdecimal():
-        raise LowsuperError(f"{variable} is for lowsuper itself: unset it")
+        raise LowsuperError(f"{variable} is for internal use; unset it")
     snapshot = read_state(int(number))
     os.close(int(number))
     if way == "try":
@@ -69,7 +69,7 @@ def read_state(fd: int) -> Snapshot:
     """Return the decoded contents of a state file.
 
     Raises:
-        LowsuperError: it is no such file, or means nothing to this release.
+        LowsuperError: The file is not a saved state, or is incompatible with this release.
     """
     known = state_file.read(fd)
     classes = serialize.find_classes(MODULES)
@@ -82,7 +82,9 @@ def read_state(fd: int) -> Snapshot:
         master = serialize.to_value(known["master"], classes)
         users = serialize.to_value(known["users"], classes)
     except serialize.ForeignError as error:
-        raise LowsuperError(f"{error} in lowsuper {lowsuper.__version__}: restart it") from None
+        raise LowsuperError(
+            f"{error} in lowsuper {lowsuper.__version__}; restart the master"
+        ) from None
     age = max(0, time_ns() - os.fstat(fd).st_mtime_ns)
     return Snapshot(known, spec, master, tuple(daemons), users, monotonic_ns() - age)
 
@@ -108,7 +110,7 @@ def _dry_run(snapshot: Snapshot, take_partner: TakePartner) -> None:
 
         if reason := standing.find_bar(standing.read(legions["standing"])):
             raise LowsuperError(reason)
-    os.environ.pop("NOTIFY_SOCKET", None)  # the service manager must not hear from this process
+    os.environ.pop("NOTIFY_SOCKET", None)  # a dry run must not notify the service manager
     _open_placeholders(snapshot.saved)
     errors = _restore(snapshot, take_partner).errors
     if errors:

@@ -39,10 +39,10 @@ class RunTable:
         self._finished: list[Life | SmartLife] = []
 
     def reserve_fds(self, name: str) -> None:
-        """See that there are descriptors for one more daemon, and to see all to their ends.
+        """Ensure that enough descriptors remain to start this daemon and to stop all daemons.
 
         Raises:
-            KernelError: EMFILE.
+            KernelError: Too few descriptors are available (EMFILE).
         """
         while True:
             try:
@@ -50,22 +50,23 @@ class RunTable:
             except KernelError:
                 if not self._finished:
                     raise
-                self.release_batch()  # what is over has some: with many restarts at once, most of them
+                # After many simultaneous restarts, finished runs hold most of the descriptors.
+                self.release_batch()
             else:
                 return
 
     def count_stop_fds(self) -> int:
-        """Return how many descriptors the ends of what runs will take: one or two for each."""
+        """Return the number of descriptors needed to stop all runs: one or two each."""
         return len(self.current) + self._count_smart()
 
     def retire(self, spec: DaemonSpec, *, takes_leaf: bool) -> Leaf | None:
-        """Make room for the next life of a daemon; return the leaf of the last if it is of use."""
+        """Remove a daemon's previous run, and return its cgroup if that can be reused."""
         before = self.current.pop(spec.name, None)
         if before is None:
             return None
         leaf = before.take_leaf() if takes_leaf and spec.pidfile is None else None
         if not before.over:
-            self._finished.append(before)  # it was given up: not even SIGKILL ended it
+            self._finished.append(before)  # abandoned because it survived SIGKILL
         return leaf
 
     def defer_release(self, life: Life | SmartLife) -> None:
@@ -73,7 +74,7 @@ class RunTable:
         self._finished.append(life)
 
     def release_batch(self) -> None:
-        """Close what is over; nobody waits for that, so of many the rest has to."""
+        """Release a batch of finished runs, leaving the rest for later loop iterations."""
         if not self._finished:
             return
         count = max(RELEASE_BATCH, len(self._finished) - len(self.current))  # bounds the backlog
@@ -81,11 +82,12 @@ class RunTable:
         if self._finished:
             self._loop.set_timer(
                 RELEASE_TIMER, self._loop.now(), lambda: None
-            )  # so there is a next turn
-        for life in dict.fromkeys(over):  # one that is over may have been followed at once, too
+            )  # forces another iteration
+        # A run is listed twice if it finished and was replaced in the same iteration.
+        for life in dict.fromkeys(over):
             if self.current.get(life.name) is life:
                 if not life.over:
-                    continue  # another process has taken the place of the one that ended
+                    continue  # the run has adopted a new process in the meantime
                 del self.current[life.name]
             self._release(life)
 

@@ -1,6 +1,6 @@
-"""What a process works with that looks after others: its loop, signals, children and log.
+"""The event loop, signal handling and child reaping of a supervising process.
 
-The master has one of these, and so has the process outside of a jail.
+Both the master and the process outside a jail use this module.
 """
 
 from __future__ import annotations
@@ -32,23 +32,26 @@ NICE = -10
 SIGNALS = (1, 2, 3, 10, 12, 15, SIGCHLD)  # HUP INT QUIT USR1 USR2 TERM
 
 
-MOST_FAILURES = 100  # of the event loop, before it is given up
-REAPING: Ns = 5_000_000  # so long in one turn
-REAP_KEY = "reap\0"  # of a timer; no daemon has a name with such a character
+MOST_FAILURES = 100  # event loop failures tolerated during an orderly shutdown
+REAPING: Ns = 5_000_000  # maximum time spent reaping per iteration
+REAP_KEY = "reap\0"  # NUL cannot occur in a daemon name
 CONTINUE_KEY = "continue\0"
 CONTINUE_INTERVAL: Ns = 100_000_000  # rate limit for a process that is stopped again and again
-COLLECT_ALL = 100_000  # turns
-"""Python's own collector would look at thousands of daemons at any moment, which takes a while, and
-finds nothing, as what is given up refers to itself no more. So each turn ends with a look at what
-it has made, and in the last of so many all is looked at, for what nobody has foreseen."""
+COLLECT_ALL = 100_000
+"""The number of event loop iterations between full garbage collections.
+
+Automatic collection is disabled: it would scan thousands of daemons at unpredictable times and find
+nothing, because released objects have no cycles. Instead, each iteration collects the youngest
+generation, and the rare full collection catches unforeseen cycles.
+"""
 
 
 class Runtime:
-    """Starts programs and hears what becomes of them, of files, and of signals."""
+    """The event loop, spawner, file watcher and child table of a supervising process."""
 
-    _runner: Hooks | None = None  # until there is a hook
-    failures = 0  # of the event loop itself
-    survive: Callable[[], None] | None = None  # goes on in another way after one, or returns
+    _runner: Hooks | None = None  # created on first use
+    failures = 0  # failures of the event loop itself
+    survive: Callable[[], None] | None = None  # tries a re-exec after the first such failure
     wake_guard: Callable[[], None] | None = None  # see `continue_stopped`
     _turns = 0
 
@@ -62,22 +65,22 @@ class Runtime:
         null_fd: int = -1,
         limits: tuple[Limit, ...] = (),
     ) -> None:
-        """Begin with the loop; `close` ends it.
+        """Create the event loop and start handling signals. Call `close` when done.
 
         Args:
-            log: where lines go; closed at the end.
-            owner: of hooks.
-            on_signal: gets the number of each signal but SIGCHLD.
-            spawner: where the helper program is out of reach by now; else one is made.
-            null_fd: /dev/null, which a jail may not have; -1: to be opened here.
-            limits: those that give programs back what this process has changed of its own.
+            log: Drained by `close`.
+            owner: Receives the results of hooks.
+            on_signal: Receives the number of each signal except SIGCHLD.
+            spawner: Required if the helper program is no longer reachable, as in a jail.
+            null_fd: A descriptor for /dev/null, which a jail may lack; -1 opens it here.
+            limits: This process's original resource limits, to be restored in its children.
 
         Raises:
-            KernelError: this machine lacks something.
+            KernelError: A required kernel feature or resource is unavailable.
         """
         self._log, self._owner, self._post_signal = log, owner, on_signal
         self.children: dict[int, Callable[[], None]] = {}
-        """What is called when a child has ended, by its pid."""
+        """The exit callback of each child process, by PID."""
         self.surroundings = Surroundings(log.put)
         self.loop = Loop(log.put)
         self.loop.watch_signals(SIGNALS, self._on_signal)
@@ -87,7 +90,7 @@ class Runtime:
         self.spawner = spawner or Spawner()
         self.watcher = Watcher(self.loop)
         gc.disable()
-        gc.freeze()  # what is there by now is no garbage, and need not be looked at
+        gc.freeze()  # startup objects are permanent, so the collector can skip them
 
     def _on_signal(self, signal: int) -> None:
         if signal == SIGCHLD:
@@ -109,16 +112,10 @@ class Runtime:
             self.loop.set_timer(CONTINUE_KEY, at, self._continue_stopped)
 
     def reap(self, until: Ns | None = None) -> bool:
-        """Reap every child that has ended; among them orphans that were handed to us.
+        """Reap exited children and orphans; return False if the deadline interrupted the work.
 
-        A child's own callback has seen its end before, if its pidfd came first in this turn.
+        A child's callback may already have seen the exit through its pidfd in this iteration.
         Auxiliary processes that were stopped by a signal are continued.
-
-        Args:
-            until: when to leave the rest; None: never.
-
-        Returns:
-            Whether there is no rest.
         """
         while (pid := pidfd.peek_child()) != 0:
             if until is not None and monotonic_ns() >= until:
@@ -129,14 +126,14 @@ class Runtime:
             try:
                 os.waitpid(pid, os.WNOHANG)
             except ChildProcessError:
-                continue  # the callback has reaped it
+                continue  # the callback has reaped the child
         if not self.loop.time_of(CONTINUE_KEY):
             self.loop.attempt(self._continue_stopped)
         return True
 
     @property
     def hooks(self) -> Hooks:
-        """What runs the hooks; without one it costs nothing, not even its import."""
+        """The hook runner, imported and created on first use."""
         if self._runner is None:
             from lowsuper.hooks.runner import Hooks
 
@@ -151,34 +148,34 @@ class Runtime:
         return self._runner
 
     def run_turn(self, settle: Callable[[], None], *, sleeps: bool = True) -> None:
-        """Run a turn of the loop; where that itself fails and we do not `survive`, end in order.
+        """Run one event loop iteration. If the loop fails, try `recover`, then shut down.
 
         Args:
-            settle: called after each callback.
-            sleeps: if nothing has happened.
+            process_events: Called after each callback.
+            sleeps: Block if no event is pending.
         """
         try:
             self.loop.run_turn(settle, sleeps=sleeps)
         except Exception as error:
             self.failures += 1
             if self.failures > MOST_FAILURES:
-                raise  # there is no orderly end: the guards kill what is there
+                raise  # an orderly shutdown is impossible; the guards kill the daemons
             if self.failures == 1:
                 self._log.put(f"the event loop has failed: {format_traceback(error)}")
                 if self.survive is not None:
                     self.loop.attempt(self.survive)
-                self._log.put("so this ends")
+                self._log.put("shutting down after the event loop failure")
                 self._post_signal(SIGINT)
         self._turns += 1
         gc.collect(0 if self._turns % COLLECT_ALL else 2)
 
     def attempt(self, *steps: Callable[[], object]) -> None:
-        """Take each of these steps, in order; what fails is said, and keeps nothing up."""
+        """Call each function in order, logging exceptions instead of propagating them."""
         for step in steps:
             self.loop.attempt(step)
 
     def close(self) -> None:
-        """Write the last lines, and close what belongs to this."""
+        """Drain the log, and close the watcher, the spawner and the event loop."""
         self.attempt(self.watcher.close, self.spawner.close, self._log.drain, self.loop.close)
         os.close(self.null_fd)
 
@@ -192,12 +189,11 @@ def set_title(spec: MasterSpec) -> None:
 
 
 def come_before_daemons() -> None:
-    """Let the scheduler prefer the master to its daemons, which stay as they would be without it.
+    """Raise the master's scheduling priority without affecting its daemons.
 
-    A master that waits for the clone of its next daemon behind those that it has just started,
-    or for its turn on a machine that they keep busy, is a slow one. What it starts gets the usual
-    priority by itself: see SCHED_RESET_ON_FORK in sched(7), Linux 2.6.32. A priority that someone
-    has chosen is left alone.
+    Otherwise the master competes for the CPU with the daemons that it has just started. Children
+    revert to the default priority: see SCHED_RESET_ON_FORK in sched(7), Linux 2.6.32. A priority or
+    policy that the user has chosen is left unchanged.
     """
     if os.getpriority(os.PRIO_PROCESS, 0) != 0 or os.sched_getscheduler(0) != os.SCHED_OTHER:
         return
@@ -206,11 +202,11 @@ def come_before_daemons() -> None:
         os.sched_setscheduler(0, flags, os.sched_param(0))
         os.setpriority(os.PRIO_PROCESS, 0, NICE)
     except PermissionError:
-        return  # not root: as good as it was before
+        return  # unprivileged: keep the default priority
 
 
 def raise_file_limit() -> tuple[Limit, ...]:
-    """Let the master open as many files as it may; return what gives daemons their old limit."""
+    """Raise the soft RLIMIT_NOFILE to the hard limit; return the old limit for daemons."""
     import resource
 
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

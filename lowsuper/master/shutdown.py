@@ -1,4 +1,4 @@
-"""The end of a master that leaves nothing running: smart daemons, which would live on, go first."""
+"""A full shutdown, which also stops the smart daemons that normally outlive the master."""
 
 from __future__ import annotations
 
@@ -16,18 +16,16 @@ TIMER = "(ending)"  # no daemon can have this name
 
 
 class Ending:
-    """Stops daemons in their order and then the master, which would leave smart ones alone."""
+    """Stops the daemons, including smart ones, in dependency order, and then the master."""
 
     def __init__(
         self, loop: Loop, supervisor: Supervisor, who: str, *, stays: Iterable[str] = ()
     ) -> None:
-        """Begin; `look` has to be called after each turn.
+        """Start the shutdown. Call `poll` after each event loop iteration.
 
         Args:
-            loop: of the master.
-            supervisor: the same.
-            who: wants it, for messages.
-            stays: smart daemons that are to live on.
+            requester: The origin of the request, for log messages.
+            keep_running: The names of smart daemons that must not be stopped.
         """
         self._loop, self._supervisor, self._who = loop, supervisor, who
         specs, left = supervisor.specs, {*stays}
@@ -39,12 +37,12 @@ class Ending:
             self._finish()
 
     def look(self) -> None:
-        """Go on when all of them are down."""
+        """Stop the master once all selected daemons have stopped."""
         states = self._supervisor.states
         if not self._is_over and all(
             name not in states or is_idle(states[name]) for name in self._names
         ):
-            # This is after the turn: the next one has to begin with it.
+            # This iteration's events are already processed, so use a timer to force another.
             self._loop.set_timer(TIMER, self._loop.now(), self._finish)
 
     def _finish(self) -> None:

@@ -39,9 +39,9 @@ class RunSignaller:
     def signal(
         self, name: str, run: RunId, signal: int, *, group: bool = True, wakes: bool = False
     ) -> None:
-        """Send a signal to a daemon and, with `group`, its group; or to what it left behind.
+        """Signal a daemon's main process, or its remaining processes if that has exited.
 
-        With `wakes` they go on, if somebody has stopped them by SIGSTOP.
+        `group` includes the process group. `wakes` also continues processes stopped by SIGSTOP.
         """
 
         def tell(life: Life | SmartLife) -> None:
@@ -52,7 +52,7 @@ class RunSignaller:
         self._act(name, run, "signal", tell)
 
     def kill(self, name: str, run: RunId) -> None:
-        """SIGKILL everything of a daemon."""
+        """Send SIGKILL to every process of a daemon."""
         self._act(name, run, "kill", lambda life: life.kill())
 
     def _act(
@@ -63,14 +63,9 @@ class RunSignaller:
         act: Callable[[Life | SmartLife], None],
         told: str = "",
     ) -> None:
-        """Do something to a run, if it is still there; what fails for want of room is tried again.
+        """Apply an operation to a run that is still active, retrying after transient errors.
 
-        Args:
-            name: of the daemon.
-            run: of the daemon.
-            what: is done, in a word.
-            act: does it.
-            told: why it has failed the last time.
+        An error is logged only if it differs from `last_error`.
         """
         life = self._table.current.get(name)
         if life is None or life.run != run or life.over:
@@ -80,7 +75,7 @@ class RunSignaller:
         except OSError as error:
             why = str(error)
             if why != told:
-                self._log_line(f"{name}: {what}: {why}")
+                self._log_line(f"{name}: cannot {what} the daemon: {why}")
             if error.errno in TRANSIENT_ERRORS:
                 at = self._loop.now() + RETRY_DELAY
                 self._loop.set_timer(
@@ -88,16 +83,16 @@ class RunSignaller:
                 )
 
     def fence(self, is_member: Callable[[str], bool], until: Ns) -> None:
-        """See that nothing of a legion's daemons is left at `until`, CLOCK_BOOTTIME."""
+        """Arrange for a legion's daemons to be killed by a CLOCK_BOOTTIME deadline."""
         for name, life in self._table.current.items():
             if life.over or not is_member(name):
                 continue
             try:
                 is_fenced = life.fence(until)
             except OSError as error:
-                # A shortage is no evidence against the daemon. A deadline remains in force, and
-                # the next renewal repeats the check.
+                # A transient error is no reason to stop the daemon. A deadline remains in force,
+                # and the next renewal repeats the check.
                 self._log_line(f"{name}: cannot verify the legion deadline: {error}")
                 is_fenced = error.errno in TRANSIENT_ERRORS
             if not is_fenced:
-                self._post(name, Halt("nothing can end it in time if this master dies"))
+                self._post(name, Halt("the legion deadline cannot be enforced if the master dies"))

@@ -56,7 +56,7 @@ class SmartDaemons:
         self._post, self._log_line, self._log_event = post, log_line, log_event
 
     def get_manager(self) -> Governor:
-        """What governs the smart daemons; without one it costs nothing, not even its import."""
+        """Return the smart daemon manager, importing and creating it on first use."""
         if self.manager is None:
             from lowsuper.pidfile.adopt import Governor
 
@@ -73,21 +73,21 @@ class SmartDaemons:
         return self.manager
 
     def open_records(self, spec: MasterSpec) -> None:
-        """Open the directory of records, if the configuration has a smart daemon.
+        """Open the directory of pidfile records if the configuration has a smart daemon.
 
         Raises:
-            KernelError: it cannot be had, or is not to be trusted.
+            KernelError: The directory cannot be opened or is not trustworthy.
         """
         if has_smart(spec):
             self.get_manager().open(spec)
 
     def find_running(self, spec: DaemonSpec, run: RunId) -> Found | Absent | Unseen | HeldBy:
-        """See whether a smart daemon runs, and watch it if it does."""
+        """Check whether a smart daemon is running and, if so, monitor it."""
         if not self.get_manager().holds(spec.name):
             try:
                 self._table.reserve_fds(spec.name)
             except KernelError as error:
-                return Unseen(run, f"{spec.name} could not be looked for: {error}")
+                return Unseen(run, f"cannot check whether {spec.name} is running: {error}")
         return self.get_manager().look(spec, run)
 
     def record_launch(self, spec: DaemonSpec, leaf: Leaf) -> None:
@@ -114,7 +114,7 @@ class SmartDaemons:
         self.get_manager().launched(spec, run, smart, launch)
 
     def _create_run(self, spec: DaemonSpec, run: RunId) -> SmartLife:
-        """Return an empty life of a smart daemon, which is among the lives from now on."""
+        """Add a smart daemon run, still without a process, to the run table and return it."""
         from lowsuper.pidfile.life import SmartLife, find_patience
 
         name = spec.name

@@ -1,4 +1,4 @@
-"""From the command line to a running master, and to its exit code."""
+"""Starts a master: loads the configuration, takes the instance lock and runs the event loop."""
 
 from __future__ import annotations
 
@@ -24,43 +24,43 @@ if TYPE_CHECKING:
     from lowsuper.process.spawn import Spawner
 
     class Listener(Protocol):
-        """Whom a master tells what becomes of it: who runs a command, or lowsuper-init."""
+        """The master's channel to its controlling process: `lowsuper run` or lowsuper-init."""
 
         @property
         def is_machine(self) -> bool:
-            """Whether it is the master of a machine."""
+            """Whether the master runs under lowsuper-init."""
 
         @property
         def early(self) -> Early | None:
             """Daemons that were started before the master."""
 
         def adapt(self, spec: MasterSpec) -> MasterSpec:
-            """Return a configuration as it is to be for a master behind another process."""
+            """Return the configuration with the controlling process's overrides applied."""
 
         def rename(self, name: str) -> bool:
-            """Choose another name when one is taken; return whether there can be another."""
+            """Choose another instance name after a conflict; return False if not allowed."""
 
         def begin_jailed(self) -> None:
-            """Be the process outside of a jail, to which signals are sent."""
+            """Report that this process supervises a jail and is controlled by signals."""
 
         def relay(self, words: list[str]) -> None:
-            """Pass on what the master in the jail tells."""
+            """Forward a message from the jailed master to the controlling process."""
 
         def attach(
             self, master: MasterProcess, supervisor: Supervisor, jail_fd: int = -1, /
         ) -> None:
-            """Speak for a master from now on, whose loop is about to begin."""
+            """Connect the channel to a master whose event loop is about to start."""
 
 
-COLLECT_AFTER = 50_000  # objects: a start makes fewer, and hardly any of them is garbage
+COLLECT_AFTER = 50_000  # more objects than startup allocates; few of those are garbage
 
 
 def _nothing() -> None:
-    """Nobody waits for the start."""
+    """Do nothing. The default callback when no process waits for startup."""
 
 
 def start_master(arguments: list[str], teller: Listener | None = None) -> int:
-    """Read the configuration, go to the background if asked to, and supervise."""
+    """Load the configuration, take the instance lock, run the master and return its exit code."""
     gc.set_threshold(COLLECT_AFTER)
     try:
         start = os.getcwd()
@@ -91,7 +91,7 @@ def _run_claimed(
     claimed: Claim,
     teller: Listener | None = None,
 ) -> int:
-    """Go to the background if asked to, and supervise, as the only master of its kind."""
+    """Daemonize if configured, open the log and run the master. The instance lock is held."""
     announce: Callable[[], None] = _nothing
     background = spec.daemonize or spec.daemonize2
     if background:
@@ -109,11 +109,11 @@ def _run_claimed(
     try:
         return _run_logged(spec, log, files, announce, prepared, claimed, teller)
     except BaseException:
-        log.drain()  # what was said before an error is what explains it
+        log.drain()  # the buffered lines may explain the error
         raise
 
 
-def _run_logged(  # noqa: PLR0917  # as they are made there
+def _run_logged(  # noqa: PLR0917
     spec: MasterSpec,
     log: Log,
     files: Files,
@@ -122,7 +122,7 @@ def _run_logged(  # noqa: PLR0917  # as they are made there
     claimed: Claim,
     teller: Listener | None,
 ) -> int:
-    """Supervise, in a jail if the configuration wants one; `prepared` is called before."""
+    """Run the master, in a jail if configured. Calls `prepared` before starting daemons."""
     if spec.jail is None:
         return _supervise(
             spec,
@@ -160,7 +160,7 @@ def _supervise(
     claim: Claim | None = None,
     teller: Listener | None = None,
 ) -> int:
-    """Run a master in this process until it has ended; see `master.process`."""
+    """Run a master in this process and return its exit code."""
     from lowsuper.core.events import Boot
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.master.process import MasterProcess
@@ -186,7 +186,7 @@ def _supervise(
 
 
 def _open_log(spec: MasterSpec, background: str | None) -> Log:
-    """Return the log, with what the configuration wants noticed as its first lines."""
+    """Open the master's log, after reporting the configuration's warnings."""
     from lowsuper.log.master import Log
 
     log = Log(spec.log_date, spec.log_format)
@@ -203,6 +203,6 @@ def _open_log(spec: MasterSpec, background: str | None) -> Log:
 
 
 def _first_log(spec: MasterSpec) -> str | None:
-    """Return the log file to begin with: logto2 waits for a drop of privileges."""
+    """Return the initial log file. `logto2` is opened only after any privilege drop."""
     drops = not spec.master_as_root and (spec.user is not None or spec.group is not None)
     return spec.logto if drops else spec.logto2 or spec.logto

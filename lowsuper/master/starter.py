@@ -79,7 +79,7 @@ class DaemonStarter:
             self.spares.use(spec)
 
     def start(self, spec: DaemonSpec, run: RunId) -> SpawnFailed | None:
-        """Start a program; what failed at once is returned, the rest comes as events."""
+        """Start a daemon. An immediate failure is returned; later results are events."""
         opened: list[int] = []
         try:
             start = self._prepare(spec, run, opened)
@@ -95,14 +95,14 @@ class DaemonStarter:
         try:
             self._track(spec, run, start, child, leaf)
         except Exception:
-            # The next start will not know of it.
+            # An untracked process would keep running alongside the next run.
             self._signaller.kill(spec.name, run)
             send_signal(child.pidfd, SIGKILL, group=True)
             raise
         return None
 
     def _prepare(self, spec: DaemonSpec, run: RunId, opened: list[int]) -> Start:
-        """Create what one run needs. The caller closes the descriptors added to `opened`."""
+        """Create a run's resources. The caller closes the descriptors added to `opened`."""
         self._table.reserve_fds(spec.name)
         if spec.listen:
             self.repair_sockets(spec)
@@ -150,7 +150,7 @@ class DaemonStarter:
     def _create_run(
         self, run: RunId, plan: SpawnPlan, child: Child, leaf: Leaf | None, rung: str
     ) -> Life:
-        """Return a life of a daemon that ends with us, which is among the lives from now on."""
+        """Add a plain daemon's process to the run table, and return the new run."""
 
         def post(event: DaemonEvent) -> None:
             self._post(life.name, event)
@@ -163,10 +163,10 @@ class DaemonStarter:
         return life
 
     def _request_spare(self, spec: DaemonSpec, run: RunId) -> None:
-        """Have the next process of a daemon prepared, if it is worth it: see `core.spare`."""
+        """Request a spare process for a daemon's next run, if useful: see `core.spare`."""
         if self.spares is None:
             if run == 1 and not self._wants_spares:
-                return  # as with most daemons, for which it costs nothing, not even its import
+                return  # the common case; avoids the import
             from lowsuper.process.spare import Spares
 
             self.spares = Spares(
@@ -179,7 +179,7 @@ class DaemonStarter:
         self.spares.expect(spec, run + 1)
 
     def _prepare_spare(self, spec: DaemonSpec) -> Start | None:
-        """Return what a daemon would be started with now; None: there is no room for more."""
+        """Prepare the start of a spare process, or return None if descriptors are scarce."""
         if not self._table.reserve.is_ample(self._table.count_stop_fds()):
             return None
         return self._preparer.prepare(spec, anew=bool(spec.envfile))
@@ -200,11 +200,11 @@ class DaemonStarter:
         self._request_spare(spec, run)
 
     def find_sockets(self, spec: DaemonSpec) -> tuple[Listener, ...]:
-        """Return the sockets that are kept for a daemon: see `Preparer.find_sockets`."""
+        """Return a daemon's listening sockets, or raise KernelError."""
         return self._preparer.find_sockets(spec)
 
     def repair_sockets(self, spec: DaemonSpec) -> None:
-        """Repair a daemon's unusable sockets: see `Sockets.repair`."""
+        """Reopen a daemon's unusable listening sockets, or raise KernelError."""
 
         def before_close(fd: int) -> None:
             self._log_line(f"{spec.name}: a listening socket is unusable; reopening it")
@@ -215,7 +215,7 @@ class DaemonStarter:
 
 
 def fail_spawn(run: RunId, error: OSError) -> SpawnFailed:
-    """Return what is said of a start that failed before there was a process."""
+    """Convert an error that occurred before clone(2) into a SpawnFailed event."""
     if isinstance(error, KernelError):
         subject = error.subject
         return SpawnFailed(

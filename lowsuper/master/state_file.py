@@ -18,8 +18,11 @@ if TYPE_CHECKING:
     from lowsuper.core.handover import SavedState
 
 VERSION, OLDEST = 3, 1
-"""The format that is written, and the oldest that is read. Raise VERSION when an earlier release
-would do harm with the new state; that release then refuses it."""
+"""The current and the oldest readable version of the state format.
+
+Increment VERSION if an earlier release would misinterpret the new state; that release then refuses
+it.
+"""
 
 
 def write(state: SavedState) -> int:

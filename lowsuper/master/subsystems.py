@@ -1,7 +1,7 @@
-"""What only some configurations need of a master: statistics, legions, times, calls for daemons.
+"""The master's optional features: statistics, legions, schedules and socket activation.
 
-Without a need for it such a part costs nothing, not even its import. Once there it stays, and takes
-each new configuration.
+A subsystem is imported and created when a configuration first needs it. It then stays, and receives
+every later configuration.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ if TYPE_CHECKING:
     from lowsuper.timers.timetable import Timetable
 
     class Master(legions.Master, server.Master, activation.Owner, Protocol):
-        """What these parts need of the master's process: see `master.process`."""
+        """The parts of `MasterProcess` that the optional subsystems use."""
 
 
 class Subsystems:
-    """The parts that a configuration needs, and those that one before it has needed."""
+    """Creates the optional subsystems on demand, and forwards changes to them."""
 
     legions: Legions | None = None
     _stats: Stats | None = None
@@ -45,13 +45,12 @@ class Subsystems:
     _supervisor: Supervisor
 
     def __init__(self, master: Master, runtime: Runtime, claim: Claim | None) -> None:
-        """Begin without any; `close` ends those that there are."""
         self._master, self._runtime, self._claim = master, runtime, claim
 
     # The configuration.
 
     def watch_calls(self, spec: MasterSpec) -> None:
-        """Take those daemons that are started on demand, before sockets of others are closed."""
+        """Configure socket activation. Call this before obsolete sockets are closed."""
         if self._activation is None:
             if not any(each.start == ON_DEMAND for each in spec.daemons):
                 return
@@ -63,10 +62,10 @@ class Subsystems:
         self._activation.use(spec)
 
     def serve_stats(self, spec: MasterSpec) -> None:
-        """Serve statistics, if the configuration wants that.
+        """Open or update the stats and metrics sockets, if configured.
 
         Raises:
-            LowsuperError: a socket of these cannot be had.
+            LowsuperError: A socket cannot be opened.
         """
         if spec.stats is None and spec.metrics is None and self._stats is None:
             return
@@ -97,7 +96,7 @@ class Subsystems:
         self._use_timetable(spec)
 
     def use(self, spec: MasterSpec) -> None:
-        """Take another configuration; who watches calls for daemons has it already."""
+        """Apply a new configuration to every subsystem except socket activation."""
         try:
             self.serve_stats(spec)
         except (LowsuperError, OSError) as error:
@@ -127,10 +126,10 @@ class Subsystems:
             self._timetable = Timetable(self._runtime.loop, self._master)
         self._timetable.use(spec)
 
-    # Turns.
+    # Updates and queries.
 
     def moved(self, name: str, state: State) -> None:
-        """Take note that a daemon is in another state now."""
+        """Notify socket activation and legions that a daemon has changed state."""
         if self._activation is not None:
             self._activation.moved(name)
         if self.legions is not None:
@@ -139,7 +138,7 @@ class Subsystems:
                 self.legions.moved(legion)
 
     def end_turn(self) -> None:
-        """Follow what has happened in a turn."""
+        """Update socket activation and legions at the end of an event loop iteration."""
         supervisor, activation, legions = self._supervisor, self._activation, self.legions
         attempt = self._runtime.attempt
         if activation is not None and supervisor.is_settled:
@@ -148,18 +147,18 @@ class Subsystems:
             attempt(lambda: legions.follow(supervisor.master.phase))
 
     def next_run(self, name: str) -> Ns | None:
-        """Return when a daemon runs next, CLOCK_REALTIME; None: at no certain time."""
+        """Return the CLOCK_REALTIME time of a daemon's next scheduled run, or None."""
         if self._timetable is None or name in self._supervisor.master.held:
             return None
         return self._timetable.next_run(name)
 
     def legion_deadline(self, legion: str) -> Ns:
-        """Return until when this node is a legion's lord, CLOCK_BOOTTIME; 0: nothing limits it."""
+        """Return when this node's leadership expires (CLOCK_BOOTTIME), or 0 for no limit."""
         legions = self.legions
         return 0 if legions is None else legions.until_of(legion)
 
     def legion_environment(self, spec: DaemonSpec, environment: Environment) -> Environment:
-        """Return the environment of a legion's daemon."""
+        """Return a daemon's environment with its legion's variables added."""
         legions = self.legions
         return environment if legions is None else legions.adapt(spec, environment)
 
@@ -180,13 +179,13 @@ class Subsystems:
             self._use_legions(spec, saved["legions"])
 
     def resume_timetable(self, spec: MasterSpec, saved: SavedSubsystems) -> None:
-        """Take over the planned runs."""
+        """Restore the times of the scheduled runs."""
         self._use_timetable(spec)
         if self._timetable is not None and saved["timetable"] is not None:
             self._timetable.resume(saved["timetable"])
 
     def resume_idle(self, saved: SavedSubsystems) -> None:
-        """Take over the `idle_stop` deadlines, after `watch_calls`."""
+        """Restore the `idle_stop` deadlines. Call `configure_activation` first."""
         if self._activation is not None:
             self._activation.resume(saved["idle"])
 
@@ -196,13 +195,12 @@ class Subsystems:
             self._stats = self._make_stats()
             self._stats.resume(spec, _find_owner(spec), saved["stats"])
 
-    # Ends.
+    # Shutdown.
 
     def close(self, run_turn: Callable[[], None]) -> None:
-        """End all but the statistics, which tell of the end.
+        """Close every subsystem except statistics, which stay available during shutdown.
 
-        Args:
-            run_turn: runs a turn of the master, for a legion that has to be told.
+        `run_iteration` drives the event loop while the master leaves its legions.
         """
         legions, attempt = self.legions, self._runtime.attempt
         if legions is not None:
@@ -213,7 +211,7 @@ class Subsystems:
             attempt(self._activation.close)
 
     def close_stats(self) -> None:
-        """End the statistics."""
+        """Close the stats and metrics sockets."""
         if self._stats is not None:
             self._runtime.attempt(self._stats.close)
 
