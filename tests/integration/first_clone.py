@@ -20,13 +20,14 @@ def end(*_):
 
 
 if __name__ == "__main__":
-    os.pidfd_open = lambda *_: os.open("/dev/null", os.O_RDONLY)
     from lowsuper import importer
     from lowsuper.cli import main
 
     importer.install()
+    from lowsuper.linux import native
     from lowsuper.process import spawn
 
+    native.pidfd_open = lambda *_: os.open("/dev/null", os.O_RDONLY)
     spawn._spawn = end
 
     sys.exit(main(sys.argv[1:]) or 1)
