@@ -330,9 +330,8 @@ class MasterProcess:
         self.access.withdraw()
         self.subsystems.close_stats()
         state = self._supervisor.master
-        attempt(
-            lambda: self.logs.end_tee(state.asked + state.impatient)
-        )  # before `domains.close`, because the tee is in the master's cgroup
+        # Stop the tee first, because it runs in a cgroup that is removed next.
+        attempt(lambda: self.logs.end_tee(state.asked + state.impatient))
         attempt(self.domains.close)
         if self._gate is not None:
             self._gate.server = None

@@ -80,9 +80,8 @@ class RunTable:
         count = max(RELEASE_BATCH, len(self._finished) - len(self.current))  # bounds the backlog
         over, self._finished = self._finished[:count], self._finished[count:]
         if self._finished:
-            self._loop.set_timer(
-                RELEASE_TIMER, self._loop.now(), lambda: None
-            )  # forces another iteration
+            # The timer only forces another iteration.
+            self._loop.set_timer(RELEASE_TIMER, self._loop.now(), lambda: None)
         # A run is listed twice if it finished and was replaced in the same iteration.
         for life in dict.fromkeys(over):
             if self.current.get(life.name) is life:
