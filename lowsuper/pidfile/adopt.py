@@ -147,7 +147,7 @@ class Governor:
     # Manual adoption, which overrides the pidfile.
 
     def vouch(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
-        """Register a process for manual adoption; see `ManualAdoptions.request`."""
+        """Register a process for manual adoption; see `ManualAdoptions`."""
         if self._words is None:
             from lowsuper.pidfile.vouch import Words
 

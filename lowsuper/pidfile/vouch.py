@@ -53,7 +53,7 @@ class Words:
     def vouch(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
         """Validate and register a process for adoption, yielding to the event loop.
 
-        The next pidfile check adopts the process, unless it has exited or `cancel` was called.
+        The next pidfile check adopts the process, unless it exits or the request is cancelled.
 
         Args:
             spec: A smart daemon that is not running.
