@@ -109,6 +109,18 @@ def test_the_checker_finds_known_faults(tmp_path, previous):
 
 
 @needs_root
+def test_slow_stop_during_startup_does_not_delay_an_on_demand_start(tmp_path, needs_compiler):
+    daemons = [
+        plan.Daemon(features=["ready-file"], state="starting", is_cold=True),
+        plan.Daemon(features=[], state="stopping", is_cold=False),
+        plan.Daemon(features=["on-demand"], state="quitting", is_cold=False),
+    ]
+    scenario = plan.Scenario(seed=0, options={}, daemons=daemons, operations=["touch"])
+    result = runner.Campaign(tmp_path, runner.PROGRAM, runner.PROGRAM).play(scenario)
+    assert not result["violation"], result["details"]
+
+
+@needs_root
 def test_two_minute_slice(tmp_path, previous):
     campaign = runner.Campaign(tmp_path, runner.PROGRAM, previous)
     campaign.run(plan.scenarios(0), seconds=120, jobs=4)

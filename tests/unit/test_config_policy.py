@@ -335,6 +335,13 @@ def test_watchdog_ends_it_by_abort_and_counts_as_a_failure():
     assert play.state == Over(1, "failed", 6)
 
 
+def test_watchdog_counts_as_a_failure_even_if_the_daemon_exits_with_zero():
+    play = Play(restart="on-failure").start()
+    play(WatchdogMissed(1, Ns(SECOND)))
+    play.die(0)
+    assert isinstance(play.state, Backoff | Starting)
+
+
 # What people ask for.
 
 

@@ -69,7 +69,8 @@ def step(  # noqa: PLR0911  # one case per event
             return _mind_health(spec, state, event, now)
         case WatchdogMissed():
             note = DaemonSilent(spec.name, state.pid, event.silence)
-            return _fail(spec, state, SIGABRT, CRASHED, note, why="watchdog", now=now)
+            then = CRASHED if spec.control else UNREADY  # a failure even if it exits with 0
+            return _fail(spec, state, SIGABRT, then, note, why="watchdog", now=now)
         case Ready() | Unready():
             return state, ()
         case _:

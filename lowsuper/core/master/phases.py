@@ -118,7 +118,7 @@ def _go_on(spec: MasterSpec, state: Master, daemons: Daemons, now: Ns) -> Result
     actions: Actions = ()
     if (state.again or state.applies) and _is_free(state, daemons):
         state, actions = _catch_up(spec, state, daemons, now)
-    if state.due and _is_free(state, daemons):
+    if state.due and _may_start_due(state, daemons):
         state, more = requests.begin_due(spec, state, daemons, now)
         actions = (*actions, *more)
     return state, actions
@@ -303,6 +303,13 @@ def _is_free(state: Master, daemons: Daemons) -> bool:
     """Return whether a reload may begin without interrupting a startup or another reload."""
     is_calm = state.phase == RUNNING or replacing.lacks_readiness(state, daemons)
     return is_calm and not state.loading
+
+
+def _may_start_due(state: Master, daemons: Daemons) -> bool:
+    """Return whether triggered starts may begin. A slow `lowsuper stop` does not delay them."""
+    if state.phase != RUNNING and state.held:
+        daemons = {name: each for name, each in daemons.items() if name not in state.held}
+    return _is_free(state, daemons)
 
 
 def _catch_up(spec: MasterSpec, state: Master, daemons: Daemons, now: Ns) -> Result:

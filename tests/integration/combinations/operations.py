@@ -339,6 +339,9 @@ def fail_health(bed, checker, targets):
 
 def _signal_auxiliaries(bed: Testbed, number: int) -> None:
     found = {pid: name for pid, (name, _) in list_processes().items() if name in AUXILIARY}
+    if number == signal.SIGSTOP:
+        # Known limit: the logger of an earlier master is not a child, so there is no CLD_STOPPED.
+        found = {pid: name for pid, name in found.items() if pid > bed.master.pid}
     bed.log("signal", number, found)
     for pid in found:
         with contextlib.suppress(ProcessLookupError):
