@@ -466,14 +466,16 @@ def send_fence(channel_fd: int, until: Ns) -> bool:
     survives.
 
     Returns:
-        False if the keeper is gone or is not reading requests.
+        False if the keeper is not reading requests. A keeper that has exited needs no deadline;
+        its exit is about to be reported and is handled by the restart policy.
     """
     try:
-        return _command(channel_fd, lib.LOWSUPER_FENCE, 0, until)
+        _command(channel_fd, lib.LOWSUPER_FENCE, 0, until)
     except KernelError as error:
         if error.errno != EAGAIN:
             raise
         return False
+    return True
 
 
 def _command(channel_fd: int, op: int, value: int, until: Ns = 0) -> bool:
