@@ -1,4 +1,4 @@
-"""Agents of legions, as a master starts them, with the test at the master's end of the channel."""
+"""Run real legion agents, with the test acting as their master."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from lowsuper.legion.start import CHANNEL_FD, ORDERS_FD, encode_orders
 
 SECRET = "xyzzy-plugh-a-secret-of-some-length"
 FREQ, TOLERANCE = SECOND // 5, 3 * SECOND // 2
-"""A fifteenth and a tenth of what they usually are."""
+"""One fifteenth and one tenth of the default values."""
 
 UID = 61190
-"""Whom an agent of root's becomes: the first of a range that nobody else uses."""
+"""UID that an agent started by root switches to: the first of an unused range."""
 
 PROGRAM = ("-I", "-m", "lowsuper.legion.agent")
 
@@ -62,7 +62,7 @@ def make_legion(address: Endpoint, nodes: tuple[Endpoint, ...], **fields: object
 
 
 class Agent:
-    """One agent, and everything that it has said."""
+    """An agent process and the messages received from it."""
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class Agent:
         program: tuple[str, ...] = PROGRAM,
     ):
         self.said: list[Record] = []
-        self.times: list[int] = []  # of each, CLOCK_BOOTTIME
+        self.times: list[int] = []  # CLOCK_BOOTTIME of each message
         self._seen = 0
         self.is_closed = False
         self.answers = True
@@ -87,7 +87,7 @@ class Agent:
         self.channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         if buffer:
             theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, buffer)
-        # A shell puts the descriptors where the agent looks for them.
+        # Use a shell to move the descriptors to the numbers that the agent expects.
         fds = tuple(fcntl.fcntl(fd, fcntl.F_DUPFD, 10) for fd in (theirs.fileno(), orders))
         script = f'exec "$@" {CHANNEL_FD}<&{fds[0]} {ORDERS_FD}<&{fds[1]}'
         command = ["bash", "-c", script, "bash", *prefix, sys.executable, *program]
@@ -108,10 +108,10 @@ class Agent:
     def fileno(self) -> int:
         return self.channel.fileno()
 
-    # What it says.
+    # Messages.
 
     def read(self) -> None:
-        """Take what it has said, and answer leases and resignations as a master does."""
+        """Read pending messages and acknowledge Lease and Resign as a master would."""
         while not self.is_closed:
             try:
                 data = self.channel.recv(messages.MESSAGE_MAX)
@@ -134,7 +134,7 @@ class Agent:
         self.channel.send(messages.encode(message))
 
     def of(self, kind: type, **fields: object) -> list[Record]:
-        """Return the messages of a kind that have these values."""
+        """Return the received messages of a type that have the given field values."""
         return [
             each
             for each in self.said
@@ -157,28 +157,28 @@ class Agent:
 
     @property
     def leads(self) -> bool:
-        """Whether its last lease has not been given up, and is not over."""
+        """Whether the agent holds an unexpired lease and has not resigned."""
         titles = [each for each in self.said if isinstance(each, messages.Lease | messages.Resign)]
         return bool(titles) and isinstance(titles[-1], messages.Lease) and titles[-1].until > now()
 
     def status(self, name: str) -> str:
-        """Return a line of /proc/PID/status, without its name."""
+        """Return the value of a field in /proc/PID/status."""
         for line in Path(f"/proc/{self.pid}/status").read_text().splitlines():
             if line.startswith(f"{name}:"):
                 return line.partition(":")[2].strip()
-        raise AssertionError(f"there is no {name}")
+        raise AssertionError(f"missing status field {name}")
 
-    # Its end.
+    # Shutdown.
 
     def wait(self) -> int:
-        """Wait for its end, and return its exit code."""
+        """Wait for the agent to exit and return its exit code."""
         return self.process.wait(DEADLINE)
 
     def kill(self) -> None:
         self.process.kill()
 
     def close(self) -> str:
-        """End it, and return what it wrote to standard error."""
+        """Kill the agent and return its standard error output."""
         self.channel.close()
         self.is_closed = True
         if self.process.poll() is None:
@@ -188,7 +188,7 @@ class Agent:
 
 
 class Agents:
-    """Starts agents and hears all of them."""
+    """Start agents and collect their messages."""
 
     def __init__(self) -> None:
         self.all: list[Agent] = []
@@ -199,7 +199,7 @@ class Agents:
         return agent
 
     def wait(self, condition: Callable[[], object], timeout: float = DEADLINE) -> None:
-        """Hear all agents until the condition holds."""
+        """Read messages from all agents until the condition holds."""
         end = time.monotonic() + timeout
         while not condition():
             left = end - time.monotonic()
@@ -210,7 +210,7 @@ class Agents:
                 each.read()
 
     def hear(self, seconds: float) -> None:
-        """Hear all agents for a time, in which something must not happen."""
+        """Read messages for a fixed time, to check that an event does not occur."""
         end = time.monotonic() + seconds
         self.wait(lambda: time.monotonic() >= end)
 
@@ -225,8 +225,8 @@ def now() -> int:
 
 
 def rss_of(pid: int) -> int:
-    """Return the memory of a process that is its own, in bytes."""
+    """Return the anonymous resident memory of a process in bytes."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("RssAnon:"):
             return int(line.split()[1]) << 10
-    raise AssertionError("there is no RssAnon")
+    raise AssertionError("missing status field RssAnon")

@@ -1,10 +1,12 @@
 #!/usr/bin/env python3
-"""Be a machine that has just started, and run a program as its master: ROOT PROGRAM [ARGUMENT]...
+"""Run a program as the master of a simulated, freshly booted host.
 
-In pid, mount, uts, ipc, net and cgroup namespaces of its own, with a root directory that has this
-machine's programs and the files of ROOT, and where nothing else is mounted: no /proc, no /dev. It
-ends with the status of the program, and everything else ends with it. With TEST_INIT process 1 is
-that lowsuper-init, on TEST_CONSOLE.
+Usage: bare_machine.py ROOT PROGRAM [ARGUMENT]...
+
+The program runs in new PID, mount, UTS, IPC, network and cgroup namespaces. The root directory
+contains the host's programs and the files in ROOT; /proc and /dev are not mounted. This script
+exits with the program's status, which kills all remaining processes. If TEST_INIT is set, that
+lowsuper-init runs as PID 1 with TEST_CONSOLE as its console.
 """
 
 import os
@@ -22,7 +24,7 @@ def attach(source, target, kind=b"", flags=0):
 
 
 def make_root(files):
-    """Make the root directory, and return it."""
+    """Create the root directory and return its path."""
     root = f"{files}/.root"
     os.makedirs(root, exist_ok=True)
     attach("none", root, b"tmpfs")
@@ -30,7 +32,7 @@ def make_root(files):
     for path in sorted(places):
         target = f"{root}{path}"
         if not os.path.exists(path) or os.path.lexists(target):
-            continue  # what is below another one is there with it
+            continue  # missing, or covered by the bind mount of a parent
         if os.path.islink(path):
             os.symlink(os.readlink(path), target)
         else:
@@ -64,10 +66,10 @@ def main(files, *command):
     child = os.fork()
     if child:
         sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) & 0xFF)
-    # The death of who has started us is the end of everything.
+    # Tear down the namespace if the parent dies.
     mount.set_parent_death_signal(9)
     for link in os.environ.pop("TEST_LINK", "").split():
-        # busybox chooses the name of the other end itself.
+        # busybox chooses the name of the veth peer itself.
         os.system(f"busybox ip link add {link} type veth")
         os.system(f"busybox ip link set veth0 name far-{link}")
     root = make_root(files)

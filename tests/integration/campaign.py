@@ -1,22 +1,28 @@
-"""The whole fault campaign of the Legion, with figures; as root, for some 20 minutes.
+"""Run the legion fault injection campaign and print statistics.
+
+Requires root and takes about 20 minutes.
 
     python tests/integration/campaign.py [simulation] [faults] [takeovers] [stills] [outages]
         [--from N] [--count N] [--kind lowsuper|uWSGI|etcd]
 
-Without a name it does all:
+All suites run by default.
 
-simulation  500 schedules in a simulated network, in every other one of which somebody changes
-            secrets, quorums and nodes: two daemons at once, and how soon there is one again
-faults      30 schedules with real masters in network namespaces, which are killed, stopped and cut
-            off, on a bad wire and with clocks that jump; the same with uWSGI nodes
-takeovers   30 times a lord that is stopped, one that is killed and one that is cut off, with the
-            times of the defaults; the same with uWSGI
-stills      10 times a lord whose processes are stopped, and one that is restarted while another
-            node is away; the same with uWSGI
-outages     5 times a lord that is cut off for 3, 5, 7 and 9 s; by packets, and by etcd
+simulation: 500 schedules on a simulated network, half of which change secrets, quorums and nodes.
+Reports concurrent daemons and recovery time.
 
-TEST_UWSGI names the uWSGI to compare with, JOBS how many legions there are at a time (6).
-A schedule that fails is named, with all that its nodes have said, and the exit code is 1.
+faults: 30 schedules that kill, suspend and isolate real masters in network namespaces, with an
+unreliable network and clock jumps. Repeated with uWSGI.
+
+takeovers: 30 rounds of stopping, killing and isolating the lord, with default timing. Repeated with
+uWSGI.
+
+stills: 10 rounds of suspending the lord, and of restarting it while another node is down. Repeated
+with uWSGI.
+
+outages: 5 rounds of isolating the lord for 3, 5, 7 and 9 s, with UDP and with etcd.
+
+TEST_UWSGI selects the uWSGI binary. JOBS is the number of concurrent legions (default: 6). A failed
+schedule is printed with the output of its nodes, and the exit code is 1.
 """
 
 from __future__ import annotations
@@ -49,7 +55,7 @@ def say(text: str) -> None:
 
 
 def play_one(what: str, kind: str, seed: int) -> dict[str, object]:
-    """Play one schedule, in this process."""
+    """Run one schedule in this process."""
     if what == "simulation":
         sys.path.insert(0, str(SIMULATION))
         from test_legion import Chaos, Operator
@@ -57,7 +63,7 @@ def play_one(what: str, kind: str, seed: int) -> dict[str, object]:
 
         found = [simulate(each, (Chaos, Operator)[each % 2]) for each in range(seed, seed + 50)]
         overlaps = sum(bool(world.overlaps) for world in found)
-        # How long nobody ran a daemon once it was calm, as a part of what is allowed.
+        # Downtime after the faults stopped, and the allowed maximum.
         calm = [world.nobody for world in found if hasattr(world, "nobody")]
         return {
             "daemons": sum(len(world.starts) for world in found),
@@ -75,7 +81,7 @@ def play_one(what: str, kind: str, seed: int) -> dict[str, object]:
 
 
 def play_apart(what: str, kind: str, seed: int) -> dict[str, object] | None:
-    """Play one schedule in a process of its own, whose children are all that it looks for."""
+    """Run one schedule in a subprocess, so that its leak checks see only its own children."""
     words = [sys.executable, __file__, "--one", what, kind, str(seed)]
     done = subprocess.run(
         words, check=False, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
@@ -87,7 +93,7 @@ def play_apart(what: str, kind: str, seed: int) -> dict[str, object] | None:
 
 
 def spread(values: list[float]) -> str:
-    """Return the least, the median, the 95th percentile and the greatest, in seconds."""
+    """Format the minimum, median, 95th percentile and maximum in seconds."""
     values = sorted(values)
     spots = [values[min(len(values) - 1, int(share * len(values)))] for share in (0, 0.5, 0.95, 1)]
     return "".join(f"{spot:8.2f}" for spot in spots)
@@ -102,8 +108,8 @@ def show(what: str, kind: str, results: list[dict]) -> None:
         count = 50 * len(results)
         say(f"{what}: {count} schedules, {daemons} daemons, {overlaps} with two at once")
         share, seconds = (max(each[key] for each in results) for key in ("nobody", "seconds"))
-        say(f"  when it was calm again nobody ran one for {seconds:.1f} s at most,")
-        say(f"  and for {100 * share:.0f} % of what its times allow")
+        say(f"  longest downtime after the faults stopped: {seconds:.1f} s,")
+        say(f"  at most {100 * share:.0f} % of the allowed downtime")
         return
     clashes = sum(bool(each["clashes"]) for each in results)
     say(f"{what}, {kind}: {len(results)} schedules, {clashes} with two daemons at once")
@@ -114,14 +120,14 @@ def show(what: str, kind: str, results: list[dict]) -> None:
             again = spread([each["recovered"] for each in results])
             say(f"{'':20}{HEAD}\n{'  best node again':20}{again}")
     else:
-        title = "nobody ran, s" if what == "outages" else "the lord was..."
+        title = "downtime, s" if what == "outages" else "fault on the lord"
         say(f"  {title:18}{HEAD}")
         for fault in LINES[what]:
             say(f"  {fault:18}{spread([each[fault] for each in results])}")
 
 
 def leave(*_: object) -> None:
-    """End in order, undisturbed by the same signal of somebody else."""
+    """Exit cleanly, ignoring further SIGTERMs during cleanup."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     sys.exit(1)
 
@@ -129,7 +135,7 @@ def leave(*_: object) -> None:
 def main() -> int:
     if sys.argv[1:2] == ["--one"]:
         what, kind, seed = sys.argv[2:]
-        # Who ends the campaign ends all of it, in order: nodes and networks go, too.
+        # Clean up nodes and networks when the campaign is terminated.
         signal.signal(signal.SIGTERM, leave)
         prctl.set_pdeathsig(signal.SIGTERM)
         say(json.dumps(play_one(what, kind, int(seed))))

@@ -1,7 +1,7 @@
-"""Nodes with clocks of their own: what counts from the boot, and the day's, which a test may set.
+"""Legion nodes with independent boot-time clocks and adjustable wall clocks.
 
-CLOCK_BOOTTIME and CLOCK_MONOTONIC come from a time namespace. There is none for CLOCK_REALTIME, so
-the programs of a node find a library in /etc/ld.so.preload, in mounts of their own: `dayclock.c`.
+CLOCK_BOOTTIME and CLOCK_MONOTONIC come from a time namespace. CLOCK_REALTIME is not namespaced, so
+`dayclock.c` is loaded through /etc/ld.so.preload in a private mount namespace.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ MOUNT = 'mount -t overlay etc -o lowerdir=$0:/etc /etc; exec "$@"'
 
 
 class ClockedPlace(Place):
-    """A network whose programs have clocks of their own."""
+    """A network namespace whose processes have independent clocks."""
 
     def __init__(self, number: int, directory: Path, since_boot: int):
-        """Make both.
+        """Create the namespaces and build the preload library.
 
         Args:
-            number: as of Place.
-            directory: for its files; must be there, and empty.
-            since_boot: seconds by which the machine has been up for longer there.
+            number: Node number.
+            directory: An existing empty directory for the node's files.
+            since_boot: Seconds to add to the host's uptime.
         """
         self._directory = directory
         library = str(directory / Path(LIBRARY).name)
@@ -50,5 +50,5 @@ class ClockedPlace(Place):
         return (*super().prefix, time, *mounts, "sh", "-ec", MOUNT, str(self._directory))
 
     def set_day(self, ahead: int) -> None:
-        """Let the clock of the day be ahead of the machine's by so many seconds, or behind."""
+        """Set the offset of the node's wall clock from the host's, in seconds."""
         self._ahead[:] = struct.pack("=q", ahead)

@@ -1,4 +1,4 @@
-"""Fixtures of the tests with real masters, and the proof at their end that nothing is left."""
+"""Fixtures and leak checks for tests that run real masters."""
 
 from __future__ import annotations
 
@@ -21,23 +21,23 @@ NOBODY = 65534
 
 @pytest.fixture(scope="session", autouse=True)
 def nothing_is_left(tmp_path_factory):
-    """Compare the machine before and after all tests of this process."""
+    """Check that the test session leaks no host resources."""
     before = Snapshot(tmp_path_factory.getbasetemp())
     yield
     problems = before.compare()
-    assert not problems, "left by the tests:\n" + "\n".join(problems)
+    assert not problems, "leaked by the tests:\n" + "\n".join(problems)
 
 
 @pytest.fixture
 def own_mounts():
-    """Run the test where nobody else mounts anything; it leaves the mount table as it was."""
+    """Run the test in a private mount namespace and check that it leaks no mounts."""
     with jails.own_mounts():
         yield
 
 
 @pytest.fixture
 def not_root():
-    """Return what makes root an ordinary user for the rest of the test; others are one already."""
+    """Yield a function that drops root privileges, if any, for the rest of the test."""
     uid, gid = os.geteuid(), os.getegid()
 
     def become_nobody() -> None:
@@ -58,7 +58,7 @@ def masters(tmp_path):
 
 @pytest.fixture
 def wire():
-    """Connect three networks; see `wires.Wire`."""
+    """Yield a virtual network that connects three network namespaces."""
     found = Wire(3)
     yield found
     found.close()
@@ -66,7 +66,7 @@ def wire():
 
 @pytest.fixture
 def legion(wire, masters):
-    """Start the nodes of a legion on that wire; see `legions.Legion`."""
+    """Yield a legion whose nodes run on the virtual network."""
     found = Legion(masters, wire)
     yield found
     found.close()
@@ -84,7 +84,7 @@ def open_masters():
 
 
 def run_masters(directory):
-    # What loses its parent becomes our child, and so cannot hide from the checks.
+    # Adopt orphans so that the leak checks see them.
     native.set_child_subreaper()
     found = Masters(directory)
     try:

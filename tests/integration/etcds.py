@@ -1,12 +1,12 @@
-"""Real etcd clusters on the loopback, what disturbs them, and nodes that contend for a title there.
+"""Real etcd clusters on loopback, a faulty proxy and nodes that compete for leadership.
 
-A contender is a process with the real engine and the part of a master that matters here: it starts
-a daemon when it is the lord and ends it in time. The daemon is a process of its own, which holds a
-lock for as long as it lives and sees to its deadline itself, as the guard does for real ones: it
-does not matter what has become of its contender. `clash` in the journal is the proof of two.
+A contender runs the real election engine and a minimal master, which starts a daemon when it
+becomes lord and stops it before the lease expires. The daemon holds a lock while it runs. It
+enforces its own deadline even if the contender dies, as the guard does for real daemons. A `clash`
+entry in the journal means that two daemons ran concurrently.
 
-    python etcds.py contend ORDERS      what a Contender runs
-    python etcds.py hold JOURNAL ...    what that runs as its daemon
+    python etcds.py contend ORDERS      run a contender
+    python etcds.py hold JOURNAL ...    run a contender's daemon
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ import urllib.request
 from pathlib import Path
 
 DEADLINE = 20.0
-LOOK = 2.0  # seconds for a server to say how it is, before another is asked
+LOOK = 2.0  # seconds to wait for a server's status before trying the next
 SECOND = 1_000_000_000
 MS = SECOND // 1000
 
@@ -38,7 +38,7 @@ MS = SECOND // 1000
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports that nobody had a moment ago."""
+    """Return ports that were free a moment ago."""
     sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
     ports = [each.getsockname()[1] for each in sockets]
     for each in sockets:
@@ -59,7 +59,7 @@ class Member:
         prefix: tuple[str, ...] = (),
     ):
         self.name, self.url, self.arguments, self.log = name, url, arguments, log
-        self.prefix = prefix  # what runs it elsewhere
+        self.prefix = prefix  # command prefix that enters a namespace
         self.port = int(url.rpartition(":")[2])
         self._context = context
         self.process: subprocess.Popen | None = None
@@ -79,7 +79,7 @@ class Member:
         signal.pidfd_send_signal(self.pidfd, number)
 
     def kill(self) -> None:
-        """Kill it, and reap it."""
+        """Kill and reap the server."""
         if self.process is None:
             return
         if self.process.poll() is None:
@@ -89,7 +89,7 @@ class Member:
         os.close(self.pidfd)
 
     def ask(self, path: str, patience: float = DEADLINE, **body: object) -> dict:
-        """Ask it without any library of ours. OSError: it cannot, or does not want to."""
+        """Send a request without using lowsuper's client; raise OSError on failure."""
         data = json.dumps(body).encode()
         url = f"{self.url}/v3/{path}"
         with urllib.request.urlopen(url, data, timeout=patience, context=self._context) as answer:
@@ -101,13 +101,13 @@ class Member:
 
 
 def list_arguments(name: str, client: str, peers: dict[str, str], place: Path) -> list[str]:
-    """Return the arguments of one server.
+    """Return the command-line arguments of an etcd server.
 
     Args:
-        name: its name.
-        client: the URL that it answers at.
-        peers: the URLs that the servers talk to each other at, by their names.
-        place: a directory of its own.
+        name: Member name.
+        client: URL for client requests.
+        peers: Peer URLs by member name.
+        place: Data directory.
     """
     peer = peers[name]
     return [
@@ -121,10 +121,10 @@ def list_arguments(name: str, client: str, peers: dict[str, str], place: Path) -
 
 
 class Cluster:
-    """An etcd of `size` members. Use `close` at the end."""
+    """An etcd cluster of `size` members. The caller must call `close`."""
 
     def __init__(self, directory: Path, size: int = 3, *, tls: Certificates | None = None):
-        assert shutil.which("etcd"), "see `need`"
+        assert shutil.which("etcd"), "etcd is not installed"
         self.directory, self.size, self.tls = directory, size, tls
         for attempt in range(5):
             self.members = self._make(attempt)
@@ -158,7 +158,7 @@ class Cluster:
         return [member.url for member in self.members]
 
     def wait_ready(self) -> bool:
-        """Return whether all members are up; False: one has ended, a port was taken."""
+        """Wait for all members; return False on timeout or if one exits (port in use)."""
         end = time.monotonic() + DEADLINE
         while time.monotonic() < end:
             if any(member.process.poll() is not None for member in self.members):
@@ -189,14 +189,14 @@ class Cluster:
 
 
 class Certificates:
-    """A certificate authority, a certificate of a server, one of a client; and a stranger's."""
+    """A test CA with server and client certificates, and a second, unrelated CA."""
 
     def __init__(self, directory: Path):
         self.directory = directory
         self._now = int(time.time())
         ca_key, self._issuer, self.ca = self._make_ca("ca")
         self.server = self._make("server", ca_key)
-        # etcd takes no common name over its gateway where there are users.
+        # With authentication enabled, etcd's gateway rejects certificates with a common name.
         self.client = self._make("client", ca_key, has_name=False)
         self.named = self._make("named", ca_key)
         _, _, self.other_ca = self._make_ca("other")
@@ -259,7 +259,7 @@ class Certificates:
 
 
 class Proxy:
-    """A way to a server that can be bad: `delay` seconds later, or never if `is_deaf`."""
+    """A TCP proxy that delays data by `delay` seconds, or drops it if `is_deaf` is set."""
 
     def __init__(self, port: int):
         self.target = port
@@ -313,7 +313,7 @@ class Proxy:
             each.close()
 
 
-# Contenders, as tests see them.
+# Test-side handles for contenders.
 
 
 class Contender:
@@ -351,7 +351,7 @@ class Contender:
         self.process.stdin.flush()
 
     def read(self, timeout: float) -> bool:
-        """Take what it has said; return False at its end."""
+        """Read pending messages; return False at EOF."""
         ready, _, _ = select.select([self.process.stdout], [], [], max(0.0, timeout))
         if not ready:
             return True
@@ -361,7 +361,7 @@ class Contender:
         return bool(data)
 
     def wait(self, kind: str, timeout: float = DEADLINE, **fields: object) -> dict:
-        """Return its next message of that kind with these fields; those before are consumed."""
+        """Wait for a message with this type and these fields, consuming earlier ones."""
         end = time.monotonic() + timeout
         while True:
             while self._seen < len(self.lines):
@@ -373,17 +373,17 @@ class Contender:
                 ):
                     return line
             alive = self.read(end - time.monotonic())
-            assert alive, f"ended, and no {kind} {fields} in {self.brief()}"
+            assert alive, f"contender exited without sending {kind} {fields}: {self.brief()}"
             assert time.monotonic() < end, f"no {kind} {fields} in {self.brief()}"
 
     def brief(self) -> str:
-        """Return what it has said, for a message."""
+        """Format the most recent messages for a failure report."""
         left_out = ("legion", "nodes", "votes", "quorum", "left_out")
         lines = [{k: v for k, v in line.items() if k not in left_out} for line in self.lines]
         return "\n".join(map(str, lines[-60:]))
 
     def drain(self) -> list[dict]:
-        """Return all that it has said so far."""
+        """Return all messages received so far."""
         before = -1
         while len(self.lines) != before:
             before = len(self.lines)
@@ -400,7 +400,7 @@ class Contender:
 
 
 class Arena:
-    """A legion, its nodes and the journal of its daemons. Use `close` at the end."""
+    """A legion's contenders and daemon journal. The caller must call `close`."""
 
     def __init__(self, directory: Path, servers: list[str]):
         self.journal = directory / "journal"
@@ -425,7 +425,7 @@ class Arena:
         return [entry for entry in self.entries if entry["what"] == what]
 
     def wait(self, number: int, timeout: float = DEADLINE) -> dict:
-        """Return what that start of a daemon has written, once it has."""
+        """Wait for the nth daemon start and return its journal entry."""
         end = time.monotonic() + timeout
         while len(found := self.of("up")) < number:
             assert time.monotonic() < end, (
@@ -438,7 +438,7 @@ class Arena:
         return found[number - 1]
 
     def check(self) -> None:
-        """Assert that there were never two daemons at once, and that tokens grew."""
+        """Assert that daemons never overlapped and that fencing tokens increased."""
         assert not self.of("clash"), self.entries
         tokens = [int(entry["token"]) for entry in self.of("up")]
         assert tokens == sorted(set(tokens)), tokens
@@ -448,7 +448,7 @@ class Arena:
         os.close(self.lifeline)
         for contender in self.contenders:
             contender.close()
-        # A daemon may outlive its contender; it does not outlive the lifeline.
+        # A daemon may outlive its contender, but exits when the lifeline pipe closes.
         end = time.monotonic() + DEADLINE
         if self.journal.exists():
             lock = os.open(f"{self.journal}.lock", os.O_RDWR)
@@ -457,12 +457,12 @@ class Arena:
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     break
                 except BlockingIOError:
-                    assert time.monotonic() < end, "a daemon does not end"
+                    assert time.monotonic() < end, "timed out waiting for a daemon to exit"
                     select.select([], [], [], 0.01)
             os.close(lock)
 
 
-# What they run.
+# Code that runs in the subprocesses.
 
 
 def now_boot() -> int:
@@ -470,7 +470,7 @@ def now_boot() -> int:
 
 
 def contend(orders: dict) -> None:
-    """Be a node: the engine, and as much of a master as it takes."""
+    """Run a node: the election engine and a minimal master."""
     from lowsuper.core.legion import Etcd, Legion
     from lowsuper.core.values import Origin, Secret
     from lowsuper.legion import messages
@@ -497,7 +497,7 @@ def contend(orders: dict) -> None:
 
 
 class Master:
-    """What starts and ends the daemon of a contender."""
+    """A minimal master that starts and stops a contender's daemon."""
 
     def __init__(self, orders: dict, legion, words, engine) -> None:
         self.orders, self.words = orders, words
@@ -534,7 +534,7 @@ class Master:
         os.write(1, (json.dumps(line) + "\n").encode())
 
     def take(self, message) -> None:
-        """Hear the engine."""
+        """Handle a message from the election engine."""
         line = {"kind": message.wire_name}
         for field in message.__match_args__:
             value = getattr(message, field)
@@ -560,7 +560,7 @@ class Master:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 pass_fds=(orders["lifeline"],),
-                # What is sent to the group of a contender is not for it.
+                # Signals for the contender's process group must not reach the daemon.
                 start_new_session=True,
             )
             self.pidfd = os.pidfd_open(self.daemon.pid)
@@ -579,7 +579,7 @@ class Master:
 
     def order(self, text: str) -> None:
         if self.daemon is not None:
-            # If it has ended its pidfd tells.
+            # The pidfd reports the daemon's exit.
             with contextlib.suppress(BrokenPipeError):
                 os.write(self.daemon.stdin.fileno(), f"{text}\n".encode())
 
@@ -593,7 +593,7 @@ class Master:
         self.say_busy()
 
     def say_busy(self) -> None:
-        # Not at once: the engine is in the midst of a step.
+        # Deferred because the engine is in the middle of a step.
         self.commands.append("busy")
 
     def hear_command(self) -> None:
@@ -618,7 +618,7 @@ class Master:
 
 
 def hold(journal: str, node: str, token: str, lifeline: str) -> None:
-    """Be a daemon: be alone, until told otherwise or until the deadline."""
+    """Run the daemon: hold the lock until a stop command or the deadline."""
 
     def note(what: str) -> None:
         fd = os.open(journal, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
@@ -639,7 +639,7 @@ def hold(journal: str, node: str, token: str, lifeline: str) -> None:
             continue
         data = os.read(0, 4096)
         if not data:
-            poll.unregister(0)  # its contender is dead, and it lives on until its deadline
+            poll.unregister(0)  # the contender died; keep running until the deadline
         *lines, orders = (orders + data).split(b"\n")
         if b"stop" in lines:
             break

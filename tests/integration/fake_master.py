@@ -1,6 +1,6 @@
-"""A master that is none: it speaks the protocol of the control socket, and its daemons are dicts.
+"""A fake master that implements the control protocol and stores daemons as dicts.
 
-With it the client is tested for what a real master rarely says, and for how quick it is.
+Used to test how the client handles rare responses, and to measure its speed.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from lowsuper.control import instance
 
 
 def daemon(name: str, **fields) -> dict:
-    """Return a daemon as the protocol has it; one that runs, unless `fields` say something else."""
+    """Return the protocol record of a running daemon, with `fields` overridden."""
     now = time.monotonic()
     base = {
         "name": name,
@@ -46,7 +46,7 @@ def daemon(name: str, **fields) -> dict:
 
 
 def ended(name: str, **fields) -> dict:
-    """Return a daemon that does not run."""
+    """Return the protocol record of a stopped daemon."""
     base = {"state": "stopped", "ready": False, "pid": None, "words": "down", "kill_domain": None}
     return daemon(name, **(base | fields))
 
@@ -65,7 +65,7 @@ def exit_of(code: int | None = 3, **fields) -> dict:
 
 
 class FakeMaster:
-    """Serves until it is closed. `answers` has functions for verbs that are to be answered so."""
+    """A fake control server. `answers` maps request names to custom handlers."""
 
     def __init__(self, directory: Path, name: str = "fake", file: str = "/etc/fake.ini"):
         self.name, self.file = name, file
@@ -73,7 +73,7 @@ class FakeMaster:
         self._claim.take(str(directory))
         self.path = directory / f"{name}.sock"
         self._listener = socket.socket(socket.AF_UNIX)
-        # However long the directory's path is.
+        # Bind through /proc to avoid the socket path length limit.
         self._listener.bind(f"/proc/self/fd/{self._claim.directory_fd}/{name}.sock")
         self._listener.listen(50)
         self._wake = socket.socketpair()
@@ -94,7 +94,7 @@ class FakeMaster:
         return self
 
     def asked(self, do: str) -> list[dict]:
-        """Return the requests of that verb, in order."""
+        """Return the received requests of one type, in order."""
         with self._lock:
             return [each for each in self.requests if each["do"] == do]
 
@@ -103,11 +103,11 @@ class FakeMaster:
             found = self._lock.wait_for(
                 lambda: len([each for each in self.requests if each["do"] == do]) >= count, 20
             )
-        assert found, f"nobody asked for {do}"
+        assert found, f"no {do} request was received"
         return self.asked(do)
 
     def close(self) -> None:
-        """End it; once is enough."""
+        """Stop the server. Safe to call more than once."""
         if self._listener.fileno() < 0:
             return
         self._wake[0].send(b"x")
@@ -125,7 +125,7 @@ class FakeMaster:
         self._claim.close()
 
     def change(self, name: str, **fields) -> None:
-        """Change a daemon, and tell those who listen."""
+        """Update a daemon and notify event subscribers."""
         with self._lock:
             self.daemons[name] |= fields
             event = {"schema": 1, "event": "changed", "daemon": name, "monotonic": time.monotonic()}

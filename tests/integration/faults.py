@@ -1,6 +1,6 @@
-"""Faults for legions of real masters, drawn from a seed, and legions that go through them.
+"""Seeded fault injection for legions of real masters.
 
-What decides whether two daemons ran at once is the lock that each of them holds: see `legions`.
+Each daemon holds a lock, which detects two daemons running concurrently.
 """
 
 from __future__ import annotations
@@ -30,31 +30,31 @@ FAULTS = (
     *("isolate", "mute", "deafen", "set the clock", "reload", "kill daemon"),
 )
 SPAN = 6.0 * TOLERANCE
-"""Seconds in which faults begin."""
+"""Length in seconds of the period in which faults start."""
 
 
 @dataclass(frozen=True)
 class Fault:
-    """Something that goes wrong for a time. `node` 0: the one whose daemon runs then."""
+    """A temporary fault. A `node` of 0 targets the current lord."""
 
-    at: float  # seconds after the first daemon
+    at: float  # seconds after the first daemon starts
     kind: str
     node: int
     lasts: float
-    ahead: int = 0  # of a clock, seconds
+    ahead: int = 0  # clock offset in seconds
 
 
 @dataclass(frozen=True)
 class Schedule:
-    """All that a seed decides."""
+    """The configuration and faults generated from one seed."""
 
     seed: int
     valors: tuple[int, ...]
-    cipher: str  # or "etcd", which elects then
+    cipher: str  # or "etcd" to elect through etcd
     unicast: bool
     smart: bool
-    words: str  # of the daemon
-    rung: str  # of the daemon's kill domain
+    words: str  # daemon arguments
+    rung: str  # kill domain type
     delay: tuple[float, float]
     loss: float
     twice: float
@@ -62,7 +62,7 @@ class Schedule:
 
 
 def draw(seed: int) -> Schedule:
-    """Return the schedule of a seed. Of eleven in a row each kind hits the first lord."""
+    """Generate a schedule. Consecutive seeds cycle through the types of first fault."""
     source = random.Random(seed)
     cipher = source.choice(["aes-256-cbc", "aes-256-gcm", "etcd"])
     kinds = (*FAULTS, "stop etcd") if cipher == "etcd" else FAULTS
@@ -97,7 +97,7 @@ def draw(seed: int) -> Schedule:
 
 @contextlib.contextmanager
 def open_legion(directory: Path, seed: int, **options: object) -> Iterator[Legion]:
-    """Have a legion of three nodes with clocks of their own; nothing of it is left after that."""
+    """Yield a three-node legion with independent clocks, and clean it up afterwards."""
     source = random.Random(seed)
 
     def make(number: int) -> ClockedPlace:
@@ -122,7 +122,7 @@ def open_legion(directory: Path, seed: int, **options: object) -> Iterator[Legio
 
 
 def start_etcd(legion: Legion) -> dict[int, Member]:
-    """Start a server of etcd on each node of a legion; the caller kills them."""
+    """Start an etcd server on each node. The caller must kill the servers."""
     places, directory = legion.wire.places, legion.masters.directory
     peers = {f"m{number}": f"http://{place.address}:2380" for number, place in places.items()}
     servers = {}
@@ -135,26 +135,26 @@ def start_etcd(legion: Legion) -> dict[int, Member]:
 
 
 class Ordeal:
-    """One legion that goes through a schedule."""
+    """Apply a fault schedule to a legion."""
 
     def __init__(self, legion: Legion, schedule: Schedule, *, uwsgi: bool = False):
         self.legion, self.schedule, self.uwsgi = legion, schedule, uwsgi
         self.places = legion.wire.places
         self.by_etcd = schedule.cipher == "etcd" and not uwsgi
         self.story: list[str] = []
-        self.servers: dict[int, Member] = {}  # of etcd, by their nodes
+        self.servers: dict[int, Member] = {}  # etcd servers by node number
         self._begun = 0.0
         self._later: list[tuple[float, int, Callable[[], None]]] = []
         self._counter = itertools.count()
         self._stopped: set[int] = set()
 
     def play(self) -> float:
-        """Play it, then let the faults end; return after how long the best node is the lord.
+        """Run the schedule and return the recovery time in seconds.
 
-        A uWSGI is not held to either; for it this is 0.
+        For uWSGI, nothing is checked and the result is 0.
 
         Raises:
-            AssertionError: it is not, or a lowsuper's daemon has found another one running.
+            AssertionError: The highest-valor node did not become lord, or daemons overlapped.
         """
         wire, schedule = self.legion.wire, self.schedule
         if self.by_etcd:
@@ -176,7 +176,7 @@ class Ordeal:
         return self.recover()
 
     def reload(self, number: int, *, renames: bool) -> None:
-        """Reload a master; with `renames` its daemon has another program, and so another name."""
+        """Reload a master. With `renames`, change the daemon's program and thus its name."""
         path = self.legion.masters.directory / f"node{number}.ini"
         plain, by_env = f" {sys.executable} -I", f" env {sys.executable} -I"
         text = path.read_text()
@@ -195,13 +195,13 @@ class Ordeal:
         self.story.append(f"{time.monotonic() - self._begun:7.2f} {text}")
 
     def tell(self) -> str:
-        """Return what has happened, for people."""
+        """Return a failure report with the timeline and all logs."""
         lines = [repr(self.schedule), *self.story, str(self.legion.journal.lines)]
         for number, node in self.legion.nodes.items():
             node.drain()
             lines += [f"--- node {number}", node.text]
         for server in self.servers.values():
-            # An etcd that the machine has no time for says so.
+            # etcd logs warnings when it is starved of CPU.
             lines += [f"--- etcd {server.name}", *server.log.read_text().splitlines()[-12:]]
         return "\n".join(lines)
 
@@ -217,7 +217,7 @@ class Ordeal:
             cipher="aes-256-cbc" if self.uwsgi or self.by_etcd else schedule.cipher,
             unicast=schedule.unicast,
             smart=schedule.smart and not self.uwsgi,
-            # uWSGI never kills a daemon that does not end: that is known.
+            # uWSGI is known not to kill a daemon that ignores its stop signal.
             words="end=TERM" if self.uwsgi else schedule.words,
             more="" if self.uwsgi else f"kill-domain = {schedule.rung}",
         )
@@ -235,7 +235,7 @@ class Ordeal:
         return 0
 
     def return_node(self, number: int) -> None:
-        """Start a node again, once its master has ended."""
+        """Restart a node once its master has exited."""
         node = self.legion.nodes[number]
         if self.is_up(number):
             if node.pid not in self._stopped:
@@ -292,13 +292,13 @@ class Ordeal:
                 send(pid, signal.SIGCONT)
 
     def strike_agent(self, number: int, kind: str) -> Callable[[], None] | None:
-        """Stop or kill the agent of a node; a uWSGI is its own."""
+        """Suspend or kill a node's agent. uWSGI has no agent, so suspend its master."""
         if self.uwsgi:
             return self.stop(self.legion.nodes[number].pid)
         try:
             agent = self.legion.agent_of(number)
         except (AssertionError, OSError):
-            return None  # it is between two of them
+            return None  # the agent is restarting
         if kind == "stop agent":
             return self.stop(agent)
         with contextlib.suppress(ProcessLookupError):
@@ -310,12 +310,12 @@ class Ordeal:
         assert isinstance(place, ClockedPlace)
         place.set_day(ahead)
 
-    # Afterwards.
+    # Recovery.
 
     def recover(self) -> float:
-        """End all faults; return after how many seconds the highest valor is the lord."""
+        """Clear all faults; return the seconds until the highest-valor node is lord."""
         begun = time.monotonic()
-        self.note("all faults end")
+        self.note("all faults cleared")
         pressure = read_pressure()
         wire = self.legion.wire
         wire.heal()
@@ -329,8 +329,8 @@ class Ordeal:
         best = 1 + valors.index(max(valors))
         limit = soon = begun + 6 * TOLERANCE + 20
         if self.by_etcd:
-            # Who did not take a chance to be the lord, as for want of a processor, gets none for so
-            # long: see `etcd_election`.
+            # A node that misses its turn to become lord, for example under CPU starvation, is
+            # skipped for this long.
             limit += 10 * TOLERANCE
         lord = -1
         while (found := self.find_lord()) != best:
@@ -339,8 +339,8 @@ class Ordeal:
                 self.note(f"the lord: node {lord or 'none'}")
             if time.monotonic() >= (limit if lord else soon):
                 waited = (read_pressure() - pressure) / (time.monotonic() - begun)
-                self.note(f"for {100 * waited:.0f} % of that time somebody waited for a processor")
-                raise AssertionError(f"no lord again:\n{self.tell()}")
+                self.note(f"CPU pressure during recovery: {100 * waited:.0f} %")
+                raise AssertionError(f"legion did not recover:\n{self.tell()}")
             self.legion.pass_time(0.1)
         took = time.monotonic() - begun
         self.legion.journal.check()
@@ -354,7 +354,7 @@ class Ordeal:
 
 
 def read_pressure() -> float:
-    """Return for how many seconds any process had to wait for a processor; see proc(5)."""
+    """Return the total CPU stall time in seconds from /proc/pressure/cpu."""
     try:
         return int(Path("/proc/pressure/cpu").read_text().split()[4].partition("=")[2]) / 1e6
     except OSError:
@@ -367,7 +367,7 @@ def count_clashes(legion: Legion) -> int:
 
 
 def play(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str, object]:
-    """Play the schedule of a seed in an empty directory; return its figures."""
+    """Run a seed's schedule in an empty directory and return its statistics."""
     schedule = draw(seed)
     with open_legion(directory, seed) as legion:
         ordeal = Ordeal(legion, schedule, uwsgi=uwsgi)
@@ -388,14 +388,16 @@ def play(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str, object
         }
 
 
-# How soon another node takes over.
+# Failover time.
 
 
 def wait_begun(legion: Legion, count: int, timeout: float) -> float:
-    """Return when that many daemons have begun, whether another one was there or not."""
+    """Wait for `count` daemon starts, including clashes, and return the current time."""
     end = time.monotonic() + timeout
     while sum(words[1] in ("up", "clash") for words in legion.journal.lines) < count:
-        assert time.monotonic() < end, f"no {count}. daemon: {legion.journal.lines}"
+        assert time.monotonic() < end, (
+            f"timed out waiting for daemon start {count}: {legion.journal.lines}"
+        )
         for node in legion.nodes.values():
             node.drain()
         select.select([], [], [], 0.01)
@@ -403,9 +405,9 @@ def wait_begun(legion: Legion, count: int, timeout: float) -> float:
 
 
 def take_over(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str, object]:
-    """Stop a lord, kill the next, cut off the third; return after how long there was another.
+    """Measure failover time after stopping, killing and isolating the lord.
 
-    All with the times that a legion has by default.
+    Uses the default legion timing.
     """
     source = random.Random(seed)
     freq, tolerance = 3, 15
@@ -417,7 +419,7 @@ def take_over(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str, o
         begun = 1
         wait_begun(legion, begun, 90)
         for number, fault in ((1, "stop"), (2, "kill"), (3, "cut off")):
-            # All agree on who there is, and the next packet is due at any time.
+            # Let membership settle, and pick a random point in the announcement interval.
             pause = (4 + source.random()) * freq
             select.select([], [], [], pause)
             begun = sum(words[1] in ("up", "clash") for words in legion.journal.lines)
@@ -437,7 +439,7 @@ def take_over(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str, o
 
 
 def stand_still(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str, object]:
-    """Stop the processes of a lord, and restart one while another node is away; as `take_over`."""
+    """Measure failover when the lord is suspended, or restarted while a node is down."""
     source = random.Random(seed)
     result: dict[str, object] = {"seed": seed, "clashes": 0}
     for fault in ("SIGSTOP", "restart"):
@@ -471,9 +473,9 @@ def stand_still(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str,
 
 
 def go_away(directory: Path, seed: int, *, etcd: bool = False) -> dict[str, object]:
-    """Cut the lord off for some seconds, several times; return for how long nobody ran a daemon.
+    """Measure daemon downtime while the lord is isolated for various durations.
 
-    All with the times that a legion has by default.
+    Uses the default legion timing.
     """
     source = random.Random(seed)
     result: dict[str, object] = {"seed": seed}
@@ -504,7 +506,7 @@ OUTAGES = (3, 5, 7, 9)
 
 
 def watch_daemons(legion: Legion, seconds: float) -> float:
-    """Let time pass; return for how much of it no daemon ran."""
+    """Poll for `seconds` and return how long no daemon was running."""
     missed, last = 0.0, time.monotonic()
     end = last + seconds
     while last < end:

@@ -1,4 +1,4 @@
-"""How long the loop is kept by clients who ask for the state of many daemons, all at once.
+"""Measure event loop latency while many clients request the status of many daemons.
 
 python tests/integration/figure_control.py [DAEMONS [CLIENTS]]
 """
@@ -23,7 +23,7 @@ from lowsuper.linux.loop import Loop
 
 
 class Stage:
-    """Stands for the supervisor and the world of a master whose daemons all run."""
+    """A stub supervisor whose daemons are all running."""
 
     is_settled = True
 
@@ -41,7 +41,7 @@ class Stage:
         }
         self.master = Master(phase="running")
         self.posted: list[object] = []
-        self.runs = self  # of the daemons
+        self.runs = self  # also acts as the daemon runner
         self.chronicles = {name: Chronicle() for name in self.specs}
         for name, chronicle in self.chronicles.items():
             pid = self.states[name].pid
@@ -61,14 +61,14 @@ class Stage:
 
 
 class Site:
-    """A server on a loop of its own, and clients over socketpairs."""
+    """A control server with its own event loop, reached through socket pairs."""
 
     def __init__(self, daemons: int):
         self.stage, self.loop = Stage(daemons), Loop()
         self.answers = MasterAnswers(self.loop, self.stage, self.stage, name="test")
         self.server = Server(self.loop, self.answers, lambda: Rights(frozenset((0,))))
         self.turns: list[float] = []
-        self.work: list[float] = []  # the same, less what other processes took of it
+        self.work: list[float] = []  # CPU time of each iteration
 
     def connect(self) -> socket.socket:
         ours, theirs = socket.socketpair()
@@ -77,7 +77,7 @@ class Site:
         return ours
 
     def turn(self) -> None:
-        """Run one turn of the loop; there must be something for it to do."""
+        """Run and time one loop iteration. Blocks unless work is pending."""
         begin, work = time.perf_counter(), time.thread_time()
         self.loop.run_turn(lambda: None)
         self.work.append(time.thread_time() - work)
@@ -89,7 +89,7 @@ class Site:
 
 
 def measure(daemons: int, clients: int, request: bytes = b'{"do":"status"}\n') -> Site:
-    """Let all clients ask at once and read their answers; return the site, which is closed."""
+    """Send concurrent requests, read the responses and return the closed harness."""
     site = Site(daemons)
     sockets = [site.connect() for _ in range(clients)]
     gc.freeze()  # as the master does

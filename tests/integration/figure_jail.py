@@ -1,13 +1,12 @@
-"""How long a jail takes to start, against the same without one, and against other programs.
+"""Compare startup time with a jail, without one, and with other container tools.
 
-Run it as root with the interpreter that lowsuper is installed for, and perhaps a number of rounds:
+Run as root with lowsuper's interpreter. The number of rounds is optional:
 
     .venv/bin/python tests/integration/figure_jail.py 40
 
-It prints medians in milliseconds, from the start of a program to the first output of what that
-starts in the jail: `echo` of a static busybox. All programs take turns in each round. Those that
-are not installed, or do not work here, are named with the reason. The packages are busybox-static,
-util-linux, bubblewrap and systemd-container.
+Prints the median milliseconds from launch to the output of a static busybox `echo` in the jail.
+Each round runs every tool once. Missing or failing tools are listed with the reason. Uses the
+packages busybox-static, util-linux, bubblewrap and systemd-container.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ SCRIPT = 'mount -t proc proc "$1/proc" && exec chroot "$1" /bin/busybox echo beg
 
 
 def list_commands(directory: Path, root: Path) -> dict[str, list[str]]:
-    """Write the configurations; return the command of each way."""
+    """Write the configuration files and return the command for each variant."""
     inside = ["/bin/busybox", "echo", WORD.decode()]
     daemon = f"attach-control-daemon = {' '.join(inside)}\n"
     lowsuper = [sys.executable, "-m", "lowsuper"]
@@ -54,10 +53,10 @@ def list_commands(directory: Path, root: Path) -> dict[str, list[str]]:
 
 
 def measure(command: list[str], env: dict[str, str]) -> float:
-    """Return the milliseconds until the word comes; the command has ended then, too.
+    """Run a command to completion; return the milliseconds until it printed the marker.
 
     Raises:
-        OSError: it cannot be started, or fails; the text says why.
+        OSError: The command cannot be started or fails.
     """
     began = time.perf_counter()
     with subprocess.Popen(
@@ -74,7 +73,7 @@ def measure(command: list[str], env: dict[str, str]) -> float:
             while WORD not in text.split(b"\n"):
                 if not selector.select(LIMIT):
                     process.kill()
-                    raise OSError(f"nothing within {LIMIT:.0f} s")
+                    raise OSError(f"no output within {LIMIT:.0f} s")
                 piece = os.read(process.stdout.fileno(), 65536)
                 if not piece:
                     break
@@ -90,14 +89,14 @@ def measure(command: list[str], env: dict[str, str]) -> float:
 def compare(
     commands: dict[str, list[str]], rounds: int, directory: Path
 ) -> tuple[dict[str, list[float]], list[str]]:
-    """Return the times of each command, and what is wrong with the others; they take turns."""
+    """Run the commands in rotation; return their timings and any errors."""
     env = {**os.environ, "LOWSUPER_RUNTIME_DIR": str(directory / "run")}
     env.pop("PYTHONDONTWRITEBYTECODE", None)
     times: dict[str, list[float]] = {}
     problems = []
     for name, command in commands.items():
         try:
-            measure(command, env)  # this fills the caches, of compiled modules too
+            measure(command, env)  # warm the page and bytecode caches
         except OSError as error:
             problems.append(f"{name}: {error}")
         else:
@@ -113,11 +112,11 @@ def say(line: str) -> None:
 
 
 def main(rounds: int) -> None:
-    """Measure and print."""
+    """Run the benchmark and print the results."""
     directory = Path(tempfile.mkdtemp(prefix="lowsuper-figure-"))
     try:
         root = make_root(directory / "root")
-        for name in ("dev", "proc", "usr"):  # what the others want
+        for name in ("dev", "proc", "usr"):  # required by the other tools
             (root / name).mkdir()
         (root / "etc" / "os-release").touch()
         times, problems = compare(list_commands(directory, root), rounds, directory)
@@ -131,7 +130,7 @@ def main(rounds: int) -> None:
     if {JAIL, PLAIN} <= set(times):
         more = [jailed - plain for jailed, plain in zip(times[JAIL], times[PLAIN], strict=True)]
         medians = statistics.median(times[JAIL]) - statistics.median(times[PLAIN])
-        say(f"the jail costs {medians:.1f}, by the pairs {statistics.median(more):.1f}")
+        say(f"jail overhead: {medians:.1f}, paired median {statistics.median(more):.1f}")
     for problem in problems:
         say(f"not measured: {problem}")
 

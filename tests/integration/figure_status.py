@@ -1,7 +1,6 @@
-"""How long `lowsuper status` takes, of one daemon and of many, against a Python that does nothing.
+"""Compare the run time of `lowsuper status` with that of an empty Python program.
 
-Run it with the interpreter that lowsuper is installed for; it prints the figure. What it measures
-is the client: this process answers as a master does.
+Run with lowsuper's interpreter. Only the client is measured; this process acts as the master.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ COUNT = 1000
 
 
 def fill(master: FakeMaster, pid: int, count: int = COUNT) -> bytes:
-    """Give the master many daemons that say as much as real ones; return the answer to `status`."""
+    """Add realistic daemons to the fake master and return its `status` response."""
     import json
 
     for number in range(count):
@@ -39,9 +38,9 @@ def measure(command: list[str], env: dict[str, str]) -> float:
 
 
 def compare(commands: list[list[str]], env: dict[str, str], rounds: int = 15) -> list[float]:
-    """Return the median time of each command in seconds; they take turns."""
+    """Run the commands in rotation and return their median times in seconds."""
     times: list[list[float]] = [[] for _ in commands]
-    for _ in range(rounds + 1):  # the first one fills the caches, of compiled modules too
+    for _ in range(rounds + 1):  # the first round warms the page and bytecode caches
         for command, found in zip(commands, times, strict=True):
             found.append(measure(command, env))
     return [statistics.median(found[1:]) for found in times]
@@ -50,7 +49,7 @@ def compare(commands: list[list[str]], env: dict[str, str], rounds: int = 15) ->
 def measure_status(
     directory: Path, program: list[str], rounds: int = 15, count: int = COUNT
 ) -> tuple[float, float]:
-    """Return how long nothing and `status` take, in seconds."""
+    """Return the run times in seconds of an empty program and of `status`."""
     env = dict(os.environ)
     env.pop("PYTHONDONTWRITEBYTECODE", None)
     env |= {"LOWSUPER_RUNTIME_DIR": str(directory), "PYTHONPYCACHEPREFIX": str(directory / "pyc")}

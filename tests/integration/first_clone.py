@@ -1,8 +1,8 @@
-"""A master that ends where it would start its first process: what a start costs until then.
+"""Run a master up to its first spawn, to measure startup cost.
 
-`first_clone.py FILE` ends with 0 and prints the names of all modules that are loaded by then. It
-knows nothing of site-packages but what the environment variable PACKAGES names, so that `-I -S`
-can be given. Under valgrind, which lacks pidfd_open(2), the call is never made.
+`first_clone.py FILE` prints the modules loaded by then and exits with 0. It finds site-packages
+through the PACKAGES variable, so it works with `-I -S`. pidfd_open(2) is stubbed out because
+valgrind does not support it.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import sys
 
-# Not by pathlib, which would be among what is counted.
+# Avoid pathlib, which would appear in the module list.
 sys.path += [os.path.abspath(f"{__file__}/../../.."), os.environ["PACKAGES"]]
 
 

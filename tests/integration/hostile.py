@@ -1,4 +1,4 @@
-"""What the tests of files in hostile directories share: a deadline, and somebody to fight with."""
+"""Helpers for testing file access in untrusted directories."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs: root")
 
 @contextlib.contextmanager
 def deadline(seconds: float):
-    """Fail, rather than hang, where a call blocks."""
+    """Fail the test if the block takes longer than `seconds`."""
 
     def expire(_signo, _frame):
-        raise AssertionError(f"still not done after {seconds} s")
+        raise AssertionError(f"timed out after {seconds} s")
 
     before = signal.signal(signal.SIGALRM, expire)
     signal.setitimer(signal.ITIMER_REAL, seconds)
@@ -41,13 +41,13 @@ def deadline(seconds: float):
 
 @contextlib.contextmanager
 def other(act, *, uid: int | None = None, wait: bool = True):
-    """Run `act(ready)` in a process that is killed at the end; yields its pid.
+    """Run `act(ready)` in a child process, yield its PID and kill it afterwards.
 
-    With `wait` it must call `ready` before this goes on.
+    With `wait`, block until the child calls `ready`.
     """
     reader, writer = os.pipe()
     with warnings.catch_warnings():
-        # Python 3.12 warns about threads: a runner's, which the child does not need.
+        # Python 3.12 warns about the test runner's threads, which the child does not use.
         warnings.simplefilter("ignore", DeprecationWarning)
         pid = os.fork()
     if pid == 0:
@@ -76,7 +76,7 @@ def other(act, *, uid: int | None = None, wait: bool = True):
 
 @contextlib.contextmanager
 def opens(path: Path):
-    """Yield a function that tells whether somebody has opened a file; O_PATH does not count."""
+    """Yield a function that reports whether the file was opened, except with O_PATH."""
     fd = native.inotify_create()
     try:
         native.inotify_add(fd, str(path), IN_OPEN)
@@ -93,7 +93,7 @@ def opens(path: Path):
 
 @contextlib.contextmanager
 def roots_directory():
-    """Yield a directory that only root can say anything about, whatever the temporary one is."""
+    """Yield a temporary directory whose entire path is writable only by root."""
     path = Path(tempfile.mkdtemp(prefix="lowsuper-test-", dir=find_root_only()))
     path.chmod(0o755)
     try:
@@ -103,14 +103,14 @@ def roots_directory():
 
 
 def mount(source: str, target: Path, kind: str = "", flags: int = 0, data: str = "") -> None:
-    """Mount something; for a process that has left the mounts of the others."""
+    """Call mount(2). Use only in a private mount namespace."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.mount(source.encode(), str(target).encode(), kind.encode(), flags, data.encode()):
         raise OSError(ctypes.get_errno(), "mount", str(target))
 
 
 def leave_mounts() -> None:
-    """Get mounts of one's own: what is mounted from now on ends with this process."""
+    """Enter a private mount namespace, which disappears when this process exits."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(CLONE_NEWNS):
         raise OSError(ctypes.get_errno(), "unshare")
@@ -118,9 +118,9 @@ def leave_mounts() -> None:
 
 
 def find_root_only() -> str:
-    """Return a directory of which only root can write the entries; /run is not one everywhere."""
+    """Return a directory writable only by root; /run does not always qualify."""
     for place in ("/run", "/var/lib", "/"):
         status = Path(place).stat()
         if status.st_uid == 0 and not status.st_mode & 0o022:
             return place
-    raise AssertionError("anybody can write everywhere")
+    raise AssertionError("cannot find a directory writable only by root")

@@ -1,4 +1,4 @@
-"""lowsuper-init as process 1 of a pid namespace, with a master that does what a test says."""
+"""Run lowsuper-init as PID 1 of a PID namespace, with a test-controlled master."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SIGHALT = signal.SIGRTMIN + 3
 MESSAGE = struct.Struct("=iiq")
 NAMESPACE = ("unshare", "--pid", "--fork", "--mount-proc", "--kill-child")
 
-# It hands its end of the channel to the test, and then runs what the test sends.
+# The stub master passes its init channel to the test, then evaluates the test's expressions.
 SCRIPT = """#!{python} -IS
 import os, signal, socket, sys, time
 door = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -35,10 +35,12 @@ while order := door.recv(65536):
 
 
 class Master:
-    """A master that lowsuper-init has started: the test holds its end of the channel."""
+    """A stub master started by lowsuper-init. The test holds its init channel."""
 
     def __init__(self, door):
-        assert select.select([door], [], [], DEADLINE)[0], "no master came"
+        assert select.select([door], [], [], DEADLINE)[0], (
+            "timed out waiting for a master to connect"
+        )
         self._door, _ = door.accept()
         self._door.settimeout(DEADLINE)
         _, (fd,), _, _ = socket.recv_fds(self._door, 64, 1)
@@ -51,7 +53,7 @@ class Master:
         socket.send_fds(self.channel, [MESSAGE.pack(op, value, extra)], fds)
 
     def hear(self, op):
-        """Return value and extra of the next message, which must be of this kind."""
+        """Return `value` and `extra` of the next message, which must have type `op`."""
         got, value, extra = MESSAGE.unpack(self.channel.recv(64))
         assert got == op, (got, value, extra)
         return value, extra
@@ -59,7 +61,7 @@ class Master:
     def evaluate(self, code):
         """Let the master evaluate an expression, and return its value."""
         self._door.send(code.encode())
-        return eval(self._door.recv(65536))  # the test's own
+        return eval(self._door.recv(65536))  # trusted: sent by the stub master
 
     def exit(self, code):
         self._door.send(f"os._exit({code})".encode())
@@ -70,7 +72,7 @@ class Master:
         self.wait()
 
     def wait(self):
-        assert select.select([self.pidfd], [], [], DEADLINE)[0], "the master lives on"
+        assert select.select([self.pidfd], [], [], DEADLINE)[0], "the master did not exit"
 
     def close(self):
         os.close(self.pidfd)
@@ -79,7 +81,7 @@ class Master:
 
 
 class Console(Terminal):
-    """A terminal that is the console of an init."""
+    """A pseudoterminal used as the console of lowsuper-init."""
 
     def __init__(self):
         self.fd, self._tty = os.openpty()
@@ -92,7 +94,7 @@ class Console(Terminal):
 
 
 class Init:
-    """lowsuper-init in the place of a machine's process 1; `reboot(2)` ends its namespace."""
+    """A lowsuper-init running as PID 1 of a namespace, which reboot(2) terminates."""
 
     def __init__(self, program, directory, *arguments, master=None):
         self.console = Console()
@@ -129,14 +131,14 @@ class Init:
         return self._masters[-1]
 
     def has_master(self, seconds):
-        """Whether one is started within this time."""
+        """Return whether a master starts within `seconds`."""
         return bool(select.select([self._door], [], [], seconds)[0])
 
     def signal(self, number):
         os.kill(self.pid, number)
 
     def wait(self):
-        """Return the signal that stands for what reboot(2) did: SIGHUP for a reboot, or SIGINT."""
+        """Wait for init to exit; return SIGHUP for a reboot, SIGINT for halt or poweroff."""
         code = self.process.wait(DEADLINE)
         return -code if code < 0 else code
 

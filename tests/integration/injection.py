@@ -1,11 +1,11 @@
-"""Errors of the kernel, one at a time, in the life of a real master: see `inject` in strace(1).
+"""Inject single system call errors into a real master; see `inject` in strace(1).
 
     python tests/integration/injection.py [--start] [--seed N] [--count N]
     python tests/integration/injection.py [--start] CALL ERRNO WHEN
 
-tries so many errors that the seed names, or the one that is given: the WHEN-th CALL after the start
-fails with ERRNO, or with `--start` that since the master's first instruction, where it may refuse
-to begin. What comes of it is printed, and the exit code is 1 if a master did not bear it.
+The first form injects random errors. The second makes the WHEN-th CALL after startup fail with
+ERRNO. With `--start`, calls are counted from exec, and the master may refuse to start. The exit
+code is 1 if a master mishandles an error.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ ERRORS = {
     "unlinkat": ("EIO", "EROFS"),
     "write": ("ENOSPC", "EIO"),
 }
-"""The calls of a master that can fail, and with what."""
+"""The errors to inject, by system call."""
 
 TEXT = """\
 pidfile = {{T}}/master.pid
@@ -87,7 +87,7 @@ NAMES = ("web", "db", "app", "smart")
 
 @dataclass(frozen=True)
 class Injection:
-    """The `when`-th `call` fails with `error`; also "1..4": see strace(1)."""
+    """Fail the `when`-th `call` with `error`. `when` may be a range such as "1..4"."""
 
     call: str
     error: str
@@ -98,7 +98,7 @@ class Injection:
 
 
 def draw(seed: int, calls: tuple[Counter[str], Counter[str]], count: int) -> list[Injection]:
-    """Return so many injections that a seed names, among what `count_calls` returned."""
+    """Choose `count` seeded random injections from the result of `count_calls`."""
     source, (before, known) = random.Random(seed), calls
     names = [call for call in sorted(ERRORS) if known[call] > before[call]]
     found = []
@@ -110,7 +110,7 @@ def draw(seed: int, calls: tuple[Counter[str], Counter[str]], count: int) -> lis
 
 
 def trace(path: Path, injection: Injection | None) -> tuple[str, ...]:
-    """Return the beginning of a command that traces a master, and has a call of it fail."""
+    """Return the strace command prefix that performs an injection."""
     need(Path("/usr/bin/strace").exists(), "strace")
     words = ("strace", "-qq", "-o", str(path))
     if injection is None:
@@ -120,22 +120,22 @@ def trace(path: Path, injection: Injection | None) -> tuple[str, ...]:
 
 
 class Trace:
-    """A tracer of a running master; it ends with it."""
+    """An strace process attached to a running master until the master exits."""
 
     def __init__(self, master: Master, path: Path, injection: Injection | None):
         self._path = path
         self._process = subprocess.Popen([*trace(path, injection), "-p", str(master.pid)])
         status = Path(f"/proc/{master.pid}/status")
-        wait_until(lambda: "TracerPid:\t0\n" not in status.read_text(), "it is not traced")
+        wait_until(lambda: "TracerPid:\t0\n" not in status.read_text(), "strace did not attach")
 
     def read(self) -> str:
-        """Return what it has seen, once its master has ended."""
+        """Wait for the master to exit and return the trace."""
         self._process.wait(DEADLINE)
         return self._path.read_text(errors="replace")
 
 
 def wait_until(condition: Callable[[], object], what: str, timeout: float = DEADLINE) -> None:
-    """Wait for something of which nothing tells."""
+    """Poll until the condition holds."""
     end = time.monotonic() + timeout
     while not condition():
         assert time.monotonic() < end, what
@@ -143,7 +143,7 @@ def wait_until(condition: Callable[[], object], what: str, timeout: float = DEAD
 
 
 class Life:
-    """A master that goes through what masters go through."""
+    """Drive a master through daemon crashes, apply, reload and shutdown."""
 
     def __init__(self, masters: Masters, injection: Injection | None = None):
         masters.allow_survivors()
@@ -153,7 +153,7 @@ class Life:
         self.trace = Trace(self.master, masters.directory / "trace", injection)
 
     def ask(self, verb: str, *names: str) -> dict:
-        """Return an answer; a client that is turned away comes again."""
+        """Send a request, retrying until it succeeds, and return the response."""
         end = time.monotonic() + DEADLINE
         while True:
             with contextlib.suppress(OSError, ValueError, AssertionError):
@@ -161,7 +161,7 @@ class Life:
                     answer = client.ask(verb, *names)
                 if answer["ok"]:
                     return answer
-            assert time.monotonic() < end, f"no answer to {verb}"
+            assert time.monotonic() < end, f"no response to {verb}"
             assert self.master._process.poll() is None, "the master has died"
             select.select([], [], [], 0.05)
 
@@ -170,25 +170,27 @@ class Life:
         return list_running(self.ask("status"))
 
     def wait_new(self, what: str, *names: str, again: Callable[[], object] | None = None) -> None:
-        """Wait until these daemons run anew, and all others as before."""
+        """Wait until the named daemons have restarted and all daemons are running."""
         end = time.monotonic() + DEADLINE
         late = time.monotonic() + 3
         while True:
             now = self.find_pids()
             if now.keys() == {*NAMES} and all(now[name] != self.pids[name] for name in names):
                 break
-            assert time.monotonic() < end, f"after {what} there are {now}, before {self.pids}"
+            assert time.monotonic() < end, (
+                f"unexpected PIDs after {what}: {now}, previously {self.pids}"
+            )
             if again is not None and time.monotonic() > late:
-                again()  # what was refused, and said so, can be had again
+                again()  # a rejected operation must succeed when retried
                 late += 3
             select.select([], [], [], 0.05)
         self.pids = now
 
     def play(self) -> None:
-        """Have two daemons die, apply and reload the configuration, and stop."""
+        """Kill two daemons, apply and reload the configuration, then stop the master."""
         for name in ("web", "smart"):
             os.kill(self.pids[name], signal.SIGKILL)
-        self.wait_new("a death", "web", "smart")
+        self.wait_new("a crash", "web", "smart")
         self.masters.write(TEXT.format(1))
         self.ask("apply")
         self.wait_new("apply", "web", again=lambda: self.ask("apply"))
@@ -196,17 +198,17 @@ class Life:
         self.wait_new("SIGHUP", *NAMES[:3], again=lambda: self.master.signal(signal.SIGHUP))
         smart = self.pids["smart"]
         assert self.master.stop() == 0
-        assert is_alive(smart), "a smart daemon ended with its master"
+        assert is_alive(smart), "a smart daemon exited with its master"
         find_leftovers(self.master, self.masters.directory, self.injection)
 
 
 def list_running(status: dict) -> dict[str, int]:
-    """Return the pids of the daemons that run, of an answer."""
+    """Return the PIDs of the running daemons in a status response."""
     return {each["name"]: each["pid"] for each in status["daemons"] if each["state"] == "running"}
 
 
 def find_running(masters: Masters) -> dict[str, int]:
-    """Return them if the master answers."""
+    """Return the PIDs of the running daemons, or {} if the master does not respond."""
     try:
         with Client(socket_of(masters)) as client:
             return list_running(client.ask("status"))
@@ -215,7 +217,7 @@ def find_running(masters: Masters) -> dict[str, int]:
 
 
 def find_leftovers(master: Master, directory: Path, injection: Injection | None = None) -> None:
-    """See that nothing is left in the file system but what the master told of, or cannot remove."""
+    """Assert that the master removed or reported its files, unless unlink was made to fail."""
     if injection is not None and injection.call.startswith("unlink"):
         return
     names = ("master.pid", "fifo", "stats", ".run/test.sock", ".run/test.lock")
@@ -224,14 +226,14 @@ def find_leftovers(master: Master, directory: Path, injection: Injection | None 
         for name in names
         if (directory / name).exists() and not master.has_said(re.escape(name))
     ]
-    assert not left, f"it has left {left}"
+    assert not left, f"files left behind: {left}"
 
 
 def count_calls(directory: Path, *, at_start: bool) -> tuple[Counter[str], Counter[str]]:
-    """Return how often a master that meets no error makes each call.
+    """Count the system calls of a master that runs without injected errors.
 
-    The first of the two are those that come before it has read its configuration: errors of these
-    are Python's.
+    Returns the counts before the configuration is read, where errors affect only Python's own
+    startup, and the totals.
     """
     masters = Masters(directory)
     try:
@@ -253,7 +255,7 @@ def play_start(masters: Masters, injection: Injection | None) -> Master:
     """Start a master, and stop it if it is ready."""
     masters.allow_survivors()
     path = masters.directory / "trace"
-    # With -D it is the tracer that is the child.
+    # With -D, strace detaches and the master remains our direct child.
     master = masters.begin(TEXT.format(0), prefix=(*trace(path, injection), "-D"))
     late = time.monotonic() + 3
 
@@ -261,20 +263,20 @@ def play_start(masters: Masters, injection: Injection | None) -> Master:
         master.drain()
         if master.has_said("ready:") or not is_alive(master.pid):
             return True
-        # The line may be what was lost.
+        # The injected error may have dropped the "ready" line.
         return time.monotonic() > late and find_running(masters).keys() == {*NAMES}
 
-    wait_until(is_settled, "it is neither ready nor at its end")
+    wait_until(is_settled, "the master neither became ready nor exited")
     if is_alive(master.pid):
         assert master.stop() == 0
     else:
-        assert master.wait() != 0, "it has ended, and all was well"
+        assert master.wait() != 0, "the master exited with 0 during startup"
     find_leftovers(master, masters.directory, injection)
     return master
 
 
 def try_one(directory: Path, injection: Injection, *, at_start: bool = False) -> str:
-    """Return what a master did not bear, and what it said; "" if all was well."""
+    """Run one injection; return the failure and the master's output, or "" on success."""
     masters, problem = Masters(directory), ""
     try:
         if at_start:
@@ -290,7 +292,7 @@ def try_one(directory: Path, injection: Injection, *, at_start: bool = False) ->
     try:
         masters.close()
     except AssertionError as error:
-        # A cgroup that cannot be removed is told.
+        # A leftover cgroup is acceptable if the master reported it.
         found = re.fullmatch(r"cgroup .*/(\S+) is left", str(error))
         is_told = found and master.has_said(re.escape(found[1]))
         problem = problem or ("" if is_told else str(error))
@@ -298,7 +300,7 @@ def try_one(directory: Path, injection: Injection, *, at_start: bool = False) ->
 
 
 def main() -> int:
-    """Try what the command line says."""
+    """Run the injections selected on the command line."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("one", nargs="*", metavar="CALL ERRNO WHEN")
     parser.add_argument("--start", action="store_true")
@@ -321,8 +323,8 @@ def main() -> int:
             problem = try_one(place / str(number), injection, at_start=words.start)
             problems += bool(problem)
             took = time.monotonic() - begin
-            print(problem or f"{injection}: borne, {took:.1f} s", flush=True)  # noqa: T201
-    print(f"seed {words.seed}: {problems} of {len(injections)} were not borne")  # noqa: T201
+            print(problem or f"{injection}: passed, {took:.1f} s", flush=True)  # noqa: T201
+    print(f"seed {words.seed}: {problems} of {len(injections)} failed")  # noqa: T201
     return bool(problems)
 
 

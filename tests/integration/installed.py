@@ -1,4 +1,4 @@
-"""What is installed, as a script of Python that a test can replace: for `lowsuper reexec`."""
+"""A replaceable lowsuper launcher script for `lowsuper reexec` tests."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import sys
 
 BEGIN = "import sys, lowsuper\nfrom lowsuper.cli import main\n"
 RUN = "sys.exit(main())\n"
-"""With BEGIN before it: lowsuper itself."""
+"""Runs the unmodified lowsuper when appended to BEGIN."""
 
 
 def install(directory, text=BEGIN + RUN):
-    """Write the script `installed` in a directory, in the place of the one that is there."""
+    """Atomically create or replace the script `installed` in a directory."""
     new = directory / "installed.new"
     new.write_text(f"#!{sys.executable}\n{text}")
     new.chmod(0o755)

@@ -1,4 +1,4 @@
-"""Roots for jails, and masters that live in them."""
+"""Root file systems and helpers for jail tests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TOOLS = ("sh", "cat", "echo", "hostname", "id", "kill", "ls", "sleep", "test", "
 
 
 def make_root(path: Path) -> Path:
-    """Make a root file system of busybox alone, which must be a static one."""
+    """Create a root file system that contains only a static busybox."""
     need(os.path.exists(BUSYBOX), "busybox-static")
     for name in ("bin", "etc", "tmp"):
         (path / name).mkdir(parents=True)
@@ -36,7 +36,7 @@ def make_root(path: Path) -> Path:
 
 
 def find_first(master: Master) -> int:
-    """Return the pid, outside, of the first process of a master's jail."""
+    """Return the host PID of the jail's PID 1."""
     (pid,) = [
         pid
         for pid in children_of(master.pid)
@@ -53,9 +53,9 @@ def read_mounts() -> bytes:
 
 @contextlib.contextmanager
 def own_mounts() -> Iterator[None]:
-    """Have a mount namespace in which everything is shared, as systemd makes it, with nobody.
+    """Enter a new mount namespace and check afterwards that its mounts are unchanged.
 
-    What others mount meanwhile is not seen in it; it has to be at the end as it was.
+    Mounts are marked shared, as under systemd, but do not propagate to or from the host.
     """
     with contextlib.ExitStack() as stack:
         here = os.open(".", os.O_PATH | os.O_DIRECTORY)
@@ -63,7 +63,7 @@ def own_mounts() -> Iterator[None]:
         host = os.open("/proc/thread-self/ns/mnt", os.O_RDONLY)
         stack.callback(os.close, host)
         mount.unshare(mount.NEWNS)
-        stack.callback(os.fchdir, here)  # setns(2) goes to the root directory
+        stack.callback(os.fchdir, here)  # setns(2) resets the working directory
         stack.callback(mount.setns, host, mount.NEWNS)
         mount.make_private("/")
         result = native.lib.lowsuper_mount(b"none", b"/", b"", MS_REC | MS_SHARED, b"")
@@ -71,7 +71,7 @@ def own_mounts() -> Iterator[None]:
         before = read_mounts()
         yield
         changed = {*read_mounts().splitlines()} ^ {*before.splitlines()}
-        assert not changed, f"mounts that came or went: {changed}"
+        assert not changed, f"mounts added or removed: {changed}"
 
 
 RECORD = """
@@ -92,11 +92,11 @@ def seal():
 
 imports.seal = seal
 """
-"""Has a master say `ASKED FOR` when anything is imported in its jail: see `Tampered`."""
+"""Patch for `PatchedMaster` that prints `ASKED FOR` on each import inside the jail."""
 
 
 class Tampered(Master):
-    """A master in which something was replaced before it began."""
+    """A master that runs a patch script before it starts."""
 
     def __init__(self, script: str, *arguments: str, **keywords):
         script += "\nimport sys\nfrom lowsuper.cli import main\nsys.exit(main())\n"

@@ -1,4 +1,4 @@
-"""What tests could leave on the machine: processes, mounts, namespaces, cgroups, records."""
+"""Detect leaked processes, mounts, namespaces, cgroups and pidfile records."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from masters import children_of, describe, members_of, own_cgroup, wait_children
 
 
 class Snapshot:
-    """The state of the machine at one moment, as far as this process can be to blame for it."""
+    """A snapshot of the host resources that this test process could leak."""
 
     def __init__(self, temporary: Path):
-        """Look now; of the mounts only at those below `temporary`, as others mount things too."""
+        """Take the snapshot. Mounts outside `temporary` may be unrelated and are ignored."""
         self.temporary = temporary
         self.children = set(children_of(os.getpid()))
         self.mounts = read_mounts(temporary)
@@ -24,9 +24,9 @@ class Snapshot:
         self.cgroups = find_cgroups()
 
     def compare(self, patience: float = 10.0) -> list[str]:
-        """Return what is there now and was not before, each in words.
+        """Describe each resource that has appeared since the snapshot.
 
-        What has only just lost its master gets `patience` seconds to end.
+        Resources of a master that has just exited get `timeout` seconds to disappear.
         """
         problems = wait_children(self.children, patience)
         problems += [f"mount {line}" for line in sorted(read_mounts(self.temporary) - self.mounts)]
@@ -41,7 +41,7 @@ class Snapshot:
 
 
 def read_mounts(below: Path) -> set[str]:
-    """Return the mounts below a directory, or that come from below it."""
+    """Return the mounts whose source or target is under a directory."""
     lines = Path("/proc/self/mountinfo").read_text().splitlines()
     return {" ".join(line.split()[3:5]) for line in lines if str(below) in line}
 
@@ -78,10 +78,10 @@ def find_cgroups() -> set[Path]:
 
 
 def stays_abandoned(path: Path, end: float) -> bool:
-    """Return whether an instance's cgroup has no master until the time `end`.
+    """Return whether an instance's cgroup still has no master at the deadline.
 
-    The tests of other processes have some without, between two masters of a smart daemon: with
-    the daemon in it, or for a moment without.
+    Concurrent smart daemon tests leave such cgroups between two masters, either populated or
+    briefly empty.
     """
     while is_abandoned(path):
         members = members_of(path)
@@ -94,7 +94,7 @@ def stays_abandoned(path: Path, end: float) -> bool:
 
 
 def find_records(below: Path) -> set[Path]:
-    """Return the records of smart daemons of a test that forgot to keep them to itself."""
+    """Return smart daemon records that a test leaked into /run/lowsuper."""
     found = set()
     for path in Path("/run/lowsuper").glob("state*/*"):
         with contextlib.suppress(OSError):
@@ -104,7 +104,7 @@ def find_records(below: Path) -> set[Path]:
 
 
 def is_abandoned(path: Path) -> bool:
-    """Return whether a cgroup of an instance exists whose master does not run."""
+    """Return whether an instance's cgroup exists without a running master."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     except FileNotFoundError:
@@ -112,7 +112,7 @@ def is_abandoned(path: Path) -> bool:
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        return False  # somebody else's, who runs
+        return False  # locked by a running master
     finally:
         os.close(fd)
     return path.is_dir()

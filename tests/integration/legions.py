@@ -1,8 +1,7 @@
-"""Legions of real masters, each in a network of its own, on a wire that can be cut.
+"""Legions of real masters in network namespaces that can be partitioned.
 
-The daemon of each legion is `sole.py`: it holds a lock for as long as it lives, and writes `clash`
-to a journal when another one ran beside it. That journal is the proof; nothing that a master says
-is.
+The test daemon holds a lock while it runs and writes `clash` to a journal if the lock is already
+held. Tests rely on that journal rather than on the masters' logs.
 """
 
 from __future__ import annotations
@@ -20,15 +19,15 @@ from wires import MULTICAST, Wire
 
 SOLE = Path(__file__).with_name("sole.py")
 DAEMON = Path(sys.executable).name
-"""The name that the daemon gets from its program."""
+"""The daemon's default name, derived from its program."""
 PORT = 9191
 SECRET = "one secret for all that is long enough"
 FREQ, TOLERANCE = 1, 5
-"""Seconds; a fifth of what they usually are."""
+"""In seconds; shorter than the defaults to speed up the tests."""
 
 
 class Uwsgi(Master):
-    """A node that is uWSGI itself."""
+    """A legion node that runs uWSGI."""
 
     program = ()
 
@@ -45,47 +44,43 @@ def uwsgi_binary() -> str:
 
 
 class Journal:
-    """What the daemons of a legion have written."""
+    """The journal file written by a legion's daemons."""
 
     def __init__(self, path: Path):
         self.path = path
 
     @property
     def lines(self) -> list[list[str]]:
-        """One list of words per line: the pid, then what happened to it."""
+        """The fields of each line: the PID, then the event."""
         if not self.path.exists():
             return []
         return [line.split() for line in self.path.read_text().splitlines()]
 
     @property
     def pids(self) -> list[int]:
-        """Return the pids of the daemons that came up, in their order."""
+        """Return the PIDs of the daemons in start order."""
         return [int(words[0]) for words in self.lines if words[1] == "up"]
 
     def wait(self, count: int, timeout: float = DEADLINE) -> int:
-        """Wait until that many daemons have come up, and return the pid of that one."""
+        """Wait for the nth daemon to start and return its PID."""
         end = time.monotonic() + timeout
         while len(self.pids) < count:
-            assert time.monotonic() < end, f"no {count}. start in {self.lines}"
+            assert time.monotonic() < end, (
+                f"timed out waiting for daemon start {count}: {self.lines}"
+            )
             select.select([], [], [], 0.01)
         return self.pids[count - 1]
 
     def check(self) -> None:
-        """Assert that there were never two at once."""
+        """Assert that no two daemons ran concurrently."""
         assert not [words for words in self.lines if words[1] == "clash"], self.lines
 
 
 class Legion:
-    """Nodes of one legion. `start` makes one."""
+    """The nodes of a test legion. Add nodes with `start`."""
 
     def __init__(self, masters: Masters, wire: Wire, **options: object):
-        """Begin without a node.
-
-        Args:
-            masters: starts the masters.
-            wire: connects the nodes.
-            options: of `configure`, for all nodes.
-        """
+        """Create an empty legion. `options` are passed to `configure` for every node."""
         self.masters, self.wire, self.options = masters, wire, options
         self.journal = Journal(masters.directory / "journal")
         self.nodes: dict[int, Master] = {}
@@ -141,7 +136,7 @@ class Legion:
         return "\n".join(["[lowsuper]", *lines, more, ""])
 
     def start(self, number: int, **options: object) -> Master:
-        """Start the master of a node; wait until it has done what it has to do alone."""
+        """Start a node's master and wait until it is ready, but not for an election."""
         text = self.configure(number, **{**self.options, **options})
         node = self.masters.begin(
             text, name=f"node{number}.ini", prefix=self.wire.places[number].prefix
@@ -150,7 +145,7 @@ class Legion:
         return node.wait_ready()
 
     def start_uwsgi(self, number: int, **options: object) -> Master:
-        """Start a node that is uWSGI; its daemon is its own process group's leader."""
+        """Start a uWSGI node whose daemon is a process group leader."""
         text = self.configure(number, **{**self.options, **options})
         text = text.replace("[lowsuper]", "[uwsgi]\nmaster = true")
         text = text.replace(f"l {sys.executable}", f"l exec {sys.executable}")
@@ -170,7 +165,7 @@ class Legion:
             self.start(number, **options)
 
     def pass_time(self, seconds: float) -> None:
-        """Wait; read what the masters say meanwhile, so that none has to wait for us."""
+        """Wait while draining the masters' output, so that they never block on a pipe."""
         end = time.monotonic() + seconds
         while (left := end - time.monotonic()) > 0:
             for node in self.nodes.values():
@@ -193,10 +188,10 @@ class Legion:
         for node in self.nodes.values():
             node.drain()
         texts = "\n".join(node.text for node in self.nodes.values())
-        raise AssertionError(f"{pid} is of no node: {self.journal.lines}\n{texts}")
+        raise AssertionError(f"process {pid} belongs to no node: {self.journal.lines}\n{texts}")
 
     def close(self) -> None:
-        """End all nodes, and what a uWSGI leaves behind."""
+        """Stop all nodes and kill any processes that uWSGI left behind."""
         originals = [node for node in self.nodes.values() if isinstance(node, Uwsgi)]
         for node in originals:
             node.kill_if_alive()

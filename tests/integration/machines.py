@@ -1,4 +1,4 @@
-"""Machines that have just started, without a virtual one: the test is their lowsuper-init."""
+"""Simulate a booting host with namespaces, with the test acting as lowsuper-init."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ _NUMBERS = itertools.count()
 
 
 def name_one() -> str:
-    """Return the name of an instance: several machines at a time share the host's cgroups."""
+    """Return a unique instance name, since simulated hosts share the real cgroup tree."""
     return f"machine-{os.getpid()}-{next(_NUMBERS)}"
 
 
 class Machine(Master):
-    """A master that was started by `lowsuper boot`, and the other end of its channel."""
+    """A master started by `lowsuper boot`, and the init side of its channel."""
 
     def __init__(self, files: Path, *arguments: str, env: dict[str, str] | None = None):
-        """Start it.
+        """Boot the simulated host.
 
         Args:
-            files: a directory; each directory in it is seen in the machine's root.
-            *arguments: of `boot`.
-            env: more of the environment.
+            files: Directory whose subdirectories appear in the host's root.
+            *arguments: Arguments for `boot`.
+            env: Additional environment variables.
         """
         self.channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         prefix = (sys.executable, str(BARE), str(files))
@@ -49,24 +49,24 @@ class Machine(Master):
         theirs.close()
 
     def say(self, op: int, value: int = 0, extra: int = 0) -> None:
-        """Say something as lowsuper-init."""
+        """Send a message to the master as lowsuper-init."""
         self.channel.send(MESSAGE.pack(op, value, extra))
 
     def hear(self, op: int, timeout: float = DEADLINE) -> tuple[int, int]:
-        """Return value and extra of the next message of a kind; those before it are consumed."""
+        """Return `value` and `extra` of the next `op` message, skipping other messages."""
         end = time.monotonic() + timeout
         while True:
             ready, _, _ = select.select([self.channel], [], [], max(0.0, end - time.monotonic()))
             packet = self.channel.recv(MESSAGE.size) if ready else b""
             if not packet:
                 self.drain()
-                raise AssertionError(f"it did not say {op}:\n{self.text}")
+                raise AssertionError(f"the master did not send message {op}:\n{self.text}")
             found, value, extra = MESSAGE.unpack(packet)
             if found == op:
                 return value, extra
 
     def end(self) -> None:
-        """Shut it down, if it still runs, and close it."""
+        """Shut down gracefully if still running, then release resources."""
         try:
             if self._process.poll() is None:
                 self.say(SHUTDOWN, POWEROFF, 10_000)
@@ -75,23 +75,23 @@ class Machine(Master):
             self.close()
 
     def close(self) -> None:
-        """Cut its power, if it still runs."""
+        """Kill the simulated host if it is still running."""
         super().close()
         self.channel.close()
 
     @property
     def first(self) -> int:
-        """The pid of its process 1."""
+        """The real PID of the simulated host's PID 1."""
         (pid,) = Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split()
         return int(pid)
 
     def mounts(self) -> dict[str, str]:
-        """Return the type of what is mounted at each of its directories."""
+        """Return the file system type of each mount point."""
         lines = Path(f"/proc/{self.first}/mountinfo").read_text().splitlines()
         return {line.split()[4]: line.partition(" - ")[2].split()[0] for line in lines}
 
     def run(self, *words: str) -> str:
-        """Run a program in it, and return its output."""
+        """Run a program in the simulated host and return its output."""
         command = ("nsenter", f"--target={self.first}", "--all", *words)
         return subprocess.run(
             command, check=True, timeout=DEADLINE, stdout=subprocess.PIPE, text=True
