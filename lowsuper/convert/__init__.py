@@ -1,1 +1,1 @@
-"""`lowsuper convert`: a native configuration from the file of another program."""
+"""`lowsuper convert`: translate another supervisor's configuration to lowsuper's."""

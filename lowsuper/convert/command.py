@@ -1,4 +1,4 @@
-"""`lowsuper convert FILE`: which format a file has, and the way through."""
+"""The `lowsuper convert` subcommand: detect the input format and run its converter."""
 
 from __future__ import annotations
 
@@ -19,14 +19,15 @@ if TYPE_CHECKING:
 USAGE = """\
 usage: lowsuper convert [--from FORMAT] FILE
 
-Prints a configuration of lowsuper that does what a file of another program says:
+Convert another supervisor's configuration file and print the result. For example:
+
   lowsuper convert /etc/supervisor/supervisord.conf > new.ini && lowsuper check new.ini
 
-FORMAT is uwsgi, supervisord, procfile, compose or systemd, where the file does not tell. What has
-no counterpart is a comment in its place. Nothing is started, and no command of the file is run.
+FORMAT is uwsgi, supervisord, procfile, compose or systemd. By default it is detected from the
+file's name and content. Unsupported settings become comments. No command from the file is run.
 """
 FORMATS = ("uwsgi", "supervisord", "procfile", "compose", "systemd")
-_MOST_CHARACTERS = 1 << 20  # of a file, or of all that one pattern of [include] brings
+_MOST_CHARACTERS = 1 << 20  # per file, and per [include] pattern
 
 _HEADERS = (
     ("systemd", re.compile(r"^[ \t]*\[(Service|Timer)\]", re.MULTILINE)),
@@ -45,7 +46,7 @@ _ENDINGS = {".service": "systemd", ".timer": "systemd", ".yml": "compose", ".yam
 
 
 def main(words: Sequence[str]) -> int:
-    """Print what a file becomes; return 0, 1 if nothing can be, 2 for a wrong call."""
+    """Print the converted file; return 0 on success, 1 on failure, 2 on a usage error."""
     options, rest = split_known(words, (HELP,))
     if options:
         stdio.write(USAGE)
@@ -60,7 +61,7 @@ def main(words: Sequence[str]) -> int:
         sys.stderr.write(USAGE)
         return 2
     if wanted and wanted not in FORMATS:
-        _complain(f"--from {wanted}: is none of {', '.join(FORMATS)}")
+        _complain(f"--from {wanted}: must be one of {', '.join(FORMATS)}")
         return 2
     try:
         text = convert(rest[0], wanted)
@@ -69,7 +70,7 @@ def main(words: Sequence[str]) -> int:
         return 1
     stdio.write(text)
     if "\n;[daemon:" in text and "\n[daemon:" not in text:
-        _complain(f"{rest[0]}: no program in it can be started as it is: see the comments")
+        _complain(f"{rest[0]}: every daemon needs manual editing; see the comments in the output")
         return 1
     return 0
 
@@ -79,14 +80,14 @@ def _complain(text: str) -> None:
 
 
 def convert(path: str, wanted: str = "") -> str:
-    """Return the configuration that a file becomes.
+    """Convert a file and return the text of the lowsuper configuration.
 
     Args:
-        path: the file, or `-`.
-        wanted: its format; "": as name and content tell.
+        path: The input file, or `-` for standard input.
+        requested_format: The input format, or "" to detect it.
 
     Raises:
-        ConvertError: it cannot be read, or nothing of it can be converted.
+        ConvertError: The file is unreadable, is invalid or defines no daemons.
     """
     text = _read(path)
     kind = wanted or find_format(path, text)
@@ -94,19 +95,19 @@ def convert(path: str, wanted: str = "") -> str:
     try:
         form = _parse(kind, text, full)
     except RecursionError:
-        raise ConvertError("is nested too deeply") from None
+        raise ConvertError("nesting is too deep") from None
     if not form.daemons and kind != "uwsgi":
-        raise ConvertError(f"has no daemon, read as {kind}")
+        raise ConvertError(f"no daemons found (parsed as {kind})")
     from lowsuper.convert.writer import write
 
     return write(form, f"{os.path.basename(full)} ({kind})")
 
 
 def find_format(path: str, text: str) -> str:
-    """Return the format of a file.
+    """Detect the format of a file from its name and content.
 
     Raises:
-        ConvertError: it looks like none.
+        ConvertError: The format is not recognized.
     """
     base = os.path.basename(path)
     by_name = _ENDINGS.get(os.path.splitext(base)[1], "")
@@ -114,7 +115,7 @@ def find_format(path: str, text: str) -> str:
         by_name = "procfile"
     found = by_name or next((kind for kind, header in _HEADERS if header.search(text)), "")
     if not found:
-        raise ConvertError(f"looks like none of {', '.join(FORMATS)}: name one with --from")
+        raise ConvertError(f"unknown format; use --from with one of {', '.join(FORMATS)}")
     return found
 
 
@@ -141,28 +142,28 @@ def _parse(kind: str, text: str, path: str) -> Form:
 
 
 def _read(path: str) -> str:
-    """Return the text of a file, within the limits for configurations; lines end with a newline."""
+    """Read an input file, enforcing the size limit and normalizing line endings."""
     from lowsuper.config.files import Source
     from lowsuper.config.requests import FileText, ReadFile
 
     answer = Source({}).answer(ReadFile(path))
     if not isinstance(answer, FileText):
-        raise ConvertError(getattr(answer, "reason", "cannot be read"))
+        raise ConvertError(getattr(answer, "reason", "cannot read the file"))
     text = answer.text.removeprefix("\ufeff").replace("\r\n", "\n")
     if len(text) > _MOST_CHARACTERS:
-        raise ConvertError(f"is larger than {_MOST_CHARACTERS >> 20} MiB")
+        raise ConvertError(f"file is larger than {_MOST_CHARACTERS >> 20} MiB")
     if "\r" in text and "\n" not in text:
-        raise ConvertError("has no line feeds, but CR: save it with line endings of Unix")
+        raise ConvertError("unsupported CR line endings; save the file with Unix line endings")
     return text
 
 
 def _read_beside(path: str) -> str:
-    """Return the text of a file that belongs to the one that is converted, or ""."""
+    """Read a companion file such as .env; return "" if it does not exist."""
     return _read(path) if os.path.isfile(path) else ""
 
 
 def _find_files(pattern: str) -> list[tuple[str, str]]:
-    """Return the files that match a pattern, with their texts."""
+    """Return the path and content of each file that matches a glob pattern."""
     import glob
 
     found: list[tuple[str, str]] = []
@@ -171,5 +172,7 @@ def _find_files(pattern: str) -> list[tuple[str, str]]:
         found.append((path, _read(path)))
         left -= len(found[-1][1]) + 1
         if left < 0:
-            raise ConvertError(f"the files {pattern} are larger than {_MOST_CHARACTERS >> 20} MiB")
+            raise ConvertError(
+                f"files matching {pattern} exceed {_MOST_CHARACTERS >> 20} MiB in total"
+            )
     return found

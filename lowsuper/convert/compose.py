@@ -1,4 +1,4 @@
-"""What a compose file says of services whose command runs without their image."""
+"""Converter for Docker Compose files whose commands can run without their images."""
 
 from __future__ import annotations
 
@@ -28,29 +28,29 @@ _SAME = {
     "hostname": "hostname",
 }
 _REASONS = {
-    "extends": "that is in another file; docker compose config prints them as one",
-    "image": "is not used: its programs have to be on this machine",
-    "build": "is not used: its programs have to be on this machine",
-    "ports": "the command itself says where it listens",
-    "expose": "the command itself says where it listens",
-    "volumes": "it sees the files of this machine; mounts = SOURCE:TARGET moves some",
-    "networks": "it has the network of this machine",
-    "links": "it has the network of this machine",
-    "container_name": "there is no container",
-    "version": "says nothing",
-    "tty": "tty = /dev/... gives it a terminal",
-    "stdin_open": "stdin = true keeps standard input",
+    "extends": "cannot extend another file; merge the files with docker compose config",
+    "image": "images are not used; install the programs on the host",
+    "build": "images are not used; install the programs on the host",
+    "ports": "ports are not mapped; the daemon listens directly on the host",
+    "expose": "ports are not mapped; the daemon listens directly on the host",
+    "volumes": "the daemon sees the host's files; use mounts = SOURCE:TARGET for bind mounts",
+    "networks": "the daemon uses the host network",
+    "links": "the daemon uses the host network",
+    "container_name": "no container is created",
+    "version": "obsolete setting, ignored",
+    "tty": "use tty = /dev/... to attach a terminal",
+    "stdin_open": "use stdin = true to keep standard input open",
 }
 _HEALTH = {"interval": "health_every", "retries": "health_fails", "start_period": "health_grace"}
 _HEALTH_EVERY = "30s"
 _HEALTH_REASONS = {
-    "timeout": "a check has as long as health_every, and 10 s at most",
-    "start_interval": "until it is ready it is asked at growing pauses",
+    "timeout": "a health check times out after health_every or 10 s, whichever is shorter",
+    "start_interval": "readiness is checked at increasing intervals",
 }
-_NOT_HERE = "there is no such thing here"
-_ELSEWHERE = "another file has the rest of it, and docker compose config prints them as one"
+_NOT_HERE = "no equivalent in lowsuper"
+_ELSEWHERE = "the command is in another file; merge the files with docker compose config"
 _WHOLE = ("command", "entrypoint", "test")
-"""Lists that are one thing, to which nothing is added."""
+"""Keys whose list replaces the inherited list instead of extending it."""
 _DONE = frozenset(
     (
         *("command", "entrypoint", "environment", "env_file", "depends_on"),
@@ -60,32 +60,28 @@ _DONE = frozenset(
 
 
 def parse(text: str, path: str) -> Form:
-    """Return what a file says.
-
-    Args:
-        text: the file.
-        path: where it is, absolute: the services run in its directory.
+    """Convert a Compose file. Relative paths are resolved in the directory of `path`.
 
     Raises:
-        ConvertError: it is no compose file, or there is no PyYAML.
+        ConvertError: The file is not a valid Compose file, or PyYAML is not installed.
     """
     document = load(text)
     services = document.get("services") if isinstance(document, dict) else None
     if not isinstance(document, dict) or not isinstance(services, dict):
-        raise ConvertError("has no services: it is no compose file")
+        raise ConvertError("invalid Compose file: no services section")
     return _Converter(services, os.path.dirname(path)).convert(document)
 
 
 def interpolate(text: str, *, in_shell: bool) -> str:
-    """Put in what `$NAME` and `${NAME:-text}` stand for, and `$` for `$$`.
+    """Replace `$NAME` and `${NAME:-default}` with variable markers, and `$$` with `$`.
 
     Args:
-        text: a value of the file.
-        in_shell: a shell will see it, which knows these forms; else a text in place of the
-            variable is put in at once, and the variable remains where there is none.
+        text: A value from the Compose file.
+        in_shell: Whether a shell will expand the result. If not, a variable that has a default is
+            replaced by that default now.
 
     Raises:
-        ConvertError: a form is not known.
+        ConvertError: A variable reference is invalid.
     """
     parts: list[str] = []
     at = 0
@@ -97,20 +93,20 @@ def interpolate(text: str, *, in_shell: bool) -> str:
 
 
 def _read_variable(text: str, at: int, *, in_shell: bool) -> tuple[str, int]:
-    """Return what stands for the variable after a `$`, and where it ends."""
+    """Parse the variable after a `$`; return its replacement and its end offset."""
     if text[at : at + 1] == "$":
         return "$", at + 1
     braced = text[at : at + 1] == "{"
     name = _NAME.match(text, at + braced)
     if name is None:
-        raise ConvertError(f"{text}: a $ that stands for itself is written $$")
+        raise ConvertError(f"{text}: invalid variable reference; write $$ for a literal $")
     if not braced:
         return refer("{" if in_shell else "$", name[0]), name.end()
     end = _find_end(text, at)
     operator = _OPERATOR.match(text, name.end(), end)
     if operator is None:
         if name.end() != end:
-            raise ConvertError(f"{text[at - 1 : end + 1]} is no variable")
+            raise ConvertError(f"invalid variable reference {text[at - 1 : end + 1]}")
         return refer("{" if in_shell else "$", name[0]), end + 1
     other = interpolate(text[operator.end() : end], in_shell=in_shell)
     if in_shell:
@@ -119,17 +115,17 @@ def _read_variable(text: str, at: int, *, in_shell: bool) -> tuple[str, int]:
 
 
 def _find_end(text: str, at: int) -> int:
-    """Return the place of the brace that closes the one at `at`."""
+    """Return the index of the brace that matches the opening brace at `start`."""
     depth = 0
     for place in range(at, len(text)):
         depth += (text[place] == "{") - (text[place] == "}")
         if not depth:
             return place
-    raise ConvertError(f"{text}: a {{ has no end")
+    raise ConvertError(f"{text}: missing closing brace")
 
 
 def _quote_inside(text: str) -> str:
-    """Return a text for `"${NAME:-text}"`; variables in it are written out."""
+    """Escape the default value in `"${NAME:-default}"`, keeping nested variables."""
     pieces = re.split("\0\\{([^\0]*)\0", text)
     for place in range(0, len(pieces), 2):
         pieces[place] = re.sub(r'([\\"`$}])', r"\\\1", pieces[place])
@@ -139,14 +135,14 @@ def _quote_inside(text: str) -> str:
 
 
 def _list_texts(value: Value) -> list[str]:
-    """Return the texts of a list, or the one that stands in its place."""
+    """Return a YAML list or single value as a list of strings."""
     if isinstance(value, list):
         return [each if isinstance(each, str) else _show(each) for each in value]
     return [] if value is None else [_show(value)]
 
 
 def _show(value: Value) -> str:
-    """Return any value on one line, for people."""
+    """Format a YAML value on one line, truncating long lists and mappings."""
     if isinstance(value, dict):
         pairs = ((key, _show(each)) for key, each in value.items())
         text = ", ".join(f"{key}: {each}" if each else key for key, each in pairs)
@@ -158,12 +154,12 @@ def _show(value: Value) -> str:
 
 
 def _inherit(services: dict[str, Service]) -> dict[str, Service]:
-    """Return services with what each takes from the one of the same file that it extends.
+    """Merge each service with the service in the same file that it `extends`.
 
     Raises:
-        ConvertError: one extends itself, or none that there is.
+        ConvertError: A base service is unknown, or the services form a cycle.
     """
-    whole: dict[str, Service | None] = {}  # None: what it extends is being looked at
+    whole: dict[str, Service | None] = {}  # None while in progress, to detect cycles
 
     def find(name: str) -> Service:
         found = whole.setdefault(name, None)
@@ -174,7 +170,9 @@ def _inherit(services: dict[str, Service]) -> dict[str, Service]:
         base = how.get("service") if isinstance(how, dict) else how
         if isinstance(base, str) and not (isinstance(how, dict) and how.get("file")):
             if base not in services or whole.get(base, own) is None:
-                raise ConvertError(f"service {name}: there is no service {base} that it can extend")
+                raise ConvertError(
+                    f"service {name}: cannot extend {base}: unknown service or circular reference"
+                )
             merged = _merge(find(base), own)
             assert isinstance(merged, dict)
             own = {key: value for key, value in merged.items() if key != "extends"}
@@ -185,7 +183,7 @@ def _inherit(services: dict[str, Service]) -> dict[str, Service]:
 
 
 def _merge(base: Value, own: Value, key: str = "") -> Value:
-    """Return a value that adds to another one, as compose puts them together."""
+    """Merge an overriding value into an inherited value by the rules of Compose."""
     if own is None and isinstance(base, dict | list):
         return base
     if key in ("environment", "depends_on") and isinstance(base, list) != isinstance(own, list):
@@ -199,7 +197,7 @@ def _merge(base: Value, own: Value, key: str = "") -> Value:
 
 
 def _map_names(value: Value) -> Value:
-    """Return `NAME=text` and mere names as a mapping."""
+    """Convert a list of `NAME=value` and `NAME` entries to a mapping."""
     if not isinstance(value, list):
         return value
     parts = (text.partition("=") for text in _list_texts(value))
@@ -207,14 +205,14 @@ def _map_names(value: Value) -> Value:
 
 
 def _read_words(value: Value) -> list[str]:
-    """Return the words of a command or an entry point."""
+    """Return the argument list of a `command` or `entrypoint` value."""
     if isinstance(value, list):
         return [interpolate(word, in_shell=True) for word in _list_texts(value)]
     return split(interpolate(_show(value), in_shell=True)) if value else []
 
 
 class _Converter:
-    """Converts one file; `convert` does it, once."""
+    """Single-use converter for one Compose file."""
 
     def __init__(self, services: dict[str, Value], here: str) -> None:
         given = {
@@ -223,7 +221,7 @@ class _Converter:
         self._services = _inherit(given)
         self._here = here
         self._form = Form()
-        self._names: dict[str, list[str]] = {}  # the daemons of each service that has any
+        self._names: dict[str, list[str]] = {}  # service -> its automatically started daemons
         self._done_once = {
             other
             for service in self._services.values()
@@ -235,10 +233,12 @@ class _Converter:
         self._form.set("reload-mercy", "10")
         for key, value in document.items():
             if key != "services" and not key.startswith("x-"):
-                self._form.note(key, _show(value), _REASONS.get(key, "is about containers"))
+                self._form.note(key, _show(value), _REASONS.get(key, "applies only to containers"))
         if len(self._services) > 1:
             names = " ".join(self._services)
-            self._form.say(f"Services find each other by name if /etc/hosts has: 127.0.0.1 {names}")
+            self._form.say(
+                f"To resolve the service names, add this to /etc/hosts: 127.0.0.1 {names}"
+            )
         made: list[tuple[Daemon, Service]] = []
         for name, service in self._services.items():
             size = len(str(service))
@@ -257,7 +257,7 @@ class _Converter:
         wants_variables = any(isinstance(line, Setting) and "\0$" in line.value for line in lines)
         if wants_variables and os.path.exists(beside := f"{self._here}/.env"):
             how = f"set -a; . {quote(beside)}; lowsuper ..."
-            self._form.say(f"What is written $(...) lowsuper itself must have from .env: {how}")
+            self._form.say(f"Export .env before starting lowsuper so that $(...) expands: {how}")
         return self._form
 
     @staticmethod
@@ -268,7 +268,7 @@ class _Converter:
         if not wanted:
             return 1
         if not isinstance(wanted, str) or not wanted.isdecimal() or len(wanted) > 4:
-            raise ConvertError(f"service {name}: {_show(wanted)} is no number of replicas")
+            raise ConvertError(f"service {name}: invalid replica count {_show(wanted)}")
         return int(wanted)
 
     def _take_service(self, daemon: Daemon, name: str, service: Service) -> None:
@@ -276,9 +276,9 @@ class _Converter:
         words = [*entry, *command]
         if not words or words[0].startswith("-"):
             image = _show(service.get("image") or service.get("build"))
-            what = "no command of its own" if not words else "only arguments for a command"
-            where = f"that is in its image, {image}" if image else _ELSEWHERE
-            daemon.off = f"{name} has {what} here: {where}."
+            what = "no command" if not words else "only command arguments"
+            where = f"the command is defined by the image {image}" if image else _ELSEWHERE
+            daemon.off = f"{name} has {what} in this file: {where}."
             daemon.set("command", join(words) or "...")
         elif not entry and isinstance(service.get("command"), str):
             text = interpolate(_show(service["command"]), in_shell=True)
@@ -286,7 +286,11 @@ class _Converter:
         else:
             daemon.set("command", join(words))
         if "profiles" in service:
-            daemon.note("profiles", _show(service["profiles"]), f"lowsuper start {name} starts it")
+            daemon.note(
+                "profiles",
+                _show(service["profiles"]),
+                f"start the daemon with lowsuper start {name}",
+            )
             daemon.set("start", "manual")
         if not service.get("working_dir"):
             daemon.set("chdir", self._find_directory(service))
@@ -297,12 +301,12 @@ class _Converter:
         self._take_environment(daemon, service.get("environment"))
         for key, value in service.items():
             if key == "healthcheck" and name in self._done_once:
-                daemon.note(key, _show(value), "it is ready when it has ended well")
+                daemon.note(key, _show(value), "a oneshot is ready when it exits successfully")
             else:
                 self._take_key(daemon, service, key, value)
 
     def _list_env_files(self, value: Value) -> list[str]:
-        """Return the files with variables: .env, for those in other values, and the service's."""
+        """Return the service's `env_file` paths, preceded by .env if that file exists."""
         beside = f"{self._here}/.env"
         found = [beside] if os.path.exists(beside) else []
         for each in value if isinstance(value, list) else [value]:
@@ -315,7 +319,7 @@ class _Converter:
         return list(dict.fromkeys(found))
 
     def _find_directory(self, service: Service) -> str:
-        """Return what stands for the directory of the image: that from which it is built."""
+        """Return the build context, which stands in for the image's working directory."""
         build = service.get("build")
         context = build.get("context") if isinstance(build, dict) else build
         place = interpolate(context, in_shell=False) if isinstance(context, str) else "."
@@ -339,7 +343,7 @@ class _Converter:
             parts = (text.partition("=") for text in _list_texts(value))
             pairs = [(name, text if equals else None) for name, equals, text in parts]
         for name, text in pairs:
-            # What lowsuper has in its own environment, or in .env, its daemons have anyway.
+            # Daemons already inherit the variables from lowsuper's environment and .env.
             if text is not None and text not in (f"${name}", f"${{{name}}}"):
                 daemon.set("env", f"{name}={interpolate(text, in_shell=True)}")
 
@@ -363,7 +367,7 @@ class _Converter:
             daemon.note(key, text, _REASONS.get(key, _NOT_HERE))
 
     def _take_directory(self, daemon: Daemon, service: Service, text: str) -> None:
-        """Take a directory of the image, or the one here that is mounted there."""
+        """Convert `working_dir` to `chdir`, mapping a path in a volume to its host path."""
         place = _put_in(daemon, "working_dir", text)
         for volume in _list_texts(service.get("volumes")):
             source, _, target = volume.partition(":")
@@ -373,33 +377,35 @@ class _Converter:
                 daemon.set("chdir", os.path.normpath(os.path.join(self._here, source, inside)))
                 return
         if not os.path.isdir(place):
-            daemon.note("working_dir", text, "is in the image; this is where it is built from")
+            daemon.note("working_dir", text, "not found on the host; using the build context")
             place = self._find_directory(service)
         daemon.set("chdir", place)
 
     def _order(self, daemon: Daemon, service: Service) -> None:
-        """Say after which others a daemon starts."""
+        """Convert `depends_on` to `after`, `wants` and `requires` settings."""
         keys: dict[str, list[str]] = {}
         for other, condition in _list_conditions(service):
             key = {"service_healthy": "wants", "service_completed_successfully": "requires"}
             if other in self._names:
                 keys.setdefault(key.get(condition, "after"), []).extend(self._names[other])
             else:
-                daemon.note("depends_on", other, "it is not started with the others")
+                daemon.note(
+                    "depends_on", other, "ignored because the service does not start automatically"
+                )
         for key_name, names in keys.items():
             daemon.set(key_name, " ".join(names))
 
 
 def _put_in(daemon: Daemon, key: str, text: str) -> str:
-    """Return a value that no shell sees, with its variables; say where only their default is."""
+    """Interpolate a non-shell value, adding a comment if only variable defaults are used."""
     found = interpolate(text, in_shell=False)
     if "$" in text.replace("$$", "") and not REFERENCE.search(found):
-        daemon.note(key, text, "what stands in place of the variable is taken")
+        daemon.note(key, text, "using the variable's default value")
     return found
 
 
 def _list_conditions(service: Service) -> list[tuple[str, str]]:
-    """Return the services on which one depends, and what it waits for."""
+    """Return the service name and condition of each `depends_on` entry."""
     value = service.get("depends_on")
     if isinstance(value, dict):
         return [
@@ -410,9 +416,10 @@ def _list_conditions(service: Service) -> list[tuple[str, str]]:
 
 
 def _take_health(daemon: Daemon, value: Service, *, is_restarted: bool) -> None:
-    """Take the check of a service's health: it says when it is ready, and then if it still is.
+    """Convert `healthcheck` to `ready` and `health` settings.
 
-    Here it would be the end of a service that is not restarted; compose lets that run on.
+    `health` is omitted for a service without a restart policy: a failed check would stop the daemon
+    permanently, whereas Compose leaves an unhealthy container running.
     """
     test = value.get("test")
     words = _list_texts(test)
@@ -424,12 +431,15 @@ def _take_health(daemon: Daemon, value: Service, *, is_restarted: bool) -> None:
     if words[:1] == ["CMD-SHELL"] and len(words) == 2:
         words = ["CMD", "sh", "-c", words[1]]
     if words[:1] != ["CMD"] or len(words) < 2:
-        daemon.note("healthcheck", show(_show(value)), "what it does is in the image")
+        daemon.note("healthcheck", show(_show(value)), "the test command is defined by the image")
         return
     daemon.set("ready", f"exec:{join(words[1:])}")
     if not is_restarted:
         others = {key: each for key, each in value.items() if key != "test"}
-        reason = "it is not asked again when it is ready: with restart = never, health would end it"
+        reason = (
+            "used for readiness only; with restart = never, a failed health check would stop "
+            "the daemon permanently"
+        )
         daemon.note("healthcheck", show(_show(others)) or None, reason)
         return
     daemon.set("health", f"exec:{join(words[1:])}")

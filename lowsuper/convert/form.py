@@ -1,9 +1,9 @@
-r"""The common form: what every format becomes, and what the writer writes.
+r"""The intermediate representation that the converters build and the writer formats.
 
-Texts are the user's, as the program is to see them: nothing in them is protected yet. A variable
-that is only known later stands between two NUL bytes, which no file can hold. The first character
-says how the new file has it: `\0$NAME\0` is `$(NAME)`, which lowsuper replaces when it reads it;
-`\0{NAME:-text\0` is `"${NAME:-text}"` and `\0~NAME\0` is `$NAME`, for the shell of a command.
+Values are stored unescaped. A variable that is expanded later is enclosed in NUL bytes, which
+cannot occur in the input. Its first character selects the output syntax. `\0$NAME\0` becomes
+`$(NAME)`, which lowsuper expands when it loads the configuration. `\0{NAME:-text\0` becomes
+`"${NAME:-text}"` and `\0~NAME\0` becomes `$NAME`; the command's shell expands these two.
 """
 
 from __future__ import annotations
@@ -14,79 +14,78 @@ from lowsuper.config.keys import clean_name
 from lowsuper.core.record import Record
 
 MOST_DAEMONS = 1_000
-"""So many a file may have."""
+"""Maximum number of daemons in a converted file."""
 _MOST_TEXT = 1 << 22
 
 REFERENCE = re.compile("\0([$~{])([^\0]*)\0")
 
 
 class ConvertError(ValueError):
-    """A file cannot be converted; the text is a phrase for the operator."""
+    """A file cannot be converted; the message is shown to the user."""
 
 
 class Setting(Record):
-    """A line `key = value`."""
+    """A `key = value` line of the generated configuration."""
 
     key: str
     value: str
-    raw: bool = False  # it is in the dialect of the new file already
+    raw: bool = False  # already in lowsuper syntax, so not escaped
 
 
 class Note(Record):
-    """A comment: what was not taken over, and why."""
+    """A comment in the generated configuration, usually about an unsupported setting."""
 
     text: str
 
 
 class Daemon:
-    """One daemon."""
+    """A `[daemon:NAME]` section of the generated configuration."""
 
     def __init__(self, name: str) -> None:
-        """Start without lines."""
         self.name = name
         self.lines: list[Setting | Note] = []
-        self.off = ""  # why all of it is a comment; "": it is none
+        self.off = ""  # if not empty, the whole section is commented out
 
     def set(self, key: str, value: str, *, raw: bool = False) -> None:
-        """Add a line."""
+        """Append a `key = value` line to the section."""
         self.lines.append(Setting(key, value, raw))
 
     def note(self, key: str, value: str | None, reason: str) -> None:
-        """Say that a setting of the old file was not taken over, and why."""
+        """Append a comment that explains why a setting was dropped or changed."""
         self.lines.append(describe(key, value, reason))
 
     @property
     def is_waited_for(self) -> bool:
-        """Whether others can come after it: it is started with them."""
+        """Whether the daemon starts automatically, so that other daemons can depend on it."""
         return not self.off and all(getattr(line, "key", "") != "start" for line in self.lines)
 
 
 class Form:
-    """A whole configuration."""
+    """The generated configuration: master options and daemon sections."""
 
     def __init__(self) -> None:
-        """Start with nothing."""
         self.master: list[Setting | Note] = []
         self.daemons: list[Daemon] = []
-        self.rest: list[str] = []  # lines that are in the new dialect, and stay as they are
-        self.taken: set[str] = set()  # names that no further daemon gets
+        self.rest: list[str] = []  # copied to the output unchanged
+        self.taken: set[str] = set()  # daemon names already in use
         self._size = 0
 
     def add(self, wanted: str, size: int = 0) -> Daemon:
-        """Add a daemon; its name is made of the wanted one, fit and unique.
+        """Add a daemon section, making its name valid and unique.
 
         Args:
-            wanted: the name.
-            size: of the text that it is made of, where several are made of the same.
+            preferred_name: The name in the input file.
+            size: The length of the source text. It counts towards the output limit, because one
+                definition can expand to many daemons.
 
         Raises:
-            ConvertError: there are too many, or their text is too large.
+            ConvertError: There are too many daemons, or the output is too large.
         """
         self._size += size
         if self._size > _MOST_TEXT:
-            raise ConvertError(f"becomes larger than {_MOST_TEXT >> 20} MiB")
+            raise ConvertError(f"output would be larger than {_MOST_TEXT >> 20} MiB")
         if len(self.daemons) >= MOST_DAEMONS:
-            raise ConvertError(f"has more than {MOST_DAEMONS} daemons")
+            raise ConvertError(f"too many daemons; the limit is {MOST_DAEMONS}")
         base = name = clean_name(REFERENCE.sub(r"\2", wanted)) or "daemon"
         count = 1
         while name in self.taken:
@@ -97,15 +96,15 @@ class Form:
         return self.daemons[-1]
 
     def say(self, text: str) -> None:
-        """Add a comment for the whole file."""
+        """Append a comment to the `[lowsuper]` section."""
         self.master.append(Note(text))
 
     def set(self, key: str, value: str, *, raw: bool = False) -> None:
-        """Add an option of the master."""
+        """Append an option to the `[lowsuper]` section."""
         self.master.append(Setting(key, value, raw))
 
     def note(self, key: str, value: str | None, reason: str) -> None:
-        """Say that an option of the old file was not taken over, and why."""
+        """Append a comment that explains why a global option was dropped or changed."""
         self.master.append(describe(key, value, reason))
 
 
@@ -113,16 +112,16 @@ _SECRET = re.compile(r"pass|secret|token|credential", re.IGNORECASE)
 
 
 def describe(key: str, value: str | None, reason: str) -> Note:
-    """Return a comment about a setting; what may be a secret is not repeated."""
+    """Return a comment about a setting, hiding the value if it may be a secret."""
     shown = "" if value is None else " = " + ("..." if _SECRET.search(key) else value)
     return Note(f"{key}{shown}: {reason}")
 
 
 def refer(kind: str, name: str) -> str:
-    """Return the mark for a variable of one of the three kinds: `$`, `{` or `~`."""
+    """Return the NUL-delimited marker for a variable; `kind` is `$`, `{` or `~`."""
     return f"\0{kind}{name}\0"
 
 
 def show(text: str) -> str:
-    """Return a text for people, with its variables as `${NAME}`."""
+    """Replace variable markers with `${NAME}` for use in comments and messages."""
     return REFERENCE.sub(r"${\2}", text)

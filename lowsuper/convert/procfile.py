@@ -1,4 +1,4 @@
-"""What a Procfile says: `name: command` in each line, and a shell for the command."""
+"""Converter for Procfiles, which have one `name: shell command` entry per line."""
 
 from __future__ import annotations
 
@@ -13,33 +13,33 @@ _FIRST_PORT = 5000
 
 
 def parse(text: str, path: str, env: str) -> Form:
-    """Return what a file says.
+    """Convert a Procfile.
 
     Args:
-        text: the file.
-        path: where it is, absolute: the commands run in its directory.
-        env: the text of the .env beside it, or "".
+        text: The content of the file.
+        path: Its absolute path. The commands run in its directory.
+        env: The content of the .env file in that directory, or "".
 
     Raises:
-        ConvertError: a name is there twice.
+        ConvertError: A process name occurs twice.
     """
     here = os.path.dirname(path)
     form = Form()
     form.set("chdir", here)
-    form.say("What ends is started again; with control = true all stops, as with honcho start.")
+    form.say("Daemons restart on exit. Set control = true to stop all of them, as honcho does.")
     if _LINE_FEED.search(env):
-        form.say(r".env: \n in quotes stays as it is, where honcho and foreman put a line feed.")
+        form.say(r".env: \n in quotes is kept literally; honcho and foreman make it a newline.")
     port = _find_port(env)
     seen: set[str] = set()
     for number, line in enumerate(text.splitlines(), 1):
         match = _LINE.match(line)
         if match is None:
             if line.strip() and not line.lstrip().startswith("#"):
-                form.note(f"line {number}", line, "is not NAME: COMMAND")
+                form.note(f"line {number}", line, "ignored; expected NAME: COMMAND")
             continue
         name, command = match.groups()
         if name in seen:
-            raise ConvertError(f"line {number}: there are two processes {name}")
+            raise ConvertError(f"line {number}: duplicate process name {name}")
         seen.add(name)
         daemon = form.add(name)
         daemon.set("command", command.strip())
@@ -47,7 +47,7 @@ def parse(text: str, path: str, env: str) -> Form:
         daemon.set("env", f"PORT={port}")
         port += 100
         if name == "release":
-            daemon.note(name, None, "done once, before all others start")
+            daemon.note(name, None, "runs once, before the other daemons start")
             daemon.set("type", "oneshot")
     if any(daemon.name == "release" for daemon in form.daemons):
         for daemon in form.daemons:

@@ -1,4 +1,4 @@
-"""What a `.socket` of systemd says of the service beside it: what it finds open."""
+"""Converter for systemd `.socket` units (socket activation)."""
 
 from __future__ import annotations
 
@@ -9,35 +9,35 @@ if TYPE_CHECKING:
     from lowsuper.convert.form import Daemon
 
 _KINDS = {
-    "ListenDatagram": "lowsuper opens sockets for connections only",
-    "ListenSequentialPacket": "lowsuper opens sockets for connections only",
-    "ListenFIFO": "lowsuper opens sockets for connections only",
-    "Accept": "the program gets the socket, and has to accept connections itself",
-    "SocketMode": "chmod-socket is for all sockets of the file",
-    "SocketUser": "the file of a socket belongs to the user of its daemon",
+    "ListenDatagram": "only stream sockets are supported",
+    "ListenSequentialPacket": "only stream sockets are supported",
+    "ListenFIFO": "only stream sockets are supported",
+    "Accept": "not supported; the daemon must accept connections on the listening socket itself",
+    "SocketMode": "use chmod-socket, which applies to all sockets in the configuration",
+    "SocketUser": "the socket file is always owned by the daemon's user",
 }
 _DONE = ("ListenStream", "FileDescriptorName", "Description", "Service")
 
 
 def apply(daemon: Daemon, lines: Sequence[tuple[str, str, str]], *, is_enabled: bool) -> None:
-    """Have a daemon find the sockets of its unit open.
+    """Add a `listen` setting to a daemon for each stream socket of a socket unit.
 
     Args:
-        daemon: what its service has become.
-        lines: section, key and value of each setting of the unit.
-        is_enabled: the service is started at the boot, too, and not by a connection only.
+        daemon: The converted service.
+        lines: The section, key and value of each setting in the socket unit.
+        is_enabled: Whether the service starts at boot rather than on the first connection.
     """
     names = [value for _, key, value in lines if key == "FileDescriptorName"]
     places = [value for _, key, value in lines if key == "ListenStream" and value]
     for place in places:
         if place.startswith("vsock:"):
-            daemon.note("ListenStream", place, "there is no such address here")
+            daemon.note("ListenStream", place, "vsock addresses are not supported")
             continue
         address = f":{place}" if place.isdecimal() else place
         daemon.set("listen", " ".join((address, *names[-1:])))
     for section, key, value in lines:
         is_default = value.lower() in ("no", "false", "off", "0")
         if section == "Socket" and key not in _DONE and not is_default:
-            daemon.note(key, value, _KINDS.get(key, "there is no such thing here"))
+            daemon.note(key, value, _KINDS.get(key, "no equivalent in lowsuper"))
     if not is_enabled and any(getattr(line, "key", "") == "listen" for line in daemon.lines):
         daemon.set("start", "on-demand")

@@ -1,8 +1,8 @@
-"""What supervisord's configuration says.
+"""Converter for supervisord configuration files.
 
-It is read as supervisord reads it, by configparser, and its `%(...)s` are put in: names and
-numbers as texts, `%(ENV_X)s` as a variable that lowsuper puts in when it starts. In a command the
-shell does that: so what a value holds is never taken for a part of the command.
+The file is parsed with configparser, as supervisord does. `%(name)s` expressions are expanded
+during conversion, except `%(ENV_X)s`, which becomes a variable that lowsuper expands at startup. In
+a command the shell expands the variable, so its value is never interpreted as shell syntax.
 """
 
 from __future__ import annotations
@@ -21,72 +21,72 @@ if TYPE_CHECKING:
 
     from lowsuper.convert.form import Daemon
 
-    Texts = Callable[[str], list[tuple[str, str]]]  # a pattern to the paths and texts that match
+    Texts = Callable[[str], list[tuple[str, str]]]  # glob pattern -> (path, content) pairs
 
 _FORMAT = re.compile(r"%(?:%|\(([^()]*)\)([-0+ ]{0,3}\d{0,3})([sd]))")
 _VARIABLE = re.compile("\0\\$([A-Za-z_][A-Za-z_0-9]*)\0")
 _COMMAND_PART = re.compile(rf"""\\.|'[^']*'|"(?:\\.|[^"\\])*"|{_VARIABLE.pattern}""", re.DOTALL)
 _OF_THE_USER = ("HOME", "USER", "LOGNAME")
-"""What lowsuper has follow a daemon's user; supervisord means its own."""
+"""Variables that lowsuper sets for the daemon's user but supervisord leaves unchanged."""
 _TAKES_SCRIPT = re.compile("-[a-z]*c")
 _LONGEST_RETRY = 10
-"""More retries than that mean: never give up."""
+"""A `startretries` value above this limit is treated as unlimited."""
 _QUICK = 3
-"""Seconds of a life after which lowsuper makes no pause."""
+"""Uptime in seconds after which lowsuper restarts a daemon without a delay."""
 _PRIORITY = 999
 
 _ELSEWHERE = {
-    "unix_http_server": "lowsuper has a socket of its own: lowsuper status",
-    "inet_http_server": "lowsuper listens to no port; root and others ask by its socket",
-    "rpcinterface": "there are no plugins; lowsuper-control(7) has the protocol",
-    "supervisorctl": "lowsuper status, stop, start and so on find the master by themselves",
+    "unix_http_server": "not needed; lowsuper creates its own control socket",
+    "inet_http_server": "not supported; lowsuper is controlled through a Unix socket",
+    "rpcinterface": "plugins are not supported; see lowsuper-control(7) for the protocol",
+    "supervisorctl": "not needed; lowsuper subcommands find the master automatically",
 }
 _LISTENER = (
-    "is not started, as there is nobody to speak its protocol: lowsuper events prints what happens;"
-    " control = true and on_give_up = exit end lowsuper with a daemon"
+    "event listeners are not supported; use lowsuper events to follow events, or control "
+    "= true or on_give_up = exit to stop lowsuper when a daemon exits or fails"
 )
 _REASONS = {
-    "startsecs": "a daemon is up when its program runs; ready = ... says more",
-    "killasgroup": "all that a daemon has started is always ended with it",
-    "serverurl": "there is no such server",
-    "stdout_capture_maxbytes": "there is no capture mode",
-    "stderr_capture_maxbytes": "there is no capture mode",
-    "stdout_events_enabled": "output makes no events",
-    "stderr_events_enabled": "output makes no events",
-    "stdout_syslog": "lowsuper writes files; | logger in the command sends to syslog",
-    "stderr_syslog": "lowsuper writes files; | logger in the command sends to syslog",
-    "stderr_logfile": "standard error goes where standard output goes; or 2>>FILE in the command",
-    "stderr_logfile_maxbytes": "standard error goes where standard output goes",
-    "stderr_logfile_backups": "standard error goes where standard output goes",
-    "minfds": "each process may have that many open files anyway",
-    "minprocs": "limits are the daemons' own: rlimit_nproc",
-    "loglevel": "there are no levels",
-    "childlogdir": "output without a file is kept in memory: log = ring",
-    "nocleanup": "there are no such files",
-    "strip_ansi": "output stays as it is",
-    "identifier": "instance = NAME names a master",
-    "silent": "lowsuper writes to its standard error",
-    "dependent_startup": "is read by an event listener; after = NAMES, without start = manual",
-    "dependent_startup_wait_for": "is read by an event listener; after = NAMES waits for others",
-    "depends_on": "supervisord has no such key; requires = NAMES would do that",
-    "socket_owner": "the file of a socket belongs to the user of its daemon",
-    "socket_mode": "chmod-socket is for all sockets of the file",
-    "socket_backlog": "it is as long as the system allows",
+    "startsecs": "a daemon is ready as soon as it starts; use ready = ... for a readiness check",
+    "killasgroup": "stopping a daemon always stops all of its processes",
+    "serverurl": "lowsuper has no XML-RPC server",
+    "stdout_capture_maxbytes": "capture mode is not supported",
+    "stderr_capture_maxbytes": "capture mode is not supported",
+    "stdout_events_enabled": "output events are not supported",
+    "stderr_events_enabled": "output events are not supported",
+    "stdout_syslog": "not converted; append | logger to the command to log to syslog",
+    "stderr_syslog": "not converted; append | logger to the command to log to syslog",
+    "stderr_logfile": "stderr is logged with stdout; add 2>>FILE to the command to separate them",
+    "stderr_logfile_maxbytes": "stderr is logged with stdout",
+    "stderr_logfile_backups": "stderr is logged with stdout",
+    "minfds": "not needed; the default open file limit is high enough",
+    "minprocs": "set rlimit_nproc for each daemon instead",
+    "loglevel": "log levels are not supported",
+    "childlogdir": "output without a log file is kept in memory (log = ring)",
+    "nocleanup": "lowsuper creates no temporary log files",
+    "strip_ansi": "not supported; output is logged unchanged",
+    "identifier": "use instance = NAME to name the master",
+    "silent": "lowsuper logs to standard error",
+    "dependent_startup": "use after = NAMES instead, and remove start = manual",
+    "dependent_startup_wait_for": "use after = NAMES to wait for other daemons",
+    "depends_on": "unknown supervisord key; use requires = NAMES for dependencies",
+    "socket_owner": "the socket file is always owned by the daemon's user",
+    "socket_mode": "use chmod-socket, which applies to all sockets in the configuration",
+    "socket_backlog": "the backlog is always the system maximum",
 }
 _SAME = {"directory": "chdir", "umask": "umask", "stopsignal": "stopsignal", "pidfile": "pidfile"}
-_NOT_KNOWN = "supervisord has no such key"
+_NOT_KNOWN = "unknown supervisord key"
 
 
 def parse(text: str, path: str, find: Texts) -> Form:
-    """Return what a file says.
+    """Convert a supervisord configuration and the files that it includes.
 
     Args:
-        text: the file.
-        path: where it is, absolute.
-        find: returns the files that match a pattern, for [include].
+        text: The content of the file.
+        path: Its absolute path.
+        read_matching: Reads the files that match an [include] pattern.
 
     Raises:
-        ConvertError: supervisord could not read it either.
+        ConvertError: The configuration is invalid.
     """
     here = os.path.dirname(path)
     sections = _read(text, path)
@@ -102,9 +102,9 @@ def parse(text: str, path: str, find: Texts) -> Form:
                 sections.setdefault(section, {}).update(keys)
     form = _Converter(sections, here).convert()
     if missing and not form.daemons:
-        raise ConvertError(f"has no daemon, and [include] finds none: no file {missing[0]}")
+        raise ConvertError(f"no daemons found; no file matches the [include] pattern {missing[0]}")
     for place in missing:
-        form.note("[include] files", place, "no file matches, so nothing of it is here")
+        form.note("[include] files", place, "no file matches this pattern")
     return form
 
 
@@ -118,7 +118,7 @@ def _read(text: str, path: str) -> dict[str, dict[str, str]]:
 
 
 def _expand(text: str, names: Mapping[str, str | int]) -> str:
-    """Put in what `%(name)s` stands for."""
+    """Expand `%(name)s` expressions; an unknown `ENV_*` name becomes a variable marker."""
 
     def replace(match: re.Match[str]) -> str:
         name, flags, kind = match.groups()
@@ -127,20 +127,20 @@ def _expand(text: str, names: Mapping[str, str | int]) -> str:
         if name.startswith("ENV_") and name not in names:
             return refer("$", name[4:])
         if name not in names:
-            raise ConvertError(f"%({name}){kind} is nothing that supervisord knows")
+            raise ConvertError(f"unknown supervisord variable %({name}){kind}")
         try:
             return f"%{flags}{kind}" % names[name]
         except TypeError:
-            raise ConvertError(f"%({name}){kind} is no number") from None
+            raise ConvertError(f"%({name}){kind}: the value is not a number") from None
 
     return _FORMAT.sub(replace, text)
 
 
 def parse_environment(text: str) -> dict[str, str]:
-    """Return the variables of `KEY="value",KEY2=value`.
+    """Parse an `environment` value of the form `KEY="value",KEY2=value`.
 
     Raises:
-        ConvertError: it is not that.
+        ConvertError: The syntax is invalid.
     """
     lexer = shlex.shlex(text)
     lexer.wordchars += "/.+-():\0$%"
@@ -152,17 +152,16 @@ def parse_environment(text: str) -> dict[str, str]:
     for place in range(0, len(tokens), 4):
         name, equals, value = (*tokens[place : place + 3], "", "")[:3]
         if equals != "=" or not value:
-            raise ConvertError(f"environment: {name} is not followed by = and a value")
+            raise ConvertError(f"environment: expected =VALUE after {name}")
         found[name] = value.strip("'\"")
     return found
 
 
 def leave_to_shell(text: str, kept: Sequence[str] = ()) -> str:
-    """Have the shell of a command put in its variables: in quotes as one text, else as words.
+    """Mark the variables in a command for expansion by the shell instead of by lowsuper.
 
-    Args:
-        text: the command.
-        kept: variables that mean something else there.
+    Unquoted variables undergo word splitting. lowsuper still expands the variables in `excluded`,
+    because they have a different value in the daemon's environment.
     """
 
     def replace(match: re.Match[str]) -> str:
@@ -176,10 +175,10 @@ def leave_to_shell(text: str, kept: Sequence[str] = ()) -> str:
 
 
 def _split(text: str) -> list[str]:
-    """Return the words of a command, without the line feeds that mean nothing in a script.
+    """Split a command into arguments, removing redundant newlines from `sh -c` scripts.
 
     Raises:
-        ValueError: a quote has no end.
+        ValueError: A quote is unterminated.
     """
     words = split(text)
     for place, word in enumerate(words):
@@ -194,27 +193,27 @@ def _is_true(text: str) -> bool:
 
 
 def _parse_number(key: str, text: str) -> int:
-    """Return a number; a variable has to have its value now, as for supervisord."""
+    """Parse a non-negative integer, expanding variables from the current environment."""
     found = REFERENCE.sub(lambda match: os.environ.get(match[2], ""), text).strip()
     if not found.isdecimal() or len(found) > 9:
         names = " ".join(f"{match[2]}=NUMBER" for match in REFERENCE.finditer(text))
-        advice = f": {names} lowsuper convert ... says it" if names else ""
-        raise ConvertError(f"{key} = {show(text)} is not a number{advice}")
+        advice = f"; run {names} lowsuper convert ..." if names else ""
+        raise ConvertError(f"{key} = {show(text)}: expected a number{advice}")
     return int(found)
 
 
 class _Converter:
-    """Converts one configuration; `convert` does it, once."""
+    """Single-use converter for one supervisord configuration."""
 
     def __init__(self, sections: dict[str, dict[str, str]], here: str) -> None:
         self._sections = sections
         self._here = here
         self._form = Form()
-        self._groups: dict[str, str] = {}  # of each program
-        self._priorities: dict[str, tuple[int, int]] = {}  # of each daemon, its group's first
+        self._groups: dict[str, str] = {}  # program -> group
+        self._priorities: dict[str, tuple[int, int]] = {}  # daemon -> (group, program) priority
         self._open_files = ""
-        self._known: dict[str, str] = {}  # variables of supervisord's own section
-        self._has_log = False  # of the master, where daemons without a log write, too
+        self._known: dict[str, str] = {}  # ENV_* variables set in [supervisord]
+        self._has_log = False  # daemons without a log also write to the master's log
 
     def convert(self) -> Form:
         self._form.set("reload-mercy", "10")
@@ -238,11 +237,11 @@ class _Converter:
             elif kind in _ELSEWHERE:
                 self._form.note(f"[{section}]", None, _ELSEWHERE[kind])
             elif kind not in ("supervisord", "include", "group"):
-                self._form.note(f"[{section}]", None, "supervisord has no such section")
+                self._form.note(f"[{section}]", None, "unknown supervisord section")
         self._order()
         return self._form
 
-    # The master.
+    # The [supervisord] section.
 
     def _take_master(self, keys: dict[str, str]) -> None:
         names = {"here": self._here}
@@ -251,7 +250,7 @@ class _Converter:
             for own in self._sections.values()
         )
         if keys and not stays:
-            reason = "lowsuper stays in the foreground; daemonize = FILE puts it into the back"
+            reason = "lowsuper runs in the foreground; use daemonize = FILE to detach"
             self._form.note("nodaemon", "false", reason)
         for key, raw in keys.items():
             value = _expand(raw, names)
@@ -273,8 +272,10 @@ class _Converter:
     def _take_master_log(self, key: str, value: str, *, stays: bool) -> None:
         option = {"logfile": "logto", "logfile_backups": "log-backups"}.get(key, "log-maxsize")
         if stays:
-            # Its daemons may write to the standard output that it has.
-            self._form.note(key, value, f"lowsuper writes to its standard error; or {option} = ...")
+            # logto would also redirect daemons that write to the master's standard output.
+            self._form.note(
+                key, value, f"lowsuper logs to standard error; use {option} = ... for a log file"
+            )
         elif key == "logfile_maxbytes":
             if (size := _convert_size(value)) != "0":
                 self._form.set(option, size)
@@ -282,7 +283,7 @@ class _Converter:
             self._has_log = True
             self._form.set(option, value)
 
-    # Programs.
+    # The [program:NAME] sections.
 
     def _take_program(self, name: str, keys: dict[str, str], priorities: dict[str, int]) -> None:
         names: dict[str, str | int] = {
@@ -295,9 +296,9 @@ class _Converter:
         count = _parse_number("numprocs", _expand(keys.get("numprocs", "1"), names))
         first = _parse_number("numprocs_start", _expand(keys.get("numprocs_start", "0"), names))
         if count > 1 and "%(process_num)" not in keys.get("process_name", ""):
-            raise ConvertError("process_name needs %(process_num) when numprocs is more than 1")
+            raise ConvertError("process_name must contain %(process_num) if numprocs is above 1")
         if "command" not in keys:
-            raise ConvertError("there is no command")
+            raise ConvertError("missing command")
         size = sum(map(len, keys.values()))
         for number in range(first, first + count):
             names |= {"process_num": number, "numprocs": count}
@@ -335,7 +336,7 @@ class _Converter:
             daemon.set("rlimit_nofile", self._open_files)
 
     def _order(self) -> None:
-        """Let those of a higher priority number come after those of the next lower one."""
+        """Order each daemon `after` the daemons with the next lower priority number."""
         names: dict[tuple[int, int], list[str]] = {}
         for name, priority in self._priorities.items():
             names.setdefault(priority, []).append(name)
@@ -361,7 +362,7 @@ _DONE = frozenset(
 
 
 def _take_command(daemon: Daemon, values: dict[str, str], *, has_user: bool) -> None:
-    """Say what is run, with a socket as its standard input for a FastCGI program."""
+    """Convert `command`; a FastCGI program receives its socket as standard input."""
     text = values["command"]
     text = leave_to_shell(text, _OF_THE_USER if has_user and "\n" not in text else ())
     try:
@@ -370,15 +371,15 @@ def _take_command(daemon: Daemon, values: dict[str, str], *, has_user: bool) -> 
         raise ConvertError(f"command = {show(text)}: {error}") from None
     command = keep_or_join(text, words)
     if any(word.endswith("\n") for word in words):
-        daemon.note("command", None, "the line feed at the end of a word is left out")
+        daemon.note("command", None, "trailing newline removed from an argument")
     if socket := values.get("socket", ""):
-        command += " <&3"  # the first descriptor after the standard ones is what `listen` opens
+        command += " <&3"  # `listen` passes its socket as descriptor 3
         daemon.set("listen", re.sub("^(unix|tcp)://", "", socket))
     daemon.set("command", command)
 
 
 def _take_key(daemon: Daemon, key: str, value: str) -> None:
-    """Take a key that stands for itself."""
+    """Convert a program key that does not depend on other keys."""
     if key == "user":
         daemon.set("uid", value)
     elif key in _SAME:
@@ -387,7 +388,7 @@ def _take_key(daemon: Daemon, key: str, value: str) -> None:
         daemon.set("stop_timeout", f"{value}s")
     elif key == "autostart":
         if REFERENCE.search(value):
-            daemon.note(key, value, "it is started")
+            daemon.note(key, value, "variables are not supported here; the daemon always starts")
         elif not _is_true(value):
             daemon.set("start", "manual")
     elif key not in _DONE:
@@ -402,28 +403,34 @@ def _take_restart(daemon: Daemon, values: dict[str, str]) -> None:
         if codes.strip() != "0":
             daemon.set("success_codes", codes)
         if "0" not in codes.replace(",", " ").split():
-            daemon.note("exitcodes", codes, "0 is a success, too; restart = always knows none")
+            daemon.note(
+                "exitcodes",
+                codes,
+                "exit code 0 always counts as success; use restart = always to restart after "
+                "every exit",
+            )
     elif "exitcodes" in values:
-        daemon.note("exitcodes", values["exitcodes"], f"means nothing, as autorestart {wanted}")
+        daemon.note("exitcodes", values["exitcodes"], f"ignored with autorestart = {wanted}")
     startsecs = _parse_number("startsecs", values.get("startsecs", "1"))
     if wanted != "unexpected" and not _is_true(wanted):
         daemon.set("restart", "never")
         if startsecs:
-            daemon.note("autorestart", wanted, "an end within startsecs is no exception")
+            daemon.note("autorestart", wanted, "no restart, even after an exit within startsecs")
     else:
         _take_retries(daemon, values, startsecs)
 
 
 def _take_retries(daemon: Daemon, values: dict[str, str], startsecs: int) -> None:
-    """Give up a daemon that never runs for `startsecs`, and only that.
+    """Convert `startretries` to a restart limit that only repeated early exits can reach.
 
-    supervisord starts others again at once, and makes pauses of 1, 2, 3 s and so on for these.
-    Here all pauses are as short as can be, and there are as many as these seconds.
+    supervisord waits 1, 2, 3, ... seconds after an exit within `startsecs`, and otherwise restarts
+    immediately. The converted daemon has a delay of at most one second, and one retry for each
+    second that supervisord would wait.
     """
     text = values.get("startretries", "3")
     retries = _parse_number("startretries", text)
     if startsecs and retries > _LONGEST_RETRY:
-        reason = "it is tried again for ever, after growing pauses; max_restarts = N/TIME ends that"
+        reason = "treated as unlimited, with backoff; use max_restarts = N/TIME to set a limit"
         daemon.note("startretries", text, reason)
         return
     daemon.set("max_throttle", "1s")
@@ -432,7 +439,7 @@ def _take_retries(daemon: Daemon, values: dict[str, str], startsecs: int) -> Non
         longest = startsecs if startsecs >= _QUICK else startsecs + 1
         daemon.set("max_restarts", f"{count}/{count * longest}s")
     elif "startretries" in values:
-        daemon.note("startretries", text, "with startsecs = 0 it is tried again for ever")
+        daemon.note("startretries", text, "retries are unlimited with startsecs = 0")
 
 
 _STREAMS = {
@@ -446,14 +453,14 @@ _STREAMS = {
 
 
 def _take_streams(values: dict[str, str]) -> tuple[str, str]:
-    """Return where standard output and standard error go, as lowsuper names it."""
+    """Return the destinations of standard output and standard error as `log` values."""
     files = [values.get(f"{name}_logfile", "auto").strip() for name in ("stdout", "stderr")]
     first, second = (_STREAMS.get(file.lower(), file) for file in files)
     return first, first if _is_true(values.get("redirect_stderr", "false")) else second
 
 
 def _take_log(daemon: Daemon, values: dict[str, str]) -> None:
-    """Say where the output goes; without a file supervisord keeps it for `tail`, as a ring does."""
+    """Convert the `stdout_logfile` settings; `AUTO` becomes an in-memory ring buffer."""
     file = values.get("stdout_logfile", "auto").strip()
     place = _STREAMS.get(file.lower(), file)
     if file.lower() == "syslog":
@@ -462,7 +469,7 @@ def _take_log(daemon: Daemon, values: dict[str, str]) -> None:
     if place in _STREAMS.values():
         for key in ("stdout_logfile_maxbytes", "stdout_logfile_backups"):
             if place == "ring" and key in values:
-                daemon.note(key, values[key], "log = ring:SIZE says how much is kept in memory")
+                daemon.note(key, values[key], "use log = ring:SIZE to set the buffer size")
         return
     size = _convert_size(values.get("stdout_logfile_maxbytes", "50MB"))
     if size != "0":
@@ -471,6 +478,6 @@ def _take_log(daemon: Daemon, values: dict[str, str]) -> None:
 
 
 def _convert_size(text: str) -> str:
-    """Return a size as lowsuper writes it: `50M` for `50MB`."""
+    """Convert a size to lowsuper's syntax, such as `50MB` to `50M`."""
     size = text.strip().upper()
     return size[:-1] if size[-2:] in ("KB", "MB", "GB") else size

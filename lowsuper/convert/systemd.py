@@ -1,4 +1,4 @@
-"""What a unit of systemd says: a `.service`, and the `.timer` or `.socket` beside it."""
+"""Converter for systemd `.service` units and their `.timer` or `.socket` units."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
 _ESCAPES = dict(zip("abfnrtvs\\\"'", "\a\b\f\n\r\t\v \\\"'", strict=True))
-_CODES = {"x": (2, 16), "u": (4, 16), "U": (8, 16)}  # digits, and their base
+_CODES = {"x": (2, 16), "u": (4, 16), "U": (8, 16)}  # (number of digits, base)
 _WHOLE = re.compile(r"\$[A-Za-z_]\w*", re.ASCII)
 _VARIABLE = re.compile(r"\$(?:\$|\{([A-Za-z_]\w*)\})", re.ASCII)
 _SPECIFIER = re.compile("%(.)")
@@ -48,7 +48,7 @@ _SPECIFIERS = dict(
         f"d={refer('{', 'CREDENTIALS_DIRECTORY')}",
     ]
 )
-"""What stands for a text after a per cent sign, for the manager of the system."""
+"""The values of the `%` specifiers in a system unit; see systemd.unit(5)."""
 
 _INSTANCE = "INSTANCE"
 
@@ -81,27 +81,27 @@ _DIRECTORIES = {
     "ConfigurationDirectory": "/etc",
 }
 _REASONS = {
-    "ExecReload": "lowsuper signal HUP NAME sends a signal, lowsuper restart NAME starts it anew",
-    "ExecStop": "the stop signal ends it",
-    "ExecStopPost": "nothing is run when a daemon has ended",
-    "ExecStartPost": "nothing is run when a daemon is up; another one can have after = NAME",
-    "SyslogIdentifier": "its output goes to that of lowsuper; log = FILE sends it elsewhere",
-    "RemainAfterExit": "a oneshot that has ended well counts as such",
-    "Slice": "its cgroup is below that of lowsuper",
-    "Delegate": "its cgroup is lowsuper's",
-    "CapabilityBoundingSet": "caps = ... keeps these, and gives them to another user, too",
+    "ExecReload": "use lowsuper signal HUP NAME or lowsuper restart NAME instead",
+    "ExecStop": "the daemon is stopped with its stop signal instead",
+    "ExecStopPost": "commands that run after a daemon exits are not supported",
+    "ExecStartPost": "run the command as a oneshot daemon with after = NAME instead",
+    "SyslogIdentifier": "the daemon writes to lowsuper's output; use log = FILE to redirect it",
+    "RemainAfterExit": "not needed; a successful oneshot stays completed",
+    "Slice": "the daemon's cgroup is always below lowsuper's cgroup",
+    "Delegate": "lowsuper manages the daemon's cgroup",
+    "CapabilityBoundingSet": "use caps = ..., which also grants them to a non-root user",
 }
-_NOT_HERE = "there is no such thing here"
-_IN_UNIT = "belongs in the unit that starts lowsuper"
+_NOT_HERE = "no equivalent in lowsuper"
+_IN_UNIT = "set this in the unit that starts lowsuper"
 
 Line = tuple[str, str, str]  # section, key, value
 
 
 def read_lines(text: str) -> Iterator[Line]:
-    """Yield the settings of a unit, lines that go on put together.
+    """Yield (section, key, value) for each setting of a unit, joining continuation lines.
 
     Raises:
-        ConvertError: a line is none.
+        ConvertError: A line is malformed.
     """
     section, pending = "", ""
     for number, raw in enumerate(text.splitlines(), 1):
@@ -117,15 +117,15 @@ def read_lines(text: str) -> Iterator[Line]:
             continue
         key, equals, value = line.partition("=")
         if not equals:
-            raise ConvertError(f"line {number} is neither KEY=value nor a section: {line}")
+            raise ConvertError(f"line {number}: expected KEY=VALUE or [SECTION]: {line}")
         yield section, key.strip(), value.strip()
 
 
 def split_words(text: str) -> list[str]:
-    """Return the words of a value: quotes keep blanks together, and C's escapes count.
+    """Split a unit file value into words, handling quotes and C-style escapes.
 
     Raises:
-        ConvertError: a quote has no end, or an escape is none.
+        ConvertError: A quote is unterminated or an escape sequence is invalid.
     """
     words: list[str] = []
     current: list[str] | None = None
@@ -148,12 +148,12 @@ def split_words(text: str) -> list[str]:
         else:
             current.append(char)
     if quote:
-        raise ConvertError(f"a {quote} has no end: {text}")
+        raise ConvertError(f"missing closing {quote}: {text}")
     return words if current is None else [*words, "".join(current)]
 
 
 def _unescape(text: str, at: int) -> tuple[str, int]:
-    """Return the character of an escape whose backslash stands before `at`, and where it ends."""
+    """Decode the escape sequence after a backslash; return the character and end offset."""
     char = text[at : at + 1]
     if char in _ESCAPES:
         return _ESCAPES[char], at + 1
@@ -165,40 +165,40 @@ def _unescape(text: str, at: int) -> tuple[str, int]:
     try:
         return chr(int(digits, base)), start + length
     except (ValueError, OverflowError):
-        raise ConvertError(f"\\{char}{digits} is no character: {text}") from None
+        raise ConvertError(f"invalid escape sequence \\{char}{digits}: {text}") from None
 
 
 def convert_time(text: str) -> str:
-    """Return a length of time as lowsuper writes it; "" for one that has no end.
+    """Convert a systemd time span to a lowsuper duration; return "" for `infinity`.
 
     Raises:
-        ConvertError: it is none.
+        ConvertError: The time span is invalid or has an unsupported unit.
     """
     if text.strip() == "infinity":
         return ""
     parts = _TIME.findall(text)
     if not parts or any(unit.lower() not in _UNITS for _, unit in parts):
-        raise ConvertError(f"{text} is not a length of time that lowsuper knows")
+        raise ConvertError(f"invalid or unsupported time span: {text}")
     units = [(number, _UNITS[unit.lower()]) for number, unit in parts]
     return "".join(f"{float(each) * 7:g}d" if unit == "w" else each + unit for each, unit in units)
 
 
 def _convert_timeout(text: str) -> str:
-    """Return the same for a time-out: "" for none, which systemd also writes as 0."""
+    """Convert a systemd timeout; return "" if it is disabled (`infinity` or 0)."""
     time = convert_time(text)
     return time if time.strip("0.mushd") else ""
 
 
 def parse(text: str, path: str, read: Callable[[str], str] = lambda _: "") -> Form:
-    """Return what a unit says.
+    """Convert a service or timer unit together with its companion units.
 
     Args:
-        text: the file.
-        path: where it is; the name of the daemon is that of the file.
-        read: returns the text of a file, or "" where there is none: of what belongs to it.
+        text: The content of the unit file.
+        path: Its path. The daemon is named after the file.
+        read: Returns the content of a companion unit, or "" if the file does not exist.
 
     Raises:
-        ConvertError: it cannot be read, or is no service.
+        ConvertError: The unit is invalid or does not define a service.
     """
     directory, file = os.path.split(path)
     lines = list(read_lines(text))
@@ -210,7 +210,7 @@ def parse(text: str, path: str, read: Callable[[str], str] = lambda _: "") -> Fo
         template = re.sub("@.*(?=[.])", "@", file)
         text = read(os.path.join(directory, file)) or read(os.path.join(directory, template))
         if not text:
-            raise ConvertError(f"{file}, which it starts, is not beside it")
+            raise ConvertError(f"cannot find {file} in the timer's directory")
         lines = list(read_lines(text))
     else:
         timer = list(read_lines(read(path.removesuffix(".service") + ".timer")))
@@ -229,7 +229,7 @@ def parse(text: str, path: str, read: Callable[[str], str] = lambda _: "") -> Fo
 
 
 class _Converter:
-    """Converts one unit; `convert` does it, once."""
+    """Single-use converter for one service unit."""
 
     def __init__(self, file: str, lines: list[Line]) -> None:
         self._lines = lines
@@ -242,7 +242,9 @@ class _Converter:
         self._daemon = self._form.add(name)
         if name.endswith("@"):
             self._specifiers |= {"i": _INSTANCE, "I": _INSTANCE}
-            self._daemon.note(file, None, f"is a template: write its instance for {_INSTANCE}")
+            self._daemon.note(
+                file, None, f"template unit; replace {_INSTANCE} with the instance name"
+            )
         self._first = self._get("Type") or "simple"
         special: dict[str, Callable[[str, str], None]] = {
             "Type": self._take_type,
@@ -268,7 +270,7 @@ class _Converter:
 
     def convert(self) -> Form:
         if not any(section == "Service" for section, _, _ in self._lines):
-            raise ConvertError("has no section [Service]: only services can be converted")
+            raise ConvertError("missing [Service] section; only services can be converted")
         if description := self._get("Description"):
             self._daemon.lines.append(Note(self._expand(description)))
         self._set_command()
@@ -285,20 +287,20 @@ class _Converter:
         return self._form
 
     def expand(self, lines: list[Line]) -> list[Line]:
-        """Return the settings of another unit with what this one has for its specifiers."""
+        """Expand this service's `%` specifiers in the settings of its timer or socket unit."""
         return [(section, key, self._expand(value)) for section, key, value in lines]
 
     def _get(self, wanted: str) -> str:
-        """Return the last value of a key, or ""."""
+        """Return the last value assigned to a key, or "" if the key is not set."""
         return self._last.get(wanted, "")
 
     def _expand(self, text: str) -> str:
         return _SPECIFIER.sub(lambda found: self._specifiers.get(found[1], found[0]), text)
 
-    # The command.
+    # Commands and restart policy.
 
     def _list_commands(self, wanted: str) -> list[tuple[str, str]]:
-        """Return the prefix and the text of each command of a key; an empty value begins anew."""
+        """Return (prefix, command) pairs for an Exec* key; an empty value resets the list."""
         found: list[tuple[str, str]] = []
         for _, key, value in self._lines:
             if key != wanted:
@@ -327,23 +329,23 @@ class _Converter:
         main = self._list_commands("ExecStart")
         before = self._list_commands("ExecStartPre")
         if not main:
-            raise ConvertError("there is no ExecStart in it")
+            raise ConvertError("missing ExecStart setting")
         for prefix, text in (*before, *main):
             for char, reason in (
-                ("+", "it runs as the user of the daemon, not as root"),
-                ("!", "it runs as the user of the daemon, not as root"),
-                ("@", "a program gets its own name"),
+                ("+", "the command runs as the daemon's user, not as root"),
+                ("!", "the command runs as the daemon's user, not as root"),
+                ("@", "overriding argv[0] is not supported"),
             ):
                 if char in prefix:
                     self._daemon.note(f"{char}{text}", None, reason)
         steps = [f"{{ {text} || :; }}" if "-" in prefix else text for prefix, text in before]
         steps += [text for _, text in main[:-1]]
         last = main[-1][1]
-        # The shell makes room for the program, which is the daemon's own process.
+        # Use exec so that the program, not the shell, is the daemon's main process.
         script = " && ".join([*steps, 'exec "$0" "$@"'])
         self._daemon.set("command", f"/bin/sh -c {quote(script)} {last}" if steps else last)
         if "-" in main[-1][0]:
-            reason = "not each exit code is a success; success_codes = ... names some"
+            reason = "failures are not ignored; list the accepted exit codes in success_codes"
             self._daemon.note(f"-{last}", None, reason)
 
     def _set_restart(self) -> None:
@@ -352,7 +354,7 @@ class _Converter:
             return
         ours = {"no": "never", "always": ""}.get(wanted, "on-failure")
         if wanted not in ("no", "always", "on-failure"):
-            self._daemon.note("Restart", wanted, "on-failure is the nearest")
+            self._daemon.note("Restart", wanted, "using on-failure, the closest equivalent")
         if ours:
             self._daemon.set("restart", ours)
         if wanted == "no":
@@ -364,14 +366,14 @@ class _Converter:
         if (time := convert_time(window)) and time.strip("0.mushd"):
             self._daemon.set("max_restarts", f"{count}/{time}")
 
-    # One key after the other.
+    # Handlers for individual keys.
 
     def _take(self, key: str, value: str) -> None:
         expanded = self._expand(value)
         if key in self._special:
             self._special[key](key, expanded)
         elif not value:
-            self._daemon.note(key, value, "is empty")
+            self._daemon.note(key, value, "empty value ignored")
         elif key in _TIMES:
             self._take_time(key, expanded)
         elif key == "TimeoutSec":
@@ -386,7 +388,7 @@ class _Converter:
             self._daemon.note(key, value, _REASONS.get(key, _NOT_HERE))
 
     def _pass(self, key: str, value: str) -> None:
-        """Leave a key that was taken before."""
+        """Skip a key that another method converts."""
 
     def _take_time(self, key: str, value: str) -> None:
         if time := _convert_timeout(value):
@@ -400,18 +402,22 @@ class _Converter:
         elif value == "oneshot":
             self._daemon.set("type", "oneshot")
         elif value == "forking" and not self._get("PIDFile"):
-            reason = "have it stay in the foreground, or name the pidfile that it writes: pidfile ="
+            reason = "run the daemon in the foreground, or set pidfile to the file it writes"
             self._daemon.note(key, value, reason)
         elif value == "dbus":
-            self._daemon.note(key, value, "it is ready when its program runs")
+            self._daemon.note(
+                key,
+                value,
+                "D-Bus readiness is not supported; the daemon is ready as soon as it starts",
+            )
 
     def _take_pidfile(self, key: str, value: str) -> None:
-        """Take the pidfile of what forks; any other would go on when lowsuper stops."""
+        """Convert `PIDFile` only for `Type=forking`: a daemon with a pidfile outlives lowsuper."""
         if self._first == "forking":
             self._daemon.set("pidfile", value)
         else:
             self._daemon.note(
-                key, value, "its process is known without; with pidfile it outlives lowsuper"
+                key, value, "not needed; with pidfile set, the daemon would outlive lowsuper"
             )
 
     def _take_user(self, _key: str, value: str) -> None:
@@ -420,7 +426,7 @@ class _Converter:
 
     def _take_directory(self, key: str, value: str) -> None:
         if value.startswith("-"):
-            self._daemon.note(key, value, "it has to be there")
+            self._daemon.note(key, value, "the directory must exist")
         place = value.removeprefix("-")
         if place == "~":
             place = os.path.expanduser(f"~{self._get('User')}")
@@ -434,20 +440,20 @@ class _Converter:
         if value in ("mixed", "process"):
             self._daemon.set("stop_group", "false")
         if value in ("process", "none"):
-            self._daemon.note(key, value, "what is left of it is ended, too")
+            self._daemon.note(key, value, "stopping a daemon always stops all of its processes")
 
     def _take_start_timeout(self, key: str, value: str) -> None:
         time = _convert_timeout(value)
         if self._first in ("notify", "notify-reload", "oneshot") and time:
             self._daemon.set("start_timeout", time)
         elif time:
-            self._daemon.note(key, value, "it is up when its program runs")
+            self._daemon.note(key, value, "not needed; the daemon is ready as soon as it starts")
 
     def _take_access(self, key: str, value: str) -> None:
         if value in ("main", "all", "exec"):
             self._daemon.set("notify_access", "main" if value == "main" else "all")
         else:
-            self._daemon.note(key, value, "nobody may notify without ready = notify")
+            self._daemon.note(key, value, "notifications are accepted only with ready = notify")
 
     def _take_codes(self, key: str, value: str) -> None:
         numbers = [str(getattr(os, f"EX_{word}", word)) for word in value.split()]
@@ -455,7 +461,7 @@ class _Converter:
         if codes:
             self._daemon.set("success_codes", " ".join(codes))
         if len(codes) < len(value.split()):
-            self._daemon.note(key, value, "signals cannot be given")
+            self._daemon.note(key, value, "only exit codes are supported, not signals")
 
     def _take_output(self, key: str, value: str) -> None:
         kind, colon, file = value.partition(":")
@@ -475,10 +481,12 @@ class _Converter:
         if path.startswith("/"):
             self._daemon.set("credential", f"{name}:{path}")
         elif value:
-            self._daemon.note(key, value, "lowsuper has no credentials of its own to pass on")
+            self._daemon.note(
+                key, value, "inherited credentials are not supported; use an absolute path"
+            )
 
     def _take_made_directory(self, key: str, value: str) -> None:
-        """Have a directory made before the daemon starts, and tell it where."""
+        """Convert a key such as `StateDirectory` to an `install -d` hook and a variable."""
         user, mode = self._get("User") or "root", self._get(f"{key}Mode") or "0755"
         owner = ["-o", user, *(["-g", group] if (group := self._get("Group")) else [])]
         places = [f"{_DIRECTORIES[key]}/{word.partition(':')[0]}" for word in split_words(value)]
@@ -489,9 +497,10 @@ class _Converter:
 
 
 def _refer_variables(word: str) -> str:
-    """Return a word with its variables as those of the command's shell.
+    """Mark the variables in a command argument for expansion by the shell.
 
-    `$NAME` is one only as a whole word, and falls into several; `${NAME}` is one anywhere.
+    As in systemd, `$NAME` is recognized only as a whole argument and undergoes word splitting,
+    whereas `${NAME}` is recognized anywhere.
     """
     if _WHOLE.fullmatch(word):
         return refer("~", word[1:])

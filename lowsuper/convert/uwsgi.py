@@ -1,9 +1,10 @@
-"""What uWSGI's ini says of daemons, hooks and the jail.
+"""Converter for the daemon, hook and jail options of a uWSGI configuration.
 
-The new file is in the same dialect, so most lines stay as they are, with their placeholders: only
-daemons get a section of their own, and what serves an application becomes a comment.
+lowsuper uses the same ini syntax, so most lines are copied with their placeholders. Each daemon
+gets its own section, and application server options become comments.
 
-uWSGI keeps running during and after the move, so the result must not use its files or addresses.
+uWSGI keeps running during and after the migration, so the result must not use its files or
+addresses.
 """
 
 from __future__ import annotations
@@ -26,15 +27,15 @@ if TYPE_CHECKING:
     from lowsuper.convert.form import Setting
 
 IDLE = {
-    options.IDLE_APPLICATION: "it serves an application, and does nothing here",
-    options.IDLE_LOG: "what is written goes to logto, or to the log of a daemon",
-    options.IDLE_LOCK: "a configuration has one master at a time",
-    options.IDLE_CRON: "it fetches an address at its time; use cron with a command such as curl",
+    options.IDLE_APPLICATION: "application server option, ignored by lowsuper",
+    options.IDLE_LOG: "ignored; output goes to logto or to the daemon's log",
+    options.IDLE_LOCK: "not needed; lowsuper allows only one master per configuration",
+    options.IDLE_CRON: "scheduled URL requests are not supported; use cron with curl",
 }
-"""Why an option of uWSGI's is not taken over."""
+"""The comment written for each category of ignored uWSGI option."""
 
 _BEFORE_DAEMONS = (
-    "there is no application to load; exec-as-user = COMMAND runs one before the daemons"
+    "lowsuper loads no application; use exec-as-user to run a command before the daemons start"
 )
 _PRE_APP = ("hook-pre-app", "exec-pre-app")
 
@@ -51,7 +52,7 @@ _LEGION_ADDRESS = "Remove this legion from uWSGI before starting lowsuper, which
 
 _SECTIONS = ("uwsgi", "lowsuper")
 _BASE = re.compile(r"^(ini[ \t]*=[ \t]*:)uwsgi$")
-"""How another section takes over what the first one says, which has another name here."""
+"""Matches `ini = :uwsgi`, which must be updated because that section is renamed."""
 _MAGIC = re.compile("%(.)")
 _REFERENCE = re.compile(r"[%$@]\(([^()]*)\)")
 _CONDITION = re.compile(r"^[ \t]*if[-_](?:not[-_])?opt[ \t]*=[ \t]*([^=\s]+)", re.MULTILINE)
@@ -67,14 +68,10 @@ _DAEMONS = frozenset(
 
 
 def parse(text: str, path: str) -> Form:
-    """Return what a file says.
-
-    Args:
-        text: the file.
-        path: where it is, absolute: some of its variables mean that.
+    """Convert a uWSGI configuration. The absolute `path` defines its magic variables.
 
     Raises:
-        ConvertError: the file cannot be expressed as ini.
+        ConvertError: The file cannot be expressed as ini.
     """
     kind = find_format(path)
     if kind == INI and not _HEADER.search(text):
@@ -125,7 +122,7 @@ def _server_option(line: str) -> str:
 
 
 class _Converter:
-    """Converts one file; `convert` does it, once."""
+    """Single-use converter for one uWSGI configuration."""
 
     def __init__(self, text: str, path: str) -> None:
         self._text = text
@@ -147,7 +144,9 @@ class _Converter:
         found += _NAMED.findall(self._text)
         self._form.taken = {name.strip() for name in found}
         if any(found in _OF_PLACE for found in _MAGIC.findall(self._text)):
-            self._form.say(f"%d and its like are the new file's: let it be in {self._here}, too.")
+            self._form.say(
+                f"Save this file in {self._here}: variables such as %d depend on its path."
+            )
         section = ""
         for raw in self._text.splitlines():
             line = _MAGIC.sub(lambda found: self._magic.get(found[1], found[0]), raw.strip())
@@ -172,7 +171,7 @@ class _Converter:
         return self._form
 
     def _take(self, line: str, *, is_server: bool) -> None:
-        """Take one option, with the comments that stand before it."""
+        """Convert one option line and emit the comments that precede it."""
         key, _, value = (part.strip() for part in line.partition("="))
         reader = options.find_reader_option(key)
         row = options.find_row(key)
@@ -213,7 +212,7 @@ class _Converter:
         return False
 
     def _add(self, row: OptionRow, value: str) -> bool:
-        """Make a section of a daemon; return whether that can be done."""
+        """Convert a daemon option to a section; return False if it cannot be parsed."""
         legion = ""
         if row.kind in (options.LEGION_DAEMON, options.LEGION_SMART):
             legion, _, value = value.partition(" ")
@@ -228,7 +227,7 @@ class _Converter:
             name = lines.pop("name", "")
             program = find_program_name(_REFERENCE.sub(r"\1", lines["command"]))
         except (ValueError, KeyError, SmartLineError):
-            return False  # lowsuper says what is wrong with it
+            return False  # the line is copied, so `lowsuper check` reports any error
         self._form.taken.discard(name)
         daemon = self._form.add(name or program)
         daemon.lines += self._comments
@@ -241,10 +240,10 @@ class _Converter:
 
 
 def _read_items(items: list[Item]) -> dict[str, str]:
-    """Return the lines for an `attach-daemon2`.
+    """Convert the items of an `attach-daemon2` option to daemon settings.
 
     Raises:
-        KeyError: one is no key, but may become some when placeholders are put in.
+        KeyError: A key is repeated or unknown. A placeholder may still expand to valid keys.
     """
     lines: dict[str, str] = {}
     for item in items:
@@ -259,7 +258,7 @@ def _read_items(items: list[Item]) -> dict[str, str]:
 def _read_smart(value: str, *, daemonize: bool) -> dict[str, str]:
     line = parse_smart(value)
     if line.pidfile.count("(") != line.pidfile.count(")"):
-        raise ValueError("a placeholder holds a blank")
+        raise ValueError("placeholder contains a space")
     lines = {"command": line.command, "pidfile": line.pidfile}
     if line.freq is not None:
         lines["freq"] = f"{line.freq / SECOND:g}s"

@@ -1,7 +1,8 @@
-r"""Commands of the new file: words to a text that lowsuper reads as these words again.
+"""Shell quoting for the commands in a generated configuration.
 
-`parse_command` takes a text apart as a shell does, so all that is special is quoted. What the
-configuration itself would replace, `$(...)`, `@(...)` and `%(...)`, is broken up by quotes.
+`parse_command` splits a command as a shell does, so every special character is quoted. Sequences
+that the configuration parser would expand (`$(...)`, `@(...)` and `%(...)`) are broken up with
+quotes.
 """
 
 from __future__ import annotations
@@ -15,13 +16,13 @@ from lowsuper.core.command import parse_command
 
 _SAFE = re.compile(r"[\w@%+=:,./-]+", re.ASCII)
 _SHELL_VARIABLE = re.compile("\0([~{])([^\0]*)\0")
-_LIVE = re.compile('["$`\\\\!\0]')  # what means something between double quotes
+_LIVE = re.compile('["$`\\\\!\0]')  # special inside double quotes
 _STARTS = "$@%"
 _NAME = re.compile(r"\w+\)")
 
 
 def quote(word: str) -> str:
-    """Return a word as a shell has to see it; variables stay what they are."""
+    """Quote one argument for the shell, leaving its variable references expandable."""
     pieces = _SHELL_VARIABLE.split(word)
     has_lines = "\n" in word or "\r" in word
     quoted: list[str] = []
@@ -32,7 +33,7 @@ def quote(word: str) -> str:
         if kind:
             quoted.append(f"${name}" if kind == "~" else f'"${{{name}}}"')
     if has_lines:
-        # A line of a configuration holds no line feed; printf(1) makes one.
+        # A configuration value cannot contain a newline, so generate it with printf(1).
         forms = "".join("%s" if each.startswith('"${') else "%b" for each in quoted)
         return f'"$(printf {forms} {" ".join(quoted)})"'
     return "".join(quoted)
@@ -51,12 +52,12 @@ def _escape(text: str) -> str:
 
 
 def join(words: list[str]) -> str:
-    """Return the text of a command with these words."""
+    """Quote the arguments and join them into a command line."""
     return " ".join(map(quote, words))
 
 
 def keep_or_join(text: str, words: list[str]) -> str:
-    """Return a command as it was written if lowsuper reads the same words in it, else quoted."""
+    """Return `text` if lowsuper splits it into `words`; otherwise quote and join `words`."""
     if _SHELL_VARIABLE.search(text):
         return join(words)
     plain = [REFERENCE.sub("x", word) for word in words]
@@ -69,23 +70,24 @@ def keep_or_join(text: str, words: list[str]) -> str:
 
 
 def split(text: str) -> list[str]:
-    """Return the words of a command as shlex does, which supervisord and compose use.
+    """Split a command into arguments with shlex, as supervisord and Compose do.
 
     Raises:
-        ValueError: a quote has no end.
+        ValueError: A quote is unterminated.
     """
     return shlex.split(text)
 
 
 def shield(text: str) -> str:
-    """Return a shell text in which lowsuper finds nothing to replace, and a shell the same as ever.
+    """Protect a shell command from placeholder expansion without changing its meaning.
 
-    Quotes are put between the `%` and the `(` of `'%(name)s'`; `$(name)`, a command, gets a blank.
+    Empty quotes are inserted between the `%` and `(` of `'%(name)s'`. The command substitution
+    `$(name)` becomes `$( name)`.
     """
     if not any(find_references(text, symbol) for symbol in _STARTS):
         return text
     parts: list[str] = []
-    outer: list[str] = []  # the quotes around each $( that is open
+    outer: list[str] = []  # the quote character enclosing each open $(
     quoted = ""
     at = 0
     while at < len(text):

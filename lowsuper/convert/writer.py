@@ -1,4 +1,4 @@
-"""The common form to the text of a native configuration."""
+"""Format a `ConvertedConfig` as a lowsuper ini file."""
 
 from __future__ import annotations
 
@@ -13,18 +13,13 @@ if TYPE_CHECKING:
     from lowsuper.convert.form import Daemon, Form
 
 _BLANKS = " \t\r"
-_COMMANDS = ("command", "ready", "health")  # whose values a shell may see
+_COMMANDS = ("command", "ready", "health")  # keys whose value may be run by a shell
 
 
 def write(form: Form, source: str) -> str:
-    """Return the configuration.
-
-    Args:
-        form: what is to be said.
-        source: what it was made from, for its first line.
-    """
-    lines = [*_comment(f"Made from {source} by lowsuper convert."), "", "[lowsuper]"]
-    # A variable that only a shell can set is set by the command of each daemon.
+    """Return the configuration as ini text, naming `source` in its header comment."""
+    lines = [*_comment(f"Generated from {source} by lowsuper convert."), "", "[lowsuper]"]
+    # A variable that `env` cannot express is assigned in each daemon's shell command instead.
     hard = [line for line in form.master if _is_hard(line)]
     for line in form.master:
         lines += [] if line in hard else _write_line(line)
@@ -42,7 +37,7 @@ def _write_daemon(daemon: Daemon) -> list[str]:
             name, _, value = line.value.partition("=")
             prefix += f"{name}={quote(value)} "
             if value.endswith("\n"):
-                lines += _write_line(Note(f"{name}: the line feed at its end is left out"))
+                lines += _write_line(Note(f"{name}: trailing newline removed"))
     for line in daemon.lines:
         if isinstance(line, Setting) and line.key in _COMMANDS and not line.raw:
             text = prefix + line.value if line.key == "command" else line.value
@@ -55,7 +50,7 @@ def _write_daemon(daemon: Daemon) -> list[str]:
 
 
 def _is_hard(line: Setting | Note) -> bool:
-    """Tell whether a line is a variable that `env` cannot hold."""
+    """Return whether a line sets an environment variable that `env` cannot express."""
     return isinstance(line, Setting) and line.key == "env" and not _is_plain(line)
 
 
@@ -67,7 +62,7 @@ def _write_line(line: Setting | Note) -> Iterator[str]:
     elif _is_plain(line):
         yield f"{line.key} = {protect(line.value)}".rstrip(" ")
     else:
-        reason = "cannot be written here: it holds a line feed, or what lowsuper would replace"
+        reason = "cannot convert a value with a newline, surrounding spaces or placeholder syntax"
         yield from _comment(describe(line.key, line.value, reason).text)
 
 
@@ -77,7 +72,7 @@ def _comment(text: str) -> Iterator[str]:
 
 
 def _is_plain(line: Setting) -> bool:
-    """Tell whether a value can stand in a line, and is read as what it is."""
+    """Return whether a value can be written on one ini line and read back unchanged."""
     value = REFERENCE.sub("x", line.value)
     if value != value.strip(_BLANKS) or "\n" in value or "\0{" in line.value:
         return False
@@ -86,5 +81,5 @@ def _is_plain(line: Setting) -> bool:
 
 
 def protect(text: str) -> str:
-    """Return a text as it is written in a value: % doubled, `$(NAME)` for variables."""
+    """Escape an ini value: double each `%` and write variables as `$(NAME)`."""
     return REFERENCE.sub(r"$(\2)", text.replace("%", "%%"))

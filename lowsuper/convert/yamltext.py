@@ -1,6 +1,6 @@
-"""The text of a YAML file as plain values: all scalars as they are written.
+"""Load YAML with PyYAML, keeping every scalar as a string.
 
-PyYAML reads it; without its own types, since `1.50`, `010` and `yes` are texts to a program.
+Implicit typing is bypassed because `1.50`, `010` and `yes` must reach the daemon as written.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ if TYPE_CHECKING:
     Value: TypeAlias = "str | list[Value] | dict[str, Value] | None"
 
 MOST_BYTES = 1 << 18
-"""PyYAML takes a second for about so much."""
+"""Maximum input size. PyYAML needs about one second to parse a file of this size."""
 MOST_VALUES = 50_000
-"""With those that an alias repeats."""
+"""Maximum number of values in a document after alias expansion."""
 _DEEPEST = 50
 
 
 def load(text: str) -> Value:
-    """Return what a file holds.
+    """Parse a YAML document into strings, lists and dictionaries.
 
     Raises:
-        ConvertError: there is no PyYAML, the text is too large, or it is no YAML.
+        ConvertError: PyYAML is not installed, or the document is too large or invalid.
     """
     if len(text) > MOST_BYTES:
-        raise ConvertError(f"is larger than {MOST_BYTES >> 10} KiB")
+        raise ConvertError(f"file is larger than {MOST_BYTES >> 10} KiB")
     depth = 0
     for bracket in re.findall(r"[][{}]", text):
         depth += 1 if bracket in "[{" else -1
-        if depth > _DEEPEST:  # for which PyYAML would take long
-            raise ConvertError("is nested too deeply")
+        if depth > _DEEPEST:  # PyYAML is slow on deeply nested input
+            raise ConvertError("nesting is too deep")
     try:
         node = compose_yaml(text)
     except FormatError as error:
@@ -48,18 +48,20 @@ def load(text: str) -> Value:
 
 
 class _Builder:
-    """Builds the values of one document."""
+    """Converts YAML nodes to Python values, limiting their number and depth."""
 
     def __init__(self) -> None:
         self._left = MOST_VALUES
 
     def build(self, node: yaml.Node, depth: int) -> Value:
-        """Return the value of a node; an alias is built again, so it counts again."""
+        """Return the value of a node; each use of an alias counts towards `MAX_VALUES`."""
         import yaml
 
         self._left -= 1
         if self._left < 0 or depth > _DEEPEST:
-            raise ConvertError(f"has more than {MOST_VALUES} values, or is nested too deeply")
+            raise ConvertError(
+                f"document has more than {MOST_VALUES} values or is nested too deeply"
+            )
         if isinstance(node, yaml.ScalarNode):
             return None if node.tag == "tag:yaml.org,2002:null" else str(node.value)
         if isinstance(node, yaml.SequenceNode):
@@ -75,6 +77,6 @@ class _Builder:
             name = self.build(key, depth + 1)
             if not isinstance(name, str) or name in own:
                 line = key.start_mark.line + 1
-                raise ConvertError(f"line {line}: the key {name} is there twice, or is no text")
+                raise ConvertError(f"line {line}: duplicate or non-string key {name}")
             own[name] = built
         return merged | own
