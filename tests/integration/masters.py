@@ -1,7 +1,7 @@
-"""Running real masters in a test: their lines with a deadline, their end by pidfd, nothing left.
+"""Run real masters in tests, wait for their output and check for leaks.
 
-Every process below a master, whatever it does to hide, carries the master's mark in its
-environment, so `Master.family` finds the daemons without help of the program that is tested.
+Every descendant of a master inherits a marker environment variable, so `Master.family` finds the
+daemons without relying on the code under test.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from zlib import crc32
 import pytest
 
 DEADLINE = 20.0
-"""Seconds that a test waits for anything; far more than it takes, since machines are busy."""
+"""Default timeout in seconds; generous because test hosts may be busy."""
 
 ROOT = Path(__file__).resolve().parents[2]
 DAEMONS = ROOT / "tests" / "daemons"
@@ -34,7 +34,7 @@ MARK = "TEST_MASTER_MARK"
 RUNTIME = "LOWSUPER_RUNTIME_DIR"
 NOBODY = 65534
 ENVIRONMENT = slice(47, 49)
-"""Which words of /proc/PID/stat, after the name, say where the environment begins and ends."""
+"""The env_start and env_end fields of /proc/PID/stat, counted from after the name."""
 
 IS_ROOT = os.geteuid() == 0
 
@@ -49,7 +49,7 @@ needs_root = pytest.mark.skipif(not IS_ROOT, reason="needs: root")
 
 
 class Master:
-    """One `lowsuper` process and everything that it writes."""
+    """A `lowsuper` process and its captured output."""
 
     program: tuple[str, ...] = (sys.executable, "-m", "lowsuper")
 
@@ -82,10 +82,10 @@ class Master:
         self.lines: list[str] = []
         self._seen = {True: 0, False: 0}
 
-    # What it says.
+    # Output.
 
     def _read(self, timeout: float) -> bool:
-        """Take what there is within `timeout` seconds; False at the end of the output."""
+        """Read available output, waiting up to `timeout` seconds; return False at EOF."""
         if self._out is None:
             return False
         ready, _, _ = select.select([self._out], [], [], max(0.0, timeout))
@@ -99,11 +99,11 @@ class Master:
         return True
 
     def wait_line(self, pattern: str, timeout: float = DEADLINE) -> re.Match[str]:
-        """Return the match of its next line that has `pattern`; lines before it are consumed."""
+        """Wait for a master log line that matches `pattern`, consuming earlier lines."""
         return self._wait(pattern, True, timeout)
 
     def wait_output(self, pattern: str, timeout: float = DEADLINE) -> re.Match[str]:
-        """The same for the lines of its daemons and hooks, whose order among its own is open."""
+        """Wait for a matching line from a daemon or hook, independently of the master's log."""
         return self._wait(pattern, False, timeout)
 
     def _wait(self, pattern: str, own: bool, timeout: float) -> re.Match[str]:
@@ -118,7 +118,7 @@ class Master:
                 raise AssertionError(f"no line with {pattern!r} in:\n{self.text}")
 
     def wait_lines(self, *patterns: str) -> list[re.Match[str]]:
-        """Return a match for each pattern, in whichever order the lines come."""
+        """Wait for a log line for each pattern, in any order, and return the matches."""
         first = last = self._seen[True]
         found = []
         for pattern in patterns:
@@ -129,12 +129,12 @@ class Master:
         return found
 
     def has_said(self, pattern: str) -> bool:
-        """Return whether a line with `pattern` was written, of all that came so far."""
+        """Return whether any output line so far matches `pattern`."""
         self.drain()
         return any(re.search(pattern, line) for line in self.lines)
 
     def drain(self) -> None:
-        """Take everything that is in the pipe now."""
+        """Read all pending output without blocking."""
         before = -1
         while len(self.lines) + len(self._partial) != before:
             before = len(self.lines) + len(self._partial)
@@ -150,17 +150,17 @@ class Master:
         return "\n".join([*self.lines, self._partial.decode("utf-8", "replace")])
 
     def wait_started(self, name: str) -> int:
-        """Return the pid of the daemon's next start."""
+        """Wait for the daemon to start and return its PID."""
         return int(self.wait_line(rf"lowsuper: {re.escape(name)}: started, pid (\d+)")[1])
 
     def wait_found(self, name: str) -> int:
-        """Return the pid of the smart daemon that it finds running next."""
+        """Wait for the master to adopt a running smart daemon and return its PID."""
         return int(
             self.wait_line(rf"lowsuper: {re.escape(name)}: found running for .*?, pid (\d+)")[1]
         )
 
     def wait_moved(self, name: str) -> int:
-        """Return the pid of the process that takes the place of the daemon's next."""
+        """Wait for the daemon's main PID to change and return the new PID."""
         return int(
             self.wait_line(rf"lowsuper: {re.escape(name)}: is pid (\d+) now, no longer \d+:")[1]
         )
@@ -170,7 +170,7 @@ class Master:
         return self
 
     def pid_of(self, name: str) -> int:
-        """Return the pid that its last line about the daemon's start or whereabouts gave."""
+        """Return the most recently logged PID of a daemon."""
         self.drain()
         found = re.findall(
             rf"lowsuper: {re.escape(name)}: (?:started, pid|found running for .*?, pid|is pid)"
@@ -180,14 +180,14 @@ class Master:
         assert found, self.text
         return int(found[-1])
 
-    # What it is and has.
+    # Process inspection.
 
     def family(self) -> set[int]:
-        """Return the pids of all live processes that descend from it, by their mark."""
+        """Return the PIDs of the master's live descendants, found by their marker variable."""
         return find_marked(self.mark) - {self.pid}
 
     def wait_family_gone(self, timeout: float = DEADLINE) -> None:
-        """Wait until no process that descends from it is left."""
+        """Wait until all descendants of the master have exited."""
         end = time.monotonic() + timeout
         while pids := self.family():
             assert time.monotonic() < end, f"left over: {describe(pids)}\n{self.text}"
@@ -195,29 +195,29 @@ class Master:
                 wait_gone(pid, max(0.1, end - time.monotonic()))
 
     def guard(self) -> int:
-        """Return the pid of its guard."""
+        """Return the PID of the master's guard process."""
         (pid,) = [pid for pid in children_of(self.pid) if name_of(pid) == "lowsuper-guard"]
         return pid
 
-    # What is done to it.
+    # Process control.
 
     def signal(self, number: int) -> None:
         signal.pidfd_send_signal(self.pidfd, number)
 
     def wait(self, timeout: float = DEADLINE) -> int:
-        """Return the exit status once it has ended, as `subprocess` gives it."""
+        """Wait for the master to exit and return its `Popen.returncode`."""
         end = time.monotonic() + timeout
         poll = select.poll()
         poll.register(self.pidfd, select.POLLIN)
         if self._out is not None:
             poll.register(self._out, select.POLLIN)
         while True:
-            # Its pipe must not fill up meanwhile.
+            # Keep reading so that the master cannot block on a full pipe.
             fds = {fd for fd, _ in poll.poll(max(0.0, end - time.monotonic()) * 1000)}
             if self.pidfd in fds:
                 break
             if not fds:
-                raise AssertionError(f"the master did not end:\n{self.text}")
+                raise AssertionError(f"the master did not exit:\n{self.text}")
             if not self._read(0.0):
                 poll.unregister(self._out)
         code = self._process.wait()
@@ -225,12 +225,12 @@ class Master:
         return code
 
     def stop(self, timeout: float = DEADLINE) -> int:
-        """Stop it with SIGTERM and return its exit status."""
+        """Stop the master with SIGTERM and return its exit status."""
         self.signal(signal.SIGTERM)
         return self.wait(timeout)
 
     def kill(self) -> None:
-        """Kill it as nothing can be kept from, and reap it."""
+        """Kill the master with SIGKILL and reap it."""
         self.signal(signal.SIGKILL)
         self._process.wait()
 
@@ -239,13 +239,13 @@ class Master:
             self.kill()
 
     def wait_end_of_output(self, timeout: float = DEADLINE) -> None:
-        """Wait until nobody holds its standard output any more."""
+        """Wait for EOF on the master's standard output."""
         end = time.monotonic() + timeout
         while self._read(end - time.monotonic()):
-            assert time.monotonic() < end, "somebody holds the output"
+            assert time.monotonic() < end, "a process still holds the output pipe open"
 
     def close(self) -> None:
-        """End it if it still runs; its daemons die with it."""
+        """Kill the master if it is running, and with it its plain daemons."""
         with contextlib.suppress(ProcessLookupError):
             signal.pidfd_send_signal(self.pidfd, signal.SIGKILL)
         self._process.wait()
@@ -255,7 +255,7 @@ class Master:
 
 
 class Masters:
-    """Starts masters for one test and sees to it that nothing of them stays."""
+    """Start masters for one test, clean them up and check for leaks."""
 
     def __init__(self, directory: Path):
         self.directory = directory
@@ -265,29 +265,28 @@ class Masters:
         self._survive = False
         self._last_wishes: list[Callable[[], None]] = []
         self.checks_leftovers = True
-        self.patience = 10.0  # seconds that what is left at the end may take to go
+        self.patience = 10.0  # seconds to wait for processes to exit during teardown
 
     def allow_survivors(self, last_wish: Callable[[], None] | None = None) -> None:
-        """Let daemons outlive their masters until the end of the test, where they are killed.
+        """Allow smart daemons to outlive their masters until teardown kills them.
 
-        The records of them are kept in the test's directory. What must die with its master, or
-        at least what had a cgroup for that, is still looked for. `last_wish` is called when no
-        master is left that could start anything again.
+        Their records are stored in the test directory. Plain daemons in cgroups are still checked
+        for leaks. The optional callback runs after all masters have exited.
         """
-        assert not self._instances, "too late: a configuration without state-dir was written"
+        assert not self._instances, "allow_survivors() must be called before write()"
         self._survive = True
         if last_wish is not None:
             self._last_wishes.append(last_wish)
 
     def write(self, text: str, name: str = "test.ini") -> Path:
-        """Write a configuration: what follows the first line `[uwsgi]`, or a whole file."""
+        """Write a configuration file, adding a `[uwsgi]` header if the text has none."""
         path = self.directory / name
         text = text.replace("{D}", str(DAEMONS)).replace("{T}", str(self.directory))
         if not text.lstrip().startswith("["):
             text = "[uwsgi]\n" + text
         if self._survive:
             text += f"\n[uwsgi]\nstate-dir = {self.directory}/state\n"
-        # Whole or not at all: a master that watches it must not see half of it.
+        # Write atomically, since a master may be watching the file.
         partial = path.with_name(f".{name}.part")
         partial.write_text(text)
         partial.rename(path)
@@ -301,19 +300,19 @@ class Masters:
         return path
 
     def launch(self, *arguments: str, **keywords) -> Master:
-        """Start a master with these arguments, and do not wait for anything."""
+        """Start a master with these arguments without waiting for readiness."""
         keywords.setdefault("cwd", self.directory)
         env = keywords.get("env") or {}
         keywords["env"] = {RUNTIME: f"{self.directory}/.run", **env}
         return self.adopt(Master(*arguments, **keywords))
 
     def adopt(self, master: Master) -> Master:
-        """See to the end of a master that the test has started itself."""
+        """Register a master started by the test for cleanup."""
         self._masters.append(master)
         return master
 
     def clear(self, master: Master) -> None:
-        """Kill what a master of somebody else's has left behind."""
+        """Kill the processes left behind by another supervisor, such as uWSGI."""
         kill_all(master.family())
         self.wait_orphans()
 
@@ -322,7 +321,7 @@ class Masters:
         return self.begin(text, *arguments, name=name, **keywords).wait_ready()
 
     def begin(self, text: str, *arguments: str, name: str = "test.ini", **keywords) -> Master:
-        """Start a master with this configuration, and do not wait for anything."""
+        """Start a master with this configuration without waiting for readiness."""
         path = self.write(text, name)
         return self.launch(str(path), *arguments, **keywords)
 
@@ -331,7 +330,7 @@ class Masters:
         return [path for path in self._instances if path.is_dir()]
 
     def end(self) -> None:
-        """Kill every master and wait until nothing of them is left, but for allowed survivors."""
+        """Kill all masters and, unless survivors are allowed, wait for their descendants."""
         for master in self._masters:
             master.kill_if_alive()
         if self._survive:
@@ -341,15 +340,15 @@ class Masters:
         self.wait_orphans()
 
     def wait_orphans(self) -> None:
-        """Wait for the end of what masters that have ended left to us, such as their guards."""
+        """Wait for the orphans of exited masters, such as their guards, to exit."""
         known = {master.pid for master in self._masters}
         assert not wait_children(self._before | known)
 
     def survivors(self) -> set[int]:
-        """Return the pids of what runs of masters that have ended.
+        """Return the PIDs of processes that outlived their masters.
 
-        Some programs overwrite their environment, and with it the mark; then the cgroup tells,
-        or that they are orphans, who come to us.
+        Some programs overwrite their environment and lose the marker, so cgroup members and orphans
+        reparented to this process are included too.
         """
         found = {pid for pid in children_of(os.getpid()) if is_alive(pid)} - self._before
         found -= {master.pid for master in self._masters}
@@ -358,7 +357,7 @@ class Masters:
         return found.union(*map(members_of, self.cgroups()))
 
     def _end_survivors(self) -> list[str]:
-        """Kill what was allowed to live on; return what is wrong, in words."""
+        """Kill the allowed survivors and return a list of error messages."""
         problems = []
         for wish in self._last_wishes:
             try:
@@ -374,14 +373,14 @@ class Masters:
         end = time.monotonic() + self.patience
         while pids := self.survivors():
             kill_all(pids)
-            # It may have taken long and be done all the same: machines stand still at times.
+            # Check again: the deadline may have passed only because the host stalled.
             if time.monotonic() >= end and (pids := self.survivors()):
-                problems.append(f"does not die: {describe(pids)}")
+                problems.append(f"survived SIGKILL: {describe(pids)}")
                 break
         return problems
 
     def close(self) -> None:
-        """End everything; raises AssertionError if something outlives its master unbidden."""
+        """Kill all masters; raise AssertionError if they leak processes or cgroups."""
         for master in self._masters:
             master.close()
         problems = self._end_survivors() if self._survive else []
@@ -429,7 +428,7 @@ def is_alive(pid: int) -> bool:
 
 
 def find_marked(mark: str) -> set[int]:
-    """Return the pids of the live processes that have the mark in their environment."""
+    """Return the PIDs of live processes with this marker in their environment."""
     wanted = f"{MARK}={mark}".encode()
     return {
         int(entry)
@@ -448,25 +447,25 @@ def find_v1(controller):
 
 
 def read_environ(pid: str) -> bytes:
-    """Return the environment of a process; empty if that is, or if it has ended or is not ours."""
+    """Return a process's environment, or b"" if it has exited or is inaccessible."""
     for _ in range(20):
         try:
             if environ := Path(f"/proc/{pid}/environ").read_bytes():
                 return environ
-            os.readlink(f"/proc/{pid}/exe")  # which neither a kernel thread nor a zombie has
+            os.readlink(f"/proc/{pid}/exe")  # fails for kernel threads and zombies
             stat = Path(f"/proc/{pid}/stat").read_text()
         except OSError:
             return b""
         begin, end = stat.rpartition(")")[2].split()[ENVIRONMENT]
         if begin == end != "0":
             return b""
-        # In the middle of an execve it has none for a moment.
+        # The environment is briefly empty during execve(2).
         select.select([], [], [], 0.001)
     return b""
 
 
 def children_of(pid: int) -> list[int]:
-    """Return the children of a process, zombies among them."""
+    """Return the child PIDs of a process, including zombies."""
     found: list[int] = []
     with contextlib.suppress(FileNotFoundError, ProcessLookupError):
         for task in os.listdir(f"/proc/{pid}/task"):
@@ -477,7 +476,7 @@ def children_of(pid: int) -> list[int]:
 
 
 def wait_children(before: set[int], timeout: float = 10.0) -> list[str]:
-    """Wait for the end of orphans that became our children; return what is wrong, in words."""
+    """Reap new children, killing those that time out; return a list of error messages."""
     end = time.monotonic() + timeout
     problems = []
     while pids := set(children_of(os.getpid())) - before:
@@ -493,7 +492,7 @@ def wait_children(before: set[int], timeout: float = 10.0) -> list[str]:
 
 
 def kill_all(pids) -> None:
-    """Kill processes, each through a pidfd, and wait for their end."""
+    """Kill processes through pidfds and wait for them to exit."""
     for pid in pids:
         with contextlib.suppress(ProcessLookupError):
             pidfd = os.pidfd_open(pid)
@@ -521,7 +520,7 @@ def name_of(pid: int) -> str:
 
 
 def describe(pids) -> str:
-    """Return what these processes are, for a message."""
+    """Format the PIDs and command lines of processes for an error message."""
     words = []
     for pid in sorted(pids):
         try:
@@ -542,7 +541,7 @@ def status_of(pid: int) -> dict[str, str]:
 
 
 def wait_file(path: Path, timeout: float = DEADLINE, *, gone: bool = False) -> Path:
-    """Wait until a file exists (or does not) by inotify on its directory."""
+    """Wait with inotify until a file exists or, with `gone`, is removed."""
     from lowsuper.linux import native
 
     fd = native.inotify_create()
@@ -551,7 +550,7 @@ def wait_file(path: Path, timeout: float = DEADLINE, *, gone: bool = False) -> P
         end = time.monotonic() + timeout
         while os.path.lexists(path) is gone:
             ready, _, _ = select.select([fd], [], [], max(0.0, end - time.monotonic()))
-            assert ready, f"{path} is {'still' if gone else 'not'} there"
+            assert ready, f"timed out waiting for {path} to be {'removed' if gone else 'created'}"
             os.read(fd, 65536)
     finally:
         os.close(fd)
@@ -577,7 +576,7 @@ def wait_match(directory: Path, pattern: str, timeout: float = DEADLINE) -> Path
 
 
 def wait_text(path: Path, pattern: str, timeout: float = DEADLINE) -> re.Match[str]:
-    """Wait until a file holds `pattern`, by inotify; return the match."""
+    """Wait with inotify until a file's contents match `pattern`; return the match."""
     from lowsuper.linux import native
 
     fd = native.inotify_create()
@@ -596,7 +595,7 @@ def wait_text(path: Path, pattern: str, timeout: float = DEADLINE) -> re.Match[s
 
 
 def put_file(path: Path, text: str) -> None:
-    """Make a file, or replace it, in one step: one change for whoever watches it."""
+    """Create or replace a file atomically, so that watchers see a single change."""
     new = Path(f"{path}.put")
     with new.open("w") as file:
         file.write(text)
@@ -604,13 +603,13 @@ def put_file(path: Path, text: str) -> None:
 
 
 def grow_file(path: Path, text: str) -> None:
-    """Write to a file that exists in one step, without making it empty first."""
+    """Overwrite an existing file in place without truncating it."""
     with path.open("r+") as file:
         file.write(text)
 
 
 def shown(path: Path) -> dict:
-    """Return what the daemon `show.py` has written about itself."""
+    """Wait for and parse the process report written by the `show.py` daemon."""
     return json.loads(wait_file(path).read_text())
 
 
@@ -619,7 +618,7 @@ def quote(*words: object) -> str:
 
 
 def find_program(name: str) -> str:
-    """Return the path of a program that the tests cannot do without."""
+    """Return the path of a required program; fail if it is not installed."""
     path = shutil.which(name) or shutil.which(name, path="/usr/local/sbin:/usr/sbin:/sbin")
     assert path, f"{name} is not installed; vagrant/provision.sh installs it"
     return path
@@ -636,7 +635,7 @@ def free_port() -> int:
 
 
 def own_cgroup() -> Path | None:
-    """Return the directory of our cgroup v2, or None where there is none to write to."""
+    """Return this process's cgroup v2 directory, or None if missing or not writable."""
     mount = None
     for line in Path("/proc/self/mountinfo").read_text().splitlines():
         left, _, right = line.partition(" - ")
@@ -662,7 +661,7 @@ def members_of(path: Path) -> set[int]:
 
 
 def remove_cgroup(path: Path, timeout: float = 0.0) -> None:
-    """Remove what is left of an instance's cgroups; wait for what dies there at this moment."""
+    """Remove a cgroup tree, retrying for `timeout` seconds while its processes exit."""
     end = time.monotonic() + timeout
     while True:
         for directory, _, _ in os.walk(path, topdown=False):
@@ -674,7 +673,7 @@ def remove_cgroup(path: Path, timeout: float = 0.0) -> None:
 
 
 def has_cgroups() -> bool:
-    """Return whether daemons can have cgroups of their own here."""
+    """Return whether this process can create cgroups that support cgroup.kill."""
     if (base := own_cgroup()) is None:
         return False
     probe = base / f"test-probe-{os.getpid()}"
@@ -689,11 +688,11 @@ def has_cgroups() -> bool:
 
 
 RUNGS = {"pidns": "ns_pid=true", "cgroup": "", "shim": ""}
-"""What a daemon needs in its keyval line for each rung; `rung_options` is for the instance."""
+"""The attach-daemon2 key that each kill domain type requires."""
 
 
 def rung_options(rung: str) -> str:
-    """Return the line of the instance that forces a rung; skips where it cannot be had."""
+    """Return the option that selects a kill domain type; skip the test if unavailable."""
     if rung == "pidns":
         need(IS_ROOT, "root")
     elif rung == "cgroup":
@@ -702,7 +701,7 @@ def rung_options(rung: str) -> str:
 
 
 def daemon_line(rung: str, command: str, **keys: object) -> str:
-    """Return an attach-daemon2 line for a daemon on this rung."""
+    """Return an attach-daemon2 line for a daemon with this kill domain type."""
     words = [f"cmd={command}", *(f"{key}={value}" for key, value in keys.items())]
     if RUNGS[rung]:
         words.append(RUNGS[rung])

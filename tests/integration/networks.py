@@ -1,4 +1,4 @@
-"""Network namespaces that stand for a host, so that no test touches the machine's own network."""
+"""Network namespaces that simulate hosts, so that tests never use the real network."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from masters import DEADLINE, kill_all, need
 
 
 class Host:
-    """A network namespace with loopback and what `setup` makes, and no way out of it."""
+    """An isolated network namespace with loopback and the links created by `setup`."""
 
     spaces: tuple[str, ...] = ("--net",)  # for unshare(1)
 
@@ -32,7 +32,7 @@ class Host:
         answer = os.read(self._process.stdout.fileno(), 100) if ready else b""
         if answer != b"made\n":
             self.close()
-            raise AssertionError("the network of the host could not be made")
+            raise AssertionError("cannot set up the network namespace")
 
     @property
     def path(self) -> str:
@@ -40,7 +40,7 @@ class Host:
 
     @property
     def prefix(self) -> tuple[str, ...]:
-        """What runs a program in this network."""
+        """The command prefix that runs a program in this namespace."""
         return ("nsenter", f"--net={self.path}")
 
     def run(self, *words: str) -> str:
@@ -54,7 +54,7 @@ class Host:
         return self.run(BUSYBOX, *words)
 
     def netlink(self, script: str) -> str:
-        """Run Python with a socket `ip` of pyroute2's in this network."""
+        """Run a Python script in this namespace, with `ip` bound to a pyroute2 IPRoute."""
         return self.run(
             sys.executable, "-c", f"from pyroute2 import IPRoute\nip = IPRoute()\n{script}"
         )
@@ -63,10 +63,10 @@ class Host:
         return links_of(self.pid)
 
     def wait_links(self, wanted: set[str]) -> None:
-        """Wait until there are these links; the kernel tells it by netlink only, so look again."""
+        """Poll until the namespace has exactly these links."""
         end = time.monotonic() + DEADLINE
         while (found := self.links()) != wanted:
-            assert time.monotonic() < end, f"{found} are not {wanted}"
+            assert time.monotonic() < end, f"expected links {wanted}, got {found}"
             select.select([], [], [], 0.01)
 
     def close(self) -> None:
@@ -81,6 +81,6 @@ class Host:
 
 
 def links_of(pid: int) -> set[str]:
-    """Return the names of the links in the network of a process."""
+    """Return the link names in a process's network namespace."""
     _, _, *lines = Path(f"/proc/{pid}/net/dev").read_text().splitlines()
     return {line.partition(":")[0].strip() for line in lines}

@@ -1,4 +1,4 @@
-"""Daemons that do what a test tells them: tests/daemons/puppet.py."""
+"""Control the scriptable test daemon tests/daemons/puppet.py."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from masters import DAEMONS
 
 
 class Puppet:
-    """The strings of one daemon: it must be part of a configuration, by `line`."""
+    """A controller for one puppet daemon. Add `line()` to the configuration to run it."""
 
     def __init__(self, directory, name="puppet"):
         self.name = name
         self._fifo = directory / f"{name}.fifo"
         os.mkfifo(self._fifo)
         self._fifo.chmod(0o666)
-        self._fd = os.open(self._fifo, os.O_RDWR)  # what is written waits for its reader
+        self._fd = os.open(self._fifo, os.O_RDWR)  # buffers commands until the daemon reads
 
     @property
     def command(self):
@@ -26,11 +26,11 @@ class Puppet:
         return f"attach-daemon2 = name={self.name},cmd={command or self.command}{keys}\n"
 
     def tell(self, *words):
-        """Write a command, and do not wait for anything."""
+        """Send a command without waiting for its result."""
         os.write(self._fd, f"{' '.join(map(str, words))}\n".encode())
 
     def do(self, master, *words):
-        """Return what it says when it has done something."""
+        """Send a command and return the result that the daemon prints."""
         self.tell(*words)
         return master.wait_output(rf"^done {words[0]} (.*)$")[1]
 

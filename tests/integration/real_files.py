@@ -1,12 +1,11 @@
-"""Files of supervisord, and Procfiles, run by their own program and by lowsuper.
+"""Compare supervisord files and Procfiles with their conversions to lowsuper.
 
     .venv/bin/python tests/integration/real_files.py FILE...
 
-prints what is different for the programs in them: arguments, variables, directory, user, umask,
-where the output goes, and the signal that stops them. The programs need not be there. Each run has
-a root, a network and processes of its own, in which `stand_in.py` has the place of all that a
-command might name, and users and directories are made. Variables that a file wants are taken from
-the environment. It needs root and overlayfs; nothing is left of a run.
+Prints differences in each program's arguments, environment, working directory, user, umask, output
+files and stop signal. The programs need not be installed: each run uses a temporary overlay root
+and private namespaces, where `stand_in.py` replaces the programs and missing users and directories
+are created. Variables referenced by a file come from the environment. Requires root and overlayfs.
 """
 
 from __future__ import annotations
@@ -28,15 +27,15 @@ HERE = Path(__file__).resolve()
 STAND_IN = HERE.parents[1] / "daemons" / "stand_in.py"
 BIN = Path(sys.executable).parent
 MEMORY = "/dev/shm"
-"""Where the changes to the root are: overlayfs does not take a directory that is in another one."""
+"""Location of the overlay's upper directory, which cannot itself be on overlayfs."""
 QUIET = 2.0
-"""Seconds without a further program after which all are taken to run."""
+"""Seconds without a new program after which startup is considered complete."""
 LONGEST = 60.0
 REAL = re.compile(
     "((da|ba)?sh|env|exec|cd|if|then|else|fi|for|do|done|test|true|false|echo|printf|rm|mkdir|sleep"
     "|cat|grep|sed|setsid|nice)"
 )
-"""What does its work also here."""
+"""Commands that are not replaced by the stub."""
 NOT_COMPARED = re.compile(
     "(SUPERVISOR|HONCHO|LOWSUPER|LISTEN)_|(HOME|USER|LOGNAME|PWD|OLDPWD|SHLVL|_|PYTHONUNBUFFERED)$"
 )
@@ -50,7 +49,7 @@ exec chroot . "$@"
 
 
 def run(file: Path, *command: str) -> list[dict]:
-    """Return what the programs of a file were under a supervisor, sorted by their arguments."""
+    """Run a file under a supervisor and return its programs' reports, sorted by argv."""
     with tempfile.TemporaryDirectory(dir=MEMORY) as name:
         place = Path(name)
         record = place / "up" / "record"
@@ -74,7 +73,7 @@ def run(file: Path, *command: str) -> list[dict]:
                 process.wait()
         found = read_records(place / "up")
         if not found:
-            sys.exit(f"{file}: nothing runs: {(record / 'stderr').read_text()[-2000:]}")
+            sys.exit(f"{file}: no program started: {(record / 'stderr').read_text()[-2000:]}")
         return found
 
 
@@ -88,20 +87,20 @@ def wait_quiet(process: subprocess.Popen, record: Path) -> None:
             seen, since = count, time.monotonic()
         elif seen and time.monotonic() - since > QUIET:
             return
-        time.sleep(0.1)  # nobody tells when there is nothing more to come
+        time.sleep(0.1)  # no event marks the end of startup
 
 
 def stop(process: subprocess.Popen) -> None:
     """Stop the supervisor, which is the first process of its namespace."""
     children = Path(f"/proc/{process.pid}/task/{process.pid}/children")
-    with contextlib.suppress(OSError):  # it may have ended
+    with contextlib.suppress(OSError):  # the supervisor may have exited
         for pid in children.read_text().split():
             os.kill(int(pid), signal.SIGTERM)
     process.wait(LONGEST)
 
 
 def read_records(upper: Path) -> list[dict]:
-    """Return what the programs have written, with the files that hold their output."""
+    """Return each program's report, including the files that received its output."""
     found = {}
     for file in (upper / "record").iterdir():
         if file.name.isdecimal():
@@ -112,7 +111,7 @@ def read_records(upper: Path) -> list[dict]:
     for file in upper.rglob("*"):
         if file.is_file() and not file.is_symlink() and not file.name.isdecimal():
             for stream, pid in re.findall(rb"(out|err) (\d+)\.\n", file.read_bytes()):
-                # supervisord's own files for `tail` are a ring in memory here.
+                # Skip supervisord's automatic logs; lowsuper uses a ring buffer.
                 if pid.decode() in found and "---supervisor-" not in file.name:
                     place = f"{stream.decode()}: /{file.relative_to(upper)}"
                     found[pid.decode()]["output"].add(place)
@@ -123,7 +122,7 @@ def read_records(upper: Path) -> list[dict]:
 
 
 def furnish(file: Path) -> None:
-    """Make what a file names: programs, users and directories."""
+    """Create the programs, users and directories that a file refers to."""
     texts = [file.read_text()]
     if not is_procfile(file):
         texts = read_values(file)
@@ -133,7 +132,7 @@ def furnish(file: Path) -> None:
 
 
 def read_values(file: Path) -> list[str]:
-    """Return the commands of all files in the directory; make their users and directories."""
+    """Return the commands of all files in the directory; create their users and paths."""
     commands = []
     for each in [*file.parent.rglob("*.conf"), *file.parent.rglob("*.ini"), file]:
         parser = configparser.RawConfigParser(strict=False, inline_comment_prefixes=(";", "#"))
@@ -155,18 +154,18 @@ def read_values(file: Path) -> list[str]:
 
 
 def put_stand_in(path: Path) -> None:
-    """Have the program of the tests at a path, or in PATH; what is no program stays."""
+    """Install the stub program at a path or in PATH, without replacing non-executables."""
     path = Path("/usr/local/bin") / path
     if path.exists() and (path.is_dir() or not os.access(path, os.X_OK)):
         return
     path.unlink(missing_ok=True)
-    with contextlib.suppress(OSError):  # a word that cannot be a path is no program
+    with contextlib.suppress(OSError):  # an invalid path cannot be a program
         path.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy("/record/.stand-in", path)
 
 
 def enter(file: Path, command: list[str]) -> None:
-    """Furnish the root, and become the supervisor."""
+    """Populate the root file system and exec the supervisor."""
     python = Path(sys.executable).resolve()
     for parent in python.parents:
         parent.chmod(parent.stat().st_mode | 0o011)  # for users other than root
@@ -179,7 +178,7 @@ def enter(file: Path, command: list[str]) -> None:
     os.execv(command[0], command)
 
 
-# Both, and what differs.
+# Comparison.
 
 
 def is_procfile(file: Path) -> bool:
@@ -187,7 +186,7 @@ def is_procfile(file: Path) -> bool:
 
 
 def compare(file: Path) -> list[str]:
-    """Return a line for each difference between a file and what it becomes."""
+    """Return a line for each difference in behavior between a file and its conversion."""
     if is_procfile(file):
         theirs = run(file, f"{BIN}/honcho", "start", "-f", str(file))
     else:

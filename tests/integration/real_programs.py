@@ -1,4 +1,4 @@
-"""What a smart daemon goes through, whichever program it is: stops, reloads, deaths, successors."""
+"""Shared lifecycle checks for real programs that run as smart daemons."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from pathlib import Path
 from masters import DEADLINE, Master, Masters, is_alive
 
 QUICK = 3.0
-"""A daemon that has run for longer than these seconds is started again at once when it dies."""
+"""Uptime in seconds after which a daemon that dies is restarted without delay."""
 
 
 def read_pid(path: Path | str) -> int:
@@ -23,14 +23,14 @@ def read_pid(path: Path | str) -> int:
 
 
 def begin_smart(masters: Masters, text: str, name: str, **keywords) -> tuple[Master, int]:
-    """Start a master that starts the daemon; return both, the daemon as its pid."""
+    """Start a master and its smart daemon; return the master and the daemon's PID."""
     master = masters.begin(text, **keywords)
     started, _ = master.wait_lines(rf"lowsuper: {name}: started, pid (\d+)", "lowsuper: ready: ")
     return master, int(started[1])
 
 
 def begin_adopting(masters: Masters, text: str, name: str, pid: int, **keywords) -> Master:
-    """Start a master that finds the daemon running, and does not start another."""
+    """Start a master and assert that it adopts the running daemon."""
     master = masters.begin(text, **keywords)
     found, _ = master.wait_lines(
         rf"lowsuper: {name}: found running for .*?, pid (\d+)", "lowsuper: ready: "
@@ -41,14 +41,14 @@ def begin_adopting(masters: Masters, text: str, name: str, pid: int, **keywords)
 
 
 def stop_without(master: Master, name: str, pid: int) -> None:
-    """Stop the master, which leaves the daemon alone."""
+    """Stop the master and assert that the daemon keeps running."""
     assert master.stop() == 0, master.text
     assert master.has_said(rf"lowsuper: {name}: stop: left running, pid {pid}\b"), master.text
     assert is_alive(pid)
 
 
 def reload_without(master: Master, name: str, pid: int) -> None:
-    """Reload the master, which leaves the daemon alone."""
+    """Reload the master and assert that the daemon keeps running."""
     master.drain()
     before = count_starts(master, name)
     master.signal(signal.SIGHUP)
@@ -61,13 +61,13 @@ def reload_without(master: Master, name: str, pid: int) -> None:
 
 
 def count_starts(master: Master, name: str) -> int:
-    """Return how often the master has started the daemon, by its lines until now."""
+    """Return the number of starts that the master has logged for a daemon."""
     master.drain()
     return sum(f"lowsuper: {name}: started," in line for line in master.lines)
 
 
 def end_and_reap(pid: int, number: int = signal.SIGKILL) -> None:
-    """Send a signal to a process and see it end; reap it if it has become our child."""
+    """Signal a process, wait for it to exit, and reap it if it is our child."""
     pidfd = os.pidfd_open(pid)
     try:
         signal.pidfd_send_signal(pidfd, number)
@@ -77,7 +77,7 @@ def end_and_reap(pid: int, number: int = signal.SIGKILL) -> None:
 
 
 def see_end(pid: int) -> None:
-    """Wait until a process has ended; reap it if it has become our child."""
+    """Wait for a process to exit, and reap it if it is our child."""
     try:
         pidfd = os.pidfd_open(pid)
     except ProcessLookupError:
@@ -89,37 +89,37 @@ def see_end(pid: int) -> None:
 
 
 def wait_end(pid: int, pidfd: int) -> None:
-    """Wait for the end of a process, and reap it as init would, to whom orphans come elsewhere.
+    """Wait for a process to exit and reap it, as init normally would.
 
-    Many programs take a zombie that has the pid in their pidfile for a running instance.
+    Many programs mistake a zombie named in their pidfile for a running instance.
     """
     ready, _, _ = select.select([pidfd], [], [], DEADLINE)
-    assert ready, f"process {pid} did not end"
+    assert ready, f"process {pid} did not exit"
     reap(pidfd)
 
 
 def reap(pidfd: int) -> None:
-    """Reap a process that has ended, if it is our child."""
+    """Reap an exited process if it is our child."""
     try:
         os.waitid(os.P_PIDFD, pidfd, os.WEXITED)
     except ChildProcessError:
-        return  # its own parent's task
+        return  # not our child
 
 
 def outlive(pid: int, seconds: float) -> None:
-    """Wait until the process has run for so long, and see that it does not end meanwhile."""
+    """Wait until a process is `seconds` old; fail if it exits first."""
     ticks = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19])
     age = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
     pidfd = os.pidfd_open(pid)
     try:
         ready, _, _ = select.select([pidfd], [], [], max(0.0, seconds - age + 0.05))
-        assert not ready, f"process {pid} ended"
+        assert not ready, f"process {pid} exited early"
     finally:
         os.close(pidfd)
 
 
 def replace_killed(master: Master, name: str, pid: int) -> int:
-    """Kill the daemon; return the pid of the one that the master starts in its place."""
+    """Kill the daemon and return the PID of its replacement."""
     end_and_reap(pid)
     master.wait_line(rf"lowsuper: {name}: pid {pid} (was killed by SIGKILL \(9\)|ended) after")
     new = master.wait_started(name)
@@ -130,17 +130,17 @@ def replace_killed(master: Master, name: str, pid: int) -> int:
 def go_through_all(
     masters: Masters, text: str, *, name: str, pidfile: Path | str, work: Callable[[], None]
 ) -> tuple[Master, int]:
-    """Let a smart daemon live through everything that a master can do or suffer.
+    """Check a smart daemon across master stop, reload and crash, then kill the daemon.
 
     Args:
-        masters: they keep what survives until the test's end.
-        text: the configuration.
-        name: of the daemon.
-        pidfile: its pidfile.
-        work: has the daemon do what it is there for; fails if it does not.
+        masters: Must allow survivors.
+        text: The configuration.
+        name: The daemon's name.
+        pidfile: The daemon's pidfile.
+        work: Callback that asserts that the daemon serves requests.
 
     Returns:
-        the last master, and the pid of the daemon that replaces the one that was killed.
+        The last master and the PID of the restarted daemon.
     """
     master, pid = begin_smart(masters, text, name)
     assert read_pid(pidfile) == pid
@@ -168,9 +168,9 @@ def go_through_all(
 
 @contextlib.contextmanager
 def run_client(*words: str, **popen) -> Iterator[Callable[[object], None]]:
-    """Start a client that takes a line for each thing to do; yield what gives it one.
+    """Start a line-oriented client and yield a function that sends it a line.
 
-    It is one process for the whole test, since that of an interpreted program takes its time.
+    One process serves the whole test, because interpreted clients start slowly.
     """
     with subprocess.Popen(words, stdin=subprocess.PIPE, text=True, **popen) as process:
 

@@ -1,4 +1,4 @@
-"""A daemon below a role, in a test: its pipe, its messages, and nothing left of it."""
+"""Run a test daemon under a helper role (shim or namespace init) and clean it up."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from lowsuper.process.spawn import ExecOk, Started
 SIGTERM, SIGKILL, SIGQUIT = int(signal.SIGTERM), int(signal.SIGKILL), int(signal.SIGQUIT)
 
 ANSWERING = "trap 'printf u >&3' USR1; sleep 1000 & printf x >&3; while :; do wait; done"
-"""A daemon that answers SIGUSR1, and has a child."""
+"""A daemon that has a child and acknowledges SIGUSR1."""
 
 DEEP = """
 (setsid sleep 1000 &)
 setsid sh -c '(setsid sleep 1000 &); printf x >&3; exec sleep 1000' &
 printf x >&3
 """
-"""What a daemon starts to be hard to find; each keeps the pipe."""
+"""A script that starts detached descendants, all of which inherit the pipe."""
 
 
 class RoleRun(Run):
-    """A daemon below a role: a shell script that has a pipe as its descriptor 3."""
+    """A shell script run under a helper role, with a pipe to the test on descriptor 3."""
 
     def __init__(
         self, spawner: spawn.Spawner, role: str, script: str, *, fence: int = 0, **fields
@@ -51,7 +51,7 @@ class RoleRun(Run):
 
     def __exit__(self, *details) -> None:
         if self.status is None:
-            # Before SIGKILL, which what is below a shim would outlive.
+            # Try this first: a shim's descendants would survive a SIGKILL of the shim.
             if self.child.channel_fd >= 0:
                 spawn.send_kill(self.child.channel_fd)
             else:
@@ -71,32 +71,32 @@ class RoleRun(Run):
         return started.pid
 
     def orphan(self) -> None:
-        """Let it survive, and leave it."""
+        """Tell the helper to survive its master, then close the channel."""
         assert spawn.send_survive(self.child.channel_fd)
         os.close(self.child.channel_fd)
         self.child.channel_fd = -1
 
     def expect_answer(self) -> None:
-        """Wait until the role has come to the end of its channel and the daemon has answered."""
+        """Wait until the helper has drained its channel and the daemon has responded."""
         assert spawn.send_signal(self.child.channel_fd, int(signal.SIGUSR1))
         self.expect(b"u")
         self.expect_rest()
 
     def expect_rest(self) -> None:
-        """Wait until the role has taken all signals and waits for what comes.
+        """Wait until the helper has handled all pending signals and is idle.
 
-        It reads its channel while it takes one, too: an answer may come from the midst of that,
-        and what is done to the channel then counts for that signal.
+        The helper also reads its channel while handling a signal. A response therefore does not
+        prove that it is idle, and using the channel then would affect how that signal is handled.
         """
         end = time.monotonic() + DEADLINE_MS / 1000
         while not self.rests():
-            assert time.monotonic() < end, "it does not come to rest"
-            assert not has_happened(self.child.pidfd, timeout_ms=1), "it has ended"
+            assert time.monotonic() < end, "the helper did not become idle"
+            assert not has_happened(self.child.pidfd, timeout_ms=1), "the helper exited"
 
     def rests(self) -> bool:
         text = Path(f"/proc/{self.child.pid}/status").read_text()
         fields = dict(line.split(":\t", 1) for line in text.splitlines())
-        # In this order: a signal that comes makes it run.
+        # Check pending signals before the state: a new signal wakes the helper.
         pending = int(fields["SigPnd"], 16) | int(fields["ShdPnd"], 16)
         return (
             not pending & 1 << (SIGTERM - 1)
@@ -105,5 +105,5 @@ class RoleRun(Run):
         )
 
     def expect(self, text: bytes) -> None:
-        """Wait for what the script writes."""
+        """Assert that the script writes `text` to its pipe."""
         assert read_exactly(self.pipe, len(text)) == text

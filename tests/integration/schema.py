@@ -1,4 +1,4 @@
-"""Checks JSON against the published schema: as much of JSON Schema as that uses."""
+"""Validate JSON against the published schema, using a subset of JSON Schema."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ KNOWN = {
 
 
 def validate(value: object, name: str) -> None:
-    """Raise AssertionError, naming the place, unless a value is what the schema says."""
+    """Assert that a value matches a schema definition; errors include the JSON path."""
     _validate(value, SCHEMA["$defs"][name], name)
 
 
@@ -35,7 +35,7 @@ def _is(value: object, kind: str) -> bool:
 
 
 def _validate(value: object, schema: dict, place: str) -> None:  # noqa: C901
-    assert schema.keys() <= KNOWN, f"{place}: {schema.keys() - KNOWN} is not looked at"
+    assert schema.keys() <= KNOWN, f"{place}: unsupported keywords {schema.keys() - KNOWN}"
     if "$ref" in schema:
         name = schema["$ref"].removeprefix("#/$defs/")
         _validate(value, SCHEMA["$defs"][name], f"{place}<{name}>")
@@ -60,7 +60,7 @@ def _validate(value: object, schema: dict, place: str) -> None:  # noqa: C901
         assert any(_is(value, kind) for kind in kinds), f"{place}: {value!r} is not {kinds}"
     if isinstance(value, dict):
         missing = [key for key in schema.get("required", ()) if key not in value]
-        assert not missing, f"{place}: lacks {missing}"
+        assert not missing, f"{place}: missing keys {missing}"
         for key, each in value.items():
             inner = schema.get("properties", {}).get(key, schema.get("additionalProperties"))
             if inner is not None:

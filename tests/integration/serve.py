@@ -1,4 +1,4 @@
-"""Says in a file what it found of sockets, and answers each client with its own pid."""
+"""Test daemon that records its inherited sockets and sends each client its PID."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Typing commands: what they print into a pipe and on a terminal, and their exit code."""
+"""Run lowsuper commands on pipes or a terminal and capture output and exit codes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DEADLINE = 20.0
 
 
 class Shell:
-    """Types commands."""
+    """Run lowsuper commands against one runtime directory."""
 
     def __init__(self, runtime: Path):
         self.env = {**os.environ, "LOWSUPER_RUNTIME_DIR": str(runtime), "TERM": "xterm"}
@@ -28,7 +28,7 @@ class Shell:
             self.env.pop(name, None)
 
     def pipe(self, *words: str, **env: str) -> subprocess.CompletedProcess:
-        """Return what a command prints into pipes."""
+        """Run a command with its output captured through pipes."""
         return subprocess.run(
             [*PROGRAM, *words],
             env=self.env | env,
@@ -55,7 +55,7 @@ class Shell:
 
 
 class Terminal:
-    """A pseudo terminal with a command in it."""
+    """A command running on a pseudoterminal."""
 
     def __init__(self, command: list[str], env: dict[str, str], columns: int, rows: int):
         self.fd, inner = pty.openpty()
@@ -71,16 +71,16 @@ class Terminal:
 
     def read(self, end: float) -> bool:
         ready, _, _ = select.select([self.fd], [], [], max(0.0, end - time.monotonic()))
-        assert ready, f"nothing comes any more after:\n{self.text}"
+        assert ready, f"timed out waiting for output after:\n{self.text}"
         try:
             data = os.read(self.fd, 65536)
-        except OSError:  # EIO: nobody has the other side any more
+        except OSError:  # EIO: the other side is closed
             return False
         self.text += data.decode().replace("\r\n", "\n")
         return bool(data)
 
     def wait_text(self, pattern: str) -> str:
-        """Return what was printed up to the pattern, and forget it."""
+        """Consume and return the output up to the end of the first match."""
         end = time.monotonic() + DEADLINE
         while (match := re.search(pattern, self.text)) is None:
             assert self.read(end), f"no {pattern!r} in:\n{self.text}"

@@ -1,4 +1,4 @@
-"""What tests of smart daemons share: who runs, what the masters say of it, innocent bystanders."""
+"""Helpers for smart daemon tests: process lookup, state queries and bystanders."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from masters import DAEMONS, DEADLINE, Master, describe, is_alive, wait_text
 
 
 def find_python() -> str:
-    """Return an interpreter that every user can run, and that is no script which starts others."""
+    """Return a Python binary, not a wrapper script, that every user can run."""
     own = Path(sys.executable).resolve()
     is_open = all(place.stat().st_mode & stat.S_IXOTH for place in (own, *own.parents))
     return str(own) if is_open else find_program_of_all("python3")
@@ -34,17 +34,17 @@ SOLE = f"{PYTHON} {Path(__file__).with_name('sole.py')}"
 SELFD = f"{PYTHON} {DAEMONS}/selfd.py"
 SAY_SIGNALS = f"{PYTHON} {DAEMONS}/say_signals.py"
 BRIEFLY = 0.02
-"""Seconds after which a state is looked at again of which nobody tells."""
+"""Polling interval in seconds."""
 
 
 class Smart:
-    """A smart daemon of a test, by what it cannot lose: a word of its command line."""
+    """A smart daemon identified by a unique command-line argument."""
 
     def __init__(self, name: str, pidfile: Path, mark: str):
         self.name, self.pidfile, self.mark = name, pidfile, mark
 
     def running(self) -> set[int]:
-        """Return the pids of all instances, those that are about to go to the background too."""
+        """Return the PIDs of all instances, including those still daemonizing."""
         return find_running(self.mark)
 
     def named(self) -> int:
@@ -68,7 +68,7 @@ def find_running(word: str) -> set[int]:
 
 
 def read_number(path: Path) -> int:
-    """Return the number on the first line of a file; 0 if there is none to be had."""
+    """Return the number on the first line of a file, or 0 if unreadable or invalid."""
     try:
         text = path.read_text(errors="replace").partition("\n")[0].strip()
     except OSError:
@@ -77,7 +77,7 @@ def read_number(path: Path) -> int:
 
 
 def ask_states(master: Master, names) -> dict[str, str]:
-    """Return what a master that is ready says of these daemons when it is asked (SIGUSR1)."""
+    """Send SIGUSR1 to a ready master and return the states it logs for these daemons."""
     master.signal(signal.SIGUSR1)
     found = master.wait_lines(*(rf"lowsuper: ({name}): {STATE}" for name in names))
     return {match[1]: match[2] for match in found}
@@ -90,7 +90,7 @@ STATE = (
 
 
 def pid_up(state: str) -> int:
-    """Return the pid of a daemon that is up; 0: it is not."""
+    """Return the PID in a state description, or 0 if the daemon is not up."""
     match = re.match(r"up, pid (\d+),", state)
     return int(match[1]) if match else 0
 
@@ -107,7 +107,7 @@ def cpu_of(pid: int) -> float:
 
 
 class Bystander:
-    """An innocent process that writes down each signal it gets, and must get none."""
+    """An unrelated process that records signals, to verify that it receives none."""
 
     def __init__(self, directory: Path, name: str, *, uid: int | None = None):
         self.name, self.record = name, directory / f"{name}.signals"
@@ -123,10 +123,10 @@ class Bystander:
         wait_text(self.record, "settled")
 
     def problems(self) -> list[str]:
-        """Return what has happened to it, in words."""
+        """Return an error message for each signal received and for an unexpected exit."""
         found = [line for line in self.record.read_text().splitlines() if line.startswith("got")]
         if self._process.poll() is not None:
-            found.append(f"it ended with {self._process.returncode}")
+            found.append(f"exited with {self._process.returncode}")
         return [f"bystander {self.name} ({self.pid}): {line}" for line in found]
 
     def close(self) -> None:
@@ -135,7 +135,7 @@ class Bystander:
 
 
 class Bystanders:
-    """All of a test; made by the fixture `bystanders`."""
+    """The bystander processes of a test, created by the `bystanders` fixture."""
 
     def __init__(self, directory: Path):
         self.directory = directory
@@ -157,7 +157,7 @@ class Bystanders:
 
 
 def wait_until(check, what: str, timeout: float = DEADLINE, master: Master | None = None):
-    """Return what `check` returns once it is true; look again at each line of `master`."""
+    """Poll `check`, also after each output of `master`, and return its first true result."""
     end = time.monotonic() + timeout
     while not (result := check()):
         text = "" if master is None else f"\n{master.text}"

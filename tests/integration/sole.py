@@ -1,13 +1,12 @@
 #!/usr/bin/env -S python3 -I -S
-"""Is the only one, and keeps a journal of what happens to it: sole.py JOURNAL [WORD...]
+"""Test daemon that detects concurrent instances: sole.py JOURNAL [OPTION...]
 
-It holds a lock on JOURNAL.lock for as long as it lives, which it cannot lose. In the journal a line
-`PID up` says that it got the lock, `PID clash` that another one ran beside it, and `PID TERM 123`
-that it got a signal from process 123.
+It holds a lock on JOURNAL.lock until it exits. It logs `PID up` when it gets the lock, `PID clash`
+if another instance holds it, and `PID TERM 123` for a signal from process 123.
 
-pidfile=PATH    write it once the lock is had
-background      go there first, as daemons do
-end=SIGNAL      end at this signal: TERM, say; may come again
+    pidfile=PATH    write a pidfile after taking the lock
+    background      daemonize first
+    end=SIGNAL      exit on this signal, such as TERM; may be repeated
 """
 
 import fcntl

@@ -1,6 +1,6 @@
-"""Fixtures of the tests that spawn: helpers, spawners, and a cgroup of the test's own.
+"""Fixtures for spawn tests: helper builds, spawners and a per-test cgroup.
 
-A plugin, named in tests/conftest.py; it imports the extension only when a test asks for it.
+Loaded as a plugin by tests/conftest.py. The C extension is imported only on demand.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def needs_compiler() -> None:
 
 @pytest.fixture(scope="session")
 def give_program(open_directory: Path, tmp_path_factory: pytest.TempPathFactory):
-    """Return a function that returns a program which every user may run, built once in a run."""
+    """Return a function that builds a world-executable program once per test run."""
 
     def give(kind: str, name: str, build: Callable[[Path], object]) -> Path:
         path = open_directory / kind / name
@@ -60,7 +60,7 @@ def give_program(open_directory: Path, tmp_path_factory: pytest.TempPathFactory)
 
 @pytest.fixture(scope="session")
 def make_program(give_program, request: pytest.FixtureRequest):
-    """Return a function that returns a static program of ours in one of the ways of `HELPERS`."""
+    """Return a function that provides a lowsuper C program in a `HELPERS` build variant."""
     from spawning import build_program
 
     from lowsuper.process import spawn
@@ -80,24 +80,24 @@ def make_program(give_program, request: pytest.FixtureRequest):
 
 @pytest.fixture(params=HELPERS)
 def helper(request: pytest.FixtureRequest, make_program) -> str:
-    """The static program as it is installed, with glibc, and with the sanitizers."""
+    """Each build of lowsuper-helper: installed, glibc and sanitized."""
     return make_program(request.param, "lowsuper-helper")
 
 
 @pytest.fixture
 def make_init_program(make_program):
-    """Return a function that returns lowsuper-init in one of the same three ways."""
+    """Return a function that provides lowsuper-init in a `HELPERS` build variant."""
     return partial(make_program, name="lowsuper-init")
 
 
 @pytest.fixture(params=HELPERS)
 def init_program(request: pytest.FixtureRequest, make_init_program) -> str:
-    """lowsuper-init as it is installed, with glibc, and with the sanitizers."""
+    """Each build of lowsuper-init: installed, glibc and sanitized."""
     return make_init_program(request.param)
 
 
 def reap_orphans() -> None:
-    """Reap what became our child because its parent ended: this process may be a subreaper."""
+    """Reap exited orphans, since this process may be a subreaper."""
     with contextlib.suppress(ChildProcessError):
         while os.waitpid(-1, os.WNOHANG) != (0, 0):
             pass
@@ -105,7 +105,7 @@ def reap_orphans() -> None:
 
 @pytest.fixture
 def spawner(helper: str):
-    """A spawner of this process, with each of the helpers in turn."""
+    """A spawner for each build of the helper."""
     from lowsuper.process import spawn
 
     made = spawn.Spawner(helper=helper)
@@ -116,7 +116,7 @@ def spawner(helper: str):
 
 @pytest.fixture
 def plain_spawner():
-    """A spawner of this process."""
+    """A spawner that uses the installed helper."""
     from lowsuper.process import spawn
 
     made = spawn.Spawner()
@@ -127,7 +127,7 @@ def plain_spawner():
 
 @pytest.fixture(scope="session")
 def compiled(open_directory: Path, needs_compiler: None):
-    """Return a function that makes a static program, once, and returns its path."""
+    """Return a function that compiles a static program once and returns its path."""
     paths: dict[str, str] = {}
 
     def compile_program(name: str, source: str) -> str:
@@ -144,13 +144,13 @@ def compiled(open_directory: Path, needs_compiler: None):
 
 @pytest.fixture(scope="session")
 def still(compiled) -> str:
-    """A program that does nothing, opens nothing, and does not end."""
+    """A static program that sleeps forever without opening any files."""
     return compiled("still", "#include <unistd.h>\nint main(void) { for (;;) pause(); }\n")
 
 
 @pytest.fixture(scope="session")
 def cgroup_root() -> Path:
-    """Where cgroup v2 is mounted."""
+    """The cgroup v2 directory of this process."""
     if os.geteuid() != 0:
         pytest.skip("needs: root")
     for line in Path("/proc/self/mounts").read_text().splitlines():
@@ -163,7 +163,7 @@ def cgroup_root() -> Path:
 
 @pytest.fixture
 def cgroup(cgroup_root: Path, request: pytest.FixtureRequest):
-    """A cgroup of the test's own, removed afterwards with all below it."""
+    """A per-test cgroup, removed recursively afterwards."""
     path = cgroup_root / f"spawn-test-{os.getpid()}-{abs(hash(request.node.nodeid)):x}"
     path.mkdir()
     yield path
@@ -177,7 +177,7 @@ def cgroup(cgroup_root: Path, request: pytest.FixtureRequest):
 
 
 def remove_cgroup(path: Path) -> None:
-    """Remove an empty cgroup, which may be busy for a moment after its last process has ended."""
+    """Remove an empty cgroup, retrying on the EBUSY that can follow the last exit."""
     end = time.monotonic() + 20
     while True:
         try:
@@ -191,20 +191,20 @@ def remove_cgroup(path: Path) -> None:
 
 
 def wait_until_empty(path: Path) -> None:
-    """Wait for the end of a cgroup's last process, for which the kernel has an event."""
+    """Wait until cgroup.events reports that the cgroup is empty."""
     with Path(path, "cgroup.events").open() as events:
         poll = select.poll()
         poll.register(events, select.POLLPRI)
         try:
             while "populated 1" in os.pread(events.fileno(), 256, 0).decode():
-                assert poll.poll(20_000), f"{path} does not become empty"
+                assert poll.poll(20_000), f"timed out waiting for {path} to become empty"
         except OSError as error:
-            if error.errno != errno.ENODEV:  # somebody has removed it, so it was empty
+            if error.errno != errno.ENODEV:  # already removed, so it was empty
                 raise
 
 
 @pytest.fixture
 def root() -> None:
-    """Skip a test that needs to change uid, or to make namespaces."""
+    """Skip the test unless it runs as root."""
     if os.geteuid() != 0:
         pytest.skip("needs: root")

@@ -1,7 +1,8 @@
-"""A master for the tests to kill: starts what its arguments say, tells, and waits for its end.
+"""A minimal master that spawns one daemon and waits to be killed by the test.
 
-Its descriptors 3 (held by every process that must not outlive it) and 4 (input of the daemon) are
-the test's. It writes one line when all is running: the pids of the daemon and of what guards it.
+The test supplies descriptor 3, held by every process that must die with the master, and descriptor
+4, the daemon's input. Once started, the master prints the PIDs of the daemon, its direct child and
+the guard.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ setsid sh -c 'printf x >&3; exec sleep 1000' &
 printf x >&3
 exec sleep 1000
 """
-"""A daemon, its child and a double-forked grandchild, each of a session of its own and deaf."""
+"""A daemon, child and double-forked grandchild in separate sessions, ignoring SIGTERM."""
 
 ECHO = "while read line; do echo $line >&3; done"
-"""A daemon that answers, and ends when nobody asks any more."""
+"""A daemon that echoes its input and exits at EOF."""
 
 
 def main() -> None:
-    """Start a daemon on the rung of the first argument, and perhaps a guard."""
+    """Start a daemon, and optionally a guard, from the JSON options in argv[1]."""
     options = json.loads(sys.argv[1])
     spawner = spawn.Spawner(helper=options["helper"])
     guard = leaf_fd = None
@@ -39,7 +40,7 @@ def main() -> None:
         parent, name = os.path.split(options["cgroup"])
         parent_fd = os.open(parent, os.O_PATH | os.O_CLOEXEC)
         instance_fd = os.open(name, os.O_RDONLY | os.O_CLOEXEC, dir_fd=parent_fd)
-        # As a real master does: where the guard begins, which has to remove it.
+        # Enter the master cgroup as a real master does. The guard starts there and must remove it.
         own = os.open("master/cgroup.procs", os.O_WRONLY | os.O_CLOEXEC, dir_fd=instance_fd)
         os.write(own, b"0")
         guard = start_guard(spawner, instance_fd, parent_fd, name)
@@ -55,7 +56,7 @@ def main() -> None:
         dies_with_master=options.get("dies", True),
         fds=(FdSource(0, 4), FdSource(1, 2), FdSource(2, 2), FdSource(3, 3)),
     )
-    # Not `with`: what is left when this process ends is the question.
+    # No `with`: the test checks what remains after this process dies.
     run = Run(spawner, plan, leaf_fd=-1 if leaf_fd is None else leaf_fd)
     assert run.outcome() == spawn.ExecOk()
     daemon = run.child.pid
@@ -64,7 +65,7 @@ def main() -> None:
     if options.get("survive"):
         assert spawn.send_survive(run.child.channel_fd)
     if options.get("survive_unread"):
-        # The role comes to it only when this process is dead.
+        # Stop the helper so that it reads the messages only after this process has died.
         os.kill(run.child.pid, signal.SIGSTOP)
         os.waitpid(run.child.pid, os.WUNTRACED)
         for number in (0, signal.SIGCONT):
@@ -78,7 +79,7 @@ def main() -> None:
 
 
 def wait_for_end() -> None:
-    """Wait for the end of standard input, or a signal."""
+    """Block until EOF on standard input."""
     os.set_blocking(0, True)
     while os.read(0, 1):
         pass

@@ -1,4 +1,4 @@
-"""Running `spawn_master.py` and looking at what its end leaves."""
+"""Run `spawn_master.py` and check which processes survive it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from spawning import read_all, read_exactly, wait_for
 
 
 class SpawnMaster:
-    """A master process with one daemon; a context manager that leaves nothing behind."""
+    """Context manager for a minimal master process with one daemon."""
 
     def __init__(self, **options) -> None:
         self.life, life_writer = os.pipe()
@@ -20,7 +20,7 @@ class SpawnMaster:
         high = [os.dup2(fd, 100 + n) for n, fd in enumerate((life_writer, asks_reader))]
         os.close(life_writer)
         os.close(asks_reader)
-        # The master finds them as 3 and 4: a shell moves them, and is replaced by Python.
+        # A shell moves the pipes to descriptors 3 and 4 and then execs Python.
         script = f'exec 3>&{high[0]} 4<&{high[1]} {high[0]}>&- {high[1]}<&-; exec "$@"'
         code = Path(__file__).with_name("spawn_master.py")
         self._process = subprocess.Popen(
@@ -51,7 +51,7 @@ class SpawnMaster:
                 os.close(fd)
 
     def open_pidfd(self, pid: int) -> int:
-        """Return a pidfd, which the end of the context closes."""
+        """Return a pidfd that is closed when the context exits."""
         self._pidfds.append(os.pidfd_open(pid))
         return self._pidfds[-1]
 
@@ -65,15 +65,15 @@ class SpawnMaster:
         assert read_exactly(self.life, 3) == b"xxx"
 
     def expect_end(self) -> None:
-        """Wait until none of them is left: all hold the pipe."""
+        """Wait for EOF on the pipe that the daemon and all its descendants hold."""
         assert read_all(self.life) == b""
 
     def ask(self) -> None:
-        """Have the echoing daemon answer."""
+        """Assert that the echo daemon responds."""
         os.write(self._asks, b"y\n")
         assert read_exactly(self.life, 2) == b"y\n"
 
     def stop_asking(self) -> None:
-        """Let the echoing daemon end."""
+        """Close the echo daemon's input so that it exits."""
         os.close(self._asks)
         self._asks = -1

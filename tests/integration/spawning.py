@@ -1,4 +1,4 @@
-"""Spawning in a test: plans in one line, waiting with a deadline, and nothing left running."""
+"""Helpers for spawn tests: building plans, waiting with timeouts and cleaning up."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from lowsuper.process import spawn
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
 
 DEADLINE_MS = 20_000
-"""How long a test waits for anything; far more than it takes, since machines are busy."""
+"""Default timeout; generous because test hosts may be busy."""
 
 SOURCES = Path(__file__).parents[2] / "csrc"
 NULL = FdSource(0, path=b"/dev/null")
@@ -27,7 +27,7 @@ ALL_SIGNALS = 2**64 - 1
 
 
 def make_plan(*argv: str, **fields) -> SpawnPlan:
-    """Return a plan that runs `argv` with nothing but /dev/null and the test's stderr."""
+    """Return a plan that runs `argv` with /dev/null as input and stderr as output."""
     given = {
         "name": "web",
         "role": EXEC,
@@ -48,7 +48,7 @@ def has_happened(fd: int, events: int = select.POLLIN, timeout_ms: int = DEADLIN
 
 def wait_for(fd: int, events: int = select.POLLIN) -> None:
     """Wait for `events` on `fd`, or its hang-up, and fail at the deadline."""
-    assert has_happened(fd, events), "nothing happened until the deadline"
+    assert has_happened(fd, events), "timed out polling the descriptor"
 
 
 def read_exactly(fd: int, count: int) -> bytes:
@@ -63,7 +63,7 @@ def read_exactly(fd: int, count: int) -> bytes:
 
 
 def read_all(fd: int) -> bytes:
-    """Read until the end of file, that is until all that hold the other end are gone."""
+    """Read until EOF, which means that all writers have closed the pipe."""
     data = b""
     while True:
         wait_for(fd)
@@ -74,7 +74,7 @@ def read_all(fd: int) -> bytes:
 
 
 class Run:
-    """One spawned child; a context manager that ends it by its pidfd and closes everything."""
+    """Context manager that spawns a child, then kills it and closes its descriptors."""
 
     def __init__(self, spawner: spawn.Spawner, plan: SpawnPlan, **options) -> None:
         self.child = spawner.spawn(plan, **options)
@@ -92,19 +92,19 @@ class Run:
                 os.close(fd)
 
     def outcome(self):
-        """Wait until it is known how the steps went."""
+        """Wait for the child to exec or fail, and return the outcome."""
         wait_for(self.child.error_fd, 0)
         return spawn.read_outcome(self.child.error_fd)
 
     def wait(self) -> int:
-        """Wait for the end of the child; return its raw wait status."""
+        """Wait for the child to exit and return its raw wait status."""
         wait_for(self.child.pidfd)
         self.status = pidfd.reap(self.child.pidfd)
         assert self.status is not None
         return self.status
 
     def receive(self):
-        """Wait for the next message of the role."""
+        """Wait for the next message from the helper."""
         wait_for(self.child.channel_fd)
         message = spawn.receive(self.child.channel_fd)
         assert message is not None
@@ -112,13 +112,13 @@ class Run:
 
 
 def in_child(act, *, uid: int | None = None, limits: dict[int, int] | None = None):
-    """Call `act` in a forked process with another uid or resource limits; return what it returns.
+    """Return the result of calling `act` in a child with another UID or resource limits.
 
-    What it returns must have a repr that is a literal, or be one of the outcomes.
+    The result must be a spawn outcome or have a repr that is a Python literal.
     """
     reader, writer = os.pipe()
     with warnings.catch_warnings():
-        # Python 3.12 warns about threads: a runner's, which the child does not need.
+        # Python 3.12 warns about the test runner's threads, which the child does not use.
         warnings.simplefilter("ignore", DeprecationWarning)
         pid = os.fork()
     if pid == 0:
@@ -143,7 +143,7 @@ def in_child(act, *, uid: int | None = None, limits: dict[int, int] | None = Non
 
 
 def outcome_of(spawner: spawn.Spawner, plan: SpawnPlan, **options):
-    """Spawn, and return how the steps went."""
+    """Spawn a plan and return its exec outcome."""
     with Run(spawner, plan, **options) as run:
         return run.outcome()
 
@@ -156,15 +156,15 @@ def run_helper(
     helper: str = spawn.HELPER,
     leaf_fd: int = -1,
 ):
-    """Run the helper as a child of a program of its own, and return how the steps went.
+    """Run the helper directly, without a spawner, and return the exec outcome.
 
     Args:
-        plan: its role must be EXEC.
-        tmp_path: where to put a link that gives the helper its name.
-        before: a command to run it with, such as strace; looked up in PATH.
-        leader: it is the leader of a process group.
-        helper: which one.
-        leaf_fd: cgroup directory that it is to enter, or -1.
+        plan: A plan with the role EXEC.
+        tmp_path: Directory for the symlink that sets the helper's name.
+        before: Wrapper command such as strace, looked up in PATH.
+        leader: Make the helper a process group leader.
+        helper: Path of the helper binary.
+        leaf_fd: The cgroup directory to enter, or -1.
     """
     link = tmp_path / "lowsuper-child"
     with contextlib.suppress(FileExistsError):
@@ -198,7 +198,7 @@ def list_sources(program: str) -> list[Path]:
 
 
 def build_program(path: Path, name: str, *flags: str, compiler: str | None = None) -> None:
-    """Compile a C program with other flags than the installed one."""
+    """Compile one of lowsuper's C programs with custom flags."""
     compiler = compiler or shutil.which("cc") or shutil.which("gcc")
     assert compiler, "a test that needs a compiler was not skipped"
     common = ("-std=gnu11", "-D_FILE_OFFSET_BITS=64", f"-I{SOURCES}")

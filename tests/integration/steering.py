@@ -1,4 +1,4 @@
-"""A client of the control socket that knows nothing but the protocol."""
+"""A control socket client that is independent of lowsuper's client library."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from lowsuper.control.running import connect
 
 
 def socket_of(masters, name: str = "test") -> str:
-    """Return the path of the control socket of a master of `Masters`."""
+    """Return the control socket path of a master started by `Masters`."""
     return str(Path(masters.directory) / ".run" / f"{name}.sock")
 
 
@@ -26,15 +26,15 @@ ANSWERS = {
     },
     "signal": "named",
 }
-"""What the published schema calls the answer to a verb; else it is "done"."""
+"""The schema definition of the response to each request. Default: "done"."""
 
 
 class Client:
-    """One connection. `ask` returns one answer, `next` the next line of a stream."""
+    """A control connection that validates requests and responses against the schema."""
 
     def __init__(self, path: str):
         self.socket = socket.socket(fileno=connect(path).detach())
-        # Many may be asking, on a busy machine: this only ends the wait for a master that hangs.
+        # Generous, for many clients on a busy host; this only has to catch a hung master.
         self.socket.settimeout(3 * DEADLINE)
         self._file = self.socket.makefile("rb")
 
@@ -46,11 +46,11 @@ class Client:
         self.socket.close()
 
     def send(self, data: bytes) -> None:
-        with contextlib.suppress(BrokenPipeError):  # it may have said why before
+        with contextlib.suppress(BrokenPipeError):  # the master may have sent an error first
             self.socket.sendall(data)
 
     def next(self) -> dict | None:
-        """Return the next line; None at the end."""
+        """Return the next JSON message, or None at EOF."""
         line = self._file.readline()
         return json.loads(line) if line else None
 
@@ -62,9 +62,9 @@ class Client:
         try:
             found = self.next()
         except TimeoutError as error:
-            error.add_note(f"no answer to {request}")
+            error.add_note(f"no response to {request}")
             raise
-        assert found is not None, f"no answer to {request}"
+        assert found is not None, f"no response to {request}"
         if found["ok"]:
             validate(request, "request")
             kind = "shutdown" if "waiting" in found else ANSWERS.get(verb, "done")
@@ -74,20 +74,20 @@ class Client:
         return found
 
     def done(self, verb: str, *names: str, **fields) -> dict:
-        """Ask, and expect that it is done."""
+        """Send a request, assert that it succeeds and return the response."""
         found = self.ask(verb, *names, **fields)
         assert found["ok"] is True, found
         assert found["schema"] == 1
         return found
 
     def refused(self, verb: str, *names: str, **fields) -> tuple[str, str]:
-        """Ask, and expect that it is not; return code and message."""
+        """Send a request, assert that it fails and return the error code and message."""
         found = self.ask(verb, *names, **fields)
         assert found["ok"] is False, found
         return found["error"], found["message"]
 
     def daemon(self, name: str) -> dict:
-        """Return a daemon as `status` has it."""
+        """Return a daemon's entry in the `status` response."""
         (found,) = self.done("status", name)["daemons"]
         return found
 
@@ -95,9 +95,9 @@ class Client:
         return self.done("wait", *names, **{"for": goal, **fields})["daemons"]
 
     def until(self, event: str, **wanted) -> dict:
-        """Return the next event of a kind, and with these fields, of a stream."""
+        """Read the event stream until an event has this type and these fields."""
         while (found := self.next()) is not None:
             validate(found, "event")
             if found["event"] == event and wanted.items() <= found.items():
                 return found
-        raise AssertionError(f"the stream has ended without {event}")
+        raise AssertionError(f"the stream closed before event {event}")

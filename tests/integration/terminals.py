@@ -1,4 +1,4 @@
-"""A terminal with an interactive shell, typed at by a test."""
+"""Drive an interactive shell through a pseudoterminal."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from masters import DEADLINE
 
 
 class Terminal:
-    """A terminal with a shell on it that has job control."""
+    """A pseudoterminal that runs a shell with job control."""
 
     def __init__(self):
         self.fd, tty = os.openpty()
         fcntl.ioctl(tty, termios.TIOCSWINSZ, struct.pack("4H", 33, 77, 0, 0))
-        # That what is typed is not shown makes what is read unambiguous.
+        # Disable echo so that input cannot be mistaken for output.
         modes = termios.tcgetattr(tty)
         modes[3] &= ~termios.ECHO
         termios.tcsetattr(tty, termios.TCSANOW, modes)
@@ -42,7 +42,7 @@ class Terminal:
         os.write(self.fd, text.encode())
 
     def expect(self, pattern):
-        """Return the match of the next output with `pattern`, what comes before it included."""
+        """Wait for output that matches `pattern`, consume it and return the match."""
         end = time.monotonic() + DEADLINE
         while not (match := re.search(pattern.encode(), self._seen)):
             ready, _, _ = select.select([self.fd], [], [], max(0.0, end - time.monotonic()))

@@ -1,8 +1,8 @@
-"""lowsuper with a watch on its loop: `turns.py REPORT ARGUMENT...`.
+"""Run lowsuper with event loop timing: `turns.py REPORT ARGUMENT...`.
 
-REPORT gets a line of JSON for each turn, which is what comes between two calls of epoll_wait(2):
-for how long it had the processor, and for how long it slept, in ms. To start a program is to sleep,
-until that has been executed: see CLONE_VFORK in clone(2).
+REPORT receives a JSON line for each iteration, with the CPU time and blocked time in milliseconds
+between two calls of epoll_wait(2). A spawn counts as blocked until the child execs; see CLONE_VFORK
+in clone(2).
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ SCHEDSTAT = Path("/proc/thread-self/schedstat")
 
 
 def read_waits() -> int:
-    """Return for how long this thread was ready and had no processor, ns: see proc_pid(5)."""
+    """Return the nanoseconds that this thread has spent waiting on a run queue."""
     return int(SCHEDSTAT.read_text().split()[1])
 
 
 class Watch:
-    """Stands before the epoll of a loop, and looks at the clocks before and after it."""
+    """An epoll wrapper that times each event loop iteration."""
 
     def __init__(self, epoll: object, report: TextIO):
         self._epoll, self._report = epoll, report
         self._begin: tuple[int, int, int] | None = None
 
     def poll(self, *arguments: object) -> object:
-        """Sleep; what comes between two of these is a turn."""
+        """Record the iteration that just finished, then wait for events."""
         if self._begin is not None:
             wall, busy, waits = (now - then for now, then in zip(look(), self._begin, strict=True))
             turn = {"busy": busy / 1e6, "slept": max(0, wall - busy - waits) / 1e6}
@@ -50,7 +50,7 @@ def look() -> tuple[int, int, int]:
 
 def main() -> int:
     """Run lowsuper."""
-    report = Path(sys.argv.pop(1)).open("w", buffering=1)  # noqa: SIM115  # until the end
+    report = Path(sys.argv.pop(1)).open("w", buffering=1)  # noqa: SIM115  # open until exit
     make = Loop.__init__
 
     def make_watched(loop: Loop, *arguments: object) -> None:

@@ -1,8 +1,7 @@
-"""A wire between network namespaces that a test can cut, slow down, or make lose packets.
+"""A virtual network between namespaces, with partitions, latency and packet loss.
 
-Each node has a network namespace with a TUN device. What it sends comes to the test's process as
-whole IP packets, and goes on from there: to the node that has the address, or, if the address is a
-group, to all others. The kernel's own means for this, netem, are not everywhere.
+Each node has a network namespace with a TUN device. The test process forwards IP packets to the
+addressed node, or to all other nodes for multicast. netem is not used because some kernels lack it.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ MULTICAST = "225.1.1.1"
 
 
 def open_tun() -> int:
-    """Open the device that makes TUN devices, also where /dev is a container's and lacks it."""
+    """Open /dev/net/tun, or a temporary device node if a container's /dev lacks it."""
     flags = os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC
     with contextlib.suppress(FileNotFoundError):
         return os.open("/dev/net/tun", flags)
@@ -41,7 +40,7 @@ def open_tun() -> int:
 
 
 class Place(Host):
-    """The network of one node."""
+    """The network namespace and TUN device of one node."""
 
     def __init__(self, number: int):
         super().__init__()
@@ -62,8 +61,8 @@ class Place(Host):
             self.busybox("ip", *words)
 
     def _open(self) -> int:
-        """Return the TUN device of this network; a thread enters it for that."""
-        from pyroute2 import netns  # takes long to import
+        """Create the TUN device from a thread that enters the namespace."""
+        from pyroute2 import netns  # slow to import
 
         fds, errors = [], []
 
@@ -87,13 +86,13 @@ class Place(Host):
 
 
 class Wire:
-    """Connects nodes, numbered from 1. What is set counts for packets that come from then on."""
+    """Forward packets between nodes numbered from 1. Settings affect only later packets."""
 
     def __init__(self, count: int, seed: int = 0, make: Callable[[int], Place] = Place):
         self._random = random.Random(seed)
-        self.delay = (0.0, 0.0)  # seconds, at least and at most
-        self.loss = 0.0  # of all packets
-        self.twice = 0.0  # of all packets
+        self.delay = (0.0, 0.0)  # minimum and maximum in seconds
+        self.loss = 0.0  # probability of dropping a packet
+        self.twice = 0.0  # probability of duplicating a packet
         self._cut: set[tuple[int, int]] = set()
         self._late: list[tuple[float, int, int, bytes]] = []
         self._counter = 0
@@ -113,11 +112,11 @@ class Wire:
         self._thread.start()
 
     def cut(self, *pairs: tuple[int, int]) -> None:
-        """Let nothing pass from the first to the second of each pair."""
+        """Drop all packets for each (source, target) pair."""
         self._cut = self._cut | set(pairs)
 
     def heal(self, *pairs: tuple[int, int]) -> None:
-        """Let it pass again; without pairs, everywhere."""
+        """Restore the given (source, target) pairs, or all of them by default."""
         self._cut = self._cut - set(pairs) if pairs else set()
 
     def isolate(self, number: int) -> None:
@@ -186,5 +185,5 @@ class Wire:
 
     def _put(self, target: int, packet: bytes) -> None:
         self.carried += 1
-        with contextlib.suppress(OSError):  # the queue is full, as on a real wire
+        with contextlib.suppress(OSError):  # drop the packet if the queue is full
             os.write(self.places[target].fd, packet)
