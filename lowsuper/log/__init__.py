@@ -1,1 +1,1 @@
-"""Where output goes: the master's own lines, and those of daemons."""
+"""Logging for the master, and routing of daemon output."""

@@ -29,7 +29,7 @@ class Backlog:
     """The output that is in transit at the time when this object is created."""
 
     def __init__(self, memory_fd: int, pipes: Mapping[int, Sequence[int]]) -> None:
-        """Take the tee's memory, and the read ends of the pipes that fill each ring."""
+        """Measure the backlog from the tee's shared memory and each ring's input pipes."""
         self._memory_fd, self._pipes = memory_fd, pipes
         poller = poll()
         for fds in pipes.values():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` takes long to import
+import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 import sys
 from fcntl import ioctl
 from termios import FIONREAD
@@ -46,7 +46,7 @@ class Drain:
 
     @property
     def reason(self) -> str:
-        """Why `wait` returned False."""
+        """The reason why `wait` returned False, for use in a log message."""
         if self._is_forced:
             return "stop requested a second time"
         return f"the reader made no progress for {self._timeout:g}s"

@@ -1,4 +1,4 @@
-"""What daemons write to, from one program of the master's to the next: see `log.tee`."""
+"""Save and restore the tee's pipes and message queue across a re-exec; see `log.tee`."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ if TYPE_CHECKING:
 
     Word = tuple[int, int, int, int, bytes, int]
     Ends = tuple[int, tuple[int, int], Mapping[int, int], Mapping[int, int]]
-    """A place, the master's outputs, and what each is read from and written to."""
+    """A daemon's ring slot, its target outputs, and its read and write descriptors by output."""
 
 
 def pack(
     queue: Iterable[Word], ends: Mapping[str, Ends], memory_fd: int, process: Sequence[int] | None
 ) -> SavedTeeFiles:
-    """Return all of it as plain values and descriptors.
+    """Convert the tee's state to serializable values and inherited descriptors.
 
     Args:
-        queue: what the process is still to be told.
-        ends: of each daemon.
-        memory_fd: of the rings.
-        process: its pidfd and channel, if it runs.
+        queue: Messages that have not been sent to the tee yet.
+        pipes: The output pipes of each daemon.
+        memory_fd: The shared memory that holds the ring buffers.
+        process: The tee's pidfd and channel, or None if it is not running.
     """
     return {
         "memory": Kept(memory_fd),
@@ -42,7 +42,7 @@ def _keep(fds: Mapping[int, int]) -> SavedOutputs:
 
 
 def unpack(known: SavedTeeFiles) -> tuple[list[Word], dict[str, Ends]]:
-    """Return the queue and the ends that `pack` was given."""
+    """Restore the message queue and the pipes that `pack` saved."""
     queue: list[Word] = [(*word[:4], word[4].encode(), word[5]) for word in known["queue"]]
     ends: dict[str, Ends] = {
         name: (place, (outputs[0], outputs[1]), dict(read_fds), dict(write_fds))

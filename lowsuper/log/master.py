@@ -1,9 +1,8 @@
-"""The master's own lines and where they go: standard error, or the log file of the whole tree.
+"""Write the master's log messages to standard error or a log file.
 
-With a log file it takes the place of standard output and error, so that the daemons started from
-then on write there too, as in uWSGI. A line is never waited for. What a pipe or a terminal does
-not take at once is kept, up to `LIMIT` bytes, and written when the reader is ready; beyond that
-lines are dropped and counted.
+As in uWSGI, a log file replaces standard output and error, so daemons started afterwards write to
+it too. Logging never blocks. Up to `MAX_BUFFER_BYTES` are buffered for a slow pipe or terminal;
+further lines are dropped and counted.
 """
 
 from __future__ import annotations
@@ -33,34 +32,34 @@ LAST_TIMEOUT = 1.0  # seconds to wait for a reader where stop signals are not ha
 LIMIT = 256 * 1024
 MODE = 0o640
 KEPT = 100
-"""Lines that are held back, at most."""
+"""The number of most recent lines that are kept while logging is paused."""
 
 
 class Sink:
-    """Writes lines to a descriptor without ever blocking.
+    """Writes lines to a descriptor without blocking.
 
-    O_NONBLOCK belongs to the open file, which the daemons share: setting it on standard error
-    would change it under them. So a pipe or a terminal is opened once more through /proc; a
-    socket, which cannot be, is written with MSG_DONTWAIT; a file never blocks.
+    Setting O_NONBLOCK on standard error would affect the daemons that share its open file
+    description. A pipe or terminal is therefore reopened through /proc. A socket cannot be reopened
+    and is written with MSG_DONTWAIT. A regular file is written directly.
     """
 
     def __init__(self, fd: int = 2, format_line: Callable[[str], str] | None = None) -> None:
-        """Write to `fd`, which stays the caller's; `format_line` formats the report of a loss."""
+        """Write to `fd`, which the caller owns. `format_line` formats reports of lost lines."""
         self._format_line = format_line or (lambda line: PREFIX + line)
         self._loop: Loop | None = None
         self._waiting = False
         self._is_blocked = False  # the reader was not ready at the last write
-        self._lines: list[bytes] = []  # of this turn
-        self.left = b""  # what the reader has not taken yet
-        self.is_held = False  # lines are kept, of which the last come when it is not so any more
+        self._lines: list[bytes] = []  # added since the last flush
+        self.left = b""  # buffered until the reader is ready
+        self.is_held = False  # while paused, only the most recent lines are kept
         self.dropped = 0  # lines that were lost and not yet reported
-        self.error = ""  # the last error that lines were lost to
+        self.error = ""  # the last write error that caused lines to be lost
         self._own_fd = -1
         self._socket: _socket.socket | None = None
         self.redirect(fd)
 
     def redirect(self, fd: int) -> None:
-        """Write to another descriptor from now on; it stays the caller's."""
+        """Switch to another descriptor, which the caller still owns."""
         self.close()
         mode = os.fstat(fd).st_mode
         self._fd, self._socket, self._is_file = fd, None, stat.S_ISREG(mode)
@@ -71,19 +70,19 @@ class Sink:
                 flags = os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOCTTY
                 self._own_fd = self._fd = os.open(f"/proc/self/fd/{fd}", flags)
             except OSError:
-                # No /proc, or not our terminal any more: poll before each write.
+                # /proc is missing or the terminal is inaccessible, so poll before each write.
                 self._own_fd, self._fd = -1, fd
 
     def attach(self, loop: Loop) -> None:
-        """Let the loop say when a slow reader is ready again."""
+        """Use `loop` to resume writing when a slow reader becomes ready."""
         self._loop = loop
 
     def put(self, line: str) -> None:
-        """Add one line; `flush` writes it."""
+        """Queue a line for the next `flush`."""
         self._lines.append(line.encode("utf-8", "surrogateescape") + b"\n")
 
     def flush(self) -> None:
-        """Write what there is, as far as the reader takes it."""
+        """Write as much queued output as possible without blocking."""
         if self.is_held:
             del self._lines[:-KEPT]
         elif self._lines:
@@ -99,7 +98,7 @@ class Sink:
             while self.left:
                 self.left = self.left[self._write(self.left) :]
             if self.dropped:
-                why = self.error or "nobody read them"
+                why = self.error or "the reader did not keep up"
                 line = self._format_line(f"{self.dropped} lines were lost: {why}")
                 report = f"{line}\n".encode("utf-8", "surrogateescape")
                 self.left = report[self._write(report) :]
@@ -114,14 +113,17 @@ class Sink:
             self.left, self.error = b"", os.strerror(error.errno or 0)
 
     def _keep_within_limit(self) -> None:
-        """Drop the newest of the lines that nobody takes."""
+        """Drop the newest buffered lines if the buffer exceeds its size limit."""
         if len(self.left) > LIMIT:
             end = self.left.rfind(b"\n", 0, LIMIT) + 1
             self.dropped += self.left.count(b"\n", end)
             self.left = self.left[:end]
 
     def drain(self, drain: Drain | None = None) -> None:
-        """Write the last lines, and wait for a slow reader: as `drain` allows, or else briefly."""
+        """Write the remaining lines, waiting for a slow reader until `drain` expires.
+
+        Without `drain`, each wait is limited to `FINAL_WRITE_TIMEOUT`.
+        """
         self._stop_waiting()
         self._loop = None
         self.flush()
@@ -135,7 +137,7 @@ class Sink:
             self._write_pending()
 
     def _enlarge_pipe(self) -> None:
-        """Make room for the last lines, which may report a loss to a reader that resumes later."""
+        """Grow the pipe to fit the final lines, so that a stalled reader still gets them."""
         try:
             size = fcntl(self._fd, F_GETPIPE_SZ) + 2 * len(self.left) + PIPE_BUF
             fcntl(self._fd, F_SETPIPE_SZ, size)
@@ -151,7 +153,7 @@ class Sink:
         """Write the first lines of `text`; return the number of bytes written.
 
         Raises:
-            OSError: as write(2) does.
+            OSError: The write failed or would block.
         """
         if self._is_file:
             return _write_file(self._fd, text)
@@ -178,7 +180,7 @@ class Sink:
             self._waiting = False
 
     def close(self) -> None:
-        """Close what the sink opened; `redirect` gives it another place."""
+        """Close the descriptors that the writer opened. `redirect` makes it usable again."""
         self._stop_waiting()
         if self._socket is not None:
             self._socket.close()
@@ -192,7 +194,7 @@ def _write_file(fd: int, text: bytes) -> int:
     """Write whole lines to a regular file; return the number of bytes written.
 
     Raises:
-        OSError: as write(2) does. A partly written line is removed, so the next does not join it.
+        OSError: The write failed. A partial line is removed so that it cannot corrupt the next.
     """
     written = os.write(fd, text)
     start = text.rfind(b"\n", 0, written) + 1
@@ -209,10 +211,10 @@ def _write_file(fd: int, text: bytes) -> int:
 
 
 def open_log(path: str) -> int:
-    """Open a log file for appending, making it if need be; the caller closes it.
+    """Open or create a log file for appending. The caller closes the descriptor.
 
     Raises:
-        OSError: as open(2) does.
+        OSError: The file cannot be opened.
     """
     flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NOCTTY
     return os.open(path, flags, MODE)
@@ -222,38 +224,38 @@ PREFIX = "lowsuper: "
 
 
 class Log:
-    """Puts date and name in front of each line, or makes it JSON, and hands it to a sink."""
+    """Formats the master's log messages as text or JSON and writes them."""
 
     def __init__(self, date_format: str | None = None, line_format: str = "text") -> None:
-        """Write to standard error.
+        """Start logging to standard error.
 
         Args:
-            date_format: of strftime(3), None for no date.
-            line_format: text or json; a line of JSON always has its time.
+            date_format: A strftime(3) format, or None for no timestamp.
+            line_format: "text" or "json". JSON lines always have a timestamp.
         """
         self._encode: Callable[[object], str] | None = None
         self._choose(date_format, line_format)
-        self.path: str | None = None  # absolute, of the log file
-        self.tap: list[str] | None = None  # gets all lines besides, while somebody asks for them
-        self.is_poured = False  # the log process writes to it: see `pour`
-        self.has_new = False  # lines that nobody has asked for yet
-        self.ended: list[str] = []  # daemons whose end they tell: their last words come before it
-        self.moved: Callable[[], None] | None = None  # called when standard error is another one
+        self.path: str | None = None  # absolute path of the log file
+        self.tap: list[str] | None = None  # if set, receives a copy of every message
+        self.is_poured = False  # output goes through the logger's FIFO
+        self.has_new = False  # lines were added since the last flush
+        self.ended: list[str] = []  # exited daemons whose output must precede these lines
+        self.moved: Callable[[], None] | None = None  # called after stderr is replaced
         self._sink = Sink(2, self._format)
 
     def hand_over(self) -> SavedLog:
-        """Return what `resume` needs in the program that this process becomes."""
+        """Return the state that `resume` needs after a re-exec."""
         self.flush()
         left, lost = self._sink.left.decode("latin-1"), (self._sink.dropped, self._sink.error)
         return {"path": self.path, "left": left, "lost": lost}
 
     def resume(self, known: SavedLog) -> None:
-        """Go on where standard error leads already, with what its reader has not taken yet."""
+        """Restore the log path and the buffered output after a re-exec."""
         self.path, self._sink.left = known["path"], known["left"].encode("latin-1")
         self._sink.dropped, self._sink.error = known.get("lost", (0, ""))
 
     def attach(self, loop: Loop) -> None:
-        """Let the loop wait for slow readers."""
+        """Use `loop` to resume writing when a slow reader becomes ready."""
         self._sink.attach(loop)
 
     def _choose(self, date_format: str | None, line_format: str) -> None:
@@ -264,7 +266,7 @@ class Log:
             self._encode = encode
 
     def put(self, line: str, **more: str) -> None:
-        """Add one line; it is written by `flush`. `more` is for those who read JSON."""
+        """Queue a message for the next `flush`. `fields` appear only in JSON logs."""
         if self.tap is not None:
             self.tap.append(line)
         self.has_new = True
@@ -290,23 +292,23 @@ class Log:
         return line
 
     def hold(self, *, is_held: bool) -> None:
-        """Keep lines back from now on; or no longer, which writes the last that were kept."""
+        """Pause or resume logging. The most recent lines are written after resuming."""
         self._sink.is_held = is_held
 
     def flush(self) -> None:
-        """Write what there is, without waiting for a reader."""
+        """Write queued messages without blocking."""
         self.has_new = False
         self._sink.flush()
 
     def drain(self, drain: Drain | None = None) -> None:
-        """Write the last lines: see `Sink.drain`."""
+        """Write the remaining messages before exit; see `NonBlockingWriter.drain`."""
         self._sink.drain(drain)
 
     def open(self, path: str) -> None:
-        """Let `path` take the place of standard output and error.
+        """Redirect standard output and error to the file at `path`.
 
         Raises:
-            KernelError: it cannot be opened; nothing has changed.
+            KernelError: The file cannot be opened. The current log stays in use.
         """
         path = os.path.abspath(path)
         try:
@@ -321,7 +323,7 @@ class Log:
         self._follow()
 
     def pour(self, take_fd: int) -> None:
-        """Write to a FIFO, whose reader fills the log file, instead of to the file itself."""
+        """Redirect standard output and error to the logger's FIFO, and close `fifo_fd`."""
         self.flush()
         os.dup2(take_fd, 1)
         os.dup2(take_fd, 2)
@@ -335,13 +337,13 @@ class Log:
             self.moved()
 
     def use(self, path: str | None, date_format: str | None, line_format: str = "text") -> None:
-        """Take what a new configuration says; without a path the file stays what it is.
+        """Apply new log settings. If `path` is None, the current destination is kept.
 
-        A file that was moved away or removed is opened again: who rotates logs may do no more than
-        ask for a reload.
+        A file that was renamed or removed is reopened, because a log rotation tool may only request
+        a reload.
 
         Raises:
-            KernelError: another file cannot be opened; nothing has changed.
+            KernelError: The new file cannot be opened. The current settings stay in use.
         """
         if path is not None and os.path.abspath(path) != self.path:
             self.open(path)
@@ -350,24 +352,23 @@ class Log:
         self._choose(date_format, line_format)
 
     def reopen(self, rotate: bool) -> None:
-        """Open the log file again, for log rotation; with `rotate` move the old one aside first.
+        """Reopen the log file. With `rotate`, first rename it to `PATH.UNIXTIME`, as uWSGI does.
 
-        The old one becomes `PATH.UNIXTIME`, as in uWSGI. Daemons that write there themselves keep
-        the file that they have. Without a log file there is nothing to do, which is said.
+        Daemons that write directly to the old file keep it open. Failures are logged.
         """
         if self.path is None:
-            self.put("there is no log file to open again")
+            self.put("no log file to reopen")
             return
         try:
             if rotate:
                 os.rename(self.path, f"{self.path}.{int(time.time())}")
             self.open(self.path)
         except OSError as error:
-            self.put(f"log file not opened again: {error}")
+            self.put(f"cannot reopen the log file: {error}")
 
 
 def _is_open(path: str) -> bool:
-    """Tell whether standard error is the file of this path."""
+    """Return whether standard error refers to the file at `path`."""
     try:
         return os.path.samestat(os.stat(path), os.fstat(2))
     except OSError:

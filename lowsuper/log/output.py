@@ -1,8 +1,8 @@
-"""Where the output of daemons goes.
+"""Choose the standard output and error of a daemon that has a `log` setting.
 
-A plain `log = PATH` is opened by the daemon's own helper and written by the daemon: see
-`logfile.c` for whom it trusts. What is rotated, or kept in memory, goes through a FIFO to the
-log process: see `log.process`, which is imported where there is such a log.
+For a plain `log = PATH`, the spawn helper opens the file and the daemon writes to it directly;
+`logfile.c` describes the safety checks. Rotated and in-memory logs pass through a FIFO to the
+logger process. Its module, `log.process`, is imported only when needed.
 """
 
 from __future__ import annotations
@@ -25,21 +25,19 @@ STDOUT, STDERR = 1, 2
 def plan_output(
     spec: DaemonSpec, output: Output, null_fd: int, logger: Logger | None
 ) -> tuple[tuple[FdSource, FdSource], str | None]:
-    """Return what a daemon's standard output and error become, and the path of LOG_FD.
+    """Return the sources of a daemon's stdout and stderr, and the path to open as LOG_FD.
 
     Args:
-        spec: the daemon.
-        output: its `log`; a relative path is taken from the current directory.
-        null_fd: /dev/null; stays the caller's.
-        logger: has what is rotated.
+        output: The `log` setting. A relative path is resolved against the current directory.
+        null_fd: A descriptor for /dev/null, owned by the caller.
 
     Raises:
-        KernelError: what is rotated cannot be had.
+        KernelError: A rotated or in-memory log cannot be opened.
     """
-    # One that a reload has taken out, or given another log, may start again before its end comes.
+    # A daemon may still restart after a reload has removed its log from the logger.
     if is_managed(spec) and logger is not None and logger.has(spec.name):
         path = os.fsencode(logger.find_fifo(spec.name))
-        # For reading as well: it never waits for a reader, and never is without one.
+        # O_RDWR keeps open(2) from blocking and prevents SIGPIPE if the logger dies.
         return (
             FdSource(1, path=path, flags=os.O_RDWR),
             FdSource(2, path=path, flags=os.O_RDWR),

@@ -1,13 +1,12 @@
-"""The log process, as the master sees it: it rotates files and fills rings, see `logger.c`.
+"""Control the logger process, which rotates log files and fills ring buffers (`logger.c`).
 
-Each daemon with such a log gets a FIFO, `NAME.fifo`, in a directory that only root (or the
-master's user) can enter, `log-INSTANCE` in the state directory. The daemon has it open for reading
-and writing, so that its own descriptor is a reader: whoever dies, it never meets a broken pipe.
-What it has written waits in the FIFO for the next log process, which opens it by its name.
+Each daemon with such a log has a FIFO, `log-INSTANCE/NAME.fifo` in the state directory, which only
+root or the master's user can reach. The daemon opens it read-write, so it never gets a broken pipe.
+If the logger dies, output stays in the FIFO until the next logger reads it.
 
-The log process holds a flock on the directory. A master that gets the lock starts one and leaves
-the lock to it; one that does not connects to it through the socket in there. Both ends look at
-each other's credentials.
+The logger holds a flock on the directory. A master that acquires the lock starts a logger and
+passes the lock to it. Otherwise, the master connects to the running logger through a socket in that
+directory. Each side checks the other's credentials.
 """
 
 from __future__ import annotations
@@ -54,13 +53,13 @@ if TYPE_CHECKING:
 
 
 SOCKET = "socket"
-TIMER = "logger\0"  # no daemon has such a name
+TIMER = "logger\0"  # the NUL prevents a clash with a daemon name
 BACKLOG = 8
 FDS_PER_DAEMON = 10  # an upper bound
-TRIES = 100  # of 10 ms: as long as a log process may take to go
+TRIES = 100  # 10 ms apart, which gives an exiting logger time to finish
 PAUSE = 0.01
-PATIENCE_MS = 2000  # for a new one to say that it is there
-SHORT_MS = 100  # for one that runs, which may wait for a disk
+PATIENCE_MS = 2000  # for a new logger to report that it is ready
+SHORT_MS = 100  # for a running logger, which may be blocked on disk I/O
 SECOND = 1_000_000_000
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 READER = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC
@@ -70,17 +69,10 @@ _passed_fd = ffi.new("int32_t *")
 
 
 class Logger:
-    """Starts the log process or finds the one that runs, and tells it what to do."""
+    """Starts or connects to the logger process and sends it commands."""
 
     def __init__(self, loop: Loop, spawner: Spawner, log: Log, say: Callable[[str], None]) -> None:
-        """Begin without one: `use` looks for it.
-
-        Args:
-            loop: to hear from it with.
-            spawner: to start it with.
-            log: the master's own, which `use` lets it rotate.
-            say: tells the operator a line.
-        """
+        """Create a disconnected client. `log` is the master's log, which may also be rotated."""
         self._loop, self._spawner, self._log, self._say = loop, spawner, log, say
         self._spec: MasterSpec | None = None
         self._channel: _socket.socket | None = None
@@ -94,13 +86,12 @@ class Logger:
         self._news: dict[str, list[Callable[[], None]]] = {}
         self._message = ffi.new("struct lowsuper_log_msg *")
 
-    # What the master has.
+    # Interface for the master.
 
     def use(self, spec: MasterSpec, identities: Mapping[str, Identity]) -> None:
-        """Let the log process have exactly the logs of a configuration.
+        """Add and remove logs so that the logger matches the configuration.
 
-        What goes wrong with the log of a daemon is the failure of its next start; the rest is
-        said.
+        An error in a daemon's log makes its next start fail. Other errors are logged.
         """
         self._spec = spec
         before = self._wanted
@@ -120,7 +111,7 @@ class Logger:
         for name, stream in self._wanted.items():
             if before.get(name) != stream:
                 self._added.discard(name)
-        # The others are started, or not started with the same words.
+        # A smart daemon may already be running, so no failed start would report its log error.
         smart = {daemon.name for daemon in spec.daemons if daemon.pidfile is not None}
         if self._wanted:
             self._keep(tells=smart)
@@ -128,15 +119,15 @@ class Logger:
             self._hang_up(SHORT_MS)
 
     def _keep(self, tells: Container[str] = ()) -> bool:
-        """See that there is a log process, and that it has every log; return whether it has.
+        """Connect to the logger and register every log; return False if a log was not added.
 
-        Args:
-            tells: daemons of which it is said what is wrong with their logs.
+        Errors are logged for the master's log and for the daemons in `report_for`. A connection
+        failure schedules its own retry and returns True.
         """
         try:
             is_new = self._connect()
         except OSError as error:
-            self._say(f"log process: {error}; tried again in 1 s")
+            self._say(f"cannot connect to the logger: {error}; retrying in 1 s")
             self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._try_again)
             return True
         has_all = True
@@ -144,7 +135,7 @@ class Logger:
             try:
                 self._add(stream)
                 if stream.name == MASTER and not self._log.is_poured:
-                    # Its own lines, and the output of daemons without a log, through a FIFO.
+                    # This FIFO also carries the output of daemons without a `log` setting.
                     flags = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
                     self._log.pour(os.open(self.fifo_of(MASTER), flags))
             except OSError as error:
@@ -156,7 +147,7 @@ class Logger:
         return has_all
 
     def _try_again(self) -> None:
-        """Give a new log process all that the one before had."""
+        """Register the logs again, and schedule another attempt on failure."""
         if not self._keep():
             self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._try_again)
 
@@ -170,27 +161,27 @@ class Logger:
             os.close(self._fifos.pop(name))
 
     def fifo_of(self, name: str) -> str:
-        """Return the path of a daemon's FIFO, which is there once its log was added."""
+        """Return the path of a daemon's FIFO, which exists once its log is registered."""
         return f"{self._directory}/{name}.fifo"
 
     def open_ring(self, name: str) -> tuple[int, int]:
-        """Return a descriptor of a daemon's ring, which is the caller's, and where it begins there.
+        """Return a descriptor and offset for a daemon's ring buffer. The caller closes it.
 
         Raises:
-            OSError: there is none; FileNotFoundError: not yet.
+            OSError: The buffer cannot be opened; FileNotFoundError if it was not created yet.
         """
         path = f"{self._directory}/{name}.ring"
         return os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC), 0
 
     def has(self, name: str) -> bool:
-        """Return whether a daemon of the configuration has such a log."""
+        """Return whether the logger handles this daemon's output."""
         return name in self._wanted
 
     def find_fifo(self, name: str) -> str:
-        """Return what a daemon is to write to.
+        """Register a daemon's log if necessary and return the path of its FIFO.
 
         Raises:
-            KernelError: its log cannot be had.
+            KernelError: The log cannot be opened.
         """
         if name not in self._added:
             self._connect()
@@ -199,12 +190,12 @@ class Logger:
             except KernelError as error:
                 if error.errno != EAGAIN:
                     raise
-                # It has not read yet what it was told before, and the FIFO is there.
+                # The logger's queue is full, but the FIFO exists, so the daemon can start.
                 self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._try_again)
         return self.fifo_of(name)
 
     def act(self, *, rotate: bool, name: str | None = None) -> bool:
-        """Rotate or reopen one file, or all; return whether there is any."""
+        """Rotate or reopen the named log file, or all; return whether any file matched."""
         op = lib.LOWSUPER_LOG_ROTATE if rotate else lib.LOWSUPER_LOG_REOPEN
         names = [
             each for each in self._wanted if name in (None, each) and not self._wanted[each].ring
@@ -214,15 +205,15 @@ class Logger:
         return bool(names)
 
     def listen(self, name: str, callback: Callable[[], None]) -> None:
-        """Call back when something came into a ring after the bytes named by `expect`."""
+        """Register a callback for new output; `request_notification` arms it."""
         self._news.setdefault(name, []).append(callback)
 
     def unlisten(self, name: str, callback: Callable[[], None]) -> None:
-        """Take back `listen`."""
+        """Remove a callback that `subscribe` registered."""
         self._news[name].remove(callback)
 
     def expect(self, name: str, total: int) -> None:
-        """Ask for one call of those who listen, as soon as a ring got more than `total` bytes."""
+        """Notify subscribers once when the daemon's total output exceeds `total` bytes."""
         self._send(lib.LOWSUPER_LOG_FOLLOW, name, value=total)
 
     def close(self) -> None:
@@ -252,13 +243,13 @@ class Logger:
             if size := count_unread(fd):
                 self._say(f"{name.lstrip('.')}: {size} bytes were not logged: no logger is running")
 
-    # The process.
+    # Connection to the logger.
 
     def _connect(self) -> bool:
-        """Find the log process or start one; return whether this was needed.
+        """Connect to the logger, starting it if necessary; return False if already connected.
 
         Raises:
-            OSError: there is none to be had.
+            OSError: The logger cannot be reached or started.
         """
         if self._channel is not None:
             return False
@@ -269,7 +260,7 @@ class Logger:
         try:
             parent_fd = safepath.open_trusted(base, sticky=True)
         except safepath.UntrustedError as error:
-            raise KernelError("log process", EACCES, base, str(error)) from error
+            raise KernelError("logger", EACCES, base, str(error)) from error
         try:
             self._started = time.monotonic()
             channel = self._find_or_start(name, parent_fd)
@@ -283,7 +274,7 @@ class Logger:
     def _find_or_start(self, name: str, parent_fd: int) -> _socket.socket:
         for _ in range(TRIES):
             dir_fd = _open_directory(name, parent_fd)
-            # A second descriptor: the lock belongs to the one that the log process gets.
+            # Use a separate open file description for the lock, which the logger inherits.
             lock_fd = _open_directory(name, parent_fd)
             try:
                 channel = self._try(name, (dir_fd, lock_fd, parent_fd))
@@ -296,11 +287,11 @@ class Logger:
                 self._dir_fd = move_high(dir_fd)
                 return channel
             os.close(dir_fd)
-            time.sleep(PAUSE)  # it is about to go
-        raise KernelError("log process", ETIMEDOUT, name)
+            time.sleep(PAUSE)  # the previous logger is exiting
+        raise KernelError("logger", ETIMEDOUT, name)
 
     def _try(self, name: str, fds: tuple[int, int, int]) -> _socket.socket | None:
-        """Start or find it; None: it was just going."""
+        """Start or connect to the logger; return None if the previous one is still exiting."""
         dir_fd, lock_fd, _ = fds
         patience = PATIENCE_MS
         try:
@@ -311,16 +302,18 @@ class Logger:
         else:
             one, other = os.fstat(dir_fd), os.fstat(lock_fd)
             if not one.st_nlink or not os.path.samestat(one, other):
-                return None  # removed by the one before, which had the lock until now
+                return None  # the previous logger removed the directory as it exited
             channel = self._start(name, fds)
         if channel is None:
             return None
         if not wait_readable(channel.fileno(), patience):
             if patience == SHORT_MS:
-                self._say("log process: it does not answer, as if a disk hung: logs come late")
-                return channel  # it reads what it is told as soon as it can
+                self._say(
+                    "the logger is not responding, possibly due to disk I/O; logs may be delayed"
+                )
+                return channel  # commands stay queued until the logger recovers
             channel.close()
-            raise KernelError("log process", ETIMEDOUT, name, "it may wait for a disk")
+            raise KernelError("logger", ETIMEDOUT, name, "it may be blocked on disk I/O")
         message = self._message
         size = lib.lowsuper_receive(channel.fileno(), message, _SIZE, _passed_fd)
         if size != _SIZE or message.op != lib.LOWSUPER_LOG_READY:
@@ -330,10 +323,10 @@ class Logger:
 
     def _start(self, name: str, fds: tuple[int, int, int]) -> _socket.socket:
         dir_fd, lock_fd, parent_fd = fds
-        unlink_if_there(SOCKET, dir_fd)  # of one that was killed
+        unlink_if_there(SOCKET, dir_fd)  # left behind by a killed logger
         listener = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET | _socket.SOCK_NONBLOCK)
         try:
-            # By way of /proc: a path may be too long for an address.
+            # Bind through /proc, because the real path may exceed the sun_path limit.
             listener.bind(f"/proc/self/fd/{dir_fd}/{SOCKET}")
             listener.listen(BACKLOG)
             plan = SpawnPlan(
@@ -348,7 +341,7 @@ class Logger:
         finally:
             listener.close()
         os.close(child.error_fd)
-        os.close(child.pidfd)  # its end is told by the channel
+        os.close(child.pidfd)  # end of file on the channel reports the logger's exit
         return _socket.socket(fileno=child.channel_fd)
 
     def _disconnect(self) -> None:
@@ -362,10 +355,10 @@ class Logger:
     # Messages.
 
     def _add(self, stream: Stream) -> None:
-        """Hand a log to the log process, unless it has it.
+        """Register a log with the logger unless it is already registered.
 
         Raises:
-            KernelError: the log cannot be had.
+            KernelError: The log cannot be opened or sent to the logger.
         """
         if stream.name in self._added:
             return
@@ -413,16 +406,18 @@ class Logger:
             raise KernelError("log", error.errno or 0, f"{self._directory}/{name}") from error
         if not stat.S_ISFIFO(os.fstat(fd).st_mode):
             os.close(fd)
-            raise KernelError("log", EINVAL, f"{self._directory}/{name}", "remove it")
+            raise KernelError(
+                "log", EINVAL, f"{self._directory}/{name}", "remove this file, which is not a FIFO"
+            )
         if os.geteuid() == 0:
-            # So that a program of that user can open /dev/stdout.
+            # Allow the daemon's user to open /dev/stdout.
             os.fchown(fd, stream.uid, -1)
         return fd
 
     def _open_ring(self, stream: Stream) -> int:
-        """Return the file of a ring with room for all that it will hold.
+        """Open or create a ring buffer file with all its space allocated.
 
-        A page that could not be had later would kill the log process with SIGBUS.
+        A failed allocation in the mapped file would later kill the logger with SIGBUS.
         """
         name, size = f"{stream.name}.ring", HEAD + stream.ring
         try:
@@ -457,13 +452,13 @@ class Logger:
 
     def _post(self, data: bytes, fds: list[int]) -> None:
         if self._channel is None:
-            raise KernelError("log process", ENOENT, "")
+            raise KernelError("logger", ENOENT, "")
         rights = unix.pack_fds(fds)
         try:
             self._channel.sendmsg([data], rights, _socket.MSG_DONTWAIT | _socket.MSG_NOSIGNAL)
         except OSError as error:
-            advice = "it waits for a disk" if error.errno == EAGAIN else ""
-            raise KernelError("log process", error.errno or 0, "", advice) from error
+            advice = "it may be blocked on disk I/O" if error.errno == EAGAIN else ""
+            raise KernelError("logger", error.errno or 0, "", advice) from error
 
     def _on_message(self) -> None:
         if not self._receive():
@@ -479,29 +474,29 @@ class Logger:
             if size in (0, -ECONNRESET):
                 return False
             if size != _SIZE:
-                raise KernelError("recvmsg", -size if size < 0 else EINVAL, "log process")
+                raise KernelError("recvmsg", -size if size < 0 else EINVAL, "logger")
             self._hear(message.op, ffi.string(message.name).decode(), message.err, message.value)
         return True
 
     def _hear(self, op: int, name: str, err: int, value: int) -> None:
-        what = "the log file" if name == MASTER else f"{name}: log"
+        what = "log file" if name == MASTER else f"{name}: log"
         stream = self._wanted.get(name)
         path = stream.path if stream is not None else ""
         match op:
             case lib.LOWSUPER_LOG_LOST if err and value:
                 self._say(f"{what} {path}: {value} lines were lost: {os.strerror(err)}")
             case lib.LOWSUPER_LOG_LOST if err:
-                if name not in self._losing:  # it may try again and again
+                if name not in self._losing:  # report repeated failures only once
                     self._losing.add(name)
-                    self._say(f"{what} {path}: {os.strerror(err)}; lines are dropped")
+                    self._say(f"{what} {path}: {os.strerror(err)}; dropping lines")
             case lib.LOWSUPER_LOG_LOST:
                 if value or name in self._losing:
-                    self._say(f"{what} {path}: is written again; lines dropped: {value}")
+                    self._say(f"{what} {path}: writing resumed; lines dropped: {value}")
                 self._losing.discard(name)
             case lib.LOWSUPER_LOG_FAILED:
-                self._say(f"{what} {path}: could not be rotated: {os.strerror(err)}")
+                self._say(f"{what} {path}: rotation failed: {os.strerror(err)}")
             case lib.LOWSUPER_LOG_FULL:
-                self._say("log process: it has no room for another log")
+                self._say("cannot add a log: the logger has reached its capacity")
             case lib.LOWSUPER_LOG_NEWS:
                 for callback in tuple(self._news.get(name, ())):
                     callback()
@@ -514,29 +509,29 @@ class Logger:
             self._say(f"{name.lstrip('.')}: the logger died before reporting its dropped lines")
         self._losing.clear()
         if time.monotonic() < self._started + 1:
-            self._say("the log process has ended; another one is started in 1 s")
+            self._say("the logger exited; restarting it in 1 s")
             self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._try_again)
             return
-        self._say("the log process has ended; starting another")
+        self._say("the logger exited; restarting it")
         if not self._keep(self._wanted):
             self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._try_again)
 
 
 def prepare_for(spec: MasterSpec, identity: Identity) -> None:
-    """Make the directory above that of the FIFOs for the user that we are about to become.
+    """Create the state directory for the user that the master is about to switch to.
 
     Raises:
-        KernelError: it cannot be had.
+        KernelError: The directory cannot be created.
     """
     base = spec.state_dir or statedir.default_directory(identity.uid)
     statedir.prepare_for(base, identity.uid, identity.gid)
 
 
 def _open_directory(name: str, parent_fd: int) -> int:
-    """Return the directory of the FIFOs, made if need be; the caller closes it.
+    """Open the FIFO directory, creating it if necessary. The caller closes it.
 
     Raises:
-        KernelError: it cannot be had, or others can write to it.
+        KernelError: The directory cannot be opened or is accessible to other users.
     """
     try:
         try:
@@ -544,16 +539,18 @@ def _open_directory(name: str, parent_fd: int) -> int:
         except FileExistsError:
             fd = os.open(name, DIRECTORY, dir_fd=parent_fd)
     except OSError as error:
-        raise KernelError("log process", error.errno or 0, name) from error
+        raise KernelError("logger", error.errno or 0, name) from error
     status = os.fstat(fd)
     if status.st_uid != os.geteuid() or status.st_mode & 0o077:
         os.close(fd)
-        raise KernelError("log process", EACCES, name, "others can enter it: remove it")
+        raise KernelError(
+            "logger", EACCES, name, "remove this directory, which other users can access"
+        )
     return fd
 
 
 def _find(dir_fd: int) -> _socket.socket | None:
-    """Return a connection to the log process that has the lock; None: it is going."""
+    """Connect to the running logger; return None if it is exiting."""
     channel = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET | _socket.SOCK_NONBLOCK)
     try:
         channel.connect(f"/proc/self/fd/{dir_fd}/{SOCKET}")
@@ -565,5 +562,5 @@ def _find(dir_fd: int) -> _socket.socket | None:
         raise
     if peer_uid not in (0, os.geteuid()):
         channel.close()
-        raise KernelError("log process", EACCES, SOCKET, "it belongs to another user")
+        raise KernelError("logger", EACCES, SOCKET, "the logger is running as another user")
     return channel

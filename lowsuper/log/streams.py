@@ -1,4 +1,4 @@
-"""What the log process is told to write where: one stream for each log, and its files."""
+"""Describe the logs that the logger process writes, and open their files."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def is_managed(spec: DaemonSpec) -> bool:
-    """Return whether the log process moves the output of a daemon."""
+    """Return whether a daemon's log is rotated or in memory, and so needs the logger."""
     output = spec.log
     if output is None or output.kind not in ("file", "ring"):
         return False
@@ -26,39 +26,39 @@ def is_managed(spec: DaemonSpec) -> bool:
 
 
 def rotates_master(spec: MasterSpec) -> bool:
-    """Return whether the log process moves the master's own lines, where it has a log file."""
+    """Return whether rotation is configured for the master's log file."""
     rotation = (spec.log_maxsize, spec.log_max_age, spec.log_backups, spec.log_backupname)
     return rotation != (None, None, None, None)
 
 
 def has_managed(spec: MasterSpec) -> bool:
-    """Return whether a configuration needs the log process."""
+    """Return whether a configuration needs the logger process."""
     return rotates_master(spec) or any(is_managed(daemon) for daemon in spec.daemons)
 
 
 MASTER = ".master"
-"""The name of the master's own log; no daemon's begins with a dot."""
+"""The stream name of the master's log. Daemon names cannot start with a dot."""
 BACKUPS = 5
 _RING_HEAD = Struct("3Q")  # struct lowsuper_ring: size, reserved, total
 HEAD = lib.LOWSUPER_RING_HEAD
 
 
 class Stream(Record):
-    """What the log process is told of one log."""
+    """The destination and rotation settings of one log."""
 
-    name: str  # of the daemon, or MASTER
-    path: str = ""  # absolute; "" for a ring
-    ring: int = 0  # bytes; 0 for a file
-    uid: int = 0  # of who writes to it
+    name: str  # a daemon name, or MASTER
+    path: str = ""  # absolute; "" for a ring buffer
+    ring: int = 0  # ring buffer size in bytes; 0 for a file
+    uid: int = 0  # the user that writes the log
     max_bytes: int = 0
     max_age: int = 0  # nanoseconds
     naming: int = lib.LOWSUPER_LOG_NUMBERED
     backups: int = BACKUPS
-    backup: str = ""  # name of the old file
+    backup: str = ""  # name of the rotated file
 
 
 def stream_of(spec: DaemonSpec, uid: int) -> Stream:
-    """Return where the log process writes what this daemon says; the file will be `uid`'s."""
+    """Return the log stream for a daemon. The log file will be owned by `uid`."""
     output = spec.log
     assert output is not None
     if output.kind == "ring":
@@ -74,7 +74,7 @@ def stream_of(spec: DaemonSpec, uid: int) -> Stream:
 
 
 def stream_of_master(spec: MasterSpec, path: str) -> Stream:
-    """Return where the log process writes what the master and its plain daemons say."""
+    """Return the log stream for the master and the daemons that share its output."""
     naming, backup = lib.LOWSUPER_LOG_TIME, ""
     if spec.log_backups is not None:
         naming = lib.LOWSUPER_LOG_NUMBERED
@@ -93,7 +93,7 @@ def stream_of_master(spec: MasterSpec, path: str) -> Stream:
 
 
 def find_backup(stream: Stream) -> bytes:
-    """Return the name of the file that a full log is moved to: it lies beside the log."""
+    """Return the name of the rotated file, which must be in the log's directory."""
     directory, slash, name = stream.backup.rpartition("/")
     if slash and os.path.abspath(directory) != os.path.dirname(stream.path):
         advice = "log-backupname must be in the directory of the log file"
@@ -102,12 +102,13 @@ def find_backup(stream: Stream) -> bytes:
 
 
 def open_place(stream: Stream) -> tuple[int, bytes, int]:
-    """Return the directory of a log file, which the caller closes, its name, and if it is shared.
+    """Return a log's directory descriptor, its file name and whether the directory is shared.
 
-    The file is opened for a try, so that one that cannot be had fails the start of its daemon.
+    The caller closes the descriptor. The file is also opened once, so that an unusable log makes
+    the daemon's start fail.
 
     Raises:
-        KernelError: it cannot be had.
+        KernelError: The directory or the file cannot be opened.
     """
     name = ffi.new("char[]", lib.LOWSUPER_NAME_SIZE)
     shared, reason = ffi.new("int32_t *"), ffi.new("int32_t *")
@@ -125,10 +126,9 @@ def open_place(stream: Stream) -> tuple[int, bytes, int]:
 
 
 def read_ring(fd: int, start: int = 0, place: int = 0) -> tuple[bytes, int]:
-    """Return what a ring holds from the byte `start` on that ever came, and how many ever came.
+    """Return a ring buffer's data from stream position `start`, and the total bytes written.
 
-    What was overwritten meanwhile is left out. `fd` stays the caller's; the ring is at its byte
-    `place`.
+    Data that has been overwritten is omitted. The ring buffer begins at `offset` in `fd`.
     """
     size, _, total = _RING_HEAD.unpack(os.pread(fd, _RING_HEAD.size, place))
     if not size:

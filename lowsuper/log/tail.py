@@ -1,8 +1,8 @@
-"""The last lines of what a daemon wrote, and what comes after them.
+"""Read the last lines of a daemon's output, and follow new output.
 
-Both read what is there without asking anybody: the end of a file, or the ring that the log process
-fills. A file is opened as for writing (see `logfile.c`): where others can write, no link is
-followed, so that nobody shows a client a file of root's.
+Output is read directly from the log file or ring buffer. Files are opened with the same checks as
+for writing (see `logfile.c`). Symlinks are not followed in directories that other users can write
+to, so they cannot expose root's files to a client.
 """
 
 from __future__ import annotations
@@ -28,49 +28,45 @@ if TYPE_CHECKING:
     from lowsuper.linux.loop import Loop
 
     class Rings(Protocol):
-        """Who has the last lines of daemons in memory: see `log.process` and `log.tee`."""
+        """Access to in-memory daemon output, implemented by `log.process` and `log.tee`."""
 
         def has(self, name: str) -> bool:
-            """Return whether it has those of a daemon."""
+            """Return whether this source handles the daemon's output."""
 
         def open_ring(self, name: str) -> tuple[int, int]:
-            """Return a descriptor, which is the caller's, and where in it the ring begins."""
+            """Return a descriptor and offset for a daemon's ring buffer. The caller closes it."""
 
         def listen(self, name: str, callback: Callable[[], None]) -> None:
-            """Call back when something came into a ring after the bytes named by `expect`."""
+            """Register a callback for new output; `request_notification` arms it."""
 
         def unlisten(self, name: str, callback: Callable[[], None]) -> None:
-            """Take back `listen`."""
+            """Remove a callback that `subscribe` registered."""
 
         def expect(self, name: str, total: int) -> None:
-            """Ask for one call of those who listen."""
+            """Notify subscribers once when the daemon's total output exceeds `total` bytes."""
 
 
 BLOCK = 64 * 1024
 MOST_BYTES = 4 << 20
-"""The most that `tail` returns."""
-BACKUPS_MAX = 9  # old files that `tail` looks into
+"""The maximum number of bytes that `tail` returns."""
+BACKUPS_MAX = 9  # rotated files that `tail` reads
 IN_MODIFY, IN_ATTRIB = 0x2, 0x4
-RETRY: Ns = SECOND // 10  # for the next file, between its two names
+RETRY: Ns = SECOND // 10  # while the log file is missing, as during rotation
 WORDS = {"stdout": "the master's standard output", "stderr": "the master's standard error"}
 
 
 class NoOutputError(LowsuperError):
-    """There is nothing to be read; the text says why, and what to do."""
+    """A daemon's output is not available for reading."""
 
 
 def tail(spec: DaemonSpec, lines: int, rings: Rings | None, uid: int) -> bytes:
-    """Return the last lines that a daemon wrote, with what is there of an unfinished one.
+    """Return a daemon's last `lines` lines of output, including a final partial line.
 
-    Args:
-        spec: the daemon.
-        lines: how many, at most; `MOST_BYTES` bounds them too.
-        rings: has its ring, if there is one.
-        uid: the daemon's user.
+    The result is limited to `MAX_TAIL_BYTES`. `uid` is the daemon's user.
 
     Raises:
-        NoOutputError: its output is kept nowhere.
-        KernelError: the file cannot be read.
+        NoOutputError: The daemon's output is not stored.
+        KernelError: The log file cannot be read.
     """
     kind, path = _find_place(spec, rings)
     if kind == "ring":
@@ -80,10 +76,10 @@ def tail(spec: DaemonSpec, lines: int, rings: Rings | None, uid: int) -> bytes:
         finally:
             os.close(fd)
         if len(data) < total:
-            data = data[data.find(b"\n") + 1 :]  # the first line is not whole
+            data = data[data.find(b"\n") + 1 :]  # the first line was partly overwritten
         return _last_lines(data, lines)
     if kind == "open":
-        assert spec.log is not None, "it has a place"
+        assert spec.log is not None, "an open log requires a log setting"
         return _last_lines(_read_end(spec.log.fd, lines), lines)
     data = b""
     for number in range((BACKUPS_MAX if is_managed(spec) else 0) + 1):
@@ -91,7 +87,7 @@ def tail(spec: DaemonSpec, lines: int, rings: Rings | None, uid: int) -> bytes:
             fd = open_file(f"{path}.{number}" if number else path, uid)
         except KernelError as error:
             if number or error.errno == ENOENT:
-                break  # there is no older one; or nothing was written yet
+                break  # no older file exists, or nothing was logged yet
             raise
         try:
             data = _read_end(fd, lines - data.count(b"\n")) + data
@@ -109,30 +105,30 @@ def _find_place(spec: DaemonSpec, rings: Rings | None) -> tuple[str, str]:
     if output is None:
         where = "the master's standard output and error"
     elif output.kind == "null":
-        raise NoOutputError(f"{spec.name}: its output is thrown away (log = null)")
+        raise NoOutputError(f"{spec.name}: output is discarded (log = null)")
     elif output.kind in WORDS:
         where = WORDS[output.kind]
     else:
         return output.kind, os.path.abspath(output.path) if output.path else ""
     raise NoOutputError(
-        f"{spec.name} writes straight to {where}; log = PATH or log = ring keeps it"
+        f"{spec.name} writes directly to {where}; set log = PATH or log = ring to store its output"
     )
 
 
 def open_file(path: str, uid: int) -> int:
-    """Return a descriptor to read the log of a user's daemon with, which is the caller's.
+    """Open the log of a daemon that runs as `uid` for reading. The caller closes it.
 
     Raises:
-        KernelError: it cannot be opened, or is not to be trusted.
+        KernelError: The file cannot be opened or fails the safety checks.
     """
     return _open_as(path, uid, lib.LOWSUPER_LOG_READ)
 
 
 def open_log(path: str) -> int:
-    """Return a descriptor of a log file, to add lines and to read them; the caller closes it.
+    """Open a log file for appending and reading. The caller closes the descriptor.
 
     Raises:
-        KernelError: it cannot be opened, or is not to be trusted.
+        KernelError: The file cannot be opened or fails the safety checks.
     """
     fd = move_high(_open_as(path, os.geteuid(), lib.LOWSUPER_LOG_BOTH))
     fcntl(fd, F_SETFL, os.O_APPEND)
@@ -149,7 +145,7 @@ def _open_as(path: str, uid: int, access: int) -> int:
 
 def _open_ring(name: str, rings: Rings | None) -> tuple[int, int]:
     if rings is None:
-        raise NoOutputError(f"{name}: there is no log process")
+        raise NoOutputError(f"{name}: the logger is not running")
     try:
         return rings.open_ring(name)
     except FileNotFoundError:
@@ -159,7 +155,7 @@ def _open_ring(name: str, rings: Rings | None) -> tuple[int, int]:
 
 
 def _read_end(fd: int, lines: int) -> bytes:
-    """Return the last lines of a file, and perhaps more."""
+    """Read blocks from the end of a file until they contain the last `lines` lines."""
     end = os.fstat(fd).st_size
     blocks: list[bytes] = []
     size = found = 0
@@ -174,7 +170,7 @@ def _read_end(fd: int, lines: int) -> bytes:
 
 
 def _last_lines(data: bytes, lines: int) -> bytes:
-    """Return the last lines; what has no newline at the end is one more."""
+    """Return the last `lines` lines of `data`, counting an unterminated final line."""
     if lines <= 0:
         return b""
     at = len(data) - (not data.endswith(b"\n"))
@@ -186,11 +182,10 @@ def _last_lines(data: bytes, lines: int) -> bytes:
 
 
 class Follower:
-    """What a daemon writes from now on. `read` whenever `wake` was called, then `close`.
+    """Follows a daemon's output, like `tail -F`.
 
-    `wake` comes once when there is more, and again only after the next `read`: whoever does not
-    read costs nothing. `skipped` counts bytes that were overwritten in a ring before they were
-    read, or cut off a file.
+    `wake` is called once when new output is available, and not again until after the next `read`.
+    `skipped` counts the bytes lost to ring buffer overruns or file truncation.
     """
 
     __slots__ = (
@@ -208,19 +203,11 @@ class Follower:
         rings: Rings | None,
         uid: int,
     ) -> None:
-        """Begin at the end of what is there now.
-
-        Args:
-            spec: the daemon.
-            wake: called when there is something to read.
-            loop: for the moment between two files.
-            watcher: tells when a file grows.
-            rings: has its ring, if there is one.
-            uid: the daemon's user.
+        """Start following at the current end of the output. `uid` is the daemon's user.
 
         Raises:
-            NoOutputError: its output is kept nowhere.
-            KernelError: the file cannot be read.
+            NoOutputError: The daemon's output is not stored.
+            KernelError: The log file cannot be read.
         """
         self.name, self._wake, self._uid = spec.name, wake, uid
         self._loop, self._watcher, self._rings = loop, watcher, rings
@@ -230,7 +217,9 @@ class Follower:
         self._told = False
         kind, self._path = _find_place(spec, rings)
         if kind == "open":
-            raise NoOutputError(f"{spec.name} writes to {self._path} outside of the jail")
+            raise NoOutputError(
+                f"{spec.name}: cannot follow {self._path}: the file is outside the jail"
+            )
         if kind == "ring":
             self._path = ""
             self._fd, self._place = _open_ring(spec.name, rings)
@@ -248,17 +237,17 @@ class Follower:
                 self._retry()
 
     def read(self, limit: int = BLOCK) -> bytes:
-        """Return what came since the last time, at most `limit` bytes; b"": nothing now."""
+        """Return up to `limit` bytes of new output, or b"" if there is none."""
         self._told = False
         if not self._path:
             return self._read_ring(limit)
         data = self._read_file(limit)
         if len(data) == limit:
-            self._tell()  # there may be more
+            self._tell()  # more output may be available
         return data
 
     def close(self) -> None:
-        """Stop; the caller does not hear of it any more."""
+        """Stop following. `wake` is not called again."""
         self._told = True
         if self._path:
             self._leave_file()
@@ -290,7 +279,7 @@ class Follower:
             size = os.fstat(self._fd).st_size
             if size < self._at:
                 self.skipped += self._at - size
-                self._at = 0  # cut off, and written anew from the start
+                self._at = 0  # the file was truncated
             piece = os.pread(self._fd, limit - len(data), self._at)
             self._at += len(piece)
             data += piece
@@ -299,7 +288,7 @@ class Follower:
         return data
 
     def _take_next(self) -> bool:
-        """Go on with the file that has the name now; return whether it is another one."""
+        """Switch to the new file after a rotation; return whether there may be more to read."""
         try:
             fd = open_file(self._path, self._uid)
         except KernelError:
@@ -308,7 +297,7 @@ class Follower:
         if os.path.samestat(os.fstat(fd), os.fstat(self._fd)):
             os.close(fd)
             return False
-        # Race: the last that was written to the old one came after it was read to its end.
+        # Race: the old file may have grown since it was read to the end.
         if os.fstat(self._fd).st_size > self._at:
             os.close(fd)
             return True
@@ -321,18 +310,18 @@ class Follower:
 
     def _watch(self, fd: int) -> None:
         self._fd, self._at = fd, 0
-        # By its own name, which is not that of a link.
+        # Watch the resolved path, because the configured one may be a symlink.
         path = os.readlink(f"/proc/self/fd/{fd}")
         try:
             self._number = self._watcher.add(path, self._on_change, IN_MODIFY | IN_ATTRIB)
         except KernelError:
-            self._retry()  # it was moved away just now
+            self._retry()  # the file was just renamed
 
     def _on_change(self) -> None:
         self._tell()
 
     def _retry(self) -> None:
-        """Look once more soon: there is no file of that name, or one that is just being made."""
+        """Schedule another attempt to open a log file that is currently missing."""
         self._loop.set_timer(self._key, self._loop.now() + RETRY, self._on_due)
 
     def _on_due(self) -> None:

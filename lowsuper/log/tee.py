@@ -1,17 +1,18 @@
-"""What plain daemons write, on its way to the master's own output: see `tee.c`.
+"""Control the tee process, which copies plain daemons' output to the master's (`tee.c`).
 
-Each gets a pipe, or where that output is a terminal a terminal of its own, since programs write to
-one in another way. Both ends stay open here, too: when the tee is killed the next one goes on with
-them, so no daemon meets a broken pipe. When the master is killed the tee lives until nobody writes.
+Each daemon writes to a pipe. If the master's output is a terminal, the daemon gets a pseudoterminal
+instead, because programs behave differently on one. The master keeps both ends open, so a killed
+tee can be replaced without a broken pipe. If the master is killed, the tee runs until its last
+writer exits.
 
-Smart daemons, which outlive all this, write to the master's output themselves, and so does whoever
-shares its standard input. A socket is left to all daemons, since the journal notes who wrote each
-line, and so is the console of a machine.
+Smart daemons, which outlive the master, bypass the tee, as do daemons that share the master's
+standard input. All daemons bypass it if the output is the system console or a socket, because the
+journal records the sender of each line.
 """
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` takes long to import
+import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 import _socket
 import os
 import stat
@@ -40,18 +41,18 @@ if TYPE_CHECKING:
 
 DIRECT, TERMINAL, PLAIN = "direct", "terminal", "plain"
 F_SETPIPE_SZ = 1031
-PIPE_BYTES = 8192  # a thousand take little of /proc/sys/fs/pipe-user-pages-soft; busy ones grow
+PIPE_BYTES = 8192  # small, to stay below fs.pipe-user-pages-soft; busy pipes are enlarged
 PLACE_BYTES = lib.LOWSUPER_RING_HEAD + lib.LOWSUPER_TEE_BYTES
 FIRST_PLACE = 2
 COLORS = (36, 33, 35, 32, 34, 96, 93, 95, 92, 94)  # see console_codes(4); red is for errors
-WIDEST = 20  # name that others are aligned to
+WIDEST = 20  # daemon names are padded to at most this width
 MOST_LABEL = 64
-FILES = 10  # descriptors of the master for each daemon, at the most
-TIMER, LATE = "tee\0", "tee late\0"  # no daemon has such a name
+FILES = 10  # an upper bound
+TIMER, LATE = "tee\0", "tee late\0"  # the NUL avoids daemon names
 REST: Ns = 1_000_000_000
 SOON: Ns = 10_000_000
 MOST_WAIT: Ns = 50_000_000
-"""Nanoseconds that a line of the master's waits for what was written before it."""
+"""The longest time that a master log line waits for earlier daemon output."""
 LAST_WAIT_MS = 1000
 OUTPUT_NAMES = ("standard output", "standard error")
 _SIZE = ffi.sizeof("struct lowsuper_tee_msg")
@@ -59,11 +60,10 @@ _passed_fd = ffi.new("int32_t *")
 
 
 def find_kept(spec: MasterSpec, files: int) -> list[str]:
-    """Return the daemons of a configuration whose output goes this way.
+    """Return the names of the daemons whose output passes through the tee.
 
-    Args:
-        spec: the configuration.
-        files: how many descriptors the master may have. Where they are few, daemons come first.
+    The result is empty if `fd_limit`, the master's descriptor limit, is too low for both the
+    daemons and their pipes.
     """
     if spec.daemons_honour_stdin or FILES * len(spec.daemons) > files:
         return []
@@ -86,37 +86,37 @@ def count_places() -> int:
 
 
 Word = tuple[int, int, int, int, bytes, int]
-"""What the process is told: op, place, output, value, label, and a descriptor or -1."""
+"""A message to the tee: op, slot, output, value, label, and a descriptor or -1."""
 
 
 class Ends:
-    """What a daemon writes to, for each output of the master's: 0 or 1, which is standard error."""
+    """A daemon's pipes to the tee, one per master output (0 is stdout, 1 is stderr)."""
 
     __slots__ = ("labels", "outputs", "pipes", "place")
 
     def __init__(self, place: int, outputs: tuple[int, int]) -> None:
-        """Begin without descriptors; `outputs` are those of its standard output and error."""
+        """Record the ring slot, and the master outputs for the daemon's stdout and stderr."""
         self.place, self.outputs = place, outputs
-        # An output, and what is read from and written to for it: there may be thousands of these,
-        # and a dictionary takes four times the room.
+        # Entries are (output, read_fd, write_fd). There may be thousands of these objects, and a
+        # dictionary would use four times as much memory.
         self.pipes: tuple[tuple[int, int, int], ...] = ()
-        self.labels: Mapping[int, bytes] = _NO_LABELS  # that the process knows
+        self.labels: Mapping[int, bytes] = _NO_LABELS  # as last sent to the tee
 
     def open(self, kinds: tuple[str, str], columns: Sequence[int]) -> None:
-        """Make all of them.
+        """Create the pipes or pseudoterminals.
 
         Args:
-            kinds: what the master's outputs are.
-            columns: that others take of each.
+            kinds: The type of each master output.
+            columns: The width of the line prefix on each output.
 
         Raises:
-            OSError: they cannot be had.
+            OSError: A pipe or pseudoterminal cannot be created.
         """
         for output in set(self.outputs):
             if kinds[output] == DIRECT:
                 continue
             if kinds[output] == TERMINAL:
-                from lowsuper.log.terminal import open_terminal  # few masters have one
+                from lowsuper.log.terminal import open_terminal  # rarely needed
 
                 read_fd, write_fd = open_terminal(output + 1, columns[output])
             else:
@@ -125,14 +125,14 @@ class Ends:
 
     @property
     def fds(self) -> tuple[dict[int, int], dict[int, int]]:
-        """Both ends, by output."""
+        """The read descriptors and the write descriptors, each keyed by output."""
         return (
             {output: read_fd for output, read_fd, _ in self.pipes},
             {output: write_fd for output, _, write_fd in self.pipes},
         )
 
     def close(self) -> None:
-        """Close them."""
+        """Close both ends of every pipe."""
         for _, *fds in self.pipes:
             for fd in fds:
                 os.close(fd)
@@ -142,7 +142,7 @@ _NO_LABELS: Mapping[int, bytes] = {}
 
 
 class Tee:
-    """Has what daemons write to, and the process that reads it."""
+    """Owns the daemons' output pipes and manages the tee process that reads them."""
 
     def __init__(
         self,
@@ -152,23 +152,20 @@ class Tee:
         null_fd: int,
         known: SavedTee | None = None,
     ) -> None:
-        """Start nothing yet.
+        """Set up the shared memory. The tee process is started on first use.
 
         Args:
-            loop: to hear from the process with.
-            spawner: to start it with.
-            say: tells the operator a line.
-            null_fd: /dev/null; it stays the caller's.
-            known: what `hand_over` returned in the program before this one, to go on with.
+            null_fd: A descriptor for /dev/null, owned by the caller.
+            saved: The result of `save_state`, when resuming after a re-exec.
         """
         self._loop, self._spawner, self._say, self._null_fd = loop, spawner, say, null_fd
         self._message = ffi.new("struct lowsuper_tee_msg *")
-        self._wanted: dict[str, int] = {}  # with their numbers, which choose colours
+        self._wanted: dict[str, int] = {}  # each daemon's index, which selects its colour
         self._width = 0
         self._has_names: bool | None = None
         self._ends: dict[str, Ends] = {}
-        self._queue: list[Word] = []  # for the process
-        self._leaving: set[int] = set()  # places that are free when the process says so
+        self._queue: list[Word] = []  # not yet sent to the tee
+        self._leaving: set[int] = set()  # slots that the tee has not released yet
         places = count_places()
         self._free = list(range(places - 1, FIRST_PLACE - 1, -1))
         self._news: dict[int, list[Callable[[], None]]] = {}
@@ -176,11 +173,11 @@ class Tee:
         self._pidfd = -1
         self._started = 0.0
         self._rests_until: Ns = 0
-        self._waiting: Callable[[], None] | None = None  # for the answer to the last question
+        self._waiting: Callable[[], None] | None = None  # called after the latest sync
         self._question = 0
-        self._is_open = False  # a terminal shows a line without an end
+        self._is_open = False  # the terminal shows an unterminated line
         self._look_at_outputs()
-        # A plan names descriptors, and a child gets a copy of the low ones only.
+        # Spawn plans refer to descriptors by number, and a child inherits only the low ones.
         self._low = [fcntl(null_fd, F_DUPFD_CLOEXEC, 3) for _ in range(2)]
         if known is None:
             self._memory = move_high(native.memfd_create("lowsuper-output"))
@@ -188,10 +185,10 @@ class Tee:
         else:
             self._resume(known)
 
-    # Another program takes the place of this one: see `master.reexec`.
+    # Re-exec; see `master.reexec`.
 
     def hand_over(self) -> SavedTee:
-        """Return what another object like this one needs to go on."""
+        """Return the state that the constructor needs after a re-exec."""
         from lowsuper.log.handover import pack
 
         process = None if self._channel is None else (self._pidfd, self._channel.fileno())
@@ -215,11 +212,10 @@ class Tee:
     # Daemons.
 
     def use(self, names: Collection[str], *, has_names: bool | None = None) -> None:
-        """Keep what these write, and forget all others as soon as nobody writes there any more.
+        """Set the daemons whose output is captured.
 
-        Args:
-            names: of the daemons.
-            has_names: each line begins with its daemon's name; None: on a terminal it does.
+        The slots of other daemons are freed after their last writer exits. `prefix_names` prefixes
+        each line with the daemon's name; None does so only on a terminal.
         """
         self._look_at_outputs()
         self._has_names = has_names
@@ -238,18 +234,16 @@ class Tee:
         self._relabel()
 
     def plan(self, name: str, uid: int) -> tuple[FdSource, FdSource]:
-        """Return what a daemon's standard output and error become; `aim` comes before each start.
+        """Return the sources of stdout and stderr for a daemon that runs as `uid`.
 
-        Args:
-            name: of the daemon.
-            uid: the user that it runs as.
+        Call `select_pipes` before each start of the daemon.
         """
         ends = self._ends.get(name) or self._open(name)
         if ends is None:
             return find_source(1, 1), find_source(2, 2)
         if uid != os.geteuid():
             for _, _, fd in ends.pipes:
-                os.fchown(fd, uid, -1)  # so that it can open /dev/stdout
+                os.fchown(fd, uid, -1)  # allow the daemon to open /dev/stdout
         ours = [output for output, _, _ in ends.pipes]
         first, second = (
             self._low[output] if output in ours else target
@@ -258,18 +252,17 @@ class Tee:
         return find_source(1, first), find_source(2, second)
 
     def aim(self, name: str) -> None:
-        """Let the descriptors that `plan` has named be those of this daemon."""
+        """Duplicate a daemon's pipes onto the descriptor numbers that `plan` returned."""
         ends = self._ends.get(name)
         if ends is not None:
             for output, _, fd in ends.pipes:
                 os.dup2(fd, self._low[output], inheritable=False)
 
     def use_pipe(self, name: str, ends: tuple[int, int]) -> None:
-        """Read a daemon's output from another pipe, before anything was read of its own.
+        """Replace a daemon's pipe with an existing one, and close the given descriptors.
 
-        Args:
-            name: of the daemon, which `plan` was asked for in this turn.
-            ends: that to read from, and that to write to; they are closed.
+        Call this in the same loop iteration as `plan`, before the tee reads the original pipe.
+        `pipe_fds` holds the read end and the write end.
         """
         for _, *own in self._ends[name].pipes:
             for theirs, fd in zip(ends, own, strict=True):
@@ -278,7 +271,7 @@ class Tee:
             os.close(theirs)
 
     def _open(self, name: str) -> Ends | None:
-        """Make what a daemon writes to; None: it has to write to the master's output itself."""
+        """Create a daemon's pipes; return None if it must write directly to the master's output."""
         if name not in self._wanted or not self._free:
             return None
         ends = Ends(self._free[-1], self._outputs)
@@ -286,7 +279,7 @@ class Tee:
             columns = [self._make_label(name, output)[1] for output in range(2)]
             ends.open(self._kinds, columns)
         except OSError:
-            # So few descriptors are left that a daemon is worth more than its last lines.
+            # Out of descriptors. Starting the daemon matters more than capturing its output.
             ends.close()
             return None
         if not ends.pipes:
@@ -304,7 +297,7 @@ class Tee:
             self._queue.append((lib.LOWSUPER_TEE_ADD, ends.place, output, columns, label, fd))
 
     def _relabel(self) -> None:
-        """Tell the process of labels that are others now."""
+        """Send changed line prefixes to the tee."""
         for name, ends in self._ends.items():
             for output, _, _ in ends.pipes:
                 label, columns = self._make_label(name, output)
@@ -315,7 +308,7 @@ class Tee:
         self.end_turn()
 
     def _make_label(self, name: str, output: int) -> tuple[bytes, int]:
-        """Return what stands before each line of a daemon in an output, and how wide it is."""
+        """Return a daemon's line prefix for an output, and its width in columns."""
         is_terminal = self._kinds[output] == TERMINAL
         if not (is_terminal if self._has_names is None else self._has_names):
             return b"", 0
@@ -326,54 +319,52 @@ class Tee:
             and not os.environ.get("NO_COLOR")
             and os.environ.get("TERM", "dumb") != "dumb"
         ):
-            # The 0 ends what the daemon before has left on.
+            # The 0 resets any attributes that the previous daemon left enabled.
             color = COLORS[self._wanted.get(name, 0) % len(COLORS)]
             text = f"\x1b[0;{color}m{text}\x1b[0m"
         return f"{text} ".encode(), columns
 
-    # Its last lines.
+    # Recent output.
 
     def has(self, name: str) -> bool:
-        """Return whether the last lines of a daemon are kept here, also if none have come yet."""
+        """Return whether the tee captures this daemon's output, creating its pipes if needed."""
         return name in self._ends or self._open(name) is not None
 
     def open_ring(self, name: str) -> tuple[int, int]:
-        """Return where a daemon's last lines are: a descriptor, the caller's, and an offset."""
+        """Return a descriptor and offset for a daemon's ring buffer. The caller closes it."""
         return os.dup(self._memory), self._ends[name].place * PLACE_BYTES
 
     def listen(self, name: str, callback: Callable[[], None]) -> None:
-        """Call back when a daemon has written more than `expect` says."""
+        """Register a callback for new output; `request_notification` arms it."""
         self._news.setdefault(self._ends[name].place, []).append(callback)
 
     def unlisten(self, name: str, callback: Callable[[], None]) -> None:
-        """Take back `listen`."""
+        """Remove a callback that `subscribe` registered."""
         for callbacks in self._news.values():
             if callback in callbacks:
                 callbacks.remove(callback)
 
     def expect(self, name: str, total: int) -> None:
-        """Ask for one call of those who listen, as soon as there are more than `total` bytes."""
+        """Notify subscribers once when the daemon's total output exceeds `total` bytes."""
         if name in self._ends:
             self._tell(lib.LOWSUPER_TEE_FOLLOW, self._ends[name].place, value=total)
 
-    # The master's own lines.
+    # Ordering of master log lines and daemon output.
 
     @property
     def goes_first(self) -> bool:
-        """Whether a line of the master's has to wait for what daemons wrote: see `precede`."""
+        """Whether the master must call `sync` before writing a log line."""
         return self._is_open or self.is_awaited
 
     @property
     def is_awaited(self) -> bool:
-        """Whether `precede` has yet to call."""
+        """Whether a `sync` callback is pending."""
         return self._waiting is not None
 
     def precede(self, write: Callable[[], None], ended: Iterable[str] = ()) -> None:
-        """Call `write` when all that daemons wrote by now has gone on, or after a moment.
+        """Call `write` once the daemons' output so far is written, or after `SYNC_TIMEOUT`.
 
-        Args:
-            write: what to call.
-            ended: daemons that have; what they wrote last is a line, with or without its end.
+        For the daemons in `exited`, a final line without a newline is also flushed.
         """
         if self._channel is None:
             write()
@@ -395,7 +386,7 @@ class Tee:
             write()
 
     def renew_outputs(self) -> None:
-        """Take note that the master's standard output and error are others now."""
+        """Send the master's standard output and error to the tee after a redirection."""
         self._look_at_outputs()
         if self._channel is not None:
             for output in range(2):
@@ -407,10 +398,10 @@ class Tee:
         self._outputs = (1 if os.path.samestat(first, second) else 0, 1)
         self._kinds = _find_kind(1, first.st_mode), _find_kind(2, second.st_mode)
 
-    # The process.
+    # The tee process.
 
     def end_turn(self) -> None:
-        """Let the process hear what is new; the daemons that were just started did not wait."""
+        """Send queued messages, starting the tee if necessary. Daemon starts do not wait for it."""
         if not self._queue or self._loop.now() < self._rests_until:
             return
         try:
@@ -418,7 +409,9 @@ class Tee:
                 self._start()
             self._send()
         except OSError as error:
-            self._say(f"{error}; what daemons write has to wait; tried again in 1 s")
+            self._say(
+                f"cannot start the tee process: {error}; daemon output is delayed, retrying in 1 s"
+            )
             self._rest()
 
     def _start(self) -> None:
@@ -437,7 +430,7 @@ class Tee:
     def _tell(
         self, op: int, place: int = 0, *, output: int = 0, value: int = 0, fd: int = -1
     ) -> None:
-        """Say something to the process, with a copy of `fd`, as soon as it is there and hears."""
+        """Send a message and a copy of `fd` to the tee, or queue them until it is ready."""
         self._queue.append((op, place, output, value, b"", fd))
         if self._channel is not None:
             self._send()
@@ -450,10 +443,10 @@ class Tee:
             message.op, message.place, message.output = op, place, output
             message.value, message.label = value, label
             result = lib.lowsuper_send(self._channel.fileno(), message, _SIZE, fd)
-            if result == -EAGAIN:  # it has much to read
+            if result == -EAGAIN:  # the socket buffer is full
                 self._loop.set_timer(TIMER, self._loop.now() + SOON, self.end_turn)
             if result:
-                return  # that it has ended is told otherwise
+                return  # `_on_message` detects that the tee has exited
             del self._queue[0]
 
     def _on_message(self) -> None:
@@ -496,7 +489,7 @@ class Tee:
         return pipes | {each.place: [*each.fds[0].values()] for each in self._ends.values()}
 
     def _on_end(self) -> None:
-        """Give the next one all that the process had, which was killed."""
+        """Report lost output after the tee dies, and start a replacement with the same pipes."""
         from lowsuper.log.backlog import Backlog
 
         os.close(self._disconnect())  # the master reaps all its children
@@ -516,19 +509,19 @@ class Tee:
                 callback()
         self._stop_waiting()
         if monotonic() < self._started + 1:
-            self._say("what passes on the output of daemons has ended; another starts in 1 s")
+            self._say("the tee process that forwards daemon output exited; restarting it in 1 s")
             self._rest()
             return
-        self._say("what passes on the output of daemons has ended; starting another")
+        self._say("the tee process that forwards daemon output exited; restarting it")
         self.end_turn()
 
     def _rest(self) -> None:
-        """Start no process for a moment, however many turns there are until then."""
+        """Postpone the next start of the tee by `RESTART_DELAY`."""
         self._rests_until = self._loop.now() + REST
         self._loop.set_timer(TIMER, self._rests_until, self.end_turn)
 
     def _disconnect(self) -> int:
-        """Let go of the process, and return its pidfd, which is the caller's."""
+        """Close the channel and return the tee's pidfd, which the caller must close."""
         assert self._channel is not None
         self._loop.unwatch(self._channel.fileno())
         self._channel.close()

@@ -1,4 +1,4 @@
-"""A terminal for a daemon whose master writes to one."""
+"""Create a pseudoterminal for a daemon when the master's output is a terminal."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import termios
 
 
 def open_terminal(model_fd: int, columns: int) -> tuple[int, int]:
-    """Return the two ends of a new terminal that is like another one, but for some columns.
+    """Open a pseudoterminal like `model_fd` but `columns` narrower; return both ends.
 
-    It leaves the bytes alone: they are on their way to that other one, which treats them.
+    Output processing is disabled, because the destination terminal performs it.
     """
     read_fd, write_fd = os.openpty()
     os.set_blocking(read_fd, False)

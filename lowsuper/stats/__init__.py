@@ -1,1 +1,1 @@
-"""Statistics for others: uWSGI's JSON and OpenMetrics."""
+"""Statistics endpoints in uWSGI's JSON format and in OpenMetrics format."""

@@ -1,7 +1,7 @@
-"""The statistics of a master as others read them: in uWSGI's form, and as OpenMetrics. Pure.
+"""Render statistics as uWSGI-compatible JSON or as OpenMetrics, without any I/O.
 
-A page is made of a head and of one part for each daemon, so that many daemons can be rendered a
-few at a time. A part is kept as long as what it was made of is the same.
+A page consists of a header and one fragment per daemon, so it can be rendered incrementally. Each
+fragment is cached until its inputs change.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ if TYPE_CHECKING:
     from lowsuper.legion import messages
 
     class Page(Protocol):
-        """What is served at one address."""
+        """A statistics document that is built one daemon at a time."""
 
         content_type: str
-        for_all: bool  # scripts of any web page may read it, as in uWSGI
+        for_all: bool  # allow cross-origin requests, as uWSGI does
 
         def add(self, view: View) -> None:
-            """Take a daemon in."""
+            """Add a daemon to the page."""
 
         def finish(self, instance: Instance) -> bytes:
-            """Return the whole, and begin again."""
+            """Return the complete page and reset for the next one."""
 
 
 class View(Record):
-    """All that is told of a daemon."""
+    """The data from which a daemon's statistics are rendered."""
 
     spec: DaemonSpec
     state: State
@@ -49,7 +49,7 @@ class View(Record):
 
     @property
     def key(self) -> tuple[object, ...]:
-        """What the part of a daemon depends on."""
+        """The cache key for the daemon's rendered fragment."""
         told = self.chronicle
         if told is None:
             return self.spec, self.state, self.place
@@ -61,7 +61,7 @@ class View(Record):
 
 
 class Instance(Record):
-    """All that is told of the master."""
+    """The data from which the master's statistics are rendered."""
 
     name: str
     pid: int
@@ -79,13 +79,12 @@ class Instance(Record):
 def describe_legion(
     legion: Legion, view: messages.View | None, boot: Ns, time: Ns
 ) -> dict[str, object]:
-    """Return a legion in uWSGI's form, without its checksums, and with what else is known.
+    """Return a legion's statistics in uWSGI's format, with extra fields but no checksums.
 
     Args:
-        legion: as configured.
-        view: what its agent knows, if it has said anything.
-        boot: CLOCK_BOOTTIME.
-        time: CLOCK_REALTIME.
+        view: The legion agent's latest report, or None before the first report.
+        boot: The current CLOCK_BOOTTIME value.
+        time: The current CLOCK_REALTIME value.
     """
     nodes = () if view is None else view.nodes
     lord = next((node for node in nodes if view is not None and node.uuid == view.lord), None)
@@ -116,17 +115,16 @@ def describe_legion(
 
 
 class Parts:
-    """The parts of daemons that were made before."""
+    """Caches the rendered page fragment of each daemon."""
 
     __slots__ = ("_before", "_made")
 
     def __init__(self) -> None:
-        """Begin with none."""
         self._made: dict[str, tuple[tuple[object, ...], tuple[str, ...]]] = {}
         self._before: dict[str, tuple[tuple[object, ...], tuple[str, ...]]] = {}
 
     def find(self, view: View, key: tuple[object, ...]) -> tuple[str, ...] | None:
-        """Return a part that still holds."""
+        """Return a daemon's cached fragment, or None if it is missing or stale."""
         kept = self._before.get(view.spec.name)
         if kept is None or kept[0] != key:
             return None
@@ -134,29 +132,29 @@ class Parts:
         return kept[1]
 
     def keep(self, view: View, key: tuple[object, ...], part: tuple[str, ...]) -> tuple[str, ...]:
-        """Keep a part, and return it."""
+        """Cache a fragment and return it."""
         self._made[view.spec.name] = key, part
         return part
 
     def turn(self) -> None:
-        """Forget the daemons that did not come since the last time."""
+        """Evict the fragments that were not used since the previous call."""
         self._before, self._made = self._made, {}
 
 
 class JsonPage:
-    """uWSGI's JSON: `cmd`, `pid` and `respawns` are what it tells of a daemon, the rest is ours."""
+    """uWSGI's JSON statistics. Daemon fields beyond `cmd`, `pid` and `respawns` are extensions."""
 
     content_type = "application/json"
     for_all = True
 
     def __init__(self, *, minified: bool) -> None:
-        """Begin without a daemon; with tabs and line feeds unless it is `minified`."""
+        """Create an empty page, which is indented with tabs unless `minified` is set."""
         self._minified = minified
         self._parts = Parts()
         self._texts: list[str] = []
 
     def add(self, view: View) -> None:
-        """Take a daemon in."""
+        """Add a daemon to the page."""
         key = view.key
         part = self._parts.find(view, key)
         if part is None:
@@ -169,7 +167,7 @@ class JsonPage:
         self._texts += part
 
     def finish(self, instance: Instance) -> bytes:
-        """Return the whole, and begin again."""
+        """Return the complete JSON document and reset for the next one."""
         texts, self._texts = self._texts, []
         self._parts.turn()
         head = {
@@ -200,7 +198,7 @@ class JsonPage:
         }
         whole = self._format(head, 0)
         if texts:
-            # A text in JSON holds no quotation mark that is not escaped: it is the key.
+            # Quotes inside JSON strings are escaped, so this can match only the key.
             before, after = whole.split('"daemons":[]', 1)
             if self._minified:
                 whole = f'{before}"daemons":[{",".join(texts)}]{after}'
@@ -218,35 +216,34 @@ class JsonPage:
 
 
 _FAMILIES = (
-    ("lowsuper_daemon_up", "gauge", "Whether the daemon runs."),
+    ("lowsuper_daemon_up", "gauge", "Whether the daemon is running."),
     ("lowsuper_daemon_ready", "gauge", "Whether the daemon is ready."),
-    ("lowsuper_daemon_failed", "gauge", "Whether the daemon was given up."),
-    ("lowsuper_daemon_restarts", "counter", "Restarts that nobody asked for."),
-    ("lowsuper_daemon_failures", "counter", "Runs that came to a bad end, or could not begin."),
-    ("lowsuper_daemon_last_exit_code", "gauge", "Code of the last exit; 128 and the signal."),
+    ("lowsuper_daemon_failed", "gauge", "Whether the daemon is in the failed state."),
+    ("lowsuper_daemon_restarts", "counter", "Number of automatic restarts."),
+    ("lowsuper_daemon_failures", "counter", "Number of failed runs and failed starts."),
+    ("lowsuper_daemon_last_exit_code", "gauge", "Last exit code, or 128 plus the signal number."),
 )
 _LEGION = (
-    ("lowsuper_legion_lord", "i_am_the_lord", "Whether this node is the lord."),
+    ("lowsuper_legion_lord", "i_am_the_lord", "Whether this node is the legion's lord (leader)."),
     ("lowsuper_legion_votes", "votes", "Nodes that agree on the lord, as this node sees it."),
-    ("lowsuper_legion_quorum", "quorum", "Votes that a lord needs."),
+    ("lowsuper_legion_quorum", "quorum", "Number of votes required to elect a lord."),
 )
-_SINCE = "lowsuper_daemon_start_time_seconds", "gauge", "When the daemon was started."
+_SINCE = "lowsuper_daemon_start_time_seconds", "gauge", "Start time of the daemon, as Unix time."
 
 
 class MetricsPage:
-    """OpenMetrics 1.0, which Prometheus reads."""
+    """Statistics in OpenMetrics 1.0 format, for Prometheus."""
 
     content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8"
     for_all = False
 
     def __init__(self) -> None:
-        """Begin without a daemon."""
         self._parts = Parts()
         self._lines: tuple[list[str], ...] = tuple([] for _ in _FAMILIES)
         self._since: list[tuple[str, Ns]] = []
 
     def add(self, view: View) -> None:
-        """Take a daemon in."""
+        """Add a daemon to the page."""
         key = view.key
         part = self._parts.find(view, key) or self._parts.keep(view, key, self._render(view))
         for lines, line in zip(self._lines, part, strict=True):
@@ -278,14 +275,14 @@ class MetricsPage:
         )
 
     def finish(self, instance: Instance) -> bytes:
-        """Return the whole, and begin again."""
+        """Return the complete OpenMetrics document and reset for the next one."""
         lines, self._lines = self._lines, tuple([] for _ in _FAMILIES)
         begun, self._since = self._since, []
         self._parts.turn()
         wall = instance.time - instance.now
         name = quote_label(instance.name)
         out = [
-            "# TYPE lowsuper info\n# HELP lowsuper The master.\n",
+            "# TYPE lowsuper info\n# HELP lowsuper Instance name and version.\n",
             f'lowsuper_info{{name="{name}",version="{lowsuper.__version__}"}} 1\n',
         ]
         for (family, kind, text), items in zip(_FAMILIES, lines, strict=True):
@@ -303,7 +300,7 @@ class MetricsPage:
 
 
 def render_legions(legions: Iterable[dict[str, object]]) -> list[str]:
-    """Return what `describe_legion` says as OpenMetrics."""
+    """Render the results of `describe_legion` as OpenMetrics lines."""
     out = []
     for family, key, text in _LEGION:
         out.append(f"# TYPE {family} gauge\n# HELP {family} {text}\n")
@@ -315,11 +312,11 @@ def render_legions(legions: Iterable[dict[str, object]]) -> list[str]:
 
 
 def restarts_done(view: View) -> int:
-    """Return how often a daemon was started again: one that still waits for that was not yet."""
+    """Return a daemon's restart count, excluding a restart that is still pending."""
     decided = 0 if view.chronicle is None else view.chronicle.restarts
     return max(0, decided - isinstance(view.state, Backoff))
 
 
 def quote_label(text: str) -> str:
-    """Return a text as it stands between the quotation marks of a label."""
+    """Escape a string for use as an OpenMetrics label value."""
     return text.replace("\\", "\\\\").replace("\n", "\\n").replace('"', '\\"')

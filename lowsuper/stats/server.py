@@ -1,8 +1,8 @@
-"""The sockets at which statistics are served: one page to whoever connects, and that was it.
+"""Serve statistics over sockets, one page per connection.
 
-The master waits for no client. A page is rendered a few daemons at a time, with turns of the loop
-in between, and once for all who wait for it; what a client does not take at once is kept for it.
-Clients are bounded in number, where a new one takes the place of the oldest, and in time.
+The server never blocks. A page is rendered incrementally across event loop iterations and shared by
+all waiting clients. Output is buffered for slow clients until their timeout expires. At the
+connection limit, a new client replaces the oldest.
 """
 
 from __future__ import annotations
@@ -33,79 +33,77 @@ if TYPE_CHECKING:
     from lowsuper.stats.pages import Page
 
     class Runs(Protocol):
-        """What is asked of the daemons that run: see `master.daemons`."""
+        """The methods of the daemon runner that statistics use; see `master.daemons`."""
 
         def leaf_of(self, name: str) -> str | None:
-            """Return the directory of a daemon's cgroup; None: it has none."""
+            """Return the path of a daemon's cgroup, or None if it has none."""
 
         def status_of(self, name: str) -> str | None:
-            """Return what a daemon last told of its status; None: nothing."""
+            """Return the status text that a daemon last reported, if any."""
 
     class Master(Protocol):
-        """What is asked of the master: see `master.process`."""
+        """The master's state from which statistics are built; see `master.process`."""
 
         @property
         def runs(self) -> Runs:
-            """The daemons that run."""
+            """The daemon runner."""
 
         def next_run(self, name: str) -> Ns | None:
-            """Return when a daemon runs next, CLOCK_REALTIME; None: at no certain time."""
+            """Return the CLOCK_REALTIME time of a daemon's next run, or None if unscheduled."""
 
         @property
         def chronicles(self) -> Mapping[str, Chronicle]:
-            """What has become of each daemon."""
+            """The history of each daemon, by name."""
 
         @property
         def legions(self) -> Mapping[str, View]:
-            """What is known of each legion."""
+            """The latest election state of each legion, by name."""
 
         @property
         def instance_name(self) -> str:
-            """The name by which others find this master."""
+            """The name that identifies this master to clients."""
 
 
-MOST = 32  # clients of an address
-PATIENCE: Ns = Ns(10 * SECOND)  # from the connection to the end
-BUDGET: Ns = Ns(500_000)  # of one turn
-AT_ONCE = 8  # daemons between two looks at the clock
+MOST = 32  # per address
+PATIENCE: Ns = Ns(10 * SECOND)  # maximum lifetime of a connection
+BUDGET: Ns = Ns(500_000)  # per event loop iteration
+AT_ONCE = 8  # daemons rendered between checks of the time budget
 LONGEST_REQUEST = 8192
-LONGEST_REST = 64 * 1024  # of what a client sends on
+LONGEST_REST = 64 * 1024  # input tolerated after the request
 SEND = _socket.MSG_DONTWAIT | _socket.MSG_NOSIGNAL
 
 
 class Client:
-    """Somebody who wants a page."""
+    """The state of one connection to a statistics endpoint."""
 
     __slots__ = ("data", "deadline", "is_done", "is_head", "out", "socket", "taken")
 
     def __init__(self, socket: _socket.socket, deadline: Ns) -> None:
-        """Begin with what was accepted."""
         self.socket, self.deadline = socket, deadline
         self.data = b""  # the request
         self.out = memoryview(b"")
-        self.is_head = False  # it asks for the header alone
-        self.is_done = False  # all was sent; it has to close
-        self.taken = 0  # bytes that came when nothing was asked any more
+        self.is_head = False  # an HTTP HEAD request
+        self.is_done = False  # the response was sent; waiting for the client to close
+        self.taken = 0  # bytes received after the request
 
 
 class Port:
-    """One address, its page and its clients."""
+    """Serves one statistics page on one address."""
 
     def __init__(
         self, loop: Loop, key: str, views: Callable[[Page], Iterator[bytes | None]]
     ) -> None:
-        """Begin without a client; `open` and `serve_as` come next.
+        """Create the endpoint. Call `open` and `set_page` next.
 
         Args:
-            loop: tells of clients.
-            key: of timers of the loop, for this object alone.
-            views: fills a page, a few daemons at a time, and gives the whole at last.
+            key: A unique prefix for event loop timer keys.
+            render_page: Yields None after each batch of daemons, and finally the complete page.
         """
         self._loop, self._key, self._views = loop, key, views
         self._entrance: Entrance
-        self._timer, self._turn = f"{key}\0clients", f"{key}\0page"  # no daemon has such a name
-        self._clients: dict[int, Client] = {}  # the oldest first
-        self._line: list[int] = []  # those that wait for the page
+        self._timer, self._turn = f"{key}\0clients", f"{key}\0page"  # NUL avoids daemon names
+        self._clients: dict[int, Client] = {}  # oldest first
+        self._line: list[int] = []  # clients waiting for the page
         self._job: Iterator[bytes | None] | None = None
         self._page: Page
         self._http = False
@@ -113,28 +111,26 @@ class Port:
     def open(
         self, watcher: Watcher, say: Callable[[str], None], listen: Callable[[], Listener]
     ) -> None:
-        """Let clients in.
+        """Start accepting connections.
 
-        Args:
-            watcher: tells when somebody removes a socket file.
-            say: tells the operator a line.
-            listen: makes the socket, again if need be; clients that are here stay.
+        `listen` creates the socket. It is called again if the socket file is removed, without
+        affecting connected clients.
 
         Raises:
-            KernelError: of `listen`.
+            KernelError: `listen` failed.
         """
         self._entrance = Entrance(
             self._loop, watcher, say, key=self._key, listen=listen, take=self._take
         )
 
     def serve_as(self, page: Page, *, http: bool) -> None:
-        """Serve this page from now on."""
+        """Set the page to serve, and restart any rendering in progress."""
         self._page, self._http = page, http
         if self._job is not None:
             self._job = self._views(page)
 
     def close(self) -> None:
-        """Let go of all."""
+        """Close the listening socket and all connections."""
         for fd in list(self._clients):
             self._drop(fd)
         for key in (self._timer, self._turn):
@@ -172,7 +168,7 @@ class Port:
             self._drop(fd)
 
     def _read(self, fd: int) -> None:
-        """Take a request; what it asks for makes no difference, but that there is an end of it."""
+        """Read an HTTP request up to the end of its headers. The path is ignored."""
         client = self._clients[fd]
         try:
             data = client.socket.recv(LONGEST_REQUEST)
@@ -192,17 +188,17 @@ class Port:
             self._loop.unwatch(fd)
             self._queue(fd)
 
-    # The page.
+    # Rendering.
 
     def _queue(self, fd: int) -> None:
-        """Have a client wait for the page; until then nothing is heard of it."""
+        """Queue a client for the next page. Its socket is not watched in the meantime."""
         self._line.append(fd)
         if self._job is None:
             self._job = self._views(self._page)
             self._loop.set_timer(self._turn, self._loop.now(), self._render)
 
     def _render(self) -> None:
-        """Go on with the page for one turn; if it cannot be made, nobody waits for it any more."""
+        """Render until the time budget is spent. On error, disconnect the waiting clients."""
         assert self._job is not None
         end = monotonic_ns() + BUDGET
         try:
@@ -224,7 +220,7 @@ class Port:
         full = header + whole
         line, self._line = self._line, []
         for fd in line:
-            # Race: it was dropped, and perhaps another has its number and is in line, too.
+            # Race: the client may have been dropped, and its descriptor reused by a queued client.
             client = self._clients.get(fd)
             if client is not None and not client.out and not client.is_done:
                 client.out = memoryview(header if client.is_head else full)
@@ -244,8 +240,8 @@ class Port:
             client.out = client.out[client.socket.send(client.out, SEND) :]
             if client.out:
                 return
-            # A close would take back what is on its way, if the client had sent something that
-            # was not read: it has to see the end and close itself.
+            # Closing a socket with unread input resets the connection and discards unsent output,
+            # so signal end of file and let the client close first.
             client.is_done = True
             client.socket.shutdown(_socket.SHUT_WR)
         except BlockingIOError:
@@ -270,7 +266,7 @@ class Port:
 
 
 class Stats:
-    """All that is served of statistics."""
+    """Manages the `stats` and `metrics` endpoints."""
 
     def __init__(
         self,
@@ -280,29 +276,18 @@ class Stats:
         watcher: Watcher,
         say: Callable[[str], None],
     ) -> None:
-        """Begin with nothing.
-
-        Args:
-            loop: tells of clients.
-            master: where it comes from.
-            supervisor: returns where the states are.
-            watcher: tells when somebody removes a socket file.
-            say: tells the operator a line.
-        """
         self._loop, self._master, self._supervisor = loop, master, supervisor
         self._watcher, self._say = watcher, say
         self._owner = -1, -1
         self._ports: dict[str, tuple[Endpoint, int | None, Port]] = {}
 
     def use(self, spec: MasterSpec, owner: tuple[int, int] = (-1, -1)) -> None:
-        """Serve what a configuration asks for, and no more.
+        """Open, replace or close endpoints to match the configuration.
 
-        Args:
-            spec: the configuration.
-            owner: user and group of socket files; -1: who makes them.
+        `owner` is the uid and gid for socket files; -1 leaves an ID unchanged.
 
         Raises:
-            KernelError: an address cannot be had; the one of before is still served.
+            KernelError: An address cannot be bound. The previous address stays in use.
         """
         self._owner = owner
         for option, endpoint in (("stats", spec.stats), ("metrics", spec.metrics)):
@@ -316,7 +301,7 @@ class Stats:
             self._choose_page(option, spec)
 
     def _choose_page(self, option: str, spec: MasterSpec) -> None:
-        # Before privileges are dropped: the user may not be allowed to read the library.
+        # This runs before dropping privileges, after which modules may be unreadable.
         from lowsuper.stats.pages import JsonPage, MetricsPage
 
         port = self._ports[option][2]
@@ -326,7 +311,7 @@ class Stats:
             port.serve_as(MetricsPage(), http=True)
 
     def hand_over(self) -> dict[str, SavedPort]:
-        """Return the bound addresses, which after a failed reload are not the configured ones."""
+        """Return the bound addresses, which may differ from the configuration after a reload."""
         return {
             option: (endpoint.text, endpoint.kind, endpoint.host, endpoint.port, mode)
             for option, (endpoint, mode, _) in self._ports.items()
@@ -335,7 +320,7 @@ class Stats:
     def resume(
         self, spec: MasterSpec, owner: tuple[int, int], saved: Mapping[str, SavedPort]
     ) -> None:
-        """Serve on the inherited sockets. The arguments are those of `use`, and the addresses."""
+        """Serve on the sockets inherited across a re-exec. `saved` comes from `save_state`."""
         self._owner = owner
         for option, configured in (("stats", spec.stats), ("metrics", spec.metrics)):
             endpoint, mode = configured, spec.socket_mode
@@ -346,7 +331,7 @@ class Stats:
                 self._choose_page(option, spec)
 
     def _replace(self, option: str, endpoint: Endpoint, mode: int | None) -> None:
-        """Listen at another address in place of the one of before."""
+        """Move an endpoint to a new address, keeping the old address if binding fails."""
         before = self._ports.get(option)
         try:
             port = self._open(option, endpoint, mode)
@@ -369,7 +354,7 @@ class Stats:
         return port
 
     def _fill(self, page: Page) -> Iterator[bytes | None]:
-        """Fill a page, a few daemons at a time, and give the whole at last."""
+        """Render a page, yielding None after each batch of daemons and finally the result."""
         from lowsuper.control.describe import Place
         from lowsuper.core.master import find_waiting
         from lowsuper.stats.pages import Instance, View, describe_legion
@@ -380,7 +365,7 @@ class Stats:
         for number, name in enumerate(list(supervisor.states)):
             spec, state = specs.get(name), supervisor.states.get(name)
             if spec is None or state is None:
-                continue  # a reload has taken it away meanwhile
+                continue  # removed by a concurrent reload
             place = Place(
                 name in waiting,
                 master.runs.leaf_of(name),
@@ -412,7 +397,7 @@ class Stats:
         )
 
     def close(self) -> None:
-        """Serve nothing."""
+        """Close all endpoints."""
         close_each(self._close, list(self._ports))
 
     def _close(self, option: str) -> None:
@@ -420,14 +405,14 @@ class Stats:
 
 
 def may_clash(one: Endpoint, other: Endpoint) -> bool:
-    """Tell whether two addresses may be the same, or one be part of the other, as :80 is."""
+    """Return whether two addresses may overlap, as :80 and 127.0.0.1:80 do."""
     if one.port or other.port:
         return one.port == other.port
     return (one.kind, one.host) == (other.kind, other.host)
 
 
 def find_directory() -> str:
-    """Return the working directory; "" where it is gone or out of reach."""
+    """Return the working directory, or "" if it was removed or is unreachable."""
     try:
         return os.getcwd()
     except OSError:

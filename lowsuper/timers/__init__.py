@@ -1,1 +1,1 @@
-"""Daemons that run at certain times."""
+"""Scheduling of daemons that run at fixed times or intervals."""

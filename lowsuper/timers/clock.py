@@ -1,4 +1,4 @@
-"""The machine's clocks, and one alarm that also goes off when somebody sets them."""
+"""Read the system clocks, and provide an alarm that also fires when the clock is set."""
 
 from __future__ import annotations
 
@@ -18,31 +18,31 @@ if TYPE_CHECKING:
 
 
 class Clock:
-    """Wakes the loop at a time of day, a machine that slept then when it wakes."""
+    """A wall-clock alarm. If it expires during system suspend, it fires on resume."""
 
     def __init__(self, loop: Loop, on_alarm: Callable[[], None]) -> None:
-        """Begin without an alarm; `close` ends it."""
+        """Create a disarmed timerfd and register it with the event loop."""
         self._loop, self._on_alarm = loop, on_alarm
         self._fd = native.timerfd_create(CLOCK_REALTIME)
         loop.watch(self._fd, READ, self._on_ready)
 
     def now(self) -> Moment:
-        """Return the time."""
+        """Return the current CLOCK_REALTIME and CLOCK_BOOTTIME values."""
         return Moment(clock_gettime_ns(CLOCK_REALTIME), clock_gettime_ns(CLOCK_BOOTTIME))
 
     def set_alarm(self, at: Ns) -> None:
-        """Call back at a time, CLOCK_REALTIME, or when the clock is set before; 0: never."""
+        """Set the alarm to a CLOCK_REALTIME time, or disarm it with 0."""
         native.timerfd_settime(self._fd, at, wall=True)
 
     def _on_ready(self) -> None:
         try:
             native.timerfd_read(self._fd)
         except OSError as error:
-            if error.errno != ECANCELED:  # somebody has set the clock
+            if error.errno != ECANCELED:  # ECANCELED means that the clock was set
                 raise
         self._on_alarm()
 
     def close(self) -> None:
-        """End it."""
+        """Unregister and close the timerfd."""
         self._loop.unwatch(self._fd)
         native.close(self._fd)

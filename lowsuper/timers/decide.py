@@ -1,8 +1,7 @@
-"""What follows from the time: when a run is due, and what a clock that is set means. Pure.
+"""Pure functions that compute when a run is due and how clock changes affect it.
 
-Times of day are those of the wall clock, which people set, and intervals are those of
-CLOCK_BOOTTIME, which nobody sets; both go on while the machine sleeps. So a run that it slept
-through is made up for when it wakes, once.
+Calendar schedules use the wall clock, which can be set. Intervals use CLOCK_BOOTTIME, which cannot.
+Both advance during system suspend, so a daemon that missed runs is started once on resume.
 """
 
 from __future__ import annotations
@@ -12,44 +11,44 @@ from lowsuper.core.units import SECOND, Ns
 
 MINUTE: Ns = 60 * SECOND
 WRONG: Ns = 180 * MINUTE
-"""A clock that is set by so much was wrong: what lies between was not missed. So does cron(8)."""
+"""A clock step this large is a correction, and skipped runs are not made up, as in cron(8)."""
 
 
 class Moment(Record):
-    """Both clocks, read at once."""
+    """Simultaneous readings of the wall clock and the boot clock."""
 
     wall: Ns  # CLOCK_REALTIME
     boot: Ns  # CLOCK_BOOTTIME
 
 
 class Turn(Record):
-    """The next run of a daemon."""
+    """The next scheduled run of a daemon."""
 
-    planned: Ns  # CLOCK_BOOTTIME for one that runs every so often, else CLOCK_REALTIME
-    every: Ns = 0  # 0: it runs at times of day
-    delay: Ns = 0  # by chance
+    planned: Ns  # CLOCK_BOOTTIME for an interval schedule, otherwise CLOCK_REALTIME
+    every: Ns = 0  # the interval, or 0 for a calendar schedule
+    delay: Ns = 0  # random jitter
 
 
 def find_step(before: Moment, now: Moment) -> Ns:
-    """Return by how much somebody has set the clock, forward or back."""
+    """Return how far the wall clock was stepped between two readings; negative is backward."""
     return (now.wall - before.wall) - (now.boot - before.boot)
 
 
 def is_other_time(step: Ns) -> bool:
-    """Return whether times of day have to be planned anew after a step of the clock.
+    """Return whether a clock step requires calendar schedules to be recomputed.
 
-    Those that a small step forward has passed over are made up for as they were planned.
+    A small forward step does not, because the skipped runs simply become overdue.
     """
     return step <= -MINUTE or step >= WRONG
 
 
 def find_seen(seen: Ns, step: Ns, now: Moment) -> Ns:
-    """Return until when the hours of a day were there already, CLOCK_REALTIME; 0: none was.
+    """Return the latest wall-clock time reached before the clock was set back, or 0.
 
     Args:
-        seen: the same before the clock was set.
-        step: see `find_step`.
-        now: after that.
+        previous: The result after the previous clock step.
+        step: The result of `clock_step`.
+        now: The time after the step.
     """
     if abs(step) >= WRONG:
         return Ns(0)
@@ -57,20 +56,15 @@ def find_seen(seen: Ns, step: Ns, now: Moment) -> Ns:
 
 
 def find_due(turn: Turn, now: Moment) -> Ns:
-    """Return when a run is due, by the wall clock as it is now."""
+    """Return the wall-clock time at which a run is due."""
     due = turn.planned + turn.delay
     return due + now.wall - now.boot if turn.every else due
 
 
 def repeat(turn: Turn, now: Moment, delay: Ns) -> Turn:
-    """Return the turn after one that is due, of a daemon that runs every so often.
+    """Return the run that follows `run` in an interval schedule, with `delay` as jitter.
 
-    It is counted by the plan, so that a run does not come later each time.
-
-    Args:
-        turn: the one that is due.
-        now: the time.
-        delay: by chance.
+    The interval is counted from the planned time, so the schedule does not drift.
     """
     missed = max(0, now.boot - turn.planned) // turn.every
     return Turn(turn.planned + (missed + 1) * turn.every, turn.every, delay)

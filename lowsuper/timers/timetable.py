@@ -1,6 +1,6 @@
-"""Which daemon runs when: says whose time has come, and sleeps until then.
+"""Track the next run of each scheduled daemon and report when it is due.
 
-It starts nothing. What is due goes to the machine of the master, which knows whether it may run.
+The master state machine receives the report and decides whether the daemon may start.
 """
 
 from __future__ import annotations
@@ -28,39 +28,38 @@ if TYPE_CHECKING:
     from lowsuper.linux.loop import Loop
 
     class Owner(Protocol):
-        """What it needs of the master."""
+        """The methods of the master that the scheduler uses."""
 
         def post_master(self, event: Due) -> None:
-            """Queue an event for the master machine."""
+            """Queue an event for the master state machine."""
 
         def say_line(self, line: str) -> None:
-            """Tell the operator."""
+            """Write a message to the master's log."""
 
 
 class Timetable:
-    """The next run of each daemon that runs at certain times."""
+    """Tracks the next run of each scheduled daemon and sets an alarm for the earliest."""
 
     def __init__(self, loop: Loop, owner: Owner) -> None:
-        """Begin with no daemon; `close` ends it."""
         self._owner = owner
         self._clock = Clock(loop, self._look)
-        self._now = self._clock.now()  # as it was last looked at
-        self._seen = Ns(0)  # see `decide.find_seen`
+        self._now = self._clock.now()  # the latest clock reading
+        self._seen = Ns(0)  # see `decide.latest_time_reached`
         self._specs: dict[str, DaemonSpec] = {}
         self._turns: dict[str, Turn] = {}
-        self._zone: str | None = None  # of those that name none
+        self._zone: str | None = None  # for daemons without a `timezone` key
         self._zone_directory: str | None = None
         self._warned_about_zone = False
         self._found: dict[tuple[str, str | None, Ns], Ns | None] = {}
-        """Next times that were just looked for: many daemons may have the same."""
+        """Cached next run times, because many daemons may share a schedule."""
 
     def hand_over(self) -> SavedTimetable:
-        """Return what `resume` needs in the program that this process becomes."""
+        """Return the state that `resume` needs after a re-exec."""
         turns = {name: (turn.planned, turn.every, turn.delay) for name, turn in self._turns.items()}
         return {"seen": self._seen, "turns": turns}
 
     def resume(self, known: SavedTimetable) -> None:
-        """Take back the turns that were planned, after the first `use`."""
+        """Restore the scheduled runs after a re-exec. Call `configure` first."""
         self._seen = known["seen"]
         self._turns = {
             name: Turn(*turn) for name, turn in known["turns"].items() if name in self._specs
@@ -68,7 +67,7 @@ class Timetable:
         self._arm()
 
     def use(self, spec: MasterSpec) -> None:
-        """Take the daemons of a configuration; whose times are the same keeps its turn."""
+        """Apply a configuration. A daemon whose schedule is unchanged keeps its next run."""
         before, zone, turns = self._specs, self._zone, self._turns
         self._zone, self._zone_directory = _getenv(spec, "TZ"), _getenv(spec, "TZDIR")
         self._warned_about_zone = False
@@ -84,16 +83,16 @@ class Timetable:
         self._arm()
 
     def next_run(self, name: str) -> Ns | None:
-        """Return when a daemon runs next, CLOCK_REALTIME; None: not by itself."""
+        """Return the CLOCK_REALTIME time of a daemon's next run, or None if unscheduled."""
         turn = self._turns.get(name)
         return None if turn is None else find_due(turn, self._now)
 
     def close(self) -> None:
-        """End it."""
+        """Close the alarm timer."""
         self._clock.close()
 
     def _look(self) -> None:
-        """See whose time has come."""
+        """Report the daemons that are due and schedule their next runs."""
         self._follow_clock()
         due = []
         for name, turn in tuple(self._turns.items()):
@@ -102,7 +101,9 @@ class Timetable:
                 continue
             due.append(name)
             if late >= MINUTE:
-                self._owner.say_line(f"{name}: was due {format_duration(late)} ago; runs now, once")
+                self._owner.say_line(
+                    f"{name}: scheduled run is {format_duration(late)} overdue; running it once now"
+                )
             daemon = self._specs[name]
             if turn.every:
                 self._turns[name] = decide.repeat(turn, self._now, _draw(daemon, turn.every))
@@ -113,7 +114,7 @@ class Timetable:
         self._arm()
 
     def _follow_clock(self) -> None:
-        """Look at the clock; if somebody has set it, plan what that changes."""
+        """Read the clocks, and reschedule calendar runs if the wall clock was stepped."""
         before, self._now = self._now, self._clock.now()
         step = decide.find_step(before, self._now)
         if not decide.is_other_time(step):
@@ -122,14 +123,17 @@ class Timetable:
         if not self._seen:
             today = strftime("%Y-%m-%d %H:%M", localtime(self._now.wall // SECOND))
             way = "forward" if step > 0 else "back"
-            line = f"the clock was set {way} to {today}: no run that lies between is made up for"
+            line = (
+                f"the clock was set {way} to {today}; rescheduling without catching up on "
+                "missed runs"
+            )
             self._owner.say_line(line)
         for name, turn in tuple(self._turns.items()):
             if not turn.every:
                 self._plan_at(self._specs[name], self._now.wall)
 
     def _plan(self, daemon: DaemonSpec, *, is_new: bool) -> None:
-        """Give a daemon its first turn, or one by its new times."""
+        """Schedule the first run of a new daemon or of a changed schedule."""
         now = self._now
         if daemon.every is not None:
             first = now.boot if is_new else now.boot + daemon.every
@@ -140,7 +144,7 @@ class Timetable:
             self._plan_at(daemon, now.wall)
 
     def _plan_at(self, daemon: DaemonSpec, after: Ns) -> None:
-        """Give a daemon its next turn by the time of day, if there is one."""
+        """Schedule a daemon's next calendar run later than `after`, if there is one."""
         self._turns.pop(daemon.name, None)
         try:
             planned = self._next_time(daemon, after)
@@ -148,7 +152,7 @@ class Timetable:
                 return
             following = self._next_time(daemon, planned) if daemon.jitter else None
         except ValueError as error:
-            self._owner.say_line(f"{daemon.name}: is not run at its times: {error}")
+            self._owner.say_line(f"{daemon.name}: cannot schedule the next run: {error}")
             return
         interval = None if following is None else following - planned
         self._turns[daemon.name] = Turn(planned, 0, _draw(daemon, interval))
@@ -170,7 +174,7 @@ class Timetable:
             return find_zone("UTC")
 
     def _find_next(self, fields: str, zone: str | None, after: Ns) -> Ns | None:
-        # As cron(8): an hour that comes again as the clock was set back a little has had its runs.
+        # As in cron(8), jobs with a fixed hour are not repeated after a small backward step.
         key = fields, zone, max(after, self._seen) if has_hour(fields) else after
         if key not in self._found:
             self._found[key] = find_next(fields, key[2], self._load_zone(zone))

@@ -1,6 +1,6 @@
-"""The time zone that times of day mean.
+"""Load time zones for calendar schedules.
 
-In a jail the files are somebody else's: one that is no regular file, or no small one, is none.
+Zone files in a jail are untrusted, so only small regular files are read.
 """
 
 from __future__ import annotations
@@ -18,15 +18,14 @@ _DEFAULT_TRANSITIONS = ",M3.2.0,M11.1.0"  # glibc's, for a daylight saving zone 
 
 
 def find_zone(name: str | None, directory: str | None = None) -> ZoneInfo:
-    """Return a time zone.
+    """Return the time zone for a TZ value; see tzset(3).
 
     Args:
-        name: as in TZ, see tzset(3): a name such as Europe/Berlin, its file, or a rule; "" is UTC.
-            None: the machine's own.
-        directory: the value of TZDIR, which is searched before the system's directory.
+        name: A name such as Europe/Berlin, a path or a rule. "" is UTC; None is the system zone.
+        directory: The value of TZDIR, which is searched before the system directory.
 
     Raises:
-        ValueError: this machine does not know it.
+        ValueError: The time zone is unknown.
     """
     if name is None:
         return _read_zone(LOCAL) or _make_zone("UTC0")
@@ -41,11 +40,11 @@ def find_zone(name: str | None, directory: str | None = None) -> ZoneInfo:
             return _make_zone(rule)
         except ValueError:
             continue
-    raise ValueError(f"there is no time zone {name!r} on this machine")
+    raise ValueError(f"unknown time zone {name!r}")
 
 
 def _read_zone(path: str) -> ZoneInfo | None:
-    """Return what a file of tzfile(5) says; None: there is none."""
+    """Load a tzfile(5) file; return None if it is missing or invalid."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY)
     except OSError:
@@ -63,12 +62,12 @@ def _read_zone(path: str) -> ZoneInfo | None:
 
 
 def _make_zone(rule: str) -> ZoneInfo:
-    """Return the zone of a rule such as CET-1CEST,M3.5.0,M10.5.0/3.
+    """Return the time zone for a POSIX rule such as CET-1CEST,M3.5.0,M10.5.0/3.
 
-    It is read from a file, as described in tzfile(5), that has nothing but the rule.
+    The rule is wrapped in a minimal tzfile(5) image so that zoneinfo can parse it.
 
     Raises:
-        ValueError: it is no rule.
+        ValueError: The rule is invalid.
     """
     counts = struct.pack(">6l", 0, 0, 0, 0, 1, 4)
     part = b"TZif2" + bytes(15) + counts + struct.pack(">lBB", 0, 0, 0) + b"UTC\0"
