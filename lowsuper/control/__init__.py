@@ -1,1 +1,1 @@
-"""The control socket: its protocol, who may ask, and the answers."""
+"""The control socket: its protocol, permissions, server and request handlers."""

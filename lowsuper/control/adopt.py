@@ -1,4 +1,4 @@
-"""The verb `adopt`: a process is a smart daemon on the word of an operator."""
+"""The `adopt` request, which makes a running process the main process of a smart daemon."""
 
 from __future__ import annotations
 
@@ -29,13 +29,13 @@ if TYPE_CHECKING:
     from lowsuper.core.supervisor import Supervisor
 
     class Vouching(Protocol):
-        """What is asked of the daemons that run: see `master.daemons`."""
+        """The methods of the daemon runner that `adopt` uses; see `master.daemons`."""
 
         def vouch(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
-            """Take somebody's word for which process a smart daemon is."""
+            """Verify and record a user's claim that `pid` is a smart daemon's process."""
 
         def withdraw(self, name: str) -> None:
-            """Forget what was said of a smart daemon."""
+            """Discard the pending adoption request for a smart daemon."""
 
 
 def adopt(
@@ -45,26 +45,21 @@ def adopt(
     runs: Vouching,
     post: Callable[[str], None],
 ) -> Job:
-    """Take a process for a daemon on the word of an operator, if nothing speaks against it.
+    """Verify the process named in `request` and adopt it as a smart daemon.
 
-    Args:
-        request: names the daemon and the process.
-        connection: who asks.
-        supervisor: of a master that does not stop.
-        runs: knows what speaks against it.
-        post: asks for that daemon with a verb.
+    The master must not be shutting down. `post` queues a command, such as "start", for the daemon.
 
     Raises:
-        RequestError: it was not taken; the text says why.
+        RequestError: The process was not adopted.
     """
     name, peer = request.name, connection.peer
     if peer.verbs is not None:
-        raise RequestError(NOT_PERMITTED, "adopt is for root and the owner of the master")
+        raise RequestError(NOT_PERMITTED, "only root and the master's owner may adopt a process")
     spec = supervisor.specs.get(name)
     if spec is None:
-        raise RequestError(UNKNOWN_NAME, f"there is no daemon {quote(name)}")
+        raise RequestError(UNKNOWN_NAME, f"unknown daemon {quote(name)}")
     if spec.pidfile is None:
-        why = f"{name} has no pidfile: only a smart daemon can be one that runs already"
+        why = f"{name} has no pidfile; only smart daemons can be adopted"
         raise RequestError(NOT_POSSIBLE, why)
     state = supervisor.states[name]
     if isinstance(state, Up) and state.pid == request.pid:
@@ -74,7 +69,7 @@ def adopt(
     try:
         for _ in runs.vouch(spec, request.pid, peer.uid):
             yield b""
-        # Race: what was true of it may not be so any more.
+        # Race: the daemon's state may have changed during verification.
         state = supervisor.states.get(name, Down())
         _require_adoptable(supervisor, spec, state)
         verb = "restart" if isinstance(state, Backoff) else "start"
@@ -87,23 +82,23 @@ def adopt(
         runs.withdraw(name)
     state = supervisor.states.get(name, Down())
     if not isinstance(state, Up) or state.pid != request.pid:
-        raise RequestError(FAILED, f"{name} was not taken over: {describe.describe(state)}")
+        raise RequestError(FAILED, f"cannot adopt {name}: {describe.describe(state)}")
     yield answer()
 
 
 def _require_adoptable(supervisor: Supervisor, spec: DaemonSpec, state: State) -> None:
-    """See that a daemon does not run, and would be looked for at once if it were started."""
+    """Raise RequestError unless the daemon is stopped and could start immediately."""
     master, states, name = supervisor.master, supervisor.states, spec.name
     why = ""
     if master.phase != RUNNING:
         why = f"the master is {master.phase}; try again"
     elif isinstance(state, Looking) and state.held:
-        why = f"{name}: another master governs its pidfile; adopt it there"
+        why = f"{name}: another master manages its pidfile; send the request to that master"
     elif not isinstance(state, Down | Over | Backoff):
-        why = f"{name}: {describe.describe(state)}; first lowsuper stop {name}"
+        why = f"{name}: {describe.describe(state)}; run lowsuper stop {name} first"
     else:
         away = [each for each in spec.requires if not is_ready(states.get(each, Down()))]
         if away:
-            why = f"{name} requires {', '.join(away)}; first lowsuper start {' '.join(away)}"
+            why = f"{name} requires {', '.join(away)}; run lowsuper start {' '.join(away)} first"
     if why:
         raise RequestError(NOT_POSSIBLE, why)

@@ -1,4 +1,4 @@
-"""What daemons, legions and outcomes look like to who asks at the control socket. Pure."""
+"""Pure functions that describe daemons and legions in control socket responses."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 
 def seconds(time: Ns) -> float:
-    """Return a time as it goes over the wire: seconds, to the microsecond."""
+    """Convert nanoseconds to seconds, rounded to the microsecond."""
     return round(time / SECOND, 6)
 
 
@@ -39,18 +39,18 @@ def seconds(time: Ns) -> float:
 
 
 class Place(Record):
-    """What is known of a daemon besides its specification, state and chronicle."""
+    """Status details of a daemon that are not in its specification, state or history."""
 
-    waiting: bool = False  # for those that it comes after
-    leaf: str | None = None  # the directory of its cgroup
+    waiting: bool = False  # waiting for its dependencies
+    leaf: str | None = None  # path of the daemon's cgroup
     status_text: str | None = None
-    missing: tuple[str, ...] = ()  # of those that it waits for, who is not ready
-    next_run: Ns | None = None  # CLOCK_REALTIME, of one that runs at certain times
-    listens: bool = False  # the first connection starts it
+    missing: tuple[str, ...] = ()  # dependencies that are not ready
+    next_run: Ns | None = None  # next scheduled run, CLOCK_REALTIME
+    listens: bool = False  # socket activation is enabled
 
     @property
     def call(self) -> str:
-        """The state of a daemon that waits to be called; "": nothing calls it."""
+        """The idle state, "scheduled" or "listening"; empty if the daemon has no trigger."""
         if self.next_run is not None:
             return "scheduled"
         return "listening" if self.listens else ""
@@ -59,13 +59,11 @@ class Place(Record):
 def state_word(  # noqa: PLR0911
     spec: DaemonSpec, state: State, *, waiting: bool = False, call: str = ""
 ) -> str:
-    """Return the one word for a state.
+    """Return the state name that `status` shows for a daemon.
 
     Args:
-        spec: the daemon.
-        state: where it is.
-        waiting: it waits for daemons that come first.
-        call: see `Place.call`.
+        waiting: The daemon is waiting for its dependencies.
+        idle_state: See `DaemonRuntimeInfo.idle_state`.
     """
     match state:
         case Down() if call and not waiting:
@@ -91,23 +89,23 @@ def state_word(  # noqa: PLR0911
 
 
 def run_of(state: State) -> RunId:
-    """Return the last life of a daemon that has begun; 0: none has."""
-    # One that is looked for gets the number of the life that is about to begin.
+    """Return the ID of the daemon's most recent run, or 0 if it never started."""
+    # During the pidfile check, the state already holds the ID of the next run.
     return max(0, state.run - 1) if isinstance(state, Looking) else state.run
 
 
 def pid_of(state: State) -> int:
-    """Return the process of a daemon; 0: it has none, or none is known yet."""
+    """Return the daemon's pid, or 0 if it is not running or the pid is not yet known."""
     return state.pid if isinstance(state, Up | Awaiting | Stopping) else 0
 
 
-def describe(state: State, *, waiting: bool = False) -> str:  # noqa: C901, PLR0911, PLR0912  # a table
-    """Return a state in a few words that stay true while time goes on."""
+def describe(state: State, *, waiting: bool = False) -> str:  # noqa: C901, PLR0911, PLR0912
+    """Return a short description of a state that does not depend on the current time."""
     match state:
         case Down():
-            return "waiting for those that come first" if waiting else "down"
+            return "waiting for dependencies" if waiting else "down"
         case Looking(held=held):
-            return "another master governs its pidfile" if held else "looking whether it runs"
+            return "another master manages its pidfile" if held else "checking its pidfile"
         case Awaiting(overdue=True, finding=finding):
             return f"not ready, waiting for its pidfile: {finding}"
         case Awaiting(finding=finding):
@@ -130,15 +128,15 @@ def describe(state: State, *, waiting: bool = False) -> str:  # noqa: C901, PLR0
         case Stopping():
             return "stopping"
         case Backoff(waits=waits):
-            return "waiting for those that it needs" if waits else "waiting before the next try"
+            return "waiting for dependencies" if waits else "waiting to restart"
         case Over(outcome=outcome, status=status):
             how = "never ran" if status is None else messages.format_status(status)
-            return f"{'given up' if outcome == 'failed' else outcome}, {how}"
-    raise AssertionError(f"not handled: {state!r}")
+            return f"{outcome}, {how}"
+    raise AssertionError(f"unhandled state: {state!r}")
 
 
 def describe_exit(last: Exit | None) -> dict[str, object] | None:
-    """Return how the last life of a daemon ended, as the protocol has it."""
+    """Return the JSON object for a daemon's last exit, or None if it never exited."""
     if last is None:
         return None
     status = last.status
@@ -159,7 +157,7 @@ def describe_exit(last: Exit | None) -> dict[str, object] | None:
 def describe_daemon(
     spec: DaemonSpec, state: State, chronicle: Chronicle | None, place: Place
 ) -> dict[str, object]:
-    """Return a daemon as the protocol has it. It holds nothing that changes by itself."""
+    """Return a daemon's status as a JSON object. No field depends on the current time."""
     pid = pid_of(state)
     last = None if chronicle is None else chronicle.exit
     lives = pid != 0 and chronicle is not None
@@ -171,11 +169,11 @@ def describe_daemon(
     first = place.missing or (*spec.requires, *spec.wants, *spec.after)
     waits = isinstance(state, Down) or (isinstance(state, Backoff) and state.waits)
     if waits and place.waiting and first:
-        words = f"waits for {', '.join(first)}"
+        words = f"waiting for {', '.join(first)}"
     if place.call and isinstance(state, Down) and not place.waiting:
-        words = "waits for a connection" if place.listens else "waits for its time"
+        words = "waiting for a connection" if place.listens else "waiting for its scheduled time"
     if isinstance(state, Down) and spec.legion is not None:
-        words += f"; runs on the lord of {spec.legion} only"
+        words += f"; runs only on the lord of legion {spec.legion}"
     return {
         "name": spec.name,
         "state": state_word(spec, state, waiting=place.waiting, call=place.call),
@@ -204,7 +202,7 @@ def describe_daemon(
 
 
 def describe_start(spec: DaemonSpec, chronicle: Chronicle | None) -> dict[str, object]:
-    """Return how the first start of a daemon went, as the protocol has it."""
+    """Return the timing and result of a daemon's first start as a JSON object."""
     began, came = (0, 0) if chronicle is None else (chronicle.began, chronicle.came)
     is_told = spec.ready is not None or spec.kind == "oneshot"
     failure = None if chronicle is None or came else failure_text(chronicle.failure)
@@ -217,7 +215,7 @@ def describe_start(spec: DaemonSpec, chronicle: Chronicle | None) -> dict[str, o
     }
 
 
-def decide(  # noqa: C901, PLR0911  # a table
+def decide(  # noqa: C901, PLR0911  # one case per state
     spec: DaemonSpec,
     state: State,
     now: Ns,
@@ -228,74 +226,67 @@ def decide(  # noqa: C901, PLR0911  # a table
     barred: str = "",
     next_run: str = "",
 ) -> str:
-    """Return in words whether and when a daemon starts again, and why.
+    """Explain whether and when a daemon will start again, for `lowsuper why`.
 
     Args:
-        spec: the daemon.
-        state: where it is.
-        now: CLOCK_MONOTONIC.
-        waiting: it waits for daemons that come first.
-        held: an operator has stopped it.
-        missing: of those, who is not ready, and its state in words.
-        barred: see `explain_barred`.
-        next_run: when that is, of one that runs at certain times.
+        now: The current time, CLOCK_MONOTONIC.
+        waiting: The daemon is waiting for its dependencies.
+        held: An operator stopped the daemon.
+        missing: The name and state description of each dependency that is not ready.
+        standby_reason: The result of `explain_standby`, or "".
+        next_run: The formatted time of the next scheduled run, or "".
     """
     if missing and not (held or barred) and isinstance(state, Down | Backoff):
         names = " and ".join(name for name, _ in missing)
         why = "; ".join(f"{name}: {words}" for name, words in missing)
         return f"starts when {names} {'are' if len(missing) > 1 else 'is'} ready ({why})"
     if next_run and not (held or barred) and isinstance(state, Down | Over):
-        return f"runs next at {next_run}; start runs it now"
+        return f"next run at {next_run}; use lowsuper start to run it now"
     match state:
         case Backoff(until=until, spawns=spawns):
             pause = format_duration(max(0, until - now))
-            return f"starts again in {pause}, after {spawns} start(s) that did not last"
+            return f"restarts in {pause}, after {spawns} short-lived run(s)"
         case Over(outcome="done"):
-            return "has done what it was for; it does not start again by itself"
+            return "completed successfully; will not restart automatically"
         case Over(outcome="failed"):
-            return "given up; reset-failed or start clears that"
+            return "failed; use lowsuper reset-failed or lowsuper start to clear this state"
         case Over():
-            return f"does not start again by itself (restart = {spec.restart})"
+            return f"will not restart automatically (restart = {spec.restart})"
         case Down() if held:
-            return "was stopped by an operator; start brings it back"
+            return "stopped by an operator; use lowsuper start to start it again"
         case Down() if barred:
             return barred
         case Down() if waiting:
             first = ", ".join((*spec.requires, *spec.wants, *spec.after))
-            return f"starts when what comes first is ready: {first}" if first else "starts soon"
+            return f"starts when its dependencies are ready: {first}" if first else "starts soon"
         case Down():
-            return "is not wanted now"
+            return "no start has been requested"
         case Stopping(deadline=deadline, killed=killed):
             left = format_duration(max(0, deadline - now))
-            return "was sent SIGKILL" if killed else f"is asked to end; SIGKILL in {left}"
+            return (
+                "stopping; SIGKILL was sent" if killed else f"stopping; SIGKILL follows in {left}"
+            )
         case _:
-            again = "ends the master with it" if spec.control else f"restart = {spec.restart}"
-            return f"runs or is about to; when it ends: {again}"
+            again = "the master shuts down" if spec.control else f"restart = {spec.restart}"
+            return f"running or starting; on exit: {again}"
 
 
 def explain_barred(legion: str, view: View | None) -> str:
-    """Return what a daemon waits for while this node is not the lord of its legion.
+    """Explain that a daemon cannot start until this node is the lord of its legion.
 
-    Args:
-        legion: the name.
-        view: what its agent knows, if it has said anything.
+    `view` is the legion agent's latest report, or None before the first report.
     """
-    text = f"starts when this node is the lord of the legion {legion}"
+    text = f"starts when this node becomes the lord of legion {legion}"
     if view is None:
         return text
     lord = next((node.name for node in view.nodes if node.uuid == view.lord), "")
     if lord:
-        return f"{text}, which {lord} is now"
+        return f"{text} (current lord: {lord})"
     return f"{text}: {view.note}" if view.note else text
 
 
 def describe_legion(view: View, now: Ns) -> dict[str, object]:
-    """Return a legion as the protocol has it.
-
-    Args:
-        view: what its agent knows.
-        now: CLOCK_BOOTTIME in nanoseconds.
-    """
+    """Return a legion's election state as a JSON object. `now` is CLOCK_BOOTTIME."""
     names = {node.uuid: node.name for node in view.nodes}
     return {
         "name": view.legion,
@@ -325,27 +316,26 @@ def describe_legion(view: View, now: Ns) -> dict[str, object]:
 
 
 def failure_text(note: Note | None) -> str | None:
-    """Return why the last start failed, in a line; None: it did not."""
+    """Format the log event of a failed start, or return None if there is none."""
     return None if note is None else messages.format_note(note)
 
 
-# Waiting.
+# Conditions for the `wait` request.
 
 
 def has_come(goal: str, state: State, past: RunId | None, begun: RunId) -> bool:
-    """Return whether a daemon is where somebody waits for it to be.
+    """Return whether a daemon has reached the state that a client is waiting for.
 
     Args:
-        goal: one of `GOALS`.
-        state: where it is.
-        past: the last life that does not count; None: all count.
-        begun: the life that it had when the waiting began.
+        goal: One of `GOALS`.
+        past: Ignore runs up to and including this ID. None ignores no runs.
+        initial_run: The daemon's run ID when the wait began.
     """
     if goal == STOPPED:
         return isinstance(state, Down | Over)
     run = run_of(state)
     if run < begun or (past is not None and past > begun):
-        past, begun = None, 0  # it was taken out and put back meanwhile, and counts anew
+        past, begun = None, 0  # the daemon was removed and added again, which resets its run IDs
     if goal == EXITED:
         is_over = isinstance(state, Down | Over | Backoff) or (
             isinstance(state, Stopping) and state.main_gone
@@ -360,5 +350,5 @@ def has_come(goal: str, state: State, past: RunId | None, begun: RunId) -> bool:
 
 
 def cannot_come(goal: str, state: State) -> bool:
-    """Return whether it does not get there by itself any more."""
+    """Return whether the daemon can no longer reach `goal` without an operator."""
     return goal in (RUNNING, READY) and isinstance(state, Over)

@@ -1,6 +1,6 @@
-"""What a reload would change, as who asks at the control socket is told. Pure.
+"""Pure functions that describe configuration changes for `diff` and `apply`.
 
-The value of a variable is never told: it may be a password, and what is printed is kept in logs.
+Values of environment variables are omitted, because they may be secrets and output is often logged.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ KEYS = {
     "name": "instance",
     "credentials": "credential",
 }
-"""What is written for a field, where that is not its name."""
+"""The configuration key of each specification field whose name differs from its key."""
 
 _DAEMON_TYPES = {key.field: key.value_type for key in keys.KEYS}
 _MASTER_TYPES = {row.field: row.value_type for row in options.OPTIONS}
@@ -42,7 +42,7 @@ _DAEMON_TYPES["idle_stop"] = values.INTEGER
 
 
 def describe_changes(changes: Changes) -> dict[str, object]:
-    """Return what differs between two configurations, as the protocol has it."""
+    """Return the differences between two configurations as a JSON object."""
     return {
         "added": list(changes.added),
         "removed": list(changes.removed),
@@ -57,7 +57,7 @@ def _key(field: str) -> str:
 
 
 def _describe_value(value: Value) -> Iterator[dict[str, object]]:
-    """Yield a row for a field, or for each variable of an environment."""
+    """Yield one row for a changed field, or one per changed environment variable."""
     fields: dict[str, object] = {"daemon": value.daemon or None, "key": _key(value.field)}
     if value.field == "env":
         old, new = _by_name(value.old), _by_name(value.new)
@@ -74,7 +74,7 @@ def _describe_value(value: Value) -> Iterator[dict[str, object]]:
 
 
 def _by_name(env: object) -> dict[str, list[EnvChange]]:
-    """Return what an environment does to each variable."""
+    """Group environment changes by variable name."""
     found: dict[str, list[EnvChange]] = {}
     for each in env if isinstance(env, tuple) else ():
         found.setdefault(each.name, []).append(each)

@@ -1,7 +1,7 @@
-"""The master FIFO: commands by single bytes, from one of up to ten named pipes.
+"""The master FIFO, which reads single-byte commands from one of up to ten named pipes.
 
-A slot's pipe is made when it is selected; like uWSGI an old file in its place is removed first,
-but only if that is a pipe too. It is opened for reading and writing, so it never reports an end.
+A slot's FIFO is created when the slot is selected. An existing file is removed first, as in uWSGI,
+but only if it is a FIFO. The FIFO is opened read-write so that it never reports end of file.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ READ_BYTES = 256
 
 
 class MasterFifo:
-    """Owns the descriptor of the selected slot."""
+    """Reads commands from the currently selected master FIFO."""
 
     def __init__(
         self, loop: Loop, callback: Callable[[str], None], say: Callable[[str], None]
     ) -> None:
-        """Begin with no pipe; `callback` gets each byte as one character."""
+        """Register `callback`, which receives each command byte as a character."""
         self._loop, self._callback, self._say = loop, callback, say
         self._slots: tuple[str, ...] = ()
         self._fd = -1
@@ -37,10 +37,10 @@ class MasterFifo:
         self._made: set[str] = set()
 
     def use(self, paths: tuple[str, ...]) -> None:
-        """Keep to the selected pipe if it is one of these slots, else listen to the first.
+        """Set the FIFO paths, and select the first unless the current FIFO is among them.
 
         Raises:
-            KernelError: it cannot be made.
+            KernelError: The FIFO cannot be created.
         """
         self._slots = paths
         if self._path in paths:
@@ -51,9 +51,9 @@ class MasterFifo:
             self._forget()
 
     def choose(self, slot: int) -> None:
-        """Listen to the pipe of another slot; the operator is told if that cannot be."""
+        """Switch to the FIFO in another slot, and log any failure."""
         if slot >= len(self._slots):
-            self._say(f"master-fifo {slot}: there is no such slot")
+            self._say(f"master-fifo {slot}: no such slot")
             return
         try:
             self._select(self._slots[slot])
@@ -67,17 +67,17 @@ class MasterFifo:
         self._loop.watch(fd, 1, self._on_bytes, orders=True)
 
     def hand_over(self) -> SavedFifo:
-        """Return what `resume` needs in the program that this process becomes."""
+        """Return the state that `resume` needs after a re-exec."""
         return self._path, Kept(self._fd), [*self._made]
 
     def resume(self, path: str | None, fd: int, made: list[str]) -> None:
-        """Go on listening to a pipe that is open."""
+        """Continue reading from the FIFO inherited across a re-exec."""
         self._path, self._fd, self._made = path, fd, {*made}
         if fd >= 0:
             self._loop.watch(fd, 1, self._on_bytes, orders=True)
 
     def close(self, remove: bool) -> None:
-        """Listen to nothing; with `remove` take the pipes away that were made."""
+        """Close the FIFO. With `remove`, also unlink every FIFO that this master created."""
         self._forget()
         if remove:
             for path in self._made:
@@ -86,7 +86,7 @@ class MasterFifo:
                 except FileNotFoundError:
                     continue
                 except OSError as error:
-                    self._say(f"master-fifo {path} stays: {error.strerror}")
+                    self._say(f"cannot remove master-fifo {path}: {error.strerror}")
         self._made.clear()
 
     def _open(self, path: str) -> int:
@@ -98,12 +98,12 @@ class MasterFifo:
                 pass
             os.mkfifo(path, MODE)
             self._made.add(path)
-            # The umask may have taken bits away; nobody else is to get any.
+            # The umask can only restrict MODE, so other users never gain access.
             flags = os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOFOLLOW
             fd = os.open(path, flags)
         except FileExistsError as error:
-            # What a shell makes of a command that is written while no master runs.
-            advice = "it is no FIFO; remove it if it only holds commands for a master"
+            # A shell redirection creates a regular file if no master is running.
+            advice = "the file is not a FIFO; remove it if it contains only master commands"
             raise KernelError("master-fifo", error.errno or 0, path, advice) from error
         except OSError as error:
             raise KernelError("master-fifo", error.errno or 0, path) from error

@@ -1,6 +1,6 @@
-"""What somebody at the control socket can follow: the events of a master, and its daemons' output.
+"""Stream events and daemon output to control socket clients.
 
-A client that reads more slowly than things happen is told how much it has missed.
+A client that falls behind receives a `lost` event with the amount that it missed.
 """
 
 from __future__ import annotations
@@ -33,20 +33,20 @@ if TYPE_CHECKING:
     from lowsuper.log.tail import Follower
 
     class Master(Protocol):
-        """What is asked of the master: see `master.process`."""
+        """The master's methods for reading daemon output; see `master.process`."""
 
         def tail(self, spec: DaemonSpec, lines: int) -> bytes:
-            """Return the last lines of a daemon; a LowsuperError says why there are none."""
+            """Return a daemon's last output lines; raise LowsuperError if they are unavailable."""
 
         def follow(
             self, spec: DaemonSpec, wake: Callable[[], None], alone: Loop | None = None
         ) -> Follower:
-            """Return what tells all that a daemon writes from now on."""
+            """Return a reader for the daemon's future output."""
 
 
-KEPT = 2000  # events
+KEPT = 2000
 PIECE = 16 * 1024
-LINES = 10  # of output, where nobody says how many
+LINES = 10
 
 _kinds: dict[type, tuple[str, frozenset[str]]] = {}
 
@@ -55,44 +55,43 @@ _kinds: dict[type, tuple[str, frozenset[str]]] = {}
 
 
 class Event:
-    """Something that has happened, and its line once somebody wanted it."""
+    """A buffered event, which is serialized when a client first reads it."""
 
     __slots__ = ("at", "line", "name", "note")
 
     def __init__(self, at: Ns, name: str | None, note: Note | None, line: bytes) -> None:
-        """Keep a note, or what is a line already."""
+        """Store either a log event or an already serialized `line`."""
         self.at, self.name, self.note, self.line = at, name, note, line
 
     def render(self) -> bytes:
-        """Return the line."""
+        """Return the event as a JSON line."""
         if not self.line and self.note is not None:
             self.line = render_note(self.note, self.at)
         return self.line
 
 
 class Events:
-    """The last events, for those who follow them."""
+    """Buffers recent events and streams them to subscribed clients."""
 
     def __init__(self) -> None:
-        """Begin with nobody."""
         self._kept: deque[Event] = deque(maxlen=KEPT)
-        self._count = 0  # of all
+        self._count = 0  # total number of events published
         self._followers: set[Connection] = set()
 
     @property
     def are_followed(self) -> bool:
-        """Whether there is anybody to tell."""
+        """Whether any client is subscribed."""
         return bool(self._followers)
 
     def tell(self, name: str | None, note: Note | None, line: bytes = b"") -> None:
-        """Tell a note, or what is a line already; of a daemon, where there is a name."""
+        """Publish a log event or a serialized `line`. `name` is None for master events."""
         self._kept.append(Event(monotonic_ns(), name, note, line))
         self._count += 1
         for connection in self._followers:
             connection.wake()
 
     def follow(self, connection: Connection, names: Collection[str]) -> Job:
-        """Give the events from now on: those of some daemons, or all."""
+        """Yield future events for the daemons in `names`, or all events if it is empty."""
         at = self._count
         self._followers.add(connection)
         try:
@@ -115,7 +114,7 @@ class Events:
 
 
 def render_note(note: Note, at: Ns) -> bytes:
-    """Return the line of a note: what the operator was told, and its fields."""
+    """Serialize a log event, with its message and fields, as a JSON line."""
     kind = type(note)
     known = _kinds.get(kind)
     if known is None:
@@ -143,16 +142,15 @@ def render_note(note: Note, at: Ns) -> bytes:
 
 
 class Output:
-    """What daemons write. Files of somebody's choice are read by a process of its own."""
+    """Reads daemon output for clients. Log files may block, so a worker reads them."""
 
     def __init__(self, master: Master, asides: Asides) -> None:
-        """Take whose output it is, and who reads it."""
         self._master, self._asides = master, asides
 
     def read_last(
         self, spec: DaemonSpec, connection: Connection, count: int, patience: Ns
     ) -> Generator[bytes | int, None, tuple[list[str], str | None]]:
-        """Return the last lines of a daemon, or why there are none to be had."""
+        """Return a daemon's last output lines and None, or no lines and an error message."""
 
         def read() -> bytes:
             try:
@@ -166,13 +164,13 @@ class Output:
         else:
             data = read()
         if not data:
-            return [], f"{spec.name}: the log: {late(patience)}"
+            return [], f"{spec.name}: cannot read the log: {late(patience)}"
         if data.startswith(b"-"):
             return [], _decode(data[1:])
         return _split_lines(data[1:]), None
 
     def give(self, spec: DaemonSpec, request: Request, connection: Connection) -> Job:
-        """Give the last lines of a daemon, and those to come if that is asked for."""
+        """Yield a daemon's last output lines, then its new output if `follow` is set."""
         if not _is_in_file(spec):
             return self._give(spec, request, connection.wake)
 
@@ -240,7 +238,6 @@ def _give_new(spec: DaemonSpec, follower: Follower) -> Job:
 
 
 def _is_in_file(spec: DaemonSpec) -> bool:
-    """Return whether the output of a daemon lies in a file of somebody's choice."""
     return spec.log is not None and spec.log.kind == "file"
 
 
@@ -253,7 +250,7 @@ def _decode(line: bytes) -> str:
 
 
 def _split_lines(data: bytes) -> list[str]:
-    """Return the lines of an output; what has no end yet is one, too."""
+    """Decode output into lines, including a final line that has no newline."""
     lines = data.split(b"\n")
     if not lines[-1]:
         lines.pop()

@@ -1,15 +1,15 @@
-"""One master of a configuration, and where to find it: runtime directory, locks, socket file.
+"""Lock files that allow only one master per configuration and let clients find it.
 
-Below the runtime directory an instance has `NAME.lock`, `NAME.sock` and, unless its name was
-chosen, `.HASH.file`, the lock of its configuration file; and another one of the path that was
-typed, if links led to the file: when they lead to another one it reads that. Who holds such a lock
-is the master; the locks are of open files (F_OFD_SETLK in fcntl(2)), so anybody who may open one
-can ask about it without being in the way, and none outlives its master. What is written in a lock
-file is for messages and for those who look for a process: it names the holder with the time of its
-start, so that a text of a holder that is gone is known for what it is.
+In the runtime directory, an instance has `NAME.lock` and `NAME.sock`. Unless its name is configured
+explicitly, it also locks `.HASH.file` for its configuration file. If the path on the command line
+contains symlinks, that unresolved path has a lock too, because a reload follows the symlinks again.
 
-A lock file is removed by its holder only, which is why a lock that was got counts only if its file
-still has its name. The mode is 0600: whoever can open a file can lock it.
+These are open file description locks (F_OFD_SETLK in fcntl(2)), so they can be queried without
+being acquired, and are released when the master exits. A lock file's contents serve only for
+messages and discovery. They include the holder's start time, which identifies stale contents.
+
+Only the holder unlinks a lock file, so a newly acquired lock is valid only if the file is still
+linked. The mode is 0600 because any user who can open a file can lock it.
 """
 
 from __future__ import annotations
@@ -48,11 +48,11 @@ LOCK = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os
 
 
 class TakenError(LowsuperError):
-    """Another master has this configuration, or this name; the text names it and the way out."""
+    """Another master already uses this configuration file or instance name."""
 
 
 class Claim:
-    """What makes a master the only one of its kind; it lasts as long as the process."""
+    """The locks that keep a second master from using the same configuration or name."""
 
     __slots__ = (
         "_fds",
@@ -66,41 +66,39 @@ class Claim:
     )
 
     def __init__(self, name: str, file: str, *, fixed: bool, typed: str = "") -> None:
-        """Begin with nothing.
+        """Describe the instance without acquiring any lock.
 
         Args:
-            name: what was chosen, or what the file suggests.
-            file: the absolute path of the configuration, or "".
-            fixed: the name was chosen.
-            typed: the same by the links that led to it; "": there were none.
+            name: The instance name, configured or derived from the file name.
+            file: The absolute path of the configuration file, or "".
+            has_explicit_name: The name was set with `instance`.
+            unresolved_path: The path before symlink resolution, or "" if it equals `file`.
         """
         self.name, self._file, self._fixed, self._typed = name, file, fixed, typed
-        self.directory = ""  # the runtime directory; "": there is none
+        self.directory = ""  # the runtime directory, or "" if unavailable
         self.directory_fd = -1
-        self.problem = ""  # why there is none, or what else the operator is to know: a line
-        self._fds: dict[str, int] = {}  # of the locks, by name
+        self.problem = ""  # a message to log, such as why the directory is unavailable
+        self._fds: dict[str, int] = {}  # lock descriptors by file name
 
     def take(self, directory: str, others: Sequence[str] = ()) -> None:
-        """Make the runtime directory if need be, and take the locks.
+        """Create the runtime directory if necessary and acquire the locks.
 
-        Args:
-            directory: its path.
-            others: directories in which the same master may run as well.
+        `others` lists further runtime directories to check for a conflicting master.
 
         Raises:
-            TakenError: another master has them.
-            OSError: they cannot be had.
-            UntrustedError: the directory is not to be trusted.
+            AlreadyRunningError: Another master holds the locks.
+            OSError: The directory or a lock file cannot be opened.
+            UntrustedError: The directory has unsafe ownership or permissions.
         """
         for each in (each for other in others for each in find_instances(other)):
             if self._fixed and each.name == self.name:
-                raise _taken(f"the instance {self.name}", each.pid)
+                raise _taken(f"instance {self.name}", each.pid)
             if not self._fixed and self._file and each.file == self._file:
                 raise _taken(self._file, each.pid)
         self.directory_fd = _open_directory(directory)
         self.directory = directory
         if self._fixed:
-            self._take_or_refuse(f"{self.name}.lock", f"the instance {self.name}")
+            self._take_or_refuse(f"{self.name}.lock", f"instance {self.name}")
         else:
             if self._file:
                 self._take_or_refuse(_file_lock(self._file), self._file)
@@ -109,23 +107,25 @@ class Claim:
             if not self._take(f"{self.name}.lock", 0):
                 rest = f"{_hash(self._file):08x}" if self._file else str(os.getpid())
                 self.name = f"{self.name}-{rest}"
-                self._take_or_refuse(f"{self.name}.lock", f"the instance {self.name}")
+                self._take_or_refuse(f"{self.name}.lock", f"instance {self.name}")
         self.sign()
 
     def _tell_double(self) -> str:
-        """Return what follows from a master that was started before the links were switched.
+        """Return a warning that another master was started through the same symlink.
 
-        To start the new release first and to end the old one then is a way to deploy.
+        This is not an error, because a deployment may start the new release before it stops the old
+        one.
         """
         other = read_holder(_file_lock(self._typed), self.directory_fd)
-        who = f"the lowsuper with pid {other.pid}" if other.pid else "another lowsuper"
+        who = f"another master (pid {other.pid})" if other.pid else "another master"
         return (
-            f"{who} was started with {self._typed}, too, when that led to {other.file}: stop it "
-            "before it reads that file again, or both run these daemons"
+            f"{who} was also started with {self._typed}, which then resolved to "
+            f"{other.file}; stop it before it reloads, or both masters will run these "
+            "daemons"
         )
 
     def hand_over(self) -> SavedInstance:
-        """Return what `resume` needs in the program that this process becomes."""
+        """Return the state that `resume` needs after a re-exec."""
         from lowsuper.linux.kept import Kept
 
         return {
@@ -140,27 +140,28 @@ class Claim:
 
     @classmethod
     def resume(cls, known: SavedInstance) -> Claim:
-        """Return the same claim: its locks are of open files, which are open still."""
-        typed = known.get("typed", "")  # an older release has none
+        """Restore the instance lock after a re-exec, which keeps the lock files open."""
+        typed = known.get("typed", "")  # absent in older releases
         made = cls(known["name"], known["file"], fixed=known["fixed"], typed=typed)
         made.directory, made.directory_fd = known["directory"], known["directory_fd"]
         made._fds = dict(known["fds"])
         return made
 
     def open_file(self, ending: str) -> int:
-        """Return a file of this instance, to read and write; -1: it cannot be had."""
+        """Open or create `NAME.SUFFIX` in the runtime directory; return -1 on failure."""
         if self.directory_fd < 0:
             return -1
         flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
         try:
             return os.open(f"{self.name}.{ending}", flags, 0o600, dir_fd=self.directory_fd)
         except OSError:
-            return -1  # of a user that may not write there
+            return -1  # this user may lack write permission
 
     def sign(self) -> None:
-        """Write into the locks who holds them: this process; to be called after a fork.
+        """Record this process as the holder in each lock file. Call again after a fork.
 
-        They are held all the same where the disk takes nothing: then the socket tells who it is.
+        The locks remain held if the disk is full or failing. Clients then get the pid from the
+        socket.
         """
         start = proc.start_time(os.getpid())
         text = f"{os.getpid()} {start}\n{escape(self._file)}\n{self.name}\n"
@@ -168,14 +169,14 @@ class Claim:
         data = text.encode("utf-8", "surrogateescape")
         for fd in self._fds.values():
             try:
-                # In this order: on a full disk there is room for what takes the place of a text.
+                # Write before truncating, because overwriting succeeds even on a full disk.
                 os.ftruncate(fd, os.pwrite(fd, data, 0))
             except OSError as error:
                 if error.errno not in (EDQUOT, EIO, ENOSPC):
                     raise
 
     def _is_elsewhere(self) -> bool:
-        """Return whether the directory that is open is not the one that has its name now."""
+        """Return whether the runtime directory was removed or replaced since it was opened."""
         try:
             status = os.stat(self.directory, follow_symlinks=False)
         except FileNotFoundError:
@@ -183,12 +184,12 @@ class Claim:
         return not os.path.samestat(status, os.fstat(self.directory_fd))
 
     def mend(self) -> bool:
-        """Make again what somebody has removed, the directory or a lock; return if there was any.
+        """Recreate a removed runtime directory or lock file; return whether any was missing.
 
         Raises:
-            TakenError: another master has taken our place meanwhile.
-            OSError: it cannot be made.
-            UntrustedError: the directory is not to be trusted.
+            AlreadyRunningError: Another master has acquired the locks in the meantime.
+            OSError: The directory or a lock file cannot be created.
+            UntrustedError: The directory has unsafe ownership or permissions.
         """
         if not self._is_damaged():
             return False
@@ -198,19 +199,18 @@ class Claim:
             self.directory_fd = fd
         for name, old in list(self._fds.items()):
             if not safepath.is_named(old, name, self.directory_fd):
-                self._take_or_refuse(name, f"the instance {self.name}")
+                self._take_or_refuse(name, f"instance {self.name}")
                 os.close(old)
         self.sign()
         return True
 
     def _is_damaged(self) -> bool:
-        """Return whether somebody has removed the directory or a lock."""
         return self._is_elsewhere() or not all(
             safepath.is_named(fd, name, self.directory_fd) for name, fd in self._fds.items()
         )
 
     def watched(self) -> list[str]:
-        """Return the paths of the lock files, but for those that only root can watch."""
+        """Return the paths of the lock files that this user has permission to watch."""
         me = os.geteuid()
         return [
             f"{self.directory}/{name}"
@@ -219,10 +219,10 @@ class Claim:
         ]
 
     def close(self) -> None:
-        """Let go of everything. What may not be removed any more is left to the next master.
+        """Release the locks and remove the lock files, where permissions allow.
 
         Raises:
-            OSError: a file cannot be removed; all else is done.
+            OSError: A file cannot be removed. All locks are still released.
         """
         problem: OSError | None = None
         while self._fds:
@@ -245,7 +245,7 @@ class Claim:
         raise _taken(what, read_holder(name, self.directory_fd).pid)
 
     def _take(self, name: str, patience: float) -> bool:
-        """Take a lock; wait for at most so many seconds for a holder that is about to end."""
+        """Try to acquire a lock, waiting up to `timeout` seconds if its holder is exiting."""
         end = monotonic() + patience
         while True:
             fd = _open_lock(name, self.directory_fd)
@@ -255,12 +255,12 @@ class Claim:
                 os.close(fd)
                 if error.errno not in (EAGAIN, EACCES):
                     raise
-                # Race: it may be about to end, or about to write its name.
+                # Race: the holder may be exiting, or may not have written its pid yet.
                 if monotonic() >= end or read_holder(name, self.directory_fd).pid:
                     return False
-                sleep(PAUSE)  # nothing tells of the end of a lock
+                sleep(PAUSE)  # the kernel sends no notification when a lock is released
                 continue
-            # Race: the holder before has removed the file between our opening and our lock.
+            # Race: the previous holder may have unlinked the file after it was opened here.
             if safepath.is_named(fd, name, self.directory_fd):
                 self._fds[name] = _move_high(fd)
                 return True
@@ -270,17 +270,15 @@ class Claim:
 def _taken(what: str, pid: int) -> TakenError:
     who = f"with pid {pid}" if pid else "in another pid namespace"
     return TakenError(
-        f"{what} is already run by another lowsuper, {who}; stop that one first (see lowsuper "
-        "status), or give one of them another name (instance = OTHER)"
+        f"{what} is already in use by another master {who}; stop that master first (see "
+        "lowsuper status), or choose a different name with instance = NAME"
     )
 
 
 def _find_typed(file: str, words: Sequence[str]) -> str:
-    """Return the path by which links led to a file; "": there were none.
+    """Return the command-line path that leads to `file` through symlinks, or "".
 
-    Args:
-        file: as its master knows it.
-        words: the command line, with FILE, FILE:SECTION or --ini=FILE.
+    `argv` may specify the path as FILE, FILE:SECTION or --ini=FILE.
     """
     for word in words:
         value = word.partition("=")[2] if word.startswith("-") else word
@@ -292,17 +290,13 @@ def _find_typed(file: str, words: Sequence[str]) -> str:
 
 
 def claim(spec: MasterSpec, environ: Mapping[str, str], words: Sequence[str] = ()) -> Claim:
-    """Make sure that this is the only master of a configuration; to be called before any fork.
+    """Acquire the instance lock for a configuration. Call this before any fork.
 
-    Where no runtime directory can be had there is nothing to make sure of; `problem` says why.
-
-    Args:
-        spec: the configuration.
-        environ: says where the runtime directory is.
-        words: the command line, which may name the file by links.
+    If no runtime directory is available, the result holds no locks and its `problem` attribute
+    gives the reason.
 
     Raises:
-        TakenError: there is another one.
+        AlreadyRunningError: Another master uses the configuration or instance name.
     """
     fixed = any(origin.key == "instance" for origin in spec.origins)
     file = spec.files[0] if spec.files else ""
@@ -311,8 +305,8 @@ def claim(spec: MasterSpec, environ: Mapping[str, str], words: Sequence[str] = (
     directory = find_directory(environ, spec.runtime_dir)
     if not directory:
         made.problem = (
-            "no control socket: an ordinary user without XDG_RUNTIME_DIR and a HOME of his own has "
-            "no runtime directory; give one with runtime-dir"
+            "no control socket: XDG_RUNTIME_DIR is not set and HOME is not a directory "
+            "owned by this user; set runtime-dir"
         )
         return made
     try:
@@ -321,7 +315,9 @@ def claim(spec: MasterSpec, environ: Mapping[str, str], words: Sequence[str] = (
         text = error.strerror if isinstance(error, OSError) else str(error)
         made.close()
         made.directory = ""
-        made.problem = f"no control socket: {directory}: {text}; choose another with runtime-dir"
+        made.problem = (
+            f"no control socket: {directory}: {text}; set runtime-dir to another directory"
+        )
     except TakenError:
         made.close()
         raise
@@ -332,10 +328,10 @@ def claim(spec: MasterSpec, environ: Mapping[str, str], words: Sequence[str] = (
 
 
 def _open_directory(path: str) -> int:
-    """Make a runtime directory if need be; return its descriptor, which the caller closes."""
+    """Open the runtime directory, creating it if necessary. The caller closes it."""
     parent, _, name = path.rstrip("/").rpartition("/")
     if name in ("", ".", ".."):
-        raise safepath.UntrustedError("is not the path of a directory of its own")
+        raise safepath.UntrustedError("the path must end in a directory name")
     parent_fd = safepath.open_trusted(parent or "/", sticky=True, make=True)
     try:
         try:
@@ -343,20 +339,22 @@ def _open_directory(path: str) -> int:
         except FileExistsError:
             fd = os.open(name, DIRECTORY, dir_fd=parent_fd)
     except NotADirectoryError:
-        raise safepath.UntrustedError("is a link, or no directory") from None
+        raise safepath.UntrustedError("must be a directory and not a symlink") from None
     finally:
         os.close(parent_fd)
     status = os.fstat(fd)
     if not safepath.is_owned(status):
         os.close(fd)
         mine = status.st_uid in (0, os.geteuid())
-        others = "others can write to it" if mine else f"it belongs to uid {status.st_uid}"
+        others = (
+            "writable by other users" if mine else f"owned by another user (uid {status.st_uid})"
+        )
         raise safepath.UntrustedError(others)
     return _move_high(fd)
 
 
 def _move_high(fd: int) -> int:
-    from lowsuper.linux.native import move_high  # the client has no use for the extension
+    from lowsuper.linux.native import move_high  # clients do not need the C extension
 
     return move_high(fd)
 
@@ -365,8 +363,8 @@ def _move_high(fd: int) -> int:
 
 
 def _hash(file: str) -> int:
-    """Return the number that stands for a path, as in `process.killdomain`."""
-    from zlib import crc32  # the client has no use for it
+    """Return the CRC-32 of a path, which is also the hash used for kill domains."""
+    from zlib import crc32  # clients do not need zlib
 
     return crc32(file.encode("utf-8", "surrogateescape"))
 
@@ -380,13 +378,13 @@ def _open_lock(name: str, dir_fd: int) -> int:
     status = os.fstat(fd)
     if not stat.S_ISREG(status.st_mode) or not safepath.is_owned(status) or status.st_nlink > 1:
         os.close(fd)
-        raise safepath.UntrustedError(f"{name} is not a lock file of lowsuper's")
+        raise safepath.UntrustedError(f"{name} is not a valid lowsuper lock file")
     return fd
 
 
 def unlink(name: str, dir_fd: int) -> None:
-    """Remove a file that may be gone, or that a user we have become may not remove."""
+    """Remove a file, ignoring a missing file or a permission error."""
     try:
         os.unlink(name, dir_fd=dir_fd)
     except (FileNotFoundError, PermissionError):
-        return  # a master that has become another user may not; the next one cleans up
+        return  # expected after dropping privileges; the next master cleans up

@@ -1,7 +1,6 @@
-"""The protocol of the control socket: what is asked, and what a daemon looks like to who asks.
+"""Parse control requests and serialize responses, without any I/O.
 
-Pure: lines in, lines out. One JSON object a line each way; see lowsuper-control(7) for all of it.
-What is asked is looked at with suspicion, as whoever may connect can send anything.
+Each message is one JSON object on one line; see lowsuper-control(7). Requests are untrusted input.
 """
 
 from __future__ import annotations
@@ -19,10 +18,10 @@ if TYPE_CHECKING:
 
 
 SCHEMA = 1
-"""Of all answers; raised when a field goes or changes its meaning."""
+"""The protocol version, incremented when a field is removed or changes its meaning."""
 
 LONGEST_LINE = 64 * 1024
-"""Of a request, in bytes, its newline included."""
+"""The maximum size of a request, including the newline."""
 MOST_NAMES = 1000
 MOST_LINES = 10_000
 LONGEST_WAIT = 1e9  # seconds
@@ -39,10 +38,10 @@ BAD_REQUEST, UNKNOWN_VERB, UNKNOWN_NAME, NOT_PERMITTED, NOT_POSSIBLE, FAILED, TI
 )
 
 RUNNING, READY, STOPPED, EXITED = GOALS = ("running", "ready", "stopped", "exited")
-"""What `wait` waits for."""
+"""The states that a `wait` request can wait for."""
 
 ASKED = ("start", "stop", "restart", "try-restart", "reset-failed")
-"""The verbs that the master's machine takes for single daemons."""
+"""The per-daemon commands that the master state machine handles."""
 
 NEED_NAMES = (*ASKED, "signal", "wait")
 NEED_NAME = ("why", "logs", "adopt")
@@ -54,26 +53,25 @@ VERBS = (
 
 
 class RequestError(Exception):
-    """A request that is answered by an error.
+    """A request failed, and the client receives an error response.
 
     Args:
-        code: one of the words above.
-        message: a line for people.
+        code: A protocol error code, such as `BAD_REQUEST`.
+        message: A human-readable explanation.
     """
 
     def __init__(self, code: str, message: str) -> None:
-        """Keep both."""
         super().__init__(message)
         self.code, self.message = code, message
 
 
 class Request(Record):
-    """What somebody asks."""
+    """A parsed and validated control request."""
 
     verb: str
     names: tuple[str, ...] = ()
     name: str = ""
-    goal: str = ""  # of wait
+    goal: str = ""  # the state that `wait` waits for
     timeout: Ns | None = None
     past: tuple[tuple[str, RunId], ...] = ()
     signal: int = 0
@@ -82,29 +80,29 @@ class Request(Record):
     pid: int = 0
     kill: bool = False
     wait: bool = False
-    watch: bool = False  # what goes on, and begin nothing
+    watch: bool = False  # report shutdown progress without requesting a shutdown
 
 
 # Requests.
 
 
 def parse_request(line: bytes) -> Request:
-    """Return what a line asks; members that it does not know are left out.
+    """Parse a request line, ignoring unknown fields.
 
     Raises:
-        RequestError: it is no request.
+        RequestError: The request is invalid.
     """
     try:
         fields = decode(line.decode())
     except (ValueError, RecursionError) as error:
-        raise RequestError(BAD_REQUEST, f"not a line of JSON: {error}"[:200]) from None
+        raise RequestError(BAD_REQUEST, f"invalid JSON: {error}"[:200]) from None
     if not isinstance(fields, dict):
-        raise RequestError(BAD_REQUEST, 'not an object: a request is {"do": VERB, ...}')
+        raise RequestError(BAD_REQUEST, 'expected an object such as {"do": "status"}')
     verb = fields.get("do")
     if not isinstance(verb, str):
-        raise RequestError(BAD_REQUEST, "do: there is no verb")
+        raise RequestError(BAD_REQUEST, "do: expected a command name")
     if verb not in VERBS:
-        raise RequestError(UNKNOWN_VERB, f"there is no verb {quote(verb)}")
+        raise RequestError(UNKNOWN_VERB, f"unknown command {quote(verb)}")
     request = Request(
         verb,
         names=_take_names(fields.get("names")),
@@ -121,13 +119,13 @@ def parse_request(line: bytes) -> Request:
         watch=_take_bool(fields, "watch"),
     )
     if verb in NEED_NAMES and not request.names:
-        raise RequestError(BAD_REQUEST, f"{verb}: names: at least one is needed")
+        raise RequestError(BAD_REQUEST, f"{verb}: names: at least one name is required")
     if verb in NEED_NAME and not request.name:
-        raise RequestError(BAD_REQUEST, f"{verb}: name: there is none")
+        raise RequestError(BAD_REQUEST, f"{verb}: name: missing required field")
     if verb == "adopt" and not request.pid:
-        raise RequestError(BAD_REQUEST, "adopt: pid: there is none")
+        raise RequestError(BAD_REQUEST, "adopt: pid: missing required field")
     if verb == "signal" and not request.signal:
-        raise RequestError(BAD_REQUEST, "signal: there is none")
+        raise RequestError(BAD_REQUEST, "signal: missing required field")
     return request
 
 
@@ -141,23 +139,23 @@ def _take_names(value: object) -> tuple[str, ...]:
     if isinstance(value, str):
         value = [value]
     if not isinstance(value, list) or not all(isinstance(name, str) for name in value):
-        raise _refuse("names", "not a list of texts")
+        raise _refuse("names", "expected a list of strings")
     if len(value) > MOST_NAMES:
-        raise _refuse("names", f"more than {MOST_NAMES}; a pattern such as * is shorter")
+        raise _refuse("names", f"too many names (maximum {MOST_NAMES}); use a pattern such as *")
     return tuple(value)
 
 
 def _take_text(fields: dict[str, object], key: str) -> str:
     value = fields.get(key, "")
     if not isinstance(value, str):
-        raise _refuse(key, "not a text")
+        raise _refuse(key, "expected a string")
     return value
 
 
 def _take_bool(fields: dict[str, object], key: str) -> bool:
     value = fields.get(key, False)
     if not isinstance(value, bool):
-        raise _refuse(key, "neither true nor false")
+        raise _refuse(key, "expected true or false")
     return value
 
 
@@ -166,7 +164,7 @@ def _take_number(fields: dict[str, object], key: str, most: int) -> int | None:
     if value is None:
         return None
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= most:
-        raise _refuse(key, f"not a whole number from 0 to {most}")
+        raise _refuse(key, f"expected an integer from 0 to {most}")
     return value
 
 
@@ -174,9 +172,9 @@ def _take_time(value: object) -> Ns | None:
     if value is None:
         return None
     if not isinstance(value, int | float) or isinstance(value, bool):
-        raise _refuse("timeout", "neither a number of seconds nor null")
-    if not 0 <= value <= LONGEST_WAIT:  # nor NaN
-        raise _refuse("timeout", f"not between 0 and {LONGEST_WAIT:g}")
+        raise _refuse("timeout", "expected a number of seconds or null")
+    if not 0 <= value <= LONGEST_WAIT:  # also rejects NaN
+        raise _refuse("timeout", f"must be between 0 and {LONGEST_WAIT:g}")
     return int(value * SECOND)
 
 
@@ -184,7 +182,7 @@ def _take_goal(value: object) -> str:
     if value is None:
         return READY
     if value not in GOALS:
-        raise _refuse("for", f"none of {', '.join(GOALS)}")
+        raise _refuse("for", f"must be one of {', '.join(GOALS)}")
     return str(value)
 
 
@@ -194,9 +192,9 @@ def _take_past(value: object) -> tuple[tuple[str, RunId], ...]:
     if not isinstance(value, dict) or not all(
         isinstance(run, int) and not isinstance(run, bool) for run in value.values()
     ):
-        raise _refuse("past", "not an object of a run for each name")
+        raise _refuse("past", "expected an object that maps daemon names to run IDs")
     if len(value) > MOST_NAMES:
-        raise _refuse("past", f"more than {MOST_NAMES}")
+        raise _refuse("past", f"too many entries (maximum {MOST_NAMES})")
     return tuple(value.items())
 
 
@@ -204,15 +202,15 @@ def _take_signal(value: object) -> int:
     if value is None:
         return 0
     if not isinstance(value, int | str) or isinstance(value, bool):
-        raise _refuse("signal", "neither a name nor a number")
+        raise _refuse("signal", "expected a signal name or number")
     try:
         return parse_signal(str(value)[:40])
     except ValueError as error:
-        raise _refuse("signal", f"{quote(str(value))} {error}") from None
+        raise _refuse("signal", f"{quote(str(value))}: {error}") from None
 
 
 def quote(text: str) -> str:
-    """Return a text as a message can show it."""
+    """Quote a string for an error message, truncating it to 60 characters."""
     return encode(text if len(text) <= 60 else text[:60] + "...")
 
 
@@ -220,14 +218,14 @@ def quote(text: str) -> str:
 
 
 def has_pattern(name: str) -> bool:
-    """Return whether a name stands for those that are like it."""
+    """Return whether a name contains shell wildcards."""
     return any(mark in name for mark in "*?[")
 
 
 def matches(pattern: str, name: str) -> bool:
-    """Return whether a name is like a shell pattern: `*`, `?`, `[a-z]`, `[!a-z]`.
+    """Return whether a name matches a shell pattern: `*`, `?`, `[a-z]`, `[!a-z]`.
 
-    The time is at most the product of both lengths, whatever the pattern.
+    The worst-case time is proportional to the product of the two lengths.
     """
     at = place = 0
     star = star_place = -1
@@ -246,7 +244,7 @@ def matches(pattern: str, name: str) -> bool:
 
 
 def _match_one(pattern: str, at: int, char: str) -> tuple[bool, int]:
-    """Return whether the next part of a pattern stands for a character, and where it ends."""
+    """Match `char` against one pattern element; return the result and the next index."""
     if at >= len(pattern) or pattern[at] == "*":
         return False, at
     if pattern[at] == "?":
@@ -271,12 +269,12 @@ def _match_one(pattern: str, at: int, char: str) -> tuple[bool, int]:
 def resolve_names(
     names: Collection[str], specs: Mapping[str, DaemonSpec]
 ) -> Generator[bytes, None, list[str]]:
-    """Return the daemons that names stand for; give nothing but time, as this may take long.
+    """Resolve names, groups and patterns to unique daemon names.
 
-    A name is that of a daemon, or of a group, or a pattern. None comes twice.
+    This can be slow, so it yields empty chunks to let the event loop run.
 
     Raises:
-        RequestError: there is nothing that a name stands for.
+        RequestError: A name matches no daemon.
     """
     given: dict[str, None] = {}
     for name in names:
@@ -287,28 +285,28 @@ def resolve_names(
         else:
             found = [each for each, spec in specs.items() if name in spec.groups]
             if not found and has_pattern(name) and len(name) <= 200:
-                for number, each in enumerate(tuple(specs)):  # they may change meanwhile
+                for number, each in enumerate(tuple(specs)):  # a reload may change `specs`
                     if matches(name, each):
                         found.append(each)
                     if number % 32 == 31:
                         yield b""
             if not found:
-                what = "no daemon is like" if has_pattern(name) else "there is no daemon"
+                what = "no daemon matches" if has_pattern(name) else "unknown daemon"
                 raise RequestError(UNKNOWN_NAME, f"{what} {quote(name)}")
         given.update(dict.fromkeys(found))
         yield b""
     return [*given]
 
 
-# Answers.
+# Responses.
 
 
 def answer(**fields: object) -> bytes:
-    """Return the line of an answer."""
+    """Serialize a success response as a JSON line."""
     return f"{encode({'schema': SCHEMA, 'ok': True, **fields})}\n".encode()
 
 
 def refusal(error: RequestError, **fields: object) -> bytes:
-    """Return the line of an answer that is an error."""
+    """Serialize an error response as a JSON line."""
     told = {"schema": SCHEMA, "ok": False, "error": error.code, "message": error.message}
     return f"{encode({**told, **fields})}\n".encode()

@@ -1,14 +1,13 @@
-"""The configuration, read again by a process of its own, which hands it back to the master.
+"""Reread the configuration in a worker process and pass the result to the master.
 
-Files may hang, commands take their time, and to make sense of thousands of daemons takes a while:
-none of that is the loop's business. The process is a fork, see `control.worker`, so it knows what
-is in force, and of a daemon that is the same it hands back the name alone. What comes is taken in
-pieces, so that others are served in between.
+Reading files, running commands and parsing thousands of daemons must not block the event loop. The
+worker is a fork (see `control.worker`), so it has the active configuration and sends only the name
+of each unchanged daemon. The master deserializes the result in batches between other events.
 """
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # `signal` takes long to import
+import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 import os
 from _io import BytesIO
 from _pickle import Unpickler, UnpicklingError, dumps
@@ -33,19 +32,19 @@ if TYPE_CHECKING:
     Read = Callable[[], MasterSpec]
     Take = Callable[[MasterSpec | None, list[str]], None]
 
-PATIENCE: Ns = 60 * SECOND  # for all files and commands together; each of them has its own limit
-MOST = 8  # processes that were given up, and hang yet
-PART = 100  # daemons that are taken at once
-KEY = "reading\0"  # of a timer; no daemon has a name with such a character
+PATIENCE: Ns = 60 * SECOND  # total; each file and command also has its own timeout
+MOST = 8  # includes killed workers that have not exited yet
+PART = 100  # daemons per batch
+KEY = "reading\0"  # the NUL prevents a clash with a daemon name
 
 
 def dump(value: object) -> bytes:
-    """Return something for `load`."""
+    """Serialize a value for `load`."""
     return dumps(value)
 
 
 def pack(spec: MasterSpec, known: Mapping[str, DaemonSpec]) -> Iterator[bytes]:
-    """Give a configuration for `unpack`; of daemons that are among the `known` ones the names."""
+    """Serialize a configuration in batches. Daemons unchanged from `current` are sent by name."""
     daemons = spec.daemons
     yield dump(spec.replace(daemons=()))
     for start in range(0, len(daemons), PART):
@@ -54,21 +53,19 @@ def pack(spec: MasterSpec, known: Mapping[str, DaemonSpec]) -> Iterator[bytes]:
     yield dump(None)
 
 
-def load(file: BytesIO) -> Any:  # noqa: ANN401  # whatever was dumped
-    """Return the next thing in what comes from a fork of this process, and from nobody else.
+def load(file: BytesIO) -> Any:  # noqa: ANN401  # any pickled value
+    """Unpickle the next value. The data must come from a fork of this process.
 
     Raises:
-        EOFError, UnpicklingError: it was not written to its end.
+        EOFError, UnpicklingError: The data is truncated.
     """
     return Unpickler(file).load()
 
 
 def unpack(file: BytesIO, known: Mapping[str, DaemonSpec]) -> Generator[bytes, None, MasterSpec]:
-    """Give nothing but time; return the configuration that `pack` has given.
+    """Deserialize the output of `pack`, yielding to the event loop between batches.
 
-    Args:
-        file: see `load`, whose errors come here, too.
-        known: the same daemons.
+    `current` must be the mapping that was passed to `pack`. Errors from `load` propagate.
     """
     spec: MasterSpec = load(file)
     daemons: list[DaemonSpec] = []
@@ -79,28 +76,27 @@ def unpack(file: BytesIO, known: Mapping[str, DaemonSpec]) -> Generator[bytes, N
 
 
 class Reader:
-    """Reads the configuration for one master, once at a time."""
+    """Reads the configuration in a worker process, one read at a time."""
 
     def __init__(self, loop: Loop, read: Read, take: Take) -> None:
-        """Begin with nothing to do.
+        """Register the callbacks.
 
         Args:
-            loop: calls back.
-            read: returns what the files say now, and changes nothing; called in the other process.
-            take: gets that and lines about what is odd in it; or None, and those that say why.
+            read: Parses the configuration without side effects. It runs in the worker.
+            on_result: Receives the configuration and its warnings, or None and the errors.
         """
         self._loop, self._read, self._take = loop, read, take
         self._aside: Aside | None = None
-        self._count = 0  # processes that are there
+        self._count = 0  # workers that have not exited
         self._parts: list[bytes] = []
         self._known: dict[str, DaemonSpec] = {}
 
     def begin(self, before: MasterSpec, started: Mapping[str, DaemonSpec]) -> None:
-        """Read it; what was being read is given up.
+        """Start reading the configuration, cancelling any read in progress.
 
         Args:
-            before: the configuration in force.
-            started: each daemon that is there as it was last started, by name.
+            active: The active configuration.
+            started: The specification with which each daemon was last started.
         """
         self.close()
         self._known = {each.name: each for each in before.daemons}
@@ -110,20 +106,22 @@ class Reader:
             return _work(self._read, before, started, self._known)
 
         if self._count >= MOST:
-            self._take(None, [f"{MOST} processes that were to read the configuration hang yet"])
+            self._take(
+                None, [f"cannot read the configuration: {MOST} earlier reads are still blocked"]
+            )
             return
         try:
             self._aside = Aside(self._loop, work, self._on_output, self._on_end)
         except KernelError:
-            # There can be no other process. What is wrong with that may be mended in the files, so
-            # all wait until they are read here.
+            # The new configuration may fix the cause of the fork failure, so read it in this
+            # process even though that blocks the event loop.
             self._finish(*_read_here(self._read, before, started))
             return
         self._count += 1
         self._loop.set_timer(KEY, self._loop.now() + PATIENCE, self._be_late)
 
     def close(self) -> None:
-        """Read it no further; nobody gets anything."""
+        """Cancel the read in progress without calling `on_result`."""
         self._loop.cancel_timer(KEY)
         if self._aside is not None:
             self._aside.close()
@@ -135,32 +133,32 @@ class Reader:
         self._take(spec, lines)
 
     def _be_late(self) -> None:
-        self._finish(None, [f"the configuration: {late(PATIENCE)}"])
+        self._finish(None, [f"cannot read the configuration: {late(PATIENCE)}"])
 
     def _on_end(self) -> None:
         self._count -= 1
 
     def _on_output(self) -> None:
         aside = self._aside
-        assert aside is not None, "it was closed"
+        assert aside is not None, "the worker is already closed"
         try:
             while data := aside.read():
                 self._parts.append(data)
         except OSError as error:
-            self._finish(None, [f"the configuration was read, but did not arrive: {error}"])
+            self._finish(None, [f"cannot receive the configuration from the worker: {error}"])
             return
         if data is None:
             self._go_on(self._unpack(BytesIO(b"".join(self._parts))))
             self._parts = []
 
     def _go_on(self, steps: Iterator[bytes]) -> None:
-        """Take the next piece of what has come, and others in the next turns."""
+        """Deserialize one batch, and schedule the next for the following loop iteration."""
         try:
             next(steps)
         except StopIteration:
             return
         except (EOFError, UnpicklingError):
-            self._finish(None, ["the process that was to read the configuration has ended"])
+            self._finish(None, ["cannot read the configuration: the worker exited unexpectedly"])
             return
         self._loop.set_timer(KEY, self._loop.now(), lambda: self._go_on(steps))
 
@@ -183,7 +181,7 @@ class Reader:
 def _read_here(
     read: Read, before: MasterSpec, started: Mapping[str, DaemonSpec]
 ) -> tuple[MasterSpec | None, list[str]]:
-    """Return the configuration and what is odd in it; or None, and the lines that say why."""
+    """Return the configuration and its new warnings, or None and the errors."""
     from lowsuper.config.wording import explain, format_problem
     from lowsuper.core.changes import find_new_warnings, require_text
 
@@ -201,12 +199,12 @@ def _work(
     started: Mapping[str, DaemonSpec],
     known: Mapping[str, DaemonSpec],
 ) -> Iterator[bytes]:
-    """Read the configuration: this is what the process does."""
+    """Read and serialize the configuration. This runs in the worker process."""
     there, users = ports.list_ports(), passwd.keep_answers()
     try:
         spec, lines = _read_here(read, before, started)
-    except Exception as error:  # it is no better in the log of nobody
-        yield dump(([f"the configuration cannot be read: {format_traceback(error)}"], None))
+    except Exception as error:  # the worker has no log, so send the traceback to the master
+        yield dump(([f"cannot read the configuration: {format_traceback(error)}"], None))
         return
     if spec is None:
         yield dump((lines, None))
@@ -216,6 +214,6 @@ def _work(
     yield dump(users)
     yield from pack(spec, known)
     if found != there:
-        # They are free when this ends, so the master takes them before it ends this.
+        # Keep the new ports reserved. The master kills this worker after it has bound them.
         os.close(CHANNEL_FD)
         _signal.pause()

@@ -1,8 +1,8 @@
-"""Who is at the other end of the control socket, and what it may ask.
+"""Identify control socket clients and determine which commands they may run.
 
-Root, the user that the master is (or will be) and the one of `control-owner` may ask everything,
-others what `control-allow` gives to them or to one of their groups. The kernel says who it was that
-connected, and with which groups: see SO_PEERCRED and SO_PEERGROUPS in unix(7).
+Root, the master's user (before and after dropping privileges) and `control-owner` may run every
+command. Other users may run those that `control-allow` grants to them or their groups. Credentials
+come from the kernel; see SO_PEERCRED and SO_PEERGROUPS in unix(7).
 """
 
 from __future__ import annotations
@@ -28,26 +28,26 @@ _GID = Struct("I")
 
 
 class Peer(Record):
-    """Who has connected."""
+    """The credentials and permitted commands of a connected client."""
 
-    pid: int  # 0: it is in another pid namespace
+    pid: int  # 0 if the client is in another pid namespace
     uid: int
-    verbs: frozenset[str] | None  # what it may ask; None: everything
+    verbs: frozenset[str] | None  # None permits every command
 
     def permits(self, verb: str) -> bool:
-        """Return whether it may ask this."""
+        """Return whether the client may run a command."""
         return self.verbs is None or verb in self.verbs
 
 
 class Rights(Record):
-    """Who may ask what."""
+    """The control commands that each user and group may run."""
 
-    owners: frozenset[int]  # users who may ask everything
+    owners: frozenset[int]  # uids that may run every command
     users: tuple[tuple[int, tuple[str, ...]], ...] = ()
     groups: tuple[tuple[int, tuple[str, ...]], ...] = ()
 
     def verbs_of(self, uid: int, groups: frozenset[int]) -> frozenset[str] | None:
-        """Return what a user with these groups may ask; None: everything."""
+        """Return the commands that a user may run, or None if all are permitted."""
         if uid in self.owners:
             return None
         verbs: list[str] = []
@@ -59,14 +59,12 @@ class Rights(Record):
 
 
 def resolve_rights(spec: MasterSpec, identity: Identity | None = None) -> Rights:
-    """Return who may ask what.
+    """Build the access rules from `control-owner` and `control-allow`.
 
-    Args:
-        spec: the configuration.
-        identity: whom the master becomes; None: nobody else.
+    `identity` is the user that the master will switch to, if any.
 
     Raises:
-        PlanError: there is no user or group of a name.
+        PlanError: A user or group is unknown.
     """
     owners = {0, os.geteuid()}
     if identity is not None:
@@ -82,10 +80,10 @@ def resolve_rights(spec: MasterSpec, identity: Identity | None = None) -> Rights
 
 
 def resolve_owner(spec: MasterSpec, identity: Identity | None) -> tuple[int, int]:
-    """Return whose the socket file is; -1: as it is made.
+    """Return the uid and gid for the socket file; -1 leaves an ID unchanged.
 
     Raises:
-        PlanError: there is no user or group of a name.
+        PlanError: A user or group is unknown.
     """
     if spec.control_owner is None:
         return (-1, -1) if identity is None else (identity.uid, identity.gid)
@@ -95,7 +93,7 @@ def resolve_owner(spec: MasterSpec, identity: Identity | None) -> tuple[int, int
 
 
 def _resolve(spec: MasterSpec, key: str, who: str) -> int:
-    """Return the number of a user, or of a group given as `@group`."""
+    """Resolve a user name to its uid, or `@group` to its gid."""
     try:
         return find_group_number(who[1:]) if who.startswith("@") else find_user_number(who)
     except PlanError as error:
@@ -106,10 +104,10 @@ def _resolve(spec: MasterSpec, key: str, who: str) -> int:
 
 
 def identify(connected: socket, rights: Rights) -> Peer:
-    """Return who has connected.
+    """Return the credentials and permitted commands of a socket's peer.
 
     Raises:
-        OSError: it is gone.
+        OSError: The client has disconnected.
     """
     pid, uid, gid = unix.peer_credentials(connected)
     groups = {gid}

@@ -1,6 +1,6 @@
-"""The masters that run, and how to reach them: what the command line asks.
+"""Find running masters and connect to their control sockets.
 
-It reads what `control.instance` writes, and loads nothing of the master.
+This module reads the files that `control.instance` writes. It imports none of the master's code.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 VARIABLE = "LOWSUPER_RUNTIME_DIR"
 ROOTS_DIRECTORY = "/run/lowsuper"
 
-LONGEST_PATH = 107  # of a socket: see unix(7)
-PATIENCE = 2.0  # seconds that a master that is dying gets to let go of its lock
+LONGEST_PATH = 107  # see unix(7)
+PATIENCE = 2.0  # seconds to wait for an exiting master to release its lock
 PAUSE = 0.01
 MAX_TEXT = 8192
 
@@ -37,7 +37,7 @@ FLOCK = Struct("hhqqi4x")  # struct flock: type, whence, start, length, pid
 
 
 def find_directory(environ: Mapping[str, str], wanted: str | None = None) -> str:
-    """Return where instances are, or "": the option, its variable, or what is usual."""
+    """Return the runtime directory: `configured`, LOWSUPER_RUNTIME_DIR, the default, or ""."""
     if wanted is not None:
         return wanted
     if environ.get(VARIABLE):
@@ -50,7 +50,7 @@ def find_directory(environ: Mapping[str, str], wanted: str | None = None) -> str
 
 
 def find_others(environ: Mapping[str, str], wanted: str | None = None) -> list[str]:
-    """Return where else an ordinary user may have masters: see `user_directories`."""
+    """Return the other runtime directories in which a non-root user may have masters."""
     if wanted is not None or environ.get(VARIABLE) or os.geteuid() == 0:
         return []
     from lowsuper.linux.statedir import user_directories
@@ -62,16 +62,16 @@ def find_others(environ: Mapping[str, str], wanted: str | None = None) -> list[s
 
 
 class Holder(Record):
-    """What a lock file says."""
+    """The master that is recorded in a lock file."""
 
-    pid: int  # of the master; 0: it does not run, or not in our pid namespace
-    file: str = ""  # the configuration; "": it was given by options only
-    name: str = ""  # of the instance
-    typed: str = ""  # the configuration, as below
+    pid: int  # 0 if the master has exited or is in another pid namespace
+    file: str = ""  # the configuration file, or "" if there is none
+    name: str = ""  # the instance name
+    typed: str = ""  # the configuration path before symlink resolution
 
 
 def read_holder(name: str, dir_fd: int) -> Holder:
-    """Return what is written in a lock file, if the process that wrote it still runs."""
+    """Read a lock file. The returned pid is 0 unless the recorded process is running."""
     try:
         fd = os.open(name, READ, dir_fd=dir_fd)
     except FileNotFoundError:
@@ -92,7 +92,7 @@ def _parse_holder(data: bytes) -> Holder:
 
 
 def escape(text: str) -> str:
-    """Return a path as one line of a lock file."""
+    """Escape backslashes and newlines so that a path fits on one line of a lock file."""
     return text.replace("\\", "\\\\").replace("\n", "\\n")
 
 
@@ -104,31 +104,28 @@ def _unescape(text: str) -> str:
 
 
 class Instance(Record):
-    """A master that runs."""
+    """A running master found in the runtime directory."""
 
     name: str
-    pid: int  # 0: it is in another pid namespace, or not to be seen
-    file: str  # its configuration; "": it was given by options only
-    socket: str  # the path of its control socket; "": it has none in the runtime directory
-    typed: str = ""  # the configuration by the links that led to it; "": there were none
+    pid: int  # 0 if the master is in another pid namespace or otherwise hidden
+    file: str  # the configuration file, or "" if there is none
+    socket: str  # the control socket path, or "" if it is not in the runtime directory
+    typed: str = ""  # `file` before symlink resolution, or "" if identical
 
 
 def name_file(path: str) -> str:
-    """Return the path of a configuration file as its master knows it."""
+    """Normalize a configuration path in the same way as the master does."""
     return os.path.abspath(path) if os.path.islink(path) else os.path.realpath(path)
 
 
 def find_instances(directory: str | None = None) -> list[Instance]:
-    """Return the masters of a runtime directory that run, by name.
+    """Return the running masters in a runtime directory, sorted by name.
 
-    Who may not look into the locks of another user learns only which sockets there are, and who
-    listens to them.
-
-    Args:
-        directory: None: the usual one.
+    If a lock file is not readable, only the socket path and the listener's pid are reported. None
+    selects the default directory.
 
     Raises:
-        KernelError: it cannot be read; that there is none is no error.
+        KernelError: The directory exists but cannot be read.
     """
     directory = find_directory(os.environ) if directory is None else directory
     if not directory:
@@ -168,7 +165,7 @@ def _find_instance(name: str, directory: str, dir_fd: int) -> Instance | None:
         end = monotonic() + PATIENCE
         while is_locked(fd):
             holder = _parse_holder(os.pread(fd, MAX_TEXT, 0))
-            # Race: the lock is taken first, and then the name is written.
+            # Race: the master writes its pid only after acquiring the lock.
             if holder.pid or (holder.name and monotonic() >= end):
                 return Instance(name, holder.pid, holder.file, socket, holder.typed)
             if monotonic() >= end:
@@ -180,11 +177,11 @@ def _find_instance(name: str, directory: str, dir_fd: int) -> Instance | None:
 
 
 def _ask_socket(name: str, path: str) -> Instance | None:
-    """Return what a socket alone tells of an instance; None: nobody listens there."""
+    """Identify a master by connecting to its socket; return None if nothing is listening."""
     try:
         connected = connect(path)
     except PermissionError:
-        return Instance(name, 0, "", path)  # whether anybody listens is not for us to know
+        return Instance(name, 0, "", path)  # assume that it is running
     except OSError:
         return None
     try:
@@ -194,14 +191,14 @@ def _ask_socket(name: str, path: str) -> Instance | None:
 
 
 def is_locked(fd: int) -> bool:
-    """Return whether another has the lock of an open file, without taking it."""
+    """Return whether another process holds a lock on the file, without acquiring it."""
     asked = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, FLOCK.pack(fcntl.F_WRLCK, 0, 0, 0, 0))
     kind: int = FLOCK.unpack(asked)[0]
     return kind != fcntl.F_UNLCK
 
 
 def select(found: Iterable[Instance], path: str) -> list[Instance]:
-    """Return the instances that run a file, else those that did when links led to another one."""
+    """Select the masters that use a configuration file, by resolved or else unresolved path."""
     found = list(found)
     file, typed = name_file(path), os.path.abspath(path)
     return [each for each in found if each.file == file] or [
@@ -210,31 +207,27 @@ def select(found: Iterable[Instance], path: str) -> list[Instance]:
 
 
 def find_pid(file: str, directory: str | None = None) -> int:
-    """Return the pid of the master that runs a configuration file; 0: none does.
+    """Return the pid of the master that uses a configuration file, or 0 if there is none.
 
-    With a jail that is the process outside, which was launched. A pid is a number only: open a
-    pidfd of it and ask again before something is done to it.
-
-    Args:
-        file: its path.
-        directory: the runtime directory; None: the usual one.
+    For a jailed master, this is the process outside the jail. Pids can be reused, so open a pidfd
+    and repeat the lookup before sending a signal. None selects the default runtime directory.
 
     Raises:
-        LowsuperError: several do, under names that were chosen.
-        KernelError: the runtime directory cannot be read.
+        LowsuperError: Several masters use the file under different instance names.
+        KernelError: The runtime directory cannot be read.
     """
     found = select((each for each in find_instances(directory) if each.pid), file)
     if len(found) > 1:
         names = ", ".join(f"{each.name} (pid {each.pid})" for each in found)
-        raise LowsuperError(f"{file} is run by several masters: {names}")
+        raise LowsuperError(f"{file} is used by several masters: {names}")
     return found[0].pid if found else 0
 
 
 def connect(path: str) -> _socket.socket:
-    """Return a socket that is connected to a control socket, however long its path is.
+    """Connect to a control socket, even if its path exceeds the sun_path limit.
 
     Raises:
-        OSError: ENOENT, there is none; ECONNREFUSED, nobody listens any more; EACCES.
+        OSError: The socket is missing (ENOENT), stale (ECONNREFUSED) or inaccessible (EACCES).
     """
     made = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
     dir_fd = -1

@@ -1,15 +1,14 @@
-"""The server of the control socket: many clients, none of whom the master ever waits for.
+"""The non-blocking control socket server.
 
-All connections are in an epoll of their own, which is one descriptor of the loop. In one turn of
-the loop they share a budget of time; what is left over is ready again in the next turn, so daemons
-are looked after in between. An answer is a generator that is asked for the next piece only when
-the client has taken the one before: a slow client costs its place and no more than one piece.
+All connections share a separate epoll instance, which the event loop watches as one descriptor.
+They also share a time budget per loop iteration, so clients cannot delay supervision. A response is
+a generator that advances only after its previous chunk was sent. A slow client therefore holds one
+connection slot and at most one chunk.
 
-Everything is bounded: connections in all and for each user, the line of a request, what is kept of
-events for those that read slowly. Descriptors that somebody sends along are closed by the kernel,
-as none are asked for.
+The number of connections (total and per user), the request size and the event buffer are all
+limited. Ancillary data is never read, so the kernel closes any descriptors that a client sends.
 
-`control.answers` has what is answered.
+The request handlers are in `control.handlers`.
 """
 
 from __future__ import annotations
@@ -52,46 +51,46 @@ if TYPE_CHECKING:
     from lowsuper.linux.loop import Loop
 
     Job = Iterator[bytes | int]
-    """The pieces of an answer, and `PARK`, `LATER` or `PASS` in between."""
+    """A generator of response chunks, which may also yield `PARK`, `LATER` or `FORWARD`."""
 
     class Answers(Protocol):
-        """What is answered."""
+        """The interface through which the server dispatches requests."""
 
         @property
         def is_settled(self) -> bool:
-            """Return whether all is done that was posted."""
+            """Whether the supervisor has processed all queued events."""
 
         def begin(self, request: Request, connection: Connection) -> Job:
-            """Return the job that answers a request."""
+            """Return the job that generates the response to a request."""
 
         def pass_on(self, connection: _socket.socket, peer: Peer, data: bytes) -> None:
-            """Let somebody else serve a connection, which stays the caller's to close.
+            """Forward a connection to another process. The caller still closes its own copy.
 
-            Args:
-                connection: with its client.
-                peer: who that is.
-                data: what has been read of it and not been answered.
+            `data` is the input that has been read but not yet handled.
             """
 
 
 PARK, LATER, PASS = 0, 1, 2
-"""What a job gives in place of a piece: it goes on once it is woken; in the first turn in which all
-that was posted has been settled; and the connection is to be passed on."""
+"""Values that a job can yield instead of a chunk.
 
-MOST = 256  # connections
-RESERVED = 8  # of them for root
-MOST_OF_USER = 32  # other than root
-BUDGET: Ns = 500_000  # of one turn; half of it for reading
+`PARK` suspends the job until `wake` is called. `LATER` suspends it until the supervisor has
+processed all queued events. `FORWARD` passes the connection to another process.
+"""
+
+MOST = 256
+RESERVED = 8  # connection slots
+MOST_OF_USER = 32  # does not apply to root
+BUDGET: Ns = 500_000  # per loop iteration; at most half is spent on reading
 READ_BYTES = 16 * 1024
-PIECE = 64 * 1024  # of one send; what is more comes after others had their turn
+PIECE = 64 * 1024  # bytes sent to one client before serving the others
 OUT, HANGUP = select.EPOLLOUT, select.EPOLLHUP | select.EPOLLERR
 SEND = _socket.MSG_DONTWAIT | _socket.MSG_NOSIGNAL
-HELLO = b'{"do":"hello"}\n'  # the request with which the next program answers `reexec`
-KEY = "control\0"  # of timers; no daemon has a name with such a character
+HELLO = b'{"do":"hello"}\n'  # replaces a pending `reexec` request after the exec
+KEY = "control\0"  # the NUL prevents a clash with a daemon name
 
 
 class Connection:
-    """One client."""
+    """A client's socket, buffers and current request."""
 
     __slots__ = (
         "_server", "data", "ends", "fd", "is_parked", "is_waiting", "is_woken", "job", "line",
@@ -99,32 +98,32 @@ class Connection:
     )  # fmt: skip
 
     def __init__(self, server: Server, socket: _socket.socket, peer: Peer, data: bytes) -> None:
-        """Begin with what has been read already."""
+        """Wrap a client socket. `data` is input that has already been read."""
         self._server = server
         self.socket, self.fd, self.peer = socket, socket.fileno(), peer
         self.data = bytearray(data)
-        self.line = b""  # the request that is answered
+        self.line = b""  # the current request
         self.out: deque[bytes | memoryview] = deque()
         self.job: Job | None = None
-        self.since: Ns = 0  # when it began
+        self.since: Ns = 0  # when the current request started
         self.pending: dict[str, RunId] | None = None  # the daemons that `wait` still waits for
-        self.is_parked = False  # the job waits for `wake`
-        self.is_woken = False  # while it did not
-        self.is_waiting = False  # it is in line for its turn
-        self.ends = False  # it is closed when all is written
+        self.is_parked = False  # the job is suspended until `wake` is called
+        self.is_woken = False  # `wake` was called while the job was not suspended
+        self.is_waiting = False  # the job is in the run queue or deferred
+        self.ends = False  # close the connection when all output is sent
         self.mask = READ
 
     def park(self) -> None:
-        """Keep the job until somebody wakes it."""
+        """Suspend the job until `wake` is called."""
         if self.is_woken:
-            # Race: it had looked already, and gave the time to others before it parked.
+            # Race: `wake` was called after the job checked its condition.
             self.is_woken = False
             self._server.put_in_line(self)
         else:
             self.is_parked = True
 
     def wake(self) -> None:
-        """Let the parked job go on in one of the next turns."""
+        """Schedule the suspended job to resume."""
         if self.is_parked:
             self.is_parked = False
             self._server.put_in_line(self)
@@ -133,21 +132,15 @@ class Connection:
 
 
 class Server:
-    """Serves clients. The listening socket and the rights are the caller's."""
+    """Serves control connections. The caller owns the listening socket."""
 
     def __init__(self, loop: Loop, answers: Answers, rights: Callable[[], Rights]) -> None:
-        """Begin without a client.
-
-        Args:
-            loop: that this is one descriptor of.
-            answers: what is answered.
-            rights: returns who may ask what.
-        """
+        """Register with the event loop. `permissions` returns the current access rules."""
         self._loop, self._answers, self._rights = loop, answers, rights
         self._connections: dict[int, Connection] = {}
-        self._users: dict[int, int] = {}  # how many connections each has
-        self._line: deque[Connection] = deque()  # jobs that can go on
-        self._later: list[Connection] = []  # when all is settled
+        self._users: dict[int, int] = {}  # connection count by uid
+        self._line: deque[Connection] = deque()  # jobs that are ready to run
+        self._later: list[Connection] = []  # jobs that yielded LATER
         self._wake_fd = move_high(os.eventfd(1, os.EFD_CLOEXEC | os.EFD_NONBLOCK))
         self._is_awake = False
         self._epoll = select.epoll(flags=select.EPOLL_CLOEXEC)
@@ -160,10 +153,10 @@ class Server:
     # Connections.
 
     def greet(self, client: _socket.socket) -> None:
-        """Serve somebody who has just connected, or say why not; it is ours to close."""
+        """Take ownership of a new connection, and serve it or reject it with an error."""
         try:
             peer = identify(client, self._rights())
-        except OSError:  # it is gone
+        except OSError:  # the client has disconnected
             client.close()
             return
         problem = self._judge(peer)
@@ -174,29 +167,26 @@ class Server:
         self.take(client, peer)
 
     def is_about_to_have_room(self) -> bool:
-        """Return whether it is full only of clients that are gone: the next turn drops them."""
+        """Return whether the server is full but will drop a disconnected client shortly."""
         if len(self._connections) < self._most - RESERVED:
             return False
         return any(mask & HANGUP for _, mask in self._epoll.poll(0, MOST))
 
     def _judge(self, peer: Peer) -> RequestError | None:
-        """Return why somebody is not let in."""
+        """Return the error with which to reject a client, or None to accept it."""
         if peer.verbs is not None and not peer.verbs:
             return RequestError(NOT_PERMITTED, _not_permitted(peer))
         most = self._most if peer.uid == 0 else self._most - RESERVED
         if len(self._connections) >= most or (
             peer.uid != 0 and self._users.get(peer.uid, 0) >= MOST_OF_USER
         ):
-            return RequestError(TOO_MANY, "too many connections; close some, or try again")
+            return RequestError(TOO_MANY, "too many connections; close some or try again later")
         return None
 
     def take(self, socket: _socket.socket, peer: Peer, data: bytes = b"") -> None:
-        """Serve a client from now on, and close its socket at the end.
+        """Take ownership of a non-blocking client socket and start serving it.
 
-        Args:
-            socket: with the client; it never blocks.
-            peer: who that is.
-            data: what others have read of it.
+        `data` is input that another process has already read from the socket.
         """
         connection = Connection(self, socket, peer, data)
         self._epoll.register(connection.fd, READ)
@@ -207,14 +197,14 @@ class Server:
             self._stay_awake()
 
     def drop(self, connection: Connection) -> None:
-        """Close a connection, whatever it is at."""
+        """Close a connection and cancel its current request."""
         if self._connections.pop(connection.fd, None) is None:
             return
-        try:  # noqa: SIM105  # contextlib takes long to import
+        try:  # noqa: SIM105  # contextlib is slow to import
             self._epoll.unregister(connection.fd)
         except OSError:
-            pass  # its close does it, too
-        connection.job = None  # which ends with that, and all that it has begun
+            pass  # closing the socket also unregisters it
+        connection.job = None  # finalizes the generator, which releases its resources
         connection.is_parked = False
         connection.socket.close()
         uid = connection.peer.uid
@@ -223,7 +213,7 @@ class Server:
             del self._users[uid]
 
     def close(self) -> None:
-        """Write what clients take at once, and close all."""
+        """Send pending output without blocking, then close all connections."""
         for connection in list(self._connections.values()):
             self._write(connection)
             self.drop(connection)
@@ -231,13 +221,13 @@ class Server:
         self._epoll.close()
         os.close(self._wake_fd)
 
-    # Another program takes the place of this one: see `master.reexec`.
+    # Re-exec; see `master.reexec`.
 
     def hand_over(self, *, at_once: bool = False) -> list[SavedClient] | None:
-        """Return the clients with their unanswered requests; None while a response is incomplete.
+        """Return the clients and their pending requests, or None if a response is incomplete.
 
-        The next program repeats the request of a waiting client. A client that follows a log is
-        disconnected. With `at_once`, so is a client that has received only part of a response.
+        After the re-exec, the master repeats each pending request. A client that follows a log is
+        disconnected. With `force`, so is a client that has received only part of a response.
         """
         found: list[SavedClient] = []
         for connection in self._connections.values():
@@ -255,13 +245,13 @@ class Server:
                 self.drop(connection)
 
     def resume(self, saved: SavedClient) -> None:
-        """Continue to serve a client of the previous program."""
+        """Continue serving a client inherited across a re-exec."""
         fd, data, progress = saved
         client = _socket.socket(fileno=fd)
         client.setblocking(False)
         try:
             peer = identify(client, self._rights())
-        except OSError:  # it is gone
+        except OSError:  # the client has disconnected
             client.close()
             return
         self.take(client, peer, data.encode("latin-1"))
@@ -279,23 +269,23 @@ class Server:
             except RequestError:  # a reload has removed the daemon or the permission
                 self.drop(connection)
 
-    # Turns.
+    # Scheduling.
 
     def put_in_line(self, connection: Connection) -> None:
-        """Let a job go on when its turn comes."""
+        """Add a connection's job to the run queue."""
         if not connection.is_waiting and connection.job is not None:
             connection.is_waiting = True
             self._line.append(connection)
             self._stay_awake()
 
     def _stay_awake(self) -> None:
-        """Be called in the next turn, whether a client wants something or not."""
+        """Ensure that the next loop iteration calls the server even without socket activity."""
         if not self._is_awake:
             self._epoll.register(self._wake_fd, READ)
             self._is_awake = True
 
     def _serve(self) -> None:
-        """Do what can be done in one turn."""
+        """Handle socket events and run jobs until this iteration's time budget is spent."""
         begin = now = monotonic_ns()
         if self._later and self._answers.is_settled:
             self._line.extend(self._later)
@@ -317,7 +307,7 @@ class Server:
             self._is_awake = False
 
     def _attempt(self, step: Callable[..., None], connection: Connection, *more: int) -> None:
-        """Do something for a client; who cannot be served is let go."""
+        """Run `step` for a connection, and close the connection if it fails."""
         if not self._loop.attempt(step, connection, *more):
             self.drop(connection)
 
@@ -331,7 +321,7 @@ class Server:
 
     def _read(self, connection: Connection) -> None:
         if connection.job is not None or connection.ends:
-            self._watch(connection, connection.mask & ~READ)  # until that is answered
+            self._watch(connection, connection.mask & ~READ)  # until the response is complete
             return
         try:
             data = connection.socket.recv(READ_BYTES)
@@ -348,7 +338,7 @@ class Server:
         self._read_requests(connection)
 
     def _read_requests(self, connection: Connection) -> None:
-        """Begin to answer the next request, if there is a whole one."""
+        """Start a job for the next request if a complete line is buffered."""
         data = connection.data
         if connection.job is not None or connection.ends:
             return
@@ -361,21 +351,21 @@ class Server:
             connection.job, connection.since = self._answer(connection), monotonic_ns()
             self.put_in_line(connection)
         elif len(data) >= LONGEST_LINE:
-            why = f"a line is longer than {LONGEST_LINE} bytes"
+            why = f"request is too long (maximum {LONGEST_LINE} bytes)"
             connection.out.append(refusal(RequestError(BAD_REQUEST, why)))
             connection.ends = True
             data.clear()
             self._write(connection)
 
     def _answer(self, connection: Connection) -> Job:
-        """Answer a line. To look at it is work, too, that has to wait for its turn."""
+        """Parse, authorize and handle a request, all within the job's time budget."""
         request = parse_request(connection.line)
         if not connection.peer.permits(request.verb):
             raise RequestError(NOT_PERMITTED, _not_permitted(connection.peer, request.verb))
         yield from self._answers.begin(request, connection)
 
     def _go_on(self, connection: Connection) -> None:
-        """Ask a job for its next piece."""
+        """Advance a connection's job by one chunk."""
         job = connection.job
         if job is None:
             return
@@ -388,7 +378,7 @@ class Server:
             connection.out.append(refusal(error))
             self._end_job(connection)
             return
-        except (LowsuperError, OSError, ImportError) as error:  # in a jail nothing is imported
+        except (LowsuperError, OSError, ImportError) as error:  # imports can fail in a jail
             connection.out.append(refusal(RequestError(FAILED, str(error))))
             self._end_job(connection)
             return
@@ -414,7 +404,7 @@ class Server:
             self._finish(connection)
 
     def _finish(self, connection: Connection) -> None:
-        """Read on, or close what has nothing to write or to do any more."""
+        """Resume reading, or finish closing the connection once its output is sent."""
         if not connection.ends:
             self._watch(connection, connection.mask | READ)
         elif not connection.out and connection.job is None:
@@ -423,7 +413,7 @@ class Server:
             self._watch(connection, connection.mask & ~READ)
 
     def _write(self, connection: Connection) -> bool:
-        """Write what there is; return False if the connection is closed now."""
+        """Send buffered output; return False if the connection was closed."""
         out = connection.out
         while out:
             piece = out[0]
@@ -456,7 +446,7 @@ class Server:
             connection.mask = mask
 
     def _pass(self, connection: Connection) -> None:
-        """Let somebody else serve a client, from the request that it has just made."""
+        """Forward a connection, including its current request, to another process."""
         connection.job = None
         try:
             data = connection.line + connection.data
@@ -470,7 +460,7 @@ class Server:
 
 
 def _save_client(connection: Connection) -> SavedClient | None:
-    """Return the state of a client; None if the next program cannot continue its request."""
+    """Return a client's state, or None if its request cannot continue after a re-exec."""
     progress: SavedProgress = {"unsent": b"".join(connection.out).decode("latin-1")}
     line = b""
     if connection.job is not None:
@@ -496,17 +486,17 @@ def _follows_log(connection: Connection) -> bool:
 
 
 def stamp(now: Ns) -> dict[str, object]:
-    """Return the two times of an answer or event."""
+    """Return the monotonic and wall-clock timestamp fields of a response or event."""
     return {"monotonic": seconds(now), "time": round(time(), 6)}
 
 
 def _not_permitted(peer: Peer, verb: str = "") -> str:
-    what = f" ask for {quote(verb)}" if verb else " ask for anything"
-    return f"uid {peer.uid} may not{what}; see control-allow"
+    what = f"run {quote(verb)}" if verb else "use the control socket"
+    return f"uid {peer.uid} is not permitted to {what}; see control-allow"
 
 
 def _send_last(socket: _socket.socket, line: bytes) -> None:
-    """Send a line to somebody who is not let in; whether it is read is not our business."""
+    """Send an error to a rejected client, ignoring any failure."""
     try:
         socket.send(line, SEND)
     except OSError:

@@ -1,4 +1,4 @@
-"""The control socket of a master: where it is, whose, and with which mode."""
+"""Create the control socket with the configured path, owner and mode."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from lowsuper.process.plan import Identity
 
 MODE = 0o660
-OPEN_MODE = 0o666  # where others are allowed something: the server looks at who they are
-NONE = "none"  # what control-socket says when none is wanted
+OPEN_MODE = 0o666  # with control-allow; the server checks each client's credentials
+NONE = "none"  # the value of control-socket that disables the socket
 
 
 def open_control_socket(
@@ -32,16 +32,14 @@ def open_control_socket(
     server: Callable[[], Server],
     identity: Identity | None = None,
 ) -> Entrance | None:
-    """Let clients in to a server; None: somebody does not want that, or, as is said, it cannot be.
+    """Listen on the control socket; return None if it is disabled or cannot be created.
+
+    A failure is logged.
 
     Args:
-        spec: where the socket file is, and whose.
-        claim: that was taken; its locks are looked after, too.
-        loop: what waits for connections.
-        watcher: what tells of the file's removal.
-        say: tells the operator a line.
-        server: returns who serves clients; asked when the first one comes.
-        identity: whom the master becomes; None: nobody else.
+        instance_lock: Its files are recreated, like the socket file, if they are removed.
+        server: Returns the server. It is not called until a client connects.
+        identity: The user that the master will switch to, if any.
     """
     if not claim.directory or spec.control_socket == NONE:
         return None

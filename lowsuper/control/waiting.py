@@ -1,6 +1,6 @@
-"""Who waits at the control socket, and for what: daemons that come where they should, or the end.
+"""Track clients that are waiting for a daemon state or for the master to shut down.
 
-A connection that waits is parked, and woken when a daemon that it waits for has moved.
+A waiting client's job is suspended until one of its daemons changes state.
 """
 
 from __future__ import annotations
@@ -26,30 +26,29 @@ if TYPE_CHECKING:
     from lowsuper.core.units import Ns, RunId
     from lowsuper.linux.loop import Loop
 
-NAMED = 20  # daemons of one line about a shutdown
-SPACING: Ns = SECOND // 5  # of these lines, when much happens; else they come each...
+NAMED = 20  # daemons per shutdown progress report
+SPACING: Ns = SECOND // 5  # between shutdown progress reports
 PERIOD: Ns = SECOND
 
 
 class Late(Record):
-    """The time is over."""
+    """The result of a `wait` request that timed out."""
 
-    names: list[str]  # of those that have not come
+    names: list[str]  # daemons that did not reach the requested state
     why: RequestError
 
 
 class Waiters:
-    """The connections that wait."""
+    """Tracks waiting clients and wakes them when a daemon changes state."""
 
     def __init__(self, loop: Loop, supervisor: Supervisor) -> None:
-        """Begin with none."""
         self._loop, self._supervisor = loop, supervisor
         self._waiters: dict[Connection, tuple[dict[str, RunId], set[str]]] = {}
-        """For whom they wait, and who of those has moved."""
-        self._watchers: set[Connection] = set()  # of a shutdown
+        """For each client, its pending daemons and those among them that have changed state."""
+        self._watchers: set[Connection] = set()  # clients that follow the shutdown
 
     def moved(self, name: str) -> None:
-        """Take note that something of a daemon is not what it was."""
+        """Wake the clients that are waiting for this daemon or for shutdown."""
         for connection, (rest, news) in self._waiters.items():
             if name in rest:
                 news.add(name)
@@ -60,10 +59,10 @@ class Waiters:
     def wait(
         self, request: Request, connection: Connection, names: list[str]
     ) -> Generator[bytes | int, None, Late | None]:
-        """Wait until these daemons are where the request wants them; return who has not come.
+        """Wait for daemons to reach the requested state; return None unless the wait times out.
 
         Raises:
-            RequestError: one of them does not get there any more.
+            RequestError: A daemon can no longer reach that state.
         """
         states, past = self._supervisor.states, dict(request.past)
         rest = connection.pending  # set if the wait began before a re-exec
@@ -94,13 +93,13 @@ class Waiters:
     def _look_whether_come(
         self, request: Request, name: str, rest: dict[str, RunId], past: Mapping[str, RunId]
     ) -> None:
-        """Take a daemon off those that are waited for, if it has come where it should."""
+        """Remove a daemon from `pending` if it has reached the requested state."""
         if name not in rest:
             return
         state = self._supervisor.states.get(name)
         if state is None:
             if request.goal != STOPPED:
-                raise RequestError(FAILED, f"{name} was taken out of the configuration")
+                raise RequestError(FAILED, f"{name} was removed from the configuration")
             del rest[name]
         elif describe.has_come(request.goal, state, past.get(name), rest[name]):
             del rest[name]
@@ -113,10 +112,10 @@ class Waiters:
             f"{name}: {describe.describe(states[name])}" for name in rest[:10] if name in states
         )
         words += f"; and {len(rest) - 10} more" if len(rest) > 10 else ""
-        return RequestError(TIMEOUT, f"not {request.goal} in time: {words}")
+        return RequestError(TIMEOUT, f"timed out waiting for state {request.goal}: {words}")
 
     def watch_shutdown(self, connection: Connection) -> Job:
-        """Tell on whom the end of the master waits, until it ends."""
+        """Periodically report the daemons that are still running, until the master exits."""
         self._watchers.add(connection)
         last: Ns = 0
         try:
@@ -134,7 +133,7 @@ class Waiters:
             self._loop.cancel_timer(_key(connection))
 
     def _name_waiting(self, now: Ns) -> list[dict[str, object]]:
-        """Return the daemons that are still there, and what their processes do."""
+        """Return the daemons that have not stopped yet, with their process states."""
         found: list[dict[str, object]] = []
         for name, state in self._supervisor.states.items():
             if isinstance(state, Down | Over):

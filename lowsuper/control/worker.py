@@ -1,9 +1,8 @@
-"""Answers that need files, each read by a process of its own.
+"""Worker processes for control requests that read files.
 
-A configuration or a log may lie on a file server that does not answer, or on a dead disk: the
-master would wait with whoever asks. The process is a plain fork of the master: it has the same
-privileges, directory and namespaces, knows what the master knows, and needs no program to be
-there. It keeps none of the master's descriptors but a pipe, and dies with it.
+A configuration or log file may be on an unresponsive file system, which must not block the master.
+A worker is a fork without exec, so it has the master's state, privileges, directory and namespaces,
+and needs no executable. It keeps only a pipe to the master, and is killed when the master exits.
 """
 
 from __future__ import annotations
@@ -31,33 +30,31 @@ if TYPE_CHECKING:
     from lowsuper.core.units import Ns, RunId
 
     Work = Callable[[Loop], Iterator[bytes | int]]
-    """What the process does: it gives pieces, and `PARK` to wait for the loop that it gets."""
+    """A worker's task. It yields output chunks, or `PARK` to wait on its own event loop."""
 
-MOST = 8  # processes that come to an end; further ones wait for their turn
-MOST_STREAMS = 32  # that end with their client
+MOST = 8  # short-lived workers; further requests wait for a free slot
+MOST_STREAMS = 32  # workers that run until their client disconnects
 PIECE = 64 * 1024
-LONGEST = 16 << 20  # of what `gather` returns
-PATIENCE: Ns = 9 * SECOND  # less than that of our own client
+LONGEST = 16 << 20  # limits the result of `gather`
+PATIENCE: Ns = 9 * SECOND  # shorter than the lowsuper client's timeout
 
 
 class Aside:
-    """One process on its way. `wake` is called when there is something to read."""
+    """A forked worker process and the pipe that carries its output."""
 
     __slots__ = ("_loop", "_on_end", "_pidfd", "_read_fd", "_wake")
 
     def __init__(
         self, loop: Loop, work: Work, wake: Callable[[], None], on_end: Callable[[], None]
     ) -> None:
-        """Begin.
+        """Fork a worker that runs `work`.
 
         Args:
-            loop: tells of its output and its end.
-            work: what it does.
-            wake: called when `read` has something.
-            on_end: called once, when the process is no more.
+            wake: Called when output is available to `read`.
+            on_exit: Called once after the worker exits.
 
         Raises:
-            KernelError: there can be no further process.
+            KernelError: The pipe or the process cannot be created.
         """
         self._loop, self._wake, self._on_end = loop, wake, on_end
         try:
@@ -75,7 +72,7 @@ class Aside:
         loop.watch(self._read_fd, READ, self._on_output)
 
     def read(self) -> bytes | None:
-        """Return a piece of its output; b"": there is none yet; None: that was all."""
+        """Return a chunk of output, b"" if none is available yet, or None at end of file."""
         if self._read_fd < 0:
             return None
         try:
@@ -87,7 +84,7 @@ class Aside:
         return data or None
 
     def close(self) -> None:
-        """Let go of it, and kill it if it is there; one that cannot be killed now ends later."""
+        """Close the pipe and kill the worker, without waiting for it to exit."""
         if self._read_fd >= 0:
             self._loop.unwatch(self._read_fd)
             os.close(self._read_fd)
@@ -96,11 +93,11 @@ class Aside:
             pidfd.send_signal(self._pidfd, SIGKILL)
 
     def _on_output(self) -> None:
-        self._loop.unwatch(self._read_fd)  # until all of it was read
+        self._loop.unwatch(self._read_fd)  # until `read` has drained the pipe
         self._wake()
 
     def _on_exit(self) -> None:
-        # It stays a zombie until the loop comes to its SIGCHLD.
+        # The event loop reaps the worker when it handles SIGCHLD.
         self._loop.unwatch(self._pidfd)
         os.close(self._pidfd)
         self._pidfd = -1
@@ -108,7 +105,7 @@ class Aside:
 
 
 def _work_alone(work: Work) -> int:
-    """Work in the new process; return its exit status."""
+    """Run a task in the worker process and return the exit status."""
     loop = Loop()
     try:
         for piece in work(loop):
@@ -134,32 +131,31 @@ def _nothing() -> None:
 
 
 class Asides:
-    """The processes of one master that make answers."""
+    """Starts workers for control requests and limits how many run concurrently."""
 
     def __init__(self, loop: Loop) -> None:
-        """Begin without any."""
         self._loop = loop
         self._count = self._streams = 0
-        self._line: list[Callable[[], None]] = []  # whom to wake when there is room
+        self._line: list[Callable[[], None]] = []  # called when a slot becomes free
 
     def stream(self, connection: Connection, work: Work) -> Job:
-        """Give what a process gives, for as long as it goes on.
+        """Start a long-running worker and yield its output.
 
         Raises:
-            RequestError: there are too many, or there is nothing in time.
+            RequestError: There are too many streams, or the first output timed out.
         """
         if self._streams >= MOST_STREAMS:
-            why = f"{MOST_STREAMS} logs are followed already; end one, or try again"
+            why = f"too many clients are following logs (maximum {MOST_STREAMS}); try again later"
             raise RequestError(TOO_MANY, why)
         aside = Aside(self._loop, work, connection.wake, self._on_stream_end)
         self._streams += 1
         yield from self._pass_on(aside, connection)
 
     def answer(self, connection: Connection, work: Work) -> Job:
-        """Give what a process gives, which soon comes to an end.
+        """Start a short-lived worker and yield its output.
 
         Raises:
-            RequestError: there is nothing in time.
+            RequestError: The wait for a free slot or for the first output timed out.
         """
         yield from self._wait_for_room(connection)
         aside = Aside(self._loop, work, connection.wake, self._on_end)
@@ -169,7 +165,7 @@ class Asides:
     def gather(
         self, connection: Connection, work: Work, patience: Ns = PATIENCE
     ) -> Generator[bytes | int, None, bytes | None]:
-        """Return all that a process gives, which soon comes to an end; None: it did not."""
+        """Return a worker's complete output, or None if it times out or is too large."""
         yield from self._wait_for_room(connection)
         aside = Aside(self._loop, work, connection.wake, self._on_end)
         self._count += 1
@@ -194,7 +190,7 @@ class Asides:
         try:
             while self._count >= MOST:
                 if self._loop.now() >= end:
-                    raise RequestError(TOO_MANY, f"{MOST} files are being read, and do not come")
+                    raise RequestError(TOO_MANY, f"too many blocked file reads (maximum {MOST})")
                 self._line.append(connection.wake)
                 self._loop.set_timer(key, end, connection.wake)
                 yield PARK
@@ -202,7 +198,7 @@ class Asides:
             self._loop.cancel_timer(key)
 
     def _pass_on(self, aside: Aside, connection: Connection) -> Job:
-        """Give what comes; the first of it has to come soon."""
+        """Yield a worker's output. The timeout applies only to the first chunk."""
         key, end = _key(connection), self._loop.now() + PATIENCE
         self._loop.set_timer(key, end, connection.wake)
         last = b""
@@ -220,9 +216,9 @@ class Asides:
             self._loop.cancel_timer(key)
             aside.close()
         if not last:
-            raise RequestError(FAILED, "the process that was to answer this has ended")
+            raise RequestError(FAILED, "the worker process exited without a response")
         if not last.endswith(b"\n"):
-            connection.ends = True  # it was killed amid a line
+            connection.ends = True  # the worker was killed in the middle of a line
 
     def _on_end(self) -> None:
         self._count -= 1
@@ -235,43 +231,42 @@ class Asides:
 
 
 def late(patience: Ns = PATIENCE) -> str:
-    """Return the words for what did not come to an end."""
-    return f"it was not read in {patience // SECOND} s: does its file system answer?"
+    """Return the error message for a file read that timed out."""
+    return f"read timed out after {patience // SECOND} s; check that the file system is responding"
 
 
 def _key(connection: Connection) -> str:
-    return f"{KEY}aside {connection.fd}"
+    return f"{KEY}worker {connection.fd}"
 
 
-# The configuration.
+# Configuration reloads.
 
 
 class Loading(Record):
-    """What came of reading the configuration again."""
+    """The result of rereading the configuration."""
 
-    changes: Changes | None  # None: it is wrong
-    lines: list[str]  # that were said about it
-    runs: tuple[tuple[str, RunId], ...] = ()  # of what starts for that, the last lives so far
+    changes: Changes | None  # None if the configuration is invalid
+    lines: list[str]  # errors and warnings
+    runs: tuple[tuple[str, RunId], ...] = ()  # the previous run ID of each daemon that will start
 
 
 class Loadings:
-    """Who waits for the configuration to be read again."""
+    """The clients that are waiting for the result of a reload."""
 
     def __init__(self) -> None:
-        """Begin with nobody."""
         self._results: dict[Connection, list[Loading]] = {}
-        self._told: tuple[Connection, ...] = ()  # of them, those whom the reading under way is for
+        self._told: tuple[Connection, ...] = ()  # clients that were waiting when the read started
 
     def __bool__(self) -> bool:
-        """Return whether there is anybody."""
+        """Return whether any client is waiting."""
         return bool(self._results)
 
     def begin(self) -> None:
-        """Take note that the files are being read: who comes later gets what comes of the next."""
+        """Record that a read has started. Later clients wait for the next read."""
         self._told = tuple(self._results)
 
     def tell(self, loading: Loading) -> None:
-        """Tell those who have waited when it began."""
+        """Deliver the result to the clients that were waiting when the read started."""
         for connection in self._told:
             if connection in self._results:
                 self._results[connection].append(loading)
@@ -281,12 +276,11 @@ class Loadings:
     def wait(
         self, connection: Connection, post: Callable[[], None], is_over: Callable[[], bool]
     ) -> Generator[bytes | int, None, Loading | None]:
-        """Have the files read; return what came of it, or None if that was answered.
+        """Request a reload and return its result, or yield an error response and return None.
 
         Args:
-            connection: who wants it.
-            post: asks for it.
-            is_over: returns whether nobody will read them any more.
+            post: Queues the reload request.
+            is_cancelled: Returns True if this process will not read the configuration after all.
         """
         results = self._results[connection] = []
         try:
@@ -300,22 +294,22 @@ class Loadings:
             del self._results[connection]
         if results[0].changes is None:
             lines = results[0].lines
-            why = "; ".join(lines) or "the configuration is not good"
+            why = "; ".join(lines) or "invalid configuration"
             yield refusal(RequestError(FAILED, why), problems=lines)
             return None
         return results[0]
 
 
 def preview(read: Callable[[], MasterSpec]) -> MasterSpec:
-    """Read the configuration again.
+    """Read the configuration without applying it.
 
     Raises:
-        RequestError: it is wrong, or cannot be read.
+        RequestError: The configuration is invalid or unreadable.
     """
     try:
         return read()
     except (ConfigError, PlanError) as error:
-        from lowsuper.config.wording import format_problem  # who has read the files has it
+        from lowsuper.config.wording import format_problem  # already imported by the parser
 
         problems = error.problems if isinstance(error, ConfigError) else (error.problem,)
         why = "; ".join(format_problem(each) for each in problems if each.is_error)

@@ -1,0 +1,107 @@
+"""The state and checks that all control request handlers share."""
+
+from __future__ import annotations
+
+from lowsuper.control import protocol
+from lowsuper.control.protocol import (
+    NOT_POSSIBLE,
+    UNKNOWN_NAME,
+    Request,
+    RequestError,
+    quote,
+)
+from lowsuper.core.events import Asked
+from lowsuper.core.master import ENDED, STOPPING, is_idle
+from lowsuper.core.model import is_timed, starts_with_master
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator, Mapping
+    from typing import Protocol
+
+    from lowsuper.control import follow
+    from lowsuper.control.adopt import Vouching
+    from lowsuper.control.server import Connection
+    from lowsuper.core.history import Chronicle
+    from lowsuper.core.model import MasterSpec
+    from lowsuper.core.supervisor import Supervisor
+    from lowsuper.core.units import Ns, RunId
+    from lowsuper.legion.messages import View
+
+    class Runs(Vouching, Protocol):
+        """The methods of the daemon runner that request handlers use; see `master.daemons`."""
+
+        def leaf_of(self, name: str) -> str | None:
+            """Return the path of a daemon's cgroup, or None if it has none."""
+
+        def status_of(self, name: str) -> str | None:
+            """Return the status text that a daemon last reported, if any."""
+
+        def signal(self, name: str, run: RunId, signal: int, *, group: bool = True) -> None:
+            """Send a signal to a daemon and, with `group`, to its process group."""
+
+    class Master(follow.Master, Protocol):
+        """The parts of the master that request handlers use; see `master.process`."""
+
+        @property
+        def runs(self) -> Runs:
+            """The daemon runner."""
+
+        @property
+        def chronicles(self) -> Mapping[str, Chronicle]:
+            """The history of each daemon, by name."""
+
+        @property
+        def legions(self) -> Mapping[str, View]:
+            """The latest election state of each legion, by name."""
+
+        @property
+        def is_offered(self) -> bool:
+            """Whether a jailed master has received daemon specifications to apply."""
+
+        def next_run(self, name: str) -> Ns | None:
+            """Return the CLOCK_REALTIME time of a daemon's next run, or None if unscheduled."""
+
+        def become_installed(self, tell: Callable[[str], None]) -> None:
+            """Re-execute the installed lowsuper, or pass the reason for failure to the callback."""
+
+        def preview(self) -> MasterSpec:
+            """Read and validate the configuration without applying it."""
+
+
+class RequestContext:
+    """Gives request handlers access to the supervisor and the master."""
+
+    def __init__(self, supervisor: Supervisor, master: Master, front_pid: int) -> None:
+        self.supervisor, self.master = supervisor, master
+        self.front_pid = front_pid  # the process outside the master's jail; 0 without a jail
+
+    def require_running(self) -> None:
+        """Raise RequestError if the master is shutting down."""
+        if self.supervisor.master.phase in (STOPPING, ENDED):
+            raise RequestError(NOT_POSSIBLE, "the master is stopping")
+
+    def post(self, connection: Connection, verb: str, *names: str) -> None:
+        """Queue a client's command for the supervisor."""
+        self.supervisor.post(Asked(verb, names, f"uid {connection.peer.uid}"))
+
+    def resolve(self, names: tuple[str, ...]) -> Generator[bytes, None, list[str]]:
+        """Resolve patterns to existing daemon names, yielding to the event loop."""
+        found = yield from protocol.resolve_names(names, self.supervisor.specs)
+        # Race: a reload may have removed a daemon during resolution.
+        gone = next((name for name in found if name not in self.supervisor.specs), None)
+        if gone is not None:
+            raise RequestError(
+                UNKNOWN_NAME, f"daemon {quote(gone)} was removed from the configuration"
+            )
+        return found
+
+    def exclude_triggered(self, names: list[str], request: Request) -> list[str]:
+        """Drop the daemons that wait for a trigger, unless the request names them exactly."""
+        specs, states = self.supervisor.specs, self.supervisor.states
+
+        def runs(name: str) -> bool:
+            is_there = not (is_timed(specs[name]) or is_idle(states[name]))
+            return starts_with_master(specs[name]) or (is_there and request.verb != "start")
+
+        return [name for name in names if name in request.names or runs(name)]
