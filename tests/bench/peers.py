@@ -1,4 +1,4 @@
-"""The supervisors that are measured: how each is told to run some commands, started and stopped."""
+"""Configuration, startup and shutdown of each benchmarked supervisor."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from pathlib import Path
 
 
 class Peer:
-    """One supervisor. A command is a program and one word without blanks or quotes."""
+    """A benchmarked supervisor. Commands take one argument, without spaces or quotes."""
 
     program = ""
     stop_signal = signal.SIGTERM
 
     def find(self) -> str | None:
-        """Return the path of the program; None: it is not installed."""
+        """Return the path of the program, or None if it is not installed."""
         return shutil.which(self.program)
 
     def configure(self, place: Path, commands: list[str]) -> list[str]:
-        """Write what runs the commands into an empty directory; return the supervisor's argv."""
+        """Write the configuration into an empty directory; return the supervisor's argv."""
         raise NotImplementedError
 
 
 class Lowsuper(Peer):
-    """Of the environment that runs this."""
+    """The lowsuper installed in the current Python environment."""
 
     program = str(Path(sys.executable).with_name("lowsuper"))
 
@@ -36,7 +36,7 @@ class Lowsuper(Peer):
 
 
 class Uwsgi(Peer):
-    """A master without workers. For each daemon it closes all descriptors there may be."""
+    """A uWSGI master without workers. It closes all descriptors up to max-fd per spawn."""
 
     program = "uwsgi-core"
 
@@ -48,7 +48,7 @@ class Uwsgi(Peer):
 
 
 class Dinit(Peer):
-    """Restarts at once and without a limit, as lowsuper does after a life of some seconds."""
+    """dinit without restart delay or limit, matching lowsuper for long-running daemons."""
 
     program = "dinit"
 
@@ -65,7 +65,7 @@ class Dinit(Peer):
 
 
 class Directories(Peer):
-    """A directory with a program `run` for each daemon; no shell is in between."""
+    """A supervisor that scans service directories. The `run` files use no shell."""
 
     def configure(self, place, commands):
         for number, command in enumerate(commands):
@@ -73,17 +73,17 @@ class Directories(Peer):
             run.parent.mkdir(parents=True)
             run.write_text(f"#!{command}\n")
             run.chmod(0o755)
-        os.utime(place / "scan", (0, 0))  # runsvdir waits a second for one that has just changed
+        os.utime(place / "scan", (0, 0))  # runsvdir waits a second if the mtime is recent
         return [self.program, str(place / "scan")]
 
 
 class Runit(Directories):
     program = "runsvdir"
-    stop_signal = signal.SIGHUP  # it leaves its daemons alone at SIGTERM
+    stop_signal = signal.SIGHUP  # SIGTERM would leave the daemons running
 
 
 class S6(Directories):
-    """It waits a second before it starts a daemon again that has not said that it is ready."""
+    """s6, with readiness notification to avoid its one-second restart delay."""
 
     program = "s6-svscan"
 

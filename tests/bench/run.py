@@ -1,10 +1,10 @@
-"""The benchmark: lowsuper beside the other supervisors that are installed.
+"""Benchmark lowsuper against the other installed supervisors.
 
     .venv/bin/python tests/bench/run.py [--daemons 1000] [--rounds 3] [PEER]...
 
-Needs root, gcc and x86-64. The daemons tell themselves when they began to run (daemon.c), and the
-supervisors take turns. It prints medians, and the first table of docs/figures.rst: what lowsuper
-takes, divided by what the others take. Only one run on a quiet machine says anything about times.
+Requires root, gcc and x86-64. The daemons report their own start times (daemon.c), and the
+supervisors run in rotation. Prints the medians and the ratios of lowsuper's results to the others'.
+Timings are comparable only within one run on an idle host.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from peers import PEERS, Peer
 
 REPORT = struct.Struct("qqq")
 PATIENCE = 60.0
-STABLE = 6.0  # seconds, after which nobody makes a daemon that dies wait
-FEW = 10  # daemons that die one after the other
-APART = 0.1  # seconds between their deaths
+STABLE = 6.0  # uptime in seconds after which no supervisor delays a restart
+FEW = 10  # number of daemons killed one at a time
+APART = 0.1  # seconds between kills
 PR_SET_CHILD_SUBREAPER = 36
 
 ROWS = {
@@ -47,7 +47,7 @@ ROWS = {
 
 
 class Life:
-    """One life of a supervisor. All that it has started is a descendant of this process."""
+    """One run of a supervisor. All its processes are descendants of this process."""
 
     def __init__(self, peer: Peer, daemon: Path, place: Path, count: int):
         self._peer, self.pids = peer, []
@@ -68,7 +68,7 @@ class Life:
         )
 
     def wait_for(self, count: int) -> float:
-        """Take the reports of so many daemons; return when the last of them began."""
+        """Wait for `count` daemons to report and return the latest start time."""
         last = 0.0
         for _ in range(count):
             seconds, nanoseconds, pid = REPORT.unpack(self._socket.recv(REPORT.size))
@@ -77,7 +77,7 @@ class Life:
         return last
 
     def kill(self, count: int) -> float:
-        """Kill the oldest daemons, and return how long it takes until they are back."""
+        """Kill the oldest daemons and return the seconds until all have restarted."""
         victims, self.pids = self.pids[:count], self.pids[count:]
         began = time.monotonic()
         for pid in victims:
@@ -94,17 +94,17 @@ class Life:
         return found
 
     def stop(self) -> float:
-        """Ask it to end; return how long it takes until every process is gone."""
+        """Stop the supervisor and return the seconds until all processes have exited."""
         began = time.monotonic()
         self.process.send_signal(self._peer.stop_signal)
         if self.process.wait(PATIENCE) and self._peer is PEERS["lowsuper"]:
-            raise AssertionError(f"lowsuper ended with {self.process.returncode}")
-        while left := children_of(os.getpid()):  # what it has left was handed to us
+            raise AssertionError(f"lowsuper exited with {self.process.returncode}")
+        while left := children_of(os.getpid()):  # orphans are reparented to this process
             wait_end(left[0])
         return time.monotonic() - began
 
     def close(self) -> None:
-        """End what is left of it."""
+        """Kill all remaining processes."""
         self._socket.close()
         while left := children_of(os.getpid()):
             for pid in left:
@@ -128,24 +128,24 @@ def wait_end(pid: int) -> None:
 
 
 def processor_time(pids: list[int]) -> float:
-    """Return the seconds that processes have worked: see clock_getcpuclockid(3)."""
+    """Return the total CPU seconds of the processes; see clock_getcpuclockid(3)."""
     return sum(time.clock_gettime((~pid << 3) | 2) for pid in pids)
 
 
 def memory(pids: list[int]) -> int:
-    """Return kilobytes; a page that several have counts once."""
+    """Return the total proportional set size (PSS) of the processes in kB."""
     rollups = (Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in pids)
     return sum(int(text.partition("\nPss:")[2].split()[0]) for text in rollups)
 
 
 def measure_one(begin: Callable[[int], Life]) -> Iterator[tuple[str, float]]:
-    """A single daemon."""
+    """Measure a cold start with one daemon."""
     life = begin(1)
     yield "cold", (life.wait_for(1) - life.began) * 1000
 
 
 def measure_few(begin: Callable[[int], Life]) -> Iterator[tuple[str, float]]:
-    """Some daemons, each of which dies twice, when nothing else happens."""
+    """Measure restart latency by killing each of a few daemons twice."""
     life = begin(FEW)
     life.wait_for(FEW)
     for row in ("restart", "again"):
@@ -156,7 +156,7 @@ def measure_few(begin: Callable[[int], Life]) -> Iterator[tuple[str, float]]:
 
 
 def measure_many(begin: Callable[[int], Life], count: int) -> Iterator[tuple[str, float]]:
-    """Many daemons, which die at once, and are stopped."""
+    """Measure start, resource use, mass restart and shutdown with many daemons."""
     life = begin(count)
     yield "start", (life.wait_for(count) - life.began) * 1000
     time.sleep(STABLE)
@@ -170,7 +170,7 @@ def measure_many(begin: Callable[[int], Life], count: int) -> Iterator[tuple[str
 
 def measure(peer: Peer, daemon: Path, count: int) -> Iterator[tuple[str, float]]:
     for scenario in (measure_one, measure_few, lambda begin: measure_many(begin, count)):
-        # In memory, as s6 recommends.
+        # Use tmpfs, as s6 recommends.
         with tempfile.TemporaryDirectory(dir="/dev/shm") as name, contextlib.ExitStack() as stack:
 
             def begin(wanted: int, place: Path = Path(name), stack=stack) -> Life:
@@ -191,7 +191,7 @@ def format_number(value: float | None) -> str:
 
 
 def write_table(title: str, names: list[str], rows: dict[str, list[str]]) -> None:
-    """Write a table of reStructuredText."""
+    """Print a reStructuredText table."""
     first = max(map(len, (title, *rows)))
     widths = [max(map(len, column)) for column in zip(names, *rows.values(), strict=True)]
     rule = " ".join("=" * width for width in (first, *widths))

@@ -1,14 +1,14 @@
 #!/usr/bin/env -S python3 -I -S
-"""Finishes its work when it is asked to end, and drops it when it is asked again: NAME [FIFO]
+"""Test daemon that shuts down gracefully unless it gets a second signal: NAME [FIFO]
 
-What waits at the FIFO is let go when it is ready.
+Once ready, it opens FIFO to unblock a waiting reader.
 """
 
 import os
 import signal
 import sys
 
-WORK = 0.7  # seconds, in which a second signal would come
+WORK = 0.7  # duration of the graceful shutdown in seconds
 
 name = sys.argv[1]
 asks = {signal.SIGTERM, signal.SIGQUIT}

@@ -1,5 +1,5 @@
 #!/usr/bin/env -S python3 -I -S
-"""Has two children that fork and end, over and over, each time in a session of its own."""
+"""Test daemon whose two children repeatedly fork, exit and start new sessions."""
 
 import os
 import time

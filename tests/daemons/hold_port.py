@@ -1,5 +1,5 @@
 #!/usr/bin/env -S python3 -I -S
-"""Listens on a port, and keeps it for a second after SIGTERM; ends with 9 if it is taken."""
+"""Test daemon that holds a port until 1 s after SIGTERM; exits with 9 if it is in use."""
 
 import os
 import signal

@@ -1,5 +1,5 @@
 #!/usr/bin/env -S python3 -I -S
-"""Opens files and hands them to a child that stays, without closing any."""
+"""Test daemon that leaks open descriptors to a detached child."""
 
 import os
 import time

@@ -1,5 +1,5 @@
 #!/usr/bin/env -S python3 -I -S
-"""Says whether it can bind a port that is root's, and change a file's owner; and stays."""
+"""Test daemon that reports whether it can bind a privileged port and chown a file."""
 
 import os
 import socket
@@ -13,7 +13,7 @@ def bind_low_port():
                 server.bind(("127.0.0.1", port))
             except PermissionError:
                 return "refused"
-            except OSError:  # somebody has it
+            except OSError:  # port in use
                 continue
             return "bound"
     return "no port is free"

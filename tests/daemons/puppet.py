@@ -1,21 +1,22 @@
 #!/usr/bin/env python3
-"""Do what is written to a FIFO, a line at a time, and say when it is done: puppet.py FIFO [WORD].
+"""Test daemon that runs and acknowledges commands from a FIFO: puppet.py FIFO [NAME].
 
-listen PORT         at 127.0.0.1
-share PORT          the same beside others (SO_REUSEPORT)
-take PATH           connect to PATH and get a descriptor over it, which is kept
-unix PATH           bind, and `hear` listens
-touch PATH
-line FD             write a newline to it
-close FD
-notify TEXT         with \\n for a new line
-barrier TEXT        the same with a descriptor, and wait until that is closed everywhere
-child TEXT          the same by a child
-hasty TEXT          as notify, by a child which has ended by then
-flood COUNT         so many notifications that say nothing
-variable NAME
-main                say in a notification that a child is the main process, which then notifies
-exit CODE
+Commands:
+    listen PORT: Listen on 127.0.0.1.
+    share PORT: Listen with SO_REUSEPORT.
+    take PATH: Receive a descriptor from a Unix socket and keep it open.
+    unix PATH: Bind a Unix socket; `hear` then listens on it.
+    touch PATH: Create a file.
+    line FD: Write a newline.
+    close FD: Close a descriptor.
+    notify TEXT: Send an sd_notify message; backslash-n stands for a newline.
+    barrier TEXT: Notify with a descriptor and wait until the receiver closes it.
+    child TEXT: Run `barrier` in a child.
+    hasty TEXT: Notify from a child that exits immediately.
+    flood COUNT: Send meaningless notifications.
+    variable NAME: Print an environment variable.
+    main TEXT: Declare a child as MAINPID, then notify from that child.
+    exit CODE: Exit.
 """
 
 import os
@@ -53,7 +54,7 @@ def in_child(act):
     return pid
 
 
-def do(word, rest):  # noqa: C901  # a table
+def do(word, rest):  # noqa: C901  # flat dispatch
     match word:
         case "listen":
             kept.append(socket.create_server(("127.0.0.1", int(rest))))
@@ -105,7 +106,7 @@ def say(text):
 
 
 def main():
-    # Both ends, so that it does not end when a writer goes.
+    # O_RDWR prevents EOF when a writer closes the FIFO.
     fd = os.open(sys.argv[1], os.O_RDWR)
     say(f"{' '.join(sys.argv[2:])} at work")
     text = b""

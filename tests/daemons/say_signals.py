@@ -1,5 +1,5 @@
 #!/usr/bin/env -S python3 -I -S
-"""Says the name of each signal it gets, and ends at any of those it is told: say_signals.py TERM"""
+"""Test daemon that prints each signal and exits on those listed: say_signals.py TERM"""
 
 import os
 import signal

@@ -1,18 +1,19 @@
 #!/usr/bin/env -S python3 -I -S
-"""Puts itself into the background and writes its pidfile: selfd.py PIDFILE [WORD...].
+"""Test daemon that daemonizes and writes a pidfile: selfd.py PIDFILE [OPTION...].
 
-foreground      stay there; write the pidfile all the same
-exit=N          the exit status of the process that was launched (0)
-wait            that process ends only when the pidfile is written
-delay=S         seconds before the pidfile is written, and before the second half of it
-write=never     no pidfile; or `empty`, then the number; or `half` of the number, then the rest;
-                or another number than its own
-atomic          put the pidfile in its place with rename
-keep            leave the pidfile there at the end
-ignore          SIGTERM does nothing
-log=PATH        append to this file what happens: `PID up`, `PID TERM`, ...
+Options:
+    foreground: Do not daemonize, but still write the pidfile.
+    exit=N: Exit status of the launcher process. Default: 0.
+    wait: The launcher exits only after the pidfile is written.
+    delay=S: Seconds to wait before each write to the pidfile.
+    write=MODE: `never`; `empty` or `half` to write in two steps; or a wrong PID.
+    atomic: Create the pidfile with rename(2).
+    keep: Do not remove the pidfile on exit.
+    ignore: Ignore SIGTERM.
+    log=PATH: Append events such as `PID up` and `PID TERM` to this file.
 
-TERM, INT and QUIT end it; USR2 starts its successor, which takes over the pidfile and then ends it.
+The daemon exits on SIGTERM, SIGINT and SIGQUIT. SIGUSR2 starts a successor, which takes over the
+pidfile and stops the old process.
 """
 
 import os
@@ -66,7 +67,7 @@ def go_to_background():
     if os.fork():
         os.close(write_fd)
         if "wait" in options:
-            os.read(read_fd, 1)  # until all who hold the other end have closed it
+            os.read(read_fd, 1)  # wait for EOF
         os._exit(int(options.get("exit", "0")))
     os.setsid()
     if os.fork():

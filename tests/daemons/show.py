@@ -1,5 +1,5 @@
 #!/usr/bin/env -S python3 -I -S
-"""Writes what it finds itself to be, as JSON, to the file it is given, and stays."""
+"""Test daemon that writes its process attributes to a JSON file and then sleeps."""
 
 import json
 import os
@@ -18,7 +18,7 @@ def read_fds():
     for name in os.listdir("/proc/self/fd"):
         try:
             found[name] = os.readlink(f"/proc/self/fd/{name}")
-        except FileNotFoundError:  # that of the listing itself
+        except FileNotFoundError:  # listdir's own descriptor
             continue
     return found
 

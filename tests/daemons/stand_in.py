@@ -1,7 +1,7 @@
 #!/usr/bin/python3 -IS
-"""Stands in for any program: writes what it is, and the signals it gets, to a file in /record.
+"""Stub program that records its process attributes and stop signal in /record/PID.
 
-The file has the name of its process. A signal that it can catch ends it.
+It exits on the first signal that it handles.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Write numbered lines: FIRST COUNT [WIDTH [FILE]]; then say so in FILE, or wait for ever."""
+"""Print numbered lines, create FILE if given, then sleep: FIRST COUNT [WIDTH [FILE]]."""
 
 import os
 import signal

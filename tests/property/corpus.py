@@ -1,4 +1,4 @@
-"""What the parsers are tried with: usual texts, and those that one of them once got wrong."""
+"""Seed inputs for parser fuzzing: typical texts and past regressions."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ ODD = (
     *(b"-1", b"0", b"1e999", b"NaN", b"18446744073709551616", b"9" * 5000, b"", b" ", b"\t", b","),
     *(b":", b"#", b"-", b"--"),
 )
-"""What is put into them: marks, what is nearly a digit, a blank or a text, and numbers."""
+"""Fragments to insert: punctuation, unusual Unicode, invalid UTF-8 and extreme numbers."""
 
 SAMPLES: dict[str, tuple[bytes, ...]] = {
     "ini": (

@@ -1,4 +1,4 @@
-"""How hard the properties are tried: LOWSUPER_EFFORT=20 tries twenty times as many examples."""
+"""Scale the property tests: LOWSUPER_EFFORT=20 runs twenty times as many examples."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ EFFORT = int(os.environ.get("LOWSUPER_EFFORT", "1"))
 
 
 def times(count: int) -> int:
-    """Return a number of examples, or as many times that as is wanted."""
+    """Return an example count multiplied by LOWSUPER_EFFORT."""
     return count * EFFORT

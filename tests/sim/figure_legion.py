@@ -1,11 +1,11 @@
-"""How long it takes until another node runs the daemon: lowsuper, uWSGI, and both in one legion.
+"""Simulate failover time in lowsuper, uWSGI and mixed legions.
 
 python tests/sim/figure_legion.py [SCHEDULES [FREQ TOLERANCE]]
 
-Simulated: the election of lowsuper as it is, uWSGI as a model of its loop. In each schedule the
-lord is stopped gracefully, killed, or cut off, at the same moment for all kinds of legions. A
-daemon takes 0.5 s to end. Seconds from the fault until the new daemon runs: the fastest, the
-median, nine of ten, the slowest; then in how many schedules both daemons ran, and how long at most.
+Uses lowsuper's real election code and a model of uWSGI. Each schedule stops, kills or isolates the
+lord at the same moment for every type of legion. A daemon takes 0.5 s to exit. Prints the minimum,
+median, 90th percentile and maximum seconds until the new daemon runs, then the number of schedules
+in which two daemons overlapped and the longest overlap.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The machine below the simulated masters: the clock, and all that survives a master.
+"""A simulated host: the clock and all state that survives a master.
 
-A `Host` has the processes of smart daemons, their pidfiles, the records and locks of lowsuper.
-A `Governor` is what one master's kernel side does with them: it answers Look and Name, and tells
-of the end of processes, as `pidfile.adopt` and `pidfile.life` do.
+`SimulatedHost` holds smart daemon processes, pidfiles, records and locks. `SimulatedSmartManager`
+performs one master's pidfile actions on them and reports process exits, in place of the `pidfile`
+package.
 """
 
 from __future__ import annotations
@@ -32,29 +32,29 @@ from lowsuper.core.master import STOPPING
 from lowsuper.core.units import SECOND
 
 SIGKILL = 9
-STRANGER = 7  # the pid of a process that has nothing to do with any daemon
+STRANGER = 7  # PID of an unrelated process
 DEAD = 99_999_999
 
 
 @dataclass(frozen=True)
 class Program:
-    """What one launch of a smart daemon does; times are nanoseconds, None stands for never."""
+    """Scripted behavior of one smart daemon run. Times are nanoseconds; None means never."""
 
     clone_errno: int = 0  # clone itself fails
     fails: tuple[str, int] | None = None  # step and errno of the helper's failure
     exec_after: int = 0
-    forks_after: int | None = None  # it daemonizes itself after that time; None: foreground
-    launcher_after: int = 0  # how long the launcher lives after it has forked
+    forks_after: int | None = None  # delay before daemonizing; None: foreground
+    launcher_after: int = 0  # launcher's lifetime after the fork
     launcher_status: int = 0
-    writes: str = "right"  # its pidfile: right, never, wrong (a stranger), dead, half (then right)
+    writes: str = "right"  # pidfile: right, never, wrong, dead or half (completed later)
     writes_after: int = 0
-    cleans: bool = True  # removes its pidfile when it ends gracefully
-    lives: int | None = None  # from execve until it ends by itself
+    cleans: bool = True  # removes its pidfile on a graceful exit
+    lives: int | None = None  # time from execve to an unprompted exit
     status: int = 0
-    stops_after: int | None = 0  # after the stop signal
+    stops_after: int | None = 0  # time from the stop signal to exit
     workers: int = 0  # processes besides the main one
-    workers_stay: bool = False  # when the main one ends
-    workers_stop_after: int | None = 0  # after a signal that reaches them
+    workers_stay: bool = False  # workers outlive the main process
+    workers_stop_after: int | None = 0  # time from a signal to a worker's exit
 
 
 @dataclass(eq=False)
@@ -62,8 +62,8 @@ class Process:
     """One process of a smart daemon."""
 
     pid: int
-    path: str  # of its pidfile
-    leaf: int  # its cgroup: one for each launch
+    path: str  # pidfile path
+    leaf: int  # cgroup ID, unique per launch
     role: str  # launcher, main, worker, helper (before execve)
     program: Program
     born: int
@@ -74,7 +74,7 @@ class Process:
 
 @dataclass(eq=False)
 class Life:
-    """What a master knows of one run of a smart daemon."""
+    """A master's state for one run of a smart daemon."""
 
     name: str
     run: int
@@ -83,17 +83,17 @@ class Life:
     spec: object
     launched: int = 0
     named: int = 0
-    told: bool = False  # that the named or launched process ended
-    over: bool = False  # that nothing is left
-    outcome: bool = False  # of the start, told
-    written: int = 0  # what was written into the pidfile
+    told: bool = False  # the main process's exit was reported
+    over: bool = False  # the kill domain was reported empty
+    outcome: bool = False  # the spawn outcome was reported
+    written: int = 0  # PID written to the pidfile
     asked: bool = False
     killed: bool = False
 
 
 @dataclass(eq=False)
 class Host:
-    """Holds what is shared by masters; `masters` are those that live."""
+    """State shared by simulated masters. `masters` lists the running ones."""
 
     seed: int = 0
 
@@ -103,12 +103,12 @@ class Host:
         self.trace: list[str] = []
         self.masters: list = []
         self.processes: dict[int, Process] = {}
-        self.files: dict[str, int] = {}  # 0: garbage
-        self.records: dict[str, int] = {}  # the pid that was named
-        self.locks: dict[str, tuple[object, str]] = {}  # the master, and the daemon it is for
+        self.files: dict[str, int] = {}  # PID by pidfile path; 0: invalid contents
+        self.records: dict[str, int] = {}  # recorded main PID by pidfile path
+        self.locks: dict[str, tuple[object, str]] = {}  # (master, daemon name)
         self.waiters: dict[str, list] = {}
         self.writable = True
-        self.blind = False  # looking at a pidfile fails now and then
+        self.blind = False  # pidfile lookups fail at random
         self.launches: dict[str, int] = {}
         self._heap: list[tuple[int, int, object]] = []
         self._serial = count()
@@ -118,15 +118,15 @@ class Host:
     # Time.
 
     def at(self, delay: int, what, *arguments) -> None:
-        """Do something later, together with what else is due then."""
+        """Schedule a callback after `delay` nanoseconds."""
         heapq.heappush(
             self._heap, (self.time + delay, next(self._serial), lambda: what(*arguments))
         )
 
     def run(self, duration: int = 0, finished=lambda: False) -> None:
-        """Let time pass; stop early when `finished` says so."""
+        """Advance the clock by `duration`, or until `finished` returns true."""
         end = self.time + duration
-        self.at(0, int)  # a turn for what was posted until now
+        self.at(0, int)  # no-op that flushes already posted events
         while self._heap and self._heap[0][0] <= end and not finished():
             self.time = self._heap[0][0]
             due = []
@@ -138,7 +138,7 @@ class Host:
             self.time = max(self.time, end)
 
     def turn(self, due: list) -> None:
-        """Do what is due, in random portions."""
+        """Run the due callbacks in batches of random size."""
         for callback in due:
             callback()
             if self.random.random() < 0.3:
@@ -175,12 +175,12 @@ class Host:
         return [process for process in self.processes.values() if process.leaf == leaf]
 
     def main(self, path: str) -> Process | None:
-        """Return the newest process that is the daemon as its program sees it."""
+        """Return the newest live main process for a pidfile."""
         mains = [process for process in self.living(path) if process.role == "main"]
         return mains[-1] if mains else None
 
     def execute(self, process: Process) -> None:
-        """The program runs."""
+        """Simulate a successful execve."""
         program = process.program
         if program.lives is not None:
             self.at(program.lives, self.end, process, program.status)
@@ -214,7 +214,7 @@ class Host:
             self.write(process.path, number)
 
     def end(self, process: Process, status: int) -> None:
-        """It ends by itself, or gracefully."""
+        """Simulate a graceful exit, including pidfile and worker cleanup."""
         if not process.alive:
             return
         program = process.program
@@ -235,7 +235,7 @@ class Host:
             master.governor.on_end(process, status)
 
     def signal(self, process: Process, signal: int) -> None:
-        """A signal arrives that asks it to end."""
+        """Deliver a stop signal to a process."""
         program = process.program
         after = program.workers_stop_after if process.role == "worker" else program.stops_after
         if after is not None:
@@ -244,7 +244,7 @@ class Host:
     # Files.
 
     def write(self, path: str, number: int | None) -> None:
-        """Somebody writes a pidfile, or removes it."""
+        """Write a pidfile, or remove it if `number` is None, and notify the masters."""
         self.log(f"{path} holds {number}")
         if number is None:
             self.files.pop(path, None)
@@ -254,11 +254,11 @@ class Host:
             self.at(self.random.choice([0, 0, SECOND // 20]), master.governor.on_write, path)
 
     def locked_by(self, master) -> list[str]:
-        """Return the paths whose lock a master has."""
+        """Return the pidfile paths locked by a master."""
         return [path for path, (holder, _) in self.locks.items() if holder is master]
 
     def unlock(self, path: str, master, name: str) -> None:
-        """A lock is let go; whoever waits may be quicker than who let go."""
+        """Release a lock. A waiter may take it before the old holder can reacquire it."""
         if self.locks.get(path) != (master, name):
             return
         del self.locks[path]
@@ -268,7 +268,7 @@ class Host:
         for other in waiters:
             self.at(0, other.governor.on_unlock, path)
 
-    # What the tests do.
+    # Test actions.
 
     def kill_main(self, path: str, status: int = SIGKILL) -> None:
         process = self.main(path)
@@ -282,7 +282,7 @@ class Host:
             self.die(self.random.choice(living), SIGKILL)
 
     def upgrade(self, path: str, late: int = 0) -> None:
-        """The daemon puts another process in its place; with `late` it ends first."""
+        """Replace the main process. With `late`, the old one exits before the pidfile update."""
         old = self.main(path)
         if old is None:
             return
@@ -299,20 +299,20 @@ class Host:
             self.at(self.random.choice([0, SECOND]), self.die, old, 0)
 
     def start_by_hand(self, path: str) -> None:
-        """Somebody starts the daemon, if nothing of it is there."""
+        """Start the daemon outside any master, unless it is already running."""
         if not self.living(path):
             process = self.fork(path, -next(self._leaves), "main", Program(), ours=False)
             self.write(path, process.pid)
 
 
 class Governor:
-    """The kernel side of one master for its smart daemons."""
+    """Simulate one master's system calls for its smart daemons."""
 
     def __init__(self, world, host: Host) -> None:
         self.world, self.host = world, host
         self.lives: dict[str, Life] = {}
-        self.waiting: dict[str, tuple[str, int]] = {}  # for the lock of a path: name and run
-        self.absent: dict[str, int] = {}  # when a daemon was seen not to run
+        self.waiting: dict[str, tuple[str, int]] = {}  # (name, run) waiting for each lock
+        self.absent: dict[str, int] = {}  # when a lookup last found no daemon
 
     def life_of(self, name: str, run: int) -> Life | None:
         life = self.lives.get(name)
@@ -325,7 +325,7 @@ class Governor:
     def left(self, life: Life) -> bool:
         return any(process.alive for process in self.host.in_leaf(life.leaf))
 
-    # What happens.
+    # Host events.
 
     def on_write(self, path: str) -> None:
         for spec in self.world.spec_now.daemons:
@@ -349,7 +349,7 @@ class Governor:
         life.told = True
         left = self.left(life)
         life.over = not left
-        if not life.outcome:  # a race with the news that it began, or there is none
+        if not life.outcome:  # exited before the spawn outcome was reported
             life.outcome = True
             if process.role == "helper":
                 failure = SpawnFailed(life.run, "", 0, "", cloned=True)
@@ -367,7 +367,7 @@ class Governor:
         locked = host.locks.get(path) == (self.world, spec.name)
         self.world.rule(locked, f"{spec.name} is started without a lock")
         seen = self.absent.get(path) == host.time
-        self.world.rule(seen, f"{spec.name}.{run} is started without a look")
+        self.world.rule(seen, f"{spec.name}.{run} was started without a pidfile lookup")
         beside = host.living(path, ours=True)
         self.world.rule(not beside, f"{spec.name}.{run} is started beside {beside}")
         if program.clone_errno:
@@ -437,7 +437,7 @@ class Governor:
         return self._accept(life, chosen, finding or "named")
 
     def _decide(self, path, life: Life | None, number) -> tuple[Process | None, str]:
-        """Return the process that is the daemon, and what is wrong with the pidfile."""
+        """Return the daemon's main process and a description of any pidfile problem."""
         recorded = self._alive(life.named if life else self.host.records.get(path, 0))
         named = self._alive(number or 0)
         if named is not None and named.path != path:
@@ -458,7 +458,7 @@ class Governor:
 
     def name(self, spec, run: int) -> Found | NotNamed:
         life = self.life_of(spec.name, run)
-        self.world.rule(life is not None, f"{spec.name}.{run} is named but is not there")
+        self.world.rule(life is not None, f"pidfile written for unknown run {spec.name}.{run}")
         process = self._alive(life.named or life.launched)
         if process is None:
             return Found(run, life.launched, 0, 0, "cgroup", self.host.time, "")
@@ -470,7 +470,9 @@ class Governor:
 
     def unname(self, spec, run: int) -> None:
         life = self.lives.get(spec.name)
-        self.world.rule(life is None or not self.left(life), f"{spec.name}: unnamed alive")
+        self.world.rule(
+            life is None or not self.left(life), f"{spec.name}: pidfile removed while running"
+        )
         if life is not None and life.written and self.host.files.get(life.path) == life.written:
             self.host.write(life.path, None)
 
@@ -482,10 +484,10 @@ class Governor:
         self.host.unlock(spec.pidfile, self.world, spec.name)
 
     def _check_next(self, spec) -> None:
-        """What is left running must be where its next instance looks for it."""
+        """Check that a daemon left running can still be found through its pidfile."""
         stops = self.world.supervisor.master.phase == STOPPING
         left = stops or not self.is_changed(spec.name, spec.pidfile)
-        self.world.rule(left, f"{spec.name} is left where it will not be looked for")
+        self.world.rule(left, f"{spec.name} was left running under an obsolete pidfile")
 
     def _wait_no_more(self, path: str, name: str) -> None:
         if self.waiting.get(path, ("", 0))[0] != name:
@@ -496,13 +498,13 @@ class Governor:
             waiters.remove(self.world)
 
     def signal(self, life: Life, signal: int) -> None:
-        """Signal the named process; one that has ended: whatever is there of it."""
+        """Signal the main process or, if it has exited, the remaining processes."""
         state = self.world.state(life.name)
         told = isinstance(state, Down) and life.spec.notify_pid
         ends = isinstance(state, Stopping) and (
             state.then in (AGAIN, CRASHED, UNREADY)
-            or life.spec.legion is not None  # it may run somewhere else then
-            or life.name in self.world.supervisor.master.held  # in its turn, which may come late
+            or life.spec.legion is not None  # it may move to another node
+            or life.name in self.world.supervisor.master.held  # an ordered stop may be delayed
             or self.is_changed(life.name, life.path)
             or self.world.ended.get(life.name, -1) >= life_began(self.host, life)
         )
@@ -511,7 +513,7 @@ class Governor:
         )
         if isinstance(state, Stopping) and state.then == AGAIN:
             asked = self.world.requested.get(life.name, -1)
-            self.world.rule(asked >= life_began(self.host, life), "restarted unasked")
+            self.world.rule(asked >= life_began(self.host, life), "restarted without a request")
         if ends and not life.asked:
             life.asked = True
             self.host.at(life.spec.stop_timeout + 1, self._check_deadline, life)
@@ -524,7 +526,7 @@ class Governor:
                 self.host.signal(target, signal)
 
     def is_changed(self, name: str, path: str) -> bool:
-        """Return whether the daemon's next instance is not looked for at this path."""
+        """Return whether the daemon's next run uses a different pidfile."""
         wanted = {spec.name: spec.pidfile for spec in self.world.spec_now.daemons}
         moved = self.world.relocated and not path.startswith("/")
         return name in wanted and (moved or wanted[name] != path)
@@ -545,7 +547,7 @@ class Governor:
         self.host.at(0, self._die, life)
 
     def _die(self, life: Life) -> None:
-        """Everything that is in its cgroup by now ends, and the named process."""
+        """Kill the main process and all current members of the run's cgroup."""
         targets = self.host.in_leaf(life.leaf)
         self.host.random.shuffle(targets)
         for target in targets:
@@ -554,7 +556,7 @@ class Governor:
         if process is not None:
             self.host.die(process, SIGKILL)
 
-    # Rules.
+    # Invariants.
 
     def audit(self) -> None:
         for name, state in self.world.supervisor.states.items():
@@ -566,10 +568,10 @@ class Governor:
             for daemon in self.world.supervisor._daemons.values()
             if not isinstance(daemon.state, Down)
         }
-        self.world.rule(held <= wanted, f"locks are held for nothing: {held - wanted}")
+        self.world.rule(held <= wanted, f"locks held without a daemon: {held - wanted}")
 
     def drop(self) -> None:
-        """The master is gone: so are its locks, and what had not begun."""
+        """Release a dead master's locks and kill its children that have not yet exec'd."""
         for waiters in self.host.waiters.values():
             if self.world in waiters:
                 waiters.remove(self.world)
@@ -584,6 +586,6 @@ class Governor:
 
 
 def life_began(host: Host, life: Life) -> int:
-    """Return when a run began, or was found."""
+    """Return the start time of a run's main process, or 0 if there is none."""
     process = host.processes.get(life.named or life.launched)
     return process.born if process is not None else 0

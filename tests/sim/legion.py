@@ -1,12 +1,11 @@
-"""A simulated network of legion nodes: discrete events, one seed, no real time.
+"""A seeded discrete-event simulation of a legion.
 
-A `Low` is a node of lowsuper: the real `election.step` in an agent, and a model of the master, the
-guard and the daemon around it. A `Uwsgi` is a node of uWSGI: a model of the loop of core/legion.c
-and of the legion part of core/daemons.c (2.0.31), whole seconds and quirks included.
+`LowsuperNode` runs the real `election.step` with models of the master, guard and daemon.
+`UwsgiNode` models core/legion.c and the legion part of core/daemons.c in uWSGI 2.0.31, including
+its quirks and one-second resolution.
 
-The world knows the true time. Each node has its own CLOCK_BOOTTIME, of a slightly wrong rate, and
-its own clock of the day, which may jump. Whoever runs a daemon says so to the world, which notes
-when two run at the same time.
+The simulation keeps the true time. Each node has a drifting CLOCK_BOOTTIME and a wall clock that
+may jump. Nodes report daemon starts and exits, and the simulation records any overlap.
 """
 
 from __future__ import annotations
@@ -40,12 +39,12 @@ EPOCH = 1_700_000_000
 
 @dataclass(frozen=True)
 class Plan:
-    """A legion: who is in it, and with which rules. Times without a unit are nanoseconds."""
+    """Members and settings of a simulated legion. Times are nanoseconds unless noted."""
 
-    kinds: str = "lll"  # a letter for each node: l is a lowsuper, u a uWSGI
+    kinds: str = "lll"  # one letter per node: l for lowsuper, u for uWSGI
     valors: tuple[int, ...] = (3, 2, 1)
     quorum: int = 2
-    quorums: tuple[int, ...] = ()  # of each node, if they are not the same
+    quorums: tuple[int, ...] = ()  # per-node overrides
     freq: int = 3  # seconds
     tolerance: int = 15  # seconds
     patience: int = 2 * SECOND
@@ -53,51 +52,51 @@ class Plan:
     skew: int = 60  # seconds
     modern: bool = False
     smart: bool = False  # daemons outlive their master
-    stubborn: float = 0.1  # how many daemons ignore the stop signal
-    ends: int | None = None  # how long a daemon takes to end; None: anything up to its patience
+    stubborn: float = 0.1  # fraction of daemons that ignore the stop signal
+    ends: int | None = None  # time a daemon takes to exit; None: random, up to the timeout
     hook_fails: float = 0.0
     nopreempt: bool = False
 
 
 @dataclass(frozen=True)
 class Files:
-    """What a node reads at its start, where it may differ from the others, or change."""
+    """Per-node configuration, which a node reads at startup."""
 
     secret: int = 0
-    takes: frozenset[int] = frozenset([0])  # the secrets of packets that it understands
-    quorum: int = 0  # 0: that of the plan
+    takes: frozenset[int] = frozenset([0])  # accepted secrets
+    quorum: int = 0  # 0: use the plan's quorum
     sends_to: frozenset[int] | None = None  # None: to all
 
 
 @dataclass
 class Link:
-    """The way from one node to another."""
+    """A one-way network link between two nodes."""
 
     delay: int = MS
     jitter: int = MS
     loss: float = 0.0
-    twice: float = 0.0  # how many packets come once more
-    late: int = SECOND  # how long after, at most
+    twice: float = 0.0  # probability of duplicating a packet
+    late: int = SECOND  # maximum delay of a duplicate
     cut: bool = False
 
 
 @dataclass(frozen=True)
 class Overlap:
-    """Two daemons ran at once: `second` began at that time, while `first` was running."""
+    """A record that node `second` started its daemon while that of `first` was running."""
 
     at: int
     first: int
     second: int
-    wrong: bool  # the first was a uWSGI that goes on though it knows that it has no quorum
-    parted: int  # for how long the two had been cut off from each other
+    wrong: bool  # `first` is a uWSGI that knowingly runs without quorum
+    parted: int  # how long the two nodes had been partitioned
 
 
 class Clock:
-    """The clocks of a node; `ppm` is how much its CLOCK_BOOTTIME is too fast."""
+    """The clocks of a node. `ppm` is the drift of its CLOCK_BOOTTIME."""
 
     def __init__(self, ppm: int, boot: int, ahead: int) -> None:
         self.ppm, self.zero = ppm, boot
-        self.ahead = ahead  # of the clock of the day
+        self.ahead = ahead  # wall clock offset
 
     def boot(self, true: int) -> int:
         return self.zero + true + true * self.ppm // 1_000_000
@@ -106,7 +105,7 @@ class Clock:
         return EPOCH + (self.ahead + true) // SECOND
 
     def when(self, boot: int) -> int:
-        """Return the first true time at which the clock shows that."""
+        """Return the earliest true time at which CLOCK_BOOTTIME reaches `boot`."""
         true = (boot - self.zero) * 1_000_000 // (1_000_000 + self.ppm)
         while self.boot(true) < boot:
             true += 1
@@ -114,7 +113,7 @@ class Clock:
 
 
 class World:
-    """Nodes, links and the true time."""
+    """The simulation state: nodes, links, event queue and true time."""
 
     def __init__(self, plan: Plan, seed: int, *, ppm: int = 200) -> None:
         self.plan, self.seed = plan, seed
@@ -122,9 +121,9 @@ class World:
         self.time = 0
         self.trace: list[tuple[int, int, object]] = []
         self.overlaps: list[Overlap] = []
-        self.running: dict[int, int] = {}  # node -> since when its daemon runs
+        self.running: dict[int, int] = {}  # daemon start time by node
         self.starts: list[tuple[int, int]] = []  # (time, node)
-        self.wire: list[Packet] = []  # all that was ever sent
+        self.wire: list[Packet] = []  # every packet sent
         self.cuts: list[tuple[int, int, int, int]] = []  # (from, to, since, until)
         self.steps = 0
         self._open_cuts: dict[tuple[int, int], int] = {}
@@ -151,7 +150,7 @@ class World:
         heapq.heappush(self._heap, (self.time + delay, next(self._serial), what, arguments))
 
     def run(self, duration: int, finished=None) -> bool:
-        """Let time pass until it has, or until `finished` says so; return whether it did."""
+        """Advance by `duration` or until `finished` is true; return whether it became true."""
         end = self.time + duration
         heap = self._heap
         while heap and heap[0][0] <= end:
@@ -163,7 +162,7 @@ class World:
         return finished is not None and finished()
 
     def latency(self) -> int:
-        """Return how long a process waits for its turn."""
+        """Return a random scheduling latency."""
         if self.random.random() < 0.02:
             return self.random.randrange(200 * MS)
         return self.random.randrange(MS)
@@ -196,7 +195,7 @@ class World:
             receiver.receive(packet)
 
     def cut(self, a: int, b: int) -> None:
-        """Cut the way from a to b."""
+        """Cut the link from node a to node b."""
         link = self.links[a, b]
         if not link.cut:
             link.cut = True
@@ -211,7 +210,7 @@ class World:
             self.note(a, f"joined to {b}")
 
     def split(self, side) -> None:
-        """Cut the ways between some nodes and all others, both ways."""
+        """Partition the nodes in `side` from all others, in both directions."""
         for a, b in self.links:
             if (a in side) != (b in side):
                 self.cut(a, b)
@@ -221,18 +220,18 @@ class World:
             self.join(a, b)
 
     def was_cut(self, a: int, b: int, since: int, until: int) -> bool:
-        """Return whether the way between two was cut at some time."""
+        """Return whether a link between two nodes is cut or was cut during the interval."""
         closed = any({a, b} == {c, d} and e < until and f > since for c, d, e, f in self.cuts)
         return closed or any({a, b} == set(way) for way in self._open_cuts)
 
     def find_parted(self, a: int, b: int) -> int:
-        """Return since when two are cut off from each other; now, if they are not."""
+        """Return when two nodes were partitioned, or the current time if they are not."""
         return max(self._open_cuts.get(way, self.time) for way in ((a, b), (b, a)))
 
     # Daemons.
 
     def begin(self, number: int) -> None:
-        """Be told that a daemon runs now."""
+        """Record that a node's daemon started, and any overlap."""
         assert number not in self.running
         for other in self.running:
             self.note(number, f"OVERLAP with {other}")
@@ -253,7 +252,7 @@ class World:
         return self
 
     def tell(self, last: int = 60) -> str:
-        """Return the end of the story, for people."""
+        """Format the last trace entries for a failure report."""
         lines = [f"seed {self.seed}, {self.plan}"]
         lines += [f"{t / SECOND:10.3f} {n}: {what}" for t, n, what in self.trace[-last:]]
         return "\n".join(lines)
@@ -261,18 +260,18 @@ class World:
 
 @dataclass(eq=False)
 class Daemon:
-    """One run of the daemon, and what the guard knows of it."""
+    """One run of the daemon, with the deadline that the guard enforces."""
 
     fence: int  # CLOCK_BOOTTIME
     smart: bool
     alive: bool = True
-    runs: bool = False  # it has got as far as execve
+    runs: bool = False  # execve has completed
     stopping: bool = False
 
 
 @dataclass(eq=False)
 class Host:
-    """What both kinds of nodes have."""
+    """Base class of the simulated lowsuper and uWSGI nodes."""
 
     world: World
     number: int
@@ -281,11 +280,11 @@ class Host:
     suspended: bool = False
     life: int = 0  # counts the starts of the master
     uuid: str = ""
-    pending: list = field(default_factory=list)  # what fell due while the host was suspended
-    wrong: bool = False  # it runs its daemon although it has no quorum, and knows
-    deaf: bool = False  # its link was replaced, and the group not joined on the new one
-    files: Files = Files()  # as it has read them
-    written: Files = Files()  # as they are now
+    pending: list = field(default_factory=list)  # callbacks deferred by a suspend
+    wrong: bool = False  # knowingly runs its daemon without quorum
+    deaf: bool = False  # has not rejoined the multicast group after a link change
+    files: Files = Files()  # loaded configuration
+    written: Files = Files()  # configuration on disk
 
     def replace_link(self) -> None:
         self.world.note(self.number, "link replaced")
@@ -313,7 +312,7 @@ class Host:
             what(*arguments)
 
     def suspend(self) -> None:
-        """Stop all that runs; CLOCK_BOOTTIME goes on."""
+        """Suspend the host. CLOCK_BOOTTIME keeps advancing."""
         if not self.suspended:
             self.world.note(self.number, "suspended")
             self.suspended = True
@@ -335,14 +334,14 @@ class Host:
 
 
 class Low(Host):
-    """A node of lowsuper."""
+    """A simulated lowsuper node."""
 
     def __init__(self, world: World, number: int, clock: Clock) -> None:
         super().__init__(world, number, clock)
         self.daemon: Daemon | None = None
         self.agent_up = self.agent_stopped = self.master_stopped = False
         self.agent_life = 0
-        self.lease = 0  # of the master
+        self.lease = 0  # expiry of the master's lease
         self.read = 0  # the last lease of this agent that the master has read
         self.quitting = False
         self.node = Node()
@@ -350,9 +349,9 @@ class Low(Host):
         self.rules: Rules | None = None
         self.packets: deque = deque()
         self.words: deque = deque()
-        self.inbox: deque = deque()  # of the master
+        self.inbox: deque = deque()  # the master's work queue
         self.spawn_delay = 20 * MS
-        self.lag = min(SECOND, world.plan.tolerance * SECOND // 10) // 2  # of a kill, at most
+        self.lag = min(SECOND, world.plan.tolerance * SECOND // 10) // 2  # maximum kill latency
         self.hook_fails = world.plan.hook_fails
         self._ring = 0
 
@@ -416,7 +415,7 @@ class Low(Host):
                 self._ask_master(self.life, self._go)
 
     def reload(self) -> None:
-        """Read changed files: the agent says goodbye, and the next one begins with them."""
+        """Restart gracefully if the configuration on disk has changed."""
         if self.up and self.files != self.written:
             self.quit()
             self.later(SECOND // 10, self._come_back)
@@ -428,17 +427,17 @@ class Low(Host):
             self.start()
 
     def _give_up(self, life: int) -> None:
-        """Stop to wait for an agent that does not end."""
+        """Kill an agent that has not exited in time."""
         if life == self.life:
             self.kill_agent()
 
     def crash(self) -> None:
-        """Kill the master with SIGKILL: its agent and its dumb daemon die with it."""
+        """Kill the master with SIGKILL. Its agent and plain daemon die with it."""
         if not self.up:
             return
         self.world.note(self.number, "killed")
         if self.world.random.random() < 0.3:
-            self.memory = None  # the machine has begun anew
+            self.memory = None  # the host rebooted
         self.up = self.agent_up = False
         self.life += 1
         self.agent_life += 1
@@ -475,12 +474,12 @@ class Low(Host):
             self.later(self.world.latency(), self._work, self.life)
 
     def end_daemon(self) -> None:
-        """Let the daemon end by itself."""
+        """Make the daemon exit unprompted."""
         if self.daemon is not None and not self.suspended:
             self._die(self.daemon)
 
     def _ask_master(self, life: int, what, *arguments) -> None:
-        """Queue something for the master."""
+        """Queue a callback for the master."""
         if life == self.life:
             self.inbox.append((what, arguments))
             self.later(self.world.latency(), self._work, life)
@@ -511,7 +510,7 @@ class Low(Host):
             self.later(SECOND // 10, self._replace_agent, self.life)
 
     def _go(self) -> None:
-        """Stop, since the agent has said goodbye, or is no more."""
+        """Shut down the master after its agent has exited."""
         self._lose()
         self.quitting = True
         if self.daemon is None:
@@ -605,7 +604,7 @@ class Low(Host):
         self.life += 1
         self.agent_life += 1
 
-    # The guard: a process of its own, which nothing of the above stops.
+    # The guard is a separate process, unaffected by the faults above.
 
     def _guard(self, daemon: Daemon) -> None:
         delay = max(0, self.clock.when(daemon.fence) - self.world.time)
@@ -619,7 +618,7 @@ class Low(Host):
             self._guard(daemon)
 
     def wake_daemon(self) -> None:
-        """See to the daemon after a suspend, the guard first."""
+        """Resume the daemon after a suspend, unless the guard's deadline has passed."""
         daemon = self.daemon
         if daemon is None or not daemon.alive:
             return
@@ -654,7 +653,7 @@ class Low(Host):
     def _agent_runs(self) -> bool:
         return self.up and self.agent_up and not self.agent_stopped
 
-    def _feed(self, event) -> None:  # noqa: C901  # a table
+    def _feed(self, event) -> None:  # noqa: C901  # flat dispatch
         world = self.world
         world.steps += 1
         state = self.node.state
@@ -698,7 +697,7 @@ class Low(Host):
 
 @dataclass(eq=False)
 class Seen:
-    """What a uWSGI knows of another node."""
+    """A uWSGI node's record of a peer."""
 
     valor: int
     name: str
@@ -710,14 +709,14 @@ class Seen:
 
 
 class Uwsgi(Host):
-    """A node of uWSGI: its legion thread, and its master as far as the daemon goes."""
+    """A model of uWSGI's legion thread and daemon handling."""
 
     def __init__(self, world: World, number: int, clock: Clock) -> None:
         super().__init__(world, number, clock)
         self.name = f"uwsgi{number}"
         self.hears: deque = deque()
         self.spawn_delay = 20 * MS
-        self.child = 0  # of its daemon, counts the launches; 0: none
+        self.child = 0  # launch number of the running daemon; 0: none
         self.launches = 0
         self.signalled = False
 
@@ -753,11 +752,11 @@ class Uwsgi(Host):
         self._leave(self.life)
 
     def _leave(self, life: int) -> None:
-        """Say goodbye at exit, once the daemon is gone."""
+        """Wait for the daemon to exit, then announce this node's departure."""
         if life != self.life:
             return
         if self.child:
-            self.later(SECOND, self._leave, life)  # it looks once a second
+            self.later(SECOND, self._leave, life)  # uWSGI polls once a second
             return
         self._announce(dead=True)
         self.world.note(self.number, "has stopped")
@@ -772,7 +771,7 @@ class Uwsgi(Host):
             self._kill_daemon(self.child)
 
     def _poll(self, life: int) -> None:
-        """See to the daemon once a second: uwsgi_daemons_smart_check."""
+        """Check the daemon once a second, like uwsgi_daemons_smart_check."""
         if life != self.life or self.dying:
             return
         if self.i_am_the_lord:
@@ -873,7 +872,7 @@ class Uwsgi(Host):
             self.seen = [node for node in self.seen if node not in left]
 
     def _take(self, packet: Packet) -> bool:
-        """Take a packet; return False if uWSGI goes on to its next round at once."""
+        """Process a packet; return False if uWSGI would skip the election in this round."""
         if packet.legion != "legion" or packet.uuid == self.uuid:
             return False
         if packet.unix < self.wall - self.world.plan.skew:
@@ -895,7 +894,7 @@ class Uwsgi(Host):
         return True
 
     def _elect(self) -> None:
-        """Do what legions_check_nodes_step2 does."""
+        """Run an election round, like legions_check_nodes_step2."""
         best, mine = self._find_lord()
         self.checksum = sum_of(self.valor, self.uuid)
         for node in self.seen:
@@ -924,7 +923,7 @@ class Uwsgi(Host):
             self.world.note(self.number, "no quorum")
 
     def _find_lord(self) -> tuple[tuple[int, str], bool]:
-        """Return the best candidate, and whether it is this node; the vote changes too."""
+        """Update the vote; return the best candidate and whether it is this node."""
         best, other = (self.valor, self.uuid), False
         for node in self.seen:
             if node.valor and (node.valor, node.uuid) > best:
@@ -943,10 +942,10 @@ class Uwsgi(Host):
 
 @dataclass(frozen=True)
 class Takeover:
-    """How one node took over from another; all in nanoseconds after the fault."""
+    """The timing of a failover, in nanoseconds after the fault."""
 
-    ended: int | None  # when the old daemon was over
-    began: int | None  # when the new one ran
+    ended: int | None  # when the old daemon exited
+    began: int | None  # when the new daemon started
     overlap: int  # for how long both ran
 
 
@@ -954,7 +953,7 @@ FAULTS = ("graceful", "crash", "cut")
 
 
 def take_over(plan: Plan, seed: int, fault: str) -> tuple[Takeover, World]:
-    """Let a legion find its lord, then stop it, kill it, or cut it off; see who is the next."""
+    """Elect a lord, then stop, kill or isolate it and measure the failover."""
     source = random.Random(seed)
     world = World(plan, seed)
     for link in world.links.values():

@@ -1,12 +1,11 @@
-"""A world without a kernel: a virtual clock, scripted processes and a seeded order of events.
+"""Simulate a master with a virtual clock, scripted processes and seeded event order.
 
-`World` implements `core.supervisor.Effects`, and the real `Supervisor` runs in it. What is due at
-the same time comes in a random order and in random portions per turn, so that two reports of one
-turn can pass each other as they can in epoll. The world checks what must hold whatever happens, at
-every turn; a broken rule raises `RuleError` with the seed and the trace.
+`SimulatedMaster` implements `core.supervisor.Effects` for the real `Supervisor`. Simultaneous
+events arrive in random order and batches, as they can with epoll. Invariants are checked after
+every iteration; a violation raises `InvariantError` with the seed and the trace.
 
-A world is one master. What survives it is in its `Host`, which several may share, at the same
-time or one after the other.
+State that survives a master is in its `SimulatedHost`, which concurrent or successive masters may
+share.
 """
 
 from __future__ import annotations
@@ -53,28 +52,28 @@ ORIGIN = Origin("sim.ini", 1, "attach-daemon", "")
 
 @dataclass(frozen=True)
 class Behaviour:
-    """What one run of a program does; times are nanoseconds, None stands for never."""
+    """Scripted behavior of one daemon run. Times are nanoseconds; None means never."""
 
     clone_errno: int = 0  # clone itself fails
     fails: tuple[str, int] | None = None  # step and errno of the helper's failure
     exec_after: int | None = 0
-    lives: int | None = FOREVER  # from execve until it ends by itself
+    lives: int | None = FOREVER  # time from execve to an unprompted exit
     status: int = 0
-    stops_after: int | None = 0  # after the stop signal
-    leaves: int = 0  # processes that outlive it
-    leaves_stop_after: int | None = 0  # after the stop signal
-    dies_after: int | None = 0  # after SIGKILL; late: in a system call that does not end
-    sick_after: int | None = None  # from execve until its checks fail
+    stops_after: int | None = 0  # time from the stop signal to exit
+    leaves: int = 0  # number of children that outlive the main process
+    leaves_stop_after: int | None = 0  # time from the stop signal to their exit
+    dies_after: int | None = 0  # time from SIGKILL to exit; models uninterruptible sleep
+    sick_after: int | None = None  # time from execve until health checks fail
     storms: bool = False  # forks a process that ignores signals at each signal
 
 
 class RuleError(AssertionError):
-    """A rule was broken."""
+    """A simulation invariant was violated."""
 
 
 @dataclass
 class Run:
-    """One life of one daemon."""
+    """One run of a simulated plain daemon."""
 
     name: str
     run: int
@@ -83,7 +82,7 @@ class Run:
     born: int
     main: bool = True
     ran: bool = False
-    told: bool = False  # the outcome of its start
+    told: bool = False  # the spawn outcome was reported
     executed: int = 0
     children: int = 0
     killed: bool = False
@@ -110,7 +109,7 @@ def config(*daemons: DaemonSpec, touch_settle: int = 0, **fields) -> MasterSpec:
 
 @dataclass(eq=False)
 class World:
-    """Performs actions on scripted processes. `scripts` maps a name to one behaviour per run."""
+    """A simulated master. `scripts` maps each daemon name to one behavior per run."""
 
     spec: MasterSpec
     seed: int = 0
@@ -126,7 +125,7 @@ class World:
         self.governor = Governor(self, self.host)
         self.random = self.host.random
         self.notes: list[tuple[int, object]] = []
-        self.done: list[object] = []  # what concerned the master's own process
+        self.done: list[object] = []  # actions on the master process itself
         self.code: int | None = None
         self.finished_at = 0
         self.next_spec: MasterSpec | None = self.spec
@@ -134,16 +133,16 @@ class World:
         self.abandoned: list[Run] = []
         self.spawned: dict[str, list[int]] = {}
         self.requested: dict[str, int] = {}
-        self.ended: dict[str, int] = {}  # when somebody wanted the end of these
+        self.ended: dict[str, int] = {}  # time of each daemon's last stop request
         self.timers: dict[str, tuple[int, int]] = {}
-        self.checks: dict[str, tuple[int, int]] = {}  # when, and of which run
+        self.checks: dict[str, tuple[int, int]] = {}  # (due time, run) by daemon
         self.hook: Hook | None = None
         self.reading: object = None
         self.dead = False
-        self.relocated = False  # to another directory, by the last reload
+        self.relocated = False  # the last reload changed the working directory
         self.supervisor = Supervisor(self.spec, self)
 
-    # What the tests do.
+    # Test actions.
 
     def boot(self) -> World:
         self.supervisor.post(Boot())
@@ -159,11 +158,11 @@ class World:
         return self.host.trace
 
     def at(self, delay: int, what, *arguments) -> None:
-        """Do something later, together with what else is due then."""
+        """Schedule a callback after `delay` nanoseconds."""
         self.host.at(delay, what, *arguments)
 
     def kill_master(self) -> None:
-        """The master is killed: its plain daemons die with it, its smart ones live."""
+        """Kill the master. Plain daemons die with it; smart daemons survive."""
         if self.dead:
             return
         self.log("SIGKILL to the master")
@@ -179,13 +178,13 @@ class World:
         self.ask(Signalled(signal))
 
     def reload(self, spec: MasterSpec | None) -> None:
-        """Send SIGHUP, with a new configuration in the file; None: a bad one."""
+        """Change the configuration and send SIGHUP. None simulates an invalid file."""
         self.log("SIGHUP")
         self.next_spec = spec
         self.ask(Signalled(1))
 
     def apply(self, spec: MasterSpec | None) -> None:
-        """Bring in what differs in the file."""
+        """Change the configuration and request `apply`."""
         self.log("apply")
         self._request_all()
         self.ended = dict.fromkeys(self.supervisor.states, self.time)
@@ -193,7 +192,7 @@ class World:
         self.ask(Asked("apply"))
 
     def steer(self, verb: str, names: tuple[str, ...]) -> None:
-        """Ask for daemons, as by the control socket."""
+        """Simulate a control request for the named daemons."""
         self.log(f"{verb} {' '.join(names)}")
         self._request_all()
         if verb in ("stop", "restart", "try-restart"):
@@ -209,7 +208,7 @@ class World:
         self.ask(Touched(f"/{name}"))
 
     def call(self, names: tuple[str, ...]) -> None:
-        """The time of those daemons has come that run at certain times."""
+        """Trigger the schedule of each named daemon that has one."""
         timed = tuple(each.name for each in self.spec_now.daemons if is_timed(each))
         due = tuple(name for name in names if name in timed)
         self.log(f"time of {' '.join(due)}")
@@ -221,7 +220,7 @@ class World:
         self.ask(FifoByte(command))
 
     def run(self, duration: int = 0) -> World:
-        """Let time pass; stop early when the master has finished."""
+        """Advance the clock by `duration`, or until the master exits."""
         self.host.run(duration, lambda: self.code is not None)
         return self
 
@@ -235,7 +234,7 @@ class World:
     def said(self, kind: type) -> list:
         return [note for _, note in self.notes if isinstance(note, kind)]
 
-    # Turns and rules.
+    # Event processing and invariants.
 
     def settle(self) -> None:
         try:
@@ -256,22 +255,25 @@ class World:
                 self.rule(run is None or run.empty, f"{name} is down but not empty")
             is_ready = isinstance(state, Up) and state.ready
             if name in self.checks:
-                self.rule(is_ready, f"{name} is checked, and not ready")
+                self.rule(is_ready, f"{name} has a health check but is not ready")
             elif is_ready and self.supervisor.specs[name].health is not None:
-                self.rule(False, f"{name} is not checked")
+                self.rule(False, f"{name} has no pending health check")
             if isinstance(state, Up):
                 doubting = state.doubted in (DOUBTING, UNWRITTEN)
                 limited = self.supervisor.specs[name].start_timeout is not None
                 awaits = doubting or bool(state.confirm_at) or (limited and not state.ready)
-                self.rule((name in self.timers) == awaits, f"the timer of {name}, which is up")
-                self.rule(state.doubted != ASKING, f"{name} was not answered")
+                self.rule(
+                    (name in self.timers) == awaits,
+                    f"{name} is up with a missing or unexpected timer",
+                )
+                self.rule(state.doubted != ASKING, f"{name} has an unanswered pidfile lookup")
         self.governor.audit()
         alive = sum(not isinstance(state, Down | Over) for state in states.values())
         self.rule(self.supervisor.master.alive == alive, f"alive should be {alive}")
         self._audit_starts()
 
     def _audit_starts(self) -> None:
-        """See that the master waits for those starts that come to something, and no others."""
+        """Check that the master counts exactly the pending starts that can complete."""
         master = self.supervisor.master
         if master.phase in (STOPPING, ENDED) or START in master.todo:
             return
@@ -311,14 +313,14 @@ class World:
         before = self.live.get(name)
         self.log(f"{name}.{run}: spawn")
         self.rule(not self.dead, f"{name} was started by a dead master")
-        self.rule(self.code is None, f"{name} was started after the end")
+        self.rule(self.code is None, f"{name} was started after the master exited")
         self.rule(before is None or before.empty, f"{name}.{run} was started beside another")
         states = self.supervisor.states
         missing = [other for other in spec.requires if not is_ready(states.get(other, Down()))]
         aside = self.supervisor.master.aside
         covered = {owner for owner, place in aside if is_ready(states[place])}
         missing = [other for other in missing if other not in covered]
-        if missing:  # what a daemon requires changes at once
+        if missing:  # dependency changes take effect immediately
             now = next((d.requires for d in self.spec_now.daemons if d.name == name), missing)
             missing = [other for other in missing if other in now]
         self.rule(not missing, f"{name}.{run} was started without {missing}")
@@ -340,7 +342,7 @@ class World:
         return None
 
     def _next_behaviour(self, name: str, kind: type):
-        """Take the next one from the script, which has both kinds for what a reload changes."""
+        """Return the next scripted behavior of a type; a reload can change a daemon's type."""
         script = self.scripts.get(name, [])
         fitting = [behaviour for behaviour in script if isinstance(behaviour, kind)] or [kind()]
         if len(fitting) > 1:
@@ -348,12 +350,12 @@ class World:
         return fitting[0]
 
     def ask(self, event) -> None:
-        """Tell the master, if it lives."""
+        """Post a master event unless the master is dead."""
         if not self.dead:
             self.supervisor.post(event)
 
     def post(self, name: str, event) -> None:
-        """Tell the supervisor, if it lives."""
+        """Post a daemon event unless the master is dead."""
         if not self.dead:
             self.supervisor.post_daemon(name, event)
 
@@ -362,12 +364,12 @@ class World:
         self.post(life.name, event)
 
     def _fail(self, life: Run) -> None:
-        """A step of the helper fails; its record and its exit come in either order."""
+        """Fail a spawn step. The error report and the exit may arrive in either order."""
         if life.main:
             step, errno = life.behaviour.fails or ("", 0)
             failure = SpawnFailed(life.run, step, errno, "/x", cloned=True)
             life.told = True
-            if life.spec.control:  # its exit status counts, so the kernel side keeps the order
+            if life.spec.control:  # its exit status matters, so the real runner preserves the order
                 self._post(life, failure)
             else:
                 self.at(0, self._post, life, failure)
@@ -415,7 +417,7 @@ class World:
         if not (isinstance(state, Up) and state.ready):
             self.checks.pop(name, None)
         if isinstance(state, Starting) and state.first:
-            self.requested[name] = self.time  # by the master, be it at the end of a reload
+            self.requested[name] = self.time  # a start by the master, also after a reload
 
     def forgot(self, name: str) -> None:
         self.log(f"{name}: forgotten")
@@ -440,7 +442,7 @@ class World:
         life = self.live[name]
         self.rule(life.run == run, f"signal to {name}.{run}, but {life.run} lives")
         life.asked += 1
-        self.rule(life.asked <= 2, f"{name}.{run}: more signals than one, and one to the rest")
+        self.rule(life.asked <= 2, f"{name}.{run}: more than two stop signals")
         if life.asked == 1:
             self.at(life.spec.stop_timeout + 1, self._check_deadline, life)
         if life.behaviour.storms:
@@ -468,7 +470,7 @@ class World:
 
     def _die(self, life: Run) -> None:
         if life.main and life.children:
-            # The children may be reaped by their own parent, before or after it ends.
+            # The main process may or may not reap its children before it dies.
             life.children = life.children if self.random.random() < 0.5 else 0
         if life.main:
             self._end_main(life, SIGKILL)
@@ -500,7 +502,7 @@ class World:
             if self.timers.get(name) is timer:
                 del self.timers[name]
                 self.log(f"{name}.{run}: timer")
-                if name == MASTER:  # what files have asked for some time ago
+                if name == MASTER:  # a deferred reaction to file changes
                     self._request_all()
                     self.ended = dict.fromkeys(self.supervisor.states, self.time)
                 self.post(name, Timer(run))
@@ -510,12 +512,12 @@ class World:
     def cancel_timer(self, name: str) -> None:
         self.timers.pop(name, None)
 
-    # Effects: the rest.
+    # Effects: master.
 
     def say(self, note) -> None:
         self.log(f"  {note}")
         self.notes.append((self.time, note))
-        if isinstance(note, MasterApplies):  # it may have waited for that
+        if isinstance(note, MasterApplies):  # the apply may have been deferred
             self._request_all()
             self.ended = dict.fromkeys(self.supervisor.states, self.time)
         if isinstance(note, DaemonNeeds) and note.started:
@@ -534,7 +536,7 @@ class World:
     def run_hook(self, hook: Hook) -> None:
         self.log(f"hook {hook.phase} {hook.origin.value}")
         self.rule(self.hook is None, "two hooks at once")
-        self.rule(self.code is None, "a hook after the end")
+        self.rule(self.code is None, "a hook ran after the master exited")
         self.done.append(("hook", hook.phase))
         time, status = self.hooks.get(hook.origin.value, (0, 0))
         if status < 0:
@@ -596,7 +598,7 @@ class World:
             self.rule(life.empty, f"{life.name}.{life.run} survives the master")
         self.code, self.finished_at = code, self.time
         held = self.host.locked_by(self)
-        self.rule(not held, f"locks are held after the end: {held}")
+        self.rule(not held, f"locks still held after exit: {held}")
         self.dead = True
         self.host.masters.remove(self)
         self.governor.drop()

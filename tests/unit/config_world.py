@@ -1,4 +1,4 @@
-"""A world of dicts that answers the configuration reader."""
+"""An in-memory environment that serves the configuration reader's I/O requests."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ FACTS = {"cwd": CWD, "hostname": "box", "cpus": "2", "uid": "0", "user": "root",
 
 
 class World:
-    """Files by absolute path; a dict is a directory of an envdir."""
+    """Fake files, commands and host facts. A dict in `files` represents an envdir."""
 
     def __init__(self, files, environ=None, commands=None, facts=None):
         self.files = files
@@ -38,7 +38,7 @@ class World:
         self.ports = {}
         self.requests = []
 
-    def answer(self, request):  # noqa: C901  # a table
+    def answer(self, request):  # noqa: C901  # flat dispatch
         self.requests.append(request)
         match request:
             case ReadFile(path):
@@ -79,7 +79,7 @@ class World:
             return stop.value
 
     def read(self, *arguments):
-        """Return the Reading of a command line."""
+        """Return the reader's result for a command line."""
         given = (*parse_environment(self.environ), *parse_arguments(arguments))
         return self.drive(Reader(self.environ).read(given))
 
@@ -89,7 +89,7 @@ class World:
 
 
 def read(text, files=None, **world):
-    """Return the Reading of one [uwsgi] section."""
+    """Return the reader's result for one [uwsgi] section."""
     return World({MAIN: "[uwsgi]\n" + text} | (files or {}), **world).read("--ini", "main.ini")
 
 
@@ -104,7 +104,7 @@ def load_lines(*lines, **world):
 
 
 def problems_of(text, files=None, **world):
-    """Return all problems of a file, errors first seen or not."""
+    """Return all errors and warnings for a file, whether or not it loads."""
     try:
         return load_text(text, files, **world).notices
     except ConfigError as error:
@@ -112,12 +112,12 @@ def problems_of(text, files=None, **world):
 
 
 def errors_of(*lines, **world):
-    """Return the reasons and advices of the errors in the lines of a [uwsgi] section."""
+    """Return the error messages, with advice, for the lines of a [uwsgi] section."""
     found = problems_of("[uwsgi]\n" + "\n".join(lines), **world)
     return [f"{each.reason}; {each.advice}" for each in found if each.is_error]
 
 
 def warnings_of(*lines, **world):
-    """Return the reasons and advices of the warnings."""
+    """Return the warning messages, with advice, for the lines of a [uwsgi] section."""
     found = problems_of("[uwsgi]\n" + "\n".join(lines), **world)
     return [f"{each.reason}; {each.advice}" for each in found if not each.is_error]

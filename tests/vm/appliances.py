@@ -1,4 +1,4 @@
-"""Guests whose pid 1 is lowsuper-init, and that `lowsuper boot` makes of a configuration."""
+"""VM guests that run lowsuper-init as PID 1 and are configured by `lowsuper boot`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from guest import SITE
 INIT = f"{SITE}/lowsuper/lowsuper-init"
 CONFIG = "/etc/lowsuper/init.ini"
 
-# The scenario is nobody's daemon, so that it outlives the master; if it fails the machine ends.
+# The scenario detaches so that it outlives the master. If it fails, the guest powers off.
 SCENARIO = f"""
 [daemon:scenario]
 type = oneshot
@@ -26,13 +26,13 @@ setsid sh -c 'python3 -B /scenario.py || busybox poweroff -f' </dev/null &
 
 
 def describe(text, *modules, wants="", **keywords):
-    """Return what `boot` has to know of such a guest.
+    """Return the `boot` keyword arguments for a lowsuper-init guest.
 
     Args:
-        text: its configuration.
-        *modules: of the kernel, which it has to load itself.
-        wants: names of daemons, after which the scenario runs; it has to say `inside.open_port()`.
-        **keywords: more for `boot`.
+        text: The guest's configuration.
+        *modules: Kernel modules to include; the guest must load them itself.
+        wants: Daemons to start before the scenario, which must call `inside.open_port()`.
+        **keywords: Additional arguments for `boot`.
     """
     order = f"wants = {wants}\n" if wants else ""
     files = {CONFIG: text + SCENARIO + order, "/scenario.sh": RUN}

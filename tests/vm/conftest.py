@@ -1,4 +1,4 @@
-"""What the tests in virtual machines share: `boot` starts one."""
+"""Fixtures for tests that run in virtual machines."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from once import find_shared
 
 @pytest.fixture(scope="session")
 def images(tmp_path_factory):
-    """The kernel and the root file system; where they cannot be had the test is skipped."""
+    """The guest kernel and root file system. Skips the test if they are unavailable."""
     try:
         return Images(find_shared(tmp_path_factory) / "vm")
     except MissingError as missing:
@@ -22,7 +22,7 @@ def images(tmp_path_factory):
 
 
 def give_up(missing):
-    """Skip the test, but in the tier that promises what is missing."""
+    """Skip the test for a missing prerequisite, or fail it if LOWSUPER_TIER is "vm"."""
     if os.environ.get("LOWSUPER_TIER") == "vm":
         pytest.fail(f"needs: {missing}")
     pytest.skip(f"needs: {missing}")
@@ -30,9 +30,9 @@ def give_up(missing):
 
 @pytest.fixture(scope="session")
 def disk(tmp_path_factory):
-    """The disk that whole machines start from; where it cannot be had the test is skipped.
+    """The base disk image of the Debian VMs. Skips the test if it cannot be built.
 
-    LOWSUPER_VM_DISK names a directory where it is kept for the next time, however lowsuper changes.
+    LOWSUPER_VM_DISK names a cache directory, which is not refreshed when lowsuper changes.
     """
     place = os.environ.get("LOWSUPER_VM_DISK") or tmp_path_factory.mktemp("disk")
     try:
@@ -43,9 +43,9 @@ def disk(tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def whole_machine(request, tmp_path_factory):
-    """The machine of `machine`: a container, and on demand a machine of its own.
+    """A host with systemd: a container by default, or a VM if LOWSUPER_TIER is "vm".
 
-    LOWSUPER_MACHINES names a file of `vagrant ssh-config` with machines to use instead.
+    To use existing VMs instead, point LOWSUPER_MACHINES at the output of `vagrant ssh-config`.
     """
     directory = tmp_path_factory.mktemp("machine")
     if "LOWSUPER_MACHINES" in os.environ:
@@ -66,21 +66,21 @@ def whole_machine(request, tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def machine(whole_machine):
-    """A whole machine, which tests leave as they found it; its processors rest between modules."""
+    """The shared systemd host, paused between modules. Tests must undo their changes."""
     whole_machine.resume()
     yield whole_machine
     whole_machine.pause()
 
 
 def make_boot(images, directory):
-    """Return what boots guests, and those that it booted."""
+    """Return a function that boots guests and the list that it adds them to."""
     guests = []
 
     def boot(script, *arguments, **keywords):
         place = directory / f"guest-{len(guests)}"
         try:
             guests.append(Guest(images, place, script, *arguments, **keywords))
-        except MissingError as missing:  # a module, which other kernels have
+        except MissingError as missing:  # this kernel lacks a required module
             pytest.skip(f"needs: {missing}")
         return guests[-1]
 
@@ -89,7 +89,7 @@ def make_boot(images, directory):
 
 @pytest.fixture
 def boot(images, tmp_path):
-    """Boots guests, and cuts their power at the end of the test: see `guest.Guest`."""
+    """Yield a function that boots a `Guest`. Guests are killed after the test."""
     start, guests = make_boot(images, tmp_path)
     yield start
     for guest in guests:
@@ -98,7 +98,7 @@ def boot(images, tmp_path):
 
 @pytest.fixture(scope="module")
 def run_guest(images, tmp_path_factory):
-    """Runs a guest to its end and returns its results, which several tests may look at."""
+    """Return a function that runs a guest to completion, for results shared by tests."""
 
     def run(*arguments, **keywords):
         start, guests = make_boot(images, tmp_path_factory.mktemp("vm"))

@@ -1,8 +1,7 @@
-"""A container with the systemd of this machine: where lowsuper is a service without any emulation.
+"""A container that runs the host's systemd, to test the service without emulation.
 
-It sees this machine's own files, by an overlay that keeps what it writes, and has its kernel. What
-needs another one, or controllers of cgroups that this machine does not give away, is tried in
-`machine.Machine`.
+It shares the host's kernel and sees the host's files through an overlay. Tests that need another
+kernel or undelegated cgroup controllers use `machine.Machine`.
 """
 
 from __future__ import annotations
@@ -21,8 +20,8 @@ from masters import own_cgroup, remove_cgroup
 
 SYSTEMD = "/lib/systemd/systemd"
 
-# Process 1 until it executes systemd, which wants these mounts: systemd.io/CONTAINER_INTERFACE. Of
-# the units of this machine it gets none.
+# Runs as PID 1, sets up the mounts required by systemd.io/CONTAINER_INTERFACE and execs systemd.
+# The host's units are hidden.
 START = r"""set -eu
 checkout=$1 venv=$2 python=$3
 mount --make-rprivate /
@@ -68,13 +67,13 @@ SPACES = ("--mount", "--pid", "--uts", "--net", "--ipc", "--cgroup")
 
 
 class Container(Host):
-    """A running one."""
+    """A running systemd container."""
 
     def __init__(self) -> None:
-        """Boot it.
+        """Boot the container.
 
         Raises:
-            MissingError: there is no systemd or no cgroup v2 for it.
+            MissingError: systemd or a writable cgroup v2 is unavailable.
         """
         if not os.access(SYSTEMD, os.X_OK):
             raise MissingError("systemd: sh vagrant/provision.sh setup installs it")
@@ -103,7 +102,7 @@ class Container(Host):
     def _boot(self) -> None:
         out = self._process.stdout
         ready, _, _ = select.select([out], [], [], 60)
-        assert ready, "it does not begin"
+        assert ready, "timed out waiting for the container to start"
         assert out.readline() == b"up\n"
         children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children")
         first = children.read_text().strip()
@@ -111,7 +110,7 @@ class Container(Host):
         self.wait("systemctl is-system-running --wait")
 
     def close(self) -> None:
-        """End all that runs in it."""
+        """Kill all processes in the container."""
         with contextlib.suppress(ProcessLookupError):
             signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
         os.close(self._pidfd)

@@ -1,12 +1,11 @@
-"""What an init takes, side by side: each boots the same kernel and root, and runs one daemon.
+"""Compare init systems that boot the same kernel and root and run one daemon.
 
 PYTHONPATH=vagrant/appliance python tests/vm/figure_init.py [INIT...]
 
-For each a line of JSON: milliseconds from the kernel's hand-over to the first instruction of the
-daemon, private kB of process 1, kB (PSS) of all that the supervisor consists of, microseconds of
-its processor time for one orphan, and seconds from the request to power off to the end.
-A guest's time is counted in instructions, so that figures are the same on a busy machine.
-The others come from Debian packages, which are downloaded and unpacked, and not installed.
+Prints a JSON line per init: milliseconds from the exec of init to the daemon's start, private kB of
+PID 1, total PSS in kB, CPU microseconds per reaped orphan, and seconds to power off. Guest time is
+counted in instructions, so host load does not affect the results. The other init systems are
+unpacked from downloaded Debian packages without being installed.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ mount -t devpts devpts /dev/pts
 for each in /dev/shm /run /tmp; do mount -t tmpfs tmpfs $each; done
 mount -t cgroup2 cgroup2 /sys/fs/cgroup
 """
-"""What every machine needs, and lowsuper does itself; finit has what of it it finds missing."""
+"""Script for the standard mounts. lowsuper and finit create these themselves."""
 
 OFF = "#!/bin/busybox sh\nbusybox sync\nbusybox poweroff -f\n"
 RUN = "#!/bin/busybox sh\nexec /first\n"
@@ -83,21 +82,21 @@ INITS = {
         {"/etc/finit.conf": "service [S12345] log:console /first -- first\n", "/etc/fstab": ""},
     ),
 }
-"""Of each: the program of process 1, what powers the machine off, and its files."""
+"""The PID 1 program, poweroff command and files of each init system."""
 
 CLOCK = ("-icount", "shift=1,sleep=off")
-"""Time in the guest is a number of instructions, 2 ns each, whatever else this machine does."""
+"""Count guest time as 2 ns per instruction, independent of host load."""
 
 
 def build(name, directory):
-    """Return a static program of tests/daemons."""
+    """Compile a static program from tests/daemons and return its path."""
     path = directory / name
     subprocess.run(("cc", "-static", "-Os", "-s", "-o", path, DAEMONS / f"{name}.c"), check=True)
     return path
 
 
 def unpack(directory):
-    """Return the directory with the files of the Debian packages."""
+    """Download and unpack the Debian packages; return their root directory."""
     apt = ("apt-get", "-qq", "-o", "APT::Sandbox::User=root", "download", *PACKAGES.split())
     subprocess.run(apt, cwd=directory, check=True)
     for package in directory.glob("*.deb"):
@@ -114,7 +113,7 @@ def list_files(root):
 
 
 def measure(images, directory, name, common):
-    """Return the figures of one init."""
+    """Boot one init system and return its measurements."""
     init, off, files = INITS[name]
     files = {**common, **files, "/scenario.json": json.dumps(off)}
     guest = Guest(

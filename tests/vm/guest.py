@@ -1,11 +1,10 @@
-"""Small virtual machines for tests: a Debian kernel, Python, lowsuper, and what a test adds.
+"""Minimal test VMs with a Debian kernel, Python, lowsuper and test-specific files.
 
-The root file system is an initramfs that is put together from the interpreter and the packages that
-the tests themselves run with: vagrant/appliance/image.py does that, and finds the kernel. A guest
-has no network. `machine.py` has whole Debian systems.
+The root file system is an initramfs built from the test environment's interpreter and packages.
+Guests have no network. For full Debian systems, see `machine.py`.
 
-`boot` in conftest.py runs a script in a guest. The script tells results as JSON lines over a
-virtio-serial port (`inside.py`), and they alone count: QEMU's exit status is 0 whatever happens.
+The `boot` fixture runs a script in a guest. The script reports results as JSON lines over a
+virtio-serial port (`inside.py`). Only these results matter, since QEMU always exits with 0.
 """
 
 from __future__ import annotations
@@ -39,14 +38,13 @@ from qemu import QUICK, Qemu
 HERE = Path(__file__).resolve().parent
 
 SCALE = 10.0
-"""How much longer things may take in an emulated guest; scripts find it in `inside.SCALE`."""
+"""Timeout multiplier for emulated guests; available to scripts as `inside.SCALE`."""
 
 CLOCK = ("-icount", "shift=1")
-"""For `options`: a busy guest's time is a number of instructions, 2 ns each, so that its watchdog
-does not run out because this machine has other things to do."""
+"""QEMU options that count 2 ns per instruction, so host load cannot trip a watchdog."""
 
 Content = str | bytes | Path
-"""A file of the guest: a text, bytes, or a file or whole directory of this machine."""
+"""Contents of a guest file: text, bytes, or a host file or directory to copy."""
 
 
 # The root file system.
@@ -55,7 +53,7 @@ _WORDS_LEFT_OUT = """
 test tests idlelib tkinter lib2to3 pydoc_data ensurepip turtledemo turtle.py distutils sqlite3 dbm
 curses wsgiref xmlrpc venv site-packages __pycache__ pydoc.py doctest.py LICENSE.txt Makefile
 """
-LARGE = 1 << 20  # of files in which symbols are worth being left out: each boot unpacks them
+LARGE = 1 << 20  # larger binaries are stripped, since every boot unpacks them
 _LEFT_OUT = frozenset(_WORDS_LEFT_OUT.split())
 _LEFT_OUT_BEGINNINGS = (
     "config-",
@@ -75,7 +73,7 @@ _LEFT_OUT_BEGINNINGS = (
 
 
 def list_base() -> dict[str, Path]:
-    """Return the files that every guest has: their names in it, and where they are here."""
+    """Return the files common to all guests, mapping guest paths to host paths."""
     found: dict[str, Path] = {}
     interpreter = Path(os.path.realpath(sys.executable))
     library = Path(os.path.dirname(os.path.realpath(os.__file__)))
@@ -105,7 +103,7 @@ def list_base() -> dict[str, Path]:
 
 
 def list_python(directory: Path) -> Iterable[Path]:
-    """Yield the files of a package or library that guests get."""
+    """Yield the files of a package or library to include in guests."""
     for entry in sorted(directory.iterdir()):
         if entry.name in _LEFT_OUT or entry.name.startswith(_LEFT_OUT_BEGINNINGS):
             continue
@@ -116,7 +114,7 @@ def list_python(directory: Path) -> Iterable[Path]:
 
 
 def build_base(cache: Path) -> Path:
-    """Return the archive with what every guest has; made once for all that share `cache`."""
+    """Return the base initramfs archive, building it once per `cache` directory."""
     files = list_base()
     digest = hashlib.sha256()
     for name, path in sorted(files.items()):
@@ -157,20 +155,17 @@ sys.exit(main())
 # The machine.
 
 PORT_MODULES = ("virtio_pci", "virtio_console")
-"""Of the port for results; newer kernels have them built in."""
+"""Modules needed by the result port; built into newer kernels."""
 
 
 class Images:
     """Kernel and root file system, prepared once for all guests of a test run."""
 
     def __init__(self, cache: Path) -> None:
-        """Make what is not there yet.
-
-        Args:
-            cache: a directory for it that test processes may share.
+        """Build any missing images in `cache`, which test processes may share.
 
         Raises:
-            MissingError: guests cannot be run here.
+            MissingError: A prerequisite for running guests is missing.
         """
         image, self._modules = find_kernel()
         cache.mkdir(exist_ok=True)
@@ -200,7 +195,7 @@ class Images:
 
 
 def append_files(initrd: Path, files: Mapping[str, Content]) -> None:
-    """Let files of an initramfs be others."""
+    """Override files in an initramfs by appending an archive."""
     archive = Archive()
     for name, content in files.items():
         assert isinstance(content, str)
@@ -211,7 +206,7 @@ def append_files(initrd: Path, files: Mapping[str, Content]) -> None:
 
 
 def write_disk(initrd: Path, base: Path, target: Path, size: str = "160M") -> None:
-    """Write a disk with the files of an initramfs that begins with `base`: one ext4 file system."""
+    """Create an ext4 disk image from an initramfs that starts with the `base` archive."""
     tree = target.with_suffix(".tree")
     tree.mkdir()
     unpack(initrd, tree, base.stat().st_size)
@@ -221,7 +216,7 @@ def write_disk(initrd: Path, base: Path, target: Path, size: str = "160M") -> No
 
 
 class Guest(Qemu):
-    """A running virtual machine. Its script tells results; `wait` and `finish` collect them."""
+    """A VM that runs a script. `wait` and `finish` collect the script's results."""
 
     def __init__(
         self,
@@ -242,27 +237,25 @@ class Guest(Qemu):
         pass_fds: tuple[int, ...] = (),
         deadline: float = 300.0,
     ) -> None:
-        """Boot it.
+        """Boot the guest.
 
         Args:
-            images: kernel and base.
-            directory: for its files; the console's output is `console` in it.
-            script: name of a file in scenarios/, or the text of a Python program, which runs in
-                the guest as a child of init, with the arguments.
-            *arguments: of the script; also of another `init`, as the kernel hands them over.
-            files: more files of the guest, by their names in it.
-            modules: of the kernel, that init loads before the script.
-            append: more words for the kernel's command line.
-            init: what is pid 1; another one than ours has to do everything itself.
-            disk: it has this one, and its root is there; it is made if it is missing.
-            early: its lowsuper-init has a plan of what to start early; these files were written
-                after that was made.
-            hears: somebody takes what its console says; else the console blocks after 64 kB.
-            memory: in megabytes; the unpacked root takes about 90 of them.
-            cpus: how many it has.
-            options: more arguments for QEMU.
-            pass_fds: descriptors that these options name.
-            deadline: seconds after which it is killed, whatever it does.
+            images: The kernel and base initramfs.
+            directory: Working directory; console output goes to the file `console`.
+            script: A file name in scenarios/, or Python source, to run as a child of init.
+            *arguments: Arguments for the script, and for a custom `init`.
+            files: Additional files, by guest path.
+            modules: Kernel modules that init loads before running the script.
+            append: Additional kernel command-line parameters.
+            init: The PID 1 program. A custom init must do all setup itself.
+            disk: Root disk image, created if missing.
+            early: If given, generate an early-boot plan and then overwrite these files.
+            hears: Whether console output is read. If not, the console blocks after 64 kB.
+            memory: RAM in MB; the unpacked root uses about 90.
+            cpus: Number of CPUs.
+            options: Additional QEMU arguments.
+            pass_fds: Descriptors referenced by `options`.
+            deadline: Overall time limit in seconds.
         """
         self.results: list[dict] = []
         self._partial = b""
@@ -298,17 +291,17 @@ class Guest(Qemu):
             super().__init__(directory, words, pass_fds=fds, hears=hears, deadline=deadline)
         self._channel.setblocking(False)
 
-    # What it says.
+    # Results.
 
     def _read(self, ends: float) -> bool:
-        """Take what comes until then; False once the machine has ended and all is read."""
+        """Read results, failing at the deadline; return False at EOF."""
         ends = min(ends, self._ends)
         poll = select.poll()
         poll.register(self._channel, select.POLLIN)
         poll.register(self._pidfd, select.POLLIN)
         ready = poll.poll(max(0.0, ends - time.monotonic()) * 1000)
         if not ready:
-            raise AssertionError(f"the guest is too slow; {self.results}\n{self.text}")
+            raise AssertionError(f"timed out waiting for the guest; {self.results}\n{self.text}")
         try:
             data = self._channel.recv(65536)
         except BlockingIOError:
@@ -322,7 +315,7 @@ class Guest(Qemu):
         return True
 
     def wait(self, key: str, timeout: float = 180.0) -> dict:
-        """Return the first result with this key, once it was told."""
+        """Wait for and return the first result that contains this key."""
         ends = time.monotonic() + timeout
         seen = 0
         while True:
@@ -334,10 +327,10 @@ class Guest(Qemu):
                 raise AssertionError(f"the guest has ended without {key}:\n{self.text}")
 
     def finish(self, timeout: float = 300.0) -> dict:
-        """Return all results in one dictionary once the machine is off.
+        """Wait for poweroff and return all results merged into one dictionary.
 
         Raises:
-            AssertionError: its script failed, or the machine did not come to its end.
+            AssertionError: The script failed or the guest timed out.
         """
         ends = time.monotonic() + timeout
         while self._read(ends):
@@ -347,14 +340,14 @@ class Guest(Qemu):
         assert found.get("exit") == 0, f"the script ended with {found.get('exit')}:\n{self.text}"
         return found
 
-    # What is done to it.
+    # Control.
 
     def send(self, **values: object) -> None:
         """Send a line to the script, which reads it by `inside.hear`."""
         self._channel.sendall(json.dumps(values).encode() + b"\n")
 
     def close(self) -> None:
-        """End it, and let go of what is its."""
+        """Kill the guest and release its resources."""
         super().close()
         self._channel.close()
         (self.directory / "initrd").unlink(missing_ok=True)

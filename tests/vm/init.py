@@ -1,7 +1,7 @@
 #!/usr/bin/python3 -IS
-"""Pid 1 of a guest: mounts what a system has, runs the script, tells its exit status, powers off.
+"""Default guest PID 1: mount file systems, run the script, report and power off.
 
-A test that needs another pid 1 names it (`Guest(init=...)`).
+Tests can select another program with `Guest(init=...)`.
 """
 
 import json

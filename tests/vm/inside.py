@@ -1,4 +1,4 @@
-"""What scripts in a guest have: results to the test, masters, the machine. See `guest.py`."""
+"""Helpers for scripts inside a guest: report results, run masters, inspect processes."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ SCALE = 10.0
 DEADLINE = 6.0 * SCALE
 
 PORT = int(os.environ.get("LOWSUPER_VM_PORT", "-1"))
-"""Of the port for results, which only one can open at a time: init has it, and hands it down."""
+"""Descriptor of the result port. It can be open only once, so init passes it down."""
 
 
 def open_port() -> None:
-    """Open that port: once, in one process. A driver that is a module has it after a moment."""
+    """Open the result port, waiting for its driver to load. Call from one process only."""
     global PORT  # noqa: PLW0603
     while PORT < 0:
         for name in Path("/sys/class/virtio-ports").glob("*/name"):
@@ -29,7 +29,7 @@ def open_port() -> None:
 
 
 def tell(**values: object) -> None:
-    """Tell results: `Guest.wait` and `finish` have them."""
+    """Send results to the test, which reads them with `Guest.wait` or `Guest.finish`."""
     data = json.dumps(values).encode() + b"\n"
     while data:
         data = data[os.write(PORT, data) :]
@@ -39,7 +39,7 @@ def hear() -> dict:
     """Return the next line that the test sends."""
     line = b""
     while not line.endswith(b"\n"):
-        # As long as the host's end is not connected a read returns nothing.
+        # Reads return no data until the host side is connected.
         line += os.read(PORT, 1) or (time.sleep(0.01) or b"")
     return json.loads(line)
 
@@ -48,7 +48,7 @@ class Master:
     """A running lowsuper, started with a configuration."""
 
     def __init__(self, text: str, *arguments: str, name: str = "test", prefix: tuple = ()) -> None:
-        """Start it; `text` is what follows [uwsgi], or a whole file."""
+        """Start a master. `text` is a whole file or the body of a [uwsgi] section."""
         self.path = Path(f"/tmp/{name}.ini")
         self.write(text)
         self._process = subprocess.Popen(
@@ -64,11 +64,11 @@ class Master:
         self._seen = 0
 
     def write(self, text: str) -> None:
-        """Write its configuration anew."""
+        """Overwrite the configuration file."""
         self.path.write_text(text if text.lstrip().startswith("[") else "[uwsgi]\n" + text)
 
     def wait_line(self, pattern: str, timeout: float = DEADLINE) -> re.Match:
-        """Return the match of its next line that has `pattern`; lines before it are consumed."""
+        """Wait for a line that matches `pattern`, consuming earlier lines."""
         ends = time.monotonic() + timeout
         while True:
             while self._seen < len(self.lines):
@@ -79,7 +79,7 @@ class Master:
                 raise AssertionError(f"no line with {pattern!r} in:\n" + "\n".join(self.lines))
 
     def wait_said(self, pattern: str) -> re.Match:
-        """Return the first match of all its lines, also of those before; consumes nothing."""
+        """Wait for a match in any past or future line, without consuming output."""
         seen, self._seen = self._seen, 0
         try:
             return self.wait_line(pattern)
@@ -87,32 +87,32 @@ class Master:
             self._seen = seen
 
     def wait_started(self, name: str) -> int:
-        """Return the pid of the daemon's next start."""
+        """Wait for the daemon to start and return its PID."""
         return int(self.wait_line(rf"lowsuper: {re.escape(name)}: started, pid (\d+)")[1])
 
     def pid_of(self, name: str) -> int:
-        """Return the pid of the daemon's last start so far, or of its first."""
+        """Return the daemon's latest PID, waiting for its first start if necessary."""
         pattern = rf"lowsuper: {re.escape(name)}: started, pid (\d+)"
         self.wait_said(pattern)
         return int(re.findall(pattern, "\n".join(self.lines))[-1])
 
     def signal(self, number: int) -> None:
-        """Send it a signal."""
+        """Send a signal to the master."""
         os.kill(self.pid, number)
 
     def wait(self) -> int:
-        """Return its exit status; what it wrote until then is in `lines`."""
+        """Wait for the master to exit, collect its output and return its exit status."""
         pidfd = os.pidfd_open(self.pid)
         ready, _, _ = select.select([pidfd], [], [], DEADLINE)
         os.close(pidfd)
-        assert ready, "the master did not end:\n" + "\n".join(self.lines)
-        # Daemons that it leaves running may hold its output.
+        assert ready, "the master did not exit:\n" + "\n".join(self.lines)
+        # Do not wait for EOF: surviving daemons may hold the pipe open.
         while self._read(0.0):
             pass
         return self._process.wait()
 
     def _read(self, timeout: float) -> bool:
-        """Take what comes within that time; False: nothing did, or never will."""
+        """Read available output; return False on timeout or EOF."""
         ready, _, _ = select.select([self._out], [], [], max(0.0, timeout))
         data = os.read(self._out.fileno(), 65536) if ready else b""
         *lines, self._partial = (self._partial + data).split(b"\n")
@@ -122,21 +122,21 @@ class Master:
         return bool(data)
 
     def stop(self) -> int:
-        """Stop it; return its exit status."""
+        """Stop the master and return its exit status."""
         self.signal(signal.SIGTERM)
         return self.wait()
 
     def kill(self) -> None:
-        """Kill it, and reap it."""
+        """Kill and reap the master."""
         self.signal(signal.SIGKILL)
         self._process.wait()
 
 
 def wait_until(condition, what: str, timeout: float = DEADLINE) -> None:
-    """Wait for what nothing tells of."""
+    """Poll until the condition holds."""
     ends = time.monotonic() + timeout
     while not condition():
-        assert time.monotonic() < ends, f"never: {what}"
+        assert time.monotonic() < ends, f"timed out waiting for {what}"
         select.select([], [], [], 0.02)
 
 

@@ -1,7 +1,7 @@
-"""Whole Debian 12 machines for tests: systemd, sshd, and lowsuper as provision.sh installs it.
+"""Full Debian 12 test VMs with systemd, sshd and lowsuper installed by provision.sh.
 
-vagrant/machines/disk.sh makes their disk, which all of them start from and none of them changes. A
-test talks to a `Host`, and does not see whether that is one of these or one that Vagrant has made.
+All VMs boot from a read-only base image built by vagrant/machines/disk.sh. The `Host` interface is
+the same for these VMs and for those created by Vagrant.
 """
 
 from __future__ import annotations
@@ -26,31 +26,27 @@ ROOT = Path(__file__).resolve().parents[2]
 on_demand = pytest.mark.skipif(
     os.environ.get("LOWSUPER_TIER") != "vm", reason="on demand: sh vagrant/machines.sh test"
 )
-"""Marks what takes minutes; the others are tests of every day."""
+"""Marker for tests that take minutes and are skipped by default."""
 
 PATIENCE = 120.0
-"""Seconds that anything may take in a machine that is emulated, on a host that is busy."""
+"""Default timeout in seconds, sized for an emulated VM on a busy host."""
 
 
 DEBIANS_PYTHON = (3, 11)
 UNAVAILABLE = 69  # disk.sh: there is no mirror
 
 LIFE = 3600.0
-"""Seconds for which a machine may be up."""
+"""Maximum VM uptime in seconds."""
 
 
 class Disk:
-    """The disk, the key and the kernel that machines start from."""
+    """The disk image, SSH key and kernel of the Debian VMs."""
 
     def __init__(self, directory: Path, *packages: str) -> None:
-        """Make them.
-
-        Args:
-            directory: where; what is there already is taken.
-            *packages: of Debian, that the machines have besides what lowsuper needs.
+        """Build the image with additional Debian packages, or reuse the one in `directory`.
 
         Raises:
-            MissingError: it cannot be had here.
+            MissingError: A build prerequisite is missing.
         """
         image, _ = find_kernel()
         for program in ("mmdebstrap", "ssh", "mke2fs", "qemu-img"):
@@ -86,15 +82,15 @@ class Disk:
 
 
 class Host:
-    """A machine that is reached by ssh, all commands over one connection."""
+    """A host that runs commands over one shared SSH connection."""
 
     def __init__(self, name: str, config: str | Path, directory: Path) -> None:
-        """Name it.
+        """Set up the SSH command without connecting.
 
         Args:
-            name: in the configuration.
-            config: a file as `vagrant ssh-config` writes it. Who logs in is root, or may sudo.
-            directory: for the connection's socket.
+            name: Host name in the SSH configuration.
+            config: Output of `vagrant ssh-config`. The user must be root or have sudo.
+            directory: Directory for the SSH control socket.
         """
         self.name = name
         self._socket = directory / f"{name}.ssh"
@@ -102,9 +98,9 @@ class Host:
         self._master: subprocess.Popen | None = None
 
     def connect(self, timeout: float = 3 * PATIENCE) -> None:
-        """Wait until it can be logged into: it may have to boot first."""
+        """Connect over SSH, retrying while the host boots."""
         ends = time.monotonic() + timeout
-        # It says a word once it has logged in, and none if it cannot.
+        # LocalCommand prints a line only after a successful login.
         says = ("-o", "PermitLocalCommand=yes", "-o", "LocalCommand=echo in")
         command = [*self._command[:-1], "-M", "-N", "-o", "ConnectTimeout=20", *says, self.name]
         while True:
@@ -119,10 +115,10 @@ class Host:
             if ready and out.readline():
                 return
             assert time.monotonic() < ends, f"{self.name}: no login\n{self.text}"
-            time.sleep(0.2)  # nothing tells when it begins to listen
+            time.sleep(0.2)  # poll until sshd is listening
 
     def disconnect(self) -> None:
-        """Give the connection up."""
+        """Close the SSH connection."""
         if self._master is not None:
             self._master.kill()
             self._master.wait()
@@ -132,14 +128,14 @@ class Host:
 
     @property
     def text(self) -> str:
-        """Return what is known of it, for messages."""
+        """Diagnostic output for failure messages."""
         return ""
 
     def run(self, script: str, *, check: bool = True, timeout: float = PATIENCE) -> str:
-        """Run a shell script as root and return all that it writes.
+        """Run a shell script as root and return its combined output.
 
         Raises:
-            AssertionError: it failed, unless that is not checked.
+            AssertionError: SSH failed, or the script failed and `check` is set.
         """
         done = subprocess.run(
             [*self._command, f"[ -w / ] || s='sudo -n'; $s sh -euc {shlex.quote(script)} 2>&1"],
@@ -158,18 +154,18 @@ class Host:
         self.run(f"printf %s {shlex.quote(text)} >{shlex.quote(path)}")
 
     def wait(self, script: str, timeout: float = PATIENCE) -> str:
-        """Run a script in the machine until it succeeds; return what it writes then."""
+        """Retry a script until it succeeds and return its output."""
         tries = f"n=0; until out=$({script}); do n=$((n + 1)); [ $n -lt {timeout * 4:.0f} ] || "
         return self.run(f'{tries}{{ echo "never: $out"; exit 1; }}; sleep 0.25; done; echo "$out"')
 
     def pause(self) -> None:
-        """Stop its processors, if that can be done from here: idle ones take time, too."""
+        """Pause the VM if possible, since even an idle VM uses host CPU time."""
 
     def resume(self) -> None:
-        """Let them go on; its clock has stood still meanwhile."""
+        """Resume the VM. Its clock does not advance while paused."""
 
     def reboot(self) -> None:
-        """Reboot it in order, and wait until it is up again."""
+        """Reboot gracefully and reconnect."""
         assert self._master is not None
         subprocess.run([*self._command, "sudo systemctl reboot"], check=False, timeout=PATIENCE)
         self._master.wait(PATIENCE)
@@ -177,7 +173,7 @@ class Host:
 
 
 class Machine(Host):
-    """A machine in QEMU."""
+    """A Debian VM that runs in QEMU."""
 
     def __init__(
         self,
@@ -190,21 +186,21 @@ class Machine(Host):
         append: str = "",
         memory: int = 640,
     ) -> None:
-        """Switch it on.
+        """Start the VM.
 
         Args:
-            disk: what it starts from; changes go to a temporary file.
-            directory: for its files.
-            name: its host name.
-            options: more arguments for QEMU.
-            pass_fds: descriptors that these name.
-            append: more words for the kernel's command line.
-            memory: in megabytes.
+            disk: The base image; writes go to a temporary overlay.
+            directory: Working directory.
+            name: Host name.
+            options: Additional QEMU arguments.
+            pass_fds: Descriptors referenced by `options`.
+            append: Additional kernel command-line parameters.
+            memory: RAM in MB.
         """
         self._disk = disk
         command_line = (
             f"root=/dev/nvme0n1 rw console=ttyS0 quiet panic=-1 net.ifnames=0 {QUICK} "
-            # On a busy host the check takes the timer for broken, and the boot hangs.
+            # On a busy host the timer check fails spuriously and the boot hangs.
             "no_timer_check "
             f"systemd.hostname={name} {append}"
         )
@@ -216,7 +212,7 @@ class Machine(Host):
             *("-m", str(memory), "-kernel", str(disk.kernel), "-append", command_line),
             *("-drive", f"file={changes},format=qcow2,if=none,id=disk,cache=unsafe"),
             *("-device", "nvme,drive=disk,serial=disk"),
-            # Its sshd is all that can be reached from here, and it reaches nothing.
+            # Forward only SSH, and block outgoing connections.
             *("-netdev", "user,id=ssh,restrict=on,hostfwd=tcp:127.0.0.1:0-:22"),
             *("-device", "virtio-net-pci,netdev=ssh,romfile="),
             *options,
@@ -235,7 +231,7 @@ class Machine(Host):
         )
 
     def reboot(self) -> None:
-        """Reboot it in order, and wait until it is up again."""
+        """Reboot gracefully and reconnect."""
         subprocess.run([*self._command, "systemctl reboot"], check=False, timeout=PATIENCE)
         self.qemu.wait_off()
         self.qemu.close()
@@ -259,14 +255,14 @@ class Machine(Host):
         return self.qemu.text
 
     def close(self) -> None:
-        """Cut its power, if it is on."""
+        """Disconnect and kill the VM."""
         self.disconnect()
         self.qemu.close()
 
 
 @contextlib.contextmanager
 def open_machine(disk: Disk, directory: Path, name: str = "machine", **keywords):
-    """Yield a machine that can be logged into, and cut its power at the end."""
+    """Yield a booted, connected VM and kill it afterwards."""
     machine = Machine(disk, directory, name, **keywords)
     try:
         machine.connect()
@@ -277,9 +273,9 @@ def open_machine(disk: Disk, directory: Path, name: str = "machine", **keywords)
 
 @contextlib.contextmanager
 def open_hosts(names: Iterable[str], directory: Path):
-    """Yield machines that Vagrant has made, logged into; skip the test if one is not up.
+    """Yield connections to Vagrant VMs; skip the test if one is not running.
 
-    LOWSUPER_MACHINES names a file of `vagrant ssh-config` with those that are.
+    LOWSUPER_MACHINES names a file with the output of `vagrant ssh-config`.
     """
     config = os.environ["LOWSUPER_MACHINES"]
     there = Path(config).read_text()

@@ -1,4 +1,4 @@
-"""What one test process makes for all of a run."""
+"""Build files once and share them between test processes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 
 def find_shared(factory: pytest.TempPathFactory) -> Path:
-    """Return a directory that all workers of pytest-xdist have, and only root may enter."""
+    """Return a private directory shared by all pytest-xdist workers."""
     base = factory.getbasetemp()
     shared = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / "shared"
     shared.mkdir(exist_ok=True)
@@ -19,11 +19,9 @@ def find_shared(factory: pytest.TempPathFactory) -> Path:
 
 
 def make_once(path: Path, make: Callable[[Path], object]) -> Path:
-    """Return a file, made by the first who wants it; others wait for that, and find it whole.
+    """Create `path` atomically if it is missing, and return it.
 
-    Args:
-        path: where it is to be.
-        make: writes it to the path that it is given.
+    `make` writes the file to the path that it receives. Concurrent callers wait for the first.
     """
     with path.with_name(f"{path.name}.lock").open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

@@ -1,7 +1,7 @@
-"""A QEMU process, its console and its monitor: what small guests and whole machines share.
+"""Run a QEMU process and access its console and monitor.
 
-QEMU emulates (TCG), since a /dev/kvm that can be opened may still not work;
-LOWSUPER_VM_ACCEL=kvm is for who knows better.
+The default is emulation (TCG), because /dev/kvm may open but not work. Set LOWSUPER_VM_ACCEL=kvm to
+use KVM.
 """
 
 from __future__ import annotations
@@ -21,15 +21,14 @@ from pathlib import Path
 from image import QEMU
 
 PROCESSOR = "max,erms=off,la57=off"
-"""Emulated, it copies byte by byte where a kernel believes that to be fast, and each miss of the
-TLB costs a fifth level of page tables."""
+"""CPU model without ERMS (byte-wise copies) and 5-level paging, both slow in emulation."""
 
 QUICK = "mitigations=off cryptomgr.notests"
-"""Words for the kernel, which need not defend itself here, nor test its ciphers."""
+"""Kernel parameters that skip CPU mitigations and crypto self-tests for speed."""
 
 
 class Qemu:
-    """A virtual machine that runs until it ends itself, or until `close`."""
+    """A virtual machine that runs until it powers off or `close` is called."""
 
     def __init__(
         self,
@@ -40,14 +39,14 @@ class Qemu:
         hears: bool = True,
         deadline: float = 300.0,
     ) -> None:
-        """Switch it on.
+        """Start QEMU.
 
         Args:
-            directory: for its files; the console's output is `console` in it.
-            arguments: for QEMU: all but processor, chipset, console and monitor.
-            pass_fds: descriptors that these name.
-            hears: somebody takes what its console says; else the console blocks after 64 kB.
-            deadline: seconds after which nothing is waited for any more.
+            directory: Working directory; console output goes to the file `console`.
+            arguments: QEMU arguments other than CPU, chipset, console and monitor.
+            pass_fds: Descriptors referenced by `arguments`.
+            hears: Whether console output is read. If not, the console blocks after 64 kB.
+            deadline: Overall time limit in seconds.
         """
         self.directory = directory
         self.console = directory / "console"
@@ -79,17 +78,17 @@ class Qemu:
 
     @property
     def text(self) -> str:
-        """Return what its console and QEMU have said, for messages."""
+        """QEMU's log and recent console output, for failure messages."""
         console = self.console.read_text(errors="replace")
         return f"{self._log.read_text(errors='replace')}{console[-6000:]}"
 
     def type(self, text: str) -> None:
-        """Type something on its console."""
+        """Send input to the guest's console."""
         self._process.stdin.write(text.encode())
         self._process.stdin.flush()
 
     def command(self, name: str, /, **arguments: object) -> object:
-        """Give QEMU a command and return its answer: see the QMP reference."""
+        """Run a QMP command and return its result."""
         request = {"execute": name, "arguments": arguments, "id": name}
         self._qmp.write(json.dumps(request).encode() + b"\n")
         self._qmp.flush()
@@ -100,15 +99,15 @@ class Qemu:
             elif answer.get("id") == name:
                 assert "error" not in answer, answer
                 return answer["return"]
-        raise AssertionError(f"QEMU has ended:\n{self.text}")
+        raise AssertionError(f"QEMU exited:\n{self.text}")
 
     def wait_text(self, pattern: str, timeout: float = 180.0) -> re.Match:
-        """Return the last match of what the console has said, once there is one."""
+        """Wait for console output that matches `pattern` and return the last match."""
         ends = min(self._ends, time.monotonic() + timeout)
         poll = select.poll()
         poll.register(self._pidfd, select.POLLIN)
         while True:
-            has_ended = bool(poll.poll(100))  # nothing tells when the file grows
+            has_ended = bool(poll.poll(100))  # also the interval for polling the file
             text = self.console.read_text(errors="replace")
             if found := list(re.finditer(pattern, text)):
                 return found[-1]
@@ -116,10 +115,10 @@ class Qemu:
             assert time.monotonic() < ends, f"no {pattern!r} in time:\n{self.text}"
 
     def wait_off(self, timeout: float = 120.0) -> str:
-        """Wait until the machine is off, or would start again; return QEMU's word for why."""
+        """Wait for poweroff or reboot and return QEMU's shutdown reason."""
         poll = select.poll()
         poll.register(self._pidfd, select.POLLIN)
-        assert poll.poll(timeout * 1000), f"it is not off:\n{self.text}"
+        assert poll.poll(timeout * 1000), f"the guest did not power off:\n{self.text}"
         self._process.wait()
         with contextlib.suppress(ConnectionResetError):
             self.events += map(json.loads, self._qmp)
@@ -127,13 +126,13 @@ class Qemu:
         return reasons[-1] if reasons else ""
 
     def cut_power(self) -> None:
-        """End it at once, if it is on."""
+        """Kill QEMU if it is running."""
         with contextlib.suppress(ProcessLookupError):
             signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
         self._process.wait()
 
     def close(self) -> None:
-        """End it, and let go of what is its."""
+        """Kill QEMU and close its descriptors."""
         self.cut_power()
         os.close(self._pidfd)
         self._qmp.close()

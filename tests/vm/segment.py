@@ -1,4 +1,4 @@
-"""A network between virtual machines: nothing of it is seen by this machine's own."""
+"""A network between virtual machines, isolated from the host's network."""
 
 from __future__ import annotations
 
@@ -9,28 +9,27 @@ import socket
 import threading
 
 FRAME = 65536
-ROOM = 1 << 20  # bytes of frames that may wait for a machine
+ROOM = 1 << 20  # bytes of queued frames per VM
 
 
 class Segment:
-    """An Ethernet segment: what one machine sends is received by all others.
+    """An Ethernet hub that forwards each frame to all other VMs.
 
-    A frame that a machine has no room for is lost, as on a real one.
+    Frames are dropped when a VM's queue is full.
     """
 
     def __init__(self) -> None:
-        """Lay it."""
         self._ours: list[socket.socket] = []
         self._theirs: list[socket.socket] = []
         self._end, self._end_of = os.pipe()
         self._thread: threading.Thread | None = None
 
     def plug(self) -> tuple[list[str], tuple[int, ...]]:
-        """Return QEMU's arguments for one more machine, and the descriptors that they name.
+        """Add a port and return the QEMU arguments and descriptors that attach a VM to it.
 
-        The machine's device is eth1; in QEMU's monitor, as for `set_link`, it is `wire`.
+        The interface is eth1 in the guest and `wire` in monitor commands such as `set_link`.
         """
-        assert self._thread is None, "all machines are plugged in before `start`"
+        assert self._thread is None, "plug() must be called before start()"
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
         for end in (ours, theirs):
             end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, ROOM)
@@ -45,7 +44,7 @@ class Segment:
         return options, (theirs.fileno(),)
 
     def start(self) -> None:
-        """Carry frames from now on."""
+        """Start forwarding frames."""
         self._thread = threading.Thread(target=self._carry, name="wire")
         self._thread.start()
 
@@ -65,7 +64,7 @@ class Segment:
                             other.send(frame)
 
     def close(self) -> None:
-        """Take it away."""
+        """Stop forwarding and close all sockets."""
         os.close(self._end_of)
         if self._thread is not None:
             self._thread.join()

@@ -1,4 +1,4 @@
-"""A machine that nobody lets end: a process in state D, and a console that takes nothing."""
+"""Power off despite a process in state D and a blocked console."""
 
 import os
 import struct
@@ -12,10 +12,11 @@ HEADER = struct.Struct("=IIQQIIII")
 
 
 def sleep_for_ever():
-    """Leave a process in state D, which waits for an answer that only itself could give.
+    """Leave a process deadlocked in uninterruptible sleep (state D).
 
-    Once a request to a FUSE server is taken, nothing interrupts who waits for the answer; and the
-    file system ends with the last descriptor of its server, which is in that very process.
+    Once a FUSE server has read a request, the caller cannot be interrupted. The connection is
+    aborted only when the server's last descriptor closes, and the caller itself holds that
+    descriptor.
     """
     fd = os.open("/dev/fuse", os.O_RDWR)
     os.makedirs("/mnt/stuck")
@@ -39,7 +40,7 @@ def sleep_for_ever():
 
 inside.open_port()
 sleep_for_ever()
-# Nobody reads what the console says.
+# Fill the console, which the test does not read.
 console = os.open("/dev/ttyS0", os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY)
 line = b"nobody reads this\n" * 50
 written = 0

@@ -1,4 +1,4 @@
-"""A jail on an initramfs, which no pivot_root leaves: its root is covered instead."""
+"""Run a jail on an initramfs, where pivot_root fails and the root is overmounted."""
 
 import os
 import shutil
@@ -15,7 +15,7 @@ attach-daemon = /bin/sh -c 'ls / > /seen; hostname > /host; cat /proc/mounts > /
 
 
 def read_mounts() -> str:
-    """Return the mounts of the machine, as the kernel tells them."""
+    """Return the contents of /proc/self/mountinfo."""
     with open("/proc/self/mountinfo") as file:
         return file.read()
 

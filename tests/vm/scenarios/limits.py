@@ -1,7 +1,7 @@
-"""Limits of cgroups: set, kept to, said when they kill, refused when they cannot be had.
+"""Check that cgroup limits are applied and enforced, and that failures are reported.
 
-The guest begins in the root of the hierarchy, which may have both processes and controllers for
-its children; below it masters are started in cgroups of their own.
+The script starts in the root cgroup, which is exempt from the no-internal-processes rule. It starts
+further masters in child cgroups.
 """
 
 import os
@@ -21,7 +21,7 @@ OUT_OF = r"after .*: out of memory \(memory\.max 24M\)"
 
 
 def made(name, *controllers):
-    """Return a new cgroup; the ones above it pass these controllers on to it."""
+    """Create a cgroup and enable the controllers in all its ancestors."""
     path = ROOT / name
     path.mkdir(parents=True)
     for above in reversed(path.relative_to(ROOT).parents):
@@ -31,7 +31,7 @@ def made(name, *controllers):
 
 
 def within(path):
-    """Return what starts a program in a cgroup."""
+    """Return a command prefix that runs a program in a cgroup."""
     return ("/bin/busybox", "sh", "-c", f'echo 0 > {path}/cgroup.procs && exec "$@"', "sh")
 
 
@@ -40,7 +40,7 @@ def read(path, *files):
 
 
 def trace(path):
-    """Return what masters have left in a cgroup."""
+    """Return a cgroup's children, enabled controllers and processes."""
     below = [entry.name for entry in path.iterdir() if entry.is_dir()]
     return [below, *read(path, "cgroup.subtree_control", "cgroup.procs")]
 
@@ -51,7 +51,7 @@ def grow(fifo):
 
 
 def in_the_root():
-    """A hog and a fork bomb harm nobody but themselves."""
+    """A memory hog and a fork bomb do not affect other daemons."""
     master = Master(
         f"[daemon:calm]\ncommand = sleep 3600\n"
         f"[daemon:hog]\ncommand = {HOG}\ncgroup_memory_max = 24M\n"
@@ -74,7 +74,7 @@ def in_the_root():
 
 
 def in_a_cgroup():
-    """A master that is not in the root moves into a leaf, and goes back at the end."""
+    """A master in a non-root cgroup moves into a leaf and moves back on exit."""
     box = made("box", "memory", "pids")
     text = (
         "[daemon:plain]\ncommand = sleep 3600\n"
@@ -94,7 +94,7 @@ def in_a_cgroup():
     )
     grow("/run/inner")
     master.wait_line(r"inner-hog: pid \d+ was killed by SIGKILL \(9\) " + OUT_OF)
-    # A reload brings other limits to the next instance.
+    # After a reload, the new run has the new limits.
     old = cgroup_of(web)
     master.write(text.replace("24M", "48M").replace("pids_max = 9", "pids_max = 8"))
     master.signal(signal.SIGHUP)
@@ -105,7 +105,7 @@ def in_a_cgroup():
     )
     inside.tell(box_code=master.stop(), box_left=trace(box))
 
-    # Killed, its guard does the same, so that the next one can be started there.
+    # If the master is killed, its guard cleans up so that a new master can start there.
     master = Master(text, prefix=within(box), name="boxed")
     master.wait_line("ready: ")
     master.kill()
@@ -120,7 +120,7 @@ def name_of(pid):
 
 
 def refused():
-    """What cannot be set is an error of the start, with the way out."""
+    """A limit that cannot be applied fails the start with a suggested fix."""
     text = (
         "[daemon:plain]\ncommand = sleep 3600\n"
         "[daemon:web]\ncommand = sleep 3600\ncgroup_memory_max = 24M\n"
@@ -152,7 +152,7 @@ def refused():
 
 
 def smart():
-    """A smart daemon keeps its limits when its master changes, and its death is told the same."""
+    """A smart daemon keeps its limits under a new master, which reports its OOM kill."""
     box = made("smart", "memory", "pids")
     text = (
         "[uwsgi]\nstate-dir = /run/smart\n"
@@ -166,7 +166,7 @@ def smart():
     leaf, inner_leaf = cgroup_of(db), cgroup_of(inner)
     first = master.stop()
     kept = read(leaf, "memory.max") + read(inner_leaf, "pids.max")
-    # The directory above has controllers for its children: the next one is started elsewhere.
+    # The old cgroup now has subtree controllers, so the new master must start elsewhere.
     master = Master(text.replace("24M", "48M"), name="smart")
     lines = [master.wait_line(r"(db|in): found running .*")[0] for _ in "12"]
     inside.tell(
@@ -177,7 +177,7 @@ def smart():
         same=[cgroup_of(db) == leaf, cgroup_of(inner) == inner_leaf],
     )
     grow("/run/db")
-    # How it ended only its parent knows, which is not this master.
+    # This master is not the parent, so it may not learn the exit status.
     master.wait_line(r"db: pid \d+ (ended|was killed by SIGKILL \(9\)) " + OUT_OF)
     db = master.wait_started("db")
     inside.tell(next=read(cgroup_of(db), "memory.max"))
@@ -187,7 +187,7 @@ def smart():
 
 
 def option():
-    """`cgroup` puts the master into a cgroup, which two may share."""
+    """The `cgroup` option moves the master into a cgroup, which two masters may share."""
     lines = (
         "cgroup = /sys/fs/cgroup/place\ncgroup-opt = memory.max=200M\ncgroup-opt = pids.max:64\n"
     )
@@ -226,7 +226,7 @@ def option():
 
 
 def dropped():
-    """A master that has become a user sets limits all the same."""
+    """A master can still set limits after dropping privileges."""
     box = made("user", "memory")
     text = (
         "[uwsgi]\nuid = nobody\ngid = nogroup\n"
@@ -240,7 +240,7 @@ def dropped():
 
 
 def systemd():
-    """What systemd has not delegated is left alone, and what it has is used."""
+    """Under systemd, the master uses only delegated cgroups."""
     Path("/run/systemd/system").mkdir(parents=True)
     text = "[daemon:web]\ncommand = sleep 3600\ncgroup_memory_max = 24M\n"
     unit = made("unit.service", "memory")
@@ -265,7 +265,7 @@ def systemd():
 
 
 def jail():
-    """A master in another root is in the cgroup that was entered outside."""
+    """A chrooted master stays in the cgroup that it entered before the chroot."""
     root = Path("/srv/jail")
     (root / "bin").mkdir(parents=True)
     for name in ("dev", "proc"):

@@ -1,4 +1,4 @@
-"""A machine from its boot to its end: see test_daemon_plain.py."""
+"""Exercise a lowsuper-init system from boot to shutdown."""
 
 import os
 import signal
@@ -18,7 +18,7 @@ def run(*words):
 
 
 def ask(*words):
-    """Ask the master; a new one needs a moment."""
+    """Run a lowsuper command, retrying while a new master starts."""
 
     def succeeds():
         nonlocal done
@@ -31,7 +31,7 @@ def ask(*words):
 
 
 def master():
-    """Return the pid of the master, which is in its lock; 0: it is just being written."""
+    """Return the master's PID from its lock file, or 0 while the file is being written."""
     words = Path("/run/lowsuper/init.lock").read_text().split()
     return int(words[0]) if words else 0
 
@@ -45,22 +45,22 @@ inside.tell(
     environment=Path(f"/proc/{os.getpid()}/environ").read_text(),
 )
 
-# The clock jumps by decades: nothing that waits for a time notices.
+# Wall clock jumps of decades must not affect timers.
 uptime = time.monotonic()
 time.clock_settime(time.CLOCK_REALTIME, time.time() + 30 * 365 * 86400)
 ask("restart", "web")
-time.clock_settime(time.CLOCK_REALTIME, time.monotonic() + 60)  # not before the boot
+time.clock_settime(time.CLOCK_REALTIME, time.monotonic() + 60)  # cannot be less than the uptime
 ask("restart", "web")
 inside.tell(restarts=time.monotonic() - uptime)
 
-# A machine without a clock goes on where it was; one with it is right.
+# Without an RTC, the clock is restored from a file's timestamp.
 witness = "/run/seed"
 Path(witness).touch()
 os.utime(witness, (1_900_000_000, 1_900_000_000))
 said = clock.set_clock(reads_rtc=False, witness=witness)
 inside.tell(said=said, now=time.time(), rtc=clock.read_rtc("/dev/rtc0"), by_kernel=clock.find_rtc())
 
-# The master is killed: the smart daemon lives on, and how it ends later is known nevertheless.
+# Kill the master. The smart daemon survives, and its exit status is still reported later.
 before = master()
 smart = int(Path("/run/smart.pid").read_text())
 client = Path("/run/lowsuper/lease.eth0.pid").read_text()

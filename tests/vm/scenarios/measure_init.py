@@ -1,4 +1,4 @@
-"""What an init takes: see figure_init.py. It is the first daemon itself, and is not counted."""
+"""Guest side of figure_init.py. Runs as the first daemon and excludes itself."""
 
 import json
 import os
@@ -12,14 +12,14 @@ ORPHANS = 2000
 
 
 def stamp(words):
-    """Return when the kernel said this, in seconds of the clock of its messages."""
+    """Return the timestamp in seconds of the first kernel message containing the text."""
     done = subprocess.run(("busybox", "dmesg"), check=True, capture_output=True, text=True)
     line = next(line for line in done.stdout.splitlines() if words in line)
     return float(line.partition("[")[2].partition("]")[0])
 
 
 def field(pid, name):
-    """Return the sum of some lines of a process's memory, in kB."""
+    """Sum the smaps_rollup fields that start with `name`, in kB."""
     lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
     return sum(int(line.split()[1]) for line in lines if line.startswith(name))
 
@@ -41,9 +41,9 @@ def cpu_s(pids):
 
 inside.open_port()
 Path("/dev/kmsg").write_text("a mark\n")
-ahead_s = time.monotonic() - stamp("a mark")  # of that clock
+ahead_s = time.monotonic() - stamp("a mark")  # offset from the kernel log's clock
 started_s = int(Path("/first.time").read_text()) / 1e6 - ahead_s
-time.sleep(3)  # until everything that is started has come to rest
+time.sleep(3)  # let startup activity settle
 pids = [int(name) for name in os.listdir("/proc") if name.isdecimal()]
 own = [pid for pid in pids if pid != os.getpid() and os.path.exists(f"/proc/{pid}/exe")]
 found = {
@@ -52,7 +52,7 @@ found = {
     "all_kb": sum(field(pid, "Pss:") for pid in own),
     "processes": [Path(f"/proc/{pid}/comm").read_text().strip() for pid in own],
 }
-# Of the whole supervisor, since orphans may be reaped by another process than 1.
+# Measure all supervisor processes, since PID 1 may not be the one that reaps orphans.
 before = cpu_s(own)
 subprocess.run(("/orphans", str(ORPHANS)), check=True)
 inside.wait_until(lambda: not has_zombies(), "the last orphan")

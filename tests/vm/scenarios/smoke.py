@@ -1,4 +1,4 @@
-"""A guest can do what tests need: talk with them, and run a master."""
+"""Check that a guest can communicate with the test and run a master."""
 
 import os
 import sys

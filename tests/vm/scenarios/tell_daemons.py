@@ -1,4 +1,4 @@
-"""Tell of the daemons, of the disk, and what pidfiles were left over; then do what is said."""
+"""Report daemon, disk and pidfile state, then shut down as the test requests."""
 
 import ctypes
 import os
@@ -23,7 +23,7 @@ def find_daemons():
 
 
 def load_next_kernel():
-    """Do what kexec(8) does with /next/kernel and /next/initrd."""
+    """Load /next/kernel and /next/initrd, as kexec(8) would."""
     fds = [os.open(f"/next/{name}", os.O_RDONLY) for name in ("kernel", "initrd")]
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.syscall(KEXEC_FILE_LOAD, *fds, len(NEXT_LINE), NEXT_LINE, 0):

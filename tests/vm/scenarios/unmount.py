@@ -1,5 +1,5 @@
 #!/usr/bin/python3 -IS
-"""A master that leaves two disks and a process in state D to lowsuper-init, and says DOWN."""
+"""Stub master that requests poweroff with two disks mounted and a process in state D."""
 
 import fcntl
 import os
@@ -32,7 +32,7 @@ def load_modules():
 
 
 def freeze(place):
-    """Let every write to a file system wait for ever, as that of a dead server does."""
+    """Freeze a file system so that writes block, as with an unreachable file server."""
     directory = os.open(place, os.O_RDONLY)
     fcntl.ioctl(directory, FIFREEZE, 0)
     os.close(directory)
@@ -51,7 +51,7 @@ def main():
         mount("ext4", f"/dev/{disk}", f"/mnt/{disk}")
     with open("/mnt/vda/written", "w") as file:
         file.write("all of it")
-    # What keeps the first one busy: a mount upon it, one that hides that, and a swap file.
+    # Keep the first disk busy with two stacked mounts and a swap file.
     mount("tmpfs", "tmpfs", "/mnt/vda/a b")
     mount("none", "/run", "/mnt/vda/a b", "-o", "bind")
     with open("/mnt/vda/swap", "wb") as file:
