@@ -301,7 +301,7 @@ class Guest(Qemu):
         poll.register(self._pidfd, select.POLLIN)
         ready = poll.poll(max(0.0, ends - time.monotonic()) * 1000)
         if not ready:
-            raise AssertionError(f"timed out waiting for the guest; {self.results}\n{self.text}")
+            raise AssertionError(f"the guest is too slow; {self.results}\n{self.text}")
         try:
             data = self._channel.recv(65536)
         except BlockingIOError:
