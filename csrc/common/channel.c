@@ -1,6 +1,6 @@
 /*
- * Messages between the master and its roles over a SOCK_SEQPACKET socket: one call, one message.
- * In the extension and in the static program alike.
+ * Message exchange between the master and its helper processes over SOCK_SEQPACKET sockets. This
+ * file is linked into both the extension and the static programs.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -10,11 +10,11 @@
 #include "common/channel.h"
 
 /*
- * One message of a role: its size, 0 at the end of file, -EAGAIN when none waits. A descriptor
- * that came with it is the caller's, else `passed_fd` is -1. See unix(7), SCM_RIGHTS.
+ * Receive one message without blocking. Returns its size, 0 at end of file, or -errno. `*passed_fd`
+ * is set to an SCM_RIGHTS descriptor, which the caller must close, or to -1.
  *
- * That the other end was closed with messages unread is told by ECONNRESET, once, and before what
- * it had sent (sock_error() in the kernel): what waits still counts, so it is asked for again.
+ * If the peer closed its socket with messages unread, the kernel reports ECONNRESET once, ahead of
+ * any queued messages (sock_error()). Retry so that those messages are not lost.
  */
 int lowsuper_receive(int fd, void *message, int size, int32_t *passed_fd)
 {
@@ -43,7 +43,7 @@ int lowsuper_receive(int fd, void *message, int size, int32_t *passed_fd)
 	return (int)received;
 }
 
-/* One message, with a copy of `pass_fd` unless it is -1. Never waits. */
+/* Send one message without blocking, and attach `pass_fd` unless it is -1. */
 int lowsuper_send(int fd, const void *message, int size, int pass_fd)
 {
 	union {
@@ -62,7 +62,7 @@ int lowsuper_send(int fd, const void *message, int size, int pass_fd)
 		control.align.cmsg_len = CMSG_LEN(sizeof(int));
 		memcpy(CMSG_DATA(&control.align), &pass_fd, sizeof pass_fd);
 	}
-	/* MSG_NOSIGNAL: a master that died must not end its role by SIGPIPE. */
+	/* MSG_NOSIGNAL: a helper must not receive SIGPIPE when the master has died. */
 	if (sendmsg(fd, &header, MSG_DONTWAIT | MSG_NOSIGNAL) < 0)
 		return -errno;
 	return 0;

@@ -1,14 +1,16 @@
 /*
- * The files that output goes to. Root opens them, in places where others may be at work, so the
- * path is walked one component at a time. What only root and we decide is followed wherever it
- * leads, links included. From the first directory on that others own or can write to, no link is
- * followed, and only a plain file with one name that is ours or the daemon's own counts: whoever
- * plays with names there reaches no file but his own. As `linux/safepath.py` does for directories.
+ * Open log files safely as root in directories that other users may control.
  *
- * In a sticky directory of root's or ours others may add names, but not replace or move those of
- * root and ours: no link is followed in it, but what is below a directory of ours there is ours.
+ * The path is resolved one component at a time. Symlinks are followed only while every directory so
+ * far is controlled by root or the current user. From the first directory that another user owns or
+ * can write to, symlinks are rejected, and the file must be a regular file with one hard link,
+ * owned by root, the current user or the daemon's user. An attacker therefore cannot redirect the
+ * output to another user's file. linux/safepath.py applies the same rules to directories.
  *
- * In the extension and in the static program alike.
+ * In a sticky directory with a trusted owner, other users can add entries but cannot replace ours.
+ * Symlinks in it are rejected, but a subdirectory with a trusted owner is trusted again.
+ *
+ * This file is linked into both the extension and the helper program.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -28,13 +30,13 @@
 #define LOOK (O_PATH | O_NOFOLLOW | O_CLOEXEC)
 
 struct walk {
-	int fd;				/* O_PATH: where it has come to */
-	dev_t device;			/* of fd */
-	int shared;			/* enum lowsuper_log_place: who else decides what is there */
+	int fd;				/* O_PATH descriptor of the directory reached so far */
+	dev_t device;			/* st_dev of `fd` */
+	int shared;			/* trust level of that directory; see logfile.h */
 	int links;
 	uid_t self;
 	int32_t reason;
-	char rest[PATH_SIZE];		/* of the path */
+	char rest[PATH_SIZE];		/* unresolved remainder of the path */
 };
 
 static int refuse(int32_t *reason, enum lowsuper_log_reason why, int err)
@@ -44,7 +46,7 @@ static int refuse(int32_t *reason, enum lowsuper_log_reason why, int err)
 	return -1;
 }
 
-/* Take over `fd`. */
+/* Advance to the directory `fd`, taking ownership of it, and update the trust level. */
 static int enter(struct walk *walk, int fd)
 {
 	struct stat status;
@@ -58,7 +60,7 @@ static int enter(struct walk *walk, int fd)
 		errno = ENOTDIR;
 		return -1;
 	}
-	/* A user can mount a file system of his own on a directory of his, and let it say anything. */
+	/* A file system mounted by a user (FUSE) can report any owner, so distrust a new device. */
 	if (walk->shared == LOWSUPER_LOG_STICKY)
 		walk->shared = status.st_dev == walk->device ? LOWSUPER_LOG_OURS :
 							       LOWSUPER_LOG_SHARED;
@@ -71,7 +73,7 @@ static int enter(struct walk *walk, int fd)
 	return 0;
 }
 
-/* The next component of the path, or "" at its end; returns whether it is the last. */
+/* Move the next path component, or "", to `name`. Returns whether it is the last one. */
 static int next_name(struct walk *walk, char *name)
 {
 	size_t start = 0, length = 0, end;
@@ -83,7 +85,7 @@ static int next_name(struct walk *walk, char *name)
 			name[length] = walk->rest[start + length];
 		length++;
 	}
-	/* One that is too long is cut to a length that no file system has either. */
+	/* A truncated name is still longer than NAME_MAX, so it cannot match another file. */
 	name[length < LOWSUPER_NAME_SIZE - 1 ? length : LOWSUPER_NAME_SIZE - 1] = '\0';
 	end = start + length;
 	while (walk->rest[end] == '/')
@@ -94,7 +96,7 @@ static int next_name(struct walk *walk, char *name)
 	return !walk->rest[0];
 }
 
-/* Put what the link `fd` says before the rest of the path. */
+/* Prepend the target of the symlink `fd` to the remaining path. */
 static int follow(struct walk *walk, int fd)
 {
 	char target[PATH_SIZE];
@@ -185,7 +187,7 @@ int lowsuper_log_directory(const char *path, char *name, int32_t *shared, int32_
 	return walk.fd;
 }
 
-/* Whether an open file's name is gone; see proc_pid_fd(5). */
+/* Return whether the name that `fd` was opened by has been unlinked. See proc_pid_fd(5). */
 static int is_deleted(int fd)
 {
 	static const char mark[] = " (deleted)";
@@ -208,7 +210,7 @@ static int is_deleted(int fd)
 	return 1;
 }
 
-/* Let removals in a directory that are under way come to their end: listing waits for its lock. */
+/* Wait for unlink calls in progress in a directory: getdents(2) takes the directory's lock. */
 static void wait_for_removals(int dir_fd)
 {
 	char buffer[1024] __attribute__((aligned(8)));
@@ -222,12 +224,11 @@ static void wait_for_removals(int dir_fd)
 }
 
 /*
- * Judge a file of a place where others decide.
+ * Validate a file in a directory that other users can modify.
  *
- * Race: a user makes a hard link to a file of ours, we open it, the link is removed, and what we
- * see is a file with one name. But the name by which it was opened is then deleted for us, even if
- * one like it is made again (d_delete() in the kernel comes after the count of names is lowered,
- * both under the directory's lock).
+ * Race: a user hard-links one of our files and removes the link after we have opened it, so that
+ * st_nlink is 1. /proc then shows the opened name as deleted, even if that name is created again.
+ * The kernel calls d_delete() after it lowers the link count, both under the directory's lock.
  */
 static int judge(int dir_fd, int fd, int shared, const struct stat *status, uid_t self,
 		 uint32_t uid, int32_t *reason)
@@ -246,7 +247,7 @@ static int judge(int dir_fd, int fd, int shared, const struct stat *status, uid_
 	return 0;
 }
 
-/* O_NONBLOCK: neither a FIFO without a reader nor a line without a carrier is waited for. */
+/* O_NONBLOCK avoids blocking on a FIFO without a reader or a serial line without a carrier. */
 static int open_or_make(int dir_fd, const char *name, int access, int *made)
 {
 	static const int modes[] = { O_WRONLY | O_APPEND, O_RDONLY, O_RDWR | O_APPEND };
@@ -269,7 +270,7 @@ static int open_or_make(int dir_fd, const char *name, int access, int *made)
 int lowsuper_log_file(int dir_fd, const char *name, int shared, uint32_t uid, int access,
 		      int32_t *reason)
 {
-	/* A write waits from here on, as programs expect it of their output. */
+	/* These flags clear O_NONBLOCK, because daemons expect blocking output. */
 	const int flags = access == LOWSUPER_LOG_READ ? 0 : O_APPEND;
 	uid_t real, effective, saved;
 	struct stat status;

@@ -6,34 +6,37 @@
 
 /* cffi:begin */
 
-/* Why a log file was refused, where the errno alone does not tell. */
+/* The reason for rejecting a log file, in addition to errno. */
 enum lowsuper_log_reason {
-	LOWSUPER_LOG_PLAIN,		/* the errno tells */
-	LOWSUPER_LOG_LINK,		/* a link in a place where others can write */
-	LOWSUPER_LOG_KIND,		/* not a plain file, nor what may be there in its place */
-	LOWSUPER_LOG_OWNER,		/* neither ours nor the daemon's */
+	LOWSUPER_LOG_PLAIN,		/* errno is the only information */
+	LOWSUPER_LOG_LINK,		/* symlink in a directory that other users can modify */
+	LOWSUPER_LOG_KIND,		/* file type is not allowed */
+	LOWSUPER_LOG_OWNER,		/* not owned by root, this user or the daemon's user */
 	LOWSUPER_LOG_NAMES,		/* has another hard link, or was replaced */
-	LOWSUPER_LOG_READER		/* a socket, or a FIFO that nobody reads */
+	LOWSUPER_LOG_READER		/* a socket, or a FIFO without a reader */
 };
 
-/* Who decides about the names in the directory of a log file. */
+/* The users who can modify the directory of a log file. */
 enum lowsuper_log_place {
-	LOWSUPER_LOG_OURS,		/* root and we */
-	LOWSUPER_LOG_SHARED,		/* others, too */
-	LOWSUPER_LOG_STICKY		/* others add theirs, and leave root's and ours alone */
+	LOWSUPER_LOG_OURS,		/* only root and the current user */
+	LOWSUPER_LOG_SHARED,		/* other users too */
+	LOWSUPER_LOG_STICKY		/* other users can add entries but not replace ours */
 };
 
 /* How a log file is opened. */
 enum lowsuper_log_access {
 	LOWSUPER_LOG_APPEND,
-	LOWSUPER_LOG_READ,		/* it is not made */
-	LOWSUPER_LOG_BOTH		/* at any place; a plain file only */
+	LOWSUPER_LOG_READ,		/* does not create the file */
+	LOWSUPER_LOG_BOTH		/* read and append; regular files only */
 };
 
 /*
- * `name` has room for LOWSUPER_NAME_SIZE characters; `uid` is the daemon's. The
- * descriptors are the caller's: of the directory that a path really leads to (O_PATH), and of a log
- * file; `access` is enum lowsuper_log_access, `shared` enum lowsuper_log_place.
+ * lowsuper_log_directory() resolves `path`, returns an O_PATH descriptor of its directory and
+ * stores the file name in `name` (LOWSUPER_NAME_SIZE bytes) and the trust level in `*shared`.
+ * lowsuper_log_file() opens the file in that directory. lowsuper_log_open() does both.
+ *
+ * `uid` is the daemon's user and `access` is an enum lowsuper_log_access. The caller owns the
+ * returned descriptor.
  */
 int lowsuper_log_directory(const char *path, char *name, int32_t *shared, int32_t *reason);
 int lowsuper_log_file(int dir_fd, const char *name, int shared, uint32_t uid, int access,

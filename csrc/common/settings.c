@@ -1,9 +1,9 @@
 /*
- * What a daemon gets that is one number: `nice = 5` in the configuration is the number 5 for the
- * function behind "nice" here. The plan has any of them, in this order.
+ * Process attributes that consist of a single number. For example, `nice = 5` in the configuration
+ * calls set_nice(5). A plan lists its settings in the order of the table below.
  *
- * To add one: a function and a row here, a field of that name in lowsuper/core/model.py (None or
- * False: it is not wanted), and the key in lowsuper/config/keys.py.
+ * To add a setting, add a function and a table row here, a field of the same name to the daemon's
+ * specification (None or False if unset), and a configuration key.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -17,7 +17,7 @@
 
 #include "common/settings.h"
 
-/* Write a decimal number to a file below /proc/self. No stdio in this program. */
+/* Write a decimal number to a /proc file, without linking stdio. */
 static int write_number(const char *path, int value)
 {
 	char text[12];
@@ -35,21 +35,21 @@ static int write_number(const char *path, int value)
 	if (value < 0)
 		*--at = '-';
 	written = write(fd, at, (size_t)(text + sizeof text - at));
-	/* What close(2) would say is not asked for: it leaves errno alone when it works. */
+	/* A successful close(2) preserves the errno of the write. */
 	close(fd);
 	return written < 0 ? -1 : 0;
 }
 
-/* Only CAP_SYS_RESOURCE lowers it. See proc_pid_oom_score_adj(5). */
+/* Lowering the score requires CAP_SYS_RESOURCE. See proc_pid_oom_score_adj(5). */
 static int set_oom_score(int value)
 {
 	return write_number("/proc/self/oom_score_adj", value);
 }
 
 /*
- * After setsid, which made an autogroup of our own where the kernel has that: a nice value then
- * counts only among the processes of the session, so the session gets it as well. Without
- * CAP_SYS_ADMIN it may be set once in 0.1 s on the whole machine (EAGAIN). See sched(7).
+ * setsid() has created a new autogroup if the kernel supports them. A nice value applies only
+ * within the autogroup, so set the autogroup's value too. Without CAP_SYS_ADMIN the kernel allows
+ * one such change per 0.1 s system-wide and otherwise returns EAGAIN. See sched(7).
  */
 static int set_nice(int value)
 {
@@ -59,7 +59,7 @@ static int set_nice(int value)
 		return -1;
 	while (write_number("/proc/self/autogroup", value)) {
 		if (errno == ENOENT)
-			return 0; /* this kernel has none */
+			return 0; /* the kernel has no autogroup support */
 		if (errno != EAGAIN || !--tries)
 			return -1;
 		poll(NULL, 0, 20);
@@ -67,14 +67,14 @@ static int set_nice(int value)
 	return 0;
 }
 
-/* After the log file was opened, which gets a mode of its own. Never fails. See umask(2). */
+/* Runs after the log file is opened, so the umask does not affect that file's mode. */
 static int set_umask(int value)
 {
 	umask((mode_t)value);
 	return 0;
 }
 
-/* It counts from the next execve on. See PR_SET_NO_NEW_PRIVS(2const); Linux 3.5. */
+/* Takes effect at the next execve. See PR_SET_NO_NEW_PRIVS(2const); Linux 3.5. */
 static int set_no_new_privs(int value)
 {
 	return prctl(PR_SET_NO_NEW_PRIVS, value, 0, 0, 0);
@@ -82,7 +82,7 @@ static int set_no_new_privs(int value)
 
 static const struct {
 	const char *name;
-	int (*set)(int value);		/* 0, or -1 and errno; as root, in a session of its own */
+	int (*set)(int value);		/* runs as root after setsid; returns 0, or -1 and errno */
 } settings[] = {
 	{ "oom_score", set_oom_score },
 	{ "nice", set_nice },

@@ -11,7 +11,7 @@ struct lowsuper_setting {
 	int32_t value;
 };
 
-const char *lowsuper_setting_name(int id);	/* NULL: there are no more */
+const char *lowsuper_setting_name(int id);	/* NULL if `id` is out of range */
 
 /* cffi:end */
 

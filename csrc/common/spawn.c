@@ -1,13 +1,12 @@
 /*
- * Stage 1 of a spawn: from a plan to a running helper, inside the master.
+ * Stage 1 of a spawn: the master clones a child that executes the helper program with a plan.
  *
- * The child shares the master's memory until it has exec'd the helper, so all that it does is one
- * system call. Everything with a failure worth a message happens in the helper (steps.c), alone in
- * its own memory. Rule: nothing here allocates, parses, or needs more than system calls; a test
- * holds the undefined symbols of this object against a list.
+ * The child shares the master's memory until execve, so it does almost nothing else. All setup that
+ * needs error reporting happens in the helper (steps.c). Code in this file must not allocate,
+ * parse, or use more of the C library than system calls; a test checks its undefined symbols.
  *
- * The master is single-threaded: between the place where a descriptor loses its close-on-exec
- * flag and the place where it gets it back nobody else can exec.
+ * The master is single-threaded, so no other exec can occur while FD_CLOEXEC is temporarily cleared
+ * on a descriptor.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -37,43 +36,42 @@ static const char *const role_names[] = {
 	[LOWSUPER_ROLE_TEE] = "lowsuper-tee",
 	[LOWSUPER_ROLE_SPARE] = "lowsuper-spare",
 };
-_Static_assert(sizeof role_names / sizeof *role_names == LOWSUPER_ROLE_COUNT, "a name per role");
+_Static_assert(sizeof role_names / sizeof *role_names == LOWSUPER_ROLE_COUNT, "missing role name");
 
-/* What the child execs. `err` is written by the child, through the memory that both share. */
+/* Arguments for the child's execveat(2). On failure the child sets `err` in shared memory. */
 struct program {
 	int fd;
 	const char *const *argv;
 	const char *const *envp;
-	unsigned fds;			/* those from this number on are not for it */
+	unsigned fds;			/* descriptors from this number up are not inherited */
 	int32_t err;
 };
 
 /*
- * LOWSUPER_HIGH_FD is where the descriptors of a master's daemons are kept, out of the way. The
- * child takes the low ones only: with a thousand daemons, copying all and closing them again at
- * exec took longer than everything else in a spawn (0.37 ms instead of 0.16 with 2,000).
+ * The master keeps its per-daemon descriptors at LOWSUPER_HIGH_FD and above, and the child copies
+ * only the lower ones. With a thousand daemons, copying the whole table and closing it at exec
+ * would dominate the cost of a spawn (0.37 ms instead of 0.16 ms with 2,000 descriptors).
  */
 
 #if defined(__x86_64__) || defined(__aarch64__)
 #define HAVE_CLONE3 1
 /*
- * clone3(2), and in the child at once close_range(2), which gives it a table of its own with the
- * low descriptors, and execveat(2), else exit_group(127). Returns what clone3 returned, a negative
- * errno included. CLONE_FILES is what makes the table cheap to leave; a kernel without
- * CLOSE_RANGE_UNSHARE (Linux 5.9) copies it at exec.
+ * Call clone3(2) and return its result or -errno. The child calls close_range(2) to get a private
+ * table of the low descriptors, then execveat(2), and exits with 127 on failure. CLONE_FILES avoids
+ * copying the whole table; without CLOSE_RANGE_UNSHARE (Linux 5.9), exec copies it.
  *
- * clone3 rather than clone, for CLONE_INTO_CGROUP (Linux 5.7): a child that writes itself to
- * cgroup.procs waits for an RCU grace period under cgroup_threadgroup_rwsem, 7-15 ms on an idle
- * machine; one that is born in the leaf does not. Assembly, because glibc has no wrapper and the
- * child must not return into C: it has no stack of its own (stack = 0, it would be the parent's)
- * and touches none: everything is in registers, and the kernel keeps all but the result's.
- * No signal can push a frame either, since all are blocked.
+ * clone3 is needed for CLONE_INTO_CGROUP (Linux 5.7). Writing to cgroup.procs instead would wait
+ * for an RCU grace period under cgroup_threadgroup_rwsem, which takes 7-15 ms on an idle host.
+ *
+ * This is assembly because glibc has no wrapper and the child, which shares the parent's stack,
+ * must not return into C. All arguments are in registers that system calls preserve. All signals
+ * are blocked, so no signal frame can be pushed either.
  */
 static long clone3_exec(struct clone_args *args, struct program *program)
 {
 #if defined(__x86_64__)
 	long result;
-	/* The arguments of execveat that neither of the others looks at are in place already. */
+	/* Preload the execveat arguments whose registers clone3 and close_range do not use. */
 	register long envp __asm__("r10") = (long)program->envp;
 	register long flags __asm__("r8") = AT_EMPTY_PATH;
 	register long fd __asm__("r12") = program->fd;
@@ -121,7 +119,7 @@ static long clone3_exec(struct clone_args *args, struct program *program)
 	register const char *const *argv __asm__("x12") = program->argv;
 	register long fds __asm__("x13") = program->fds;
 
-	/* x1, x2 and x8 are changed in the child only: the parent jumps. */
+	/* Only the child modifies x1, x2 and x8; the parent branches past that code. */
 	__asm__ volatile(
 		"svc #0\n\t"
 		"cbnz x0, 1f\n\t"
@@ -173,21 +171,21 @@ static int clone_by_clone3(struct lowsuper_spawn *spawn, struct program *program
 }
 #endif
 
-/* The child of clone(2): shares the master's memory, has a stack of its own, must not return. */
+/* Entry point for clone(2). Runs on a separate stack in the master's memory; must not return. */
 static int exec_program(void *data)
 {
 	struct program *program = data;
 
 	syscall(SYS_execveat, program->fd, "", program->argv, program->envp, AT_EMPTY_PATH);
-	/* errno is the parent's own variable (same TLS), and the parent sleeps: see CLONE_VFORK. */
+	/* errno is shared with the parent (same TLS), which CLONE_VFORK keeps suspended. */
 	program->err = -errno;
 	_exit(127);
 }
 
-/* For other architectures, and where a seccomp filter refuses clone3. See clone(2); Linux 5.2. */
+/* Fallback for other architectures and for seccomp filters that reject clone3. Linux 5.2. */
 static int clone_by_clone(struct lowsuper_spawn *spawn, struct program *program)
 {
-	char stack[16384] __attribute__((aligned(16))); /* we wait until it has exec'd */
+	char stack[16384] __attribute__((aligned(16))); /* safe because of CLONE_VFORK */
 	int flags = CLONE_VM | CLONE_VFORK | CLONE_PIDFD | SIGCHLD;
 	int pid;
 
@@ -206,9 +204,9 @@ static int clone_and_exec(struct lowsuper_spawn *spawn, struct program *program)
 	int pid;
 
 	/*
-	 * A handler of the master that ran in the child would run on the master's memory. The raw
-	 * call blocks the two signals that glibc keeps for itself too. The helper starts with this
-	 * mask: the roles rely on it, the daemon's is emptied by the step "signals".
+	 * Block all signals: a handler that ran in the child would modify the master's memory. The
+	 * raw system call also blocks the two signals that glibc reserves. The helper's roles rely
+	 * on inheriting this mask; step_execve() clears it for the daemon.
 	 */
 	memset(all, 0xff, sizeof all);
 	syscall(SYS_rt_sigprocmask, SIG_SETMASK, all, old, sizeof all);
@@ -221,7 +219,7 @@ static int clone_and_exec(struct lowsuper_spawn *spawn, struct program *program)
 	syscall(SYS_rt_sigprocmask, SIG_SETMASK, old, NULL, sizeof old);
 
 	if (pid > 0 && program->err) {
-		/* It is dead already: CLONE_VFORK let us go on when it gave up the memory. */
+		/* This wait is short: CLONE_VFORK resumed us because the child is exiting. */
 		waitpid(pid, NULL, __WALL);
 		close(spawn->pidfd);
 		spawn->pidfd = -1;
@@ -231,11 +229,11 @@ static int clone_and_exec(struct lowsuper_spawn *spawn, struct program *program)
 	return pid;
 }
 
-/* The descriptors that only this function has. */
+/* The descriptors created for one spawn. */
 struct ends {
 	int plan;
 	int error[2];			/* pipe */
-	int channel[2];			/* [1] goes to the role */
+	int channel[2];			/* [1] is the helper's end */
 };
 
 static void close_if_open(int fd)
@@ -274,7 +272,7 @@ static int open_ends(struct lowsuper_spawn *spawn, struct ends *ends, const char
 	int result;
 
 	spawn->call = "pipe2";
-	/* O_NONBLOCK: the master must never wait here, and the helper writes far less than fits. */
+	/* The master must never block on this pipe, and the helper cannot fill it. */
 	if (pipe2(ends->error, O_CLOEXEC | O_NONBLOCK))
 		return -errno;
 	if (spawn->role != LOWSUPER_ROLE_CHILD && spawn->role != LOWSUPER_ROLE_PROBE) {
@@ -293,8 +291,8 @@ static int open_ends(struct lowsuper_spawn *spawn, struct ends *ends, const char
 }
 
 /*
- * Let the helper inherit the plan's descriptors, or keep them to the master again. 0, 1 and 2 are
- * always inherited; whatever else the master has is not, so nobody need ask which it was.
+ * Clear or restore FD_CLOEXEC on the plan's descriptors. In the master, every descriptor above 2 is
+ * close-on-exec, so the previous flags need not be saved.
  */
 static int share_fds(struct lowsuper_spawn *spawn, const struct lowsuper_fd *fds, uint32_t count,
 		     int flags)
@@ -309,7 +307,7 @@ static int share_fds(struct lowsuper_spawn *spawn, const struct lowsuper_fd *fds
 	return result;
 }
 
-/* `text` has room for 12 characters. No snprintf: this file needs nothing but system calls. */
+/* Format `value` in the 12-byte buffer `text`. This file must not depend on snprintf. */
 static const char *decimal(int value, char *text)
 {
 	char *at = text + 11;
@@ -322,7 +320,7 @@ static const char *decimal(int value, char *text)
 	return at;
 }
 
-/* Move a descriptor that is the master's alone out of the way of those that children get. */
+/* Move a descriptor to the high range, which children do not inherit. */
 static int move_high(int fd)
 {
 	int high;
@@ -330,7 +328,7 @@ static int move_high(int fd)
 	if (fd < 0 || fd >= LOWSUPER_HIGH_FD)
 		return fd;
 	high = fcntl(fd, F_DUPFD_CLOEXEC, LOWSUPER_HIGH_FD);
-	/* EINVAL, EMFILE: so few are allowed that there is no high one. It works where it is, too. */
+	/* EINVAL or EMFILE: RLIMIT_NOFILE is too low. The original descriptor still works. */
 	if (high < 0)
 		return fd;
 	close(fd);
@@ -347,13 +345,13 @@ static int clone_helper(struct lowsuper_spawn *spawn, const struct ends *ends,
 {
 	static const char *const no_env[] = { NULL };
 	char plan_fd[12];
-	/* The name is only for those who look at the process list. */
+	/* `name` only identifies the daemon in ps(1) output. */
 	const char *const argv[] = { role_names[spawn->role], decimal(ends->plan, plan_fd), name,
 				     NULL };
 	struct program program = {
 		.fd = spawn->helper_fd, .argv = argv, .envp = no_env, .fds = LOWSUPER_HIGH_FD
 	};
-	/* The master's pidfd and the leaf are shared like the plan's descriptors. */
+	/* The helper inherits these in addition to the plan's descriptors. */
 	const int inherited[] = { ends->error[1], ends->channel[1], spawn->master_fd,
 				  spawn->self_write ? spawn->leaf_fd : -1 };
 	int result;
@@ -382,7 +380,7 @@ static int spawn_once(struct lowsuper_spawn *spawn, const char *plan, int32_t si
 		(const void *)(plan + sizeof *body + body->limits * sizeof(struct lowsuper_limit));
 	int result;
 
-	/* First: a descriptor that is closed must not get the number of one that is made here. */
+	/* Do this first, to detect a closed descriptor before a new one reuses its number. */
 	result = share_fds(spawn, fds, body->fds, 0);
 	if (!result)
 		result = open_ends(spawn, &ends, plan, size);
@@ -391,8 +389,8 @@ static int spawn_once(struct lowsuper_spawn *spawn, const char *plan, int32_t si
 	share_fds(spawn, fds, body->fds, FD_CLOEXEC);
 
 	/*
-	 * The write end goes before any other clone: a second child would hold it open, and the
-	 * end of file that says "the daemon runs" would wait for that child.
+	 * Close the write end before the next clone. Another child would keep it open and delay the
+	 * end of file that indicates a successful exec.
 	 */
 	close_if_open(ends.error[1]);
 	close_if_open(ends.channel[1]);
@@ -427,11 +425,11 @@ int lowsuper_spawn(struct lowsuper_spawn *spawn, const char *plan, int32_t size,
 	}
 	spawn->way = LOWSUPER_WAY_CLONE;
 #endif
-	/* clone(2) cannot place the child. */
+	/* clone(2) cannot create the child in a cgroup. */
 	if (spawn->way == LOWSUPER_WAY_CLONE && spawn->leaf_fd >= 0)
 		spawn->self_write = 1;
 	result = spawn_once(spawn, plan, size, name);
-	/* ENOSYS: what a container's seccomp filter says, or EPERM in older ones. */
+	/* Container seccomp filters reject clone3 with ENOSYS, or with EPERM in older runtimes. */
 	if (way == LOWSUPER_WAY_AUTO && spawn->way == way && (result == -ENOSYS || result == -EPERM)) {
 		spawn->way = LOWSUPER_WAY_CLONE;
 		spawn->self_write = spawn->leaf_fd >= 0;

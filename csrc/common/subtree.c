@@ -1,6 +1,6 @@
 /*
- * What /proc lists: the processes below a subreaper, and our descriptors where the kernel has no
- * call for all of them. See proc_pid_task(5), proc_pid_stat(5), proc_pid_fd(5).
+ * Use /proc to find the descendants of a subreaper, and to list open descriptors on kernels without
+ * close_range(2). See proc_pid_task(5), proc_pid_stat(5) and proc_pid_fd(5).
  */
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -13,7 +13,7 @@
 #include "common/subtree.h"
 #include "common/syscalls.h"
 
-/* More generations than this are a loop that a reused pid made. */
+/* Limits the walk up the process tree, in case PID reuse creates a loop. */
 #define GENERATIONS_MAX 1000
 
 int number_of(const char *text)
@@ -25,7 +25,7 @@ int number_of(const char *text)
 	return value;
 }
 
-/* `/proc/PID/stat` into `path`, which has room for 24 characters. No stdio in this program. */
+/* Format "/proc/PID/stat" in the 24-byte buffer `path`, without linking stdio. */
 static void write_stat_path(char *path, pid_t pid)
 {
 	static const char proc[] = "/proc/", stat[] = "/stat";
@@ -44,7 +44,7 @@ static void write_stat_path(char *path, pid_t pid)
 		*path++ = stat[i];
 }
 
-/* The parent of `pid`, or 0 if there is no such process. See proc_pid_stat(5). */
+/* Return the parent of `pid`, or 0 if there is no such process. See proc_pid_stat(5). */
 static pid_t parent_of(pid_t pid)
 {
 	char path[24], text[256];
@@ -60,13 +60,13 @@ static pid_t parent_of(pid_t pid)
 	if (size <= 0)
 		return 0;
 	text[size] = '\0';
-	/* "PID (NAME) S PPID": the name may hold anything, but it is the last ")" that ends it. */
+	/* The format is "PID (NAME) S PPID". NAME may contain ")", so find the last one. */
 	while (size > 0 && text[--size] != ')')
 		;
 	return size + 4 < (ssize_t)sizeof text ? number_of(text + size + 4) : 0;
 }
 
-/* Call `act` with every number that is a name in a directory. */
+/* Call `action` for each directory entry whose name is a number. */
 static int for_each_number(const char *path, void (*act)(int number, int value), int value)
 {
 	static char buffer[32768] __attribute__((aligned(8)));
@@ -88,7 +88,7 @@ static int for_each_number(const char *path, void (*act)(int number, int value),
 	return size < 0 ? -1 : 0;
 }
 
-/* Call `act` with the number of every process. Not with a /proc of another pid namespace. */
+/* Call `action` for every PID. Does nothing if /proc belongs to another PID namespace. */
 static void for_each_process(void (*act)(pid_t pid, int signo), int signo)
 {
 	char self[16];
@@ -106,7 +106,7 @@ static void set_fd_flags(int fd, int flags)
 	fcntl(fd, F_SETFD, flags);
 }
 
-/* See close_range(2): with this flag since Linux 5.11. */
+/* CLOSE_RANGE_CLOEXEC requires Linux 5.11; fall back to /proc on older kernels. */
 int mark_fds(void)
 {
 	if (!sys_close_range(0, ~0u, CLOSE_RANGE_CLOEXEC))
@@ -118,14 +118,14 @@ int mark_fds(void)
 
 static void kill_if_child(pid_t pid, int signo)
 {
-	/* A child that we have not reaped keeps its number. */
+	/* The PID of a child cannot be reused until we reap it. */
 	if (parent_of(pid) == getpid())
 		kill(pid, signo);
 }
 
 /*
- * The kernel's list of our children. It is exact here: only an exit that we did not reap yet can
- * shorten it while we read, and nobody else reaps. Needs CONFIG_PROC_CHILDREN; Linux 3.5.
+ * Kill the children listed in /proc. The list cannot lose entries while it is read, because only
+ * this process reaps them. Requires CONFIG_PROC_CHILDREN; Linux 3.5.
  */
 static int kill_listed_children(void)
 {
@@ -137,7 +137,7 @@ static int kill_listed_children(void)
 	if (fd < 0)
 		return -1;
 	while ((size = read(fd, text, sizeof text)) > 0) {
-		/* A number may go on in the next piece. */
+		/* A PID may be split across two reads. */
 		for (ssize_t i = 0; i < size; i++) {
 			if (text[i] >= '0' && text[i] <= '9') {
 				pid = pid * 10 + (text[i] - '0');
@@ -153,8 +153,8 @@ static int kill_listed_children(void)
 }
 
 /*
- * Our own children only. What they leave behind becomes our child when they die, and then it is
- * the turn of that; a process that has SIGKILL pending cannot fork any more.
+ * Only direct children are killed. Their children are then reparented to us and killed by the next
+ * call. This terminates because a process with a pending SIGKILL cannot fork.
  */
 void kill_children(void)
 {
@@ -173,8 +173,8 @@ static int is_below_us(pid_t pid)
 }
 
 /*
- * Race: a process ends and another gets its number. So look again with a pidfd in hand, and a
- * process that still lives after that look is the one that was looked at.
+ * To guard against PID reuse, repeat the check after opening a pidfd. If the pidfd's process is
+ * still alive afterwards, the check applied to that process.
  */
 static void signal_if_below_us(pid_t pid, int signo)
 {

@@ -4,19 +4,19 @@
 
 #include <stdint.h>
 
-/* Let the next execve close every descriptor. */
+/* Set FD_CLOEXEC on every open descriptor. */
 int mark_fds(void);
 
-/* The decimal number that `text` begins with, or 0. */
+/* Return the decimal number at the start of `text`, or 0. */
 int number_of(const char *text);
 
 /*
- * SIGKILL to the children of a subreaper. Again after each that was reaped, until there
- * is none: what it leaves behind is our child then.
+ * Send SIGKILL to the children of a subreaper. Repeat the call after each reaped child, because its
+ * orphans become children in turn.
  */
 void kill_children(void);
 
-/* A signal to everything below a subreaper. */
+/* Send a signal to all descendants of a subreaper. */
 void signal_below_us(int signo);
 
 #endif

@@ -115,9 +115,8 @@ struct sys_open_how {
 };
 
 /*
- * EAGAIN: something was renamed or mounted somewhere while a path with ".." was looked up below a
- * directory, and the kernel could not tell whether that led out. It is gone with the next try, and
- * where it is not, somebody does it on purpose.
+ * openat2(2) fails with EAGAIN if a concurrent rename or mount keeps the kernel from proving that
+ * ".." stayed below `dir_fd`. Retry, but not forever, since an attacker can provoke this error.
  */
 static inline int sys_openat2(int dir_fd, const char *path, const struct sys_open_how *how)
 {

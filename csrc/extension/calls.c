@@ -1,7 +1,6 @@
 /*
- * The rest of the extension: system calls that Python 3.11 has none for, or only behind imports
- * that cost more than the whole start of the master. Thin: no state, no policy. Each returns a
- * value >= 0, or -errno.
+ * Stateless wrappers for system calls that Python 3.11 lacks, or provides only in modules that are
+ * too slow to import at startup. Each returns a value >= 0, or -errno.
  */
 #define _GNU_SOURCE
 #include <fcntl.h>
@@ -70,7 +69,7 @@ const char *lowsuper_step_name(int step)
 		[LOWSUPER_STEP_TTY] = "tty",
 		[LOWSUPER_STEP_SECCOMP] = "seccomp",
 	};
-	_Static_assert(sizeof names / sizeof *names == LOWSUPER_STEP_COUNT, "a name per step");
+	_Static_assert(sizeof names / sizeof *names == LOWSUPER_STEP_COUNT, "each step needs a name");
 	const char *setting = lowsuper_setting_name(step - LOWSUPER_STEP_COUNT);
 
 	if (step >= 0 && step < LOWSUPER_STEP_COUNT)
@@ -79,9 +78,11 @@ const char *lowsuper_step_name(int step)
 }
 
 /*
- * The raw wait status of a child that ended, which is gone then, or with `leave` stays a zombie;
- * -EAGAIN while it lives, -ECHILD if it is not ours. Never waits: epoll can report the number of a pidfd that was closed and now
- * belongs to another, living child. See waitid(2); P_PIDFD: Linux 5.4.
+ * Reap a child and return its raw wait status. With `keep_zombie` the child is not reaped. Returns
+ * -EAGAIN if it is still running and -ECHILD if it is not our child.
+ *
+ * This call must not block: epoll can report a closed pidfd whose number now refers to another,
+ * running child. See waitid(2); P_PIDFD requires Linux 5.4.
  */
 int lowsuper_reap(int pidfd, int leave)
 {
@@ -97,7 +98,7 @@ int lowsuper_reap(int pidfd, int leave)
 	return (info.si_status & 0x7f) | (info.si_code == CLD_DUMPED ? 0x80 : 0);
 }
 
-/* Of signal n, bit n - 1: it is ignored. */
+/* Return the mask of ignored signals, where bit n - 1 represents signal n. */
 uint64_t lowsuper_ignored_signals(void)
 {
 	/* The handler comes first in every layout of the kernel's struct; 1 is SIG_IGN. */
@@ -110,7 +111,7 @@ uint64_t lowsuper_ignored_signals(void)
 	return ignored;
 }
 
-/* The pid of some child that ended and was not reaped yet; 0: none. See waitid(2). */
+/* Return the PID of any zombie child without reaping it, or 0 if there is none. */
 int lowsuper_peek_child(void)
 {
 	siginfo_t info = { .si_pid = 0 };
@@ -120,7 +121,7 @@ int lowsuper_peek_child(void)
 	return info.si_pid;
 }
 
-/* See pidfd_send_signal(2); with `group` to its process group: Linux 6.9, -EINVAL before. */
+/* See pidfd_send_signal(2). `group` signals the process group; -EINVAL before Linux 6.9. */
 int lowsuper_send_signal(int pidfd, int signo, int group)
 {
 	return result_of(
@@ -150,7 +151,7 @@ int lowsuper_exit_info(int pidfd, struct lowsuper_exit_info *info)
 	return 0;
 }
 
-/* Block `signals` (bit n - 1: signal n) and return a descriptor that tells them. See signalfd(2). */
+/* Block `signals` (bit n - 1 represents signal n) and return a signalfd(2) for them. */
 int lowsuper_signalfd(uint64_t signals)
 {
 	sigset_t set;
@@ -164,7 +165,7 @@ int lowsuper_signalfd(uint64_t signals)
 	return result_of(signalfd(-1, &set, SFD_CLOEXEC | SFD_NONBLOCK));
 }
 
-/* How many signals were read, 0: none waits. */
+/* Read up to `count` pending signals and return the number read. */
 int lowsuper_signalfd_read(int fd, struct lowsuper_signal *signals, int count)
 {
 	int done = 0;
@@ -202,8 +203,10 @@ int lowsuper_timerfd(int clock_id)
 	return result_of(timerfd_create(clock_id, TFD_CLOEXEC | TFD_NONBLOCK));
 }
 
-/* An absolute time; one in the past fires at once, 0 disarms. With `wall` a read fails with
- * ECANCELED when somebody has set the clock meanwhile. */
+/*
+ * Arm a timer for an absolute time. A past time fires immediately and 0 disarms the timer. With
+ * `wall`, read(2) fails with ECANCELED after the clock has been set.
+ */
 int lowsuper_timerfd_settime(int fd, int64_t at_ns, int wall)
 {
 	const struct itimerspec at = {
@@ -251,13 +254,13 @@ int lowsuper_set_child_subreaper(int on)
 	return result_of(prctl(PR_SET_CHILD_SUBREAPER, (unsigned long)on, 0, 0, 0));
 }
 
-/* Of this process, and of what it executes. See PR_CAP_AMBIENT(2const); Linux 4.3. */
+/* Add a capability to the ambient set. See PR_CAP_AMBIENT(2const); Linux 4.3. */
 int lowsuper_raise_ambient(int cap)
 {
 	return result_of(prctl(PR_CAP_AMBIENT, PR_CAP_AMBIENT_RAISE, (unsigned long)cap, 0, 0));
 }
 
-/* Of this process, and of what it executes. See seccomp(2); Linux 3.17. */
+/* Install a seccomp filter in this process. See seccomp(2); Linux 3.17. */
 int lowsuper_seccomp(const char *filter, int size)
 {
 	const struct sock_fprog program = filter_program(filter, size);
@@ -277,7 +280,7 @@ int lowsuper_close_range(uint32_t first, uint32_t last, uint32_t flags)
 	return result_of(sys_close_range(first, last, flags));
 }
 
-/* See PR_SET_PDEATHSIG(2const). Gone after a change of the user id. */
+/* See PR_SET_PDEATHSIG(2const). Changing the user ID clears the setting. */
 int lowsuper_set_pdeathsig(int signo)
 {
 	return result_of(prctl(PR_SET_PDEATHSIG, (unsigned long)signo, 0, 0, 0));
@@ -301,7 +304,7 @@ int lowsuper_pivot_root(const char *new_root, const char *put_old)
 	return result_of((int)syscall(SYS_pivot_root, new_root, put_old));
 }
 
-/* See mount(2). Empty texts for `type` and `data`: NULL. */
+/* See mount(2). An empty `type` or `data` is passed as NULL. */
 int lowsuper_mount(const char *source, const char *target, const char *type, uint64_t flags,
 		   const char *data)
 {
@@ -343,7 +346,7 @@ int lowsuper_mount_setattr(int dir_fd, const char *path, uint32_t flags, uint64_
 	return set_attributes(dir_fd, path, flags, (struct attributes){ set, 0, propagation, 0 });
 }
 
-/* The mounts show the owners of their files by the ids of a user namespace. */
+/* Make a mount ID-mapped, using the ID mappings of a user namespace. */
 int lowsuper_mount_idmap(int dir_fd, const char *path, uint32_t flags, int user_ns)
 {
 	const uint64_t idmap = 0x00100000; /* MOUNT_ATTR_IDMAP */
@@ -353,8 +356,8 @@ int lowsuper_mount_idmap(int dir_fd, const char *path, uint32_t flags, int user_
 }
 
 /*
- * The ids by which this process makes and opens files; it keeps all else that it may. Neither call
- * tells of an error, but for what it returns to the next one. See setfsuid(2), setfsgid(2).
+ * Set the file system UID and GID. setfsuid(2) and setfsgid(2) do not report errors, so read the
+ * IDs back with a second call.
  */
 int lowsuper_set_file_ids(uint32_t uid, uint32_t gid)
 {
@@ -366,7 +369,7 @@ int lowsuper_set_file_ids(uint32_t uid, uint32_t gid)
 		       -EPERM;
 }
 
-/* The keys of the session that we were started in are ours no more. See keyctl(2). */
+/* Replace the inherited session keyring with a new, empty one. See keyctl(2). */
 int lowsuper_leave_keyring(void)
 {
 	return result_of((int)syscall(SYS_keyctl, KEYCTL_JOIN_SESSION_KEYRING, NULL));
@@ -378,7 +381,7 @@ int lowsuper_fsopen(const char *type)
 	return result_of((int)syscall(SYS_fsopen, type, 1u)); /* FSOPEN_CLOEXEC */
 }
 
-/* See fsconfig(2); Linux 5.2. Without a key or value: NULL. */
+/* See fsconfig(2); Linux 5.2. `key` and `value` may be NULL. */
 int lowsuper_fsconfig(int fd, uint32_t command, const char *key, const char *value, int aux)
 {
 	return result_of((int)syscall(SYS_fsconfig, fd, command, key, value, aux));

@@ -14,7 +14,7 @@ struct lowsuper_signal {
 };
 
 struct lowsuper_exit_info {
-	int32_t has_status;		/* 0 while it is not reaped, and before Linux 6.15 */
+	int32_t has_status;		/* 0 until the process is reaped, and before Linux 6.15 */
 	int32_t status;			/* raw wait status */
 	uint64_t cgroup_id;		/* inode number of its cgroup v2 directory; 0: unknown */
 };
@@ -37,7 +37,7 @@ int lowsuper_timerfd_settime(int fd, int64_t at_ns, int wall);
 int lowsuper_inotify(void);
 int lowsuper_inotify_add(int fd, const char *path, uint32_t mask);
 int lowsuper_inotify_remove(int fd, int watch);
-int lowsuper_peer_groups(int fd, char *groups, int size);	/* gid_t; the size of all */
+int lowsuper_peer_groups(int fd, char *groups, int size);	/* returns the size in bytes */
 int lowsuper_openat2(int dir_fd, const char *path, uint64_t flags, uint64_t mode, uint64_t resolve);
 int lowsuper_set_child_subreaper(int on);
 int lowsuper_raise_ambient(int cap);

@@ -1,12 +1,12 @@
 /*
- * Record classes and their making: what core/record.py says in Python, in a fraction of the time.
+ * A faster C implementation of the record classes in core/record.py.
  *
- * type() looks up some ninety special methods for each new class, PyType_FromSpec none of them: that
- * is five sixths of the price of a class, and there are hundreds of records.
+ * type() looks up about ninety special methods for each new class, which is five sixths of its
+ * cost. PyType_FromSpec skips those lookups, and lowsuper defines hundreds of record classes.
  *
- * A field is a member at its place among the items of the tuple. Where these begin is the running
- * Python's to say (tuple.__basicsize__), and is tried once when this is loaded: a Python that this
- * does not know raises ImportError, and the records are made in Python.
+ * Each field is a member descriptor that points at a tuple item. The offset of the items is taken
+ * from tuple.__basicsize__ and verified at import. An unknown layout raises ImportError, and the
+ * Python implementation is used instead.
  */
 #include <Python.h>
 #include <stdlib.h>
@@ -14,13 +14,13 @@
 #include <structmember.h>
 
 static PyObject *match_args, *defaults_name; /* interned names of class attributes */
-static PyObject *no_field[7];		     /* names in a class body that are no fields */
-static Py_ssize_t items_at;		     /* where a tuple's items begin, in bytes */
-static PyObject *fresh;			     /* a tuple that was never used */
+static PyObject *no_field[7];		     /* class body entries that are not copied */
+static Py_ssize_t items_at;		     /* byte offset of a tuple's first item */
+static PyObject *fresh;			     /* a tuple that has never been hashed */
 static PyObject *record_type;
 static richcmpfunc tuple_compare;
 
-/* The name of a class, for messages; a new reference. */
+/* Return a new reference to the name of a class. */
 static PyObject *name_of(PyTypeObject *type)
 {
 	return PyObject_GetAttrString((PyObject *)type, "__name__");
@@ -38,8 +38,8 @@ static PyObject *refuse(PyTypeObject *type, const char *format, PyObject *what)
 }
 
 /*
- * A new record without its items. What tuples have before these, as their hash in Python 3.14, is as
- * in one that nobody has asked for it.
+ * Allocate a record with empty items. The tuple's header fields, such as the cached hash in Python
+ * 3.14, are copied from `template_tuple`.
  */
 static PyObject *make(PyTypeObject *type, Py_ssize_t count, PyObject ***items)
 {
@@ -102,7 +102,7 @@ static PyObject *record_replace(PyObject *self, PyObject *args, PyObject *change
 	Py_ssize_t count = PyTuple_Size(self), used = 0;
 
 	if (PyTuple_Size(args))
-		return refuse(type, "%U: fields are replaced by name", NULL);
+		return refuse(type, "%U.replace() takes only keyword arguments", NULL);
 	fields = PyObject_GetAttr((PyObject *)type, match_args);
 	if (fields)
 		made = make(type, count, &items);
@@ -124,7 +124,7 @@ static PyObject *record_replace(PyObject *self, PyObject *args, PyObject *change
 		PyObject *names = PyDict_Keys(changes); /* the values may be secret */
 
 		if (names)
-			refuse(type, "%U has not all of the fields %S", names);
+			refuse(type, "%U: unknown field among %S", names);
 		Py_XDECREF(names);
 		Py_CLEAR(made);
 	}
@@ -145,7 +145,7 @@ static int is_field(PyObject *notes, PyObject *key)
 	return notes && PyDict_GetItemWithError(notes, key);
 }
 
-/* Whether a name in a class body says something of the class that nobody asks of a record. */
+/* Return whether `key` is class metadata, such as __doc__, that records do not need. */
 static int is_about(PyObject *key)
 {
 	for (size_t at = 0; at < sizeof no_field / sizeof *no_field; at++)
@@ -154,7 +154,7 @@ static int is_about(PyObject *key)
 	return 0;
 }
 
-/* Gives the class what its body has besides fields, and returns the fields' defaults. */
+/* Copy the non-field attributes of `body` to the class, and return the field defaults. */
 static PyObject *fill_class(PyObject *type, PyObject *body, PyObject *notes)
 {
 	PyObject *defaults = PyDict_New(), *key, *value;
@@ -170,7 +170,7 @@ static PyObject *fill_class(PyObject *type, PyObject *body, PyObject *notes)
 	return defaults;
 }
 
-/* make_class(name, body): the class; what has an annotation in the body is a field. */
+/* make_class(name, body): create a record class whose fields are the annotated names. */
 static PyObject *make_class(PyObject *self, PyObject *args)
 {
 	PyObject *name, *body, *module, *whole = NULL, *notes, *fields = NULL, *bases = NULL;
@@ -192,7 +192,7 @@ static PyObject *make_class(PyObject *self, PyObject *args)
 	if (!whole || !fields || !bases || !members)
 		goto done;
 	while (notes && PyDict_Next(notes, &at, &key, &value)) {
-		/* The class keeps its fields' names, and with them this text. */
+		/* The string stays valid because __match_args__ holds a reference to `key`. */
 		members[count].name = PyUnicode_AsUTF8AndSize(key, NULL);
 		members[count].type = T_OBJECT_EX;
 		members[count].offset = items_at + count * (Py_ssize_t)sizeof(PyObject *);
@@ -222,7 +222,7 @@ done:
 	return type;
 }
 
-/* Whether the items of a tuple are where this Python says. */
+/* Determine the offset of tuple items. Returns whether a test tuple confirms it. */
 static int find_items(void)
 {
 	PyObject *size = PyObject_GetAttrString((PyObject *)&PyTuple_Type, "__basicsize__");
@@ -298,7 +298,7 @@ PyMODINIT_FUNC PyInit__record(void)
 	}
 	if (!find_items()) {
 		if (!PyErr_Occurred())
-			PyErr_SetString(PyExc_ImportError, "tuples are made in another way here");
+			PyErr_SetString(PyExc_ImportError, "unsupported tuple layout");
 		return NULL;
 	}
 	module = PyModule_Create(&definition);

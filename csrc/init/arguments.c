@@ -1,6 +1,6 @@
 /*
- * The command lines of lowsuper-init: the kernel's, which also has words for others, and that of a
- * container's first program, with the options that tini(1) and dumb-init(1) have. See init.h.
+ * Command-line parsing for lowsuper-init. As system init it receives kernel parameters and ignores
+ * unknown ones. As container init it accepts the options of tini(1) and dumb-init(1).
  */
 #define _GNU_SOURCE
 #include <signal.h>
@@ -15,29 +15,30 @@
 #define LOWSUPER_VERSION "(not from a release)"
 #endif
 
-#define NUMBER_MAX 100000000		/* times 60000 it still is a sane number of milliseconds */
+#define NUMBER_MAX 100000000		/* keeps minutes-to-milliseconds conversion in range */
 #define SIGNAL_MAX 64
 
 static const char help[] =
 	"Usage: lowsuper-init [OPTION...] [--] COMMAND [ARGUMENT...]\n"
 	"\n"
-	"Run a command as the first program of a container: pass signals on to it, reap what nobody\n"
-	"else does, end what it leaves behind, and end with its exit code.\n"
+	"Run COMMAND under a container init that forwards signals and reaps orphans. When COMMAND\n"
+	"exits, terminate the remaining processes and exit with the same status.\n"
 	"\n"
-	"  -g                       pass signals on to the command's whole process group\n"
-	"  -c, --single-child       only to the command, as without -g\n"
-	"  -r, --rewrite A:B        pass signal A on as signal B; 0: not at all\n"
-	"      --grace TIME         what the command leaves may take as long to end: 3s, 500ms, 1m\n"
-	"  -e CODE                  end with 0 in place of this exit code\n"
-	"  -p SIGNAL                get this signal when the parent process dies\n"
-	"  -s                       be a subreaper, as it always is where it is not process 1\n"
-	"  -v, --verbose            say what it does\n"
-	"  -w                       say when it reaps a process that is not the command\n"
-	"  -h, --help               show this\n"
+	"  -g                       forward signals to the command's process group\n"
+	"  -c, --single-child       forward signals only to the command (default)\n"
+	"  -r, --rewrite A:B        forward signal A as signal B, or drop it if B is 0\n"
+	"      --grace TIME         time for remaining processes to exit before SIGKILL,\n"
+	"                           such as 500ms or 1m (default: 3s)\n"
+	"  -e CODE                  exit with 0 if the command exits with CODE\n"
+	"  -p SIGNAL                receive SIGNAL when the parent process dies\n"
+	"  -s                       act as a subreaper (always enabled unless running as PID 1)\n"
+	"  -v, --verbose            log each action\n"
+	"  -w                       log each reaped orphan\n"
+	"  -h, --help               show this help\n"
 	"  -V, --version            show the version\n"
 	"\n"
-	"Without a command process 1 looks after a machine; its options, --on-crash, --deadline,\n"
-	"--console, --roots and --busybox-signals, are in lowsuper-init(8).\n";
+	"As PID 1 without a command, lowsuper-init acts as the system init. See lowsuper-init(8)\n"
+	"for --on-crash, --deadline, --console, --roots and --busybox-signals.\n";
 
 static const char *const signal_names[] = {
 	[SIGHUP] = "HUP",     [SIGINT] = "INT",	      [SIGQUIT] = "QUIT",   [SIGILL] = "ILL",
@@ -50,7 +51,7 @@ static const char *const signal_names[] = {
 	[SIGIO] = "IO",	      [SIGPWR] = "PWR",	      [SIGSYS] = "SYS",
 };
 
-/* What follows `start` in the text, or NULL. */
+/* Return the rest of `text` after `prefix`, or NULL if it does not start with `prefix`. */
 static char *after(char *text, const char *start)
 {
 	while (*start)
@@ -59,7 +60,7 @@ static char *after(char *text, const char *start)
 	return text;
 }
 
-/* The number that the text begins with, and in `*end` what follows; -1: there is none, or it is huge. */
+/* Parse a leading decimal number and point `*end` past it. Returns -1 if missing or too large. */
 static int read_number(char *text, char **end)
 {
 	int value = 0;
@@ -70,7 +71,7 @@ static int read_number(char *text, char **end)
 	return *end == text || value >= NUMBER_MAX ? -1 : value;
 }
 
-/* Up to `max`; -1: it is something else. */
+/* Parse `text` as an integer from 0 to `max`. Returns -1 if it is invalid. */
 static int whole_number(char *text, int max)
 {
 	char *end;
@@ -79,7 +80,7 @@ static int whole_number(char *text, int max)
 	return *end || value > max ? -1 : value;
 }
 
-/* By its number, or its name with or without SIG; -1: there is none. */
+/* Parse a signal number or name, with an optional SIG prefix. Returns -1 if it is invalid. */
 static int signal_of(char *text)
 {
 	char *const name = after(text, "SIG") ? text + 3 : text;
@@ -90,7 +91,7 @@ static int signal_of(char *text)
 	return whole_number(text, SIGNAL_MAX);
 }
 
-/* In milliseconds; -1: it is none. */
+/* Parse a duration into milliseconds. Returns -1 if it is invalid. */
 static int64_t time_of(char *text)
 {
 	char *unit;
@@ -154,7 +155,7 @@ int take_machine_word(struct machine_options *options, char *word)
 	return 0;
 }
 
-/* Not with say(): it is longer than a line, and standard output may be a pipe that is full. */
+/* log_line() is unsuitable here: it truncates long text and drops it if the pipe is full. */
 static _Noreturn void show(const char *text)
 {
 	size_t size = 0;
@@ -190,7 +191,7 @@ static int take_rewrite(struct command_options *options, char *value)
 	return 1;
 }
 
-/* Returns 0 for a value that the option does not take. */
+/* Apply an option that takes a value. Returns 0 if the value is invalid. */
 static int take_value(struct command_options *options, char letter, char *value)
 {
 	if (letter == 'r')
@@ -210,7 +211,7 @@ static int take_value(struct command_options *options, char letter, char *value)
 	return options->grace_ms >= 0;
 }
 
-/* Returns 0 for a letter that is no option. */
+/* Apply an option that takes no value. Returns 0 if the option is unknown. */
 static int take_letter(struct command_options *options, char letter)
 {
 	if (letter == 'h')
@@ -228,7 +229,7 @@ static int take_letter(struct command_options *options, char letter)
 	return 1;
 }
 
-/* The letter of a long option, with what follows its = in `*value`; 'G' is that of --grace. */
+/* Map a long option to its letter ('G' for --grace) and set `*value` to any text after "=". */
 static char letter_of(char *word, char **value)
 {
 	static const struct {
@@ -255,7 +256,7 @@ static int has_value(char letter)
 	return letter == 'r' || letter == 'p' || letter == 'e' || letter == 'G';
 }
 
-/* One word of options, as getopt_long(3) reads them; returns the word after it and its value. */
+/* Parse one option argument and its value as getopt_long(3) does. Returns the remaining ones. */
 static char **take_options(struct command_options *options, char **words)
 {
 	char *const word = *words++, *at = word + 1, *value = NULL;
@@ -266,15 +267,15 @@ static char **take_options(struct command_options *options, char **words)
 
 		if (!has_value(letter)) {
 			if (value || !take_letter(options, letter))
-				refuse(word, ": no such option or value");
+				refuse(word, ": unknown option or unexpected value");
 			continue;
 		}
 		if (!is_long && *at)
 			value = at;
 		if (!value && !(value = *words++))
-			refuse(word, ": a value is missing");
+			refuse(word, ": option requires a value");
 		if (!take_value(options, letter, value))
-			refuse(value, ": not a value of this option");
+			refuse(value, ": invalid option value");
 		return words;
 	} while (!is_long && *at);
 	return words;
@@ -289,7 +290,7 @@ void read_arguments(struct machine_options *machine, struct command_options *opt
 	if (*words && strcmp(*words, "--") && **words == '-' && take_machine_word(machine, *words)) {
 		while (*++words)
 			if (strcmp(*words, "--") && !take_machine_word(machine, *words))
-				refuse(*words, ": no option or program for a machine");
+				refuse(*words, ": expected a system init option or an absolute path");
 		return;
 	}
 	while (*words && (*words)[0] == '-' && (*words)[1] && strcmp(*words, "--"))
@@ -299,5 +300,5 @@ void read_arguments(struct machine_options *machine, struct command_options *opt
 	if (*words)
 		options->command = words;
 	else if (words != first || getpid() != 1)
-		refuse("a command", " is missing");
+		refuse("missing", " command");
 }

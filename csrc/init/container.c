@@ -1,7 +1,7 @@
 /*
- * The first program of a container: it runs one command, passes signals on to it, reaps, and ends
- * with its exit code once everything else has ended, too. Where it is not the init of its own pid
- * namespace it is a subreaper, and touches nothing but what is below it.
+ * Container init: run one command, forward signals to it and reap orphans. Exit with the command's
+ * status once all other processes have exited. When it is not PID 1, this process acts as a
+ * subreaper and signals only its own descendants.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -16,18 +16,18 @@
 #include "common/syscalls.h"
 #include "init/init.h"
 
-#define GIVE_UP_MS 3000			/* after SIGKILL: what is left hangs in the kernel */
+#define GIVE_UP_MS 3000			/* survivors of SIGKILL are stuck in the kernel */
 
 struct entry {
 	const struct command_options *options;
-	int is_init;			/* of its pid namespace, and so of everyone in there */
-	pid_t group;			/* our process group; 0: it is of another pid namespace */
-	pid_t command;			/* 0: it has ended */
-	int status;			/* raw, then */
-	int killing;			/* what is left */
+	int is_init;			/* running as PID 1 of the PID namespace */
+	pid_t group;			/* our process group; 0 if outside the PID namespace */
+	pid_t command;			/* 0 after the command has exited */
+	int status;			/* raw wait status of the command */
+	int killing;			/* the remaining processes are being sent SIGKILL */
 };
 
-/* Let the process group `to` have the terminal, if `from` has it. SIGTTOU is blocked. */
+/* Make `to` the foreground process group if `from` currently is. SIGTTOU is blocked. */
 static void pass_terminal(pid_t from, pid_t to)
 {
 	pid_t holder;
@@ -41,8 +41,9 @@ static void pass_terminal(pid_t from, pid_t to)
 }
 
 /*
- * A process group of its own, as a shell gives it, so that ^C and ^Z at the terminal are for the
- * command alone. Without a group to take the terminal back it stays in ours.
+ * Start the command in a new process group, as a shell does, so that ^C and ^Z reach only the
+ * command. If our group is outside the PID namespace, we could not take the terminal back, so the
+ * command stays in our group.
  */
 static void start_command(struct entry *entry, char **envp, const sigset_t *mask)
 {
@@ -51,7 +52,7 @@ static void start_command(struct entry *entry, char **envp, const sigset_t *mask
 
 	entry->command = fork();
 	if (entry->command < 0) {
-		say(STDERR_FILENO, "cannot start a process: ", strerror(errno), NULL);
+		say(STDERR_FILENO, "cannot fork: ", strerror(errno), NULL);
 		_exit(125);
 	}
 	if (entry->group) {
@@ -67,7 +68,7 @@ static void start_command(struct entry *entry, char **envp, const sigset_t *mask
 	_exit(err == ENOENT ? 127 : 126);
 }
 
-/* -1 is everyone in the pid namespace, and so for its init alone. */
+/* kill(-1) reaches the whole PID namespace, so only PID 1 may use it. */
 static void signal_others(const struct entry *entry, int signo)
 {
 	if (entry->is_init)
@@ -84,18 +85,19 @@ static void tell(const struct entry *entry, const char *what, int64_t number)
 		say(STDERR_FILENO, what, digits_of(number), NULL);
 }
 
-/* After a stop: the terminal is ours again, if the shell gave it to us. */
+/* Resume the stopped command, giving it the terminal if we are in the foreground. */
 static void continue_command(const struct entry *entry)
 {
 	pass_terminal(entry->group, entry->command);
-	kill(-entry->command, SIGCONT); /* as ^Z stopped them all */
+	kill(-entry->command, SIGCONT); /* ^Z stopped the whole group */
 }
 
 /*
- * Job control: stopped as the command is, we wake the shell that started us, and its `fg` wakes us. Not
- * for SIGSTOP, after which SIGCONT may come to the command alone. Where no shell could continue us the
- * kernel does not let these signals stop us: an init, or the first program of a terminal (ssh -t).
- * There nobody would continue what ^Z stopped, either, and so it goes on.
+ * Job control: when the command stops, stop too, so that the parent shell notices and `fg` resumes
+ * both. SIGSTOP is excluded because the matching SIGCONT may be sent only to the command.
+ *
+ * The kernel discards job control stops for PID 1 and for an orphaned process group (ssh -t). No
+ * shell can resume the command in those cases, so undo a ^Z immediately.
  */
 static void stop_with_command(const struct entry *entry, int signo)
 {
@@ -119,10 +121,10 @@ static void pass_signal(const struct entry *entry, const siginfo_t *info)
 {
 	const int signo = entry->options->passed_as[info->si_signo];
 
-	/* What the terminal sends to our group the command has got, if it is in there. */
+	/* A command in our process group has already received the terminal's signals. */
 	if (!signo || info->si_signo == SIGCHLD || (!entry->group && info->si_code == SI_KERNEL))
 		return;
-	tell(entry, "passes on signal ", signo);
+	tell(entry, "forwarding signal ", signo);
 	if (!entry->command || (entry->options->to_group && !entry->group))
 		signal_others(entry, signo);
 	else if (signo == SIGCONT && entry->group)
@@ -131,7 +133,7 @@ static void pass_signal(const struct entry *entry, const siginfo_t *info)
 		kill(entry->options->to_group ? -entry->command : entry->command, signo);
 }
 
-/* Returns whether there is a child left. */
+/* Reap exited children. Returns whether any child remains. */
 static int reap(struct entry *entry)
 {
 	int status;
@@ -153,15 +155,15 @@ static int reap(struct entry *entry)
 		if (entry->options->is_verbose)
 			say(STDERR_FILENO, "the command", verb_of(status), cause_of(status), NULL);
 	}
-	/* What those leave whom we killed is our child now. */
+	/* The children of the killed processes have now been reparented to us. */
 	if (entry->killing && pid == 0)
 		signal_others(entry, SIGKILL);
 	return pid == 0;
 }
 
 /*
- * Pass signals on and reap: until the command has ended, or with `until_ms` until nothing is left,
- * but no longer than that.
+ * Forward signals and reap children. If `until_ms` is 0, return when the command exits. Otherwise
+ * return when no child remains or that deadline passes.
  */
 static void serve(struct entry *entry, int64_t until_ms)
 {
@@ -187,14 +189,14 @@ void run_entry(const struct command_options *options, char **envp, const sigset_
 	int code;
 
 	if (options->death_signal && prctl(PR_SET_PDEATHSIG, options->death_signal, 0, 0, 0))
-		say(STDERR_FILENO, "no signal for the parent's death: ", strerror(errno), NULL);
+		say(STDERR_FILENO, "cannot set the parent-death signal: ", strerror(errno), NULL);
 	if (!entry.is_init && prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0))
-		say(STDERR_FILENO, "cannot be a subreaper: ", strerror(errno), NULL);
+		say(STDERR_FILENO, "cannot become a subreaper: ", strerror(errno), NULL);
 	start_command(&entry, envp, mask);
 	tell(&entry, "started the command as pid ", entry.command);
 	serve(&entry, 0);
-	if (reap(&entry)) { /* else there is nobody to look for in all of /proc */
-		tell(&entry, "ends what is left, within ms: ", options->grace_ms);
+	if (reap(&entry)) { /* avoid scanning /proc if no child remains */
+		tell(&entry, "terminating remaining processes; timeout in ms: ", options->grace_ms);
 		signal_others(&entry, SIGTERM);
 		signal_others(&entry, SIGCONT);
 		serve(&entry, now_ms() + options->grace_ms);

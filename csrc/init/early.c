@@ -1,11 +1,11 @@
 /*
- * Daemons that need nothing but themselves, started while the master is still being loaded. See
- * EARLY DAEMONS in lowsuper-init(8).
+ * Start daemons that have no dependencies before the master has loaded. See EARLY DAEMONS in
+ * lowsuper-init(8).
  *
- * The process that does this becomes the master by execve(2): they are its children from the
- * beginning, in their cgroups, and end with it. What each is started with was made beforehand, by
- * the master's own code, and goes through the same helper: see spawn.c. The plan is for one release
- * and for certain files; whatever else is found, the master starts them as usual.
+ * This code runs in the process that then executes the master, so the daemons are the master's
+ * children, are in their usual cgroups and die with it. Their spawn plans were generated in advance
+ * by the master's code and use the same helper (spawn.c). The boot plan is valid only for one
+ * release and for specific file contents. On a mismatch the master starts the daemons as usual.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -31,8 +31,8 @@
 #include "protocol/plan.h"
 
 #define PLAN "/etc/lowsuper/init.plan"
-#define FIRST_MS 10			/* for a program to begin; longer if it lies on a slow disk */
-#define OWN_WORD "lowsuper."		/* how the words for us begin on the kernel's command line */
+#define FIRST_MS 10			/* maximum wait for a daemon's execve */
+#define OWN_WORD "lowsuper."		/* prefix of lowsuper's kernel parameters */
 
 #ifndef LOWSUPER_VERSION
 #define LOWSUPER_VERSION "(not from a release)"
@@ -40,14 +40,14 @@
 
 struct early {
 	char **envp;
-	int result;			/* a file with what is for the master; -1: nothing was started */
+	int result;			/* memfd of results for the master, or -1 */
 	int helper, dumb;
 	struct lowsuper_early known;
-	const char *leaf;		/* of the next daemon */
+	const char *leaf;		/* cgroup name of the next daemon */
 	int has_pipe, place;
 };
 
-/* For the master, out of the way of what others get, and open after an execve. */
+/* Move `fd` to the high range, which daemons do not inherit, and keep it open across execve. */
 static int keep(int fd)
 {
 	const int kept = fd < 0 ? -1 : fcntl(fd, F_DUPFD, LOWSUPER_HIGH_FD);
@@ -64,7 +64,7 @@ static const char *next(const char *text)
 	return text;
 }
 
-/* Whether a file has these bytes, and no more. */
+/* Return whether the content of a file is exactly `bytes`. */
 static int has_content(const char *path, const char *bytes, size_t size)
 {
 	const int fd = open(path, O_RDONLY | O_CLOEXEC);
@@ -89,7 +89,7 @@ static int has_environment(char **envp, const char *text, const char *end)
 	return !*envp && text == end;
 }
 
-/* Somebody who was here before may have mounted it: it stays. */
+/* Return whether `target` is already a mount point, for example from an initramfs. */
 static int is_mounted(const char *target)
 {
 	const int fd = open(target, O_PATH | O_CLOEXEC);
@@ -103,7 +103,7 @@ static int is_mounted(const char *target)
 	return is_other;
 }
 
-/* What fails the master does again, and says. */
+/* Errors are ignored because the master retries the mount and reports them. */
 static void mount_all(const char *type, uint64_t flags)
 {
 	const char *const source = next(type), *const target = next(source);
@@ -126,7 +126,7 @@ static void raise_loopback(void)
 	close(fd);
 }
 
-/* Whoever writes one wants another configuration, or a shell, or to see what happens. */
+/* A lowsuper.* kernel parameter may select another configuration, a shell or debug output. */
 static int has_own_word(void)
 {
 	const int fd = open("/proc/cmdline", O_RDONLY | O_CLOEXEC);
@@ -148,13 +148,13 @@ static int make_directory(int above, const char *name)
 	return openat(above, name, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
 }
 
-/* The instance's cgroup, as cgroup/tree.py has it. */
+/* Create and lock the instance's cgroup as cgroup/tree.py does. Returns an error text or NULL. */
 static const char *lock_tree(struct early *early, const char *path)
 {
 	struct lowsuper_early *const known = &early->known;
 
 	if (has_own_word())
-		return "the kernel's command line has a word for lowsuper";
+		return "the kernel command line has a lowsuper.* parameter";
 	raise_loopback();
 	known->base_fd = keep(make_directory(AT_FDCWD, path));
 	known->parent_fd = keep(openat(known->base_fd, "..", O_RDONLY | O_DIRECTORY | O_CLOEXEC));
@@ -165,14 +165,14 @@ static const char *lock_tree(struct early *early, const char *path)
 	    write(early->result, known, sizeof *known) < 0) {
 		close(early->result);
 		early->result = -1;
-		return "there is no cgroup for it";
+		return "cannot create or lock the cgroup";
 	}
-	/* As the master will be: what daemons leave behind is its child, too. */
+	/* Orphans of the daemons must be reparented to the future master. */
 	prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0);
 	return NULL;
 }
 
-/* A pipe for what a daemon writes, as log/tee.py has it; it is its standard output and error. */
+/* Create the pipe for a daemon's standard output and error, as log/tee.py does. */
 static int open_output(const struct lowsuper_plan *plan, int32_t ends[2])
 {
 	int pipe[2];
@@ -181,13 +181,14 @@ static int open_output(const struct lowsuper_plan *plan, int32_t ends[2])
 		return -1;
 	fcntl(pipe[0], F_SETFL, O_NONBLOCK);
 	if (plan->flags & LOWSUPER_HAS_UID)
-		syscall(SYS_fchown, pipe[1], plan->uid, -1); /* so that it can open /dev/stdout */
+		/* so the daemon can open /dev/stdout */
+		syscall(SYS_fchown, pipe[1], plan->uid, -1);
 	ends[0] = keep(pipe[0]);
 	ends[1] = keep(pipe[1]);
 	return 0;
 }
 
-/* With descriptors 1 and 2 as the daemon is to have them. */
+/* Spawn a daemon while descriptors 1 and 2 are temporarily redirected to its pipe. */
 static int spawn(struct early *early, struct lowsuper_early_daemon *daemon, const char *plan,
 		 int32_t size)
 {
@@ -217,7 +218,7 @@ static int spawn(struct early *early, struct lowsuper_early_daemon *daemon, cons
 	return failed;
 }
 
-/* One that fails is started by the master, which says why if it fails again. */
+/* Errors are ignored because the master retries the start and reports them. */
 static void start(struct early *early, const char *plan, int32_t size)
 {
 	struct lowsuper_early_daemon daemon = {
@@ -231,7 +232,10 @@ static void start(struct early *early, const char *plan, int32_t size)
 	    !(early->has_pipe && open_output((const void *)plan, daemon.output_fds)) &&
 	    !spawn(early, &daemon, plan, size)) {
 		if (write(early->result, &daemon, sizeof daemon) == (ssize_t)sizeof daemon) {
-			/* It hangs up when the program runs. Python would take the only processor. */
+			/*
+			 * Wait for the daemon's execve, so that loading Python does not delay it on
+			 * a single CPU.
+			 */
 			outcome.fd = daemon.error_fd;
 			poll(&outcome, 1, FIRST_MS);
 			return;
@@ -246,17 +250,17 @@ static void start(struct early *early, const char *plan, int32_t size)
 	unlinkat(early->dumb, early->leaf, AT_REMOVEDIR);
 }
 
-/* Returns why the rest of the plan is left alone, or NULL. */
+/* Apply one record. Returns NULL, or the reason for ignoring the rest of the plan. */
 static const char *take(struct early *early, const struct lowsuper_early_record *record)
 {
 	const char *const text = (const void *)(record + 1), *const end = text + record->size;
 
 	switch (record->kind) {
 	case LOWSUPER_EARLY_VERSION:
-		return strcmp(text, LOWSUPER_VERSION) ? "it is for another release" : NULL;
+		return strcmp(text, LOWSUPER_VERSION) ? "generated by a different release" : NULL;
 	case LOWSUPER_EARLY_ENVIRONMENT:
 		if (!has_environment(early->envp, text, end))
-			return "the kernel gives other variables";
+			return "the boot environment has changed";
 		return NULL;
 	case LOWSUPER_EARLY_FILE:
 		return has_content(text, next(text), (size_t)(end - next(text))) ? NULL : text;
@@ -279,7 +283,7 @@ static const char *take(struct early *early, const struct lowsuper_early_record 
 		start(early, text, (int32_t)record->size);
 		return NULL;
 	default:
-		return "it has what this release does not know";
+		return "unknown record type";
 	}
 }
 
@@ -303,9 +307,9 @@ int start_early(int output, char **envp)
 		at += sizeof *record;
 		if (at <= end)
 			at += ((size_t)record->size + 7) / 8 * 8;
-		why = at > end ? "it is cut off" : take(&early, record);
+		why = at > end ? "file is truncated" : take(&early, record);
 	}
 	if (why)
-		say(output, PLAN " is left alone: ", why, *why == '/' ? " has changed" : NULL, NULL);
+		say(output, PLAN " ignored: ", why, *why == '/' ? " has changed" : NULL, NULL);
 	return early.result;
 }

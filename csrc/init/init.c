@@ -1,12 +1,12 @@
 /*
- * lowsuper-init: process 1 of a machine. See lowsuper-init(8).
+ * lowsuper-init as the system's PID 1. See lowsuper-init(8); container mode is in container.c.
  *
- * It must not end, and nothing may stop it for long: it waits in poll() only, allocates nothing,
- * and leaves what can hang to children. All signals are blocked and come by a descriptor.
+ * This process must never exit or hang. It waits only in poll(), allocates no memory and delegates
+ * calls that may block to child processes. All signals are blocked and read from a signalfd.
  *
- * It keeps the master running. A shutdown goes in phases, none of which can take all of the time:
- * the master stops what it manages; everything else is sent SIGTERM, then SIGKILL; a child sees to
- * the file systems; reboot(2). What is no machine's process 1 is container.c.
+ * It keeps the master running. A shutdown has several phases, each limited to a share of the
+ * timeout: the master stops its daemons; the remaining processes receive SIGTERM, then SIGKILL; a
+ * child process unmounts the file systems; and finally reboot(2) is called.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -28,56 +28,56 @@
 #include "protocol/init_messages.h"
 
 #define CONSOLE "/dev/console"
-#define CHANNEL_FD 3			/* of the master */
+#define CHANNEL_FD 3			/* descriptor number in the master */
 #define CHANNEL_VARIABLE "LOWSUPER_INIT_FD=3"
-#define CHANNEL_BYTES (1 << 20)		/* some 1,300 messages that the master has not read */
-#define STACK_BYTES (24 << 10)		/* more than a turn takes */
-#define STACK_MADE (256 << 10)		/* more than the kernel makes of it at first */
-#define AT_ONCE 1000			/* children or messages, before others get a turn */
+#define CHANNEL_BYTES (1 << 20)		/* holds about 1,300 unread messages */
+#define STACK_BYTES (24 << 10)		/* more than one event loop iteration uses */
+#define STACK_MADE (256 << 10)		/* more than the kernel's initial stack mapping */
+#define AT_ONCE 1000			/* children or messages per event loop iteration */
 #define BUTTONS 4
-#define DEATHS_MAX 5			/* of the master, without a complete start */
-#define STEADY_MS 10000			/* a master that lived as long is started again at once */
+#define DEATHS_MAX 5			/* master exits without a completed startup */
+#define STEADY_MS 10000			/* master uptime that resets the restart delay */
 #define DELAY_MAX_MS 30000
-#define GRACE_MS 3000			/* at most, for what the master left, and after SIGKILL */
-#define FEEDS 4				/* of the watchdog in its time: the master may miss some */
-#define HALT_SIGNAL 37			/* SIGRTMIN+3, as glibc counts */
+#define GRACE_MS 3000			/* maximum wait after SIGTERM and after SIGKILL */
+#define FEEDS 4				/* lets the master miss a few pings */
+#define HALT_SIGNAL 37			/* SIGRTMIN+3 in glibc's numbering */
 
 enum phase {
 	RUNNING,
-	STOPPING,			/* the master was told, and stops everything */
-	TERMINATING,			/* the rest was sent SIGTERM */
-	KILLING,			/* and SIGKILL */
-	CLOSING				/* the file systems: unmount.c */
+	STOPPING,			/* the master is stopping its daemons */
+	TERMINATING,			/* the remaining processes were sent SIGTERM */
+	KILLING,			/* the remaining processes were sent SIGKILL */
+	CLOSING				/* see unmount.c */
 };
 
 struct init {
-	int is_machine;			/* 0: the init of another pid namespace */
+	int is_machine;			/* PID 1 of the initial PID namespace */
 	struct machine_options options;
-	char **envp;			/* envp[-1] is the channel's, for the master alone */
-	sigset_t mask;			/* for what is started */
-	int output;			/* the console for messages, or -1 */
+	char **envp;			/* envp[-1] is CHANNEL_VARIABLE, for the master only */
+	sigset_t mask;			/* signal mask for child processes */
+	int output;			/* console descriptor for messages, or -1 */
 	int signals;
 
-	pid_t master, shell, closer;	/* 0 or less: there is none */
-	int has_children, has_more;	/* after the last reap; more: to reap at once */
-	int channel;			/* to the master, or -1 */
-	int wants_shell;		/* the master, once it has ended */
-	int is_mended;			/* no master was started since the last shell */
+	pid_t master, shell, closer;	/* 0 or less if not running */
+	int has_children, has_more;	/* set by reap(); has_more: the batch limit was hit */
+	int channel;			/* socket to the master, or -1 */
+	int wants_shell;		/* start an emergency shell when the master exits */
+	int is_mended;			/* no master has started since the shell exited */
 	int deaths;
-	int had_master;			/* in this boot: see early.c */
-	int64_t started_at, start_at;	/* the last and the next master; 0: none is due */
+	int had_master;			/* a master has run since boot; see early.c */
+	int64_t started_at, start_at;	/* last and next start of the master; 0: none */
 	int64_t delay_ms;
 
-	int watchdog;			/* -1: none */
+	int watchdog;			/* watchdog device, or -1 */
 	int ping, is_answered;
-	int64_t feed_ms, feed_at;	/* at 0: not before the master answers */
+	int64_t feed_ms, feed_at;	/* feed_at is 0 while the master's reply is overdue */
 
-	int buttons[BUTTONS];		/* -1: none */
+	int buttons[BUTTONS];		/* input devices, or -1 */
 	int next_button, button_kind;
 
 	enum phase phase;
-	int kind;			/* enum lowsuper_init_kind, of the shutdown */
-	int is_down;			/* the master has done its part of it */
+	int kind;			/* type of shutdown: enum lowsuper_init_kind */
+	int is_down;			/* the master has finished its part of the shutdown */
 	int64_t deadline_at, phase_until;
 };
 
@@ -88,7 +88,7 @@ static int send_master(const struct init *init, int op, int value, int64_t extra
 	return init->channel < 0 ? -1 : lowsuper_send(init->channel, &message, sizeof message, -1);
 }
 
-/* From here on the deadline stands in for the master's answers: the watchdog is always fed. */
+/* During a shutdown the deadline guards against hangs, so the watchdog is always fed. */
 static void shut_down(struct init *init, int kind)
 {
 	init->kind = kind;
@@ -122,7 +122,7 @@ static void feed_in_time(struct init *init)
 	send_master(init, LOWSUPER_INIT_PING, init->ping, 0);
 }
 
-/* Neither a halted machine nor one that is slow to switch off may be reset. */
+/* Call reboot(2). Stop the watchdog before a halt or poweroff, or it would reset the system. */
 static _Noreturn void finish(struct init *init)
 {
 	static const unsigned commands[] = { 0, RB_HALT_SYSTEM, RB_POWER_OFF, RB_AUTOBOOT, RB_KEXEC };
@@ -132,20 +132,20 @@ static _Noreturn void finish(struct init *init)
 	feed_watchdog(init->watchdog, init->output);
 	reboot((int)commands[init->kind]);
 	if (init->kind == LOWSUPER_INIT_KEXEC) {
-		say(init->output, "no kernel is loaded for kexec: plain reboot", NULL);
+		say(init->output, "no kexec kernel is loaded; rebooting normally", NULL);
 		reboot(RB_AUTOBOOT);
 	}
 	while (init->is_machine)
 		poll(NULL, 0, -1);
-	_exit(0); /* a container that may not reboot */
+	_exit(0); /* in a container without permission to reboot */
 }
 
-/* Everything else is dead: if there is no memory for a process now, there is soon. */
+/* Retry a failed fork: all other processes were killed, so memory will soon be available. */
 static void start_closing(struct init *init)
 {
 	init->phase = CLOSING;
 	init->phase_until = init->deadline_at;
-	/* File systems of a container may be the host's, and go with the container. */
+	/* A container's file systems may belong to the host, and its mounts vanish with it. */
 	if (!init->is_machine)
 		return;
 	while ((init->closer = fork()) < 0 && now_ms() < init->deadline_at)
@@ -167,12 +167,12 @@ static int is_phase_over(const struct init *init)
 	return init->phase == CLOSING ? init->closer <= 0 : !init->has_children;
 }
 
-/* kill(-1) is everyone in our pid namespace: main() made sure that we are its init. */
+/* kill(-1) signals the whole PID namespace; main() has verified that we are its PID 1. */
 static void end_phase(struct init *init)
 {
 	int64_t share_ms = (init->deadline_at - now_ms()) / 4;
 
-	/* Without the master even a database has only this SIGTERM. */
+	/* If the master did not stop its daemons, they need the full share to handle SIGTERM. */
 	if (share_ms > GRACE_MS && (init->is_down || init->phase != STOPPING))
 		share_ms = GRACE_MS;
 	init->phase_until = now_ms() + share_ms;
@@ -182,7 +182,7 @@ static void end_phase(struct init *init)
 		kill(-1, SIGTERM);
 		kill(-1, SIGCONT);
 		if (init->shell > 0)
-			kill(-init->shell, SIGHUP); /* it ignores SIGTERM */
+			kill(-init->shell, SIGHUP); /* an interactive shell ignores SIGTERM */
 		break;
 	case TERMINATING:
 		init->phase = KILLING;
@@ -197,8 +197,8 @@ static void end_phase(struct init *init)
 }
 
 /*
- * In a child: the console as its standard input, output and error, and as its terminal. Without
- * O_NONBLOCK a serial line that has no carrier would keep it in open().
+ * In a child process: start a session with the console as standard input, output and error.
+ * O_NONBLOCK keeps open() from waiting for the carrier of a serial line.
  */
 static void take_console(const struct init *init)
 {
@@ -217,7 +217,7 @@ static void start_shell(struct init *init)
 {
 	static char *const argv[] = { "sh", NULL };
 
-	say(init->output, "emergency shell; the master is started again when it ends", NULL);
+	say(init->output, "starting an emergency shell; exit it to restart the master", NULL);
 	init->deaths = 0;
 	init->shell = fork();
 	if (init->shell == 0) {
@@ -231,7 +231,7 @@ static void start_shell(struct init *init)
 		init->start_at = now_ms() + DELAY_MAX_MS;
 }
 
-/* The master has ended, or could not be started. */
+/* Apply the restart and on_crash policy after the master has exited or failed to start. */
 static void lose_master(struct init *init)
 {
 	init->master = 0;
@@ -245,7 +245,7 @@ static void lose_master(struct init *init)
 	if (now_ms() - init->started_at >= STEADY_MS)
 		init->delay_ms = 0;
 	if (!init->wants_shell && ++init->deaths < DEATHS_MAX) {
-		say(init->output, "the master is started again in ms: ", digits_of(init->delay_ms), NULL);
+		say(init->output, "restarting the master in ", digits_of(init->delay_ms), " ms", NULL);
 		init->start_at = now_ms() + init->delay_ms;
 		init->delay_ms = init->delay_ms ? init->delay_ms * 2 : 1000;
 		if (init->delay_ms > DELAY_MAX_MS)
@@ -254,10 +254,10 @@ static void lose_master(struct init *init)
 		init->wants_shell = 0;
 		start_shell(init);
 	} else if (init->options.on_crash == LOWSUPER_INIT_CRASH_REBOOT) {
-		say(init->output, "the master never came up: reboot", NULL);
+		say(init->output, "the master repeatedly failed to start; rebooting", NULL);
 		shut_down(init, LOWSUPER_INIT_REBOOT);
 	} else {
-		say(init->output, "the master never came up: held until a shutdown", NULL);
+		say(init->output, "the master repeatedly failed to start; waiting for a shutdown", NULL);
 	}
 }
 
@@ -270,7 +270,7 @@ static _Noreturn void run_master(const struct init *init, int channel)
 	int early;
 
 	take_console(init);
-	/* Nothing is left of a master before, and no other one can run. */
+	/* Start early daemons only for the first master, when none can be running yet. */
 	if (init->is_machine && !init->had_master && !init->options.program &&
 	    !strcmp(init->options.console, CONSOLE)) {
 		early = start_early(STDERR_FILENO, init->envp);
@@ -282,11 +282,11 @@ static _Noreturn void run_master(const struct init *init, int channel)
 	for (size_t i = 0; !init->options.program && i < sizeof places / sizeof *places; i++)
 		execve(places[i], argv, init->envp - 1);
 	exec_command(argv, init->envp - 1);
-	say(STDERR_FILENO, "the master, ", argv[0], ": ", strerror(errno), NULL);
+	say(STDERR_FILENO, "cannot execute the master ", argv[0], ": ", strerror(errno), NULL);
 	_exit(127);
 }
 
-/* A start is a sign of life: the master gets the watchdog's whole time to answer. */
+/* A start counts as a ping reply, so the new master has a full watchdog timeout to respond. */
 static void start_master(struct init *init)
 {
 	static const int bytes = CHANNEL_BYTES;
@@ -297,20 +297,20 @@ static void start_master(struct init *init)
 	if (init->output < 0)
 		init->output = open(init->options.console, O_WRONLY | O_NONBLOCK | O_NOCTTY | O_CLOEXEC);
 	if (socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, ends)) {
-		say(init->output, "no channel for the master: ", strerror(errno), NULL);
+		say(init->output, "cannot create a socket for the master: ", strerror(errno), NULL);
 		lose_master(init);
 		return;
 	}
 	setsockopt(ends[0], SOL_SOCKET, SO_SNDBUFFORCE, &bytes, sizeof bytes);
 	init->channel = ends[0];
 	if (init->is_mended)
-		send_master(init, LOWSUPER_INIT_RESUME, 0, 0); /* is there before the master is */
+		send_master(init, LOWSUPER_INIT_RESUME, 0, 0); /* queued before the master starts */
 	init->master = fork();
 	if (init->master == 0)
 		run_master(init, ends[1]);
 	close(ends[1]);
 	if (init->master < 0) {
-		say(init->output, "no process for the master: ", strerror(errno), NULL);
+		say(init->output, "cannot fork the master: ", strerror(errno), NULL);
 		lose_master(init);
 		return;
 	}
@@ -325,7 +325,7 @@ static int is_kind(int kind)
 	return kind >= LOWSUPER_INIT_HALT && kind <= LOWSUPER_INIT_KEXEC;
 }
 
-/* Without a new descriptor the time-out of the one that an earlier master has sent changes. */
+/* Configure the watchdog. If `*fd` is -1, keep the device that an earlier master passed. */
 static void take_watchdog(struct init *init, int interval_ms, int64_t timeout_s, int *fd)
 {
 	int seconds;
@@ -344,7 +344,7 @@ static void take_watchdog(struct init *init, int interval_ms, int64_t timeout_s,
 	init->is_answered = 1;
 }
 
-/* The next master sends its buttons again: the oldest make room. */
+/* A restarted master sends its power buttons again, so replace the oldest entry. */
 static void take_button(struct init *init, int kind, int *fd)
 {
 	int *const place = &init->buttons[init->next_button++ % BUTTONS];
@@ -357,7 +357,7 @@ static void take_button(struct init *init, int kind, int *fd)
 	init->button_kind = kind;
 }
 
-/* `fd` came with the message; what is taken is -1 then. */
+/* `*fd` is the descriptor passed with the message. It is set to -1 if ownership is taken. */
 static void obey(struct init *init, const struct lowsuper_init_message *message, int *fd)
 {
 	const int value = message->value;
@@ -367,7 +367,7 @@ static void obey(struct init *init, const struct lowsuper_init_message *message,
 	} else if (message->op == LOWSUPER_INIT_ALIVE && value == init->ping) {
 		init->is_answered = 1;
 		if (!init->feed_at)
-			init->feed_at = now_ms(); /* late, but not too late */
+			init->feed_at = now_ms(); /* the reply was overdue, so feed immediately */
 	} else if (message->op == LOWSUPER_INIT_CONFIGURE) {
 		init->options.on_crash = value < 0 ? init->options.on_crash : value;
 		if (message->extra > 0 && message->extra <= INT32_MAX)
@@ -402,7 +402,7 @@ static void read_channel(struct init *init)
 			continue;
 		close(init->channel);
 		init->channel = -1;
-		/* Race: it closed its end without reading that there is a shutdown. */
+		/* Race: the master may have closed the socket without reading SHUTDOWN. */
 		if (init->phase == STOPPING && init->master > 0)
 			kill(init->master, SIGTERM);
 	}
@@ -426,8 +426,8 @@ static void take_child(struct init *init, pid_t pid, int status)
 {
 	if (pid == init->master) {
 		say(init->output, "the master", verb_of(status), cause_of(status),
-		    status ? ", and its plain daemons with it" : NULL, NULL);
-		read_channel(init); /* what it said last still counts */
+		    status ? "; its plain daemons are killed too" : NULL, NULL);
+		read_channel(init); /* handle the master's last messages */
 		lose_master(init);
 	} else if (pid == init->shell) {
 		init->shell = 0;
@@ -437,7 +437,7 @@ static void take_child(struct init *init, pid_t pid, int status)
 	} else if (pid == init->closer) {
 		init->closer = 0;
 	} else {
-		/* A master that does not read for long does without. */
+		/* The message is dropped if the master has let the socket buffer fill up. */
 		send_master(init, LOWSUPER_INIT_REAPED, pid, status);
 	}
 }
@@ -472,7 +472,7 @@ static void take_signal(struct init *init, int signo)
 		kill(init->master, signo);
 }
 
-/* Opened here, since there may not have been the memory for it before. */
+/* The signalfd is created here so that a failure for lack of memory is retried. */
 static void read_signals(struct init *init)
 {
 	struct signalfd_siginfo info;
@@ -521,8 +521,8 @@ static void turn(struct init *init)
 }
 
 /*
- * Lock what there is, so that neither a lack of memory nor a dead disk can stop us: but not the 128
- * kB of stack that nobody uses. A child that needs more of it gets that.
+ * Lock the process in memory so that memory pressure or a failed disk cannot stall it. First unmap
+ * the unused part of the initial 128 kB stack. A child's stack still grows on demand.
  */
 static int lock_memory(void)
 {
@@ -533,10 +533,10 @@ static int lock_memory(void)
 }
 
 /*
- * Only process 1 may switch ctrl-alt-del off, and only that of the machine itself: in another pid
- * namespace reboot(2) refuses. The kernel also hands over words of its command line that it does not
- * know: they are no error. The channel's variable goes into the place behind the last argument, which
- * is just before the environment.
+ * reboot(RB_DISABLE_CAD) succeeds only in the initial PID namespace, which distinguishes system
+ * init from container init. The kernel passes unrecognized boot parameters as arguments, so system
+ * init ignores unknown ones. CHANNEL_VARIABLE is stored in argv[argc], the slot just before the
+ * environment.
  */
 int main(int argc, char **argv)
 {
@@ -569,13 +569,13 @@ int main(int argc, char **argv)
 		read_arguments(&init.options, &command, argv + 1);
 	if (command.command)
 		run_entry(&command, init.envp, &init.mask);
-	/* No descriptor of ours may be one of the standard ones. */
+	/* Fill descriptors 0 to 2 so that later descriptors cannot get those numbers. */
 	do
 		fd = open("/", O_PATH | O_CLOEXEC);
 	while (fd >= 0 && fd < 3);
 	close(fd);
 	if (chdir("/") || (init.is_machine && lock_memory()))
-		say(STDERR_FILENO, "locked memory: ", strerror(errno), NULL);
+		say(STDERR_FILENO, "cannot lock memory: ", strerror(errno), NULL);
 	argv[argc] = (char *)(uintptr_t)CHANNEL_VARIABLE;
 	init.start_at = now_ms();
 	for (;;)

@@ -1,6 +1,4 @@
-/*
- * What the files of lowsuper-init share.
- */
+/* Declarations shared by the source files of lowsuper-init. */
 #ifndef LOWSUPER_INIT_H
 #define LOWSUPER_INIT_H
 
@@ -10,76 +8,77 @@
 /* CLOCK_MONOTONIC in milliseconds. */
 int64_t now_ms(void);
 
-/* One short line of these words, up to a NULL. It never waits, and so may be lost. */
+/* Write a NULL-terminated list of strings as one line. Drops the line rather than block. */
 void say(int fd, const char *word, ...);
 
-/* For say(): the number in decimal, until the next call. */
+/* Format a decimal number in a static buffer, which the next call overwrites. */
 const char *digits_of(int64_t number);
 
-/* For say(): how a process has ended by its wait status, and its exit code or signal, as digits_of(). */
+/* Describe a wait status in two parts: a phrase, and a number in format_number()'s buffer. */
 const char *verb_of(int status);
 const char *cause_of(int status);
 
 /*
- * unmount.c: leave no file system unwritten. What it does may never return: it runs in a process of
- * its own, which is let go at `until_ms`.
+ * unmount.c: sync and unmount all file systems. This may block forever, so call it in a child
+ * process and stop waiting at `until_ms`.
  */
 void close_file_systems(int64_t until_ms);
 
-/* watchdog.c: feed it, if there is one; what fails is said on `output`. */
+/* watchdog.c: feed the watchdog unless `fd` is -1. Errors are logged to `output`. */
 void feed_watchdog(int fd, int output);
 
-/* Ask for a time-out; returns the one that the device has now, in seconds, or 0: it does not say. */
+/* Request a watchdog timeout. Returns the effective timeout in seconds, or 0 if unknown. */
 int set_watchdog(int fd, int seconds);
 
-/* Stop it and close `fd`; returns -1 if it cannot be stopped: it has to be fed on. */
+/* Stop the watchdog and close `fd`. Returns -1 if it cannot be stopped and must still be fed. */
 int stop_watchdog(int fd);
 
-/* Of the init of a machine; on_crash is of enum lowsuper_init_crash. */
+/* Options for system init mode. `on_crash` is an enum lowsuper_init_crash. */
 struct machine_options {
 	const char *console;
-	char *program;			/* of the master; NULL: the first there is */
-	char *roots;			/* the word --roots=RECORD,A,B; NULL: the root is as it is */
+	char *program;			/* path of the master; NULL: search for it */
+	char *roots;			/* the argument --roots=RECORD,A,B, or NULL */
 	int busybox_signals, on_crash;
-	int64_t deadline_ms;		/* of a whole shutdown */
+	int64_t deadline_ms;		/* timeout for the whole shutdown */
 };
 
-/* Of the first program of a container. */
+/* Options for container init mode. */
 struct command_options {
-	char **command;			/* its words, up to a NULL; NULL: there is none */
-	int to_group;			/* signals */
+	char **command;			/* argv of the command, or NULL if none was given */
+	int to_group;			/* forward signals to the command's process group */
 	int is_verbose, tells_reaped;
-	int death_signal;		/* for the death of the parent; 0: none */
-	int64_t grace_ms;		/* for what the command leaves, before SIGKILL */
-	unsigned char is_success[256];	/* exit codes that become 0 */
-	unsigned char passed_as[65];	/* signals by signal; 0: it is not passed on */
+	int death_signal;		/* parent-death signal, or 0 */
+	int64_t grace_ms;		/* time from SIGTERM to SIGKILL for leftover processes */
+	unsigned char is_success[256];	/* exit codes that are mapped to 0 */
+	unsigned char passed_as[65];	/* received signal -> forwarded signal; 0: drop */
 };
 
 /*
- * roots.c: go on as the lowsuper-init of one of two root file systems: `word` is --roots=RECORD,A,B, one
- * of `argv`. Returns if there is none.
+ * roots.c: switch to root file system A or B and execute its lowsuper-init. `arg` is the
+ * --roots=RECORD,A,B element of `argv`. Returns only on failure.
  */
 void enter_root(char *word, char **argv, char **envp);
 
 /*
- * early.c: in the process that is about to become the master, at a boot: start the daemons that need
- * not wait for it, if there is a plan for that. Returns a descriptor with a struct lowsuper_early for
- * the master, or -1. What keeps it from that is said on `output`.
+ * early.c: start the daemons in the boot plan, if one exists. Call this in the process that is
+ * about to execute the master. Returns a descriptor from which the master reads a struct
+ * lowsuper_early, or -1. The reason for ignoring a plan is logged to `output`.
  */
 int start_early(int output, char **envp);
 
 /*
- * arguments.c: forget the variable by which GRUB tells which kernel it has loaded. No program asks for
- * it, and each new kernel would make the environment another one: see early.c.
+ * arguments.c: remove GRUB's BOOT_IMAGE variable from the environment. It changes with every kernel
+ * update, which would invalidate the boot plan (early.c).
  */
 void drop_boot_image(char **envp);
 
-/* arguments.c: take a word of the kernel's command line; returns 0 if it means nothing here. */
+/* arguments.c: parse one argument of system init mode. Returns 0 if it is not recognized. */
 int take_machine_word(struct machine_options *options, char *word);
 
 /*
- * The same for whoever is not process 1 of a machine: either options of one, or a command with its own.
- * Ends the process with the answer to --help and --version, and with 125 for what it does not know.
+ * Parse the command line when not running as the system's PID 1: either system init options, or
+ * container options and a command. Exits after --help and --version, and with status 125 on a usage
+ * error.
  */
 void read_arguments(struct machine_options *machine, struct command_options *options, char **words);
 
@@ -87,8 +86,8 @@ void read_arguments(struct machine_options *machine, struct command_options *opt
 void exec_command(char *const *argv, char **envp);
 
 /*
- * container.c: be the first program of a container, or a subreaper: run the command, and end with its
- * exit code. All signals are blocked; `mask` is the command's.
+ * container.c: run the command as a container init or subreaper, and exit with its status. All
+ * signals must be blocked; `mask` is the signal mask for the command.
  */
 _Noreturn void run_entry(const struct command_options *options, char **envp, const sigset_t *mask);
 

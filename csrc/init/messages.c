@@ -1,6 +1,4 @@
-/*
- * The clock and the messages of lowsuper-init. See init.h.
- */
+/* Logging and clock functions for lowsuper-init. See init.h. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <poll.h>
@@ -41,7 +39,7 @@ const char *cause_of(int status)
 	return digits_of(WIFSIGNALED(status) ? WTERMSIG(status) : WEXITSTATUS(status));
 }
 
-/* A pipe or a terminal that has room takes a short line at once. */
+/* A short write to a pipe or terminal does not block once poll() has reported POLLOUT. */
 void say(int fd, const char *word, ...)
 {
 	struct pollfd place = { .fd = fd, .events = POLLOUT };
@@ -56,5 +54,5 @@ void say(int fd, const char *word, ...)
 	va_end(words);
 	line[size++] = '\n';
 	if (poll(&place, 1, 0) == 1 && place.revents == POLLOUT && write(fd, line, size) < 0)
-		errno = 0; /* there is nobody to tell */
+		errno = 0; /* there is nowhere to report the error */
 }

@@ -1,9 +1,9 @@
 /*
- * Which of two root file systems a machine gets: the one that has proved itself, or the new one, once.
- * See UPDATES in lowsuper-init(8).
+ * A/B root selection: boot the known-good root file system, or try an updated one once. See UPDATES
+ * in lowsuper-init(8).
  *
- * This is decided where the kernel begins, in an initramfs that has nothing but this program and the
- * modules of the disk: it is no part of what is updated, and so there is always somebody to count.
+ * This code runs in an initramfs that contains only this program and the disk driver modules.
+ * Updates do not modify the initramfs, so a broken update cannot prevent the fallback.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -18,17 +18,17 @@
 #include "common/syscalls.h"
 #include "init/init.h"
 
-#define PATIENCE_MS 20000		/* for disks to be found */
+#define PATIENCE_MS 20000		/* maximum wait for block devices to appear */
 #define RETRY_MS 50
-#define RECORD_BYTES 512		/* a sector: it is written as a whole, or not */
-#define RESOLVE_IN_ROOT 0x10		/* of openat2(2) */
+#define RECORD_BYTES 512		/* one sector, so that writes are atomic */
+#define RESOLVE_IN_ROOT 0x10		/* see openat2(2) */
 #define ROOT "/root"
 #define PROGRAM "/sbin/lowsuper-init"
-#define MODULES "/modules"		/* their paths, one a line, in the order of loading */
+#define MODULES "/modules"		/* module paths, one per line, in load order */
 
 struct roots {
-	const char *record;		/* the device that says which */
-	const char *devices[2];		/* of a and b */
+	const char *record;		/* device that holds the boot record */
+	const char *devices[2];		/* devices of roots A and B */
 	int output;
 	int64_t until_ms;
 };
@@ -38,7 +38,7 @@ static void make_directory(const char *path)
 	syscall(SYS_mkdirat, AT_FDCWD, path, 0755);
 }
 
-/* Those that are not for this machine fail, and need not be told. */
+/* Errors are ignored because modules for absent hardware are expected to fail. */
 static void load_modules(void)
 {
 	static char list[8192];
@@ -55,13 +55,13 @@ static void load_modules(void)
 
 		syscall(SYS_finit_module, module, "", 0);
 		close(module);
-		/* They would take memory for as long as the machine runs. */
+		/* A file left in the initramfs would occupy memory until shutdown. */
 		unlinkat(AT_FDCWD, path, 0);
 		path = list + i + 1;
 	}
 }
 
-/* Cut "RECORD,A,B" into its parts; returns -1 if it is something else. */
+/* Split "RECORD,A,B" in place. Returns -1 unless there are exactly three parts. */
 static int split(struct roots *roots, char *text)
 {
 	const char **const parts[] = { &roots->record, &roots->devices[0], &roots->devices[1] };
@@ -87,7 +87,7 @@ static int open_record(const struct roots *roots)
 	return fd;
 }
 
-/* Returns -1 unless it is on the disk now. */
+/* Write the boot record and sync it to disk. Returns 0, or -1 on failure. */
 static int write_record(int fd, int good, const char *trial)
 {
 	static char record[RECORD_BYTES];
@@ -106,7 +106,7 @@ static int write_record(int fd, int good, const char *trial)
 	return (int)syscall(SYS_fsync, fd);
 }
 
-/* A link in there is looked up as it will be when that is the root. */
+/* Check that the mounted root contains PROGRAM, resolving symlinks inside that root. */
 static int has_program(void)
 {
 	const struct sys_open_how how = { .flags = O_PATH | O_CLOEXEC, .resolve = RESOLVE_IN_ROOT };
@@ -119,8 +119,8 @@ static int has_program(void)
 }
 
 /*
- * Read-only, so that a try leaves no trace. A disk may be found later than another. Returns -1 if there
- * is no machine in it.
+ * Wait for a root device and mount it read-only, so that a trial boot does not modify it. Returns
+ * -1 if it cannot be mounted or does not contain PROGRAM.
  */
 static int mount_root(const struct roots *roots, int which)
 {
@@ -137,14 +137,14 @@ static int mount_root(const struct roots *roots, int which)
 		if (has_program())
 			return 0;
 		umount2(ROOT, MNT_DETACH);
-		say(roots->output, device, " has no " PROGRAM, NULL);
+		say(roots->output, device, " does not contain " PROGRAM, NULL);
 		return -1;
 	}
-	say(roots->output, device, " is no root file system", NULL);
+	say(roots->output, device, ": cannot mount the root file system", NULL);
 	return -1;
 }
 
-/* Returns the root that is mounted, or -1. */
+/* Select and mount a root file system. Returns 0 for A, 1 for B, or -1. */
 static int choose(const struct roots *roots)
 {
 	const int fd = open_record(roots);
@@ -156,16 +156,16 @@ static int choose(const struct roots *roots)
 	good = record[0] == 'b';
 	other = !good;
 	if (record[1] == ' ' && record[2] == 'a' + other && record[4] == 'n') {
-		/* Who cannot count must not try. */
+		/* Record the attempt first, or a broken root would be retried on every boot. */
 		if (write_record(fd, good, "tried"))
-			say(roots->output, "no try of the new root: ", strerror(errno), NULL);
+			say(roots->output, "skipping the new root: cannot write the boot record: ", strerror(errno), NULL);
 		else if (!mount_root(roots, other))
 			return other;
 		else
 			record[4] = 't';
 	}
 	if (record[1] == ' ' && record[4] == 't') {
-		say(roots->output, roots->devices[other], " has failed: back to ", roots->devices[good],
+		say(roots->output, roots->devices[other], " failed to boot; falling back to ", roots->devices[good],
 		    NULL);
 		write_record(fd, good, "failed");
 	}
@@ -186,13 +186,13 @@ void enter_root(char *word, char **argv, char **envp)
 	roots.output = open("/dev/console", O_WRONLY | O_NOCTTY | O_CLOEXEC);
 	load_modules();
 	if (split(&roots, word + sizeof "--roots=" - 1)) {
-		say(roots.output, "--roots is not RECORD,A,B", NULL);
+		say(roots.output, "invalid --roots; expected RECORD,A,B", NULL);
 		return;
 	}
 	which = choose(&roots);
 	if (which < 0)
 		return;
-	/* What it is now, for whoever looks at the arguments of process 1. */
+	/* Show the selected root in /proc/1/cmdline. */
 	memcpy(word, which ? "--root=b" : "--root=a", sizeof "--root=a");
 	unlinkat(AT_FDCWD, "/init", 0);
 	if (mount("/dev", ROOT "/dev", NULL, MS_MOVE, NULL))

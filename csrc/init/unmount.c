@@ -1,7 +1,7 @@
 /*
- * The last that a machine does with its file systems. Any call here may never return, say for a
- * server that is gone, so each runs in a process of its own and gets a share of the time that is
- * left; process 1 waits for none of them longer than until its deadline.
+ * Sync and unmount the file systems at shutdown. Any of these calls may block forever, for example
+ * on an unreachable file server, so each runs in a separate process with a share of the remaining
+ * time. PID 1 stops waiting at the shutdown deadline.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -18,11 +18,11 @@
 
 struct step {
 	void (*act)(const char *path);
-	const char *list;		/* a file of /proc */
-	int column;			/* of the path in its lines */
+	const char *list;		/* /proc file that lists the paths */
+	int column;			/* zero-based column that holds the path */
 };
 
-/* Do it, unless it takes longer than a quarter of what is left. */
+/* Run `action` in a child process and wait for at most a quarter of the remaining time. */
 static void attempt(void (*act)(const char *path), const char *path, int64_t until_ms)
 {
 	const int64_t left = until_ms - now_ms();
@@ -30,7 +30,7 @@ static void attempt(void (*act)(const char *path), const char *path, int64_t unt
 	const pid_t pid = fork();
 
 	if (pid <= 0) {
-		/* Without a process for it, process 1 still has its deadline. */
+		/* If fork failed, run the action here; PID 1 still enforces the deadline. */
 		act(path);
 		if (pid == 0)
 			_exit(0);
@@ -61,7 +61,7 @@ static int is_below(const char *path, const char *directory)
 	return *path == '/' || !*path;
 }
 
-/* Nothing there is on a disk, and /proc has the list. */
+/* These file systems have no data on disk, and /proc is still needed for the mount table. */
 static int is_kernels(const char *path)
 {
 	return is_below(path, "/proc") || is_below(path, "/sys") || is_below(path, "/dev");
@@ -74,8 +74,8 @@ static void unmount(const char *path)
 }
 
 /*
- * What is still there is busy, or its server is gone. The process that would want an answer is dead,
- * so let the file system give up (MNT_FORCE); else keep what is written whole.
+ * A mount that remains is busy or has an unreachable server. Its users have been killed, so abort
+ * pending requests with MNT_FORCE. If that fails, remount it read-only to keep it consistent.
  */
 static void release(const char *path)
 {
@@ -83,7 +83,7 @@ static void release(const char *path)
 		mount(NULL, path, NULL, MS_REMOUNT | MS_RDONLY, NULL);
 }
 
-/* The column `column` of the line at `line`, in place; white space in it is in octal there. */
+/* Extract a column from `line` in place, decoding octal escapes. */
 static char *cut_path(char *line, int column)
 {
 	char *to, *from;
@@ -102,7 +102,7 @@ static char *cut_path(char *line, int column)
 	return line;
 }
 
-/* The last first, for what was mounted later may be below or upon what came earlier. */
+/* Process the list in reverse order, because later mounts may be on top of earlier ones. */
 static void go_backwards(const struct step *step, int64_t until_ms)
 {
 	char text[65536];
@@ -114,7 +114,7 @@ static void go_backwards(const struct step *step, int64_t until_ms)
 		return;
 	while ((got = read(fd, text + size, sizeof text - 1 - size)) > 0) {
 		size += (size_t)got;
-		/* Of a longer list the end, and the rest with the next step. */
+		/* If the list is too long, keep its tail. The next step handles the rest. */
 		if (size == sizeof text - 1) {
 			size /= 2;
 			memmove(text, text + sizeof text - 1 - size, size);

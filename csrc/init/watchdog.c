@@ -1,7 +1,7 @@
 /*
- * The watchdog of a machine: what it says counts. It may not take the time-out that it is given, may
- * have that of an earlier master, and may be one that never stops again. See the kernel's
- * watchdog-api.
+ * Hardware watchdog control. A device may reject the requested timeout, retain the timeout set by
+ * an earlier master, or be impossible to stop, so rely on what the driver reports. See the kernel's
+ * watchdog-api document.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -16,7 +16,7 @@
 void feed_watchdog(int fd, int output)
 {
 	if (fd >= 0 && write(fd, "", 1) < 0)
-		say(output, "the watchdog: ", strerror(errno), NULL);
+		say(output, "cannot feed the watchdog: ", strerror(errno), NULL);
 }
 
 int set_watchdog(int fd, int seconds)
@@ -29,7 +29,7 @@ int set_watchdog(int fd, int seconds)
 	return timeout;
 }
 
-/* Older drivers only know 'V'. Closing what goes on would reset the machine. */
+/* Older drivers support only the magic close ('V'). Closing a running watchdog causes a reset. */
 int stop_watchdog(int fd)
 {
 	int options = WDIOS_DISABLECARD;
@@ -37,7 +37,7 @@ int stop_watchdog(int fd)
 	if (sys_ioctl(fd, WDIOC_SETOPTIONS, &options) && errno == EBUSY)
 		return -1;
 	if (write(fd, "V", 1) < 0)
-		errno = 0; /* it is closed all the same */
+		errno = 0; /* close the device anyway */
 	close(fd);
 	return 0;
 }

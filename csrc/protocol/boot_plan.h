@@ -7,20 +7,20 @@
 /* cffi:begin */
 
 /*
- * What lowsuper-init does at a boot before there is a master: the records of a file that
- * `lowsuper boot --plan` makes, in this order. Each is a head and `size` bytes, and begins at a
- * multiple of 8. See early.c.
+ * The record types of the file that `lowsuper boot --plan` writes, in file order. Each record is
+ * 8-byte aligned and consists of a header and `size` bytes of data. See early.c.
  */
 enum lowsuper_early_kind {
-	LOWSUPER_EARLY_VERSION = 1,	/* of lowsuper */
-	LOWSUPER_EARLY_ENVIRONMENT,	/* what the kernel gives process 1, each ended by a NUL byte */
-	LOWSUPER_EARLY_FILE,		/* its path, and after a NUL byte all that is in it */
+	LOWSUPER_EARLY_VERSION = 1,	/* expected lowsuper version */
+	LOWSUPER_EARLY_ENVIRONMENT,	/* expected environment of PID 1, NUL-terminated entries */
+	LOWSUPER_EARLY_FILE,		/* a path, a NUL byte and the expected file content */
 	LOWSUPER_EARLY_MOUNT,		/* type, source, target, data; value: the flags of mount(2) */
 	LOWSUPER_EARLY_HOSTNAME,
-	LOWSUPER_EARLY_HELPER,		/* path of the static program */
+	LOWSUPER_EARLY_HELPER,		/* path of the helper program */
 	LOWSUPER_EARLY_TREE,		/* path of the instance's cgroup */
-	LOWSUPER_EARLY_LEAF,		/* name of the cgroup of the next daemon; value: it gets a pipe */
-	LOWSUPER_EARLY_DAEMON		/* as lowsuper_spawn takes it */
+	/* next daemon's cgroup name; value: create an output pipe */
+	LOWSUPER_EARLY_LEAF,
+	LOWSUPER_EARLY_DAEMON		/* a plan for lowsuper_spawn() */
 };
 
 struct lowsuper_early_record {
@@ -29,20 +29,20 @@ struct lowsuper_early_record {
 	uint64_t value;
 };
 
-/* What has come of it: the descriptors are open in the master. */
+/* Header of the result passed to the master, which inherits the descriptors. */
 struct lowsuper_early {
-	int32_t parent_fd;		/* of the cgroup above the instance's */
-	int32_t base_fd;		/* of the instance's, locked */
+	int32_t parent_fd;		/* parent of the instance's cgroup */
+	int32_t base_fd;		/* the instance's cgroup, locked */
 };
 
-/* Follows for each daemon that was started. */
+/* One of these follows the header for each daemon that was started. */
 struct lowsuper_early_daemon {
-	int32_t place;			/* among those of the plan */
+	int32_t place;			/* index of the daemon in the plan */
 	int32_t pid;
 	int32_t pidfd;
 	int32_t error_fd;
 	int32_t leaf_fd;
-	int32_t output_fds[2];		/* both ends of its pipe, or -1 */
+	int32_t output_fds[2];		/* both ends of the output pipe, or -1 */
 };
 
 /* cffi:end */

@@ -8,17 +8,20 @@
 
 enum lowsuper_limits {
 	LOWSUPER_PLAN_MAGIC = 0x6c737031,
-	LOWSUPER_FDS_MAX = 1024,	/* descriptors of one plan */
-	LOWSUPER_FD_LOG = -2,		/* as a descriptor of a plan: its log file */
-	LOWSUPER_NAME_SIZE = 260,	/* room for the name of a file */
-	LOWSUPER_LOG_MODE = 416,	/* 0640 of a log file that is made */
-	LOWSUPER_LOG_NAME_SIZE = 80,	/* room for the name of a stream */
+	LOWSUPER_FDS_MAX = 1024,	/* maximum number of descriptors in a plan */
+	LOWSUPER_FD_LOG = -2,		/* placeholder for the log file's descriptor in a plan */
+	LOWSUPER_NAME_SIZE = 260,	/* buffer size for a file name */
+	LOWSUPER_LOG_MODE = 416,	/* 0640, the mode of new log files */
+	LOWSUPER_LOG_NAME_SIZE = 80,	/* buffer size for a stream name */
 	LOWSUPER_LOG_BACKUPS_MAX = 999,
 	LOWSUPER_RING_HEAD = 4096,
 	LOWSUPER_GUARD_DOMAINS_MAX = 1024,
-	LOWSUPER_HIGH_FD = 256,		/* from here on: not for children, see spawn.c */
-	/* Raised when a master could not talk any more to the roles that an earlier release has
-	 * started: when their messages, or the memory that they share, have another form. */
+	/* first descriptor that children do not copy; see spawn.c */
+	LOWSUPER_HIGH_FD = 256,
+	/*
+	 * Increment this after an incompatible change to the messages or the shared memory. After a
+	 * re-exec, the master talks to helper processes that an earlier release started.
+	 */
 	LOWSUPER_TONGUE = 1
 };
 

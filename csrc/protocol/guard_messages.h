@@ -7,15 +7,15 @@
 /* cffi:begin */
 
 /*
- * The guard's protocol. The guard answers with READY, FULL (id) and EXPIRED (id), and with GUARDED
- * (id) to an ADD that asks for it.
+ * The guard sends READY, FULL, EXPIRED and GUARDED, which acknowledges an ADD on request. The
+ * master sends the other messages. `id` identifies the kill domain.
  */
 enum lowsuper_guard_op {
 	LOWSUPER_GUARD_READY = 1,
-	LOWSUPER_GUARD_FULL,		/* no room for this id: its domain is not guarded */
-	LOWSUPER_GUARD_EXPIRED,		/* the deadline passed, the domain was killed */
-	LOWSUPER_GUARD_ADD,		/* with an fd of the domain's cgroup.kill */
-	LOWSUPER_GUARD_RENEW,		/* new flags and deadline, the fd stays */
+	LOWSUPER_GUARD_FULL,		/* the table is full, so the domain is not guarded */
+	LOWSUPER_GUARD_EXPIRED,		/* the deadline passed and the domain was killed */
+	LOWSUPER_GUARD_ADD,		/* carries a descriptor of the domain's cgroup.kill */
+	LOWSUPER_GUARD_RENEW,		/* update the flags and the deadline */
 	LOWSUPER_GUARD_DROP,
 	LOWSUPER_GUARD_QUIT,
 	LOWSUPER_GUARD_GUARDED
@@ -24,7 +24,7 @@ enum lowsuper_guard_op {
 enum lowsuper_guard_flag {
 	LOWSUPER_GUARD_SURVIVES = 1,	/* not killed when the master dies, only at its deadline */
 	LOWSUPER_GUARD_ASKS = 2,
-	LOWSUPER_GUARD_NOTED = 4	/* LOWSUPER_GUARD_XATTR says the same as this message */
+	LOWSUPER_GUARD_NOTED = 4	/* the deadline is also stored in LOWSUPER_GUARD_XATTR */
 };
 
 struct lowsuper_guard_msg {
@@ -38,8 +38,8 @@ struct lowsuper_guard_msg {
 /* cffi:end */
 
 /*
- * An attribute of cgroup.kill, with a deadline in decimal, 0: none. A guard whose master is dead
- * reads it, for a next master may have adopted the domain.
+ * An extended attribute of cgroup.kill that holds the deadline in decimal, or 0 for none. The guard
+ * reads it after its master has died, because a new master may have adopted the domain.
  */
 #define LOWSUPER_GUARD_XATTR "trusted.lowsuper.until"
 

@@ -7,22 +7,25 @@
 /* cffi:begin */
 
 /*
- * lowsuper-init and the master that it starts: one packet of a SOCK_SEQPACKET socket, whose number
- * is in the master's environment as LOWSUPER_INIT_FD. See lowsuper-init(8).
+ * Each message is one packet on the SOCK_SEQPACKET socket that LOWSUPER_INIT_FD names in the
+ * master's environment. The master sends the messages before PING; init sends the others. See
+ * lowsuper-init(8).
  */
 enum lowsuper_init_op {
-	LOWSUPER_INIT_ALIVE = 1,	/* value: the PING's, or 0: the start is complete */
-	LOWSUPER_INIT_CONFIGURE,	/* value: on_crash, or -1; extra: the shutdown's ms, or 0 */
-	/* value: how often to feed it in ms, 0: never; extra: the time-out to ask for in s; its fd */
+	LOWSUPER_INIT_ALIVE = 1,	/* value: that of the PING, or 0 for "startup complete" */
+	/* value: on_crash or -1; extra: shutdown timeout (ms) or 0 */
+	LOWSUPER_INIT_CONFIGURE,
+	/* Carries the device. value: feed interval in ms, 0 to stop; extra: timeout in seconds. */
 	LOWSUPER_INIT_WATCHDOG,
-	LOWSUPER_INIT_BUTTON,		/* value: the kind that KEY_POWER asks for; its fd */
-	LOWSUPER_INIT_DOWN,		/* value: the kind; the master has stopped everything */
-	LOWSUPER_INIT_SHELL,		/* an emergency shell once the master has ended */
-	LOWSUPER_INIT_PING = 16,	/* value: a number above 0 */
+	LOWSUPER_INIT_BUTTON,		/* carries the device; value: shutdown type for KEY_POWER */
+	LOWSUPER_INIT_DOWN,		/* all daemons have stopped; value: shutdown type */
+	LOWSUPER_INIT_SHELL,		/* start an emergency shell when the master exits */
+	LOWSUPER_INIT_PING = 16,	/* value: a positive sequence number */
 	LOWSUPER_INIT_REAPED,		/* value: the pid; extra: its raw wait status */
-	LOWSUPER_INIT_SHUTDOWN,		/* value: the kind; extra: ms until init goes on alone */
-	LOWSUPER_INIT_RESUME,		/* the first word to the master after an emergency shell */
-	LOWSUPER_INIT_EARLY		/* value: the master's descriptor of a lowsuper_early */
+	/* value: shutdown type; extra: the master's timeout in ms */
+	LOWSUPER_INIT_SHUTDOWN,
+	LOWSUPER_INIT_RESUME,		/* first message after an emergency shell */
+	LOWSUPER_INIT_EARLY		/* value: inherited descriptor of a struct lowsuper_early */
 };
 
 enum lowsuper_init_kind {

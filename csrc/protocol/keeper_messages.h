@@ -7,13 +7,14 @@
 /* cffi:begin */
 
 /*
- * From a role to the master: STARTED (a pidfd comes with it), EXITED (value: the raw wait status
- * of the daemon's first process, left: others are in its domain still, asked: the SIGNAL that its
- * group got last, or 0).
- * From the master to a role: SIGNAL and SIGNAL_ALL (value: the signal), KILL, SURVIVE: the role,
- * and what it keeps, does not die with the master any more, and FENCE: at `until_ns` all is killed,
- * whatever has become of the master. A fence that came with the spawn holds before the program
- * runs: past its time nothing is executed any more.
+ * From the keeper to the master: STARTED carries the daemon's pidfd. In EXITED, `value` is the raw
+ * wait status of the main process, `left` is true if other processes remain in the domain, and
+ * `asked` is the last signal sent with SIGNAL, or 0.
+ *
+ * From the master to the keeper: SIGNAL sends the signal `value` to the daemon's process group, and
+ * SIGNAL_ALL to the whole domain. KILL kills the domain. SURVIVE lets the keeper and its domain
+ * outlive the master. FENCE kills the domain at `until_ns`, even if the master has died or hangs. A
+ * fence deadline given at spawn time also prevents the exec once it has passed.
  */
 enum lowsuper_op {
 	LOWSUPER_STARTED = 1,

@@ -10,7 +10,7 @@
 enum lowsuper_step {
 	LOWSUPER_STEP_NONE,		/* never in a record */
 	LOWSUPER_STEP_PLAN,		/* read the plan */
-	LOWSUPER_STEP_FORK,		/* the roles: fork the daemon's first process */
+	LOWSUPER_STEP_FORK,		/* a keeper forks the daemon's main process */
 	LOWSUPER_STEP_CGROUP,
 	LOWSUPER_STEP_SETSID,
 	LOWSUPER_STEP_FDS,		/* arg: index in the plan */
@@ -21,23 +21,23 @@ enum lowsuper_step {
 	LOWSUPER_STEP_SETRESUID,
 	LOWSUPER_STEP_PDEATHSIG,	/* ESRCH: the master died meanwhile */
 	LOWSUPER_STEP_SIGNALS,
-	LOWSUPER_STEP_EXECVE,		/* arg: index of the program; err 0: exec comes now */
+	LOWSUPER_STEP_EXECVE,		/* arg: index of the program; err 0: about to exec */
 	LOWSUPER_STEP_CAPS,		/* arg: the capability, or -1 */
-	LOWSUPER_STEP_NAMESPACES,	/* arg: CLONE_NEW..., or 0: one is missing */
+	LOWSUPER_STEP_NAMESPACES,	/* arg: CLONE_NEW*, or 0 if the plan lacks a namespace */
 	LOWSUPER_STEP_HOSTNAME,
 	LOWSUPER_STEP_SOURCES,		/* arg: index in the plan */
-	LOWSUPER_STEP_ROOT,		/* arg: 0: find it, 1: enter it */
+	LOWSUPER_STEP_ROOT,		/* arg: 0 for opening the root, 1 for entering it */
 	LOWSUPER_STEP_PROC,
 	LOWSUPER_STEP_MOUNTS,		/* arg: index in the plan */
 	LOWSUPER_STEP_LOG,		/* arg: enum lowsuper_log_reason */
-	LOWSUPER_STEP_NETNS,		/* arg: 0: find it, 1: enter it */
-	LOWSUPER_STEP_FENCE,		/* the deadline has passed, or nothing can hold it */
-	LOWSUPER_STEP_TTY,		/* make it the controlling terminal */
+	LOWSUPER_STEP_NETNS,		/* arg: 0 for open, 1 for setns */
+	LOWSUPER_STEP_FENCE,		/* the deadline has passed or its timer failed */
+	LOWSUPER_STEP_TTY,		/* acquire the controlling terminal */
 	LOWSUPER_STEP_SECCOMP,
-	LOWSUPER_STEP_COUNT		/* and above: a setting that was not made, by its id */
+	LOWSUPER_STEP_COUNT		/* COUNT + id identifies a failed lowsuper_setting */
 };
 
-/* What the helper writes to the error pipe: one write, far below PIPE_BUF. */
+/* A record on the error pipe. It is smaller than PIPE_BUF, so writes are atomic. */
 struct lowsuper_error {
 	int32_t step;
 	int32_t err;
@@ -53,26 +53,27 @@ enum lowsuper_flag {
 	LOWSUPER_HAS_CAPS = 32,
 	LOWSUPER_HAS_ROOT = 64,
 	LOWSUPER_HAS_HOSTNAME = 128,
-	LOWSUPER_OWN_PROC = 256,	/* mount a /proc */
+	LOWSUPER_OWN_PROC = 256,	/* mount a new /proc */
 	LOWSUPER_HAS_LOG = 512,
 	LOWSUPER_HAS_NETNS = 1024,
-	LOWSUPER_HAS_TTY = 2048,	/* descriptor 0 is one; 1 and 2 become the same */
+	LOWSUPER_HAS_TTY = 2048,	/* descriptor 0 is a terminal; duplicate it to 1 and 2 */
 	LOWSUPER_FOLLOWS_MOUNTS = 4096	/* the mount namespace receives later mounts */
 };
 
 /*
- * A plan: the head, which stage 1 fills; the body; `limits` x lowsuper_limit; `fds` x lowsuper_fd;
- * `mounts` x lowsuper_mount; `groups` x uint32_t; `settings` x lowsuper_setting;
- * `filter` x struct sock_filter of linux/filter.h; then
- * `string_bytes` of strings, each ended by a NUL byte: the directory (if HAS_CHDIR), the root (if HAS_ROOT), the host name (if HAS_HOSTNAME),
- * the log file (if HAS_LOG), the network namespace (if HAS_NETNS), the programs, argv, envp, the
- * paths of the fds that have no descriptor, and source and target of each mount.
+ * A plan consists of a lowsuper_head, which stage 1 fills in, a lowsuper_plan, and arrays of
+ * lowsuper_limit, lowsuper_fd, lowsuper_mount, uint32_t (groups), lowsuper_setting and sock_filter.
+ *
+ * `string_bytes` bytes of NUL-terminated strings follow. First come the working directory, root,
+ * host name, log file and network namespace, each only if its HAS_* flag is set. Then come the
+ * programs, argv, envp, the path of each lowsuper_fd whose `fd` is -1, and the source and target of
+ * each mount.
  */
 struct lowsuper_head {
 	int32_t error_fd;		/* write end of the error pipe, or -1 */
 	int32_t master_fd;		/* pidfd of the master */
 	int32_t leaf_fd;		/* cgroup directory to enter as the first step, or -1 */
-	int32_t channel_fd;		/* the role's end of the channel, or -1 */
+	int32_t channel_fd;		/* the helper's end of the channel, or -1 */
 	int64_t fence_ns;		/* as in lowsuper_spawn */
 	uint64_t ignored;		/* as in lowsuper_spawn */
 };
@@ -84,13 +85,13 @@ struct lowsuper_plan {
 	uint32_t gid;
 	uint32_t caps[2];		/* bit n of 64: keep capability n */
 	uint32_t namespaces;		/* CLONE_NEW..., without the pid namespace */
-	uint32_t limits;		/* how many of each follow */
+	uint32_t limits;		/* array length, like the following fields */
 	uint32_t fds;
 	uint32_t mounts;
 	uint32_t groups;
 	uint32_t settings;
-	uint32_t filter;		/* of the system calls that the program may make */
-	uint32_t filter_is_vital;	/* else it starts also where there can be none */
+	uint32_t filter;		/* number of seccomp BPF instructions */
+	uint32_t filter_is_vital;	/* fail the start if the filter cannot be installed */
 	uint32_t programs;
 	uint32_t argv;
 	uint32_t envp;
@@ -106,13 +107,14 @@ struct lowsuper_limit {
 
 struct lowsuper_fd {
 	int32_t target;
-	int32_t fd;			/* of the master, or -1: the next path, or FD_LOG */
-	int32_t flags;			/* of open(2) */
+	/* inherited descriptor, FD_LOG, or -1: open the next path */
+	int32_t fd;
+	int32_t flags;			/* flags for open(2) */
 	int32_t mode;
 };
 
 struct lowsuper_mount {
-	int32_t fd;			/* the tree to attach: the master's, or -1: of the path */
+	int32_t fd;			/* inherited mount tree, or -1: clone the source path */
 	uint32_t read_only;
 };
 

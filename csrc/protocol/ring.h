@@ -7,15 +7,15 @@
 /* cffi:begin */
 
 /*
- * How the file of a ring begins; at LOWSUPER_RING_HEAD `size` bytes follow, of which the byte n
- * that ever came is at n % size. To read, copy all and then look at `reserved`: what is less than
- * that minus `size` may have been overwritten meanwhile.
+ * The header of a ring buffer. `size` bytes of data follow at offset LOWSUPER_RING_HEAD, and byte n
+ * of the stream is stored at n % size. A reader copies the data and then reads `reserved`: bytes
+ * before stream offset `reserved - size` may have been overwritten during the copy.
  */
 struct lowsuper_ring {
 	uint64_t size;
 	uint64_t reserved;
 	uint64_t total;
-	uint64_t sent;			/* of the tee: how much of `total` has gone on */
+	uint64_t sent;			/* tee only: bytes forwarded to the output */
 };
 
 /* cffi:end */

@@ -7,27 +7,28 @@
 /* cffi:begin */
 
 /*
- * The tee: see tee.c. Its memory is one ring after the other; a daemon has the one of its place.
- * `output` is 0 for the master's standard output, 1 for its standard error.
+ * The tee's shared memory is an array of rings. In a message, `place` is the slot of a daemon's
+ * ring, and `output` is 0 for standard output or 1 for standard error. See tee.c.
  */
 enum lowsuper_tee_limits {
-	LOWSUPER_TEE_RINGS = 2048,	/* the first two are the tee's own */
-	LOWSUPER_TEE_BYTES = 65536,	/* of each */
+	LOWSUPER_TEE_RINGS = 2048,	/* the first two are staging buffers for the outputs */
+	LOWSUPER_TEE_BYTES = 65536,	/* capacity of each ring */
 	LOWSUPER_TEE_LABEL = 96
 };
 
 enum lowsuper_tee_op {
-	LOWSUPER_TEE_ADD = 1,		/* with what a daemon's `output` is to be read from */
-	LOWSUPER_TEE_OUTPUT,		/* with another `output` of the master's */
-	LOWSUPER_TEE_DROP,		/* free the place once nobody writes any more */
-	LOWSUPER_TEE_FOLLOW,		/* say NEWS once when a ring has other than `value` bytes */
-	LOWSUPER_TEE_ASK,		/* say ANSWER when all that is written by now has gone on */
-	LOWSUPER_TEE_FREE,		/* from here on: to the master */
+	LOWSUPER_TEE_ADD = 1,		/* carries the read end of a daemon's `output` */
+	LOWSUPER_TEE_OUTPUT,		/* carries a new descriptor for the master's `output` */
+	LOWSUPER_TEE_DROP,		/* free the slot once it has no writers */
+	LOWSUPER_TEE_FOLLOW,		/* notify once when the ring's total differs from `value` */
+	LOWSUPER_TEE_ASK,		/* forward everything written so far, then acknowledge */
+	LOWSUPER_TEE_FREE,		/* this and the next three are sent to the master */
 	LOWSUPER_TEE_NEWS,
-	LOWSUPER_TEE_OPEN,		/* a line with a name has no end yet: ASK ends it */
+	LOWSUPER_TEE_OPEN,		/* a labelled line is unterminated; a sync terminates it */
 	LOWSUPER_TEE_ANSWER,
-	LOWSUPER_TEE_RELABEL,		/* to the tee, as the next: another label for an `output` */
-	LOWSUPER_TEE_ENDED,		/* a daemon has; its last line goes on with the ANSWER `value` */
+	LOWSUPER_TEE_RELABEL,		/* to the tee: change the label of an `output` */
+	/* to the tee: the daemon exited; flush it at sync `value` */
+	LOWSUPER_TEE_ENDED,
 	LOWSUPER_TEE_FAILING,		/* to the master: the output `place` fails with errno `value` */
 	LOWSUPER_TEE_RECOVERED		/* the output `place` works again; `value` lines were lost */
 };
@@ -38,7 +39,7 @@ enum lowsuper_tee_op {
  */
 struct lowsuper_tee_loss {
 	uint64_t lines;			/* dropped and not yet reported */
-	uint64_t err;			/* of the last write, or 0 */
+	uint64_t err;			/* errno of the last write, or 0 */
 };
 
 struct lowsuper_tee_msg {
@@ -46,8 +47,8 @@ struct lowsuper_tee_msg {
 	int32_t place;
 	int32_t output;
 	int32_t pad;
-	uint64_t value;			/* of ADD and RELABEL: the columns that the label takes */
-	char label[96];			/* LOWSUPER_TEE_LABEL: before each line; none where empty */
+	uint64_t value;			/* for ADD and RELABEL: display width of the label */
+	char label[96];			/* line prefix, or ""; LOWSUPER_TEE_LABEL bytes */
 };
 
 /* cffi:end */

@@ -1,10 +1,10 @@
 /*
- * One stream of the log process: from a FIFO into a file that is rotated at line ends, or into a
- * ring in memory.
+ * Copy one logger stream from its FIFO to a log file, which is rotated at line boundaries, or to a
+ * ring buffer.
  *
- * Others may write to the file, too: another daemon, or an operator. So it is only ever appended
- * to, which splice(2) cannot do. What cannot be written is dropped, whole lines of it, and counted:
- * no daemon ever waits for a full disk.
+ * Other processes may write to the same file, so it is opened with O_APPEND, which rules out
+ * splice(2). Lines that cannot be written are dropped and counted, so that a full disk never blocks
+ * a daemon.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -28,9 +28,9 @@
 #include <linux/stat.h>		/* musl */
 #endif
 
-#define PEEK 65536			/* bytes read in one go */
-#define LINE_MAX_BYTES (1 << 20)	/* of the longest line that a rotation waits for */
-#define TURN (1 << 20)			/* bytes of one stream before the others get their turn */
+#define PEEK 65536
+#define LINE_MAX_BYTES (1 << 20)	/* a longer line may be split by a rotation */
+#define TURN (1 << 20)			/* per stream and iteration, for fairness */
 #define NEVER UINT64_MAX
 
 static char buffer[PEEK];
@@ -57,7 +57,7 @@ void stream_tell(const struct logger *logger, int op, const struct stream *strea
 
 /* Files. */
 
-/* Others write to the file, or cut it off, as logrotate's copytruncate does. */
+/* Other processes may append to the file or truncate it, as logrotate's copytruncate does. */
 static void look_at_size(struct stream *stream)
 {
 	struct stat status;
@@ -66,7 +66,7 @@ static void look_at_size(struct stream *stream)
 		stream->size = (uint64_t)status.st_size;
 }
 
-/* Append to the file; how much was written, which is noted, or -1. */
+/* Append to the file and update the stream's counters. Returns the bytes written, or -1. */
 static ssize_t append(struct stream *stream, const char *bytes, size_t size)
 {
 	const ssize_t written = write(stream->file_fd, bytes, size);
@@ -80,7 +80,7 @@ static ssize_t append(struct stream *stream, const char *bytes, size_t size)
 	return written;
 }
 
-/* When the file was made, so that its age does not begin anew with us. See statx(2). */
+/* Return the file's creation time, so that its age survives a restart of the logger. */
 static int64_t birth_of(int fd)
 {
 	struct statx status;
@@ -108,13 +108,13 @@ int stream_open(struct stream *stream)
 	stream->size = (uint64_t)status.st_size;
 	stream->limit = stream->is.max_bytes ? stream->is.max_bytes : NEVER;
 	stream->born_ns = birth_of(fd);
-	/* What is there may end within a line, which the daemon is about to finish. */
+	/* The file may end with a partial line that the daemon is about to complete. */
 	stream->line = stream->size && pread(fd, &last, 1, (off_t)(stream->size - 1)) == 1 &&
 		       last != '\n';
 	return 0;
 }
 
-/* Cut off the line that only a part of could be written. */
+/* Remove a partially written line from the end of the file. */
 static void cut_torn_line(struct stream *stream)
 {
 	static char tail[4096];
@@ -164,7 +164,7 @@ static const char *words_of(int err)
 	case EFBIG:
 		return "File too large";
 	default:
-		return "it could not be written";
+		return "write error";
 	}
 }
 
@@ -197,7 +197,7 @@ int stream_resume(const struct logger *logger, struct stream *stream)
 	return 1;
 }
 
-/* What was read and is not written; of its last line the rest may still come. */
+/* Count the complete lines in `bytes` as lost, then try to resume at the last line boundary. */
 static void drop(const struct logger *logger, struct stream *stream, const char *bytes,
 		 size_t size)
 {
@@ -233,7 +233,7 @@ static int exists(const struct stream *stream, const char *name)
 	return fd >= 0;
 }
 
-/* Make room for `file.1`, up to the first name that is free: the oldest goes. */
+/* Rename FILE.n to FILE.n+1 up to the first gap, freeing FILE.1. The oldest may be replaced. */
 static int shift(const struct stream *stream)
 {
 	char from[LOWSUPER_NAME_SIZE + 24], to[LOWSUPER_NAME_SIZE + 24];
@@ -251,7 +251,7 @@ static int shift(const struct stream *stream)
 		if (renameat(stream->dir_fd, from, stream->dir_fd, to))
 			return errno;
 	}
-	/* Fewer may be kept than before. */
+	/* Remove excess backups in case the limit has been lowered. */
 	for (last = most + 1; last <= LOWSUPER_LOG_BACKUPS_MAX; last++) {
 		join_text(to, stream->is.file, ".", last);
 		if (unlinkat(stream->dir_fd, to, 0))
@@ -280,7 +280,7 @@ static int move_aside(const struct stream *stream)
 	} else {
 		return unlinkat(stream->dir_fd, file, 0) && errno != ENOENT ? errno : 0;
 	}
-	/* ENOENT: somebody has moved it away already. */
+	/* ENOENT: another process has already moved the file. */
 	if (!err && renameat(stream->dir_fd, file, stream->dir_fd, to) && errno != ENOENT)
 		err = errno;
 	return err;
@@ -296,7 +296,7 @@ static void rotate(const struct logger *logger, struct stream *stream)
 		return;
 	err = move_aside(stream);
 	if (err) {
-		/* It goes on growing, and this is tried again when it has grown as much again. */
+		/* Keep writing to the file, and retry after another max_bytes or max_age_ns. */
 		if (stream->limit != NEVER)
 			stream->limit = stream->size + stream->is.max_bytes;
 		stream->born_ns = stream_now();
@@ -327,9 +327,9 @@ static void do_due(const struct logger *logger, struct stream *stream)
 		stream_fail(logger, stream, err);
 }
 
-/* Moving bytes: each returns how many, 0 when nobody writes, -EAGAIN when there is nothing. */
+/* Copying. The readers return a byte count, 0 at end of file, or -EAGAIN. */
 
-/* How much of what comes next belongs into this file; 0: it begins the next one. */
+/* Return how many of `bytes` belong in the current file; 0 means that it must be rotated. */
 static size_t fit(const struct stream *stream, const char *bytes, size_t size)
 {
 	const int is_full = stream->due || stream->size >= stream->limit;
@@ -344,7 +344,7 @@ static size_t fit(const struct stream *stream, const char *bytes, size_t size)
 	return first_line(bytes, size);
 }
 
-/* Write what was read, and rotate on the way; what cannot be written is dropped. */
+/* Write the buffer to the file, rotating as needed. Data that cannot be written is dropped. */
 static void put(const struct logger *logger, struct stream *stream, size_t size)
 {
 	size_t at = 0;
@@ -362,7 +362,7 @@ static void put(const struct logger *logger, struct stream *stream, size_t size)
 				break;
 			part = fit(stream, buffer + at, size - at);
 		}
-		if (!part) /* it could not be rotated */
+		if (!part) /* rotation failed */
 			part = first_line(buffer + at, size - at);
 		written = append(stream, buffer + at, part);
 		if (written <= 0) {
@@ -402,7 +402,7 @@ static ssize_t read_and_drop(const struct logger *logger, struct stream *stream)
 	return got;
 }
 
-/* Straight into the ring. `reserved` says what is being overwritten to whoever reads meanwhile. */
+/* Read directly into the ring. `reserved` tells concurrent readers what is being overwritten. */
 static ssize_t fill(const struct logger *logger, struct stream *stream)
 {
 	struct lowsuper_ring *ring = stream->ring;
@@ -429,8 +429,8 @@ int stream_drain(const struct logger *logger, struct stream *stream)
 
 	look_at_size(stream);
 	if (!stream->size)
-		stream->born_ns = stream_now(); /* a file without a line has no age */
-	/* Another daemon may write to the same file: its lines do not come into the midst of ours. */
+		stream->born_ns = stream_now(); /* an empty file does not age */
+	/* Finish the current line, so that another stream to the same file cannot split it. */
 	while (done < TURN || (stream->line && stream->line < LINE_MAX_BYTES)) {
 		ssize_t moved;
 
