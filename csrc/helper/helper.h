@@ -1,7 +1,4 @@
-/*
- * What the files of the static program share: the task, which is the plan with its strings found,
- * and the entry point of each role.
- */
+/* Declarations shared by the helper program: the parsed plan and the entry point of each role. */
 #ifndef LOWSUPER_HELPER_H
 #define LOWSUPER_HELPER_H
 
@@ -15,8 +12,8 @@ struct task {
 	struct lowsuper_head head;
 	const struct lowsuper_plan *plan;
 	const struct lowsuper_limit *limits;
-	struct lowsuper_fd *fds;	/* `fd` is changed while they are moved */
-	struct lowsuper_mount *mounts;	/* `fd` is filled in */
+	struct lowsuper_fd *fds;	/* step_fds() updates each `fd` */
+	struct lowsuper_mount *mounts;	/* step_sources() fills in each `fd` */
 	const uint32_t *groups;
 	const struct lowsuper_setting *settings;
 	const struct sock_filter *filter;
@@ -27,15 +24,15 @@ struct task {
 	const char *log;
 	int log_fd;			/* -1: none, or not open yet */
 	char **programs;
-	char **argv;			/* ends with NULL, as envp */
+	char **argv;			/* NULL-terminated, like envp */
 	char **envp;
-	char **paths;			/* of the fds without a descriptor, in their order */
-	char **mount_paths;		/* source and target of each */
-	int has_begun;			/* see child_begin */
-	pid_t parent;			/* the role whose child this is, or 0: the master */
+	char **paths;			/* one for each entry of `fds` whose `fd` is -1 */
+	char **mount_paths;		/* source and target of each mount */
+	int has_begun;			/* child_prepare() has run */
+	pid_t parent;			/* PID of the keeper, or 0 if the master is the parent */
 };
 
-/* plan.c: read the plan from `fd` and close it. Without a plan to say where, only _exit(127). */
+/* plan.c: read the plan from `fd` and close it. Exits with 127 on failure. */
 void task_read(struct task *task, int fd);
 
 /* report.c: write one record to the error pipe. Returns 0 or -1. */
@@ -44,47 +41,48 @@ int task_report(const struct task *task, enum lowsuper_step step, int err, int32
 /* report.c: write one error record and exit. */
 _Noreturn void task_fail(const struct task *task, enum lowsuper_step step, int err, int32_t arg);
 
-/* steps.c: the steps of the process that was cloned, whatever its role. */
+/* steps.c: run the steps that every role needs immediately after the clone. */
 void child_enter(struct task *task);
 
-/* steps.c: the first steps of the daemon's first process, which may be done long before. */
+/* steps.c: run the daemon's setup steps that a spare can perform in advance. */
 void child_begin(struct task *task);
 
-/* steps.c: the steps of the daemon's first process, the last of which is its execve. */
+/* steps.c: run the remaining setup steps and execute the daemon's program. */
 _Noreturn void child_run(struct task *task);
 
 /*
- * keeper.c: what nsinit and shim have in common. A keeper is the parent of the daemon's first
- * process, outlives it until nothing is left in its domain, and ends with its exit code.
+ * keeper.c: the operations in which nsinit and shim differ. A keeper is the parent of the daemon's
+ * main process. It exits with the daemon's status once the kill domain is empty.
  */
 struct keeper {
-	const char *name;		/* for the process list: 15 characters */
-	int forwards;			/* signals from outside of its namespace go on to the daemon */
-	void (*kill_all)(void);		/* SIGKILL, again after every child that was reaped */
+	const char *name;		/* process name, at most 15 characters */
+	/* forward signals from outside the namespace to the daemon */
+	int forwards;
+	void (*kill_all)(void);		/* send SIGKILL; called again after each reap */
 	void (*signal_all)(int signo);
 };
 
 _Noreturn void keeper_run(struct task *task, const struct keeper *keeper);
 
-/* process.c: close all descriptors but 2 and these (-1: none); sorts them. */
+/* process.c: close all descriptors except `fds`. Sorts the array and ignores entries of -1. */
 void keep_fds(int *fds, int count);
 
-/* process.c: CLOCK_BOOTTIME, which counts a suspend, in nanoseconds. */
+/* process.c: return CLOCK_BOOTTIME, which includes suspend, in nanoseconds. */
 int64_t boot_ns(void);
 
-/* process.c: let a timer of that clock end at `at_ns`; 0 disarms it. */
+/* process.c: arm a timerfd for the absolute time `at_ns`, or disarm it if that is 0. */
 int arm_timer(int timer_fd, int64_t at_ns);
 
-/* process.c: be in time for a deadline, however busy and short of memory the machine is. */
+/* process.c: raise the priority and lock memory, to meet deadlines on an overloaded host. */
 void hold_fast(void);
 
-/* process.c: be a process without any rights but these (bit n: capability n). */
+/* process.c: set no_new_privs and drop all capabilities that are not in the mask `kept`. */
 void drop_rights(uint32_t kept);
 
-/* pipes.c: how many bytes all our pipes together may hold. */
+/* pipes.c: return the limit for the total capacity of this process's pipes, in bytes. */
 int find_pipes_most(void);
 
-/* The roles, each for the rest of the process's life. */
+/* Entry points of the roles. */
 _Noreturn void nsinit_run(struct task *task);
 _Noreturn void shim_run(struct task *task);
 _Noreturn void guard_run(struct task *task);

@@ -1,6 +1,6 @@
 /*
- * The static program: several small roles in one file, chosen by argv[0]. The master runs it from
- * a descriptor that it opened at its start, so it works in any root directory.
+ * lowsuper-helper: a static multi-call program whose role is selected by argv[0]. The master
+ * executes it through a descriptor opened at startup, so it works in any root directory.
  */
 #define _GNU_SOURCE
 #include <signal.h>
@@ -28,7 +28,7 @@ int main(int argc, char **argv)
 {
 	struct task task;
 
-	/* What the master asks for is then only whether this process got as far as here. */
+	/* A probe only tests whether the clone and the exec succeed. */
 	if (argc > 0 && !strcmp(argv[0], "lowsuper-probe"))
 		return 0;
 	for (size_t i = 0; argc > 1 && i < sizeof roles / sizeof *roles; i++) {

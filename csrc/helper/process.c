@@ -40,7 +40,7 @@ int64_t boot_ns(void)
 	return (int64_t)now.tv_sec * 1000000000 + now.tv_nsec;
 }
 
-/* A time before the start of the clock is in the past like any other. See timerfd_create(2). */
+/* A negative time is treated as already expired. See timerfd_create(2). */
 int arm_timer(int timer_fd, int64_t at_ns)
 {
 	struct itimerspec at = { .it_value = { 0 } };
@@ -53,8 +53,8 @@ int arm_timer(int timer_fd, int64_t at_ns)
 }
 
 /*
- * Where it is not permitted it is as good as any process. Not the memory of the other roles, which
- * is never touched: MCL_ONFAULT, Linux 4.4.
+ * Both calls are best effort. MCL_ONFAULT (Linux 4.4) avoids locking the untouched memory of the
+ * other roles.
  */
 void hold_fast(void)
 {
@@ -74,6 +74,6 @@ void drop_rights(uint32_t kept)
 	sets[0].effective &= kept;
 	sets[1].permitted = sets[1].effective = 0;
 	sets[0].inheritable = sets[1].inheritable = 0;
-	/* It only ever takes away, which is always allowed. */
+	/* Dropping capabilities is always permitted. */
 	syscall(SYS_capset, &header, sets);
 }

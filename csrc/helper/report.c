@@ -9,7 +9,7 @@ int task_report(const struct task *task, enum lowsuper_step step, int err, int32
 {
 	const struct lowsuper_error record = { .step = (int32_t)step, .err = err, .arg = arg };
 
-	/* If nobody reads it any more the master is dead, and nobody is left to be told. */
+	/* The write fails if the master has died. */
 	return write(task->head.error_fd, &record, sizeof record) < 0 ? -1 : 0;
 }
 

@@ -1,15 +1,16 @@
 /*
- * The guard outlives the master for a moment, to kill what must not: it waits for the master's
- * pidfd and then writes to cgroup.kill (Linux 5.14) of dumb/ and of the domains that it was given.
- * Domains may have a deadline that the master must renew; one that passes is killed even while the
- * master lives, which may hang. Deadlines are of CLOCK_BOOTTIME: what a machine sleeps through
- * counts. See cgroups(7), and the kernel's cgroup-v2 document.
+ * The guard kills the daemons that must not outlive the master. It waits on the master's pidfd and
+ * then writes to cgroup.kill (Linux 5.14) of dumb/ and of each registered kill domain.
  *
- * It has its descriptors from the start, so that it works after a pivot and after paths are gone.
- * Memory is bounded: a master that asks for more domains than fit is told so.
+ * A domain may have a deadline that the master must renew. An expired domain is killed even if the
+ * master is alive, since it may be hung. Deadlines use CLOCK_BOOTTIME, so they include time spent
+ * in suspend. See cgroups(7) and the kernel's cgroup-v2 document.
  *
- * Its plan: fds[0] the directory of the instance's cgroup, fds[1] dumb/cgroup.kill in it, fds[2]
- * the directory above, programs[0] the name of the first in the last.
+ * The guard works only with descriptors, so pivot_root and removed paths do not affect it. Its
+ * domain table has a fixed size; the master receives FULL when it overflows.
+ *
+ * In the plan, fds[0] is the instance's cgroup directory, fds[1] its dumb/cgroup.kill, fds[2] the
+ * parent directory, and programs[0] the name of the instance's cgroup.
  */
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -30,9 +31,9 @@
 #include "protocol/plan.h"
 
 #define DOMAINS_MAX LOWSUPER_GUARD_DOMAINS_MAX
-#define DEPTH_MAX 16			/* of cgroups that a daemon made in its own */
-#define ROUNDS 5			/* of waiting for dumb/ to become empty... */
-#define ROUND_MS 1000			/* ...this long each */
+#define DEPTH_MAX 16			/* nesting limit for cgroups created by a daemon */
+#define ROUNDS 5			/* attempts to empty dumb/ */
+#define ROUND_MS 1000			/* wait after each attempt */
 
 struct domain {
 	uint32_t id;
@@ -47,7 +48,7 @@ struct guard {
 	int parent_fd;
 	const char *name;
 	int holds_fast;
-	struct pollfd master;		/* fd -1: it is dead, its deadlines are not */
+	struct pollfd master;		/* fd is -1 after the master has died */
 	struct pollfd control;
 	struct pollfd timer;
 	struct domain domains[DOMAINS_MAX];
@@ -61,7 +62,7 @@ static void answer(const struct guard *guard, int32_t op, uint32_t id)
 		lowsuper_send(guard->control.fd, &message, sizeof message, -1);
 }
 
-/* ENODEV: the cgroup was removed, so it was empty. */
+/* Errors are ignored. ENODEV means that the cgroup was removed, so it was already empty. */
 static void kill_cgroup(int fd)
 {
 	if (write(fd, "1", 1) < 0)
@@ -90,7 +91,7 @@ static struct domain *find_free(struct guard *guard)
 	return NULL;
 }
 
-/* One timer for the earliest deadline; 0, none at all, disarms it. */
+/* Arm the timer for the earliest deadline, or disarm it if there is none. */
 static void arm(struct guard *guard)
 {
 	int64_t first = 0;
@@ -109,7 +110,7 @@ static void arm(struct guard *guard)
 	arm_timer(guard->timer.fd, first);
 }
 
-/* What the masters wrote; -1: it is no number. See xattr(7); in kernfs since Linux 3.7. */
+/* Return the deadline in LOWSUPER_GUARD_XATTR, or -1 if missing or invalid. Linux 3.7. */
 static int64_t adopted_until(int kill_fd)
 {
 	char text[20];
@@ -127,8 +128,8 @@ static int64_t adopted_until(int kill_fd)
 }
 
 /*
- * Whether a next master has given more time to a domain whose own is dead. Where that one could not
- * write it, what is there is not to be believed.
+ * Return whether a new master has extended or cleared the domain's deadline since our master died.
+ * The attribute is trusted only if our master was able to keep it up to date.
  */
 static int is_adopted(const struct guard *guard, struct domain *domain, int64_t now)
 {
@@ -163,8 +164,8 @@ static void expire(struct guard *guard)
 }
 
 /*
- * `kill_fd` is ours. -1: to renew, or there was no descriptor left to receive it with; what is not
- * guarded is told to who adds it.
+ * Add or renew a domain, taking ownership of `kill_fd`. It is -1 for a renewal, or if the
+ * descriptor limit prevented its receipt. A failed ADD is answered with FULL.
  */
 static void add(struct guard *guard, const struct lowsuper_guard_msg *message, int kill_fd)
 {
@@ -186,7 +187,7 @@ static void add(struct guard *guard, const struct lowsuper_guard_msg *message, i
 	*domain = (struct domain){
 		.id = message->id,
 		.flags = message->flags,
-		/* A time before the start of the clock is in the past like any other. */
+		/* Treat a negative deadline as already expired. */
 		.deadline_ns = message->deadline_ns < 0 ? 1 : message->deadline_ns,
 		.kill_fd = kill_fd,
 	};
@@ -214,7 +215,7 @@ static void obey(struct guard *guard, const struct lowsuper_guard_msg *message, 
 	}
 }
 
-/* Whether there was a message. */
+/* Handle one control message. Returns whether a message was received. */
 static int read_control(struct guard *guard)
 {
 	struct lowsuper_guard_msg message;
@@ -225,15 +226,13 @@ static int read_control(struct guard *guard)
 		obey(guard, &message, passed_fd);
 	else if (passed_fd >= 0)
 		close(passed_fd);
-	/* The other end is gone: if the master died, its pidfd says so as well. */
+	/* The socket was closed. The master's exit is detected separately, through its pidfd. */
 	if (size == 0 || (size < 0 && size != -EAGAIN))
 		guard->control.fd = -1;
 	return size > 0;
 }
 
-/*
- * Race: the deadline is here, and so is a later one that we have not read yet. It was sent in time.
- */
+/* Read the queued messages first: a renewal may have been sent just before the deadline. */
 static void deadline_comes(struct guard *guard)
 {
 	while (guard->control.fd >= 0 && read_control(guard))
@@ -241,7 +240,7 @@ static void deadline_comes(struct guard *guard)
 	expire(guard);
 }
 
-/* Whether cgroup.events says "populated 1", which is its first line since there is cgroup v2. */
+/* Return whether cgroup.events has "populated 1", which has always been its first line. */
 static int is_populated(int events_fd)
 {
 	static const char yes[] = "populated 1";
@@ -255,7 +254,7 @@ static int is_populated(int events_fd)
 	return 1;
 }
 
-/* Whether a process is in the cgroup of this directory, or below it. */
+/* Return whether a cgroup or any of its descendants contains a process. */
 static int is_live(int dir_fd)
 {
 	const int fd = openat(dir_fd, "cgroup.events", O_RDONLY | O_CLOEXEC);
@@ -267,8 +266,8 @@ static int is_live(int dir_fd)
 }
 
 /*
- * Remove the cgroups below `dir_fd`, which it closes. What is not empty stays, with all below it:
- * a daemon that lives may have made itself cgroups that it has no use for yet.
+ * Remove the empty cgroups below `dir_fd`, and close `dir_fd`. A populated cgroup keeps its whole
+ * subtree, because a running daemon may have created cgroups for later use.
  */
 static void remove_below(int dir_fd, int depth)
 {
@@ -300,7 +299,7 @@ static void remove_below(int dir_fd, int depth)
 	close(dir_fd);
 }
 
-/* Whether there is a cgroup below `parent_fd` besides the instance's. */
+/* Return whether the instance's cgroup has sibling cgroups. */
 static int has_others(const struct guard *guard)
 {
 	char buffer[2048] __attribute__((aligned(8)));
@@ -322,7 +321,7 @@ static int has_others(const struct guard *guard)
 	return others > 1;
 }
 
-/* Switch off the controllers for the children of a cgroup. */
+/* Disable all controllers in a cgroup.subtree_control file. */
 static void disable_controllers(int dir_fd, const char *path)
 {
 	char names[512];
@@ -337,7 +336,7 @@ static void disable_controllers(int dir_fd, const char *path)
 				word[length++] = names[i];
 			continue;
 		}
-		/* EBUSY: somebody below passes it on. */
+		/* EBUSY: a child cgroup still enables this controller for its own children. */
 		if (length > 1 && write(fd, word, length) < 0)
 			errno = 0;
 		length = 1;
@@ -398,10 +397,10 @@ static void remove_cgroups(struct guard *guard)
 	if (smart_fd >= 0)
 		close(smart_fd);
 	/*
-	 * We may live in the master's leaf, which then is not empty. The directory above may not
-	 * hold processes (EBUSY) while its children have controllers: the master had enabled them
-	 * for limits, and left it. A smart daemon keeps its limits; the leaf stays then, as where
-	 * others have controllers there, and the next master removes it.
+	 * The guard may be in the master's leaf cgroup and must leave it before removing it. Moving
+	 * to the parent fails with EBUSY while the controllers that the master enabled for limits
+	 * are active. If a smart daemon or a sibling cgroup still needs them, the leaf remains and
+	 * the next master removes it.
 	 */
 	enter_error = enter_parent(guard);
 	if (enter_error == EBUSY && !smart_lives) {
@@ -422,8 +421,8 @@ static void remove_cgroups(struct guard *guard)
 }
 
 /*
- * Race: a helper that the master had just cloned puts itself into its leaf after the kill. It ends
- * by itself, since it looks whether the master lives; the rounds are for what looks away.
+ * Race: a newly cloned helper may join its cgroup after the kill. It normally notices that the
+ * master is dead and exits; the kill is repeated in case it does not.
  */
 static void empty_dumb(struct guard *guard)
 {
@@ -436,7 +435,7 @@ static void empty_dumb(struct guard *guard)
 
 static void master_is_gone(struct guard *guard)
 {
-	/* What it said last still counts. It says no more, so this ends. */
+	/* Handle the master's last messages. No more can arrive, so the loop terminates. */
 	while (guard->control.fd >= 0 && read_control(guard))
 		;
 	guard->master.fd = -1;
@@ -448,14 +447,16 @@ static void master_is_gone(struct guard *guard)
 			continue;
 		if (!(domain->flags & LOWSUPER_GUARD_SURVIVES))
 			kill_cgroup(domain->kill_fd);
-		/* One that survives is bound by its deadline still, if it has one. */
+		/* A surviving domain remains subject to its deadline. */
 		if (!(domain->flags & LOWSUPER_GUARD_SURVIVES) || !domain->deadline_ns)
 			drop(domain);
 	}
 	arm(guard);
 	empty_dumb(guard);
 	remove_cgroups(guard);
-	/* With the directory goes the lock of the instance, for which a next master may wait. */
+	/*
+	 * Closing the directory releases the instance lock, which a new master may be waiting for.
+	 */
 	close(guard->instance_fd);
 	close(guard->parent_fd);
 	close(guard->kill_fd);
@@ -487,11 +488,11 @@ static void set_up(struct task *task, struct guard *guard)
 
 	prctl(PR_SET_NAME, "lowsuper-guard", 0, 0, 0);
 	continue_on_input(task->head.channel_fd);
-	/* Of its own session: what is sent to the master's terminal or group is not for the guard. */
+	/* A new session avoids signals sent to the master's terminal or process group. */
 	if (setsid() < 0 || chdir("/"))
 		task_fail(task, LOWSUPER_STEP_SETSID, errno, 0);
 	fd = open("/proc/self/oom_score_adj", O_WRONLY | O_CLOEXEC);
-	/* Where it is not permitted it is as likely to be chosen as others of its (small) size. */
+	/* Best effort: the guard is small, so the OOM killer is unlikely to select it anyway. */
 	if (fd >= 0 && write(fd, "-1000", 5) < 0)
 		errno = 0;
 	if (fd >= 0)
@@ -533,6 +534,6 @@ void guard_run(struct task *task)
 		if (polled[2].revents)
 			master_is_gone(&guard);
 	}
-	/* The leaf of a domain that had to wait for its deadline is left to the next master. */
+	/* The next master removes the cgroups of domains that ran until their deadline. */
 	_exit(0);
 }

@@ -1,14 +1,13 @@
 /*
- * The process between the master and a daemon: starts the daemon, tells the master its pidfd and
- * its raw exit status, takes commands, reaps, and leaves when its domain is empty. What "everyone
- * in the domain" means is the role's: a pid namespace (nsinit.c) or a subtree (shim.c).
+ * A keeper is an intermediate process between the master and one daemon. It forks the daemon,
+ * reports its pidfd and wait status, executes the master's commands, reaps orphans, and exits when
+ * the kill domain is empty. The domain is a PID namespace (nsinit.c) or a process subtree (shim.c).
  *
- * All signals have been blocked since before this process existed, so none is lost and none can
- * end it but SIGKILL.
+ * The keeper starts with all signals blocked, so none is lost and only SIGKILL can terminate it.
  *
- * It dies with the master until it is told to survive. Then it outlives the master, and without a
- * channel it is an orphan, of which a later master has a pidfd only: so an orphan takes signals
- * for commands. A deadline that it was given holds on, whatever becomes of the master.
+ * It dies with the master unless it has received SURVIVE. A later master has only a pidfd for an
+ * orphaned keeper, so an orphan accepts signals as commands. A fence deadline is enforced whether
+ * or not the master is alive.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -30,15 +29,15 @@
 
 struct kept {
 	const struct keeper *keeper;
-	pid_t daemon;			/* 0: reaped, its number may belong to another process */
-	int status;			/* raw wait status, once it is reaped */
-	int asked;			/* the signal that it was sent last, or 0 */
+	pid_t daemon;			/* 0 once reaped, because the PID may be reused */
+	int status;			/* raw wait status of the reaped daemon */
+	int asked;			/* last signal sent to the daemon, or 0 */
 	int killing;
-	int dies;			/* with the master */
+	int dies;
 	struct pollfd signals;
 	struct pollfd channel;
 	struct pollfd master;
-	struct pollfd fence;		/* a timer; fd -1: there was no deadline yet */
+	struct pollfd fence;		/* deadline timer; fd is -1 until first needed */
 };
 
 static void tell(const struct kept *kept, struct lowsuper_message message, int pass_fd)
@@ -59,7 +58,7 @@ static void start_daemon(struct task *task, struct kept *kept)
 		task->parent = self;
 		child_run(task);
 	}
-	/* It cannot be another process of that number: nobody but we can reap it. */
+	/* The PID cannot have been reused, because only this process can reap the daemon. */
 	pidfd = sys_pidfd_open(kept->daemon);
 	tell(kept, (struct lowsuper_message){ .op = LOWSUPER_STARTED }, pidfd);
 }
@@ -75,14 +74,14 @@ static void reap(struct kept *kept)
 	int status, left;
 	pid_t pid;
 
-	/* __WALL: children made with another exit signal than SIGCHLD too. */
+	/* __WALL includes children whose exit signal is not SIGCHLD. */
 	while ((pid = waitpid(-1, &status, WNOHANG | __WALL)) > 0) {
 		if (pid == kept->daemon) {
 			kept->daemon = 0;
 			kept->status = status;
 		}
 	}
-	/* What the daemon left behind has been ours since it died, so this is the whole truth. */
+	/* The daemon's orphans are reparented to us, so ECHILD means that the domain is empty. */
 	left = !(pid < 0 && errno == ECHILD);
 	if (daemon && !kept->daemon)
 		tell(kept,
@@ -92,7 +91,7 @@ static void reap(struct kept *kept)
 		     -1);
 	if (!left)
 		leave(kept);
-	/* Those whose parent we reaped are our children now. */
+	/* The children of the reaped processes have now been reparented to us. */
 	if (kept->killing)
 		kept->keeper->kill_all();
 }
@@ -104,8 +103,8 @@ static void kill_domain(struct kept *kept)
 }
 
 /*
- * To the daemon's process group, as uWSGI does, and to the daemon, if it left the group or has not
- * made it yet. Not once it is reaped: both numbers may belong to others then.
+ * Signal the daemon's process group, as uWSGI does. Signal the daemon separately if it has left
+ * that group or not yet created it. Do nothing once it is reaped, since its PID may be reused.
  */
 static void signal_daemon(struct kept *kept, int signo)
 {
@@ -117,8 +116,9 @@ static void signal_daemon(struct kept *kept, int signo)
 }
 
 /*
- * The daemon's own parent-death signal stays: it is about us. What came from the master is let go
- * of, so that nothing waits for our end of its standard error.
+ * Stop dying with the master. The daemon's parent-death signal refers to the keeper and remains
+ * set. Close the inherited standard error so that its reader gets end of file when the master
+ * exits.
  */
 static void survive(struct kept *kept)
 {
@@ -136,8 +136,8 @@ static void survive(struct kept *kept)
 }
 
 /*
- * Take a deadline; 0: there is none any more. The timer is made for the first one, since few
- * daemons have any; without a timer there is nothing that would keep to it.
+ * Set the fence deadline, or clear it if `until_ns` is 0. Few daemons have one, so the timer is
+ * created on first use. Returns -1 if the deadline cannot be enforced.
  */
 static int set_fence(struct kept *kept, int64_t until_ns)
 {
@@ -148,7 +148,7 @@ static int set_fence(struct kept *kept, int64_t until_ns)
 	return arm_timer(kept->fence.fd, until_ns);
 }
 
-/* The kernel prefers to kill us no more, for what is below us would go on without us. */
+/* Protect the keeper from the OOM killer and from delays, so that it can enforce a deadline. */
 static void hold_on(void)
 {
 	const int fd = open("/proc/self/oom_score_adj", O_WRONLY | O_CLOEXEC);
@@ -194,7 +194,7 @@ static void close_channel(struct kept *kept)
 		kill_domain(kept);
 }
 
-/* Whether there was a message. */
+/* Handle one message from the master. Returns whether a message was received. */
 static int read_channel(struct kept *kept)
 {
 	struct lowsuper_message message;
@@ -210,9 +210,7 @@ static int read_channel(struct kept *kept)
 	return size > 0;
 }
 
-/*
- * Race: the deadline is here, and so is a later one that we have not read yet. It was sent in time.
- */
+/* Read the queued messages first: a renewal may have been sent just before the deadline. */
 static void fence_falls(struct kept *kept)
 {
 	uint64_t times;
@@ -223,7 +221,7 @@ static void fence_falls(struct kept *kept)
 		kill_domain(kept);
 }
 
-/* What it said last still counts, and it says no more: it may have told us to survive. */
+/* Read the queued messages first: the master may have sent SURVIVE just before it exited. */
 static void master_is_gone(struct kept *kept)
 {
 	while (kept->channel.fd >= 0 && read_channel(kept))
@@ -236,8 +234,8 @@ static void master_is_gone(struct kept *kept)
 }
 
 /*
- * Race: who sends the signal may have closed the channel just before, or have seen its holder
- * end, and we have not come to that yet. So this reads the channel to its end.
+ * Race: the channel may have been closed just before a signal was sent, and we may not have noticed
+ * yet. Drain the channel before deciding.
  */
 static int is_orphan(struct kept *kept)
 {
@@ -247,9 +245,9 @@ static int is_orphan(struct kept *kept)
 }
 
 /*
- * The init of a namespace passes on what comes from outside, where the sender's pid is 0 (see
- * pid_namespaces(7)), for as long as its daemon lives. Besides, an orphan takes SIGTERM for
- * SIGNAL_ALL and SIGQUIT for KILL.
+ * While the daemon is alive, nsinit forwards the signals sent from outside its namespace, whose
+ * sender PID is 0 (see pid_namespaces(7)). Otherwise an orphaned keeper treats SIGTERM as
+ * SIGNAL_ALL and SIGQUIT as KILL.
  */
 static void take_signal(struct kept *kept, const struct signalfd_siginfo *info)
 {
@@ -258,7 +256,7 @@ static void take_signal(struct kept *kept, const struct signalfd_siginfo *info)
 		return;
 	if (info->ssi_signo == SIGCHLD || (kept->keeper->forwards && info->ssi_pid))
 		return;
-	reap(kept); /* a signal to a daemon that is a zombie already would be lost */
+	reap(kept); /* a signal forwarded to a zombie would be lost */
 	if (kept->keeper->forwards && kept->daemon)
 		kill(kept->daemon, (int)info->ssi_signo);
 	else if (info->ssi_signo == SIGTERM && is_orphan(kept))
@@ -273,7 +271,9 @@ static void read_signals(struct kept *kept)
 
 	while (read(kept->signals.fd, &info, sizeof info) == (ssize_t)sizeof info)
 		take_signal(kept, &info);
-	/* Always: standard signals do not queue, one SIGCHLD may stand for many. */
+	/*
+	 * Always reap: standard signals are not queued, so one SIGCHLD may cover several children.
+	 */
 	reap(kept);
 }
 
@@ -283,14 +283,17 @@ static void set_up(struct task *task, struct kept *kept)
 	sigset_t set;
 
 	prctl(PR_SET_NAME, kept->keeper->name, 0, 0, 0);
-	/* Out of the master's group: a ^C at its terminal would come here too, with si_pid 0. */
+	/* Leave the master's process group, or a ^C (si_pid 0) would be forwarded to the daemon. */
 	setsid();
 	if (chdir("/"))
-		return; /* it only keeps a file system busy */
+		return; /* the chdir only avoids keeping a file system busy */
 	if (kept->keeper->forwards) {
 		fill_signal_set(&set);
 	} else {
-		/* From the start, so that none that came before waits until it would be obeyed. */
+		/*
+		 * Consume these from the start, so that a stale one does not act as a command
+		 * later.
+		 */
 		sigemptyset(&set);
 		sigaddset(&set, SIGCHLD);
 		sigaddset(&set, SIGTERM);
@@ -304,7 +307,7 @@ static void set_up(struct task *task, struct kept *kept)
 	fds[2] = kept->signals.fd;
 	fds[3] = STDERR_FILENO;
 	fds[4] = kept->fence.fd;
-	/* With the rest goes the error pipe, which must end when the daemon execs. */
+	/* This also closes the error pipe, which must reach end of file when the daemon execs. */
 	keep_fds(fds, 5);
 	if (kept->fence.fd >= 0)
 		hold_on();
@@ -321,7 +324,7 @@ void keeper_run(struct task *task, const struct keeper *keeper)
 	};
 
 	kept.master = (struct pollfd){ .fd = kept.dies ? task->head.master_fd : -1, .events = POLLIN };
-	/* Before the daemon is there: it is fenced from its first instruction on. */
+	/* Arm the fence before the fork, so that the daemon never runs without it. */
 	if (task->head.fence_ns && boot_ns() >= task->head.fence_ns)
 		task_fail(task, LOWSUPER_STEP_FENCE, ETIME, 0);
 	if (set_fence(&kept, task->head.fence_ns))
@@ -330,7 +333,7 @@ void keeper_run(struct task *task, const struct keeper *keeper)
 	set_up(task, &kept);
 	for (;;) {
 		struct pollfd polled[] = { kept.signals, kept.channel, kept.master, kept.fence };
-		/* While killing look again now and then, should a list of children have been short. */
+		/* While killing, retry periodically in case a list of children was incomplete. */
 		const int ready = poll(polled, 4, kept.killing ? 50 : -1);
 
 		if (ready < 0)

@@ -1,8 +1,8 @@
 /*
- * The init of a daemon's own pid namespace. A daemon as a bare pid 1 would ignore every signal
- * that it has no handler for, SIGTERM included, and would have to reap. When this process ends
- * the kernel kills what is left in the namespace: nothing gets out. See pid_namespaces(7).
- * It needs no /proc.
+ * PID 1 of a daemon's private PID namespace. If the daemon itself were PID 1, it would have to reap
+ * orphans and would ignore every signal without a handler, including SIGTERM. When this process
+ * exits, the kernel kills all other processes in the namespace. /proc is not required. See
+ * pid_namespaces(7).
  */
 #define _GNU_SOURCE
 #include <signal.h>
@@ -11,7 +11,7 @@
 #include "helper/helper.h"
 #include "protocol/plan.h"
 
-/* -1 is everyone in the namespace but its init. */
+/* kill(-1) signals every process in the namespace except PID 1. */
 static void kill_all(void)
 {
 	kill(-1, SIGKILL);
@@ -32,8 +32,8 @@ void nsinit_run(struct task *task)
 	};
 
 	/*
-	 * SIGKILL from an ancestor namespace reaches an init too. Race: a master that died before
-	 * this is found by the first poll of its pidfd. fork() does not hand the setting on.
+	 * SIGKILL from an ancestor namespace terminates even PID 1. If the master has already died,
+	 * the first poll of its pidfd detects that. The daemon does not inherit this setting.
 	 */
 	if (task->plan->flags & LOWSUPER_DIES_WITH_MASTER)
 		prctl(PR_SET_PDEATHSIG, SIGKILL, 0, 0, 0);

@@ -1,7 +1,7 @@
 /*
- * The subreaper of one daemon, where there is neither a pid namespace nor cgroup v2: orphans of
- * the daemon become our children, so everything that it started is below us until it ends.
- * See PR_SET_CHILD_SUBREAPER(2const).
+ * A per-daemon subreaper, used when neither PID namespaces nor cgroup v2 are available. The
+ * daemon's orphans are reparented to the shim, so all of its processes remain descendants of the
+ * shim. See PR_SET_CHILD_SUBREAPER(2const).
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -20,9 +20,10 @@ void shim_run(struct task *task)
 	};
 
 	/*
-	 * Before the daemon exists. No parent-death signal here: SIGKILL would leave nobody to
-	 * sweep, so the pidfd of the master is watched. Who kills us kills the daemon's first
-	 * process, by the parent-death signal of that, and what else is below us goes to init.
+	 * Become a subreaper before the fork. The shim polls the master's pidfd, because a
+	 * parent-death SIGKILL would prevent it from killing its descendants. If the shim itself is
+	 * killed, the daemon's main process dies by its parent-death signal and the other
+	 * descendants are reparented.
 	 */
 	if (prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0))
 		task_fail(task, LOWSUPER_STEP_FORK, errno, 2);

@@ -1,14 +1,13 @@
 /*
- * The log process: moves the output of daemons from FIFOs into files that it rotates at line ends,
- * or into rings in memory. It outlives the master, and the next one connects to it.
+ * The logger process copies daemon output from FIFOs to rotated files or ring buffers (stream.c).
+ * It outlives the master, and the next master reconnects to it. It receives every directory as a
+ * descriptor and resolves no paths.
  *
- * It gets every directory as a descriptor and walks no path. stream.c has what is done with bytes.
+ * The logger holds a flock on its directory; see log/process.py. It removes that directory and
+ * exits when no master is connected and no FIFO has a writer.
  *
- * It ends when no master is connected and nobody has any of the FIFOs open for writing; then its
- * directory goes, too. Until then it holds a flock on it: see log/process.py.
- *
- * Its plan: fds[0] the directory with the FIFOs, locked; fds[1] the one above; fds[2] a listening
- * socket; programs[0] the name of the first in the second, programs[1] that of the socket.
+ * In the plan, fds[0] is the locked FIFO directory, fds[1] its parent and fds[2] a listening
+ * socket. programs[0] is the name of the directory and programs[1] the name of the socket.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -60,9 +59,9 @@ static void reopen_all(const struct stat *moved)
 }
 
 /*
- * Let a daemon be this far ahead of us, or as far as there is room. Our pipes count as the user's,
- * and when his share is used up all others get small ones: see /proc/sys/fs/pipe-user-pages-soft
- * in proc(5). So ours never take more than half of it.
+ * Resize a stream's FIFO to `bytes`, or less if the budget requires it. Once a user exceeds
+ * pipe-user-pages-soft, all of that user's new pipes are small, so the logger uses at most half of
+ * that quota. See pipe(7).
  */
 static void size_pipe(const struct logger *logger, struct stream *stream, int bytes)
 {
@@ -74,7 +73,7 @@ static void size_pipe(const struct logger *logger, struct stream *stream, int by
 			room -= streams[i].pipe_bytes;
 	while (bytes > room && bytes > PIPE_LEAST)
 		bytes /= 4;
-	/* EBUSY: more than that waits in it. What cannot be had is as good as before. */
+	/* On failure the old size remains. EBUSY: the pipe holds more data than the new size. */
 	size = fcntl(stream->fifo_fd, F_SETPIPE_SZ, bytes);
 	stream->pipe_bytes = size > 0 ? size : fcntl(stream->fifo_fd, F_GETPIPE_SZ);
 	stream->busy = 0;
@@ -84,7 +83,7 @@ static void clear(const struct logger *logger, struct stream *stream)
 {
 	char name[LOWSUPER_LOG_NAME_SIZE + 8];
 
-	/* Only what has been here since it was added: a change replaces the descriptors. */
+	/* An updated stream keeps these files, so remove them only when the stream is freed. */
 	join_text(name, stream->is.name, ".fifo", -1);
 	unlinkat(logger->dir_fd, name, 0);
 	join_text(name, stream->is.name, ".ring", -1);
@@ -144,7 +143,7 @@ static struct stream *make(struct logger *logger)
 	return NULL;
 }
 
-/* Earliest age that is reached. With TFD_TIMER_CANCEL_ON_SET a clock that is set wakes us too. */
+/* Arm the timer for the next age-based rotation. A change of the clock also wakes the logger. */
 static void arm(struct logger *logger)
 {
 	struct itimerspec at = { .it_value = { 0 } };
@@ -185,7 +184,7 @@ static void look_at_ages(struct logger *logger)
 	}
 }
 
-/* With two descriptors: the FIFO's reading end, and the directory or the ring's file. */
+/* Add or update a stream. fds[0] is the FIFO; fds[1] is the log directory or the ring's file. */
 static void add(struct logger *logger, const struct lowsuper_log_msg *message, const int *fds)
 {
 	struct stream *stream = find(logger, message->name);
@@ -203,7 +202,7 @@ static void add(struct logger *logger, const struct lowsuper_log_msg *message, c
 		return;
 	}
 	if (stream->is.op) {
-		/* The rest of what the old one has goes where it belongs. */
+		/* Write the pending output to the old destination first. */
 		while (turns++ < 4 && stream_drain(logger, stream))
 			;
 		before = *stream;
@@ -251,7 +250,7 @@ static void obey(struct logger *logger, const struct lowsuper_log_msg *message, 
 		add(logger, message, fds);
 		return;
 	case LOWSUPER_LOG_SETTLED:
-		/* Whom this master has not added belonged to the one before. */
+		/* Streams that this master has not added are left over from the previous one. */
 		logger->rests = 0;
 		for (int i = 0; i < logger->count; i++)
 			ready[i] = streams[i].is.op != 0;
@@ -281,7 +280,7 @@ static void obey(struct logger *logger, const struct lowsuper_log_msg *message, 
 			close(fds[i]);
 }
 
-/* The master. */
+/* Communication with the master. */
 
 /* An exiting master shuts down its side of the socket, and reads until this side is closed. */
 static void master_is_gone(struct logger *logger)
@@ -300,7 +299,7 @@ static void master_is_gone(struct logger *logger)
 	}
 }
 
-/* One message, and up to two descriptors; 0 at its end, else < 0 when none waits. */
+/* Receive a message and up to two descriptors. Returns its size, 0 at end of file, or -EAGAIN. */
 static ssize_t receive(const struct logger *logger, struct lowsuper_log_msg *message, int *fds)
 {
 	union {
@@ -332,7 +331,7 @@ static void read_control(struct logger *logger)
 	ssize_t size;
 
 	while ((size = receive(logger, &message, fds)) == sizeof message) {
-		/* It is our own master, but what is cut off must not be read on. */
+		/* The master is trusted, but a truncated name may lack its NUL byte. */
 		message.name[sizeof message.name - 1] = message.file[sizeof message.file - 1] =
 			message.backup[sizeof message.backup - 1] = '\0';
 		obey(logger, &message, fds);
@@ -351,7 +350,7 @@ static void greet(struct logger *logger, int fd)
 	stream_tell(logger, LOWSUPER_LOG_READY, NULL, 0, 0);
 }
 
-/* The next master. The directory is root's alone (or ours), and yet: see SO_PEERCRED, unix(7). */
+/* Accept a new master. The directory is private, but check SO_PEERCRED as a second defence. */
 static void meet(struct logger *logger)
 {
 	const int fd = accept4(logger->listen_fd, NULL, NULL, SOCK_CLOEXEC | SOCK_NONBLOCK);
@@ -362,7 +361,7 @@ static void meet(struct logger *logger)
 	if (fd < 0)
 		return;
 	if (logger->control_fd >= 0)
-		read_control(logger); /* it may have ended just now */
+		read_control(logger); /* the previous master may have just exited */
 	if (logger->control_fd >= 0 || getresuid(&real, &effective, &saved) ||
 	    getsockopt(fd, SOL_SOCKET, SO_PEERCRED, &peer, &size) ||
 	    (peer.uid && peer.uid != effective)) {
@@ -372,7 +371,7 @@ static void meet(struct logger *logger)
 	greet(logger, fd);
 }
 
-/* The process. */
+/* Setup and main loop. */
 
 static void set_up(struct task *task, struct logger *logger)
 {
@@ -385,10 +384,10 @@ static void set_up(struct task *task, struct logger *logger)
 		task_fail(task, LOWSUPER_STEP_SETSID, errno, 0);
 	fd = open("/proc/self/oom_score_adj", O_WRONLY | O_CLOEXEC);
 	if (fd >= 0 && write(fd, "-900", 4) < 0)
-		errno = 0; /* without the right it is as likely to be chosen as others */
-	/* Not even 2: who waits for the end of the master's output must not wait for ours. */
+		errno = 0; /* best effort; requires CAP_SYS_RESOURCE */
+	/* Close standard error too, so that its reader gets end of file when the master exits. */
 	keep_fds(fds, sizeof fds / sizeof *fds);
-	/* To make files in directories of others, and to rename them and set their mode there. */
+	/* These are needed to create, rename and chmod files in other users' directories. */
 	drop_rights(1u << CAP_DAC_OVERRIDE | 1u << CAP_FOWNER);
 	logger->timer_fd = timerfd_create(CLOCK_REALTIME, TFD_CLOEXEC | TFD_NONBLOCK);
 	logger->epoll_fd = epoll_create1(EPOLL_CLOEXEC);
@@ -409,7 +408,7 @@ static int has_streams(const struct logger *logger)
 	return 0;
 }
 
-/* What is ready; returns how long to sleep after it, in ms, or -1. */
+/* Drain the ready streams. Returns the next epoll timeout in milliseconds, or -1. */
 static int work(struct logger *logger)
 {
 	int rest = -1;
@@ -475,7 +474,7 @@ void logger_run(struct task *task)
 			retry(&logger);
 		rest = work(&logger);
 	}
-	/* Who connects from here on finds the lock free once we are gone. */
+	/* A master that connects from now on can take the lock as soon as this process exits. */
 	unlinkat(logger.dir_fd, logger.socket, 0);
 	unlinkat(logger.parent_fd, logger.name, AT_REMOVEDIR);
 	_exit(0);

@@ -1,7 +1,4 @@
-/*
- * The log process: what logger.c, which talks to the master, and stream.c, which moves the bytes,
- * know of each other.
- */
+/* Declarations shared by logger.c (control and main loop) and stream.c (copying and rotation). */
 #ifndef LOWSUPER_LOGGER_H
 #define LOWSUPER_LOGGER_H
 
@@ -14,53 +11,53 @@
 
 enum due { DUE_NOTHING, DUE_ROTATE, DUE_REOPEN };
 struct stream {
-	struct lowsuper_log_msg is;	/* as it was added; op 0: this entry is free */
-	int wanted;			/* by the master */
-	int gone;			/* nobody writes */
+	struct lowsuper_log_msg is;	/* the ADD message; op is 0 if this entry is free */
+	int wanted;			/* the connected master uses this stream */
+	int gone;			/* the FIFO has no writers */
 	int fifo_fd, dir_fd, file_fd;
-	enum due due;			/* at the next line end */
-	uint64_t size, limit;		/* of the file; at `limit` it is rotated */
-	uint64_t line;			/* bytes of the daemon's last line, which has no end yet */
-	int64_t born_ns;		/* CLOCK_REALTIME */
-	int err;			/* why lines are dropped; 0: they are not */
-	int torn;			/* the next byte is within a line that is dropped */
-	uint64_t lost;			/* lines dropped, which the file does not say yet */
+	enum due due;			/* action to take at the next line boundary */
+	uint64_t size, limit;		/* current file size, and size that triggers rotation */
+	uint64_t line;			/* length of the unterminated last line */
+	int64_t born_ns;		/* creation time of the file, CLOCK_REALTIME */
+	int err;			/* errno while lines are being dropped, otherwise 0 */
+	int torn;			/* the rest of the current line must be dropped */
+	uint64_t lost;			/* dropped lines not yet reported in the file */
 	struct lowsuper_ring *ring;
 	int follows;
-	int pipe_bytes;			/* that the daemon can be ahead of us */
-	int busy;			/* and that it makes use of */
+	int pipe_bytes;			/* capacity of the FIFO */
+	int busy;			/* the last read filled the buffer, so grow the FIFO */
 };
 
 struct logger {
 	int dir_fd, parent_fd, listen_fd, control_fd, timer_fd, epoll_fd;
-	int pipes_most;			/* bytes of all FIFOs together */
+	int pipes_most;			/* limit for the total capacity of all FIFOs, in bytes */
 	const char *name, *socket;
-	int64_t armed;			/* the time that the timer is set to; 0: none */
-	int rests;			/* all who are not added again by this master stay as well */
-	int count;			/* of entries ever used */
+	int64_t armed;			/* expiry time of the timer, or 0 */
+	int rests;			/* keep all streams until the master sends SETTLED */
+	int count;			/* highest stream index ever used, plus one */
 	void (*on_rotated)(const struct stat *moved);
 };
 
-/* CLOCK_REALTIME. */
+/* Return CLOCK_REALTIME in nanoseconds. */
 int64_t stream_now(void);
 
-/* To the master, if there is one; what does not fit into its socket is not told. */
+/* Send a message to the master, if connected. The message is dropped if the socket is full. */
 void stream_tell(const struct logger *logger, int op, const struct stream *stream, int err,
 		 uint64_t value);
 
-/* Open its file (again); 0 or an errno. */
+/* Open or reopen the stream's log file. Returns 0 or an errno value. */
 int stream_open(struct stream *stream);
 
-/* Drop lines from now on, because of `err`. */
+/* Start dropping lines after the error `err`, and notify the master. */
 void stream_fail(const struct logger *logger, struct stream *stream, int err);
 
 /*
- * Write again, and first how many lines are missing; only between two lines of the daemon's.
- * Returns whether it can be written.
+ * Try to resume writing, starting with the number of dropped lines. Call this only at a line
+ * boundary. Returns whether the file is writable again.
  */
 int stream_resume(const struct logger *logger, struct stream *stream);
 
-/* Take what a stream has for us, but not all at once; returns whether there may be more. */
+/* Copy a limited amount of the stream's pending output. Returns whether more may remain. */
 int stream_drain(const struct logger *logger, struct stream *stream);
 
 #endif

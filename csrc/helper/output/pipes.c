@@ -5,7 +5,7 @@
 
 #include "helper/helper.h"
 
-#define PIPE_PAGES 16384		/* of a user, where the kernel does not say */
+#define PIPE_PAGES 16384		/* the kernel's default per-user quota */
 #define PAGE 4096
 
 int find_pipes_most(void)

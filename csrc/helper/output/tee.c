@@ -1,14 +1,15 @@
 /*
- * The tee: what plain daemons write goes on to the master's own output, and the last of it stays in
- * memory that the master can read. One process for all daemons of a master; it ends with them.
+ * The tee process forwards the output of plain daemons to the master's standard output and error,
+ * and keeps the most recent output in shared memory. One tee serves all daemons of a master and
+ * exits after them.
  *
- * Each daemon has a ring, in which its lines also wait for the output. Only when that is full of
- * what nobody takes does the daemon have to wait, as it would if it wrote there itself. Whole lines
- * go on at once, so that those of two daemons do not mix; the rest of a line a moment later. Where
- * lines have names, and nobody looks at a terminal, a line goes on when it is whole.
+ * Each daemon has a ring buffer, which also queues its unsent output. A daemon blocks only when
+ * that queue is full, as it would when writing directly. Complete lines are forwarded immediately,
+ * so lines of different daemons do not mix. A partial line is forwarded after a short delay, except
+ * on a labelled output that is not a terminal, where it is held until it is complete.
  *
- * Its plan: fds[0] the memory (see struct lowsuper_ring, one after the other; the first two hold
- * what an output has not taken yet), fds[1] and fds[2] the master's standard output and error.
+ * In the plan, fds[0] is the shared memory: an array of rings, of which the first two are staging
+ * buffers for the outputs. fds[1] and fds[2] are the master's standard output and error.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -72,7 +73,7 @@ static void read_control(void)
 
 		if (message.place < 0 || message.place >= self.places || message.output < 0 ||
 		    message.output > 1 || has_fd != (fd >= 0))
-			_exit(127); /* it is our own master */
+			_exit(127); /* only a bug in the master can cause this */
 		obey(&message, fd);
 	}
 	/* ECONNRESET: the master closed with messages unread. Its own may still be queued. */
@@ -85,19 +86,19 @@ static void read_control(void)
 }
 
 /*
- * Tell the master that all which was written before it asked has gone on, so that what it says of a
- * daemon's end comes after the daemon's last words.
+ * Confirm that all output written before the sync request has been forwarded. The master uses this
+ * to log a daemon's exit after that daemon's last output.
  */
 static void answer(void)
 {
-	send_all(INT64_MAX); /* a rest of a line, too, where that need not be whole */
+	send_all(INT64_MAX); /* includes partial lines, where the output allows them */
 	end_lines();
 	self.asked = self.told_open = 0;
 	self.answered = self.question;
 	tell(LOWSUPER_TEE_ANSWER, 0, self.question);
 }
 
-/* The process. */
+/* Setup and main loop. */
 
 static void set_up(struct task *task)
 {
@@ -106,7 +107,7 @@ static void set_up(struct task *task)
 	struct stat status;
 
 	prctl(PR_SET_NAME, "lowsuper-tee", 0, 0, 0);
-	/* A terminal's signals are for the master. */
+	/* A new session avoids signals from the master's terminal. */
 	if (setsid() < 0 || chdir("/"))
 		task_fail(task, LOWSUPER_STEP_SETSID, errno, 0);
 	/* The master has sized the memory to fit the resource limits. */

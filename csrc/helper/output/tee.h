@@ -14,55 +14,57 @@
 #define RING ((uint64_t)LOWSUPER_TEE_BYTES)
 #define PLACE ((uint64_t)LOWSUPER_RING_HEAD + RING)
 #define PIPE_MOST 65536
-#define HOLD_NS 50000000		/* for the rest of a line */
+#define HOLD_NS 50000000		/* delay before a partial line is forwarded */
 #define HOLD_MS 50
-#define DRAIN_NS 30000000000		/* without progress, once the master has exited */
-#define STALLED_MS 1000			/* between checks of that timeout */
+/* timeout for a stalled output after the master has exited */
+#define DRAIN_NS 30000000000
+#define STALLED_MS 1000			/* interval between checks of that timeout */
 #define EVENTS 64
 
 enum event_source { EVENT_CONTROL = 2 * SOURCES_MAX, EVENT_OUTPUT };
 
 struct output {
-	int fd;				/* -1: it is gone */
+	int fd;				/* -1 if closed */
 	int is_terminal;
-	int is_named;			/* not a terminal, and yet its lines have names */
-	struct winsize size;		/* of the terminal */
-	int is_stuck;			/* it will be said when it takes more */
+	int is_named;			/* has line labels and is not a terminal */
+	struct winsize size;		/* window size of the terminal */
+	int is_stuck;			/* waiting for EPOLLOUT */
 	int is_file;
 	int may_block;			/* it could not be reopened with O_NONBLOCK */
 	int next;			/* index in `active` of the source to serve first */
-	int open;			/* whose line has a name and no end yet, or 0 */
-	struct lowsuper_ring *staged;	/* from `sent` to `total`, both below RING */
+	int open;			/* slot whose labelled line is unterminated, or 0 */
+	struct lowsuper_ring *staged;	/* linear buffer; bytes `sent` to `total` are unwritten */
 	struct lowsuper_tee_loss *loss;
 };
 
 struct source {
-	int fds[2];			/* where it writes, for each output; -1: nowhere */
+	int fds[2];			/* read ends of the daemon's stdout and stderr, or -1 */
 	int pipe_bytes[2];
-	int paused;			/* bit n: fds[n] is not watched, for want of room */
-	int output;			/* that its unsent bytes go to */
+	int paused;			/* bit n: fds[n] is not polled until the ring has space */
+	int output;			/* destination of the unsent bytes */
 	int is_used, is_active, is_dropped, is_followed;
-	uint64_t line;			/* what came up to the end of its last whole line */
-	int64_t since;			/* boot_ns(), when the rest of a line began to wait */
-	uint64_t ended;			/* the question before whose answer its daemon has ended */
+	uint64_t line;			/* stream offset after the last complete line */
+	int64_t since;			/* boot_ns() when the partial line started */
+	uint64_t ended;			/* ID of the first sync after the daemon's exit */
 	struct lowsuper_ring *ring;
 	char labels[2][LOWSUPER_TEE_LABEL];
-	int columns[2];			/* that the labels take */
+	int columns[2];			/* display width of each label */
 };
 
 struct tee {
 	int control_fd, epoll_fd, memory_fd;
 	char *memory;
 	int places;			/* rings that fit in the memory */
-	int64_t pipes_left;		/* bytes by which our pipes may grow */
+	int64_t pipes_left;		/* remaining pipe capacity budget, in bytes */
 	struct output outputs[2];
 	struct source sources[SOURCES_MAX];
-	int active[SOURCES_MAX];	/* those with unsent bytes, in the order in which they came */
+	int active[SOURCES_MAX];	/* slots with unsent bytes, in order of arrival */
 	int actives, used;
-	int count;			/* of sources ever used */
-	int has_written;		/* in this iteration of the event loop */
-	int told_open;			/* the master knows that it has to ask before it writes */
-	int asked, rounds;		/* the master waits for what was written before it asked */
+	int count;			/* highest slot ever used, plus one */
+	int has_written;		/* output was written in this event loop iteration */
+	int told_open;			/* the master knows that it must sync before writing */
+	/* rounds: iterations left before the sync is acknowledged */
+	int asked, rounds;
 	uint64_t question, answered;
 };
 

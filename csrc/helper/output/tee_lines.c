@@ -11,7 +11,7 @@ static void stage(struct lowsuper_ring *staged, const char *bytes, size_t size)
 	staged->total += size;
 }
 
-/* A piece of a line with the daemon's name in front; how much of it there was room for. */
+/* Stage at most one line, prefixed with the daemon's label. Returns the bytes consumed. */
 static size_t stage_labelled(struct output *output, int place, const char *bytes, size_t size)
 {
 	const char *label = self.sources[place].labels[output - self.outputs];
@@ -85,8 +85,8 @@ int unread_bytes(int fd)
 }
 
 /*
- * Whether the rest of a line waits until it is whole: nobody looks at it, and nothing waits for it,
- * neither what the daemon writes to the other output nor the end of this process.
+ * Return whether a partial line is held until it is complete. This applies to labelled outputs that
+ * are not terminals, unless it would block the daemon's other stream or the tee's exit.
  */
 int keeps_lines(const struct source *source)
 {
@@ -94,7 +94,7 @@ int keeps_lines(const struct source *source)
 	       !source->paused && self.control_fd >= 0;
 }
 
-/* How far the bytes of a source are to go on by now; all of those whose daemon has ended. */
+/* Return the stream offset up to which the source's output should be forwarded now. */
 static uint64_t due_of(const struct source *source, int64_t now)
 {
 	const struct lowsuper_ring *ring = source->ring;
@@ -133,7 +133,7 @@ void send_to(int index, int64_t now)
 	flush(index);
 }
 
-/* End the lines that have a name and no end: others will write there. */
+/* Terminate any unfinished labelled line, because another process is about to write. */
 void end_lines(void)
 {
 	for (int i = 0; i < 2; i++) {

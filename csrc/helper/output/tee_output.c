@@ -16,8 +16,8 @@
 struct tee self;
 
 /*
- * O_NONBLOCK belongs to the open file, which others share, so a pipe or a terminal is opened once
- * more; a file never blocks for long. See `log/master.py`, which does the same.
+ * O_NONBLOCK would affect every process that shares the open file description, so reopen a pipe or
+ * terminal instead. Regular files do not block for long. log/master.py does the same.
  */
 static int open_output(int fd)
 {
@@ -36,7 +36,7 @@ static int open_output(int fd)
 	return again;
 }
 
-/* What a daemon is told of the size of its own terminal; nothing where it has none. */
+/* Set the window size of a daemon's pseudoterminal, if it has one, allowing for the label. */
 void set_size(const struct source *source, int lane)
 {
 	struct winsize size = self.outputs[lane].size;
@@ -47,7 +47,7 @@ void set_size(const struct source *source, int lane)
 		ioctl(source->fds[lane], TIOCSWINSZ, &size);
 }
 
-/* A change of its size is told to the foreground only, which we are not in. */
+/* Poll the window size, because only the foreground process group receives SIGWINCH. */
 static void look_at_size(int index)
 {
 	struct output *output = &self.outputs[index];
@@ -151,7 +151,7 @@ void report_loss(int index)
 	*loss = (struct lowsuper_tee_loss){ 0 };
 }
 
-/* Write what is staged; returns whether there is room again. What nobody can take is dropped. */
+/* Write the staged bytes, dropping them on an error. Returns 0 if the output would block. */
 int flush(int index)
 {
 	struct output *output = &self.outputs[index];

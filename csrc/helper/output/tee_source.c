@@ -34,7 +34,7 @@ void forget_if_done(int place)
 		return;
 	for (int i = 0; i < 2; i++) {
 		if (self.outputs[i].open == place)
-			self.outputs[i].open = -1; /* no place, and yet not the beginning of a line */
+			self.outputs[i].open = -1; /* still mid-line, but the slot may be reused */
 	}
 	madvise(source->ring, PLACE, MADV_REMOVE);
 	source->is_used = 0;
@@ -54,7 +54,7 @@ static void close_lane(int place, int lane)
 	forget_if_done(place);
 }
 
-/* A daemon that makes use of all its pipe gets a larger one: it has to wait for us less often. */
+/* Enlarge a pipe that the daemon has filled, so that the daemon blocks less often. */
 static void let_grow(struct source *source, int lane)
 {
 	int size = fcntl(source->fds[lane], F_GETPIPE_SZ);
@@ -68,7 +68,7 @@ static void let_grow(struct source *source, int lane)
 	}
 }
 
-/* Straight into the ring. `reserved` says what is being overwritten to whoever reads meanwhile. */
+/* Read directly into the ring. `reserved` tells concurrent readers what is being overwritten. */
 void take(int place, int lane, int64_t now)
 {
 	struct source *source = &self.sources[place];
@@ -79,7 +79,7 @@ void take(int place, int lane, int64_t now)
 
 	if (source->fds[lane] < 0)
 		return;
-	/* What is in the ring goes to one output: that of the other has to be sent first. */
+	/* All unsent bytes in a ring go to one output, so send them before switching streams. */
 	if (!room || (unsent && source->output != lane)) {
 		pause_lane(source, lane);
 		return;
@@ -92,7 +92,7 @@ void take(int place, int lane, int64_t now)
 	__atomic_store_n(&ring->reserved, ring->total, __ATOMIC_SEQ_CST);
 	if (got <= 0) {
 		if (!got || (errno != EAGAIN && errno != EINTR))
-			close_lane(place, lane); /* nobody writes to it any more */
+			close_lane(place, lane); /* all writers have closed the pipe */
 		return;
 	}
 	if (source->line == total)
@@ -115,7 +115,7 @@ void take(int place, int lane, int64_t now)
 	}
 }
 
-/* Send on what is due of all; returns how long to sleep after it, in ms, or -1. */
+/* Forward all output that is due. Returns the next epoll timeout in milliseconds, or -1. */
 int send_all(int64_t now)
 {
 	int count = 0, rest = -1;
@@ -197,7 +197,10 @@ void add_source(const struct lowsuper_tee_msg *message, int fd)
 	if (!source->is_used) {
 		*source = (struct source){ .fds = { -1, -1 }, .is_used = 1 };
 		source->ring = ring_at(message->place);
-		/* There may be lines of another tee, which was killed. A look at it in memory costs a page. */
+		/*
+		 * A killed tee may have left unsent lines. Use pread, because touching the mapping
+		 * would allocate a page.
+		 */
 		if (pread(self.memory_fd, &left, sizeof left, (off_t)((uint64_t)message->place * PLACE)) < 0)
 			left.total = 0;
 		source->line = left.total;

@@ -12,7 +12,7 @@
 #include "protocol/constants.h"
 #include "protocol/plan.h"
 
-/* Move `*fd` to `first` or above, where no target is. */
+/* Duplicate `*fd` to `first` or above, where it cannot collide with a target descriptor. */
 static int move_fd(int *fd, int first)
 {
 	int moved;
@@ -26,7 +26,7 @@ static int move_fd(int *fd, int first)
 	return 0;
 }
 
-/* O_NOCTTY: the leader of a new session would get a terminal that it opens. See open(2). */
+/* O_NOCTTY: a session leader would otherwise acquire a terminal that it opens. See open(2). */
 static int open_path(const char *path, const struct lowsuper_fd *entry, int first)
 {
 	int fd = open(path, entry->flags | O_CLOEXEC | O_NOCTTY, entry->mode);
@@ -40,7 +40,7 @@ static int open_path(const char *path, const struct lowsuper_fd *entry, int firs
 	return moved;
 }
 
-/* As root, alone in this process: what hangs here, on a dead file server, hangs nobody else. */
+/* Open the log file as root. This is done here so that a hung mount cannot block the master. */
 int step_log(struct task *task, int32_t *arg)
 {
 	const struct lowsuper_plan *plan = task->plan;
@@ -60,10 +60,9 @@ int step_log(struct task *task, int32_t *arg)
 }
 
 /*
- * The daemon's descriptors. All sources move above the highest target first, since a source may
- * be another's target; then everything is marked close-on-exec, and dup2 makes the targets without
- * that mark. Nothing is closed: the error pipe must last until the execve.
- * See fcntl(2).
+ * Install the daemon's descriptors. A source may also be a target, so first move all sources above
+ * the highest target. Then mark everything close-on-exec and create the targets with dup2, which
+ * clears that flag. Nothing is closed here, because the error pipe is needed until execve.
  */
 int step_fds(struct task *task, int32_t *arg)
 {
@@ -105,9 +104,9 @@ int step_fds(struct task *task, int32_t *arg)
 }
 
 /*
- * After setsid, whose session has none yet; the 1 takes it away from a session that has it still,
- * as that of a login before. It was opened with O_NONBLOCK, as a serial line without a carrier
- * would keep us waiting otherwise. See TIOCSCTTY(2const), termios(3) on CLOCAL.
+ * Make standard input the controlling terminal of the new session. The argument 1 steals it from
+ * another session, such as an earlier login. Then clear O_NONBLOCK, which kept open() from waiting
+ * for the carrier of a serial line. See TIOCSCTTY(2const) and CLOCAL in termios(3).
  */
 int step_tty(struct task *task, int32_t *arg)
 {

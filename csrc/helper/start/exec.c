@@ -10,10 +10,10 @@
 #include "protocol/plan.h"
 
 /*
- * execve resets handlers but leaves ignored signals ignored, and CPython ignores SIGPIPE. The master
- * says which, since to ask for each or to reset all takes as long as many other steps. The raw
- * call, because glibc's refuses the two signals that it keeps for itself; an action of zeros is
- * the default action in every architecture's layout. See sigaction(2), signal(7).
+ * Reset ignored signals, which execve preserves; CPython ignores SIGPIPE, for example. The master
+ * passes a mask because querying or resetting every signal is slow. The raw system call also
+ * accepts the two signals that glibc reserves. An all-zero struct means SIG_DFL on every
+ * architecture. See sigaction(2) and signal(7).
  */
 int step_signals(struct task *task, int32_t *arg)
 {
@@ -22,7 +22,7 @@ int step_signals(struct task *task, int32_t *arg)
 	for (int signo = 1; signo < _NSIG; signo++) {
 		if (signo == SIGKILL || signo == SIGSTOP)
 			continue;
-		if (signo <= 64 && !(task->head.ignored >> (signo - 1) & 1)) /* MIPS has more */
+		if (signo <= 64 && !(task->head.ignored >> (signo - 1) & 1)) /* MIPS has over 64 */
 			continue;
 		*arg = signo;
 		if (syscall(SYS_rt_sigaction, signo, standard, NULL, _NSIG / 8))
@@ -31,7 +31,7 @@ int step_signals(struct task *task, int32_t *arg)
 	return 0;
 }
 
-/* An ignored signal that is pending is dropped, blocked or not; see sigaction(2). */
+/* Ignoring a signal discards a pending instance, even if it is blocked. See sigaction(2). */
 static void drop_sigpipe(void)
 {
 	/* The handler comes first in every layout of the kernel's struct. */
@@ -42,8 +42,8 @@ static void drop_sigpipe(void)
 }
 
 /*
- * Where the master left room for it: the number that this process has where it is, for
- * sd_watchdog_enabled(3) and sd_listen_fds(3). In a pid namespace nobody but we can know it.
+ * Replace a placeholder in the environment with this process's PID, for sd_watchdog_enabled(3) and
+ * sd_listen_fds(3). The master cannot know the PID in advance.
  */
 static void fill_pid(char **envp, const char *room)
 {
@@ -68,12 +68,11 @@ static void fill_pid(char **envp, const char *room)
 }
 
 /*
- * The programs in order, as execvp(3) does with PATH: what is not there, or may not be executed,
- * is passed over, and EACCES is remembered, since "not found" would then be a lie. A file that the
- * kernel does not know (ENOEXEC) is an error and not a shell script.
+ * Try each candidate path as execvp(3) does: skip missing and non-executable files, and report
+ * EACCES in preference to ENOENT. Unlike in execvp, ENOEXEC does not fall back to the shell.
  *
- * The record with err 0 comes first: end of file after it means that the daemon runs, and end of
- * file without it that this process was killed before.
+ * A record with err 0 is sent first. End of file after that record tells the master that the exec
+ * succeeded; end of file without it means that this process was killed earlier.
  */
 int step_execve(struct task *task, int32_t *arg)
 {
@@ -81,12 +80,12 @@ int step_execve(struct task *task, int32_t *arg)
 	int err = ENOENT;
 
 	if (task_report(task, LOWSUPER_STEP_EXECVE, 0, 0))
-		drop_sigpipe(); /* the master died, and this daemon may live on without it */
+		drop_sigpipe(); /* the master has died, but the daemon may be meant to outlive it */
 	fill_pid(task->envp, "WATCHDOG_PID=0000000000");
 	fill_pid(task->envp, "LISTEN_PID=0000000000");
-	/* All were blocked since stage 1. From here on a signal ends this process as the daemon. */
+	/* Unblock all signals. From here on, a fatal signal counts as the daemon's exit. */
 	syscall(SYS_rt_sigprocmask, SIG_SETMASK, none, NULL, sizeof none);
-	/* Last, as it may refuse whatever comes before. */
+	/* Install the filter last, because it may forbid the system calls of the earlier steps. */
 	if (filter_install(task))
 		task_fail(task, LOWSUPER_STEP_SECCOMP, errno, 0);
 	for (uint32_t i = 0; i < task->plan->programs; i++) {

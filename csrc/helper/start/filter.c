@@ -1,8 +1,8 @@
 /*
- * The filter of the system calls that a daemon may make. See seccomp(2).
+ * Install the daemon's system call filter. See seccomp(2).
  *
- * It needs CAP_SYS_ADMIN or no_new_privs, and the latter would break set-user-ID programs. So that
- * capability stays permitted until here, also when the uid has changed: see privileges.c.
+ * This requires CAP_SYS_ADMIN or no_new_privs, and the latter would break set-user-ID programs.
+ * privileges.c therefore keeps CAP_SYS_ADMIN in the permitted set across the change of user.
  */
 #define _GNU_SOURCE
 #include <errno.h>

@@ -1,9 +1,9 @@
 /*
- * The steps that give a daemon namespaces, a root and mounts of its own. They run as root, in the
- * daemon's first process: what they change is seen by nobody but it and what it starts.
+ * Steps that give a daemon its own namespaces, root directory and mounts. They run as root in the
+ * daemon's main process and affect only that process and its descendants.
  *
- * Rule: propagation becomes private before anything is cloned. A tree that was cloned before would
- * stay shared, and what is attached to it would come to the host.
+ * Mount propagation to the host must be disabled before any tree is cloned. A tree cloned earlier
+ * would remain shared, and mounts attached to it would appear on the host.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -23,7 +23,7 @@
 #include "helper/start/steps.h"
 #include "protocol/plan.h"
 
-/* Of linux/mount.h and linux/openat2.h, which older systems do not have. */
+/* Constants from linux/mount.h and linux/openat2.h, which older systems lack. */
 #define OPEN_TREE_CLONE_ 1u
 #define OPEN_TREE_CLOEXEC_ ((unsigned)O_CLOEXEC)
 #define AT_RECURSIVE_ 0x8000u
@@ -32,7 +32,7 @@
 #define MOUNT_ATTR_RDONLY_ 1u
 #define RESOLVE_NO_MAGICLINKS_ 2u
 
-/* See netdevice(7). A new network namespace has a loopback device, and it is down. */
+/* The loopback interface of a new network namespace is initially down. See netdevice(7). */
 static int raise_loopback(void)
 {
 	struct ifreq request = { .ifr_name = "lo" };
@@ -53,7 +53,7 @@ static int raise_loopback(void)
 	return err ? -1 : 0;
 }
 
-/* Whatever a plan says: no step after this one may change what the host's processes see. */
+/* Verify that the plan unshares every namespace that it modifies, to protect the host. */
 static int spares_host(const struct task *task)
 {
 	const struct lowsuper_plan *plan = task->plan;
@@ -64,8 +64,8 @@ static int spares_host(const struct task *task)
 }
 
 /*
- * Before the mounts change, as the path is one of the master's. O_NONBLOCK: a FIFO must not hang the
- * start; like everything that is no network namespace it is EINVAL then. See setns(2).
+ * Join a network namespace. This precedes the mount steps because the path is in the master's mount
+ * namespace. O_NONBLOCK keeps a FIFO from blocking the start; setns(2) then fails with EINVAL.
  */
 int step_netns(struct task *task, int32_t *arg)
 {
@@ -83,7 +83,7 @@ int step_netns(struct task *task, int32_t *arg)
 	return 0;
 }
 
-/* One at a time, so that the one that cannot be had is named. See unshare(2). */
+/* Unshare one namespace at a time, so that an error identifies the namespace. See unshare(2). */
 int step_namespaces(struct task *task, int32_t *arg)
 {
 	static const uint32_t kinds[] = { CLONE_NEWNS, CLONE_NEWUTS, CLONE_NEWIPC, CLONE_NEWNET,
@@ -124,8 +124,8 @@ int step_hostname(struct task *task, int32_t *arg)
 }
 
 /*
- * A place to clone or to attach to. Links are followed, but none of /proc/PID, which lead out of
- * whatever root we have.
+ * Open a mount source or target. Symlinks are followed, except the magic links in /proc/PID, which
+ * can lead outside the current root.
  */
 static int open_place(const char *path, uint64_t flags)
 {
@@ -135,7 +135,7 @@ static int open_place(const char *path, uint64_t flags)
 	return sys_openat2(AT_FDCWD, path, &how);
 }
 
-/* What is mounted at and below a place, as a tree that is attached nowhere. See open_tree(2). */
+/* Return a detached, recursive copy of the mounts at `path_fd`. See open_tree(2). */
 static int clone_tree(int place)
 {
 	return (int)syscall(SYS_open_tree, place, "",
@@ -160,7 +160,7 @@ static int make_read_only(int tree)
 			    sizeof attributes);
 }
 
-/* Before the root changes, since they are the host's paths. */
+/* Clone the mount sources before changing the root, because they are host paths. */
 int step_sources(struct task *task, int32_t *arg)
 {
 	for (uint32_t i = 0; i < task->plan->mounts; i++) {
@@ -168,7 +168,7 @@ int step_sources(struct task *task, int32_t *arg)
 		int place;
 
 		if (mount->fd >= 0)
-			continue; /* the master has made it */
+			continue; /* the master has passed a mount tree */
 		place = open_place(task->mount_paths[2 * i], 0);
 		*arg = (int32_t)i;
 		if (place < 0)
@@ -182,11 +182,10 @@ int step_sources(struct task *task, int32_t *arg)
 }
 
 /*
- * The directory is opened once, and what is mounted there is cloned, attached on itself and
- * entered by that descriptor: nobody who may rename a part of the path can put another in its
- * place. After pivot_root(".", ".") the old root lies above the new one and is taken away whole;
- * no directory for it is needed. Nothing of the old root stays open but what the plan gives the
- * daemon. See pivot_root(2).
+ * Change the root directory. The path is opened once, then cloned, mounted on itself and entered by
+ * descriptor, so a concurrent rename cannot substitute another directory. pivot_root(".", ".")
+ * stacks the old root on the new one, where it can be detached without a put_old directory. Only
+ * the plan's descriptors still refer to the old root. See pivot_root(2).
  */
 int step_root(struct task *task, int32_t *arg)
 {
@@ -210,7 +209,7 @@ int step_root(struct task *task, int32_t *arg)
 	return 0;
 }
 
-/* The processes of our own pid namespace. See pid_namespaces(7). */
+/* Mount a /proc that shows the daemon's PID namespace. See pid_namespaces(7). */
 int step_proc(struct task *task, int32_t *arg)
 {
 	(void)arg;
@@ -220,7 +219,7 @@ int step_proc(struct task *task, int32_t *arg)
 			    NULL);
 }
 
-/* The kernel says EINVAL for a file on a directory and the reverse, as for much else. */
+/* Report a file/directory mismatch as EISDIR or ENOTDIR instead of the kernel's vague EINVAL. */
 static int are_alike(int tree, int place)
 {
 	struct stat source, target;
@@ -233,7 +232,7 @@ static int are_alike(int tree, int place)
 	return 0;
 }
 
-/* In the new root, so that no link in it leads a mount out of it. */
+/* Attach the mounts after changing the root, so that a symlink cannot lead outside it. */
 int step_mounts(struct task *task, int32_t *arg)
 {
 	for (uint32_t i = 0; i < task->plan->mounts; i++) {

@@ -1,6 +1,6 @@
 /*
- * The plan, from the memfd into memory. Light checks only: it was made by our own master, and the
- * checks are there to find a drift between the two, not an enemy.
+ * Read and parse the spawn plan from its memfd. The master is trusted, so the checks only detect a
+ * format mismatch between the master and the helper.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -13,7 +13,7 @@
 #include "protocol/constants.h"
 #include "protocol/plan.h"
 
-/* The `count` strings from `*at` on; moves `*at` behind them. `*slots`: room for pointers. */
+/* Build a NULL-terminated array of the next `count` strings, advancing `*pos` and `*slots`. */
 static char **take_strings(char **at, char ***slots, uint32_t count)
 {
 	char **strings = *slots;
@@ -93,12 +93,12 @@ void task_read(struct task *task, int fd)
 	size_t size, have = 0, room;
 	char *bytes;
 
-	/* pread, as the master's writing has left the common offset at the end. */
+	/* Use pread because the master's write left the shared file offset at the end. */
 	if (pread(fd, &head, sizeof head, 0) != (ssize_t)sizeof head || fstat(fd, &status))
 		_exit(127);
 	*task = (struct task){ .head = head, .log_fd = -1 };
 	size = (size_t)status.st_size - sizeof head;
-	/* A string has at least its NUL byte, so there are fewer than `size`; 10 lists end with NULL. */
+	/* Reserve pointers for at most `size` strings and for the terminators of 10 arrays. */
 	room = (size + 8 + 10) * sizeof(char *);
 	bytes = mmap(NULL, size + 8 + room, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1,
 		     0);
@@ -115,6 +115,6 @@ void task_read(struct task *task, int fd)
 	close(fd);
 	if (size < sizeof *task->plan)
 		task_fail(task, LOWSUPER_STEP_PLAN, EINVAL, 4);
-	/* Pages that nobody touches cost nothing, so the pointers go right behind, aligned. */
+	/* The aligned pointer arrays follow the plan. Their unused pages are never allocated. */
 	take_plan(task, bytes, size, (void *)(bytes + (size + 7) / 8 * 8));
 }

@@ -19,10 +19,10 @@ static int keeps_cap(const struct lowsuper_plan *plan, int cap)
 }
 
 /*
- * The bounding set, while we still have CAP_SETPCAP: what is not in it comes back by no execve, of
- * a set-user-ID program or by root, that the daemon or its children ever make. Each is looked at,
- * so that one that is missing, or that this kernel does not know (EINVAL), is named.
- * See capabilities(7), PR_CAPBSET_DROP(2const).
+ * Reduce the bounding set while we still have CAP_SETPCAP. No later execve can regain a dropped
+ * capability, even as root or through a set-user-ID program. Each capability is checked separately,
+ * so that an error names the one that is missing or unknown to the kernel (EINVAL). See
+ * capabilities(7) and PR_CAPBSET_DROP(2const).
  */
 int step_bounding(struct task *task, int32_t *arg)
 {
@@ -47,8 +47,8 @@ int step_bounding(struct task *task, int32_t *arg)
 }
 
 /*
- * Leaving uid 0 would empty the permitted set, out of which step_caps takes what is kept, and
- * filter.c what it needs. The execve ends this. See PR_SET_KEEPCAPS(2const).
+ * Preserve the permitted set across the change of user, because step_caps() and filter.c need it.
+ * execve clears this flag. See PR_SET_KEEPCAPS(2const).
  */
 int step_keep_caps(struct task *task, int32_t *arg)
 {
@@ -61,7 +61,7 @@ int step_keep_caps(struct task *task, int32_t *arg)
 	return prctl(PR_SET_KEEPCAPS, 1, 0, 0, 0);
 }
 
-/* Groups before the uid, which takes the right to change them away. See setgroups(2). */
+/* Set the groups before the UID, whose change drops CAP_SETGID. See setgroups(2). */
 int step_setgroups(struct task *task, int32_t *arg)
 {
 	(void)arg;
@@ -70,7 +70,7 @@ int step_setgroups(struct task *task, int32_t *arg)
 	return setgroups(task->plan->groups, task->groups);
 }
 
-/* Read back: -1 means "do not change" to the kernel, and root must not stay by mistake. */
+/* Verify the result: the kernel treats -1 as "unchanged", which would keep root's group. */
 int step_setresgid(struct task *task, int32_t *arg)
 {
 	const gid_t gid = task->plan->gid;
@@ -105,12 +105,12 @@ int step_setresuid(struct task *task, int32_t *arg)
 }
 
 /*
- * After the uid, whose change empties the effective and the ambient set. All sets become what is
- * kept: the ambient one lets a user other than root have it after the execve, and needs it to be
- * permitted and inheritable. Read back, as with the uid. See capset(2), PR_CAP_AMBIENT(2const).
+ * Set the capability sets. This follows the change of user, which clears the effective and ambient
+ * sets. A non-root user keeps only ambient capabilities across execve, and those must also be
+ * permitted and inheritable. The result is verified. See capset(2) and PR_CAP_AMBIENT(2const).
  *
- * What filter.c needs stays permitted, but not effective. The daemon does not get it, as it is
- * neither ambient nor inheritable, nor in the bounding set.
+ * CAP_SYS_ADMIN stays permitted, but not effective, if filter.c needs it. The daemon does not get
+ * it, because it is not in the ambient, inheritable or bounding set.
  */
 int step_caps(struct task *task, int32_t *arg)
 {

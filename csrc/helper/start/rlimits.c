@@ -11,7 +11,7 @@
 #include "helper/start/steps.h"
 #include "protocol/plan.h"
 
-/* How many files a process may have open at most, root too; 0: unknown. See proc_sys_fs(5). */
+/* Return the kernel's ceiling for RLIMIT_NOFILE, or 0 if unknown. See proc_sys_fs(5). */
 static rlim_t read_most_files(void)
 {
 	const int fd = open("/proc/sys/fs/nr_open", O_RDONLY | O_CLOEXEC);
@@ -37,8 +37,8 @@ static int set_limit_to(const struct lowsuper_limit *limit, rlim_t unlimited)
 }
 
 /*
- * "Unlimited" is as much as there may be: of open files the kernel has a ceiling, and who has no
- * CAP_SYS_RESOURCE has its own hard limit.
+ * "Unlimited" means the highest permitted value: fs.nr_open for RLIMIT_NOFILE, or the current hard
+ * limit without CAP_SYS_RESOURCE.
  */
 static int set_limit(const struct lowsuper_limit *limit)
 {
@@ -56,8 +56,8 @@ static int set_limit(const struct lowsuper_limit *limit)
 }
 
 /*
- * While we are still root: only root may raise a hard limit. After the mounts, which need
- * descriptors. See setrlimit(2).
+ * This step precedes the change of user, because only root can raise a hard limit. It follows the
+ * mount steps, which need free descriptors. See setrlimit(2).
  */
 int step_rlimits(struct task *task, int32_t *arg)
 {

@@ -1,7 +1,7 @@
 /*
- * What the next process of a daemon is until then: it has its cgroup and its plan, and waits for a
- * word of the master. The steps come after that, so what they look up (the program, its directory,
- * its log) is as it is then. Without a master, or when the master has no use for it, it ends.
+ * A spare is a process created in advance for a daemon's next start. It joins its cgroup, reads its
+ * plan and waits for one byte from the master. The program, working directory and log file are
+ * resolved only after that, so they are up to date. The spare exits if the channel is closed.
  */
 #define _GNU_SOURCE
 #include <poll.h>
@@ -14,8 +14,8 @@
 #include "helper/helper.h"
 
 /*
- * Signals have been blocked since stage 1, and are as they will be for the daemon. Those that came
- * meanwhile were for nobody: to ignore one drops it. See sigaction(2).
+ * Discard the signals that arrived while the spare was waiting, since they were not meant for the
+ * daemon. Ignoring a signal discards a pending instance. See sigaction(2).
  */
 static void drop_signals(void)
 {

@@ -1,9 +1,9 @@
 /*
- * Stage 2 of a spawn: from a plan to a daemon. An ordinary single-threaded process with memory of
- * its own runs the table of steps below and execs; a step that fails ends it with one record.
+ * Stage 2 of a spawn: the helper runs the setup steps in the tables below and executes the daemon.
+ * If a step fails, the helper writes an error record and exits.
  *
- * To add a step: its number in plan.h, its name in calls.c, a function, and a row in the table.
- * What is a mere number, as a nice value is, needs none: see settings.c.
+ * To add a step, add its number to plan.h, its name to calls.c, a function and a table row. A
+ * single numeric attribute, such as the nice value, belongs in settings.c instead.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -20,13 +20,13 @@
 
 struct step {
 	enum lowsuper_step id;
-	/* 0, or -1 and errno; sets `arg` to the index of what failed where there are several. */
+	/* Returns 0, or -1 and errno. A step with several items sets `*arg` to the failed one. */
 	int (*run)(struct task *task, int32_t *arg);
 };
 
 /*
- * First, before this process can fork: whatever it starts is then in the leaf too. The master
- * holds the pidfd, which covers a kill that comes before. See cgroups(7).
+ * Join the cgroup before any fork, so that all descendants are in it. Until then the master can
+ * kill this process through its pidfd. See cgroups(7).
  */
 static int step_cgroup(struct task *task, int32_t *arg)
 {
@@ -44,20 +44,23 @@ static int step_cgroup(struct task *task, int32_t *arg)
 	if (written < 0)
 		return -1;
 	close(fd);
-	/* Race: the next master, who looked for us in the leaf before this, has started another. */
+	/*
+	 * Race: if the master died, its successor may have found the cgroup empty and started
+	 * another copy of the daemon.
+	 */
 	if (poll(&master, 1, 0) > 0) {
 		errno = ESRCH;
 		return -1;
 	}
-	/* A way to the host for whoever is in another root. */
+	/* This descriptor would allow an escape from a changed root directory. */
 	close(task->head.leaf_fd);
 	task->head.leaf_fd = -1;
 	return 0;
 }
 
 /*
- * A session, and so a process group, of the daemon's own: a ^C at the master's terminal is not
- * for it, and the master can signal its group. See setsid(2).
+ * Give the daemon its own session and process group, so that it does not receive a ^C from the
+ * master's terminal and the master can signal the group. See setsid(2).
  */
 static int step_setsid(struct task *task, int32_t *arg)
 {
@@ -66,7 +69,7 @@ static int step_setsid(struct task *task, int32_t *arg)
 	return setsid() < 0 ? -1 : 0;
 }
 
-/* While we are still root, and after setsid: see settings.c. */
+/* This step must run as root and after setsid; see settings.c. */
 static int step_settings(struct task *task, int32_t *arg)
 {
 	for (uint32_t i = 0; i < task->plan->settings; i++)
@@ -75,7 +78,7 @@ static int step_settings(struct task *task, int32_t *arg)
 	return 0;
 }
 
-/* As root, like uWSGI: the directory may be closed to the daemon's user. See chdir(2). */
+/* Change directory as root, like uWSGI, because the daemon's user may lack access. */
 static int step_chdir(struct task *task, int32_t *arg)
 {
 	(void)arg;
@@ -83,10 +86,10 @@ static int step_chdir(struct task *task, int32_t *arg)
 }
 
 /*
- * After the uid, whose change clears it. Race: a parent that died before the prctl sends nothing,
- * so look whether it lives after the prctl. getppid() cannot tell for the master (it is 0 in a new
- * pid namespace), its pidfd can; for a role it can, as we share its namespace.
- * See PR_SET_PDEATHSIG(2const).
+ * Set the parent-death signal after the change of user, which clears it. No signal is sent if the
+ * parent has already died, so check afterwards. The master is checked through its pidfd, because
+ * getppid() returns 0 in a new PID namespace. A keeper shares our namespace, so getppid() works for
+ * it. See PR_SET_PDEATHSIG(2const).
  */
 static int step_pdeathsig(struct task *task, int32_t *arg)
 {
@@ -104,9 +107,9 @@ static int step_pdeathsig(struct task *task, int32_t *arg)
 }
 
 /*
- * What holds the deadline was told of it before this process was cloned. Race: the master, or we,
- * may have been stopped since then, and the kill at the deadline may have found nobody; but we are
- * in our domain by now, so either that kill is still to come, or this sees that it is too late.
+ * Refuse to start after the fence deadline. If the master or this process was delayed, the kill at
+ * the deadline may have found an empty domain. We are in the domain now, so either that kill is
+ * still to come or this check fails.
  */
 static int step_fence(struct task *task, int32_t *arg)
 {
@@ -121,7 +124,7 @@ static const struct step enter_steps[] = {
 	{ LOWSUPER_STEP_CGROUP, step_cgroup },
 };
 
-/* What is the same whenever it is done. */
+/* Steps whose result does not depend on when they run, so a spare runs them in advance. */
 static const struct step first_steps[] = {
 	{ LOWSUPER_STEP_SETSID, step_setsid },
 	{ LOWSUPER_STEP_SIGNALS, step_signals },
