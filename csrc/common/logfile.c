@@ -25,29 +25,29 @@
 
 #define PATH_SIZE 4096
 #define LINKS_MAX 40			/* as in path_resolution(7) */
-#define TRIES 10
+#define OPEN_ATTEMPTS 10
 #define OTHERS_WRITE 022
-#define LOOK (O_PATH | O_NOFOLLOW | O_CLOEXEC)
+#define LOOKUP_FLAGS (O_PATH | O_NOFOLLOW | O_CLOEXEC)
 
 struct walk {
 	int fd;				/* O_PATH descriptor of the directory reached so far */
 	dev_t device;			/* st_dev of `fd` */
 	int shared;			/* trust level of that directory; see logfile.h */
 	int links;
-	uid_t self;
+	uid_t euid;
 	int32_t reason;
 	char rest[PATH_SIZE];		/* unresolved remainder of the path */
 };
 
-static int refuse(int32_t *reason, enum lowsuper_log_reason why, int err)
+static int refuse(int32_t *reason, enum lowsuper_log_reason code, int err)
 {
-	*reason = (int32_t)why;
+	*reason = (int32_t)code;
 	errno = err;
 	return -1;
 }
 
 /* Advance to the directory `fd`, taking ownership of it, and update the trust level. */
-static int enter(struct walk *walk, int fd)
+static int enter_directory(struct walk *walk, int fd)
 {
 	struct stat status;
 
@@ -65,7 +65,7 @@ static int enter(struct walk *walk, int fd)
 		walk->shared = status.st_dev == walk->device ? LOWSUPER_LOG_OURS :
 							       LOWSUPER_LOG_SHARED;
 	walk->device = status.st_dev;
-	if ((status.st_uid && status.st_uid != walk->self) ||
+	if ((status.st_uid && status.st_uid != walk->euid) ||
 	    (status.st_mode & OTHERS_WRITE && !(status.st_mode & S_ISVTX)))
 		walk->shared = LOWSUPER_LOG_SHARED;
 	else if (status.st_mode & OTHERS_WRITE && !walk->shared)
@@ -74,7 +74,7 @@ static int enter(struct walk *walk, int fd)
 }
 
 /* Move the next path component, or "", to `name`. Returns whether it is the last one. */
-static int next_name(struct walk *walk, char *name)
+static int next_component(struct walk *walk, char *name)
 {
 	size_t start = 0, length = 0, end;
 
@@ -97,7 +97,7 @@ static int next_name(struct walk *walk, char *name)
 }
 
 /* Prepend the target of the symlink `fd` to the remaining path. */
-static int follow(struct walk *walk, int fd)
+static int follow_symlink(struct walk *walk, int fd)
 {
 	char target[PATH_SIZE];
 	ssize_t size;
@@ -120,23 +120,23 @@ static int follow(struct walk *walk, int fd)
 		walk->rest[(size_t)size + 1 + i] = walk->rest[i];
 	walk->rest[size] = '/';
 	memcpy(walk->rest, target, (size_t)size);
-	return target[0] == '/' ? enter(walk, open("/", LOOK)) : 0;
+	return target[0] == '/' ? enter_directory(walk, open("/", LOOKUP_FLAGS)) : 0;
 }
 
-static int go(struct walk *walk, char *name)
+static int resolve_path(struct walk *walk, char *name)
 {
 	int last, fd, result;
 	struct stat status;
 
-	if (enter(walk, open("/", LOOK)))
+	if (enter_directory(walk, open("/", LOOKUP_FLAGS)))
 		return -1;
 	for (;;) {
-		last = next_name(walk, name);
+		last = next_component(walk, name);
 		if (!name[0]) {
 			errno = EISDIR;
 			return -1;
 		}
-		fd = openat(walk->fd, name, LOOK);
+		fd = openat(walk->fd, name, LOOKUP_FLAGS);
 		if (fd < 0)
 			return last && errno == ENOENT ? 0 : -1;
 		if (fstat(fd, &status)) {
@@ -144,14 +144,14 @@ static int go(struct walk *walk, char *name)
 			return -1;
 		}
 		if (S_ISLNK(status.st_mode)) {
-			result = follow(walk, fd);
+			result = follow_symlink(walk, fd);
 			close(fd);
 			if (result)
 				return -1;
 		} else if (last && !S_ISDIR(status.st_mode)) {
 			close(fd);
 			return 0;
-		} else if (enter(walk, fd)) {
+		} else if (enter_directory(walk, fd)) {
 			return -1;
 		}
 	}
@@ -175,8 +175,8 @@ int lowsuper_log_directory(const char *path, char *name, int32_t *shared, int32_
 		return -ENAMETOOLONG;
 	if (getresuid(&real, &effective, &saved))
 		return -errno;
-	walk.self = effective;
-	if (go(&walk, name)) {
+	walk.euid = effective;
+	if (resolve_path(&walk, name)) {
 		err = errno;
 		if (walk.fd >= 0)
 			close(walk.fd);
@@ -190,9 +190,9 @@ int lowsuper_log_directory(const char *path, char *name, int32_t *shared, int32_
 /* Return whether the name that `fd` was opened by has been unlinked. See proc_pid_fd(5). */
 static int is_deleted(int fd)
 {
-	static const char mark[] = " (deleted)";
+	static const char suffix[] = " (deleted)";
 	char path[40] = "/proc/self/fd/", digits[12], target[PATH_SIZE];
-	size_t at = sizeof "/proc/self/fd/" - 1, count = 0;
+	size_t pos = sizeof "/proc/self/fd/" - 1, count = 0;
 	ssize_t size;
 
 	do {
@@ -200,12 +200,12 @@ static int is_deleted(int fd)
 		fd /= 10;
 	} while (fd);
 	while (count)
-		path[at++] = digits[--count];
+		path[pos++] = digits[--count];
 	size = readlink(path, target, sizeof target);
-	if (size < (ssize_t)sizeof mark - 1)
+	if (size < (ssize_t)sizeof suffix - 1)
 		return size < 0;
-	for (size_t i = 0; i < sizeof mark - 1; i++)
-		if (target[(size_t)size - (sizeof mark - 1) + i] != mark[i])
+	for (size_t i = 0; i < sizeof suffix - 1; i++)
+		if (target[(size_t)size - (sizeof suffix - 1) + i] != suffix[i])
 			return 0;
 	return 1;
 }
@@ -230,10 +230,10 @@ static void wait_for_removals(int dir_fd)
  * st_nlink is 1. /proc then shows the opened name as deleted, even if that name is created again.
  * The kernel calls d_delete() after it lowers the link count, both under the directory's lock.
  */
-static int judge(int dir_fd, int fd, int shared, const struct stat *status, uid_t self,
-		 uint32_t uid, int32_t *reason)
+static int validate(int dir_fd, int fd, int shared, const struct stat *status, uid_t euid,
+		    uint32_t uid, int32_t *reason)
 {
-	const int is_ours = !status->st_uid || status->st_uid == self;
+	const int is_ours = !status->st_uid || status->st_uid == euid;
 
 	if (!S_ISREG(status->st_mode) && !(is_ours && shared == LOWSUPER_LOG_STICKY))
 		return refuse(reason, LOWSUPER_LOG_KIND, EPERM);
@@ -248,18 +248,18 @@ static int judge(int dir_fd, int fd, int shared, const struct stat *status, uid_
 }
 
 /* O_NONBLOCK avoids blocking on a FIFO without a reader or a serial line without a carrier. */
-static int open_or_make(int dir_fd, const char *name, int access, int *made)
+static int open_or_create(int dir_fd, const char *name, int access, int *created)
 {
 	static const int modes[] = { O_WRONLY | O_APPEND, O_RDONLY, O_RDWR | O_APPEND };
 	const int flags = modes[access] | O_NOFOLLOW | O_NONBLOCK | O_NOCTTY | O_CLOEXEC;
 	int fd = -1;
 
-	for (int i = 0; i < TRIES && fd < 0; i++) {
-		*made = 0;
+	for (int i = 0; i < OPEN_ATTEMPTS && fd < 0; i++) {
+		*created = 0;
 		fd = openat(dir_fd, name, flags);
 		if (fd >= 0 || errno != ENOENT || access == LOWSUPER_LOG_READ)
 			return fd;
-		*made = 1;
+		*created = 1;
 		fd = openat(dir_fd, name, flags | O_CREAT | O_EXCL, LOWSUPER_LOG_MODE);
 		if (fd < 0 && errno != EEXIST)
 			return -1;
@@ -274,10 +274,10 @@ int lowsuper_log_file(int dir_fd, const char *name, int shared, uint32_t uid, in
 	const int flags = access == LOWSUPER_LOG_READ ? 0 : O_APPEND;
 	uid_t real, effective, saved;
 	struct stat status;
-	int made, fd;
+	int created, fd, err;
 
 	*reason = 0;
-	fd = open_or_make(dir_fd, name, access, &made);
+	fd = open_or_create(dir_fd, name, access, &created);
 	if (fd < 0) {
 		if (errno == ELOOP)
 			*reason = LOWSUPER_LOG_LINK;
@@ -285,7 +285,7 @@ int lowsuper_log_file(int dir_fd, const char *name, int shared, uint32_t uid, in
 			*reason = LOWSUPER_LOG_READER;
 		return -errno;
 	}
-	if (made)
+	if (created)
 		return fcntl(fd, F_SETFL, flags) ? -errno : fd;
 	if (getresuid(&real, &effective, &saved) || fstat(fd, &status))
 		goto fail;
@@ -294,16 +294,16 @@ int lowsuper_log_file(int dir_fd, const char *name, int shared, uint32_t uid, in
 		refuse(reason, LOWSUPER_LOG_KIND, EPERM);
 		goto fail;
 	}
-	if (shared && judge(dir_fd, fd, shared, &status, effective, uid, reason))
+	if (shared && validate(dir_fd, fd, shared, &status, effective, uid, reason))
 		goto fail;
 	if (fcntl(fd, F_SETFL, flags))
 		goto fail;
 	return fd;
 
 fail:
-	made = errno;
+	err = errno;
 	close(fd);
-	return -made;
+	return -err;
 }
 
 int lowsuper_log_open(const char *path, uint32_t uid, int access, int32_t *reason)

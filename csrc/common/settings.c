@@ -21,7 +21,7 @@
 static int write_number(const char *path, int value)
 {
 	char text[12];
-	char *at = text + sizeof text;
+	char *pos = text + sizeof text;
 	unsigned rest = value < 0 ? 0u - (unsigned)value : (unsigned)value;
 	const int fd = open(path, O_WRONLY | O_CLOEXEC);
 	ssize_t written;
@@ -29,12 +29,12 @@ static int write_number(const char *path, int value)
 	if (fd < 0)
 		return -1;
 	do {
-		*--at = (char)('0' + rest % 10);
+		*--pos = (char)('0' + rest % 10);
 		rest /= 10;
 	} while (rest);
 	if (value < 0)
-		*--at = '-';
-	written = write(fd, at, (size_t)(text + sizeof text - at));
+		*--pos = '-';
+	written = write(fd, pos, (size_t)(text + sizeof text - pos));
 	/* A successful close(2) preserves the errno of the write. */
 	close(fd);
 	return written < 0 ? -1 : 0;
@@ -92,10 +92,11 @@ static const struct {
 
 const char *lowsuper_setting_name(int id)
 {
-	return id >= 0 && (size_t)id < sizeof settings / sizeof *settings ? settings[id].name : NULL;
+	return id >= 0 &&
+	(size_t)id < sizeof settings / sizeof *settings ? settings[id].name : NULL;
 }
 
-int setting_make(const struct lowsuper_setting *setting)
+int setting_apply(const struct lowsuper_setting *setting)
 {
 	if (lowsuper_setting_name(setting->id))
 		return settings[setting->id].set(setting->value);

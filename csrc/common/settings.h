@@ -16,6 +16,6 @@ const char *lowsuper_setting_name(int id);	/* NULL if `id` is out of range */
 /* cffi:end */
 
 /* Returns 0, or -1 and sets errno. */
-int setting_make(const struct lowsuper_setting *setting);
+int setting_apply(const struct lowsuper_setting *setting);
 
 #endif

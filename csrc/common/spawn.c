@@ -230,7 +230,7 @@ static int clone_and_exec(struct lowsuper_spawn *spawn, struct program *program)
 }
 
 /* The descriptors created for one spawn. */
-struct ends {
+struct spawn_fds {
 	int plan;
 	int error[2];			/* pipe */
 	int channel[2];			/* [1] is the helper's end */
@@ -242,14 +242,14 @@ static void close_if_open(int fd)
 		close(fd);
 }
 
-static int write_plan(const struct lowsuper_spawn *spawn, const struct ends *ends,
+static int write_plan(const struct lowsuper_spawn *spawn, const struct spawn_fds *pipes,
 		      const char *plan, int32_t size)
 {
 	const struct lowsuper_head head = {
-		.error_fd = ends->error[1],
+		.error_fd = pipes->error[1],
 		.master_fd = spawn->master_fd,
 		.leaf_fd = spawn->self_write ? spawn->leaf_fd : -1,
-		.channel_fd = ends->channel[1],
+		.channel_fd = pipes->channel[1],
 		.fence_ns = spawn->fence_ns,
 		.ignored = spawn->ignored,
 	};
@@ -257,36 +257,37 @@ static int write_plan(const struct lowsuper_spawn *spawn, const struct ends *end
 		{ .iov_base = (void *)(uintptr_t)&head, .iov_len = sizeof head },
 		{ .iov_base = (void *)(uintptr_t)plan, .iov_len = (size_t)size },
 	};
-	ssize_t written = writev(ends->plan, parts, 2);
+	ssize_t written = writev(pipes->plan, parts, 2);
 
 	if (written != (ssize_t)sizeof head + size)
 		return written < 0 ? -errno : -ENOSPC;
-	if (fcntl(ends->plan, F_ADD_SEALS, F_SEAL_WRITE | F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL))
+	if (fcntl(pipes->plan, F_ADD_SEALS,
+		  F_SEAL_WRITE | F_SEAL_SHRINK | F_SEAL_GROW | F_SEAL_SEAL))
 		return -errno;
 	return 0;
 }
 
-static int open_ends(struct lowsuper_spawn *spawn, struct ends *ends, const char *plan,
-		     int32_t size)
+static int open_pipes(struct lowsuper_spawn *spawn, struct spawn_fds *pipes, const char *plan,
+		      int32_t size)
 {
 	int result;
 
 	spawn->call = "pipe2";
 	/* The master must never block on this pipe, and the helper cannot fill it. */
-	if (pipe2(ends->error, O_CLOEXEC | O_NONBLOCK))
+	if (pipe2(pipes->error, O_CLOEXEC | O_NONBLOCK))
 		return -errno;
 	if (spawn->role != LOWSUPER_ROLE_CHILD && spawn->role != LOWSUPER_ROLE_PROBE) {
 		spawn->call = "socketpair";
 		if (socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC | SOCK_NONBLOCK, 0,
-			       ends->channel))
+			       pipes->channel))
 			return -errno;
 	}
 	spawn->call = "memfd_create";
-	ends->plan = memfd_create("lowsuper-plan", MFD_ALLOW_SEALING);
-	if (ends->plan < 0)
+	pipes->plan = memfd_create("lowsuper-plan", MFD_ALLOW_SEALING);
+	if (pipes->plan < 0)
 		return -errno;
 	spawn->call = "writev";
-	result = write_plan(spawn, ends, plan, size);
+	result = write_plan(spawn, pipes, plan, size);
 	return result;
 }
 
@@ -308,16 +309,16 @@ static int share_fds(struct lowsuper_spawn *spawn, const struct lowsuper_fd *fds
 }
 
 /* Format `value` in the 12-byte buffer `text`. This file must not depend on snprintf. */
-static const char *decimal(int value, char *text)
+static const char *format_decimal(int value, char *text)
 {
-	char *at = text + 11;
+	char *pos = text + 11;
 
-	*at = '\0';
+	*pos = '\0';
 	do {
-		*--at = (char)('0' + value % 10);
+		*--pos = (char)('0' + value % 10);
 		value /= 10;
 	} while (value);
-	return at;
+	return pos;
 }
 
 /* Move a descriptor to the high range, which children do not inherit. */
@@ -335,32 +336,32 @@ static int move_high(int fd)
 	return high;
 }
 
-static unsigned above(unsigned fds, int fd)
+static unsigned extend_limit(unsigned fds, int fd)
 {
 	return fd >= 0 && (unsigned)fd >= fds ? (unsigned)fd + 1 : fds;
 }
 
-static int clone_helper(struct lowsuper_spawn *spawn, const struct ends *ends,
+static int clone_helper(struct lowsuper_spawn *spawn, const struct spawn_fds *pipes,
 			const struct lowsuper_fd *fds, uint32_t count, const char *name)
 {
 	static const char *const no_env[] = { NULL };
 	char plan_fd[12];
 	/* `name` only identifies the daemon in ps(1) output. */
-	const char *const argv[] = { role_names[spawn->role], decimal(ends->plan, plan_fd), name,
-				     NULL };
+	const char *const argv[] =
+		{ role_names[spawn->role], format_decimal(pipes->plan, plan_fd), name, NULL };
 	struct program program = {
 		.fd = spawn->helper_fd, .argv = argv, .envp = no_env, .fds = LOWSUPER_HIGH_FD
 	};
 	/* The helper inherits these in addition to the plan's descriptors. */
-	const int inherited[] = { ends->error[1], ends->channel[1], spawn->master_fd,
+	const int inherited[] = { pipes->error[1], pipes->channel[1], spawn->master_fd,
 				  spawn->self_write ? spawn->leaf_fd : -1 };
 	int result;
 
-	program.fds = above(above(program.fds, program.fd), ends->plan);
+	program.fds = extend_limit(extend_limit(program.fds, program.fd), pipes->plan);
 	for (uint32_t i = 0; i < count; i++)
-		program.fds = above(program.fds, fds[i].fd);
+		program.fds = extend_limit(program.fds, fds[i].fd);
 	for (size_t i = 0; i < sizeof inherited / sizeof *inherited; i++) {
-		program.fds = above(program.fds, inherited[i]);
+		program.fds = extend_limit(program.fds, inherited[i]);
 		if (inherited[i] >= 0)
 			fcntl(inherited[i], F_SETFD, 0);
 	}
@@ -374,7 +375,7 @@ static int clone_helper(struct lowsuper_spawn *spawn, const struct ends *ends,
 static int spawn_once(struct lowsuper_spawn *spawn, const char *plan, int32_t size,
 		      const char *name)
 {
-	struct ends ends = { .plan = -1, .error = { -1, -1 }, .channel = { -1, -1 } };
+	struct spawn_fds pipes = { .plan = -1, .error = { -1, -1 }, .channel = { -1, -1 } };
 	const struct lowsuper_plan *body = (const void *)plan;
 	const struct lowsuper_fd *fds =
 		(const void *)(plan + sizeof *body + body->limits * sizeof(struct lowsuper_limit));
@@ -383,27 +384,27 @@ static int spawn_once(struct lowsuper_spawn *spawn, const char *plan, int32_t si
 	/* Do this first, to detect a closed descriptor before a new one reuses its number. */
 	result = share_fds(spawn, fds, body->fds, 0);
 	if (!result)
-		result = open_ends(spawn, &ends, plan, size);
+		result = open_pipes(spawn, &pipes, plan, size);
 	if (!result)
-		result = clone_helper(spawn, &ends, fds, body->fds, name);
+		result = clone_helper(spawn, &pipes, fds, body->fds, name);
 	share_fds(spawn, fds, body->fds, FD_CLOEXEC);
 
 	/*
 	 * Close the write end before the next clone. Another child would keep it open and delay the
 	 * end of file that indicates a successful exec.
 	 */
-	close_if_open(ends.error[1]);
-	close_if_open(ends.channel[1]);
-	close_if_open(ends.plan);
+	close_if_open(pipes.error[1]);
+	close_if_open(pipes.channel[1]);
+	close_if_open(pipes.plan);
 	if (result < 0) {
-		close_if_open(ends.error[0]);
-		close_if_open(ends.channel[0]);
+		close_if_open(pipes.error[0]);
+		close_if_open(pipes.channel[0]);
 		return result;
 	}
 	spawn->pid = result;
 	spawn->pidfd = move_high(spawn->pidfd);
-	spawn->error_fd = move_high(ends.error[0]);
-	spawn->channel_fd = move_high(ends.channel[0]);
+	spawn->error_fd = move_high(pipes.error[0]);
+	spawn->channel_fd = move_high(pipes.channel[0]);
 	return 0;
 }
 
@@ -430,7 +431,8 @@ int lowsuper_spawn(struct lowsuper_spawn *spawn, const char *plan, int32_t size,
 		spawn->self_write = 1;
 	result = spawn_once(spawn, plan, size, name);
 	/* Container seccomp filters reject clone3 with ENOSYS, or with EPERM in older runtimes. */
-	if (way == LOWSUPER_WAY_AUTO && spawn->way == way && (result == -ENOSYS || result == -EPERM)) {
+	if (way == LOWSUPER_WAY_AUTO && spawn->way == way &&
+	    (result == -ENOSYS || result == -EPERM)) {
 		spawn->way = LOWSUPER_WAY_CLONE;
 		spawn->self_write = spawn->leaf_fd >= 0;
 		result = spawn_once(spawn, plan, size, name);

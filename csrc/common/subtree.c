@@ -16,7 +16,7 @@
 /* Limits the walk up the process tree, in case PID reuse creates a loop. */
 #define GENERATIONS_MAX 1000
 
-int number_of(const char *text)
+int parse_decimal(const char *text)
 {
 	int value = 0;
 
@@ -63,11 +63,11 @@ static pid_t parent_of(pid_t pid)
 	/* The format is "PID (NAME) S PPID". NAME may contain ")", so find the last one. */
 	while (size > 0 && text[--size] != ')')
 		;
-	return size + 4 < (ssize_t)sizeof text ? number_of(text + size + 4) : 0;
+	return size + 4 < (ssize_t)sizeof text ? parse_decimal(text + size + 4) : 0;
 }
 
 /* Call `action` for each directory entry whose name is a number. */
-static int for_each_number(const char *path, void (*act)(int number, int value), int value)
+static int for_each_number(const char *path, void (*action)(int number, int value), int value)
 {
 	static char buffer[32768] __attribute__((aligned(8)));
 	const int fd = open(path, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
@@ -76,12 +76,12 @@ static int for_each_number(const char *path, void (*act)(int number, int value),
 	if (fd < 0)
 		return -1;
 	while ((size = sys_getdents(fd, buffer, sizeof buffer)) > 0) {
-		for (ssize_t at = 0; at < size;) {
-			const struct sys_dirent *entry = (const void *)(buffer + at);
+		for (ssize_t pos = 0; pos < size;) {
+			const struct sys_dirent *entry = (const void *)(buffer + pos);
 
-			at += entry->d_reclen;
+			pos += entry->d_reclen;
 			if (entry->d_name[0] >= '0' && entry->d_name[0] <= '9')
-				act(number_of(entry->d_name), value);
+				action(parse_decimal(entry->d_name), value);
 		}
 	}
 	close(fd);
@@ -89,7 +89,7 @@ static int for_each_number(const char *path, void (*act)(int number, int value),
 }
 
 /* Call `action` for every PID. Does nothing if /proc belongs to another PID namespace. */
-static void for_each_process(void (*act)(pid_t pid, int signo), int signo)
+static void for_each_process(void (*action)(pid_t pid, int signo), int signo)
 {
 	char self[16];
 	const ssize_t size = readlink("/proc/self", self, sizeof self - 1);
@@ -97,8 +97,8 @@ static void for_each_process(void (*act)(pid_t pid, int signo), int signo)
 	if (size <= 0)
 		return;
 	self[size] = '\0';
-	if (number_of(self) == getpid())
-		for_each_number("/proc", act, signo);
+	if (parse_decimal(self) == getpid())
+		for_each_number("/proc", action, signo);
 }
 
 static void set_fd_flags(int fd, int flags)
@@ -107,7 +107,7 @@ static void set_fd_flags(int fd, int flags)
 }
 
 /* CLOSE_RANGE_CLOEXEC requires Linux 5.11; fall back to /proc on older kernels. */
-int mark_fds(void)
+int set_all_cloexec(void)
 {
 	if (!sys_close_range(0, ~0u, CLOSE_RANGE_CLOEXEC))
 		return 0;
@@ -162,7 +162,7 @@ void kill_children(void)
 		for_each_process(kill_if_child, SIGKILL);
 }
 
-static int is_below_us(pid_t pid)
+static int is_descendant(pid_t pid)
 {
 	for (int i = 0; pid > 1 && i < GENERATIONS_MAX; i++) {
 		pid = parent_of(pid);
@@ -176,21 +176,21 @@ static int is_below_us(pid_t pid)
  * To guard against PID reuse, repeat the check after opening a pidfd. If the pidfd's process is
  * still alive afterwards, the check applied to that process.
  */
-static void signal_if_below_us(pid_t pid, int signo)
+static void signal_if_descendant(pid_t pid, int signo)
 {
 	struct pollfd process = { .events = POLLIN };
 
-	if (!is_below_us(pid))
+	if (!is_descendant(pid))
 		return;
 	process.fd = sys_pidfd_open(pid);
 	if (process.fd < 0)
 		return;
-	if (is_below_us(pid) && poll(&process, 1, 0) == 0)
+	if (is_descendant(pid) && poll(&process, 1, 0) == 0)
 		sys_pidfd_send_signal(process.fd, signo, 0);
 	close(process.fd);
 }
 
-void signal_below_us(int signo)
+void signal_descendants(int signo)
 {
-	for_each_process(signal_if_below_us, signo);
+	for_each_process(signal_if_descendant, signo);
 }

@@ -5,10 +5,10 @@
 #include <stdint.h>
 
 /* Set FD_CLOEXEC on every open descriptor. */
-int mark_fds(void);
+int set_all_cloexec(void);
 
 /* Return the decimal number at the start of `text`, or 0. */
-int number_of(const char *text);
+int parse_decimal(const char *text);
 
 /*
  * Send SIGKILL to the children of a subreaper. Repeat the call after each reaped child, because its
@@ -17,6 +17,6 @@ int number_of(const char *text);
 void kill_children(void);
 
 /* Send a signal to all descendants of a subreaper. */
-void signal_below_us(int signo);
+void signal_descendants(int signo);
 
 #endif

@@ -69,7 +69,8 @@ const char *lowsuper_step_name(int step)
 		[LOWSUPER_STEP_TTY] = "tty",
 		[LOWSUPER_STEP_SECCOMP] = "seccomp",
 	};
-	_Static_assert(sizeof names / sizeof *names == LOWSUPER_STEP_COUNT, "each step needs a name");
+	_Static_assert(sizeof names / sizeof *names == LOWSUPER_STEP_COUNT,
+		       "each step needs a name");
 	const char *setting = lowsuper_setting_name(step - LOWSUPER_STEP_COUNT);
 
 	if (step >= 0 && step < LOWSUPER_STEP_COUNT)
@@ -84,10 +85,10 @@ const char *lowsuper_step_name(int step)
  * This call must not block: epoll can report a closed pidfd whose number now refers to another,
  * running child. See waitid(2); P_PIDFD requires Linux 5.4.
  */
-int lowsuper_reap(int pidfd, int leave)
+int lowsuper_reap(int pidfd, int keep_zombie)
 {
 	siginfo_t info = { .si_pid = 0 };
-	const int flags = WEXITED | WNOHANG | (leave ? WNOWAIT : 0);
+	const int flags = WEXITED | WNOHANG | (keep_zombie ? WNOWAIT : 0);
 
 	if (waitid((idtype_t)P_PIDFD, (id_t)pidfd, &info, flags))
 		return -errno;
@@ -209,12 +210,12 @@ int lowsuper_timerfd(int clock_id)
  */
 int lowsuper_timerfd_settime(int fd, int64_t at_ns, int wall)
 {
-	const struct itimerspec at = {
+	const struct itimerspec spec = {
 		.it_value = { .tv_sec = at_ns / 1000000000, .tv_nsec = at_ns % 1000000000 },
 	};
 
 	return result_of(timerfd_settime(
-		fd, TFD_TIMER_ABSTIME | (wall ? TFD_TIMER_CANCEL_ON_SET : 0), &at, NULL));
+		fd, TFD_TIMER_ABSTIME | (wall ? TFD_TIMER_CANCEL_ON_SET : 0), &spec, NULL));
 }
 
 /* See inotify(7). */
@@ -333,7 +334,8 @@ struct attributes { /* struct mount_attr, which older systems do not have */
 	uint64_t set, clear, propagation, user_ns;
 };
 
-static int set_attributes(int dir_fd, const char *path, uint32_t flags, struct attributes attributes)
+static int set_attributes(int dir_fd, const char *path, uint32_t flags,
+			  struct attributes attributes)
 {
 	return result_of((int)syscall(SYS_mount_setattr, dir_fd, path, flags, &attributes,
 				      sizeof attributes));

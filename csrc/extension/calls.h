@@ -22,7 +22,7 @@ struct lowsuper_exit_info {
 const char *lowsuper_step_name(int step);
 
 /* Each returns >= 0, or -errno. */
-int lowsuper_reap(int pidfd, int leave);
+int lowsuper_reap(int pidfd, int keep_zombie);
 int lowsuper_peek_child(void);
 uint64_t lowsuper_ignored_signals(void);
 int lowsuper_send_signal(int pidfd, int signo, int group);

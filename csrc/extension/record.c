@@ -14,9 +14,9 @@
 #include <structmember.h>
 
 static PyObject *match_args, *defaults_name; /* interned names of class attributes */
-static PyObject *no_field[7];		     /* class body entries that are not copied */
-static Py_ssize_t items_at;		     /* byte offset of a tuple's first item */
-static PyObject *fresh;			     /* a tuple that has never been hashed */
+static PyObject *metadata_names[7];	     /* class body entries that are not copied */
+static Py_ssize_t items_offset;		     /* byte offset of a tuple's first item */
+static PyObject *template_tuple;	     /* a tuple that has never been hashed */
 static PyObject *record_type;
 static richcmpfunc tuple_compare;
 
@@ -27,12 +27,12 @@ static PyObject *name_of(PyTypeObject *type)
 }
 
 /* Sets a TypeError that begins with the name of the class, and returns NULL. */
-static PyObject *refuse(PyTypeObject *type, const char *format, PyObject *what)
+static PyObject *type_error(PyTypeObject *type, const char *format, PyObject *detail)
 {
 	PyObject *name = name_of(type);
 
 	if (name)
-		PyErr_Format(PyExc_TypeError, format, name, what);
+		PyErr_Format(PyExc_TypeError, format, name, detail);
 	Py_XDECREF(name);
 	return NULL;
 }
@@ -41,129 +41,130 @@ static PyObject *refuse(PyTypeObject *type, const char *format, PyObject *what)
  * Allocate a record with empty items. The tuple's header fields, such as the cached hash in Python
  * 3.14, are copied from `template_tuple`.
  */
-static PyObject *make(PyTypeObject *type, Py_ssize_t count, PyObject ***items)
+static PyObject *record_alloc(PyTypeObject *type, Py_ssize_t count, PyObject ***items)
 {
-	PyObject *made = PyType_GenericAlloc(type, count);
+	PyObject *record = PyType_GenericAlloc(type, count);
 
-	if (made) {
-		memcpy((char *)made + sizeof(PyVarObject), (char *)fresh + sizeof(PyVarObject),
-		       (size_t)items_at - sizeof(PyVarObject));
-		*items = (PyObject **)((char *)made + items_at);
+	if (record) {
+		memcpy((char *)record + sizeof(PyVarObject),
+		       (char *)template_tuple + sizeof(PyVarObject),
+		       (size_t)items_offset - sizeof(PyVarObject));
+		*items = (PyObject **)((char *)record + items_offset);
 	}
-	return made;
+	return record;
 }
 
-static PyObject *record_new(PyTypeObject *type, PyObject *args, PyObject *named)
+static PyObject *record_new(PyTypeObject *type, PyObject *args, PyObject *kwargs)
 {
 	PyObject *fields = PyObject_GetAttr((PyObject *)type, match_args);
 	PyObject *defaults = PyObject_GetAttr((PyObject *)type, defaults_name);
-	Py_ssize_t given = PyTuple_Size(args), count = fields ? PyTuple_Size(fields) : 0, used = 0;
-	PyObject **items, *made = fields && defaults ? make(type, count, &items) : NULL;
+	Py_ssize_t nargs = PyTuple_Size(args), count = fields ? PyTuple_Size(fields) : 0, used = 0;
+	PyObject **items, *record = fields && defaults ? record_alloc(type, count, &items) : NULL;
 
-	if (!made || given > count)
-		goto wrong;
-	for (Py_ssize_t at = 0; at < count; at++) {
+	if (!record || nargs > count)
+		goto error;
+	for (Py_ssize_t pos = 0; pos < count; pos++) {
 		PyObject *value = NULL;
 
-		if (at < given) {
-			value = PyTuple_GetItem(args, at);
+		if (pos < nargs) {
+			value = PyTuple_GetItem(args, pos);
 		} else {
-			PyObject *field = PyTuple_GetItem(fields, at);
+			PyObject *field = PyTuple_GetItem(fields, pos);
 
-			if (named)
-				value = PyDict_GetItemWithError(named, field);
+			if (kwargs)
+				value = PyDict_GetItemWithError(kwargs, field);
 			if (value)
 				used++;
 			else if (!PyErr_Occurred())
 				value = PyDict_GetItemWithError(defaults, field);
 		}
 		if (!value)
-			goto wrong;
-		items[at] = Py_NewRef(value);
+			goto error;
+		items[pos] = Py_NewRef(value);
 	}
-	if (named && used != PyDict_Size(named))
-		goto wrong;
+	if (kwargs && used != PyDict_Size(kwargs))
+		goto error;
 	goto done;
-wrong:
-	Py_CLEAR(made);
+error:
+	Py_CLEAR(record);
 	if (!PyErr_Occurred())
-		refuse(type, "%U takes exactly the fields %S", fields);
+		type_error(type, "%U takes exactly the fields %S", fields);
 done:
 	Py_XDECREF(defaults);
 	Py_XDECREF(fields);
-	return made;
+	return record;
 }
 
 /* replace(**changes): a copy with some fields changed. */
 static PyObject *record_replace(PyObject *self, PyObject *args, PyObject *changes)
 {
 	PyTypeObject *type = Py_TYPE(self);
-	PyObject *fields, **items, *made = NULL;
+	PyObject *fields, **items, *record = NULL;
 	Py_ssize_t count = PyTuple_Size(self), used = 0;
 
 	if (PyTuple_Size(args))
-		return refuse(type, "%U.replace() takes only keyword arguments", NULL);
+		return type_error(type, "%U.replace() takes only keyword arguments", NULL);
 	fields = PyObject_GetAttr((PyObject *)type, match_args);
 	if (fields)
-		made = make(type, count, &items);
-	for (Py_ssize_t at = 0; made && at < count; at++) {
+		record = record_alloc(type, count, &items);
+	for (Py_ssize_t pos = 0; record && pos < count; pos++) {
 		PyObject *value = NULL;
 
 		if (changes)
-			value = PyDict_GetItemWithError(changes, PyTuple_GetItem(fields, at));
+			value = PyDict_GetItemWithError(changes, PyTuple_GetItem(fields, pos));
 		if (value)
 			used++;
 		else if (PyErr_Occurred())
-			Py_CLEAR(made);
+			Py_CLEAR(record);
 		else
-			value = PyTuple_GetItem(self, at);
-		if (made)
-			items[at] = Py_NewRef(value);
+			value = PyTuple_GetItem(self, pos);
+		if (record)
+			items[pos] = Py_NewRef(value);
 	}
-	if (made && changes && used != PyDict_Size(changes)) {
+	if (record && changes && used != PyDict_Size(changes)) {
 		PyObject *names = PyDict_Keys(changes); /* the values may be secret */
 
 		if (names)
-			refuse(type, "%U: unknown field among %S", names);
+			type_error(type, "%U: unknown field among %S", names);
 		Py_XDECREF(names);
-		Py_CLEAR(made);
+		Py_CLEAR(record);
 	}
 	Py_XDECREF(fields);
-	return made;
+	return record;
 }
 
 /* Two records are equal only if their classes are the same. */
-static PyObject *record_compare(PyObject *self, PyObject *other, int how)
+static PyObject *record_compare(PyObject *self, PyObject *other, int op)
 {
-	if ((how == Py_EQ || how == Py_NE) && Py_TYPE(self) != Py_TYPE(other))
-		return PyBool_FromLong(how == Py_NE);
-	return tuple_compare(self, other, how);
+	if ((op == Py_EQ || op == Py_NE) && Py_TYPE(self) != Py_TYPE(other))
+		return PyBool_FromLong(op == Py_NE);
+	return tuple_compare(self, other, op);
 }
 
-static int is_field(PyObject *notes, PyObject *key)
+static int is_field(PyObject *annotations, PyObject *key)
 {
-	return notes && PyDict_GetItemWithError(notes, key);
+	return annotations && PyDict_GetItemWithError(annotations, key);
 }
 
 /* Return whether `key` is class metadata, such as __doc__, that records do not need. */
-static int is_about(PyObject *key)
+static int is_metadata(PyObject *key)
 {
-	for (size_t at = 0; at < sizeof no_field / sizeof *no_field; at++)
-		if (key == no_field[at] || !PyUnicode_Compare(key, no_field[at]))
+	for (size_t pos = 0; pos < sizeof metadata_names / sizeof *metadata_names; pos++)
+		if (key == metadata_names[pos] || !PyUnicode_Compare(key, metadata_names[pos]))
 			return 1;
 	return 0;
 }
 
 /* Copy the non-field attributes of `body` to the class, and return the field defaults. */
-static PyObject *fill_class(PyObject *type, PyObject *body, PyObject *notes)
+static PyObject *fill_class(PyObject *type, PyObject *body, PyObject *annotations)
 {
 	PyObject *defaults = PyDict_New(), *key, *value;
-	Py_ssize_t at = 0;
+	Py_ssize_t pos = 0;
 
-	while (defaults && PyDict_Next(body, &at, &key, &value)) {
-		if (is_about(key))
+	while (defaults && PyDict_Next(body, &pos, &key, &value)) {
+		if (is_metadata(key))
 			continue;
-		if (is_field(notes, key) ? PyDict_SetItem(defaults, key, value)
+		if (is_field(annotations, key) ? PyDict_SetItem(defaults, key, value)
 					 : PyObject_SetAttr(type, key, value))
 			Py_CLEAR(defaults);
 	}
@@ -173,29 +174,30 @@ static PyObject *fill_class(PyObject *type, PyObject *body, PyObject *notes)
 /* make_class(name, body): create a record class whose fields are the annotated names. */
 static PyObject *make_class(PyObject *self, PyObject *args)
 {
-	PyObject *name, *body, *module, *whole = NULL, *notes, *fields = NULL, *bases = NULL;
+	PyObject *name, *body, *module, *full_name = NULL, *annotations, *fields = NULL, *bases =
+		NULL;
 	PyObject *type = NULL, *defaults = NULL, *key, *value;
 	PyMemberDef *members = NULL;
-	Py_ssize_t at = 0, count = 0;
+	Py_ssize_t pos = 0, count = 0;
 
 	(void)self;
 	if (!PyArg_ParseTuple(args, "UO!", &name, &PyDict_Type, &body))
 		return NULL;
 	module = PyDict_GetItemString(body, "__module__");
-	notes = PyDict_GetItemString(body, "__annotations__");
-	whole = module ? PyUnicode_FromFormat("%U.%U", module, name) : Py_NewRef(name);
-	fields = PyTuple_New(notes ? PyDict_Size(notes) : 0);
+	annotations = PyDict_GetItemString(body, "__annotations__");
+	full_name = module ? PyUnicode_FromFormat("%U.%U", module, name) : Py_NewRef(name);
+	fields = PyTuple_New(annotations ? PyDict_Size(annotations) : 0);
 	bases = PyTuple_Pack(1, record_type);
 	members = calloc((size_t)(fields ? PyTuple_Size(fields) : 0) + 1, sizeof *members);
 	if (!members)
 		PyErr_NoMemory();
-	if (!whole || !fields || !bases || !members)
+	if (!full_name || !fields || !bases || !members)
 		goto done;
-	while (notes && PyDict_Next(notes, &at, &key, &value)) {
+	while (annotations && PyDict_Next(annotations, &pos, &key, &value)) {
 		/* The string stays valid because __match_args__ holds a reference to `key`. */
 		members[count].name = PyUnicode_AsUTF8AndSize(key, NULL);
 		members[count].type = T_OBJECT_EX;
-		members[count].offset = items_at + count * (Py_ssize_t)sizeof(PyObject *);
+		members[count].offset = items_offset + count * (Py_ssize_t)sizeof(PyObject *);
 		members[count].flags = READONLY;
 		if (!members[count].name)
 			goto done;
@@ -205,17 +207,17 @@ static PyObject *make_class(PyObject *self, PyObject *args)
 		PyType_Slot slots[] = { { count ? Py_tp_members : 0, members }, { 0, NULL } };
 		PyType_Spec spec = { .flags = Py_TPFLAGS_DEFAULT, .slots = slots };
 
-		spec.name = PyUnicode_AsUTF8AndSize(whole, NULL);
+		spec.name = PyUnicode_AsUTF8AndSize(full_name, NULL);
 		type = spec.name ? PyType_FromSpecWithBases(&spec, bases) : NULL;
 	}
 	if (type)
-		defaults = fill_class(type, body, notes);
+		defaults = fill_class(type, body, annotations);
 	if (!defaults || PyObject_SetAttr(type, match_args, fields) ||
 	    PyObject_SetAttr(type, defaults_name, defaults))
 		Py_CLEAR(type);
 done:
 	free(members);
-	Py_XDECREF(whole);
+	Py_XDECREF(full_name);
 	Py_XDECREF(fields);
 	Py_XDECREF(bases);
 	Py_XDECREF(defaults);
@@ -226,22 +228,22 @@ done:
 static int find_items(void)
 {
 	PyObject *size = PyObject_GetAttrString((PyObject *)&PyTuple_Type, "__basicsize__");
-	PyObject *two = PyTuple_Pack(2, Py_None, Py_Ellipsis);
+	PyObject *pair = PyTuple_Pack(2, Py_None, Py_Ellipsis);
 	PyObject **items;
-	int is_there = 0;
+	int is_valid = 0;
 
-	if (size && two) {
-		items_at = PyLong_AsSsize_t(size);
-		items = (PyObject **)((char *)two + items_at);
-		is_there = items_at >= (Py_ssize_t)sizeof(PyVarObject) && items[0] == Py_None &&
+	if (size && pair) {
+		items_offset = PyLong_AsSsize_t(size);
+		items = (PyObject **)((char *)pair + items_offset);
+		is_valid = items_offset >= (Py_ssize_t)sizeof(PyVarObject) && items[0] == Py_None &&
 			   items[1] == Py_Ellipsis;
 	}
 	Py_XDECREF(size);
-	fresh = two;
-	return is_there;
+	template_tuple = pair;
+	return is_valid;
 }
 
-static int begin(PyObject *module)
+static int init_module(PyObject *module)
 {
 	static const char *const names[] = {
 		"__module__",		 "__qualname__", "__doc__",	      "__firstlineno__",
@@ -267,8 +269,8 @@ static int begin(PyObject *module)
 	tuple_compare = (richcmpfunc)PyType_GetSlot(&PyTuple_Type, Py_tp_richcompare);
 	match_args = PyUnicode_InternFromString("__match_args__");
 	defaults_name = PyUnicode_InternFromString("_defaults");
-	for (size_t at = 0; at < sizeof names / sizeof *names; at++)
-		if (!(no_field[at] = PyUnicode_InternFromString(names[at])))
+	for (size_t pos = 0; pos < sizeof names / sizeof *names; pos++)
+		if (!(metadata_names[pos] = PyUnicode_InternFromString(names[pos])))
 			return -1;
 	bases = PyTuple_Pack(1, &PyTuple_Type);
 	if (!match_args || !defaults_name || !bases)
@@ -287,7 +289,8 @@ PyMODINIT_FUNC PyInit__record(void)
 		{ "make_class", make_class, METH_VARARGS, "Return a record class." },
 		{ NULL, NULL, 0, NULL },
 	};
-	static struct PyModuleDef definition = { PyModuleDef_HEAD_INIT, .m_name = "lowsuper._record",
+	static struct PyModuleDef definition =
+		{ PyModuleDef_HEAD_INIT, .m_name = "lowsuper._record",
 						 .m_size = -1, .m_methods = functions };
 	PyObject *module;
 
@@ -302,7 +305,7 @@ PyMODINIT_FUNC PyInit__record(void)
 		return NULL;
 	}
 	module = PyModule_Create(&definition);
-	if (module && begin(module))
+	if (module && init_module(module))
 		Py_CLEAR(module);
 	return module;
 }

@@ -28,7 +28,7 @@ struct task {
 	char **envp;
 	char **paths;			/* one for each entry of `fds` whose `fd` is -1 */
 	char **mount_paths;		/* source and target of each mount */
-	int has_begun;			/* child_prepare() has run */
+	int is_prepared;		/* child_prepare() has run */
 	pid_t parent;			/* PID of the keeper, or 0 if the master is the parent */
 };
 
@@ -45,7 +45,7 @@ _Noreturn void task_fail(const struct task *task, enum lowsuper_step step, int e
 void child_enter(struct task *task);
 
 /* steps.c: run the daemon's setup steps that a spare can perform in advance. */
-void child_begin(struct task *task);
+void child_prepare(struct task *task);
 
 /* steps.c: run the remaining setup steps and execute the daemon's program. */
 _Noreturn void child_run(struct task *task);
@@ -57,7 +57,7 @@ _Noreturn void child_run(struct task *task);
 struct keeper {
 	const char *name;		/* process name, at most 15 characters */
 	/* forward signals from outside the namespace to the daemon */
-	int forwards;
+	int forward_signals;
 	void (*kill_all)(void);		/* send SIGKILL; called again after each reap */
 	void (*signal_all)(int signo);
 };
@@ -65,7 +65,7 @@ struct keeper {
 _Noreturn void keeper_run(struct task *task, const struct keeper *keeper);
 
 /* process.c: close all descriptors except `fds`. Sorts the array and ignores entries of -1. */
-void keep_fds(int *fds, int count);
+void close_fds_except(int *fds, int count);
 
 /* process.c: return CLOCK_BOOTTIME, which includes suspend, in nanoseconds. */
 int64_t boot_ns(void);
@@ -74,13 +74,13 @@ int64_t boot_ns(void);
 int arm_timer(int timer_fd, int64_t at_ns);
 
 /* process.c: raise the priority and lock memory, to meet deadlines on an overloaded host. */
-void hold_fast(void);
+void prepare_for_deadline(void);
 
 /* process.c: set no_new_privs and drop all capabilities that are not in the mask `kept`. */
-void drop_rights(uint32_t kept);
+void drop_capabilities(uint32_t kept);
 
 /* pipes.c: return the limit for the total capacity of this process's pipes, in bytes. */
-int find_pipes_most(void);
+int pipe_budget(void);
 
 /* Entry points of the roles. */
 _Noreturn void nsinit_run(struct task *task);

@@ -40,7 +40,7 @@ int main(int argc, char **argv)
 		 */
 		if (roles[i].run != child_run)
 			prctl(PR_SET_PDEATHSIG, SIGCONT, 0, 0, 0);
-		task_read(&task, number_of(argv[1]));
+		task_read(&task, parse_decimal(argv[1]));
 		child_enter(&task);
 		roles[i].run(&task);
 	}

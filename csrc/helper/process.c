@@ -11,7 +11,7 @@
 #include "common/syscalls.h"
 #include "helper/helper.h"
 
-void keep_fds(int *fds, int count)
+void close_fds_except(int *fds, int count)
 {
 	unsigned next = 0;
 
@@ -43,26 +43,26 @@ int64_t boot_ns(void)
 /* A negative time is treated as already expired. See timerfd_create(2). */
 int arm_timer(int timer_fd, int64_t at_ns)
 {
-	struct itimerspec at = { .it_value = { 0 } };
+	struct itimerspec spec = { .it_value = { 0 } };
 
 	if (at_ns < 0)
 		at_ns = 1;
-	at.it_value.tv_sec = at_ns / 1000000000;
-	at.it_value.tv_nsec = at_ns % 1000000000;
-	return timerfd_settime(timer_fd, TFD_TIMER_ABSTIME, &at, NULL);
+	spec.it_value.tv_sec = at_ns / 1000000000;
+	spec.it_value.tv_nsec = at_ns % 1000000000;
+	return timerfd_settime(timer_fd, TFD_TIMER_ABSTIME, &spec, NULL);
 }
 
 /*
  * Both calls are best effort. MCL_ONFAULT (Linux 4.4) avoids locking the untouched memory of the
  * other roles.
  */
-void hold_fast(void)
+void prepare_for_deadline(void)
 {
 	setpriority(PRIO_PROCESS, 0, -20);
 	mlockall(MCL_CURRENT | MCL_ONFAULT);
 }
 
-void drop_rights(uint32_t kept)
+void drop_capabilities(uint32_t kept)
 {
 	struct __user_cap_header_struct header = { .version = _LINUX_CAPABILITY_VERSION_3 };
 	struct __user_cap_data_struct sets[2];

@@ -52,10 +52,10 @@ static const char *const signal_names[] = {
 };
 
 /* Return the rest of `text` after `prefix`, or NULL if it does not start with `prefix`. */
-static char *after(char *text, const char *start)
+static char *skip_prefix(char *text, const char *prefix)
 {
-	while (*start)
-		if (*text++ != *start++)
+	while (*prefix)
+		if (*text++ != *prefix++)
 			return NULL;
 	return text;
 }
@@ -72,7 +72,7 @@ static int read_number(char *text, char **end)
 }
 
 /* Parse `text` as an integer from 0 to `max`. Returns -1 if it is invalid. */
-static int whole_number(char *text, int max)
+static int parse_integer(char *text, int max)
 {
 	char *end;
 	const int value = read_number(text, &end);
@@ -81,18 +81,18 @@ static int whole_number(char *text, int max)
 }
 
 /* Parse a signal number or name, with an optional SIG prefix. Returns -1 if it is invalid. */
-static int signal_of(char *text)
+static int parse_signal(char *text)
 {
-	char *const name = after(text, "SIG") ? text + 3 : text;
+	char *const name = skip_prefix(text, "SIG") ? text + 3 : text;
 
 	for (int i = 1; i < (int)(sizeof signal_names / sizeof *signal_names); i++)
 		if (signal_names[i] && !strcmp(name, signal_names[i]))
 			return i;
-	return whole_number(text, SIGNAL_MAX);
+	return parse_integer(text, SIGNAL_MAX);
 }
 
 /* Parse a duration into milliseconds. Returns -1 if it is invalid. */
-static int64_t time_of(char *text)
+static int64_t parse_duration(char *text)
 {
 	char *unit;
 	const int64_t value = read_number(text, &unit);
@@ -109,46 +109,46 @@ void drop_boot_image(char **envp)
 	char **kept = envp;
 
 	for (; *envp; envp++)
-		if (!after(*envp, "BOOT_IMAGE="))
+		if (!skip_prefix(*envp, "BOOT_IMAGE="))
 			*kept++ = *envp;
 	*kept = NULL;
 }
 
-int take_machine_word(struct machine_options *options, char *word)
+int parse_system_option(struct system_options *options, char *arg)
 {
-	static const char *const crashes[] = {
+	static const char *const crash_actions[] = {
 		[LOWSUPER_INIT_CRASH_SHELL] = "shell",
 		[LOWSUPER_INIT_CRASH_REBOOT] = "reboot",
 		[LOWSUPER_INIT_CRASH_HOLD] = "hold",
 	};
 	char *value;
 
-	if (*word == '/') {
-		options->program = word;
+	if (*arg == '/') {
+		options->program = arg;
 		return 1;
 	}
-	if (!strcmp(word, "--busybox-signals")) {
+	if (!strcmp(arg, "--busybox-signals")) {
 		options->busybox_signals = 1;
 		return 1;
 	}
-	if (after(word, "--roots=")) {
-		options->roots = word;
+	if (skip_prefix(arg, "--roots=")) {
+		options->roots = arg;
 		return 1;
 	}
-	if ((value = after(word, "--console="))) {
+	if ((value = skip_prefix(arg, "--console="))) {
 		options->console = value;
 		return 1;
 	}
-	if ((value = after(word, "--deadline="))) {
-		const int seconds = whole_number(value, INT32_MAX / 1000);
+	if ((value = skip_prefix(arg, "--deadline="))) {
+		const int seconds = parse_integer(value, INT32_MAX / 1000);
 
 		if (seconds > 0)
 			options->deadline_ms = (int64_t)seconds * 1000;
 		return seconds > 0;
 	}
-	if ((value = after(word, "--on-crash=")))
-		for (int i = 0; i < (int)(sizeof crashes / sizeof *crashes); i++)
-			if (!strcmp(value, crashes[i])) {
+	if ((value = skip_prefix(arg, "--on-crash=")))
+		for (int i = 0; i < (int)(sizeof crash_actions / sizeof *crash_actions); i++)
+			if (!strcmp(value, crash_actions[i])) {
 				options->on_crash = i;
 				return 1;
 			}
@@ -156,7 +156,7 @@ int take_machine_word(struct machine_options *options, char *word)
 }
 
 /* log_line() is unsuitable here: it truncates long text and drops it if the pipe is full. */
-static _Noreturn void show(const char *text)
+static _Noreturn void print_and_exit(const char *text)
 {
 	size_t size = 0;
 
@@ -165,14 +165,15 @@ static _Noreturn void show(const char *text)
 	_exit(write(STDOUT_FILENO, text, size) < 0);
 }
 
-static _Noreturn void refuse(const char *word, const char *why)
+static _Noreturn void usage_error(const char *arg, const char *problem)
 {
-	say(STDERR_FILENO, word, why, NULL);
-	say(STDERR_FILENO, "usage: lowsuper-init [OPTION...] [--] COMMAND [ARGUMENT...], or --help", NULL);
+	log_line(STDERR_FILENO, arg, problem, NULL);
+	log_line(STDERR_FILENO,
+		 "usage: lowsuper-init [OPTION...] [--] COMMAND [ARGUMENT...], or --help", NULL);
 	_exit(125);
 }
 
-static int take_rewrite(struct command_options *options, char *value)
+static int parse_rewrite(struct container_options *options, char *value)
 {
 	char *second = value;
 	int from, to;
@@ -182,55 +183,55 @@ static int take_rewrite(struct command_options *options, char *value)
 	if (!*second)
 		return 0;
 	*second = '\0';
-	from = signal_of(value);
-	to = signal_of(second + 1);
+	from = parse_signal(value);
+	to = parse_signal(second + 1);
 	*second = ':';
 	if (from <= 0 || to < 0)
 		return 0;
-	options->passed_as[from] = (unsigned char)to;
+	options->signal_map[from] = (unsigned char)to;
 	return 1;
 }
 
 /* Apply an option that takes a value. Returns 0 if the value is invalid. */
-static int take_value(struct command_options *options, char letter, char *value)
+static int apply_value(struct container_options *options, char letter, char *value)
 {
 	if (letter == 'r')
-		return take_rewrite(options, value);
+		return parse_rewrite(options, value);
 	if (letter == 'p') {
-		options->death_signal = signal_of(value);
+		options->death_signal = parse_signal(value);
 		return options->death_signal > 0;
 	}
 	if (letter == 'e') {
-		const int code = whole_number(value, 255);
+		const int code = parse_integer(value, 255);
 
 		if (code >= 0)
 			options->is_success[code] = 1;
 		return code >= 0;
 	}
-	options->grace_ms = time_of(value);
+	options->grace_ms = parse_duration(value);
 	return options->grace_ms >= 0;
 }
 
 /* Apply an option that takes no value. Returns 0 if the option is unknown. */
-static int take_letter(struct command_options *options, char letter)
+static int apply_flag(struct container_options *options, char letter)
 {
 	if (letter == 'h')
-		show(help);
+		print_and_exit(help);
 	if (letter == 'V')
-		show("lowsuper-init " LOWSUPER_VERSION "\n");
+		print_and_exit("lowsuper-init " LOWSUPER_VERSION "\n");
 	if (letter == 'g' || letter == 'c')
 		options->to_group = letter == 'g';
 	else if (letter == 'v')
 		options->is_verbose = 1;
 	else if (letter == 'w')
-		options->tells_reaped = 1;
+		options->log_reaped = 1;
 	else
 		return letter == 's';
 	return 1;
 }
 
 /* Map a long option to its letter ('G' for --grace) and set `*value` to any text after "=". */
-static char letter_of(char *word, char **value)
+static char long_option_letter(char *arg, char **value)
 {
 	static const struct {
 		const char *name;
@@ -241,7 +242,7 @@ static char letter_of(char *word, char **value)
 	};
 
 	for (size_t i = 0; i < sizeof names / sizeof *names; i++) {
-		char *const end = after(word, names[i].name);
+		char *const end = skip_prefix(arg, names[i].name);
 
 		if (end && (!*end || *end == '=')) {
 			*value = *end ? end + 1 : NULL;
@@ -257,48 +258,49 @@ static int has_value(char letter)
 }
 
 /* Parse one option argument and its value as getopt_long(3) does. Returns the remaining ones. */
-static char **take_options(struct command_options *options, char **words)
+static char **parse_option(struct container_options *options, char **args)
 {
-	char *const word = *words++, *at = word + 1, *value = NULL;
-	const int is_long = word[1] == '-';
+	char *const arg = *args++, *pos = arg + 1, *value = NULL;
+	const int is_long = arg[1] == '-';
 
 	do {
-		const char letter = is_long ? letter_of(word, &value) : *at++;
+		const char letter = is_long ? long_option_letter(arg, &value) : *pos++;
 
 		if (!has_value(letter)) {
-			if (value || !take_letter(options, letter))
-				refuse(word, ": unknown option or unexpected value");
+			if (value || !apply_flag(options, letter))
+				usage_error(arg, ": unknown option or unexpected value");
 			continue;
 		}
-		if (!is_long && *at)
-			value = at;
-		if (!value && !(value = *words++))
-			refuse(word, ": option requires a value");
-		if (!take_value(options, letter, value))
-			refuse(value, ": invalid option value");
-		return words;
-	} while (!is_long && *at);
-	return words;
+		if (!is_long && *pos)
+			value = pos;
+		if (!value && !(value = *args++))
+			usage_error(arg, ": option requires a value");
+		if (!apply_value(options, letter, value))
+			usage_error(value, ": invalid option value");
+		return args;
+	} while (!is_long && *pos);
+	return args;
 }
 
-void read_arguments(struct machine_options *machine, struct command_options *options, char **words)
+void parse_arguments(struct system_options *system, struct container_options *options, char **args)
 {
-	char **const first = words;
+	char **const first = args;
 
 	for (int i = 1; i <= SIGNAL_MAX; i++)
-		options->passed_as[i] = (unsigned char)i;
-	if (*words && strcmp(*words, "--") && **words == '-' && take_machine_word(machine, *words)) {
-		while (*++words)
-			if (strcmp(*words, "--") && !take_machine_word(machine, *words))
-				refuse(*words, ": expected a system init option or an absolute path");
+		options->signal_map[i] = (unsigned char)i;
+	if (*args && strcmp(*args, "--") && **args == '-' && parse_system_option(system, *args)) {
+		while (*++args)
+			if (strcmp(*args, "--") && !parse_system_option(system, *args))
+				usage_error(*args,
+					    ": expected a system init option or an absolute path");
 		return;
 	}
-	while (*words && (*words)[0] == '-' && (*words)[1] && strcmp(*words, "--"))
-		words = take_options(options, words);
-	if (*words && !strcmp(*words, "--"))
-		words++;
-	if (*words)
-		options->command = words;
-	else if (words != first || getpid() != 1)
-		refuse("missing", " command");
+	while (*args && (*args)[0] == '-' && (*args)[1] && strcmp(*args, "--"))
+		args = parse_option(options, args);
+	if (*args && !strcmp(*args, "--"))
+		args++;
+	if (*args)
+		options->command = args;
+	else if (args != first || getpid() != 1)
+		usage_error("missing", " command");
 }

@@ -1,6 +1,7 @@
 /*
  * Find and execute a command. Unlike musl's execvpe(3), this passes a script without a "#!" line to
- * the shell, takes PATH from the command's environment, and searches the sbin directories by default.
+ * the shell, takes PATH from the command's environment, and searches the sbin directories by
+ * default.
  */
 #define _GNU_SOURCE
 #include <errno.h>

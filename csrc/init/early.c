@@ -31,8 +31,8 @@
 #include "protocol/plan.h"
 
 #define PLAN "/etc/lowsuper/init.plan"
-#define FIRST_MS 10			/* maximum wait for a daemon's execve */
-#define OWN_WORD "lowsuper."		/* prefix of lowsuper's kernel parameters */
+#define EXEC_WAIT_MS 10			/* maximum wait for a daemon's execve */
+#define PARAM_PREFIX "lowsuper."	/* prefix of lowsuper's kernel parameters */
 
 #ifndef LOWSUPER_VERSION
 #define LOWSUPER_VERSION "(not from a release)"
@@ -42,13 +42,13 @@ struct early {
 	char **envp;
 	int result;			/* memfd of results for the master, or -1 */
 	int helper, dumb;
-	struct lowsuper_early known;
+	struct lowsuper_early header;
 	const char *leaf;		/* cgroup name of the next daemon */
 	int has_pipe, place;
 };
 
 /* Move `fd` to the high range, which daemons do not inherit, and keep it open across execve. */
-static int keep(int fd)
+static int keep_for_master(int fd)
 {
 	const int kept = fd < 0 ? -1 : fcntl(fd, F_DUPFD, LOWSUPER_HIGH_FD);
 
@@ -57,7 +57,7 @@ static int keep(int fd)
 	return kept;
 }
 
-static const char *next(const char *text)
+static const char *next_string(const char *text)
 {
 	while (*text++)
 		;
@@ -85,7 +85,7 @@ static int has_content(const char *path, const char *bytes, size_t size)
 static int has_environment(char **envp, const char *text, const char *end)
 {
 	for (; *envp && text < end && !strcmp(*envp, text); envp++)
-		text = next(text);
+		text = next_string(text);
 	return !*envp && text == end;
 }
 
@@ -93,28 +93,28 @@ static int has_environment(char **envp, const char *text, const char *end)
 static int is_mounted(const char *target)
 {
 	const int fd = open(target, O_PATH | O_CLOEXEC);
-	const int above = openat(fd, "..", O_PATH | O_CLOEXEC);
+	const int parent = openat(fd, "..", O_PATH | O_CLOEXEC);
 	struct stat inner, outer;
-	const int is_other = !fstat(fd, &inner) && !fstat(above, &outer) &&
+	const int is_other = !fstat(fd, &inner) && !fstat(parent, &outer) &&
 			     inner.st_dev != outer.st_dev;
 
 	close(fd);
-	close(above);
+	close(parent);
 	return is_other;
 }
 
 /* Errors are ignored because the master retries the mount and reports them. */
-static void mount_all(const char *type, uint64_t flags)
+static void apply_mount(const char *type, uint64_t flags)
 {
-	const char *const source = next(type), *const target = next(source);
+	const char *const source = next_string(type), *const target = next_string(source);
 
 	syscall(SYS_mkdirat, AT_FDCWD, target, 0755);
 	if (!is_mounted(target))
-		mount(source, target, type, flags, next(target));
+		mount(source, target, type, flags, next_string(target));
 }
 
 /* See netdevice(7). */
-static void raise_loopback(void)
+static void set_loopback_up(void)
 {
 	struct ifreq request = { .ifr_name = "lo" };
 	const int fd = (int)syscall(SYS_socket, AF_INET, SOCK_DGRAM | SOCK_CLOEXEC, 0);
@@ -127,42 +127,43 @@ static void raise_loopback(void)
 }
 
 /* A lowsuper.* kernel parameter may select another configuration, a shell or debug output. */
-static int has_own_word(void)
+static int has_lowsuper_param(void)
 {
 	const int fd = open("/proc/cmdline", O_RDONLY | O_CLOEXEC);
 	char line[4096];
 	const ssize_t size = read(fd, line, sizeof line - 1);
 
 	close(fd);
-	for (ssize_t i = 0, same = 0; i < size; i++) {
-		same = line[i] == OWN_WORD[same] ? same + 1 : line[i] == *OWN_WORD;
-		if (!OWN_WORD[same])
+	for (ssize_t i = 0, matched = 0; i < size; i++) {
+		matched = line[i] == PARAM_PREFIX[matched] ? matched + 1 : line[i] == *PARAM_PREFIX;
+		if (!PARAM_PREFIX[matched])
 			return 1;
 	}
 	return size < 0;
 }
 
-static int make_directory(int above, const char *name)
+static int make_directory(int parent, const char *name)
 {
-	syscall(SYS_mkdirat, above, name, 0755);
-	return openat(above, name, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
+	syscall(SYS_mkdirat, parent, name, 0755);
+	return openat(parent, name, O_RDONLY | O_DIRECTORY | O_CLOEXEC);
 }
 
 /* Create and lock the instance's cgroup as cgroup/tree.py does. Returns an error text or NULL. */
 static const char *lock_tree(struct early *early, const char *path)
 {
-	struct lowsuper_early *const known = &early->known;
+	struct lowsuper_early *const header = &early->header;
 
-	if (has_own_word())
+	if (has_lowsuper_param())
 		return "the kernel command line has a lowsuper.* parameter";
-	raise_loopback();
-	known->base_fd = keep(make_directory(AT_FDCWD, path));
-	known->parent_fd = keep(openat(known->base_fd, "..", O_RDONLY | O_DIRECTORY | O_CLOEXEC));
-	early->dumb = make_directory(known->base_fd, "dumb");
-	early->result = keep(memfd_create("lowsuper-early", 0));
-	if (early->dumb < 0 || known->parent_fd < 0 || early->result < 0 ||
-	    syscall(SYS_flock, known->base_fd, LOCK_EX | LOCK_NB) ||
-	    write(early->result, known, sizeof *known) < 0) {
+	set_loopback_up();
+	header->base_fd = keep_for_master(make_directory(AT_FDCWD, path));
+	header->parent_fd =
+		keep_for_master(openat(header->base_fd, "..", O_RDONLY | O_DIRECTORY | O_CLOEXEC));
+	early->dumb = make_directory(header->base_fd, "dumb");
+	early->result = keep_for_master(memfd_create("lowsuper-early", 0));
+	if (early->dumb < 0 || header->parent_fd < 0 || early->result < 0 ||
+	    syscall(SYS_flock, header->base_fd, LOCK_EX | LOCK_NB) ||
+	    write(early->result, header, sizeof *header) < 0) {
 		close(early->result);
 		early->result = -1;
 		return "cannot create or lock the cgroup";
@@ -183,8 +184,8 @@ static int open_output(const struct lowsuper_plan *plan, int32_t ends[2])
 	if (plan->flags & LOWSUPER_HAS_UID)
 		/* so the daemon can open /dev/stdout */
 		syscall(SYS_fchown, pipe[1], plan->uid, -1);
-	ends[0] = keep(pipe[0]);
-	ends[1] = keep(pipe[1]);
+	ends[0] = keep_for_master(pipe[0]);
+	ends[1] = keep_for_master(pipe[1]);
 	return 0;
 }
 
@@ -213,17 +214,17 @@ static int spawn(struct early *early, struct lowsuper_early_daemon *daemon, cons
 	}
 	close(request.master_fd);
 	daemon->pid = request.pid;
-	daemon->pidfd = keep(request.pidfd);
-	daemon->error_fd = keep(request.error_fd);
+	daemon->pidfd = keep_for_master(request.pidfd);
+	daemon->error_fd = keep_for_master(request.error_fd);
 	return failed;
 }
 
 /* Errors are ignored because the master retries the start and reports them. */
-static void start(struct early *early, const char *plan, int32_t size)
+static void start_daemon(struct early *early, const char *plan, int32_t size)
 {
 	struct lowsuper_early_daemon daemon = {
 		.place = early->place++,
-		.leaf_fd = keep(make_directory(early->dumb, early->leaf)),
+		.leaf_fd = keep_for_master(make_directory(early->dumb, early->leaf)),
 		.output_fds = { -1, -1 },
 	};
 	struct pollfd outcome = { .fd = -1 };
@@ -237,7 +238,7 @@ static void start(struct early *early, const char *plan, int32_t size)
 			 * a single CPU.
 			 */
 			outcome.fd = daemon.error_fd;
-			poll(&outcome, 1, FIRST_MS);
+			poll(&outcome, 1, EXEC_WAIT_MS);
 			return;
 		}
 		sys_pidfd_send_signal(daemon.pidfd, SIGKILL, 0);
@@ -251,7 +252,7 @@ static void start(struct early *early, const char *plan, int32_t size)
 }
 
 /* Apply one record. Returns NULL, or the reason for ignoring the rest of the plan. */
-static const char *take(struct early *early, const struct lowsuper_early_record *record)
+static const char *apply_record(struct early *early, const struct lowsuper_early_record *record)
 {
 	const char *const text = (const void *)(record + 1), *const end = text + record->size;
 
@@ -263,9 +264,10 @@ static const char *take(struct early *early, const struct lowsuper_early_record 
 			return "the boot environment has changed";
 		return NULL;
 	case LOWSUPER_EARLY_FILE:
-		return has_content(text, next(text), (size_t)(end - next(text))) ? NULL : text;
+		return has_content(text, next_string(text),
+				   (size_t)(end - next_string(text))) ? NULL : text;
 	case LOWSUPER_EARLY_MOUNT:
-		mount_all(text, record->value);
+		apply_mount(text, record->value);
 		return NULL;
 	case LOWSUPER_EARLY_HOSTNAME:
 		syscall(SYS_sethostname, text, record->size - 1);
@@ -280,7 +282,7 @@ static const char *take(struct early *early, const struct lowsuper_early_record 
 		early->has_pipe = (int)record->value;
 		return NULL;
 	case LOWSUPER_EARLY_DAEMON:
-		start(early, text, (int32_t)record->size);
+		start_daemon(early, text, (int32_t)record->size);
 		return NULL;
 	default:
 		return "unknown record type";
@@ -292,24 +294,25 @@ int start_early(int output, char **envp)
 	struct early early = { .envp = envp, .result = -1 };
 	const int fd = open(PLAN, O_RDONLY | O_CLOEXEC);
 	const struct lowsuper_early_record *record;
-	const char *why = NULL, *at, *end;
+	const char *reason = NULL, *pos, *end;
 	struct stat status;
 
 	if (fd < 0 || fstat(fd, &status) || status.st_size <= 0)
 		return -1;
-	at = mmap(NULL, (size_t)status.st_size, PROT_READ, MAP_PRIVATE, fd, 0);
+	pos = mmap(NULL, (size_t)status.st_size, PROT_READ, MAP_PRIVATE, fd, 0);
 	close(fd);
-	if (at == MAP_FAILED)
+	if (pos == MAP_FAILED)
 		return -1;
-	end = at + status.st_size;
-	while (!why && at < end) {
-		record = (const void *)at;
-		at += sizeof *record;
-		if (at <= end)
-			at += ((size_t)record->size + 7) / 8 * 8;
-		why = at > end ? "file is truncated" : take(&early, record);
+	end = pos + status.st_size;
+	while (!reason && pos < end) {
+		record = (const void *)pos;
+		pos += sizeof *record;
+		if (pos <= end)
+			pos += ((size_t)record->size + 7) / 8 * 8;
+		reason = pos > end ? "file is truncated" : apply_record(&early, record);
 	}
-	if (why)
-		say(output, PLAN " ignored: ", why, *why == '/' ? " has changed" : NULL, NULL);
+	if (reason)
+		log_line(output, PLAN " ignored: ", reason, *reason == '/' ? " has changed" : NULL,
+			 NULL);
 	return early.result;
 }

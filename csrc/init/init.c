@@ -32,14 +32,14 @@
 #define CHANNEL_VARIABLE "LOWSUPER_INIT_FD=3"
 #define CHANNEL_BYTES (1 << 20)		/* holds about 1,300 unread messages */
 #define STACK_BYTES (24 << 10)		/* more than one event loop iteration uses */
-#define STACK_MADE (256 << 10)		/* more than the kernel's initial stack mapping */
-#define AT_ONCE 1000			/* children or messages per event loop iteration */
+#define STACK_UNMAP (256 << 10)		/* more than the kernel's initial stack mapping */
+#define BATCH_MAX 1000			/* children or messages per event loop iteration */
 #define BUTTONS 4
 #define DEATHS_MAX 5			/* master exits without a completed startup */
-#define STEADY_MS 10000			/* master uptime that resets the restart delay */
+#define STABLE_UPTIME_MS 10000		/* master uptime that resets the restart delay */
 #define DELAY_MAX_MS 30000
 #define GRACE_MS 3000			/* maximum wait after SIGTERM and after SIGKILL */
-#define FEEDS 4				/* lets the master miss a few pings */
+#define FEEDS_PER_TIMEOUT 4		/* lets the master miss a few pings */
 #define HALT_SIGNAL 37			/* SIGRTMIN+3 in glibc's numbering */
 
 enum phase {
@@ -47,29 +47,29 @@ enum phase {
 	STOPPING,			/* the master is stopping its daemons */
 	TERMINATING,			/* the remaining processes were sent SIGTERM */
 	KILLING,			/* the remaining processes were sent SIGKILL */
-	CLOSING				/* see unmount.c */
+	UNMOUNTING			/* see unmount.c */
 };
 
 struct init {
-	int is_machine;			/* PID 1 of the initial PID namespace */
-	struct machine_options options;
+	int is_system;			/* PID 1 of the initial PID namespace */
+	struct system_options options;
 	char **envp;			/* envp[-1] is CHANNEL_VARIABLE, for the master only */
 	sigset_t mask;			/* signal mask for child processes */
 	int output;			/* console descriptor for messages, or -1 */
 	int signals;
 
-	pid_t master, shell, closer;	/* 0 or less if not running */
+	pid_t master, shell, unmounter;	/* 0 or less if not running */
 	int has_children, has_more;	/* set by reap(); has_more: the batch limit was hit */
 	int channel;			/* socket to the master, or -1 */
 	int wants_shell;		/* start an emergency shell when the master exits */
-	int is_mended;			/* no master has started since the shell exited */
+	int after_shell;		/* no master has started since the shell exited */
 	int deaths;
 	int had_master;			/* a master has run since boot; see early.c */
 	int64_t started_at, start_at;	/* last and next start of the master; 0: none */
 	int64_t delay_ms;
 
 	int watchdog;			/* watchdog device, or -1 */
-	int ping, is_answered;
+	int ping, ping_answered;
 	int64_t feed_ms, feed_at;	/* feed_at is 0 while the master's reply is overdue */
 
 	int buttons[BUTTONS];		/* input devices, or -1 */
@@ -110,48 +110,49 @@ static void drop_watchdog(struct init *init)
 		init->watchdog = -1;
 }
 
-static void feed_in_time(struct init *init)
+static void feed_and_ping(struct init *init)
 {
 	init->feed_at = 0;
-	if (init->watchdog < 0 || (init->phase == RUNNING && !init->is_answered))
+	if (init->watchdog < 0 || (init->phase == RUNNING && !init->ping_answered))
 		return;
 	feed_watchdog(init->watchdog, init->output);
 	init->feed_at = now_ms() + init->feed_ms;
-	init->is_answered = 0;
+	init->ping_answered = 0;
 	init->ping = init->ping % INT32_MAX + 1;
 	send_master(init, LOWSUPER_INIT_PING, init->ping, 0);
 }
 
 /* Call reboot(2). Stop the watchdog before a halt or poweroff, or it would reset the system. */
-static _Noreturn void finish(struct init *init)
+static _Noreturn void finish_shutdown(struct init *init)
 {
-	static const unsigned commands[] = { 0, RB_HALT_SYSTEM, RB_POWER_OFF, RB_AUTOBOOT, RB_KEXEC };
+	static const unsigned commands[] =
+		{ 0, RB_HALT_SYSTEM, RB_POWER_OFF, RB_AUTOBOOT, RB_KEXEC };
 
 	if (init->kind == LOWSUPER_INIT_HALT || init->kind == LOWSUPER_INIT_POWEROFF)
 		drop_watchdog(init);
 	feed_watchdog(init->watchdog, init->output);
 	reboot((int)commands[init->kind]);
 	if (init->kind == LOWSUPER_INIT_KEXEC) {
-		say(init->output, "no kexec kernel is loaded; rebooting normally", NULL);
+		log_line(init->output, "no kexec kernel is loaded; rebooting normally", NULL);
 		reboot(RB_AUTOBOOT);
 	}
-	while (init->is_machine)
+	while (init->is_system)
 		poll(NULL, 0, -1);
 	_exit(0); /* in a container without permission to reboot */
 }
 
 /* Retry a failed fork: all other processes were killed, so memory will soon be available. */
-static void start_closing(struct init *init)
+static void start_unmounting(struct init *init)
 {
-	init->phase = CLOSING;
+	init->phase = UNMOUNTING;
 	init->phase_until = init->deadline_at;
 	/* A container's file systems may belong to the host, and its mounts vanish with it. */
-	if (!init->is_machine)
+	if (!init->is_system)
 		return;
-	while ((init->closer = fork()) < 0 && now_ms() < init->deadline_at)
+	while ((init->unmounter = fork()) < 0 && now_ms() < init->deadline_at)
 		poll(NULL, 0, 50);
-	if (init->closer == 0) {
-		close_file_systems(init->deadline_at);
+	if (init->unmounter == 0) {
+		unmount_all(init->deadline_at);
 		_exit(0);
 	}
 }
@@ -164,11 +165,11 @@ static int is_phase_over(const struct init *init)
 		return 1;
 	if (init->phase == STOPPING)
 		return init->is_down || !init->master;
-	return init->phase == CLOSING ? init->closer <= 0 : !init->has_children;
+	return init->phase == UNMOUNTING ? init->unmounter <= 0 : !init->has_children;
 }
 
 /* kill(-1) signals the whole PID namespace; main() has verified that we are its PID 1. */
-static void end_phase(struct init *init)
+static void next_phase(struct init *init)
 {
 	int64_t share_ms = (init->deadline_at - now_ms()) / 4;
 
@@ -189,10 +190,10 @@ static void end_phase(struct init *init)
 		kill(-1, SIGKILL);
 		break;
 	case KILLING:
-		start_closing(init);
+		start_unmounting(init);
 		break;
 	default:
-		finish(init);
+		finish_shutdown(init);
 	}
 }
 
@@ -200,7 +201,7 @@ static void end_phase(struct init *init)
  * In a child process: start a session with the console as standard input, output and error.
  * O_NONBLOCK keeps open() from waiting for the carrier of a serial line.
  */
-static void take_console(const struct init *init)
+static void attach_console(const struct init *init)
 {
 	const int fd = open(init->options.console, O_RDWR | O_NONBLOCK | O_NOCTTY | O_CLOEXEC);
 
@@ -217,14 +218,14 @@ static void start_shell(struct init *init)
 {
 	static char *const argv[] = { "sh", NULL };
 
-	say(init->output, "starting an emergency shell; exit it to restart the master", NULL);
+	log_line(init->output, "starting an emergency shell; exit it to restart the master", NULL);
 	init->deaths = 0;
 	init->shell = fork();
 	if (init->shell == 0) {
-		take_console(init);
+		attach_console(init);
 		ioctl(STDIN_FILENO, TIOCSCTTY, 1);
 		execve("/bin/sh", argv, init->envp);
-		say(STDERR_FILENO, "/bin/sh: ", strerror(errno), NULL);
+		log_line(STDERR_FILENO, "/bin/sh: ", strerror(errno), NULL);
 		_exit(127);
 	}
 	if (init->shell < 0)
@@ -232,7 +233,7 @@ static void start_shell(struct init *init)
 }
 
 /* Apply the restart and on_crash policy after the master has exited or failed to start. */
-static void lose_master(struct init *init)
+static void on_master_exit(struct init *init)
 {
 	init->master = 0;
 	if (init->channel >= 0)
@@ -242,10 +243,11 @@ static void lose_master(struct init *init)
 		init->is_down = 1;
 		return;
 	}
-	if (now_ms() - init->started_at >= STEADY_MS)
+	if (now_ms() - init->started_at >= STABLE_UPTIME_MS)
 		init->delay_ms = 0;
 	if (!init->wants_shell && ++init->deaths < DEATHS_MAX) {
-		say(init->output, "restarting the master in ", digits_of(init->delay_ms), " ms", NULL);
+		log_line(init->output, "restarting the master in ", format_number(init->delay_ms),
+			 " ms", NULL);
 		init->start_at = now_ms() + init->delay_ms;
 		init->delay_ms = init->delay_ms ? init->delay_ms * 2 : 1000;
 		if (init->delay_ms > DELAY_MAX_MS)
@@ -254,24 +256,26 @@ static void lose_master(struct init *init)
 		init->wants_shell = 0;
 		start_shell(init);
 	} else if (init->options.on_crash == LOWSUPER_INIT_CRASH_REBOOT) {
-		say(init->output, "the master repeatedly failed to start; rebooting", NULL);
+		log_line(init->output, "the master repeatedly failed to start; rebooting", NULL);
 		shut_down(init, LOWSUPER_INIT_REBOOT);
 	} else {
-		say(init->output, "the master repeatedly failed to start; waiting for a shutdown", NULL);
+		log_line(init->output,
+			 "the master repeatedly failed to start; waiting for a shutdown", NULL);
 	}
 }
 
-static _Noreturn void run_master(const struct init *init, int channel)
+static _Noreturn void exec_master(const struct init *init, int channel)
 {
-	static const char *const places[] = { "/usr/sbin/lowsuper", "/usr/bin/lowsuper",
-					      "/usr/local/bin/lowsuper",
-					      "/opt/lowsuper/bin/lowsuper" };
-	char *const argv[] = { init->options.program ? init->options.program : "lowsuper", "boot", NULL };
+	static const char *const paths[] = { "/usr/sbin/lowsuper", "/usr/bin/lowsuper",
+					     "/usr/local/bin/lowsuper",
+					     "/opt/lowsuper/bin/lowsuper" };
+	char *const argv[] =
+		{ init->options.program ? init->options.program : "lowsuper", "boot", NULL };
 	int early;
 
-	take_console(init);
+	attach_console(init);
 	/* Start early daemons only for the first master, when none can be running yet. */
-	if (init->is_machine && !init->had_master && !init->options.program &&
+	if (init->is_system && !init->had_master && !init->options.program &&
 	    !strcmp(init->options.console, CONSOLE)) {
 		early = start_early(STDERR_FILENO, init->envp);
 		if (early >= 0)
@@ -279,10 +283,10 @@ static _Noreturn void run_master(const struct init *init, int channel)
 	}
 	if (dup2(channel, CHANNEL_FD) == channel)
 		fcntl(channel, F_SETFD, 0);
-	for (size_t i = 0; !init->options.program && i < sizeof places / sizeof *places; i++)
-		execve(places[i], argv, init->envp - 1);
+	for (size_t i = 0; !init->options.program && i < sizeof paths / sizeof *paths; i++)
+		execve(paths[i], argv, init->envp - 1);
 	exec_command(argv, init->envp - 1);
-	say(STDERR_FILENO, "cannot execute the master ", argv[0], ": ", strerror(errno), NULL);
+	log_line(STDERR_FILENO, "cannot execute the master ", argv[0], ": ", strerror(errno), NULL);
 	_exit(127);
 }
 
@@ -290,43 +294,45 @@ static _Noreturn void run_master(const struct init *init, int channel)
 static void start_master(struct init *init)
 {
 	static const int bytes = CHANNEL_BYTES;
-	int ends[2];
+	int sockets[2];
 
 	init->start_at = 0;
 	init->started_at = now_ms();
 	if (init->output < 0)
-		init->output = open(init->options.console, O_WRONLY | O_NONBLOCK | O_NOCTTY | O_CLOEXEC);
-	if (socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, ends)) {
-		say(init->output, "cannot create a socket for the master: ", strerror(errno), NULL);
-		lose_master(init);
+		init->output =
+			open(init->options.console, O_WRONLY | O_NONBLOCK | O_NOCTTY | O_CLOEXEC);
+	if (socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, sockets)) {
+		log_line(init->output, "cannot create a socket for the master: ", strerror(errno),
+			 NULL);
+		on_master_exit(init);
 		return;
 	}
-	setsockopt(ends[0], SOL_SOCKET, SO_SNDBUFFORCE, &bytes, sizeof bytes);
-	init->channel = ends[0];
-	if (init->is_mended)
+	setsockopt(sockets[0], SOL_SOCKET, SO_SNDBUFFORCE, &bytes, sizeof bytes);
+	init->channel = sockets[0];
+	if (init->after_shell)
 		send_master(init, LOWSUPER_INIT_RESUME, 0, 0); /* queued before the master starts */
 	init->master = fork();
 	if (init->master == 0)
-		run_master(init, ends[1]);
-	close(ends[1]);
+		exec_master(init, sockets[1]);
+	close(sockets[1]);
 	if (init->master < 0) {
-		say(init->output, "cannot fork the master: ", strerror(errno), NULL);
-		lose_master(init);
+		log_line(init->output, "cannot fork the master: ", strerror(errno), NULL);
+		on_master_exit(init);
 		return;
 	}
 	init->had_master = 1;
-	init->is_mended = 0;
-	init->is_answered = 1;
+	init->after_shell = 0;
+	init->ping_answered = 1;
 	init->feed_at = now_ms();
 }
 
-static int is_kind(int kind)
+static int is_shutdown_kind(int kind)
 {
 	return kind >= LOWSUPER_INIT_HALT && kind <= LOWSUPER_INIT_KEXEC;
 }
 
 /* Configure the watchdog. If `*fd` is -1, keep the device that an earlier master passed. */
-static void take_watchdog(struct init *init, int interval_ms, int64_t timeout_s, int *fd)
+static void configure_watchdog(struct init *init, int interval_ms, int64_t timeout_s, int *fd)
 {
 	int seconds;
 
@@ -339,33 +345,33 @@ static void take_watchdog(struct init *init, int interval_ms, int64_t timeout_s,
 		*fd = -1;
 	}
 	seconds = timeout_s > 0 ? set_watchdog(init->watchdog, (int)timeout_s) : 0;
-	init->feed_ms = seconds > 0 ? (int64_t)seconds * 1000 / FEEDS : interval_ms;
+	init->feed_ms = seconds > 0 ? (int64_t)seconds * 1000 / FEEDS_PER_TIMEOUT : interval_ms;
 	init->feed_at = now_ms();
-	init->is_answered = 1;
+	init->ping_answered = 1;
 }
 
 /* A restarted master sends its power buttons again, so replace the oldest entry. */
-static void take_button(struct init *init, int kind, int *fd)
+static void add_button(struct init *init, int kind, int *fd)
 {
-	int *const place = &init->buttons[init->next_button++ % BUTTONS];
+	int *const slot = &init->buttons[init->next_button++ % BUTTONS];
 
-	if (*place >= 0)
-		close(*place);
+	if (*slot >= 0)
+		close(*slot);
 	fcntl(*fd, F_SETFL, O_RDONLY | O_NONBLOCK);
-	*place = *fd;
+	*slot = *fd;
 	*fd = -1;
 	init->button_kind = kind;
 }
 
 /* `*fd` is the descriptor passed with the message. It is set to -1 if ownership is taken. */
-static void obey(struct init *init, const struct lowsuper_init_message *message, int *fd)
+static void handle_message(struct init *init, const struct lowsuper_init_message *message, int *fd)
 {
 	const int value = message->value;
 
 	if (message->op == LOWSUPER_INIT_ALIVE && !value) {
 		init->deaths = 0;
 	} else if (message->op == LOWSUPER_INIT_ALIVE && value == init->ping) {
-		init->is_answered = 1;
+		init->ping_answered = 1;
 		if (!init->feed_at)
 			init->feed_at = now_ms(); /* the reply was overdue, so feed immediately */
 	} else if (message->op == LOWSUPER_INIT_CONFIGURE) {
@@ -373,10 +379,10 @@ static void obey(struct init *init, const struct lowsuper_init_message *message,
 		if (message->extra > 0 && message->extra <= INT32_MAX)
 			init->options.deadline_ms = message->extra;
 	} else if (message->op == LOWSUPER_INIT_WATCHDOG) {
-		take_watchdog(init, value, message->extra, fd);
-	} else if (message->op == LOWSUPER_INIT_BUTTON && *fd >= 0 && is_kind(value)) {
-		take_button(init, value, fd);
-	} else if (message->op == LOWSUPER_INIT_DOWN && is_kind(value)) {
+		configure_watchdog(init, value, message->extra, fd);
+	} else if (message->op == LOWSUPER_INIT_BUTTON && *fd >= 0 && is_shutdown_kind(value)) {
+		add_button(init, value, fd);
+	} else if (message->op == LOWSUPER_INIT_DOWN && is_shutdown_kind(value)) {
 		shut_down(init, value);
 		init->is_down = 1;
 	} else if (message->op == LOWSUPER_INIT_SHELL) {
@@ -388,14 +394,14 @@ static void read_channel(struct init *init)
 {
 	struct lowsuper_init_message message;
 
-	for (int i = 0; i < AT_ONCE && init->channel >= 0; i++) {
+	for (int i = 0; i < BATCH_MAX && init->channel >= 0; i++) {
 		int fd;
 		const int size = lowsuper_receive(init->channel, &message, sizeof message, &fd);
 
 		if (size == -EAGAIN)
 			return;
 		if (size == (int)sizeof message)
-			obey(init, &message, &fd);
+			handle_message(init, &message, &fd);
 		if (fd >= 0)
 			close(fd);
 		if (size > 0)
@@ -422,20 +428,20 @@ static void read_button(struct init *init, int *fd)
 	}
 }
 
-static void take_child(struct init *init, pid_t pid, int status)
+static void on_child_exit(struct init *init, pid_t pid, int status)
 {
 	if (pid == init->master) {
-		say(init->output, "the master", verb_of(status), cause_of(status),
-		    status ? "; its plain daemons are killed too" : NULL, NULL);
+		log_line(init->output, "the master", status_phrase(status), status_number(status),
+			 status ? "; its plain daemons are killed too" : NULL, NULL);
 		read_channel(init); /* handle the master's last messages */
-		lose_master(init);
+		on_master_exit(init);
 	} else if (pid == init->shell) {
 		init->shell = 0;
-		init->is_mended = 1;
+		init->after_shell = 1;
 		if (init->phase == RUNNING)
 			init->start_at = now_ms() + 1000;
-	} else if (pid == init->closer) {
-		init->closer = 0;
+	} else if (pid == init->unmounter) {
+		init->unmounter = 0;
 	} else {
 		/* The message is dropped if the master has let the socket buffer fill up. */
 		send_master(init, LOWSUPER_INIT_REAPED, pid, status);
@@ -447,16 +453,16 @@ static void reap(struct init *init)
 	int status;
 	pid_t pid = 1;
 
-	for (int i = 0; i < AT_ONCE && pid > 0; i++) {
+	for (int i = 0; i < BATCH_MAX && pid > 0; i++) {
 		pid = waitpid(-1, &status, WNOHANG | __WALL);
 		if (pid > 0)
-			take_child(init, pid, status);
+			on_child_exit(init, pid, status);
 	}
 	init->has_more = pid > 0;
 	init->has_children = pid >= 0;
 }
 
-static void take_signal(struct init *init, int signo)
+static void handle_signal(struct init *init, int signo)
 {
 	const int kind = signo - HALT_SIGNAL + LOWSUPER_INIT_HALT;
 
@@ -466,7 +472,7 @@ static void take_signal(struct init *init, int signo)
 		shut_down(init, LOWSUPER_INIT_POWEROFF);
 	else if (signo == SIGUSR1 && init->options.busybox_signals)
 		shut_down(init, LOWSUPER_INIT_HALT);
-	else if (is_kind(kind))
+	else if (is_shutdown_kind(kind))
 		shut_down(init, kind);
 	else if (signo == SIGHUP && init->master)
 		kill(init->master, signo);
@@ -483,7 +489,7 @@ static void read_signals(struct init *init)
 		init->signals = signalfd(-1, &all, SFD_CLOEXEC | SFD_NONBLOCK);
 	}
 	while (read(init->signals, &info, sizeof info) == (ssize_t)sizeof info)
-		take_signal(init, (int)info.ssi_signo);
+		handle_signal(init, (int)info.ssi_signo);
 }
 
 static int next_timeout(const struct init *init)
@@ -498,7 +504,7 @@ static int next_timeout(const struct init *init)
 	return init->has_more || next <= now ? 0 : (int)(next - now);
 }
 
-static void turn(struct init *init)
+static void run_iteration(struct init *init)
 {
 	struct pollfd polled[2 + BUTTONS] = { { .fd = init->signals, .events = POLLIN },
 					      { .fd = init->channel, .events = POLLIN } };
@@ -515,9 +521,9 @@ static void turn(struct init *init)
 	if (init->start_at && now_ms() >= init->start_at)
 		start_master(init);
 	if (init->feed_at && now_ms() >= init->feed_at)
-		feed_in_time(init);
+		feed_and_ping(init);
 	while (is_phase_over(init))
-		end_phase(init);
+		next_phase(init);
 }
 
 /*
@@ -528,7 +534,7 @@ static int lock_memory(void)
 {
 	const uintptr_t used = (uintptr_t)__builtin_frame_address(0) - STACK_BYTES;
 
-	munmap((void *)((used & -(uintptr_t)4096) - STACK_MADE), STACK_MADE);
+	munmap((void *)((used & -(uintptr_t)4096) - STACK_UNMAP), STACK_UNMAP);
 	return mlockall(MCL_CURRENT);
 }
 
@@ -549,35 +555,35 @@ int main(int argc, char **argv)
 		.watchdog = -1,
 		.buttons = { -1, -1, -1, -1 },
 	};
-	struct command_options command = { .grace_ms = GRACE_MS };
+	struct container_options command = { .grace_ms = GRACE_MS };
 	int fd;
 	sigset_t all;
 
 	fill_signal_set(&all);
 	sigprocmask(SIG_SETMASK, &all, &init.mask);
-	init.is_machine = getpid() == 1 && !reboot(RB_DISABLE_CAD);
-	for (int i = 1; init.is_machine && i < argc; i++)
-		take_machine_word(&init.options, argv[i]);
-	if (init.is_machine)
+	init.is_system = getpid() == 1 && !reboot(RB_DISABLE_CAD);
+	for (int i = 1; init.is_system && i < argc; i++)
+		parse_system_option(&init.options, argv[i]);
+	if (init.is_system)
 		drop_boot_image(init.envp);
-	if (init.is_machine && init.options.roots) {
+	if (init.is_system && init.options.roots) {
 		sigprocmask(SIG_SETMASK, &init.mask, NULL);
 		enter_root(init.options.roots, argv, init.envp);
 		sigprocmask(SIG_SETMASK, &all, NULL);
 	}
-	if (!init.is_machine)
-		read_arguments(&init.options, &command, argv + 1);
+	if (!init.is_system)
+		parse_arguments(&init.options, &command, argv + 1);
 	if (command.command)
-		run_entry(&command, init.envp, &init.mask);
+		run_container(&command, init.envp, &init.mask);
 	/* Fill descriptors 0 to 2 so that later descriptors cannot get those numbers. */
 	do
 		fd = open("/", O_PATH | O_CLOEXEC);
 	while (fd >= 0 && fd < 3);
 	close(fd);
-	if (chdir("/") || (init.is_machine && lock_memory()))
-		say(STDERR_FILENO, "cannot lock memory: ", strerror(errno), NULL);
+	if (chdir("/") || (init.is_system && lock_memory()))
+		log_line(STDERR_FILENO, "cannot lock memory: ", strerror(errno), NULL);
 	argv[argc] = (char *)(uintptr_t)CHANNEL_VARIABLE;
 	init.start_at = now_ms();
 	for (;;)
-		turn(&init);
+		run_iteration(&init);
 }

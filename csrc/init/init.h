@@ -9,20 +9,20 @@
 int64_t now_ms(void);
 
 /* Write a NULL-terminated list of strings as one line. Drops the line rather than block. */
-void say(int fd, const char *word, ...);
+void log_line(int fd, const char *text, ...);
 
 /* Format a decimal number in a static buffer, which the next call overwrites. */
-const char *digits_of(int64_t number);
+const char *format_number(int64_t number);
 
 /* Describe a wait status in two parts: a phrase, and a number in format_number()'s buffer. */
-const char *verb_of(int status);
-const char *cause_of(int status);
+const char *status_phrase(int status);
+const char *status_number(int status);
 
 /*
  * unmount.c: sync and unmount all file systems. This may block forever, so call it in a child
  * process and stop waiting at `until_ms`.
  */
-void close_file_systems(int64_t until_ms);
+void unmount_all(int64_t until_ms);
 
 /* watchdog.c: feed the watchdog unless `fd` is -1. Errors are logged to `output`. */
 void feed_watchdog(int fd, int output);
@@ -34,7 +34,7 @@ int set_watchdog(int fd, int seconds);
 int stop_watchdog(int fd);
 
 /* Options for system init mode. `on_crash` is an enum lowsuper_init_crash. */
-struct machine_options {
+struct system_options {
 	const char *console;
 	char *program;			/* path of the master; NULL: search for it */
 	char *roots;			/* the argument --roots=RECORD,A,B, or NULL */
@@ -43,21 +43,21 @@ struct machine_options {
 };
 
 /* Options for container init mode. */
-struct command_options {
+struct container_options {
 	char **command;			/* argv of the command, or NULL if none was given */
 	int to_group;			/* forward signals to the command's process group */
-	int is_verbose, tells_reaped;
+	int is_verbose, log_reaped;
 	int death_signal;		/* parent-death signal, or 0 */
 	int64_t grace_ms;		/* time from SIGTERM to SIGKILL for leftover processes */
 	unsigned char is_success[256];	/* exit codes that are mapped to 0 */
-	unsigned char passed_as[65];	/* received signal -> forwarded signal; 0: drop */
+	unsigned char signal_map[65];	/* received signal -> forwarded signal; 0: drop */
 };
 
 /*
  * roots.c: switch to root file system A or B and execute its lowsuper-init. `arg` is the
  * --roots=RECORD,A,B element of `argv`. Returns only on failure.
  */
-void enter_root(char *word, char **argv, char **envp);
+void enter_root(char *arg, char **argv, char **envp);
 
 /*
  * early.c: start the daemons in the boot plan, if one exists. Call this in the process that is
@@ -73,14 +73,14 @@ int start_early(int output, char **envp);
 void drop_boot_image(char **envp);
 
 /* arguments.c: parse one argument of system init mode. Returns 0 if it is not recognized. */
-int take_machine_word(struct machine_options *options, char *word);
+int parse_system_option(struct system_options *options, char *arg);
 
 /*
  * Parse the command line when not running as the system's PID 1: either system init options, or
  * container options and a command. Exits after --help and --version, and with status 125 on a usage
  * error.
  */
-void read_arguments(struct machine_options *machine, struct command_options *options, char **words);
+void parse_arguments(struct system_options *system, struct container_options *options, char **args);
 
 /* command.c: execute argv[0], searching PATH. Returns only on failure, with errno set. */
 void exec_command(char *const *argv, char **envp);
@@ -89,6 +89,7 @@ void exec_command(char *const *argv, char **envp);
  * container.c: run the command as a container init or subreaper, and exit with its status. All
  * signals must be blocked; `mask` is the signal mask for the command.
  */
-_Noreturn void run_entry(const struct command_options *options, char **envp, const sigset_t *mask);
+_Noreturn void run_container(const struct container_options *options, char **envp,
+			     const sigset_t *mask);
 
 #endif

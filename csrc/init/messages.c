@@ -18,41 +18,41 @@ int64_t now_ms(void)
 	return (int64_t)now.tv_sec * 1000 + now.tv_nsec / 1000000;
 }
 
-const char *digits_of(int64_t number)
+const char *format_number(int64_t number)
 {
 	static char digits[24];
-	char *at = digits + sizeof digits - 1;
+	char *pos = digits + sizeof digits - 1;
 
 	do
-		*--at = (char)('0' + number % 10);
+		*--pos = (char)('0' + number % 10);
 	while (number /= 10);
-	return at;
+	return pos;
 }
 
-const char *verb_of(int status)
+const char *status_phrase(int status)
 {
 	return WIFSIGNALED(status) ? " was killed by signal " : " exited with ";
 }
 
-const char *cause_of(int status)
+const char *status_number(int status)
 {
-	return digits_of(WIFSIGNALED(status) ? WTERMSIG(status) : WEXITSTATUS(status));
+	return format_number(WIFSIGNALED(status) ? WTERMSIG(status) : WEXITSTATUS(status));
 }
 
 /* A short write to a pipe or terminal does not block once poll() has reported POLLOUT. */
-void say(int fd, const char *word, ...)
+void log_line(int fd, const char *text, ...)
 {
-	struct pollfd place = { .fd = fd, .events = POLLOUT };
+	struct pollfd output = { .fd = fd, .events = POLLOUT };
 	char line[256] = "lowsuper-init: ";
 	size_t size = 15;
-	va_list words;
+	va_list args;
 
-	va_start(words, word);
-	for (; word; word = va_arg(words, const char *))
-		while (*word && size < sizeof line - 1)
-			line[size++] = *word++;
-	va_end(words);
+	va_start(args, text);
+	for (; text; text = va_arg(args, const char *))
+		while (*text && size < sizeof line - 1)
+			line[size++] = *text++;
+	va_end(args);
 	line[size++] = '\n';
-	if (poll(&place, 1, 0) == 1 && place.revents == POLLOUT && write(fd, line, size) < 0)
+	if (poll(&output, 1, 0) == 1 && output.revents == POLLOUT && write(fd, line, size) < 0)
 		errno = 0; /* there is nowhere to report the error */
 }

@@ -18,7 +18,7 @@
 #include "common/syscalls.h"
 #include "init/init.h"
 
-#define PATIENCE_MS 20000		/* maximum wait for block devices to appear */
+#define DEVICE_TIMEOUT_MS 20000		/* maximum wait for block devices to appear */
 #define RETRY_MS 50
 #define RECORD_BYTES 512		/* one sector, so that writes are atomic */
 #define RESOLVE_IN_ROOT 0x10		/* see openat2(2) */
@@ -62,7 +62,7 @@ static void load_modules(void)
 }
 
 /* Split "RECORD,A,B" in place. Returns -1 unless there are exactly three parts. */
-static int split(struct roots *roots, char *text)
+static int parse_roots(struct roots *roots, char *text)
 {
 	const char **const parts[] = { &roots->record, &roots->devices[0], &roots->devices[1] };
 	int count = 0;
@@ -137,36 +137,36 @@ static int mount_root(const struct roots *roots, int which)
 		if (has_program())
 			return 0;
 		umount2(ROOT, MNT_DETACH);
-		say(roots->output, device, " does not contain " PROGRAM, NULL);
+		log_line(roots->output, device, " does not contain " PROGRAM, NULL);
 		return -1;
 	}
-	say(roots->output, device, ": cannot mount the root file system", NULL);
+	log_line(roots->output, device, ": cannot mount the root file system", NULL);
 	return -1;
 }
 
 /* Select and mount a root file system. Returns 0 for A, 1 for B, or -1. */
-static int choose(const struct roots *roots)
+static int select_root(const struct roots *roots)
 {
 	const int fd = open_record(roots);
 	char record[6] = "a";
 	int good, other;
 
 	if (fd < 0 || pread(fd, record, sizeof record, 0) < 0)
-		say(roots->output, roots->record, ": ", strerror(errno), NULL);
+		log_line(roots->output, roots->record, ": ", strerror(errno), NULL);
 	good = record[0] == 'b';
 	other = !good;
 	if (record[1] == ' ' && record[2] == 'a' + other && record[4] == 'n') {
 		/* Record the attempt first, or a broken root would be retried on every boot. */
 		if (write_record(fd, good, "tried"))
-			say(roots->output, "skipping the new root: cannot write the boot record: ", strerror(errno), NULL);
+			log_line(roots->output, "skipping the new root: cannot write the boot record: ", strerror(errno), NULL);
 		else if (!mount_root(roots, other))
 			return other;
 		else
 			record[4] = 't';
 	}
 	if (record[1] == ' ' && record[4] == 't') {
-		say(roots->output, roots->devices[other], " failed to boot; falling back to ", roots->devices[good],
-		    NULL);
+		log_line(roots->output, roots->devices[other], " failed to boot; falling back to ",
+			 roots->devices[good], NULL);
 		write_record(fd, good, "failed");
 	}
 	close(fd);
@@ -175,9 +175,9 @@ static int choose(const struct roots *roots)
 	return mount_root(roots, other) ? -1 : other;
 }
 
-void enter_root(char *word, char **argv, char **envp)
+void enter_root(char *arg, char **argv, char **envp)
 {
-	struct roots roots = { .until_ms = now_ms() + PATIENCE_MS };
+	struct roots roots = { .until_ms = now_ms() + DEVICE_TIMEOUT_MS };
 	int which;
 
 	make_directory("/dev");
@@ -185,20 +185,20 @@ void enter_root(char *word, char **argv, char **envp)
 	mount("devtmpfs", "/dev", "devtmpfs", MS_NOSUID, NULL);
 	roots.output = open("/dev/console", O_WRONLY | O_NOCTTY | O_CLOEXEC);
 	load_modules();
-	if (split(&roots, word + sizeof "--roots=" - 1)) {
-		say(roots.output, "invalid --roots; expected RECORD,A,B", NULL);
+	if (parse_roots(&roots, arg + sizeof "--roots=" - 1)) {
+		log_line(roots.output, "invalid --roots; expected RECORD,A,B", NULL);
 		return;
 	}
-	which = choose(&roots);
+	which = select_root(&roots);
 	if (which < 0)
 		return;
 	/* Show the selected root in /proc/1/cmdline. */
-	memcpy(word, which ? "--root=b" : "--root=a", sizeof "--root=a");
+	memcpy(arg, which ? "--root=b" : "--root=a", sizeof "--root=a");
 	unlinkat(AT_FDCWD, "/init", 0);
 	if (mount("/dev", ROOT "/dev", NULL, MS_MOVE, NULL))
 		umount2("/dev", MNT_DETACH);
 	if (!chdir(ROOT) && !mount(".", "/", NULL, MS_MOVE, NULL) && !syscall(SYS_chroot, ".") &&
 	    !chdir("/"))
 		execve(PROGRAM, argv, envp);
-	say(roots.output, PROGRAM ": ", strerror(errno), NULL);
+	log_line(roots.output, PROGRAM ": ", strerror(errno), NULL);
 }

@@ -17,13 +17,13 @@
 #include "init/init.h"
 
 struct step {
-	void (*act)(const char *path);
+	void (*action)(const char *path);
 	const char *list;		/* /proc file that lists the paths */
 	int column;			/* zero-based column that holds the path */
 };
 
 /* Run `action` in a child process and wait for at most a quarter of the remaining time. */
-static void attempt(void (*act)(const char *path), const char *path, int64_t until_ms)
+static void run_with_timeout(void (*action)(const char *path), const char *path, int64_t until_ms)
 {
 	const int64_t left = until_ms - now_ms();
 	struct pollfd process = { .events = POLLIN };
@@ -31,7 +31,7 @@ static void attempt(void (*act)(const char *path), const char *path, int64_t unt
 
 	if (pid <= 0) {
 		/* If fork failed, run the action here; PID 1 still enforces the deadline. */
-		act(path);
+		action(path);
 		if (pid == 0)
 			_exit(0);
 		return;
@@ -42,7 +42,7 @@ static void attempt(void (*act)(const char *path), const char *path, int64_t unt
 	close(process.fd);
 }
 
-static void write_all(const char *path)
+static void sync_all(const char *path)
 {
 	(void)path;
 	syscall(SYS_sync);
@@ -62,14 +62,14 @@ static int is_below(const char *path, const char *directory)
 }
 
 /* These file systems have no data on disk, and /proc is still needed for the mount table. */
-static int is_kernels(const char *path)
+static int is_virtual(const char *path)
 {
 	return is_below(path, "/proc") || is_below(path, "/sys") || is_below(path, "/dev");
 }
 
 static void unmount(const char *path)
 {
-	if (!is_kernels(path))
+	if (!is_virtual(path))
 		umount2(path, 0);
 }
 
@@ -77,14 +77,14 @@ static void unmount(const char *path)
  * A mount that remains is busy or has an unreachable server. Its users have been killed, so abort
  * pending requests with MNT_FORCE. If that fails, remount it read-only to keep it consistent.
  */
-static void release(const char *path)
+static void force_unmount(const char *path)
 {
-	if (!is_kernels(path) && umount2(path, MNT_FORCE))
+	if (!is_virtual(path) && umount2(path, MNT_FORCE))
 		mount(NULL, path, NULL, MS_REMOUNT | MS_RDONLY, NULL);
 }
 
 /* Extract a column from `line` in place, decoding octal escapes. */
-static char *cut_path(char *line, int column)
+static char *extract_path(char *line, int column)
 {
 	char *to, *from;
 
@@ -103,17 +103,17 @@ static char *cut_path(char *line, int column)
 }
 
 /* Process the list in reverse order, because later mounts may be on top of earlier ones. */
-static void go_backwards(const struct step *step, int64_t until_ms)
+static void run_in_reverse(const struct step *step, int64_t until_ms)
 {
 	char text[65536];
 	size_t size = 0;
-	ssize_t got;
+	ssize_t nread;
 	const int fd = open(step->list, O_RDONLY | O_CLOEXEC);
 
 	if (fd < 0)
 		return;
-	while ((got = read(fd, text + size, sizeof text - 1 - size)) > 0) {
-		size += (size_t)got;
+	while ((nread = read(fd, text + size, sizeof text - 1 - size)) > 0) {
+		size += (size_t)nread;
 		/* If the list is too long, keep its tail. The next step handles the rest. */
 		if (size == sizeof text - 1) {
 			size /= 2;
@@ -125,19 +125,19 @@ static void go_backwards(const struct step *step, int64_t until_ms)
 		text[--size] = '\0';
 		while (size && text[size - 1] != '\n')
 			size--;
-		attempt(step->act, cut_path(text + size, step->column), until_ms);
+		run_with_timeout(step->action, extract_path(text + size, step->column), until_ms);
 	}
 }
 
-void close_file_systems(int64_t until_ms)
+void unmount_all(int64_t until_ms)
 {
 	static const struct step steps[] = {
 		{ stop_swap, "/proc/swaps", 0 },
 		{ unmount, "/proc/self/mountinfo", 4 },
-		{ release, "/proc/self/mountinfo", 4 },
+		{ force_unmount, "/proc/self/mountinfo", 4 },
 	};
 
-	attempt(write_all, NULL, until_ms);
+	run_with_timeout(sync_all, NULL, until_ms);
 	for (size_t i = 0; i < sizeof steps / sizeof *steps; i++)
-		go_backwards(&steps[i], until_ms);
+		run_in_reverse(&steps[i], until_ms);
 }

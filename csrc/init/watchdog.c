@@ -16,7 +16,7 @@
 void feed_watchdog(int fd, int output)
 {
 	if (fd >= 0 && write(fd, "", 1) < 0)
-		say(output, "cannot feed the watchdog: ", strerror(errno), NULL);
+		log_line(output, "cannot feed the watchdog: ", strerror(errno), NULL);
 }
 
 int set_watchdog(int fd, int seconds)

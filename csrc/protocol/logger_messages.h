@@ -19,7 +19,8 @@ enum lowsuper_log_op {
 	LOWSUPER_LOG_REOPEN,
 	LOWSUPER_LOG_FOLLOW,		/* notify once when the ring's total differs from `value` */
 	LOWSUPER_LOG_READY,
-	LOWSUPER_LOG_LOST,		/* `value` lines were dropped; `err` is 0 once writes succeed */
+	/* `value` lines were dropped; `err` is 0 once writes succeed */
+	LOWSUPER_LOG_LOST,
 	LOWSUPER_LOG_FAILED,		/* rotation failed with `err` */
 	LOWSUPER_LOG_FULL,		/* there are too many streams */
 	LOWSUPER_LOG_NEWS		/* the ring has new data; `value` is its total */

@@ -29,8 +29,10 @@ enum lowsuper_tee_op {
 	LOWSUPER_TEE_RELABEL,		/* to the tee: change the label of an `output` */
 	/* to the tee: the daemon exited; flush it at sync `value` */
 	LOWSUPER_TEE_ENDED,
-	LOWSUPER_TEE_FAILING,		/* to the master: the output `place` fails with errno `value` */
-	LOWSUPER_TEE_RECOVERED		/* the output `place` works again; `value` lines were lost */
+	/* to the master: the output `place` fails with errno `value` */
+	LOWSUPER_TEE_FAILING,
+	/* the output `place` works again; `value` lines were lost */
+	LOWSUPER_TEE_RECOVERED
 };
 
 /*

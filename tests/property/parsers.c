@@ -39,7 +39,7 @@ void task_fail(const struct task *task, enum lowsuper_step step, int err, int32_
 	longjmp(refused, 1);
 }
 
-void say(int fd, const char *word, ...)
+void log_line(int fd, const char *word, ...)
 {
 	(void)fd;
 	seen += strlen(word);
@@ -73,8 +73,8 @@ static void read_plan(const char *text, size_t size)
 /* The words end with a NUL byte each. */
 static void read_words(char *text, size_t size)
 {
-	struct machine_options machine = { .on_crash = 0 };
-	struct command_options command = { .command = NULL };
+	struct system_options machine = { .on_crash = 0 };
+	struct container_options command = { .command = NULL };
 	char **const words = calloc(size + 1, sizeof *words);
 	size_t count = 0;
 
@@ -82,8 +82,8 @@ static void read_words(char *text, size_t size)
 	for (size_t at = 0; at < size; at += strlen(text + at) + 1)
 		words[count++] = text + at;
 	for (size_t i = 0; i < count; i++)
-		seen += (size_t)take_machine_word(&machine, words[i]);
-	read_arguments(&machine, &command, words);
+		seen += (size_t)parse_system_option(&machine, words[i]);
+	parse_arguments(&machine, &command, words);
 	if (command.command)
 		look_at(command.command);
 }

@@ -32,8 +32,8 @@
 
 #define DOMAINS_MAX LOWSUPER_GUARD_DOMAINS_MAX
 #define DEPTH_MAX 16			/* nesting limit for cgroups created by a daemon */
-#define ROUNDS 5			/* attempts to empty dumb/ */
-#define ROUND_MS 1000			/* wait after each attempt */
+#define KILL_ATTEMPTS 5			/* attempts to empty dumb/ */
+#define KILL_WAIT_MS 1000		/* wait after each attempt */
 
 struct domain {
 	uint32_t id;
@@ -47,14 +47,14 @@ struct guard {
 	int kill_fd;
 	int parent_fd;
 	const char *name;
-	int holds_fast;
+	int is_prepared;
 	struct pollfd master;		/* fd is -1 after the master has died */
 	struct pollfd control;
 	struct pollfd timer;
 	struct domain domains[DOMAINS_MAX];
 };
 
-static void answer(const struct guard *guard, int32_t op, uint32_t id)
+static void notify_master(const struct guard *guard, int32_t op, uint32_t id)
 {
 	const struct lowsuper_guard_msg message = { .op = op, .id = id };
 
@@ -69,13 +69,13 @@ static void kill_cgroup(int fd)
 		return;
 }
 
-static void drop(struct domain *domain)
+static void remove_domain(struct domain *domain)
 {
 	close(domain->kill_fd);
 	domain->kill_fd = -1;
 }
 
-static struct domain *find(struct guard *guard, uint32_t id)
+static struct domain *find_domain(struct guard *guard, uint32_t id)
 {
 	for (int i = 0; i < DOMAINS_MAX; i++)
 		if (guard->domains[i].kill_fd >= 0 && guard->domains[i].id == id)
@@ -92,7 +92,7 @@ static struct domain *find_free(struct guard *guard)
 }
 
 /* Arm the timer for the earliest deadline, or disarm it if there is none. */
-static void arm(struct guard *guard)
+static void update_timer(struct guard *guard)
 {
 	int64_t first = 0;
 
@@ -103,9 +103,9 @@ static void arm(struct guard *guard)
 		    (!first || domain->deadline_ns < first))
 			first = domain->deadline_ns;
 	}
-	if (first && !guard->holds_fast) {
-		guard->holds_fast = 1;
-		hold_fast();
+	if (first && !guard->is_prepared) {
+		guard->is_prepared = 1;
+		prepare_for_deadline();
 	}
 	arm_timer(guard->timer.fd, first);
 }
@@ -114,7 +114,8 @@ static void arm(struct guard *guard)
 static int64_t adopted_until(int kill_fd)
 {
 	char text[20];
-	const ssize_t size = syscall(SYS_fgetxattr, kill_fd, LOWSUPER_GUARD_XATTR, text, sizeof text);
+	const ssize_t size =
+		syscall(SYS_fgetxattr, kill_fd, LOWSUPER_GUARD_XATTR, text, sizeof text);
 	int64_t value = 0;
 
 	if (size <= 0 || size > 18)
@@ -133,22 +134,22 @@ static int64_t adopted_until(int kill_fd)
  */
 static int is_adopted(const struct guard *guard, struct domain *domain, int64_t now)
 {
-	const int looks = guard->master.fd < 0 && domain->flags & LOWSUPER_GUARD_NOTED;
-	const int64_t until = looks ? adopted_until(domain->kill_fd) : -1;
+	const int use_xattr = guard->master.fd < 0 && domain->flags & LOWSUPER_GUARD_NOTED;
+	const int64_t until = use_xattr ? adopted_until(domain->kill_fd) : -1;
 
 	if (until > now)
 		domain->deadline_ns = until;
 	else if (!until)
-		drop(domain);
+		remove_domain(domain);
 	return until > now || !until;
 }
 
-static void expire(struct guard *guard)
+static void expire_domains(struct guard *guard)
 {
 	const int64_t now = boot_ns();
-	uint64_t times;
+	uint64_t ticks;
 
-	if (read(guard->timer.fd, &times, sizeof times) < 0 && errno != EAGAIN)
+	if (read(guard->timer.fd, &ticks, sizeof ticks) < 0 && errno != EAGAIN)
 		return;
 	for (int i = 0; i < DOMAINS_MAX; i++) {
 		struct domain *domain = &guard->domains[i];
@@ -157,22 +158,22 @@ static void expire(struct guard *guard)
 		    is_adopted(guard, domain, now))
 			continue;
 		kill_cgroup(domain->kill_fd);
-		drop(domain);
-		answer(guard, LOWSUPER_GUARD_EXPIRED, domain->id);
+		remove_domain(domain);
+		notify_master(guard, LOWSUPER_GUARD_EXPIRED, domain->id);
 	}
-	arm(guard);
+	update_timer(guard);
 }
 
 /*
  * Add or renew a domain, taking ownership of `kill_fd`. It is -1 for a renewal, or if the
  * descriptor limit prevented its receipt. A failed ADD is answered with FULL.
  */
-static void add(struct guard *guard, const struct lowsuper_guard_msg *message, int kill_fd)
+static void add_domain(struct guard *guard, const struct lowsuper_guard_msg *message, int kill_fd)
 {
-	struct domain *domain = find(guard, message->id);
+	struct domain *domain = find_domain(guard, message->id);
 
 	if (domain && kill_fd >= 0)
-		drop(domain);
+		remove_domain(domain);
 	else if (kill_fd >= 0)
 		domain = find_free(guard);
 	else if (domain)
@@ -181,7 +182,7 @@ static void add(struct guard *guard, const struct lowsuper_guard_msg *message, i
 		if (kill_fd >= 0)
 			close(kill_fd);
 		if (message->op == LOWSUPER_GUARD_ADD)
-			answer(guard, LOWSUPER_GUARD_FULL, message->id);
+			notify_master(guard, LOWSUPER_GUARD_FULL, message->id);
 		return;
 	}
 	*domain = (struct domain){
@@ -191,15 +192,16 @@ static void add(struct guard *guard, const struct lowsuper_guard_msg *message, i
 		.deadline_ns = message->deadline_ns < 0 ? 1 : message->deadline_ns,
 		.kill_fd = kill_fd,
 	};
-	arm(guard);
+	update_timer(guard);
 	if (message->flags & LOWSUPER_GUARD_ASKS)
-		answer(guard, LOWSUPER_GUARD_GUARDED, message->id);
+		notify_master(guard, LOWSUPER_GUARD_GUARDED, message->id);
 }
 
-static void obey(struct guard *guard, const struct lowsuper_guard_msg *message, int passed_fd)
+static void handle_message(struct guard *guard, const struct lowsuper_guard_msg *message,
+			   int passed_fd)
 {
 	if (message->op == LOWSUPER_GUARD_ADD || message->op == LOWSUPER_GUARD_RENEW) {
-		add(guard, message, passed_fd);
+		add_domain(guard, message, passed_fd);
 		return;
 	}
 	if (passed_fd >= 0)
@@ -207,11 +209,11 @@ static void obey(struct guard *guard, const struct lowsuper_guard_msg *message, 
 	if (message->op == LOWSUPER_GUARD_QUIT)
 		_exit(0);
 	if (message->op == LOWSUPER_GUARD_DROP) {
-		struct domain *domain = find(guard, message->id);
+		struct domain *domain = find_domain(guard, message->id);
 
 		if (domain)
-			drop(domain);
-		arm(guard);
+			remove_domain(domain);
+		update_timer(guard);
 	}
 }
 
@@ -223,7 +225,7 @@ static int read_control(struct guard *guard)
 	const int size = lowsuper_receive(guard->control.fd, &message, sizeof message, &passed_fd);
 
 	if (size == (int)sizeof message)
-		obey(guard, &message, passed_fd);
+		handle_message(guard, &message, passed_fd);
 	else if (passed_fd >= 0)
 		close(passed_fd);
 	/* The socket was closed. The master's exit is detected separately, through its pidfd. */
@@ -233,29 +235,29 @@ static int read_control(struct guard *guard)
 }
 
 /* Read the queued messages first: a renewal may have been sent just before the deadline. */
-static void deadline_comes(struct guard *guard)
+static void on_deadline(struct guard *guard)
 {
 	while (guard->control.fd >= 0 && read_control(guard))
 		;
-	expire(guard);
+	expire_domains(guard);
 }
 
 /* Return whether cgroup.events has "populated 1", which has always been its first line. */
 static int is_populated(int events_fd)
 {
-	static const char yes[] = "populated 1";
-	char text[sizeof yes - 1];
+	static const char expected[] = "populated 1";
+	char text[sizeof expected - 1];
 
 	if (pread(events_fd, text, sizeof text, 0) != (ssize_t)sizeof text)
 		return 0;
 	for (size_t i = 0; i < sizeof text; i++)
-		if (text[i] != yes[i])
+		if (text[i] != expected[i])
 			return 0;
 	return 1;
 }
 
 /* Return whether a cgroup or any of its descendants contains a process. */
-static int is_live(int dir_fd)
+static int has_processes(int dir_fd)
 {
 	const int fd = openat(dir_fd, "cgroup.events", O_RDONLY | O_CLOEXEC);
 	const int live = fd >= 0 && is_populated(fd);
@@ -275,19 +277,20 @@ static void remove_below(int dir_fd, int depth)
 	ssize_t size;
 
 	while ((size = sys_getdents(dir_fd, buffer, sizeof buffer)) > 0) {
-		for (ssize_t at = 0; at < size;) {
-			const struct sys_dirent *entry = (const void *)(buffer + at);
+		for (ssize_t pos = 0; pos < size;) {
+			const struct sys_dirent *entry = (const void *)(buffer + pos);
 
-			at += entry->d_reclen;
+			pos += entry->d_reclen;
 			if (entry->d_type != DT_DIR || entry->d_name[0] == '.')
 				continue;
 			if (depth < DEPTH_MAX && unlinkat(dir_fd, entry->d_name, AT_REMOVEDIR)) {
 				const int fd = openat(dir_fd, entry->d_name,
-						      O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
+						      O_RDONLY | O_DIRECTORY | O_NOFOLLOW |
+						      O_CLOEXEC);
 
 				if (fd < 0)
 					continue;
-				if (is_live(fd)) {
+				if (has_processes(fd)) {
 					close(fd);
 					continue;
 				}
@@ -300,7 +303,7 @@ static void remove_below(int dir_fd, int depth)
 }
 
 /* Return whether the instance's cgroup has sibling cgroups. */
-static int has_others(const struct guard *guard)
+static int has_siblings(const struct guard *guard)
 {
 	char buffer[2048] __attribute__((aligned(8)));
 	const int fd = openat(guard->parent_fd, ".", O_RDONLY | O_DIRECTORY | O_CLOEXEC);
@@ -308,10 +311,10 @@ static int has_others(const struct guard *guard)
 	int others = 0;
 
 	while (fd >= 0 && (size = sys_getdents(fd, buffer, sizeof buffer)) > 0) {
-		for (ssize_t at = 0; at < size;) {
-			const struct sys_dirent *entry = (const void *)(buffer + at);
+		for (ssize_t pos = 0; pos < size;) {
+			const struct sys_dirent *entry = (const void *)(buffer + pos);
 
-			at += entry->d_reclen;
+			pos += entry->d_reclen;
 			if (entry->d_type == DT_DIR && entry->d_name[0] != '.')
 				others++;
 		}
@@ -325,19 +328,19 @@ static int has_others(const struct guard *guard)
 static void disable_controllers(int dir_fd, const char *path)
 {
 	char names[512];
-	char word[64] = "-";
+	char command[64] = "-";
 	const int fd = openat(dir_fd, path, O_RDWR | O_CLOEXEC);
 	const ssize_t size = fd < 0 ? 0 : pread(fd, names, sizeof names, 0);
 	size_t length = 1;
 
 	for (ssize_t i = 0; i < size; i++) {
 		if (names[i] != ' ' && names[i] != '\n') {
-			if (length < sizeof word)
-				word[length++] = names[i];
+			if (length < sizeof command)
+				command[length++] = names[i];
 			continue;
 		}
 		/* EBUSY: a child cgroup still enables this controller for its own children. */
-		if (length > 1 && write(fd, word, length) < 0)
+		if (length > 1 && write(fd, command, length) < 0)
 			errno = 0;
 		length = 1;
 	}
@@ -355,11 +358,11 @@ static int enter_parent(const struct guard *guard)
 	return failed;
 }
 
-/* Wait up to ROUND_MS for a cgroup to become empty, given its cgroup.events. Returns 1 if it is. */
+/* Wait up to KILL_WAIT_MS for a cgroup to become empty. Returns whether it is empty. */
 static int wait_until_empty(struct guard *guard, const char *events_path)
 {
 	const int fd = openat(guard->instance_fd, events_path, O_RDONLY | O_CLOEXEC);
-	const int64_t deadline = boot_ns() + ROUND_MS * (int64_t)1000000;
+	const int64_t deadline = boot_ns() + KILL_WAIT_MS * (int64_t)1000000;
 	int populated;
 
 	if (fd < 0)
@@ -371,7 +374,8 @@ static int wait_until_empty(struct guard *guard, const char *events_path)
 		if (left <= 0)
 			break;
 		if (poll(polled, 2, (int)(left / 1000000 + 1)) > 0 && polled[1].revents)
-			expire(guard); /* domains that survive the master keep their deadlines */
+			/* domains that survive the master keep their deadlines */
+			expire_domains(guard);
 	}
 	close(fd);
 	return !populated;
@@ -391,7 +395,7 @@ static void remove_cgroups(struct guard *guard)
 {
 	const int smart_fd = openat(guard->instance_fd, "smart",
 				    O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
-	const int smart_lives = smart_fd >= 0 && is_live(smart_fd);
+	const int smart_running = smart_fd >= 0 && has_processes(smart_fd);
 	int enter_error;
 
 	if (smart_fd >= 0)
@@ -403,18 +407,18 @@ static void remove_cgroups(struct guard *guard)
 	 * the next master removes it.
 	 */
 	enter_error = enter_parent(guard);
-	if (enter_error == EBUSY && !smart_lives) {
+	if (enter_error == EBUSY && !smart_running) {
 		disable_controllers(guard->instance_fd, "dumb/cgroup.subtree_control");
 		disable_controllers(guard->instance_fd, "smart/cgroup.subtree_control");
 		disable_controllers(guard->instance_fd, "cgroup.subtree_control");
-		if (!has_others(guard))
+		if (!has_siblings(guard))
 			disable_controllers(guard->parent_fd, "cgroup.subtree_control");
 		enter_error = enter_parent(guard);
 	}
 	remove_group(guard, "dumb");
 	remove_group(guard, "smart");
 	/* The master's auxiliary processes share its leaf, and may still be exiting. */
-	if (!smart_lives && !enter_error)
+	if (!smart_running && !enter_error)
 		wait_until_empty(guard, "master/cgroup.events");
 	remove_group(guard, "master");
 	unlinkat(guard->parent_fd, guard->name, AT_REMOVEDIR);
@@ -424,16 +428,16 @@ static void remove_cgroups(struct guard *guard)
  * Race: a newly cloned helper may join its cgroup after the kill. It normally notices that the
  * master is dead and exits; the kill is repeated in case it does not.
  */
-static void empty_dumb(struct guard *guard)
+static void kill_plain_daemons(struct guard *guard)
 {
-	for (int round = 0; round < ROUNDS; round++) {
+	for (int attempt = 0; attempt < KILL_ATTEMPTS; attempt++) {
 		kill_cgroup(guard->kill_fd);
 		if (wait_until_empty(guard, "dumb/cgroup.events"))
 			break;
 	}
 }
 
-static void master_is_gone(struct guard *guard)
+static void on_master_exit(struct guard *guard)
 {
 	/* Handle the master's last messages. No more can arrive, so the loop terminates. */
 	while (guard->control.fd >= 0 && read_control(guard))
@@ -449,10 +453,10 @@ static void master_is_gone(struct guard *guard)
 			kill_cgroup(domain->kill_fd);
 		/* A surviving domain remains subject to its deadline. */
 		if (!(domain->flags & LOWSUPER_GUARD_SURVIVES) || !domain->deadline_ns)
-			drop(domain);
+			remove_domain(domain);
 	}
-	arm(guard);
-	empty_dumb(guard);
+	update_timer(guard);
+	kill_plain_daemons(guard);
 	remove_cgroups(guard);
 	/*
 	 * Closing the directory releases the instance lock, which a new master may be waiting for.
@@ -501,7 +505,7 @@ static void set_up(struct task *task, struct guard *guard)
 	if (guard->timer.fd < 0)
 		task_fail(task, LOWSUPER_STEP_FENCE, errno, 0);
 	fds[6] = guard->timer.fd;
-	keep_fds(fds, sizeof fds / sizeof *fds);
+	close_fds_except(fds, sizeof fds / sizeof *fds);
 }
 
 void guard_run(struct task *task)
@@ -520,7 +524,7 @@ void guard_run(struct task *task)
 	for (int i = 0; i < DOMAINS_MAX; i++)
 		guard.domains[i].kill_fd = -1;
 	set_up(task, &guard);
-	answer(&guard, LOWSUPER_GUARD_READY, 0);
+	notify_master(&guard, LOWSUPER_GUARD_READY, 0);
 
 	while (guard.master.fd >= 0 || has_domains(&guard)) {
 		struct pollfd polled[] = { guard.control, guard.timer, guard.master };
@@ -530,9 +534,9 @@ void guard_run(struct task *task)
 		if (polled[0].revents)
 			read_control(&guard);
 		if (polled[1].revents)
-			deadline_comes(&guard);
+			on_deadline(&guard);
 		if (polled[2].revents)
-			master_is_gone(&guard);
+			on_master_exit(&guard);
 	}
 	/* The next master removes the cgroups of domains that ran until their deadline. */
 	_exit(0);

@@ -26,7 +26,7 @@ void nsinit_run(struct task *task)
 {
 	static const struct keeper keeper = {
 		.name = "lowsuper-nsinit",
-		.forwards = 1,
+		.forward_signals = 1,
 		.kill_all = kill_all,
 		.signal_all = signal_all,
 	};

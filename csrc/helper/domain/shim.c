@@ -16,7 +16,7 @@ void shim_run(struct task *task)
 	static const struct keeper keeper = {
 		.name = "lowsuper-shim",
 		.kill_all = kill_children,
-		.signal_all = signal_below_us,
+		.signal_all = signal_descendants,
 	};
 
 	/*

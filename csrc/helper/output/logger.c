@@ -32,8 +32,8 @@
 #include "protocol/ring.h"
 
 #define STREAMS_MAX 1024
-#define PIPE_LEAST (1 << 14)
-#define PIPE_MOST (1 << 20)
+#define PIPE_SIZE_MIN (1 << 14)
+#define PIPE_SIZE_MAX (1 << 20)
 #define RETRY_MS 1000
 
 enum source { SOURCE_CONTROL = STREAMS_MAX, SOURCE_LISTEN, SOURCE_TIMER };
@@ -49,7 +49,7 @@ static void reopen_all(const struct stat *moved)
 	for (int i = 0; i < STREAMS_MAX; i++) {
 		struct stat status;
 
-		if (!streams[i].is.op || streams[i].file_fd < 0 ||
+		if (!streams[i].config.op || streams[i].file_fd < 0 ||
 		    fstat(streams[i].file_fd, &status) || status.st_ino != moved->st_ino ||
 		    status.st_dev != moved->st_dev)
 			continue;
@@ -63,15 +63,15 @@ static void reopen_all(const struct stat *moved)
  * pipe-user-pages-soft, all of that user's new pipes are small, so the logger uses at most half of
  * that quota. See pipe(7).
  */
-static void size_pipe(const struct logger *logger, struct stream *stream, int bytes)
+static void resize_pipe(const struct logger *logger, struct stream *stream, int bytes)
 {
-	int64_t room = logger->pipes_most;
+	int64_t available = logger->pipe_budget;
 	int size;
 
 	for (int i = 0; i < logger->count; i++)
-		if (streams[i].is.op && &streams[i] != stream)
-			room -= streams[i].pipe_bytes;
-	while (bytes > room && bytes > PIPE_LEAST)
+		if (streams[i].config.op && &streams[i] != stream)
+			available -= streams[i].pipe_bytes;
+	while (bytes > available && bytes > PIPE_SIZE_MIN)
 		bytes /= 4;
 	/* On failure the old size remains. EBUSY: the pipe holds more data than the new size. */
 	size = fcntl(stream->fifo_fd, F_SETPIPE_SZ, bytes);
@@ -79,18 +79,18 @@ static void size_pipe(const struct logger *logger, struct stream *stream, int by
 	stream->busy = 0;
 }
 
-static void clear(const struct logger *logger, struct stream *stream)
+static void unlink_files(const struct logger *logger, struct stream *stream)
 {
 	char name[LOWSUPER_LOG_NAME_SIZE + 8];
 
 	/* An updated stream keeps these files, so remove them only when the stream is freed. */
-	join_text(name, stream->is.name, ".fifo", -1);
+	join_text(name, stream->config.name, ".fifo", -1);
 	unlinkat(logger->dir_fd, name, 0);
-	join_text(name, stream->is.name, ".ring", -1);
+	join_text(name, stream->config.name, ".ring", -1);
 	unlinkat(logger->dir_fd, name, 0);
 }
 
-static void close_all(struct stream *stream)
+static void close_stream(struct stream *stream)
 {
 	if (stream->fifo_fd >= 0)
 		close(stream->fifo_fd);
@@ -99,7 +99,7 @@ static void close_all(struct stream *stream)
 	if (stream->file_fd >= 0)
 		close(stream->file_fd);
 	if (stream->ring)
-		munmap(stream->ring, LOWSUPER_RING_HEAD + stream->is.ring_bytes);
+		munmap(stream->ring, LOWSUPER_RING_HEAD + stream->config.ring_bytes);
 	*stream = (struct stream){ .fifo_fd = -1, .dir_fd = -1, .file_fd = -1 };
 }
 
@@ -107,33 +107,33 @@ static void close_all(struct stream *stream)
 static void report_loss(const struct logger *logger, struct stream *stream)
 {
 	if (stream->err && (stream->torn || !stream_resume(logger, stream)))
-		stream_tell(logger, LOWSUPER_LOG_LOST, stream, stream->err,
-			    stream->lost + (uint64_t)stream->torn);
+		stream_notify(logger, LOWSUPER_LOG_LOST, stream, stream->err,
+			      stream->lost + (uint64_t)stream->torn);
 }
 
-static void forget_if_done(const struct logger *logger, struct stream *stream)
+static void free_if_done(const struct logger *logger, struct stream *stream)
 {
-	if (!stream->is.op || stream->wanted || !stream->gone)
+	if (!stream->config.op || stream->wanted || !stream->at_eof)
 		return;
 	stream->lost += (uint64_t)stream->torn; /* the rest of that line will not come */
 	stream->torn = 0;
 	report_loss(logger, stream);
-	clear(logger, stream);
-	close_all(stream);
+	unlink_files(logger, stream);
+	close_stream(stream);
 }
 
-static struct stream *find(struct logger *logger, const char *name)
+static struct stream *find_stream(struct logger *logger, const char *name)
 {
 	for (int i = 0; i < logger->count; i++)
-		if (streams[i].is.op && !strcmp(streams[i].is.name, name))
+		if (streams[i].config.op && !strcmp(streams[i].config.name, name))
 			return &streams[i];
 	return NULL;
 }
 
-static struct stream *make(struct logger *logger)
+static struct stream *alloc_stream(struct logger *logger)
 {
 	for (int i = 0; i < STREAMS_MAX; i++)
-		if (!streams[i].is.op) {
+		if (!streams[i].config.op) {
 			if (i >= logger->count)
 				logger->count = i + 1;
 			streams[i] =
@@ -144,28 +144,29 @@ static struct stream *make(struct logger *logger)
 }
 
 /* Arm the timer for the next age-based rotation. A change of the clock also wakes the logger. */
-static void arm(struct logger *logger)
+static void update_timer(struct logger *logger)
 {
-	struct itimerspec at = { .it_value = { 0 } };
+	struct itimerspec spec = { .it_value = { 0 } };
 	int64_t first = 0;
 
 	for (int i = 0; i < logger->count; i++) {
 		const struct stream *stream = &streams[i];
-		const int64_t end = stream->born_ns + stream->is.max_age_ns;
+		const int64_t end = stream->created_ns + stream->config.max_age_ns;
 
-		if (stream->is.op && stream->is.max_age_ns && stream->size && !stream->due &&
+		if (stream->config.op && stream->config.max_age_ns && stream->size &&
+		    !stream->due &&
 		    (!first || end < first))
 			first = end > 0 ? end : 1;
 	}
 	if (first == logger->armed)
 		return;
 	logger->armed = first;
-	at.it_value.tv_sec = first / 1000000000;
-	at.it_value.tv_nsec = first % 1000000000;
-	timerfd_settime(logger->timer_fd, TFD_TIMER_ABSTIME | TFD_TIMER_CANCEL_ON_SET, &at, NULL);
+	spec.it_value.tv_sec = first / 1000000000;
+	spec.it_value.tv_nsec = first % 1000000000;
+	timerfd_settime(logger->timer_fd, TFD_TIMER_ABSTIME | TFD_TIMER_CANCEL_ON_SET, &spec, NULL);
 }
 
-static void look_at_ages(struct logger *logger)
+static void on_age_timer(struct logger *logger)
 {
 	const int64_t now = stream_now();
 	uint64_t count;
@@ -176,8 +177,8 @@ static void look_at_ages(struct logger *logger)
 	for (int i = 0; i < logger->count; i++) {
 		struct stream *stream = &streams[i];
 
-		if (stream->is.op && stream->is.max_age_ns && stream->size &&
-		    now - stream->born_ns >= stream->is.max_age_ns) {
+		if (stream->config.op && stream->config.max_age_ns && stream->size &&
+		    now - stream->created_ns >= stream->config.max_age_ns) {
 			stream->due = DUE_ROTATE;
 			ready[i] = 1;
 		}
@@ -185,44 +186,45 @@ static void look_at_ages(struct logger *logger)
 }
 
 /* Add or update a stream. fds[0] is the FIFO; fds[1] is the log directory or the ring's file. */
-static void add(struct logger *logger, const struct lowsuper_log_msg *message, const int *fds)
+static void add_stream(struct logger *logger, const struct lowsuper_log_msg *message,
+		       const int *fds)
 {
-	struct stream *stream = find(logger, message->name);
+	struct stream *stream = find_stream(logger, message->name);
 	struct epoll_event event = { .events = EPOLLIN | EPOLLET };
 	struct stream before = { .err = 0 };
-	int err = 0, turns = 0;
+	int err = 0, passes = 0;
 
 	if (!stream)
-		stream = make(logger);
+		stream = alloc_stream(logger);
 	if (!stream || fds[0] < 0 || fds[1] < 0) {
-		stream_tell(logger, LOWSUPER_LOG_FULL, NULL, ENOSPC, 0);
+		stream_notify(logger, LOWSUPER_LOG_FULL, NULL, ENOSPC, 0);
 		for (int i = 0; i < 2; i++)
 			if (fds[i] >= 0)
 				close(fds[i]);
 		return;
 	}
-	if (stream->is.op) {
+	if (stream->config.op) {
 		/* Write the pending output to the old destination first. */
-		while (turns++ < 4 && stream_drain(logger, stream))
+		while (passes++ < 4 && stream_drain(logger, stream))
 			;
 		before = *stream;
-		close_all(stream);
+		close_stream(stream);
 	}
-	stream->is = *message;
+	stream->config = *message;
 	stream->wanted = 1;
 	stream->fifo_fd = fds[0];
-	size_pipe(logger, stream, PIPE_MOST / 4);
+	resize_pipe(logger, stream, PIPE_SIZE_MAX / 4);
 	if (message->ring_bytes) {
-		void *place = mmap(NULL, LOWSUPER_RING_HEAD + message->ring_bytes,
-				   PROT_READ | PROT_WRITE, MAP_SHARED, fds[1], 0);
+		void *mapping = mmap(NULL, LOWSUPER_RING_HEAD + message->ring_bytes,
+				     PROT_READ | PROT_WRITE, MAP_SHARED, fds[1], 0);
 
 		close(fds[1]);
-		if (place == MAP_FAILED) {
-			stream_tell(logger, LOWSUPER_LOG_FAILED, stream, errno, 0);
-			close_all(stream);
+		if (mapping == MAP_FAILED) {
+			stream_notify(logger, LOWSUPER_LOG_FAILED, stream, errno, 0);
+			close_stream(stream);
 			return;
 		}
-		stream->ring = place;
+		stream->ring = mapping;
 		if (stream->ring->size != message->ring_bytes)
 			*stream->ring = (struct lowsuper_ring){ .size = message->ring_bytes };
 	} else {
@@ -240,20 +242,22 @@ static void add(struct logger *logger, const struct lowsuper_log_msg *message, c
 	ready[stream - streams] = 1;
 }
 
-static void obey(struct logger *logger, const struct lowsuper_log_msg *message, const int *fds)
+static void handle_message(struct logger *logger, const struct lowsuper_log_msg *message,
+			   const int *fds)
 {
 	struct stream *stream = message->op == LOWSUPER_LOG_ADD ? NULL
-								: find(logger, message->name);
+								: find_stream(logger,
+									      message->name);
 
 	switch (message->op) {
 	case LOWSUPER_LOG_ADD:
-		add(logger, message, fds);
+		add_stream(logger, message, fds);
 		return;
 	case LOWSUPER_LOG_SETTLED:
 		/* Streams that this master has not added are left over from the previous one. */
-		logger->rests = 0;
+		logger->keep_streams = 0;
 		for (int i = 0; i < logger->count; i++)
-			ready[i] = streams[i].is.op != 0;
+			ready[i] = streams[i].config.op != 0;
 		break;
 	case LOWSUPER_LOG_DROP:
 		if (stream)
@@ -266,9 +270,9 @@ static void obey(struct logger *logger, const struct lowsuper_log_msg *message, 
 		break;
 	case LOWSUPER_LOG_FOLLOW:
 		if (stream && stream->ring && stream->ring->total != message->value)
-			stream_tell(logger, LOWSUPER_LOG_NEWS, stream, 0, stream->ring->total);
+			stream_notify(logger, LOWSUPER_LOG_NEWS, stream, 0, stream->ring->total);
 		else if (stream && stream->ring)
-			stream->follows = 1;
+			stream->is_followed = 1;
 		break;
 	default:
 		break;
@@ -283,19 +287,19 @@ static void obey(struct logger *logger, const struct lowsuper_log_msg *message, 
 /* Communication with the master. */
 
 /* An exiting master shuts down its side of the socket, and reads until this side is closed. */
-static void master_is_gone(struct logger *logger)
+static void on_master_exit(struct logger *logger)
 {
 	for (int i = 0; i < logger->count; i++)
-		if (streams[i].is.op) {
+		if (streams[i].config.op) {
 			stream_drain(logger, &streams[i]);
 			report_loss(logger, &streams[i]);
 		}
 	close(logger->control_fd);
 	logger->control_fd = -1;
-	logger->rests = 0;
+	logger->keep_streams = 0;
 	for (int i = 0; i < logger->count; i++) {
-		streams[i].wanted = streams[i].follows = 0;
-		ready[i] = streams[i].is.op != 0;
+		streams[i].wanted = streams[i].is_followed = 0;
+		ready[i] = streams[i].config.op != 0;
 	}
 }
 
@@ -334,24 +338,24 @@ static void read_control(struct logger *logger)
 		/* The master is trusted, but a truncated name may lack its NUL byte. */
 		message.name[sizeof message.name - 1] = message.file[sizeof message.file - 1] =
 			message.backup[sizeof message.backup - 1] = '\0';
-		obey(logger, &message, fds);
+		handle_message(logger, &message, fds);
 	}
 	if (size != -EAGAIN)
-		master_is_gone(logger);
+		on_master_exit(logger);
 }
 
-static void greet(struct logger *logger, int fd)
+static void attach_master(struct logger *logger, int fd)
 {
 	struct epoll_event event = { .events = EPOLLIN, .data.u64 = SOURCE_CONTROL };
 
 	logger->control_fd = fd;
-	logger->rests = 1;
+	logger->keep_streams = 1;
 	epoll_ctl(logger->epoll_fd, EPOLL_CTL_ADD, fd, &event);
-	stream_tell(logger, LOWSUPER_LOG_READY, NULL, 0, 0);
+	stream_notify(logger, LOWSUPER_LOG_READY, NULL, 0, 0);
 }
 
 /* Accept a new master. The directory is private, but check SO_PEERCRED as a second defence. */
-static void meet(struct logger *logger)
+static void accept_master(struct logger *logger)
 {
 	const int fd = accept4(logger->listen_fd, NULL, NULL, SOCK_CLOEXEC | SOCK_NONBLOCK);
 	uid_t real, effective, saved;
@@ -368,7 +372,7 @@ static void meet(struct logger *logger)
 		close(fd);
 		return;
 	}
-	greet(logger, fd);
+	attach_master(logger, fd);
 }
 
 /* Setup and main loop. */
@@ -386,12 +390,12 @@ static void set_up(struct task *task, struct logger *logger)
 	if (fd >= 0 && write(fd, "-900", 4) < 0)
 		errno = 0; /* best effort; requires CAP_SYS_RESOURCE */
 	/* Close standard error too, so that its reader gets end of file when the master exits. */
-	keep_fds(fds, sizeof fds / sizeof *fds);
+	close_fds_except(fds, sizeof fds / sizeof *fds);
 	/* These are needed to create, rename and chmod files in other users' directories. */
-	drop_rights(1u << CAP_DAC_OVERRIDE | 1u << CAP_FOWNER);
+	drop_capabilities(1u << CAP_DAC_OVERRIDE | 1u << CAP_FOWNER);
 	logger->timer_fd = timerfd_create(CLOCK_REALTIME, TFD_CLOEXEC | TFD_NONBLOCK);
 	logger->epoll_fd = epoll_create1(EPOLL_CLOEXEC);
-	logger->pipes_most = find_pipes_most();
+	logger->pipe_budget = pipe_budget();
 	if (logger->epoll_fd < 0 || logger->timer_fd < 0)
 		_exit(127);
 	event.data.u64 = SOURCE_LISTEN;
@@ -403,39 +407,39 @@ static void set_up(struct task *task, struct logger *logger)
 static int has_streams(const struct logger *logger)
 {
 	for (int i = 0; i < logger->count; i++)
-		if (streams[i].is.op)
+		if (streams[i].config.op)
 			return 1;
 	return 0;
 }
 
 /* Drain the ready streams. Returns the next epoll timeout in milliseconds, or -1. */
-static int work(struct logger *logger)
+static int drain_ready(struct logger *logger)
 {
-	int rest = -1;
+	int timeout = -1;
 
 	for (int i = 0; i < logger->count; i++) {
 		struct stream *stream = &streams[i];
 
 		if (ready[i]) {
-			ready[i] = stream->is.op && stream_drain(logger, stream);
-			if (stream->busy && stream->pipe_bytes < PIPE_MOST)
-				size_pipe(logger, stream, stream->pipe_bytes * 4);
-			if (!logger->rests)
-				forget_if_done(logger, stream);
+			ready[i] = stream->config.op && stream_drain(logger, stream);
+			if (stream->busy && stream->pipe_bytes < PIPE_SIZE_MAX)
+				resize_pipe(logger, stream, stream->pipe_bytes * 4);
+			if (!logger->keep_streams)
+				free_if_done(logger, stream);
 		}
 		if (ready[i])
-			rest = 0;
-		else if (stream->err && !stream->torn && rest < 0)
-			rest = RETRY_MS;
+			timeout = 0;
+		else if (stream->err && !stream->torn && timeout < 0)
+			timeout = RETRY_MS;
 	}
-	arm(logger);
-	return rest;
+	update_timer(logger);
+	return timeout;
 }
 
-static void retry(const struct logger *logger)
+static void retry_failed(const struct logger *logger)
 {
 	for (int i = 0; i < logger->count; i++)
-		if (streams[i].is.op && streams[i].err && !streams[i].torn)
+		if (streams[i].config.op && streams[i].err && !streams[i].torn)
 			stream_resume(logger, &streams[i]);
 }
 
@@ -443,7 +447,7 @@ void logger_run(struct task *task)
 {
 	static struct logger logger = { .control_fd = -1, .on_rotated = reopen_all };
 	struct epoll_event events[64];
-	int rest = -1;
+	int timeout = -1;
 
 	if (task->plan->fds != 3 || task->plan->programs != 2)
 		task_fail(task, LOWSUPER_STEP_PLAN, EINVAL, 6);
@@ -453,10 +457,10 @@ void logger_run(struct task *task)
 	logger.name = task->programs[0];
 	logger.socket = task->programs[1];
 	set_up(task, &logger);
-	greet(&logger, task->head.channel_fd);
+	attach_master(&logger, task->head.channel_fd);
 
 	while (logger.control_fd >= 0 || has_streams(&logger)) {
-		const int count = epoll_wait(logger.epoll_fd, events, 64, rest);
+		const int count = epoll_wait(logger.epoll_fd, events, 64, timeout);
 
 		for (int i = 0; i < count; i++) {
 			const uint64_t source = events[i].data.u64;
@@ -464,15 +468,15 @@ void logger_run(struct task *task)
 			if (source == SOURCE_CONTROL && logger.control_fd >= 0)
 				read_control(&logger);
 			else if (source == SOURCE_LISTEN)
-				meet(&logger);
+				accept_master(&logger);
 			else if (source == SOURCE_TIMER)
-				look_at_ages(&logger);
+				on_age_timer(&logger);
 			else if (source < STREAMS_MAX)
 				ready[source] = 1;
 		}
 		if (!count)
-			retry(&logger);
-		rest = work(&logger);
+			retry_failed(&logger);
+		timeout = drain_ready(&logger);
 	}
 	/* A master that connects from now on can take the lock as soon as this process exits. */
 	unlinkat(logger.dir_fd, logger.socket, 0);

@@ -11,29 +11,29 @@
 
 enum due { DUE_NOTHING, DUE_ROTATE, DUE_REOPEN };
 struct stream {
-	struct lowsuper_log_msg is;	/* the ADD message; op is 0 if this entry is free */
+	struct lowsuper_log_msg config;	/* the ADD message; op is 0 if this entry is free */
 	int wanted;			/* the connected master uses this stream */
-	int gone;			/* the FIFO has no writers */
+	int at_eof;			/* the FIFO has no writers */
 	int fifo_fd, dir_fd, file_fd;
 	enum due due;			/* action to take at the next line boundary */
 	uint64_t size, limit;		/* current file size, and size that triggers rotation */
 	uint64_t line;			/* length of the unterminated last line */
-	int64_t born_ns;		/* creation time of the file, CLOCK_REALTIME */
+	int64_t created_ns;		/* creation time of the file, CLOCK_REALTIME */
 	int err;			/* errno while lines are being dropped, otherwise 0 */
 	int torn;			/* the rest of the current line must be dropped */
 	uint64_t lost;			/* dropped lines not yet reported in the file */
 	struct lowsuper_ring *ring;
-	int follows;
+	int is_followed;
 	int pipe_bytes;			/* capacity of the FIFO */
 	int busy;			/* the last read filled the buffer, so grow the FIFO */
 };
 
 struct logger {
 	int dir_fd, parent_fd, listen_fd, control_fd, timer_fd, epoll_fd;
-	int pipes_most;			/* limit for the total capacity of all FIFOs, in bytes */
+	int pipe_budget;		/* limit for the total capacity of all FIFOs, in bytes */
 	const char *name, *socket;
 	int64_t armed;			/* expiry time of the timer, or 0 */
-	int rests;			/* keep all streams until the master sends SETTLED */
+	int keep_streams;		/* keep all streams until the master sends SETTLED */
 	int count;			/* highest stream index ever used, plus one */
 	void (*on_rotated)(const struct stat *moved);
 };
@@ -42,8 +42,8 @@ struct logger {
 int64_t stream_now(void);
 
 /* Send a message to the master, if connected. The message is dropped if the socket is full. */
-void stream_tell(const struct logger *logger, int op, const struct stream *stream, int err,
-		 uint64_t value);
+void stream_notify(const struct logger *logger, int op, const struct stream *stream, int err,
+		   uint64_t value);
 
 /* Open or reopen the stream's log file. Returns 0 or an errno value. */
 int stream_open(struct stream *stream);

@@ -8,7 +8,7 @@
 #define PIPE_PAGES 16384		/* the kernel's default per-user quota */
 #define PAGE 4096
 
-int find_pipes_most(void)
+int pipe_budget(void)
 {
 	const int fd = open("/proc/sys/fs/pipe-user-pages-soft", O_RDONLY | O_CLOEXEC);
 	char digits[24];

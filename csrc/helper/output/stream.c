@@ -28,12 +28,12 @@
 #include <linux/stat.h>		/* musl */
 #endif
 
-#define PEEK 65536
+#define READ_SIZE 65536
 #define LINE_MAX_BYTES (1 << 20)	/* a longer line may be split by a rotation */
-#define TURN (1 << 20)			/* per stream and iteration, for fairness */
-#define NEVER UINT64_MAX
+#define BATCH_BYTES (1 << 20)		/* per stream and iteration, for fairness */
+#define UNLIMITED UINT64_MAX
 
-static char buffer[PEEK];
+static char buffer[READ_SIZE];
 
 int64_t stream_now(void)
 {
@@ -43,22 +43,22 @@ int64_t stream_now(void)
 	return (int64_t)now.tv_sec * 1000000000 + now.tv_nsec;
 }
 
-void stream_tell(const struct logger *logger, int op, const struct stream *stream, int err,
-		 uint64_t value)
+void stream_notify(const struct logger *logger, int op, const struct stream *stream, int err,
+		   uint64_t value)
 {
 	struct lowsuper_log_msg message = { .op = op, .err = err, .value = value };
 
 	if (logger->control_fd < 0)
 		return;
 	if (stream)
-		memcpy(message.name, stream->is.name, sizeof message.name);
+		memcpy(message.name, stream->config.name, sizeof message.name);
 	lowsuper_send(logger->control_fd, &message, sizeof message, -1);
 }
 
 /* Files. */
 
 /* Other processes may append to the file or truncate it, as logrotate's copytruncate does. */
-static void look_at_size(struct stream *stream)
+static void refresh_size(struct stream *stream)
 {
 	struct stat status;
 
@@ -81,7 +81,7 @@ static ssize_t append(struct stream *stream, const char *bytes, size_t size)
 }
 
 /* Return the file's creation time, so that its age survives a restart of the logger. */
-static int64_t birth_of(int fd)
+static int64_t creation_time(int fd)
 {
 	struct statx status;
 
@@ -101,13 +101,13 @@ int stream_open(struct stream *stream)
 	if (stream->file_fd >= 0)
 		close(stream->file_fd);
 	fd = stream->file_fd =
-		lowsuper_log_file(stream->dir_fd, stream->is.file, (int)stream->is.shared,
-				  stream->is.uid, LOWSUPER_LOG_BOTH, &reason);
+		lowsuper_log_file(stream->dir_fd, stream->config.file, (int)stream->config.shared,
+				  stream->config.uid, LOWSUPER_LOG_BOTH, &reason);
 	if (fd < 0 || fstat(fd, &status))
 		return fd < 0 ? -fd : errno;
 	stream->size = (uint64_t)status.st_size;
-	stream->limit = stream->is.max_bytes ? stream->is.max_bytes : NEVER;
-	stream->born_ns = birth_of(fd);
+	stream->limit = stream->config.max_bytes ? stream->config.max_bytes : UNLIMITED;
+	stream->created_ns = creation_time(fd);
 	/* The file may end with a partial line that the daemon is about to complete. */
 	stream->line = stream->size && pread(fd, &last, 1, (off_t)(stream->size - 1)) == 1 &&
 		       last != '\n';
@@ -115,12 +115,12 @@ int stream_open(struct stream *stream)
 }
 
 /* Remove a partially written line from the end of the file. */
-static void cut_torn_line(struct stream *stream)
+static void truncate_partial_line(struct stream *stream)
 {
 	static char tail[4096];
 	uint64_t end;
 
-	look_at_size(stream);
+	refresh_size(stream);
 	end = stream->size;
 	while (end && stream->size - end < LINE_MAX_BYTES) {
 		const size_t size = end < sizeof tail ? (size_t)end : sizeof tail;
@@ -146,11 +146,11 @@ void stream_fail(const struct logger *logger, struct stream *stream, int err)
 	stream->err = err;
 	stream->torn = 0;
 	if (stream->file_fd >= 0 && stream->line)
-		cut_torn_line(stream);
-	stream_tell(logger, LOWSUPER_LOG_LOST, stream, err, 0);
+		truncate_partial_line(stream);
+	stream_notify(logger, LOWSUPER_LOG_LOST, stream, err, 0);
 }
 
-static const char *words_of(int err)
+static const char *error_text(int err)
 {
 	switch (err) {
 	case ENOSPC:
@@ -176,9 +176,9 @@ int stream_resume(const struct logger *logger, struct stream *stream)
 
 	if (stream->file_fd < 0 && stream_open(stream))
 		return 0;
-	look_at_size(stream);
+	refresh_size(stream);
 	if (stream->lost) {
-		join_text(text, "lowsuper: lines dropped: ", words_of(stream->err), -1);
+		join_text(text, "lowsuper: lines dropped: ", error_text(stream->err), -1);
 		join_text(line, text, ": ", (int64_t)stream->lost);
 		join_text(line, line, "\n", -1);
 		size = strlen(line);
@@ -191,15 +191,15 @@ int stream_resume(const struct logger *logger, struct stream *stream)
 		stream->size += size;
 	}
 	stream->line = 0;
-	stream_tell(logger, LOWSUPER_LOG_LOST, stream, 0, stream->lost);
+	stream_notify(logger, LOWSUPER_LOG_LOST, stream, 0, stream->lost);
 	stream->err = 0;
 	stream->lost = 0;
 	return 1;
 }
 
 /* Count the complete lines in `bytes` as lost, then try to resume at the last line boundary. */
-static void drop(const struct logger *logger, struct stream *stream, const char *bytes,
-		 size_t size)
+static void drop_lines(const struct logger *logger, struct stream *stream, const char *bytes,
+		       size_t size)
 {
 	const size_t end = after_last_line(bytes, size);
 	const size_t rest = size - end;
@@ -234,48 +234,48 @@ static int exists(const struct stream *stream, const char *name)
 }
 
 /* Rename FILE.n to FILE.n+1 up to the first gap, freeing FILE.1. The oldest may be replaced. */
-static int shift(const struct stream *stream)
+static int shift_backups(const struct stream *stream)
 {
 	char from[LOWSUPER_NAME_SIZE + 24], to[LOWSUPER_NAME_SIZE + 24];
-	const int64_t most = stream->is.backups;
+	const int64_t max_backups = stream->config.backups;
 	int64_t last = 1;
 
-	for (; last < most; last++) {
-		join_text(to, stream->is.file, ".", last);
+	for (; last < max_backups; last++) {
+		join_text(to, stream->config.file, ".", last);
 		if (!exists(stream, to))
 			break;
 	}
 	for (; last > 1; last--) {
-		join_text(from, stream->is.file, ".", last - 1);
-		join_text(to, stream->is.file, ".", last);
+		join_text(from, stream->config.file, ".", last - 1);
+		join_text(to, stream->config.file, ".", last);
 		if (renameat(stream->dir_fd, from, stream->dir_fd, to))
 			return errno;
 	}
 	/* Remove excess backups in case the limit has been lowered. */
-	for (last = most + 1; last <= LOWSUPER_LOG_BACKUPS_MAX; last++) {
-		join_text(to, stream->is.file, ".", last);
+	for (last = max_backups + 1; last <= LOWSUPER_LOG_BACKUPS_MAX; last++) {
+		join_text(to, stream->config.file, ".", last);
 		if (unlinkat(stream->dir_fd, to, 0))
 			break;
 	}
 	return 0;
 }
 
-static int move_aside(const struct stream *stream)
+static int rename_to_backup(const struct stream *stream)
 {
-	const char *file = stream->is.file;
+	const char *file = stream->config.file;
 	char to[LOWSUPER_NAME_SIZE + 48];
 	int err = 0;
 
-	if (stream->is.naming == LOWSUPER_LOG_FIXED) {
-		join_text(to, stream->is.backup, "", -1);
-	} else if (stream->is.naming == LOWSUPER_LOG_TIME) {
+	if (stream->config.naming == LOWSUPER_LOG_FIXED) {
+		join_text(to, stream->config.backup, "", -1);
+	} else if (stream->config.naming == LOWSUPER_LOG_TIME) {
 		int64_t seconds = stream_now() / 1000000000;
 
 		do
 			join_text(to, file, ".", seconds++);
 		while (exists(stream, to));
-	} else if (stream->is.backups) {
-		err = shift(stream);
+	} else if (stream->config.backups) {
+		err = shift_backups(stream);
 		join_text(to, file, ".", 1);
 	} else {
 		return unlinkat(stream->dir_fd, file, 0) && errno != ENOENT ? errno : 0;
@@ -294,13 +294,13 @@ static void rotate(const struct logger *logger, struct stream *stream)
 	stream->due = DUE_NOTHING;
 	if (!stream->size)
 		return;
-	err = move_aside(stream);
+	err = rename_to_backup(stream);
 	if (err) {
 		/* Keep writing to the file, and retry after another max_bytes or max_age_ns. */
-		if (stream->limit != NEVER)
-			stream->limit = stream->size + stream->is.max_bytes;
-		stream->born_ns = stream_now();
-		stream_tell(logger, LOWSUPER_LOG_FAILED, stream, err, 0);
+		if (stream->limit != UNLIMITED)
+			stream->limit = stream->size + stream->config.max_bytes;
+		stream->created_ns = stream_now();
+		stream_notify(logger, LOWSUPER_LOG_FAILED, stream, err, 0);
 		return;
 	}
 	if (!fstat(stream->file_fd, &before))
@@ -313,7 +313,7 @@ static void rotate(const struct logger *logger, struct stream *stream)
 		fchmod(stream->file_fd, before.st_mode & 0777);
 }
 
-static void do_due(const struct logger *logger, struct stream *stream)
+static void rotate_or_reopen(const struct logger *logger, struct stream *stream)
 {
 	int err;
 
@@ -330,118 +330,118 @@ static void do_due(const struct logger *logger, struct stream *stream)
 /* Copying. The readers return a byte count, 0 at end of file, or -EAGAIN. */
 
 /* Return how many of `bytes` belong in the current file; 0 means that it must be rotated. */
-static size_t fit(const struct stream *stream, const char *bytes, size_t size)
+static size_t bytes_that_fit(const struct stream *stream, const char *bytes, size_t size)
 {
 	const int is_full = stream->due || stream->size >= stream->limit;
-	const uint64_t room = is_full ? 0 : stream->limit - stream->size;
+	const uint64_t space = is_full ? 0 : stream->limit - stream->size;
 	size_t end;
 
-	if (size <= room)
+	if (size <= space)
 		return size;
-	end = after_last_line(bytes, (size_t)room);
+	end = after_last_line(bytes, (size_t)space);
 	if (end || (stream->size && !stream->line))
 		return end;
 	return first_line(bytes, size);
 }
 
 /* Write the buffer to the file, rotating as needed. Data that cannot be written is dropped. */
-static void put(const struct logger *logger, struct stream *stream, size_t size)
+static void write_buffer(const struct logger *logger, struct stream *stream, size_t size)
 {
-	size_t at = 0;
+	size_t pos = 0;
 
-	while (at < size) {
-		size_t part = fit(stream, buffer + at, size - at);
+	while (pos < size) {
+		size_t part = bytes_that_fit(stream, buffer + pos, size - pos);
 		ssize_t written;
 
 		if (!part) {
 			if (stream->due)
-				do_due(logger, stream);
+				rotate_or_reopen(logger, stream);
 			else
 				rotate(logger, stream);
 			if (stream->err)
 				break;
-			part = fit(stream, buffer + at, size - at);
+			part = bytes_that_fit(stream, buffer + pos, size - pos);
 		}
 		if (!part) /* rotation failed */
-			part = first_line(buffer + at, size - at);
-		written = append(stream, buffer + at, part);
+			part = first_line(buffer + pos, size - pos);
+		written = append(stream, buffer + pos, part);
 		if (written <= 0) {
 			stream_fail(logger, stream, written ? errno : ENOSPC);
 			break;
 		}
-		at += (size_t)written;
+		pos += (size_t)written;
 	}
-	if (at < size)
-		drop(logger, stream, buffer + at, size - at);
+	if (pos < size)
+		drop_lines(logger, stream, buffer + pos, size - pos);
 }
 
-static ssize_t pass(const struct logger *logger, struct stream *stream)
+static ssize_t copy_to_file(const struct logger *logger, struct stream *stream)
 {
-	ssize_t got;
+	ssize_t nread;
 
 	if ((stream->due || stream->size >= stream->limit) &&
 	    (!stream->line || stream->line >= LINE_MAX_BYTES)) {
-		do_due(logger, stream);
+		rotate_or_reopen(logger, stream);
 		return 1;
 	}
-	got = read(stream->fifo_fd, buffer, sizeof buffer);
-	if (got <= 0)
-		return got ? -errno : 0;
-	stream->busy = got == sizeof buffer;
-	put(logger, stream, (size_t)got);
-	return got;
+	nread = read(stream->fifo_fd, buffer, sizeof buffer);
+	if (nread <= 0)
+		return nread ? -errno : 0;
+	stream->busy = nread == sizeof buffer;
+	write_buffer(logger, stream, (size_t)nread);
+	return nread;
 }
 
 static ssize_t read_and_drop(const struct logger *logger, struct stream *stream)
 {
-	const ssize_t got = read(stream->fifo_fd, buffer, sizeof buffer);
+	const ssize_t nread = read(stream->fifo_fd, buffer, sizeof buffer);
 
-	if (got <= 0)
-		return got ? -errno : 0;
-	drop(logger, stream, buffer, (size_t)got);
-	return got;
+	if (nread <= 0)
+		return nread ? -errno : 0;
+	drop_lines(logger, stream, buffer, (size_t)nread);
+	return nread;
 }
 
 /* Read directly into the ring. `reserved` tells concurrent readers what is being overwritten. */
-static ssize_t fill(const struct logger *logger, struct stream *stream)
+static ssize_t copy_to_ring(const struct logger *logger, struct stream *stream)
 {
 	struct lowsuper_ring *ring = stream->ring;
-	const uint64_t total = ring->total, at = total % ring->size;
-	const size_t room = ring->size - at < PEEK ? (size_t)(ring->size - at) : PEEK;
-	ssize_t got;
+	const uint64_t total = ring->total, pos = total % ring->size;
+	const size_t space = ring->size - pos < READ_SIZE ? (size_t)(ring->size - pos) : READ_SIZE;
+	ssize_t nread;
 
-	__atomic_store_n(&ring->reserved, total + room, __ATOMIC_SEQ_CST);
-	got = read(stream->fifo_fd, (char *)ring + LOWSUPER_RING_HEAD + at, room);
-	if (got > 0)
-		__atomic_store_n(&ring->total, total + (uint64_t)got, __ATOMIC_SEQ_CST);
+	__atomic_store_n(&ring->reserved, total + space, __ATOMIC_SEQ_CST);
+	nread = read(stream->fifo_fd, (char *)ring + LOWSUPER_RING_HEAD + pos, space);
+	if (nread > 0)
+		__atomic_store_n(&ring->total, total + (uint64_t)nread, __ATOMIC_SEQ_CST);
 	__atomic_store_n(&ring->reserved, ring->total, __ATOMIC_SEQ_CST);
-	if (got <= 0)
-		return got ? -errno : 0;
-	if (stream->follows)
-		stream_tell(logger, LOWSUPER_LOG_NEWS, stream, 0, ring->total);
-	stream->follows = 0;
-	return got;
+	if (nread <= 0)
+		return nread ? -errno : 0;
+	if (stream->is_followed)
+		stream_notify(logger, LOWSUPER_LOG_NEWS, stream, 0, ring->total);
+	stream->is_followed = 0;
+	return nread;
 }
 
 int stream_drain(const struct logger *logger, struct stream *stream)
 {
 	size_t done = 0;
 
-	look_at_size(stream);
+	refresh_size(stream);
 	if (!stream->size)
-		stream->born_ns = stream_now(); /* an empty file does not age */
+		stream->created_ns = stream_now(); /* an empty file does not age */
 	/* Finish the current line, so that another stream to the same file cannot split it. */
-	while (done < TURN || (stream->line && stream->line < LINE_MAX_BYTES)) {
+	while (done < BATCH_BYTES || (stream->line && stream->line < LINE_MAX_BYTES)) {
 		ssize_t moved;
 
 		if (stream->ring)
-			moved = fill(logger, stream);
+			moved = copy_to_ring(logger, stream);
 		else if (stream->err)
 			moved = read_and_drop(logger, stream);
 		else
-			moved = pass(logger, stream);
+			moved = copy_to_file(logger, stream);
 		if (moved <= 0) {
-			stream->gone = moved == 0;
+			stream->at_eof = moved == 0;
 			return 0;
 		}
 		done += (size_t)moved;

@@ -23,7 +23,7 @@
 #include "helper/helper.h"
 #include "helper/output/tee.h"
 
-static void obey(const struct lowsuper_tee_msg *message, int fd)
+static void handle_message(const struct lowsuper_tee_msg *message, int fd)
 {
 	struct source *source = &self.sources[message->place];
 
@@ -37,11 +37,11 @@ static void obey(const struct lowsuper_tee_msg *message, int fd)
 		break;
 	case LOWSUPER_TEE_DROP:
 		source->is_dropped = 1;
-		forget_if_done(message->place);
+		free_if_done(message->place);
 		break;
 	case LOWSUPER_TEE_FOLLOW:
 		if (source->is_used && source->ring->total != message->value)
-			tell(LOWSUPER_TEE_NEWS, message->place, source->ring->total);
+			notify_master(LOWSUPER_TEE_NEWS, message->place, source->ring->total);
 		else
 			source->is_followed = 1;
 		break;
@@ -49,12 +49,12 @@ static void obey(const struct lowsuper_tee_msg *message, int fd)
 		set_label(message);
 		break;
 	case LOWSUPER_TEE_ENDED:
-		source->ended = message->value;
+		source->exit_sync_id = message->value;
 		break;
 	case LOWSUPER_TEE_ASK:
-		self.asked = 1;
+		self.sync_pending = 1;
 		self.rounds = self.used / EVENTS + 1;
-		self.question = message->value;
+		self.sync_id = message->value;
 		break;
 	default:
 		break;
@@ -71,10 +71,10 @@ static void read_control(void)
 		const int has_fd = message.op == LOWSUPER_TEE_ADD ||
 				   message.op == LOWSUPER_TEE_OUTPUT;
 
-		if (message.place < 0 || message.place >= self.places || message.output < 0 ||
+		if (message.place < 0 || message.place >= self.slots || message.output < 0 ||
 		    message.output > 1 || has_fd != (fd >= 0))
 			_exit(127); /* only a bug in the master can cause this */
-		obey(&message, fd);
+		handle_message(&message, fd);
 	}
 	/* ECONNRESET: the master closed with messages unread. Its own may still be queued. */
 	if (size == -EAGAIN || size == -ECONNRESET)
@@ -82,27 +82,28 @@ static void read_control(void)
 	close(self.control_fd);
 	self.control_fd = -1;
 	for (int i = 0; i < self.count; i++)
-		forget_if_done(i);
+		free_if_done(i);
 }
 
 /*
  * Confirm that all output written before the sync request has been forwarded. The master uses this
  * to log a daemon's exit after that daemon's last output.
  */
-static void answer(void)
+static void finish_sync(void)
 {
 	send_all(INT64_MAX); /* includes partial lines, where the output allows them */
-	end_lines();
-	self.asked = self.told_open = 0;
-	self.answered = self.question;
-	tell(LOWSUPER_TEE_ANSWER, 0, self.question);
+	terminate_lines();
+	self.sync_pending = self.partial_reported = 0;
+	self.synced_id = self.sync_id;
+	notify_master(LOWSUPER_TEE_ANSWER, 0, self.sync_id);
 }
 
 /* Setup and main loop. */
 
 static void set_up(struct task *task)
 {
-	int fds[] = { task->head.channel_fd, task->fds[0].fd, task->fds[1].fd, task->fds[2].fd, -1 };
+	int fds[] =
+		{ task->head.channel_fd, task->fds[0].fd, task->fds[1].fd, task->fds[2].fd, -1 };
 	struct epoll_event event = { .events = EPOLLIN, .data.u64 = EVENT_CONTROL };
 	struct stat status;
 
@@ -113,12 +114,13 @@ static void set_up(struct task *task)
 	/* The master has sized the memory to fit the resource limits. */
 	if (fstat(fds[1], &status))
 		task_fail(task, LOWSUPER_STEP_PLAN, errno, 0);
-	self.places = (int)((uint64_t)status.st_size / PLACE);
-	self.memory = mmap(NULL, (size_t)status.st_size, PROT_READ | PROT_WRITE, MAP_SHARED, fds[1], 0);
+	self.slots = (int)((uint64_t)status.st_size / SLOT_SIZE);
+	self.memory =
+		mmap(NULL, (size_t)status.st_size, PROT_READ | PROT_WRITE, MAP_SHARED, fds[1], 0);
 	self.epoll_fd = epoll_create1(EPOLL_CLOEXEC);
 	if (self.memory == MAP_FAILED || self.epoll_fd < 0)
 		task_fail(task, LOWSUPER_STEP_PLAN, errno, 0);
-	self.pipes_left = find_pipes_most();
+	self.pipes_left = pipe_budget();
 	for (int i = 0; i < 2; i++) {
 		self.outputs[i].fd = -1;
 		set_output(i, fcntl(fds[2 + i], F_DUPFD_CLOEXEC, 3));
@@ -127,8 +129,8 @@ static void set_up(struct task *task)
 	self.control_fd = fds[0];
 	self.memory_fd = fds[1];
 	fds[4] = self.epoll_fd;
-	keep_fds(fds, sizeof fds / sizeof *fds);
-	drop_rights(0);
+	close_fds_except(fds, sizeof fds / sizeof *fds);
+	drop_capabilities(0);
 	epoll_ctl(self.epoll_fd, EPOLL_CTL_ADD, self.control_fd, &event);
 }
 
@@ -140,31 +142,32 @@ static int has_staged(void)
 void tee_run(struct task *task)
 {
 	struct epoll_event events[EVENTS];
-	int rest = 0; /* a tee that was killed may have left staged lines */
+	int delay = 0; /* a tee that was killed may have left staged lines */
 	int64_t stalled_since = 0;
 
 	if (task->plan->fds != 3)
 		task_fail(task, LOWSUPER_STEP_PLAN, EINVAL, 7);
 	set_up(task);
 	while (self.control_fd >= 0 || self.used || has_staged()) {
-		const int timeout = self.asked ? 0 : rest < 0 && stalled_since ? STALLED_MS : rest;
+		const int timeout = self.sync_pending ? 0 : delay < 0 &&
+		stalled_since ? STALLED_MS : delay;
 		const int count = epoll_wait(self.epoll_fd, events, EVENTS, timeout);
 		const int64_t now = boot_ns();
 
 		self.has_written = 0;
 		for (int i = 0; i < count; i++) {
-			const uint64_t which = events[i].data.u64;
+			const uint64_t tag = events[i].data.u64;
 
-			if (which >= EVENT_OUTPUT)
-				self.outputs[which - EVENT_OUTPUT].is_stuck = 0;
-			else if (which == EVENT_CONTROL)
+			if (tag >= EVENT_OUTPUT)
+				self.outputs[tag - EVENT_OUTPUT].is_blocked = 0;
+			else if (tag == EVENT_CONTROL)
 				read_control();
 			else
-				take((int)(which / 2), (int)(which % 2), now);
+				read_source((int)(tag / 2), (int)(tag % 2), now);
 		}
-		rest = send_all(now);
-		if (self.asked && (!count || !self.rounds--))
-			answer();
+		delay = send_all(now);
+		if (self.sync_pending && (!count || !self.rounds--))
+			finish_sync();
 		if (self.control_fd >= 0 || !has_staged()) {
 			stalled_since = 0;
 		} else if (self.has_written || !stalled_since) {
@@ -174,7 +177,7 @@ void tee_run(struct task *task)
 			break;
 		}
 	}
-	end_lines();
+	terminate_lines();
 	for (int i = 0; i < 2; i++)
 		report_loss(i);
 	_exit(0);

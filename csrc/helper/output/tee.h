@@ -11,9 +11,9 @@
 #include "protocol/tee_messages.h"
 
 #define SOURCES_MAX LOWSUPER_TEE_RINGS
-#define RING ((uint64_t)LOWSUPER_TEE_BYTES)
-#define PLACE ((uint64_t)LOWSUPER_RING_HEAD + RING)
-#define PIPE_MOST 65536
+#define RING_SIZE ((uint64_t)LOWSUPER_TEE_BYTES)
+#define SLOT_SIZE ((uint64_t)LOWSUPER_RING_HEAD + RING_SIZE)
+#define PIPE_SIZE_MAX 65536
 #define HOLD_NS 50000000		/* delay before a partial line is forwarded */
 #define HOLD_MS 50
 /* timeout for a stalled output after the master has exited */
@@ -26,13 +26,13 @@ enum event_source { EVENT_CONTROL = 2 * SOURCES_MAX, EVENT_OUTPUT };
 struct output {
 	int fd;				/* -1 if closed */
 	int is_terminal;
-	int is_named;			/* has line labels and is not a terminal */
+	int is_labelled;		/* has line labels and is not a terminal */
 	struct winsize size;		/* window size of the terminal */
-	int is_stuck;			/* waiting for EPOLLOUT */
+	int is_blocked;			/* waiting for EPOLLOUT */
 	int is_file;
 	int may_block;			/* it could not be reopened with O_NONBLOCK */
 	int next;			/* index in `active` of the source to serve first */
-	int open;			/* slot whose labelled line is unterminated, or 0 */
+	int partial_slot;		/* slot whose labelled line is unterminated, or 0 */
 	struct lowsuper_ring *staged;	/* linear buffer; bytes `sent` to `total` are unwritten */
 	struct lowsuper_tee_loss *loss;
 };
@@ -45,7 +45,7 @@ struct source {
 	int is_used, is_active, is_dropped, is_followed;
 	uint64_t line;			/* stream offset after the last complete line */
 	int64_t since;			/* boot_ns() when the partial line started */
-	uint64_t ended;			/* ID of the first sync after the daemon's exit */
+	uint64_t exit_sync_id;		/* ID of the first sync after the daemon's exit */
 	struct lowsuper_ring *ring;
 	char labels[2][LOWSUPER_TEE_LABEL];
 	int columns[2];			/* display width of each label */
@@ -54,25 +54,25 @@ struct source {
 struct tee {
 	int control_fd, epoll_fd, memory_fd;
 	char *memory;
-	int places;			/* rings that fit in the memory */
+	int slots;			/* rings that fit in the memory */
 	int64_t pipes_left;		/* remaining pipe capacity budget, in bytes */
 	struct output outputs[2];
 	struct source sources[SOURCES_MAX];
 	int active[SOURCES_MAX];	/* slots with unsent bytes, in order of arrival */
-	int actives, used;
+	int active_count, used;
 	int count;			/* highest slot ever used, plus one */
 	int has_written;		/* output was written in this event loop iteration */
-	int told_open;			/* the master knows that it must sync before writing */
+	int partial_reported;		/* the master knows that it must sync before writing */
 	/* rounds: iterations left before the sync is acknowledged */
-	int asked, rounds;
-	uint64_t question, answered;
+	int sync_pending, rounds;
+	uint64_t sync_id, synced_id;
 };
 
 extern struct tee self;
 
-static inline struct lowsuper_ring *ring_at(int place)
+static inline struct lowsuper_ring *ring_at(int slot)
 {
-	return (void *)(self.memory + (uint64_t)place * PLACE);
+	return (void *)(self.memory + (uint64_t)slot * SLOT_SIZE);
 }
 
 static inline char *bytes_of(struct lowsuper_ring *ring)
@@ -80,16 +80,16 @@ static inline char *bytes_of(struct lowsuper_ring *ring)
 	return (char *)ring + LOWSUPER_RING_HEAD;
 }
 
-static inline void tell(int op, int place, uint64_t value)
+static inline void notify_master(int op, int slot, uint64_t value)
 {
-	const struct lowsuper_tee_msg message = { .op = op, .place = place, .value = value };
+	const struct lowsuper_tee_msg message = { .op = op, .place = slot, .value = value };
 
 	if (self.control_fd >= 0)
 		lowsuper_send(self.control_fd, &message, sizeof message, -1);
 }
 
 /* tee_output.c */
-void set_size(const struct source *source, int lane);
+void set_window_size(const struct source *source, int stream);
 void set_output(int index, int fd);
 void drop_staged(int index, int err);
 void report_loss(int index);
@@ -98,13 +98,13 @@ int flush(int index);
 /* tee_lines.c */
 const char *unsent_bytes(struct lowsuper_ring *ring, size_t size);
 int unread_bytes(int fd);
-int keeps_lines(const struct source *source);
+int holds_partial_line(const struct source *source);
 void send_to(int index, int64_t now);
-void end_lines(void);
+void terminate_lines(void);
 
 /* tee_source.c */
-void forget_if_done(int place);
-void take(int place, int lane, int64_t now);
+void free_if_done(int slot);
+void read_source(int slot, int stream, int64_t now);
 int send_all(int64_t now);
 void drop_all(void);
 void set_label(const struct lowsuper_tee_msg *message);

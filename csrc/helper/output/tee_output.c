@@ -24,31 +24,31 @@ static int open_output(int fd)
 	const int access = fcntl(fd, F_GETFL) & O_ACCMODE;
 	struct stat status;
 	char path[40];
-	int again;
+	int reopened;
 
 	if (fstat(fd, &status) || (!S_ISFIFO(status.st_mode) && !S_ISCHR(status.st_mode)))
 		return fd;
 	join_text(path, "/proc/self/fd/", "", fd);
-	again = open(path, access | O_NONBLOCK | O_NOCTTY | O_CLOEXEC);
-	if (again < 0)
+	reopened = open(path, access | O_NONBLOCK | O_NOCTTY | O_CLOEXEC);
+	if (reopened < 0)
 		return fd;
 	close(fd);
-	return again;
+	return reopened;
 }
 
 /* Set the window size of a daemon's pseudoterminal, if it has one, allowing for the label. */
-void set_size(const struct source *source, int lane)
+void set_window_size(const struct source *source, int stream)
 {
-	struct winsize size = self.outputs[lane].size;
+	struct winsize size = self.outputs[stream].size;
 
-	if (size.ws_col > 2 * source->columns[lane])
-		size.ws_col = (unsigned short)(size.ws_col - source->columns[lane]);
-	if (size.ws_col && source->fds[lane] >= 0)
-		ioctl(source->fds[lane], TIOCSWINSZ, &size);
+	if (size.ws_col > 2 * source->columns[stream])
+		size.ws_col = (unsigned short)(size.ws_col - source->columns[stream]);
+	if (size.ws_col && source->fds[stream] >= 0)
+		ioctl(source->fds[stream], TIOCSWINSZ, &size);
 }
 
 /* Poll the window size, because only the foreground process group receives SIGWINCH. */
-static void look_at_size(int index)
+static void refresh_window_size(int index)
 {
 	struct output *output = &self.outputs[index];
 	struct winsize size;
@@ -58,7 +58,7 @@ static void look_at_size(int index)
 		return;
 	output->size = size;
 	for (int i = 0; i < self.count; i++)
-		set_size(&self.sources[i], index);
+		set_window_size(&self.sources[i], index);
 }
 
 void set_output(int index, int fd)
@@ -73,12 +73,12 @@ void set_output(int index, int fd)
 	}
 	output->fd = open_output(fd);
 	output->is_terminal = !ioctl(output->fd, TCGETS, &modes);
-	output->is_named = output->is_stuck = output->open = 0;
+	output->is_labelled = output->is_blocked = output->partial_slot = 0;
 	output->is_file = !fstat(output->fd, &status) && S_ISREG(status.st_mode);
 	output->may_block = !output->is_file && output->fd == fd;
 	output->staged = ring_at(index);
 	output->loss = (void *)(output->staged + 1);
-	look_at_size(index);
+	refresh_window_size(index);
 }
 
 /* Other processes write to the same pipe. Only writes of up to PIPE_BUF bytes are atomic. */
@@ -124,7 +124,7 @@ void drop_staged(int index, int err)
 					   (size_t)(staged->total - staged->sent));
 	staged->sent = staged->total = 0;
 	if (!output->loss->err)
-		tell(LOWSUPER_TEE_FAILING, index, (uint64_t)err);
+		notify_master(LOWSUPER_TEE_FAILING, index, (uint64_t)err);
 	output->loss->err = (uint64_t)err;
 }
 
@@ -139,7 +139,7 @@ void report_loss(int index)
 	if (!loss->err)
 		return;
 	if (self.control_fd >= 0) {
-		tell(LOWSUPER_TEE_RECOVERED, index, (uint64_t)lines);
+		notify_master(LOWSUPER_TEE_RECOVERED, index, (uint64_t)lines);
 	} else {
 		join_text(text, "lowsuper: ", "", lines);
 		join_text(text, text, " lines of daemon output were lost: ", -1);
@@ -158,7 +158,7 @@ int flush(int index)
 	struct lowsuper_ring *staged = output->staged;
 
 	if (staged->total)
-		look_at_size(index);
+		refresh_window_size(index);
 	while (staged->sent < staged->total) {
 		const ssize_t written = write_lines(output);
 		struct epoll_event event = { .events = EPOLLOUT | EPOLLONESHOT,
@@ -170,7 +170,7 @@ int flush(int index)
 		} else if (written < 0 && errno == EAGAIN) {
 			if (epoll_ctl(self.epoll_fd, EPOLL_CTL_MOD, output->fd, &event))
 				epoll_ctl(self.epoll_fd, EPOLL_CTL_ADD, output->fd, &event);
-			output->is_stuck = 1;
+			output->is_blocked = 1;
 			return 0;
 		} else if (!written || errno != EINTR) {
 			drop_staged(index, written ? errno : ENOSPC);
@@ -179,6 +179,6 @@ int flush(int index)
 	if (staged->total)
 		report_loss(index);
 	staged->sent = staged->total = 0;
-	output->is_stuck = 0;
+	output->is_blocked = 0;
 	return 1;
 }

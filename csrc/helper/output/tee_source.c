@@ -10,146 +10,148 @@
 #include "helper/output/tee.h"
 #include "helper/output/text.h"
 
-static void watch(int place, int lane)
+static void watch_stream(int slot, int stream)
 {
 	struct epoll_event event = { .events = EPOLLIN,
-				     .data.u64 = 2 * (uint64_t)place + (uint64_t)lane };
+				     .data.u64 = 2 * (uint64_t)slot + (uint64_t)stream };
 
-	self.sources[place].paused &= ~(1 << lane);
-	epoll_ctl(self.epoll_fd, EPOLL_CTL_ADD, self.sources[place].fds[lane], &event);
+	self.sources[slot].paused &= ~(1 << stream);
+	epoll_ctl(self.epoll_fd, EPOLL_CTL_ADD, self.sources[slot].fds[stream], &event);
 }
 
-static void pause_lane(struct source *source, int lane)
+static void pause_stream(struct source *source, int stream)
 {
-	source->paused |= 1 << lane;
-	epoll_ctl(self.epoll_fd, EPOLL_CTL_DEL, source->fds[lane], NULL);
+	source->paused |= 1 << stream;
+	epoll_ctl(self.epoll_fd, EPOLL_CTL_DEL, source->fds[stream], NULL);
 }
 
-void forget_if_done(int place)
+void free_if_done(int slot)
 {
-	struct source *source = &self.sources[place];
+	struct source *source = &self.sources[slot];
 
 	if (!source->is_used || source->is_active || source->fds[0] >= 0 || source->fds[1] >= 0 ||
 	    (!source->is_dropped && self.control_fd >= 0))
 		return;
 	for (int i = 0; i < 2; i++) {
-		if (self.outputs[i].open == place)
-			self.outputs[i].open = -1; /* still mid-line, but the slot may be reused */
+		if (self.outputs[i].partial_slot == slot)
+			/* still mid-line, but the slot may be reused */
+			self.outputs[i].partial_slot = -1;
 	}
-	madvise(source->ring, PLACE, MADV_REMOVE);
+	madvise(source->ring, SLOT_SIZE, MADV_REMOVE);
 	source->is_used = 0;
 	self.used--;
-	tell(LOWSUPER_TEE_FREE, place, 0);
+	notify_master(LOWSUPER_TEE_FREE, slot, 0);
 }
 
-static void close_lane(int place, int lane)
+static void close_stream(int slot, int stream)
 {
-	struct source *source = &self.sources[place];
+	struct source *source = &self.sources[slot];
 
-	epoll_ctl(self.epoll_fd, EPOLL_CTL_DEL, source->fds[lane], NULL);
-	close(source->fds[lane]);
-	source->fds[lane] = -1;
-	self.pipes_left += source->pipe_bytes[lane];
-	source->pipe_bytes[lane] = 0;
-	forget_if_done(place);
+	epoll_ctl(self.epoll_fd, EPOLL_CTL_DEL, source->fds[stream], NULL);
+	close(source->fds[stream]);
+	source->fds[stream] = -1;
+	self.pipes_left += source->pipe_bytes[stream];
+	source->pipe_bytes[stream] = 0;
+	free_if_done(slot);
 }
 
 /* Enlarge a pipe that the daemon has filled, so that the daemon blocks less often. */
-static void let_grow(struct source *source, int lane)
+static void grow_pipe(struct source *source, int stream)
 {
-	int size = fcntl(source->fds[lane], F_GETPIPE_SZ);
+	int size = fcntl(source->fds[stream], F_GETPIPE_SZ);
 
-	if (size <= 0 || size >= PIPE_MOST || 3 * size > self.pipes_left)
+	if (size <= 0 || size >= PIPE_SIZE_MAX || 3 * size > self.pipes_left)
 		return;
-	size = fcntl(source->fds[lane], F_SETPIPE_SZ, 4 * size);
+	size = fcntl(source->fds[stream], F_SETPIPE_SZ, 4 * size);
 	if (size > 0) {
-		self.pipes_left -= size - source->pipe_bytes[lane];
-		source->pipe_bytes[lane] = size;
+		self.pipes_left -= size - source->pipe_bytes[stream];
+		source->pipe_bytes[stream] = size;
 	}
 }
 
 /* Read directly into the ring. `reserved` tells concurrent readers what is being overwritten. */
-void take(int place, int lane, int64_t now)
+void read_source(int slot, int stream, int64_t now)
 {
-	struct source *source = &self.sources[place];
+	struct source *source = &self.sources[slot];
 	struct lowsuper_ring *ring = source->ring;
-	const uint64_t total = ring->total, at = total % RING, unsent = total - ring->sent;
-	const uint64_t room = RING - unsent < RING - at ? RING - unsent : RING - at;
-	ssize_t got;
+	const uint64_t total = ring->total, pos = total % RING_SIZE, unsent = total - ring->sent;
+	const uint64_t space =
+		RING_SIZE - unsent < RING_SIZE - pos ? RING_SIZE - unsent : RING_SIZE - pos;
+	ssize_t nread;
 
-	if (source->fds[lane] < 0)
+	if (source->fds[stream] < 0)
 		return;
 	/* All unsent bytes in a ring go to one output, so send them before switching streams. */
-	if (!room || (unsent && source->output != lane)) {
-		pause_lane(source, lane);
+	if (!space || (unsent && source->output != stream)) {
+		pause_stream(source, stream);
 		return;
 	}
-	ring->size = RING;
-	__atomic_store_n(&ring->reserved, total + room, __ATOMIC_SEQ_CST);
-	got = read(source->fds[lane], bytes_of(ring) + at, (size_t)room);
-	if (got > 0)
-		__atomic_store_n(&ring->total, total + (uint64_t)got, __ATOMIC_SEQ_CST);
+	ring->size = RING_SIZE;
+	__atomic_store_n(&ring->reserved, total + space, __ATOMIC_SEQ_CST);
+	nread = read(source->fds[stream], bytes_of(ring) + pos, (size_t)space);
+	if (nread > 0)
+		__atomic_store_n(&ring->total, total + (uint64_t)nread, __ATOMIC_SEQ_CST);
 	__atomic_store_n(&ring->reserved, ring->total, __ATOMIC_SEQ_CST);
-	if (got <= 0) {
-		if (!got || (errno != EAGAIN && errno != EINTR))
-			close_lane(place, lane); /* all writers have closed the pipe */
+	if (nread <= 0) {
+		if (!nread || (errno != EAGAIN && errno != EINTR))
+			close_stream(slot, stream); /* all writers have closed the pipe */
 		return;
 	}
 	if (source->line == total)
 		source->since = now;
-	for (uint64_t end = at + (uint64_t)got; end > at; end--)
+	for (uint64_t end = pos + (uint64_t)nread; end > pos; end--)
 		if (bytes_of(ring)[end - 1] == '\n') {
-			source->line = total + end - at;
+			source->line = total + end - pos;
 			source->since = now;
 			break;
 		}
-	source->output = lane;
-	if (got >= source->pipe_bytes[lane] && source->pipe_bytes[lane])
-		let_grow(source, lane);
+	source->output = stream;
+	if (nread >= source->pipe_bytes[stream] && source->pipe_bytes[stream])
+		grow_pipe(source, stream);
 	if (source->is_followed)
-		tell(LOWSUPER_TEE_NEWS, place, ring->total);
+		notify_master(LOWSUPER_TEE_NEWS, slot, ring->total);
 	source->is_followed = 0;
 	if (!source->is_active) {
 		source->is_active = 1;
-		self.active[self.actives++] = place;
+		self.active[self.active_count++] = slot;
 	}
 }
 
 /* Forward all output that is due. Returns the next epoll timeout in milliseconds, or -1. */
 int send_all(int64_t now)
 {
-	int count = 0, rest = -1;
+	int count = 0, timeout = -1;
 
 	for (int i = 0; i < 2; i++) {
 		send_to(i, now);
-		if (self.outputs[i].open && !self.told_open) {
-			self.told_open = 1;
-			tell(LOWSUPER_TEE_OPEN, 0, 0);
+		if (self.outputs[i].partial_slot && !self.partial_reported) {
+			self.partial_reported = 1;
+			notify_master(LOWSUPER_TEE_OPEN, 0, 0);
 		}
 	}
-	for (int i = 0; i < self.actives; i++) {
-		const int place = self.active[i];
-		struct source *source = &self.sources[place];
+	for (int i = 0; i < self.active_count; i++) {
+		const int slot = self.active[i];
+		struct source *source = &self.sources[slot];
 		const int is_sent = source->ring->sent == source->ring->total;
 
-		for (int lane = 0; lane < 2; lane++)
-			if (source->paused & 1 << lane && (is_sent || (source->output == lane &&
-			    source->ring->total - source->ring->sent < RING / 2)))
-				watch(place, lane);
+		for (int stream = 0; stream < 2; stream++)
+			if (source->paused & 1 << stream && (is_sent || (source->output == stream &&
+			    source->ring->total - source->ring->sent < RING_SIZE / 2)))
+				watch_stream(slot, stream);
 		if (!is_sent) {
-			self.active[count++] = place;
-			if (!self.outputs[source->output].is_stuck && !keeps_lines(source))
-				rest = HOLD_MS;
+			self.active[count++] = slot;
+			if (!self.outputs[source->output].is_blocked && !holds_partial_line(source))
+				timeout = HOLD_MS;
 			continue;
 		}
-		for (int lane = 0; lane < 2; lane++)
-			if (self.outputs[lane].next > count)
-				self.outputs[lane].next--; /* the later sources move up */
+		for (int stream = 0; stream < 2; stream++)
+			if (self.outputs[stream].next > count)
+				self.outputs[stream].next--; /* the later sources move up */
 		source->is_active = 0;
-		forget_if_done(place);
+		free_if_done(slot);
 	}
-	self.actives = count;
-	return rest;
+	self.active_count = count;
+	return timeout;
 }
 
 /* Discard and count everything that has not been written. */
@@ -160,18 +162,19 @@ void drop_all(void)
 	for (int i = 0; i < 2; i++)
 		if (self.outputs[i].staged->total)
 			drop_staged(i, ETIMEDOUT);
-	for (int i = 0; i < self.actives; i++) {
+	for (int i = 0; i < self.active_count; i++) {
 		const struct source *source = &self.sources[self.active[i]];
 		const size_t size = (size_t)(source->ring->total - source->ring->sent);
 		uint64_t *lines = &self.outputs[source->output].loss->lines;
 
 		*lines += count_lines(unsent_bytes(source->ring, size), size);
-		for (int lane = 0; lane < 2; lane++) {
-			ssize_t left = unread_bytes(source->fds[lane]), got;
+		for (int stream = 0; stream < 2; stream++) {
+			ssize_t left = unread_bytes(source->fds[stream]), nread;
 
-			while (left > 0 && (got = read(source->fds[lane], bytes, sizeof bytes)) > 0) {
-				*lines += count_lines(bytes, (size_t)got);
-				left -= got;
+			while (left > 0 &&
+			       (nread = read(source->fds[stream], bytes, sizeof bytes)) > 0) {
+				*lines += count_lines(bytes, (size_t)nread);
+				left -= nread;
 			}
 		}
 	}
@@ -184,15 +187,15 @@ void set_label(const struct lowsuper_tee_msg *message)
 	memcpy(source->labels[message->output], message->label, sizeof message->label);
 	source->columns[message->output] = (int)message->value;
 	if (message->label[0] && !self.outputs[message->output].is_terminal)
-		self.outputs[message->output].is_named = 1;
-	set_size(source, message->output);
+		self.outputs[message->output].is_labelled = 1;
+	set_window_size(source, message->output);
 }
 
 void add_source(const struct lowsuper_tee_msg *message, int fd)
 {
 	struct source *source = &self.sources[message->place];
-	const int lane = message->output;
-	struct lowsuper_ring left = { .total = 0 };
+	const int stream = message->output;
+	struct lowsuper_ring header = { .total = 0 };
 
 	if (!source->is_used) {
 		*source = (struct source){ .fds = { -1, -1 }, .is_used = 1 };
@@ -201,27 +204,28 @@ void add_source(const struct lowsuper_tee_msg *message, int fd)
 		 * A killed tee may have left unsent lines. Use pread, because touching the mapping
 		 * would allocate a page.
 		 */
-		if (pread(self.memory_fd, &left, sizeof left, (off_t)((uint64_t)message->place * PLACE)) < 0)
-			left.total = 0;
-		source->line = left.total;
-		source->output = lane;
-		if (left.sent < left.total) {
-			const size_t size = (size_t)(left.total - left.sent);
+		if (pread(self.memory_fd, &header, sizeof header,
+			  (off_t)((uint64_t)message->place * SLOT_SIZE)) < 0)
+			header.total = 0;
+		source->line = header.total;
+		source->output = stream;
+		if (header.sent < header.total) {
+			const size_t size = (size_t)(header.total - header.sent);
 
-			source->line = left.sent +
+			source->line = header.sent +
 				       after_last_line(unsent_bytes(source->ring, size), size);
 			source->is_active = 1;
-			self.active[self.actives++] = message->place;
+			self.active[self.active_count++] = message->place;
 		}
 		self.used++;
 		if (message->place >= self.count)
 			self.count = message->place + 1;
 	}
-	source->fds[lane] = fd;
+	source->fds[stream] = fd;
 	set_label(message);
-	source->pipe_bytes[lane] = fcntl(fd, F_GETPIPE_SZ);
-	if (source->pipe_bytes[lane] < 0)
-		source->pipe_bytes[lane] = 0; /* a terminal */
-	self.pipes_left -= source->pipe_bytes[lane];
-	watch(message->place, lane);
+	source->pipe_bytes[stream] = fcntl(fd, F_GETPIPE_SZ);
+	if (source->pipe_bytes[stream] < 0)
+		source->pipe_bytes[stream] = 0; /* a terminal */
+	self.pipes_left -= source->pipe_bytes[stream];
+	watch_stream(message->place, stream);
 }

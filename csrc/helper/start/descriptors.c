@@ -93,7 +93,7 @@ int step_fds(struct task *task, int32_t *arg)
 		}
 	}
 	*arg = -1;
-	if (mark_fds())
+	if (set_all_cloexec())
 		return -1;
 	for (uint32_t i = 0; i < task->plan->fds; i++) {
 		*arg = (int32_t)i;

@@ -17,7 +17,7 @@
  */
 int step_signals(struct task *task, int32_t *arg)
 {
-	static const char standard[64];
+	static const char default_action[64];
 
 	for (int signo = 1; signo < _NSIG; signo++) {
 		if (signo == SIGKILL || signo == SIGSTOP)
@@ -25,7 +25,7 @@ int step_signals(struct task *task, int32_t *arg)
 		if (signo <= 64 && !(task->head.ignored >> (signo - 1) & 1)) /* MIPS has over 64 */
 			continue;
 		*arg = signo;
-		if (syscall(SYS_rt_sigaction, signo, standard, NULL, _NSIG / 8))
+		if (syscall(SYS_rt_sigaction, signo, default_action, NULL, _NSIG / 8))
 			return -1;
 	}
 	return 0;
@@ -35,29 +35,29 @@ int step_signals(struct task *task, int32_t *arg)
 static void drop_sigpipe(void)
 {
 	/* The handler comes first in every layout of the kernel's struct. */
-	static const uintptr_t ignore[8] = { 1 }, standard[8];
+	static const uintptr_t ignore[8] = { 1 }, default_action[8];
 
 	syscall(SYS_rt_sigaction, SIGPIPE, ignore, NULL, _NSIG / 8);
-	syscall(SYS_rt_sigaction, SIGPIPE, standard, NULL, _NSIG / 8);
+	syscall(SYS_rt_sigaction, SIGPIPE, default_action, NULL, _NSIG / 8);
 }
 
 /*
  * Replace a placeholder in the environment with this process's PID, for sd_watchdog_enabled(3) and
  * sd_listen_fds(3). The master cannot know the PID in advance.
  */
-static void fill_pid(char **envp, const char *room)
+static void fill_pid(char **envp, const char *placeholder)
 {
 	size_t start = 0;
 
-	while (room[start] != '=')
+	while (placeholder[start] != '=')
 		start++;
 	for (; *envp; envp++) {
 		char *text = *envp, digits[12];
 		size_t i = 0, count = 0;
 
-		while (room[i] && text[i] == room[i])
+		while (placeholder[i] && text[i] == placeholder[i])
 			i++;
-		if (room[i] || text[i])
+		if (placeholder[i] || text[i])
 			continue;
 		for (pid_t pid = getpid(); pid; pid /= 10)
 			digits[count++] = (char)('0' + pid % 10);
@@ -76,7 +76,7 @@ static void fill_pid(char **envp, const char *room)
  */
 int step_execve(struct task *task, int32_t *arg)
 {
-	static const uint64_t none[_NSIG / 64];
+	static const uint64_t empty_mask[_NSIG / 64];
 	int err = ENOENT;
 
 	if (task_report(task, LOWSUPER_STEP_EXECVE, 0, 0))
@@ -84,7 +84,7 @@ int step_execve(struct task *task, int32_t *arg)
 	fill_pid(task->envp, "WATCHDOG_PID=0000000000");
 	fill_pid(task->envp, "LISTEN_PID=0000000000");
 	/* Unblock all signals. From here on, a fatal signal counts as the daemon's exit. */
-	syscall(SYS_rt_sigprocmask, SIG_SETMASK, none, NULL, sizeof none);
+	syscall(SYS_rt_sigprocmask, SIG_SETMASK, empty_mask, NULL, sizeof empty_mask);
 	/* Install the filter last, because it may forbid the system calls of the earlier steps. */
 	if (filter_install(task))
 		task_fail(task, LOWSUPER_STEP_SECCOMP, errno, 0);

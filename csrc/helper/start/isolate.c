@@ -33,7 +33,7 @@
 #define RESOLVE_NO_MAGICLINKS_ 2u
 
 /* The loopback interface of a new network namespace is initially down. See netdevice(7). */
-static int raise_loopback(void)
+static int set_loopback_up(void)
 {
 	struct ifreq request = { .ifr_name = "lo" };
 	const int fd = (int)syscall(SYS_socket, AF_INET, SOCK_DGRAM | SOCK_CLOEXEC, 0);
@@ -54,7 +54,7 @@ static int raise_loopback(void)
 }
 
 /* Verify that the plan unshares every namespace that it modifies, to protect the host. */
-static int spares_host(const struct task *task)
+static int is_isolated(const struct task *task)
 {
 	const struct lowsuper_plan *plan = task->plan;
 	const int mounts = task->root || plan->mounts || plan->flags & LOWSUPER_OWN_PROC;
@@ -91,7 +91,7 @@ int step_namespaces(struct task *task, int32_t *arg)
 	const unsigned long propagation =
 		task->plan->flags & LOWSUPER_FOLLOWS_MOUNTS ? MS_SLAVE : MS_PRIVATE;
 
-	if (!spares_host(task)) {
+	if (!is_isolated(task)) {
 		errno = EINVAL;
 		return -1;
 	}
@@ -104,7 +104,7 @@ int step_namespaces(struct task *task, int32_t *arg)
 		if (kinds[i] == CLONE_NEWNS &&
 		    syscall(SYS_mount, NULL, "/", NULL, MS_REC | propagation, NULL))
 			return -1;
-		if (kinds[i] == CLONE_NEWNET && raise_loopback())
+		if (kinds[i] == CLONE_NEWNET && set_loopback_up())
 			return -1;
 	}
 	return 0;
@@ -127,7 +127,7 @@ int step_hostname(struct task *task, int32_t *arg)
  * Open a mount source or target. Symlinks are followed, except the magic links in /proc/PID, which
  * can lead outside the current root.
  */
-static int open_place(const char *path, uint64_t flags)
+static int open_mount_path(const char *path, uint64_t flags)
 {
 	const struct sys_open_how how = { .flags = flags | O_PATH | O_CLOEXEC,
 					  .resolve = RESOLVE_NO_MAGICLINKS_ };
@@ -136,16 +136,16 @@ static int open_place(const char *path, uint64_t flags)
 }
 
 /* Return a detached, recursive copy of the mounts at `path_fd`. See open_tree(2). */
-static int clone_tree(int place)
+static int clone_tree(int path_fd)
 {
-	return (int)syscall(SYS_open_tree, place, "",
+	return (int)syscall(SYS_open_tree, path_fd, "",
 			    AT_EMPTY_PATH | OPEN_TREE_CLONE_ | OPEN_TREE_CLOEXEC_ | AT_RECURSIVE_);
 }
 
 /* See move_mount(2); Linux 5.2. */
-static int attach_tree(int tree, int place)
+static int attach_tree(int tree, int path_fd)
 {
-	return (int)syscall(SYS_move_mount, tree, "", place, "",
+	return (int)syscall(SYS_move_mount, tree, "", path_fd, "",
 			    MOVE_MOUNT_F_EMPTY_PATH_ | MOVE_MOUNT_T_EMPTY_PATH_);
 }
 
@@ -165,18 +165,18 @@ int step_sources(struct task *task, int32_t *arg)
 {
 	for (uint32_t i = 0; i < task->plan->mounts; i++) {
 		struct lowsuper_mount *const mount = &task->mounts[i];
-		int place;
+		int path_fd;
 
 		if (mount->fd >= 0)
 			continue; /* the master has passed a mount tree */
-		place = open_place(task->mount_paths[2 * i], 0);
+		path_fd = open_mount_path(task->mount_paths[2 * i], 0);
 		*arg = (int32_t)i;
-		if (place < 0)
+		if (path_fd < 0)
 			return -1;
-		mount->fd = clone_tree(place);
+		mount->fd = clone_tree(path_fd);
 		if (mount->fd < 0 || (mount->read_only && make_read_only(mount->fd)))
 			return -1;
-		close(place);
+		close(path_fd);
 	}
 	return 0;
 }
@@ -189,23 +189,23 @@ int step_sources(struct task *task, int32_t *arg)
  */
 int step_root(struct task *task, int32_t *arg)
 {
-	int place, tree;
+	int path_fd, tree;
 
 	if (!task->root)
 		return 0;
-	place = open_place(task->root, O_DIRECTORY);
-	if (place < 0)
+	path_fd = open_mount_path(task->root, O_DIRECTORY);
+	if (path_fd < 0)
 		return -1;
-	tree = clone_tree(place);
+	tree = clone_tree(path_fd);
 	if (tree < 0)
 		return -1;
 	*arg = 1;
-	if (attach_tree(tree, place) || syscall(SYS_fchdir, tree) ||
+	if (attach_tree(tree, path_fd) || syscall(SYS_fchdir, tree) ||
 	    syscall(SYS_pivot_root, ".", ".") || syscall(SYS_umount2, ".", MNT_DETACH) ||
 	    chdir("/"))
 		return -1;
 	close(tree);
-	close(place);
+	close(path_fd);
 	return 0;
 }
 
@@ -220,11 +220,11 @@ int step_proc(struct task *task, int32_t *arg)
 }
 
 /* Report a file/directory mismatch as EISDIR or ENOTDIR instead of the kernel's vague EINVAL. */
-static int are_alike(int tree, int place)
+static int types_match(int tree, int path_fd)
 {
 	struct stat source, target;
 
-	if (fstat(tree, &source) || fstat(place, &target))
+	if (fstat(tree, &source) || fstat(path_fd, &target))
 		return 0;
 	if (S_ISDIR(source.st_mode) == S_ISDIR(target.st_mode))
 		return 1;
@@ -236,13 +236,13 @@ static int are_alike(int tree, int place)
 int step_mounts(struct task *task, int32_t *arg)
 {
 	for (uint32_t i = 0; i < task->plan->mounts; i++) {
-		const int place = open_place(task->mount_paths[2 * i + 1], 0);
+		const int path_fd = open_mount_path(task->mount_paths[2 * i + 1], 0);
 
 		*arg = (int32_t)i;
-		if (place < 0 || !are_alike(task->mounts[i].fd, place) ||
-		    attach_tree(task->mounts[i].fd, place))
+		if (path_fd < 0 || !types_match(task->mounts[i].fd, path_fd) ||
+		    attach_tree(task->mounts[i].fd, path_fd))
 			return -1;
-		close(place);
+		close(path_fd);
 		close(task->mounts[i].fd);
 	}
 	return 0;

@@ -14,13 +14,13 @@
 #include "protocol/plan.h"
 
 /* Build a NULL-terminated array of the next `count` strings, advancing `*pos` and `*slots`. */
-static char **take_strings(char **at, char ***slots, uint32_t count)
+static char **parse_strings(char **pos, char ***slots, uint32_t count)
 {
 	char **strings = *slots;
 
 	for (uint32_t i = 0; i < count; i++) {
-		strings[i] = *at;
-		while (*(*at)++)
+		strings[i] = *pos;
+		while (*(*pos)++)
 			;
 	}
 	strings[count] = NULL;
@@ -37,7 +37,7 @@ static uint32_t count_paths(const struct task *task)
 	return paths;
 }
 
-static void take_plan(struct task *task, char *bytes, size_t size, char **slots)
+static void parse_plan(struct task *task, char *bytes, size_t size, char **slots)
 {
 	const struct lowsuper_plan *plan = (void *)bytes;
 	const uint64_t start = sizeof *plan + (uint64_t)plan->limits * sizeof *task->limits +
@@ -46,8 +46,8 @@ static void take_plan(struct task *task, char *bytes, size_t size, char **slots)
 			       (uint64_t)plan->groups * sizeof *task->groups +
 			       (uint64_t)plan->settings * sizeof *task->settings +
 			       (uint64_t)plan->filter * sizeof *task->filter;
-	char *at = bytes + start;
-	uint64_t wanted, found = 0;
+	char *pos = bytes + start;
+	uint64_t expected, found = 0;
 
 	if (plan->magic != LOWSUPER_PLAN_MAGIC || start + plan->string_bytes != size)
 		task_fail(task, LOWSUPER_STEP_PLAN, EINVAL, 0);
@@ -59,38 +59,38 @@ static void take_plan(struct task *task, char *bytes, size_t size, char **slots)
 	task->settings = (const void *)(task->groups + plan->groups);
 	task->filter = (const void *)(task->settings + plan->settings);
 	for (uint32_t i = 0; i < plan->string_bytes; i++)
-		found += !at[i];
-	wanted = (plan->flags & LOWSUPER_HAS_CHDIR ? 1u : 0u) +
-		 (plan->flags & LOWSUPER_HAS_ROOT ? 1u : 0u) +
-		 (plan->flags & LOWSUPER_HAS_HOSTNAME ? 1u : 0u) +
-		 (plan->flags & LOWSUPER_HAS_LOG ? 1u : 0u) +
-		 (plan->flags & LOWSUPER_HAS_NETNS ? 1u : 0u) + (uint64_t)plan->programs +
-		 plan->argv + plan->envp + count_paths(task) + (uint64_t)plan->mounts * 2;
-	if (found != wanted || (found && bytes[size - 1]))
+		found += !pos[i];
+	expected = (plan->flags & LOWSUPER_HAS_CHDIR ? 1u : 0u) +
+		   (plan->flags & LOWSUPER_HAS_ROOT ? 1u : 0u) +
+		   (plan->flags & LOWSUPER_HAS_HOSTNAME ? 1u : 0u) +
+		   (plan->flags & LOWSUPER_HAS_LOG ? 1u : 0u) +
+		   (plan->flags & LOWSUPER_HAS_NETNS ? 1u : 0u) + (uint64_t)plan->programs +
+		   plan->argv + plan->envp + count_paths(task) + (uint64_t)plan->mounts * 2;
+	if (found != expected || (found && bytes[size - 1]))
 		task_fail(task, LOWSUPER_STEP_PLAN, EINVAL, 1);
 
 	if (plan->flags & LOWSUPER_HAS_CHDIR)
-		task->chdir = *take_strings(&at, &slots, 1);
+		task->chdir = *parse_strings(&pos, &slots, 1);
 	if (plan->flags & LOWSUPER_HAS_ROOT)
-		task->root = *take_strings(&at, &slots, 1);
+		task->root = *parse_strings(&pos, &slots, 1);
 	if (plan->flags & LOWSUPER_HAS_HOSTNAME)
-		task->hostname = *take_strings(&at, &slots, 1);
+		task->hostname = *parse_strings(&pos, &slots, 1);
 	if (plan->flags & LOWSUPER_HAS_LOG)
-		task->log = *take_strings(&at, &slots, 1);
+		task->log = *parse_strings(&pos, &slots, 1);
 	if (plan->flags & LOWSUPER_HAS_NETNS)
-		task->netns = *take_strings(&at, &slots, 1);
-	task->programs = take_strings(&at, &slots, plan->programs);
-	task->argv = take_strings(&at, &slots, plan->argv);
-	task->envp = take_strings(&at, &slots, plan->envp);
-	task->paths = take_strings(&at, &slots, count_paths(task));
-	task->mount_paths = take_strings(&at, &slots, plan->mounts * 2);
+		task->netns = *parse_strings(&pos, &slots, 1);
+	task->programs = parse_strings(&pos, &slots, plan->programs);
+	task->argv = parse_strings(&pos, &slots, plan->argv);
+	task->envp = parse_strings(&pos, &slots, plan->envp);
+	task->paths = parse_strings(&pos, &slots, count_paths(task));
+	task->mount_paths = parse_strings(&pos, &slots, plan->mounts * 2);
 }
 
 void task_read(struct task *task, int fd)
 {
 	struct lowsuper_head head;
 	struct stat status;
-	size_t size, have = 0, room;
+	size_t size, done = 0, pointer_bytes;
 	char *bytes;
 
 	/* Use pread because the master's write left the shared file offset at the end. */
@@ -99,22 +99,22 @@ void task_read(struct task *task, int fd)
 	*task = (struct task){ .head = head, .log_fd = -1 };
 	size = (size_t)status.st_size - sizeof head;
 	/* Reserve pointers for at most `size` strings and for the terminators of 10 arrays. */
-	room = (size + 8 + 10) * sizeof(char *);
-	bytes = mmap(NULL, size + 8 + room, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1,
-		     0);
+	pointer_bytes = (size + 8 + 10) * sizeof(char *);
+	bytes = mmap(NULL, size + 8 + pointer_bytes, PROT_READ | PROT_WRITE,
+		     MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
 	if (bytes == MAP_FAILED)
 		task_fail(task, LOWSUPER_STEP_PLAN, errno, 2);
-	while (have < size) {
-		ssize_t got = pread(fd, bytes + have, size - have,
-				    (off_t)(sizeof head + have));
+	while (done < size) {
+		ssize_t nread = pread(fd, bytes + done, size - done,
+				      (off_t)(sizeof head + done));
 
-		if (got <= 0)
-			task_fail(task, LOWSUPER_STEP_PLAN, got ? errno : EIO, 3);
-		have += (size_t)got;
+		if (nread <= 0)
+			task_fail(task, LOWSUPER_STEP_PLAN, nread ? errno : EIO, 3);
+		done += (size_t)nread;
 	}
 	close(fd);
 	if (size < sizeof *task->plan)
 		task_fail(task, LOWSUPER_STEP_PLAN, EINVAL, 4);
 	/* The aligned pointer arrays follow the plan. Their unused pages are never allocated. */
-	take_plan(task, bytes, size, (void *)(bytes + (size + 7) / 8 * 8));
+	parse_plan(task, bytes, size, (void *)(bytes + (size + 7) / 8 * 8));
 }

@@ -29,17 +29,17 @@ int step_bounding(struct task *task, int32_t *arg)
 	if (!(task->plan->flags & LOWSUPER_HAS_CAPS))
 		return 0;
 	for (int cap = 0; cap < CAPS; cap++) {
-		const int has = prctl(PR_CAPBSET_READ, cap, 0, 0, 0);
+		const int present = prctl(PR_CAPBSET_READ, cap, 0, 0, 0);
 
 		*arg = cap;
 		if (keeps_cap(task->plan, cap)) {
-			if (has < 0)
+			if (present < 0)
 				return -1;
-			if (!has) {
+			if (!present) {
 				errno = EPERM;
 				return -1;
 			}
-		} else if (has > 0 && prctl(PR_CAPBSET_DROP, cap, 0, 0, 0)) {
+		} else if (present > 0 && prctl(PR_CAPBSET_DROP, cap, 0, 0, 0)) {
 			return -1;
 		}
 	}
@@ -115,25 +115,25 @@ int step_setresuid(struct task *task, int32_t *arg)
 int step_caps(struct task *task, int32_t *arg)
 {
 	struct __user_cap_header_struct header = { .version = _LINUX_CAPABILITY_VERSION_3 };
-	struct __user_cap_data_struct sets[2], found[2];
+	struct __user_cap_data_struct sets[2], actual[2];
 	const struct lowsuper_plan *plan = task->plan;
 	uint32_t permitted[2];
 
 	if (!(plan->flags & LOWSUPER_HAS_CAPS))
 		return 0;
 	*arg = -1;
-	if (syscall(SYS_capget, &header, found))
+	if (syscall(SYS_capget, &header, actual))
 		return -1;
 	for (int cap = 0; cap < CAPS; cap++)
-		if (keeps_cap(plan, cap) && !(found[cap / 32].permitted >> cap % 32 & 1)) {
+		if (keeps_cap(plan, cap) && !(actual[cap / 32].permitted >> cap % 32 & 1)) {
 			*arg = cap;
 			errno = EPERM;
 			return -1;
 		}
 	for (int i = 0; i < 2; i++) {
-		const uint32_t more = i || !plan->filter ? 0 : 1u << CAP_SYS_ADMIN;
+		const uint32_t extra = i || !plan->filter ? 0 : 1u << CAP_SYS_ADMIN;
 
-		permitted[i] = plan->caps[i] | (found[i].permitted & more);
+		permitted[i] = plan->caps[i] | (actual[i].permitted & extra);
 		sets[i] = (struct __user_cap_data_struct){ plan->caps[i], permitted[i],
 							   plan->caps[i] };
 	}
@@ -146,11 +146,11 @@ int step_caps(struct task *task, int32_t *arg)
 			return -1;
 	}
 	*arg = -1;
-	if (syscall(SYS_capget, &header, found))
+	if (syscall(SYS_capget, &header, actual))
 		return -1;
 	for (int i = 0; i < 2; i++)
-		if (found[i].effective != plan->caps[i] || found[i].permitted != permitted[i] ||
-		    found[i].inheritable != plan->caps[i]) {
+		if (actual[i].effective != plan->caps[i] || actual[i].permitted != permitted[i] ||
+		    actual[i].inheritable != plan->caps[i]) {
 			errno = EINVAL;
 			return -1;
 		}

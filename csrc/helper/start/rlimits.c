@@ -12,7 +12,7 @@
 #include "protocol/plan.h"
 
 /* Return the kernel's ceiling for RLIMIT_NOFILE, or 0 if unknown. See proc_sys_fs(5). */
-static rlim_t read_most_files(void)
+static rlim_t read_nr_open(void)
 {
 	const int fd = open("/proc/sys/fs/nr_open", O_RDONLY | O_CLOEXEC);
 	char text[16];
@@ -23,7 +23,7 @@ static rlim_t read_most_files(void)
 	size = read(fd, text, sizeof text - 1);
 	close(fd);
 	text[size < 0 ? 0 : size] = '\0';
-	return (rlim_t)number_of(text);
+	return (rlim_t)parse_decimal(text);
 }
 
 static int set_limit_to(const struct lowsuper_limit *limit, rlim_t unlimited)
@@ -42,17 +42,17 @@ static int set_limit_to(const struct lowsuper_limit *limit, rlim_t unlimited)
  */
 static int set_limit(const struct lowsuper_limit *limit)
 {
-	struct rlimit own;
+	struct rlimit current;
 
 	if (!set_limit_to(limit, RLIM_INFINITY))
 		return 0;
 	if (errno != EPERM || limit->hard >= 0)
 		return -1;
-	if (limit->resource == RLIMIT_NOFILE && !set_limit_to(limit, read_most_files()))
+	if (limit->resource == RLIMIT_NOFILE && !set_limit_to(limit, read_nr_open()))
 		return 0;
-	if (getrlimit((__rlimit_resource_t)limit->resource, &own))
+	if (getrlimit((__rlimit_resource_t)limit->resource, &current))
 		return -1;
-	return set_limit_to(limit, own.rlim_max);
+	return set_limit_to(limit, current.rlim_max);
 }
 
 /*

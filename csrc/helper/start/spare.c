@@ -20,27 +20,27 @@
 static void drop_signals(void)
 {
 	/* The handler comes first in every layout of the kernel's struct. */
-	static const uintptr_t ignore[8] = { 1 }, standard[8];
+	static const uintptr_t ignore[8] = { 1 }, default_action[8];
 	uint64_t pending = 0;
 
 	syscall(SYS_rt_sigpending, &pending, sizeof pending);
 	for (int signo = 1; pending; signo++, pending >>= 1)
 		if (pending & 1) {
 			syscall(SYS_rt_sigaction, signo, ignore, NULL, sizeof pending);
-			syscall(SYS_rt_sigaction, signo, standard, NULL, sizeof pending);
+			syscall(SYS_rt_sigaction, signo, default_action, NULL, sizeof pending);
 		}
 }
 
 void spare_run(struct task *task)
 {
 	struct pollfd master = { .fd = task->head.channel_fd, .events = POLLIN };
-	char word;
+	char byte;
 
 	prctl(PR_SET_NAME, "lowsuper-spare", 0, 0, 0);
-	child_begin(task);
+	child_prepare(task);
 	while (poll(&master, 1, -1) < 0)
 		;
-	if (read(master.fd, &word, sizeof word) != (ssize_t)sizeof word)
+	if (read(master.fd, &byte, sizeof byte) != (ssize_t)sizeof byte)
 		_exit(0);
 	close(master.fd);
 	drop_signals();

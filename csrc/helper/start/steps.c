@@ -73,7 +73,7 @@ static int step_setsid(struct task *task, int32_t *arg)
 static int step_settings(struct task *task, int32_t *arg)
 {
 	for (uint32_t i = 0; i < task->plan->settings; i++)
-		if (setting_make(&task->settings[i]))
+		if (setting_apply(&task->settings[i]))
 			task_fail(task, LOWSUPER_STEP_COUNT + task->settings[i].id, errno, *arg);
 	return 0;
 }
@@ -170,16 +170,16 @@ void child_enter(struct task *task)
 	run_steps(task, enter_steps, sizeof enter_steps / sizeof *enter_steps);
 }
 
-void child_begin(struct task *task)
+void child_prepare(struct task *task)
 {
 	run_steps(task, first_steps, sizeof first_steps / sizeof *first_steps);
-	task->has_begun = 1;
+	task->is_prepared = 1;
 }
 
 void child_run(struct task *task)
 {
-	if (!task->has_begun)
-		child_begin(task);
+	if (!task->is_prepared)
+		child_prepare(task);
 	run_steps(task, daemon_steps, sizeof daemon_steps / sizeof *daemon_steps);
 	_exit(127);
 }
