@@ -92,8 +92,8 @@ static const struct {
 
 const char *lowsuper_setting_name(int id)
 {
-	return id >= 0 &&
-	(size_t)id < sizeof settings / sizeof *settings ? settings[id].name : NULL;
+	return id >= 0 && (size_t)id < sizeof settings / sizeof *settings ?
+		settings[id].name : NULL;
 }
 
 int setting_apply(const struct lowsuper_setting *setting)

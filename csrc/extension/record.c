@@ -174,8 +174,8 @@ static PyObject *fill_class(PyObject *type, PyObject *body, PyObject *annotation
 /* make_class(name, body): create a record class whose fields are the annotated names. */
 static PyObject *make_class(PyObject *self, PyObject *args)
 {
-	PyObject *name, *body, *module, *full_name = NULL, *annotations, *fields = NULL, *bases =
-		NULL;
+	PyObject *name, *body, *module, *full_name = NULL, *annotations;
+	PyObject *fields = NULL, *bases = NULL;
 	PyObject *type = NULL, *defaults = NULL, *key, *value;
 	PyMemberDef *members = NULL;
 	Py_ssize_t pos = 0, count = 0;
@@ -289,9 +289,12 @@ PyMODINIT_FUNC PyInit__record(void)
 		{ "make_class", make_class, METH_VARARGS, "Return a record class." },
 		{ NULL, NULL, 0, NULL },
 	};
-	static struct PyModuleDef definition =
-		{ PyModuleDef_HEAD_INIT, .m_name = "lowsuper._record",
-						 .m_size = -1, .m_methods = functions };
+	static struct PyModuleDef definition = {
+		PyModuleDef_HEAD_INIT,
+		.m_name = "lowsuper._record",
+		.m_size = -1,
+		.m_methods = functions,
+	};
 	PyObject *module;
 
 	/* The stable ABI does not cover the layout of tuples. core/record.py has a fallback. */

@@ -158,7 +158,9 @@ static int select_root(const struct roots *roots)
 	if (record[1] == ' ' && record[2] == 'a' + other && record[4] == 'n') {
 		/* Record the attempt first, or a broken root would be retried on every boot. */
 		if (write_record(fd, good, "tried"))
-			log_line(roots->output, "skipping the new root: cannot write the boot record: ", strerror(errno), NULL);
+			log_line(roots->output,
+				 "skipping the new root: cannot write the boot record: ",
+				 strerror(errno), NULL);
 		else if (!mount_root(roots, other))
 			return other;
 		else

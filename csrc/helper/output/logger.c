@@ -154,8 +154,7 @@ static void update_timer(struct logger *logger)
 		const int64_t end = stream->created_ns + stream->config.max_age_ns;
 
 		if (stream->config.op && stream->config.max_age_ns && stream->size &&
-		    !stream->due &&
-		    (!first || end < first))
+		    !stream->due && (!first || end < first))
 			first = end > 0 ? end : 1;
 	}
 	if (first == logger->armed)
@@ -245,9 +244,8 @@ static void add_stream(struct logger *logger, const struct lowsuper_log_msg *mes
 static void handle_message(struct logger *logger, const struct lowsuper_log_msg *message,
 			   const int *fds)
 {
-	struct stream *stream = message->op == LOWSUPER_LOG_ADD ? NULL
-								: find_stream(logger,
-									      message->name);
+	struct stream *stream =
+		message->op == LOWSUPER_LOG_ADD ? NULL : find_stream(logger, message->name);
 
 	switch (message->op) {
 	case LOWSUPER_LOG_ADD:

@@ -149,8 +149,8 @@ void tee_run(struct task *task)
 		task_fail(task, LOWSUPER_STEP_PLAN, EINVAL, 7);
 	set_up(task);
 	while (self.control_fd >= 0 || self.used || has_staged()) {
-		const int timeout = self.sync_pending ? 0 : delay < 0 &&
-		stalled_since ? STALLED_MS : delay;
+		const int timeout =
+			self.sync_pending ? 0 : delay < 0 && stalled_since ? STALLED_MS : delay;
 		const int count = epoll_wait(self.epoll_fd, events, EVENTS, timeout);
 		const int64_t now = boot_ns();
 
