@@ -1,8 +1,10 @@
 #!/bin/sh
 # Update a system with A/B root file systems; see lowsuper-init(8). Run as root on that system:
 #
-#   update-root install FILE     Write a file system image (- for standard input) to the inactive
-#                                root. The next boot tries it once.
+#   update-root install [--sha256 HEX] FILE
+#                                Write a file system image (- for standard input) to the inactive
+#                                root, read it back and verify it. The next boot tries it once.
+#                                The default checksum is the first word of FILE.sha256.
 #   update-root confirm NAME...  Keep the new root if the named daemons become ready within
 #                                UPDATE_TIMEOUT (default: 5m) and are still ready UPDATE_SETTLE
 #                                seconds later (default: 30). Otherwise reboot into the old root.
@@ -10,13 +12,22 @@
 
 set -eu
 
+die() {
+  echo "update-root: $*" >&2
+  exit 1
+}
+
+usage() {
+  sed -n '2,/^$/s/^# \{0,1\}//p' "$0" >&2
+  exit 2
+}
+
 # The kernel command line has --roots=RECORD,A,B. The arguments of PID 1 name the selected root.
 cmdline=" $(cat /proc/cmdline) "
 roots=${cmdline#* --roots=}
 used=$(tr '\0' '\n' </proc/1/cmdline | sed -n 's/^--root=//p')
 if [ "$roots" = "$cmdline" ] || [ -z "$used" ]; then
-  echo 'update-root: this machine was not started with --roots' >&2
-  exit 1
+  die 'this machine was not started with --roots'
 fi
 roots=${roots%% *}
 record=${roots%%,*} a=${roots#*,} b=${roots##*,}
@@ -26,7 +37,114 @@ other=b target=$b
 
 # write_record TEXT: the record is one sector, so the write is atomic.
 write_record() {
-  printf '%-511s\n' "$1" | dd of="$record" bs=512 count=1 conv=notrunc,fsync 2>/dev/null
+  [ -e "$record" ] || die "boot record $record does not exist"
+  printf '%-511s\n' "$1" | dd of="$record" bs=512 count=1 conv=notrunc,fsync 2>/dev/null ||
+    die "cannot write the boot record $record"
+}
+
+digest() {
+  sha256sum | cut -d ' ' -f 1
+}
+
+# set_checksum HEX
+set_checksum() {
+  expected=$(printf %s "$1" | tr A-F a-f)
+  case ${#expected}:$expected in
+  *:*[!0-9a-f]*) ;;
+  64:*) return ;;
+  esac
+  die "invalid SHA-256 checksum: '$1'"
+}
+
+# parse_install ARGUMENT...: set $file, and $expected if there is a checksum.
+parse_install() {
+  file='' expected=''
+  while [ $# -gt 0 ]; do
+    case $1 in
+    --sha256)
+      [ $# -gt 1 ] || usage
+      shift
+      set_checksum "$1"
+      ;;
+    --sha256=*) set_checksum "${1#*=}" ;;
+    -?*) usage ;;
+    *)
+      [ -z "$file" ] || usage
+      file=$1
+      ;;
+    esac
+    shift
+  done
+  [ -n "$file" ] || usage
+  [ "$file" != - ] || return 0
+  if [ ! -r "$file" ] || [ -d "$file" ]; then die "cannot read $file: not a readable file"; fi
+  if [ -z "$expected" ] && [ -e "$file.sha256" ]; then
+    read -r word _ <"$file.sha256" || :
+    set_checksum "${word:-}"
+  fi
+}
+
+# Exclude concurrent installations. busybox has no flock(1), so each one creates a directory named
+# after its pid and then looks for the others.
+lock() {
+  work=/run/update-root.$$
+  trap 'rm -rf "$work"' EXIT
+  trap 'exit 1' HUP INT TERM
+  rm -rf "$work"
+  mkdir -m 700 "$work"
+  for path in /run/update-root.*; do
+    if [ "$path" != "$work" ] && grep -qs install "/proc/${path##*.}/cmdline"; then
+      die "another installation is running (pid ${path##*.})"
+    fi
+  done
+}
+
+# Verify the $size and $actual checksum of the input.
+check_input() {
+  [ "$size" -gt 0 ] || die "$file: the image is empty"
+  [ "${expected:-$actual}" = "$actual" ] ||
+    die "$file: checksum mismatch: expected $expected, found $actual"
+}
+
+# Copy standard input to the inactive root.
+write_root() {
+  # Cancel any pending update first, so that a partly written root is never booted.
+  write_record "$used"
+  error=$(dd of="$target" ibs=1M obs=1M conv=fsync 2>&1) || die "cannot write $target: $error"
+}
+
+# A regular file is verified first, so that a bad one leaves the inactive root intact.
+install_file() {
+  size=$(stat -L -c %s "$file") actual=$(digest <"$file")
+  check_input
+  if [ -b "$target" ] && [ "$size" -gt "$(blockdev --getsize64 "$target")" ]; then
+    die "$file: the image is larger than $target"
+  fi
+  write_root <"$file"
+}
+
+# A stream may not fit into memory, so it is measured while it is written.
+install_stream() {
+  [ "$file" = - ] || exec <"$file"
+  mkfifo "$work/count" "$work/hash"
+  wc -c <"$work/count" >"$work/size" &
+  digest <"$work/hash" >"$work/actual" &
+  { tee "$work/count" "$work/hash" || : >"$work/failed"; } | write_root
+  wait
+  [ ! -e "$work/failed" ] || die "cannot read $file"
+  size=$(cat "$work/size") actual=$(cat "$work/actual")
+  check_input
+}
+
+verify_root() {
+  # Read the device, not the page cache.
+  [ ! -b "$target" ] || blockdev --flushbufs "$target"
+  # busybox's "head -c" copies byte by byte, so use it only for the last partial block.
+  written=$({
+    dd bs=64k count=$((size / 65536)) 2>/dev/null
+    head -c $((size % 65536))
+  } <"$target" | digest)
+  [ "$written" = "$actual" ] || die "$target: verification failed: the data read back differs"
 }
 
 # are_healthy NAME...
@@ -42,13 +160,17 @@ END
 good=${good:-a}
 case ${1:-} in
 install)
+  shift
+  parse_install "$@"
   if [ "$state" = tried ] && [ "$used" != "$good" ]; then
-    echo 'update-root: the active root is unconfirmed; confirm it first' >&2
-    exit 1
+    die 'the active root is unconfirmed; confirm it first'
   fi
-  # Cancel any pending update first, so that a partly written root is never booted.
-  write_record "$used"
-  cat "$2" | dd of="$target" bs=1M conv=fsync 2>/dev/null
+  [ -e "$target" ] || die "root device $target does not exist"
+  [ -n "$expected" ] ||
+    echo 'update-root: warning: no checksum; a damaged or truncated image is not detected' >&2
+  lock
+  if [ "$file" != - ] && [ -f "$file" ]; then install_file; else install_stream; fi
+  verify_root
   write_record "$used $other new"
   echo "update-root: the next boot tries $target"
   ;;
@@ -68,8 +190,5 @@ confirm)
 status)
   echo "in use: $used; good: $good; the other one: ${state:-not to be tried}"
   ;;
-*)
-  sed -n '2,/^$/s/^# \{0,1\}//p' "$0" >&2
-  exit 2
-  ;;
+*) usage ;;
 esac
