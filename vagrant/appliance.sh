@@ -6,6 +6,8 @@
 #                                              Default: lowsuper/examples/appliance.ini.
 #   sh vagrant/appliance.sh build --roots FILE.ini
 #                                              Build it with two root disks, for A/B updates.
+#   sh vagrant/appliance.sh build --arch arm64|armhf FILE.ini
+#                                              Build it for ARM, from Debian's packages.
 #   sh vagrant/appliance.sh run                Boot it with the console on this terminal.
 #   sh vagrant/appliance.sh run COMMAND        Boot it, run COMMAND over SSH, and power off.
 #   sh vagrant/appliance.sh ssh [COMMAND]      Log in to the running appliance.
@@ -13,7 +15,7 @@
 # "build" installs missing prerequisites. The image and the persistent disk for /data are stored in
 # .venv/appliance, or in the --output directory. The CPU is emulated unless you use "run --accel kvm".
 # The guest cannot open outgoing connections. The host can reach its SSH server and the ports given
-# with "run --port HOST:GUEST". Every subcommand accepts --help.
+# with "run --port HOST:GUEST". Every subcommand accepts --help. See docs/appliance.rst.
 
 set -eu
 
@@ -21,7 +23,15 @@ root=$(cd "$(dirname "$0")/.." && pwd -P)
 venv=${LOWSUPER_VENV:-$root/.venv}
 case ${1:-} in
 build)
-  case " $* " in *' --help '* | *' -h '*) ;; *) sh "$root/vagrant/provision.sh" appliance ;; esac
+  architecture='' previous=''
+  for word; do
+    case $previous=$word in --arch=* | *=--arch=*) architecture=${word#--arch=} ;; esac
+    previous=$word
+  done
+  case " $* " in
+  *' --help '* | *' -h '*) ;;
+  *) sh "$root/vagrant/provision.sh" appliance "$architecture" ;;
+  esac
   ;;
 run | ssh) ;;
 *)

@@ -17,7 +17,7 @@
 #                        supported Python versions. Requires an x86-64 host.
 #   kernel DIRECTORY PACKAGE
 #                        Unpack a Debian kernel, for use with LOWSUPER_VM_KERNEL=DIRECTORY.
-#   appliance            Install the prerequisites of appliance.sh.
+#   appliance [ARCH]     Install the prerequisites of appliance.sh, optionally for arm64 or armhf.
 #
 # Each command first installs what is missing; a second run installs nothing. The services of newly
 # installed packages are neither started nor enabled, and no PostgreSQL cluster is created.
@@ -118,7 +118,7 @@ dist)
   build_dist "$1"
   ;;
 appliance)
-  install_packages $build_packages $example_packages $vm_packages
+  install_packages $build_packages $example_packages $vm_packages $(list_arm_packages "${1:-}")
   install_editable run
   unpack_kernel "$venv/vm" $vm_kernels
   ;;

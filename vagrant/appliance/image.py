@@ -1,12 +1,10 @@
 """Building blocks of bootable images: a Debian kernel, its modules, and an initramfs with Python.
 
-Used by appliance.py and tests/vm/guest.py. The kernel comes from a package that provision.sh
-unpacked into the virtual environment. Everything else is copied from the host.
+The appliance builder and the tests in virtual machines both use this module.
 """
 
 from __future__ import annotations
 
-import ast
 import lzma
 import os
 import py_compile
@@ -17,12 +15,13 @@ import struct
 import subprocess
 import sys
 import tempfile
-from importlib.util import cache_from_source, find_spec, resolve_name
+from importlib.util import cache_from_source
 from pathlib import Path
+from typing import NamedTuple
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Mapping
 
 SITE = "/opt/lowsuper"
 """The directory of lowsuper and its dependencies in the guest."""
@@ -41,11 +40,26 @@ class BuildError(Exception):
     """The configuration cannot be built into an image."""
 
 
+def run_quietly(*command: str | Path, cwd: Path | None = None) -> str:
+    """Run a program and return its stdout; raise MissingError with its stderr if it fails."""
+    result = subprocess.run(command, check=False, capture_output=True, text=True, cwd=cwd)
+    if result.returncode:
+        raise MissingError(f"{' '.join(map(str, command))}: {result.stderr.strip()}")
+    return result.stdout
+
+
+def report(text: str) -> None:
+    """Write a line to stderr."""
+    sys.stderr.write(f"{text}\n")
+
+
 # The kernel.
 
 
-def find_kernel() -> tuple[Path, Path]:
+def find_kernel(location: Path | None = None) -> tuple[Path, Path]:
     """Return the kernel's image and the directory of its modules.
+
+    `location` is an unpacked kernel package. Default: the one that provision.sh unpacked.
 
     Raises:
         MissingError: the kernel or QEMU is unavailable.
@@ -54,7 +68,7 @@ def find_kernel() -> tuple[Path, Path]:
         raise MissingError("virtual machines require an x86-64 host")
     if shutil.which(QEMU) is None:
         raise MissingError(f"{QEMU} not found; run sh vagrant/provision.sh setup")
-    location = Path(os.environ.get("LOWSUPER_VM_KERNEL", f"{sys.prefix}/vm"))
+    location = location or Path(os.environ.get("LOWSUPER_VM_KERNEL", f"{sys.prefix}/vm"))
     images = sorted(location.glob("boot/vmlinuz-*"))
     if not images:
         raise MissingError(f"no kernel in {location}/boot; run sh vagrant/provision.sh setup")
@@ -103,9 +117,11 @@ def find_modules(modules: Path, names: Iterable[str]) -> dict[Path, list[Path]]:
         if path is None:
             raise MissingError(f"kernel module {name} not found in {modules.name}")
         if path not in found:
-            # The .modinfo section contains a NUL-terminated "depends=a,b".
-            match = re.search(rb"\0depends=([^\0]*)\0", read_module(path))
-            others = filter(None, (match[1] if match else b"").decode().split(","))
+            data = read_module(path)
+            others = ",".join(read_modinfo(data, "depends")).replace(",", " ").split()
+            # File systems request their checksum by name, as in "softdep=pre: crc32c".
+            if "crc32c" in " ".join(read_modinfo(data, "softdep")) and "crc32c_generic" in files:
+                others.append("crc32c_generic")
             needed = [needed for other in others for needed in add(other.replace("-", "_"))]
             found[path] = list(dict.fromkeys(needed))
         return [*found[path], path]
@@ -113,6 +129,11 @@ def find_modules(modules: Path, names: Iterable[str]) -> dict[Path, list[Path]]:
     for name in names:
         add(name.replace("-", "_"))
     return found
+
+
+def read_modinfo(module: bytes, key: str) -> list[str]:
+    """Return the values of a key in a module's .modinfo section of KEY=VALUE strings."""
+    return [value.decode() for value in re.findall(rb"\0%b=([ -~]*)" % key.encode(), module)]
 
 
 def module_name(module: Path) -> str:
@@ -129,73 +150,109 @@ def read_module(path: Path) -> bytes:
 # The root file system.
 
 
+MAX_LINKS = 40
+
+
+def resolve_links(path: str, read_link: Callable[[str], str | None]) -> str:
+    """Resolve a path as if in a chroot; return it without the leading slash.
+
+    `read_link` returns the target of a symbolic link, or None for any other name.
+    """
+    resolved: list[str] = []
+    pending, links = path.split("/"), 0
+    while pending:
+        part = pending.pop(0)
+        if part in ("", "."):
+            continue
+        if part == "..":
+            del resolved[-1:]
+        elif (target := read_link("/".join((*resolved, part)))) is None:
+            resolved.append(part)
+        elif (links := links + 1) > MAX_LINKS:
+            raise BuildError(f"{path}: too many levels of symbolic links")
+        else:
+            resolved = [] if target.startswith("/") else resolved
+            pending[:0] = target.split("/")
+    return "/".join(resolved)
+
+
+class Entry(NamedTuple):
+    """A file of any type in an archive."""
+
+    mode: int
+    data: bytes = b""  # the contents, or the target of a symbolic link
+    mtime: int = 0
+    uid: int = 0
+    gid: int = 0
+    device: int = 0
+
+
 class Archive:
     """An initramfs cpio archive; see the kernel's buffer-format.rst.
 
-    Names have no leading slash. If a name is added twice, the first entry wins.
+    A leading slash in a name is ignored. If a name is added twice, the first entry wins.
     """
 
     def __init__(self) -> None:
         """Create an empty archive."""
-        self._parts: list[bytes] = []
-        self._names: set[str] = set()
-        self._size = 0
-        # With a merged /usr, /bin, /sbin, /lib and /lib64 are symbolic links.
-        self._is_merged = Path("/lib").is_symlink()
+        self.entries: dict[str, Entry] = {}
+        # With a merged /usr, these directories are symbolic links.
+        self._merged = ("bin", "sbin", "lib", "lib64") if Path("/lib").is_symlink() else ()
 
-    def _append_padded(self, data: bytes) -> None:
-        padding = -(self._size + len(data)) % 4
-        self._parts += [data, bytes(padding)]
-        self._size += len(data) + padding
+    def _read_link(self, name: str) -> str | None:
+        entry = self.entries.get(name)
+        if entry is not None and stat.S_ISLNK(entry.mode):
+            return os.fsdecode(entry.data)
+        return f"usr/{name}" if name in self._merged else None
 
-    def _entry(self, name: str, mode: int, data: bytes = b"", *, mtime: int = 0) -> None:
-        self._names.add(name)
-        encoded = os.fsencode(name)
-        number = 0 if name == "TRAILER!!!" else len(self._names)
-        fields = (number, mode, 0, 0, 1, mtime, len(data), 0, 0, 0, 0, len(encoded) + 1, 0)
-        self._append_padded(
-            b"070701" + b"".join(b"%08X" % field for field in fields) + encoded + b"\0"
-        )
-        self._append_padded(data)
+    def resolve(self, name: str) -> str:
+        """Resolve all symbolic links in a name."""
+        return resolve_links(name, self._read_link)
 
-    def _resolve(self, name: str) -> str:
-        """Resolve the symbolic links of a merged /usr in a name."""
-        top, slash, _ = name.partition("/")
-        is_linked = self._is_merged and slash and top in ("bin", "sbin", "lib", "lib64")
-        return f"usr/{name}" if is_linked else name
+    def find(self, name: str) -> Entry | None:
+        """Return an entry, following symbolic links."""
+        return self.entries.get(self.resolve(name))
+
+    def is_directory(self, name: str) -> bool:
+        """Return whether a name refers to a directory, following symbolic links."""
+        entry = self.find(name)
+        return stat.S_ISDIR(entry.mode) if entry else not self.resolve(name)
+
+    def add(self, name: str, entry: Entry, *, replace: bool = False) -> None:
+        """Add an entry and its parent directories. A directory is never replaced."""
+        if self.is_directory(name):
+            return
+        parent, base = os.path.split(os.path.normpath(name))
+        self.directory(parent := self.resolve(parent))
+        if not self.is_directory(parent):
+            raise BuildError(f"cannot add {name}: /{parent} is not a directory")
+        name = os.path.join(parent, base)
+        if replace or name not in self.entries:
+            self.entries[name] = entry
 
     def skeleton(self) -> None:
         """Add the standard directories and the symbolic links of a merged /usr."""
         for name in ("proc", "sys", "dev", "run", "root", "etc", "var/log", "var/tmp"):
             self.directory(name)
         self.directory("tmp", 0o1777)
-        for name in ("bin", "sbin", "lib", "lib64") if self._is_merged else ():
-            self.directory(f"usr/{name}")
+        for name in self._merged:
             self.link(name, f"usr/{name}")
+            self.directory(f"usr/{name}")
 
     def directory(self, name: str, mode: int = 0o755) -> None:
         """Add a directory and its parents."""
-        name = self._resolve(name)
-        if name and name not in self._names:
-            self.directory(name.rpartition("/")[0])
-            self._entry(name, stat.S_IFDIR | mode)
+        self.add(name, Entry(stat.S_IFDIR | mode))
 
     def file(self, name: str, data: bytes, mode: int = 0o644, *, mtime: int = 0) -> None:
         """Add a regular file."""
-        name = self._resolve(name)
-        if name not in self._names:
-            self.directory(name.rpartition("/")[0])
-            self._entry(name, stat.S_IFREG | mode, data, mtime=mtime)
+        self.add(name, Entry(stat.S_IFREG | mode, data, mtime))
 
     def link(self, name: str, target: str) -> None:
         """Add a symbolic link."""
-        name = self._resolve(name)
-        if name not in self._names:
-            self.directory(name.rpartition("/")[0])
-            self._entry(name, stat.S_IFLNK | 0o777, os.fsencode(target))
+        self.add(name, Entry(stat.S_IFLNK | 0o777, os.fsencode(target)))
 
     def copy(self, source: Path, name: str) -> None:
-        """Copy a file or directory tree from the host."""
+        """Copy a file or directory tree from the host, following links. Root owns the copy."""
         if source.is_dir():
             self.directory(name)
             for entry in sorted(source.iterdir()):
@@ -223,30 +280,63 @@ class Archive:
         self.file(name, source.read_bytes(), 0o644, mtime=int(status.st_mtime))
         self.file(cache_from_source(name), compile_python(source, f"/{name}"))
 
-    def modules(self, directory: Path, names: Iterable[str]) -> list[str]:
+    def modules(
+        self, directory: Path, names: Iterable[str], replacements: Mapping[str, str] | None = None
+    ) -> list[str]:
         """Add decompressed kernel modules; return their paths in load order.
 
         Args:
             directory: the kernel's module directory, named after its version.
             names: the modules to add, along with their dependencies.
+            replacements: the module that modprobe loads in place of each absent one.
         """
         location = f"usr/lib/modules/{directory.name}"
         lines, paths = [], []
+        aliases = [f"alias {old} {new}\n" for old, new in (replacements or {}).items()]
         for path, needed in find_modules(directory, names).items():
             words = [f"{module_name(module)}.ko" for module in (*needed, path)]
-            self.file(f"{location}/{words[-1]}", read_module(path))
+            self.file(f"{location}/{words[-1]}", data := read_module(path))
+            aliases += (f"alias {one} {module_name(path)}\n" for one in read_modinfo(data, "alias"))
             paths.append(f"/{location}/{words[-1]}")
             # modules.dep(5) lists dependencies in reverse load order.
             lines.append(f"{words[-1]}: {' '.join(reversed(words[:-1]))}\n")
         self.file(f"{location}/modules.dep", "".join(lines).encode())
+        self.file(f"{location}/modules.alias", "".join(aliases).encode())
         self.file(f"{location}/modules.builtin", (directory / "modules.builtin").read_bytes())
         return paths
 
     def write(self, path: Path) -> None:
         """Write the archive to a file."""
-        self._entry("TRAILER!!!", 0)
-        # The padding keeps an appended archive aligned to 4 bytes.
-        path.write_bytes(b"".join(self._parts))
+        entries = (*self.entries.items(), ("TRAILER!!!", Entry(0)))
+        with path.open("wb") as file:
+            for inode, (name, entry) in enumerate(entries, 1):
+                encoded = os.fsencode(name) + b"\0"
+                fields = (
+                    *(inode, entry.mode, entry.uid, entry.gid, 1, entry.mtime, len(entry.data)),
+                    *(0, 0, os.major(entry.device), os.minor(entry.device), len(encoded), 0),
+                )
+                header = b"070701" + b"".join(b"%08X" % field for field in fields)
+                for part in (header + encoded, entry.data):
+                    file.write(part + bytes(-len(part) % 4))
+
+    def extract(self, tree: Path) -> None:
+        """Create the entries that do not yet exist in a directory."""
+        for name, entry in self.entries.items():
+            path = tree / name  # `add` has ensured that no parent is a symbolic link
+            if os.path.lexists(path):
+                continue
+            if stat.S_ISDIR(entry.mode):
+                path.mkdir()
+            elif stat.S_ISLNK(entry.mode):
+                os.symlink(entry.data, path)
+            elif stat.S_ISREG(entry.mode):
+                path.write_bytes(entry.data)
+            else:
+                os.mknod(path, entry.mode, entry.device)
+            os.lchown(path, entry.uid, entry.gid)
+            if not stat.S_ISLNK(entry.mode):
+                path.chmod(stat.S_IMODE(entry.mode))
+            os.utime(path, (entry.mtime, entry.mtime), follow_symlinks=False)
 
 
 def unpack(path: Path, tree: Path, *offsets: int) -> None:
@@ -307,105 +397,3 @@ def compile_python(source: Path, name: str) -> bytes:
     with tempfile.NamedTemporaryFile(suffix=".pyc") as temporary:
         py_compile.compile(str(source), temporary.name, dfile=name, doraise=True)
         return Path(temporary.name).read_bytes()
-
-
-def list_needed(*roots: str, without: Iterable[str] = ()) -> dict[str, Path]:
-    """Return the files of the given modules and their transitive imports, by module name.
-
-    Imports inside functions are followed only in lowsuper itself. Built-in modules are omitted.
-
-    Args:
-        *roots: the modules to start from.
-        without: packages to exclude; their imports are not followed.
-
-    Raises:
-        MissingError: one of `roots` is not installed.
-    """
-    finder = _ModuleFinder(without)
-    for root in roots:
-        if not finder.add(root):
-            raise MissingError(f"Python module {root} not found")
-    return {name: path for name, path in finder.found.items() if path is not None}
-
-
-_OPTIONAL_MODULES = frozenset(("_hashlib", "bz2", "lzma"))
-"""Optional parts of the standard library that would add 5 MB of shared libraries."""
-
-_HASHES = ("_blake2", "_md5", "_sha1", "_sha256", "_sha3", "_sha512")
-"""The fallbacks that hashlib uses without _hashlib."""
-
-
-class _ModuleFinder:
-    """Collects modules and their files by following imports."""
-
-    def __init__(self, without: Iterable[str]) -> None:
-        self.found: dict[str, Path | None] = {}
-        self._without = frozenset(without)
-
-    def add(self, name: str) -> bool:
-        """Add a module and its imports; return False if it is missing or excluded."""
-        if name in self.found:
-            return True
-        package = name.rpartition(".")[0]
-        if name in self._without or (package and not self.add(package)):
-            return False
-        try:
-            spec = find_spec(name)
-        except (ImportError, ValueError):
-            spec = None
-        if spec is None:
-            return False
-        path = Path(spec.origin) if spec.has_location and spec.origin else None
-        self.found[name] = path
-        # A frozen module may import modules that are not frozen.
-        frozen = getattr(spec.loader_state, "filename", None)
-        source = Path(frozen) if frozen else path
-        if source is not None and source.suffix == ".py":
-            self._add_imports(name, name if source.name == "__init__.py" else package, source)
-        return True
-
-    def _add_imports(self, name: str, package: str, path: Path) -> None:
-        is_own = name.partition(".")[0] == "lowsuper"
-        for other in _HASHES if name == "hashlib" else ():
-            self.add(other)
-        for module, words in list_imports(ast.parse(path.read_bytes()), package, deep=is_own):
-            if module in _OPTIONAL_MODULES and not is_own:
-                continue
-            if self.add(module) and (origin := self.found[module]) and origin.stem == "__init__":
-                for word in words:
-                    self.add(f"{module}.{word}")
-
-
-def list_imports(tree: ast.AST, package: str, *, deep: bool) -> Iterator[tuple[str, list[str]]]:
-    """Yield each imported module with the names imported from it.
-
-    Args:
-        tree: the syntax tree to search.
-        package: the base of relative imports.
-        deep: whether to search function bodies too.
-    """
-    for node in ast.iter_child_nodes(tree):
-        match node:
-            case ast.Import():
-                yield from ((alias.name, []) for alias in node.names)
-            case ast.ImportFrom():
-                name = "." * node.level + (node.module or "")
-                yield resolve_name(name, package), [alias.name for alias in node.names]
-            case ast.FunctionDef() | ast.AsyncFunctionDef() if not deep:
-                pass
-            case ast.If(test=test) if not _NEVER_TRUE.isdisjoint(_list_words(test)):
-                yield from list_imports(ast.Module(node.orelse, []), package, deep=deep)
-            case _:
-                yield from list_imports(node, package, deep=deep)
-
-
-_NEVER_TRUE = frozenset(("TYPE_CHECKING", "__main__", "win32"))
-"""Conditions that mention these names are assumed to be false for an import on Linux."""
-
-
-def _list_words(test: ast.AST) -> Iterator[object]:
-    for node in ast.walk(test):
-        if isinstance(node, ast.Name):
-            yield node.id
-        elif isinstance(node, ast.Constant):
-            yield node.value

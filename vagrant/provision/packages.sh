@@ -6,7 +6,8 @@ build_packages='gcc libc6-dev libcap-dev musl-tools'
 [ -z "$wheels" ] || build_packages=
 example_packages='memcached redis-server'
 cross_packages='gcc-aarch64-linux-gnu libc6-dev-arm64-cross'
-vm_packages='qemu-system-x86 zstd busybox-static dropbear-bin'
+vm_packages='qemu-system-x86 zstd busybox-static dropbear-bin e2fsprogs'
+arm_packages='cmake make qemu-system-arm qemu-user'
 # In order of preference. The kernel is unpacked into the virtual environment, not installed.
 vm_kernels='linux-image-6.12-cloud-amd64 linux-image-cloud-amd64'
 
@@ -15,7 +16,8 @@ test_tools='cmake make git procps curl strace valgrind man-db mmdebstrap openssh
 test_daemons='nginx postgresql etcd-server nodejs ruby-daemons ruby-delayed-job-active-record
   ruby-sqlite3 ruby-sidekiq'
 test_supervisors='uwsgi-core systemd tini dumb-init'
-test_packages="$test_tools $test_daemons $test_supervisors $cross_packages $vm_packages"
+test_packages="$test_tools $test_daemons $test_supervisors $cross_packages $vm_packages
+  $arm_packages"
 
 services='memcached redis-server nginx postgresql etcd'
 policy=/usr/sbin/policy-rc.d
@@ -42,6 +44,14 @@ list_example_packages() {
   address) echo nginx iproute2 iputils-arping ;;
   node) echo nodejs ;;
   mongodb) inform 'Debian does not package MongoDB: install mongod separately' ;;
+  esac
+}
+
+# list_arm_packages ARCH: print the additional packages that an appliance for ARCH needs.
+list_arm_packages() {
+  case $1 in
+  arm64) echo "$arm_packages $cross_packages" ;;
+  armhf) echo "$arm_packages gcc-arm-linux-gnueabihf libc6-dev-armhf-cross" ;;
   esac
 }
 

@@ -4,9 +4,16 @@
 # shellcheck disable=SC2086
 set_up_tests() {
   install_packages $build_packages $example_packages $test_packages
+  if [ "${LOWSUPER_TIER:-}" = vm ]; then
+    # shellcheck disable=SC2046
+    install_packages $(list_arm_packages armhf)
+  fi
   install_editable test
   unpack_kernel "$venv/vm" $vm_kernels
   unpack_sshd
+  if [ -e "$venv/vm" ] && ! "$venv/bin/python" "$root/vagrant/appliance/target.py" arm64; then
+    inform 'cannot prepare the arm64 packages; ARM appliances are unavailable'
+  fi
   # The tests start lowsuper thousands of times, possibly with PYTHONDONTWRITEBYTECODE set.
   "$venv/bin/python" -m compileall -q "$root/lowsuper"
 }

@@ -1,0 +1,355 @@
+"""Assemble the root file system of an appliance, verify it, and write the bootable files."""
+
+from __future__ import annotations
+
+import contextlib
+import grp
+import hashlib
+import json
+import os
+import pwd
+import re
+import shutil
+import tempfile
+from pathlib import Path
+from types import SimpleNamespace
+
+from chroot import Chroot, InvalidConfigError
+from emulator import ROOTS
+from image import PLAN, Archive, BuildError, MissingError, find_modules, report, run_quietly
+from programs import Programs
+from runtime import LAUNCHER, LEGION_PACKAGES, Runtime
+from target import ARCHITECTURES, HERE, SEARCH_PATH, Target
+
+from lowsuper.config.files import load_config
+from lowsuper.config.wording import format_problem
+from lowsuper.core.errors import ConfigError
+from lowsuper.core.values import Origin, Problem
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    import argparse
+    from collections.abc import Iterable, Sequence
+
+    Needs = SimpleNamespace  # one object of the output of requirements.py
+
+CONFIG = "/etc/lowsuper/init.ini"
+FALLBACK = "/etc/lowsuper/fallback.ini"
+DISK_MODULES = ("virtio_pci", "virtio_blk", "ext4")
+MODULES = (*DISK_MODULES, "virtio_net", "button", "evdev", "i6300esb")
+"""Kernel modules for QEMU's devices, included in addition to the configured ones."""
+
+VOLATILE = ("/dev", "/proc", "/run", "/sys", "/tmp")  # noqa: S108  # paths in the image
+"""The file systems that lowsuper always mounts."""
+
+
+class Image:
+    """The root file system of an appliance under construction."""
+
+    def __init__(self, target: Target, tree: Path) -> None:
+        """Add the base directories and busybox. `tree` is an empty scratch directory."""
+        self.archive, self._target = Archive(), target
+        self.archive.skeleton()
+        # An added tree does not change the owner or mode of a directory that already exists.
+        self.archive.directory("etc/dropbear", 0o700)
+        self.archive.directory("root/.ssh", 0o700)
+        for name in ("etc/lowsuper", "opt", "srv", "usr/local", "var/lib"):
+            self.archive.directory(name)
+        self.programs = Programs(self.archive, target)
+        self.programs.add_busybox()
+        self.runtime = Runtime(self.archive, self.programs, target)
+        self.chroot = Chroot(self.archive, target, tree)
+        self._added: dict[str, bool] = {}  # path: whether it was an argument rather than in a tree
+
+    def add(self, argument: str) -> None:
+        """Copy an --add argument, SOURCE or SOURCE:TARGET."""
+        source, _, target = argument.partition(":")
+        target = os.path.join("/", target or os.path.abspath(source))
+        names = self.programs.copy(Path(source), target)
+        self._added |= dict.fromkeys(names, not os.path.isdir(source))
+
+    def add_config(self, source: Path, name: str) -> None:
+        """Add a configuration file, and the files that it includes if the host has them."""
+        try:
+            self.archive.file(name, text := source.read_bytes())
+        except OSError as error:
+            raise InvalidConfigError(f"{source}: {error.strerror}") from None
+        try:
+            spec = load_config([str(source)], {}, runs_commands=False)
+        except ConfigError as error:  # errors count only if they recur in the image
+            spec = error.spec
+        directory = source.absolute().parent
+        for file in map(Path, spec.files[1:] if spec else ()):
+            path = file
+            if file.is_relative_to(directory) and os.fsencode(f"{directory}/") not in text:
+                path = Path(name).parent / file.relative_to(directory)
+            if file.is_file():
+                self.archive.copy(file, str(path))
+
+    def read_needs(self, files: Iterable[str]) -> list[Needs]:
+        """Return the requirements of configuration files and their nested masters."""
+        script = (HERE / "requirements.py").read_text()
+        output = self.chroot.run_python(script, *files, PATH=SEARCH_PATH)
+        return [SimpleNamespace(**needs) for needs in json.loads(output)]
+
+    def satisfy(self, configs: Sequence[Needs]) -> None:
+        """Add everything that the configurations and the added files require."""
+
+        def collect(key: str) -> list:
+            return [item for needs in configs for item in getattr(needs, key)]
+
+        self.programs.library_path = collect("library_path")
+        for _, target, _ in collect("mounts"):
+            self.archive.directory(target)  # the root may be read-only
+        for needs in configs:
+            self._add_programs(needs, list_mount_points(needs, configs))
+        scripts = [*self.programs.python_scripts, *(s for each in collect("python") for s in each)]
+        self._complete_added(collect("roots"))
+        if any(needs.has_links for needs in configs):
+            self.runtime.add_modules("lowsuper.network.link_helper", without=LEGION_PACKAGES)
+        if any(needs.has_legions for needs in configs):
+            self.runtime.add_modules("lowsuper.legion.agent")
+        if self.programs.python_scripts or collect("python"):
+            self.runtime.add_standard_library()
+        for script in filter(self.archive.find, scripts):
+            self.runtime.check_script(script)
+        for zone in collect("timezones"):
+            if (path := Path("/usr/share/zoneinfo", zone)).is_file():
+                self.archive.copy(path, str(path))
+        add_accounts(self.archive, ["nobody", *collect("users")], collect("groups"))
+        self._add_modules(collect("modules"), [kind for _, _, kind in collect("mounts")])
+
+    def _add_programs(self, needs: Needs, mount_points: Sequence[str]) -> None:
+        required = list(needs.programs)
+        for command in needs.checkers:
+            if re.search(r"(^|[\s/])fsck\s", command):  # fsck(8) runs fsck.TYPE
+                disks = [each for each in needs.mounts if each[0].startswith("/dev/")]
+                named = [each for each in disks if each[0] in command.split()]
+                kinds = [kind for _, _, kind in named or disks] or ["ext4"]
+                required += [(f"fsck.{kind}",) for kind in kinds]
+        for program, *search_path in (("dropbear",), *required):
+            if is_below(program, mount_points):
+                if program in self._added:
+                    raise InvalidConfigError(f"{needs.file}: a mount hides the program {program}")
+            elif not self.programs.add_program(program, *search_path):
+                directories = ":".join(search_path).split(":")
+                if "/" in program or not any(is_below(f"{d}/.", mount_points) for d in directories):
+                    advice = "--add or --package" if self._target.is_foreign else "--add"
+                    message = f"{needs.file}: program {program} not found; use {advice}"
+                    raise InvalidConfigError(message)
+        for word in needs.words:
+            if not is_below(word, mount_points):
+                self.programs.add_program(word)
+
+    def _complete_added(self, roots: Sequence[str]) -> None:
+        """Add the dependencies of added files, except for those in the root of a jail."""
+        for name, is_argument in self._added.items():
+            entry = self.archive.find(name)
+            if entry is None or is_below(name, roots):
+                continue
+            try:
+                self.programs.add_dependencies(name)
+            except BuildError as error:
+                if is_argument and entry.mode & 0o111:
+                    raise
+                report(f"appliance: warning: {error}")  # may be firmware or an unused script
+
+    def _add_modules(self, configured: Sequence[str], file_systems: Sequence[str]) -> None:
+        directory = self._target.modules
+
+        def exists(name: str) -> bool:
+            with contextlib.suppress(MissingError):
+                find_modules(directory, [name])
+                return True
+            return False
+
+        aliases = self._target.architecture.aliases
+        names = [*MODULES, *configured, *filter(exists, set(file_systems))]
+        self.archive.modules(directory, [aliases.get(name, name) for name in names], aliases)
+
+    def check(self, needs: Needs, mount_points: Sequence[str]) -> list[str]:
+        """Run `lowsuper check` in the image; return the errors that would also occur at boot."""
+        errors = []
+        output = self.chroot.run_python(LAUNCHER, "check", "--json", needs.file, PATH=SEARCH_PATH)
+        for item in json.loads(output)["problems"]:
+            origin = Origin(item["file"], item["line"], item["key"], item["value"])
+            # Devices, cgroups and the contents of other file systems exist only at run time.
+            paths = [*re.findall(r"/[^\s:()]*", item["reason"])]
+            if origin.key != "command":
+                paths += re.findall(r"^\S*?(/\S*)", origin.value)
+            if origin.key.startswith("cgroup") or any(is_below(p, mount_points) for p in paths):
+                continue
+            is_error = item["severity"] == "error"
+            problem = Problem(origin, item["reason"], item["daemon"], item["advice"], is_error)
+            (errors.append if is_error else report)(format_problem(problem))
+        return errors
+
+
+def is_below(path: str, directories: Iterable[str]) -> bool:
+    """Return whether a path is inside one of the directories, disregarding the root directory."""
+    return any(path.startswith(f"{each.rstrip('/')}/") for each in directories if each != "/")
+
+
+def list_mount_points(needs: Needs, configs: Sequence[Needs]) -> list[str]:
+    """Return the directories whose contents do not come from the image when a master runs."""
+    machine = needs if needs.file == FALLBACK else configs[0]
+    return [*VOLATILE, *(target for _, target, _ in machine.mounts)]
+
+
+def check_fallback(text: str, fallback: Needs, main: Needs) -> list[str]:
+    """Return an error for each file or disk that the fallback configuration depends on."""
+    settings = re.sub(r"(?m)^\s*[;#].*", "", text)
+    disks = {target for source, target, _ in main.mounts if source.startswith("/dev/")} - {"/"}
+    disks -= {target for _, target, kind in fallback.mounts if kind == "tmpfs"}
+    used = [path for path in disks if re.search(rf"(?<![\w/]){re.escape(path)}\b", settings)]
+    reason = "the fallback configuration must be self-contained"
+    return [f"{FALLBACK}: error: {reason}, but uses {path}" for path in (*fallback.includes, *used)]
+
+
+def add_accounts(archive: Archive, users: Iterable[str], groups: Iterable[str]) -> None:
+    """Copy users and groups from the host, unless /etc/passwd and /etc/group were added.
+
+    Unknown names are skipped here and reported by `lowsuper check`.
+    """
+    accounts = {"root": "root:x:0:0:root:/root:/bin/sh\n"}
+    groups = ["root", *groups]
+    for name in users:
+        with contextlib.suppress(KeyError):
+            user = pwd.getpwnam(name)
+            line = f"{name}:x:{user.pw_uid}:{user.pw_gid}::{user.pw_dir}:/bin/false\n"
+            accounts.setdefault(name, line)
+            groups.append(grp.getgrgid(user.pw_gid).gr_name)
+    lines = []
+    for name in dict.fromkeys(groups):
+        with contextlib.suppress(KeyError):
+            lines.append(f"{name}:x:{grp.getgrnam(name).gr_gid}:\n")
+    archive.file("etc/passwd", "".join(accounts.values()).encode())
+    archive.file("etc/group", "".join(lines).encode())
+
+
+def add_key(archive: Archive, output: Path) -> None:
+    """Authorize a client key for root, creating the key if necessary.
+
+    The host key is generated at boot. Otherwise all copies of the image would share it.
+    """
+    key, name = output / "key", "root/.ssh/authorized_keys"
+    if not key.exists():
+        run_quietly("dropbearkey", "-t", "ed25519", "-f", key)
+        report(f"{key}: new SSH key; copy it to the output directory before building an update")
+    run_quietly("dropbearconvert", "dropbear", "openssh", key, output / "key.openssh")
+    (public,) = re.findall(r"(?m)^ssh-\S+ \S+", run_quietly("dropbearkey", "-y", "-f", key))
+    added = archive.entries.pop(archive.resolve(name), None)
+    # dropbear ignores the file if another user can write to it.
+    archive.file(archive.resolve(name), added.data if added else f"{public}\n".encode(), 0o600)
+
+
+def assemble(image: Image, files: dict[str, Path], arguments: argparse.Namespace) -> bool:
+    """Fill and verify an image; return whether it has a plan for early daemons.
+
+    Args:
+        image: a new image.
+        files: the host path of each configuration file, by its path in the image.
+        arguments: the parsed command line.
+    """
+    archive = image.archive
+    for argument in arguments.add:
+        image.add(argument)
+    for name, source in files.items():
+        image.add_config(source, name)
+    archive.file("srv/www/index.html", b"This machine is managed by lowsuper.\n")
+    archive.file("etc/hosts", b"127.0.0.1 localhost\n::1 localhost\n")
+    archive.file("etc/resolv.conf", b"")  # a mount point if the root is read-only
+    if arguments.roots:
+        archive.file("usr/sbin/update-root", (HERE.parent / "update-root.sh").read_bytes(), 0o755)
+    add_key(archive, arguments.output)
+    configs = image.read_needs(filter(archive.find, (CONFIG, FALLBACK)))
+    image.satisfy(configs)
+    errors = []
+    has_host_key = any(name.startswith("etc/dropbear/") for name in archive.entries)
+    for needs in configs:
+        mount_points = list_mount_points(needs, configs)
+        errors += image.check(needs, mount_points)
+        is_writable = not arguments.roots or {"/", "/etc", "/etc/dropbear"} & {*mount_points}
+        if needs.generates_host_key and not (has_host_key or is_writable or needs.roots):
+            advice = "add mount = tmp:/etc/dropbear:tmpfs:mode=700 to [machine]"
+            report(f"{needs.file}: warning: dropbear cannot store its host key; {advice}")
+    if fallback := archive.find(FALLBACK):
+        errors += check_fallback(os.fsdecode(fallback.data), configs[1], configs[0])
+    if errors:
+        raise InvalidConfigError("\n".join(errors))
+    if configs[0].has_early:
+        image.chroot.run_python(LAUNCHER, "boot", "--plan")
+    return bool(configs[0].has_early)
+
+
+def write_initramfs(archive: Archive, directory: Path) -> int:
+    """Write a root file system as a compressed initramfs; return its uncompressed size."""
+    archive.write(plain := directory / "cpio")
+    size = plain.stat().st_size
+    run_quietly("zstd", "--quiet", "-10", "--rm", plain, "-o", directory / "initrd")
+    return size
+
+
+def write_root(archive: Archive, tree: Path, directory: Path) -> int:
+    """Write the unpacked `tree` as an ext4 file system, with its checksum; return its size."""
+    root, block = directory / "root", 4096
+    blocks = sum(len(entry.data) // block + 1 for entry in archive.entries.values())
+    options = ("-q", "-t", "ext4", "-O", "^has_journal", "-m", "0", "-b", str(block))
+    run_quietly("/sbin/mke2fs", *options, "-d", tree, root, f"{blocks * block * 5 // 4 >> 20}M")
+    with root.open("rb") as file:
+        digest = hashlib.file_digest(file, "sha256").hexdigest()
+    (directory / "root.sha256").write_text(f"{digest}  root\n")
+    return root.stat().st_size
+
+
+def write_first_stage(target: Target, directory: Path) -> None:
+    """Write the initramfs that selects root A or B: lowsuper-init and the disk drivers."""
+    archive = Archive()
+    archive.directory("dev")
+    archive.copy(target.compiled / "lowsuper-init", "init")
+    names = archive.modules(target.modules, DISK_MODULES)
+    archive.file("modules", "".join(f"{name}\n" for name in names).encode())
+    archive.write(directory / "initrd")
+
+
+def build(arguments: argparse.Namespace) -> None:
+    """Build the image and print its size. A failed build leaves the previous image intact."""
+    files = {CONFIG: arguments.config}
+    if arguments.fallback:
+        files[FALLBACK] = arguments.fallback
+    target = Target(ARCHITECTURES[arguments.arch], arguments.package)
+    output: Path = arguments.output
+    output.mkdir(parents=True, exist_ok=True)
+    # The output directory may be a shared folder that cannot store owners or run programs.
+    with (
+        tempfile.TemporaryDirectory(dir="/var/tmp", prefix="appliance.") as scratch,
+        tempfile.TemporaryDirectory(dir=output) as staging,
+    ):
+        tree, results = Path(scratch, "tree"), Path(staging)
+        tree.mkdir()
+        tree.chmod(0o755)
+        image = Image(target, tree)
+        try:
+            if assemble(image, files, arguments):
+                image.archive.copy(tree / PLAN, PLAN)
+        except InvalidConfigError as error:  # name the files that the user can edit
+            text = re.sub(r"(?m)^[^:]+", lambda m: str(files.get(m[0], m[0])), str(error))
+            raise InvalidConfigError(text) from None
+        if arguments.roots:
+            size = write_root(image.archive, tree, results)
+            write_first_stage(target, results)
+        else:
+            size = write_initramfs(image.archive, results)
+        shutil.copyfile(target.kernel, results / "kernel")
+        (results / "architecture").write_text(f"{arguments.arch}\n")
+        for name in ("root", "root.sha256", *ROOTS):
+            (output / name).unlink(missing_ok=True)
+        for path in results.iterdir():
+            path.rename(output / path.name)
+    kernel, initrd = ((output / name).stat().st_size / 1e6 for name in ("kernel", "initrd"))
+    location = "on each of two disks" if arguments.roots else "in memory"
+    report(f"{output}/kernel: {kernel:.1f} MB")
+    report(
+        f"{output}/initrd: {initrd:.1f} MB, {size / 1e6:.1f} MB {location}, "
+        f"of which Python and lowsuper {image.runtime.measure() / 1e6:.1f} MB"
+    )

@@ -1,0 +1,115 @@
+"""Find the Python modules that an image needs by following import statements."""
+
+from __future__ import annotations
+
+import ast
+from importlib.util import find_spec, resolve_name
+from pathlib import Path
+
+from image import MissingError
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+
+def list_needed(*roots: str, without: Iterable[str] = ()) -> dict[str, Path]:
+    """Return the files of the given modules and their transitive imports, by module name.
+
+    Imports inside functions are followed only in lowsuper itself. Built-in modules are omitted.
+
+    Args:
+        *roots: the modules to start from.
+        without: packages to exclude; their imports are not followed.
+
+    Raises:
+        MissingError: one of `roots` is not installed.
+    """
+    finder = _ModuleFinder(without)
+    for root in roots:
+        if not finder.add(root):
+            raise MissingError(f"Python module {root} not found")
+    return {name: path for name, path in finder.found.items() if path is not None}
+
+
+_OPTIONAL_MODULES = frozenset(("_hashlib", "bz2", "lzma"))
+"""Optional parts of the standard library that would add 5 MB of shared libraries."""
+
+_HASHES = ("_blake2", "_md5", "_sha1", "_sha256", "_sha3", "_sha512")
+"""The fallbacks that hashlib uses without _hashlib."""
+
+
+class _ModuleFinder:
+    """Collects modules and their files by following imports."""
+
+    def __init__(self, without: Iterable[str]) -> None:
+        self.found: dict[str, Path | None] = {}
+        self._without = frozenset(without)
+
+    def add(self, name: str) -> bool:
+        """Add a module and its imports; return False if it is missing or excluded."""
+        if name in self.found:
+            return True
+        package = name.rpartition(".")[0]
+        if name in self._without or (package and not self.add(package)):
+            return False
+        try:
+            spec = find_spec(name)
+        except (ImportError, ValueError):
+            spec = None
+        if spec is None:
+            return False
+        path = Path(spec.origin) if spec.has_location and spec.origin else None
+        self.found[name] = path
+        # A frozen module may import modules that are not frozen.
+        frozen = getattr(spec.loader_state, "filename", None)
+        source = Path(frozen) if frozen else path
+        if source is not None and source.suffix == ".py":
+            self._add_imports(name, name if source.name == "__init__.py" else package, source)
+        return True
+
+    def _add_imports(self, name: str, package: str, path: Path) -> None:
+        is_own = name.partition(".")[0] == "lowsuper"
+        for other in _HASHES if name == "hashlib" else ():
+            self.add(other)
+        for module, words in list_imports(ast.parse(path.read_bytes()), package, deep=is_own):
+            if module in _OPTIONAL_MODULES and not is_own:
+                continue
+            if self.add(module) and (origin := self.found[module]) and origin.stem == "__init__":
+                for word in words:
+                    self.add(f"{module}.{word}")
+
+
+def list_imports(tree: ast.AST, package: str, *, deep: bool) -> Iterator[tuple[str, list[str]]]:
+    """Yield each imported module with the names imported from it.
+
+    Args:
+        tree: the syntax tree to search.
+        package: the base of relative imports.
+        deep: whether to search function bodies too.
+    """
+    for node in ast.iter_child_nodes(tree):
+        match node:
+            case ast.Import():
+                yield from ((alias.name, []) for alias in node.names)
+            case ast.ImportFrom():
+                name = "." * node.level + (node.module or "")
+                yield resolve_name(name, package), [alias.name for alias in node.names]
+            case ast.FunctionDef() | ast.AsyncFunctionDef() if not deep:
+                pass
+            case ast.If(test=test) if not _NEVER_TRUE.isdisjoint(_list_words(test)):
+                yield from list_imports(ast.Module(node.orelse, []), package, deep=deep)
+            case _:
+                yield from list_imports(node, package, deep=deep)
+
+
+_NEVER_TRUE = frozenset(("TYPE_CHECKING", "__main__", "win32"))
+"""Conditions that mention these names are assumed to be false for an import on Linux."""
+
+
+def _list_words(test: ast.AST) -> Iterator[object]:
+    for node in ast.walk(test):
+        if isinstance(node, ast.Name):
+            yield node.id
+        elif isinstance(node, ast.Constant):
+            yield node.value

@@ -1,0 +1,139 @@
+"""Add Python and lowsuper to an image."""
+
+from __future__ import annotations
+
+import ast
+import os
+import sys
+from pathlib import Path
+
+from image import SITE, BuildError, compile_python, run_quietly
+from imports import list_imports, list_needed
+from target import HOST, PACKAGE
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from image import Archive
+    from programs import Programs
+    from target import Target
+
+INTERPRETER = os.path.realpath(sys.executable)
+LIBRARY = Path(os.path.realpath(os.__file__)).parent
+
+BASE_MODULES = (
+    *("lowsuper.cli", "lowsuper.network.dhcp", "_cffi_backend"),
+    "runpy",  # lowsuper starts some auxiliary processes with python -m
+    *(f"encodings.{name}" for name in ("utf_8", "ascii", "latin_1")),
+)
+"""The modules that every appliance includes, along with their imports."""
+
+LEGION_PACKAGES = ("cryptography", "etcd3gw", "requests")
+"""Packages that only a legion needs."""
+
+DEVELOPMENT_MODULES = (
+    *("test", "_test", "_ctypes_test", "xx", "_xx", "config-", "site-packages", "sitecustomize"),
+    *("idlelib", "tkinter", "_tkinter", "turtle", "ensurepip", "venv", "lib2to3", "distutils"),
+    "pydoc_data",
+)
+"""Name prefixes of the parts of the standard library that no image includes."""
+
+LAUNCHER = f"""#!/usr/bin/python3 -IS
+import sys
+sys.path.insert(0, {SITE!r})
+from lowsuper.cli import main
+sys.exit(main())
+"""
+
+
+class Runtime:
+    """The Python installation of an image.
+
+    Bytecode is portable and comes from the host. Machine code comes from the target.
+    """
+
+    def __init__(self, archive: Archive, programs: Programs, target: Target) -> None:
+        """Add the interpreter, lowsuper and the modules that every configuration needs."""
+        self._archive, self._programs, self._target = archive, programs, target
+        programs.add_binary(target.root / INTERPRETER[1:], INTERPRETER)
+        archive.link("usr/bin/python3", INTERPRETER)
+        unwinder = f"/usr/lib/{target.architecture.triplet}/libgcc_s.so.1"
+        if source := target.find_file(unwinder):  # glibc loads it in pthread_exit(3)
+            programs.add_binary(source, unwinder)
+        # The os module is frozen, but the interpreter locates its library by this file.
+        self._add_file(LIBRARY / "os.py", f"{LIBRARY}/os.py")
+        self._library = target.root / LIBRARY.relative_to("/")
+        for path in self._library.glob("_sysconfigdata*.py"):  # imported by a computed name
+            self._add_file(path, f"{LIBRARY}/{path.name}")
+        self.add_modules(*BASE_MODULES, without=("ssl", *LEGION_PACKAGES))
+        # Auxiliary processes started with -m do not go through the launcher.
+        site = run_quietly(INTERPRETER, "-Ic", "import site; print(site.getsitepackages()[-1])")
+        archive.file(f"{site.strip()}/lowsuper.pth", f"{SITE}\n".encode())
+        for program in ("lowsuper-helper", "lowsuper-init"):
+            archive.copy(target.compiled / program, f"{SITE}/lowsuper/{program}")
+        archive.copy(PACKAGE / "ctl/help.json", f"{SITE}/lowsuper/ctl/help.json")
+        archive.link("sbin/lowsuper-init", f"{SITE}/lowsuper/lowsuper-init")
+        archive.link("init", "sbin/lowsuper-init")
+        archive.file("usr/bin/lowsuper", LAUNCHER.encode(), 0o755)
+
+    def add_modules(self, *roots: str, without: Iterable[str] = ()) -> None:
+        """Add modules and their imports, except for the packages in `without`."""
+        debian = self._target.root / "usr/lib/python3/dist-packages"
+        for name, path in list_needed(*roots, without=("yaml", *without)).items():
+            file = path.name.replace(HOST.triplet, self._target.architecture.triplet)
+            parts = name.split(".")
+            relative = Path(*(parts if path.stem == "__init__" else parts[:-1]), file)
+            if path.is_relative_to(LIBRARY) and "site-packages" not in path.parts:
+                relative = path.relative_to(LIBRARY).with_name(file)
+                source = path if path.suffix == ".py" else self._library / relative
+                self._add_file(source, f"{LIBRARY}/{relative}")
+            elif parts[0] == "lowsuper" and path.suffix == ".so":
+                self._add_file(self._target.compiled / file, f"{SITE}/{relative}")
+            elif self._target.is_foreign and (debian / relative.parts[0]).exists():
+                # Debian's version may differ from the host's, so take the whole package.
+                if len(parts) == 1:
+                    self._add_tree(debian / relative.parts[0], f"{SITE}/{relative.parts[0]}")
+            elif path.suffix == ".py" or not self._target.is_foreign:
+                self._add_file(path, f"{SITE}/{relative}")
+
+    def add_standard_library(self) -> None:
+        """Add the whole standard library, since a program may import any part of it at run time."""
+        for path in sorted((*self._library.iterdir(), *self._library.glob("lib-dynload/*"))):
+            if not path.name.startswith((*DEVELOPMENT_MODULES, "lib-dynload")):
+                self._add_tree(path, str(LIBRARY / path.relative_to(self._library)))
+
+    def _add_tree(self, source: Path, name: str) -> None:
+        if source.is_dir():
+            for child in sorted(source.iterdir()):
+                self._add_tree(child, f"{name}/{child.name}")
+        elif source.suffix in (".py", ".so"):
+            self._add_file(source, name)
+
+    def _add_file(self, source: Path, name: str) -> None:
+        if source.suffix != ".py":
+            self._programs.add_binary(source, name)
+        elif not self._archive.find(f"{name}c"):
+            # A .pyc file outside __pycache__ is imported without its source.
+            self._archive.file(f"{name}c", compile_python(source, name))
+
+    def check_script(self, name: str) -> None:
+        """Raise BuildError if a script is invalid or unconditionally imports a missing module."""
+        name = self._archive.resolve(name)
+        try:
+            tree = ast.parse(self._archive.entries[name].data, name)
+        except (SyntaxError, ValueError) as error:
+            raise BuildError(f"/{name}: {error}") from None
+        tree.body = [node for node in tree.body if isinstance(node, ast.Import | ast.ImportFrom)]
+        # The script may change sys.path, so accept a module anywhere in the image.
+        available = {os.path.basename(path).partition(".")[0] for path in self._archive.entries}
+        available |= {*sys.builtin_module_names, "__main__"}
+        for module, _ in list_imports(tree, "__main__", deep=False):
+            if (top := module.partition(".")[0]) not in available:
+                raise BuildError(f"/{name}: module {top} not found; use --add PATH:{SITE}/{top}")
+
+    def measure(self) -> int:
+        """Return the size of Python and lowsuper in bytes, excluding shared libraries."""
+        prefixes = (INTERPRETER, str(LIBRARY), SITE)
+        entries = self._archive.entries.items()
+        return sum(len(entry.data) for name, entry in entries if f"/{name}".startswith(prefixes))

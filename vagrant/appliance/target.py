@@ -1,0 +1,222 @@
+"""The architecture of an image, and the source of its kernel, programs and libraries.
+
+An amd64 image is copied from the host. An ARM image is copied from a sysroot: Debian packages that
+are unpacked into the virtual environment. The host's dpkg and APT databases are not modified.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import re
+import shutil
+import sys
+import tempfile
+from dataclasses import dataclass, field
+from importlib.util import find_spec
+from pathlib import Path
+
+from image import BuildError, MissingError, find_kernel, resolve_links, run_quietly
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+HERE = Path(__file__).resolve().parent
+CACHE = Path(sys.prefix) / "appliance-packages"
+PACKAGE = Path(str(find_spec("lowsuper").origin)).parent  # type: ignore[union-attr]
+SEARCH_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+
+SYSROOT_PACKAGES = (
+    *("busybox-static", "dropbear-bin", "chrony", "e2fsprogs", "python3", "libpython3-dev"),
+    *("python3-cffi-backend", "python3-prctl"),
+    *("python3-cryptography", "python3-charset-normalizer"),  # for legions
+)
+UNPACKED_PROGRAMS = {"chronyd": "chrony"}
+"""Host packages to unpack rather than install. chrony would remove other NTP clients."""
+
+
+@dataclass(frozen=True)
+class Architecture:
+    """A Debian architecture and the QEMU machine that runs it."""
+
+    name: str
+    triplet: str
+    elf_machine: int  # e_machine; see elf(5)
+    board: str
+    cpu: str
+    console: str
+    kernel: str = ""  # the metapackage; "": the kernel that provision.sh unpacked
+    aliases: Mapping[str, str] = field(default_factory=dict)  # replacements for PC drivers
+
+    @property
+    def processor(self) -> str:
+        """The name of the architecture in QEMU."""
+        return self.triplet.partition("-")[0]
+
+
+HOST = Architecture("amd64", "x86_64-linux-gnu", 62, "q35", "max", "ttyS0")
+ARCHITECTURES = {
+    "amd64": HOST,
+    "arm64": Architecture(
+        name="arm64",
+        triplet="aarch64-linux-gnu",
+        elf_machine=183,
+        board="virt",
+        cpu="cortex-a53",
+        console="ttyAMA0",
+        kernel="linux-image-arm64",
+        aliases={"button": "gpio_keys"},
+    ),
+    "armhf": Architecture(
+        name="armhf",
+        triplet="arm-linux-gnueabihf",
+        elf_machine=40,
+        board="virt,highmem=off",
+        cpu="cortex-a15",
+        console="ttyAMA0",
+        kernel="linux-image-armmp",
+        aliases={"button": "gpio_keys", "i6300esb": "softdog"},
+    ),
+}
+
+
+class Target:
+    """The files from which images of one architecture are built."""
+
+    def __init__(self, architecture: Architecture, packages: Sequence[str] = ()) -> None:
+        """Create or update the sysroot, if the architecture needs one.
+
+        Args:
+            architecture: the architecture of the image.
+            packages: Debian packages to unpack in addition to `SYSROOT_PACKAGES`.
+        """
+        self.architecture = architecture
+        self.is_foreign = architecture is not HOST
+        self.root = Path("/")
+        self.compiled = PACKAGE  # the directory of lowsuper's extensions and static programs
+        self.emulator: Path | None = None
+        if self.is_foreign:
+            self.emulator = self._require(f"qemu-{architecture.processor}")
+            self._require(f"{architecture.triplet}-gcc")
+            directory = CACHE / architecture.name
+            self.root, self.compiled = directory / "sysroot", directory / "build"
+            with _lock(directory):
+                _update_sysroot(directory, architecture, (*SYSROOT_PACKAGES, *packages))
+                self._cross_compile()
+        elif packages:
+            raise BuildError("--package requires an ARM --arch; install the package on the host")
+        self.kernel, self.modules = find_kernel(self.root if self.is_foreign else None)
+
+    def _require(self, program: str) -> Path:
+        if path := shutil.which(program):
+            return Path(path)
+        advice = f"run sh vagrant/provision.sh appliance {self.architecture.name}"
+        raise MissingError(f"{program} not found; {advice}")
+
+    def _cross_compile(self) -> None:
+        python = f"python3.{sys.version_info.minor}"
+        if os.path.realpath(sys.executable) != f"/usr/bin/{python}" or not self.find_program(
+            python
+        ):
+            raise MissingError("ARM images require Debian's default Python; unset PYTHON")
+        run_quietly(
+            *(self._require("cmake"), "-S", HERE.parents[1] / "csrc", "-B", self.compiled),
+            *("--toolchain", HERE / "toolchain.cmake", f"-DTRIPLET={self.architecture.triplet}"),
+            f"-DPython_EXECUTABLE={sys.executable}",
+            f"-DPython_INCLUDE_DIR={self.root}/usr/include/{python}",
+            # Debian's pyconfig.h includes TRIPLET/pythonX.Y/pyconfig.h.
+            f"-DCMAKE_C_FLAGS=-idirafter '{self.root}/usr/include'",
+            "-DSKBUILD_STATE=editable",  # omits the manual
+        )
+        run_quietly("cmake", "--build", self.compiled, "--parallel", str(os.cpu_count() or 1))
+
+    def find_file(self, path: str) -> Path | None:
+        """Return the regular file at an absolute path, following links within the sysroot."""
+
+        def read_link(name: str) -> str | None:
+            return os.readlink(self.root / name) if (self.root / name).is_symlink() else None
+
+        # Unpacked packages do not have the links of a merged /usr.
+        for candidate in (path, f"/usr{path}", path.removeprefix("/usr")):
+            if (file := self.root / resolve_links(candidate, read_link)).is_file():
+                return file
+            if not re.match(r"(/usr)?/(s?bin|lib)/", path):
+                break
+        return None
+
+    def find_program(self, word: str) -> tuple[Path, str] | None:
+        """Return the file of a program and its path in the image, or None if it is not found."""
+        standard = SEARCH_PATH.split(":")
+        others = [] if self.is_foreign else os.get_exec_path()
+        for directory in ("/",) if "/" in word else (*standard, *others):
+            path = os.path.join(directory, word)
+            if (file := self.find_file(path)) and os.access(file, os.X_OK):
+                return file, path if directory in ("/", *standard) else f"/usr/bin/{word}"
+        name = os.path.basename(word)
+        if name in UNPACKED_PROGRAMS and not self.is_foreign:
+            return _unpack_program(name), f"/usr/sbin/{name}"
+        return None
+
+    def list_library_directories(self) -> list[str]:
+        """Return the directories in /etc/ld.so.conf.d."""
+        files = sorted(self.root.glob("etc/ld.so.conf.d/*.conf"))
+        return [path for file in files for path in re.findall(r"(?m)^/\S+", file.read_text())]
+
+
+@contextlib.contextmanager
+def _lock(directory: Path) -> Iterator[None]:
+    """Create a cache directory and exclude concurrent builds from it."""
+    directory.mkdir(parents=True, exist_ok=True)
+    with (directory / "lock").open("a") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+
+
+def _update_sysroot(directory: Path, architecture: Architecture, packages: Sequence[str]) -> None:
+    """Unpack the kernel and the missing packages, with their dependencies."""
+    stamp = directory / "packages"
+    present = stamp.read_text().split() if stamp.exists() else []
+    missing = [name for name in packages if name not in present]
+    if not missing:
+        return
+    with tempfile.TemporaryDirectory(dir=directory) as work:
+        archives = Path(work, "archives")
+        for name in ("archives", "lists"):
+            Path(work, name, "partial").mkdir(parents=True)
+        settings = (
+            *(f"APT::Architecture={architecture.name}", f"APT::Architectures={architecture.name}"),
+            *(f"Dir::State={work}", "Dir::State::status=/dev/null", f"Dir::Cache={work}"),
+            *("Dir::Cache::pkgcache=pkgcache.bin", "Debug::NoLocking=1", "APT::Sandbox::User=root"),
+            *("APT::Install-Recommends=0", "Acquire::Languages=none", "Acquire::Retries=3"),
+        )
+        options = [f"--option={setting}" for setting in settings]
+        run_quietly("apt-get", "-qq", *options, "update")
+        run_quietly("apt-get", "-qq", *options, "install", "--download-only", *missing)
+        if not present:
+            text = run_quietly("apt-cache", *options, "depends", architecture.kernel)
+            kernel = re.findall(r"Depends: (linux-image-\d\S+)", text)
+            run_quietly("apt-get", "-qq", *options, "download", *kernel, cwd=archives)
+        for archive in sorted(archives.glob("*.deb")):
+            run_quietly("dpkg-deb", "-x", archive, directory / "sysroot")
+    stamp.write_text("\n".join((*present, *missing)))
+
+
+def _unpack_program(name: str) -> Path:
+    """Extract a host package without installing it; return the path of its program."""
+    location = CACHE / UNPACKED_PROGRAMS[name]
+    program = location / "usr/sbin" / name
+    with _lock(location), tempfile.TemporaryDirectory(dir=location) as work:
+        if not program.exists():
+            command = ("apt-get", "-qq", "-o", "APT::Sandbox::User=root", "download", location.name)
+            run_quietly(*command, cwd=Path(work))
+            run_quietly("dpkg-deb", "-x", *Path(work).glob("*.deb"), location)
+    return program
+
+
+if __name__ == "__main__":  # provision.sh prepares the sysroot for the tests
+    try:
+        Target(ARCHITECTURES[sys.argv[1]])
+    except MissingError as error:
+        sys.exit(f"appliance: {error}")
