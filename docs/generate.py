@@ -18,6 +18,8 @@ default written in bold, against the parser.
 With `--check`, write nothing and exit with status 1 if a file is out of date.
 """
 
+# ruff: noqa: E402  # sys.path is extended before lowsuper is imported
+
 from __future__ import annotations
 
 import json
@@ -30,7 +32,11 @@ from typing import TYPE_CHECKING, NamedTuple
 ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
-from lowsuper.config import keys, machine, options  # noqa: E402  # needs the path above
+from lowsuper.config.daemon import keys
+from lowsuper.config.instance import (
+    machine,
+    options,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
@@ -41,7 +47,7 @@ HELP_FILE = ROOT / "lowsuper/ctl/help.json"
 HELP_WIDTH, SOURCE_WIDTH = 79, 118
 INDENT = "    "
 
-TABLES: dict[str, Mapping[str, keys.Key | options.OptionRow]] = {
+TABLES: dict[str, Mapping[str, keys.KeyDefinition | options.OptionDefinition]] = {
     "daemon key": keys.NAMES,
     "option": options.NAMES,
     "machine key": machine.NAMES,

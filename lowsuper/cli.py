@@ -9,14 +9,19 @@ import os
 import sys
 
 import lowsuper
-from lowsuper.core.errors import EXIT_OWN_FAILURE, ConfigError, LowsuperError, PlanError
+from lowsuper.core.base.errors import (
+    EXIT_INTERNAL_ERROR,
+    ConfigError,
+    LowsuperError,
+    SpawnPlanError,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from lowsuper.core.handover import SavedInit
-    from lowsuper.master.start import Listener
+    from lowsuper.core.saved_state import SavedInit
+    from lowsuper.master.start import ControllerChannel
 
 
 USAGE = """\
@@ -75,46 +80,46 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run lowsuper with `arguments` (default: sys.argv) and return the exit code."""
     _install_importer()
     if "LOWSUPER_REEXEC" in os.environ:  # resuming after `lowsuper reexec`
-        return _guard(_resume)
-    words = list(sys.argv[1:] if arguments is None else arguments)
-    if words[:1] != ["boot"]:  # `boot` must mount /dev first
+        return _run_reporting_errors(_resume)
+    args = list(sys.argv[1:] if arguments is None else arguments)
+    if args[:1] != ["boot"]:  # `boot` must mount /dev first
         _fill_standard_descriptors()
-    return _guard(lambda: _dispatch(words))
+    return _run_reporting_errors(lambda: _dispatch(args))
 
 
-def _guard(act: Callable[[], int]) -> int:
+def _run_reporting_errors(function: Callable[[], int]) -> int:
     """Call a function and return its exit code; report exceptions on standard error."""
     try:
-        return act()
-    except (ConfigError, PlanError) as error:
-        from lowsuper.config.wording import explain
+        return function()
+    except (ConfigError, SpawnPlanError) as error:
+        from lowsuper.config.advice.diagnostics import format_error_lines
 
-        for line in explain(error):
-            _complain(line)
+        for line in format_error_lines(error):
+            _print_error(line)
         return error.exit_code
     except LowsuperError as error:
-        _complain(str(error))
+        _print_error(str(error))
         return error.exit_code
     except BrokenPipeError:
-        return EXIT_OWN_FAILURE
+        return EXIT_INTERNAL_ERROR
     except Exception:  # a bug: use an exit code that differs from a daemon failure
         import traceback
 
         traceback.print_exc()
-        return EXIT_OWN_FAILURE
+        return EXIT_INTERNAL_ERROR
 
 
-def _dispatch(words: list[str]) -> int:  # noqa: C901, PLR0911, PLR0912  # one case each
-    match words:
-        case ["help", word, *_] if word not in ("--help", "-h"):
+def _dispatch(args: list[str]) -> int:  # noqa: C901, PLR0911, PLR0912  # one case each
+    match args:
+        case ["help", arg, *_] if arg not in ("--help", "-h"):
             from lowsuper.ctl import entry
 
-            return entry.main(words[1:])
-        case [] if _is_told_by_environment():
-            return _start(words)
+            return entry.main(args[1:])
+        case [] if _is_configured_by_environment():
+            return _start(args)
         case [] | ["--help" | "-h" | "help", *_]:
-            _write(USAGE, 1 if words else 2)
-            return 0 if words else 2
+            _write(USAGE, 1 if args else 2)
+            return 0 if args else 2
         case ["--version" | "version", *_]:
             _write(f"lowsuper {lowsuper.__version__}\n")
             return 0
@@ -138,18 +143,18 @@ def _dispatch(words: list[str]) -> int:  # noqa: C901, PLR0911, PLR0912  # one c
             from lowsuper.run.command import main as run
 
             return run(rest, _serve)
-        case ["convert", *rest] if not _is_file(words[0]):
+        case ["convert", *rest] if not _is_shadowed_by_file(args[0]):
             from lowsuper.convert.command import main as convert
 
             return convert(rest)
-        case ["example", *rest] if not _is_file(words[0]):
+        case ["example", *rest] if not _is_shadowed_by_file(args[0]):
             from lowsuper.ctl import example
 
             return example.main(rest)
-        case ["plot", *_] if _is_file(words[0]):
-            return _start(words)
+        case ["plot", *_] if _is_shadowed_by_file(args[0]):
+            return _start(args)
         case _:
-            return _ask_or_run(words)
+            return _control_or_start(args)
 
 
 def _write(text: str, fd: int = 1) -> None:
@@ -158,11 +163,13 @@ def _write(text: str, fd: int = 1) -> None:
     write(text, fd)
 
 
-def _is_told_by_environment() -> bool:
+def _is_configured_by_environment() -> bool:
     """Return whether an environment variable such as UWSGI_INI specifies a file or daemon."""
     if not any(name.startswith(("UWSGI_", "LOWSUPER_")) for name in os.environ):
         return False
-    from lowsuper.config import arguments, options, text
+    from lowsuper.config.instance import options
+    from lowsuper.config.read import arguments
+    from lowsuper.config.read import ini as text
 
     for option in arguments.parse_environment(os.environ):
         row = options.find_row(option.name)
@@ -171,70 +178,75 @@ def _is_told_by_environment() -> bool:
     return False
 
 
-def _is_file(verb: str) -> bool:
+def _is_shadowed_by_file(subcommand: str) -> bool:
     """Return True, with a warning, if a file has the same name as the subcommand.
 
     The file takes precedence because older releases lacked the subcommand and ran the file.
     """
-    if not os.path.isfile(verb):
+    if not os.path.isfile(subcommand):
         return False
-    _complain(
-        f"using ./{verb} as the configuration; run the {verb} subcommand from another directory"
+    _print_error(
+        f"using ./{subcommand} as the configuration; run the {subcommand} "
+        "subcommand from another directory"
     )
     return True
 
 
-def _ask_or_run(words: list[str]) -> int:
+def _control_or_start(args: list[str]) -> int:
     """Run a control subcommand if the arguments contain one; otherwise start a master."""
-    if words[0] == "run":
+    if args[0] == "run":
         try:
-            return _start(words[1:])
+            return _start(args[1:])
         except ConfigError as error:
-            if _lacks_dashes(words[1:], error):
-                _complain("run: missing -- before the command; usage: lowsuper run FILE -- COMMAND")
+            if _lacks_dashes(args[1:], error):
+                _print_error(
+                    "run: missing -- before the command; usage: lowsuper run FILE -- COMMAND"
+                )
             raise
     # File names usually contain a dot or a slash, so a normal start avoids this import.
-    if any(word.replace("-", "").isalpha() and not word.startswith("-") for word in words):
+    if any(arg.replace("-", "").isalpha() and not arg.startswith("-") for arg in args):
         from lowsuper.ctl import main as ctl
 
-        code = ctl.main(words)
+        code = ctl.main(args)
         if code is not None:
             return code
-    return _start(words)
+    return _start(args)
 
 
-def _lacks_dashes(words: list[str], error: ConfigError) -> bool:
+def _lacks_dashes(args: list[str], error: ConfigError) -> bool:
     """Return whether the error suggests a missing `--` in `run FILE -- COMMAND`."""
-    wrong = {each.origin.key for each in error.problems if each.origin.file == "command line"}
-    if not wrong.isdisjoint(("--timeout", "--keep-logs", "--quiet", "-q")):
+    invalid_keys = {
+        each.origin.key for each in error.problems if each.origin.file == "command line"
+    }
+    if not invalid_keys.isdisjoint(("--timeout", "--keep-logs", "--quiet", "-q")):
         return True
     # A second operand that is not an existing file is probably the command.
-    files = [word for word in words[:2] if not word.startswith("-")]
-    return bool(wrong) and len(files) == 2 and not os.path.exists(files[1])
+    files = [arg for arg in args[:2] if not arg.startswith("-")]
+    return bool(invalid_keys) and len(files) == 2 and not os.path.exists(files[1])
 
 
-def _start(words: Sequence[str], teller: Listener | None = None) -> int:
+def _start(args: Sequence[str], listener: ControllerChannel | None = None) -> int:
     from lowsuper.master.start import start_master
 
-    return start_master(list(words), teller)
+    return start_master(list(args), listener)
 
 
 def _resume() -> int:
     from lowsuper.master.resume import main as resume
 
-    def resume_init(saved: SavedInit) -> Listener:
+    def resume_init(saved: SavedInit) -> ControllerChannel:
         """Restore the channel to lowsuper-init, in the dry run of a `lowsuper boot` master."""
-        from lowsuper.init.channel import Channel
+        from lowsuper.init.channel import InitChannel
 
-        return Channel.resume(saved)
+        return InitChannel.resume(saved)
 
     return resume("LOWSUPER_REEXEC", resume_init)
 
 
-def _serve(arguments: Sequence[str], teller: Listener) -> int:
+def _serve(arguments: Sequence[str], listener: ControllerChannel) -> int:
     """Run a master on behalf of `lowsuper run -- COMMAND` or lowsuper-init."""
     _fill_standard_descriptors()
-    return _guard(lambda: _start(arguments, teller))
+    return _run_reporting_errors(lambda: _start(arguments, listener))
 
 
 def _fill_standard_descriptors() -> None:
@@ -245,6 +257,6 @@ def _fill_standard_descriptors() -> None:
     os.close(fd)
 
 
-def _complain(text: str) -> None:
+def _print_error(text: str) -> None:
     # sys.stderr is None if descriptor 2 was closed at startup.
     os.write(2, f"lowsuper: {text}\n".encode("utf-8", "backslashreplace"))

@@ -24,11 +24,11 @@ else:
     ModuleType = type(sys)  # importing `types` would take longer than loading this module
 
 PREFIX = "lowsuper."
-HEADER = 16  # .pyc header: magic number, flags, source mtime and source size
-LOW = 0xFFFFFFFF  # the header stores only the low 32 bits of mtime and size
+PYC_HEADER_SIZE = 16  # .pyc header: magic number, flags, source mtime and source size
+UINT32_MASK = 0xFFFFFFFF  # the header stores only the low 32 bits of mtime and size
 
 
-class Loader(SourceFileLoader):
+class BytecodeLoader(SourceFileLoader):
     """Loads a module from bytecode that the finder has already read and validated."""
 
     data: bytes | None = None  # contents of the .pyc file
@@ -37,31 +37,33 @@ class Loader(SourceFileLoader):
         """Create a module with its attributes preset, which is faster than importlib's way."""
         module = ModuleType(spec.name)
         package = spec.submodule_search_locations
-        about = {
+        attributes = {
             "__loader__": self,
             "__package__": spec.parent,
             "__file__": spec.origin,
             "__cached__": spec.cached,
         }
-        module.__dict__.update(about if package is None else about | {"__path__": package})
+        module.__dict__.update(
+            attributes if package is None else attributes | {"__path__": package}
+        )
         return module
 
     def get_code(self, fullname: str) -> CodeType | None:
         """Return the module's code object; the first call uses the preloaded bytecode."""
         if self.data is None:
             return super().get_code(fullname)
-        code: CodeType = loads(memoryview(self.data)[HEADER:])  # noqa: S302  # a .pyc file
+        code: CodeType = loads(memoryview(self.data)[PYC_HEADER_SIZE:])  # noqa: S302  # a .pyc file
         self.data = None
         _fix_co_filename(code, self.path)  # the file may have moved since it was compiled
         return code
 
 
-class Finder:
+class BytecodeFinder:
     """Meta path finder for lowsuper modules that have an up-to-date bytecode cache."""
 
-    def __init__(self, directory: str, ending: str) -> None:
+    def __init__(self, directory: str, suffix: str) -> None:
         """Store the name of the cache directory and the suffix of bytecode files."""
-        self._directory, self._ending = directory, ending
+        self._directory, self._suffix = directory, suffix
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
@@ -69,26 +71,26 @@ class Finder:
         """Return the module's spec, or None to defer to the next finder."""
         if not path or not name.startswith(PREFIX):
             return None
-        parent, last = path[0], name.rpartition(".")[2]
+        parent, basename = path[0], name.rpartition(".")[2]
         package = None
-        source = f"{parent}/{last}.py"
+        source = f"{parent}/{basename}.py"
         try:
-            there = stat(source)
+            source_stat = stat(source)
         except OSError:
-            package, last = [f"{parent}/{last}"], "__init__"
+            package, basename = [f"{parent}/{basename}"], "__init__"
             parent = package[0]
             source = f"{parent}/__init__.py"
             try:
-                there = stat(source)
+                source_stat = stat(source)
             except OSError:
                 return None
-        compiled = f"{parent}/{self._directory}/{last}{self._ending}"
+        compiled = f"{parent}/{self._directory}/{basename}{self._suffix}"
         data = _read(compiled)
-        time, size = int(there.st_mtime) & LOW, there.st_size & LOW
-        header = MAGIC_NUMBER + bytes(4) + time.to_bytes(4, "little") + size.to_bytes(4, "little")
+        mtime, size = int(source_stat.st_mtime) & UINT32_MASK, source_stat.st_size & UINT32_MASK
+        header = MAGIC_NUMBER + bytes(4) + mtime.to_bytes(4, "little") + size.to_bytes(4, "little")
         if data is None or not data.startswith(header):
             return None
-        loader = Loader(name, source)
+        loader = BytecodeLoader(name, source)
         loader.data = data
         spec = ModuleSpec(name, loader, origin=source)
         spec.submodule_search_locations = package
@@ -116,5 +118,7 @@ def _read(path: str) -> bytes | None:
 def install() -> None:
     """Add the finder to sys.meta_path, unless bytecode is cached outside __pycache__."""
     directory, _, name = cache_from_source("x.py").rpartition("/")
-    if directory == "__pycache__" and not any(isinstance(each, Finder) for each in sys.meta_path):
-        sys.meta_path.insert(0, Finder(directory, name.removeprefix("x")))
+    if directory == "__pycache__" and not any(
+        isinstance(each, BytecodeFinder) for each in sys.meta_path
+    ):
+        sys.meta_path.insert(0, BytecodeFinder(directory, name.removeprefix("x")))

@@ -62,7 +62,7 @@ static int enter_directory(struct walk *walk, int fd)
 	}
 	/* A file system mounted by a user (FUSE) can report any owner, so distrust a new device. */
 	if (walk->shared == LOWSUPER_LOG_STICKY)
-		walk->shared = status.st_dev == walk->device ? LOWSUPER_LOG_OURS :
+		walk->shared = status.st_dev == walk->device ? LOWSUPER_LOG_TRUSTED :
 							       LOWSUPER_LOG_SHARED;
 	walk->device = status.st_dev;
 	if ((status.st_uid && status.st_uid != walk->euid) ||
@@ -104,7 +104,7 @@ static int follow_symlink(struct walk *walk, int fd)
 	size_t rest = 0;
 
 	if (walk->shared)
-		return refuse(&walk->reason, LOWSUPER_LOG_LINK, ELOOP);
+		return refuse(&walk->reason, LOWSUPER_LOG_SYMLINK, ELOOP);
 	if (++walk->links > LINKS_MAX) {
 		errno = ELOOP;
 		return -1;
@@ -236,14 +236,14 @@ static int validate(int dir_fd, int fd, int shared, const struct stat *status, u
 	const int is_ours = !status->st_uid || status->st_uid == euid;
 
 	if (!S_ISREG(status->st_mode) && !(is_ours && shared == LOWSUPER_LOG_STICKY))
-		return refuse(reason, LOWSUPER_LOG_KIND, EPERM);
+		return refuse(reason, LOWSUPER_LOG_BAD_TYPE, EPERM);
 	if (!is_ours && status->st_uid != uid)
-		return refuse(reason, LOWSUPER_LOG_OWNER, EPERM);
+		return refuse(reason, LOWSUPER_LOG_BAD_OWNER, EPERM);
 	if (status->st_nlink != 1)
-		return refuse(reason, LOWSUPER_LOG_NAMES, EPERM);
+		return refuse(reason, LOWSUPER_LOG_HARD_LINK, EPERM);
 	wait_for_removals(dir_fd);
 	if (is_deleted(fd))
-		return refuse(reason, LOWSUPER_LOG_NAMES, EPERM);
+		return refuse(reason, LOWSUPER_LOG_HARD_LINK, EPERM);
 	return 0;
 }
 
@@ -280,9 +280,9 @@ int lowsuper_log_file(int dir_fd, const char *name, int shared, uint32_t uid, in
 	fd = open_or_create(dir_fd, name, access, &created);
 	if (fd < 0) {
 		if (errno == ELOOP)
-			*reason = LOWSUPER_LOG_LINK;
+			*reason = LOWSUPER_LOG_SYMLINK;
 		else if (errno == ENXIO)
-			*reason = LOWSUPER_LOG_READER;
+			*reason = LOWSUPER_LOG_NO_READER;
 		return -errno;
 	}
 	if (created)
@@ -291,7 +291,7 @@ int lowsuper_log_file(int dir_fd, const char *name, int shared, uint32_t uid, in
 		goto fail;
 	if (!S_ISREG(status.st_mode) &&
 	    (access || (!S_ISFIFO(status.st_mode) && !S_ISCHR(status.st_mode)))) {
-		refuse(reason, LOWSUPER_LOG_KIND, EPERM);
+		refuse(reason, LOWSUPER_LOG_BAD_TYPE, EPERM);
 		goto fail;
 	}
 	if (shared && validate(dir_fd, fd, shared, &status, effective, uid, reason))

@@ -8,17 +8,17 @@
 
 /* The reason for rejecting a log file, in addition to errno. */
 enum lowsuper_log_reason {
-	LOWSUPER_LOG_PLAIN,		/* errno is the only information */
-	LOWSUPER_LOG_LINK,		/* symlink in a directory that other users can modify */
-	LOWSUPER_LOG_KIND,		/* file type is not allowed */
-	LOWSUPER_LOG_OWNER,		/* not owned by root, this user or the daemon's user */
-	LOWSUPER_LOG_NAMES,		/* has another hard link, or was replaced */
-	LOWSUPER_LOG_READER		/* a socket, or a FIFO without a reader */
+	LOWSUPER_LOG_ERRNO,		/* errno is the only information */
+	LOWSUPER_LOG_SYMLINK,		/* symlink in a directory that other users can modify */
+	LOWSUPER_LOG_BAD_TYPE,		/* file type is not allowed */
+	LOWSUPER_LOG_BAD_OWNER,		/* not owned by root, this user or the daemon's user */
+	LOWSUPER_LOG_HARD_LINK,		/* has another hard link, or was replaced */
+	LOWSUPER_LOG_NO_READER		/* a socket, or a FIFO without a reader */
 };
 
 /* The users who can modify the directory of a log file. */
-enum lowsuper_log_place {
-	LOWSUPER_LOG_OURS,		/* only root and the current user */
+enum lowsuper_log_trust {
+	LOWSUPER_LOG_TRUSTED,		/* only root and the current user */
 	LOWSUPER_LOG_SHARED,		/* other users too */
 	LOWSUPER_LOG_STICKY		/* other users can add entries but not replace ours */
 };
@@ -27,7 +27,7 @@ enum lowsuper_log_place {
 enum lowsuper_log_access {
 	LOWSUPER_LOG_APPEND,
 	LOWSUPER_LOG_READ,		/* does not create the file */
-	LOWSUPER_LOG_BOTH		/* read and append; regular files only */
+	LOWSUPER_LOG_RDWR		/* read and append; regular files only */
 };
 
 /*

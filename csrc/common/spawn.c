@@ -211,7 +211,7 @@ static int clone_and_exec(struct lowsuper_spawn *spawn, struct program *program)
 	memset(all, 0xff, sizeof all);
 	syscall(SYS_rt_sigprocmask, SIG_SETMASK, all, old, sizeof all);
 #ifdef HAVE_CLONE3
-	if (spawn->way != LOWSUPER_WAY_CLONE)
+	if (spawn->way != LOWSUPER_METHOD_CLONE)
 		pid = clone_by_clone3(spawn, program);
 	else
 #endif
@@ -420,26 +420,26 @@ int lowsuper_spawn(struct lowsuper_spawn *spawn, const char *plan, int32_t size,
 	    body->fds > LOWSUPER_FDS_MAX || spawn->role < 0 || spawn->role >= LOWSUPER_ROLE_COUNT)
 		return -EINVAL;
 #ifndef HAVE_CLONE3
-	if (way == LOWSUPER_WAY_CLONE3) {
+	if (way == LOWSUPER_METHOD_CLONE3) {
 		spawn->call = "clone3";
 		return -ENOSYS;
 	}
-	spawn->way = LOWSUPER_WAY_CLONE;
+	spawn->way = LOWSUPER_METHOD_CLONE;
 #endif
 	/* clone(2) cannot create the child in a cgroup. */
-	if (spawn->way == LOWSUPER_WAY_CLONE && spawn->leaf_fd >= 0)
+	if (spawn->way == LOWSUPER_METHOD_CLONE && spawn->leaf_fd >= 0)
 		spawn->self_write = 1;
 	result = spawn_once(spawn, plan, size, name);
 	/* Container seccomp filters reject clone3 with ENOSYS, or with EPERM in older runtimes. */
-	if (way == LOWSUPER_WAY_AUTO && spawn->way == way &&
+	if (way == LOWSUPER_METHOD_AUTO && spawn->way == way &&
 	    (result == -ENOSYS || result == -EPERM)) {
-		spawn->way = LOWSUPER_WAY_CLONE;
+		spawn->way = LOWSUPER_METHOD_CLONE;
 		spawn->self_write = spawn->leaf_fd >= 0;
 		result = spawn_once(spawn, plan, size, name);
 		if (result)
 			spawn->way = way;
-	} else if (way == LOWSUPER_WAY_AUTO && !result && spawn->way == way) {
-		spawn->way = LOWSUPER_WAY_CLONE3;
+	} else if (way == LOWSUPER_METHOD_AUTO && !result && spawn->way == way) {
+		spawn->way = LOWSUPER_METHOD_CLONE3;
 	}
 	return result;
 }

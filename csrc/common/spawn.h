@@ -20,10 +20,10 @@ enum lowsuper_role {
 };
 
 /* The system call that creates the process. */
-enum lowsuper_way {
-	LOWSUPER_WAY_AUTO,		/* clone3, with clone as a fallback */
-	LOWSUPER_WAY_CLONE3,
-	LOWSUPER_WAY_CLONE
+enum lowsuper_clone_method {
+	LOWSUPER_METHOD_AUTO,		/* clone3, with clone as a fallback */
+	LOWSUPER_METHOD_CLONE3,
+	LOWSUPER_METHOD_CLONE
 };
 
 /* The arguments and results of lowsuper_spawn(). */

@@ -1,5 +1,5 @@
 /*
- * A faster C implementation of the record classes in core/record.py.
+ * A faster C implementation of the record classes in core/base/record.py.
  *
  * type() looks up about ninety special methods for each new class, which is five sixths of its
  * cost. PyType_FromSpec skips those lookups, and lowsuper defines hundreds of record classes.
@@ -261,7 +261,7 @@ static int init_module(PyObject *module)
 		{ Py_tp_methods, methods },
 		{ 0, NULL },
 	};
-	PyType_Spec spec = { .name = "lowsuper.core.record.Record",
+	PyType_Spec spec = { .name = "lowsuper.core.base.record.Record",
 			     .flags = Py_TPFLAGS_DEFAULT | Py_TPFLAGS_BASETYPE,
 			     .slots = slots };
 	PyObject *bases;
@@ -297,7 +297,7 @@ PyMODINIT_FUNC PyInit__record(void)
 	};
 	PyObject *module;
 
-	/* The stable ABI does not cover the layout of tuples. core/record.py has a fallback. */
+	/* The stable ABI does not cover the layout of tuples. core/base/record.py has a fallback. */
 	if (Py_Version >= FIRST_UNTESTED_PYTHON) {
 		PyErr_SetString(PyExc_ImportError, "not tested with this version of Python");
 		return NULL;

@@ -22,7 +22,7 @@ enum lowsuper_limits {
 	 * Increment this after an incompatible change to the messages or the shared memory. After a
 	 * re-exec, the master talks to helper processes that an earlier release started.
 	 */
-	LOWSUPER_TONGUE = 1
+	LOWSUPER_PROTOCOL_VERSION = 1
 };
 
 /* cffi:end */

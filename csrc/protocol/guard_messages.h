@@ -23,8 +23,8 @@ enum lowsuper_guard_op {
 
 enum lowsuper_guard_flag {
 	LOWSUPER_GUARD_SURVIVES = 1,	/* not killed when the master dies, only at its deadline */
-	LOWSUPER_GUARD_ASKS = 2,
-	LOWSUPER_GUARD_NOTED = 4	/* the deadline is also stored in LOWSUPER_GUARD_XATTR */
+	LOWSUPER_GUARD_WANTS_ACK = 2,
+	LOWSUPER_GUARD_HAS_XATTR = 4	/* the deadline is also stored in LOWSUPER_GUARD_XATTR */
 };
 
 struct lowsuper_guard_msg {

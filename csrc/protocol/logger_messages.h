@@ -23,7 +23,7 @@ enum lowsuper_log_op {
 	LOWSUPER_LOG_LOST,
 	LOWSUPER_LOG_FAILED,		/* rotation failed with `err` */
 	LOWSUPER_LOG_FULL,		/* there are too many streams */
-	LOWSUPER_LOG_NEWS		/* the ring has new data; `value` is its total */
+	LOWSUPER_LOG_NEW_DATA		/* the ring has new data; `value` is its total */
 };
 
 enum lowsuper_log_naming {

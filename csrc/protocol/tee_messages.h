@@ -21,14 +21,14 @@ enum lowsuper_tee_op {
 	LOWSUPER_TEE_OUTPUT,		/* carries a new descriptor for the master's `output` */
 	LOWSUPER_TEE_DROP,		/* free the slot once it has no writers */
 	LOWSUPER_TEE_FOLLOW,		/* notify once when the ring's total differs from `value` */
-	LOWSUPER_TEE_ASK,		/* forward everything written so far, then acknowledge */
+	LOWSUPER_TEE_SYNC,		/* forward everything written so far, then acknowledge */
 	LOWSUPER_TEE_FREE,		/* this and the next three are sent to the master */
-	LOWSUPER_TEE_NEWS,
-	LOWSUPER_TEE_OPEN,		/* a labelled line is unterminated; a sync terminates it */
-	LOWSUPER_TEE_ANSWER,
+	LOWSUPER_TEE_NEW_DATA,
+	LOWSUPER_TEE_PARTIAL,		/* a labelled line is unterminated; a sync terminates it */
+	LOWSUPER_TEE_SYNCED,
 	LOWSUPER_TEE_RELABEL,		/* to the tee: change the label of an `output` */
 	/* to the tee: the daemon exited; flush it at sync `value` */
-	LOWSUPER_TEE_ENDED,
+	LOWSUPER_TEE_EXITED,
 	/* to the master: the output `place` fails with errno `value` */
 	LOWSUPER_TEE_FAILING,
 	/* the output `place` works again; `value` lines were lost */

@@ -6,7 +6,7 @@ import os
 from errno import EACCES, EBUSY, ENODEV, ENOENT, ENOTEMPTY, EOPNOTSUPP, EPERM, ESRCH
 
 from lowsuper.cgroup.paths import DIRECTORY, directory_of, format_size
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.native import move_high
 
 TYPE_CHECKING = False
@@ -14,28 +14,28 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Container
     from typing import Final
 
-    from lowsuper.core.units import Ns
+    from lowsuper.core.base.units import Ns
 
 
 PAGE = 4096  # the most that one read of a cgroup file returns
-LONGEST_LINE = 256  # in multi-line cgroup files
+MAX_LINE_LENGTH = 256  # in multi-line cgroup files
 MAX_DEPTH = 16  # nesting limit for cgroups that a daemon creates
 
 
-class Leaf:
+class LeafCgroup:
     """The cgroup of one run of a daemon. Call `release` or `close` when done."""
 
     __slots__ = (
         "_controllers",
         "_events_fd",
-        "_ooms",
+        "_on_removed",
+        "_oom_baseline",
         "_parent_fd",
-        "_tidy",
         "directory_fd",
-        "fencer",
-        "is_gone",
+        "is_removed",
         "limited",
         "path",
+        "set_kill_deadline",
     )
 
     def __init__(
@@ -45,7 +45,7 @@ class Leaf:
         parent_fd: int,
         *,
         controllers: Container[str] = ("memory",),
-        tidy: Callable[[str], None] | None = None,
+        on_removed: Callable[[str], None] | None = None,
     ) -> None:
         """Take ownership of `directory_fd`.
 
@@ -59,13 +59,13 @@ class Leaf:
         """
         self.path: Final = path
         self.directory_fd, self._parent_fd = directory_fd, parent_fd
-        self._controllers, self._tidy = controllers, tidy
+        self._controllers, self._on_removed = controllers, on_removed
         self._events_fd = -1
-        self._ooms = (0, 0)
-        self.is_gone = False  # set by `remove_if_empty`
+        self._oom_baseline = (0, 0)
+        self.is_removed = False  # set by `remove_if_empty`
         self.limited = False  # if true, the next run must not reuse this cgroup
         # Sets a deadline at which the cgroup is killed; None if that is unsupported.
-        self.fencer: Callable[[Leaf, Ns], bool] | None = None
+        self.set_kill_deadline: Callable[[LeafCgroup, Ns], bool] | None = None
 
     @property
     def id(self) -> int:
@@ -83,18 +83,18 @@ class Leaf:
                 raise
             return False  # only an empty cgroup can have been removed
 
-    def vanish(self) -> bool:
+    def remove_if_empty(self) -> bool:
         """Remove the cgroup if it has no live processes; return whether it was removed.
 
         For a cgroup that will not be reused, this combines `is_populated` and cleanup in one system
         call. The cgroup is kept if its OOM counters may still be needed or if it has child cgroups.
         """
-        if self._tidy is None and "memory" not in self._controllers:
+        if self._on_removed is None and "memory" not in self._controllers:
             try:
-                self.is_gone = remove_cgroup(self.path.rpartition("/")[2], self._parent_fd)
+                self.is_removed = remove_cgroup(self.path.rpartition("/")[2], self._parent_fd)
             except OSError:
                 return False  # `release` reports the error
-        return self.is_gone
+        return self.is_removed
 
     @property
     def is_watched(self) -> bool:
@@ -112,11 +112,11 @@ class Leaf:
             self._events_fd = move_high(events_fd)
         return self._events_fd
 
-    def forget_ooms(self) -> None:
+    def reset_oom_baseline(self) -> None:
         """Record the OOM counters so that `find_oom` reports only later kills."""
         try:
             if "memory" in self._controllers:
-                self._ooms = _count_ooms(self.directory_fd)
+                self._oom_baseline = _count_ooms(self.directory_fd)
         except OSError:
             return  # at worst, earlier kills are reported again
 
@@ -130,13 +130,13 @@ class Leaf:
             return ""
         try:
             killed, reached = _count_ooms(self.directory_fd)
-            if killed <= self._ooms[0]:
+            if killed <= self._oom_baseline[0]:
                 return ""
-            most = read_at(self.directory_fd, "memory.max").decode().strip()
+            max_size = read_at(self.directory_fd, "memory.max").decode().strip()
         except OSError:
             return ""
-        if reached > self._ooms[1] and most.isdigit():
-            return f"memory.max {format_size(int(most))}"
+        if reached > self._oom_baseline[1] and max_size.isdigit():
+            return f"memory.max {format_size(int(max_size))}"
         return "host memory or a parent cgroup's limit"
 
     def kill(self) -> None:
@@ -148,9 +148,9 @@ class Leaf:
 
         The list may include zombies. A process outside our PID namespace is listed as 0.
         """
-        return _members_below(self.directory_fd, MAX_DEPTH)
+        return _list_pids(self.directory_fd, MAX_DEPTH)
 
-    def holds(self, pid: int) -> bool:
+    def contains(self, pid: int) -> bool:
         """Return whether a process is in the cgroup or one of its descendants.
 
         A root process can move itself out. To rule out PID reuse, the caller must hold a pidfd and
@@ -166,7 +166,7 @@ class Leaf:
         if self._events_fd >= 0:
             os.close(self._events_fd)
         os.close(self.directory_fd)
-        if self._tidy is not None:
+        if self._on_removed is not None:
             os.close(self._parent_fd)
 
     def release(self) -> None:
@@ -175,17 +175,17 @@ class Leaf:
         A populated cgroup either belongs to a smart daemon or is cleaned up by the next master. Its
         kill deadline, if any, stays in effect.
         """
-        if self.limited and self.fencer is not None and not self.is_populated():
-            self.fencer(self, 0)
+        if self.limited and self.set_kill_deadline is not None and not self.is_populated():
+            self.set_kill_deadline(self, 0)
         name = self.path.rpartition("/")[2]
         try:
-            if not self.is_gone:
+            if not self.is_removed:
                 remove_cgroup(name, self._parent_fd, MAX_DEPTH)
-            if self._tidy is not None:
-                self._tidy(self.path)
+            if self._on_removed is not None:
+                self._on_removed(self.path)
         except OSError as error:
             # An unprivileged master cannot remove a cgroup that root created in another subtree.
-            if error.errno not in (EACCES, EPERM) or self._tidy is None:
+            if error.errno not in (EACCES, EPERM) or self._on_removed is None:
                 raise KernelError("rmdir", error.errno or 0, self.path) from error
         finally:
             self.close()
@@ -223,22 +223,22 @@ def remove_cgroup(name: str, dir_fd: int, depth: int = 0) -> bool:
     return remove_cgroup(name, dir_fd)
 
 
-def _members_below(directory_fd: int, depth: int) -> list[int]:
+def _list_pids(directory_fd: int, depth: int) -> list[int]:
     """Return the PIDs in a cgroup and up to `depth` levels of its descendants."""
     pids = [int(line) for line in read_at(directory_fd, "cgroup.procs").split()]
     # Child cgroups are rare, and the link count reveals them without a directory scan.
-    has_below = depth and os.fstat(directory_fd).st_nlink > 2
-    for entry in os.scandir(directory_fd) if has_below else ():
+    has_children = depth and os.fstat(directory_fd).st_nlink > 2
+    for entry in os.scandir(directory_fd) if has_children else ():
         if not entry.is_dir(follow_symlinks=False):
             continue
         try:
-            below_fd = os.open(entry.name, DIRECTORY | os.O_NOFOLLOW, dir_fd=directory_fd)
+            child_fd = os.open(entry.name, DIRECTORY | os.O_NOFOLLOW, dir_fd=directory_fd)
         except FileNotFoundError:
             continue
         try:
-            pids += _members_below(below_fd, depth - 1)
+            pids += _list_pids(child_fd, depth - 1)
         finally:
-            os.close(below_fd)
+            os.close(child_fd)
     return pids
 
 
@@ -253,10 +253,10 @@ def _count_ooms(directory_fd: int) -> tuple[int, int]:
 
 def is_populated(directory_fd: int) -> bool:
     """Return whether a cgroup or one of its descendants contains a live process."""
-    return b"populated 1" in read_at(directory_fd, "cgroup.events", most=256)
+    return b"populated 1" in read_at(directory_fd, "cgroup.events", max_size=256)
 
 
-def read_at(dir_fd: int, path: str, most: int = 0) -> bytes:
+def read_at(dir_fd: int, path: str, max_size: int = 0) -> bytes:
     """Read a cgroup file; return b"" if the cgroup has been removed.
 
     If the file's maximum size is known, pass it as `max_size` to use a single read.
@@ -264,9 +264,9 @@ def read_at(dir_fd: int, path: str, most: int = 0) -> bytes:
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC, dir_fd=dir_fd)
         try:
-            text = part = os.read(fd, most or PAGE)
+            text = part = os.read(fd, max_size or PAGE)
             # Each read returns as many whole lines as fit; see seq_read_iter() in Linux.
-            while len(part) > PAGE - LONGEST_LINE and not most:
+            while len(part) > PAGE - MAX_LINE_LENGTH and not max_size:
                 part = os.read(fd, PAGE)
                 text += part
             return text

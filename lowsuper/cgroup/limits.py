@@ -25,21 +25,21 @@ from lowsuper.cgroup.paths import (
     own_directory,
 )
 from lowsuper.cgroup.tree import remove_instance
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from lowsuper.cgroup.tree import Tree
-    from lowsuper.core.model import MasterSpec
-    from lowsuper.core.values import CgroupSetting
+    from lowsuper.cgroup.tree import CgroupTree
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.values import CgroupSetting
 
 SUBTREE = "cgroup.subtree_control"
-MARK = "user.lowsuper"  # extended attribute of a cgroup created for the `cgroup` option
-SHOWN = 3  # processes listed in an error message
-ROUNDS = 10  # children may fork while they are being moved
+CREATED_XATTR = "user.lowsuper"  # extended attribute of a cgroup created for the `cgroup` option
+MAX_LISTED = 3  # processes listed in an error message
+MAX_MOVE_PASSES = 10  # children may fork while they are being moved
 
 _SCOPE = "systemd-run --scope -p Delegate=yes lowsuper ..."
 _DELEGATE = f"set Delegate=yes in the unit, or run {_SCOPE}"
@@ -71,63 +71,65 @@ def _explain_file(directory_fd: int, path: str, file: str, errno: int) -> str:
     controller = file.partition(".")[0]
     if errno != ENOENT:
         return ""
-    if controller != "cgroup" and controller not in _words(directory_fd, "cgroup.controllers"):
+    if controller != "cgroup" and controller not in _read_words(directory_fd, "cgroup.controllers"):
         return f"the {controller} controller is not enabled for {path}"
     return f"this kernel's {controller} controller does not support the setting"
 
 
-def limit(tree: Tree, directory_fd: int, path: str, settings: Sequence[CgroupSetting]) -> None:
+def apply_limits(
+    tree: CgroupTree, directory_fd: int, path: str, settings: Sequence[CgroupSetting]
+) -> None:
     """Apply limits to a new leaf cgroup, enabling any missing controllers first.
 
     Raises:
         KernelError: A limit cannot be applied.
     """
-    has = _words(directory_fd, "cgroup.controllers")
+    available = _read_words(directory_fd, "cgroup.controllers")
     for setting in settings:
         controllers = find_controllers((setting,))
-        if controllers <= has:
+        if controllers <= available:
             continue
         try:
             enable(tree, controllers)
         except KernelError as error:
             subject = f"{setting.file} = {setting.value} in {path}"
-            why = f"{error.call} {error.subject}"
-            advice = f"{why}: {error.advice}" if error.advice else why
+            reason = f"{error.call} {error.subject}"
+            advice = f"{reason}: {error.advice}" if error.advice else reason
             raise KernelError("cgroup", error.errno or 0, subject, advice) from error
     write_settings(directory_fd, path, settings)
 
 
-def enable(tree: Tree, wanted: set[str]) -> None:
+def enable(tree: CgroupTree, wanted: set[str]) -> None:
     """Enable controllers for an instance's leaf cgroups, moving the master if necessary.
 
     Raises:
         KernelError: A controller is unavailable.
     """
-    if missing := wanted - _words(tree.base_fd, "cgroup.controllers"):
-        _enable_above(tree, missing)
+    if missing := wanted - _read_words(tree.base_fd, "cgroup.controllers"):
+        _enable_in_parent(tree, missing)
     for name, fd in (("", tree.base_fd), ("/dumb", tree.dumb_fd), ("/smart", tree.smart_fd)):
-        _add(fd, f"{tree.path}{name}", wanted)
+        _add_controllers(fd, f"{tree.path}{name}", wanted)
     tree.controllers |= wanted
 
 
-def _enable_above(tree: Tree, missing: set[str]) -> None:
+def _enable_in_parent(tree: CgroupTree, missing: set[str]) -> None:
     path = tree.path.rpartition("/")[0]
-    available = _words(tree.parent_fd, "cgroup.controllers")
+    available = _read_words(tree.parent_fd, "cgroup.controllers")
     for controller in sorted(missing - available):
-        what = f"+{controller} to {path}/{SUBTREE}"
-        raise KernelError("write", ENOENT, what, explain_missing(path, controller))
-    is_root = not _has(tree.parent_fd, "cgroup.type")  # the root cgroup has no type
+        subject = f"+{controller} to {path}/{SUBTREE}"
+        raise KernelError("write", ENOENT, subject, explain_missing(path, controller))
+    is_root = not _has_file(tree.parent_fd, "cgroup.type")  # the root cgroup has no type
     if not is_root and _is_systemd() and not _is_within_delegated(path):
-        what = f"+{min(missing)} to {path}/{SUBTREE}"
+        subject = f"+{min(missing)} to {path}/{SUBTREE}"
         reason = f"{path} is managed by systemd, which would revert the change; {_DELEGATE}"
-        raise KernelError("write", EPERM, what, reason)
-    moves = not is_root and os.getpid() in _members(tree.parent_fd)
-    if moves:
-        _move_in(tree)
+        raise KernelError("write", EPERM, subject, reason)
+    must_move = not is_root and os.getpid() in _members(tree.parent_fd)
+    if must_move:
+        _move_to_master_leaf(tree)
     try:
-        _add(tree.parent_fd, path, missing)
+        _add_controllers(tree.parent_fd, path, missing)
     except KernelError as error:
-        if moves:
+        if must_move:
             _move(tree.parent_fd, os.getpid())
         if error.errno != EBUSY:
             raise
@@ -136,16 +138,16 @@ def _enable_above(tree: Tree, missing: set[str]) -> None:
         ) from error
 
 
-def _add(directory_fd: int, path: str, wanted: set[str]) -> None:
-    for controller in sorted(wanted - _words(directory_fd, SUBTREE)):
+def _add_controllers(directory_fd: int, path: str, wanted: set[str]) -> None:
+    for controller in sorted(wanted - _read_words(directory_fd, SUBTREE)):
         try:
             _write(directory_fd, SUBTREE, f"+{controller}")
         except OSError as error:
-            what = f"+{controller} to {path}/{SUBTREE}"
-            raise KernelError("write", error.errno or 0, what) from error
+            subject = f"+{controller} to {path}/{SUBTREE}"
+            raise KernelError("write", error.errno or 0, subject) from error
 
 
-def _move_in(tree: Tree) -> None:
+def _move_to_master_leaf(tree: CgroupTree) -> None:
     """Move the master and its descendants from the parent cgroup into the `master` leaf."""
     try:
         os.mkdir(MASTER, 0o755, dir_fd=tree.base_fd)
@@ -156,12 +158,12 @@ def _move_in(tree: Tree) -> None:
     leaf_fd = os.open(MASTER, DIRECTORY, dir_fd=tree.base_fd)
     try:
         _move(leaf_fd, os.getpid())
-        for _ in range(ROUNDS):
+        for _ in range(MAX_MOVE_PASSES):
             pids = _members(tree.parent_fd)
-            ours = [pid for pid in pids if _is_below(pid, os.getpid())]
-            if not ours:
+            descendants = [pid for pid in pids if _is_descendant(pid, os.getpid())]
+            if not descendants:
                 return
-            for pid in ours:
+            for pid in descendants:
                 _move(leaf_fd, pid)
     finally:
         os.close(leaf_fd)
@@ -181,7 +183,7 @@ def _members(directory_fd: int) -> list[int]:
     return list(map(int, read_at(directory_fd, "cgroup.procs").split()))
 
 
-def _is_below(pid: int, ancestor: int) -> bool:
+def _is_descendant(pid: int, ancestor: int) -> bool:
     while pid > 1:
         try:
             pid = proc.stat(pid).ppid
@@ -192,22 +194,22 @@ def _is_below(pid: int, ancestor: int) -> bool:
     return False
 
 
-def withdraw(tree: Tree) -> None:
+def disable_controllers(tree: CgroupTree) -> None:
     """Disable unused controllers and move the master back to its original cgroup.
 
     Nothing changes while a smart daemon is running, because it must keep its limits.
     """
-    if not _words(tree.base_fd, SUBTREE) or b"populated 1" in read_at(
+    if not _read_words(tree.base_fd, SUBTREE) or b"populated 1" in read_at(
         tree.smart_fd, "cgroup.events"
     ):
         return
-    enabled = _words(tree.base_fd, SUBTREE)
+    enabled = _read_words(tree.base_fd, SUBTREE)
     for fd in (tree.dumb_fd, tree.smart_fd, tree.base_fd):
-        _take(fd, enabled)
-    if not _is_inside(tree):
+        _remove_controllers(fd, enabled)
+    if not _is_in_master_leaf(tree):
         return
     if _list_children(tree.parent_fd) == [tree.name]:
-        _take(tree.parent_fd, enabled)
+        _remove_controllers(tree.parent_fd, enabled)
     try:
         _write(tree.parent_fd, "cgroup.procs", "0")
     except OSError as error:
@@ -215,12 +217,12 @@ def withdraw(tree: Tree) -> None:
             raise KernelError("write", error.errno or 0, "0 to cgroup.procs") from error
 
 
-def _is_inside(tree: Tree) -> bool:
+def _is_in_master_leaf(tree: CgroupTree) -> bool:
     return own_directory() == f"{tree.path}/{MASTER}"
 
 
-def _take(directory_fd: int, enabled: set[str]) -> None:
-    for controller in enabled & _words(directory_fd, SUBTREE):
+def _remove_controllers(directory_fd: int, enabled: set[str]) -> None:
+    for controller in enabled & _read_words(directory_fd, SUBTREE):
         try:
             _write(directory_fd, SUBTREE, f"-{controller}")
         except OSError as error:
@@ -241,16 +243,16 @@ def explain_missing(path: str, controller: str) -> str:
     """Explain why the cgroup at `path` lacks a controller and how to enable it."""
     mount = find_mount()
     root = mount[0].rstrip("/") if mount is not None else ""
-    above = path
-    while above.startswith(f"{root}/"):
-        above = above.rpartition("/")[0]
-        if controller in _read(f"{above}/cgroup.controllers").split():
-            return _explain_not_passed(above, controller)
+    parent = path
+    while parent.startswith(f"{root}/"):
+        parent = parent.rpartition("/")[0]
+        if controller in _read(f"{parent}/cgroup.controllers").split():
+            return _explain_not_enabled(parent, controller)
     return explain_absent(controller)
 
 
-def _explain_not_passed(above: str, controller: str) -> str:
-    file = f"{above}/{SUBTREE}"
+def _explain_not_enabled(parent: str, controller: str) -> str:
+    file = f"{parent}/{SUBTREE}"
     if _is_systemd():
         return f"{controller} is not enabled in {file}; {_DELEGATE}"
     return f"{controller} is not enabled in {file}; run echo +{controller} > {file}"
@@ -264,18 +266,18 @@ def explain_absent(controller: str) -> str:
     point = mount[0].rstrip("/")
     if controller in _read(f"{point}/cgroup.controllers").split():
         return ""
-    old = "blkio" if controller == "io" else controller
+    v1_name = "blkio" if controller == "io" else controller
     for line in _read("/proc/cgroups").splitlines():
-        name, hierarchy, _, on = (*line.split(), "", "", "", "")[:4]
-        if name != old:
+        name, hierarchy, _, enabled = (*line.split(), "", "", "", "")[:4]
+        if name != v1_name:
             continue
         if hierarchy != "0":
             return (
                 f"the {controller} controller is bound to cgroup v1 and unavailable in "
                 f"{point}; boot with systemd.unified_cgroup_hierarchy=1 or "
-                f"cgroup_no_v1={old}"
+                f"cgroup_no_v1={v1_name}"
             )
-        if on == "0":
+        if enabled == "0":
             return f"the {controller} controller is disabled; boot with cgroup_enable={controller}"
     return f"this kernel or container provides no {controller} controller in {point}"
 
@@ -283,13 +285,16 @@ def explain_absent(controller: str) -> str:
 def _explain_busy(directory_fd: int, path: str) -> str:
     """Describe the processes that prevent a cgroup from enabling controllers."""
     others = [pid for pid in _members(directory_fd) if pid != os.getpid()]
-    names = [f"{pid} ({_read(f'/proc/{pid}/comm').strip()})" for pid in others[:SHOWN]]
-    more = f" and {len(others) - SHOWN} more" if len(others) > SHOWN else ""
-    who = f"{', '.join(names)}{more}" if others else "other processes"
-    return f"{path} also contains {who}; start lowsuper in a dedicated cgroup {_way_out()}"
+    names = [f"{pid} ({_read(f'/proc/{pid}/comm').strip()})" for pid in others[:MAX_LISTED]]
+    more = f" and {len(others) - MAX_LISTED} more" if len(others) > MAX_LISTED else ""
+    processes = f"{', '.join(names)}{more}" if others else "other processes"
+    return (
+        f"{path} also contains {processes}; start lowsuper in a dedicated "
+        f"cgroup {_dedicated_cgroup_hint()}"
+    )
 
 
-def _way_out() -> str:
+def _dedicated_cgroup_hint() -> str:
     return f"with {_SCOPE}" if _is_systemd() else "or set cgroup = PATH"
 
 
@@ -308,7 +313,7 @@ def _is_within_delegated(path: str) -> bool:
 # The master's own cgroup: `cgroup` and `cgroup-opt`.
 
 
-class Place:
+class MasterCgroup:
     """The cgroup that the `cgroup` option puts the master in. Call `leave` before exit."""
 
     def __init__(self, spec: MasterSpec, instance: str, origin: str | None = None) -> None:
@@ -327,7 +332,7 @@ class Place:
         if origin is not None:
             self.origin = origin
             return
-        if reason := explain_place(self.path):
+        if reason := explain_invalid_path(self.path):
             raise KernelError("cgroup", EOPNOTSUPP, self.path, reason)
         self.origin = own_directory()  # `leave` returns to this cgroup
         try:
@@ -347,7 +352,7 @@ class Place:
             self.leave()
             raise
 
-    def renew(self, spec: MasterSpec) -> None:
+    def reconfigure(self, spec: MasterSpec) -> None:
         """Apply the cgroup settings of a reloaded configuration.
 
         Raises:
@@ -365,23 +370,23 @@ class Place:
         if not settings:
             return
         directory_fd = os.open(self.path, DIRECTORY)
-        above = self.path.rpartition("/")[0]
-        above_fd = os.open(above, DIRECTORY)
+        parent = self.path.rpartition("/")[0]
+        parent_fd = os.open(parent, DIRECTORY)
         try:
-            missing = find_controllers(settings) - _words(directory_fd, "cgroup.controllers")
-            for controller in sorted(missing - _words(above_fd, "cgroup.controllers")):
-                what = f"+{controller} to {above}/{SUBTREE}"
-                raise KernelError("write", ENOENT, what, explain_missing(above, controller))
+            missing = find_controllers(settings) - _read_words(directory_fd, "cgroup.controllers")
+            for controller in sorted(missing - _read_words(parent_fd, "cgroup.controllers")):
+                subject = f"+{controller} to {parent}/{SUBTREE}"
+                raise KernelError("write", ENOENT, subject, explain_missing(parent, controller))
             try:
-                _add(above_fd, above, missing)
+                _add_controllers(parent_fd, parent, missing)
             except KernelError as error:
                 if error.errno != EBUSY:
                     raise
-                advice = _explain_busy(above_fd, above)
+                advice = _explain_busy(parent_fd, parent)
                 raise KernelError(error.call, EBUSY, error.subject, advice) from error
             write_settings(directory_fd, self.path, settings)
         finally:
-            os.close(above_fd)
+            os.close(parent_fd)
             os.close(directory_fd)
 
     def _enter(self) -> None:
@@ -432,32 +437,32 @@ class Place:
 def _mark(path: str) -> None:
     """Mark a cgroup as created by lowsuper, so that the last master to leave removes it."""
     try:
-        os.setxattr(path, MARK, b"1")
+        os.setxattr(path, CREATED_XATTR, b"1")
     except OSError:
         return  # unsupported before Linux 5.7; the cgroup will not be removed
 
 
 def _is_marked(path: str) -> bool:
     try:
-        return os.getxattr(path, MARK) == b"1"
+        return os.getxattr(path, CREATED_XATTR) == b"1"
     except OSError:
         return False
 
 
-def explain_place(path: str) -> str:
+def explain_invalid_path(path: str) -> str:
     """Explain why `path` cannot be a v2 cgroup; return "" if it can."""
     parent = proc.mount_containing(os.path.dirname(path))
     kind, options = ("", "") if parent is None else (parent.fstype, parent.super_options)
     mount = find_mount()
-    where = f" (cgroup v2 is mounted on {mount[0]})" if mount is not None else ""
+    mount_hint = f" (cgroup v2 is mounted on {mount[0]})" if mount is not None else ""
     if kind == "cgroup":
         names = options.partition("rw,")[2] or options
         return (
             f"the path is in the cgroup v1 hierarchy {names}, but only v2 is "
-            f"supported{where}; boot with systemd.unified_cgroup_hierarchy=1 or "
+            f"supported{mount_hint}; boot with systemd.unified_cgroup_hierarchy=1 or "
             "cgroup_no_v1=all"
         )
-    return "" if kind == "cgroup2" else f"the path is not in a cgroup hierarchy{where}"
+    return "" if kind == "cgroup2" else f"the path is not in a cgroup hierarchy{mount_hint}"
 
 
 # Files.
@@ -479,11 +484,11 @@ def _write_path(path: str, text: str) -> None:
         os.close(fd)
 
 
-def _words(directory_fd: int, file: str) -> set[str]:
+def _read_words(directory_fd: int, file: str) -> set[str]:
     return set(read_at(directory_fd, file).decode().split())
 
 
-def _has(directory_fd: int, file: str) -> bool:
+def _has_file(directory_fd: int, file: str) -> bool:
     try:
         os.stat(file, dir_fd=directory_fd)
     except FileNotFoundError:

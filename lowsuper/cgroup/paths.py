@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.core.errors import UnsupportedError
-from lowsuper.core.record import Record
+from lowsuper.core.base.errors import UnsupportedError
+from lowsuper.core.base.record import Record
 from lowsuper.linux import proc
 
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
@@ -20,7 +20,7 @@ def find_mount() -> tuple[str, str] | None:
     return None if mount is None else (mount.mount_point, mount.root)
 
 
-def find_own(proc_cgroup: str) -> str | None:
+def parse_proc_cgroup(proc_cgroup: str) -> str | None:
     """Return the v2 path from the text of /proc/self/cgroup, or None; see cgroups(7)."""
     for line in proc_cgroup.splitlines():
         if line.startswith("0::"):
@@ -35,11 +35,11 @@ def own_directory() -> str:
         UnsupportedError: No cgroup v2 mount contains this process's cgroup.
     """
     mount = find_mount()
-    own = find_own(proc.read_file("/proc/self/cgroup"))
+    own = parse_proc_cgroup(proc.read_file("/proc/self/cgroup"))
     if mount is None or own is None:
         raise UnsupportedError("no cgroup v2 hierarchy is mounted")
     # A path starting with /.. is outside our cgroup namespace, for example after nsenter.
-    directory = None if own.startswith("/..") else _below_mount(mount, own)
+    directory = None if own.startswith("/..") else _path_in_mount(mount, own)
     if directory is None:
         raise UnsupportedError(f"cgroup {own} is not visible in the cgroup v2 mount {mount[0]}")
     if not os.path.exists(f"{directory}/cgroup.procs"):
@@ -47,7 +47,7 @@ def own_directory() -> str:
     return directory
 
 
-def home_directory(instance: str) -> str:
+def instance_parent(instance: str) -> str:
     """Return the parent for an instance's cgroup subtree, normally the current cgroup.
 
     If the master has moved into its `master` leaf, the parent is two levels up. With systemd's
@@ -60,8 +60,8 @@ def home_directory(instance: str) -> str:
     leaf = f"/{PREFIX}{instance[:MAX_NAME]}/{MASTER}"
     if own.endswith(leaf):
         return own.removesuffix(leaf) or "/"
-    above = own.rpartition("/")[0]
-    return above if is_delegated(above) and not is_delegated(own) else own
+    parent = own.rpartition("/")[0]
+    return parent if is_delegated(parent) and not is_delegated(own) else own
 
 
 def is_delegated(path: str) -> bool:
@@ -75,7 +75,7 @@ def is_delegated(path: str) -> bool:
     return False
 
 
-class Place(Record):
+class LeafPath(Record):
     """The parsed components of a daemon's cgroup path."""
 
     instance: str  # name of the instance's directory without "lowsuper-"
@@ -86,18 +86,18 @@ class Place(Record):
 
 def parse_leaf(name: str, daemon: str) -> tuple[int, int] | None:
     """Return the sort key of a leaf cgroup's name, or None if it is another daemon's."""
-    found, _, run = name.rpartition(".")
-    number, dash, again = run.partition("-")
-    if found != daemon or not _is_number(number) or (dash and not _is_number(again)):
+    prefix, _, run = name.rpartition(".")
+    number, dash, suffix = run.partition("-")
+    if prefix != daemon or not _is_number(number) or (dash and not _is_number(suffix)):
         return None
-    return int(number), int(again or 0)
+    return int(number), int(suffix or 0)
 
 
 def _is_number(text: str) -> bool:
     return text.isascii() and text.isdigit()
 
 
-def find_leaf(path: str) -> tuple[str, Place] | None:
+def find_leaf(path: str) -> tuple[str, LeafPath] | None:
     """Return the innermost daemon cgroup in `path` and its parsed components, or None."""
     parts = path.split("/")
     for index in range(len(parts) - 3, -1, -1):
@@ -109,12 +109,12 @@ def find_leaf(path: str) -> tuple[str, Place] | None:
             and daemon
             and parse_leaf(leaf, daemon)
         ):
-            place = Place(instance.removeprefix(PREFIX), kind, daemon, run)
-            return "/".join(parts[: index + 3]), place
+            leaf_path = LeafPath(instance.removeprefix(PREFIX), kind, daemon, run)
+            return "/".join(parts[: index + 3]), leaf_path
     return None
 
 
-def describe_path(path: str) -> Place | None:
+def parse_path(path: str) -> LeafPath | None:
     """Parse a path at or below a daemon's cgroup; return None for any other path.
 
     If lowsuper instances are nested, the innermost leaf is used. Any user with a delegated subtree
@@ -124,21 +124,21 @@ def describe_path(path: str) -> Place | None:
     return None if found is None else found[1]
 
 
-def find_place(path: str) -> Place | None:
+def find_owner(path: str) -> LeafPath | None:
     """Identify the daemon that owns a cgroup directory, or return None.
 
     The innermost leaf that passes `is_trusted` is used, so a daemon cannot change its identity by
     creating cgroups in a subtree that was delegated to it.
     """
     while (found := find_leaf(path)) is not None:
-        leaf, place = found
-        if is_ours(leaf):
-            return place
+        leaf, leaf_path = found
+        if is_trusted(leaf):
+            return leaf_path
         path = leaf.rpartition("/")[0]
     return None
 
 
-def is_ours(path: str) -> bool:
+def is_trusted(path: str) -> bool:
     """Return whether only root or our user can control the leaf that contains `path`."""
     found = find_leaf(path)
     if found is None:
@@ -174,10 +174,10 @@ def directory_of(path: str) -> str:
     mount = find_mount()
     if mount is None or not path.startswith("/") or path.startswith("/.."):
         return ""
-    return _below_mount(mount, path) or ""
+    return _path_in_mount(mount, path) or ""
 
 
-def _below_mount(mount: tuple[str, str], path: str) -> str | None:
+def _path_in_mount(mount: tuple[str, str], path: str) -> str | None:
     point, root = mount
     if root not in ("/", path) and not path.startswith(root + "/"):
         return None

@@ -17,17 +17,17 @@ import time
 from errno import EEXIST
 from fcntl import LOCK_EX, LOCK_NB, flock
 
-from lowsuper.cgroup.leaf import MAX_DEPTH, Leaf, read_at, remove_cgroup, write_at
+from lowsuper.cgroup.leaf import MAX_DEPTH, LeafCgroup, read_at, remove_cgroup, write_at
 from lowsuper.cgroup.paths import (
     DIRECTORY,
     MASTER,
     MAX_NAME,
     PREFIX,
-    home_directory,
+    instance_parent,
     own_directory,
     parse_leaf,
 )
-from lowsuper.core.errors import KernelError, LowsuperError, UnsupportedError
+from lowsuper.core.base.errors import KernelError, LowsuperError, UnsupportedError
 from lowsuper.linux import safepath
 from lowsuper.linux.native import move_high
 from lowsuper.linux.pidfd import is_running
@@ -38,12 +38,12 @@ if TYPE_CHECKING:
     from typing import Final
 
 
-PATIENCE = 8.0  # seconds; a guard waits up to 5 s for killed processes to exit
-LOCK_PAUSE = 0.02
-SWEEP = 0.1  # seconds for which cleanup by another process may hold the lock
+LOCK_TIMEOUT = 8.0  # seconds; a guard waits up to 5 s for killed processes to exit
+LOCK_POLL_INTERVAL = 0.02
+SWEEP_LOCK_TIMEOUT = 0.1  # seconds for which cleanup by another process may hold the lock
 
 
-class LockedError(LowsuperError):
+class InstanceLockedError(LowsuperError):
     """Another master holds the lock of an instance."""
 
     def __init__(self, pid: int) -> None:
@@ -52,7 +52,7 @@ class LockedError(LowsuperError):
         self.pid = pid
 
 
-class Tree:
+class CgroupTree:
     """The locked cgroup subtree of one instance. See `open_tree`; `close` unlocks it."""
 
     def __init__(self, path: str, parent_fd: int, base_fd: int) -> None:
@@ -72,28 +72,28 @@ class Tree:
         """Return the name of the instance's directory."""
         return self.path.rpartition("/")[2]
 
-    def make(self, name: str, *, smart: bool = False) -> Leaf:
+    def create_leaf(self, name: str, *, smart: bool = False) -> LeafCgroup:
         """Create a leaf cgroup; with `smart`, its processes outlive the master.
 
         Raises:
             KernelError: mkdir failed, for example because of a limit on descendants.
         """
-        leaf = wanted = name[:MAX_NAME]
+        leaf = base_name = name[:MAX_NAME]
         kind, parent_fd = ("smart", self.smart_fd) if smart else ("dumb", self.dumb_fd)
         for number in range(1, 100):
             path = f"{self.path}/{kind}/{leaf}"
             try:
                 os.mkdir(leaf, 0o755, dir_fd=parent_fd)
             except FileExistsError:
-                leaf = f"{wanted}-{number}"  # the old leaf holds unkillable processes
+                leaf = f"{base_name}-{number}"  # the old leaf holds unkillable processes
             except OSError as error:
                 raise KernelError("mkdir", error.errno or 0, path) from error
             else:
                 directory_fd = _open_new(leaf, parent_fd)
-                return Leaf(path, directory_fd, parent_fd, controllers=self.controllers)
-        raise KernelError("mkdir", EEXIST, f"{self.path}/{kind}/{wanted}")
+                return LeafCgroup(path, directory_fd, parent_fd, controllers=self.controllers)
+        raise KernelError("mkdir", EEXIST, f"{self.path}/{kind}/{base_name}")
 
-    def open(self, kind: str, daemon: str | None = None) -> Iterator[Leaf]:
+    def open_leaves(self, kind: str, daemon: str | None = None) -> Iterator[LeafCgroup]:
         """Yield the leaf cgroups of one kind, "dumb" or "smart"; the caller closes each.
 
         If `daemon` is given, yield only that daemon's leaves, oldest run first.
@@ -108,12 +108,12 @@ class Tree:
                 directory_fd = os.open(name, DIRECTORY | os.O_NOFOLLOW, dir_fd=parent_fd)
             except (FileNotFoundError, NotADirectoryError):
                 continue  # the listing includes cgroup interface files
-            yield Leaf(f"{self.path}/{kind}/{name}", move_high(directory_fd), parent_fd)
+            yield LeafCgroup(f"{self.path}/{kind}/{name}", move_high(directory_fd), parent_fd)
 
-    def find_smart(self, daemon: str) -> list[Leaf]:
+    def find_smart(self, daemon: str) -> list[LeafCgroup]:
         """Return a smart daemon's populated cgroups, oldest first; the caller closes them."""
         found = []
-        for leaf in self.open("smart", daemon):
+        for leaf in self.open_leaves("smart", daemon):
             if leaf.is_populated():
                 found.append(leaf)
             else:
@@ -125,18 +125,18 @@ class Tree:
 
         Waits for the processes to exit, then removes their cgroups and the empty ones in smart/.
         """
-        found = 0
-        for leaf in self.open("dumb"):
+        killed = 0
+        for leaf in self.open_leaves("dumb"):
             try:
                 if leaf.is_populated():
-                    found += 1
+                    killed += 1
                     leaf.kill()
                     _wait_until_empty(leaf)
             finally:
                 leaf.release()
-        for leaf in self.open("smart"):
+        for leaf in self.open_leaves("smart"):
             leaf.release()
-        return found
+        return killed
 
     def delegate(self, uid: int, gid: int) -> None:
         """Delegate the subtree to a user before the master switches to that user.
@@ -161,7 +161,7 @@ class Tree:
             os.close(fd)
 
 
-def open_tree(instance: str, patience: float = PATIENCE) -> Tree:
+def open_tree(instance: str, timeout: float = LOCK_TIMEOUT) -> CgroupTree:
     """Create or reuse an instance's cgroup subtree, and lock it.
 
     After a master is killed, its guard holds the lock until cleanup is complete.
@@ -174,7 +174,7 @@ def open_tree(instance: str, patience: float = PATIENCE) -> Tree:
         UnsupportedError: The host or sandbox does not allow the use of cgroup v2.
         LockedError: Another master holds the lock.
     """
-    parent = home_directory(instance)
+    parent = instance_parent(instance)
     path = f"{parent.rstrip('/')}/{PREFIX}{instance[:MAX_NAME]}"
     try:
         parent_fd = os.open(parent, DIRECTORY)
@@ -182,33 +182,33 @@ def open_tree(instance: str, patience: float = PATIENCE) -> Tree:
         raise UnsupportedError(f"cgroup v2: cannot open {parent}: {error.strerror}") from error
     base_fd = -1
     try:
-        base_fd = _lock_directory(path.rpartition("/")[2], parent_fd, patience)
-        tree = Tree(path, parent_fd, base_fd)
+        base_fd = _lock_directory(path.rpartition("/")[2], parent_fd, timeout)
+        tree = CgroupTree(path, parent_fd, base_fd)
     except OSError as error:
         if base_fd >= 0:
             os.close(base_fd)
         os.close(parent_fd)
         raise UnsupportedError(f"cgroup v2: cannot create {path}: {error.strerror}") from error
-    except LockedError:
+    except InstanceLockedError:
         os.close(parent_fd)
         raise
     try:
         os.stat("cgroup.kill", dir_fd=tree.dumb_fd)
     except OSError as error:
         tree.close(remove=True)
-        why = f"cgroup v2: cgroup.kill is unavailable (requires Linux 5.14): {error.strerror}"
-        raise UnsupportedError(why) from error
+        reason = f"cgroup v2: cgroup.kill is unavailable (requires Linux 5.14): {error.strerror}"
+        raise UnsupportedError(reason) from error
     return tree
 
 
-def _lock_directory(name: str, parent_fd: int, patience: float) -> int:
+def _lock_directory(name: str, parent_fd: int, timeout: float) -> int:
     """Create and lock a directory; return its descriptor, which the caller closes.
 
     Raises:
         LockedError: A running master holds the lock, or the timeout expired.
     """
     now = time.monotonic()
-    deadline, most = now + patience, now + min(patience, SWEEP)
+    deadline, sweep_deadline = now + timeout, now + min(timeout, SWEEP_LOCK_TIMEOUT)
     while True:
         _make_directory(name, parent_fd)
         try:
@@ -225,17 +225,17 @@ def _lock_directory(name: str, parent_fd: int, patience: float) -> int:
 
             holder = find_lock_holder(fd)
             now = time.monotonic()
-            if now >= deadline or (now >= most and is_running(holder)):
+            if now >= deadline or (now >= sweep_deadline and is_running(holder)):
                 os.close(fd)
-                raise LockedError(holder) from error
-            time.sleep(LOCK_PAUSE)  # there is no notification when a lock is released
+                raise InstanceLockedError(holder) from error
+            time.sleep(LOCK_POLL_INTERVAL)  # there is no notification when a lock is released
         except OSError:
             os.close(fd)
             raise
         os.close(fd)
 
 
-def sweep_unlocked(ended: str) -> None:
+def sweep_unlocked(transient_prefix: str) -> None:
     """Remove the cgroups that exited masters left in the current cgroup.
 
     Processes are normally left for the instance's next master. They are killed only if the instance
@@ -243,10 +243,10 @@ def sweep_unlocked(ended: str) -> None:
     """
     parent = own_directory()
     for entry in os.listdir(parent):
-        if entry.startswith(f"{PREFIX}{ended}"):
+        if entry.startswith(f"{PREFIX}{transient_prefix}"):
             try:
-                tree = open_tree(entry.removeprefix(PREFIX), patience=0)
-            except (LockedError, UnsupportedError):
+                tree = open_tree(entry.removeprefix(PREFIX), timeout=0)
+            except (InstanceLockedError, UnsupportedError):
                 continue  # still running, or owned by another user
             tree.sweep()
             tree.close(remove=True)
@@ -295,7 +295,7 @@ def remove_instance(name: str, base_fd: int, parent_fd: int) -> None:
     remove_cgroup(name, parent_fd)
 
 
-def _wait_until_empty(leaf: Leaf, seconds: float = 5.0) -> None:
+def _wait_until_empty(leaf: LeafCgroup, seconds: float = 5.0) -> None:
     """Wait for killed processes to exit, giving up on any that are stuck in the kernel."""
     import select
     from time import monotonic
@@ -303,5 +303,5 @@ def _wait_until_empty(leaf: Leaf, seconds: float = 5.0) -> None:
     poll = select.poll()
     poll.register(leaf.events_fd(), select.POLLPRI)
     deadline = monotonic() + seconds
-    while leaf.is_populated() and (left := deadline - monotonic()) > 0:
-        poll.poll(left * 1000)
+    while leaf.is_populated() and (remaining := deadline - monotonic()) > 0:
+        poll.poll(remaining * 1000)

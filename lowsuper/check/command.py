@@ -5,21 +5,26 @@ from __future__ import annotations
 from lowsuper.check.jail import find_jail_problems, find_network_problems, split_jailed
 from lowsuper.check.problems import find_problems
 from lowsuper.check.timing import timing_warnings
-from lowsuper.config.arguments import COMMAND_LINE
-from lowsuper.config.idle import DAEMON_ADVICE, NO_DAEMON
-from lowsuper.config.wording import format_json, format_problem
-from lowsuper.core.errors import EXIT_CONFIG, EXIT_OWN_FAILURE, ConfigError, UnsupportedError
+from lowsuper.config.advice.diagnostics import format_json, format_problem
+from lowsuper.config.advice.ignored import DAEMON_ADVICE, NO_DAEMON
+from lowsuper.config.read.arguments import COMMAND_LINE
+from lowsuper.core.base.errors import (
+    EXIT_CONFIG,
+    EXIT_INTERNAL_ERROR,
+    ConfigError,
+    UnsupportedError,
+)
 from lowsuper.core.options import HELP, OptionSpec, split_known
-from lowsuper.core.values import Origin, Problem
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import stdio
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from lowsuper.check.facts import Facts as RealFacts
-    from lowsuper.check.problems import Facts
-    from lowsuper.core.model import MasterSpec
+    from lowsuper.check.facts import HostFacts as RealFacts
+    from lowsuper.check.problems import SystemFacts
+    from lowsuper.core.spec.model import MasterSpec
 
 
 USAGE = """Usage: lowsuper check [--json] [--exec] [--strict] FILE... [--OPTION VALUE]...
@@ -37,25 +42,27 @@ Exit status: 0 if there are no errors, otherwise 78.
 
 def main(argv: Sequence[str]) -> int:
     """Run `lowsuper check` with the arguments after the subcommand; return the exit code."""
-    options, rest = split_known(argv, (HELP, OptionSpec("json"), OptionSpec("exec")))
-    if not rest or "help" in options:
+    options, config_args = split_known(argv, (HELP, OptionSpec("json"), OptionSpec("exec")))
+    if not config_args or "help" in options:
         stdio.write(USAGE, 1 if options else 2)
-        return 0 if "help" in options else EXIT_OWN_FAILURE
-    spec, problems = read_and_check(rest, runs_commands="exec" in options)
+        return 0 if "help" in options else EXIT_INTERNAL_ERROR
+    spec, problems = read_and_check(config_args, runs_commands="exec" in options)
     if "json" in options:
         text = format_json(problems, spec) + "\n"
     else:
         text = "".join(format_problem(problem) + "\n" for problem in problems)
-        text += _summarize(rest, spec, problems)
+        text += _summarize(config_args, spec, problems)
     stdio.write(text.encode("utf-8", "replace").decode())
     return EXIT_CONFIG if any(problem.is_error for problem in problems) else 0
 
 
-def _summarize(words: Sequence[str], spec: MasterSpec | None, problems: Sequence[Problem]) -> str:
+def _summarize(
+    args: Sequence[str], spec: MasterSpec | None, problems: Sequence[ConfigProblem]
+) -> str:
     errors = sum(problem.is_error for problem in problems)
     counts = f"{_count(errors, 'error')}, {_count(len(problems) - errors, 'warning')}"
     if spec is None:
-        return f"{COMMAND_LINE if words[0].startswith('-') else words[0]}: {counts}\n"
+        return f"{COMMAND_LINE if args[0].startswith('-') else args[0]}: {counts}\n"
     return f"{spec.name}: {_count(len(spec.daemons), 'daemon')}, {counts}\n"
 
 
@@ -64,106 +71,108 @@ def _count(number: int, noun: str) -> str:
 
 
 def read_and_check(
-    words: Sequence[str], *, runs_commands: bool
-) -> tuple[MasterSpec | None, Sequence[Problem]]:
+    args: Sequence[str], *, runs_commands: bool
+) -> tuple[MasterSpec | None, Sequence[ConfigProblem]]:
     """Load and validate a configuration; return the possibly partial spec and all problems."""
     import os
 
     from lowsuper.check import facts as machine
-    from lowsuper.config.files import load_config
+    from lowsuper.config.read.files import load_config
     from lowsuper.process.plan import build_environment
 
     try:
-        spec: MasterSpec | None = load_config(words, os.environ, runs_commands=runs_commands)
+        spec: MasterSpec | None = load_config(args, os.environ, runs_commands=runs_commands)
         problems = list(spec.notices if spec else ())
     except ConfigError as error:
         spec, problems = error.spec, list(error.problems)
     if spec is not None:
-        facts = machine.Facts(build_environment(os.environ, spec.env).variables)
-        known = {(problem.origin, problem.reason) for problem in problems}
-        refused = {problem.origin for problem in problems if problem.is_error}
-        found = find_problems(spec, facts) if spec.jail is None else _find_both(spec, facts)
+        facts = machine.HostFacts(build_environment(os.environ, spec.env).variables)
+        reported = {(problem.origin, problem.reason) for problem in problems}
+        invalid_origins = {problem.origin for problem in problems if problem.is_error}
+        found = find_problems(spec, facts) if spec.jail is None else _check_with_jail(spec, facts)
         if spec.caps or any(daemon.caps for daemon in spec.daemons):
-            found += _find_unknown(spec)
+            found += _check_capabilities(spec)
         found += timing_warnings(spec)
         if spec.legions:
-            found += _find_unsupported(spec)
+            found += _check_legion_support(spec)
         if os.geteuid():
-            found += _find_denied(spec, facts)
-        if spec.machine is not None and not machine.is_own_machine():
-            found = [_doubt(each) for each in found]
+            found += _check_privileges(spec, facts)
+        if spec.machine is not None and not machine.is_booted_by_lowsuper():
+            found = [_downgrade_to_warning(each) for each in found]
         problems += [
             each
             for each in found
-            if each.origin not in refused and (each.origin, each.reason) not in known
+            if each.origin not in invalid_origins and (each.origin, each.reason) not in reported
         ]
         if not spec.daemons and spec.machine is None:
-            problems = _refuse_idleness(spec, problems)
+            problems = _add_no_daemon_error(spec, problems)
     return spec, sort_problems(problems)
 
 
-def _find_denied(spec: MasterSpec, facts: RealFacts) -> list[Problem]:
+def _check_privileges(spec: MasterSpec, facts: RealFacts) -> list[ConfigProblem]:
     """Return warnings about settings that need privileges the current user lacks."""
     import os
 
-    from lowsuper.check.facts import read_powers
-    from lowsuper.check.powers import find_denied
+    from lowsuper.check.facts import read_privileges
+    from lowsuper.check.privileges import privilege_warnings
 
-    def judge(path: str) -> str:
+    def check_writable(path: str) -> str:
         path = os.path.abspath(path)
-        return facts.judge_writing(path if os.path.exists(path) else os.path.dirname(path), None)
+        return facts.check_writable(path if os.path.exists(path) else os.path.dirname(path), None)
 
-    return list(find_denied(spec, read_powers(), judge))
+    return list(privilege_warnings(spec, read_privileges(), check_writable))
 
 
-def _refuse_idleness(spec: MasterSpec, problems: Sequence[Problem]) -> list[Problem]:
+def _add_no_daemon_error(
+    spec: MasterSpec, problems: Sequence[ConfigProblem]
+) -> list[ConfigProblem]:
     """Return the problems with a final error added for a configuration without daemons."""
-    said = [each for each in problems if each.reason.startswith(NO_DAEMON)]
-    others = [each for each in problems if each not in said]
-    if said:
-        return [*others, said[0].replace(is_error=True)]
+    existing = [each for each in problems if each.reason.startswith(NO_DAEMON)]
+    others = [each for each in problems if each not in existing]
+    if existing:
+        return [*others, existing[0].replace(is_error=True)]
     if any(problem.is_error or problem.advice == "use --exec" for problem in problems):
         return others  # the part that could not be read may define daemons
-    origin = Origin(spec.files[0] if spec.files else "command line", 0, "", "")
-    return [*others, Problem(origin, NO_DAEMON, advice=DAEMON_ADVICE)]
+    origin = ConfigOrigin(spec.files[0] if spec.files else "command line", 0, "", "")
+    return [*others, ConfigProblem(origin, NO_DAEMON, advice=DAEMON_ADVICE)]
 
 
-def _find_unknown(spec: MasterSpec) -> list[Problem]:
+def _check_capabilities(spec: MasterSpec) -> list[ConfigProblem]:
     """Return errors for configured capabilities that are unavailable on this host."""
-    from lowsuper.linux.capabilities import find_unknown
-    from lowsuper.process.user import describe_unknown
+    from lowsuper.linux.capabilities import find_unavailable
+    from lowsuper.process.user import missing_caps_problem
 
-    missing = find_unknown(spec.caps or ())
-    found = [describe_unknown(spec, missing)] if missing else []
+    missing = find_unavailable(spec.caps or ())
+    found = [missing_caps_problem(spec, missing)] if missing else []
     for daemon in spec.daemons:
-        if daemon.caps and daemon.caps != spec.caps and (missing := find_unknown(daemon.caps)):
+        if daemon.caps and daemon.caps != spec.caps and (missing := find_unavailable(daemon.caps)):
             origin = daemon.origin.replace(key="caps", value="")
             reason = f"capabilities unavailable in this kernel or container: {', '.join(missing)}"
-            found.append(Problem(origin, reason, daemon.name, "remove them from caps"))
+            found.append(ConfigProblem(origin, reason, daemon.name, "remove them from caps"))
     return found
 
 
-def _find_unsupported(spec: MasterSpec) -> list[Problem]:
+def _check_legion_support(spec: MasterSpec) -> list[ConfigProblem]:
     """Return problems for legions whose libraries or ciphers are missing or outdated."""
     from lowsuper.check.libraries import etcd3gw_warnings
-    from lowsuper.legion.cipher import make_seal, spare_legacy
-    from lowsuper.legion.etcd import need_client
+    from lowsuper.legion.etcd.driver import require_etcd_client
+    from lowsuper.legion.udp.cipher import create_cipher, disable_unused_legacy_provider
 
-    spare_legacy(each.cipher for each in spec.legions)
+    disable_unused_legacy_provider(each.cipher for each in spec.legions)
     found = []
     for legion in spec.legions:
         try:
             if legion.etcd is None:
-                make_seal(legion)
+                create_cipher(legion)
             else:
                 found += etcd3gw_warnings(legion.origin)
-                need_client(legion)
+                require_etcd_client(legion)
         except UnsupportedError as error:
-            found.append(Problem(legion.origin, str(error)))
+            found.append(ConfigProblem(legion.origin, str(error)))
     return found
 
 
-def _doubt(problem: Problem) -> Problem:
+def _downgrade_to_warning(problem: ConfigProblem) -> ConfigProblem:
     """Downgrade an error to a warning, for a configuration that targets another system."""
     if not problem.is_error:
         return problem
@@ -172,7 +181,7 @@ def _doubt(problem: Problem) -> Problem:
     )
 
 
-def _find_both(spec: MasterSpec, outside: Facts) -> list[Problem]:
+def _check_with_jail(spec: MasterSpec, host_facts: SystemFacts) -> list[ConfigProblem]:
     """Check a configuration with a jail, both on the host and inside the jail's root."""
     import os
 
@@ -187,15 +196,15 @@ def _find_both(spec: MasterSpec, outside: Facts) -> list[Problem]:
 
         found += find_network_problems(spec, os.path.exists, has_link, _can_import)
     if spec.jail.users is not None:
-        from lowsuper.check.facts import read_powers
+        from lowsuper.check.facts import read_privileges
         from lowsuper.check.users import find_user_problems
 
-        found += find_user_problems(spec, read_powers())
+        found += find_user_problems(spec, read_privileges())
     outer, inner = split_jailed(spec)
-    found += find_problems(outer, outside)
-    if not spec.jail.is_elsewhere:
-        found += find_problems(inner, outside)
-    elif spec.jail.root is not None and outside.is_directory(spec.jail.root):
+    found += find_problems(outer, host_facts)
+    if not spec.jail.has_separate_root:
+        found += find_problems(inner, host_facts)
+    elif spec.jail.root is not None and host_facts.is_directory(spec.jail.root):
         environ = build_environment(os.environ, spec.env).variables
         found += find_problems(inner, JailFacts(environ, spec.jail))
     return found
@@ -207,7 +216,7 @@ def _can_import(name: str) -> bool:
     return find_spec(name) is not None
 
 
-def sort_problems(problems: Sequence[Problem]) -> list[Problem]:
+def sort_problems(problems: Sequence[ConfigProblem]) -> list[ConfigProblem]:
     """Sort problems by file and line, with warnings before errors."""
     files = {file: n for n, file in enumerate(dict.fromkeys(each.origin.file for each in problems))}
     return sorted(

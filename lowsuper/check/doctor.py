@@ -6,18 +6,18 @@ configuration requires and formats the report.
 
 from __future__ import annotations
 
-from lowsuper.core.errors import EXIT_CONFIG
-from lowsuper.core.jail import ANY_CALL, CHROOT
+from lowsuper.core.base.errors import EXIT_CONFIG
 from lowsuper.core.options import HELP, OptionSpec, split_known
+from lowsuper.core.spec.jail import CHROOT, SECCOMP_OFF
 from lowsuper.linux import stdio
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Sequence
 
-    from lowsuper.check.trials import Row
-    from lowsuper.core.jail import Jail
-    from lowsuper.core.model import DaemonSpec, MasterSpec
+    from lowsuper.check.probes import ReportRow
+    from lowsuper.core.spec.jail import JailSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 USAGE = """\
 Usage: lowsuper doctor [--json] [FILE [--OPTION VALUE]...]
@@ -33,28 +33,30 @@ With FILE, only the features that it requires affect the exit status.
 """
 
 OK = "ok"
-NARROW = 20  # text is not wrapped to fewer columns than this
-EXIT_UNWELL = 1
-_COLOURS = {"ok": "32", "degraded": "33", "missing": "31"}
-_ALWAYS = (
+MIN_WRAP_WIDTH = 20  # text is not wrapped to fewer columns than this
+EXIT_DEGRADED = 1
+_COLORS = {"ok": "32", "degraded": "33", "missing": "31"}
+_BASE_FEATURES = (
     "pidfd_open",
     "close_range",
     "signalfd, timerfd",
     "helper program",
     "/proc",
 )
-_JAIL = (*("private mounts", "open_tree, move_mount", "fsopen", "pivot_root", "proc of a jail"),)
-_MOUNTS = ("namespace mount", "private mounts", "open_tree, move_mount")
+_JAIL_FEATURES = (
+    *("private mounts", "open_tree, move_mount", "fsopen", "pivot_root", "proc of a jail"),
+)
+_MOUNT_FEATURES = ("namespace mount", "private mounts", "open_tree, move_mount")
 
 
 # Features that a configuration requires.
 
 
-def find_needs(spec: MasterSpec) -> frozenset[str]:
+def required_features(spec: MasterSpec) -> frozenset[str]:
     """Return the names of the features that a configuration requires."""
-    needs = {*_ALWAYS}
+    needs = {*_BASE_FEATURES}
     if spec.jail is not None:
-        needs |= _find_needs_of_jail(spec.jail)
+        needs |= _jail_features(spec.jail)
     if spec.kill_domain == "cgroup" or spec.cgroup is not None:
         needs.add("cgroup v2")
     if spec.cgroup_settings:
@@ -62,49 +64,49 @@ def find_needs(spec: MasterSpec) -> frozenset[str]:
     if spec.touch_reload or any(daemon.touch or daemon.pidfile for daemon in spec.daemons):
         needs.add("inotify")
     for daemon in spec.daemons:
-        needs |= _find_needs_of(daemon)
+        needs |= _daemon_features(daemon)
     return frozenset(needs)
 
 
-def _find_needs_of_jail(jail: Jail) -> set[str]:
-    needs = {"openat2", *_name_capabilities("sys_admin", "sys_chroot")}
-    if _has_filter(jail.usual_seccomp):
+def _jail_features(jail: JailSpec) -> set[str]:
+    needs = {"openat2", *_capability_features("sys_admin", "sys_chroot")}
+    if _has_filter(jail.default_seccomp):
         needs.add("seccomp filters")
     needs |= {f"namespace {kind}" for kind in jail.namespaces}
     if jail.net:
         needs.add("namespace net")
     if jail.links:
-        needs |= {"module pyroute2", *_name_capabilities("net_admin")}
+        needs |= {"module pyroute2", *_capability_features("net_admin")}
     if jail.users is not None:
-        needs |= {"namespace user", "idmapped mounts", *_name_capabilities("mknod")}
+        needs |= {"namespace user", "idmapped mounts", *_capability_features("mknod")}
     if jail.overlay:
         needs.add("overlay")
     if "mount" in jail.namespaces:
         needs.add("private mounts")
     if jail.root is not None and jail.way != CHROOT:
-        needs |= {*_JAIL}
-    if any(keep.read_only for keep in jail.keeps):
+        needs |= {*_JAIL_FEATURES}
+    if any(bind_mount.read_only for bind_mount in jail.keeps):
         needs.add("mount_setattr")
     return needs
 
 
-def _find_needs_of(daemon: DaemonSpec) -> set[str]:
+def _daemon_features(daemon: DaemonSpec) -> set[str]:
     needs = {f"namespace {kind}" for kind in daemon.namespaces}
     if daemon.ns_pid:
         needs.add("namespace pid")
     if daemon.root is not None or daemon.mounts:
-        needs |= {*_MOUNTS}
-    if any(keep.read_only for keep in daemon.mounts):
+        needs |= {*_MOUNT_FEATURES}
+    if any(bind_mount.read_only for bind_mount in daemon.mounts):
         needs.add("mount_setattr")
     if daemon.pidfile is not None:
         needs |= {"state directory", "systemd unit"}
-    has_place = daemon.root is not None or daemon.mounts or daemon.netns is not None
-    if has_place or daemon.namespaces or daemon.ns_pid:
-        needs |= _name_capabilities("sys_admin")
+    is_isolated = daemon.root is not None or daemon.mounts or daemon.netns is not None
+    if is_isolated or daemon.namespaces or daemon.ns_pid:
+        needs |= _capability_features("sys_admin")
     if daemon.user is not None or daemon.group is not None:
-        needs |= _name_capabilities("setuid", "setgid", "kill")
+        needs |= _capability_features("setuid", "setgid", "kill")
     if daemon.caps is not None:
-        needs |= _name_capabilities("setpcap")
+        needs |= _capability_features("setpcap")
     if _has_filter(daemon.seccomp):
         needs.add("seccomp filters")
     if daemon.cgroup:
@@ -113,10 +115,10 @@ def _find_needs_of(daemon: DaemonSpec) -> set[str]:
 
 
 def _has_filter(seccomp: tuple[str, ...] | None) -> bool:
-    return seccomp is not None and seccomp[0] != ANY_CALL
+    return seccomp is not None and seccomp[0] != SECCOMP_OFF
 
 
-def _name_capabilities(*names: str) -> set[str]:
+def _capability_features(*names: str) -> set[str]:
     return {"capabilities", *(f"capability {name}" for name in names)}
 
 
@@ -124,7 +126,7 @@ def _name_capabilities(*names: str) -> set[str]:
 
 
 def format_table(
-    rows: Sequence[Row], needs: Collection[str], *, colour: bool, columns: int = 0
+    rows: Sequence[ReportRow], needs: Collection[str], *, color: bool, columns: int = 0
 ) -> str:
     """Format the results as a table.
 
@@ -138,16 +140,16 @@ def format_table(
     advice = ""
     for row in rows:
         state = f"{row.state:8}"
-        if colour:
-            state = f"\033[{_COLOURS[row.state]}m{state}\033[0m"
+        if color:
+            state = f"\033[{_COLORS[row.state]}m{state}\033[0m"
         mark = "*" if row.name in needs else " "
         seen, *rest = _wrap(row.seen, columns - len(indent))
         lines.append(f"{mark} {state}  {row.name:{width}}  {seen}")
         if row.state != OK:
             rest += _wrap(row.effect, columns - len(indent))
-            way_out = "as above" if row.advice == advice else row.advice
+            fix = "as above" if row.advice == advice else row.advice
             if row.advice:
-                rest += _wrap(f"fix: {way_out}", columns - len(indent))
+                rest += _wrap(f"fix: {fix}", columns - len(indent))
             advice = row.advice
         lines += [f"{indent}{text}" for text in rest]
     if needs:
@@ -158,12 +160,12 @@ def format_table(
 def _wrap(text: str, columns: int) -> list[str]:
     from textwrap import wrap
 
-    if columns < NARROW or not text:
+    if columns < MIN_WRAP_WIDTH or not text:
         return [text]
     return wrap(text, columns, break_on_hyphens=False)
 
 
-def format_json(rows: Iterable[Row], needs: Collection[str] | None) -> str:
+def format_json(rows: Iterable[ReportRow], needs: Collection[str] | None) -> str:
     """Format the results as JSON. `needs` is None if no configuration was given."""
     import json
 
@@ -176,7 +178,7 @@ def format_json(rows: Iterable[Row], needs: Collection[str] | None) -> str:
     return json.dumps({"schema": 1, "rows": entries}, ensure_ascii=False)
 
 
-def is_well(rows: Iterable[Row], needs: Collection[str] | None) -> bool:
+def all_ok(rows: Iterable[ReportRow], needs: Collection[str] | None) -> bool:
     """Return whether all required features work. If `needs` is None, all are required."""
     return all(row.state == OK for row in rows if needs is None or row.name in needs)
 
@@ -184,12 +186,12 @@ def is_well(rows: Iterable[Row], needs: Collection[str] | None) -> bool:
 # Entry point.
 
 
-def main(words: Sequence[str]) -> int:
+def main(args: Sequence[str]) -> int:
     """Run `lowsuper doctor` with the arguments after the subcommand; return the exit code."""
     import os
     import sys
 
-    options, rest = split_known(words, (HELP, OptionSpec("json")))
+    options, rest = split_known(args, (HELP, OptionSpec("json")))
     if "help" in options:
         stdio.write(USAGE)
         return 0
@@ -198,39 +200,40 @@ def main(words: Sequence[str]) -> int:
         spec = _check(rest)
         if spec is None:
             return EXIT_CONFIG
-        needs = find_needs(spec)
+        needs = required_features(spec)
         if spec.jail is not None and os.path.isdir(spec.jail.root or ""):
             root = spec.jail.root or root
-    rows = _collect(root)
+    rows = _run_probes(root)
     if "json" in options:
         text = format_json(rows, needs) + "\n"
     else:
         is_terminal = sys.stdout.isatty()
-        colour = is_terminal and not os.environ.get("NO_COLOR")
+        color = is_terminal and not os.environ.get("NO_COLOR")
         columns = os.get_terminal_size(1).columns if is_terminal else 0
-        text = format_table(rows, needs or (), colour=colour, columns=columns)
+        text = format_table(rows, needs or (), color=color, columns=columns)
     stdio.write(text.encode("utf-8", "replace").decode())
-    return 0 if is_well(rows, needs) else EXIT_UNWELL
+    return 0 if all_ok(rows, needs) else EXIT_DEGRADED
 
 
-def _check(words: Sequence[str]) -> MasterSpec | None:
+def _check(args: Sequence[str]) -> MasterSpec | None:
     """Load a configuration and print its problems; return None if it has errors."""
     import sys
 
     from lowsuper.check.command import read_and_check
-    from lowsuper.config.wording import format_problem
+    from lowsuper.config.advice.diagnostics import format_problem
 
-    spec, problems = read_and_check(words, runs_commands=False)
+    spec, problems = read_and_check(args, runs_commands=False)
     for problem in problems:
         sys.stderr.write(f"{format_problem(problem)}\n")
     return None if any(problem.is_error for problem in problems) else spec
 
 
-def _collect(root: str) -> list[Row]:
-    from lowsuper.check import machine, spaces, trials
+def _run_probes(root: str) -> list[ReportRow]:
+    from lowsuper.check import host, probes
+    from lowsuper.check import namespaces as spaces
 
-    calls = [*trials.probe_calls(), trials.probe_inotify(), *trials.probe_spawn()]
+    calls = [*probes.probe_syscalls(), probes.probe_inotify(), *probes.probe_spawn()]
     namespaces = [*spaces.probe_namespaces()]
-    mounts = [*spaces.probe_mounts(namespaces), spaces.probe_mapping(root)]
-    domains = [*trials.probe_domains(namespaces)]
-    return [*machine.list_rows(), *calls, *domains, *namespaces, *mounts]
+    mounts = [*spaces.probe_mounts(namespaces), spaces.probe_idmapped_mounts(root)]
+    domains = [*probes.probe_domains(namespaces)]
+    return [*host.check_host(), *calls, *domains, *namespaces, *mounts]

@@ -7,24 +7,24 @@ import stat
 from errno import EACCES
 
 from lowsuper.check.reasons import BAD_EXECUTABLE_FORMAT, READ_ONLY
-from lowsuper.core.errors import KernelError
-from lowsuper.core.values import Origin
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.values import ConfigOrigin
 from lowsuper.linux import proc
-from lowsuper.process.plan import DEFAULT_PATH, Identity
+from lowsuper.process.plan import DEFAULT_PATH, UserIdentity
 from lowsuper.process.user import read_own_identity, resolve_identity
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from lowsuper.check.powers import Powers
+    from lowsuper.check.privileges import Privileges
     from lowsuper.check.problems import EnvFile
 
 _HEAD_BYTES = 256
 _ELF = b"\x7fELF"
 
 
-def is_own_machine() -> bool:
+def is_booted_by_lowsuper() -> bool:
     """Return whether PID 1 is lowsuper-init, so that the [machine] section applies here."""
     try:
         with open("/proc/1/comm", "rb") as file:
@@ -33,7 +33,7 @@ def is_own_machine() -> bool:
         return False
 
 
-class Facts:
+class HostFacts:
     """Implements the SystemFacts queries against the running host."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:
@@ -45,10 +45,10 @@ class Facts:
         self,
         user: str | None,
         group: str | None,
-        origin: Origin,
+        origin: ConfigOrigin,
         daemon: str = "",
         add_groups: Sequence[str] = (),
-    ) -> Identity | None:
+    ) -> UserIdentity | None:
         """Resolve user and group names to IDs, or raise PlanError."""
         return resolve_identity(user, group, origin, daemon, add_groups)
 
@@ -56,7 +56,7 @@ class Facts:
         """Return whether the path is a directory."""
         return os.path.isdir(path)
 
-    def judge_timezone(self, name: str) -> str:
+    def check_timezone(self, name: str) -> str:
         """Return an error message if the time zone is unknown, else ""."""
         from lowsuper.timers.zones import find_zone  # rarely needed
 
@@ -66,7 +66,7 @@ class Facts:
             return str(error)
         return ""
 
-    def is_there(self, path: str) -> bool:
+    def exists(self, path: str) -> bool:
         """Return whether the path exists."""
         return os.path.exists(path)
 
@@ -82,15 +82,15 @@ class Facts:
             full = os.path.join(directory, program)
             return full if os.path.exists(full) else ""
         found = ""
-        for place in (path or self._path).split(":"):
-            full = os.path.join(directory, place, program)
+        for prefix in (path or self._path).split(":"):
+            full = os.path.join(directory, prefix, program)
             if os.path.isfile(full):
                 if os.stat(full).st_mode & 0o111:
                     return full
                 found = found or full
         return found
 
-    def read_envfile(self, path: str, identity: Identity | None) -> EnvFile:
+    def read_envfile(self, path: str, identity: UserIdentity | None) -> EnvFile:
         """Parse an `envfile` for a daemon's user; return its variables and its problems."""
         from lowsuper.process import envfile
 
@@ -105,7 +105,7 @@ class Facts:
         reason = f"trailing comment is treated as part of the value on line {lines}"
         return changes, [(reason, "quote the value", False)] if lines else []
 
-    def judge_credential(self, path: str, identity: Identity | None) -> str:
+    def check_credential(self, path: str, identity: UserIdentity | None) -> str:
         """Return an error message if the file cannot be used as a credential, else ""."""
         from lowsuper.process import credentials
 
@@ -115,17 +115,17 @@ class Facts:
             return str(error)
         return ""
 
-    def name_further_groups(self, number: str) -> str:
+    def supplementary_groups(self, number: str) -> str:
         """Return the supplementary group IDs of a numeric user as a comma-separated list."""
         from lowsuper.linux import passwd
 
-        user = passwd.find_user_by_number(int(number)) if number.isdigit() else None
+        user = passwd.find_user_by_uid(int(number)) if number.isdigit() else None
         if user is None:
             return ""
         groups = set(passwd.list_groups_of(user.pw_name, user.pw_gid)) - {user.pw_gid}
         return ", ".join(map(str, sorted(groups)))
 
-    def judge_program(self, path: str, identity: Identity | None, *, by_shell: bool) -> str:
+    def check_program(self, path: str, identity: UserIdentity | None, *, by_shell: bool) -> str:
         """Return an error message if the program cannot be executed, else "".
 
         Args:
@@ -138,13 +138,13 @@ class Facts:
             return "is a directory"
         if not stat.S_ISREG(status.st_mode):
             return "not a regular file"
-        who = identity or self.master
-        if not may_execute(status, who):
-            return _name_denial(path, who)
-        closed = _find_closed_directory(path, who)
-        if closed:
-            return f"user {who.name or who.uid} cannot access directory {closed}"
-        return self._judge_head(path, by_shell=by_shell)
+        account = identity or self.master
+        if not may_execute(status, account):
+            return _describe_exec_denial(path, account)
+        unsearchable = _find_unsearchable_parent(path, account)
+        if unsearchable:
+            return f"user {account.name or account.uid} cannot access directory {unsearchable}"
+        return self._check_format(path, by_shell=by_shell)
 
     def is_program(self, path: str) -> bool:
         """Return whether the path is an executable ELF file or #! script.
@@ -161,7 +161,7 @@ class Facts:
             return False  # missing or unreadable
         return head.startswith((_ELF, b"#!"))
 
-    def judge_pidfile(self, path: str) -> str:
+    def check_pidfile(self, path: str) -> str:
         """Return why an existing pidfile would be rejected, or "" if it is valid or absent.
 
         The rules match those of `pidfile.file`.
@@ -176,67 +176,67 @@ class Facts:
             return "the pidfile is not a regular file"
         return "the pidfile has multiple hard links" if status.st_nlink > 1 else ""
 
-    def judge_writing(self, path: str, identity: Identity | None) -> str:
+    def check_writable(self, path: str, identity: UserIdentity | None) -> str:
         """Return an error message if a user cannot write to a file or directory, else "".
 
         Only the mode bits are checked, not ACLs. An `identity` of None means the master's user.
         """
-        who = identity or self.master
+        account = identity or self.master
         try:
             status = os.stat(path)
-            closed = _find_closed_directory(path, who)
+            unsearchable = _find_unsearchable_parent(path, account)
         except OSError as error:
             return os.strerror(error.errno or 0)
         if _is_read_only(path):
             return f"{path} {READ_ONLY}"
-        if closed:
-            return f"user {who.name or who.uid} cannot access directory {closed}"
-        wanted = 3 if stat.S_ISDIR(status.st_mode) else 2
-        if who.uid == 0 or _find_bits(status, who) & wanted == wanted:
+        if unsearchable:
+            return f"user {account.name or account.uid} cannot access directory {unsearchable}"
+        required_bits = 3 if stat.S_ISDIR(status.st_mode) else 2
+        if account.uid == 0 or _permission_bits(status, account) & required_bits == required_bits:
             return ""
-        return f"user {who.name or who.uid} cannot write to {path}"
+        return f"user {account.name or account.uid} cannot write to {path}"
 
-    def judge_cgroup(self, path: str) -> str:
+    def check_cgroup(self, path: str) -> str:
         """Return an error message if the path cannot be used as a cgroup, else ""."""
         from lowsuper.cgroup import limits
 
-        return limits.explain_place(path)
+        return limits.explain_invalid_path(path)
 
-    def judge_controller(self, controller: str) -> str:
+    def check_controller(self, controller: str) -> str:
         """Return an error message if the cgroup controller is unavailable, else ""."""
         from lowsuper.cgroup import limits
 
         return limits.explain_absent(controller)
 
-    def name_writers(self, directory: str, identity: Identity | None) -> str:
+    def describe_untrusted_writers(self, directory: str, identity: UserIdentity | None) -> str:
         """Describe an untrusted user or group that can replace files in a directory.
 
         Return a phrase such as "uid 7 can write to", or "". Root, the master's user and `identity`
         are trusted. A sticky directory that one of them owns is safe, because other users cannot
         replace its files.
         """
-        who = identity or self.master
+        account = identity or self.master
         try:
             status = os.stat(directory)
         except OSError:
             return ""
-        if status.st_uid not in (0, self.master.uid, who.uid):
+        if status.st_uid not in (0, self.master.uid, account.uid):
             return f"uid {status.st_uid} can write to"
         if status.st_mode & stat.S_ISVTX:
             return ""
         if status.st_mode & stat.S_IWOTH:
             return "any user can write to"
-        if status.st_mode & stat.S_IWGRP and status.st_gid not in (0, who.gid):
+        if status.st_mode & stat.S_IWGRP and status.st_gid not in (0, account.gid):
             return f"gid {status.st_gid} can write to"
         return ""
 
-    def find_state_directory(self, path: str | None, identity: Identity | None) -> str:
+    def find_state_directory(self, path: str | None, identity: UserIdentity | None) -> str:
         """Return the configured state directory, or the default for the master's user."""
         from lowsuper.linux.statedir import default_directory  # slow to import
 
         return path or default_directory((identity or self.master).uid)
 
-    def judge_state_directory(self, path: str, identity: Identity | None) -> str:
+    def check_state_directory(self, path: str, identity: UserIdentity | None) -> str:
         """Return an error message if the path cannot be the state directory, else "".
 
         A missing directory is acceptable if the master can create it; see `pidfile.records`.
@@ -247,33 +247,35 @@ class Facts:
         """
         from lowsuper.linux import safepath
 
-        above, who = os.path.dirname(path.rstrip("/")), identity or self.master
-        while not os.path.lexists(above):
-            above, path = os.path.dirname(above), above
+        parent, account = os.path.dirname(path.rstrip("/")), identity or self.master
+        while not os.path.lexists(parent):
+            parent, path = os.path.dirname(parent), parent
         try:
-            os.close(safepath.open_trusted(above, sticky=True))
+            os.close(safepath.open_trusted(parent, sticky=True))
             if not os.path.lexists(path):
-                denial = self.judge_writing(above, None)
+                denial = self.check_writable(parent, None)
                 return denial and f"cannot create the directory: {denial}"
             status = os.lstat(path)
             if not stat.S_ISDIR(status.st_mode):
                 return "not a directory"
-            if status.st_uid != who.uid and (status.st_uid != self.master.uid or os.listdir(path)):
+            if status.st_uid != account.uid and (
+                status.st_uid != self.master.uid or os.listdir(path)
+            ):
                 return f"directory is owned by uid {status.st_uid}"
-            oddity = f"directory {READ_ONLY}" if _is_read_only(path) else ""
-        except safepath.UntrustedError as error:
+            problem = f"directory {READ_ONLY}" if _is_read_only(path) else ""
+        except safepath.UntrustedPathError as error:
             # Trust can only be checked for the current user. The master checks it again after
             # switching users.
-            return f"unsafe path: {error}" if who.uid == self.master.uid else ""
+            return f"unsafe path: {error}" if account.uid == self.master.uid else ""
         except OSError as error:
             return os.strerror(error.errno or 0)
         return (
             "directory is writable by other users"
             if status.st_mode & safepath.OTHERS_WRITE
-            else oddity
+            else problem
         )
 
-    def _judge_head(self, path: str, *, by_shell: bool) -> str:
+    def _check_format(self, path: str, *, by_shell: bool) -> str:
         """Return an error message if the file's executable format is invalid, else ""."""
         try:
             with open(path, "rb") as file:
@@ -284,9 +286,9 @@ class Facts:
             return ""
         if not head.startswith(b"#!"):
             return BAD_EXECUTABLE_FORMAT
-        return self._judge_interpreter(os.fsdecode(head[2:].split(b"\n")[0]))
+        return self._check_interpreter(os.fsdecode(head[2:].split(b"\n")[0]))
 
-    def _judge_interpreter(self, line: str) -> str:
+    def _check_interpreter(self, line: str) -> str:
         """Return an error message if the interpreter in a #! line is unusable, else ""."""
         words = line.split()
         if line.endswith("\r"):
@@ -301,58 +303,58 @@ class Facts:
         return ""
 
 
-def may_execute(status: os.stat_result, who: Identity) -> bool:
+def may_execute(status: os.stat_result, account: UserIdentity) -> bool:
     """Return whether the mode bits give a user execute or search permission."""
-    if who.uid == 0:
+    if account.uid == 0:
         return bool(status.st_mode & 0o111) or stat.S_ISDIR(status.st_mode)
-    return bool(_find_bits(status, who) & 1)
+    return bool(_permission_bits(status, account) & 1)
 
 
 def _is_read_only(path: str) -> bool:
     return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
 
 
-def _find_bits(status: os.stat_result, who: Identity) -> int:
+def _permission_bits(status: os.stat_result, account: UserIdentity) -> int:
     """Return the rwx bits (0 to 7) that apply to a non-root user."""
-    if who.uid == status.st_uid:
+    if account.uid == status.st_uid:
         return status.st_mode >> 6 & 7
-    if status.st_gid in (who.gid, *who.groups):
+    if status.st_gid in (account.gid, *account.groups):
         return status.st_mode >> 3 & 7
     return status.st_mode & 7
 
 
-def _name_denial(path: str, who: Identity) -> str:
+def _describe_exec_denial(path: str, account: UserIdentity) -> str:
     if not os.stat(path).st_mode & 0o111:
         return "not executable"
-    return f"not executable by user {who.name or who.uid}"
+    return f"not executable by user {account.name or account.uid}"
 
 
-def _find_closed_directory(path: str, who: Identity) -> str:
+def _find_unsearchable_parent(path: str, account: UserIdentity) -> str:
     """Return the first ancestor directory that the user cannot search, or ""."""
-    place = "/"
+    prefix = "/"
     for part in os.path.abspath(path).split("/")[1:-1]:
-        place = os.path.join(place, part)
-        if not may_execute(os.stat(place), who):
-            return place
+        prefix = os.path.join(prefix, part)
+        if not may_execute(os.stat(prefix), account):
+            return prefix
     return ""
 
 
-def read_powers() -> Powers:
+def read_privileges() -> Privileges:
     """Return the capabilities and resource limits of the current process."""
     import resource
 
-    from lowsuper.check.powers import Powers
-    from lowsuper.core.units import CAPABILITIES
+    from lowsuper.check.privileges import Privileges
+    from lowsuper.core.base.units import CAPABILITIES
 
-    have = int(proc.status()["CapEff"], 16)
+    effective_caps = int(proc.status()["CapEff"], 16)
     names = {name for name in dir(resource) if name.startswith("RLIMIT_")}
     hard = {each[7:].lower(): resource.getrlimit(getattr(resource, each))[1] for each in names}
     lowest = min(
         os.getpriority(os.PRIO_PROCESS, 0), 20 - hard["nice"] if hard["nice"] >= 0 else -20
     )
-    return Powers(
+    return Privileges(
         os.geteuid(),
-        frozenset(name for number, name in enumerate(CAPABILITIES) if have >> number & 1),
+        frozenset(name for number, name in enumerate(CAPABILITIES) if effective_caps >> number & 1),
         lowest,
         _read_number("/proc/self/oom_score_adj", 0),
         hard,

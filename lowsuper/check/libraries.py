@@ -5,16 +5,16 @@ from __future__ import annotations
 import re
 from importlib import metadata
 
-from lowsuper.core.values import Problem
+from lowsuper.core.spec.values import ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.values import Origin
+    from lowsuper.core.spec.values import ConfigOrigin
 
 MIN_ETCD3GW = "2.6"  # as in pyproject.toml
 
 
-def etcd3gw_warnings(origin: Origin) -> list[Problem]:
+def etcd3gw_warnings(origin: ConfigOrigin) -> list[ConfigProblem]:
     """Return a warning for the option at `origin` if the installed etcd3gw is too old."""
     try:
         installed = metadata.version("etcd3gw")
@@ -23,7 +23,7 @@ def etcd3gw_warnings(origin: Origin) -> list[Problem]:
     if _numbers(installed) >= _numbers(MIN_ETCD3GW):
         return []
     reason = f"etcd3gw {installed} is too old: version {MIN_ETCD3GW} or later is required"
-    return [Problem(origin, reason, advice="pip install 'lowsuper[legion]'", is_error=False)]
+    return [ConfigProblem(origin, reason, advice="pip install 'lowsuper[legion]'", is_error=False)]
 
 
 def _numbers(version: str) -> list[int]:

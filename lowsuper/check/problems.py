@@ -6,89 +6,89 @@ This module performs no I/O; all queries go through `SystemFacts`.
 from __future__ import annotations
 
 from lowsuper.check.reasons import BAD_EXECUTABLE_FORMAT, READ_ONLY
-from lowsuper.core.command import find_program
-from lowsuper.core.errors import PlanError
-from lowsuper.core.hook import Exec
-from lowsuper.core.values import Origin, Problem
+from lowsuper.core.base.errors import SpawnPlanError
+from lowsuper.core.spec.command import find_program
+from lowsuper.core.spec.hook import Exec
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.process.plan import DEFAULT_PATH
-from lowsuper.process.user import list_unreachable
+from lowsuper.process.user import check_switchable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from typing import Protocol
 
-    from lowsuper.core.hook import Hook
-    from lowsuper.core.model import DaemonSpec, MasterSpec
-    from lowsuper.core.values import Command, EnvChange
-    from lowsuper.process.plan import Identity
+    from lowsuper.core.spec.hook import Hook
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import Command, EnvChange
+    from lowsuper.process.plan import UserIdentity
 
     EnvFile = tuple[Sequence[EnvChange], Sequence[tuple[str, str, bool]]]
     """A parsed envfile: its environment changes, and (reason, advice, is_error) per problem."""
 
-    class Facts(Protocol):
+    class SystemFacts(Protocol):
         """Queries about the host or a jail. An `identity` of None means the master's user."""
 
         def resolve_identity(
             self,
             user: str | None,
             group: str | None,
-            origin: Origin,
+            origin: ConfigOrigin,
             daemon: str = "",
             add_groups: Sequence[str] = (),
-        ) -> Identity | None:
+        ) -> UserIdentity | None:
             """Resolve user and group names to IDs, or raise PlanError."""
 
         def is_directory(self, path: str) -> bool:
             """Return whether the path is a directory."""
 
-        def is_there(self, path: str) -> bool:
+        def exists(self, path: str) -> bool:
             """Return whether the path exists."""
 
         def find_program(self, program: str, directory: str, path: str = "") -> str:
             """Return the path of a program, or "" if not found. `path` overrides PATH."""
 
-        def judge_credential(self, path: str, identity: Identity | None) -> str:
+        def check_credential(self, path: str, identity: UserIdentity | None) -> str:
             """Return an error message if the file cannot be used as a credential, else ""."""
 
-        def read_envfile(self, path: str, identity: Identity | None) -> EnvFile:
+        def read_envfile(self, path: str, identity: UserIdentity | None) -> EnvFile:
             """Parse an `envfile`; return its variables and its problems."""
 
-        def name_further_groups(self, number: str) -> str:
+        def supplementary_groups(self, number: str) -> str:
             """Return the supplementary group IDs of a numeric user, separated by commas."""
 
-        def judge_program(self, path: str, identity: Identity | None, *, by_shell: bool) -> str:
+        def check_program(self, path: str, identity: UserIdentity | None, *, by_shell: bool) -> str:
             """Return an error message if the program cannot be executed, else ""."""
 
         def is_program(self, path: str) -> bool:
             """Return whether the path is an executable ELF file or #! script."""
 
-        def judge_pidfile(self, path: str) -> str:
+        def check_pidfile(self, path: str) -> str:
             """Return why an existing pidfile would be rejected, else ""."""
 
-        def judge_writing(self, path: str, identity: Identity | None) -> str:
+        def check_writable(self, path: str, identity: UserIdentity | None) -> str:
             """Return an error message if the user cannot write to the path, else ""."""
 
-        def find_state_directory(self, path: str | None, identity: Identity | None) -> str:
+        def find_state_directory(self, path: str | None, identity: UserIdentity | None) -> str:
             """Return the directory in which the master stores records of smart daemons."""
 
-        def judge_state_directory(self, path: str, identity: Identity | None) -> str:
+        def check_state_directory(self, path: str, identity: UserIdentity | None) -> str:
             """Return an error message if the path cannot be the state directory, else ""."""
 
-        def judge_timezone(self, name: str) -> str:
+        def check_timezone(self, name: str) -> str:
             """Return an error message if the time zone is unknown, else ""."""
 
-        def judge_cgroup(self, path: str) -> str:
+        def check_cgroup(self, path: str) -> str:
             """Return an error message if the path cannot be used as a cgroup, else ""."""
 
-        def judge_controller(self, controller: str) -> str:
+        def check_controller(self, controller: str) -> str:
             """Return an error message if the cgroup controller is unavailable, else ""."""
 
-        def name_writers(self, directory: str, identity: Identity | None) -> str:
+        def describe_untrusted_writers(self, directory: str, identity: UserIdentity | None) -> str:
             """Describe an untrusted user that can replace files in a directory, or return ""."""
 
 
-_LATER = "the file will be detected once it is created"
+_WATCH_ADVICE = "the file will be detected once it is created"
 _LOG_HOOKS = ("logfile-chmod", "logfile-chown")
 ETCD_FILES = ("legion-etcd-ca", "legion-etcd-cert", "legion-etcd-key")
 _DIRECTORY_FIELDS = (
@@ -102,21 +102,21 @@ _DIRECTORY_FIELDS = (
 )
 
 
-class _Checker:
+class _ConfigChecker:
     """Collects the problems of one configuration."""
 
-    def __init__(self, spec: MasterSpec, facts: Facts) -> None:
+    def __init__(self, spec: MasterSpec, facts: SystemFacts) -> None:
         self._spec = spec
         self._facts = facts
-        self._problems: list[Problem] = []
+        self._problems: list[ConfigProblem] = []
         # A missing path is only a warning if a hook might create it.
-        self._is_final = all(hook.origin.key in _LOG_HOOKS for hook in spec.hooks)
+        self._missing_is_error = all(hook.origin.key in _LOG_HOOKS for hook in spec.hooks)
         self._file = spec.files[0] if spec.files else "command line"
 
-    def check(self) -> list[Problem]:
+    def check(self) -> list[ConfigProblem]:
         """Run all checks and return the problems found."""
         spec = self._spec
-        self._check_places()
+        self._check_master_paths()
         user = self._resolve(spec.user, spec.group, self._origin("uid"), add_groups=spec.add_groups)
         for hook in spec.hooks:
             drops = hook.phase.startswith("as-user") and not spec.master_as_root
@@ -129,45 +129,53 @@ class _Checker:
             self._check_state_directory(None if spec.master_as_root else user)
         return self._problems
 
-    def _origin(self, key: str, value: str = "") -> Origin:
+    def _origin(self, key: str, value: str = "") -> ConfigOrigin:
         """Return the file and line at which a master option was set."""
         for origin in reversed(self._spec.origins):
             if origin.key == key and value in ("", origin.value):
                 return origin
-        return Origin(self._file, 0, key, value)
+        return ConfigOrigin(self._file, 0, key, value)
 
-    def _say(
-        self, origin: Origin, reason: str, daemon: str = "", advice: str = "", *, is_error: bool
+    def _report(
+        self,
+        origin: ConfigOrigin,
+        reason: str,
+        daemon: str = "",
+        advice: str = "",
+        *,
+        is_error: bool,
     ) -> None:
-        self._problems.append(Problem(origin, reason, daemon, advice, is_error=is_error))
+        self._problems.append(ConfigProblem(origin, reason, daemon, advice, is_error=is_error))
 
     def _resolve(
         self,
         user: str | None,
         group: str | None,
-        origin: Origin,
+        origin: ConfigOrigin,
         daemon: str = "",
         add_groups: Sequence[str] = (),
-    ) -> Identity | None:
+    ) -> UserIdentity | None:
         try:
             return self._facts.resolve_identity(user, group, origin, daemon, add_groups)
-        except PlanError as error:
+        except SpawnPlanError as error:
             for problem in error.problems:
-                place = problem.origin
+                location = problem.origin
                 if not daemon:
-                    place = self._origin(place.key, place.value)
-                self._problems.append(problem.replace(origin=place))
+                    location = self._origin(location.key, location.value)
+                self._problems.append(problem.replace(origin=location))
             return None
 
-    def _check_places(self) -> None:
+    def _check_master_paths(self) -> None:
         """Check the directories and the cgroup that the master's options refer to."""
         chdir = self._spec.chdir
         if chdir is not None and not self._facts.is_directory(chdir):
-            self._say_missing(self._origin("chdir", chdir), "not a directory")
+            self._report_missing(self._origin("chdir", chdir), "not a directory")
         for field, key in _DIRECTORY_FIELDS:
             self._check_parent(key, getattr(self._spec, field))
-        if self._spec.cgroup is not None and (why := self._facts.judge_cgroup(self._spec.cgroup)):
-            self._say(self._origin("cgroup"), why, is_error=True)
+        if self._spec.cgroup is not None and (
+            reason := self._facts.check_cgroup(self._spec.cgroup)
+        ):
+            self._report(self._origin("cgroup"), reason, is_error=True)
         for path in self._spec.master_fifo:
             self._check_parent("master-fifo", path)
         for path in self._spec.touch_reload:
@@ -188,36 +196,41 @@ class _Checker:
             return
         origin, reason = self._origin(key, path), f"directory {parent} does not exist"
         if is_watched:
-            self._say(origin, reason, advice=_LATER, is_error=False)
+            self._report(origin, reason, advice=_WATCH_ADVICE, is_error=False)
         else:
-            self._say_missing(origin, reason)
+            self._report_missing(origin, reason)
 
-    def _say_missing(self, origin: Origin, reason: str, daemon: str = "", advice: str = "") -> None:
-        if not self._is_final:
+    def _report_missing(
+        self, origin: ConfigOrigin, reason: str, daemon: str = "", advice: str = ""
+    ) -> None:
+        if not self._missing_is_error:
             advice = "; ".join(
                 text for text in (advice, "ignore this if a hook creates it") if text
             )
-        self._say(origin, reason, daemon, advice, is_error=self._is_final)
+        self._report(origin, reason, daemon, advice, is_error=self._missing_is_error)
 
-    def _check_state_directory(self, master: Identity | None) -> None:
+    def _check_state_directory(self, master: UserIdentity | None) -> None:
         path = self._facts.find_state_directory(self._spec.state_dir, master)
-        reason = self._facts.judge_state_directory(path, master)
+        reason = self._facts.check_state_directory(path, master)
         if reason:
             advice = "use a directory that only root and the master's user can modify"
             if reason.endswith(READ_ONLY):
                 advice = "set state-dir and runtime-dir to writable directories"
-            self._say(
-                self._origin("state-dir", path), reason, advice=advice, is_error=self._is_final
+            self._report(
+                self._origin("state-dir", path),
+                reason,
+                advice=advice,
+                is_error=self._missing_is_error,
             )
 
-    def _check_hook(self, hook: Hook, identity: Identity | None) -> None:
+    def _check_hook(self, hook: Hook, identity: UserIdentity | None) -> None:
         directory = self._spec.chdir or ""
         self._check_parent(hook.origin.key, hook.path or None, is_watched=True)
-        if not isinstance(hook.deed, Exec):
+        if not isinstance(hook.action, Exec):
             return
-        problem = self._judge(hook.deed.command, directory, identity)
+        problem = self._check_command(hook.action.command, directory, identity)
         if problem is not None:
-            self._say(hook.origin, problem[0], advice=problem[1], is_error=True)
+            self._report(hook.origin, problem[0], advice=problem[1], is_error=True)
 
     def _check_legions(self) -> None:
         """Check the legion user, the legion hook commands and the TLS files for etcd."""
@@ -226,31 +239,31 @@ class _Checker:
             origin = self._origin("legion-user")
             try:
                 self._facts.resolve_identity(spec.legion_user, None, origin)
-            except PlanError as error:
+            except SpawnPlanError as error:
                 self._problems.append(error.problem.replace(origin=origin))
         for legion in spec.legions:
             for hook in legion.hooks:
                 if hook.command is None:
                     continue
-                problem = self._judge(hook.command, spec.chdir or "", None)
+                problem = self._check_command(hook.command, spec.chdir or "", None)
                 if problem is not None:
-                    self._say(hook.origin, problem[0], advice=problem[1], is_error=True)
+                    self._report(hook.origin, problem[0], advice=problem[1], is_error=True)
             etcd = legion.etcd
             files = () if etcd is None else (etcd.ca, etcd.certificate, etcd.key)
             for key, path in zip(ETCD_FILES, files, strict=False):
-                if path is not None and not self._facts.is_there(path):
+                if path is not None and not self._facts.exists(path):
                     origin = self._origin(key, f"{legion.name} {path}")
-                    self._say_missing(origin, f"file {path} does not exist")
+                    self._report_missing(origin, f"file {path} does not exist")
 
-    def _check_daemon(self, daemon: DaemonSpec, master: Identity | None) -> None:
+    def _check_daemon(self, daemon: DaemonSpec, master: UserIdentity | None) -> None:
         identity = master
         user, group = daemon.user, daemon.group
         if user is not None or group is not None:
             identity = self._resolve(user, group, daemon.origin, daemon.name)
             if identity and master and master.uid and not self._spec.master_as_root:
-                self._problems += list_unreachable(daemon, identity, master)
+                self._problems += check_switchable(daemon, identity, master)
             else:
-                self._check_number(daemon)
+                self._check_numeric_uid(daemon)
         directory = self._spec.chdir or ""
         self._check_isolation(daemon)
         self._check_limits(daemon)
@@ -258,7 +271,7 @@ class _Checker:
             directory = join_path(directory, daemon.chdir)
             if not self._facts.is_directory(directory):
                 origin = daemon.origin.replace(key="chdir", value=daemon.chdir)
-                self._say_missing(origin, "not a directory", daemon.name)
+                self._report_missing(origin, "not a directory", daemon.name)
                 return
         self._check_touch(daemon)
         self._check_log(daemon)
@@ -267,30 +280,30 @@ class _Checker:
         self._check_timezone(daemon)
         if daemon.root is not None:
             return  # symlinks inside the daemon's root would resolve differently on the host
-        path = self._find_path(daemon, identity)
-        problem = self._judge(daemon.command, directory, identity, path)
+        path = self._check_environment(daemon, identity)
+        problem = self._check_command(daemon.command, directory, identity, path)
         origin = daemon.origin.replace(key="command", value=daemon.command.text)
         is_relative = not directory.startswith("/") and "/" in find_program(daemon.command)
         if is_relative and not find_program(daemon.command).startswith("/"):
-            where = "the path is relative to the directory in which lowsuper is started"
+            reason = "the path is relative to the directory in which lowsuper is started"
             advice = "set chdir = %d to use the directory of the configuration file"
             if problem is None:
-                self._say(origin, where, daemon.name, advice, is_error=False)
+                self._report(origin, reason, daemon.name, advice, is_error=False)
             else:
-                problem = problem[0], f"{where}; {advice}"
+                problem = problem[0], f"{reason}; {advice}"
         if problem is not None:
             # One of the daemon's mounts may provide the program.
-            self._say(origin, problem[0], daemon.name, problem[1], is_error=not daemon.mounts)
+            self._report(origin, problem[0], daemon.name, problem[1], is_error=not daemon.mounts)
 
-    def _check_number(self, daemon: DaemonSpec) -> None:
+    def _check_numeric_uid(self, daemon: DaemonSpec) -> None:
         """Warn if a numeric uid causes the daemon to lose its supplementary groups."""
-        groups = self._facts.name_further_groups(daemon.user or "")
+        groups = self._facts.supplementary_groups(daemon.user or "")
         if groups:
             origin = daemon.origin.replace(key="uid", value=daemon.user or "")
             reason = f"a numeric uid does not set the user's supplementary groups ({groups})"
-            self._say(origin, reason, daemon.name, "use the user name instead", is_error=False)
+            self._report(origin, reason, daemon.name, "use the user name instead", is_error=False)
 
-    def _find_path(self, daemon: DaemonSpec, identity: Identity | None) -> str:
+    def _check_environment(self, daemon: DaemonSpec, identity: UserIdentity | None) -> str:
         """Check a daemon's envfiles and credentials; return its PATH, or "" if inherited."""
         changes: list[EnvChange] = []
         for file in daemon.envfile:
@@ -298,12 +311,18 @@ class _Checker:
             changes += found
             origin = daemon.origin.replace(key="envfile", value=file)
             for reason, advice, is_error in problems:
-                self._say(origin, reason, daemon.name, advice, is_error=is_error and self._is_final)
+                self._report(
+                    origin,
+                    reason,
+                    daemon.name,
+                    advice,
+                    is_error=is_error and self._missing_is_error,
+                )
         for credential in daemon.credentials:
-            if reason := self._facts.judge_credential(credential.path, identity):
+            if reason := self._facts.check_credential(credential.path, identity):
                 value = f"{credential.name}:{credential.path}"
                 origin = daemon.origin.replace(key="credential", value=value)
-                self._say(origin, reason, daemon.name, is_error=self._is_final)
+                self._report(origin, reason, daemon.name, is_error=self._missing_is_error)
         path = DEFAULT_PATH if daemon.clean_env else ""
         for change in (*changes, *daemon.env):
             if change.name == "PATH":
@@ -314,27 +333,27 @@ class _Checker:
         """Check that the host paths in a daemon's root, netns and mounts settings exist."""
         if daemon.root is not None and not self._facts.is_directory(daemon.root):
             origin = daemon.origin.replace(key="root", value=daemon.root)
-            self._say_missing(origin, "not a directory", daemon.name)
-        if daemon.netns is not None and not self._facts.is_there(daemon.netns):
+            self._report_missing(origin, "not a directory", daemon.name)
+        if daemon.netns is not None and not self._facts.exists(daemon.netns):
             origin = daemon.origin.replace(key="netns", value=daemon.netns)
-            self._say_missing(origin, "no such file or directory", daemon.name)
-        places = [keep.source for keep in daemon.mounts]
+            self._report_missing(origin, "no such file or directory", daemon.name)
+        paths = [bind_mount.source for bind_mount in daemon.mounts]
         if daemon.root is None:
-            places += [keep.target for keep in daemon.mounts]
-        for place in dict.fromkeys(places):
-            if not self._facts.is_there(place):
-                origin = daemon.origin.replace(key="mounts", value=place)
-                self._say_missing(origin, "no such file or directory", daemon.name)
+            paths += [bind_mount.target for bind_mount in daemon.mounts]
+        for path in dict.fromkeys(paths):
+            if not self._facts.exists(path):
+                origin = daemon.origin.replace(key="mounts", value=path)
+                self._report_missing(origin, "no such file or directory", daemon.name)
 
     def _check_limits(self, daemon: DaemonSpec) -> None:
         """Check that the controllers for a daemon's cgroup limits exist, ignoring permissions."""
         for file in dict.fromkeys(setting.file for setting in daemon.cgroup):
-            reason = self._facts.judge_controller(file.partition(".")[0])
+            reason = self._facts.check_controller(file.partition(".")[0])
             if reason:
                 key = f"cgroup_{file.replace('.', '_')}"
                 value = next(each.value for each in daemon.cgroup if each.file == file)
                 origin = daemon.origin.replace(key=key, value=value)
-                self._say(origin, reason, daemon.name, is_error=True)
+                self._report(origin, reason, daemon.name, is_error=True)
 
     def _check_touch(self, daemon: DaemonSpec) -> None:
         for path in daemon.touch:
@@ -342,31 +361,33 @@ class _Checker:
             if not self._facts.is_directory(parent):
                 origin = daemon.origin.replace(key="touch", value=path)
                 reason = f"directory {parent} does not exist"
-                self._say(origin, reason, daemon.name, _LATER, is_error=False)
+                self._report(origin, reason, daemon.name, _WATCH_ADVICE, is_error=False)
 
     def _check_log(self, daemon: DaemonSpec) -> None:
         """Check a daemon's terminal device and the directory of its log file."""
-        if daemon.tty is not None and not self._facts.is_there(daemon.tty):
+        if daemon.tty is not None and not self._facts.exists(daemon.tty):
             origin = daemon.origin.replace(key="tty", value=daemon.tty)
-            self._say(origin, f"file {daemon.tty} does not exist", daemon.name, is_error=False)
+            self._report(origin, f"file {daemon.tty} does not exist", daemon.name, is_error=False)
         if daemon.log is None or daemon.log.kind != "file":
             return
         path = join_path(self._spec.chdir or "", daemon.log.path)
         parent = path.rpartition("/")[0] or "/"
         origin = daemon.origin.replace(key="log", value=daemon.log.path)
         if self._facts.is_directory(path):
-            self._say(origin, "path is a directory", daemon.name, "specify a file", is_error=True)
+            self._report(
+                origin, "path is a directory", daemon.name, "specify a file", is_error=True
+            )
         elif not self._facts.is_directory(parent):
-            self._say_missing(origin, f"directory {parent} does not exist", daemon.name)
+            self._report_missing(origin, f"directory {parent} does not exist", daemon.name)
 
     def _check_timezone(self, daemon: DaemonSpec) -> None:
         if daemon.timezone is None:
             return
-        problem = self._facts.judge_timezone(daemon.timezone)
+        problem = self._facts.check_timezone(daemon.timezone)
         if problem:
             origin = daemon.origin.replace(key="timezone", value=daemon.timezone)
             advice = "see /usr/share/zoneinfo (package tzdata)"
-            self._say(origin, problem, daemon.name, advice, is_error=True)
+            self._report(origin, problem, daemon.name, advice, is_error=True)
 
     def _check_compound(self, daemon: DaemonSpec) -> None:
         if not daemon.command.compound or daemon.kind == "oneshot":
@@ -377,10 +398,10 @@ class _Checker:
             reason += ", and the pidfile will contain the shell's pid"
             advice = "use a single command"
         origin = daemon.origin.replace(key="command", value=daemon.command.text)
-        self._say(origin, reason, daemon.name, advice, is_error=False)
+        self._report(origin, reason, daemon.name, advice, is_error=False)
 
     def _check_pidfile(
-        self, daemon: DaemonSpec, identity: Identity | None, master: Identity | None
+        self, daemon: DaemonSpec, identity: UserIdentity | None, master: UserIdentity | None
     ) -> None:
         """Check a daemon's pidfile, if it has one.
 
@@ -392,30 +413,31 @@ class _Checker:
             return
         origin = daemon.origin.replace(key="pidfile", value=daemon.pidfile)
         path = join_path(self._spec.chdir or "", daemon.pidfile)
-        wrong = self._judge_pidfile_itself(path)
-        if wrong is not None:
-            self._say(origin, wrong[0], daemon.name, wrong[1], is_error=True)
+        error = self._check_pidfile_type(path)
+        if error is not None:
+            self._report(origin, error[0], daemon.name, error[1], is_error=True)
             return
         parent = path.rpartition("/")[0] or ("/" if path.startswith("/") else ".")
         if not self._facts.is_directory(parent):
             reason = f"directory {parent} does not exist"
             if daemon.daemonize:
-                self._say_missing(origin, reason, daemon.name)
+                self._report_missing(origin, reason, daemon.name)
             else:  # many programs create the directory of their pidfile
                 advice = (
-                    f"ignore this if the program {'' if self._is_final else 'or a hook '}creates it"
+                    "ignore this if the program "
+                    f"{'' if self._missing_is_error else 'or a hook '}creates it"
                 )
-                self._say(origin, reason, daemon.name, advice, is_error=False)
+                self._report(origin, reason, daemon.name, advice, is_error=False)
             return
         if daemon.daemonize:
             writer = None if self._spec.master_as_root else master
-            found = self._doubt_written_pidfile(parent, identity, writer)
+            found = self._master_pidfile_warnings(parent, identity, writer)
         else:
-            found = self._doubt_pidfile_of_program(daemon, path, parent, identity)
+            found = self._daemon_pidfile_warnings(daemon, path, parent, identity)
         for reason, advice in found:
-            self._say(origin, reason, daemon.name, advice, is_error=False)
+            self._report(origin, reason, daemon.name, advice, is_error=False)
 
-    def _judge_pidfile_itself(self, path: str) -> tuple[str, str] | None:
+    def _check_pidfile_type(self, path: str) -> tuple[str, str] | None:
         """Return (reason, advice) if the pidfile path is a directory or a program."""
         if self._facts.is_directory(path):
             return "path is a directory", "specify a file"
@@ -423,27 +445,27 @@ class _Checker:
             return "path is a program, not a pidfile", "put the pidfile before the command"
         return None
 
-    def _doubt_written_pidfile(
-        self, parent: str, identity: Identity | None, writer: Identity | None
+    def _master_pidfile_warnings(
+        self, parent: str, identity: UserIdentity | None, writer: UserIdentity | None
     ) -> Iterator[tuple[str, str]]:
         """Yield (reason, advice) warnings about a pidfile that lowsuper writes."""
-        denial = self._facts.judge_writing(parent, writer)
+        denial = self._facts.check_writable(parent, writer)
         if denial:
             yield denial, "use a directory that this user can write to"
-        writers = self._facts.name_writers(parent, identity)
+        writers = self._facts.describe_untrusted_writers(parent, identity)
         if writers:
             advice = "use a directory that only root can write to, such as /run"
             yield f"{writers} {parent} and could replace the pidfile", advice
 
-    def _doubt_pidfile_of_program(
-        self, daemon: DaemonSpec, path: str, parent: str, identity: Identity | None
+    def _daemon_pidfile_warnings(
+        self, daemon: DaemonSpec, path: str, parent: str, identity: UserIdentity | None
     ) -> Iterator[tuple[str, str]]:
         """Yield (reason, advice) warnings about a pidfile that the daemon writes."""
-        oddity = self._facts.judge_pidfile(path)
-        if oddity:
-            yield f"{oddity} and will be rejected", "remove it"
-        elif self._facts.judge_writing(path, identity):
-            denial = self._facts.judge_writing(parent, identity)
+        rejection = self._facts.check_pidfile(path)
+        if rejection:
+            yield f"{rejection} and will be rejected", "remove it"
+        elif self._facts.check_writable(path, identity):
+            denial = self._facts.check_writable(parent, identity)
             if denial:
                 yield denial, "use a directory that this user can write to"
         if daemon.chdir is not None and not path.startswith("/"):
@@ -452,8 +474,8 @@ class _Checker:
             )
             yield reason, "use an absolute path"
 
-    def _judge(
-        self, command: Command, directory: str, identity: Identity | None, search: str = ""
+    def _check_command(
+        self, command: Command, directory: str, identity: UserIdentity | None, search_path: str = ""
     ) -> tuple[str, str] | None:
         """Return (reason, advice) if a command cannot be executed.
 
@@ -462,7 +484,7 @@ class _Checker:
             identity: The user that runs the command.
             search_path: The daemon's PATH, or "" for the master's.
         """
-        if command.shell and not self._facts.is_there("/bin/sh"):
+        if command.shell and not self._facts.exists("/bin/sh"):
             return (
                 "the command requires /bin/sh, which does not exist",
                 "use a single command without shell syntax",
@@ -470,18 +492,18 @@ class _Checker:
         program = find_program(command)
         if not program:
             return None
-        path = self._facts.find_program(program, directory, search)
+        path = self._facts.find_program(program, directory, search_path)
         if not path:
             if "/" in program:
                 return f"file {join_path(directory, program)} does not exist", ""
-            place = f"the daemon's PATH ({search})" if search else "PATH"
+            searched = f"the daemon's PATH ({search_path})" if search_path else "PATH"
             advice = "use an absolute path"
             if " " in program:
                 advice = "remove the quotes, which make the arguments part of the program name"
             if "\xa0" in program:
                 advice = "replace the no-break space (U+00A0) with an ordinary space"
-            return f"program {program} not found in {place}", advice
-        reason = self._facts.judge_program(path, identity, by_shell=command.shell)
+            return f"program {program} not found in {searched}", advice
+        reason = self._facts.check_program(path, identity, by_shell=command.shell)
         if not reason:
             return None
         advice = "add #!/bin/sh as the first line" if reason == BAD_EXECUTABLE_FORMAT else ""
@@ -495,6 +517,6 @@ def join_path(directory: str, path: str) -> str:
     return f"{directory.rstrip('/')}/{path}"
 
 
-def find_problems(spec: MasterSpec, facts: Facts) -> list[Problem]:
+def find_problems(spec: MasterSpec, facts: SystemFacts) -> list[ConfigProblem]:
     """Return the errors and warnings that apply to a configuration on the given system."""
-    return _Checker(spec, facts).check()
+    return _ConfigChecker(spec, facts).check()

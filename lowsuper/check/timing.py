@@ -2,27 +2,27 @@
 
 from __future__ import annotations
 
-from lowsuper.core.units import SECOND, format_duration
-from lowsuper.core.values import Problem
+from lowsuper.core.base.units import SECOND, format_duration
+from lowsuper.core.spec.values import ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from lowsuper.core.legion import Legion
-    from lowsuper.core.model import MasterSpec
-    from lowsuper.core.units import Ns
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.spec.legion import LegionSpec
+    from lowsuper.core.spec.model import MasterSpec
 
 MIN_LEGION_SLACK = SECOND
 """A busy host can delay a process for about this long."""
 
 
-def timing_warnings(spec: MasterSpec) -> Iterator[Problem]:
+def timing_warnings(spec: MasterSpec) -> Iterator[ConfigProblem]:
     """Yield warnings about jitter and legion timings."""
     for daemon in spec.daemons:
         if daemon.every and daemon.jitter and daemon.jitter > daemon.every:
             reason = f"jitter exceeds the interval; limited to {format_duration(daemon.every)}"
-            yield Problem(daemon.origin, reason, daemon.name, is_error=False)
+            yield ConfigProblem(daemon.origin, reason, daemon.name, is_error=False)
     for legion in spec.legions:
         if legion.etcd is not None:
             continue
@@ -36,12 +36,12 @@ def timing_warnings(spec: MasterSpec) -> Iterator[Problem]:
         )
         advice = "use legion-freq = 1 or more, and a legion-tolerance of at least five times that"
         origin = origins[-1] if origins else legion.origin
-        yield Problem(origin, reason, advice=advice, is_error=False)
+        yield ConfigProblem(origin, reason, advice=advice, is_error=False)
 
 
-def _legion_slack(spec: MasterSpec, legion: Legion) -> Ns:
+def _legion_slack(spec: MasterSpec, legion: LegionSpec) -> Ns:
     """Return how late a lease renewal may be before the lord begins to stop its daemons."""
-    from lowsuper.config.legion import margin
+    from lowsuper.config.instance.legion import margin
 
     timeouts = [each.stop_timeout or 0 for each in spec.daemons if each.legion == legion.name]
     return legion.tolerance - margin(legion.tolerance) - legion.freq - max(timeouts, default=0)

@@ -14,16 +14,16 @@ CLOCK_MONOTONIC unless stated otherwise.
 
 from __future__ import annotations
 
-from lowsuper.client.daemon import Daemon, Exit, Reasons
-from lowsuper.client.line import (
+from lowsuper.client.connection import (
     ClientError,
     NoMasterError,
     NotPermittedError,
     UnknownNameError,
     WaitTimeoutError,
 )
+from lowsuper.client.daemon import Daemon, Exit, Reasons
+from lowsuper.client.discovery import connect, list_instances
 from lowsuper.client.master import Client
-from lowsuper.client.which import connect, list_instances
 
 __all__ = [
     "Client",

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     """The state of a daemon; empty if an older master did not report it."""
 
 
-class _Object:
+class _JsonObject:
     """Exposes JSON fields as attributes, with defaults for fields that older masters omit."""
 
     def __init__(self, fields: Fields) -> None:
@@ -31,7 +31,7 @@ class _Object:
     __hash__ = None  # type: ignore[assignment]  # mutable
 
 
-class Exit(_Object):
+class Exit(_JsonObject):
     """The exit status of a daemon's most recent run."""
 
     status: str = ""  # human-readable description
@@ -43,7 +43,7 @@ class Exit(_Object):
     monotonic: float | None = None  # time of the exit
 
 
-class Daemon(_Object):
+class Daemon(_JsonObject):
     """A snapshot of a daemon's status. `vars()` returns the fields that the master sent."""
 
     name: str = ""

@@ -16,7 +16,7 @@ import sys
 import tempfile
 from contextlib import contextmanager
 
-from lowsuper.client.line import ClientError
+from lowsuper.client.connection import ClientError
 from lowsuper.client.master import Client
 from lowsuper.linux import unix
 
@@ -38,13 +38,13 @@ if TYPE_CHECKING:
     """
     Configuration: TypeAlias = str | os.PathLike[str] | Sections
 
-PACKET = 8192
-COMMANDS = ("command", "cmd")
-OPTIONS = ("lowsuper", "uwsgi", "machine")  # sections that do not define a daemon
+MAX_PACKET_SIZE = 8192
+COMMAND_KEYS = ("command", "cmd")
+MASTER_SECTIONS = ("lowsuper", "uwsgi", "machine")  # sections that do not define a daemon
 PROGRAM = "import sys; sys.path.append(sys.argv.pop()); from lowsuper import __main__"
 """Runs this copy of lowsuper, even from the working directory, which `-P` omits from sys.path."""
 LOG_BYTES = 6000  # amount of the master's log to include in an error
-OTHERS = (
+EXCLUDED_VARIABLES = (
     *("LOWSUPER_RUNTIME_DIR", "LOWSUPER_INSTANCE", "LOWSUPER_SOCKET", "LOWSUPER_STATE_DIR"),
     *("LOWSUPER_CONTROL_SOCKET", "NOTIFY_SOCKET"),
 )
@@ -82,21 +82,21 @@ class Launched(Client):
         This method is meant for failure reports, so it does not raise if the master has exited. The
         error is returned under the key "master" instead.
         """
-        found: dict[str, str] = {}
+        reports: dict[str, str] = {}
         try:
-            with self.open_another() as second:
-                for name, daemon in second.status().items():
-                    found[name] = daemon.words
+            with self.open_another() as connection:
+                for name, daemon in connection.status().items():
+                    reports[name] = daemon.words
                     status = daemon.exit.status if daemon.exit else ""
                     last = "" if status in daemon.words else f"; last exit: {status}"
                     try:
-                        texts = second.logs(name, lines)
+                        texts = connection.logs(name, lines)
                     except ClientError as error:
                         texts = [f"({error.message})"]
-                    found[name] = "\n".join([daemon.words + last, *texts])
+                    reports[name] = "\n".join([daemon.words + last, *texts])
         except (ClientError, OSError) as error:
-            found.setdefault("master", str(error))
-        return found
+            reports.setdefault("master", str(error))
+        return reports
 
 
 @contextmanager
@@ -120,26 +120,26 @@ def launch(
         ValueError: The dictionary cannot be represented as a configuration file.
     """
     __tracebackhide__ = True  # omit this frame from pytest tracebacks
-    front = _Front(configuration, timeout, options)
+    launcher = _LauncherProcess(configuration, timeout, options)
     try:
-        with front.wait_ready() as front.master:
-            yield front.master
+        with launcher.wait_ready() as launcher.master:
+            yield launcher.master
     except BaseException as error:
-        problem = front.end()
+        problem = launcher.stop()
         if problem and not isinstance(error, LaunchError):
             error.add_note(problem)
         raise
-    problem = front.end()
+    problem = launcher.stop()
     if problem:
-        raise LaunchError("left-behind", problem, front.failed)
+        raise LaunchError("left-behind", problem, launcher.failed)
 
 
 def list_launched() -> list[Launched]:
     """Return the clients of all active `launch` blocks in this process."""
-    return [front.master for front in _fronts if front.master is not None]
+    return [launcher.master for launcher in _launchers if launcher.master is not None]
 
 
-class _Front:
+class _LauncherProcess:
     """Handle for the `lowsuper run --attached` subprocess that owns a launched master."""
 
     def __init__(
@@ -157,29 +157,33 @@ class _Front:
         self.master: Launched | None = None
         self._pid = os.getpid()
         self._log = tempfile.TemporaryFile(prefix="lowsuper-")  # noqa: SIM115  # see close()
-        self._link, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        words = [sys.executable, "-P", "-c", PROGRAM, "run", f"--attached={theirs.fileno()}"]
-        words += [] if timeout is None else [f"--timeout={max(1, round(timeout * 1000))}ms"]
-        words += [*options, "-" if text is not None else path, "--", _find_package()]
+        self._socket, child_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        argv = [sys.executable, "-P", "-c", PROGRAM, "run", f"--attached={child_socket.fileno()}"]
+        argv += [] if timeout is None else [f"--timeout={max(1, round(timeout * 1000))}ms"]
+        argv += [*options, "-" if text is not None else path, "--", _find_package()]
         try:
-            with theirs:
+            with child_socket:
                 self._process = subprocess.Popen(
-                    words,
+                    argv,
                     stdin=subprocess.DEVNULL if text is None else subprocess.PIPE,
                     stdout=self._log,
                     stderr=self._log,
-                    pass_fds=(theirs.fileno(),),
-                    env={name: each for name, each in os.environ.items() if name not in OTHERS},
+                    pass_fds=(child_socket.fileno(),),
+                    env={
+                        name: each
+                        for name, each in os.environ.items()
+                        if name not in EXCLUDED_VARIABLES
+                    },
                     start_new_session=True,  # keep Ctrl-C from reaching the daemons
                 )
         except BaseException:
-            self.let_go()
+            self.close()
             raise
-        _fronts.append(self)
+        _launchers.append(self)
         if text is not None:
-            self._give(text)
+            self._send_config(text)
 
-    def _give(self, text: str) -> None:
+    def _send_config(self, text: str) -> None:
         assert self._process.stdin is not None
         try:
             with self._process.stdin as pipe:
@@ -192,12 +196,12 @@ class _Front:
         __tracebackhide__ = True
         address = directory = ""
         environ: dict[str, str] = {}
-        while packet := self._link.recv(PACKET):
+        while packet := self._socket.recv(MAX_PACKET_SIZE):
             match unix.decode_fields(packet):
                 case ["own", address, directory]:
                     pass
-                case ["failed", name, why]:
-                    self.failed[name] = why
+                case ["failed", name, reason]:
+                    self.failed[name] = reason
                 case ["export", name, value]:
                     environ[name] = value
                 case ["ready", path]:
@@ -207,7 +211,9 @@ class _Front:
                     return master
         code = self._process.wait()
         if self.failed:
-            text = "\n".join(f"{name} is not ready: {why}" for name, why in self.failed.items())
+            text = "\n".join(
+                f"{name} is not ready: {reason}" for name, reason in self.failed.items()
+            )
             raise LaunchError("not-ready", text, self.failed)
         kind = "bad-configuration" if code == 78 else "not-ready"
         raise LaunchError(kind, self.read_log() or f"lowsuper exited with status {code}")
@@ -218,25 +224,25 @@ class _Front:
         data = os.pread(self._log.fileno(), LOG_BYTES, max(0, size - LOG_BYTES))
         return data.decode("utf-8", "replace").strip()
 
-    def end(self) -> str:
+    def stop(self) -> str:
         """Stop all processes and wait for them; return an error message, or "" on success."""
         if os.getpid() != self._pid:
             return ""  # a forked child does not own the subprocess
-        _fronts.remove(self)
-        self._link.close()
+        _launchers.remove(self)
+        self._socket.close()
         try:
             code = self._process.wait()
             return f"lowsuper exited with status {code}:\n{self.read_log()}" if code else ""
         finally:
-            self.let_go()
+            self.close()
 
-    def let_go(self) -> None:
+    def close(self) -> None:
         """Close the socket and the log file."""
-        self._link.close()
+        self._socket.close()
         self._log.close()
 
 
-_fronts: list[_Front] = []
+_launchers: list[_LauncherProcess] = []
 
 
 def _find_package() -> str:
@@ -244,14 +250,14 @@ def _find_package() -> str:
     return os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 
 
-def _forget() -> None:
+def _close_after_fork() -> None:
     """Close inherited sockets after fork, so that the child cannot keep the daemons alive."""
-    for front in _fronts:
-        front.let_go()
-    _fronts.clear()
+    for launcher in _launchers:
+        launcher.close()
+    _launchers.clear()
 
 
-os.register_at_fork(after_in_child=_forget)
+os.register_at_fork(after_in_child=_close_after_fork)
 
 
 # Conversion of dictionaries to INI text.
@@ -265,7 +271,7 @@ def write_sections(sections: Sections) -> str:
     """
     lines: list[str] = []
     for name, keys in sections.items():
-        is_daemon = name not in OPTIONS and not name.startswith("daemon:")
+        is_daemon = name not in MASTER_SECTIONS and not name.startswith("daemon:")
         if not name.strip() or "]" in name or "\n" in name:
             raise ValueError(f"invalid daemon name {name!r}")
         lines.append(f"[daemon:{name}]" if is_daemon else f"[{name}]")
@@ -285,7 +291,7 @@ def _write_values(name: str, key: str, value: Value) -> Iterator[str]:
         texts = [str(value)]
     elif hasattr(value, "items"):
         texts = [f"{inner}={each}" for inner, each in value.items()]
-    elif key in COMMANDS:
+    elif key in COMMAND_KEYS:
         from shlex import join
 
         texts = [join(value)]

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from time import monotonic
 
+from lowsuper.client.connection import ClientError, ControlConnection, WaitTimeoutError
 from lowsuper.client.daemon import Daemon, Reasons
-from lowsuper.client.line import ClientError, Line, WaitTimeoutError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -18,12 +18,12 @@ if TYPE_CHECKING:
 
     Names = str | Iterable[str]
     """One or more daemon names. Queries also accept patterns such as `web*`."""
-    Aim = Literal["running", "ready", "stopped", "exited"]
+    TargetState = Literal["running", "ready", "stopped", "exited"]
     """A state that `Client.wait` can wait for."""
-    Tell = Callable[[list[Daemon]], None]
+    ProgressCallback = Callable[[list[Daemon]], None]
     """Progress callback, called every second with the daemons that are still pending."""
 
-PATIENCE = 10.0
+TIMEOUT = 10.0
 """Response timeout in seconds for requests that do not wait for a daemon."""
 
 
@@ -44,8 +44,8 @@ class Client:
             NotPermittedError: The user lacks permission to use the socket.
         """
         self.path, self.name = path, name or os.path.basename(path).removesuffix(".sock")
-        self._line, self._end = Line(path, self.name, end), end
-        self.pid = self._line.pid
+        self._connection, self._deadline = ControlConnection(path, self.name, end), end
+        self.pid = self._connection.pid
         """The master's pid (with a jail, the outer process), or 0 if it is not visible here."""
 
     def sees(self, instance: object) -> bool:
@@ -87,21 +87,21 @@ class Client:
 
     def close(self) -> None:
         """Close the connection. Requests that were already sent are not cancelled."""
-        self._line.socket.close()
+        self._connection.socket.close()
 
     def fileno(self) -> int:
         """Return the socket's file descriptor, for use with `select`."""
-        return self._line.socket.fileno()
+        return self._connection.socket.fileno()
 
     def open_another(self) -> Client:
         """Open a new connection to the same master. The caller must close it."""
-        return Client(self.path, self.name, end=self._end)
+        return Client(self.path, self.name, end=self._deadline)
 
     def request(
         self,
         do: str,
         *,
-        patience: float | None = PATIENCE,
+        patience: float | None = TIMEOUT,
         meanwhile: Callable[[], None] | None = None,
         **fields: object,
     ) -> Fields:
@@ -116,13 +116,13 @@ class Client:
         Raises:
             ClientError: The master rejected the request, exited or did not respond.
         """
-        self._line.send(do, fields, patience)
-        return self.parse(self._line.read_answer(meanwhile))
+        self._connection.send(do, fields, patience)
+        return self.parse(self._connection.read_response(meanwhile))
 
-    def request_line(self, do: str, *, patience: float | None = PATIENCE, **fields: object) -> str:
+    def request_line(self, do: str, *, patience: float | None = TIMEOUT, **fields: object) -> str:
         """Send a request and return the raw response line, without checking it for errors."""
-        self._line.send(do, fields, patience)
-        return self._line.read_answer()
+        self._connection.send(do, fields, patience)
+        return self._connection.read_response()
 
     def parse(self, line: str) -> Fields:
         """Decode a response line.
@@ -130,7 +130,7 @@ class Client:
         Raises:
             ClientError: The response is malformed or reports an error.
         """
-        return self._line.parse(line)
+        return self._connection.parse(line)
 
     def stream(self, do: str, *, end: float | None = None, **fields: object) -> Iterator[Fields]:
         """Send a streaming request and iterate over the responses until the connection closes.
@@ -150,8 +150,8 @@ class Client:
 
     def stream_lines(self, do: str, *, end: float | None = None, **fields: object) -> Iterator[str]:
         """Send a streaming request and iterate over the raw response lines."""
-        self._line.send(do, fields, PATIENCE, is_last=True)
-        return self._line.read_until(end)
+        self._connection.send(do, fields, TIMEOUT, is_last=True)
+        return self._connection.read_until(end)
 
     def listen(self, names: Names = (), *, end: float | None = None) -> Iterator[str]:
         """Subscribe to events on this connection and iterate over them as raw JSON lines.
@@ -166,26 +166,26 @@ class Client:
             ClientError: The master rejected the request.
         """
         lines = self.stream_lines("events", end=end, names=_list(names) or None)
-        self.parse(self._line.read_answer())
+        self.parse(self._connection.read_response())
         return lines
 
     def take_lines(self) -> list[str] | None:
         """Return the available stream lines without blocking, or None if the stream is closed."""
-        return self._line.take()
+        return self._connection.read_available()
 
     def drain(self) -> tuple[bool, bool]:
         """Discard pending stream data; return (data was pending, stream is still open).
 
         Use this with `select` when only the occurrence of an event matters.
         """
-        return self._line.drain()
+        return self._connection.drain()
 
     # Queries.
 
     def hello(self) -> Fields:
         """Return information about the master: name, pid, version, files, phase, since, jail."""
-        found: Fields = self.request("hello")["instance"]
-        return found
+        result: Fields = self.request("hello")["instance"]
+        return result
 
     def status(self, names: Names = ()) -> dict[str, Daemon]:
         """Return the status of the daemons, keyed by name, in configuration order.
@@ -204,8 +204,8 @@ class Client:
 
     def starts(self, names: Names = ()) -> list[dict[str, Any]]:
         """Return the timing and result of each daemon's first start; see lowsuper-control(7)."""
-        found: list[dict[str, Any]] = self.request("starts", names=_list(names) or None)["daemons"]
-        return found
+        result: list[dict[str, Any]] = self.request("starts", names=_list(names) or None)["daemons"]
+        return result
 
     def logs(self, name: str, lines: int | None = None) -> list[str]:
         """Return the most recent lines of a daemon's output.
@@ -213,8 +213,8 @@ class Client:
         Raises:
             ClientError: The log destination cannot be read back (code `not-possible`).
         """
-        found: list[str] = self.request("logs", name=name, lines=lines)["lines"]
-        return found
+        result: list[str] = self.request("logs", name=name, lines=lines)["lines"]
+        return result
 
     def events(self, names: Names = (), *, timeout: float | None = None) -> Iterator[Fields]:
         """Iterate over new events until the master exits.
@@ -229,23 +229,23 @@ class Client:
             WaitTimeoutError: The timeout expired.
         """
         end = None if timeout is None else monotonic() + timeout
-        second = self.open_another()
+        connection = self.open_another()
         try:
-            events = map(second.parse, second.listen(names, end=end))
+            events = map(connection.parse, connection.listen(names, end=end))
         except BaseException:
-            second.close()
+            connection.close()
             raise
-        return _read_events(second, events)
+        return _read_events(connection, events)
 
     def diff(self) -> Fields:
         """Return the pending configuration changes: `added`, `removed`, `changed`, `master`."""
-        found: Fields = self._ask_for_files("diff")["changes"]
-        return found
+        result: Fields = self._config_request("diff")["changes"]
+        return result
 
-    def _ask_for_files(
+    def _config_request(
         self,
         do: str,
-        patience: float | None = None,
+        timeout: float | None = None,
         meanwhile: Callable[[], None] | None = None,
     ) -> Fields:
         """Send a request that reads the configuration files, using a new connection.
@@ -253,8 +253,8 @@ class Client:
         An earlier request may have passed this connection to the master inside the jail, which
         cannot read the files.
         """
-        with self.open_another() as second:
-            return second.request(do, patience=patience, meanwhile=meanwhile)
+        with self.open_another() as connection:
+            return connection.request(do, patience=timeout, meanwhile=meanwhile)
 
     # Actions.
 
@@ -264,7 +264,7 @@ class Client:
         *,
         wait: bool = True,
         timeout: float | None = None,
-        tell: Tell | None = None,
+        tell: ProgressCallback | None = None,
     ) -> None:
         """Start daemons that are not running.
 
@@ -278,7 +278,7 @@ class Client:
             ClientError: A daemon failed to start (code `failed`).
             WaitTimeoutError: The timeout expired.
         """
-        self._bring_up("start", names, wait, timeout, tell)
+        self._start("start", names, wait, timeout, tell)
 
     def restart(
         self,
@@ -286,10 +286,10 @@ class Client:
         *,
         wait: bool = True,
         timeout: float | None = None,
-        tell: Tell | None = None,
+        tell: ProgressCallback | None = None,
     ) -> None:
         """Restart daemons. See `start` for the arguments and exceptions."""
-        self._bring_up("restart", names, wait, timeout, tell)
+        self._start("restart", names, wait, timeout, tell)
 
     def try_restart(
         self,
@@ -297,10 +297,10 @@ class Client:
         *,
         wait: bool = True,
         timeout: float | None = None,
-        tell: Tell | None = None,
+        tell: ProgressCallback | None = None,
     ) -> None:
         """Restart daemons only if they are running. See `start` for the arguments."""
-        self._bring_up("try-restart", names, wait, timeout, tell)
+        self._start("try-restart", names, wait, timeout, tell)
 
     def stop(
         self,
@@ -308,7 +308,7 @@ class Client:
         *,
         wait: bool = True,
         timeout: float | None = None,
-        tell: Tell | None = None,
+        tell: ProgressCallback | None = None,
     ) -> None:
         """Stop daemons. They are not restarted automatically.
 
@@ -335,10 +335,14 @@ class Client:
         if names:
             self.request("reload", patience=None, names=_list(names))
         else:
-            self._ask_for_files("reload")
+            self._config_request("reload")
 
     def apply(
-        self, *, wait: bool = False, timeout: float | None = None, tell: Tell | None = None
+        self,
+        *,
+        wait: bool = False,
+        timeout: float | None = None,
+        tell: ProgressCallback | None = None,
     ) -> Fields:
         """Apply configuration changes without restarting unchanged daemons.
 
@@ -354,7 +358,9 @@ class Client:
         """
         end = None if timeout is None else monotonic() + timeout
         try:
-            answer = self._ask_for_files("apply", timeout, self._meanwhile((), "settled", tell))
+            answer = self._config_request(
+                "apply", timeout, self._progress_reporter((), "settled", tell)
+            )
         except ClientError as error:
             if error.code != "silent":
                 raise
@@ -365,7 +371,7 @@ class Client:
         return answer
 
     def await_up(
-        self, answer: Fields, end: float | None = None, *, tell: Tell | None = None
+        self, answer: Fields, end: float | None = None, *, tell: ProgressCallback | None = None
     ) -> None:
         """Wait until the daemons started by `apply` are ready. Raises the same exceptions.
 
@@ -374,7 +380,7 @@ class Client:
             end: Deadline as a `time.monotonic` value, or None for no limit.
             tell: Called every second with the daemons that are not ready yet.
         """
-        from lowsuper.client.bring_up import await_up
+        from lowsuper.client.startup import await_up
 
         await_up(self, answer.get("runs", {}), end, tell)
 
@@ -392,17 +398,17 @@ class Client:
 
     def legions(self, names: Names = ()) -> list[dict[str, Any]]:
         """Return the status of the named legions (default: all); see lowsuper-control(7)."""
-        found: list[dict[str, Any]] = self.request("legion", names=_list(names) or None)["legions"]
-        return found
+        result: list[dict[str, Any]] = self.request("legion", names=_list(names) or None)["legions"]
+        return result
 
     def wait(
         self,
         names: Names,
-        state: Aim = "ready",
+        state: TargetState = "ready",
         *,
         timeout: float | None = None,
         past: dict[str, int] | None = None,
-        tell: Tell | None = None,
+        tell: ProgressCallback | None = None,
     ) -> dict[str, Daemon]:
         """Wait until all the given daemons have reached a state.
 
@@ -423,19 +429,19 @@ class Client:
         """
         fields = {"names": _list(names), "for": state, "timeout": timeout, "past": past}
         # The master enforces the timeout. This longer one only detects an unresponsive master.
-        patience = None if timeout is None else timeout + PATIENCE
-        meanwhile = self._meanwhile(_list(names), state, tell)
+        patience = None if timeout is None else timeout + TIMEOUT
+        meanwhile = self._progress_reporter(_list(names), state, tell)
         return _by_name(self.request("wait", patience=patience, meanwhile=meanwhile, **fields))
 
-    def _meanwhile(
-        self, names: Iterable[str], aim: str, tell: Tell | None
+    def _progress_reporter(
+        self, names: Iterable[str], target_state: str, tell: ProgressCallback | None
     ) -> Callable[[], None] | None:
         """Return a function that passes the pending daemons to `tell`, if `tell` is given."""
         if tell is None:
             return None
-        from lowsuper.client.bring_up import tell_rest
+        from lowsuper.client.startup import report_pending
 
-        return lambda: tell_rest(self, list(names), aim, tell)
+        return lambda: report_pending(self, list(names), target_state, tell)
 
     def shutdown(self, *, kill: bool = False, wait: bool = True) -> None:
         """Stop the master and all plain daemons. Smart daemons keep running.
@@ -462,8 +468,8 @@ class Client:
         Raises:
             ClientError: The re-exec failed, and the old master keeps running.
         """
-        found: Fields = self.request("reexec", patience=timeout)["instance"]
-        return found
+        result: Fields = self.request("reexec", patience=timeout)["instance"]
+        return result
 
     def watch_shutdown(
         self, *, kill: bool = False, end: float | None = None, asks: bool = True
@@ -486,34 +492,39 @@ class Client:
         try:
             yield from self.stream("shutdown", end=end, kill=kill, wait=True, watch=not asks)
             if pidfd >= 0:
-                _wait_end(pidfd)
+                _wait_for_exit(pidfd)
         finally:
             if pidfd >= 0:
                 os.close(pidfd)
 
-    def _bring_up(
-        self, do: str, names: Names, wait: bool, timeout: float | None, tell: Tell | None
+    def _start(
+        self,
+        do: str,
+        names: Names,
+        wait: bool,
+        timeout: float | None,
+        tell: ProgressCallback | None,
     ) -> None:
         if wait:
-            from lowsuper.client.bring_up import bring_up
+            from lowsuper.client.startup import start_and_wait
 
-            bring_up(self, do, _list(names), timeout, tell)
+            start_and_wait(self, do, _list(names), timeout, tell)
         else:
             self.request(do, names=_list(names))
 
 
-def _read_events(second: Client, events: Iterator[Fields]) -> Iterator[Fields]:
-    with second:
+def _read_events(connection: Client, events: Iterator[Fields]) -> Iterator[Fields]:
+    with connection:
         yield from events
 
 
-def _wait_end(pidfd: int) -> None:
+def _wait_for_exit(pidfd: int) -> None:
     """Wait a limited time for the master to exit after it has closed the connection."""
     from select import POLLIN, poll
 
     poller = poll()
     poller.register(pidfd, POLLIN)
-    poller.poll(PATIENCE * 1000)
+    poller.poll(TIMEOUT * 1000)
 
 
 def _by_name(answer: Fields) -> dict[str, Daemon]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from lowsuper.core.units import nearest_name
+from lowsuper.core.base.units import nearest_name
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -26,35 +26,37 @@ TIME = "time"
 TIME_RANGE = "TIME[..TIME]"
 USER = "user"
 
-NAME_LENGTH = 64
+MAX_NAME_LENGTH = 64
 """Maximum length in bytes of a daemon or instance name, which is used as a directory name."""
 
-NAME_MARKS = "-_.@:+"
+NAME_PUNCTUATION = "-_.@:+"
 
 
 def parse_name(text: str) -> str:
     """Validate a daemon or instance name, which must be safe as a directory name."""
     if not text:
         raise ValueError("must not be empty")
-    if len(text.encode("utf-8", "surrogateescape")) > NAME_LENGTH:
-        raise ValueError(f"must be at most {NAME_LENGTH} bytes long")
+    if len(text.encode("utf-8", "surrogateescape")) > MAX_NAME_LENGTH:
+        raise ValueError(f"must be at most {MAX_NAME_LENGTH} bytes long")
     if text.startswith("."):
         raise ValueError("must not start with a dot")
     for char in text:
-        if not (char.isascii() and char.isalnum()) and char not in NAME_MARKS:
+        if not (char.isascii() and char.isalnum()) and char not in NAME_PUNCTUATION:
             raise ValueError(
                 f"invalid character {char!r}; names may contain only letters, digits and "
-                f"{NAME_MARKS}"
+                f"{NAME_PUNCTUATION}"
             )
     return text
 
 
-def choose(text: str, words: Sequence[str], spellings: Mapping[str, str] | None = None) -> str:
+def parse_choice(
+    text: str, choices: Sequence[str], aliases: Mapping[str, str] | None = None
+) -> str:
     """Match text against `choices` and their `aliases`, ignoring case."""
     word = text.strip().lower()
-    word = (spellings or {}).get(word, word)
-    if word not in words:
-        near = nearest_name(word, words)
-        hint = f"; did you mean {near}?" if near else ""
-        raise ValueError(f"must be one of {', '.join(words)}{hint}")
+    word = (aliases or {}).get(word, word)
+    if word not in choices:
+        suggestion = nearest_name(word, choices)
+        hint = f"; did you mean {suggestion}?" if suggestion else ""
+        raise ValueError(f"must be one of {', '.join(choices)}{hint}")
     return word

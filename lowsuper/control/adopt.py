@@ -9,12 +9,12 @@ from lowsuper.control.protocol import (
     NOT_POSSIBLE,
     UNKNOWN_NAME,
     RequestError,
-    answer,
     quote,
+    success_response,
 )
 from lowsuper.control.server import LATER
-from lowsuper.core.daemon import Backoff, Down, Looking, Over, Up
-from lowsuper.core.errors import WordError
+from lowsuper.core.base.errors import AdoptionError
+from lowsuper.core.daemon import Backoff, CheckingPidfile, Down, Finished, Up
 from lowsuper.core.master import RUNNING, is_ready
 
 TYPE_CHECKING = False
@@ -22,29 +22,29 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from typing import Protocol
 
-    from lowsuper.control.protocol import Request
-    from lowsuper.control.server import Connection, Job
+    from lowsuper.control.protocol import ControlRequest
+    from lowsuper.control.server import ClientConnection, ResponseJob
     from lowsuper.core.daemon import State
-    from lowsuper.core.model import DaemonSpec
+    from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.core.supervisor import Supervisor
 
-    class Vouching(Protocol):
+    class ProcessAdopter(Protocol):
         """The methods of the daemon runner that `adopt` uses; see `master.daemons`."""
 
-        def vouch(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
+        def request_adoption(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
             """Verify and record a user's claim that `pid` is a smart daemon's process."""
 
-        def withdraw(self, name: str) -> None:
+        def cancel_adoption(self, name: str) -> None:
             """Discard the pending adoption request for a smart daemon."""
 
 
 def adopt(
-    request: Request,
-    connection: Connection,
+    request: ControlRequest,
+    connection: ClientConnection,
     supervisor: Supervisor,
-    runs: Vouching,
+    runs: ProcessAdopter,
     post: Callable[[str], None],
-) -> Job:
+) -> ResponseJob:
     """Verify the process named in `request` and adopt it as a smart daemon.
 
     The master must not be shutting down. `post` queues a command, such as "start", for the daemon.
@@ -53,52 +53,55 @@ def adopt(
         RequestError: The process was not adopted.
     """
     name, peer = request.name, connection.peer
-    if peer.verbs is not None:
+    if peer.commands is not None:
         raise RequestError(NOT_PERMITTED, "only root and the master's owner may adopt a process")
     spec = supervisor.specs.get(name)
     if spec is None:
         raise RequestError(UNKNOWN_NAME, f"unknown daemon {quote(name)}")
     if spec.pidfile is None:
-        why = f"{name} has no pidfile; only smart daemons can be adopted"
-        raise RequestError(NOT_POSSIBLE, why)
+        reason = f"{name} has no pidfile; only smart daemons can be adopted"
+        raise RequestError(NOT_POSSIBLE, reason)
     state = supervisor.states[name]
     if isinstance(state, Up) and state.pid == request.pid:
-        yield answer()
+        yield success_response()
         return
     _require_adoptable(supervisor, spec, state)
     try:
-        for _ in runs.vouch(spec, request.pid, peer.uid):
+        for _ in runs.request_adoption(spec, request.pid, peer.uid):
             yield b""
         # Race: the daemon's state may have changed during verification.
         state = supervisor.states.get(name, Down())
         _require_adoptable(supervisor, spec, state)
-        verb = "restart" if isinstance(state, Backoff) else "start"
-        post(verb)
+        command = "restart" if isinstance(state, Backoff) else "start"
+        post(command)
         yield LATER
-    except WordError as error:
+    except AdoptionError as error:
         code = NOT_PERMITTED if error.is_forbidden else NOT_POSSIBLE
         raise RequestError(code, str(error)) from None
     finally:
-        runs.withdraw(name)
+        runs.cancel_adoption(name)
     state = supervisor.states.get(name, Down())
     if not isinstance(state, Up) or state.pid != request.pid:
         raise RequestError(FAILED, f"cannot adopt {name}: {describe.describe(state)}")
-    yield answer()
+    yield success_response()
 
 
 def _require_adoptable(supervisor: Supervisor, spec: DaemonSpec, state: State) -> None:
     """Raise RequestError unless the daemon is stopped and could start immediately."""
     master, states, name = supervisor.master, supervisor.states, spec.name
-    why = ""
+    reason = ""
     if master.phase != RUNNING:
-        why = f"the master is {master.phase}; try again"
-    elif isinstance(state, Looking) and state.held:
-        why = f"{name}: another master manages its pidfile; send the request to that master"
-    elif not isinstance(state, Down | Over | Backoff):
-        why = f"{name}: {describe.describe(state)}; run lowsuper stop {name} first"
+        reason = f"the master is {master.phase}; try again"
+    elif isinstance(state, CheckingPidfile) and state.locked:
+        reason = f"{name}: another master manages its pidfile; send the request to that master"
+    elif not isinstance(state, Down | Finished | Backoff):
+        reason = f"{name}: {describe.describe(state)}; run lowsuper stop {name} first"
     else:
-        away = [each for each in spec.requires if not is_ready(states.get(each, Down()))]
-        if away:
-            why = f"{name} requires {', '.join(away)}; run lowsuper start {' '.join(away)} first"
-    if why:
-        raise RequestError(NOT_POSSIBLE, why)
+        missing = [each for each in spec.requires if not is_ready(states.get(each, Down()))]
+        if missing:
+            reason = (
+                f"{name} requires {', '.join(missing)}; run lowsuper start "
+                f"{' '.join(missing)} first"
+            )
+    if reason:
+        raise RequestError(NOT_POSSIBLE, reason)

@@ -6,13 +6,13 @@ from lowsuper.control import protocol
 from lowsuper.control.protocol import (
     NOT_POSSIBLE,
     UNKNOWN_NAME,
-    Request,
+    ControlRequest,
     RequestError,
     quote,
 )
-from lowsuper.core.events import Asked
-from lowsuper.core.master import ENDED, STOPPING, is_idle
-from lowsuper.core.model import is_timed, starts_with_master
+from lowsuper.core.events import ControlCommand
+from lowsuper.core.master import ENDED, STOPPING, is_inactive
+from lowsuper.core.spec.model import is_scheduled, starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -20,15 +20,15 @@ if TYPE_CHECKING:
     from typing import Protocol
 
     from lowsuper.control import follow
-    from lowsuper.control.adopt import Vouching
-    from lowsuper.control.server import Connection
-    from lowsuper.core.history import Chronicle
-    from lowsuper.core.model import MasterSpec
+    from lowsuper.control.adopt import ProcessAdopter
+    from lowsuper.control.server import ClientConnection
+    from lowsuper.core.base.units import Ns, RunId
+    from lowsuper.core.history import DaemonHistory
+    from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
-    from lowsuper.core.units import Ns, RunId
-    from lowsuper.legion.messages import View
+    from lowsuper.legion.messages import LegionStatus
 
-    class Runs(Vouching, Protocol):
+    class DaemonControl(ProcessAdopter, Protocol):
         """The methods of the daemon runner that request handlers use; see `master.daemons`."""
 
         def leaf_of(self, name: str) -> str | None:
@@ -40,29 +40,29 @@ if TYPE_CHECKING:
         def signal(self, name: str, run: RunId, signal: int, *, group: bool = True) -> None:
             """Send a signal to a daemon and, with `group`, to its process group."""
 
-    class Master(follow.Master, Protocol):
+    class MasterControl(follow.OutputSource, Protocol):
         """The parts of the master that request handlers use; see `master.process`."""
 
         @property
-        def runs(self) -> Runs:
+        def runs(self) -> DaemonControl:
             """The daemon runner."""
 
         @property
-        def chronicles(self) -> Mapping[str, Chronicle]:
+        def chronicles(self) -> Mapping[str, DaemonHistory]:
             """The history of each daemon, by name."""
 
         @property
-        def legions(self) -> Mapping[str, View]:
+        def legions(self) -> Mapping[str, LegionStatus]:
             """The latest election state of each legion, by name."""
 
         @property
-        def is_offered(self) -> bool:
+        def has_pending_daemons(self) -> bool:
             """Whether a jailed master has received daemon specifications to apply."""
 
         def next_run(self, name: str) -> Ns | None:
             """Return the CLOCK_REALTIME time of a daemon's next run, or None if unscheduled."""
 
-        def become_installed(self, tell: Callable[[str], None]) -> None:
+        def request_reexec(self, on_failure: Callable[[str], None]) -> None:
             """Re-execute the installed lowsuper, or pass the reason for failure to the callback."""
 
         def preview(self) -> MasterSpec:
@@ -72,7 +72,7 @@ if TYPE_CHECKING:
 class RequestContext:
     """Gives request handlers access to the supervisor and the master."""
 
-    def __init__(self, supervisor: Supervisor, master: Master, front_pid: int) -> None:
+    def __init__(self, supervisor: Supervisor, master: MasterControl, front_pid: int) -> None:
         self.supervisor, self.master = supervisor, master
         self.front_pid = front_pid  # the process outside the master's jail; 0 without a jail
 
@@ -81,27 +81,27 @@ class RequestContext:
         if self.supervisor.master.phase in (STOPPING, ENDED):
             raise RequestError(NOT_POSSIBLE, "the master is stopping")
 
-    def post(self, connection: Connection, verb: str, *names: str) -> None:
+    def post(self, connection: ClientConnection, command: str, *names: str) -> None:
         """Queue a client's command for the supervisor."""
-        self.supervisor.post(Asked(verb, names, f"uid {connection.peer.uid}"))
+        self.supervisor.post(ControlCommand(command, names, f"uid {connection.peer.uid}"))
 
     def resolve(self, names: tuple[str, ...]) -> Generator[bytes, None, list[str]]:
         """Resolve patterns to existing daemon names, yielding to the event loop."""
         found = yield from protocol.resolve_names(names, self.supervisor.specs)
         # Race: a reload may have removed a daemon during resolution.
-        gone = next((name for name in found if name not in self.supervisor.specs), None)
-        if gone is not None:
+        removed = next((name for name in found if name not in self.supervisor.specs), None)
+        if removed is not None:
             raise RequestError(
-                UNKNOWN_NAME, f"daemon {quote(gone)} was removed from the configuration"
+                UNKNOWN_NAME, f"daemon {quote(removed)} was removed from the configuration"
             )
         return found
 
-    def exclude_triggered(self, names: list[str], request: Request) -> list[str]:
+    def exclude_triggered(self, names: list[str], request: ControlRequest) -> list[str]:
         """Drop the daemons that wait for a trigger, unless the request names them exactly."""
         specs, states = self.supervisor.specs, self.supervisor.states
 
         def runs(name: str) -> bool:
-            is_there = not (is_timed(specs[name]) or is_idle(states[name]))
-            return starts_with_master(specs[name]) or (is_there and request.verb != "start")
+            is_active = not (is_scheduled(specs[name]) or is_inactive(states[name]))
+            return starts_with_master(specs[name]) or (is_active and request.command != "start")
 
         return [name for name in names if name in request.names or runs(name)]

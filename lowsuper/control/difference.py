@@ -5,18 +5,20 @@ Values of environment variables are omitted, because they may be secrets and out
 
 from __future__ import annotations
 
-from lowsuper.config import keys, options, values
-from lowsuper.core.units import CAPABILITIES, format_duration, signal_name
-from lowsuper.core.values import (
+from lowsuper.config import values
+from lowsuper.config.daemon import keys
+from lowsuper.config.instance import options
+from lowsuper.core.base.units import CAPABILITIES, format_duration, signal_name
+from lowsuper.core.spec.values import (
+    BindMount,
     CgroupSetting,
     Command,
     Credential,
     Endpoint,
     EnvChange,
-    Keep,
-    Listen,
-    Output,
-    Readiness,
+    ListenSocket,
+    OutputTarget,
+    ProbeSpec,
     ResourceLimit,
 )
 
@@ -24,7 +26,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from lowsuper.core.changes import Changes, Value
+    from lowsuper.core.reload.changes import ConfigDiff, FieldChange
 
 KEYS = {
     "user": "uid",
@@ -41,7 +43,7 @@ _MASTER_TYPES = {row.field: row.value_type for row in options.OPTIONS}
 _DAEMON_TYPES["idle_stop"] = values.INTEGER
 
 
-def describe_changes(changes: Changes) -> dict[str, object]:
+def describe_changes(changes: ConfigDiff) -> dict[str, object]:
     """Return the differences between two configurations as a JSON object."""
     return {
         "added": list(changes.added),
@@ -56,7 +58,7 @@ def _key(field: str) -> str:
     return KEYS.get(field, field)
 
 
-def _describe_value(value: Value) -> Iterator[dict[str, object]]:
+def _describe_value(value: FieldChange) -> Iterator[dict[str, object]]:
     """Yield one row for a changed field, or one per changed environment variable."""
     fields: dict[str, object] = {"daemon": value.daemon or None, "key": _key(value.field)}
     if value.field == "env":
@@ -75,10 +77,10 @@ def _describe_value(value: Value) -> Iterator[dict[str, object]]:
 
 def _by_name(env: object) -> dict[str, list[EnvChange]]:
     """Group environment changes by variable name."""
-    found: dict[str, list[EnvChange]] = {}
+    grouped: dict[str, list[EnvChange]] = {}
     for each in env if isinstance(env, tuple) else ():
-        found.setdefault(each.name, []).append(each)
-    return found
+        grouped.setdefault(each.name, []).append(each)
+    return grouped
 
 
 def format_value(field: str, value_type: str, value: object) -> str | None:  # noqa: C901, PLR0911, PLR0912
@@ -106,17 +108,17 @@ def format_value(field: str, value_type: str, value: object) -> str | None:  # n
             return str(value)
         case Command(text=text) | Endpoint(text=text):
             return text
-        case Readiness(kind=kind, target=text):
+        case ProbeSpec(kind=kind, target=text):
             return f"{kind}:{text}" if text else kind
-        case Output(kind=kind, path=path):
+        case OutputTarget(kind=kind, path=path):
             return path or kind
-        case Listen(endpoint=endpoint, name=name):
+        case ListenSocket(endpoint=endpoint, name=name):
             return f"{endpoint.text} {name}".rstrip()
         case ResourceLimit(resource=name, soft=soft, hard=hard):
             return f"{name}={soft}:{hard}"
         case CgroupSetting(file=name, value=text):
             return f"{name}={text}"
-        case Keep(source=source, target=target):
+        case BindMount(source=source, target=target):
             return f"{source}:{target}"
         case EnvChange(name=name):
             return name

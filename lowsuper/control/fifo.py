@@ -9,15 +9,15 @@ from __future__ import annotations
 import os
 import stat
 
-from lowsuper.core.errors import KernelError
-from lowsuper.linux.kept import Kept
+from lowsuper.core.base.errors import KernelError
+from lowsuper.linux.inherited_fds import InheritedFd
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.core.handover import SavedFifo
-    from lowsuper.linux.loop import Loop
+    from lowsuper.core.saved_state import SavedFifo
+    from lowsuper.linux.loop import EventLoop
 
 MODE = 0o600
 READ_BYTES = 256
@@ -27,16 +27,16 @@ class MasterFifo:
     """Reads commands from the currently selected master FIFO."""
 
     def __init__(
-        self, loop: Loop, callback: Callable[[str], None], say: Callable[[str], None]
+        self, loop: EventLoop, callback: Callable[[str], None], log_line: Callable[[str], None]
     ) -> None:
         """Register `callback`, which receives each command byte as a character."""
-        self._loop, self._callback, self._say = loop, callback, say
+        self._loop, self._callback, self._log_line = loop, callback, log_line
         self._slots: tuple[str, ...] = ()
         self._fd = -1
         self._path: str | None = None
-        self._made: set[str] = set()
+        self._created_paths: set[str] = set()
 
-    def use(self, paths: tuple[str, ...]) -> None:
+    def configure(self, paths: tuple[str, ...]) -> None:
         """Set the FIFO paths, and select the first unless the current FIFO is among them.
 
         Raises:
@@ -48,46 +48,46 @@ class MasterFifo:
         if paths:
             self._select(paths[0])
         else:
-            self._forget()
+            self._close_fd()
 
-    def choose(self, slot: int) -> None:
+    def select_slot(self, slot: int) -> None:
         """Switch to the FIFO in another slot, and log any failure."""
         if slot >= len(self._slots):
-            self._say(f"master-fifo {slot}: no such slot")
+            self._log_line(f"master-fifo {slot}: no such slot")
             return
         try:
             self._select(self._slots[slot])
         except KernelError as error:
-            self._say(str(error))
+            self._log_line(str(error))
 
     def _select(self, path: str) -> None:
         fd = self._open(path)
-        self._forget()
+        self._close_fd()
         self._fd, self._path = fd, path
-        self._loop.watch(fd, 1, self._on_bytes, orders=True)
+        self._loop.watch(fd, 1, self._on_bytes, run_last=True)
 
-    def hand_over(self) -> SavedFifo:
+    def save_state(self) -> SavedFifo:
         """Return the state that `resume` needs after a re-exec."""
-        return self._path, Kept(self._fd), [*self._made]
+        return self._path, InheritedFd(self._fd), [*self._created_paths]
 
-    def resume(self, path: str | None, fd: int, made: list[str]) -> None:
+    def resume(self, path: str | None, fd: int, created_paths: list[str]) -> None:
         """Continue reading from the FIFO inherited across a re-exec."""
-        self._path, self._fd, self._made = path, fd, {*made}
+        self._path, self._fd, self._created_paths = path, fd, {*created_paths}
         if fd >= 0:
-            self._loop.watch(fd, 1, self._on_bytes, orders=True)
+            self._loop.watch(fd, 1, self._on_bytes, run_last=True)
 
     def close(self, remove: bool) -> None:
         """Close the FIFO. With `remove`, also unlink every FIFO that this master created."""
-        self._forget()
+        self._close_fd()
         if remove:
-            for path in self._made:
+            for path in self._created_paths:
                 try:
                     os.unlink(path)
                 except FileNotFoundError:
                     continue
                 except OSError as error:
-                    self._say(f"cannot remove master-fifo {path}: {error.strerror}")
-        self._made.clear()
+                    self._log_line(f"cannot remove master-fifo {path}: {error.strerror}")
+        self._created_paths.clear()
 
     def _open(self, path: str) -> int:
         try:
@@ -97,7 +97,7 @@ class MasterFifo:
             except FileNotFoundError:
                 pass
             os.mkfifo(path, MODE)
-            self._made.add(path)
+            self._created_paths.add(path)
             # The umask can only restrict MODE, so other users never gain access.
             flags = os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC | os.O_NOFOLLOW
             fd = os.open(path, flags)
@@ -109,7 +109,7 @@ class MasterFifo:
             raise KernelError("master-fifo", error.errno or 0, path) from error
         return fd
 
-    def _forget(self) -> None:
+    def _close_fd(self) -> None:
         if self._fd >= 0:
             self._loop.unwatch(self._fd)
             os.close(self._fd)

@@ -9,146 +9,152 @@ from collections import deque
 from time import monotonic_ns, time
 
 from lowsuper.control.describe import seconds
-from lowsuper.control.protocol import MOST_LINES, NOT_POSSIBLE, SCHEMA, RequestError, answer
-from lowsuper.control.server import PARK, stamp
-from lowsuper.control.worker import late
-from lowsuper.core import messages
-from lowsuper.core.errors import LowsuperError
-from lowsuper.core.jsonline import encode
-from lowsuper.core.serialize import field_names
-from lowsuper.core.units import SECOND
+from lowsuper.control.protocol import (
+    MAX_LINES,
+    NOT_POSSIBLE,
+    SCHEMA,
+    RequestError,
+    success_response,
+)
+from lowsuper.control.server import PARK, timestamp_fields
+from lowsuper.control.worker import timeout_message
+from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.base.jsonline import encode
+from lowsuper.core.base.serialize import field_names
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.report import messages
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Generator
     from typing import Protocol
 
-    from lowsuper.control.protocol import Request
-    from lowsuper.control.server import Connection, Job
-    from lowsuper.control.worker import Asides
-    from lowsuper.core.model import DaemonSpec
-    from lowsuper.core.notes import Note
-    from lowsuper.core.units import Ns
-    from lowsuper.linux.loop import Loop
-    from lowsuper.log.tail import Follower
+    from lowsuper.control.protocol import ControlRequest
+    from lowsuper.control.server import ClientConnection, ResponseJob
+    from lowsuper.control.worker import WorkerPool
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.log.tail import LogFollower
 
-    class Master(Protocol):
+    class OutputSource(Protocol):
         """The master's methods for reading daemon output; see `master.process`."""
 
         def tail(self, spec: DaemonSpec, lines: int) -> bytes:
             """Return a daemon's last output lines; raise LowsuperError if they are unavailable."""
 
         def follow(
-            self, spec: DaemonSpec, wake: Callable[[], None], alone: Loop | None = None
-        ) -> Follower:
+            self, spec: DaemonSpec, wake: Callable[[], None], worker_loop: EventLoop | None = None
+        ) -> LogFollower:
             """Return a reader for the daemon's future output."""
 
 
-KEPT = 2000
-PIECE = 16 * 1024
-LINES = 10
+MAX_BUFFERED_EVENTS = 2000
+CHUNK_SIZE = 16 * 1024
+DEFAULT_LINES = 10
 
-_kinds: dict[type, tuple[str, frozenset[str]]] = {}
+_event_types: dict[type, tuple[str, frozenset[str]]] = {}
 
 
 # Events.
 
 
-class Event:
+class BufferedEvent:
     """A buffered event, which is serialized when a client first reads it."""
 
     __slots__ = ("at", "line", "name", "note")
 
-    def __init__(self, at: Ns, name: str | None, note: Note | None, line: bytes) -> None:
+    def __init__(self, at: Ns, name: str | None, note: LogEvent | None, line: bytes) -> None:
         """Store either a log event or an already serialized `line`."""
         self.at, self.name, self.note, self.line = at, name, note, line
 
     def render(self) -> bytes:
         """Return the event as a JSON line."""
         if not self.line and self.note is not None:
-            self.line = render_note(self.note, self.at)
+            self.line = serialize_event(self.note, self.at)
         return self.line
 
 
-class Events:
+class EventStream:
     """Buffers recent events and streams them to subscribed clients."""
 
     def __init__(self) -> None:
-        self._kept: deque[Event] = deque(maxlen=KEPT)
+        self._buffer: deque[BufferedEvent] = deque(maxlen=MAX_BUFFERED_EVENTS)
         self._count = 0  # total number of events published
-        self._followers: set[Connection] = set()
+        self._subscribers: set[ClientConnection] = set()
 
     @property
-    def are_followed(self) -> bool:
+    def has_subscribers(self) -> bool:
         """Whether any client is subscribed."""
-        return bool(self._followers)
+        return bool(self._subscribers)
 
-    def tell(self, name: str | None, note: Note | None, line: bytes = b"") -> None:
+    def publish(self, name: str | None, note: LogEvent | None, line: bytes = b"") -> None:
         """Publish a log event or a serialized `line`. `name` is None for master events."""
-        self._kept.append(Event(monotonic_ns(), name, note, line))
+        self._buffer.append(BufferedEvent(monotonic_ns(), name, note, line))
         self._count += 1
-        for connection in self._followers:
+        for connection in self._subscribers:
             connection.wake()
 
-    def follow(self, connection: Connection, names: Collection[str]) -> Job:
+    def follow(self, connection: ClientConnection, names: Collection[str]) -> ResponseJob:
         """Yield future events for the daemons in `names`, or all events if it is empty."""
-        at = self._count
-        self._followers.add(connection)
+        position = self._count
+        self._subscribers.add(connection)
         try:
-            yield answer(**stamp(monotonic_ns()))
+            yield success_response(**timestamp_fields(monotonic_ns()))
             while True:
-                first = self._count - len(self._kept)
-                if at < first:
+                first = self._count - len(self._buffer)
+                if position < first:
                     lost = {"schema": SCHEMA, "event": "lost", "daemon": None}
-                    told = {**lost, **stamp(monotonic_ns()), "count": first - at}
-                    yield f"{encode(told)}\n".encode()
-                    at = first
-                elif at == self._count:
+                    fields = {**lost, **timestamp_fields(monotonic_ns()), "count": first - position}
+                    yield f"{encode(fields)}\n".encode()
+                    position = first
+                elif position == self._count:
                     yield PARK
                 else:
-                    event = self._kept[at - first]
-                    at += 1
+                    event = self._buffer[position - first]
+                    position += 1
                     yield event.render() if not names or event.name in names else b""
         finally:
-            self._followers.discard(connection)
+            self._subscribers.discard(connection)
 
 
-def render_note(note: Note, at: Ns) -> bytes:
+def serialize_event(note: LogEvent, at: Ns) -> bytes:
     """Serialize a log event, with its message and fields, as a JSON line."""
     kind = type(note)
-    known = _kinds.get(kind)
-    if known is None:
+    cached = _event_types.get(kind)
+    if cached is None:
         types: dict[str, str] = kind.__annotations__
-        times = frozenset(field for field, text in types.items() if text.startswith("Ns"))
-        known = _kinds[kind] = kind.wire_name, times
-    event, times = known
-    told: dict[str, object] = {
+        time_fields = frozenset(field for field, text in types.items() if text.startswith("Ns"))
+        cached = _event_types[kind] = kind.wire_name, time_fields
+    event, time_fields = cached
+    fields: dict[str, object] = {
         "schema": SCHEMA,
         "event": event,
         "daemon": getattr(note, "name", None),
         "monotonic": seconds(at),
         "time": round(time() - (monotonic_ns() - at) / SECOND, 6),
-        "line": messages.format_note(note),
+        "line": messages.format_log_event(note),
     }
     for key, field in field_names(kind).items():
         value = getattr(note, field)
-        if key in told or key == "name":
+        if key in fields or key == "name":
             continue
-        told[key] = seconds(value) if field in times and value is not None else value
-    return f"{encode(told)}\n".encode()
+        fields[key] = seconds(value) if field in time_fields and value is not None else value
+    return f"{encode(fields)}\n".encode()
 
 
 # Output.
 
 
-class Output:
+class OutputReader:
     """Reads daemon output for clients. Log files may block, so a worker reads them."""
 
-    def __init__(self, master: Master, asides: Asides) -> None:
-        self._master, self._asides = master, asides
+    def __init__(self, master: OutputSource, workers: WorkerPool) -> None:
+        self._master, self._workers = master, workers
 
     def read_last(
-        self, spec: DaemonSpec, connection: Connection, count: int, patience: Ns
+        self, spec: DaemonSpec, connection: ClientConnection, count: int, timeout: Ns
     ) -> Generator[bytes | int, None, tuple[list[str], str | None]]:
         """Return a daemon's last output lines and None, or no lines and an error message."""
 
@@ -159,49 +165,51 @@ class Output:
                 return b"-" + str(error).encode("utf-8", "surrogateescape")
 
         data: bytes | None = b""
-        if _is_in_file(spec):
-            data = yield from self._asides.gather(connection, lambda _: iter((read(),)), patience)
+        if _logs_to_file(spec):
+            data = yield from self._workers.gather(connection, lambda _: iter((read(),)), timeout)
         else:
             data = read()
         if not data:
-            return [], f"{spec.name}: cannot read the log: {late(patience)}"
+            return [], f"{spec.name}: cannot read the log: {timeout_message(timeout)}"
         if data.startswith(b"-"):
             return [], _decode(data[1:])
         return _split_lines(data[1:]), None
 
-    def give(self, spec: DaemonSpec, request: Request, connection: Connection) -> Job:
+    def respond(
+        self, spec: DaemonSpec, request: ControlRequest, connection: ClientConnection
+    ) -> ResponseJob:
         """Yield a daemon's last output lines, then its new output if `follow` is set."""
-        if not _is_in_file(spec):
-            return self._give(spec, request, connection.wake)
+        if not _logs_to_file(spec):
+            return self._respond(spec, request, connection.wake)
 
-        def work(loop: Loop) -> Job:
-            return self._give(spec, request, _nothing, loop)
+        def work(loop: EventLoop) -> ResponseJob:
+            return self._respond(spec, request, _noop, loop)
 
         if request.follow:
-            return self._asides.stream(connection, work)
-        return self._asides.answer(connection, work)
+            return self._workers.stream(connection, work)
+        return self._workers.respond(connection, work)
 
-    def _give(
+    def _respond(
         self,
         spec: DaemonSpec,
-        request: Request,
+        request: ControlRequest,
         wake: Callable[[], None],
-        alone: Loop | None = None,
-    ) -> Job:
-        count = LINES if request.lines is None else min(request.lines, MOST_LINES)
+        worker_loop: EventLoop | None = None,
+    ) -> ResponseJob:
+        count = DEFAULT_LINES if request.lines is None else min(request.lines, MAX_LINES)
         try:
-            follower = self._master.follow(spec, wake, alone) if request.follow else None
+            follower = self._master.follow(spec, wake, worker_loop) if request.follow else None
         except LowsuperError as error:
             raise RequestError(NOT_POSSIBLE, str(error)) from None
         try:
-            yield from self._give_last(spec, count)
+            yield from self._yield_tail(spec, count)
             if follower is not None:
-                yield from _give_new(spec, follower)
+                yield from _yield_new_output(spec, follower)
         finally:
             if follower is not None:
                 follower.close()
 
-    def _give_last(self, spec: DaemonSpec, count: int) -> Job:
+    def _yield_tail(self, spec: DaemonSpec, count: int) -> ResponseJob:
         try:
             data = self._master.tail(spec, count)
         except LowsuperError as error:
@@ -209,7 +217,7 @@ class Output:
         yield f'{{"schema":1,"ok":true,"name":{encode(spec.name)},"lines":['.encode()
         start, comma = 0, ""
         while start < len(data):
-            end = data.find(b"\n", start + PIECE)
+            end = data.find(b"\n", start + CHUNK_SIZE)
             end = len(data) if end < 0 else end + 1
             texts = _split_lines(data[start:end])
             yield (comma + encode(texts)[1:-1]).encode()
@@ -217,10 +225,10 @@ class Output:
         yield b"]}\n"
 
 
-def _give_new(spec: DaemonSpec, follower: Follower) -> Job:
+def _yield_new_output(spec: DaemonSpec, follower: LogFollower) -> ResponseJob:
     partial, skipped = b"", 0
     while True:
-        data = follower.read(PIECE)
+        data = follower.read(CHUNK_SIZE)
         if follower.skipped > skipped:
             skipped = follower.skipped
             lost = {"schema": SCHEMA, "event": "lost", "bytes": skipped}
@@ -229,7 +237,7 @@ def _give_new(spec: DaemonSpec, follower: Follower) -> Job:
             yield PARK
             continue
         *lines, partial = (partial + data).split(b"\n")
-        if len(partial) > PIECE:
+        if len(partial) > CHUNK_SIZE:
             lines.append(partial)
             partial = b""
         for start in range(0, len(lines), 64):
@@ -237,11 +245,11 @@ def _give_new(spec: DaemonSpec, follower: Follower) -> Job:
             yield f"{encode({'schema': SCHEMA, 'name': spec.name, 'lines': texts})}\n".encode()
 
 
-def _is_in_file(spec: DaemonSpec) -> bool:
+def _logs_to_file(spec: DaemonSpec) -> bool:
     return spec.log is not None and spec.log.kind == "file"
 
 
-def _nothing() -> None:
+def _noop() -> None:
     return
 
 

@@ -20,52 +20,54 @@ import stat
 from errno import EACCES, EAGAIN, EDQUOT, EIO, ENOSPC
 from time import monotonic, sleep
 
-from lowsuper.control.running import (
+from lowsuper.control.discovery import (
     FLOCK,
-    PATIENCE,
-    PAUSE,
+    LOCK_TIMEOUT,
+    POLL_INTERVAL,
     escape,
     find_directory,
     find_instances,
-    find_others,
-    name_file,
+    find_other_directories,
+    normalize_config_path,
     read_holder,
 )
-from lowsuper.core.errors import LowsuperError
+from lowsuper.core.base.errors import LowsuperError
 from lowsuper.linux import proc, safepath
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from lowsuper.core.handover import SavedInstance
-    from lowsuper.core.model import MasterSpec
+    from lowsuper.core.saved_state import SavedInstance
+    from lowsuper.core.spec.model import MasterSpec
 
 DIRECTORY_MODE, LOCK_MODE = 0o755, 0o600
 
-DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-LOCK = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
+DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+LOCK_FLAGS = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 
 
-class TakenError(LowsuperError):
+class AlreadyRunningError(LowsuperError):
     """Another master already uses this configuration file or instance name."""
 
 
-class Claim:
+class InstanceLock:
     """The locks that keep a second master from using the same configuration or name."""
 
     __slots__ = (
         "_fds",
         "_file",
-        "_fixed",
-        "_typed",
+        "_has_explicit_name",
+        "_unresolved_path",
         "directory",
         "directory_fd",
         "name",
         "problem",
     )
 
-    def __init__(self, name: str, file: str, *, fixed: bool, typed: str = "") -> None:
+    def __init__(
+        self, name: str, file: str, *, has_explicit_name: bool, unresolved_path: str = ""
+    ) -> None:
         """Describe the instance without acquiring any lock.
 
         Args:
@@ -74,13 +76,18 @@ class Claim:
             has_explicit_name: The name was set with `instance`.
             unresolved_path: The path before symlink resolution, or "" if it equals `file`.
         """
-        self.name, self._file, self._fixed, self._typed = name, file, fixed, typed
+        self.name, self._file, self._has_explicit_name, self._unresolved_path = (
+            name,
+            file,
+            has_explicit_name,
+            unresolved_path,
+        )
         self.directory = ""  # the runtime directory, or "" if unavailable
         self.directory_fd = -1
         self.problem = ""  # a message to log, such as why the directory is unavailable
         self._fds: dict[str, int] = {}  # lock descriptors by file name
 
-    def take(self, directory: str, others: Sequence[str] = ()) -> None:
+    def acquire(self, directory: str, others: Sequence[str] = ()) -> None:
         """Create the runtime directory if necessary and acquire the locks.
 
         `others` lists further runtime directories to check for a conflicting master.
@@ -91,73 +98,80 @@ class Claim:
             UntrustedError: The directory has unsafe ownership or permissions.
         """
         for each in (each for other in others for each in find_instances(other)):
-            if self._fixed and each.name == self.name:
-                raise _taken(f"instance {self.name}", each.pid)
-            if not self._fixed and self._file and each.file == self._file:
-                raise _taken(self._file, each.pid)
+            if self._has_explicit_name and each.name == self.name:
+                raise _already_running(f"instance {self.name}", each.pid)
+            if not self._has_explicit_name and self._file and each.file == self._file:
+                raise _already_running(self._file, each.pid)
         self.directory_fd = _open_directory(directory)
         self.directory = directory
-        if self._fixed:
-            self._take_or_refuse(f"{self.name}.lock", f"instance {self.name}")
+        if self._has_explicit_name:
+            self._lock_or_raise(f"{self.name}.lock", f"instance {self.name}")
         else:
             if self._file:
-                self._take_or_refuse(_file_lock(self._file), self._file)
-            if self._typed and not self._take(_file_lock(self._typed), 0):
-                self.problem = self._tell_double()
-            if not self._take(f"{self.name}.lock", 0):
-                rest = f"{_hash(self._file):08x}" if self._file else str(os.getpid())
-                self.name = f"{self.name}-{rest}"
-                self._take_or_refuse(f"{self.name}.lock", f"instance {self.name}")
-        self.sign()
+                self._lock_or_raise(_config_lock_name(self._file), self._file)
+            if self._unresolved_path and not self._try_lock(
+                _config_lock_name(self._unresolved_path), 0
+            ):
+                self.problem = self._format_symlink_conflict()
+            if not self._try_lock(f"{self.name}.lock", 0):
+                suffix = f"{_hash(self._file):08x}" if self._file else str(os.getpid())
+                self.name = f"{self.name}-{suffix}"
+                self._lock_or_raise(f"{self.name}.lock", f"instance {self.name}")
+        self.write_holder()
 
-    def _tell_double(self) -> str:
+    def _format_symlink_conflict(self) -> str:
         """Return a warning that another master was started through the same symlink.
 
         This is not an error, because a deployment may start the new release before it stops the old
         one.
         """
-        other = read_holder(_file_lock(self._typed), self.directory_fd)
-        who = f"another master (pid {other.pid})" if other.pid else "another master"
+        other = read_holder(_config_lock_name(self._unresolved_path), self.directory_fd)
+        holder = f"another master (pid {other.pid})" if other.pid else "another master"
         return (
-            f"{who} was also started with {self._typed}, which then resolved to "
+            f"{holder} was also started with {self._unresolved_path}, which then resolved to "
             f"{other.file}; stop it before it reloads, or both masters will run these "
             "daemons"
         )
 
-    def hand_over(self) -> SavedInstance:
+    def save_state(self) -> SavedInstance:
         """Return the state that `resume` needs after a re-exec."""
-        from lowsuper.linux.kept import Kept
+        from lowsuper.linux.inherited_fds import InheritedFd
 
         return {
             "name": self.name,
             "file": self._file,
-            "fixed": self._fixed,
-            "typed": self._typed,
+            "fixed": self._has_explicit_name,
+            "typed": self._unresolved_path,
             "directory": self.directory,
-            "directory_fd": Kept(self.directory_fd),
-            "fds": {name: Kept(fd) for name, fd in self._fds.items()},
+            "directory_fd": InheritedFd(self.directory_fd),
+            "fds": {name: InheritedFd(fd) for name, fd in self._fds.items()},
         }
 
     @classmethod
-    def resume(cls, known: SavedInstance) -> Claim:
+    def resume(cls, saved: SavedInstance) -> InstanceLock:
         """Restore the instance lock after a re-exec, which keeps the lock files open."""
-        typed = known.get("typed", "")  # absent in older releases
-        made = cls(known["name"], known["file"], fixed=known["fixed"], typed=typed)
-        made.directory, made.directory_fd = known["directory"], known["directory_fd"]
-        made._fds = dict(known["fds"])
-        return made
+        unresolved_path = saved.get("typed", "")  # absent in older releases
+        lock = cls(
+            saved["name"],
+            saved["file"],
+            has_explicit_name=saved["fixed"],
+            unresolved_path=unresolved_path,
+        )
+        lock.directory, lock.directory_fd = saved["directory"], saved["directory_fd"]
+        lock._fds = dict(saved["fds"])
+        return lock
 
-    def open_file(self, ending: str) -> int:
+    def open_file(self, suffix: str) -> int:
         """Open or create `NAME.SUFFIX` in the runtime directory; return -1 on failure."""
         if self.directory_fd < 0:
             return -1
         flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
         try:
-            return os.open(f"{self.name}.{ending}", flags, 0o600, dir_fd=self.directory_fd)
+            return os.open(f"{self.name}.{suffix}", flags, 0o600, dir_fd=self.directory_fd)
         except OSError:
             return -1  # this user may lack write permission
 
-    def sign(self) -> None:
+    def write_holder(self) -> None:
         """Record this process as the holder in each lock file. Call again after a fork.
 
         The locks remain held if the disk is full or failing. Clients then get the pid from the
@@ -165,7 +179,7 @@ class Claim:
         """
         start = proc.start_time(os.getpid())
         text = f"{os.getpid()} {start}\n{escape(self._file)}\n{self.name}\n"
-        text += f"{escape(self._typed)}\n" if self._typed else ""
+        text += f"{escape(self._unresolved_path)}\n" if self._unresolved_path else ""
         data = text.encode("utf-8", "surrogateescape")
         for fd in self._fds.values():
             try:
@@ -175,7 +189,7 @@ class Claim:
                 if error.errno not in (EDQUOT, EIO, ENOSPC):
                     raise
 
-    def _is_elsewhere(self) -> bool:
+    def _is_directory_replaced(self) -> bool:
         """Return whether the runtime directory was removed or replaced since it was opened."""
         try:
             status = os.stat(self.directory, follow_symlinks=False)
@@ -183,7 +197,7 @@ class Claim:
             return True
         return not os.path.samestat(status, os.fstat(self.directory_fd))
 
-    def mend(self) -> bool:
+    def recreate_files(self) -> bool:
         """Recreate a removed runtime directory or lock file; return whether any was missing.
 
         Raises:
@@ -191,31 +205,31 @@ class Claim:
             OSError: The directory or a lock file cannot be created.
             UntrustedError: The directory has unsafe ownership or permissions.
         """
-        if not self._is_damaged():
+        if not self._has_missing_files():
             return False
-        if self._is_elsewhere():
+        if self._is_directory_replaced():
             fd = _open_directory(self.directory)
             os.close(self.directory_fd)
             self.directory_fd = fd
         for name, old in list(self._fds.items()):
             if not safepath.is_named(old, name, self.directory_fd):
-                self._take_or_refuse(name, f"instance {self.name}")
+                self._lock_or_raise(name, f"instance {self.name}")
                 os.close(old)
-        self.sign()
+        self.write_holder()
         return True
 
-    def _is_damaged(self) -> bool:
-        return self._is_elsewhere() or not all(
+    def _has_missing_files(self) -> bool:
+        return self._is_directory_replaced() or not all(
             safepath.is_named(fd, name, self.directory_fd) for name, fd in self._fds.items()
         )
 
     def watched(self) -> list[str]:
         """Return the paths of the lock files that this user has permission to watch."""
-        me = os.geteuid()
+        euid = os.geteuid()
         return [
             f"{self.directory}/{name}"
             for name, fd in self._fds.items()
-            if me in (0, os.fstat(fd).st_uid)
+            if euid in (0, os.fstat(fd).st_uid)
         ]
 
     def close(self) -> None:
@@ -239,14 +253,14 @@ class Claim:
         if problem is not None:
             raise problem
 
-    def _take_or_refuse(self, name: str, what: str) -> None:
-        if self._take(name, PATIENCE):
+    def _lock_or_raise(self, name: str, subject: str) -> None:
+        if self._try_lock(name, LOCK_TIMEOUT):
             return
-        raise _taken(what, read_holder(name, self.directory_fd).pid)
+        raise _already_running(subject, read_holder(name, self.directory_fd).pid)
 
-    def _take(self, name: str, patience: float) -> bool:
+    def _try_lock(self, name: str, timeout: float) -> bool:
         """Try to acquire a lock, waiting up to `timeout` seconds if its holder is exiting."""
-        end = monotonic() + patience
+        deadline = monotonic() + timeout
         while True:
             fd = _open_lock(name, self.directory_fd)
             try:
@@ -256,9 +270,9 @@ class Claim:
                 if error.errno not in (EAGAIN, EACCES):
                     raise
                 # Race: the holder may be exiting, or may not have written its pid yet.
-                if monotonic() >= end or read_holder(name, self.directory_fd).pid:
+                if monotonic() >= deadline or read_holder(name, self.directory_fd).pid:
                     return False
-                sleep(PAUSE)  # the kernel sends no notification when a lock is released
+                sleep(POLL_INTERVAL)  # the kernel sends no notification when a lock is released
                 continue
             # Race: the previous holder may have unlinked the file after it was opened here.
             if safepath.is_named(fd, name, self.directory_fd):
@@ -267,29 +281,31 @@ class Claim:
             os.close(fd)
 
 
-def _taken(what: str, pid: int) -> TakenError:
-    who = f"with pid {pid}" if pid else "in another pid namespace"
-    return TakenError(
-        f"{what} is already in use by another master {who}; stop that master first (see "
+def _already_running(subject: str, pid: int) -> AlreadyRunningError:
+    holder = f"with pid {pid}" if pid else "in another pid namespace"
+    return AlreadyRunningError(
+        f"{subject} is already in use by another master {holder}; stop that master first (see "
         "lowsuper status), or choose a different name with instance = NAME"
     )
 
 
-def _find_typed(file: str, words: Sequence[str]) -> str:
+def _find_unresolved_path(file: str, argv: Sequence[str]) -> str:
     """Return the command-line path that leads to `file` through symlinks, or "".
 
     `argv` may specify the path as FILE, FILE:SECTION or --ini=FILE.
     """
-    for word in words:
-        value = word.partition("=")[2] if word.startswith("-") else word
+    for argument in argv:
+        value = argument.partition("=")[2] if argument.startswith("-") else argument
         for path in (value, value.rpartition(":")[0]):
-            if path and name_file(path) == file:
-                typed = os.path.abspath(path)
-                return "" if typed == file else typed
+            if path and normalize_config_path(path) == file:
+                unresolved_path = os.path.abspath(path)
+                return "" if unresolved_path == file else unresolved_path
     return ""
 
 
-def claim(spec: MasterSpec, environ: Mapping[str, str], words: Sequence[str] = ()) -> Claim:
+def lock_instance(
+    spec: MasterSpec, environ: Mapping[str, str], argv: Sequence[str] = ()
+) -> InstanceLock:
     """Acquire the instance lock for a configuration. Call this before any fork.
 
     If no runtime directory is available, the result holds no locks and its `problem` attribute
@@ -298,30 +314,32 @@ def claim(spec: MasterSpec, environ: Mapping[str, str], words: Sequence[str] = (
     Raises:
         AlreadyRunningError: Another master uses the configuration or instance name.
     """
-    fixed = any(origin.key == "instance" for origin in spec.origins)
+    has_explicit_name = any(origin.key == "instance" for origin in spec.origins)
     file = spec.files[0] if spec.files else ""
-    typed = _find_typed(file, words) if file and not fixed else ""
-    made = Claim(spec.name, file, fixed=fixed, typed=typed)
+    unresolved_path = _find_unresolved_path(file, argv) if file and not has_explicit_name else ""
+    lock = InstanceLock(
+        spec.name, file, has_explicit_name=has_explicit_name, unresolved_path=unresolved_path
+    )
     directory = find_directory(environ, spec.runtime_dir)
     if not directory:
-        made.problem = (
+        lock.problem = (
             "no control socket: XDG_RUNTIME_DIR is not set and HOME is not a directory "
             "owned by this user; set runtime-dir"
         )
-        return made
+        return lock
     try:
-        made.take(directory, find_others(environ, spec.runtime_dir))
-    except (OSError, safepath.UntrustedError) as error:
+        lock.acquire(directory, find_other_directories(environ, spec.runtime_dir))
+    except (OSError, safepath.UntrustedPathError) as error:
         text = error.strerror if isinstance(error, OSError) else str(error)
-        made.close()
-        made.directory = ""
-        made.problem = (
+        lock.close()
+        lock.directory = ""
+        lock.problem = (
             f"no control socket: {directory}: {text}; set runtime-dir to another directory"
         )
-    except TakenError:
-        made.close()
+    except AlreadyRunningError:
+        lock.close()
         raise
-    return made
+    return lock
 
 
 # The runtime directory.
@@ -331,25 +349,27 @@ def _open_directory(path: str) -> int:
     """Open the runtime directory, creating it if necessary. The caller closes it."""
     parent, _, name = path.rstrip("/").rpartition("/")
     if name in ("", ".", ".."):
-        raise safepath.UntrustedError("the path must end in a directory name")
-    parent_fd = safepath.open_trusted(parent or "/", sticky=True, make=True)
+        raise safepath.UntrustedPathError("the path must end in a directory name")
+    parent_fd = safepath.open_trusted(parent or "/", sticky=True, create=True)
     try:
         try:
             fd = safepath.make_directory(name, parent_fd, DIRECTORY_MODE)
         except FileExistsError:
-            fd = os.open(name, DIRECTORY, dir_fd=parent_fd)
+            fd = os.open(name, DIRECTORY_FLAGS, dir_fd=parent_fd)
     except NotADirectoryError:
-        raise safepath.UntrustedError("must be a directory and not a symlink") from None
+        raise safepath.UntrustedPathError("must be a directory and not a symlink") from None
     finally:
         os.close(parent_fd)
     status = os.fstat(fd)
     if not safepath.is_owned(status):
         os.close(fd)
-        mine = status.st_uid in (0, os.geteuid())
-        others = (
-            "writable by other users" if mine else f"owned by another user (uid {status.st_uid})"
+        has_trusted_owner = status.st_uid in (0, os.geteuid())
+        reason = (
+            "writable by other users"
+            if has_trusted_owner
+            else f"owned by another user (uid {status.st_uid})"
         )
-        raise safepath.UntrustedError(others)
+        raise safepath.UntrustedPathError(reason)
     return _move_high(fd)
 
 
@@ -369,16 +389,16 @@ def _hash(file: str) -> int:
     return crc32(file.encode("utf-8", "surrogateescape"))
 
 
-def _file_lock(file: str) -> str:
+def _config_lock_name(file: str) -> str:
     return f".{_hash(file):08x}.file"
 
 
 def _open_lock(name: str, dir_fd: int) -> int:
-    fd = os.open(name, LOCK, LOCK_MODE, dir_fd=dir_fd)
+    fd = os.open(name, LOCK_FLAGS, LOCK_MODE, dir_fd=dir_fd)
     status = os.fstat(fd)
     if not stat.S_ISREG(status.st_mode) or not safepath.is_owned(status) or status.st_nlink > 1:
         os.close(fd)
-        raise safepath.UntrustedError(f"{name} is not a valid lowsuper lock file")
+        raise safepath.UntrustedPathError(f"{name} is not a valid lowsuper lock file")
     return fd
 
 

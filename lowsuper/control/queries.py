@@ -7,8 +7,8 @@ from time import CLOCK_BOOTTIME, clock_gettime_ns, localtime, monotonic_ns, strf
 
 import lowsuper
 from lowsuper.control import describe, protocol
-from lowsuper.control.describe import Place, seconds
-from lowsuper.control.follow import Events, Output
+from lowsuper.control.describe import DaemonRuntimeInfo, seconds
+from lowsuper.control.follow import EventStream, OutputReader
 from lowsuper.control.protocol import (
     BAD_REQUEST,
     FAILED,
@@ -16,35 +16,35 @@ from lowsuper.control.protocol import (
     RUNNING,
     STOPPED,
     UNKNOWN_NAME,
-    Request,
+    ControlRequest,
     RequestError,
-    answer,
+    error_response,
     quote,
-    refusal,
+    success_response,
 )
-from lowsuper.control.server import stamp
-from lowsuper.core import messages
+from lowsuper.control.server import timestamp_fields
+from lowsuper.core.base.jsonline import encode
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Up
-from lowsuper.core.jsonline import encode
-from lowsuper.core.master import find_missing, find_waiting
-from lowsuper.core.model import ON_DEMAND, starts_with_master
-from lowsuper.core.units import SECOND
+from lowsuper.core.master import find_unmet_dependencies, find_waiting
+from lowsuper.core.report import messages
+from lowsuper.core.spec.model import ON_DEMAND, starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Generator, Iterable, Sequence
 
     from lowsuper.control.context import RequestContext
-    from lowsuper.control.server import Connection, Job
-    from lowsuper.control.waiting import Waiters
-    from lowsuper.control.worker import Asides
+    from lowsuper.control.server import ClientConnection, ResponseJob
+    from lowsuper.control.waiting import WaitingClients
+    from lowsuper.control.worker import WorkerPool
+    from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
     from lowsuper.core.master.states import Names
-    from lowsuper.core.model import DaemonSpec
-    from lowsuper.core.units import Ns
+    from lowsuper.core.spec.model import DaemonSpec
 
-RENDERED = 8  # uncached daemons per response chunk
-PIECE = 16 * 1024
+BATCH_SIZE = 8  # uncached daemons per response chunk
+CHUNK_SIZE = 16 * 1024
 WHY_LINES = 20
 WHY_LOG_TIMEOUT: Ns = 3 * SECOND
 
@@ -53,52 +53,59 @@ class QueryHandler:
     """Handles read-only requests, and caches the status JSON of each daemon."""
 
     def __init__(
-        self, context: RequestContext, name: str, workers: Asides, events: Events, waiters: Waiters
+        self,
+        context: RequestContext,
+        name: str,
+        workers: WorkerPool,
+        events: EventStream,
+        waiters: WaitingClients,
     ) -> None:
         self._context, self._supervisor, self._master = context, context.supervisor, context.master
         self._name, self._events, self._waiters = name, events, waiters
-        self._output = Output(context.master, workers)
-        self._rendered: dict[str, tuple[Names | None, str]] = {}
+        self._output = OutputReader(context.master, workers)
+        self._status_cache: dict[str, tuple[Names | None, str]] = {}
 
     def invalidate(self, name: str) -> None:
         """Discard the cached status of a daemon."""
-        self._rendered.pop(name, None)
+        self._status_cache.pop(name, None)
 
     def invalidate_all(self) -> None:
         """Discard the cached status of every daemon."""
-        self._rendered.clear()
+        self._status_cache.clear()
 
-    def hello(self, _request: Request, _connection: Connection) -> Job:
+    def hello(self, _request: ControlRequest, _connection: ClientConnection) -> ResponseJob:
         """Respond with the name, pid, version and phase of the master."""
-        yield answer(instance=self._describe_instance(), **stamp(monotonic_ns()))
+        yield success_response(
+            instance=self._describe_instance(), **timestamp_fields(monotonic_ns())
+        )
 
-    def status(self, request: Request, _connection: Connection) -> Job:
+    def status(self, request: ControlRequest, _connection: ClientConnection) -> ResponseJob:
         """Respond with the status of the master and the selected daemons."""
         names = yield from protocol.resolve_names(request.names or ("*",), self._supervisor.specs)
-        head = {"schema": protocol.SCHEMA, "ok": True, **stamp(monotonic_ns())}
+        head = {"schema": protocol.SCHEMA, "ok": True, **timestamp_fields(monotonic_ns())}
         head["instance"] = self._describe_instance()
         if self._supervisor.spec.legions:
             head["legions"] = self._describe_legions()
         yield f'{encode(head)[:-1]},"daemons":['.encode()
-        yield from self._daemons(names)
+        yield from self._render_daemons(names)
         yield b"]}\n"
 
-    def starts(self, request: Request, _connection: Connection) -> Job:
+    def starts(self, request: ControlRequest, _connection: ClientConnection) -> ResponseJob:
         """Respond with the timing of each selected daemon's first start."""
         names = yield from self._context.resolve(request.names or ("*",))
-        chronicles, comma = self._master.chronicles, ""
+        histories, comma = self._master.chronicles, ""
         yield b'{"schema":1,"ok":true,"daemons":['
         for name in names:
             spec = self._supervisor.specs.get(name)
             if spec is not None:  # a concurrent reload may have removed it
-                told = describe.describe_start(spec, chronicles.get(name))
-                yield (comma + encode(told)).encode()
+                fields = describe.describe_start(spec, histories.get(name))
+                yield (comma + encode(fields)).encode()
                 comma = ","
         yield b"]}\n"
 
-    def explain(self, request: Request, connection: Connection) -> Job:
+    def explain(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Respond to `why` with a daemon's status, history, recent output and next action."""
-        spec = yield from self._find_one(request)
+        spec = yield from self._resolve_one(request)
         name = spec.name
         lines, no_lines = yield from self._output.read_last(
             spec, connection, WHY_LINES, WHY_LOG_TIMEOUT
@@ -107,11 +114,11 @@ class QueryHandler:
             raise RequestError(FAILED, f"{name} was reconfigured during the request; try again")
         master, state = self._supervisor.master, self._supervisor.states[name]
         waiting = self._find_waiting().get(name)
-        chronicle = self._master.chronicles.get(name)
-        now, today = monotonic_ns(), time()
-        notes = [] if chronicle is None else list(chronicle.notes)
-        failure = None if chronicle is None else describe.failure_text(chronicle.failure)
-        yield answer(
+        history = self._master.chronicles.get(name)
+        now, wall_time = monotonic_ns(), time()
+        notes = [] if history is None else list(history.events)
+        failure = None if history is None else describe.failure_text(history.failure)
+        yield success_response(
             **self._describe(name, spec, waiting),
             failure=failure,
             lines=lines,
@@ -119,12 +126,12 @@ class QueryHandler:
             history=[
                 {
                     "monotonic": seconds(at),
-                    "time": round(today - (now - at) / SECOND, 6),
-                    "line": messages.format_note(note),
+                    "time": round(wall_time - (now - at) / SECOND, 6),
+                    "line": messages.format_log_event(note),
                 }
                 for at, note in notes
             ],
-            decision=describe.decide(
+            decision=describe.explain_next_action(
                 spec,
                 state,
                 now,
@@ -133,48 +140,52 @@ class QueryHandler:
                     (other, describe.describe(self._supervisor.states.get(other, Down())))
                     for other in waiting or ()
                 ],
-                held=name in master.held,
-                barred=self._explain_barred(spec),
+                held=name in master.manually_stopped,
+                standby_reason=self._explain_standby(spec),
                 next_run=format_time(self._master.next_run(name)),
             ),
-            **stamp(now),
+            **timestamp_fields(now),
         )
 
-    def wait(self, request: Request, connection: Connection) -> Job:
+    def wait(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Respond when the selected daemons reach the requested state or the timeout expires."""
         names = yield from self._context.resolve(request.names)
         if request.goal in (RUNNING, READY):
             names = self._context.exclude_triggered(names, request)
-        others: list[str] = []  # old instances must stop too; see `overlap`
+        old_instances: list[str] = []  # old instances must stop too; see `overlap`
         if request.goal == STOPPED:
-            aside = self._supervisor.master.aside
-            others = [place for name, place in aside if name in names and place not in names]
-        late = yield from self._waiters.wait(request, connection, [*names, *others])
-        if late is None:
+            overlaps = self._supervisor.master.old_instances
+            old_instances = [
+                alias for name, alias in overlaps if name in names and alias not in names
+            ]
+        timed_out = yield from self._waiters.wait(request, connection, [*names, *old_instances])
+        if timed_out is None:
             yield b'{"schema":1,"ok":true,"daemons":['
-            yield from self._daemons(names)
+            yield from self._render_daemons(names)
         else:
-            yield refusal(late.why)[:-2] + b',"daemons":['
-            yield from self._daemons(late.names)
+            yield error_response(timed_out.reason)[:-2] + b',"daemons":['
+            yield from self._render_daemons(timed_out.names)
         yield b"]}\n"
 
-    def follow_events(self, request: Request, connection: Connection) -> Job:
+    def follow_events(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Stream the events of the selected daemons, or all events."""
         names = yield from protocol.resolve_names(request.names, self._supervisor.specs)
         yield from self._events.follow(connection, frozenset(names))
 
-    def logs(self, request: Request, connection: Connection) -> Job:
+    def logs(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Respond with a daemon's recent output, and optionally follow it."""
-        spec = yield from self._find_one(request)
-        yield from self._output.give(spec, request, connection)
+        spec = yield from self._resolve_one(request)
+        yield from self._output.respond(spec, request, connection)
 
-    def legion(self, request: Request, _connection: Connection) -> Job:
+    def legion(self, request: ControlRequest, _connection: ClientConnection) -> ResponseJob:
         """Respond with the election state of the selected legions."""
         configured = [legion.name for legion in self._supervisor.spec.legions]
         unknown = [name for name in request.names if name not in configured]
         if unknown:
             raise RequestError(UNKNOWN_NAME, f"unknown legion {quote(unknown[0])}")
-        yield answer(legions=self._describe_legions(request.names), **stamp(monotonic_ns()))
+        yield success_response(
+            legions=self._describe_legions(request.names), **timestamp_fields(monotonic_ns())
+        )
 
     def render_state(self, name: str, state: State) -> bytes:
         """Return the JSON line of a `state` event, or no bytes if the daemon was removed."""
@@ -182,29 +193,29 @@ class QueryHandler:
         if spec is None:
             return b""
         now = monotonic_ns()
-        word = describe.state_word(
+        state_name = describe.state_name(
             spec,
             state,
             waiting=name in self._supervisor.master.waiting,
-            call=self._find_place(name, spec).call,
+            idle_state=self._trigger_info(name, spec).idle_state,
         )
         fields = {
             "schema": protocol.SCHEMA,
             "event": "state",
             "daemon": name,
-            **stamp(now),
-            "line": f"{name}: {word}",
-            "state": word,
+            **timestamp_fields(now),
+            "line": f"{name}: {state_name}",
+            "state": state_name,
             "ready": isinstance(state, Up) and state.ready,
             "run": describe.run_of(state),
             "pid": describe.pid_of(state) or None,
         }
         return f"{encode(fields)}\n".encode()
 
-    def _daemons(self, names: Iterable[str]) -> Job:
+    def _render_daemons(self, names: Iterable[str]) -> ResponseJob:
         """Yield the status of each daemon as comma-separated JSON objects."""
         waiting = self._find_waiting()
-        rendered = self._rendered
+        rendered = self._status_cache
         parts: list[str] = []
         size = count = 0
         comma = ""
@@ -215,7 +226,7 @@ class QueryHandler:
             count += name not in rendered
             parts.append(self._render(name, spec, waiting.get(name)))
             size += len(parts[-1])
-            if count >= RENDERED or size >= PIECE:
+            if count >= BATCH_SIZE or size >= CHUNK_SIZE:
                 yield (comma + ",".join(parts)).encode()
                 comma, count, size = ",", 0, 0
                 parts.clear()
@@ -224,28 +235,28 @@ class QueryHandler:
 
     def _render(self, name: str, spec: DaemonSpec, waiting: Names | None) -> str:
         """Return a daemon's status as JSON, from the cache if possible."""
-        made = self._rendered.get(name)
+        cached = self._status_cache.get(name)
         # The next run time and socket activation can change without a state change.
-        if made is None or made[0] != waiting or not starts_with_master(spec):
-            made = waiting, encode(self._describe(name, spec, waiting))
-            self._rendered[name] = made
-        return made[1]
+        if cached is None or cached[0] != waiting or not starts_with_master(spec):
+            cached = waiting, encode(self._describe(name, spec, waiting))
+            self._status_cache[name] = cached
+        return cached[1]
 
     def _describe(self, name: str, spec: DaemonSpec, waiting: Names | None) -> dict[str, object]:
         runs = self._master.runs
-        place = self._find_place(name, spec).replace(
+        info = self._trigger_info(name, spec).replace(
             waiting=waiting is not None,
             leaf=runs.leaf_of(name),
             status_text=runs.status_of(name),
             missing=waiting or (),
         )
         state = self._supervisor.states[name]
-        return describe.describe_daemon(spec, state, self._master.chronicles.get(name), place)
+        return describe.describe_daemon(spec, state, self._master.chronicles.get(name), info)
 
-    def _find_place(self, name: str, spec: DaemonSpec) -> Place:
+    def _trigger_info(self, name: str, spec: DaemonSpec) -> DaemonRuntimeInfo:
         """Return a daemon's next scheduled run and whether socket activation is enabled."""
-        listens = spec.start == ON_DEMAND and name not in self._supervisor.master.held
-        return Place(next_run=self._master.next_run(name), listens=listens)
+        listens = spec.start == ON_DEMAND and name not in self._supervisor.master.manually_stopped
+        return DaemonRuntimeInfo(next_run=self._master.next_run(name), listens=listens)
 
     def _describe_instance(self) -> dict[str, object]:
         master = self._supervisor.master
@@ -273,26 +284,31 @@ class QueryHandler:
         """Map each daemon with a pending start to the daemons that it is waiting for."""
         specs, states = self._supervisor.specs, self._supervisor.states
         waiting = find_waiting(self._supervisor.spec, self._supervisor.master)
-        found = {name: find_missing(specs[name], states) for name in waiting if name in specs}
-        for leavers, heirs in self._supervisor.master.successions:
-            found |= {name: (*found[name], *leavers) for name in heirs if name in found}
-        return found
+        blockers = {
+            name: find_unmet_dependencies(specs[name], states) for name in waiting if name in specs
+        }
+        for predecessors, successors in self._supervisor.master.successions:
+            blockers |= {
+                name: (*blockers[name], *predecessors) for name in successors if name in blockers
+            }
+        return blockers
 
-    def _explain_barred(self, spec: DaemonSpec) -> str:
+    def _explain_standby(self, spec: DaemonSpec) -> str:
         """Explain why a legion daemon cannot run on this node; return "" if it can."""
-        if spec.legion is None or spec.legion in self._supervisor.master.lordships:
+        if spec.legion is None or spec.legion in self._supervisor.master.lord_of:
             return ""
-        return describe.explain_barred(spec.legion, self._master.legions.get(spec.legion))
+        return describe.explain_standby(spec.legion, self._master.legions.get(spec.legion))
 
-    def _find_one(self, request: Request) -> Generator[bytes, None, DaemonSpec]:
+    def _resolve_one(self, request: ControlRequest) -> Generator[bytes, None, DaemonSpec]:
         """Resolve the request's name to exactly one daemon, yielding to the event loop."""
         names = yield from self._context.resolve((request.name,))
         if len(names) != 1:
-            some = ", ".join(names[:5]) + (", ..." if len(names) > 5 else "") or "none"
-            why = (
-                f"{request.verb} requires exactly one daemon; {quote(request.name)} matches {some}"
+            matches = ", ".join(names[:5]) + (", ..." if len(names) > 5 else "") or "none"
+            reason = (
+                f"{request.command} requires exactly one daemon; "
+                f"{quote(request.name)} matches {matches}"
             )
-            raise RequestError(BAD_REQUEST, why)
+            raise RequestError(BAD_REQUEST, reason)
         return self._supervisor.specs[names[0]]
 
 

@@ -6,111 +6,113 @@ from lowsuper.control import describe
 from lowsuper.control.difference import describe_changes
 from lowsuper.control.protocol import (
     NOT_POSSIBLE,
-    Request,
+    ControlRequest,
     RequestError,
-    answer,
+    success_response,
 )
-from lowsuper.control.worker import Asides, Loading, Loadings, preview
-from lowsuper.core import changes, names
+from lowsuper.control.worker import ReloadResult, ReloadWaiters, WorkerPool, preview
 from lowsuper.core.master import ENDED, STOPPING
-from lowsuper.core.model import starts_with_master
+from lowsuper.core.reload import changes, names
+from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Generator
 
     from lowsuper.control.context import RequestContext
-    from lowsuper.control.server import Connection, Job
-    from lowsuper.core.model import MasterSpec
+    from lowsuper.control.server import ClientConnection, ResponseJob
+    from lowsuper.core.spec.model import MasterSpec
 
 
 class ReloadHandler:
     """Handles requests that reread the configuration, and reports the result to clients."""
 
-    def __init__(self, context: RequestContext, workers: Asides) -> None:
+    def __init__(self, context: RequestContext, workers: WorkerPool) -> None:
         self._context, self._supervisor, self._master = context, context.supervisor, context.master
         self._workers = workers
-        self._loadings = Loadings()
+        self._waiters = ReloadWaiters()
 
-    def reload(self, connection: Connection) -> Job:
+    def reload(self, connection: ClientConnection) -> ResponseJob:
         """Reload the master's configuration."""
         self._context.require_running()
-        found = yield from self._load("reload", connection)
-        if found is not None:
-            yield answer()
+        result = yield from self._load("reload", connection)
+        if result is not None:
+            yield success_response()
 
-    def apply(self, request: Request, connection: Connection) -> Job:
+    def apply(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Reread the configuration, apply the differences and respond with them."""
         self._context.require_running()
-        if self._context.front_pid and not self._master.is_offered:
-            self._refuse_files(request)
-        found = yield from self._load("apply", connection)
-        if found is None or found.changes is None:
+        if self._context.front_pid and not self._master.has_pending_daemons:
+            self._reject_in_jail(request)
+        result = yield from self._load("apply", connection)
+        if result is None or result.changes is None:
             return
-        differ = found.changes
-        names = [*differ.added, *differ.removed, *differ.restarted]
-        told = describe_changes(differ)
-        yield answer(changes=told, names=names, runs=dict(found.runs))
+        differences = result.changes
+        names = [*differences.added, *differences.removed, *differences.restarted]
+        description = describe_changes(differences)
+        yield success_response(changes=description, names=names, runs=dict(result.runs))
 
-    def diff(self, request: Request, connection: Connection) -> Job:
+    def diff(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Respond with the changes that `apply` would make."""
         if self._context.front_pid:
-            self._refuse_files(request)
+            self._reject_in_jail(request)
 
         def compare() -> bytes:
-            before, started = self._supervisor.spec, self._supervisor.specs
+            active, started = self._supervisor.spec, self._supervisor.specs
             read = self._master.preview
-            found = preview(lambda: changes.require_text(before, read()))
-            new = names.keep_names(before, started, found)
-            differ = changes.compare(before, started, new)
-            return answer(changes=describe_changes(differ))
+            result = preview(lambda: changes.reject_emptied_files(active, read()))
+            new = names.keep_names(active, started, result)
+            differences = changes.compare(active, started, new)
+            return success_response(changes=describe_changes(differences))
 
-        yield from self._workers.answer(connection, lambda _: iter((compare(),)))
+        yield from self._workers.respond(connection, lambda _: iter((compare(),)))
 
     def on_loading(self) -> None:
         """Record that the master has started to reread the configuration."""
-        self._loadings.begin()
+        self._waiters.on_read_started()
 
     def on_loaded(
-        self, spec: MasterSpec | None, differ: changes.Changes | None, lines: list[str]
+        self, spec: MasterSpec | None, differences: changes.ConfigDiff | None, lines: list[str]
     ) -> None:
         """Report the result of a reload to waiting clients, before it takes effect.
 
         `spec` is None if the new configuration is invalid. `lines` holds the errors and warnings.
         """
-        if not self._loadings:
+        if not self._waiters:
             return
-        if spec is None or differ is None:
-            self._loadings.tell(Loading(None, lines))
+        if spec is None or differences is None:
+            self._waiters.notify(ReloadResult(None, lines))
             return
         master, states = self._supervisor.master, self._supervisor.states
         runs = tuple(
             (each.name, describe.run_of(states[each.name]) if each.name in states else 0)
             for each in spec.daemons
-            if each.name in (*differ.added, *differ.restarted)
-            and each.name not in master.held
-            and each.legion in (None, *master.lordships)
+            if each.name in (*differences.added, *differences.restarted)
+            and each.name not in master.manually_stopped
+            and each.legion in (None, *master.lord_of)
             and starts_with_master(each)
         )
-        self._loadings.tell(Loading(differ, lines, runs))
+        self._waiters.notify(ReloadResult(differences, lines, runs))
 
     def _load(
-        self, verb: str, connection: Connection
-    ) -> Generator[bytes | int, None, Loading | None]:
+        self, command: str, connection: ClientConnection
+    ) -> Generator[bytes | int, None, ReloadResult | None]:
         """Request a reload and return its result, or yield an error response and return None."""
 
         def is_over() -> bool:
             # No result arrives with exit-on-reload, or if the files are read outside the jail.
-            is_ending = self._supervisor.master.phase in (STOPPING, ENDED)
-            return is_ending or (self._context.front_pid != 0 and verb == "reload")
+            is_stopping = self._supervisor.master.phase in (STOPPING, ENDED)
+            return is_stopping or (self._context.front_pid != 0 and command == "reload")
 
         return (
-            yield from self._loadings.wait(
-                connection, lambda: self._context.post(connection, verb), is_over
+            yield from self._waiters.wait(
+                connection, lambda: self._context.post(connection, command), is_over
             )
         )
 
-    def _refuse_files(self, request: Request) -> None:
+    def _reject_in_jail(self, request: ControlRequest) -> None:
         """Reject a request that must be handled outside the jail, where the files are."""
-        why = f"{request.verb}: the configuration is outside the jail; retry on a new connection"
-        raise RequestError(NOT_POSSIBLE, why)
+        reason = (
+            f"{request.command}: the configuration is outside the jail; retry on a new connection"
+        )
+        raise RequestError(NOT_POSSIBLE, reason)

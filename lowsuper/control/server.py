@@ -20,22 +20,22 @@ from collections import deque
 from time import monotonic_ns, time
 
 from lowsuper.control.describe import seconds
+from lowsuper.control.permissions import ClientIdentity, identify
 from lowsuper.control.protocol import (
     BAD_REQUEST,
     FAILED,
-    LONGEST_LINE,
+    MAX_REQUEST_BYTES,
     NOT_PERMITTED,
     TOO_MANY,
     RequestError,
+    error_response,
     parse_request,
     quote,
-    refusal,
 )
-from lowsuper.control.rights import Peer, identify
-from lowsuper.core.errors import LowsuperError
-from lowsuper.core.jsonline import decode, encode
-from lowsuper.core.units import SECOND
-from lowsuper.linux.kept import Kept
+from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.base.jsonline import decode, encode
+from lowsuper.core.base.units import SECOND
+from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import move_high
 
@@ -44,73 +44,90 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from typing import Protocol
 
-    from lowsuper.control.protocol import Request
-    from lowsuper.control.rights import Rights
-    from lowsuper.core.handover import SavedClient, SavedProgress
-    from lowsuper.core.units import Ns, RunId
-    from lowsuper.linux.loop import Loop
+    from lowsuper.control.permissions import ControlPermissions
+    from lowsuper.control.protocol import ControlRequest
+    from lowsuper.core.base.units import Ns, RunId
+    from lowsuper.core.saved_state import SavedClient, SavedProgress
+    from lowsuper.linux.loop import EventLoop
 
-    Job = Iterator[bytes | int]
+    ResponseJob = Iterator[bytes | int]
     """A generator of response chunks, which may also yield `PARK`, `LATER` or `FORWARD`."""
 
-    class Answers(Protocol):
+    class RequestDispatcher(Protocol):
         """The interface through which the server dispatches requests."""
 
         @property
         def is_settled(self) -> bool:
             """Whether the supervisor has processed all queued events."""
 
-        def begin(self, request: Request, connection: Connection) -> Job:
+        def dispatch(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
             """Return the job that generates the response to a request."""
 
-        def pass_on(self, connection: _socket.socket, peer: Peer, data: bytes) -> None:
+        def forward_connection(
+            self, connection: _socket.socket, peer: ClientIdentity, data: bytes
+        ) -> None:
             """Forward a connection to another process. The caller still closes its own copy.
 
             `data` is the input that has been read but not yet handled.
             """
 
 
-PARK, LATER, PASS = 0, 1, 2
+PARK, LATER, FORWARD = 0, 1, 2
 """Values that a job can yield instead of a chunk.
 
 `PARK` suspends the job until `wake` is called. `LATER` suspends it until the supervisor has
 processed all queued events. `FORWARD` passes the connection to another process.
 """
 
-MOST = 256
-RESERVED = 8  # connection slots
-MOST_OF_USER = 32  # does not apply to root
-BUDGET: Ns = 500_000  # per loop iteration; at most half is spent on reading
+MAX_CONNECTIONS = 256
+RESERVED_FOR_ROOT = 8  # connection slots
+MAX_CONNECTIONS_PER_USER = 32  # does not apply to root
+TIME_BUDGET: Ns = 500_000  # per loop iteration; at most half is spent on reading
 READ_BYTES = 16 * 1024
-PIECE = 64 * 1024  # bytes sent to one client before serving the others
+CHUNK_SIZE = 64 * 1024  # bytes sent to one client before serving the others
 OUT, HANGUP = select.EPOLLOUT, select.EPOLLHUP | select.EPOLLERR
-SEND = _socket.MSG_DONTWAIT | _socket.MSG_NOSIGNAL
+SEND_FLAGS = _socket.MSG_DONTWAIT | _socket.MSG_NOSIGNAL
 HELLO = b'{"do":"hello"}\n'  # replaces a pending `reexec` request after the exec
-KEY = "control\0"  # the NUL prevents a clash with a daemon name
+TIMER_PREFIX = "control\0"  # the NUL prevents a clash with a daemon name
 
 
-class Connection:
+class ClientConnection:
     """A client's socket, buffers and current request."""
 
     __slots__ = (
-        "_server", "data", "ends", "fd", "is_parked", "is_waiting", "is_woken", "job", "line",
-        "mask", "out", "peer", "pending", "since", "socket",
+        "_server",
+        "data",
+        "fd",
+        "is_closing",
+        "is_parked",
+        "is_queued",
+        "is_woken",
+        "job",
+        "line",
+        "mask",
+        "out",
+        "peer",
+        "pending",
+        "since",
+        "socket",
     )  # fmt: skip
 
-    def __init__(self, server: Server, socket: _socket.socket, peer: Peer, data: bytes) -> None:
+    def __init__(
+        self, server: ControlServer, socket: _socket.socket, peer: ClientIdentity, data: bytes
+    ) -> None:
         """Wrap a client socket. `data` is input that has already been read."""
         self._server = server
         self.socket, self.fd, self.peer = socket, socket.fileno(), peer
         self.data = bytearray(data)
         self.line = b""  # the current request
         self.out: deque[bytes | memoryview] = deque()
-        self.job: Job | None = None
+        self.job: ResponseJob | None = None
         self.since: Ns = 0  # when the current request started
         self.pending: dict[str, RunId] | None = None  # the daemons that `wait` still waits for
         self.is_parked = False  # the job is suspended until `wake` is called
         self.is_woken = False  # `wake` was called while the job was not suspended
-        self.is_waiting = False  # the job is in the run queue or deferred
-        self.ends = False  # close the connection when all output is sent
+        self.is_queued = False  # the job is in the run queue or deferred
+        self.is_closing = False  # close the connection when all output is sent
         self.mask = READ
 
     def park(self) -> None:
@@ -118,7 +135,7 @@ class Connection:
         if self.is_woken:
             # Race: `wake` was called after the job checked its condition.
             self.is_woken = False
-            self._server.put_in_line(self)
+            self._server.enqueue(self)
         else:
             self.is_parked = True
 
@@ -126,69 +143,76 @@ class Connection:
         """Schedule the suspended job to resume."""
         if self.is_parked:
             self.is_parked = False
-            self._server.put_in_line(self)
+            self._server.enqueue(self)
         else:
             self.is_woken = True
 
 
-class Server:
+class ControlServer:
     """Serves control connections. The caller owns the listening socket."""
 
-    def __init__(self, loop: Loop, answers: Answers, rights: Callable[[], Rights]) -> None:
+    def __init__(
+        self,
+        loop: EventLoop,
+        dispatcher: RequestDispatcher,
+        permissions: Callable[[], ControlPermissions],
+    ) -> None:
         """Register with the event loop. `permissions` returns the current access rules."""
-        self._loop, self._answers, self._rights = loop, answers, rights
-        self._connections: dict[int, Connection] = {}
+        self._loop, self._dispatcher, self._permissions = loop, dispatcher, permissions
+        self._connections: dict[int, ClientConnection] = {}
         self._users: dict[int, int] = {}  # connection count by uid
-        self._line: deque[Connection] = deque()  # jobs that are ready to run
-        self._later: list[Connection] = []  # jobs that yielded LATER
+        self._run_queue: deque[ClientConnection] = deque()  # jobs that are ready to run
+        self._deferred: list[ClientConnection] = []  # jobs that yielded LATER
         self._wake_fd = move_high(os.eventfd(1, os.EFD_CLOEXEC | os.EFD_NONBLOCK))
         self._is_awake = False
         self._epoll = select.epoll(flags=select.EPOLL_CLOEXEC)
         high = move_high(os.dup(self._epoll.fileno()))
         self._epoll.close()
         self._epoll = select.epoll.fromfd(high)
-        self._most = min(MOST, _open_limit() // 4)
-        loop.watch(self._epoll.fileno(), READ, self._serve, orders=True)
+        self._max_connections = min(MAX_CONNECTIONS, _open_limit() // 4)
+        loop.watch(self._epoll.fileno(), READ, self._serve, run_last=True)
 
     # Connections.
 
-    def greet(self, client: _socket.socket) -> None:
+    def accept(self, client: _socket.socket) -> None:
         """Take ownership of a new connection, and serve it or reject it with an error."""
         try:
-            peer = identify(client, self._rights())
+            peer = identify(client, self._permissions())
         except OSError:  # the client has disconnected
             client.close()
             return
-        problem = self._judge(peer)
+        problem = self._check_admission(peer)
         if problem is not None:
-            _send_last(client, refusal(problem))
+            _send_rejection(client, error_response(problem))
             client.close()
             return
-        self.take(client, peer)
+        self.add_client(client, peer)
 
-    def is_about_to_have_room(self) -> bool:
+    def will_free_slot(self) -> bool:
         """Return whether the server is full but will drop a disconnected client shortly."""
-        if len(self._connections) < self._most - RESERVED:
+        if len(self._connections) < self._max_connections - RESERVED_FOR_ROOT:
             return False
-        return any(mask & HANGUP for _, mask in self._epoll.poll(0, MOST))
+        return any(mask & HANGUP for _, mask in self._epoll.poll(0, MAX_CONNECTIONS))
 
-    def _judge(self, peer: Peer) -> RequestError | None:
+    def _check_admission(self, peer: ClientIdentity) -> RequestError | None:
         """Return the error with which to reject a client, or None to accept it."""
-        if peer.verbs is not None and not peer.verbs:
+        if peer.commands is not None and not peer.commands:
             return RequestError(NOT_PERMITTED, _not_permitted(peer))
-        most = self._most if peer.uid == 0 else self._most - RESERVED
-        if len(self._connections) >= most or (
-            peer.uid != 0 and self._users.get(peer.uid, 0) >= MOST_OF_USER
+        limit = (
+            self._max_connections if peer.uid == 0 else self._max_connections - RESERVED_FOR_ROOT
+        )
+        if len(self._connections) >= limit or (
+            peer.uid != 0 and self._users.get(peer.uid, 0) >= MAX_CONNECTIONS_PER_USER
         ):
             return RequestError(TOO_MANY, "too many connections; close some or try again later")
         return None
 
-    def take(self, socket: _socket.socket, peer: Peer, data: bytes = b"") -> None:
+    def add_client(self, socket: _socket.socket, peer: ClientIdentity, data: bytes = b"") -> None:
         """Take ownership of a non-blocking client socket and start serving it.
 
         `data` is input that another process has already read from the socket.
         """
-        connection = Connection(self, socket, peer, data)
+        connection = ClientConnection(self, socket, peer, data)
         self._epoll.register(connection.fd, READ)
         self._connections[connection.fd] = connection
         self._users[peer.uid] = self._users.get(peer.uid, 0) + 1
@@ -196,7 +220,7 @@ class Server:
             self._read_requests(connection)
             self._stay_awake()
 
-    def drop(self, connection: Connection) -> None:
+    def drop(self, connection: ClientConnection) -> None:
         """Close a connection and cancel its current request."""
         if self._connections.pop(connection.fd, None) is None:
             return
@@ -223,20 +247,20 @@ class Server:
 
     # Re-exec; see `master.reexec`.
 
-    def hand_over(self, *, at_once: bool = False) -> list[SavedClient] | None:
+    def save_state(self, *, force: bool = False) -> list[SavedClient] | None:
         """Return the clients and their pending requests, or None if a response is incomplete.
 
         After the re-exec, the master repeats each pending request. A client that follows a log is
         disconnected. With `force`, so is a client that has received only part of a response.
         """
-        found: list[SavedClient] = []
+        clients: list[SavedClient] = []
         for connection in self._connections.values():
             saved = _save_client(connection)
             if saved is not None:
-                found.append(saved)
-            elif not at_once and not _follows_log(connection):
+                clients.append(saved)
+            elif not force and not _follows_log(connection):
                 return None
-        return found
+        return clients
 
     def prepare_exec(self) -> None:
         """Disconnect the clients that are not handed over, which terminates their workers."""
@@ -250,11 +274,11 @@ class Server:
         client = _socket.socket(fileno=fd)
         client.setblocking(False)
         try:
-            peer = identify(client, self._rights())
+            peer = identify(client, self._permissions())
         except OSError:  # the client has disconnected
             client.close()
             return
-        self.take(client, peer, data.encode("latin-1"))
+        self.add_client(client, peer, data.encode("latin-1"))
         connection = self._connections.get(fd)
         if connection is None:
             return
@@ -271,11 +295,11 @@ class Server:
 
     # Scheduling.
 
-    def put_in_line(self, connection: Connection) -> None:
+    def enqueue(self, connection: ClientConnection) -> None:
         """Add a connection's job to the run queue."""
-        if not connection.is_waiting and connection.job is not None:
-            connection.is_waiting = True
-            self._line.append(connection)
+        if not connection.is_queued and connection.job is not None:
+            connection.is_queued = True
+            self._run_queue.append(connection)
             self._stay_awake()
 
     def _stay_awake(self) -> None:
@@ -286,32 +310,32 @@ class Server:
 
     def _serve(self) -> None:
         """Handle socket events and run jobs until this iteration's time budget is spent."""
-        begin = now = monotonic_ns()
-        if self._later and self._answers.is_settled:
-            self._line.extend(self._later)
-            self._later.clear()
+        started_at = now = monotonic_ns()
+        if self._deferred and self._dispatcher.is_settled:
+            self._run_queue.extend(self._deferred)
+            self._deferred.clear()
         for fd, mask in self._epoll.poll(0, 64):
             connection = self._connections.get(fd)
             if connection is not None:
                 self._attempt(self._on_ready, connection, mask)
                 now = monotonic_ns()
-                if now - begin > BUDGET // 2:
+                if now - started_at > TIME_BUDGET // 2:
                     break
-        while self._line and now - begin < BUDGET:
-            connection = self._line.popleft()
-            connection.is_waiting = False
-            self._attempt(self._go_on, connection)
+        while self._run_queue and now - started_at < TIME_BUDGET:
+            connection = self._run_queue.popleft()
+            connection.is_queued = False
+            self._attempt(self._advance_job, connection)
             now = monotonic_ns()
-        if self._is_awake and not self._line and not self._later:
+        if self._is_awake and not self._run_queue and not self._deferred:
             self._epoll.unregister(self._wake_fd)
             self._is_awake = False
 
-    def _attempt(self, step: Callable[..., None], connection: Connection, *more: int) -> None:
+    def _attempt(self, step: Callable[..., None], connection: ClientConnection, *args: int) -> None:
         """Run `step` for a connection, and close the connection if it fails."""
-        if not self._loop.attempt(step, connection, *more):
+        if not self._loop.call_guarded(step, connection, *args):
             self.drop(connection)
 
-    def _on_ready(self, connection: Connection, mask: int) -> None:
+    def _on_ready(self, connection: ClientConnection, mask: int) -> None:
         if mask & OUT and not self._write(connection):
             return
         if mask & READ and connection.mask & READ:
@@ -319,8 +343,8 @@ class Server:
         elif mask & HANGUP:
             self.drop(connection)
 
-    def _read(self, connection: Connection) -> None:
-        if connection.job is not None or connection.ends:
+    def _read(self, connection: ClientConnection) -> None:
+        if connection.job is not None or connection.is_closing:
             self._watch(connection, connection.mask & ~READ)  # until the response is complete
             return
         try:
@@ -331,135 +355,135 @@ class Server:
             self.drop(connection)
             return
         if not data:
-            connection.ends = True
-            self._finish(connection)
+            connection.is_closing = True
+            self._read_or_close(connection)
             return
         connection.data += data
         self._read_requests(connection)
 
-    def _read_requests(self, connection: Connection) -> None:
+    def _read_requests(self, connection: ClientConnection) -> None:
         """Start a job for the next request if a complete line is buffered."""
         data = connection.data
-        if connection.job is not None or connection.ends:
+        if connection.job is not None or connection.is_closing:
             return
         if data[:1].isspace():
             data[:] = data.lstrip()  # empty lines
-        end = data.find(b"\n", 0, LONGEST_LINE)
+        end = data.find(b"\n", 0, MAX_REQUEST_BYTES)
         if end >= 0:
             connection.line = bytes(data[: end + 1])
             del data[: end + 1]
-            connection.job, connection.since = self._answer(connection), monotonic_ns()
-            self.put_in_line(connection)
-        elif len(data) >= LONGEST_LINE:
-            why = f"request is too long (maximum {LONGEST_LINE} bytes)"
-            connection.out.append(refusal(RequestError(BAD_REQUEST, why)))
-            connection.ends = True
+            connection.job, connection.since = self._handle_request(connection), monotonic_ns()
+            self.enqueue(connection)
+        elif len(data) >= MAX_REQUEST_BYTES:
+            reason = f"request is too long (maximum {MAX_REQUEST_BYTES} bytes)"
+            connection.out.append(error_response(RequestError(BAD_REQUEST, reason)))
+            connection.is_closing = True
             data.clear()
             self._write(connection)
 
-    def _answer(self, connection: Connection) -> Job:
+    def _handle_request(self, connection: ClientConnection) -> ResponseJob:
         """Parse, authorize and handle a request, all within the job's time budget."""
         request = parse_request(connection.line)
-        if not connection.peer.permits(request.verb):
-            raise RequestError(NOT_PERMITTED, _not_permitted(connection.peer, request.verb))
-        yield from self._answers.begin(request, connection)
+        if not connection.peer.permits(request.command):
+            raise RequestError(NOT_PERMITTED, _not_permitted(connection.peer, request.command))
+        yield from self._dispatcher.dispatch(request, connection)
 
-    def _go_on(self, connection: Connection) -> None:
+    def _advance_job(self, connection: ClientConnection) -> None:
         """Advance a connection's job by one chunk."""
         job = connection.job
         if job is None:
             return
         try:
-            piece = next(job)
+            chunk = next(job)
         except StopIteration:
-            self._end_job(connection)
+            self._finish_job(connection)
             return
         except RequestError as error:
-            connection.out.append(refusal(error))
-            self._end_job(connection)
+            connection.out.append(error_response(error))
+            self._finish_job(connection)
             return
         except (LowsuperError, OSError, ImportError) as error:  # imports can fail in a jail
-            connection.out.append(refusal(RequestError(FAILED, str(error))))
-            self._end_job(connection)
+            connection.out.append(error_response(RequestError(FAILED, str(error))))
+            self._finish_job(connection)
             return
-        if isinstance(piece, bytes):
-            if piece:
-                connection.out.append(piece)
+        if isinstance(chunk, bytes):
+            if chunk:
+                connection.out.append(chunk)
             if self._write(connection) and not connection.out:
-                self.put_in_line(connection)
-        elif piece == PARK:
+                self.enqueue(connection)
+        elif chunk == PARK:
             connection.park()
-        elif piece == LATER:
-            connection.is_waiting = True
-            self._later.append(connection)
+        elif chunk == LATER:
+            connection.is_queued = True
+            self._deferred.append(connection)
         else:
-            self._pass(connection)
+            self._forward(connection)
 
-    def _end_job(self, connection: Connection) -> None:
+    def _finish_job(self, connection: ClientConnection) -> None:
         connection.job = connection.pending = None
         if not self._write(connection):
             return
         self._read_requests(connection)
         if connection.job is None:
-            self._finish(connection)
+            self._read_or_close(connection)
 
-    def _finish(self, connection: Connection) -> None:
+    def _read_or_close(self, connection: ClientConnection) -> None:
         """Resume reading, or finish closing the connection once its output is sent."""
-        if not connection.ends:
+        if not connection.is_closing:
             self._watch(connection, connection.mask | READ)
         elif not connection.out and connection.job is None:
             self.drop(connection)
         else:
             self._watch(connection, connection.mask & ~READ)
 
-    def _write(self, connection: Connection) -> bool:
+    def _write(self, connection: ClientConnection) -> bool:
         """Send buffered output; return False if the connection was closed."""
         out = connection.out
         while out:
-            piece = out[0]
+            chunk = out[0]
             try:
-                sent = connection.socket.send(piece[:PIECE], SEND)
+                sent = connection.socket.send(chunk[:CHUNK_SIZE], SEND_FLAGS)
             except BlockingIOError:
                 self._watch(connection, connection.mask | OUT)
                 return True
             except OSError:
                 self.drop(connection)
                 return False
-            if sent == len(piece):
+            if sent == len(chunk):
                 out.popleft()
                 continue
-            out[0] = memoryview(piece)[sent:]
+            out[0] = memoryview(chunk)[sent:]
             self._watch(connection, connection.mask | OUT)
             return True
         if connection.mask & OUT:
             self._watch(connection, connection.mask & ~OUT)
             if connection.job is not None and not connection.is_parked:
-                self.put_in_line(connection)
-        if connection.ends and connection.job is None:
+                self.enqueue(connection)
+        if connection.is_closing and connection.job is None:
             self.drop(connection)
             return False
         return True
 
-    def _watch(self, connection: Connection, mask: int) -> None:
+    def _watch(self, connection: ClientConnection, mask: int) -> None:
         if mask != connection.mask:
             self._epoll.modify(connection.fd, mask)
             connection.mask = mask
 
-    def _pass(self, connection: Connection) -> None:
+    def _forward(self, connection: ClientConnection) -> None:
         """Forward a connection, including its current request, to another process."""
         connection.job = None
         try:
             data = connection.line + connection.data
-            self._answers.pass_on(connection.socket, connection.peer, data)
+            self._dispatcher.forward_connection(connection.socket, connection.peer, data)
         except RequestError as error:
-            connection.out.append(refusal(error))
-            connection.ends = True
+            connection.out.append(error_response(error))
+            connection.is_closing = True
             self._write(connection)
         else:
             self.drop(connection)
 
 
-def _save_client(connection: Connection) -> SavedClient | None:
+def _save_client(connection: ClientConnection) -> SavedClient | None:
     """Return a client's state, or None if its request cannot continue after a re-exec."""
     progress: SavedProgress = {"unsent": b"".join(connection.out).decode("latin-1")}
     line = b""
@@ -467,38 +491,40 @@ def _save_client(connection: Connection) -> SavedClient | None:
         if not connection.is_parked and connection.pending is None:
             return None
         line, request = connection.line, parse_request(connection.line)
-        if request.verb == "reexec":
+        if request.command == "reexec":
             line = HELLO
-        elif request.verb == "events":
+        elif request.command == "events":
             progress["subscribed"] = True
-        elif request.verb == "wait" and connection.pending is not None:
+        elif request.command == "wait" and connection.pending is not None:
             progress["pending"] = connection.pending
             if request.timeout is not None:
-                left = max(0, request.timeout - (monotonic_ns() - connection.since))
-                line = f"{encode(decode(line.decode()) | {'timeout': left / SECOND})}\n".encode()
-        elif not (request.verb == "shutdown" and request.watch):
+                remaining = max(0, request.timeout - (monotonic_ns() - connection.since))
+                line = (
+                    f"{encode(decode(line.decode()) | {'timeout': remaining / SECOND})}\n".encode()
+                )
+        elif not (request.command == "shutdown" and request.watch):
             return None
-    return Kept(connection.fd), (line + connection.data).decode("latin-1"), progress
+    return InheritedFd(connection.fd), (line + connection.data).decode("latin-1"), progress
 
 
-def _follows_log(connection: Connection) -> bool:
+def _follows_log(connection: ClientConnection) -> bool:
     return connection.is_parked and parse_request(connection.line).follow
 
 
-def stamp(now: Ns) -> dict[str, object]:
+def timestamp_fields(now: Ns) -> dict[str, object]:
     """Return the monotonic and wall-clock timestamp fields of a response or event."""
     return {"monotonic": seconds(now), "time": round(time(), 6)}
 
 
-def _not_permitted(peer: Peer, verb: str = "") -> str:
-    what = f"run {quote(verb)}" if verb else "use the control socket"
-    return f"uid {peer.uid} is not permitted to {what}; see control-allow"
+def _not_permitted(peer: ClientIdentity, command: str = "") -> str:
+    operation = f"run {quote(command)}" if command else "use the control socket"
+    return f"uid {peer.uid} is not permitted to {operation}; see control-allow"
 
 
-def _send_last(socket: _socket.socket, line: bytes) -> None:
+def _send_rejection(socket: _socket.socket, line: bytes) -> None:
     """Send an error to a rejected client, ignoring any failure."""
     try:
-        socket.send(line, SEND)
+        socket.send(line, SEND_FLAGS)
     except OSError:
         return
 

@@ -10,42 +10,46 @@ from __future__ import annotations
 import os
 from errno import EAGAIN
 
-from lowsuper.control.protocol import FAILED, TOO_MANY, RequestError, refusal
-from lowsuper.control.server import KEY, LATER, PARK
-from lowsuper.core.errors import ConfigError, KernelError, LowsuperError, PlanError
-from lowsuper.core.record import Record
-from lowsuper.core.units import SECOND, SIGKILL
+from lowsuper.control.protocol import FAILED, TOO_MANY, RequestError, error_response
+from lowsuper.control.server import LATER, PARK, TIMER_PREFIX
+from lowsuper.core.base.errors import ConfigError, KernelError, LowsuperError, SpawnPlanError
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SECOND, SIGKILL
 from lowsuper.linux import pidfd
 from lowsuper.linux.fork import CHANNEL_FD, fork_worker
-from lowsuper.linux.loop import READ, Loop
+from lowsuper.linux.loop import READ, EventLoop
 from lowsuper.linux.native import move_high
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator
 
-    from lowsuper.control.server import Connection, Job
-    from lowsuper.core.changes import Changes
-    from lowsuper.core.model import MasterSpec
-    from lowsuper.core.units import Ns, RunId
+    from lowsuper.control.server import ClientConnection, ResponseJob
+    from lowsuper.core.base.units import Ns, RunId
+    from lowsuper.core.reload.changes import ConfigDiff
+    from lowsuper.core.spec.model import MasterSpec
 
-    Work = Callable[[Loop], Iterator[bytes | int]]
+    WorkerTask = Callable[[EventLoop], Iterator[bytes | int]]
     """A worker's task. It yields output chunks, or `PARK` to wait on its own event loop."""
 
-MOST = 8  # short-lived workers; further requests wait for a free slot
-MOST_STREAMS = 32  # workers that run until their client disconnects
-PIECE = 64 * 1024
-LONGEST = 16 << 20  # limits the result of `gather`
-PATIENCE: Ns = 9 * SECOND  # shorter than the lowsuper client's timeout
+MAX_WORKERS = 8  # short-lived workers; further requests wait for a free slot
+MAX_STREAMS = 32  # workers that run until their client disconnects
+CHUNK_SIZE = 64 * 1024
+MAX_OUTPUT_BYTES = 16 << 20  # limits the result of `gather`
+TIMEOUT: Ns = 9 * SECOND  # shorter than the lowsuper client's timeout
 
 
-class Aside:
+class WorkerProcess:
     """A forked worker process and the pipe that carries its output."""
 
-    __slots__ = ("_loop", "_on_end", "_pidfd", "_read_fd", "_wake")
+    __slots__ = ("_exit_callback", "_loop", "_pidfd", "_read_fd", "_wake")
 
     def __init__(
-        self, loop: Loop, work: Work, wake: Callable[[], None], on_end: Callable[[], None]
+        self,
+        loop: EventLoop,
+        work: WorkerTask,
+        wake: Callable[[], None],
+        on_exit: Callable[[], None],
     ) -> None:
         """Fork a worker that runs `work`.
 
@@ -56,7 +60,7 @@ class Aside:
         Raises:
             KernelError: The pipe or the process cannot be created.
         """
-        self._loop, self._wake, self._on_end = loop, wake, on_end
+        self._loop, self._wake, self._exit_callback = loop, wake, on_exit
         try:
             self._read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
         except OSError as error:
@@ -64,7 +68,7 @@ class Aside:
         self._read_fd = move_high(self._read_fd)
         os.set_blocking(self._read_fd, False)
         try:
-            _, self._pidfd = fork_worker(lambda: _work_alone(work), write_fd)
+            _, self._pidfd = fork_worker(lambda: _run_task(work), write_fd)
         except KernelError:
             os.close(self._read_fd)
             raise
@@ -76,7 +80,7 @@ class Aside:
         if self._read_fd < 0:
             return None
         try:
-            data = os.read(self._read_fd, PIECE)
+            data = os.read(self._read_fd, CHUNK_SIZE)
         except BlockingIOError:
             self._loop.unwatch(self._read_fd)
             self._loop.watch(self._read_fd, READ, self._on_output)
@@ -101,22 +105,22 @@ class Aside:
         self._loop.unwatch(self._pidfd)
         os.close(self._pidfd)
         self._pidfd = -1
-        self._on_end()
+        self._exit_callback()
 
 
-def _work_alone(work: Work) -> int:
+def _run_task(work: WorkerTask) -> int:
     """Run a task in the worker process and return the exit status."""
-    loop = Loop()
+    loop = EventLoop()
     try:
-        for piece in work(loop):
-            if isinstance(piece, bytes):
-                _write(piece)
+        for chunk in work(loop):
+            if isinstance(chunk, bytes):
+                _write(chunk)
             else:
-                loop.run_turn(_nothing)
+                loop.run_once(_noop)
     except RequestError as error:
-        _write(refusal(error))
+        _write(error_response(error))
     except (LowsuperError, OSError, ImportError) as error:
-        _write(refusal(RequestError(FAILED, str(error))))
+        _write(error_response(RequestError(FAILED, str(error))))
     return 0
 
 
@@ -126,156 +130,163 @@ def _write(data: bytes) -> None:
         view = view[os.write(CHANNEL_FD, view) :]
 
 
-def _nothing() -> None:
+def _noop() -> None:
     return
 
 
-class Asides:
+class WorkerPool:
     """Starts workers for control requests and limits how many run concurrently."""
 
-    def __init__(self, loop: Loop) -> None:
+    def __init__(self, loop: EventLoop) -> None:
         self._loop = loop
         self._count = self._streams = 0
-        self._line: list[Callable[[], None]] = []  # called when a slot becomes free
+        self._slot_waiters: list[Callable[[], None]] = []  # called when a slot becomes free
 
-    def stream(self, connection: Connection, work: Work) -> Job:
+    def stream(self, connection: ClientConnection, work: WorkerTask) -> ResponseJob:
         """Start a long-running worker and yield its output.
 
         Raises:
             RequestError: There are too many streams, or the first output timed out.
         """
-        if self._streams >= MOST_STREAMS:
-            why = f"too many clients are following logs (maximum {MOST_STREAMS}); try again later"
-            raise RequestError(TOO_MANY, why)
-        aside = Aside(self._loop, work, connection.wake, self._on_stream_end)
+        if self._streams >= MAX_STREAMS:
+            reason = f"too many clients are following logs (maximum {MAX_STREAMS}); try again later"
+            raise RequestError(TOO_MANY, reason)
+        worker = WorkerProcess(self._loop, work, connection.wake, self._on_stream_exit)
         self._streams += 1
-        yield from self._pass_on(aside, connection)
+        yield from self._relay_output(worker, connection)
 
-    def answer(self, connection: Connection, work: Work) -> Job:
+    def respond(self, connection: ClientConnection, work: WorkerTask) -> ResponseJob:
         """Start a short-lived worker and yield its output.
 
         Raises:
             RequestError: The wait for a free slot or for the first output timed out.
         """
-        yield from self._wait_for_room(connection)
-        aside = Aside(self._loop, work, connection.wake, self._on_end)
+        yield from self._wait_for_slot(connection)
+        worker = WorkerProcess(self._loop, work, connection.wake, self._on_worker_exit)
         self._count += 1
-        yield from self._pass_on(aside, connection)
+        yield from self._relay_output(worker, connection)
 
     def gather(
-        self, connection: Connection, work: Work, patience: Ns = PATIENCE
+        self, connection: ClientConnection, work: WorkerTask, timeout: Ns = TIMEOUT
     ) -> Generator[bytes | int, None, bytes | None]:
         """Return a worker's complete output, or None if it times out or is too large."""
-        yield from self._wait_for_room(connection)
-        aside = Aside(self._loop, work, connection.wake, self._on_end)
+        yield from self._wait_for_slot(connection)
+        worker = WorkerProcess(self._loop, work, connection.wake, self._on_worker_exit)
         self._count += 1
-        key, end = _key(connection), self._loop.now() + patience
-        self._loop.set_timer(key, end, connection.wake)
+        key, deadline = _timer_key(connection), self._loop.now() + timeout
+        self._loop.set_timer(key, deadline, connection.wake)
         parts: list[bytes] = []
         size = 0
         try:
-            while (data := aside.read()) is not None:
+            while (data := worker.read()) is not None:
                 parts.append(data)
                 size += len(data)
-                if self._loop.now() >= end or size > LONGEST:
+                if self._loop.now() >= deadline or size > MAX_OUTPUT_BYTES:
                     return None
                 yield b"" if data else PARK
         finally:
             self._loop.cancel_timer(key)
-            aside.close()
+            worker.close()
         return b"".join(parts)
 
-    def _wait_for_room(self, connection: Connection) -> Job:
-        key, end = _key(connection), self._loop.now() + PATIENCE
+    def _wait_for_slot(self, connection: ClientConnection) -> ResponseJob:
+        key, deadline = _timer_key(connection), self._loop.now() + TIMEOUT
         try:
-            while self._count >= MOST:
-                if self._loop.now() >= end:
-                    raise RequestError(TOO_MANY, f"too many blocked file reads (maximum {MOST})")
-                self._line.append(connection.wake)
-                self._loop.set_timer(key, end, connection.wake)
+            while self._count >= MAX_WORKERS:
+                if self._loop.now() >= deadline:
+                    raise RequestError(
+                        TOO_MANY, f"too many blocked file reads (maximum {MAX_WORKERS})"
+                    )
+                self._slot_waiters.append(connection.wake)
+                self._loop.set_timer(key, deadline, connection.wake)
                 yield PARK
         finally:
             self._loop.cancel_timer(key)
 
-    def _pass_on(self, aside: Aside, connection: Connection) -> Job:
+    def _relay_output(self, worker: WorkerProcess, connection: ClientConnection) -> ResponseJob:
         """Yield a worker's output. The timeout applies only to the first chunk."""
-        key, end = _key(connection), self._loop.now() + PATIENCE
-        self._loop.set_timer(key, end, connection.wake)
+        key, deadline = _timer_key(connection), self._loop.now() + TIMEOUT
+        self._loop.set_timer(key, deadline, connection.wake)
         last = b""
         try:
-            while (data := aside.read()) is not None:
+            while (data := worker.read()) is not None:
                 if data:
                     self._loop.cancel_timer(key)
                     last = data
                     yield data
                     continue
-                if not last and self._loop.now() >= end:
-                    raise RequestError(FAILED, late())
+                if not last and self._loop.now() >= deadline:
+                    raise RequestError(FAILED, timeout_message())
                 yield PARK
         finally:
             self._loop.cancel_timer(key)
-            aside.close()
+            worker.close()
         if not last:
             raise RequestError(FAILED, "the worker process exited without a response")
         if not last.endswith(b"\n"):
-            connection.ends = True  # the worker was killed in the middle of a line
+            connection.is_closing = True  # the worker was killed in the middle of a line
 
-    def _on_end(self) -> None:
+    def _on_worker_exit(self) -> None:
         self._count -= 1
-        line, self._line = self._line, []
-        for wake in line:
+        waiters, self._slot_waiters = self._slot_waiters, []
+        for wake in waiters:
             wake()
 
-    def _on_stream_end(self) -> None:
+    def _on_stream_exit(self) -> None:
         self._streams -= 1
 
 
-def late(patience: Ns = PATIENCE) -> str:
+def timeout_message(timeout: Ns = TIMEOUT) -> str:
     """Return the error message for a file read that timed out."""
-    return f"read timed out after {patience // SECOND} s; check that the file system is responding"
+    return f"read timed out after {timeout // SECOND} s; check that the file system is responding"
 
 
-def _key(connection: Connection) -> str:
-    return f"{KEY}worker {connection.fd}"
+def _timer_key(connection: ClientConnection) -> str:
+    return f"{TIMER_PREFIX}worker {connection.fd}"
 
 
 # Configuration reloads.
 
 
-class Loading(Record):
+class ReloadResult(Record):
     """The result of rereading the configuration."""
 
-    changes: Changes | None  # None if the configuration is invalid
+    changes: ConfigDiff | None  # None if the configuration is invalid
     lines: list[str]  # errors and warnings
     runs: tuple[tuple[str, RunId], ...] = ()  # the previous run ID of each daemon that will start
 
 
-class Loadings:
+class ReloadWaiters:
     """The clients that are waiting for the result of a reload."""
 
     def __init__(self) -> None:
-        self._results: dict[Connection, list[Loading]] = {}
-        self._told: tuple[Connection, ...] = ()  # clients that were waiting when the read started
+        self._results: dict[ClientConnection, list[ReloadResult]] = {}
+        self._recipients: tuple[
+            ClientConnection, ...
+        ] = ()  # clients that were waiting when the read started
 
     def __bool__(self) -> bool:
         """Return whether any client is waiting."""
         return bool(self._results)
 
-    def begin(self) -> None:
+    def on_read_started(self) -> None:
         """Record that a read has started. Later clients wait for the next read."""
-        self._told = tuple(self._results)
+        self._recipients = tuple(self._results)
 
-    def tell(self, loading: Loading) -> None:
+    def notify(self, result: ReloadResult) -> None:
         """Deliver the result to the clients that were waiting when the read started."""
-        for connection in self._told:
+        for connection in self._recipients:
             if connection in self._results:
-                self._results[connection].append(loading)
+                self._results[connection].append(result)
                 connection.wake()
-        self._told = ()
+        self._recipients = ()
 
     def wait(
-        self, connection: Connection, post: Callable[[], None], is_over: Callable[[], bool]
-    ) -> Generator[bytes | int, None, Loading | None]:
+        self,
+        connection: ClientConnection,
+        post: Callable[[], None],
+        is_cancelled: Callable[[], bool],
+    ) -> Generator[bytes | int, None, ReloadResult | None]:
         """Request a reload and return its result, or yield an error response and return None.
 
         Args:
@@ -287,15 +298,15 @@ class Loadings:
             post()
             yield LATER
             while not results:
-                if is_over():
-                    return Loading(None, [])
+                if is_cancelled():
+                    return ReloadResult(None, [])
                 yield PARK
         finally:
             del self._results[connection]
         if results[0].changes is None:
             lines = results[0].lines
-            why = "; ".join(lines) or "invalid configuration"
-            yield refusal(RequestError(FAILED, why), problems=lines)
+            reason = "; ".join(lines) or "invalid configuration"
+            yield error_response(RequestError(FAILED, reason), problems=lines)
             return None
         return results[0]
 
@@ -308,11 +319,13 @@ def preview(read: Callable[[], MasterSpec]) -> MasterSpec:
     """
     try:
         return read()
-    except (ConfigError, PlanError) as error:
-        from lowsuper.config.wording import format_problem  # already imported by the parser
+    except (ConfigError, SpawnPlanError) as error:
+        from lowsuper.config.advice.diagnostics import (
+            format_problem,  # already imported by the parser
+        )
 
         problems = error.problems if isinstance(error, ConfigError) else (error.problem,)
-        why = "; ".join(format_problem(each) for each in problems if each.is_error)
-        raise RequestError(FAILED, why) from None
+        reason = "; ".join(format_problem(each) for each in problems if each.is_error)
+        raise RequestError(FAILED, reason) from None
     except (LowsuperError, OSError) as error:
         raise RequestError(FAILED, str(error)) from None

@@ -6,7 +6,7 @@ import os
 import re
 import sys
 
-from lowsuper.convert.form import ConvertError
+from lowsuper.convert.model import ConvertError
 from lowsuper.core.options import HELP, OptionError, OptionSpec, split_known
 from lowsuper.linux import stdio
 
@@ -14,7 +14,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from lowsuper.convert.form import Form
+    from lowsuper.convert.model import ConvertedConfig
 
 USAGE = """\
 usage: lowsuper convert [--from FORMAT] FILE
@@ -27,7 +27,7 @@ FORMAT is uwsgi, supervisord, procfile, compose or systemd. By default it is det
 file's name and content. Unsupported settings become comments. No command from the file is run.
 """
 FORMATS = ("uwsgi", "supervisord", "procfile", "compose", "systemd")
-_MOST_CHARACTERS = 1 << 20  # per file, and per [include] pattern
+_MAX_CHARACTERS = 1 << 20  # per file, and per [include] pattern
 
 _HEADERS = (
     ("systemd", re.compile(r"^[ \t]*\[(Service|Timer)\]", re.MULTILINE)),
@@ -42,12 +42,12 @@ _HEADERS = (
     ("compose", re.compile(r"^services[ \t]*:[ \t]*(#.*)?$", re.MULTILINE)),
     ("procfile", re.compile(r"^[A-Za-z0-9_-]+:[ \t]*\S", re.MULTILINE)),
 )
-_ENDINGS = {".service": "systemd", ".timer": "systemd", ".yml": "compose", ".yaml": "compose"}
+_EXTENSIONS = {".service": "systemd", ".timer": "systemd", ".yml": "compose", ".yaml": "compose"}
 
 
-def main(words: Sequence[str]) -> int:
+def main(args: Sequence[str]) -> int:
     """Print the converted file; return 0 on success, 1 on failure, 2 on a usage error."""
-    options, rest = split_known(words, (HELP,))
+    options, rest = split_known(args, (HELP,))
     if options:
         stdio.write(USAGE)
         return 0
@@ -56,30 +56,32 @@ def main(words: Sequence[str]) -> int:
         options, rest = split_known(rest, (OptionSpec("from", "", "FORMAT"),))
     except OptionError:
         rest.pop()  # a trailing --from without a value selects automatic detection
-    wanted = options.get("from", "")
+    requested_format = options.get("from", "")
     if len(rest) != 1 or (rest[0].startswith("-") and rest[0] != "-"):
         sys.stderr.write(USAGE)
         return 2
-    if wanted and wanted not in FORMATS:
-        _complain(f"--from {wanted}: must be one of {', '.join(FORMATS)}")
+    if requested_format and requested_format not in FORMATS:
+        _print_error(f"--from {requested_format}: must be one of {', '.join(FORMATS)}")
         return 2
     try:
-        text = convert(rest[0], wanted)
+        text = convert(rest[0], requested_format)
     except ConvertError as error:
-        _complain(f"{rest[0]}: {error}")
+        _print_error(f"{rest[0]}: {error}")
         return 1
     stdio.write(text)
     if "\n;[daemon:" in text and "\n[daemon:" not in text:
-        _complain(f"{rest[0]}: every daemon needs manual editing; see the comments in the output")
+        _print_error(
+            f"{rest[0]}: every daemon needs manual editing; see the comments in the output"
+        )
         return 1
     return 0
 
 
-def _complain(text: str) -> None:
+def _print_error(text: str) -> None:
     os.write(2, f"lowsuper: convert: {text}\n".encode("utf-8", "backslashreplace"))
 
 
-def convert(path: str, wanted: str = "") -> str:
+def convert(path: str, requested_format: str = "") -> str:
     """Convert a file and return the text of the lowsuper configuration.
 
     Args:
@@ -90,44 +92,44 @@ def convert(path: str, wanted: str = "") -> str:
         ConvertError: The file is unreadable, is invalid or defines no daemons.
     """
     text = _read(path)
-    kind = wanted or find_format(path, text)
-    full = os.path.abspath("stdin" if path == "-" else path)
+    kind = requested_format or detect_format(path, text)
+    absolute_path = os.path.abspath("stdin" if path == "-" else path)
     try:
-        form = _parse(kind, text, full)
+        config = _parse(kind, text, absolute_path)
     except RecursionError:
         raise ConvertError("nesting is too deep") from None
-    if not form.daemons and kind != "uwsgi":
+    if not config.daemons and kind != "uwsgi":
         raise ConvertError(f"no daemons found (parsed as {kind})")
     from lowsuper.convert.writer import write
 
-    return write(form, f"{os.path.basename(full)} ({kind})")
+    return write(config, f"{os.path.basename(absolute_path)} ({kind})")
 
 
-def find_format(path: str, text: str) -> str:
+def detect_format(path: str, text: str) -> str:
     """Detect the format of a file from its name and content.
 
     Raises:
         ConvertError: The format is not recognized.
     """
     base = os.path.basename(path)
-    by_name = _ENDINGS.get(os.path.splitext(base)[1], "")
+    by_name = _EXTENSIONS.get(os.path.splitext(base)[1], "")
     if base.lower().startswith("procfile") and not base.endswith(".ini"):
         by_name = "procfile"
-    found = by_name or next((kind for kind, header in _HEADERS if header.search(text)), "")
-    if not found:
+    detected = by_name or next((kind for kind, header in _HEADERS if header.search(text)), "")
+    if not detected:
         raise ConvertError(f"unknown format; use --from with one of {', '.join(FORMATS)}")
-    return found
+    return detected
 
 
-def _parse(kind: str, text: str, path: str) -> Form:
+def _parse(kind: str, text: str, path: str) -> ConvertedConfig:
     if kind == "supervisord":
         from lowsuper.convert import supervisord
 
-        return supervisord.parse(text, path, _find_files)
+        return supervisord.parse(text, path, _read_matching_files)
     if kind == "procfile":
         from lowsuper.convert import procfile
 
-        return procfile.parse(text, path, _read_beside(f"{os.path.dirname(path)}/.env"))
+        return procfile.parse(text, path, _read_optional(f"{os.path.dirname(path)}/.env"))
     if kind == "compose":
         from lowsuper.convert import compose
 
@@ -135,7 +137,7 @@ def _parse(kind: str, text: str, path: str) -> Form:
     if kind == "systemd":
         from lowsuper.convert import systemd
 
-        return systemd.parse(text, path, _read_beside)
+        return systemd.parse(text, path, _read_optional)
     from lowsuper.convert import uwsgi
 
     return uwsgi.parse(text, path)
@@ -143,36 +145,36 @@ def _parse(kind: str, text: str, path: str) -> Form:
 
 def _read(path: str) -> str:
     """Read an input file, enforcing the size limit and normalizing line endings."""
-    from lowsuper.config.files import Source
-    from lowsuper.config.requests import FileText, ReadFile
+    from lowsuper.config.read.files import RequestExecutor
+    from lowsuper.config.read.requests import FileText, ReadFile
 
-    answer = Source({}).answer(ReadFile(path))
-    if not isinstance(answer, FileText):
-        raise ConvertError(getattr(answer, "reason", "cannot read the file"))
-    text = answer.text.removeprefix("\ufeff").replace("\r\n", "\n")
-    if len(text) > _MOST_CHARACTERS:
-        raise ConvertError(f"file is larger than {_MOST_CHARACTERS >> 20} MiB")
+    result = RequestExecutor({}).execute(ReadFile(path))
+    if not isinstance(result, FileText):
+        raise ConvertError(getattr(result, "reason", "cannot read the file"))
+    text = result.text.removeprefix("\ufeff").replace("\r\n", "\n")
+    if len(text) > _MAX_CHARACTERS:
+        raise ConvertError(f"file is larger than {_MAX_CHARACTERS >> 20} MiB")
     if "\r" in text and "\n" not in text:
         raise ConvertError("unsupported CR line endings; save the file with Unix line endings")
     return text
 
 
-def _read_beside(path: str) -> str:
+def _read_optional(path: str) -> str:
     """Read a companion file such as .env; return "" if it does not exist."""
     return _read(path) if os.path.isfile(path) else ""
 
 
-def _find_files(pattern: str) -> list[tuple[str, str]]:
+def _read_matching_files(pattern: str) -> list[tuple[str, str]]:
     """Return the path and content of each file that matches a glob pattern."""
     import glob
 
-    found: list[tuple[str, str]] = []
-    left = _MOST_CHARACTERS
+    files: list[tuple[str, str]] = []
+    remaining = _MAX_CHARACTERS
     for path in sorted(glob.glob(pattern)):
-        found.append((path, _read(path)))
-        left -= len(found[-1][1]) + 1
-        if left < 0:
+        files.append((path, _read(path)))
+        remaining -= len(files[-1][1]) + 1
+        if remaining < 0:
             raise ConvertError(
-                f"files matching {pattern} exceed {_MOST_CHARACTERS >> 20} MiB in total"
+                f"files matching {pattern} exceed {_MAX_CHARACTERS >> 20} MiB in total"
             )
-    return found
+    return files

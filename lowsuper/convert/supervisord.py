@@ -12,36 +12,42 @@ import os
 import re
 import shlex
 
-from lowsuper.convert.form import REFERENCE, ConvertError, Form, refer, show
-from lowsuper.convert.words import keep_or_join, split
+from lowsuper.convert.model import (
+    REFERENCE,
+    ConvertedConfig,
+    ConvertError,
+    display_text,
+    variable_marker,
+)
+from lowsuper.convert.quoting import keep_or_join, split
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
 
-    from lowsuper.convert.form import Daemon
+    from lowsuper.convert.model import DaemonSection
 
-    Texts = Callable[[str], list[tuple[str, str]]]  # glob pattern -> (path, content) pairs
+    GlobReader = Callable[[str], list[tuple[str, str]]]  # glob pattern -> (path, content) pairs
 
 _FORMAT = re.compile(r"%(?:%|\(([^()]*)\)([-0+ ]{0,3}\d{0,3})([sd]))")
 _VARIABLE = re.compile("\0\\$([A-Za-z_][A-Za-z_0-9]*)\0")
 _COMMAND_PART = re.compile(rf"""\\.|'[^']*'|"(?:\\.|[^"\\])*"|{_VARIABLE.pattern}""", re.DOTALL)
-_OF_THE_USER = ("HOME", "USER", "LOGNAME")
+_USER_VARIABLES = ("HOME", "USER", "LOGNAME")
 """Variables that lowsuper sets for the daemon's user but supervisord leaves unchanged."""
-_TAKES_SCRIPT = re.compile("-[a-z]*c")
-_LONGEST_RETRY = 10
+_SCRIPT_OPTION = re.compile("-[a-z]*c")
+_MAX_RETRIES = 10
 """A `startretries` value above this limit is treated as unlimited."""
-_QUICK = 3
+_STABLE_UPTIME = 3
 """Uptime in seconds after which lowsuper restarts a daemon without a delay."""
-_PRIORITY = 999
+_DEFAULT_PRIORITY = 999
 
-_ELSEWHERE = {
+_SECTION_REASONS = {
     "unix_http_server": "not needed; lowsuper creates its own control socket",
     "inet_http_server": "not supported; lowsuper is controlled through a Unix socket",
     "rpcinterface": "plugins are not supported; see lowsuper-control(7) for the protocol",
     "supervisorctl": "not needed; lowsuper subcommands find the master automatically",
 }
-_LISTENER = (
+_LISTENER_REASON = (
     "event listeners are not supported; use lowsuper events to follow events, or control "
     "= true or on_give_up = exit to stop lowsuper when a daemon exits or fails"
 )
@@ -73,11 +79,16 @@ _REASONS = {
     "socket_mode": "use chmod-socket, which applies to all sockets in the configuration",
     "socket_backlog": "the backlog is always the system maximum",
 }
-_SAME = {"directory": "chdir", "umask": "umask", "stopsignal": "stopsignal", "pidfile": "pidfile"}
-_NOT_KNOWN = "unknown supervisord key"
+_EQUIVALENT_KEYS = {
+    "directory": "chdir",
+    "umask": "umask",
+    "stopsignal": "stopsignal",
+    "pidfile": "pidfile",
+}
+_UNKNOWN_KEY = "unknown supervisord key"
 
 
-def parse(text: str, path: str, find: Texts) -> Form:
+def parse(text: str, path: str, read_matching: GlobReader) -> ConvertedConfig:
     """Convert a supervisord configuration and the files that it includes.
 
     Args:
@@ -88,24 +99,24 @@ def parse(text: str, path: str, find: Texts) -> Form:
     Raises:
         ConvertError: The configuration is invalid.
     """
-    here = os.path.dirname(path)
+    base_dir = os.path.dirname(path)
     sections = _read(text, path)
     included = sections.get("include", {}).get("files", "")
     missing: list[str] = []
-    for pattern in _expand(included, {"here": here}).split():
-        place = os.path.join(here, pattern)
-        found = find(place)
-        if not found:
-            missing.append(show(place))
-        for name, more in found:
-            for section, keys in _read(more, name).items():
+    for pattern in _expand(included, {"here": base_dir}).split():
+        full_pattern = os.path.join(base_dir, pattern)
+        files = read_matching(full_pattern)
+        if not files:
+            missing.append(display_text(full_pattern))
+        for name, content in files:
+            for section, keys in _read(content, name).items():
                 sections.setdefault(section, {}).update(keys)
-    form = _Converter(sections, here).convert()
-    if missing and not form.daemons:
+    config = _SupervisordConverter(sections, base_dir).convert()
+    if missing and not config.daemons:
         raise ConvertError(f"no daemons found; no file matches the [include] pattern {missing[0]}")
-    for place in missing:
-        form.note("[include] files", place, "no file matches this pattern")
-    return form
+    for full_pattern in missing:
+        config.comment_on("[include] files", full_pattern, "no file matches this pattern")
+    return config
 
 
 def _read(text: str, path: str) -> dict[str, dict[str, str]]:
@@ -125,7 +136,7 @@ def _expand(text: str, names: Mapping[str, str | int]) -> str:
         if name is None:
             return "%"
         if name.startswith("ENV_") and name not in names:
-            return refer("$", name[4:])
+            return variable_marker("$", name[4:])
         if name not in names:
             raise ConvertError(f"unknown supervisord variable %({name}){kind}")
         try:
@@ -148,16 +159,16 @@ def parse_environment(text: str) -> dict[str, str]:
         tokens = list(lexer)
     except ValueError as error:
         raise ConvertError(f"environment: {error}") from None
-    found: dict[str, str] = {}
-    for place in range(0, len(tokens), 4):
-        name, equals, value = (*tokens[place : place + 3], "", "")[:3]
+    variables: dict[str, str] = {}
+    for index in range(0, len(tokens), 4):
+        name, equals, value = (*tokens[index : index + 3], "", "")[:3]
         if equals != "=" or not value:
             raise ConvertError(f"environment: expected =VALUE after {name}")
-        found[name] = value.strip("'\"")
-    return found
+        variables[name] = value.strip("'\"")
+    return variables
 
 
-def leave_to_shell(text: str, kept: Sequence[str] = ()) -> str:
+def defer_variables_to_shell(text: str, excluded: Sequence[str] = ()) -> str:
     """Mark the variables in a command for expansion by the shell instead of by lowsuper.
 
     Unquoted variables undergo word splitting. lowsuper still expands the variables in `excluded`,
@@ -166,9 +177,10 @@ def leave_to_shell(text: str, kept: Sequence[str] = ()) -> str:
 
     def replace(match: re.Match[str]) -> str:
         if match[1]:
-            return match[0] if match[1] in kept else refer("~", match[1])
+            return match[0] if match[1] in excluded else variable_marker("~", match[1])
         return _VARIABLE.sub(
-            lambda found: found[0] if found[1] in kept else refer("{", found[1]), match[0]
+            lambda found: found[0] if found[1] in excluded else variable_marker("{", found[1]),
+            match[0],
         )
 
     return _COMMAND_PART.sub(replace, text)
@@ -181,10 +193,10 @@ def _split(text: str) -> list[str]:
         ValueError: A quote is unterminated.
     """
     words = split(text)
-    for place, word in enumerate(words):
-        if "\n" in word and place and _TAKES_SCRIPT.fullmatch(words[place - 1]):
-            whole = word if "'" in word else word.replace("\\\n", "")
-            words[place] = whole.strip("\n")
+    for index, word in enumerate(words):
+        if "\n" in word and index and _SCRIPT_OPTION.fullmatch(words[index - 1]):
+            script = word if "'" in word else word.replace("\\\n", "")
+            words[index] = script.strip("\n")
     return words
 
 
@@ -194,30 +206,30 @@ def _is_true(text: str) -> bool:
 
 def _parse_number(key: str, text: str) -> int:
     """Parse a non-negative integer, expanding variables from the current environment."""
-    found = REFERENCE.sub(lambda match: os.environ.get(match[2], ""), text).strip()
-    if not found.isdecimal() or len(found) > 9:
+    digits = REFERENCE.sub(lambda match: os.environ.get(match[2], ""), text).strip()
+    if not digits.isdecimal() or len(digits) > 9:
         names = " ".join(f"{match[2]}=NUMBER" for match in REFERENCE.finditer(text))
         advice = f"; run {names} lowsuper convert ..." if names else ""
-        raise ConvertError(f"{key} = {show(text)}: expected a number{advice}")
-    return int(found)
+        raise ConvertError(f"{key} = {display_text(text)}: expected a number{advice}")
+    return int(digits)
 
 
-class _Converter:
+class _SupervisordConverter:
     """Single-use converter for one supervisord configuration."""
 
-    def __init__(self, sections: dict[str, dict[str, str]], here: str) -> None:
+    def __init__(self, sections: dict[str, dict[str, str]], base_dir: str) -> None:
         self._sections = sections
-        self._here = here
-        self._form = Form()
+        self._base_dir = base_dir
+        self._config = ConvertedConfig()
         self._groups: dict[str, str] = {}  # program -> group
         self._priorities: dict[str, tuple[int, int]] = {}  # daemon -> (group, program) priority
-        self._open_files = ""
-        self._known: dict[str, str] = {}  # ENV_* variables set in [supervisord]
+        self._nofile_limit = ""
+        self._global_variables: dict[str, str] = {}  # ENV_* variables set in [supervisord]
         self._has_log = False  # daemons without a log also write to the master's log
 
-    def convert(self) -> Form:
-        self._form.set("reload-mercy", "10")
-        self._take_master(dict(self._sections.get("supervisord", {})))
+    def convert(self) -> ConvertedConfig:
+        self._config.set("reload-mercy", "10")
+        self._convert_master(dict(self._sections.get("supervisord", {})))
         priorities: dict[str, int] = {}
         for section, keys in self._sections.items():
             kind, _, name = section.partition(":")
@@ -229,69 +241,71 @@ class _Converter:
             kind, _, name = section.partition(":")
             if kind in ("program", "fcgi-program"):
                 try:
-                    self._take_program(name.strip(), keys, priorities)
+                    self._convert_program(name.strip(), keys, priorities)
                 except ConvertError as error:
                     raise ConvertError(f"[{section}]: {error}") from None
             elif kind == "eventlistener":
-                self._form.note(f"[{section}] command", keys.get("command", ""), _LISTENER)
-            elif kind in _ELSEWHERE:
-                self._form.note(f"[{section}]", None, _ELSEWHERE[kind])
+                self._config.comment_on(
+                    f"[{section}] command", keys.get("command", ""), _LISTENER_REASON
+                )
+            elif kind in _SECTION_REASONS:
+                self._config.comment_on(f"[{section}]", None, _SECTION_REASONS[kind])
             elif kind not in ("supervisord", "include", "group"):
-                self._form.note(f"[{section}]", None, "unknown supervisord section")
-        self._order()
-        return self._form
+                self._config.comment_on(f"[{section}]", None, "unknown supervisord section")
+        self._convert_priorities()
+        return self._config
 
     # The [supervisord] section.
 
-    def _take_master(self, keys: dict[str, str]) -> None:
-        names = {"here": self._here}
-        stays = _is_true(keys.pop("nodaemon", "false")) or any(
-            _STREAMS.get(own.get("stdout_logfile", "").strip()) == "stdout"
-            for own in self._sections.values()
+    def _convert_master(self, keys: dict[str, str]) -> None:
+        names = {"here": self._base_dir}
+        foreground = _is_true(keys.pop("nodaemon", "false")) or any(
+            _STREAMS.get(section.get("stdout_logfile", "").strip()) == "stdout"
+            for section in self._sections.values()
         )
-        if keys and not stays:
+        if keys and not foreground:
             reason = "lowsuper runs in the foreground; use daemonize = FILE to detach"
-            self._form.note("nodaemon", "false", reason)
+            self._config.comment_on("nodaemon", "false", reason)
         for key, raw in keys.items():
             value = _expand(raw, names)
             if key == "environment":
                 for name, text in parse_environment(value).items():
-                    self._form.set("env", f"{name}={text}")
-                    self._known[f"ENV_{name}"] = text
+                    self._config.set("env", f"{name}={text}")
+                    self._global_variables[f"ENV_{name}"] = text
             elif key == "user":
-                self._form.set("uid", value)
-            elif key in _SAME:
-                self._form.set(_SAME[key], value)
+                self._config.set("uid", value)
+            elif key in _EQUIVALENT_KEYS:
+                self._config.set(_EQUIVALENT_KEYS[key], value)
             elif key == "minfds" and _parse_number(key, value) > 1024:
-                self._open_files = value
+                self._nofile_limit = value
             elif key.startswith("logfile"):
-                self._take_master_log(key, value, stays=stays)
+                self._convert_master_log(key, value, foreground=foreground)
             else:
-                self._form.note(key, value, _REASONS.get(key, _NOT_KNOWN))
+                self._config.comment_on(key, value, _REASONS.get(key, _UNKNOWN_KEY))
 
-    def _take_master_log(self, key: str, value: str, *, stays: bool) -> None:
+    def _convert_master_log(self, key: str, value: str, *, foreground: bool) -> None:
         option = {"logfile": "logto", "logfile_backups": "log-backups"}.get(key, "log-maxsize")
-        if stays:
+        if foreground:
             # logto would also redirect daemons that write to the master's standard output.
-            self._form.note(
+            self._config.comment_on(
                 key, value, f"lowsuper logs to standard error; use {option} = ... for a log file"
             )
         elif key == "logfile_maxbytes":
             if (size := _convert_size(value)) != "0":
-                self._form.set(option, size)
+                self._config.set(option, size)
         else:
             self._has_log = True
-            self._form.set(option, value)
+            self._config.set(option, value)
 
     # The [program:NAME] sections.
 
-    def _take_program(self, name: str, keys: dict[str, str], priorities: dict[str, int]) -> None:
+    def _convert_program(self, name: str, keys: dict[str, str], priorities: dict[str, int]) -> None:
         names: dict[str, str | int] = {
-            "here": self._here,
+            "here": self._base_dir,
             "program_name": name,
             "host_node_name": os.uname().nodename,
             "group_name": self._groups.get(name, name),
-            **self._known,
+            **self._global_variables,
         }
         count = _parse_number("numprocs", _expand(keys.get("numprocs", "1"), names))
         first = _parse_number("numprocs_start", _expand(keys.get("numprocs_start", "0"), names))
@@ -302,57 +316,61 @@ class _Converter:
         size = sum(map(len, keys.values()))
         for number in range(first, first + count):
             names |= {"process_num": number, "numprocs": count}
-            own = parse_environment(_expand(keys.get("environment", ""), names))
-            every = {**names, **{f"ENV_{variable}": value for variable, value in own.items()}}
-            daemon = self._form.add(
-                _expand(keys.get("process_name", "%(program_name)s"), every), size
+            env = parse_environment(_expand(keys.get("environment", ""), names))
+            all_names = {**names, **{f"ENV_{variable}": value for variable, value in env.items()}}
+            daemon = self._config.add_daemon(
+                _expand(keys.get("process_name", "%(program_name)s"), all_names), size
             )
-            values = {key: _expand(raw, every) for key, raw in keys.items() if key != "environment"}
+            values = {
+                key: _expand(raw, all_names) for key, raw in keys.items() if key != "environment"
+            }
             group = self._groups.get(name, name if count > 1 else "")
-            self._take_daemon(daemon, values, own, group)
-            mine = _parse_number("priority", values.get("priority", str(_PRIORITY)))
-            self._priorities[daemon.name] = (priorities.get(group, mine), mine)
+            self._convert_process(daemon, values, env, group)
+            priority = _parse_number("priority", values.get("priority", str(_DEFAULT_PRIORITY)))
+            self._priorities[daemon.name] = (priorities.get(group, priority), priority)
 
-    def _take_daemon(
-        self, daemon: Daemon, values: dict[str, str], env: dict[str, str], group: str
+    def _convert_process(
+        self, daemon: DaemonSection, values: dict[str, str], env: dict[str, str], group: str
     ) -> None:
         has_user = "user" in values or "user" in self._sections.get("supervisord", {})
-        _take_command(daemon, values, has_user=has_user)
+        _convert_command(daemon, values, has_user=has_user)
         for name, value in env.items():
             daemon.set("env", f"{name}={value}")
         if group:
             daemon.set("groups", group)
         if not _is_true(values.get("stopasgroup", "false")):
             daemon.set("stop_group", "false")
-        _take_restart(daemon, values)
-        is_parted = not self._has_log and _take_streams(values) == ("stdout", "stderr")
-        if not is_parted:
-            _take_log(daemon, values)
+        _convert_restart(daemon, values)
+        inherits_streams = not self._has_log and _log_destinations(values) == ("stdout", "stderr")
+        if not inherits_streams:
+            _convert_log(daemon, values)
         for key, value in values.items():
-            is_same = is_parted or value == values.get(key.replace("stderr", "stdout"))
+            is_same = inherits_streams or value == values.get(key.replace("stderr", "stdout"))
             if not key.startswith("stderr_logfile") or not is_same:
-                _take_key(daemon, key, value)
-        if self._open_files:
-            daemon.set("rlimit_nofile", self._open_files)
+                _convert_key(daemon, key, value)
+        if self._nofile_limit:
+            daemon.set("rlimit_nofile", self._nofile_limit)
 
-    def _order(self) -> None:
+    def _convert_priorities(self) -> None:
         """Order each daemon `after` the daemons with the next lower priority number."""
         names: dict[tuple[int, int], list[str]] = {}
         for name, priority in self._priorities.items():
             names.setdefault(priority, []).append(name)
         ranks = sorted(names)
-        off = {daemon.name for daemon in self._form.daemons if not daemon.is_waited_for}
+        not_started = {
+            daemon.name for daemon in self._config.daemons if not daemon.starts_automatically
+        }
         before: dict[str, list[str]] = {}
         earlier: list[str] = []
         for rank in ranks:
             before |= dict.fromkeys(names[rank], earlier)
-            earlier = [name for name in names[rank] if name not in off] or earlier
-        for daemon in self._form.daemons:
+            earlier = [name for name in names[rank] if name not in not_started] or earlier
+        for daemon in self._config.daemons:
             if before.get(daemon.name):
                 daemon.set("after", " ".join(before[daemon.name]))
 
 
-_DONE = frozenset(
+_HANDLED_KEYS = frozenset(
     (
         *("command", "process_name", "numprocs", "numprocs_start", "priority"),
         *("stopasgroup", "autorestart", "exitcodes", "startretries", "redirect_stderr", "socket"),
@@ -361,66 +379,70 @@ _DONE = frozenset(
 )
 
 
-def _take_command(daemon: Daemon, values: dict[str, str], *, has_user: bool) -> None:
+def _convert_command(daemon: DaemonSection, values: dict[str, str], *, has_user: bool) -> None:
     """Convert `command`; a FastCGI program receives its socket as standard input."""
     text = values["command"]
-    text = leave_to_shell(text, _OF_THE_USER if has_user and "\n" not in text else ())
+    text = defer_variables_to_shell(text, _USER_VARIABLES if has_user and "\n" not in text else ())
     try:
         words = _split(text)
     except ValueError as error:
-        raise ConvertError(f"command = {show(text)}: {error}") from None
+        raise ConvertError(f"command = {display_text(text)}: {error}") from None
     command = keep_or_join(text, words)
     if any(word.endswith("\n") for word in words):
-        daemon.note("command", None, "trailing newline removed from an argument")
+        daemon.comment_on("command", None, "trailing newline removed from an argument")
     if socket := values.get("socket", ""):
         command += " <&3"  # `listen` passes its socket as descriptor 3
         daemon.set("listen", re.sub("^(unix|tcp)://", "", socket))
     daemon.set("command", command)
 
 
-def _take_key(daemon: Daemon, key: str, value: str) -> None:
+def _convert_key(daemon: DaemonSection, key: str, value: str) -> None:
     """Convert a program key that does not depend on other keys."""
     if key == "user":
         daemon.set("uid", value)
-    elif key in _SAME:
-        daemon.set(_SAME[key], value)
+    elif key in _EQUIVALENT_KEYS:
+        daemon.set(_EQUIVALENT_KEYS[key], value)
     elif key == "stopwaitsecs":
         daemon.set("stop_timeout", f"{value}s")
     elif key == "autostart":
         if REFERENCE.search(value):
-            daemon.note(key, value, "variables are not supported here; the daemon always starts")
+            daemon.comment_on(
+                key, value, "variables are not supported here; the daemon always starts"
+            )
         elif not _is_true(value):
             daemon.set("start", "manual")
-    elif key not in _DONE:
-        daemon.note(key, value, _REASONS.get(key, _NOT_KNOWN))
+    elif key not in _HANDLED_KEYS:
+        daemon.comment_on(key, value, _REASONS.get(key, _UNKNOWN_KEY))
 
 
-def _take_restart(daemon: Daemon, values: dict[str, str]) -> None:
-    wanted = values.get("autorestart", "unexpected").strip().lower()
-    if wanted == "unexpected":
+def _convert_restart(daemon: DaemonSection, values: dict[str, str]) -> None:
+    policy = values.get("autorestart", "unexpected").strip().lower()
+    if policy == "unexpected":
         daemon.set("restart", "on-failure")
         codes = values.get("exitcodes", "0")
         if codes.strip() != "0":
             daemon.set("success_codes", codes)
         if "0" not in codes.replace(",", " ").split():
-            daemon.note(
+            daemon.comment_on(
                 "exitcodes",
                 codes,
                 "exit code 0 always counts as success; use restart = always to restart after "
                 "every exit",
             )
     elif "exitcodes" in values:
-        daemon.note("exitcodes", values["exitcodes"], f"ignored with autorestart = {wanted}")
+        daemon.comment_on("exitcodes", values["exitcodes"], f"ignored with autorestart = {policy}")
     startsecs = _parse_number("startsecs", values.get("startsecs", "1"))
-    if wanted != "unexpected" and not _is_true(wanted):
+    if policy != "unexpected" and not _is_true(policy):
         daemon.set("restart", "never")
         if startsecs:
-            daemon.note("autorestart", wanted, "no restart, even after an exit within startsecs")
+            daemon.comment_on(
+                "autorestart", policy, "no restart, even after an exit within startsecs"
+            )
     else:
-        _take_retries(daemon, values, startsecs)
+        _convert_retries(daemon, values, startsecs)
 
 
-def _take_retries(daemon: Daemon, values: dict[str, str], startsecs: int) -> None:
+def _convert_retries(daemon: DaemonSection, values: dict[str, str], startsecs: int) -> None:
     """Convert `startretries` to a restart limit that only repeated early exits can reach.
 
     supervisord waits 1, 2, 3, ... seconds after an exit within `startsecs`, and otherwise restarts
@@ -429,17 +451,17 @@ def _take_retries(daemon: Daemon, values: dict[str, str], startsecs: int) -> Non
     """
     text = values.get("startretries", "3")
     retries = _parse_number("startretries", text)
-    if startsecs and retries > _LONGEST_RETRY:
+    if startsecs and retries > _MAX_RETRIES:
         reason = "treated as unlimited, with backoff; use max_restarts = N/TIME to set a limit"
-        daemon.note("startretries", text, reason)
+        daemon.comment_on("startretries", text, reason)
         return
     daemon.set("max_throttle", "1s")
     if startsecs:
         count = max(1, retries * (retries + 1) // 2)
-        longest = startsecs if startsecs >= _QUICK else startsecs + 1
-        daemon.set("max_restarts", f"{count}/{count * longest}s")
+        max_cycle_seconds = startsecs if startsecs >= _STABLE_UPTIME else startsecs + 1
+        daemon.set("max_restarts", f"{count}/{count * max_cycle_seconds}s")
     elif "startretries" in values:
-        daemon.note("startretries", text, "retries are unlimited with startsecs = 0")
+        daemon.comment_on("startretries", text, "retries are unlimited with startsecs = 0")
 
 
 _STREAMS = {
@@ -452,24 +474,29 @@ _STREAMS = {
 }
 
 
-def _take_streams(values: dict[str, str]) -> tuple[str, str]:
+def _log_destinations(values: dict[str, str]) -> tuple[str, str]:
     """Return the destinations of standard output and standard error as `log` values."""
     files = [values.get(f"{name}_logfile", "auto").strip() for name in ("stdout", "stderr")]
     first, second = (_STREAMS.get(file.lower(), file) for file in files)
     return first, first if _is_true(values.get("redirect_stderr", "false")) else second
 
 
-def _take_log(daemon: Daemon, values: dict[str, str]) -> None:
+def _convert_log(daemon: DaemonSection, values: dict[str, str]) -> None:
     """Convert the `stdout_logfile` settings; `AUTO` becomes an in-memory ring buffer."""
     file = values.get("stdout_logfile", "auto").strip()
-    place = _STREAMS.get(file.lower(), file)
+    destination = _STREAMS.get(file.lower(), file)
     if file.lower() == "syslog":
-        daemon.note("stdout_logfile", file, _REASONS["stdout_syslog"])
-    daemon.set("log", place if place in _STREAMS.values() or "/" in place else f"./{place}")
-    if place in _STREAMS.values():
+        daemon.comment_on("stdout_logfile", file, _REASONS["stdout_syslog"])
+    daemon.set(
+        "log",
+        destination
+        if destination in _STREAMS.values() or "/" in destination
+        else f"./{destination}",
+    )
+    if destination in _STREAMS.values():
         for key in ("stdout_logfile_maxbytes", "stdout_logfile_backups"):
-            if place == "ring" and key in values:
-                daemon.note(key, values[key], "use log = ring:SIZE to set the buffer size")
+            if destination == "ring" and key in values:
+                daemon.comment_on(key, values[key], "use log = ring:SIZE to set the buffer size")
         return
     size = _convert_size(values.get("stdout_logfile_maxbytes", "50MB"))
     if size != "0":

@@ -12,29 +12,39 @@ from __future__ import annotations
 import os
 import re
 
-from lowsuper.config import formats, keys, logic, options
-from lowsuper.config.keyval import parse_items, unquote
-from lowsuper.config.pidfiles import SmartLineError, parse_smart
-from lowsuper.config.text import FORMATS, INI, JSON, XML, YAML, find_format, is_apart
-from lowsuper.convert.form import ConvertError, Form, Note
-from lowsuper.core.command import find_program_name
-from lowsuper.core.units import SECOND
+from lowsuper.config.daemon import keys
+from lowsuper.config.daemon.pidfiles import SmartDaemonSyntaxError, parse_smart
+from lowsuper.config.instance import options
+from lowsuper.config.read import blocks, formats
+from lowsuper.config.read.ini import (
+    FORMATS,
+    INI,
+    JSON,
+    XML,
+    YAML,
+    find_format,
+    is_daemon_or_machine,
+)
+from lowsuper.config.read.keyval import parse_items, unquote
+from lowsuper.convert.model import Comment, ConvertedConfig, ConvertError
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.spec.command import find_program_name
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.config.keyval import Item
-    from lowsuper.config.options import OptionRow
-    from lowsuper.convert.form import Setting
+    from lowsuper.config.instance.options import OptionDefinition
+    from lowsuper.config.read.keyval import KeyValueItem
+    from lowsuper.convert.model import Setting
 
-IDLE = {
-    options.IDLE_APPLICATION: "application server option, ignored by lowsuper",
-    options.IDLE_LOG: "ignored; output goes to logto or to the daemon's log",
-    options.IDLE_LOCK: "not needed; lowsuper allows only one master per configuration",
-    options.IDLE_CRON: "scheduled URL requests are not supported; use cron with curl",
+IGNORED_REASONS = {
+    options.IGNORED_APPLICATION: "application server option, ignored by lowsuper",
+    options.IGNORED_LOG: "ignored; output goes to logto or to the daemon's log",
+    options.IGNORED_LOCK: "not needed; lowsuper allows only one master per configuration",
+    options.IGNORED_CRON: "scheduled URL requests are not supported; use cron with curl",
 }
 """The comment written for each category of ignored uWSGI option."""
 
-_BEFORE_DAEMONS = (
+_PRE_APP_REASON = (
     "lowsuper loads no application; use exec-as-user to run a command before the daemons start"
 )
 _PRE_APP = ("hook-pre-app", "exec-pre-app")
@@ -51,7 +61,7 @@ _OWNED = "in use by the running uWSGI; choose another path or address for lowsup
 _LEGION_ADDRESS = "Remove this legion from uWSGI before starting lowsuper, which binds its address."
 
 _SECTIONS = ("uwsgi", "lowsuper")
-_BASE = re.compile(r"^(ini[ \t]*=[ \t]*:)uwsgi$")
+_UWSGI_SECTION_INCLUDE = re.compile(r"^(ini[ \t]*=[ \t]*:)uwsgi$")
 """Matches `ini = :uwsgi`, which must be updated because that section is renamed."""
 _MAGIC = re.compile("%(.)")
 _REFERENCE = re.compile(r"[%$@]\(([^()]*)\)")
@@ -59,15 +69,17 @@ _CONDITION = re.compile(r"^[ \t]*if[-_](?:not[-_])?opt[ \t]*=[ \t]*([^=\s]+)", r
 _OPTION = re.compile(r"^[ \t]*([\w-]+)[ \t]*=[ \t]*(.*)", re.MULTILINE)
 _HEADER = re.compile(r"^\[[^]\n]+\]|^[ \t]*\[(uwsgi|lowsuper|daemon:.*)\]", re.MULTILINE)
 _PERCENT = "\U000f0025"  # a private-use character that hides `%` from the parser
-_NAMED = re.compile(r"^[ \t]*attach-daemon2[ \t]*=(?:.*,)?[ \t]*name[ \t]*=([^,\n]*)", re.MULTILINE)
-_OF_PLACE = frozenset("dDcCpPiIjJ0123456789")
+_DAEMON_NAME = re.compile(
+    r"^[ \t]*attach-daemon2[ \t]*=(?:.*,)?[ \t]*name[ \t]*=([^,\n]*)", re.MULTILINE
+)
+_PATH_MAGIC_VARIABLES = frozenset("dDcCpPiIjJ0123456789")
 _KEEP_QUOTES = ("command", "touch", "mounts")
-_DAEMONS = frozenset(
+_DAEMON_OPTION_KINDS = frozenset(
     (options.DAEMON, options.DAEMON2, options.SMART, options.LEGION_DAEMON, options.LEGION_SMART)
 )
 
 
-def parse(text: str, path: str) -> Form:
+def parse(text: str, path: str) -> ConvertedConfig:
     """Convert a uWSGI configuration. The absolute `path` defines its magic variables.
 
     Raises:
@@ -76,7 +88,7 @@ def parse(text: str, path: str) -> Form:
     kind = find_format(path)
     if kind == INI and not _HEADER.search(text):
         kind = {"{": JSON, "<": XML}.get(text.lstrip()[:1], YAML)
-    return _Converter(text if kind == INI else _to_ini(text, kind), path).convert()
+    return _UwsgiConverter(text if kind == INI else _to_ini(text, kind), path).convert()
 
 
 def _to_ini(text: str, kind: str) -> str:
@@ -121,31 +133,31 @@ def _server_option(line: str) -> str:
     return row.names[0] if row is not None and row.names[0] in _SERVER_OPTIONS else ""
 
 
-class _Converter:
+class _UwsgiConverter:
     """Single-use converter for one uWSGI configuration."""
 
     def __init__(self, text: str, path: str) -> None:
         self._text = text
-        self._here = os.path.dirname(path)
+        self._base_dir = os.path.dirname(path)
         name = os.path.basename(path).replace("%", "%%")
         self._magic = {
             **dict.fromkeys("nN", name.rpartition(".")[0] or name),
             **dict.fromkeys("sSoO", name),
         }
-        self._form = Form()
+        self._config = ConvertedConfig()
         self._used = _find_used(text)
         self._keeps_all = _has_unseen_options(text)
         self._ignored: set[str] = set()  # server options that remain in the result
-        self._comments: list[Note | Setting] = []
+        self._comments: list[Comment | Setting] = []
         self._in_block = False
 
-    def convert(self) -> Form:
+    def convert(self) -> ConvertedConfig:
         found = re.findall(r"^[ \t]*\[daemon:([^]\n]*)\]", self._text, re.MULTILINE)
-        found += _NAMED.findall(self._text)
-        self._form.taken = {name.strip() for name in found}
-        if any(found in _OF_PLACE for found in _MAGIC.findall(self._text)):
-            self._form.say(
-                f"Save this file in {self._here}: variables such as %d depend on its path."
+        found += _DAEMON_NAME.findall(self._text)
+        self._config.used_names = {name.strip() for name in found}
+        if any(found in _PATH_MAGIC_VARIABLES for found in _MAGIC.findall(self._text)):
+            self._config.add_comment(
+                f"Save this file in {self._base_dir}: variables such as %d depend on its path."
             )
         section = ""
         for raw in self._text.splitlines():
@@ -154,64 +166,70 @@ class _Converter:
                 section = line[1:].partition("]")[0].strip()
                 if section == "uwsgi" and self._keeps_all:
                     self._ignored |= _SERVER_OPTIONS
-                self._form.rest += [] if section in _SECTIONS else ["", line]
+                self._config.verbatim_lines += [] if section in _SECTIONS else ["", line]
             elif section not in _SECTIONS:
-                if not is_apart(section) and (name := _server_option(line)):
+                if not is_daemon_or_machine(section) and (name := _server_option(line)):
                     self._ignored.add(name)
-                self._form.rest += [_BASE.sub(r"\1lowsuper", line)] if section and line else []
+                self._config.verbatim_lines += (
+                    [_UWSGI_SECTION_INCLUDE.sub(r"\1lowsuper", line)] if section and line else []
+                )
             elif line[:1] in (";", "#"):
-                self._comments.append(Note(line[1:].strip()))
+                self._comments.append(Comment(line[1:].strip()))
             elif line:
-                self._take(line, is_server=section == "uwsgi")
-        self._form.master += self._comments
+                self._convert_option(line, is_server=section == "uwsgi")
+        self._config.master += self._comments
         if self._ignored:
-            self._form.say("These options name files or addresses of the running uWSGI.")
-            self._form.say("To use one for lowsuper, change its value and remove it from the list.")
-            self._form.set(options.IGNORE, " ".join(sorted(self._ignored)))
-        return self._form
+            self._config.add_comment("These options name files or addresses of the running uWSGI.")
+            self._config.add_comment(
+                "To use one for lowsuper, change its value and remove it from the list."
+            )
+            self._config.set(options.IGNORE, " ".join(sorted(self._ignored)))
+        return self._config
 
-    def _take(self, line: str, *, is_server: bool) -> None:
+    def _convert_option(self, line: str, *, is_server: bool) -> None:
         """Convert one option line and emit the comments that precede it."""
         key, _, value = (part.strip() for part in line.partition("="))
         reader = options.find_reader_option(key)
         row = options.find_row(key)
-        is_daemon = row is not None and row.kind in _DAEMONS
-        if is_daemon and not self._in_block and row is not None and self._add(row, value):
+        is_daemon = row is not None and row.kind in _DAEMON_OPTION_KINDS
+        if is_daemon and not self._in_block and row is not None and self._add_daemon(row, value):
             return
-        self._form.master += self._comments
+        self._config.master += self._comments
         self._comments = []
-        if reader in logic.ENDS:
+        if reader in blocks.END_MARKERS:
             self._in_block = False
-        elif logic.is_opener(reader):
+        elif blocks.is_opener(reader):
             self._in_block = True
         is_used = key in self._used or self._keeps_all
         if is_server and self._omit_server_option(line, is_used=is_used or bool(reader)):
             return
         # A refused option would make the result invalid, so keep it only for a known use.
-        is_placeholder = key in self._used or (is_used and options.explain_refusal(key) is None)
+        is_placeholder = key in self._used or (is_used and options.explain_unsupported(key) is None)
         if reader or row is not None or self._in_block or is_placeholder:
-            self._form.set(line, "", raw=True)
-        elif (refusal := options.explain_refusal(key)) is not None:
-            self._form.note(key, value, "; ".join(filter(None, refusal)))
-        elif idle := options.find_idle(key):
-            self._form.note(key, value, _BEFORE_DAEMONS if key in _PRE_APP else IDLE[idle])
+            self._config.set(line, "", raw=True)
+        elif (refusal := options.explain_unsupported(key)) is not None:
+            self._config.comment_on(key, value, "; ".join(filter(None, refusal)))
+        elif category := options.ignored_category(key):
+            self._config.comment_on(
+                key, value, _PRE_APP_REASON if key in _PRE_APP else IGNORED_REASONS[category]
+            )
         else:
-            self._form.set(line, "", raw=True)
+            self._config.set(line, "", raw=True)
 
     def _omit_server_option(self, line: str, *, is_used: bool) -> bool:
         """Disable a line that would harm uWSGI; return True if it became a comment."""
         key, _, value = (part.strip() for part in line.partition("="))
         name = _server_option(line)
         if name and not is_used:
-            self._form.note(key, value, _OWNED)
+            self._config.comment_on(key, value, _OWNED)
             return True
         if name:
             self._ignored.add(name)
         elif key in ("legion", "legion-mcast"):
-            self._form.say(_LEGION_ADDRESS)
+            self._config.add_comment(_LEGION_ADDRESS)
         return False
 
-    def _add(self, row: OptionRow, value: str) -> bool:
+    def _add_daemon(self, row: OptionDefinition, value: str) -> bool:
         """Convert a daemon option to a section; return False if it cannot be parsed."""
         legion = ""
         if row.kind in (options.LEGION_DAEMON, options.LEGION_SMART):
@@ -226,10 +244,10 @@ class _Converter:
                 lines = {"command": value, **({"control": "true"} if row.field else {})}
             name = lines.pop("name", "")
             program = find_program_name(_REFERENCE.sub(r"\1", lines["command"]))
-        except (ValueError, KeyError, SmartLineError):
+        except (ValueError, KeyError, SmartDaemonSyntaxError):
             return False  # the line is copied, so `lowsuper check` reports any error
-        self._form.taken.discard(name)
-        daemon = self._form.add(name or program)
+        self._config.used_names.discard(name)
+        daemon = self._config.add_daemon(name or program)
         daemon.lines += self._comments
         self._comments = []
         for key, text in lines.items():
@@ -239,7 +257,7 @@ class _Converter:
         return True
 
 
-def _read_items(items: list[Item]) -> dict[str, str]:
+def _read_items(items: list[KeyValueItem]) -> dict[str, str]:
     """Convert the items of an `attach-daemon2` option to daemon settings.
 
     Raises:

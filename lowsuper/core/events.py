@@ -6,14 +6,14 @@ of a daemon carry the run id, so that a late event from an earlier run is ignore
 
 from __future__ import annotations
 
-from lowsuper.core.record import Record
+from lowsuper.core.base.record import Record
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.hook import Hook
-    from lowsuper.core.notes import Note
-    from lowsuper.core.succession import Successions
-    from lowsuper.core.units import Ns, RunId
+    from lowsuper.core.base.units import Ns, RunId
+    from lowsuper.core.reload.succession import Successions
+    from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.core.spec.hook import Hook
 
 # Events for the daemon state machine.
 
@@ -35,7 +35,7 @@ class Reload(Record):
     A smart daemon is left running instead, and adopted under the new configuration.
     """
 
-    changes: bool = False  # the new configuration has a different pidfile, or none
+    pidfile_changed: bool = False  # the new configuration has a different pidfile, or none
 
 
 class Kill(Record):
@@ -45,34 +45,34 @@ class Kill(Record):
 class Restart(Record):
     """Stop the daemon and start it again."""
 
-    why: str = "restart"
+    reason: str = "restart"
 
 
-class Halt(Record):
+class Terminate(Record):
     """Stop the daemon gracefully, even if it is a smart daemon."""
 
-    why: str = "stop"
+    reason: str = "stop"
 
 
-class Expel(Record):
+class StopIfRunning(Record):
     """Stop a smart daemon that is not allowed on this node, if it is running."""
 
-    why: str  # for the log
+    reason: str  # for the log
 
 
-class Cleared(Record):
+class DependenciesReady(Record):
     """The daemon's dependencies allow it to start. The response to AwaitDependencies."""
 
 
-class Reset(Record):
+class ResetFailures(Record):
     """Reset the daemon's failure counters and clear its failed state."""
 
 
-class Deliver(Record):
+class DeliverSignal(Record):
     """Send a signal to the daemon's main process at a client's request."""
 
     signal: int
-    why: str
+    reason: str
 
 
 class Ready(Record):
@@ -81,21 +81,21 @@ class Ready(Record):
     run: RunId
 
 
-class Unready(Record):
+class NotReady(Record):
     """A readiness probe found the daemon not ready yet."""
 
     run: RunId
-    finding: str  # why the probe failed
+    detail: str  # why the probe failed
 
 
-class Checked(Record):
+class HealthCheckResult(Record):
     """The result of a health check."""
 
     run: RunId
-    finding: str = ""  # why the check failed; "": it passed
+    detail: str = ""  # why the check failed; "": it passed
 
 
-class Rechecked(Record):
+class HealthConfigChanged(Record):
     """The daemon's health check settings changed, and no other setting did."""
 
 
@@ -106,7 +106,7 @@ class WatchdogMissed(Record):
     silence: Ns
 
 
-class Timer(Record):
+class TimerExpired(Record):
     """The timer of a daemon or of the master has expired."""
 
     run: RunId
@@ -143,11 +143,11 @@ class Exited(Record):
 
     run: RunId
     status: int | None  # wait status; None: not our child, so `Reaped` may report it later
-    left: bool  # other processes remain; `KillDomainEmpty` follows
+    has_processes: bool  # other processes remain; `KillDomainEmpty` follows
     oom: str = ""  # the memory limit that caused an OOM kill in the daemon, or ""
 
 
-class Emptied(Record):
+class KillDomainEmpty(Record):
     """The last process of the daemon has exited."""
 
     run: RunId
@@ -156,11 +156,11 @@ class Emptied(Record):
 # Events for smart daemons, which are tracked through a pidfile.
 
 
-class PidfileTouched(Record):
+class PidfileChanged(Record):
     """The daemon's pidfile was modified or removed and must be checked again."""
 
 
-class Found(Record):
+class ProcessFound(Record):
     """A smart daemon's main process was identified and is now being watched.
 
     A response to FindRunning or WriteDaemonPidfile.
@@ -171,42 +171,42 @@ class Found(Record):
     uid: int
     gid: int
     rung: str  # "pidns", "cgroup", "shim" or "process"
-    born: Ns  # CLOCK_MONOTONIC
-    why: str  # the evidence that this process is the daemon
+    started_at: Ns  # CLOCK_MONOTONIC
+    reason: str  # the evidence that this process is the daemon
 
 
-class Absent(Record):
+class ProcessNotFound(Record):
     """No process could be verified as the smart daemon. A response to FindRunning."""
 
     run: RunId
-    finding: str  # why the pidfile was rejected
-    left: bool  # the kill domain is not empty; `KillDomainEmpty` follows
-    telling: bool  # worth logging: the problem is more than a missing pidfile
-    ended: bool = False  # the daemon did run, and only its descendants remain
+    detail: str  # why the pidfile was rejected
+    has_processes: bool  # the kill domain is not empty; `KillDomainEmpty` follows
+    should_log: bool  # worth logging: the problem is more than a missing pidfile
+    main_exited: bool = False  # the daemon did run, and only its descendants remain
 
 
-class Unseen(Record):
+class LookupFailed(Record):
     """An error prevented FindRunning from determining whether the daemon is running."""
 
     run: RunId
-    finding: str  # the error message
+    detail: str  # the error message
 
 
-class NotNamed(Record):
+class PidfileWriteFailed(Record):
     """The pidfile could not be written. A response to WriteDaemonPidfile."""
 
     run: RunId
-    finding: str  # the error message
+    detail: str  # the error message
 
 
-class HeldBy(Record):
+class PidfileLocked(Record):
     """Another master has locked the daemon's pidfile; `PidfileUnlocked` follows."""
 
     run: RunId
     holder: str  # a description of the other master
 
 
-class Freed(Record):
+class PidfileUnlocked(Record):
     """The other master has released its lock on the pidfile."""
 
     run: RunId
@@ -225,23 +225,32 @@ PlainEvent = (
     | Reload
     | Kill
     | Restart
-    | Cleared
-    | Halt
-    | Reset
-    | Deliver
+    | DependenciesReady
+    | Terminate
+    | ResetFailures
+    | DeliverSignal
     | Ready
-    | Unready
-    | Checked
-    | Rechecked
+    | NotReady
+    | HealthCheckResult
+    | HealthConfigChanged
     | WatchdogMissed
-    | Timer
+    | TimerExpired
     | ExecOk
     | SpawnFailed
     | Exited
-    | Emptied
+    | KillDomainEmpty
 )
-SmartEvent = PidfileTouched | Found | Absent | Unseen | NotNamed | HeldBy | Freed | Reaped
-DaemonEvent = PlainEvent | SmartEvent | Expel
+SmartEvent = (
+    PidfileChanged
+    | ProcessFound
+    | ProcessNotFound
+    | LookupFailed
+    | PidfileWriteFailed
+    | PidfileLocked
+    | PidfileUnlocked
+    | Reaped
+)
+DaemonEvent = PlainEvent | SmartEvent | StopIfRunning
 
 # Actions of the daemon state machine.
 
@@ -252,13 +261,13 @@ class Spawn(Record):
     run: RunId
 
 
-class Signal(Record):
+class SendSignal(Record):
     """Signal the daemon's main process or, if that has exited, its remaining processes."""
 
     run: RunId
     signal: int
     group: bool = True  # also signal the process group
-    wakes: bool = False  # also send SIGCONT, so that a suspended process handles the signal
+    send_cont: bool = False  # also send SIGCONT, so that a suspended process handles the signal
 
 
 class AwaitReady(Record):
@@ -267,20 +276,20 @@ class AwaitReady(Record):
     run: RunId
 
 
-class Check(Record):
+class ScheduleHealthCheck(Record):
     """Schedule one health check. HealthCheckResult follows unless the state changes first."""
 
     run: RunId
     at: Ns
 
 
-class KillDomain(Record):
+class KillProcesses(Record):
     """Send SIGKILL to all processes of the daemon."""
 
     run: RunId
 
 
-class Look(Record):
+class FindRunning(Record):
     """Check whether a smart daemon is already running.
 
     The response is ProcessFound, ProcessNotFound, LookupFailed or PidfileLocked.
@@ -289,19 +298,19 @@ class Look(Record):
     run: RunId
 
 
-class Name(Record):
+class WriteDaemonPidfile(Record):
     """Write the pidfile for a running daemon. ProcessFound or PidfileWriteFailed follows."""
 
     run: RunId
 
 
-class Unname(Record):
+class RemoveDaemonPidfile(Record):
     """Remove the pidfile that lowsuper wrote, unless it has been replaced."""
 
     run: RunId
 
 
-class Leave(Record):
+class ReleaseDaemon(Record):
     """Stop watching a smart daemon and unlock its pidfile, leaving its processes running."""
 
     run: RunId
@@ -318,16 +327,16 @@ class CancelTimer(Record):
     """Cancel the daemon's timer, if it is set."""
 
 
-class Say(Record):
+class Log(Record):
     """Write an event to the log."""
 
-    note: Note
+    event: LogEvent
 
 
 # Notifications from a daemon state machine to the master state machine.
 
 
-class DaemonSettled(Record):
+class StartOutcome(Record):
     """A daemon has become ready, or its first start attempt has failed."""
 
     name: str
@@ -342,7 +351,7 @@ class DaemonDown(Record):
     abandoned: bool = False
 
 
-class DaemonConcluded(Record):
+class DaemonFinished(Record):
     """A daemon has completed or failed and will not be restarted automatically."""
 
     name: str
@@ -350,34 +359,36 @@ class DaemonConcluded(Record):
     status: int | None
 
 
-class DaemonEnded(Record):
+class ControlDaemonExited(Record):
     """A control daemon has exited, so the master must shut down."""
 
     name: str
     status: int
 
 
-class DaemonWaits(Record):
+class AwaitDependencies(Record):
     """A daemon must wait for its dependencies to restart; `DependenciesReady` follows."""
 
     name: str
 
 
-News = DaemonSettled | DaemonDown | DaemonConcluded | DaemonEnded | DaemonWaits
+DaemonNotification = (
+    StartOutcome | DaemonDown | DaemonFinished | ControlDaemonExited | AwaitDependencies
+)
 DaemonAction = (
     Spawn
-    | Signal
-    | KillDomain
+    | SendSignal
+    | KillProcesses
     | AwaitReady
-    | Check
-    | Look
-    | Name
-    | Unname
-    | Leave
+    | ScheduleHealthCheck
+    | FindRunning
+    | WriteDaemonPidfile
+    | RemoveDaemonPidfile
+    | ReleaseDaemon
     | SetTimer
     | CancelTimer
-    | Say
-    | News
+    | Log
+    | DaemonNotification
 )
 
 # Events for the master state machine.
@@ -387,80 +398,80 @@ class Boot(Record):
     """Start the master; the configuration has been loaded and validated."""
 
 
-class Signalled(Record):
+class SignalReceived(Record):
     """The master received a signal."""
 
     signal: int
 
 
-class FifoByte(Record):
+class FifoCommand(Record):
     """A one-character command arrived on the master FIFO."""
 
     command: str
 
 
-class ReloadTouched(Record):
+class ReloadFileTouched(Record):
     """A touch-reload file changed."""
 
     path: str
 
 
-class Touched(Record):
+class DaemonFileTouched(Record):
     """A file in the `touch` list of at least one daemon has changed."""
 
     path: str
 
 
-class Loaded(Record):
+class ConfigReloaded(Record):
     """A reload has validated and activated the new configuration."""
 
     successions: Successions = ()  # see `core.reload.succession`
 
 
-class Applied(Record):
+class ConfigApplied(Record):
     """`apply` has activated the new configuration, which affects the listed daemons."""
 
     added: tuple[str, ...]
     removed: tuple[str, ...]
     changed: tuple[str, ...]
     successions: Successions = ()  # see `core.reload.succession`
-    spared: tuple[str, ...] = ()  # changed daemons that need no restart
+    updated_in_place: tuple[str, ...] = ()  # changed daemons that need no restart
 
 
-class LoadRefused(Record):
+class ConfigRejected(Record):
     """The new configuration is invalid. The errors were logged and nothing has changed."""
 
 
-class DaemonMoved(Record):
+class DaemonStateChanged(Record):
     """A daemon has changed state, so deferred work may now be possible."""
 
 
-class HookEnded(Record):
+class HookFinished(Record):
     """The running hook has finished."""
 
     status: int  # wait status; -1: the hook could not be started (already logged)
     problem: str = ""  # the error message, if there is no command whose status explains the failure
 
 
-class HookTouched(Record):
+class HookFileTouched(Record):
     """The file of a touch hook has changed."""
 
     hook: Hook
 
 
-class Asked(Record):
+class ControlCommand(Record):
     """An authorized command arrived on the control socket.
 
     The commands start, stop, restart, try-restart, reset-failed and allow apply to the daemons in
     `names`. The commands reload, apply, shutdown and kill apply to the master.
     """
 
-    verb: str
+    command: str
     names: tuple[str, ...] = ()
-    who: str = "control"  # identifies the client in the log
+    client: str = "control"  # identifies the client in the log
 
 
-class Due(Record):
+class StartTriggered(Record):
     """A schedule or an incoming connection has triggered the start of these daemons."""
 
     names: tuple[str, ...]
@@ -471,52 +482,52 @@ class LordChanged(Record):
 
     legion: str
     lord: bool
-    why: str = ""  # why leadership was lost
+    reason: str = ""  # why leadership was lost
 
 
 MasterEvent = (
     Boot
-    | Signalled
-    | FifoByte
-    | ReloadTouched
-    | Touched
-    | Timer
-    | Loaded
-    | Applied
-    | LoadRefused
-    | HookEnded
-    | HookTouched
-    | DaemonMoved
-    | News
+    | SignalReceived
+    | FifoCommand
+    | ReloadFileTouched
+    | DaemonFileTouched
+    | TimerExpired
+    | ConfigReloaded
+    | ConfigApplied
+    | ConfigRejected
+    | HookFinished
+    | HookFileTouched
+    | DaemonStateChanged
+    | DaemonNotification
     | LordChanged
-    | Due
-    | Asked
+    | StartTriggered
+    | ControlCommand
 )
 
 # Actions of the master state machine.
 
 
-class Tell(Record):
+class Dispatch(Record):
     """Send an event to one daemon. A Start also switches it to the current configuration."""
 
     name: str
     event: DaemonEvent
 
 
-class TellAll(Record):
+class Broadcast(Record):
     """Send an event to every daemon, in reverse start order."""
 
     event: DaemonEvent
 
 
-class SetAside(Record):
+class RenameOldInstance(Record):
     """Rename a daemon's running instance so that a new one can start alongside it."""
 
     name: str
-    place: str
+    alias: str
 
 
-class Forget(Record):
+class RemoveDaemon(Record):
     """Discard the state of a stopped daemon that is no longer configured."""
 
     name: str
@@ -535,7 +546,7 @@ class KillHook(Record):
 class LoadConfig(Record):
     """Reread the configuration. ConfigReloaded, ConfigApplied or ConfigRejected follows."""
 
-    applies: bool = False  # apply only the differences
+    incremental: bool = False  # apply only the differences
 
 
 class CancelLoad(Record):
@@ -564,15 +575,15 @@ class SelectFifo(Record):
     slot: int
 
 
-class SayStats(Record):
+class LogStats(Record):
     """Log the state of every daemon."""
 
 
-class Announce(Record):
+class AnnounceReady(Record):
     """Notify the parent process or service manager that startup is complete."""
 
 
-class Finish(Record):
+class ExitMaster(Record):
     """Clean up and exit with the given code."""
 
     code: int
@@ -580,10 +591,10 @@ class Finish(Record):
 
 MasterAction = (
     SetTimer
-    | Tell
-    | TellAll
-    | SetAside
-    | Forget
+    | Dispatch
+    | Broadcast
+    | RenameOldInstance
+    | RemoveDaemon
     | RunHook
     | KillHook
     | LoadConfig
@@ -592,8 +603,8 @@ MasterAction = (
     | DropPrivileges
     | ReopenLogs
     | SelectFifo
-    | SayStats
-    | Announce
-    | Finish
-    | Say
+    | LogStats
+    | AnnounceReady
+    | ExitMaster
+    | Log
 )

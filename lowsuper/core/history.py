@@ -5,34 +5,34 @@ The history is derived only from log events, so it always agrees with the log.
 
 from __future__ import annotations
 
-from lowsuper.core.notes import (
+from lowsuper.core.base.record import Record
+from lowsuper.core.report.log_events import (
+    DaemonAdopted,
+    DaemonCompleted,
     DaemonDied,
-    DaemonDone,
-    DaemonFound,
-    DaemonGone,
-    DaemonLate,
-    DaemonMoved,
-    DaemonNotReady,
-    DaemonNotStarted,
     DaemonReady,
     DaemonReaped,
-    DaemonSilent,
     DaemonStarted,
-    DaemonUnwell,
+    DaemonStopped,
+    HealthCheckFailed,
+    MainPidChanged,
+    PidfileWaitFailed,
+    StartFailed,
+    StartTimedOut,
+    WatchdogExpired,
 )
-from lowsuper.core.record import Record
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.notes import Note
-    from lowsuper.core.units import Ns
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.report.log_events import LogEvent
 
-KEPT = 10  # per daemon
-_FAULTS = (DaemonLate, DaemonSilent, DaemonUnwell)
-Failure = DaemonNotStarted | DaemonNotReady | DaemonLate | DaemonSilent | DaemonUnwell
+MAX_RECENT_EVENTS = 10  # per daemon
+_FAULTS = (StartTimedOut, WatchdogExpired, HealthCheckFailed)
+Failure = StartFailed | PidfileWaitFailed | StartTimedOut | WatchdogExpired | HealthCheckFailed
 
 
-class Exit(Record):
+class LastExit(Record):
     """The most recent exit of a daemon's main process."""
 
     wire_name = "Exit"
@@ -44,17 +44,17 @@ class Exit(Record):
     oom: str = ""  # the memory limit that caused an OOM kill, or ""
 
 
-class Chronicle:
+class DaemonHistory:
     """The counters and recent events of one daemon, updated by `record`."""
 
     __slots__ = (
-        "began",
-        "came",
+        "events",
         "exit",
         "failure",
         "failures",
+        "first_ready_at",
+        "first_started_at",
         "gid",
-        "notes",
         "origin",
         "pid",
         "restarts",
@@ -66,75 +66,89 @@ class Chronicle:
         self.restarts = 0  # automatic restarts only
         self.failures = 0  # failed starts and failed runs
         self.origin = ""  # for an old instance, the daemon it belongs to; see `split_off`
-        self.exit: Exit | None = None
+        self.exit: LastExit | None = None
         self.failure: Failure | None = None
         self.uid = self.gid = -1  # of the last main process; -1: unknown
         self.rung = ""
         self.pid = 0
-        self.began = self.came = 0  # 0: not yet; a completed oneshot counts as ready
-        self.notes: list[tuple[Ns, Note]] = []  # a deque would need ten times the memory
+        self.first_started_at = self.first_ready_at = (
+            0  # 0: not yet; a completed oneshot counts as ready
+        )
+        self.events: list[tuple[Ns, LogEvent]] = []  # a deque would need ten times the memory
 
-    def part(self, name: str) -> Chronicle:
+    def split_off(self, name: str) -> DaemonHistory:
         """Return a new history for the running process, which becomes an old instance.
 
         Args:
             name: The name of the daemon, which keeps the present history.
         """
-        other = Chronicle()
-        other.origin = name
-        other.pid, other.uid, other.gid, other.rung = self.pid, self.uid, self.gid, self.rung
-        return other
+        history = DaemonHistory()
+        history.origin = name
+        history.pid, history.uid, history.gid, history.rung = (
+            self.pid,
+            self.uid,
+            self.gid,
+            self.rung,
+        )
+        return history
 
-    def record(self, note: Note, now: Ns) -> None:  # noqa: C901  # one case per event
+    def record(self, event: LogEvent, now: Ns) -> None:  # noqa: C901  # one case per event
         """Update the history with a log event that occurred at `now` (CLOCK_MONOTONIC)."""
-        self.notes = [*self.notes[1 - KEPT :], (now, note)]
-        if not self.came:
-            self._record_first(note, now)
-        match note:
-            case DaemonStarted() | DaemonFound():
-                self.pid, self.uid, self.gid, self.rung = note.pid, note.uid, note.gid, note.rung
+        self.events = [*self.events[1 - MAX_RECENT_EVENTS :], (now, event)]
+        if not self.first_ready_at:
+            self._record_startup(event, now)
+        match event:
+            case DaemonStarted() | DaemonAdopted():
+                self.pid, self.uid, self.gid, self.rung = (
+                    event.pid,
+                    event.uid,
+                    event.gid,
+                    event.rung,
+                )
                 self.failure = None
             case DaemonReady():
                 self.failure = None
-            case DaemonMoved(new=new):
+            case MainPidChanged(new_pid=new):
                 self.pid = new
-            case DaemonDied(status=status, pid=pid, age=age, retry=retry):
-                self.exit = Exit(status, pid, age, now, note.oom)
+            case DaemonDied(status=status, pid=pid, age=age, retry_delay=retry_delay):
+                self.exit = LastExit(status, pid, age, now, event.oom)
                 self.failures += bool(status)
-                self._count(retry)
-            case DaemonDone(status=status, pid=pid, age=age):
-                self.exit = Exit(status, pid, age, now)
-            case DaemonGone(status=status, pid=pid, retry=retry):
-                self._gone(status, pid, now)
+                self._count_restart(retry_delay)
+            case DaemonCompleted(status=status, pid=pid, age=age):
+                self.exit = LastExit(status, pid, age, now)
+            case DaemonStopped(status=status, pid=pid, retry_delay=retry_delay):
+                self._record_stop(status, pid, now)
                 # A delay of 0 means a requested restart, unless a fault caused the stop.
-                self._count(retry if isinstance(self.failure, _FAULTS) else retry or None)
+                self._count_restart(
+                    retry_delay if isinstance(self.failure, _FAULTS) else retry_delay or None
+                )
             case DaemonReaped(status=status, pid=pid):
                 if self.exit is not None and self.exit.pid == pid:
                     self.exit = self.exit.replace(status=status)
-            case DaemonNotStarted() | DaemonNotReady():
-                self.failure = note
+            case StartFailed() | PidfileWaitFailed():
+                self.failure = event
                 self.failures += 1
-                self._count(note.retry)
-            case DaemonLate() | DaemonSilent() | DaemonUnwell():
-                self.failure = note
+                self._count_restart(event.retry_delay)
+            case StartTimedOut() | WatchdogExpired() | HealthCheckFailed():
+                self.failure = event
                 self.failures += 1
             case _:
                 pass
 
-    def _record_first(self, note: Note, now: Ns) -> None:
+    def _record_startup(self, event: LogEvent, now: Ns) -> None:
         """Record when the daemon first started and when it first became ready."""
-        match note:
-            case DaemonStarted() | DaemonFound() | DaemonNotStarted():
-                self.began = self.began or now
-            case DaemonReady() | DaemonDone():
-                self.came = now
+        match event:
+            case DaemonStarted() | DaemonAdopted() | StartFailed():
+                self.first_started_at = self.first_started_at or now
+            case DaemonReady() | DaemonCompleted():
+                self.first_ready_at = now
 
-    def _gone(self, status: int | None, pid: int, now: Ns) -> None:
+    def _record_stop(self, status: int | None, pid: int, now: Ns) -> None:
         """Record the exit of a stopped daemon, unless DaemonDied has already reported it."""
-        told = self.exit
-        if told is None or told.pid != pid:
-            self.exit = Exit(status, pid, None, now)
+        previous = self.exit
+        if previous is None or previous.pid != pid:
+            self.exit = LastExit(status, pid, None, now)
 
-    def _count(self, retry: Ns | None) -> None:
-        if retry is not None:
+    def _count_restart(self, retry_delay: Ns | None) -> None:
+        if retry_delay is not None:
             self.restarts += 1

@@ -6,7 +6,7 @@ the configuration parser, which implements uWSGI's syntax.
 
 from __future__ import annotations
 
-from lowsuper.core.record import Record
+from lowsuper.core.base.record import Record
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -112,7 +112,7 @@ class OptionParser:
     def _lookup(self, flag: str) -> OptionSpec:
         if flag in self._specs:
             return self._specs[flag]
-        from lowsuper.core.units import nearest_name
+        from lowsuper.core.base.units import nearest_name
 
         nearest = flag.startswith("--") and nearest_name(flag[2:], self._names)
         hint = f"; did you mean --{nearest}?" if nearest else ""

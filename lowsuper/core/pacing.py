@@ -9,7 +9,7 @@ timers per iteration, so that iterations stay short.
 
 from __future__ import annotations
 
-from lowsuper.core.units import SECOND, Ns
+from lowsuper.core.base.units import SECOND, Ns
 
 SLICE: Ns = 5_000_000
 RECOVERY = SECOND  # overload ends when no iteration has exceeded its slice for this long
@@ -18,14 +18,14 @@ OTHER_EVENTS = 32
 OVERLOAD_TIMERS = 8
 
 
-class Pacer:
+class EventPacer:
     """Assigns time slices and detects overload."""
 
     def __init__(self) -> None:
         self.is_overloaded = False
         self._slice_end: Ns | None = None  # None: no event handled in this iteration yet
-        self._last_long_turn: Ns = 0
-        self._was_settled = True
+        self._last_overrun: Ns = 0
+        self._was_drained = True
         self._posted_before = 0  # number of events posted before the current backlog
 
     @property
@@ -37,11 +37,11 @@ class Pacer:
         """Return the end of this iteration's time slice, or None to drain the queue."""
         if self._slice_end is None:
             self._slice_end = now + SLICE
-            if now - self._last_long_turn >= RECOVERY:
+            if now - self._last_overrun >= RECOVERY:
                 self.is_overloaded = False
         return None if self.is_overloaded else self._slice_end
 
-    def end_turn(self, now: Ns, *, is_settled: bool, posted: int, daemons: int) -> None:
+    def end_iteration(self, now: Ns, *, is_drained: bool, posted: int, daemons: int) -> None:
         """Update the overload state at the end of an event loop iteration.
 
         Args:
@@ -50,9 +50,9 @@ class Pacer:
             daemons: The number of daemons.
         """
         if self._slice_end is not None and now >= self._slice_end:
-            self._last_long_turn = now
-        if is_settled and self._was_settled:
+            self._last_overrun = now
+        if is_drained and self._was_drained:
             self._posted_before = posted
         elif posted - self._posted_before > EVENTS_PER_DAEMON * daemons + OTHER_EVENTS:
             self.is_overloaded = True
-        self._was_settled, self._slice_end = is_settled, None
+        self._was_drained, self._slice_end = is_drained, None

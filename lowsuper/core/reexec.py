@@ -6,39 +6,46 @@ on while in progress, so the master waits for them to finish.
 
 from __future__ import annotations
 
-from lowsuper.core.daemon import Awaiting, Broken, Looking, Starting, Stopping, Up
-from lowsuper.core.daemon.common import ONESHOT
-from lowsuper.core.events import Absent, Emptied, Exited, Found
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import format_duration
+from lowsuper.core.daemon import (
+    AwaitingPidfile,
+    CheckingPidfile,
+    SpawnAborted,
+    Starting,
+    Stopping,
+    Up,
+)
+from lowsuper.core.daemon.transitions import ONESHOT
+from lowsuper.core.events import Exited, KillDomainEmpty, ProcessFound, ProcessNotFound
 from lowsuper.core.master import RUNNING
 from lowsuper.core.master.states import STARTED
-from lowsuper.core.record import Record
-from lowsuper.core.units import format_duration
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping
     from typing import Any
 
+    from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
     from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.handover import SavedState
-    from lowsuper.core.master import Master
-    from lowsuper.core.model import DaemonSpec, MasterSpec
-    from lowsuper.core.units import Ns
+    from lowsuper.core.master import MasterState
+    from lowsuper.core.saved_state import SavedState
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
-class Snapshot(Record):
+class ReexecSnapshot(Record):
     """A saved state with its records decoded."""
 
     saved: SavedState
     spec: MasterSpec
-    master: Master
+    master: MasterState
     daemons: tuple[tuple[DaemonSpec, State], ...]
     users: tuple[tuple[Any, ...], ...]  # see `linux.passwd`
     taken: Ns  # CLOCK_MONOTONIC
 
 
-def find_bar(spec: MasterSpec, *, has_cgroups: bool) -> str:
+def refusal_reason(spec: MasterSpec, *, has_cgroups: bool) -> str:
     """Return why this configuration does not support a re-exec, or "" if it does.
 
     Args:
@@ -53,27 +60,27 @@ def find_bar(spec: MasterSpec, *, has_cgroups: bool) -> str:
     return ""
 
 
-def find_risk(took: Ns, watchdog: Ns) -> str:
+def watchdog_risk(elapsed: Ns, watchdog: Ns) -> str:
     """Return an error message if a re-exec could trip the hardware watchdog, or "".
 
     Args:
         elapsed: The duration of the new program's dry run.
         watchdog: The hardware watchdog timeout, or 0 if there is none.
     """
-    if took < watchdog // 2 or not watchdog:
+    if elapsed < watchdog // 2 or not watchdog:
         return ""
     return (
-        f"the new program took {format_duration(took)} to start, too long for the "
+        f"the new program took {format_duration(elapsed)} to start, too long for the "
         f"hardware watchdog timeout of {format_duration(watchdog)}; reboot instead"
     )
 
 
-def find_unfinished(
-    master: Master, specs: Mapping[str, DaemonSpec], states: Mapping[str, State]
+def busy_reason(
+    master: MasterState, specs: Mapping[str, DaemonSpec], states: Mapping[str, State]
 ) -> str:
     """Describe the operation that must finish before a re-exec, or return ""."""
     # A start or reload that only waits for daemons to become ready may never finish.
-    is_idle = master.todo == (STARTED,) or (master.phase == RUNNING and not master.todo)
+    is_idle = master.tasks == (STARTED,) or (master.phase == RUNNING and not master.tasks)
     if not is_idle or master.hook is not None or master.loading:
         return "the master is starting, reloading or running a hook"
     for name, state in states.items():
@@ -84,10 +91,10 @@ def find_unfinished(
 
 def _is_unfinished(spec: DaemonSpec, state: State) -> bool:
     match state:
-        case Starting() | Broken() | Stopping():
+        case Starting() | SpawnAborted() | Stopping():
             return spec.pidfile is not None
-        case Looking(held=held):
-            return not held  # another master may hold the pidfile lock indefinitely
+        case CheckingPidfile(locked=locked):
+            return not locked  # another master may hold the pidfile lock indefinitely
         case _:
             return False
 
@@ -99,7 +106,11 @@ def needs_probe(spec: DaemonSpec, state: State) -> bool:
 
 
 def catch_up(
-    state: Up | Awaiting | Looking, result: DaemonEvent, status: int | None, *, left: bool
+    state: Up | AwaitingPidfile | CheckingPidfile,
+    result: DaemonEvent,
+    status: int | None,
+    *,
+    has_processes: bool,
 ) -> DaemonEvent:
     """Return the event that brings a smart daemon's state up to date after a re-exec.
 
@@ -109,10 +120,10 @@ def catch_up(
         status: The wait status of the process in `state`, if it is known to have exited.
         has_processes: The daemon's kill domain is not empty.
     """
-    if isinstance(result, Found) or isinstance(state, Looking):
+    if isinstance(result, ProcessFound) or isinstance(state, CheckingPidfile):
         return result
     # A failed lookup is no evidence of an exit: the daemon is looked for again, but not killed.
-    left = left and isinstance(result, Absent)
-    if isinstance(state, Up) or not state.gone:
-        return Exited(state.run, status, left)
-    return result if left else Emptied(state.run)
+    has_processes = has_processes and isinstance(result, ProcessNotFound)
+    if isinstance(state, Up) or not state.exited:
+        return Exited(state.run, status, has_processes)
+    return result if has_processes else KillDomainEmpty(state.run)

@@ -9,59 +9,59 @@ from __future__ import annotations
 
 from lowsuper.core import daemon as machine
 from lowsuper.core import master
-from lowsuper.core.errors import assert_never
+from lowsuper.core.base.errors import assert_never
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SIGINT, SIGQUIT, SIGTERM
 from lowsuper.core.events import (
-    Announce,
-    Applied,
-    Asked,
+    AnnounceReady,
+    AwaitDependencies,
     AwaitReady,
+    Broadcast,
     CancelLoad,
     CancelTimer,
-    Check,
-    DaemonConcluded,
+    ConfigApplied,
+    ConfigRejected,
+    ConfigReloaded,
+    ControlCommand,
+    ControlDaemonExited,
     DaemonDown,
-    DaemonEnded,
-    DaemonMoved,
-    DaemonSettled,
-    DaemonWaits,
+    DaemonFinished,
+    DaemonStateChanged,
+    Dispatch,
     DropPrivileges,
-    Expel,
-    FifoByte,
-    Finish,
-    Forget,
-    HookEnded,
-    KillDomain,
+    ExitMaster,
+    FifoCommand,
+    FindRunning,
+    HealthConfigChanged,
+    HookFinished,
     KillHook,
-    Leave,
+    KillProcesses,
     LoadConfig,
-    Loaded,
-    LoadRefused,
-    Look,
-    Name,
-    NotNamed,
-    Rechecked,
+    Log,
+    LogStats,
+    LookupFailed,
+    PidfileWriteFailed,
+    ReleaseDaemon,
     Reload,
+    RemoveDaemon,
+    RemoveDaemonPidfile,
+    RenameOldInstance,
     ReopenLogs,
     RunHook,
-    Say,
-    SayStats,
+    ScheduleHealthCheck,
     SelectFifo,
-    SetAside,
+    SendSignal,
     SetTimer,
-    Signal,
-    Signalled,
+    SignalReceived,
     Spawn,
     SpawnFailed,
     Start,
-    Tell,
-    TellAll,
-    Unname,
-    Unseen,
+    StartOutcome,
+    StopIfRunning,
+    WriteDaemonPidfile,
     WritePidfiles,
 )
-from lowsuper.core.model import differs_in_health
-from lowsuper.core.record import Record
-from lowsuper.core.units import SIGINT, SIGQUIT, SIGTERM
+from lowsuper.core.spec.model import differs_only_in_health
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -69,33 +69,33 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
     from typing import Protocol
 
-    from lowsuper.core.changes import Changes
+    from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import State
     from lowsuper.core.events import (
-        Absent,
         DaemonAction,
         DaemonEvent,
-        Found,
-        HeldBy,
         MasterAction,
         MasterEvent,
+        PidfileLocked,
+        ProcessFound,
+        ProcessNotFound,
     )
-    from lowsuper.core.hook import Hook
-    from lowsuper.core.model import DaemonSpec, MasterSpec
-    from lowsuper.core.notes import Note
-    from lowsuper.core.units import Ns, RunId
+    from lowsuper.core.reload.changes import ConfigDiff
+    from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.core.spec.hook import Hook
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
     # A queued event and its recipient: a daemon name, or None for the master or the supervisor.
-    Item = tuple[str | None, "DaemonEvent | MasterEvent | ConfigRead"]
+    QueuedEvent = tuple[str | None, "DaemonEvent | MasterEvent | PendingConfig"]
 
-    class Runs(Protocol):
+    class DaemonEffects(Protocol):
         """Operations on daemon processes. Asynchronous results arrive as events."""
 
         def spawn(self, spec: DaemonSpec, run: RunId) -> SpawnFailed | None:
             """Start a daemon's program. Return an immediate failure; other results are events."""
 
         def signal(
-            self, name: str, run: RunId, signal: int, *, group: bool = True, wakes: bool = False
+            self, name: str, run: RunId, signal: int, *, group: bool = True, send_cont: bool = False
         ) -> None:
             """Signal a daemon's main process or, if that has exited, its remaining processes.
 
@@ -106,22 +106,24 @@ if TYPE_CHECKING:
         def await_ready(self, spec: DaemonSpec, run: RunId) -> None:
             """Monitor readiness until the state changes, posting NotReady and Ready events."""
 
-        def check(self, spec: DaemonSpec, run: RunId, at: Ns) -> None:
+        def schedule_health_check(self, spec: DaemonSpec, run: RunId, at: Ns) -> None:
             """Schedule a health check. HealthCheckResult follows unless the state changes."""
 
         def kill(self, name: str, run: RunId) -> None:
             """Send SIGKILL to all processes of a daemon."""
 
-        def look(self, spec: DaemonSpec, run: RunId) -> Found | Absent | Unseen | HeldBy:
+        def find_running(
+            self, spec: DaemonSpec, run: RunId
+        ) -> ProcessFound | ProcessNotFound | LookupFailed | PidfileLocked:
             """Check whether a smart daemon is running and, if so, start watching it."""
 
-        def name(self, spec: DaemonSpec, run: RunId) -> Found | NotNamed:
+        def write_pidfile(self, spec: DaemonSpec, run: RunId) -> ProcessFound | PidfileWriteFailed:
             """Write the pidfile on behalf of a running daemon."""
 
-        def unname(self, spec: DaemonSpec, run: RunId) -> None:
+        def remove_pidfile(self, spec: DaemonSpec, run: RunId) -> None:
             """Remove the file created by `write_pidfile`, unless it has been replaced."""
 
-        def leave(self, spec: DaemonSpec, run: RunId) -> None:
+        def release_daemon(self, spec: DaemonSpec, run: RunId) -> None:
             """Stop watching a smart daemon and unlock its pidfile."""
 
         def set_timer(self, name: str, run: RunId, at: Ns) -> None:
@@ -134,28 +136,28 @@ if TYPE_CHECKING:
         """The side effects available to the supervisor. Asynchronous results are events."""
 
         @property
-        def runs(self) -> Runs:
+        def runs(self) -> DaemonEffects:
             """The operations on daemon processes."""
 
         def now(self) -> Ns:
             """Return CLOCK_MONOTONIC in nanoseconds."""
 
-        def moved(self, name: str, state: State) -> None:
+        def on_state_changed(self, name: str, state: State) -> None:
             """Handle a change of a daemon's state."""
 
         def rename(self, name: str, new: str) -> None:
             """Transfer a daemon's running processes to a new name."""
 
-        def forgot(self, name: str) -> None:
+        def on_daemon_removed(self, name: str) -> None:
             """Release the resources of a daemon that has been removed."""
 
-        def say(self, note: Note) -> None:
+        def log_event(self, event: LogEvent) -> None:
             """Write an event to the log."""
 
-        def say_stats(self, states: Mapping[str, State]) -> None:
+        def log_stats(self, states: Mapping[str, State]) -> None:
             """Log the state of every daemon."""
 
-        def failed(
+        def on_action_failed(
             self, name: str | None, action: DaemonAction | MasterAction, error: Exception
         ) -> None:
             """Log an unexpected error from an action, or raise it if it is fatal.
@@ -169,7 +171,7 @@ if TYPE_CHECKING:
         def kill_hook(self) -> None:
             """Send SIGKILL to the running hook; HookFinished always follows."""
 
-        def load(self, *, applies: bool) -> None:
+        def load_config(self, *, incremental: bool) -> None:
             """Start rereading the configuration, for an apply if `incremental` is true.
 
             The result goes to `Supervisor.post_config`, with daemon names assigned by `keep_names`.
@@ -178,7 +180,7 @@ if TYPE_CHECKING:
         def cancel_load(self) -> None:
             """Cancel the pending `load_config`; no result is posted."""
 
-        def use(self, spec: MasterSpec, differs: Changes) -> Iterator[None]:
+        def activate_config(self, spec: MasterSpec, diff: ConfigDiff) -> Iterator[None]:
             """Switch to a new configuration's environment, directory, logs and watched files.
 
             The returned iterator performs the work in short steps.
@@ -196,7 +198,7 @@ if TYPE_CHECKING:
         def select_fifo(self, slot: int) -> None:
             """Switch to the master FIFO in the given slot."""
 
-        def announce(self) -> None:
+        def announce_ready(self) -> None:
             """Notify the parent process or service manager that startup is complete."""
 
         def finish(self, code: int) -> None:
@@ -208,18 +210,18 @@ else:
 EINVAL = 22
 
 
-MASTER = ""
+MASTER_TIMER = ""
 """The name of the master's timer, which cannot be the name of a daemon."""
 
 
-class ConfigRead(Record):
+class PendingConfig(Record):
     """A validated new configuration that is queued for activation."""
 
     spec: MasterSpec
-    applies: bool
+    incremental: bool
 
 
-class Daemon:
+class DaemonEntry:
     """A daemon's state and the specification it was last started with."""
 
     __slots__ = ("spec", "state")
@@ -238,19 +240,19 @@ class Supervisor:
     def __init__(self, spec: MasterSpec, effects: Effects) -> None:
         """Create a supervisor with all daemons down; post a Boot event to start them."""
         self._effects = effects
-        self._daemons: dict[str, Daemon] = {}
+        self._daemons: dict[str, DaemonEntry] = {}
         self._states: dict[str, State] = {}
         self._specs: dict[str, DaemonSpec] = {}
-        self._queue: deque[Item] = deque()
-        self._inner: deque[Item] = deque()
-        self._adopting: Iterator[None] | None = None  # activation of a new configuration
-        self._is_ending = False  # a shutdown request has been queued
-        self._late: list[str] = []  # starts skipped because of that request
-        self._moved = False
-        self._tells = False  # a DaemonStateChanged event is queued
+        self._queue: deque[QueuedEvent] = deque()
+        self._followups: deque[QueuedEvent] = deque()
+        self._activation: Iterator[None] | None = None  # activation of a new configuration
+        self._shutdown_queued = False  # a shutdown request has been queued
+        self._skipped_starts: list[str] = []  # starts skipped because of that request
+        self._chdir_changed = False
+        self._state_change_queued = False  # a DaemonStateChanged event is queued
         self.posted = 0  # total number of events queued by `post` and `post_daemon`
-        self.master = master.Master()
-        self._place(spec)
+        self.master = master.MasterState()
+        self._install_spec(spec)
 
     @property
     def states(self) -> Mapping[str, State]:
@@ -263,27 +265,29 @@ class Supervisor:
         return self._specs
 
     @property
-    def is_settled(self) -> bool:
+    def is_drained(self) -> bool:
         """Whether all queued events and their consequences have been handled."""
-        return not (self._queue or self._inner or self._adopting)
+        return not (self._queue or self._followups or self._activation)
 
-    def resume(self, state: master.Master, daemons: Iterable[tuple[DaemonSpec, State]]) -> None:
+    def resume(
+        self, state: master.MasterState, daemons: Iterable[tuple[DaemonSpec, State]]
+    ) -> None:
         """Restore the states saved before a re-exec, without performing any action.
 
         Args:
             daemons: Each daemon's last started specification and its state, in file order.
         """
         self.master = state
-        for spec, there in daemons:
-            daemon = self._daemons.setdefault(spec.name, Daemon(spec))
-            daemon.spec, daemon.state = spec, there
+        for spec, daemon_state in daemons:
+            daemon = self._daemons.setdefault(spec.name, DaemonEntry(spec))
+            daemon.spec, daemon.state = spec, daemon_state
         self._states = {name: daemon.state for name, daemon in self._daemons.items()}
         self._specs = {name: daemon.spec for name, daemon in self._daemons.items()}
 
-    def has_any_of(self, legion: str) -> bool:
+    def has_active_daemons(self, legion: str) -> bool:
         """Return whether any daemon of a legion may still have processes."""
         return any(
-            daemon.spec.legion == legion and not master.is_idle(daemon.state)
+            daemon.spec.legion == legion and not master.is_inactive(daemon.state)
             for daemon in self._daemons.values()
         )
 
@@ -295,90 +299,95 @@ class Supervisor:
         """Queue an event for the master state machine."""
         self.posted += 1
         self._queue.append((None, event))
-        self._is_ending = self._is_ending or _ends(self.spec, event)
+        self._shutdown_queued = self._shutdown_queued or _is_shutdown_request(self.spec, event)
 
     def post_daemon(self, name: str, event: DaemonEvent) -> None:
         """Queue an event for a daemon. The event is dropped if the daemon no longer exists."""
         self.posted += 1
         self._queue.append((name or None, event))
 
-    def settle(self, until: Ns | None = None) -> None:
+    def process_events(self, until: Ns | None = None) -> None:
         """Handle queued events, completing all consequences of each before the next.
 
         Args:
             until: The time at which to leave the rest for the next call; None for no limit.
         """
-        queue, inner = self._queue, self._inner
-        while (self._adopting or inner or queue) and (until is None or self._effects.now() < until):
-            if self._adopting is not None:
-                self._go_on_adopting()
+        queue, followups = self._queue, self._followups
+        while (self._activation or followups or queue) and (
+            until is None or self._effects.now() < until
+        ):
+            if self._activation is not None:
+                self._continue_activation()
                 continue
-            name, event = (inner or queue).popleft()
-            if type(event) is ConfigRead:
+            name, event = (followups or queue).popleft()
+            if type(event) is PendingConfig:
                 if self.master.loading:  # otherwise a shutdown has just begun
-                    self._adopting = self._adopt(event.spec, applies=event.applies)
+                    self._activation = self._activate(event.spec, incremental=event.incremental)
             elif name is None:
                 self._step_master(event)  # type: ignore[arg-type]  # the queue holds both kinds
             elif (daemon := self._daemons.get(name)) is None:
                 continue
-            elif type(event) is Start and self._is_ending and master.is_idle(daemon.state):
-                self._late.append(name)  # do not delay the shutdown with further starts
+            elif (
+                type(event) is Start and self._shutdown_queued and master.is_inactive(daemon.state)
+            ):
+                self._skipped_starts.append(name)  # do not delay the shutdown with further starts
             else:
                 self._step_daemon(name, daemon, event)  # type: ignore[arg-type]
 
-    def _place(self, spec: MasterSpec) -> None:
+    def _install_spec(self, spec: MasterSpec) -> None:
         """Install a configuration. Removed daemons are kept until they are down."""
         self.spec = spec
-        self._wanted = {daemon.name: daemon for daemon in spec.daemons}
-        _import_decisions(spec)
-        rest = [daemon for name, daemon in self._daemons.items() if name not in self._wanted]
-        placed = {
-            name: self._daemons.get(name) or Daemon(wanted) for name, wanted in self._wanted.items()
+        self._configured = {daemon.name: daemon for daemon in spec.daemons}
+        _import_optional_modules(spec)
+        removed = [daemon for name, daemon in self._daemons.items() if name not in self._configured]
+        entries = {
+            name: self._daemons.get(name) or DaemonEntry(configured)
+            for name, configured in self._configured.items()
         }
-        self._daemons = placed | {daemon.spec.name: daemon for daemon in rest}
-        for name, daemon in placed.items():
-            self._renew(name, daemon)
+        self._daemons = entries | {daemon.spec.name: daemon for daemon in removed}
+        for name, daemon in entries.items():
+            self._refresh_spec(name, daemon)
         self._states = {name: daemon.state for name, daemon in self._daemons.items()}
         self._specs = {name: daemon.spec for name, daemon in self._daemons.items()}
 
-    def _renew(self, name: str, daemon: Daemon) -> None:
+    def _refresh_spec(self, name: str, daemon: DaemonEntry) -> None:
         """Switch an inactive daemon to its newly configured specification.
 
         An active daemon keeps the specification it was started with, unless only its health check
         settings have changed.
         """
-        wanted = self._wanted.get(name)
-        if wanted is None or wanted is daemon.spec:
+        configured = self._configured.get(name)
+        if configured is None or configured is daemon.spec:
             return
-        if master.is_idle(daemon.state):
-            daemon.spec = self._specs[name] = wanted
-        elif differs_in_health(daemon.spec, wanted):
-            daemon.spec = self._specs[name] = wanted
-            self._inner.append((name, Rechecked()))
+        if master.is_inactive(daemon.state):
+            daemon.spec = self._specs[name] = configured
+        elif differs_only_in_health(daemon.spec, configured):
+            daemon.spec = self._specs[name] = configured
+            self._followups.append((name, HealthConfigChanged()))
 
-    def _step_daemon(self, name: str, daemon: Daemon, event: DaemonEvent) -> None:
+    def _step_daemon(self, name: str, daemon: DaemonEntry, event: DaemonEvent) -> None:
         state, actions = machine.step(daemon.spec, daemon.state, event, self._effects.now())
         if state is not daemon.state:
             daemon.state = self._states[name] = state
-            self._effects.moved(name, state)
-            if master.awaits_moves(self.master):
-                self._tell_moves()
+            self._effects.on_state_changed(name, state)
+            if master.awaits_state_changes(self.master):
+                self._queue_state_change()
         for action in actions:
             try:
                 self._perform_daemon(name, daemon.spec, action)
             except Exception as error:  # one daemon's error must not affect the others
-                self._effects.failed(name, action, error)
-                answer = _excuse_daemon(action, error)
-                if answer is not None:
-                    self._inner.append((name, answer))
+                self._effects.on_action_failed(name, action, error)
+                failure = _daemon_failure_event(action, error)
+                if failure is not None:
+                    self._followups.append((name, failure))
         if type(state) is machine.Down:
-            self._renew(name, daemon)
+            self._refresh_spec(name, daemon)
 
-    def _tell_moves(self) -> None:
+    def _queue_state_change(self) -> None:
         """Queue DaemonStateChanged, to be handled once the current event is complete."""
-        if not self._tells:
-            self._tells = True
-            self._queue.appendleft((None, DaemonMoved()))
+        if not self._state_change_queued:
+            self._state_change_queued = True
+            self._queue.appendleft((None, DaemonStateChanged()))
 
     def _perform_daemon(  # noqa: C901, PLR0912
         self, name: str, spec: DaemonSpec, action: DaemonAction
@@ -388,135 +397,138 @@ class Supervisor:
             case Spawn(run=run):
                 failure = runs.spawn(spec, run)
                 if failure is not None:
-                    self._inner.append((name, failure))
+                    self._followups.append((name, failure))
             case SetTimer(run=run, at=at):
                 runs.set_timer(name, run, at)
             case CancelTimer():
                 runs.cancel_timer(name)
-            case Say(note=note):
-                effects.say(note)
-            case DaemonSettled(ok=ok, first=first):
-                self._inner.append((None, DaemonSettled(name, ok, first)))
-            case Signal(run=run, signal=signal, group=group, wakes=wakes):
-                runs.signal(name, run, signal, group=group, wakes=wakes)
+            case Log(event=log_event):
+                effects.log_event(log_event)
+            case StartOutcome(ok=ok, first=first):
+                self._followups.append((None, StartOutcome(name, ok, first)))
+            case SendSignal(run=run, signal=signal, group=group, send_cont=send_cont):
+                runs.signal(name, run, signal, group=group, send_cont=send_cont)
             case AwaitReady(run=run):
                 runs.await_ready(spec, run)
-            case Check(run=run, at=at):
-                runs.check(spec, run, at)
-            case KillDomain(run=run):
+            case ScheduleHealthCheck(run=run, at=at):
+                runs.schedule_health_check(spec, run, at)
+            case KillProcesses(run=run):
                 runs.kill(name, run)
-            case Look() | Name() | Unname() | Leave():
+            case FindRunning() | WriteDaemonPidfile() | RemoveDaemonPidfile() | ReleaseDaemon():
                 self._perform_smart(name, spec, action)
-            case DaemonWaits():
-                self._inner.append((None, DaemonWaits(name)))
+            case AwaitDependencies():
+                self._followups.append((None, AwaitDependencies(name)))
             case DaemonDown(abandoned=abandoned):
-                self._inner.append((None, DaemonDown(name, abandoned)))
-            case DaemonConcluded(failed=failed, status=status):
-                self._inner.append((None, DaemonConcluded(name, failed, status)))
-            case DaemonEnded(status=status):
-                self._inner.append((None, DaemonEnded(name, status)))
+                self._followups.append((None, DaemonDown(name, abandoned)))
+            case DaemonFinished(failed=failed, status=status):
+                self._followups.append((None, DaemonFinished(name, failed, status)))
+            case ControlDaemonExited(status=status):
+                self._followups.append((None, ControlDaemonExited(name, status)))
             case _:
                 assert_never(action)
 
     def _perform_smart(
-        self, name: str, spec: DaemonSpec, action: Look | Name | Unname | Leave
+        self,
+        name: str,
+        spec: DaemonSpec,
+        action: FindRunning | WriteDaemonPidfile | RemoveDaemonPidfile | ReleaseDaemon,
     ) -> None:
         """Perform an action on a smart daemon's pidfile."""
         runs = self._effects.runs
         match action:
-            case Look(run=run):
-                self._inner.append((name, runs.look(spec, run)))
-            case Name(run=run):
-                self._inner.append((name, runs.name(spec, run)))
-            case Unname(run=run):
-                runs.unname(spec, run)
-            case Leave(run=run):
-                runs.leave(spec, run)
+            case FindRunning(run=run):
+                self._followups.append((name, runs.find_running(spec, run)))
+            case WriteDaemonPidfile(run=run):
+                self._followups.append((name, runs.write_pidfile(spec, run)))
+            case RemoveDaemonPidfile(run=run):
+                runs.remove_pidfile(spec, run)
+            case ReleaseDaemon(run=run):
+                runs.release_daemon(spec, run)
             case _:
                 assert_never(action)
 
     def _step_master(self, event: MasterEvent) -> None:
-        if type(event) is DaemonMoved:
-            self._tells = False
+        if type(event) is DaemonStateChanged:
+            self._state_change_queued = False
         now = self._effects.now()
         self.master, actions = master.step(self.spec, self.master, event, self._states, now)
         for action in actions:
             try:
                 self._perform_master(action)
             except Exception as error:  # a failed action must not skip the remaining ones
-                self._effects.failed(None, action, error)
-                answer = _excuse_master(action, error)
-                if answer is not None:
-                    self._inner.append((None, answer))
-        if master.awaits_moves(self.master) and master.has_told(actions):
-            self._tell_moves()
-        if self._late and self.master.phase == master.STOPPING:
-            late, self._late = self._late, []
-            self._inner.extend((None, DaemonDown(name)) for name in late)
+                self._effects.on_action_failed(None, action, error)
+                failure = _master_failure_event(action, error)
+                if failure is not None:
+                    self._followups.append((None, failure))
+        if master.awaits_state_changes(self.master) and master.has_dispatch(actions):
+            self._queue_state_change()
+        if self._skipped_starts and self.master.phase == master.STOPPING:
+            skipped, self._skipped_starts = self._skipped_starts, []
+            self._followups.extend((None, DaemonDown(name)) for name in skipped)
 
     def _perform_master(self, action: MasterAction) -> None:  # noqa: C901
         effects = self._effects
         match action:
-            case Tell(name=name, event=event):
-                if isinstance(event, Start | Expel) and name in self._wanted:
+            case Dispatch(name=name, event=event):
+                if isinstance(event, Start | StopIfRunning) and name in self._configured:
                     # The old specification was only needed to stop the previous run.
-                    self._daemons[name].spec = self._specs[name] = self._wanted[name]
+                    self._daemons[name].spec = self._specs[name] = self._configured[name]
                 if name in self._daemons:
-                    self._inner.append((name, self._complete(name, event)))
-            case TellAll(event=event):
-                self._inner.extend(
-                    (name, self._complete(name, event)) for name in reversed(self._daemons)
+                    self._followups.append((name, self._annotate_reload(name, event)))
+            case Broadcast(event=event):
+                self._followups.extend(
+                    (name, self._annotate_reload(name, event)) for name in reversed(self._daemons)
                 )
-            case SetAside(name=name, place=place):
-                self._set_aside(name, place)
-            case Forget(name=name):
+            case RenameOldInstance(name=name, alias=alias):
+                self._rename_old_instance(name, alias)
+            case RemoveDaemon(name=name):
                 del self._daemons[name], self._states[name], self._specs[name]
-                effects.forgot(name)
+                effects.on_daemon_removed(name)
             case RunHook(hook=hook):
                 effects.run_hook(hook)
             case KillHook():
                 effects.kill_hook()
-            case Say(note=note):
-                effects.say(note)
-            case SayStats():
-                effects.say_stats(self._states)
+            case Log(event=log_event):
+                effects.log_event(log_event)
+            case LogStats():
+                effects.log_stats(self._states)
             case SetTimer(run=run, at=at):
-                effects.runs.set_timer(MASTER, run, at)
+                effects.runs.set_timer(MASTER_TIMER, run, at)
             case _:
                 self._perform_process(action)
 
-    def _set_aside(self, name: str, place: str) -> None:
+    def _rename_old_instance(self, name: str, alias: str) -> None:
         """Move a daemon's running instance to `alias` and mark the daemon as down."""
-        there = self._daemons[name]
+        old = self._daemons[name]
         # The old instance is never restarted or health-checked.
-        spec = there.spec.replace(
-            name=place, restart="never", on_give_up="stop", health=None, groups=()
+        spec = old.spec.replace(
+            name=alias, restart="never", on_give_up="stop", health=None, groups=()
         )
-        self._effects.rename(name, place)
-        for queue in (self._queue, self._inner):
+        self._effects.rename(name, alias)
+        for queue in (self._queue, self._followups):
             for _ in range(len(queue)):  # redirect the queued events of this run
                 owner, event = queue.popleft()
-                is_its = owner == name and getattr(event, "run", None) == there.state.run
-                queue.append((place if is_its else owner, event))
-        for key, its_spec, state in (
-            (place, spec, there.state),
-            (name, self._wanted[name], machine.Down(there.state.run)),
+                is_old_run = owner == name and getattr(event, "run", None) == old.state.run
+                queue.append((alias if is_old_run else owner, event))
+        for key, entry_spec, state in (
+            (alias, spec, old.state),
+            (name, self._configured[name], machine.Down(old.state.run)),
         ):
-            daemon = self._daemons[key] = Daemon(its_spec)
+            daemon = self._daemons[key] = DaemonEntry(entry_spec)
             daemon.state = self._states[key] = state
-            self._specs[key] = its_spec
-            self._effects.moved(key, state)
+            self._specs[key] = entry_spec
+            self._effects.on_state_changed(key, state)
 
-    def _complete(self, name: str, event: DaemonEvent) -> DaemonEvent:
+    def _annotate_reload(self, name: str, event: DaemonEvent) -> DaemonEvent:
         """Set `pidfile_changed` on a Reload event; return other events unchanged."""
-        wanted = self._wanted.get(name)
-        if not isinstance(event, Reload) or wanted is None:
+        configured = self._configured.get(name)
+        if not isinstance(event, Reload) or configured is None:
             return event
         pidfile = self._daemons[name].spec.pidfile
-        if pidfile is None and wanted.pidfile is None:
+        if pidfile is None and configured.pidfile is None:
             return event
-        moved = self._moved and pidfile is not None and not pidfile.startswith("/")
-        return Reload(changes=moved or wanted.pidfile != pidfile)
+        moved = self._chdir_changed and pidfile is not None and not pidfile.startswith("/")
+        return Reload(pidfile_changed=moved or configured.pidfile != pidfile)
 
     def _perform_process(
         self,
@@ -526,14 +538,14 @@ class Supervisor:
         | DropPrivileges
         | ReopenLogs
         | SelectFifo
-        | Announce
-        | Finish,
+        | AnnounceReady
+        | ExitMaster,
     ) -> None:
         """Perform an action that affects the master process itself."""
         effects = self._effects
         match action:
-            case LoadConfig(applies=applies):
-                effects.load(applies=applies)
+            case LoadConfig(incremental=incremental):
+                effects.load_config(incremental=incremental)
             case CancelLoad():
                 effects.cancel_load()
             case WritePidfiles(dropped=dropped):
@@ -544,45 +556,49 @@ class Supervisor:
                 effects.reopen_logs(rotate)
             case SelectFifo(slot=slot):
                 effects.select_fifo(slot)
-            case Announce():
-                effects.announce()
-            case Finish(code=code):
+            case AnnounceReady():
+                effects.announce_ready()
+            case ExitMaster(code=code):
                 effects.finish(code)
             case _:
                 assert_never(action)
 
-    def take(self, spec: MasterSpec | None, *, applies: bool) -> None:
+    def post_config(self, spec: MasterSpec | None, *, incremental: bool) -> None:
         """Queue the result of `Effects.load_config`; None means an invalid configuration."""
-        self._queue.append((None, LoadRefused() if spec is None else ConfigRead(spec, applies)))
+        self._queue.append(
+            (None, ConfigRejected() if spec is None else PendingConfig(spec, incremental))
+        )
 
-    def _adopt(self, spec: MasterSpec, *, applies: bool) -> Iterator[None]:
+    def _activate(self, spec: MasterSpec, *, incremental: bool) -> Iterator[None]:
         """Activate a configuration in short steps. No events are handled in the meantime."""
-        from lowsuper.core import changes, succession
+        from lowsuper.core.reload import changes, succession
 
-        differs = changes.compare(self.spec, self._specs, spec)
+        diff = changes.compare(self.spec, self._specs, spec)
         yield
-        heirs = succession.find_successions(self._specs, spec)
+        successions = succession.find_successions(self._specs, spec)
         yield
-        yield from self._effects.use(spec, differs)
-        self._moved = spec.chdir != self.spec.chdir  # affects relative pidfile paths
-        self._place(spec)
+        yield from self._effects.activate_config(spec, diff)
+        self._chdir_changed = spec.chdir != self.spec.chdir  # affects relative pidfile paths
+        self._install_spec(spec)
         yield
-        loaded = Applied(differs.added, differs.removed, differs.restarted, heirs, differs.spared)
-        self._inner.append((None, loaded if applies else Loaded(heirs)))
+        loaded = ConfigApplied(
+            diff.added, diff.removed, diff.restarted, successions, diff.updated_in_place
+        )
+        self._followups.append((None, loaded if incremental else ConfigReloaded(successions)))
 
-    def _go_on_adopting(self) -> None:
-        assert self._adopting is not None
+    def _continue_activation(self) -> None:
+        assert self._activation is not None
         try:
-            next(self._adopting)
+            next(self._activation)
         except StopIteration:
-            self._adopting = None
+            self._activation = None
         except Exception as error:
-            self._adopting = None
-            self._effects.failed(None, LoadConfig(), error)
-            self._inner.append((None, LoadRefused()))
+            self._activation = None
+            self._effects.on_action_failed(None, LoadConfig(), error)
+            self._followups.append((None, ConfigRejected()))
 
 
-def _import_decisions(spec: MasterSpec) -> None:
+def _import_optional_modules(spec: MasterSpec) -> None:
     """Import the optional modules that a configuration needs.
 
     An import during a step could fail for lack of descriptors, and the event would be lost.
@@ -590,43 +606,43 @@ def _import_decisions(spec: MasterSpec) -> None:
     if any(daemon.overlap for daemon in spec.daemons):
         import lowsuper.core.master.overlap
     if spec.touch_reload or any(daemon.touch for daemon in spec.daemons):
-        import lowsuper.core.master.touches  # noqa: F401
+        import lowsuper.core.master.watched_files  # noqa: F401
 
 
-def _ends(spec: MasterSpec, event: MasterEvent) -> bool:
+def _is_shutdown_request(spec: MasterSpec, event: MasterEvent) -> bool:
     """Return whether an event shuts the master down in every phase."""
     match event:
-        case Signalled(signal=signal):
+        case SignalReceived(signal=signal):
             return signal in (SIGINT, SIGQUIT) or (signal == SIGTERM and spec.die_on_term)
-        case FifoByte(command=command):
+        case FifoCommand(command=command):
             return command in ("q", "Q")
-        case Asked(verb=verb):
-            return verb in ("shutdown", "kill")
+        case ControlCommand(command=subcommand):
+            return subcommand in ("shutdown", "kill")
         case _:
             return False
 
 
-def _excuse_daemon(action: DaemonAction, error: Exception) -> DaemonEvent | None:
+def _daemon_failure_event(action: DaemonAction, error: Exception) -> DaemonEvent | None:
     """Return the event that reports a failed daemon action, or None if none is needed."""
     match action:
         case Spawn(run=run):
             number = error.errno if isinstance(error, OSError) else None
             advice = "" if number else f"{type(error).__name__}: {error}"
             return SpawnFailed(run, "start", number or EINVAL, "", cloned=False, advice=advice)
-        case Look(run=run):
-            return Unseen(run, str(error))
-        case Name(run=run):
-            return NotNamed(run, str(error))
+        case FindRunning(run=run):
+            return LookupFailed(run, str(error))
+        case WriteDaemonPidfile(run=run):
+            return PidfileWriteFailed(run, str(error))
         case _:
             return None
 
 
-def _excuse_master(action: MasterAction, error: Exception) -> MasterEvent | None:
+def _master_failure_event(action: MasterAction, error: Exception) -> MasterEvent | None:
     """Return the event that reports a failed master action, or None if none is needed."""
     match action:
         case RunHook():
-            return HookEnded(-1, str(error))
+            return HookFinished(-1, str(error))
         case LoadConfig():
-            return LoadRefused()
+            return ConfigRejected()
         case _:
             return None

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from lowsuper.ctl import screen
-from lowsuper.ctl.output import put_daemons, put_json
-from lowsuper.ctl.verbs import FAILED, UsageError, complain
-from lowsuper.ctl.waiting import ShutdownTeller, Waiting
+from lowsuper.ctl.output import print_daemons, print_json
+from lowsuper.ctl.progress import ProgressLine, ShutdownReporter
+from lowsuper.ctl.subcommands import FAILED, UsageError, print_error
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -13,107 +13,109 @@ if TYPE_CHECKING:
     from typing import Any
 
     from lowsuper.client import Client, Daemon
-    from lowsuper.ctl.verbs import Call
+    from lowsuper.ctl.subcommands import Invocation
 
-LONG = 50
+MAX_INLINE_LENGTH = 50
 """Maximum combined length of an old and a new value that `diff` prints on one line."""
 
-_GONE = frozenset(("stopped", "failed", "done", "scheduled", "listening"))
-_AT_REST = _GONE | {"backoff", "waiting"}
+_STOPPED_STATES = frozenset(("stopped", "failed", "done", "scheduled", "listening"))
+_INACTIVE_STATES = _STOPPED_STATES | {"backoff", "waiting"}
 
 
 # Daemons
 
 
-def start(call: Call) -> int:
+def start(call: Invocation) -> int:
     """Start daemons."""
-    return _bring_up(call, lambda master: master.start)
+    return _change_state(call, lambda master: master.start)
 
 
-def restart(call: Call) -> int:
+def restart(call: Invocation) -> int:
     """Restart daemons."""
-    return _bring_up(call, lambda master: master.restart)
+    return _change_state(call, lambda master: master.restart)
 
 
-def try_restart(call: Call) -> int:
+def try_restart(call: Invocation) -> int:
     """Restart daemons only if they are running."""
-    return _bring_up(call, lambda master: master.try_restart)
+    return _change_state(call, lambda master: master.try_restart)
 
 
-def stop(call: Call) -> int:
+def stop(call: Invocation) -> int:
     """Stop daemons."""
-    return _bring_up(call, lambda master: master.stop)
+    return _change_state(call, lambda master: master.stop)
 
 
-def _bring_up(call: Call, choose: Callable[[Client], Callable[..., None]]) -> int:
+def _change_state(call: Invocation, get_method: Callable[[Client], Callable[..., None]]) -> int:
     with call.connect() as master:
-        with Waiting(call) as line:
+        with ProgressLine(call) as progress:
             wait = not call.has("no-block")
-            choose(master)(call.names, wait=wait, timeout=call.timeout, tell=line.tell)
+            get_method(master)(
+                call.names, wait=wait, timeout=call.timeout, tell=progress.show_daemons
+            )
         if not call.has("quiet"):
-            put_daemons(call, master.status(call.names).values())
+            print_daemons(call, master.status(call.names).values())
     return 0
 
 
-def signal(call: Call) -> int:
+def signal(call: Invocation) -> int:
     """Send a signal: `signal HUP web`, `signal web HUP`, `signal -HUP web`, `signal -s HUP web`."""
-    word, names = call.options.get("signal"), list(call.names)
-    if word is None:
-        word, names = _find_signal(names)
+    signal_name, names = call.options.get("signal"), list(call.names)
+    if signal_name is None:
+        signal_name, names = _find_signal(names)
     if call.has("all"):
         if names:
             raise UsageError("signal: --all cannot be combined with daemon names")
         names = ["*"]
     if not names:
         raise UsageError("signal: missing daemon name; usage: lowsuper signal SIGNAL NAME...")
-    _require_signal(word)
+    _require_signal(signal_name)
     with call.connect(names) as master:
-        _on_running(master, names, lambda: master.signal(names, word))
-    return _done(call, {"names": names})
+        _request_on_running(master, names, lambda: master.signal(names, signal_name))
+    return _report_success(call, {"names": names})
 
 
-def _find_signal(words: list[str]) -> tuple[str, list[str]]:
+def _find_signal(operands: list[str]) -> tuple[str, list[str]]:
     """Split the operands into the signal (first or last operand) and the daemon names."""
-    for word, names in ((words[0], words[1:]), (words[-1], words[:-1])):
+    for signal_name, names in ((operands[0], operands[1:]), (operands[-1], operands[:-1])):
         try:
-            _require_signal(word)
+            _require_signal(signal_name)
         except UsageError:
             continue
-        return word, names
-    return words[0], words[1:]
+        return signal_name, names
+    return operands[0], operands[1:]
 
 
-def _require_signal(word: str) -> None:
-    from lowsuper.core.units import parse_signal
+def _require_signal(signal_name: str) -> None:
+    from lowsuper.core.base.units import parse_signal
 
     try:
-        parse_signal(word)
+        parse_signal(signal_name)
     except ValueError as error:
-        raise UsageError(f"signal: {word}: {error}") from None
+        raise UsageError(f"signal: {signal_name}: {error}") from None
 
 
-def _on_running(master: Client, names: list[str], ask: Callable[[], None]) -> None:
+def _request_on_running(master: Client, names: list[str], send_request: Callable[[], None]) -> None:
     """Send a request; change its error code to `not-running` if a daemon is inactive."""
     from lowsuper.client import ClientError
 
     try:
-        ask()
+        send_request()
     except ClientError as error:
         if error.code != "not-possible":
             raise
-        if any(each.state in _AT_REST for each in master.status(names).values()):
+        if any(each.state in _INACTIVE_STATES for each in master.status(names).values()):
             raise ClientError("not-running", error.message, error.answer) from None
         raise
 
 
-def reset(call: Call) -> int:
+def reset(call: Invocation) -> int:
     """Clear the failure state of the named daemons (default: all)."""
     with call.connect() as master:
         master.reset_failed(call.names or "*")
-    return _done(call, {"names": list(call.names)})
+    return _report_success(call, {"names": list(call.names)})
 
 
-def adopt(call: Call) -> int:
+def adopt(call: Invocation) -> int:
     """Adopt a running process as a smart daemon: `adopt NAME PID`."""
     if len(call.names) != 2 or not call.names[1].isdecimal():
         raise UsageError("adopt: expected a name and a pid; usage: lowsuper adopt NAME PID")
@@ -121,21 +123,21 @@ def adopt(call: Call) -> int:
     with call.connect((name,)) as master:
         master.adopt(name, pid)
         if not call.has("quiet"):
-            put_daemons(call, master.status(name).values())
+            print_daemons(call, master.status(name).values())
     return 0
 
 
 # The master
 
 
-def reload(call: Call) -> int:
+def reload(call: Invocation) -> int:
     """Reload the master's configuration, or reload the named daemons."""
     from lowsuper.client import ClientError
 
     with call.connect() as master:
         if call.names:
-            _on_running(master, list(call.names), lambda: master.reload(call.names))
-            return _done(call, {"names": list(call.names)})
+            _request_on_running(master, list(call.names), lambda: master.reload(call.names))
+            return _report_success(call, {"names": list(call.names)})
         changes: dict[str, Any] = {}
         try:
             changes = master.diff()
@@ -144,52 +146,52 @@ def reload(call: Call) -> int:
                 raise  # configuration errors are reported by the reload below
         if not call.has("json") and not call.has("quiet"):
             daemons = master.status().values()
-            screen.write(format_changes(changes, same="") + _tell_restarts(daemons))
+            screen.write(format_changes(changes, unchanged_text="") + _describe_restarts(daemons))
         master.reload()
-    return _done(call, {"changes": changes} if changes else {})
+    return _report_success(call, {"changes": changes} if changes else {})
 
 
-def diff(call: Call) -> int:
+def diff(call: Invocation) -> int:
     """Print what a reload would change."""
     with call.connect() as master:
         changes = master.diff()
     if call.has("json"):
-        put_json({"changes": changes})
+        print_json({"changes": changes})
     elif not call.has("quiet"):
         color = screen.wants_color(call.options.get("color", "auto"))
         screen.write(format_changes(changes, color=color))
     return 0
 
 
-def apply(call: Call) -> int:
+def apply(call: Invocation) -> int:
     """Apply configuration changes without restarting unchanged daemons."""
     with call.connect() as master:
-        end = call.end
-        with Waiting(call) as line:
-            answer = master.apply(timeout=call.timeout, tell=line.tell)
+        deadline = call.deadline
+        with ProgressLine(call) as progress:
+            response = master.apply(timeout=call.timeout, tell=progress.show_daemons)
         if call.has("json"):
-            put_json({name: answer[name] for name in answer if name not in ("schema", "ok")})
+            print_json({name: response[name] for name in response if name not in ("schema", "ok")})
         elif not call.has("quiet"):
             color = screen.wants_color(call.options.get("color", "auto"))
-            screen.write(format_changes(answer.get("changes", {}), color=color))
+            screen.write(format_changes(response.get("changes", {}), color=color))
         if not call.has("no-block"):
-            with Waiting(call) as line:
-                master.await_up(answer, end, tell=line.tell)
+            with ProgressLine(call) as progress:
+                master.await_up(response, deadline, tell=progress.show_daemons)
     return 0
 
 
-def _tell_restarts(daemons: Iterable[Daemon]) -> str:
+def _describe_restarts(daemons: Iterable[Daemon]) -> str:
     """Return a line that counts the daemons that a reload restarts and leaves running."""
-    there = [each for each in daemons if each.state not in _GONE]
-    smart = sum(each.smart for each in there)
-    plain = len(there) - smart
+    active = [each for each in daemons if each.state not in _STOPPED_STATES]
+    smart = sum(each.smart for each in active)
+    plain = len(active) - smart
     parts = [f"restarting {plain} daemon{'s' if plain != 1 else ''}"] if plain else []
     parts += [f"leaving {smart} smart daemon{'s' if smart != 1 else ''} running"] if smart else []
     return f"{', '.join(parts)} (use apply to restart only changed daemons)\n" if plain else ""
 
 
 def format_changes(
-    changes: dict[str, Any], *, color: bool = False, same: str = "no changes\n"
+    changes: dict[str, Any], *, color: bool = False, unchanged_text: str = "no changes\n"
 ) -> str:
     """Format the differences between the running configuration and the files.
 
@@ -211,21 +213,22 @@ def format_changes(
         texts = values.get(None, [", ".join(changes["master"])])
         rows += [("~", "(master)", text, screen.YELLOW) for text in texts]
     if not rows:
-        return same
+        return unchanged_text
     width = max(len(name) for _, name, _, _ in rows)
     lines = []
     for mark, name, text, tint in rows:
         first, *more = text.split("\n")
-        line = f"{mark} {screen.clean(name):<{width}}  {screen.clean(first)}".rstrip()
-        lines.append(screen.paint(line, tint) if color else line)
-        lines += [f"    {screen.clean(each)}" for each in more]
+        line = f"{mark} {screen.escape(name):<{width}}  {screen.escape(first)}".rstrip()
+        lines.append(screen.colorize(line, tint) if color else line)
+        lines += [f"    {screen.escape(each)}" for each in more]
     return "\n".join(lines) + "\n"
 
 
 def _add_time_unit(name: str, text: str | None) -> str | None:
     """Format a duration that the master sent in nanoseconds; return other values unchanged."""
-    from lowsuper.config import keys, values
-    from lowsuper.core.units import format_duration
+    from lowsuper.config import values
+    from lowsuper.config.daemon import keys
+    from lowsuper.core.base.units import format_duration
 
     key = keys.find_key(name)
     if key is not None and key.value_type == values.TIME and text and text.isdecimal():
@@ -240,62 +243,64 @@ def _format_value(fields: dict[str, Any]) -> str:
         return f"{key} {fields.get('variable', '')}".rstrip()
     old, new = _add_time_unit(key, old), _add_time_unit(key, new)
     old, new = (repr(x)[1:-1] if x and "\n" in x else x or "(not set)" for x in (old, new))
-    if len(old) + len(new) > LONG:
+    if len(old) + len(new) > MAX_INLINE_LENGTH:
         return f"{key}:\n- {old}\n+ {new}"
     return f"{key}: {old} -> {new}"
 
 
-def reexec(call: Call) -> int:
+def reexec(call: Invocation) -> int:
     """Re-execute one master, or all masters, as the installed version."""
     from lowsuper.client import Client, ClientError, list_instances
 
     if not call.has("all"):
         with call.connect() as master:
-            _replace(call, master)
+            _reexec_master(call, master)
         return 0
     code = 0
     for each in list_instances():
         try:
-            with Client(each.socket, each.name, end=call.last) as master:
-                _replace(call, master)
+            with Client(each.socket, each.name, end=call.response_deadline) as master:
+                _reexec_master(call, master)
         except ClientError as error:  # the master may be too old, or in a jail
-            complain(f"{each.name}: {error.message}")
+            print_error(f"{each.name}: {error.message}")
             code = FAILED
     return code
 
 
-def _replace(call: Call, master: Client) -> None:
+def _reexec_master(call: Invocation, master: Client) -> None:
     before = master.hello()
     after = master.reexec()
     if call.has("json"):
-        put_json({"instance": after})
+        print_json({"instance": after})
     elif not call.has("quiet"):
-        was = f" (was {before['version']})" if before["version"] != after["version"] else ""
-        screen.write(f"{after['name']}: now running lowsuper {after['version']}{was}\n")
+        previous = f" (was {before['version']})" if before["version"] != after["version"] else ""
+        screen.write(f"{after['name']}: now running lowsuper {after['version']}{previous}\n")
 
 
-def shutdown(call: Call) -> int:
+def shutdown(call: Invocation) -> int:
     """Shut down the master and report which daemons are still stopping."""
     from lowsuper.client import WaitTimeoutError
 
     with call.connect() as master:
         if call.has("no-block"):
             master.shutdown(kill=call.has("kill"), wait=False)
-            return _done(call, {})
+            return _report_success(call, {})
         try:
-            with Waiting(call) as line:
-                teller = ShutdownTeller(call, line, is_seen=master.sees(master.hello()))
-                for answer in master.watch_shutdown(kill=call.has("kill"), end=call.end):
-                    teller.take(answer)
+            with ProgressLine(call) as progress:
+                reporter = ShutdownReporter(
+                    call, progress, pids_visible=master.sees(master.hello())
+                )
+                for response in master.watch_shutdown(kill=call.has("kill"), end=call.deadline):
+                    reporter.update(response)
         except WaitTimeoutError:
-            words = "; ".join(teller.waiting) or "the master is still running"
+            details = "; ".join(reporter.waiting) or "the master is still running"
             raise WaitTimeoutError(
-                "timeout", f"timed out after {call.timeout:g} s: {words}"
+                "timeout", f"timed out after {call.timeout:g} s: {details}"
             ) from None
-    return _done(call, {})
+    return _report_success(call, {})
 
 
-def _done(call: Call, fields: dict[str, object]) -> int:
+def _report_success(call: Invocation, fields: dict[str, object]) -> int:
     if call.has("json"):
-        put_json(fields)
+        print_json(fields)
     return 0

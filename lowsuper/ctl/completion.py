@@ -7,17 +7,24 @@ daemon names at completion time, and offers none if no master is running.
 from __future__ import annotations
 
 from lowsuper.ctl import screen
-from lowsuper.ctl.verbs import COMMON, NONE, OTHER_VERBS, SWITCHES, VERBS, UsageError
+from lowsuper.ctl.subcommands import (
+    COMMON_OPTIONS,
+    LOCAL_SUBCOMMANDS,
+    NONE,
+    SPECIFIC_OPTIONS,
+    SUBCOMMANDS,
+    UsageError,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from lowsuper.core.options import OptionSpec
-    from lowsuper.ctl.verbs import Call
+    from lowsuper.ctl.subcommands import Invocation
 
 SHELLS = ("bash", "zsh", "fish")
-OTHERS = {
+LOCAL_DESCRIPTIONS = {
     "run": "supervise daemons, optionally for the duration of a command",
     "check": "validate a configuration",
     "enter": "run a shell or a command in a jail",
@@ -35,7 +42,7 @@ _VALUES = {
 }
 
 
-def write(call: Call) -> int:
+def write(call: Invocation) -> int:
     """Print the completion script for a shell."""
     shell = call.names[0]
     if shell not in SHELLS:
@@ -46,31 +53,42 @@ def write(call: Call) -> int:
     return 0
 
 
-def describe_verbs() -> dict[str, str]:
+def describe_subcommands() -> dict[str, str]:
     """Return the one-line description of every subcommand, keyed by name."""
-    assert OTHERS.keys() == set(OTHER_VERBS), "every subcommand must have a description"
-    return {**{name: verb.text for name, verb in VERBS.items()}, **OTHERS}
+    assert LOCAL_DESCRIPTIONS.keys() == set(LOCAL_SUBCOMMANDS), (
+        "every subcommand must have a description"
+    )
+    return {
+        **{name: subcommand.description for name, subcommand in SUBCOMMANDS.items()},
+        **LOCAL_DESCRIPTIONS,
+    }
 
 
-def list_switches(verb: str) -> tuple[OptionSpec, ...]:
+def list_options(subcommand: str) -> tuple[OptionSpec, ...]:
     """Return the options that a subcommand accepts."""
-    own = tuple(each for each in SWITCHES if each.name in VERBS[verb].switches)
-    return (*own, *COMMON)
+    specific = tuple(
+        each for each in SPECIFIC_OPTIONS if each.name in SUBCOMMANDS[subcommand].options
+    )
+    return (*specific, *COMMON_OPTIONS)
 
 
-def _words(verb: str) -> str:
+def _option_flags(subcommand: str) -> str:
     """Return a subcommand's long and short options as a space-separated list."""
-    found: dict[str, None] = {}
-    for each in list_switches(verb):
-        found[f"--{each.name}"] = None
+    flags: dict[str, None] = {}
+    for each in list_options(subcommand):
+        flags[f"--{each.name}"] = None
         if each.letter:
-            found[f"-{each.letter}"] = None
-    return " ".join(found)
+            flags[f"-{each.letter}"] = None
+    return " ".join(flags)
 
 
-def _with_names() -> list[str]:
+def _subcommands_with_names() -> list[str]:
     """Return the subcommands that accept daemon names."""
-    return [name for name, verb in VERBS.items() if verb.names != NONE and name != "completion"]
+    return [
+        name
+        for name, subcommand in SUBCOMMANDS.items()
+        if subcommand.names != NONE and name != "completion"
+    ]
 
 
 _BASH = """\
@@ -137,23 +155,30 @@ complete -o filenames -F _lowsuper lowsuper
 
 def _list_keys() -> str:
     """Return all daemon keys and master options, as completions for `lowsuper help`."""
-    from lowsuper.config import keys, options
+    from lowsuper.config.daemon import keys
+    from lowsuper.config.instance import options
 
     return " ".join(dict.fromkeys((*keys.NAMES, *options.NAMES)))
 
 
 def make_bash() -> str:
     """Return the bash completion script."""
-    valued = [each for each in (*SWITCHES, *COMMON) if each.metavar and each.name != "instance"]
+    valued = [
+        each
+        for each in (*SPECIFIC_OPTIONS, *COMMON_OPTIONS)
+        if each.metavar and each.name != "instance"
+    ]
     letters = [f"-{each.letter}" for each in valued if each.letter and each.letter != "n"]
-    cases = "\n".join(f'                {name}) found="{_words(name)}" ;;' for name in VERBS)
+    cases = "\n".join(
+        f'                {name}) found="{_option_flags(name)}" ;;' for name in SUBCOMMANDS
+    )
     return _BASH % {
         "valued": "|".join([*(f"--{each.name}" for each in valued), *letters]),
         "color": _VALUES["color"],
         "signal": _VALUES["signal"],
-        "verbs": " ".join(describe_verbs()),
+        "verbs": " ".join(describe_subcommands()),
         "cases": cases,
-        "named": "|".join(_with_names()),
+        "named": "|".join(_subcommands_with_names()),
         "shells": " ".join(SHELLS),
         "keys": _list_keys(),
     }
@@ -208,9 +233,9 @@ def _quote(text: str) -> str:
     return "'" + text.replace("'", "'\\''") + "'"
 
 
-def _zsh_options(verb: str) -> Iterator[str]:
+def _zsh_options(subcommand: str) -> Iterator[str]:
     taken: set[str] = set()
-    for each in list_switches(verb):
+    for each in list_options(subcommand):
         text = each.help.replace("[", "(").replace("]", ")").replace(":", ",")
         words = [f"--{each.name}"]
         if each.letter and each.letter not in taken:
@@ -226,12 +251,12 @@ def _zsh_options(verb: str) -> Iterator[str]:
 
 def make_zsh() -> str:
     """Return the zsh completion script."""
-    verbs = "\n".join(
+    subcommands = "\n".join(
         " " * 8 + _quote(f"{name}:{text.replace(':', ',')}")
-        for name, text in describe_verbs().items()
+        for name, text in describe_subcommands().items()
     )
-    named, cases = _with_names(), []
-    for name in VERBS:
+    named, cases = _subcommands_with_names(), []
+    for name in SUBCOMMANDS:
         options = " ".join(_zsh_options(name))
         rest = _quote("*:daemon:{_lowsuper_names $master}") if name in named else ""
         if name == "completion":
@@ -240,13 +265,13 @@ def make_zsh() -> str:
             f"        {name}) ((CURRENT -= i - 1)); shift $((i - 1)) words;"
             f" _arguments -s -S {options} {rest} ;;".replace("  ;;", " ;;")
         )
-    return _ZSH % {"verbs": verbs, "cases": "\n".join(cases), "keys": _list_keys()}
+    return _ZSH % {"verbs": subcommands, "cases": "\n".join(cases), "keys": _list_keys()}
 
 
 def make_fish() -> str:
     """Return the fish completion script."""
-    verbs = describe_verbs()
-    every = " ".join(verbs)
+    subcommands = describe_subcommands()
+    every = " ".join(subcommands)
     lines = [
         "# fish completion for lowsuper: lowsuper completion fish | source",
         "function __lowsuper_master",
@@ -266,23 +291,25 @@ def make_fish() -> str:
         f"set -l verbs {every}",
     ]
     before = "not __fish_seen_subcommand_from $verbs"
-    for name, text in verbs.items():
+    for name, text in subcommands.items():
         lines.append(f'complete -c lowsuper -n "{before}" -a {name} -d {_fish_quote(text)}')
-    for name in VERBS:
+    for name in SUBCOMMANDS:
         seen = f"-n '__fish_seen_subcommand_from {name}'"
         lines.append(f"complete -c lowsuper {seen} -f")
         taken: set[str] = set()
-        for each in list_switches(name):
+        for each in list_options(name):
             letter = f" -s {each.letter}" if each.letter and each.letter not in taken else ""
             taken.add(each.letter)
             values = _VALUES.get(each.name, "")
             if each.name == "instance":
                 values = "(command lowsuper instances 2>/dev/null | tail -n +2 | cut -d ' ' -f 1)"
-            wanted = f" -x -a {_fish_quote(values)}" if each.metavar else ""
+            value_args = f" -x -a {_fish_quote(values)}" if each.metavar else ""
             text = _fish_quote(each.help)
-            lines.append(f"complete -c lowsuper {seen}{letter} -l {each.name}{wanted} -d {text}")
+            lines.append(
+                f"complete -c lowsuper {seen}{letter} -l {each.name}{value_args} -d {text}"
+            )
     live = _fish_quote("(command lowsuper (__lowsuper_master) list 2>/dev/null)")
-    names = " ".join(_with_names())
+    names = " ".join(_subcommands_with_names())
     lines.append(f"complete -c lowsuper -n '__fish_seen_subcommand_from {names}' -a {live}")
     for name, words in (
         ("help", _list_keys()),

@@ -7,10 +7,11 @@ import json
 import os
 import re
 
-from lowsuper.config import keys, options
-from lowsuper.core.record import Record
+from lowsuper.config.daemon import keys
+from lowsuper.config.instance import options
+from lowsuper.core.base.record import Record
 from lowsuper.ctl import screen
-from lowsuper.ctl.verbs import FAILED, OTHER_VERBS, SEE_ALSO, VERBS, complain
+from lowsuper.ctl.subcommands import FAILED, LOCAL_SUBCOMMANDS, SEE_ALSO, SUBCOMMANDS, print_error
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -45,7 +46,7 @@ def main(words: Sequence[str]) -> int:
             separator = "\n"
         else:
             status = FAILED
-            complain(f"help: unknown key, option or command {word}; {_suggest(word)}")
+            print_error(f"help: unknown key, option or command {word}; {_suggest(word)}")
     return status
 
 
@@ -56,30 +57,30 @@ def describe(word: str) -> Iterator[str]:
     yield from ("\n".join(entry.lines) + "\n" for entry in entries)
     if not options.find_row(word) and not options.find_reader_option(word):
         yield from _describe_uwsgi_option(word)
-    if word in VERBS:
-        from lowsuper.ctl.main import explain_verb
+    if word in SUBCOMMANDS:
+        from lowsuper.ctl.main import format_help
 
-        yield explain_verb(word).removesuffix(SEE_ALSO).rstrip() + "\n"
-    elif word in OTHER_VERBS:
-        from lowsuper.ctl.completion import OTHERS
+        yield format_help(word).removesuffix(SEE_ALSO).rstrip() + "\n"
+    elif word in LOCAL_SUBCOMMANDS:
+        from lowsuper.ctl.completion import LOCAL_DESCRIPTIONS
 
-        yield f"lowsuper {word}: {OTHERS[word]}; see lowsuper --help\n"
+        yield f"lowsuper {word}: {LOCAL_DESCRIPTIONS[word]}; see lowsuper --help\n"
 
 
 def _describe_uwsgi_option(word: str) -> Iterator[str]:
     """Yield an explanation if the word is a uWSGI option that lowsuper rejects or ignores."""
-    if (refusal := options.explain_refusal(word)) is not None:
+    if (refusal := options.explain_unsupported(word)) is not None:
         yield f"{word} (uWSGI option)\n    {'; '.join(filter(None, refusal))}\n"
-    elif category := options.find_idle(word):
-        from lowsuper.convert.uwsgi import IDLE
+    elif category := options.ignored_category(word):
+        from lowsuper.convert.uwsgi import IGNORED_REASONS
 
-        yield f"{word} (uWSGI option)\n    Ignored: {IDLE[category]}.\n"
+        yield f"{word} (uWSGI option)\n    Ignored: {IGNORED_REASONS[category]}.\n"
 
 
 def _suggest(word: str) -> str:
     """Suggest similar names, and settings whose description mentions the word."""
-    from lowsuper.config.hints import find_advice
-    from lowsuper.core.units import nearest_name
+    from lowsuper.config.advice.hints import find_advice
+    from lowsuper.core.base.units import nearest_name
 
     if advice := find_advice(word, keys.NAMES):  # a setting of another supervisor
         return advice
@@ -87,7 +88,7 @@ def _suggest(word: str) -> str:
     known = [name for entry in entries for name in entry.names]
     names = [
         nearest_name(keys.normalize(word), known),
-        nearest_name(options.normalize(word), (*known, *VERBS, *OTHER_VERBS)),
+        nearest_name(options.normalize(word), (*known, *SUBCOMMANDS, *LOCAL_SUBCOMMANDS)),
     ]
     # A match in a name ranks above a match in a description.
     keywords = [(entry, _split_words(entry.names)) for entry in entries]

@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 
 from lowsuper.ctl import screen
-from lowsuper.ctl.verbs import FAILED, USAGE, complain
+from lowsuper.ctl.subcommands import FAILED, USAGE, print_error
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-_ENDING = ".ini"
+_SUFFIX = ".ini"
 _HELP = """\
 usage: lowsuper example [NAME]
 
@@ -20,31 +20,31 @@ Print the example configuration NAME, or list all examples:
 """
 
 
-def main(words: Sequence[str]) -> int:
+def main(args: Sequence[str]) -> int:
     """Print an example or list all examples; return 1 if the name is unknown."""
     import lowsuper
 
     directory = os.path.join(lowsuper.__path__[0], "examples")
     names = sorted(
-        file.removesuffix(_ENDING) for file in os.listdir(directory) if file.endswith(_ENDING)
+        file.removesuffix(_SUFFIX) for file in os.listdir(directory) if file.endswith(_SUFFIX)
     )
-    texts = {name: _read(os.path.join(directory, name + _ENDING)) for name in names}
-    if any(word.startswith("-") for word in words) or len(words) > 1:
-        asked = words[0] in ("-h", "--help")
-        screen.write(_HELP, 1 if asked else 2)
-        return 0 if asked else USAGE
-    if not words:
+    texts = {name: _read(os.path.join(directory, name + _SUFFIX)) for name in names}
+    if any(arg.startswith("-") for arg in args) or len(args) > 1:
+        wants_help = args[0] in ("-h", "--help")
+        screen.write(_HELP, 1 if wants_help else 2)
+        return 0 if wants_help else USAGE
+    if not args:
         width = max(map(len, names))
         lines = (f"{name.ljust(width)}  {_summarize(text)}\n" for name, text in texts.items())
         screen.write("".join(lines))
         return 0
-    name = words[0].removesuffix(_ENDING)
+    name = args[0].removesuffix(_SUFFIX)
     if name not in texts:
-        from lowsuper.core.units import nearest_name
+        from lowsuper.core.base.units import nearest_name
 
-        near = nearest_name(name, names)
-        hint = f"did you mean {near}?" if near else "run lowsuper example for a list"
-        complain(f"example: unknown example {name}; {hint}")
+        nearest = nearest_name(name, names)
+        hint = f"did you mean {nearest}?" if nearest else "run lowsuper example for a list"
+        print_error(f"example: unknown example {name}; {hint}")
         return FAILED
     screen.write(texts[name])
     return 0

@@ -3,34 +3,34 @@
 from __future__ import annotations
 
 from lowsuper.ctl import screen
-from lowsuper.ctl.output import put_json
-from lowsuper.ctl.table import format_state, format_table
+from lowsuper.ctl.output import print_json
+from lowsuper.ctl.table import format_legion_state, format_table
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-    from lowsuper.ctl.verbs import Call
+    from lowsuper.ctl.subcommands import Invocation
 
 
-HEADS = ("NODE", "VALOR", "", "SEEN", "VOTES FOR", "KIND", "UUID", "SCROLL")
+HEADERS = ("NODE", "VALOR", "", "SEEN", "VOTES FOR", "KIND", "UUID", "SCROLL")
 
 
-def show(call: Call) -> int:
+def show(call: Invocation) -> int:
     """Print the status of the master's legions."""
     with call.connect(()) as master:
-        found = master.legions(call.names)
-    is_lord = bool(found) and all(each["state"] == "lord" for each in found)
+        legions = master.legions(call.names)
+    is_lord = bool(legions) and all(each["state"] == "lord" for each in legions)
     code = 1 if call.has("is-lord") and not is_lord else 0
     if call.has("json"):
-        put_json({"legions": found})
+        print_json({"legions": legions})
         return code
     if call.has("is-lord"):
-        screen.write("".join(f"{each['name']}: {each['state']}\n" for each in found))
+        screen.write("".join(f"{each['name']}: {each['state']}\n" for each in legions))
         return code
     limit = screen.width() if screen.is_terminal() else 0
-    screen.write("\n".join(format_legion(each, limit) for each in found))
-    if not found:
+    screen.write("\n".join(format_legion(each, limit) for each in legions))
+    if not legions:
         screen.write("no legion status available\n")
     return 0
 
@@ -50,6 +50,6 @@ def format_legion(legion: dict[str, Any], width: int = 0) -> str:
         )
         for node in legion["nodes"]
     ]
-    lost = f"and {legion['left_out']} more\n" if legion["left_out"] else ""
-    table = format_table(rows, HEADS, width=width) if rows else ""
-    return format_state(legion) + table + lost
+    omitted = f"and {legion['left_out']} more\n" if legion["left_out"] else ""
+    table = format_table(rows, HEADERS, width=width) if rows else ""
+    return format_legion_state(legion) + table + omitted

@@ -2,27 +2,27 @@
 
 from __future__ import annotations
 
-from lowsuper.core.errors import LowsuperError
+from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.options import OPERAND, OptionError, OptionParser, OptionSpec
-from lowsuper.ctl.verbs import (
+from lowsuper.ctl.subcommands import (
     ANY,
     BROKEN_PIPE,
-    COMMON,
-    ELSEWHERE,
+    COMMON_OPTIONS,
     FAILED,
+    FOREIGN_SUBCOMMANDS,
     INTERRUPTED,
+    LOCAL_SUBCOMMANDS,
     NONE,
     ONE,
-    OTHER_VERBS,
+    ONE_OR_MORE,
     SEE_ALSO,
-    SOME,
-    SWITCHES,
+    SPECIFIC_OPTIONS,
+    SUBCOMMANDS,
     USAGE,
-    VERBS,
-    Call,
+    Invocation,
     UsageError,
-    complain,
     exit_code,
+    print_error,
 )
 
 TYPE_CHECKING = False
@@ -33,40 +33,42 @@ if TYPE_CHECKING:
     from lowsuper.client import ClientError
 
 
-def find_verb(words: Sequence[str]) -> int:
+def find_subcommand(args: Sequence[str]) -> int:
     """Return the index of the control subcommand in the arguments, or -1 if there is none.
 
     Only common options may precede a subcommand. Any other leading argument is a configuration file
     or a configuration option.
     """
-    place = 0
-    while place < len(words):
-        word = words[place]
-        if not word.startswith("-"):
-            return place if word in VERBS else -1
-        name, equals, _ = word.removeprefix("--").partition("=")
-        switch = next((s for s in COMMON if word.startswith("--") and s.name == name), None)
-        if switch is None:
-            switch = next((s for s in COMMON if s.letter and word.startswith(f"-{s.letter}")), None)
-            equals = word[2:]
-        if switch is None or switch.name == "help":
+    index = 0
+    while index < len(args):
+        arg = args[index]
+        if not arg.startswith("-"):
+            return index if arg in SUBCOMMANDS else -1
+        name, equals, _ = arg.removeprefix("--").partition("=")
+        option = next((s for s in COMMON_OPTIONS if arg.startswith("--") and s.name == name), None)
+        if option is None:
+            option = next(
+                (s for s in COMMON_OPTIONS if s.letter and arg.startswith(f"-{s.letter}")), None
+            )
+            equals = arg[2:]
+        if option is None or option.name == "help":
             return -1
-        place += 2 if switch.metavar and not equals else 1
+        index += 2 if option.metavar and not equals else 1
     return -1
 
 
-def main(words: Sequence[str]) -> int | None:
+def main(args: Sequence[str]) -> int | None:
     """Run a control subcommand and return its exit code, or None if none was given."""
-    if find_verb(words) < 0:
-        text = explain_unknown(words[0])
+    if find_subcommand(args) < 0:
+        text = explain_unknown(args[0])
         if text:
-            complain(text)
+            print_error(text)
         return USAGE if text else None
     try:
-        call = parse(words)
-        return _do(call)
+        call = parse(args)
+        return _run(call)
     except UsageError as error:
-        complain(str(error))
+        print_error(str(error))
         return USAGE
     except BrokenPipeError:
         return BROKEN_PIPE  # the reader, such as head(1), has exited
@@ -74,86 +76,90 @@ def main(words: Sequence[str]) -> int | None:
         return INTERRUPTED
 
 
-def explain_unknown(word: str) -> str:
+def explain_unknown(arg: str) -> str:
     """Return an error message for a mistyped subcommand, or "" for a file or an option."""
     from os.path import lexists
 
-    if not word.replace("-", "").isalpha() or word.startswith("-") or lexists(word):
+    if not arg.replace("-", "").isalpha() or arg.startswith("-") or lexists(arg):
         return ""
-    from lowsuper.core.units import nearest_name
+    from lowsuper.core.base.units import nearest_name
 
-    near = ELSEWHERE.get(word.lower()) or nearest_name(word, (*VERBS, *OTHER_VERBS))
-    hint = f"did you mean {near}?" if near else _explain_key(word) or "see lowsuper --help"
-    return f"{word}: no such subcommand or file; {hint}"
+    nearest = FOREIGN_SUBCOMMANDS.get(arg.lower()) or nearest_name(
+        arg, (*SUBCOMMANDS, *LOCAL_SUBCOMMANDS)
+    )
+    hint = f"did you mean {nearest}?" if nearest else _explain_key(arg) or "see lowsuper --help"
+    return f"{arg}: no such subcommand or file; {hint}"
 
 
-def _explain_key(word: str) -> str:
+def _explain_key(arg: str) -> str:
     """Return a hint if the argument corresponds to a daemon configuration key, else ""."""
-    from lowsuper.config.hints import find_name
-    from lowsuper.config.keys import NAMES
+    from lowsuper.config.advice.hints import find_name
+    from lowsuper.config.daemon.keys import NAMES
 
-    key = word if word in NAMES else find_name(word, NAMES)
+    key = arg if arg in NAMES else find_name(arg, NAMES)
     return f"set {key} in the daemon's configuration (see lowsuper help {key})" if key else ""
 
 
-def _do(call: Call) -> int:
+def _run(call: Invocation) -> int:
     if call.has("help"):
         from lowsuper.ctl.screen import write
 
-        write(explain_verb(call.verb))
+        write(format_help(call.subcommand))
         return 0
     try:
-        return find_function(call.verb)(call)
+        return load_handler(call.subcommand)(call)
     except UsageError:
         raise
     except LowsuperError as error:
-        return _fail(call, error)
+        return _report_error(call, error)
 
 
-def _fail(call: Call, error: LowsuperError) -> int:
+def _report_error(call: Invocation, error: LowsuperError) -> int:
     """Report an error and return its exit code."""
     from lowsuper.client import ClientError
 
     if not isinstance(error, ClientError):
-        complain(str(error))
+        print_error(str(error))
         return FAILED
     if call.has("json"):
-        from lowsuper.core import jsonline
+        from lowsuper.core.base import jsonline
         from lowsuper.ctl.screen import write
 
         failed = {"schema": 1, "ok": False, "error": error.code, "message": error.message}
         write(jsonline.encode(error.answer or failed) + "\n")
     else:
-        complain(error.message + _suggest(call, error))
+        print_error(error.message + _suggest(call, error))
     return exit_code(call, error)
 
 
-def _suggest(call: Call, error: ClientError) -> str:
+def _suggest(call: Invocation, error: ClientError) -> str:
     """Return a "did you mean" suffix for an unknown daemon name, or ""."""
     if error.code != "unknown-name":
         return ""
-    from lowsuper.core.units import nearest_name
-    from lowsuper.ctl.status import ask_each
+    from lowsuper.core.base.units import nearest_name
+    from lowsuper.ctl.status import query_masters
 
-    answers, _ = ask_each(call.replace(names=()))
-    known = [fields["name"] for _, answer, _ in answers for fields in answer["daemons"]]
+    responses, _ = query_masters(call.replace(names=()))
+    daemon_names = [
+        fields["name"] for _, response, _ in responses for fields in response["daemons"]
+    ]
     if "all" in call.names:
-        return f"; did you mean {_say_all(call.verb)}?"
-    nearest = [nearest_name(name, known) for name in call.names if name not in known]
-    found = " or ".join(name for name in nearest if name)
-    return f"; did you mean {found}?" if found else ""
+        return f"; did you mean {_command_for_all(call.subcommand)}?"
+    nearest = [nearest_name(name, daemon_names) for name in call.names if name not in daemon_names]
+    suggestions = " or ".join(name for name in nearest if name)
+    return f"; did you mean {suggestions}?" if suggestions else ""
 
 
-def _say_all(verb: str) -> str:
+def _command_for_all(subcommand: str) -> str:
     """Return the command line that applies a subcommand to all daemons."""
-    if "all" in VERBS[verb].switches:
-        return f"{verb} --all"
-    return verb if VERBS[verb].names == ANY else f"{verb} '*'"
+    if "all" in SUBCOMMANDS[subcommand].options:
+        return f"{subcommand} --all"
+    return subcommand if SUBCOMMANDS[subcommand].names == ANY else f"{subcommand} '*'"
 
 
-def find_function(verb: str) -> Callable[[Call], int]:
+def load_handler(subcommand: str) -> Callable[[Invocation], int]:
     """Import and return the function that implements a subcommand."""
-    module, _, name = VERBS[verb].function.partition(".")
+    module, _, name = SUBCOMMANDS[subcommand].handler.partition(".")
     return getattr(_load(module), name)  # type: ignore[no-any-return]
 
 
@@ -194,24 +200,28 @@ def _load(module: str) -> ModuleType:  # noqa: PLR0911  # one lazy import per mo
 # Argument parsing.
 
 
-def parse(words: Sequence[str]) -> Call:
+def parse(args: Sequence[str]) -> Invocation:
     """Parse a control command line. Options may appear before or after the names.
 
     Raises:
         UsageError: An option is invalid, or the number of names is wrong.
     """
-    place = find_verb(words)
-    verb = words[place]
-    options, _ = _parse_arguments(words[:place], verb, COMMON)
-    own = tuple(each for each in SWITCHES if each.name in VERBS[verb].switches)
-    later_options, names = _parse_arguments(words[place + 1 :], verb, own + COMMON)
+    index = find_subcommand(args)
+    subcommand = args[index]
+    options, _ = _parse_arguments(args[:index], subcommand, COMMON_OPTIONS)
+    specific = tuple(
+        each for each in SPECIFIC_OPTIONS if each.name in SUBCOMMANDS[subcommand].options
+    )
+    later_options, names = _parse_arguments(
+        args[index + 1 :], subcommand, specific + COMMON_OPTIONS
+    )
     options |= later_options
     if "timeout" in options:
         options["timeout"] = _parse_timeout(options["timeout"])
-    call = Call(verb, tuple(names), options)
+    call = Invocation(subcommand, tuple(names), options)
     if "help" not in options:
         _require_names(call)
-    return call.replace(names=("*",)) if "all" in options and verb != "signal" else call
+    return call.replace(names=("*",)) if "all" in options and subcommand != "signal" else call
 
 
 def _parse_arguments(
@@ -246,7 +256,7 @@ def _expand_alias(subcommand: str, arg: str) -> str:
 
 
 def _parse_timeout(text: str) -> str:
-    from lowsuper.core.units import SECOND, parse_duration
+    from lowsuper.core.base.units import SECOND, parse_duration
 
     try:
         return str(parse_duration(text) / SECOND)
@@ -254,39 +264,42 @@ def _parse_timeout(text: str) -> str:
         raise UsageError(f"--timeout {text}: {error}") from None
 
 
-def _require_names(call: Call) -> None:
-    verb, count = VERBS[call.verb], len(call.names)
-    wanted = _synopsis(call.verb)
-    if verb.names == NONE and count:
-        raise UsageError(f"{call.verb}: unexpected argument; usage: {wanted}")
-    if verb.names == ONE and count != 1:
-        raise UsageError(f"{call.verb}: expected exactly one argument; usage: {wanted}")
-    if verb.names == SOME and not count and not call.has("all"):
-        hint = "; use --all for all daemons" if "all" in verb.switches else ""
-        raise UsageError(f"{call.verb}: missing daemon name; usage: {wanted}{hint}")
-    if call.has("all") and count and call.verb != "signal":
-        raise UsageError(f"{call.verb}: --all cannot be combined with daemon names")
+def _require_names(call: Invocation) -> None:
+    subcommand, count = SUBCOMMANDS[call.subcommand], len(call.names)
+    synopsis = _synopsis(call.subcommand)
+    if subcommand.names == NONE and count:
+        raise UsageError(f"{call.subcommand}: unexpected argument; usage: {synopsis}")
+    if subcommand.names == ONE and count != 1:
+        raise UsageError(f"{call.subcommand}: expected exactly one argument; usage: {synopsis}")
+    if subcommand.names == ONE_OR_MORE and not count and not call.has("all"):
+        hint = "; use --all for all daemons" if "all" in subcommand.options else ""
+        raise UsageError(f"{call.subcommand}: missing daemon name; usage: {synopsis}{hint}")
+    if call.has("all") and count and call.subcommand != "signal":
+        raise UsageError(f"{call.subcommand}: --all cannot be combined with daemon names")
 
 
 # Help.
 
 
 def _synopsis(name: str) -> str:
-    verb = VERBS[name]
-    words = verb.words or {NONE: "", ANY: "[NAME]...", SOME: "NAME...", ONE: "NAME"}[verb.names]
-    return f"lowsuper {name} {words}".rstrip()
+    subcommand = SUBCOMMANDS[name]
+    operands = (
+        subcommand.synopsis
+        or {NONE: "", ANY: "[NAME]...", ONE_OR_MORE: "NAME...", ONE: "NAME"}[subcommand.names]
+    )
+    return f"lowsuper {name} {operands}".rstrip()
 
 
-def explain_verb(name: str) -> str:
+def format_help(name: str) -> str:
     """Return the --help text of a subcommand."""
-    verb = VERBS[name]
-    own = [each for each in SWITCHES if each.name in verb.switches]
-    taken = {each.letter for each in own}
-    lines = [f"usage: {_synopsis(name)} [OPTION]...", "", f"  {verb.text}", ""]
-    for switch in (*own, *COMMON):
-        letter = switch.letter
-        if switch not in own and letter in taken:
+    subcommand = SUBCOMMANDS[name]
+    specific = [each for each in SPECIFIC_OPTIONS if each.name in subcommand.options]
+    taken = {each.letter for each in specific}
+    lines = [f"usage: {_synopsis(name)} [OPTION]...", "", f"  {subcommand.description}", ""]
+    for option in (*specific, *COMMON_OPTIONS):
+        letter = option.letter
+        if option not in specific and letter in taken:
             letter = ""
         short = f"-{letter}, " if letter else "    "
-        lines.append(f"  {short}{f'--{switch.name} {switch.metavar}':<18}  {switch.help}")
+        lines.append(f"  {short}{f'--{option.name} {option.metavar}':<18}  {option.help}")
     return "\n".join(lines) + "\n\n" + SEE_ALSO

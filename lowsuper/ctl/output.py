@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.ctl import screen
-from lowsuper.ctl.verbs import STATUS_DEAD_WITH_PIDFILE, STATUS_NOT_RUNNING
+from lowsuper.ctl.subcommands import STATUS_DEAD_WITH_PIDFILE, STATUS_NOT_RUNNING
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -11,41 +11,43 @@ if TYPE_CHECKING:
     from typing import Any
 
     from lowsuper.client import Daemon
-    from lowsuper.ctl.procs import Memory
-    from lowsuper.ctl.verbs import Call
+    from lowsuper.ctl.procs import MemoryReader
+    from lowsuper.ctl.subcommands import Invocation
 
 
-MANY = 200
+MAX_MEMORY_READS = 200
 """Above this number of daemons, reading their memory usage dominates the run time of `status`."""
 
 
-def render_status(call: Call, answer: dict[str, Any], memory: Memory) -> tuple[str, list[Daemon]]:
+def render_status(
+    call: Invocation, response: dict[str, Any], memory: MemoryReader
+) -> tuple[str, list[Daemon]]:
     """Format a status response; return the text and the daemons that it lists."""
     from lowsuper.client import Daemon
 
     if call.has("json"):
-        daemons = [Daemon(dict(fields)) for fields in answer["daemons"]]
-        for fields, size in zip(answer["daemons"], memory.read(daemons), strict=True):
+        daemons = [Daemon(dict(fields)) for fields in response["daemons"]]
+        for fields, size in zip(response["daemons"], memory.read(daemons), strict=True):
             fields["memory"] = size
-        from lowsuper.core import jsonline
+        from lowsuper.core.base import jsonline
 
-        return jsonline.encode(answer) + "\n", daemons
+        return jsonline.encode(response) + "\n", daemons
     from lowsuper.ctl import table
 
-    daemons = [Daemon(fields) for fields in answer["daemons"]]
-    is_cheap = len(daemons) <= MANY or screen.is_terminal() or call.has("memory")
-    sizes = memory.read(daemons) if is_cheap else [None] * len(daemons)
-    rows = table.build_rows(daemons, answer["monotonic"], sizes)
+    daemons = [Daemon(fields) for fields in response["daemons"]]
+    show_memory = len(daemons) <= MAX_MEMORY_READS or screen.is_terminal() or call.has("memory")
+    sizes = memory.read(daemons) if show_memory else [None] * len(daemons)
+    rows = table.build_rows(daemons, response["monotonic"], sizes)
     color = screen.wants_color(call.options.get("color", "auto"))
-    text = table.format_table(rows, color=color, width=screen.width(), folds=not call.has("watch"))
-    if answer.get("legions") and not call.names:
-        from lowsuper.ctl.table import format_state
+    text = table.format_table(rows, color=color, width=screen.width(), wrap=not call.has("watch"))
+    if response.get("legions") and not call.names:
+        from lowsuper.ctl.table import format_legion_state
 
-        text += "".join(f"legion {format_state(legion)}" for legion in answer["legions"])
+        text += "".join(f"legion {format_legion_state(legion)}" for legion in response["legions"])
     return text, daemons
 
 
-def judge(daemons: Iterable[Daemon]) -> int:
+def status_exit_code(daemons: Iterable[Daemon]) -> int:
     """Return the LSB status code of the first inactive daemon, or 0 if there is none."""
     from os.path import lexists
 
@@ -58,22 +60,22 @@ def judge(daemons: Iterable[Daemon]) -> int:
     return 0
 
 
-def put_daemons(call: Call, daemons: Iterable[Daemon]) -> None:
+def print_daemons(call: Invocation, daemons: Iterable[Daemon]) -> None:
     """Print one line per daemon, or a single object with --json."""
     if call.has("quiet"):
         return
     if call.has("json"):
-        put_json({"daemons": [fields_of(daemon) for daemon in daemons]})
+        print_json({"daemons": [daemon_to_json(daemon) for daemon in daemons]})
         return
-    screen.write("".join(f"{screen.clean(_line_of(each))}\n" for each in daemons))
+    screen.write("".join(f"{screen.escape(_format_daemon(each))}\n" for each in daemons))
 
 
-def _line_of(daemon: Daemon) -> str:
-    who = f", pid {daemon.pid}" if daemon.pid else ""
-    return f"{daemon.name}: {daemon.words}{who}"
+def _format_daemon(daemon: Daemon) -> str:
+    pid_text = f", pid {daemon.pid}" if daemon.pid else ""
+    return f"{daemon.name}: {daemon.words}{pid_text}"
 
 
-def fields_of(daemon: Daemon) -> dict[str, object]:
+def daemon_to_json(daemon: Daemon) -> dict[str, object]:
     """Convert a Daemon back to a JSON-serializable dictionary."""
     fields = dict(vars(daemon))
     if daemon.exit is not None:
@@ -81,8 +83,8 @@ def fields_of(daemon: Daemon) -> dict[str, object]:
     return fields
 
 
-def put_json(fields: dict[str, object]) -> None:
+def print_json(fields: dict[str, object]) -> None:
     """Print a successful result as a JSON object."""
-    from lowsuper.core import jsonline
+    from lowsuper.core.base import jsonline
 
     screen.write(jsonline.encode({"schema": 1, "ok": True, **fields}) + "\n")

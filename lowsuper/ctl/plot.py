@@ -6,26 +6,26 @@ until it is ready. The critical path is highlighted.
 
 from __future__ import annotations
 
-from lowsuper.core.record import Record
+from lowsuper.core.base.record import Record
 from lowsuper.ctl import screen
-from lowsuper.ctl.output import put_json
+from lowsuper.ctl.output import print_json
+from lowsuper.ctl.subcommands import UsageError
 from lowsuper.ctl.table import format_seconds
-from lowsuper.ctl.verbs import UsageError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from typing import Any
 
-    from lowsuper.ctl.verbs import Call
+    from lowsuper.ctl.subcommands import Invocation
 
 
-APART = 60.0
+MAX_START_GAP = 60.0
 """Starts that follow a gap of this many seconds are not part of the initial startup."""
 
-WIDTH, ROW, TOP, MARGIN = 960, 24, 64, 16
-LETTER = 6.8  # approximate character width in pixels, for a 12 px font
-NAME_LETTERS, NOTE = 24, 230  # name length in characters; annotation width in pixels
+WIDTH, ROW_HEIGHT, TOP, MARGIN = 960, 24, 64, 16
+CHAR_WIDTH = 6.8  # approximate character width in pixels, for a 12 px font
+MAX_NAME_LENGTH, NOTE_WIDTH = 24, 230  # name length in characters; annotation width in pixels
 
 COLORS = {  # CSS class: (light theme, dark theme)
     "paper": ("#ffffff", "#0d1117"),
@@ -38,69 +38,71 @@ COLORS = {  # CSS class: (light theme, dark theme)
 }
 
 
-class Start(Record):
+class StartTiming(Record):
     """Timing of a daemon's start, in seconds since the first daemon started."""
 
     name: str
-    began: float
+    started: float
     ready: float | None  # None if not ready yet
-    first: str = ""  # the dependency that became ready last
-    freed: float = 0.0  # when that dependency became ready
+    blocker: str = ""  # the dependency that became ready last
+    unblocked: float = 0.0  # when that dependency became ready
     failure: str = ""
 
 
-def show(call: Call) -> int:
+def show(call: Invocation) -> int:
     """Print the startup timeline as SVG or JSON."""
     if screen.is_terminal() and not call.has("json"):
         raise UsageError("plot: refusing to write SVG to a terminal; use lowsuper plot > start.svg")
     with call.connect() as master:
-        found = master.starts(call.names)
+        records = master.starts(call.names)
         name = master.name
     if call.has("json"):
-        put_json({"daemons": found})
+        print_json({"daemons": records})
         return 0
-    starts, others = arrange(found)
+    starts, others = arrange(records)
     screen.write(draw(name, starts, others))
     return 0
 
 
-def arrange(found: Iterable[dict[str, Any]]) -> tuple[list[Start], list[str]]:
+def arrange(records: Iterable[dict[str, Any]]) -> tuple[list[StartTiming], list[str]]:
     """Return the timings of the initial startup in order, and the names of all other daemons.
 
     Args:
         records: The result of `Client.starts`.
     """
-    known = {each["name"]: each for each in found}
-    begun = sorted((each for each in known.values() if each["began"]), key=lambda x: x["began"])
-    zero = last = begun[0]["began"] if begun else 0.0
-    starts: list[Start] = []
-    for each in begun:
-        if each["began"] - last > APART:
+    by_name = {each["name"]: each for each in records}
+    started = sorted((each for each in by_name.values() if each["began"]), key=lambda x: x["began"])
+    zero = last = started[0]["began"] if started else 0.0
+    starts: list[StartTiming] = []
+    for each in started:
+        if each["began"] - last > MAX_START_GAP:
             break
         last = max(last, each["ready"] or each["began"])
-        ready = {name: (known.get(name) or each)["ready"] for name in each["first"]}
+        ready = {name: (by_name.get(name) or each)["ready"] for name in each["first"]}
         before = [(at, name) for name, at in ready.items() if at and at <= each["began"]]
-        freed, first = max(before, default=(zero, ""))
-        came = None if each["ready"] is None else each["ready"] - zero
-        begins = each["began"] - zero
+        unblocked, blocker = max(before, default=(zero, ""))
+        ready_at = None if each["ready"] is None else each["ready"] - zero
+        started_at = each["began"] - zero
         failure = each["failure"] or ""
-        starts.append(Start(each["name"], begins, came, first, freed - zero, failure))
+        starts.append(
+            StartTiming(each["name"], started_at, ready_at, blocker, unblocked - zero, failure)
+        )
     shown = {each.name for each in starts}
-    return starts, [name for name in known if name not in shown]
+    return starts, [name for name in by_name if name not in shown]
 
 
-def find_chain(starts: Sequence[Start]) -> list[str]:
+def critical_path(starts: Sequence[StartTiming]) -> list[str]:
     """Return the dependency chain that determined the total startup time, last daemon first."""
     by_name = {each.name: each for each in starts}
     last = max((x for x in starts if x.ready is not None), key=lambda x: x.ready or 0, default=None)
     chain: list[str] = []
     while last is not None and last.name not in chain:
         chain.append(last.name)
-        last = by_name.get(last.first)
+        last = by_name.get(last.blocker)
     return chain
 
 
-def draw(name: str, starts: Sequence[Start], others: Sequence[str]) -> str:
+def draw(name: str, starts: Sequence[StartTiming], others: Sequence[str]) -> str:
     """Return the timeline as an SVG document.
 
     Args:
@@ -108,28 +110,30 @@ def draw(name: str, starts: Sequence[Start], others: Sequence[str]) -> str:
         starts: One timing per row.
         others: Daemons to list in a footnote.
     """
-    end = max((each.ready or each.began for each in starts), default=0.0)
-    chain = find_chain(starts)
-    letters = min(NAME_LETTERS, max((len(each.name) for each in starts), default=0))
-    left = MARGIN + letters * LETTER + 12
-    scale = (WIDTH - left - NOTE) / max(end, 1e-3)
-    bottom = TOP + ROW * len(starts)
-    late = [each.name for each in starts if each.ready is None]
-    title = f"{name}: {_count(len(starts) - len(late))} ready after {format_seconds(end)}"
-    title += f", {len(late)} not ready" if late else ""
+    end = max((each.ready or each.started for each in starts), default=0.0)
+    chain = critical_path(starts)
+    length = min(MAX_NAME_LENGTH, max((len(each.name) for each in starts), default=0))
+    left = MARGIN + length * CHAR_WIDTH + 12
+    scale = (WIDTH - left - NOTE_WIDTH) / max(end, 1e-3)
+    bottom = TOP + ROW_HEIGHT * len(starts)
+    not_ready = [each.name for each in starts if each.ready is None]
+    title = f"{name}: {_count(len(starts) - len(not_ready))} ready after {format_seconds(end)}"
+    title += f", {len(not_ready)} not ready" if not_ready else ""
     body = [
         _text(MARGIN, 26, title, "title ink"),
         *_draw_axis(left, scale, end, bottom),
         *_draw_links(starts, left, scale),
     ]
     for index, each in enumerate(starts):
-        body += _draw_row(each, TOP + ROW * index, left, scale, end=end, is_slow=each.name in chain)
+        body += _draw_row(
+            each, TOP + ROW_HEIGHT * index, left, scale, end=end, is_critical=each.name in chain
+        )
     notes = []
     if len(chain) > 1:
         notes.append(f"Critical path (orange): {' → '.join(reversed(chain))}")
     if others:
-        some = ", ".join(others[:8]) + (", ..." if len(others) > 8 else "")
-        notes.append(f"Not part of the initial startup: {some}")
+        listed = ", ".join(others[:8]) + (", ..." if len(others) > 8 else "")
+        notes.append(f"Not part of the initial startup: {listed}")
     body += [
         _text(MARGIN, bottom + 28 + 18 * number, _shorten(note, 135), "soft")
         for number, note in enumerate(notes)
@@ -171,58 +175,60 @@ def _draw_axis(left: float, scale: float, end: float, bottom: int) -> list[str]:
     return lines
 
 
-def _draw_links(starts: Sequence[Start], left: float, scale: float) -> list[str]:
+def _draw_links(starts: Sequence[StartTiming], left: float, scale: float) -> list[str]:
     """Return the lines that connect each daemon to the last dependency it waited for."""
     rows = {each.name: index for index, each in enumerate(starts)}
     lines = []
     for index, each in enumerate(starts):
-        if each.first in rows:
-            x = left + each.freed * scale
-            y, down = TOP + ROW * rows[each.first] + 12, TOP + ROW * index + 12
+        if each.blocker in rows:
+            x = left + each.unblocked * scale
+            y, down = TOP + ROW_HEIGHT * rows[each.blocker] + 12, TOP + ROW_HEIGHT * index + 12
             lines.append(f'<path class="link" d="M{x:.1f} {y}V{down}"/>')
     return lines
 
 
 def _draw_row(
-    start: Start, y: int, left: float, scale: float, *, end: float, is_slow: bool
+    start: StartTiming, y: int, left: float, scale: float, *, end: float, is_critical: bool
 ) -> list[str]:
-    took = (end if start.ready is None else start.ready) - start.began
-    x, width = left + start.began * scale, max(3.0, took * scale)
-    kind = "bad" if start.ready is None else "slow" if is_slow else "bar"
+    duration = (end if start.ready is None else start.ready) - start.started
+    x, width = left + start.started * scale, max(3.0, duration * scale)
+    kind = "bad" if start.ready is None else "slow" if is_critical else "bar"
     if start.ready is None:
         note = "not ready" + (f": {start.failure}" if start.failure else "")
     else:
-        note = format_seconds(took) if took >= 1e-3 else "ready immediately"
-    if start.first:
-        note += f"; waited {format_seconds(start.began)} for {start.first}"
-    words = f"{start.name}: {note}"
-    room = int((WIDTH - MARGIN - x - width - 6) / LETTER)
+        note = format_seconds(duration) if duration >= 1e-3 else "ready immediately"
+    if start.blocker:
+        note += f"; waited {format_seconds(start.started)} for {start.blocker}"
+    tooltip = f"{start.name}: {note}"
+    max_length = int((WIDTH - MARGIN - x - width - 6) / CHAR_WIDTH)
     lines = [
-        f"<g><title>{_escape(words)}</title>",
-        _text(left - 10, y + 16, _shorten(start.name, NAME_LETTERS), "ink", "end"),
+        f"<g><title>{_escape(tooltip)}</title>",
+        _text(left - 10, y + 16, _shorten(start.name, MAX_NAME_LENGTH), "ink", "end"),
         f'<rect class="{kind}" x="{x:.1f}" y="{y + 5}" width="{width:.1f}" height="14" rx="2"/>',
-        _text(x + width + 6, y + 16, _shorten(note, room), "soft"),
+        _text(x + width + 6, y + 16, _shorten(note, max_length), "soft"),
         "</g>",
     ]
-    if start.began * scale > 2:
+    if start.started * scale > 2:
         lines.insert(1, f'<path class="wait" d="M{left:.1f} {y + 12}H{x:.1f}"/>')
     return lines
 
 
 def _text(x: float, y: float, text: str, kind: str = "", anchor: str = "") -> str:
-    more = (f' class="{kind}"' if kind else "") + (f' text-anchor="{anchor}"' if anchor else "")
-    return f'<text x="{x:.1f}" y="{y}"{more}>{_escape(text)}</text>'
+    attributes = (f' class="{kind}"' if kind else "") + (
+        f' text-anchor="{anchor}"' if anchor else ""
+    )
+    return f'<text x="{x:.1f}" y="{y}"{attributes}>{_escape(text)}</text>'
 
 
 def _count(number: int) -> str:
     return f"{number} daemon{'' if number == 1 else 's'}"
 
 
-def _shorten(text: str, letters: int) -> str:
-    return text if len(text) <= letters else f"{text[: max(0, letters - 1)]}…"
+def _shorten(text: str, length: int) -> str:
+    return text if len(text) <= length else f"{text[: max(0, length - 1)]}…"
 
 
 def _escape(text: str) -> str:
     """Escape text for XML, including characters that XML cannot represent."""
-    text = screen.clean(text).encode("utf-8", "replace").decode()
+    text = screen.escape(text).encode("utf-8", "replace").decode()
     return text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")

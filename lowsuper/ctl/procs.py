@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.core.record import Record
+from lowsuper.core.base.record import Record
 from lowsuper.linux import proc
 
 TYPE_CHECKING = False
@@ -55,31 +55,31 @@ def _read_all(path: str) -> bytes:
         return b""
 
 
-class Memory:
+class MemoryReader:
     """Reads the memory usage of daemons."""
 
-    def __init__(self, *, is_seen: bool, jail: int = 0) -> None:
+    def __init__(self, *, pids_visible: bool, jail: int = 0) -> None:
         """Set up the translation of the master's pids.
 
         Args:
             pids_visible: The pids and paths that the master reports are valid in this process.
             jail: The pid of the jail's outer process, or 0 if there is no jail.
         """
-        self._is_seen = is_seen
-        self._pids = find_jailed(jail) if jail else {}
+        self._pids_visible = pids_visible
+        self._pids = map_jail_pids(jail) if jail else {}
         self._unaccounted: set[str] = set()  # parent cgroups without memory accounting
 
     def read(self, daemons: Iterable[Daemon]) -> list[int | None]:
         """Return each daemon's memory usage in bytes, or None where it is unknown."""
-        if not self._is_seen:
+        if not self._pids_visible:
             pids = [self._pids.get(each.pid or 0) for each in daemons]
-            return [resident(pid) if pid else None for pid in pids]
+            return [resident_size(pid) if pid else None for pid in pids]
         return [self._read_one(each.leaf, each.pid) for each in daemons]
 
     def _read_one(self, leaf: str | None, pid: int | None) -> int | None:
         """Return the cgroup's memory.current, or else the total RSS of its processes."""
         if leaf is None:
-            return None if not pid else resident(pid)
+            return None if not pid else resident_size(pid)
         parent = leaf.rpartition("/")[0]
         if parent not in self._unaccounted:
             text = _read(f"{leaf}/memory.current")
@@ -89,14 +89,14 @@ class Memory:
                 self._unaccounted.add(parent)
         pids = _read(f"{leaf}/cgroup.procs").split()
         if len(pids) == 1:
-            return resident(int(pids[0]))
-        found = [size for each in pids if (size := resident(int(each))) is not None]
-        if found:
-            return sum(found)
-        return None if not pid else resident(pid)
+            return resident_size(int(pids[0]))
+        sizes = [size for each in pids if (size := resident_size(int(each))) is not None]
+        if sizes:
+            return sum(sizes)
+        return None if not pid else resident_size(pid)
 
 
-def resident(pid: int) -> int | None:
+def resident_size(pid: int) -> int | None:
     """Return the RSS of a process in bytes, or None if the process has exited."""
     fields = _read(f"/proc/{pid}/statm").split()
     if not fields:
@@ -107,7 +107,7 @@ def resident(pid: int) -> int | None:
 # Process trees.
 
 
-def members(daemon: Daemon) -> list[int]:
+def daemon_pids(daemon: Daemon) -> list[int]:
     """Return the pids of a daemon's main process, its cgroup members and their descendants."""
     found = set()
     if daemon.leaf:
@@ -115,28 +115,28 @@ def members(daemon: Daemon) -> list[int]:
             found |= set(map(int, _read_all(f"{directory}/cgroup.procs").split()))
     if daemon.pid:
         found.add(daemon.pid)
-    return descend(found)
+    return with_descendants(found)
 
 
-def descend(pids: Iterable[int]) -> list[int]:
+def with_descendants(pids: Iterable[int]) -> list[int]:
     """Return the given pids together with the pids of all their descendants."""
     found = set(pids) - {0}
-    ahead = list(found)
-    while ahead:
-        for child in children(ahead.pop()):
+    stack = list(found)
+    while stack:
+        for child in children(stack.pop()):
             if child not in found:
                 found.add(child)
-                ahead.append(child)
+                stack.append(child)
     return sorted(found)
 
 
-def find_jailed(outside: int) -> dict[int, int]:
+def map_jail_pids(outer_pid: int) -> dict[int, int]:
     """Map pids inside a jail to local pids, given the pid of the jail's outer process."""
     found: dict[int, int] = {}
-    ahead = children(outside)
-    while ahead:
-        pid = ahead.pop()
-        ahead += children(pid)
+    stack = children(outer_pid)
+    while stack:
+        pid = stack.pop()
+        stack += children(pid)
         try:
             numbers = proc.status(pid).get("NSpid", "").split()
         except OSError:
@@ -167,12 +167,12 @@ def read_process(pid: int) -> Process | None:
     except OSError:
         return None
     name, state = stat.comm, stat.state
-    words = _read(f"/proc/{pid}/cmdline").rstrip(b"\0").replace(b"\0", b" ")
-    command = words.decode("utf-8", "surrogateescape") or f"[{name}]"
+    cmdline = _read(f"/proc/{pid}/cmdline").rstrip(b"\0").replace(b"\0", b" ")
+    command = cmdline.decode("utf-8", "surrogateescape") or f"[{name}]"
     waits_in = ""
     if state == "D":
         waits_in = _read(f"/proc/{pid}/wchan").decode("ascii", "replace").removeprefix("0")
-    return Process(pid, stat.ppid, state, name, command, resident(pid), waits_in)
+    return Process(pid, stat.ppid, state, name, command, resident_size(pid), waits_in)
 
 
 def read_processes(pids: Sequence[int]) -> dict[int, Process]:

@@ -15,7 +15,7 @@ RED, GREEN, YELLOW, DIM = "31", "32", "33", "2"
 write = stdio.write
 
 
-def clean(text: str) -> str:
+def escape(text: str) -> str:
     r"""Escape non-printable characters, as in `\x1b`, so that text is safe for a terminal."""
     if text.isprintable():
         return text
@@ -25,9 +25,9 @@ def clean(text: str) -> str:
     )
 
 
-def clean_line(text: str) -> str:
+def escape_line(text: str) -> str:
     """Escape non-printable characters other than tabs in a line of daemon output."""
-    return "\t".join(map(clean, text.split("\t")))
+    return "\t".join(map(escape, text.split("\t")))
 
 
 def is_terminal(fd: int = 1) -> bool:
@@ -53,6 +53,6 @@ def width(fd: int = 1) -> int:
         return 0
 
 
-def paint(text: str, color: str) -> str:
+def colorize(text: str, color: str) -> str:
     """Wrap text in an ANSI color sequence, unless `color` is empty."""
     return f"\x1b[{color}m{text}\x1b[m" if color else text

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from lowsuper.ctl import screen
-from lowsuper.ctl.output import judge, put_json, render_status
-from lowsuper.ctl.verbs import complain, exit_code
+from lowsuper.ctl.output import print_json, render_status, status_exit_code
+from lowsuper.ctl.subcommands import exit_code, print_error
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
     from lowsuper.client import ClientError, Daemon
-    from lowsuper.ctl.procs import Memory
-    from lowsuper.ctl.verbs import Call
+    from lowsuper.ctl.procs import MemoryReader
+    from lowsuper.ctl.subcommands import Invocation
 
 
-def status(call: Call) -> int:
+def status(call: Invocation) -> int:
     """Print each master's status table. With names, the exit code reflects their state."""
     import gc
 
@@ -24,19 +24,19 @@ def status(call: Call) -> int:
         from lowsuper.ctl.watch import watch
 
         return watch(call)
-    found, code = ask_each(call)
+    results, code = query_masters(call)
     daemons: list[Daemon] = []
-    for number, (head, answer, memory) in enumerate(found):
-        text, some = render_status(call, answer, memory)
-        daemons += some
-        if len(found) > 1 and not call.has("json"):
-            text = "\n" * (number > 0) + f"{head}\n{text}"
+    for number, (heading, response, memory) in enumerate(results):
+        text, listed = render_status(call, response, memory)
+        daemons += listed
+        if len(results) > 1 and not call.has("json"):
+            text = "\n" * (number > 0) + f"{heading}\n{text}"
         if not call.has("quiet"):
             screen.write(text)
-    return code or (judge(daemons) if call.names else 0)
+    return code or (status_exit_code(daemons) if call.names else 0)
 
 
-def ask_each(call: Call) -> tuple[list[tuple[str, dict[str, Any], Memory]], int]:
+def query_masters(call: Invocation) -> tuple[list[tuple[str, dict[str, Any], MemoryReader]], int]:
     """Request the daemon status from every matching master, and report failed requests.
 
     Returns:
@@ -46,37 +46,39 @@ def ask_each(call: Call) -> tuple[list[tuple[str, dict[str, Any], Memory]], int]
     Raises:
         ClientError: All requests failed.
     """
-    from lowsuper.client import ClientError, which
-    from lowsuper.ctl.procs import Memory
+    from lowsuper.client import ClientError, discovery
+    from lowsuper.ctl.procs import MemoryReader
 
-    masters = which.find_masters(call.options.get("instance"))
-    found: list[tuple[str, dict[str, Any], Memory]] = []
+    masters = discovery.find_masters(call.options.get("instance"))
+    results: list[tuple[str, dict[str, Any], MemoryReader]] = []
     problems: list[ClientError] = []
     for each in masters:
         try:
-            with which.connect_instance(each, call.last) as master:
-                answer = master.request("status", names=call.names or None)
-                instance = answer.get("instance")
-                memory = Memory(is_seen=master.sees(instance), jail=master.find_jail(instance))
+            with discovery.connect_instance(each, call.response_deadline) as master:
+                response = master.request("status", names=call.names or None)
+                instance = response.get("instance")
+                memory = MemoryReader(
+                    pids_visible=master.sees(instance), jail=master.find_jail(instance)
+                )
         except ClientError as error:
             problems.append(error)
         else:
-            found.append((f"{each.name}  {each.file}".rstrip(), answer, memory))
-    if not found:
+            results.append((f"{each.name}  {each.file}".rstrip(), response, memory))
+    if not results:
         raise problems[0]
     # With several masters, it is normal that some lack the daemon or deny access.
     problems = [each for each in problems if each.code not in ("unknown-name", "not-permitted")]
     for problem in problems:
-        complain(problem.message)
-    return found, exit_code(call, problems[0]) if problems else 0
+        print_error(problem.message)
+    return results, exit_code(call, problems[0]) if problems else 0
 
 
-def names(call: Call) -> int:
+def names(call: Invocation) -> int:
     """Print the daemon names, one per line."""
-    answers, code = ask_each(call)
-    found = [fields["name"] for _, answer, _ in answers for fields in answer["daemons"]]
+    responses, code = query_masters(call)
+    results = [fields["name"] for _, response, _ in responses for fields in response["daemons"]]
     if call.has("json"):
-        put_json({"names": found})
+        print_json({"names": results})
     else:
-        screen.write("".join(f"{screen.clean(name)}\n" for name in found))
+        screen.write("".join(f"{screen.escape(name)}\n" for name in results))
     return code

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from time import time
 
-from lowsuper.ctl.screen import DIM, GREEN, RED, YELLOW, clean, paint
+from lowsuper.ctl.screen import DIM, GREEN, RED, YELLOW, colorize, escape
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -14,12 +14,12 @@ if TYPE_CHECKING:
     from lowsuper.client import Daemon, Exit
 
 
-HEADS = ("NAME", "STATE", "PID", "UPTIME", "RESTARTS", "LAST EXIT", "DOMAIN", "MEMORY", "NOTE")
-RIGHT = frozenset(("PID", "UPTIME", "RESTARTS", "MEMORY"))
-SPARE = ("DOMAIN", "MEMORY", "UPTIME")
+HEADERS = ("NAME", "STATE", "PID", "UPTIME", "RESTARTS", "LAST EXIT", "DOMAIN", "MEMORY", "NOTE")
+RIGHT_ALIGNED = frozenset(("PID", "UPTIME", "RESTARTS", "MEMORY"))
+OPTIONAL_COLUMNS = ("DOMAIN", "MEMORY", "UPTIME")
 """The columns to drop on a narrow terminal, in order. None of them shows a failure."""
-LONGEST_LAST = 24  # width reserved for the last column before others are dropped
-SHORTEST_NAME = 16  # names are never truncated below this width
+LAST_COLUMN_WIDTH = 24  # width reserved for the last column before others are dropped
+MIN_NAME_WIDTH = 16  # names are never truncated below this width
 COLORS = {
     "running": GREEN,
     "ready": GREEN,
@@ -29,16 +29,16 @@ COLORS = {
     "listening": DIM,
     "failed": RED,
 }
-NOTHING = "-"
+EMPTY_CELL = "-"
 UNREADY = "not ready"
-OFTEN, SOON = 3, 60
+FLAPPING_RESTARTS, FLAPPING_UPTIME = 3, 60
 """A restart loop is noted after this many restarts, if the uptime is below this many seconds."""
-_STATE = HEADS.index("STATE")
+_STATE = HEADERS.index("STATE")
 
 
 def format_seconds(seconds: float) -> str:
     """Format a duration given in seconds."""
-    from lowsuper.core.units import SECOND, format_duration  # `status` avoids this import
+    from lowsuper.core.base.units import SECOND, format_duration  # `status` avoids this import
 
     return format_duration(int(max(0.0, seconds) * SECOND))
 
@@ -63,7 +63,7 @@ def format_short(seconds: float) -> str:
 def format_size(size: int | None) -> str:
     """Format a byte count with a binary unit: `812K`, `3.4M`, `12G`."""
     if size is None:
-        return NOTHING
+        return EMPTY_CELL
     amount, unit = size / 1024, "K"
     for larger in "MGT":
         if amount < 999.5:
@@ -75,23 +75,27 @@ def format_size(size: int | None) -> str:
 def format_exit(last: Exit | None, now: float) -> str:
     """Format the LAST EXIT column, such as `exit 3, 5s ago`."""
     if last is None:
-        return NOTHING
+        return EMPTY_CELL
     if last.signal:
-        words = str(last.signal) if isinstance(last.signal, str) else f"signal {last.signal}"
+        text = str(last.signal) if isinstance(last.signal, str) else f"signal {last.signal}"
     elif last.code is not None:
-        words = f"exit {last.code}"
+        text = f"exit {last.code}"
     else:
-        words = "unknown"
+        text = "unknown"
     if last.oom:
-        words += " (out of memory)"
+        text += " (out of memory)"
     elif last.core:
-        words += " (core)"
-    return words if last.monotonic is None else f"{words}, {format_short(now - last.monotonic)} ago"
+        text += " (core)"
+    return text if last.monotonic is None else f"{text}, {format_short(now - last.monotonic)} ago"
 
 
 def is_flapping(daemon: Daemon, now: float) -> bool:
     """Return whether a running daemon appears to be in a restart loop."""
-    return daemon.restarts >= OFTEN and daemon.is_active and now - (daemon.since or now) < SOON
+    return (
+        daemon.restarts >= FLAPPING_RESTARTS
+        and daemon.is_active
+        and now - (daemon.since or now) < FLAPPING_UPTIME
+    )
 
 
 def describe_note(daemon: Daemon, now: float) -> str:
@@ -101,26 +105,29 @@ def describe_note(daemon: Daemon, now: float) -> str:
     if daemon.next_run is not None and not daemon.pid:
         return f"runs in {format_short(daemon.next_run - time() + 0.999)}"
     if daemon.status_text:
-        return clean(daemon.status_text)
+        return escape(daemon.status_text)
     if is_flapping(daemon, now):
         return f"restarted {daemon.restarts} times"
-    if daemon.state in _QUIET and find_state(daemon) != UNREADY:
+    if daemon.state in _STATES_WITHOUT_NOTE and display_state(daemon) != UNREADY:
         return ""
     # The STATE column already shows "not ready".
-    words = daemon.words.removeprefix("up, not ready: ")
-    return clean(words) if words != daemon.state else ""
+    text = daemon.words.removeprefix("up, not ready: ")
+    return escape(text) if text != daemon.state else ""
 
 
-def find_state(daemon: Daemon) -> str:
+def display_state(daemon: Daemon) -> str:
     """Return the state to display, which is "not ready" for a running but unready daemon."""
-    is_told = "ready" in vars(daemon)
-    is_late = (
-        daemon.state == "running" and is_told and not daemon.ready and daemon.type != "oneshot"
+    has_ready_field = "ready" in vars(daemon)
+    is_unready = (
+        daemon.state == "running"
+        and has_ready_field
+        and not daemon.ready
+        and daemon.type != "oneshot"
     )
-    return UNREADY if is_late else daemon.state
+    return UNREADY if is_unready else daemon.state
 
 
-_QUIET = frozenset(("running", "ready", "stopped", "done", "scheduled", "listening"))
+_STATES_WITHOUT_NOTE = frozenset(("running", "ready", "stopped", "done", "scheduled", "listening"))
 
 
 def build_rows(
@@ -137,13 +144,13 @@ def build_rows(
         since = daemon.since if daemon.state in ("running", "ready", "stopping") else None
         rows.append(
             (
-                clean(daemon.name),
-                clean(find_state(daemon)),
-                str(daemon.pid) if daemon.pid else NOTHING,
-                NOTHING if since is None else format_short(now - since),
+                escape(daemon.name),
+                escape(display_state(daemon)),
+                str(daemon.pid) if daemon.pid else EMPTY_CELL,
+                EMPTY_CELL if since is None else format_short(now - since),
                 str(daemon.restarts),
-                NOTHING if daemon.exit is None else format_exit(daemon.exit, now),
-                daemon.kill_domain or NOTHING,
+                EMPTY_CELL if daemon.exit is None else format_exit(daemon.exit, now),
+                daemon.kill_domain or EMPTY_CELL,
                 format_size(size),
                 describe_note(daemon, now),
             )
@@ -153,11 +160,11 @@ def build_rows(
 
 def format_table(
     rows: Sequence[tuple[str, ...]],
-    heads: tuple[str, ...] = HEADS,
+    headers: tuple[str, ...] = HEADERS,
     *,
     color: bool = False,
     width: int = 0,
-    folds: bool = False,
+    wrap: bool = False,
 ) -> str:
     """Format a table with a header line, omitting empty trailing columns.
 
@@ -167,42 +174,42 @@ def format_table(
             and then lines are truncated.
         wrap: Wrap the last column instead of truncating it.
     """
-    columns = list(zip(*rows, strict=True)) if rows else [()] * len(heads)
+    columns = list(zip(*rows, strict=True)) if rows else [()] * len(headers)
     while len(columns) > 1 and not any(columns[-1]):
         columns.pop()
     sizes = {
-        head: max(len(head), max(map(len, column), default=0))
-        for head, column in zip(heads, columns, strict=False)
+        header: max(len(header), max(map(len, column), default=0))
+        for header, column in zip(headers, columns, strict=False)
     }
     if width:
-        _leave_out(sizes, width)
+        _drop_columns(sizes, width)
         rows = _shorten_names(rows, sizes, width)
     parts = [
-        f"{{{heads.index(head)}:{'>' if head in RIGHT else '<'}{size}}}"
-        for head, size in sizes.items()
+        f"{{{headers.index(header)}:{'>' if header in RIGHT_ALIGNED else '<'}{size}}}"
+        for header, size in sizes.items()
     ]
-    shape = "  ".join(parts).format
-    lines = [shape(*row).rstrip() for row in rows]  # the format skips dropped columns
-    first = shape(*heads).rstrip()
+    format_row = "  ".join(parts).format
+    lines = [format_row(*row).rstrip() for row in rows]  # the format skips dropped columns
+    first = format_row(*headers).rstrip()
     if width:
-        if folds:
+        if wrap:
             start = sum([*sizes.values()][:-1]) + 2 * (len(sizes) - 1)
-            lines = [_fold(line, start, width) for line in lines]
+            lines = [_wrap_last_cell(line, start, width) for line in lines]
         else:
             lines = [line if len(line) <= width else f"{line[: width - 1]}~" for line in lines]
         first = first[:width]
     if color:
-        first = paint(first, "1")
-        lines = [_paint_state(line, row) for line, row in zip(lines, rows, strict=True)]
+        first = colorize(first, "1")
+        lines = [_colorize_state(line, row) for line, row in zip(lines, rows, strict=True)]
     return "\n".join((first, *lines)) + "\n"
 
 
-def _fold(line: str, start: int, width: int) -> str:
+def _wrap_last_cell(line: str, start: int, width: int) -> str:
     """Wrap the last cell of a line, which begins at column `start`."""
     size, text = width - start, line[start:]
     if len(line) <= width:
         return line
-    if size < SHORTEST_NAME:
+    if size < MIN_NAME_WIDTH:
         return f"{line[: width - 1]}~"
     folded = line[:start]
     while len(text) > size:
@@ -213,14 +220,14 @@ def _fold(line: str, start: int, width: int) -> str:
     return folded + text
 
 
-def _leave_out(sizes: dict[str, int], width: int) -> None:
+def _drop_columns(sizes: dict[str, int], width: int) -> None:
     """Remove optional columns from `sizes` until the table fits the width."""
-    for head in SPARE:
+    for header in OPTIONAL_COLUMNS:
         total = sum(sizes.values()) + 2 * (len(sizes) - 1)
         last = sizes[next(reversed(sizes))]
-        if total - max(0, last - LONGEST_LAST) <= width:
+        if total - max(0, last - LAST_COLUMN_WIDTH) <= width:
             return
-        sizes.pop(head, None)
+        sizes.pop(header, None)
 
 
 def _shorten_names(
@@ -228,42 +235,42 @@ def _shorten_names(
 ) -> Sequence[tuple[str, ...]]:
     """Truncate long names, down to MIN_NAME_WIDTH, to make space for the last column."""
     first, *_, last = sizes
-    total = sum(sizes.values()) + 2 * (len(sizes) - 1) - max(0, sizes[last] - LONGEST_LAST)
-    size = max(sizes[first] - (total - width), SHORTEST_NAME)
+    total = sum(sizes.values()) + 2 * (len(sizes) - 1) - max(0, sizes[last] - LAST_COLUMN_WIDTH)
+    size = max(sizes[first] - (total - width), MIN_NAME_WIDTH)
     if total <= width or size >= sizes[first]:
         return rows
     sizes[first] = size
     return [(name if len(name) <= size else f"{name[: size - 1]}~", *rest) for name, *rest in rows]
 
 
-def _paint_state(line: str, row: tuple[str, ...]) -> str:
+def _colorize_state(line: str, row: tuple[str, ...]) -> str:
     """Colorize the state cell in a formatted row."""
     state = row[_STATE]
     start = line.find(f" {state}", len(row[0])) + 1
     end = start + len(state)
     if not start or line[start:end] != state:
         return line
-    return f"{line[:start]}{paint(state, COLORS.get(state, YELLOW))}{line[end:]}"
+    return f"{line[:start]}{colorize(state, COLORS.get(state, YELLOW))}{line[end:]}"
 
 
 def summarize(daemons: Sequence[Daemon]) -> str:
     """Return the number of daemons per state: `5 daemons: 4 running, 1 backoff`."""
     counts: dict[str, int] = {}
     for daemon in daemons:
-        state = find_state(daemon)
+        state = display_state(daemon)
         counts[state] = counts.get(state, 0) + 1
-    words = ", ".join(f"{count} {clean(state)}" for state, count in counts.items())
+    text = ", ".join(f"{count} {escape(state)}" for state, count in counts.items())
     total = f"{len(daemons)} daemon{'' if len(daemons) == 1 else 's'}"
-    return f"{total}: {words}" if words else total
+    return f"{total}: {text}" if text else total
 
 
-def format_state(legion: dict[str, Any]) -> str:
+def format_legion_state(legion: dict[str, Any]) -> str:
     """Return a line that names a legion's lord or explains why it has none."""
     if legion["lord"] is None:
         state = f"no lord: {legion['note']}" if legion["note"] else "no lord"
     elif legion["lease"] is not None:
-        verb = "is resigning as lord, in" if legion["state"] == "resigning" else "is the lord, for"
-        state = f"this node {verb} {legion['lease']:.1f} s at most"
+        role = "is resigning as lord, in" if legion["state"] == "resigning" else "is the lord, for"
+        state = f"this node {role} {legion['lease']:.1f} s at most"
     else:
         state = f"{legion['lord']} is the lord"
     if legion["state"] == "suspended":

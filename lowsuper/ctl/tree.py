@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 from lowsuper.ctl import screen
-from lowsuper.ctl.procs import descend, find_jailed, members, read_process, read_processes
+from lowsuper.ctl.procs import (
+    daemon_pids,
+    map_jail_pids,
+    read_process,
+    read_processes,
+    with_descendants,
+)
 from lowsuper.ctl.table import COLORS, format_size
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.client import Daemon
     from lowsuper.ctl.procs import Process
-    from lowsuper.ctl.verbs import Call
+    from lowsuper.ctl.subcommands import Invocation
 
 STATES = {
     "R": "running",
@@ -22,28 +28,29 @@ STATES = {
 """Descriptions of process states. Ordinary sleep is not shown."""
 
 
-def show(call: Call) -> int:
+def show(call: Invocation) -> int:
     """Print the process tree of each daemon."""
     with call.connect() as master:
         daemons = master.status(call.names)
         instance = master.hello()
-        is_seen, jail = master.sees(instance), master.find_jail(instance)
-    pids = find_jailed(jail) if jail else {}
+        pids_visible, jail = master.sees(instance), master.find_jail(instance)
+    pids = map_jail_pids(jail) if jail else {}
     if jail:
-        found = {
-            name: read_processes(descend([pids.get(each.pid or 0, 0)]))
+        by_daemon = {
+            name: read_processes(with_descendants([pids.get(each.pid or 0, 0)]))
             for name, each in daemons.items()
         }
     else:
-        found = {
-            name: read_processes(members(each)) if is_seen else {} for name, each in daemons.items()
+        by_daemon = {
+            name: read_processes(daemon_pids(each)) if pids_visible else {}
+            for name, each in daemons.items()
         }
     if call.has("json"):
-        from lowsuper.core import jsonline
+        from lowsuper.core.base import jsonline
 
         trees = [
             {"name": name, "processes": [_fields(each) for each in processes.values()]}
-            for name, processes in found.items()
+            for name, processes in by_daemon.items()
         ]
         screen.write(jsonline.encode({"schema": 1, "ok": True, "daemons": trees}) + "\n")
         return 0
@@ -51,7 +58,7 @@ def show(call: Call) -> int:
         screen.write(
             f"the daemons run in a jail; showing pids on the host{_describe_root(pids.get(1, 0))}\n"
         )
-    elif not is_seen:
+    elif not pids_visible:
         screen.write(
             "cannot list processes in another pid namespace; run lowsuper tree inside it\n"
         )
@@ -59,15 +66,15 @@ def show(call: Call) -> int:
     limit = screen.width() if screen.is_terminal() else 0
     lines: list[str] = []
     for name, daemon in daemons.items():
-        lines += format_tree(daemon, found[name], color=color, width=limit)
+        lines += format_tree(daemon, by_daemon[name], color=color, width=limit)
     screen.write("".join(f"{line}\n" for line in lines))
     return 0
 
 
-def _describe_root(first: int) -> str:
+def _describe_root(init_pid: int) -> str:
     """Describe the host uid of the jail's root user, or return "" if it is not remapped."""
     try:
-        with open(f"/proc/{first}/uid_map", encoding="ascii") as file:
+        with open(f"/proc/{init_pid}/uid_map", encoding="ascii") as file:
             inside, outside, _ = file.readline().split()
     except (OSError, ValueError):
         return ""  # the process has exited
@@ -88,33 +95,35 @@ def format_tree(
     """Return the lines of a daemon's process tree. A `width` of 0 disables truncation."""
     state: str = daemon.state
     if color:
-        state = screen.paint(state, COLORS.get(state, screen.YELLOW))
-    lines = [f"{screen.clean(daemon.name)}  {state}"]
+        state = screen.colorize(state, COLORS.get(state, screen.YELLOW))
+    lines = [f"{screen.escape(daemon.name)}  {state}"]
     roots = [each for each in processes.values() if each.parent not in processes]
-    below: dict[int, list[Process]] = {}
+    children: dict[int, list[Process]] = {}
     for each in processes.values():
-        below.setdefault(each.parent, []).append(each)
+        children.setdefault(each.parent, []).append(each)
     # Iterate instead of recursing, because the tree can be arbitrarily deep.
-    ahead = [(each, "", each is roots[-1]) for each in reversed(roots)]
-    while ahead:
-        process, indent, is_last = ahead.pop()
+    stack = [(each, "", each is roots[-1]) for each in reversed(roots)]
+    while stack:
+        process, indent, is_last = stack.pop()
         line = f"{indent}{'`-' if is_last else '|-'} {_describe(process, processes)}"
         lines.append(line if not width or len(line) <= width else f"{line[: width - 1]}~")
         inner = indent + ("   " if is_last else "|  ")
-        nested = below.get(process.pid, [])
-        ahead += [(each, inner, each is nested[-1]) for each in reversed(nested)]
+        nested = children.get(process.pid, [])
+        stack += [(each, inner, each is nested[-1]) for each in reversed(nested)]
     return lines
 
 
 def _describe(process: Process, processes: dict[int, Process]) -> str:
     if process.state == "Z":
         parent = processes.get(process.parent) or read_process(process.parent)
-        who = f"{screen.clean(parent.name)} ({parent.pid})" if parent else f"pid {process.parent}"
-        name = screen.clean(process.name)
-        return f"{process.pid} {name}: zombie, not reaped by its parent {who}"
-    words = f"{process.pid} {screen.clean(process.command)}"
+        parent_label = (
+            f"{screen.escape(parent.name)} ({parent.pid})" if parent else f"pid {process.parent}"
+        )
+        name = screen.escape(process.name)
+        return f"{process.pid} {name}: zombie, not reaped by its parent {parent_label}"
+    label = f"{process.pid} {screen.escape(process.command)}"
     state = STATES.get(process.state, "") if process.state != "R" else ""
     if state and process.waits_in:
         state += f" ({process.waits_in})"
     notes = ", ".join(text for text in (format_size(process.memory), state) if text != "-" and text)
-    return f"{words}  [{notes}]" if notes else words
+    return f"{label}  [{notes}]" if notes else label

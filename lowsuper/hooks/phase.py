@@ -8,31 +8,31 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.core.errors import LowsuperError
-from lowsuper.core.events import HookEnded
-from lowsuper.core.hook import ChangeDirectory, Exec, Exit, Print, SetVariable
-from lowsuper.core.messages import format_note, format_status
-from lowsuper.core.units import SIGCHLD
-from lowsuper.hooks.runner import Hooks
+from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.base.units import SIGCHLD
+from lowsuper.core.events import HookFinished
+from lowsuper.core.report.messages import format_log_event, format_status
+from lowsuper.core.spec.hook import ChangeDirectory, Exec, Exit, Print, SetVariable
+from lowsuper.hooks.runner import HookRunner
 from lowsuper.linux import pidfd
-from lowsuper.linux.loop import Loop
-from lowsuper.process.environment import Surroundings
+from lowsuper.linux.loop import EventLoop
+from lowsuper.process.environment import ExecContext
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from lowsuper.core.hook import Deed, Hook
-    from lowsuper.core.notes import Note
-    from lowsuper.core.values import EnvChange
-    from lowsuper.log.master import Log
-    from lowsuper.process.life import Life
+    from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.core.spec.hook import Hook, HookAction
+    from lowsuper.core.spec.values import EnvChange
+    from lowsuper.log.master import MasterLog
+    from lowsuper.process.daemon_run import DaemonRun
     from lowsuper.process.spawn import Spawner
 
 EXIT_HOOK = 1
 
 
-class PhaseEndedError(LowsuperError):
+class PhaseAbortedError(LowsuperError):
     """A hook failed or requested that lowsuper exit."""
 
     def __init__(self, text: str, code: int) -> None:
@@ -44,7 +44,7 @@ class PhaseEndedError(LowsuperError):
 def run_phase(
     hooks: Sequence[Hook],
     env: tuple[EnvChange, ...],
-    log: Log,
+    log: MasterLog,
     spawner: Spawner,
     null_fd: int,
 ) -> None:
@@ -55,7 +55,7 @@ def run_phase(
     Raises:
         PhaseAbortedError: A hook failed or requested an exit.
     """
-    phase = _Phase(log, spawner, null_fd, env)
+    phase = _PhaseRunner(log, spawner, null_fd, env)
     try:
         for hook in hooks:
             phase.run(hook)
@@ -63,58 +63,58 @@ def run_phase(
         phase.close()
 
 
-class _Phase:
+class _PhaseRunner:
     def __init__(
-        self, log: Log, spawner: Spawner, null_fd: int, env: tuple[EnvChange, ...]
+        self, log: MasterLog, spawner: Spawner, null_fd: int, env: tuple[EnvChange, ...]
     ) -> None:
         self._log = log
-        self._surroundings = Surroundings(log.put)
-        self._surroundings.restore(env)
-        self._ended: HookEnded | None = None
+        self._exec_context = ExecContext(log.put)
+        self._exec_context.restore(env)
+        self._result: HookFinished | None = None
         self._children: dict[int, Callable[[], None]] = {}
-        self._over: list[Life] = []
-        self._loop = Loop()
+        self._finished_runs: list[DaemonRun] = []
+        self._loop = EventLoop()
         self._loop.watch_signals((SIGCHLD,), self._on_signal)
-        self._hooks = Hooks(self._loop, spawner, self._children, self, null_fd=null_fd)
+        self._hooks = HookRunner(self._loop, spawner, self._children, self, null_fd=null_fd)
 
     def run(self, hook: Hook) -> None:
         """Run one hook to completion."""
         title = hook.origin.key if hook.private else f"{hook.origin.key}: {hook.origin.value}"
-        if self._do_itself(hook.deed, title):
+        if self._run_in_process(hook.action, title):
             return
-        self.say_line(f"running {title}")
+        self.log_line(f"running {title}")
         self._log.flush()  # keep this line ahead of the hook's output
-        self._ended = None
-        self._hooks.run(hook, self._surroundings.environment)
-        while (ended := self._ended) is None:
-            self._loop.run_turn(lambda: None)
-        for life in self._over:
-            life.release()
-        self._over.clear()
-        if ended.status:
-            why = ended.problem or format_status(ended.status)
-            if not (isinstance(hook.deed, Exec) and hook.deed.safe):
-                raise PhaseEndedError(f"{title}: {why}; stopping", EXIT_HOOK)
-            self.say_line(f"{title}: {why}; continuing")
+        self._result = None
+        self._hooks.run(hook, self._exec_context.environment)
+        while (result := self._result) is None:
+            self._loop.run_once(lambda: None)
+        for daemon_run in self._finished_runs:
+            daemon_run.release()
+        self._finished_runs.clear()
+        if result.status:
+            reason = result.problem or format_status(result.status)
+            if not (isinstance(hook.action, Exec) and hook.action.safe):
+                raise PhaseAbortedError(f"{title}: {reason}; stopping", EXIT_HOOK)
+            self.log_line(f"{title}: {reason}; continuing")
 
-    def _do_itself(self, deed: Deed, title: str) -> bool:
+    def _run_in_process(self, action: HookAction, title: str) -> bool:
         """Perform an action that affects this process; return False for any other action."""
-        match deed:
+        match action:
             case Print(text=text):
-                self.say_line(text)
+                self.log_line(text)
             case Exit(code=code):
-                raise PhaseEndedError(f"{title}: exit", code)
+                raise PhaseAbortedError(f"{title}: exit", code)
             case SetVariable() | ChangeDirectory():
-                ended = self._surroundings.change(deed)
-                if ended.status:
-                    raise PhaseEndedError(f"{title}: {ended.problem}; stopping", EXIT_HOOK)
+                result = self._exec_context.apply_hook(action)
+                if result.status:
+                    raise PhaseAbortedError(f"{title}: {result.problem}; stopping", EXIT_HOOK)
             case _:
                 return False
         return True
 
     def close(self) -> None:
         """Export the environment changes, flush the log and close the event loop."""
-        self._surroundings.hand_on()
+        self._exec_context.export_hook_variables()
         self._log.flush()
         self._loop.close()
 
@@ -127,18 +127,18 @@ class _Phase:
 
     # The HookOwner protocol.
 
-    def say(self, note: Note) -> None:
+    def log_event(self, event: LogEvent) -> None:
         """Log an event."""
-        self.say_line(format_note(note))
+        self.log_line(format_log_event(event))
 
-    def say_line(self, line: str) -> None:
+    def log_line(self, line: str) -> None:
         """Log a line of text."""
         self._log.put(line)
 
-    def hook_ended(self, event: HookEnded) -> None:
+    def hook_ended(self, event: HookFinished) -> None:
         """Record the result of the current hook."""
-        self._ended = event
+        self._result = event
 
-    def put_over(self, life: Life) -> None:
+    def defer_release(self, daemon_run: DaemonRun) -> None:
         """Release the run's resources after the hook has finished."""
-        self._over.append(life)
+        self._finished_runs.append(daemon_run)

@@ -10,13 +10,13 @@ from __future__ import annotations
 
 from time import monotonic_ns
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.events import Emptied, ExecOk, Exited, HookEnded, SpawnFailed
-from lowsuper.core.hook import ChangeDirectory, Exec, Exit, Print, SetVariable
-from lowsuper.core.notes import DaemonNotStarted
-from lowsuper.core.units import SECOND, Ns
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.units import SECOND, Ns
+from lowsuper.core.events import ExecOk, Exited, HookFinished, KillDomainEmpty, SpawnFailed
+from lowsuper.core.report.log_events import StartFailed
+from lowsuper.core.spec.hook import ChangeDirectory, Exec, Exit, Print, SetVariable
 from lowsuper.process import spawn
-from lowsuper.process.life import Life
+from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.plan import SHIM, FdSource, build_plan
 
 TYPE_CHECKING = False
@@ -25,46 +25,46 @@ if TYPE_CHECKING:
     from typing import Protocol
 
     from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.hook import FileDeed, Hook
-    from lowsuper.core.notes import Note
-    from lowsuper.hooks.handlers import DeedProcess
-    from lowsuper.linux.loop import Loop
-    from lowsuper.process.plan import Environment, Limit
+    from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.core.spec.hook import FileAction, Hook
+    from lowsuper.hooks.file_actions import FileActionWorker
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.process.plan import Environment, SpawnLimit
     from lowsuper.process.spawn import Spawner
 
-    class Owner(Protocol):
+    class HookOwner(Protocol):
         """The callbacks through which a `HookRunner` logs and reports results."""
 
-        def say(self, note: Note) -> None:
+        def log_event(self, event: LogEvent) -> None:
             """Log an event."""
 
-        def say_line(self, line: str) -> None:
+        def log_line(self, line: str) -> None:
             """Log a line of text."""
 
-        def hook_ended(self, event: HookEnded) -> None:
+        def hook_ended(self, event: HookFinished) -> None:
             """Handle the result of a hook."""
 
-        def put_over(self, life: Life) -> None:
+        def defer_release(self, daemon_run: DaemonRun) -> None:
             """Release the run's resources after this event loop iteration."""
 
 
 FAILED = 1 << 8  # the wait status of exit(1)
-STUCK = Ns(5 * SECOND)  # a process that survives SIGKILL this long is stuck in the kernel
+KILL_TIMEOUT = Ns(5 * SECOND)  # a process that survives SIGKILL this long is stuck in the kernel
 TIMER = "(hook)"  # no daemon can have this name
 
 
-class Hooks:
+class HookRunner:
     """Runs the hooks of one master."""
 
     def __init__(
         self,
-        loop: Loop,
+        loop: EventLoop,
         spawner: Spawner,
         children: dict[int, Callable[[], None]],
-        owner: Owner,
+        owner: HookOwner,
         *,
         null_fd: int,
-        limits: tuple[Limit, ...] = (),
+        limits: tuple[SpawnLimit, ...] = (),
         timer: str = TIMER,
     ) -> None:
         """Create an idle runner.
@@ -84,8 +84,8 @@ class Hooks:
         self._limits = limits
         self._title = ""
         self._killed = False
-        self._life: Life | None = None
-        self._deed: DeedProcess | None = None
+        self._command_run: DaemonRun | None = None
+        self._worker: FileActionWorker | None = None
 
     def run(self, hook: Hook, environment: Environment) -> None:
         """Start a hook. The owner receives the result, possibly before this call returns."""
@@ -93,74 +93,74 @@ class Hooks:
         if not hook.private:
             self._title += f": {hook.origin.value}"
         self._killed = False
-        deed = hook.deed
-        match deed:
+        action = hook.action
+        match action:
             case Exec():
-                self._execute(hook.origin.key, deed, environment)
+                self._execute(hook.origin.key, action, environment)
             case ChangeDirectory() | SetVariable() | Print() | Exit():
-                raise AssertionError(f"action must run in the master process: {deed}")
+                raise AssertionError(f"action must run in the master process: {action}")
             case _:
-                self._fork(deed)
+                self._fork(action)
 
     def kill(self) -> None:
         """Kill the running hook, if any. A result is reported within 5 s even if it survives."""
         self._killed = True
-        if self._life is not None:
-            self._life.kill()
-        elif self._deed is not None:
-            self._deed.kill()
+        if self._command_run is not None:
+            self._command_run.kill()
+        elif self._worker is not None:
+            self._worker.kill()
         else:
             return
-        self._loop.set_timer(self._timer, Ns(monotonic_ns() + STUCK), self._give_up)
+        self._loop.set_timer(self._timer, Ns(monotonic_ns() + KILL_TIMEOUT), self._on_kill_timeout)
 
-    def _give_up(self) -> None:
+    def _on_kill_timeout(self) -> None:
         """Abandon a hook that has survived SIGKILL, and report it as failed."""
-        life, deed = self._life, self._deed
-        self._owner.say_line(
-            f"{self._title}: still running {STUCK // SECOND} s after SIGKILL "
+        daemon_run, worker = self._command_run, self._worker
+        self._owner.log_line(
+            f"{self._title}: still running {KILL_TIMEOUT // SECOND} s after SIGKILL "
             "(unresponsive disk or network file system?); no longer waiting"
         )
-        if deed is not None:
-            deed.abandon()
-        self._end(FAILED, "did not exit after SIGKILL")
-        if life is not None:
-            self._owner.put_over(life)
+        if worker is not None:
+            worker.abandon()
+        self._finish(FAILED, "did not exit after SIGKILL")
+        if daemon_run is not None:
+            self._owner.defer_release(daemon_run)
 
-    def _end(self, status: int, problem: str = "") -> None:
+    def _finish(self, status: int, problem: str = "") -> None:
         self._loop.cancel_timer(self._timer)
-        self._life = self._deed = None
-        self._owner.hook_ended(HookEnded(status, problem))
+        self._command_run = self._worker = None
+        self._owner.hook_ended(HookFinished(status, problem))
 
     # Commands.
 
-    def _execute(self, name: str, deed: Exec, environment: Environment) -> None:
+    def _execute(self, name: str, action: Exec, environment: Environment) -> None:
         plan = build_plan(
-            name, deed.command, environment, role=SHIM, fds=self._fds, limits=self._limits
+            name, action.command, environment, role=SHIM, fds=self._fds, limits=self._limits
         )
         result = 0
 
         def post(event: DaemonEvent) -> None:
             nonlocal result
-            if self._life is not life:
+            if self._command_run is not daemon_run:
                 return  # the hook was abandoned
             match event:
                 case SpawnFailed():
                     result = -1
-                    self._owner.say(
-                        DaemonNotStarted(name, event.step, event.errno, event.subject, None)
+                    self._owner.log_event(
+                        StartFailed(name, event.step, event.errno, event.subject, None)
                     )
-                case Exited(status=status, left=left):
+                case Exited(status=status, has_processes=left):
                     result = result or status or 0
                     if left and (result or self._killed):
-                        life.kill()
+                        daemon_run.kill()
                         return
                     if left:
-                        self._let_go(life)
-                    self._owner.put_over(life)
-                    self._end(result)
-                case Emptied():
-                    self._owner.put_over(life)
-                    self._end(result)
+                        self._detach(daemon_run)
+                    self._owner.defer_release(daemon_run)
+                    self._finish(result)
+                case KillDomainEmpty():
+                    self._owner.defer_release(daemon_run)
+                    self._finish(result)
                 case ExecOk():
                     pass
                 case _:
@@ -169,33 +169,35 @@ class Hooks:
         try:
             child = self._spawner.spawn(plan)
         except OSError as error:
-            self._end(-1, str(error))
+            self._finish(-1, str(error))
             return
-        life = Life(self._loop, 1, plan, child=child, leaf=None, rung="shim", post=post)
-        self._life = life
-        self._children[child.pid] = life.on_exit
+        daemon_run = DaemonRun(
+            self._loop, 1, plan, child=child, leaf=None, domain_type="shim", post=post
+        )
+        self._command_run = daemon_run
+        self._children[child.pid] = daemon_run.on_exit
 
-    def _let_go(self, life: Life) -> None:
+    def _detach(self, daemon_run: DaemonRun) -> None:
         """Let a command's background processes, and their shim, outlive the master."""
-        spawn.send_survive(life.channel_fd)
-        self._owner.say_line(
+        spawn.send_survive(daemon_run.channel_fd)
+        self._owner.log_line(
             f"{self._title}: left background processes running; they are not supervised"
         )
 
     # File and mount actions.
 
-    def _fork(self, deed: FileDeed) -> None:
-        from lowsuper.hooks.handlers import DeedProcess
+    def _fork(self, action: FileAction) -> None:
+        from lowsuper.hooks.file_actions import FileActionWorker
 
-        def on_end(status: int, text: str) -> None:
+        def on_done(status: int, text: str) -> None:
             if status == 0 and text:
-                self._owner.say_line(f"{self._title}: {text}")
-            self._end(status, text if status else "")
+                self._owner.log_line(f"{self._title}: {text}")
+            self._finish(status, text if status else "")
 
         try:
-            process = DeedProcess(self._loop, deed, on_end)
+            process = FileActionWorker(self._loop, action, on_done)
         except KernelError as error:
-            self._end(-1, str(error))
+            self._finish(-1, str(error))
             return
-        self._deed = process
+        self._worker = process
         self._children[process.pid] = process.on_exit

@@ -12,128 +12,128 @@ from select import POLLIN, poll
 from stat import S_ISBLK
 from time import monotonic_ns
 
-from lowsuper.core.errors import KernelError, LowsuperError, assert_never
-from lowsuper.core.hook import Mount, Write
-from lowsuper.core.machine import RUNTIME
-from lowsuper.core.units import Ns, format_duration
-from lowsuper.core.values import Command
-from lowsuper.hooks.handlers import do
+from lowsuper.core.base.errors import KernelError, LowsuperError, assert_never
+from lowsuper.core.base.units import Ns, format_duration
+from lowsuper.core.spec.hook import Mount, WriteFile
+from lowsuper.core.spec.machine import RUNTIME_DIR
+from lowsuper.core.spec.values import Command
+from lowsuper.hooks.file_actions import perform_action
 from lowsuper.init.steps import (
     AGAIN,
-    BOOTED,
+    BOOT_RECORD,
     CGROUPS,
     DONE,
     FAILED,
     FILE_SYSTEMS,
-    Configure,
-    Delegate,
-    Execute,
-    Facts,
+    BringUpLoopback,
+    ConfigureDns,
+    ConfigureInterface,
+    EnableControllers,
+    FailStep,
     LoadModules,
     LoadSeed,
-    Mounted,
-    RaiseLoopback,
-    Refuse,
-    Resolve,
+    MountedFileSystem,
+    RunCommand,
     SetClock,
     SetHostname,
+    SystemState,
     list_devices,
     parse_progress,
     parse_root_options,
 )
 from lowsuper.linux import native, proc
 from lowsuper.linux.pidfd import send_signal
-from lowsuper.network.namespace import raise_loopback
+from lowsuper.network.namespace import bring_up_loopback
 from lowsuper.process.plan import DEFAULT_PATH
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from lowsuper.core.machine import Machine
-    from lowsuper.init.channel import Channel
-    from lowsuper.init.steps import Deed, Progress, Step
+    from lowsuper.core.spec.machine import MachineSpec
+    from lowsuper.init.channel import InitChannel
+    from lowsuper.init.steps import BootAction, BootProgress, BootStep
 
 HOSTNAME = "/etc/hostname"
 COMMAND_LINE = "/proc/cmdline"
 FSTAB = "/etc/fstab"
-PATIENCE_MS = 5000  # time for a boot command to exit after each signal
+KILL_TIMEOUT_MS = 5000  # time for a boot command to exit after each signal
 FSCK_CORRECTED, FSCK_REBOOT = 1, 2  # bits of the exit status of fsck(8)
 
 
-class RestartError(LowsuperError):
+class RebootRequiredError(LowsuperError):
     """The system must reboot before the boot can continue."""
 
 
-class StoppedError(LowsuperError):
+class BootInterruptedError(LowsuperError):
     """A shutdown was requested during boot."""
 
 
-class Boot:
+class BootRunner:
     """Executes boot steps and logs their results."""
 
-    def __init__(self, say: Callable[[str], None], channel: Channel) -> None:
+    def __init__(self, log_line: Callable[[str], None], channel: InitChannel) -> None:
         """Initialize the runner; shutdown requests from lowsuper-init arrive on `channel`."""
-        self._say, self._channel = say, channel
+        self._log_line, self._channel = log_line, channel
         self.is_debug = False
         self.failures: list[str] = []  # logged error messages
-        self._untold: list[str] = []  # success messages, logged only if debugging is enabled
+        self._debug_lines: list[str] = []  # success messages, logged only if debugging is enabled
 
-    def take(self, steps: Iterable[Step]) -> None:
+    def run_steps(self, steps: Iterable[BootStep]) -> None:
         """Execute steps in order and record their outcomes.
 
         Raises:
             LowsuperError: An essential step failed.
         """
         for step in steps:
-            began, outcome = monotonic_ns(), FAILED
+            started, outcome = monotonic_ns(), FAILED
             try:
-                note = self._do(step.deed)
-            except (RestartError, StoppedError):
+                detail = self._execute(step.action)
+            except (RebootRequiredError, BootInterruptedError):
                 raise
             except (LowsuperError, OSError) as error:
-                if step.is_vital:
+                if step.is_essential:
                     raise LowsuperError(f"boot: {step.title}: {error}") from error
                 self.failures.append(f"boot: {step.title}: {error}")
-                self._say(self.failures[-1])
+                self._log_line(self.failures[-1])
             else:
                 outcome = DONE
-                took = format_duration(Ns(monotonic_ns() - began))
-                self._untold.append(f"boot: {step.title}: {note or 'done'}, {took}")
+                elapsed = format_duration(Ns(monotonic_ns() - started))
+                self._debug_lines.append(f"boot: {step.title}: {detail or 'done'}, {elapsed}")
             if step.key:
                 write_progress(outcome, step.key)
             if self.is_debug:
-                self.tell()
+                self.flush_debug_log()
 
-    def tell(self) -> None:
+    def flush_debug_log(self) -> None:
         """Log the buffered messages of successful steps."""
-        for line in self._untold:
-            self._say(line)
-        self._untold.clear()
+        for line in self._debug_lines:
+            self._log_line(line)
+        self._debug_lines.clear()
 
-    def _do(self, deed: Deed) -> str:  # noqa: PLR0911  # dispatch table
+    def _execute(self, action: BootAction) -> str:  # noqa: PLR0911  # dispatch table
         """Execute a boot action and return a detail for the debug log, which may be empty."""
-        match deed:
+        match action:
             case Mount():
-                make_directory(deed.target)
-                return do(deed)
-            case Write():
-                return do(deed)
+                make_directory(action.target)
+                return perform_action(action)
+            case WriteFile():
+                return perform_action(action)
             case SetHostname(name=name):
                 return set_hostname(name)
-            case Delegate():
-                return delegate()
-            case RaiseLoopback():
-                raise_loopback()
+            case EnableControllers():
+                return enable_controllers()
+            case BringUpLoopback():
+                bring_up_loopback()
                 return ""
-            case Refuse(reason=reason):
+            case FailStep(reason=reason):
                 raise LowsuperError(reason)
             case LoadModules(names=names):
                 return self._load_modules(names)
-            case Execute(command=command, is_fsck=is_fsck):
+            case RunCommand(command=command, is_fsck=is_fsck):
                 return execute(command, self._channel, is_fsck=is_fsck)
             case _:
-                return _do_rarely(deed)
+                return _execute_lazy(action)
 
     def _load_modules(self, names: tuple[str, ...]) -> str:
         """Load kernel modules, with modprobe(8) if available; return a detail for the log."""
@@ -145,41 +145,41 @@ class Boot:
         return load(names)
 
 
-def _do_rarely(  # noqa: RET503  # ends in assert_never
-    deed: LoadSeed | SetClock | Configure | Resolve,
+def _execute_lazy(  # noqa: RET503  # ends in assert_never
+    action: LoadSeed | SetClock | ConfigureInterface | ConfigureDns,
 ) -> str:
     """Execute a boot action whose implementation is imported on demand."""
-    match deed:
-        case SetClock(reads_rtc=reads_rtc, witness=witness):
+    match action:
+        case SetClock(reads_rtc=reads_rtc, timestamp_file=timestamp_file):
             from lowsuper.init.clock import set_clock
 
-            return set_clock(reads_rtc, witness) or "unchanged"
+            return set_clock(reads_rtc, timestamp_file) or "unchanged"
         case LoadSeed(path=path):
             from lowsuper.init.clock import load_seed
 
             return load_seed(path)
-        case Configure(link=link):
+        case ConfigureInterface(link=link):
             from lowsuper.network.netlink import configure
 
             configure(link)
             return ", ".join((*link.addresses, *link.gateways)) or "up"
-        case Resolve(servers=servers):
-            from lowsuper.network.resolv_conf import CONFIGURED, name_servers
+        case ConfigureDns(servers=servers):
+            from lowsuper.network.resolv_conf import CONFIGURED, update_name_servers
 
-            return f"wrote {name_servers(CONFIGURED, servers)}"
+            return f"wrote {update_name_servers(CONFIGURED, servers)}"
         case _:
-            assert_never(deed)
+            assert_never(action)
 
 
 def find_program(name: str) -> str:
     """Search PATH for a program; return "" if it is not found."""
-    for place in os.environ.get("PATH", DEFAULT_PATH).split(":"):
-        if os.access(f"{place}/{name}", os.X_OK):
-            return f"{place}/{name}"
+    for directory in os.environ.get("PATH", DEFAULT_PATH).split(":"):
+        if os.access(f"{directory}/{name}", os.X_OK):
+            return f"{directory}/{name}"
     return ""
 
 
-def execute(command: Command, channel: Channel, *, is_fsck: bool = False) -> str:
+def execute(command: Command, channel: InitChannel, *, is_fsck: bool = False) -> str:
     """Run a command on the console, wait for it to exit and return a detail for the log.
 
     Raises:
@@ -187,7 +187,7 @@ def execute(command: Command, channel: Channel, *, is_fsck: bool = False) -> str
         RebootRequiredError: fsck requested a reboot.
         LowsuperError: The command failed.
     """
-    from lowsuper.core.messages import format_status
+    from lowsuper.core.report.messages import format_status
 
     signals = (_signal.SIGPIPE, _signal.SIGXFSZ)  # Python ignores them
     program = command.argv[0]
@@ -197,30 +197,32 @@ def execute(command: Command, channel: Channel, *, is_fsck: bool = False) -> str
         raise KernelError("execute", error.errno or 0, program) from None
     pidfd = native.pidfd_open(pid)
     try:
-        is_stopped = not wait_for_end(pidfd, channel)
+        is_stopped = not wait_for_exit(pidfd, channel)
     finally:
         os.close(pidfd)
     status = os.waitpid(pid, 0)[1]
     if is_stopped:
-        raise StoppedError(f"{command.text}: interrupted by shutdown: {format_status(status)}")
+        raise BootInterruptedError(
+            f"{command.text}: interrupted by shutdown: {format_status(status)}"
+        )
     code = os.waitstatus_to_exitcode(status)
     if not code:
         return ""
     if is_fsck and code > 0 and not code & ~(FSCK_CORRECTED | FSCK_REBOOT):
         if code & FSCK_REBOOT:
-            raise RestartError("fsck repaired a mounted file system")
+            raise RebootRequiredError("fsck repaired a mounted file system")
         return "errors were corrected"
     raise LowsuperError(format_status(status))
 
 
-def wait_for_end(pidfd: int, channel: Channel) -> bool:
+def wait_for_exit(pidfd: int, channel: InitChannel) -> bool:
     """Wait for a child to exit; on a shutdown request, terminate it and return False."""
     poller = poll()
     poller.register(pidfd, POLLIN)
     poller.register(channel.fd, POLLIN)
     while pidfd not in (ready := dict(poller.poll())):
         if channel.fd in ready:
-            channel.take()
+            channel.receive()
         if channel.is_stopping:
             break
     else:
@@ -228,12 +230,12 @@ def wait_for_end(pidfd: int, channel: Channel) -> bool:
     poller.unregister(channel.fd)
     for number in (_signal.SIGTERM, _signal.SIGKILL):
         send_signal(pidfd, number)
-        if poller.poll(PATIENCE_MS):
+        if poller.poll(KILL_TIMEOUT_MS):
             break
     return False
 
 
-def find_facts(machine: Machine | None = None) -> Facts:
+def read_system_state(machine: MachineSpec | None = None) -> SystemState:
     """Collect the system state needed to plan the boot, mounting /proc if necessary.
 
     With `machine`, also look up the devices and fstab options that its settings refer to.
@@ -244,25 +246,27 @@ def find_facts(machine: Machine | None = None) -> Facts:
     if not os.path.exists(proc.MOUNTINFO):
         procfs = next(mount for mount, _ in FILE_SYSTEMS if mount.target == "/proc")
         make_directory(procfs.target)
-        do(procfs)
+        perform_action(procfs)
     mounts = tuple(map(describe_mount, proc.mounts()))
-    facts = Facts(mounts, progress=read_progress())
+    system = SystemState(mounts, progress=read_progress())
     if machine is None:
-        return facts
+        return system
     devices = list_devices(machine)
-    return facts.replace(
-        devices=tuple((path, found) for path in devices if (found := _find_number(path))),
+    return system.replace(
+        devices=tuple((path, number) for path in devices if (number := _device_number(path))),
         root_options=parse_root_options(read_file(FSTAB)) if machine.fstab else "",
     )
 
 
-def describe_mount(mount: proc.MountInfo) -> Mounted:
+def describe_mount(mount: proc.MountInfo) -> MountedFileSystem:
     """Return the facts about a mount that the boot plan depends on."""
     is_writable = "rw" in mount.super_options.split(",")
-    return Mounted(mount.mount_point, mount.fstype, mount.source, mount.device, is_writable)
+    return MountedFileSystem(
+        mount.mount_point, mount.fstype, mount.source, mount.device, is_writable
+    )
 
 
-def _find_number(path: str) -> str:
+def _device_number(path: str) -> str:
     """Return MAJOR:MINOR of a block device, or "" if the path is not a block device."""
     try:
         status = os.stat(path)
@@ -294,33 +298,33 @@ def read_command_line() -> str:
         return file.read()
 
 
-def mark(name: str) -> bool:
+def create_marker(name: str) -> bool:
     """Create a marker file in the runtime directory; return False if it already exists."""
-    os.makedirs(RUNTIME, 0o755, exist_ok=True)
+    os.makedirs(RUNTIME_DIR, 0o755, exist_ok=True)
     try:
-        fd = os.open(f"{RUNTIME}/{name}", os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
+        fd = os.open(f"{RUNTIME_DIR}/{name}", os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
     except FileExistsError:
         return False
     os.close(fd)
     return True
 
 
-def resume() -> None:
+def retry_failed_steps() -> None:
     """Mark the failed steps of this boot for another attempt."""
-    if os.path.isdir(RUNTIME):  # otherwise no step has run yet
+    if os.path.isdir(RUNTIME_DIR):  # otherwise no step has run yet
         write_progress(AGAIN)
 
 
-def write_progress(word: str, key: str = "") -> None:
+def write_progress(outcome: str, key: str = "") -> None:
     """Append a line to the boot record; see `init.steps.parse_progress`."""
-    os.makedirs(RUNTIME, 0o755, exist_ok=True)
-    with open(BOOTED, "a", encoding="utf-8") as file:
-        file.write(f"{word} {key}".rstrip() + "\n")
+    os.makedirs(RUNTIME_DIR, 0o755, exist_ok=True)
+    with open(BOOT_RECORD, "a", encoding="utf-8") as file:
+        file.write(f"{outcome} {key}".rstrip() + "\n")
 
 
-def read_progress() -> Progress:
+def read_progress() -> BootProgress:
     """Return the steps already attempted during this boot."""
-    return parse_progress(read_file(BOOTED))
+    return parse_progress(read_file(BOOT_RECORD))
 
 
 def read_file(path: str) -> str:
@@ -347,7 +351,7 @@ def parse_hostname(text: str) -> str:
     return next((line for line in lines if line and not line.startswith("#")), "")
 
 
-def delegate() -> str:
+def enable_controllers() -> str:
     """Enable all controllers for the children of the root cgroup and return their names.
 
     In a container, the visible root is an ordinary cgroup, whose processes would prevent this.
@@ -358,5 +362,5 @@ def delegate() -> str:
     with open(f"{CGROUPS}/cgroup.controllers", encoding="utf-8") as file:
         names = file.read().split()
     for name in names:
-        do(Write(f"{CGROUPS}/cgroup.subtree_control", f"+{name}"))
+        perform_action(WriteFile(f"{CGROUPS}/cgroup.subtree_control", f"+{name}"))
     return " ".join(names)

@@ -8,7 +8,7 @@ from errno import EINVAL, ENODATA, ENOENT
 from fcntl import ioctl
 from struct import Struct
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 
 DEVICES = "/sys/class/rtc"
 READ_TIME = 0x80247009  # RTC_RD_TIME, see rtc(4)
@@ -50,7 +50,7 @@ def read_rtc(path: str) -> int | None:
     return timegm((year + 1900, month + 1, day, hour, minute, second))
 
 
-def set_clock(reads_rtc: bool, witness: str | None) -> str:
+def set_clock(reads_rtc: bool, timestamp_file: str | None) -> str:
     """Set the system clock from the RTC or a file's mtime; return a detail for the log.
 
     The result is empty if the clock was not changed. Timeouts are unaffected because they use
@@ -66,19 +66,19 @@ def set_clock(reads_rtc: bool, witness: str | None) -> str:
     """
     device = find_rtc() if reads_rtc else ""
     now = read_rtc(device) if device else None
-    why = f"from {device}"
-    if now is None and witness is not None:
+    source = f"from {device}"
+    if now is None and timestamp_file is not None:
         try:
-            now = int(os.stat(witness).st_mtime)
+            now = int(os.stat(timestamp_file).st_mtime)
         except FileNotFoundError:
             return ""
-        why = f"to the modification time of {witness}"
+        source = f"to the modification time of {timestamp_file}"
         if now <= time.time():
             return ""
     if now is None:
         return ""
     time.clock_settime(time.CLOCK_REALTIME, now)
-    return f"set {why}"
+    return f"set {source}"
 
 
 def load_seed(path: str) -> str:
@@ -106,7 +106,7 @@ def load_seed(path: str) -> str:
     return "loaded" if seed else "no saved seed"
 
 
-def save_seed(path: str, last: bytes = b"") -> None:
+def save_seed(path: str, previous_seed: bytes = b"") -> None:
     """Atomically write a random seed for the next boot.
 
     `previous_seed` is mixed in because the kernel may not have gathered entropy yet.
@@ -119,7 +119,7 @@ def save_seed(path: str, last: bytes = b"") -> None:
     with open("/dev/urandom", "rb", buffering=0) as device:
         fresh = device.read(SEED_BYTES)
     seed = b"".join(
-        blake2b(last + fresh, salt=number.to_bytes(16, "big")).digest()
+        blake2b(previous_seed + fresh, salt=number.to_bytes(16, "big")).digest()
         for number in range(SEED_BYTES // 64)
     )
     partial = f"{path}.part"

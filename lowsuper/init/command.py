@@ -5,20 +5,20 @@ from __future__ import annotations
 import os
 import sys
 
-from lowsuper.core.errors import ConfigError
-from lowsuper.core.machine import REBOOT
-from lowsuper.init.steps import OVER, parse_command_line, plan_foundation, plan_machine
-from lowsuper.master.reexec import MACHINE_VARIABLE
+from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.spec.machine import REBOOT
+from lowsuper.init.steps import OVER, parse_command_line, plan_base_system, plan_machine
+from lowsuper.master.reexec import BOOT_REEXEC_VARIABLE
 from lowsuper.process.plan import DEFAULT_PATH
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from lowsuper.core.handover import SavedInit
-    from lowsuper.core.machine import Machine
-    from lowsuper.init.boot import Boot
-    from lowsuper.init.channel import Channel
+    from lowsuper.core.saved_state import SavedInit
+    from lowsuper.core.spec.machine import MachineSpec
+    from lowsuper.init.boot import BootRunner
+    from lowsuper.init.channel import InitChannel
 
 USAGE = """\
 usage: lowsuper boot [FILE] [--OPTION [VALUE]]...
@@ -43,7 +43,7 @@ CONFIG = "/etc/lowsuper/init.ini"
 SINGLE = "single"
 
 
-def main(words: Sequence[str], serve: Callable[[Sequence[str], Channel], int]) -> int:
+def main(arguments: Sequence[str], serve: Callable[[Sequence[str], InitChannel], int]) -> int:
     """Run `lowsuper boot` and return its exit status.
 
     Args:
@@ -53,34 +53,36 @@ def main(words: Sequence[str], serve: Callable[[Sequence[str], Channel], int]) -
     Raises:
         LowsuperError: The caller is not lowsuper-init, or an essential boot step failed.
     """
-    if words and words[0] in ("--help", "-h"):
+    if arguments and arguments[0] in ("--help", "-h"):
         sys.stdout.write(USAGE)
         return 0
-    if list(words) == ["--plan"]:
+    if list(arguments) == ["--plan"]:
         from lowsuper.init.early import main as plan
 
         return plan(CONFIG)
-    if MACHINE_VARIABLE in os.environ:
-        return go_on()
-    from lowsuper.init.channel import take_channel
+    if BOOT_REEXEC_VARIABLE in os.environ:
+        return resume_after_reexec()
+    from lowsuper.init.channel import open_channel
 
-    channel = take_channel(os.environ)
+    channel = open_channel(os.environ)
     os.environ.setdefault("PATH", DEFAULT_PATH)  # the kernel does not set PATH
-    channel.take()
+    channel.receive()
     try:
-        return make_machine(words, serve, channel)
+        return boot_system(arguments, serve, channel)
     finally:
-        end_early(channel)
+        stop_early_daemons(channel)
 
 
-def end_early(channel: Channel) -> None:
+def stop_early_daemons(channel: InitChannel) -> None:
     """Stop the early daemons that the master has not adopted from lowsuper-init."""
     if channel.early is not None:
         channel.early.close()
 
 
-def make_machine(
-    words: Sequence[str], serve: Callable[[Sequence[str], Channel], int], channel: Channel
+def boot_system(
+    arguments: Sequence[str],
+    serve: Callable[[Sequence[str], InitChannel], int],
+    channel: InitChannel,
 ) -> int:
     """Execute the boot steps, run the master and return its exit status.
 
@@ -88,106 +90,106 @@ def make_machine(
         LowsuperError: An essential boot step failed.
     """
     from lowsuper.init.boot import (
-        Boot,
-        RestartError,
-        StoppedError,
-        find_facts,
-        mark,
+        BootInterruptedError,
+        BootRunner,
+        RebootRequiredError,
+        create_marker,
         read_command_line,
-        resume,
+        read_system_state,
+        retry_failed_steps,
     )
     from lowsuper.init.channel import DOWN, SHELL
-    from lowsuper.log.master import Log
+    from lowsuper.log.master import MasterLog
 
     if channel.is_resumed:
-        resume()
-    facts = find_facts()
-    log = Log()  # needs /proc to write to the console without blocking
+        retry_failed_steps()
+    system = read_system_state()
+    log = MasterLog()  # needs /proc to write to the console without blocking
 
-    def say(line: str) -> None:
+    def log_line(line: str) -> None:
         log.put(line)
         log.flush()
 
-    boot = Boot(say, channel)
+    boot = BootRunner(log_line, channel)
     try:
-        boot.take(plan_foundation(facts))
-        wishes = parse_command_line(read_command_line())
-        boot.is_debug = wishes.is_debug
-        if wishes.is_single and mark(SINGLE):
-            say("boot: lowsuper.single: starting a shell; exit it to continue booting")
+        boot.run_steps(plan_base_system(system))
+        options = parse_command_line(read_command_line())
+        boot.is_debug = options.is_debug
+        if options.is_single and create_marker(SINGLE):
+            log_line("boot: lowsuper.single: starting a shell; exit it to continue booting")
             channel.send(SHELL)
             return 0
-        if not words or words[0].startswith("-"):
-            words = (wishes.config or CONFIG, *words)
+        if not arguments or arguments[0].startswith("-"):
+            arguments = (options.config or CONFIG, *arguments)
         if boot.is_debug:
-            boot.tell()
-        prepare(words, boot)
+            boot.flush_debug_log()
+        prepare(arguments, boot)
         channel.failures = boot.failures
-    except RestartError as error:
-        say(f"boot: {error}; rebooting")
-        end_early(channel)  # after DOWN they would have no time to stop
+    except RebootRequiredError as error:
+        log_line(f"boot: {error}; rebooting")
+        stop_early_daemons(channel)  # after DOWN they would have no time to stop
         channel.send(DOWN, REBOOT)
         return 0
-    except StoppedError as error:
-        say(f"boot: {error}")
-        end_early(channel)
+    except BootInterruptedError as error:
+        log_line(f"boot: {error}")
+        stop_early_daemons(channel)
         channel.finish()
         return 0
     finally:
         log.drain()
-    code = serve(words, channel)
+    code = serve(arguments, channel)
     channel.finish()
     return code
 
 
-def go_on() -> int:
+def resume_after_reexec() -> int:
     """Resume the boot master after a re-exec and return its exit status.
 
     Raises:
         LowsuperError: There is no saved state to resume from.
     """
-    from lowsuper.init.channel import Channel
+    from lowsuper.init.channel import InitChannel
     from lowsuper.master.resume import main as resume
 
-    channels: list[Channel] = []
+    channels: list[InitChannel] = []
 
-    def take(known: SavedInit) -> Channel:
-        channels.append(Channel.resume(known))
+    def restore_channel(saved: SavedInit) -> InitChannel:
+        channels.append(InitChannel.resume(saved))
         return channels[0]
 
-    code = resume(MACHINE_VARIABLE, take)
+    code = resume(BOOT_REEXEC_VARIABLE, restore_channel)
     for channel in channels:
         channel.finish()
     return code
 
 
-def prepare(words: Sequence[str], boot: Boot) -> None:
+def prepare(arguments: Sequence[str], boot: BootRunner) -> None:
     """Execute the outstanding boot steps of the [machine] section.
 
     Configuration errors are reported later by the master, once all file systems are mounted.
     """
-    from lowsuper.init.boot import find_facts, write_progress
+    from lowsuper.init.boot import read_system_state, write_progress
 
-    machine = read_machine(words)
-    facts = find_facts(machine)
-    boot.take(plan_machine(machine, facts))
-    if not facts.progress.is_over:
+    machine = read_machine(arguments)
+    system = read_system_state(machine)
+    boot.run_steps(plan_machine(machine, system))
+    if not system.progress.is_complete:
         write_progress(OVER)
-    if any(each.dhcp for each in machine.links):
+    if any(interface.dhcp for interface in machine.links):
         from lowsuper.network.dhcp import install
 
         install()
 
 
-def read_machine(words: Sequence[str]) -> Machine:
+def read_machine(arguments: Sequence[str]) -> MachineSpec:
     """Return the [machine] settings, ignoring configuration errors."""
-    from lowsuper.config.files import load_config
-    from lowsuper.core.machine import Machine
+    from lowsuper.config.read.files import load_config
+    from lowsuper.core.spec.machine import MachineSpec
 
     try:
-        spec = load_config(words, os.environ)
+        spec = load_config(arguments, os.environ)
     except ConfigError as error:
         if error.spec is None:
-            return Machine()
+            return MachineSpec()
         spec = error.spec
-    return spec.machine or Machine()
+    return spec.machine or MachineSpec()

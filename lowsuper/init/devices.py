@@ -7,19 +7,19 @@ from errno import EBUSY
 from fcntl import ioctl
 from struct import Struct
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.units import SECOND
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.units import SECOND
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.units import Ns
+    from lowsuper.core.base.units import Ns
 
 WATCHDOG = "/dev/watchdog"
 SET_TIMEOUT, GET_TIMEOUT = 0xC0045706, 0x80045707  # WDIOC_*, see the kernel's watchdog-api
 _NUMBER = Struct("i")
 INPUTS = "/sys/class/input"
 KEY_POWER = 116
-MOST_BUTTONS = 4  # limit in lowsuper-init
+MAX_BUTTONS = 4  # limit in lowsuper-init
 
 
 def open_watchdog(timeout: Ns) -> tuple[int, Ns]:
@@ -55,8 +55,8 @@ def has_key(text: str, key: int) -> bool:
     """
     bits = 8 * _WORD.size
     words = text.split()[::-1]
-    place = key // bits
-    return place < len(words) and bool(int(words[place], 16) >> key % bits & 1)
+    index = key // bits
+    return index < len(words) and bool(int(words[index], 16) >> key % bits & 1)
 
 
 _WORD = Struct("L")
@@ -64,16 +64,16 @@ _WORD = Struct("L")
 
 def open_buttons() -> list[int]:
     """Open the input devices that have a power button. The caller closes the descriptors."""
-    found: list[int] = []
+    fds: list[int] = []
     try:
         names = sorted(os.listdir(INPUTS))
     except FileNotFoundError:
-        return found
+        return fds
     for name in names:
         if not name.startswith("event"):
             continue
         with open(f"{INPUTS}/{name}/device/capabilities/key", encoding="utf-8") as file:
             is_button = has_key(file.read(), KEY_POWER)
-        if is_button and len(found) < MOST_BUTTONS:
-            found.append(os.open(f"/dev/input/{name}", os.O_RDONLY | os.O_CLOEXEC))
-    return found
+        if is_button and len(fds) < MAX_BUTTONS:
+            fds.append(os.open(f"/dev/input/{name}", os.O_RDONLY | os.O_CLOEXEC))
+    return fds

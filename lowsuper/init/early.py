@@ -12,18 +12,18 @@ from contextlib import suppress
 from types import SimpleNamespace
 
 import lowsuper
-from lowsuper.core.early import find_bar
-from lowsuper.core.errors import LowsuperError
-from lowsuper.core.model import EARLY
+from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.early_start import refusal_reason
+from lowsuper.core.spec.model import EARLY
 from lowsuper.init.boot import HOSTNAME, parse_hostname, read_file
 from lowsuper.init.steps import CGROUPS, FILE_SYSTEMS
 from lowsuper.linux.native import lib
-from lowsuper.master.early import PLAN, RECORD, pack_early
-from lowsuper.master.files import Files
-from lowsuper.master.prepare import Preparer
+from lowsuper.master.config_loader import ConfigLoader
+from lowsuper.master.early import PLAN_PATH, RECORD, pack_early
+from lowsuper.master.prepare import StartPreparer
 from lowsuper.master.reexec import find_program
 from lowsuper.process.killdomain import instance_id
-from lowsuper.process.plan import DEFAULT_PATH, EXEC, Limit, build_environment
+from lowsuper.process.plan import DEFAULT_PATH, EXEC, SpawnLimit, build_environment
 from lowsuper.process.spawn import HELPER
 from lowsuper.process.user import resolve
 
@@ -32,18 +32,18 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from typing import Any
 
-    from lowsuper.core.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 VARIABLES = {"HOME": "/", "TERM": "linux"}
 """The environment that the kernel gives to PID 1, in order; see Linux's init/main.c."""
 
-FILE_LIMIT = Limit(7, 1024, 4096)
+FILE_LIMIT = SpawnLimit(7, 1024, 4096)
 """The RLIMIT_NOFILE that the kernel gives to PID 1, and that daemons inherit."""
 
 ACCOUNTS = ("/etc/passwd", "/etc/group")
 
 
-class Machine:
+class InitChannelStub:
     """Stand-in for `InitChannel` that makes the configuration load as it does at boot."""
 
     is_machine = True
@@ -66,24 +66,26 @@ def main(config: str) -> int:
         program = find_program(os.getcwd())
         os.execve(program[0], [*program, *sys.argv[1:]], VARIABLES)  # noqa: S606  # no shell
     os.environ["PATH"] = DEFAULT_PATH
-    spec = Files([config], "/", Machine()).load()
+    spec = ConfigLoader([config], "/", InitChannelStub()).load()
     daemons = [daemon for daemon in spec.daemons if daemon.start == EARLY]
-    why = find_bar(spec) if daemons else ""
-    if why or not daemons:
+    reason = refusal_reason(spec) if daemons else ""
+    if reason or not daemons:
         with suppress(FileNotFoundError):
-            os.unlink(PLAN)
-    if why:
-        raise LowsuperError(f"{config}: no daemon can start early: {why}")
+            os.unlink(PLAN_PATH)
+    if reason:
+        raise LowsuperError(f"{config}: no daemon can start early: {reason}")
     if daemons:
-        write(b"".join(make_records(spec, daemons)))
+        write_plan(b"".join(build_records(spec, daemons)))
     names = " ".join(daemon.name for daemon in daemons)
-    sys.stdout.write(f"{PLAN}: {names}\n" if names else f"{config}: no daemon has start = early\n")
+    sys.stdout.write(
+        f"{PLAN_PATH}: {names}\n" if names else f"{config}: no daemon has start = early\n"
+    )
     return 0
 
 
-def write(plan: bytes) -> None:
+def write_plan(plan: bytes) -> None:
     """Write the plan atomically, readable only by root because it may contain secrets."""
-    partial = f"{PLAN}.part"
+    partial = f"{PLAN_PATH}.part"
     with suppress(FileNotFoundError):
         os.unlink(partial)
     fd = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
@@ -91,10 +93,10 @@ def write(plan: bytes) -> None:
         file.write(plan)
         file.flush()
         os.fsync(fd)
-    os.rename(partial, PLAN)
+    os.rename(partial, PLAN_PATH)
 
 
-def make_records(spec: MasterSpec, daemons: list[DaemonSpec]) -> Iterator[bytes]:
+def build_records(spec: MasterSpec, daemons: list[DaemonSpec]) -> Iterator[bytes]:
     """Yield the binary records of the plan in the order that lowsuper-init reads them."""
     yield _record(lib.LOWSUPER_EARLY_VERSION, lowsuper.__version__)
     variables = (f"{name}={value}" for name, value in VARIABLES.items())
@@ -103,8 +105,8 @@ def make_records(spec: MasterSpec, daemons: list[DaemonSpec]) -> Iterator[bytes]
         with open(path, "rb") as file:
             yield _pad(lib.LOWSUPER_EARLY_FILE, os.fsencode(path) + b"\0" + file.read())
     for mount, _ in FILE_SYSTEMS:
-        words = mount.fstype, mount.source, mount.target, mount.data
-        yield _record(lib.LOWSUPER_EARLY_MOUNT, *words, value=mount.flags)
+        fields = mount.fstype, mount.source, mount.target, mount.data
+        yield _record(lib.LOWSUPER_EARLY_MOUNT, *fields, value=mount.flags)
     hostname = spec.machine and spec.machine.hostname
     if hostname := hostname or parse_hostname(read_file(HOSTNAME)):
         yield _record(lib.LOWSUPER_EARLY_HOSTNAME, hostname)
@@ -119,24 +121,24 @@ def make_records(spec: MasterSpec, daemons: list[DaemonSpec]) -> Iterator[bytes]
         yield _pad(lib.LOWSUPER_EARLY_DAEMON, packed)
 
 
-def make_preparer(spec: MasterSpec) -> Preparer:
+def make_preparer(spec: MasterSpec) -> StartPreparer:
     """Return a daemon preparer set up like that of a newly booted master."""
     logs: Any = SimpleNamespace(tee=None, logger=None)
     domains: Any = SimpleNamespace(choose=lambda _daemon, _master: ("cgroup", EXEC))
-    surroundings: Any = SimpleNamespace(environment=build_environment(os.environ, spec.env))
-    nothing: Any = None  # needed only for daemons that send notifications
-    preparer = Preparer(
+    exec_context: Any = SimpleNamespace(environment=build_environment(os.environ, spec.env))
+    no_monitor: Any = None  # needed only for daemons that send notifications
+    preparer = StartPreparer(
         logs,
         domains,
-        surroundings,
-        nothing,
+        exec_context,
+        no_monitor,
         get_spec=lambda: spec,
         legion_environment=lambda _daemon, environment: environment,
         null_fd=0,
         limits=(FILE_LIMIT,),
-        find_place=lambda: "",
+        get_runtime_dir=lambda: "",
     )
-    preparer.use(spec, resolve(spec))
+    preparer.configure(spec, resolve(spec))
     return preparer
 
 

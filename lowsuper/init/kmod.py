@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 from errno import EEXIST, EINVAL, ENOEXEC
 
-from lowsuper.core.errors import KernelError, LowsuperError
+from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.linux import native
 from lowsuper.linux.native import lib
 
@@ -18,10 +18,10 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
 IS_COMPRESSED = 4  # MODULE_INIT_COMPRESSED_FILE, Linux 5.17
-ENDINGS = (".ko", ".ko.xz", ".ko.gz", ".ko.zst")
+SUFFIXES = (".ko", ".ko.xz", ".ko.gz", ".ko.zst")
 
 
-def name_of(path: str) -> str:
+def module_name(path: str) -> str:
     """Return the module name for a file; the kernel treats "-" and "_" as equivalent."""
     return path.rpartition("/")[2].partition(".ko")[0].replace("-", "_")
 
@@ -43,20 +43,20 @@ def find_files(
     for line in dependencies.splitlines():
         path, colon, rest = line.partition(":")
         if colon:
-            needed[name_of(path)] = [path, *rest.split()]
-    inside = {name_of(path) for path in builtin.split()}
-    found: dict[str, None] = {}
+            needed[module_name(path)] = [path, *rest.split()]
+    builtin_names = {module_name(path) for path in builtin.split()}
+    files: dict[str, None] = {}
     missing: list[str] = []
     for name in names:
-        wanted = name.replace("-", "_")
-        if wanted in inside:
+        normalized = name.replace("-", "_")
+        if normalized in builtin_names:
             continue
-        if wanted not in needed:
+        if normalized not in needed:
             missing.append(name)
             continue
         # Dependencies are listed after their users; see modules.dep(5).
-        found |= dict.fromkeys(reversed(needed[wanted]))
-    return list(found), missing
+        files |= dict.fromkeys(reversed(needed[normalized]))
+    return list(files), missing
 
 
 def load(names: Sequence[str], directory: str = "") -> str:
@@ -114,8 +114,8 @@ def _insert_unpacked(path: str) -> int:
     import lzma
 
     fd = native.memfd_create("module")
-    with lzma.open(path) as packed, open(fd, "wb") as plain:
-        while data := packed.read(1 << 16):
-            plain.write(data)
-        plain.flush()
+    with lzma.open(path) as compressed, open(fd, "wb") as output:
+        while data := compressed.read(1 << 16):
+            output.write(data)
+        output.flush()
         return lib.lowsuper_finit_module(fd, b"", 0)

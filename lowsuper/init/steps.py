@@ -10,20 +10,20 @@ were added to the configuration.
 
 from __future__ import annotations
 
-from lowsuper.core.hook import Mount, Write
-from lowsuper.core.machine import RUNTIME, Machine
-from lowsuper.core.record import Record
-from lowsuper.core.serialize import field_names
-from lowsuper.core.values import Command
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.serialize import field_names
+from lowsuper.core.spec.hook import Mount, WriteFile
+from lowsuper.core.spec.machine import RUNTIME_DIR, MachineSpec
+from lowsuper.core.spec.values import Command
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from lowsuper.core.values import Link
+    from lowsuper.core.spec.values import NetworkLink
 
 
-BOOTED = f"{RUNTIME}/booted"
+BOOT_RECORD = f"{RUNTIME_DIR}/booted"
 """Path of the boot record, which lists the steps attempted so far; see `parse_progress`."""
 
 CGROUPS = "/sys/fs/cgroup"
@@ -50,21 +50,21 @@ class LoadModules(Record):
     names: tuple[str, ...]
 
 
-class Delegate(Record):
+class EnableControllers(Record):
     """Enable all controllers for the children of the root cgroup."""
 
 
-class RaiseLoopback(Record):
+class BringUpLoopback(Record):
     """Bring up the loopback interface."""
 
 
-class Refuse(Record):
+class FailStep(Record):
     """Fail with the given reason instead of performing an unsafe step."""
 
     reason: str
 
 
-class Execute(Record):
+class RunCommand(Record):
     """Run a command and wait for it to exit."""
 
     wire_name = "Execute"
@@ -85,20 +85,21 @@ class SetClock(Record):
     """Set the system clock from the RTC, or else advance it to the last known time."""
 
     wire_name = "SetClock"
+    wire_fields = (("timestamp_file", "witness"),)
 
     reads_rtc: bool
-    witness: str | None  # file whose mtime is the last known time
+    timestamp_file: str | None  # file whose mtime is the last known time
 
 
-class Configure(Record):
+class ConfigureInterface(Record):
     """Bring up an interface and add its addresses and routes."""
 
     wire_name = "Configure"
 
-    link: Link
+    link: NetworkLink
 
 
-class Resolve(Record):
+class ConfigureDns(Record):
     """Write the configured name servers to resolv.conf."""
 
     wire_name = "Resolve"
@@ -106,44 +107,44 @@ class Resolve(Record):
     servers: tuple[str, ...]
 
 
-Deed = (
+BootAction = (
     Mount
-    | Write
+    | WriteFile
     | SetHostname
     | LoadModules
-    | Delegate
-    | RaiseLoopback
-    | Refuse
-    | Execute
+    | EnableControllers
+    | BringUpLoopback
+    | FailStep
+    | RunCommand
     | LoadSeed
     | SetClock
-    | Configure
-    | Resolve
+    | ConfigureInterface
+    | ConfigureDns
 )
 
 
-class Step(Record):
+class BootStep(Record):
     """One step of the boot. Unless it is essential, a failure is logged and the boot continues."""
 
     title: str  # for messages: "mount /proc"
-    deed: Deed
-    is_vital: bool = False  # a failure aborts the boot
+    action: BootAction
+    is_essential: bool = False  # a failure aborts the boot
     key: str = ""  # identifier in the boot record; empty if not recorded
 
 
 DONE, FAILED, AGAIN, OVER = "done", "failed", "again", "over"
 
 
-class Progress(Record):
+class BootProgress(Record):
     """The keys of the steps that earlier masters attempted during this boot."""
 
     done: frozenset[str] = frozenset()
     failed: frozenset[str] = frozenset()
-    is_begun: bool = False  # at least one step was attempted
-    is_over: bool = False  # all steps were attempted
+    is_started: bool = False  # at least one step was attempted
+    is_complete: bool = False  # all steps were attempted
 
 
-class Mounted(Record):
+class MountedFileSystem(Record):
     """A mounted file system."""
 
     target: str
@@ -153,16 +154,16 @@ class Mounted(Record):
     is_writable: bool = True
 
 
-class Facts(Record):
+class SystemState(Record):
     """The mounts, devices and boot progress from which the boot steps are planned."""
 
-    mounts: tuple[Mounted, ...] = ()  # in mount order
+    mounts: tuple[MountedFileSystem, ...] = ()  # in mount order
     devices: tuple[tuple[str, str], ...] = ()  # path and MAJOR:MINOR of each fsck device
-    progress: Progress = Progress()
+    progress: BootProgress = BootProgress()
     root_options: str = ""  # mount options for / in fstab(5)
 
 
-class Wishes(Record):
+class KernelOptions(Record):
     """The lowsuper.* options on the kernel command line."""
 
     config: str | None = None
@@ -189,24 +190,24 @@ FSTAB = (("mount", "-a"), ("swapon", "-a"))
 """Commands that apply fstab(5); mount(8) handles labels, mount helpers and all options."""
 
 
-def parse_command_line(text: str) -> Wishes:
+def parse_command_line(text: str) -> KernelOptions:
     """Parse the lowsuper.* options in /proc/cmdline; the last occurrence of each wins."""
-    found: dict[str, str | None] = {}
+    options: dict[str, str | None] = {}
     for word in text.split():
         name, equals, value = word.partition("=")
-        found[name] = value if equals else None
-    return Wishes(
-        found.get("lowsuper.config") or None,
-        is_single=_is_on(found, "lowsuper.single"),
-        is_debug=_is_on(found, "lowsuper.debug"),
+        options[name] = value if equals else None
+    return KernelOptions(
+        options.get("lowsuper.config") or None,
+        is_single=_is_on(options, "lowsuper.single"),
+        is_debug=_is_on(options, "lowsuper.debug"),
     )
 
 
-def _is_on(found: dict[str, str | None], name: str) -> bool:
-    return name in found and found[name] not in ("0", "no", "off", "false")
+def _is_on(options: dict[str, str | None], name: str) -> bool:
+    return name in options and options[name] not in ("0", "no", "off", "false")
 
 
-def parse_progress(text: str) -> Progress:
+def parse_progress(text: str) -> BootProgress:
     """Parse the boot record.
 
     Each line is `done KEY`, `failed KEY`, `over` (all steps were attempted) or `again` (retry the
@@ -214,7 +215,7 @@ def parse_progress(text: str) -> Progress:
     """
     done: set[str] = set()
     failed: set[str] = set()
-    is_over = False
+    is_complete = False
     for line in text.split("\n"):
         word, _, key = line.partition(" ")
         if word == DONE:
@@ -223,10 +224,12 @@ def parse_progress(text: str) -> Progress:
             failed.add(key)
         elif word == AGAIN:
             failed.clear()
-            is_over = False
+            is_complete = False
         elif word == OVER:
-            is_over = True
-    return Progress(frozenset(done), frozenset(failed), is_begun=bool(text), is_over=is_over)
+            is_complete = True
+    return BootProgress(
+        frozenset(done), frozenset(failed), is_started=bool(text), is_complete=is_complete
+    )
 
 
 def parse_root_options(text: str) -> str:
@@ -238,51 +241,60 @@ def parse_root_options(text: str) -> str:
     return ""
 
 
-def plan_foundation(facts: Facts) -> tuple[Step, ...]:
+def plan_base_system(system: SystemState) -> tuple[BootStep, ...]:
     """Return the steps that run before the configuration is read, mainly standard mounts.
 
     File systems that are already mounted are left unchanged.
     """
-    there = {each.target for each in facts.mounts}
-    steps: list[Step] = []
-    for mount, is_vital in FILE_SYSTEMS:
-        if mount.target not in there:
-            steps.append(Step(f"mount {mount.target}", mount, is_vital=is_vital))
-    if not facts.progress.is_over:
+    mounted = {entry.target for entry in system.mounts}
+    steps: list[BootStep] = []
+    for mount, is_essential in FILE_SYSTEMS:
+        if mount.target not in mounted:
+            steps.append(BootStep(f"mount {mount.target}", mount, is_essential=is_essential))
+    if not system.progress.is_complete:
         steps += (
-            Step("enable cgroup controllers", Delegate()),
-            Step("bring up lo", RaiseLoopback()),
+            BootStep("enable cgroup controllers", EnableControllers()),
+            BootStep("bring up lo", BringUpLoopback()),
         )
     return tuple(steps)
 
 
-def plan_machine(machine: Machine, facts: Facts) -> tuple[Step, ...]:
+def plan_machine(machine: MachineSpec, system: SystemState) -> tuple[BootStep, ...]:
     """Return the configured steps that have not yet been attempted during this boot."""
-    if facts.progress.is_over:
+    if system.progress.is_complete:
         return ()
     name = machine.hostname or ""
-    steps = [_note(f"hostname {name}".rstrip(), SetHostname(name))]
+    steps = [_recorded_step(f"hostname {name}".rstrip(), SetHostname(name))]
     if machine.modules:
-        steps.append(_note(f"modules {' '.join(machine.modules)}", LoadModules(machine.modules)))
-    steps += (_note(f"sysctl {name_sysctl(write.path)}", write) for write in machine.sysctl)
-    steps += (_plan_check(command, facts) for command in machine.fsck)
+        steps.append(
+            _recorded_step(f"modules {' '.join(machine.modules)}", LoadModules(machine.modules))
+        )
+    steps += (
+        _recorded_step(f"sysctl {sysctl_name(write.path)}", write) for write in machine.sysctl
+    )
+    steps += (_plan_fsck(command, system) for command in machine.fsck)
     if machine.fstab:
         # BusyBox's mount does not read these options from fstab.
-        root = ("mount", "-o", f"remount,{facts.root_options}", "/")
-        for argv in ((root,) if facts.root_options else ()) + FSTAB:
-            steps.append(_note(" ".join(argv), Execute(Command(" ".join(argv), argv))))
-    steps += _plan_mounts(machine, facts)
-    steps.append(_note("clock", SetClock(machine.rtc, machine.random_seed)))
+        root = ("mount", "-o", f"remount,{system.root_options}", "/")
+        for argv in ((root,) if system.root_options else ()) + FSTAB:
+            steps.append(_recorded_step(" ".join(argv), RunCommand(Command(" ".join(argv), argv))))
+    steps += _plan_mounts(machine, system)
+    steps.append(_recorded_step("clock", SetClock(machine.rtc, machine.random_seed)))
     if machine.random_seed is not None:
-        steps.append(_note(f"random seed {machine.random_seed}", LoadSeed(machine.random_seed)))
-    steps += (_note(f"link {each.link.name}", Configure(each.link)) for each in machine.links)
+        steps.append(
+            _recorded_step(f"random seed {machine.random_seed}", LoadSeed(machine.random_seed))
+        )
+    steps += (
+        _recorded_step(f"link {entry.link.name}", ConfigureInterface(entry.link))
+        for entry in machine.links
+    )
     if machine.nameservers:
-        steps.append(_note("nameserver", Resolve(machine.nameservers)))
-    return tuple(step for step in steps if not _is_settled(step, facts))
+        steps.append(_recorded_step("nameserver", ConfigureDns(machine.nameservers)))
+    return tuple(step for step in steps if not _was_attempted(step, system))
 
 
-def _note(title: str, deed: Deed) -> Step:
-    return Step(title, deed, key=_record_key(deed))
+def _recorded_step(title: str, action: BootAction) -> BootStep:
+    return BootStep(title, action, key=_record_key(action))
 
 
 def _record_key(value: object) -> str:
@@ -294,73 +306,73 @@ def _record_key(value: object) -> str:
     return f"{value.wire_name}({', '.join(fields)})"
 
 
-def _is_settled(step: Step, facts: Facts) -> bool:
+def _was_attempted(step: BootStep, system: SystemState) -> bool:
     """Return whether a step was already attempted; a mount that was undone does not count."""
-    deed, progress = step.deed, facts.progress
-    if isinstance(deed, Mount) and all(each.target != deed.target for each in facts.mounts):
+    action, progress = step.action, system.progress
+    if isinstance(action, Mount) and all(entry.target != action.target for entry in system.mounts):
         return step.key in progress.failed
     return step.key in progress.failed or step.key in progress.done
 
 
-def list_devices(machine: Machine) -> Iterable[str]:
+def list_devices(machine: MachineSpec) -> Iterable[str]:
     """Yield the device paths named in the fsck commands."""
     for command in machine.fsck:
-        yield from _name_devices(command)
+        yield from _device_arguments(command)
 
 
-def _name_devices(command: Command) -> list[str]:
+def _device_arguments(command: Command) -> list[str]:
     return [word for word in command.argv if word.startswith("/dev/")]
 
 
-def _plan_check(command: Command, facts: Facts) -> Step:
+def _plan_fsck(command: Command, system: SystemState) -> BootStep:
     """Return an fsck step, or a failing step if fsck could corrupt a mounted file system."""
-    step = _note(command.text, Execute(command, is_fsck=True))
-    busy = _find_busy(command, facts)
+    step = _recorded_step(command.text, RunCommand(command, is_fsck=True))
+    busy = _find_busy(command, system)
     if not busy:
         return step
-    return step.replace(deed=Refuse(f"skipped because {busy} is mounted"))
+    return step.replace(action=FailStep(f"skipped because {busy} is mounted"))
 
 
-def _find_busy(command: Command, facts: Facts) -> str:
+def _find_busy(command: Command, system: SystemState) -> str:
     """Return a mounted device that an fsck command might write to, or "" if there is none.
 
     A read-only root is safe to check. A command that names no device might check any, so once the
     boot has begun it may run only if no other device is mounted.
     """
-    mounts = [each for each in facts.mounts if each.target != "/" or each.is_writable]
-    if named := _name_devices(command):
-        numbers = dict(facts.devices)
-        in_use = {each.device for each in mounts}
+    mounts = [entry for entry in system.mounts if entry.target != "/" or entry.is_writable]
+    if named := _device_arguments(command):
+        numbers = dict(system.devices)
+        in_use = {entry.device for entry in mounts}
         return next((path for path in named if numbers.get(path) in in_use), "")
-    if not facts.progress.is_begun:
+    if not system.progress.is_started:
         return ""
-    return next((each.source for each in mounts if each.source.startswith("/dev/")), "")
+    return next((entry.source for entry in mounts if entry.source.startswith("/dev/")), "")
 
 
-def _plan_mounts(machine: Machine, facts: Facts) -> Iterable[Step]:
+def _plan_mounts(machine: MachineSpec, system: SystemState) -> Iterable[BootStep]:
     """Yield the mount steps, without stacking mounts on those of an earlier attempt."""
-    types = {each.target: each.fstype for each in facts.mounts}
+    types = {entry.target: entry.fstype for entry in system.mounts}
     for mount in machine.mounts:
-        step = _note(f"mount {mount.target}", mount)
-        earlier = _find_earlier(mount.target, facts)
+        step = _recorded_step(f"mount {mount.target}", mount)
+        earlier = _find_earlier(mount.target, system)
         if earlier is not None and earlier.source != mount.source:
-            step = step.replace(deed=Refuse(f"{earlier.source} is already mounted there"))
+            step = step.replace(action=FailStep(f"{earlier.source} is already mounted there"))
         elif earlier or mount.target == "/" or types.get(mount.target) == mount.fstype:
             # The file system is already mounted, so only change its options.
-            step = step.replace(deed=mount.replace(flags=mount.flags | REMOUNT))
+            step = step.replace(action=mount.replace(flags=mount.flags | REMOUNT))
         yield step
         types[mount.target] = mount.fstype
 
 
-def _find_earlier(target: str, facts: Facts) -> Mounted | None:
+def _find_earlier(target: str, system: SystemState) -> MountedFileSystem | None:
     """Return the mount that an earlier master or an emergency shell left at `target`, if any."""
-    common = {(each.target, each.fstype) for each, _ in FILE_SYSTEMS}
-    there = next((each for each in reversed(facts.mounts) if each.target == target), None)
-    if there is None or not facts.progress.is_begun or target == "/":
+    common = {(entry.target, entry.fstype) for entry, _ in FILE_SYSTEMS}
+    mounted = next((entry for entry in reversed(system.mounts) if entry.target == target), None)
+    if mounted is None or not system.progress.is_started or target == "/":
         return None
-    return None if (target, there.fstype) in common else there
+    return None if (target, mounted.fstype) in common else mounted
 
 
-def name_sysctl(path: str) -> str:
+def sysctl_name(path: str) -> str:
     """Convert a path under /proc/sys to its sysctl(8) name."""
     return path.removeprefix("/proc/sys/").replace(".", "\0").replace("/", ".").replace("\0", "/")

@@ -23,19 +23,19 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.control.server import Server
+    from lowsuper.control.server import ControlServer
 
-PACKET = 8192
+MAX_MESSAGE_SIZE = 8192
 EXIT_FAILED = 125
 
 
-def send(channel: _socket.socket, *words: str, fds: tuple[int, ...] = ()) -> None:
+def send(channel: _socket.socket, *fields: str, fds: tuple[int, ...] = ()) -> None:
     """Send a message to the other side of the jail.
 
     Raises:
         OSError: The socket buffer is full or the peer has exited.
     """
-    channel.sendmsg([unix.encode_fields(words)[:PACKET]], unix.pack_fds(fds))
+    channel.sendmsg([unix.encode_fields(fields)[:MAX_MESSAGE_SIZE]], unix.pack_fds(fds))
 
 
 def receive(channel: _socket.socket) -> tuple[list[str], list[int]]:
@@ -44,8 +44,8 @@ def receive(channel: _socket.socket) -> tuple[list[str], list[int]]:
     The list of fields is empty if the peer has exited.
     """
     space = _socket.CMSG_SPACE(8)
-    packet, rights, _, _ = channel.recvmsg(PACKET, space, _socket.MSG_CMSG_CLOEXEC)
-    fds = unix.unpack_fds(rights)
+    packet, ancillary, _, _ = channel.recvmsg(MAX_MESSAGE_SIZE, space, _socket.MSG_CMSG_CLOEXEC)
+    fds = unix.unpack_fds(ancillary)
     return unix.decode_fields(packet) if packet else [], fds
 
 
@@ -56,59 +56,63 @@ def _read(fd: int) -> bytes:
         return file.read()
 
 
-class Gate:
+class InnerChannel:
     """The jailed master's connection to the outer process. EOF terminates the master."""
 
-    __slots__ = ("_channel", "_daemons", "_is_free", "fd", "name", "pid", "server")
+    __slots__ = ("_channel", "_daemons", "_may_start", "fd", "name", "pid", "server")
 
     def __init__(self, channel: _socket.socket, name: str, pid: int) -> None:
         """Wrap the socket. `name` is the instance name and `pid` the outer process's host PID."""
         self._channel, self.fd, self.name, self.pid = channel, channel.fileno(), name, pid
-        self.server: Callable[[], Server] | None = None  # returns the control server
-        self._is_free, self._daemons = False, b""
+        self.server: Callable[[], ControlServer] | None = None  # returns the control server
+        self._may_start, self._daemons = False, b""
 
-    def tell(self, *words: str, fds: tuple[int, ...] = ()) -> None:
+    def send(self, *fields: str, fds: tuple[int, ...] = ()) -> None:
         """Send a message to the outer process, or exit if that process is gone."""
         try:
-            send(self._channel, *words, fds=fds)
+            send(self._channel, *fields, fds=fds)
         except ConnectionError:
             os._exit(EXIT_FAILED)
 
-    def wait_until_free(self) -> None:
+    def wait_for_start(self) -> None:
         """Block until the outer process allows the master to start."""
-        while not self._is_free:
-            self.take()
+        while not self._may_start:
+            self.handle_message()
 
-    def take(self) -> None:
+    def handle_message(self) -> None:
         """Wait for one message from the outer process and handle it."""
-        words, fds = receive(self._channel)
-        match words:
+        fields, fds = receive(self._channel)
+        match fields:
             case ["go"]:
-                self._is_free = True
+                self._may_start = True
             case ["log"]:
                 os.dup2(fds[0], 1)
                 os.dup2(fds[0], 2)
                 os.close(fds[0])
-            case ["client", pid, uid, verbs]:
-                self._take_client(int(pid), int(uid), verbs, *fds)
+            case ["client", pid, uid, subcommands]:
+                self._adopt_client(int(pid), int(uid), subcommands, *fds)
             case ["daemons"]:
                 self._daemons = _read(fds[0])
             case _:
                 os._exit(EXIT_FAILED)  # the outer process has exited
 
-    def _take_client(self, pid: int, uid: int, verbs: str, client_fd: int, data_fd: int) -> None:
-        from lowsuper.control.rights import Peer  # deferred to keep startup fast
+    def _adopt_client(
+        self, pid: int, uid: int, subcommands: str, client_fd: int, data_fd: int
+    ) -> None:
+        from lowsuper.control.permissions import ClientIdentity  # deferred to keep startup fast
 
         data = _read(data_fd)
-        made = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM, 0, fileno=move_high(client_fd))
+        connection = _socket.socket(
+            _socket.AF_UNIX, _socket.SOCK_STREAM, 0, fileno=move_high(client_fd)
+        )
         if self.server is None:
-            made.close()  # the master is exiting
+            connection.close()  # the master is exiting
             return
-        allowed = None if verbs == "*" else frozenset(verbs.split(","))
-        self.server().take(made, Peer(pid, uid, allowed), data)
+        allowed = None if subcommands == "*" else frozenset(subcommands.split(","))
+        self.server().add_client(connection, ClientIdentity(pid, uid, allowed), data)
 
     @property
-    def is_offered(self) -> bool:
+    def has_pending_daemons(self) -> bool:
         """Whether new daemon specifications are waiting to be applied."""
         return bool(self._daemons)
 

@@ -12,9 +12,9 @@ from __future__ import annotations
 import os
 from errno import EINVAL, ENOENT
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.jail import CHROOT, PIVOT
-from lowsuper.core.record import Record
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.record import Record
+from lowsuper.core.spec.jail import CHROOT, PIVOT
 from lowsuper.jail import root
 from lowsuper.linux import mount
 
@@ -22,10 +22,10 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from lowsuper.core.jail import Jail
-    from lowsuper.jail.root import Place
+    from lowsuper.core.spec.jail import JailSpec
+    from lowsuper.jail.root import CreatedMountPoint
 
-KINDS = {
+CLONE_FLAGS = {
     "mount": mount.NEWNS,
     "uts": mount.NEWUTS,
     "ipc": mount.NEWIPC,
@@ -36,24 +36,24 @@ KINDS = {
 _DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 
 
-class Joined(Record):
+class NamespaceFd(Record):
     """A namespace to join."""
 
     kind: int  # CLONE_NEW* flag
     fd: int
 
 
-def find_own(jail: Jail) -> int:
+def unshare_flags(jail: JailSpec) -> int:
     """Return the CLONE_NEW* flags of the namespaces that a jail creates."""
-    own = mount.NEWNET if jail.net else 0
+    flags = mount.NEWNET if jail.net else 0
     for name in jail.namespaces:
-        own |= KINDS[name]
-    if jail.root is not None or own & mount.NEWPID:
-        own |= mount.NEWNS
-    return own
+        flags |= CLONE_FLAGS[name]
+    if jail.root is not None or flags & mount.NEWPID:
+        flags |= mount.NEWNS
+    return flags
 
 
-def join(joined: Sequence[Joined]) -> None:
+def join(joined: Sequence[NamespaceFd]) -> None:
     """Join namespaces and close their descriptors.
 
     The parent has already joined the PID namespace, which affects only children. The mount
@@ -66,10 +66,10 @@ def join(joined: Sequence[Joined]) -> None:
 
 
 def enter(
-    jail: Jail,
-    tell: Callable[[Place], None],
-    hold: Callable[[int], None],
-    between: Callable[[], None],
+    jail: JailSpec,
+    on_created: Callable[[CreatedMountPoint], None],
+    hold_lock: Callable[[int], None],
+    before_chroot: Callable[[], None],
 ) -> None:
     """Move this single-threaded process into a chroot, pivot-root or unshare jail.
 
@@ -84,58 +84,60 @@ def enter(
     Raises:
         KernelError: Setup failed partway, so the process must exit.
     """
-    own = find_own(jail)
-    mount.unshare(own & ~mount.NEWPID)
-    if own & mount.NEWNS:
+    flags = unshare_flags(jail)
+    mount.unshare(flags & ~mount.NEWPID)
+    if flags & mount.NEWNS:
         if jail.way == PIVOT:
             mount.make_private("/")  # required by pivot_root, and matches uWSGI
         else:
             mount.make_slave("/")
     if jail.root is None:
-        _show_own_processes(jail, tell, hold)
-        between()
+        _remount_proc(jail, on_created, hold_lock)
+        before_chroot()
         return
-    between()
-    proc_fd = _find_proc(own)
+    before_chroot()
+    proc_fd = _prepare_proc(flags)
     try:
         if jail.way == CHROOT:
             _change_root(jail.root)
         else:
             _pivot(jail.root, jail.old_root)
-        root.attach_proc(proc_fd, tell, hold)
+        root.attach_proc(proc_fd, on_created, hold_lock)
     finally:
         os.close(proc_fd)
 
 
-def _find_proc(own: int) -> int:
+def _prepare_proc(flags: int) -> int:
     """Return a detached mount for the jail's /proc; the caller closes it.
 
     A new PID namespace needs a new procfs. Otherwise the host's mount is cloned, which preserves
     options such as hidepid.
     """
-    if own & mount.NEWPID:
+    if flags & mount.NEWPID:
         return root.make_proc()
     return mount.clone_tree("/proc")
 
 
-def _show_own_processes(
-    jail: Jail, tell: Callable[[Place], None], hold: Callable[[int], None]
+def _remount_proc(
+    jail: JailSpec,
+    on_created: Callable[[CreatedMountPoint], None],
+    hold_lock: Callable[[int], None],
 ) -> None:
     """Mount a new /proc if the current one belongs to a different PID namespace."""
-    is_alien = not _sees_itself()
-    if "pid" not in jail.namespaces and not is_alien:
+    is_foreign = not _proc_matches_namespace()
+    if "pid" not in jail.namespaces and not is_foreign:
         return
-    if is_alien and not find_own(jail) & mount.NEWNS:
+    if is_foreign and not unshare_flags(jail) & mount.NEWNS:
         mount.unshare(mount.NEWNS)
         mount.make_slave("/")
     proc_fd = root.make_proc()
     try:
-        root.attach_proc(proc_fd, tell, hold)
+        root.attach_proc(proc_fd, on_created, hold_lock)
     finally:
         os.close(proc_fd)
 
 
-def _sees_itself() -> bool:
+def _proc_matches_namespace() -> bool:
     try:
         return os.readlink("/proc/self") == str(os.getpid())
     except OSError:
@@ -152,12 +154,12 @@ def _change_root(path: str) -> None:
 
 def _pivot(path: str, old_root: str | None) -> None:
     """Pivot into `path`, which need not be a mount point; keep the old root at `old_root`."""
-    root.go_to_tree(mount.clone_tree(path), path)
+    root.attach_and_chdir(mount.clone_tree(path), path)
     if old_root is None:
-        mount.pivot_here()
+        mount.pivot_to_cwd()
         return
     try:
-        mount.pivot_keeping(old_root.lstrip("/"))
+        mount.pivot_keeping_old_root(old_root.lstrip("/"))
     except KernelError as error:
         advice = error.advice
         if error.errno == ENOENT:

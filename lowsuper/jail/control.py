@@ -13,15 +13,21 @@ from _io import BytesIO
 from time import monotonic_ns
 
 import lowsuper
-from lowsuper.control import reading
+from lowsuper.control import config_reader
 from lowsuper.control.difference import describe_changes
-from lowsuper.control.protocol import FAILED, NOT_POSSIBLE, RequestError, answer
-from lowsuper.control.server import LATER, PARK, PASS, stamp
-from lowsuper.control.worker import Asides, Loading, Loadings, late, preview
-from lowsuper.core import changes
-from lowsuper.core.events import Signalled
-from lowsuper.core.names import keep_names
-from lowsuper.core.units import SIGHUP, SIGINT
+from lowsuper.control.protocol import FAILED, NOT_POSSIBLE, RequestError, success_response
+from lowsuper.control.server import FORWARD, LATER, PARK, timestamp_fields
+from lowsuper.control.worker import (
+    ReloadResult,
+    ReloadWaiters,
+    WorkerPool,
+    preview,
+    timeout_message,
+)
+from lowsuper.core.base.units import SIGHUP, SIGINT
+from lowsuper.core.events import SignalReceived
+from lowsuper.core.reload import changes
+from lowsuper.core.reload.names import keep_names
 from lowsuper.jail.handover import encode_daemons
 from lowsuper.jail.preload import list_modules
 from lowsuper.linux import native
@@ -32,13 +38,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from typing import Protocol
 
-    from lowsuper.control.protocol import Request
-    from lowsuper.control.rights import Peer
-    from lowsuper.control.server import Connection, Job
-    from lowsuper.core.model import MasterSpec
-    from lowsuper.linux.loop import Loop
+    from lowsuper.control.permissions import ClientIdentity
+    from lowsuper.control.protocol import ControlRequest
+    from lowsuper.control.server import ClientConnection, ResponseJob
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.linux.loop import EventLoop
 
-    class Jailer(Protocol):
+    class OuterProcessView(Protocol):
         """The interface of a jail's outer process that the request handler uses."""
 
         offered: MasterSpec | None  # sent to the jailed master but not yet applied
@@ -58,16 +64,16 @@ if TYPE_CHECKING:
         def preview(self) -> MasterSpec:
             """Load the configuration without applying it; raise an error if it is invalid."""
 
-        def post_master(self, event: Signalled) -> None:
+        def post_master(self, event: SignalReceived) -> None:
             """Queue an event for the jail's state machine."""
 
-        def send(self, words: list[str], fds: tuple[int, ...] = ()) -> None:
+        def send(self, fields: list[str], fds: tuple[int, ...] = ()) -> None:
             """Send a message and descriptors to the jailed master."""
 
 
-def _needs_more(before: MasterSpec, after: MasterSpec) -> bool:
+def _needs_new_jail(before: MasterSpec, after: MasterSpec) -> bool:
     """Return whether new daemons need modules, ports or log files that the jail lacks."""
-    is_sealed = before.jail is not None and before.jail.is_elsewhere
+    is_sealed = before.jail is not None and before.jail.has_separate_root
     if is_sealed and set(list_modules(after)) - set(list_modules(before)):
         return True
     if before.jail is not None and before.jail.users is not None and not before.jail.net:
@@ -80,49 +86,51 @@ def _needs_more(before: MasterSpec, after: MasterSpec) -> bool:
 
 def _compare(
     read: Callable[[], MasterSpec], before: MasterSpec
-) -> tuple[MasterSpec, changes.Changes]:
+) -> tuple[MasterSpec, changes.ConfigDiff]:
     """Load the configuration and return it with its differences from `before`."""
     running = {daemon.name: daemon for daemon in before.daemons}
-    new = keep_names(before, running, preview(lambda: changes.require_text(before, read())))
+    new = keep_names(before, running, preview(lambda: changes.reject_emptied_files(before, read())))
     return new, changes.compare(before, running, new)
 
 
-def _find_offer(read: Callable[[], MasterSpec], before: MasterSpec) -> Iterator[bytes]:
+def _prepare_apply(read: Callable[[], MasterSpec], before: MasterSpec) -> Iterator[bytes]:
     """Yield the encoded daemons for the jailed master, then the new configuration.
 
     Raises:
         RequestError: The configuration is invalid or its changes require a reload.
     """
-    new, differ = _compare(read, before)
-    if differ.master:
-        what = ", ".join(differ.master)
+    new, diff = _compare(read, before)
+    if diff.master:
+        options = ", ".join(diff.master)
         raise RequestError(
-            NOT_POSSIBLE, f"cannot apply changes to {what}; use reload, which recreates the jail"
+            NOT_POSSIBLE, f"cannot apply changes to {options}; use reload, which recreates the jail"
         )
-    if _needs_more(before, new):
-        why = "the new daemons need features that the running jail was created without; use reload"
-        raise RequestError(NOT_POSSIBLE, why)
-    yield reading.dump(encode_daemons(new.daemons))
-    yield from reading.pack(new, {daemon.name: daemon for daemon in before.daemons})
+    if _needs_new_jail(before, new):
+        reason = (
+            "the new daemons need features that the running jail was created without; use reload"
+        )
+        raise RequestError(NOT_POSSIBLE, reason)
+    yield config_reader.dump(encode_daemons(new.daemons))
+    yield from config_reader.pack(new, {daemon.name: daemon for daemon in before.daemons})
 
 
-class OuterAnswers:
+class OuterRequestHandler:
     """Handles control requests for the outer process and forwards the rest to the jail."""
 
-    def __init__(self, loop: Loop, jailer: Jailer, name: str) -> None:
+    def __init__(self, loop: EventLoop, outer: OuterProcessView, name: str) -> None:
         """Create the handler for the instance `name`."""
-        self._jailer, self._name = jailer, name
-        self._asides = Asides(loop)
-        self._loadings = Loadings()
+        self._outer, self._name = outer, name
+        self._workers = WorkerPool(loop)
+        self._reload_waiters = ReloadWaiters()
 
     @property
     def is_settled(self) -> bool:
         """Always true: the outer process handles all queued events in each loop iteration."""
         return True
 
-    def begin(self, request: Request, connection: Connection) -> Job:
+    def dispatch(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Return a job that responds to a request or forwards the client to the jail."""
-        match request.verb:
+        match request.command:
             case "hello":
                 return self._hello()
             case "diff":
@@ -134,109 +142,115 @@ class OuterAnswers:
             case "shutdown":
                 return self._shutdown(request, connection)
             case _:
-                return self._pass(connection)
+                return self._forward(connection)
 
-    def pass_on(self, connection: _socket.socket, peer: Peer, data: bytes) -> None:
+    def forward_connection(
+        self, connection: _socket.socket, peer: ClientIdentity, data: bytes
+    ) -> None:
         """Transfer a client connection to the jailed master.
 
         Raises:
             RequestError: The connection cannot be sent.
         """
-        verbs = "*" if peer.verbs is None else ",".join(sorted(peer.verbs))
-        words = ["client", str(peer.pid), str(peer.uid), verbs]
-        self._send(words, data, connection.fileno())
+        subcommands = "*" if peer.commands is None else ",".join(sorted(peer.commands))
+        fields = ["client", str(peer.pid), str(peer.uid), subcommands]
+        self._send(fields, data, connection.fileno())
 
-    def _send(self, words: list[str], data: bytes, *fds: int) -> None:
+    def _send(self, fields: list[str], data: bytes, *fds: int) -> None:
         """Send a message to the jailed master, with `data` in a memfd as the last descriptor."""
-        data_fd = native.memfd_create(words[0])
+        data_fd = native.memfd_create(fields[0])
         try:
             with open(data_fd, "wb", closefd=False) as file:
                 file.write(data)
-            self._jailer.send(words, (*fds, data_fd))
+            self._outer.send(fields, (*fds, data_fd))
         except OSError as error:
             text = f"cannot forward the request to the jail: {error.strerror}"
             raise RequestError(NOT_POSSIBLE, text) from None
         finally:
             os.close(data_fd)
 
-    def loading(self) -> None:
+    def on_loading(self) -> None:
         """Record that a configuration reload has started."""
-        self._loadings.begin()
+        self._reload_waiters.on_read_started()
 
-    def loaded(
-        self, spec: MasterSpec | None, _differ: changes.Changes | None, lines: list[str]
+    def on_loaded(
+        self, spec: MasterSpec | None, _differ: changes.ConfigDiff | None, lines: list[str]
     ) -> None:
         """Report a reload's result to waiting clients; `spec` is None if the reload failed."""
-        self._loadings.tell(Loading(None if spec is None else changes.Changes(), lines))
+        self._reload_waiters.notify(
+            ReloadResult(None if spec is None else changes.ConfigDiff(), lines)
+        )
 
-    def _hello(self) -> Job:
-        jailer = self._jailer
+    def _hello(self) -> ResponseJob:
+        outer = self._outer
         instance = {
             "name": self._name,
             "pid": os.getpid(),
             "version": lowsuper.__version__,
             "jail": True,
-            "files": list(jailer.spec.files),
-            "phase": jailer.phase,
+            "files": list(outer.spec.files),
+            "phase": outer.phase,
         }
-        yield answer(instance=instance, **stamp(monotonic_ns()))
+        yield success_response(instance=instance, **timestamp_fields(monotonic_ns()))
 
-    def _pass(self, connection: Connection) -> Job:
+    def _forward(self, connection: ClientConnection) -> ResponseJob:
         del connection
-        if not self._jailer.is_open:
-            raise RequestError(NOT_POSSIBLE, f"the jail is unavailable while {self._jailer.phase}")
-        yield PASS
+        if not self._outer.is_open:
+            raise RequestError(NOT_POSSIBLE, f"the jail is unavailable while {self._outer.phase}")
+        yield FORWARD
 
-    def _diff(self, connection: Connection) -> Job:
+    def _diff(self, connection: ClientConnection) -> ResponseJob:
         def compare() -> bytes:
-            _, differ = _compare(self._jailer.preview, self._jailer.spec)
-            return answer(changes=describe_changes(differ))
+            _, diff = _compare(self._outer.preview, self._outer.spec)
+            return success_response(changes=describe_changes(diff))
 
-        yield from self._asides.answer(connection, lambda _: iter((compare(),)))
+        yield from self._workers.respond(connection, lambda _: iter((compare(),)))
 
-    def _apply(self, connection: Connection) -> Job:
+    def _apply(self, connection: ClientConnection) -> ResponseJob:
         """Send the new daemons to the jailed master, then forward the client to apply them."""
-        jailer = self._jailer
-        if not jailer.is_open:
-            raise RequestError(NOT_POSSIBLE, f"the jail is unavailable while {jailer.phase}")
-        known = {daemon.name: daemon for daemon in jailer.spec.daemons}
-        data = yield from self._asides.gather(
-            connection, lambda _: _find_offer(jailer.preview, jailer.spec), reading.PATIENCE
+        outer = self._outer
+        if not outer.is_open:
+            raise RequestError(NOT_POSSIBLE, f"the jail is unavailable while {outer.phase}")
+        current = {daemon.name: daemon for daemon in outer.spec.daemons}
+        data = yield from self._workers.gather(
+            connection, lambda _: _prepare_apply(outer.preview, outer.spec), config_reader.TIMEOUT
         )
         if not data:
-            raise RequestError(FAILED, f"cannot load the configuration: {late(reading.PATIENCE)}")
+            raise RequestError(
+                FAILED, f"cannot load the configuration: {timeout_message(config_reader.TIMEOUT)}"
+            )
         if data.startswith(b"{"):  # a JSON error response
             yield data
             return
         file = BytesIO(data)
-        daemons = reading.load(file)
-        new = yield from reading.unpack(file, known)
+        daemons = config_reader.load(file)
+        new = yield from config_reader.unpack(file, current)
         self._send(["daemons"], daemons)
-        jailer.offered = new
-        yield PASS
+        outer.offered = new
+        yield FORWARD
 
-    def _reload(self, connection: Connection) -> Job:
-        jailer = self._jailer
+    def _reload(self, connection: ClientConnection) -> ResponseJob:
+        outer = self._outer
         # A reload that is requested while the jail is busy is deferred.
-        found = yield from self._loadings.wait(
+        result = yield from self._reload_waiters.wait(
             connection,
-            lambda: jailer.post_master(Signalled(SIGHUP)),
-            lambda: jailer.phase == "stopping",
+            lambda: outer.post_master(SignalReceived(SIGHUP)),
+            lambda: outer.phase == "stopping",
         )
-        if found is not None:
-            yield answer()
+        if result is not None:
+            yield success_response()
 
-    def _shutdown(self, request: Request, connection: Connection) -> Job:
+    def _shutdown(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         if not request.watch:
             for _ in range(2 if request.kill else 1):
-                self._jailer.post_master(Signalled(SIGINT))
+                self._outer.post_master(SignalReceived(SIGINT))
         yield LATER
         if not request.wait:
-            yield answer()
+            yield success_response()
             return
-        yield answer(waiting=[])  # the jail may exit before it can respond
-        if self._jailer.is_open:
+        yield success_response(waiting=[])  # the jail may exit before it can respond
+        if self._outer.is_open:
             # The jailed master is already stopping; only it knows which daemons remain.
             connection.line = b'{"do":"shutdown","wait":true,"watch":true}\n'
-            yield PASS
+            yield FORWARD
         yield PARK

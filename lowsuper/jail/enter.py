@@ -20,11 +20,11 @@ import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
 import os
 from errno import EACCES, EINVAL, ENOENT, ENOTDIR, EPERM, ESRCH
 
-from lowsuper.core.errors import KernelError, LowsuperError
-from lowsuper.core.jail import USUAL_CALLS
-from lowsuper.core.record import Record
+from lowsuper.core.base.errors import KernelError, LowsuperError
+from lowsuper.core.base.record import Record
+from lowsuper.core.spec.jail import SECCOMP_DEFAULT
 from lowsuper.linux import mount, native, passwd, proc
-from lowsuper.linux.pidfd import has_ended, open_pidfd
+from lowsuper.linux.pidfd import has_exited, open_pidfd
 from lowsuper.process.plan import DEFAULT_PATH
 from lowsuper.process.spawn import wait_readable
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from lowsuper.linux.passwd import User
 
-KINDS = (
+CLONE_FLAGS = (
     ("user", mount.NEWUSER),
     ("cgroup", 0x02000000),
     ("ipc", mount.NEWIPC),
@@ -63,14 +63,14 @@ class NoJailError(LowsuperError):
     """The jail to enter, or the requested user in it, cannot be found."""
 
 
-class Inside(Record):
+class TargetProcess(Record):
     """A jailed process whose namespaces and restrictions `lowsuper enter` adopts."""
 
     pid: int  # in our PID namespace
     pidfd: int
     root_fd: int  # the target's root directory
-    kinds: int  # CLONE_NEW* flags of the namespaces that differ from ours
-    lost: int  # mask of capabilities in our bounding set but not in the target's
+    namespace_flags: int  # CLONE_NEW* flags of the namespaces that differ from ours
+    dropped_caps: int  # mask of capabilities in our bounding set but not in the target's
     no_new_privs: bool
     is_filtered: bool  # the target has a seccomp filter and this process has none
 
@@ -80,7 +80,7 @@ class Inside(Record):
         os.close(self.root_fd)
 
 
-class Order(Record):
+class EnterCommand(Record):
     """The command to execute, with paths and credentials resolved inside the jail."""
 
     argv: tuple[str, ...]
@@ -90,13 +90,13 @@ class Order(Record):
     groups: tuple[int, ...]
 
 
-class _Look(Record):
+class _ProcessInfo(Record):
     """Process attributes used to recognize the first process of a jail."""
 
-    inside: Inside
-    place: tuple[tuple[int, int], ...]  # device and inode of its root and its namespaces
-    is_elsewhere: bool  # its root or namespaces differ from ours
-    is_like_us: bool  # same executable and UID as this process
+    target: TargetProcess
+    namespace_ids: tuple[tuple[int, int], ...]  # device and inode of its root and its namespaces
+    is_isolated: bool  # its root or namespaces differ from ours
+    is_lowsuper: bool  # same executable and UID as this process
     exe: tuple[int, int]  # device and inode
     start_stack: int  # randomized by exec but preserved by fork
     name: str
@@ -105,7 +105,7 @@ class _Look(Record):
 # Finding the jail.
 
 
-def find_jail(pid: int, *, is_master: bool = False) -> Inside:
+def find_jail(pid: int, *, is_master: bool = False) -> TargetProcess:
     """Return the jailed process to join for a PID; the caller closes the result.
 
     If the process is itself in a container or namespace and has also created a jail, that inner
@@ -120,57 +120,57 @@ def find_jail(pid: int, *, is_master: bool = False) -> Inside:
         NoJailError: The process or the jail does not exist.
         KernelError: The process cannot be inspected.
     """
-    look = _look(pid)
-    if look is None:
+    info = _inspect(pid)
+    if info is None:
         raise NoJailError(f"process {pid} does not exist")
-    if is_master and not look.is_like_us:
-        look.inside.close()
-        raise NoJailError(f"process {pid} ({look.name}) is not a lowsuper master run by this user")
-    found = [look]
+    if is_master and not info.is_lowsuper:
+        info.target.close()
+        raise NoJailError(f"process {pid} ({info.name}) is not a lowsuper master run by this user")
+    candidates = [info]
     try:
         for child in _read_children(pid):
-            below = _look(child)
-            if below is None:
+            child_info = _inspect(child)
+            if child_info is None:
                 continue
-            if below.place == look.place:
-                below.inside.close()
+            if child_info.namespace_ids == info.namespace_ids:
+                child_info.target.close()
             else:
-                found.append(below)
-        if has_ended(look.inside.pidfd):
+                candidates.append(child_info)
+        if has_exited(info.target.pidfd):
             raise NoJailError(f"process {pid} has just exited")
-        chosen = _choose(look, found[1:])
-        found.remove(chosen)
+        chosen = _choose(info, candidates[1:])
+        candidates.remove(chosen)
     finally:
-        for each in found:
-            each.inside.close()
-    return chosen.inside
+        for each in candidates:
+            each.target.close()
+    return chosen.target
 
 
-def _choose(outer: _Look, found: list[_Look]) -> _Look:
+def _choose(outer: _ProcessInfo, candidates: list[_ProcessInfo]) -> _ProcessInfo:
     """Select the jail's first process among the children of the outer process.
 
     That child is a fork of the outer process or, after a re-exec, at least has the same executable.
     Neither is true of daemons with private namespaces. If there is no such fork and `outer` is
     itself jailed, `outer` is returned.
     """
-    same = [each for each in found if each.exe == outer.exe]
+    same = [each for each in candidates if each.exe == outer.exe]
     forks = [each for each in same if each.start_stack == outer.start_stack]
-    if outer.is_elsewhere and len(forks) != 1:
+    if outer.is_isolated and len(forks) != 1:
         return outer
     chosen = forks or same
     if len(chosen) == 1:
         return chosen[0]
-    pid = outer.inside.pid
+    pid = outer.target.pid
     text = f"process {pid} ({outer.name}) is not in a jail and has not created one"
     if chosen:
         text = f"process {pid} ({outer.name}) has several jails"
-    if found:
-        names = ", ".join(f"{each.inside.pid} ({each.name})" for each in found)
+    if candidates:
+        names = ", ".join(f"{each.target.pid} ({each.name})" for each in candidates)
         text += f"; to enter the namespaces of a child, specify its pid: {names}"
     raise NoJailError(text)
 
 
-def _look(pid: int) -> _Look | None:
+def _inspect(pid: int) -> _ProcessInfo | None:
     """Open a pidfd for a process and read its attributes; return None if it has exited."""
     try:
         pidfd = open_pidfd(pid)
@@ -182,31 +182,31 @@ def _look(pid: int) -> _Look | None:
     except OverflowError:
         return None  # larger than any pid
     try:
-        look = _read_look(pid, pidfd)
+        info = _read_info(pid, pidfd)
     except BaseException:
         os.close(pidfd)
         raise
-    if look is None:
+    if info is None:
         os.close(pidfd)
         return None
     # The process may have exited, and its PID been reused, before /proc was read.
-    if has_ended(pidfd):
-        look.inside.close()
+    if has_exited(pidfd):
+        info.target.close()
         return None
-    return look
+    return info
 
 
-def _read_look(pid: int, pidfd: int) -> _Look | None:
-    place = f"/proc/{pid}"
+def _read_info(pid: int, pidfd: int) -> _ProcessInfo | None:
+    path = f"/proc/{pid}"
     try:
-        fd = os.open(place, _DIRECTORY)
+        fd = os.open(path, _DIRECTORY)
     except OSError as error:
         if error.errno in (ENOENT, ESRCH):
             return None
-        raise KernelError("open", error.errno or 0, place) from None
+        raise KernelError("open", error.errno or 0, path) from None
     root_fd = -1
     try:
-        kinds, namespaces = _compare(fd)
+        flags, namespaces = _compare_namespaces(fd)
         root_fd = os.open("root", _DIRECTORY, dir_fd=fd)
         exe = os.stat("exe", dir_fd=fd)
         stat = proc.stat(dir_fd=fd)
@@ -218,28 +218,32 @@ def _read_look(pid: int, pidfd: int) -> _Look | None:
         if error.errno in (ENOENT, ESRCH):
             return None  # the process has exited
         advice = _NEEDS_ROOT if error.errno in (EACCES, EPERM) else ""
-        raise KernelError("open", error.errno or 0, place, advice) from None
+        raise KernelError("open", error.errno or 0, path, advice) from None
     finally:
         os.close(fd)
-    lost = _find_lost(status, has_own_users=bool(kinds & mount.NEWUSER))
-    inside = Inside(pid, pidfd, root_fd, kinds, lost, no_new_privs, _is_filtered(status))
+    dropped_caps = _find_dropped_caps(status, has_user_namespace=bool(flags & mount.NEWUSER))
+    target = TargetProcess(
+        pid, pidfd, root_fd, flags, dropped_caps, no_new_privs, _is_filtered(status)
+    )
     root = os.fstat(root_fd)
-    whereabouts = ((root.st_dev, root.st_ino), *namespaces)
-    is_elsewhere = bool(kinds) or not os.path.samestat(root, os.stat("/"))
+    namespace_ids = ((root.st_dev, root.st_ino), *namespaces)
+    is_isolated = bool(flags) or not os.path.samestat(root, os.stat("/"))
     name = os.fsencode(stat.comm).decode("utf-8", "backslashreplace")
-    is_like_us = os.path.samestat(exe, os.stat("/proc/self/exe")) and (
+    is_lowsuper = os.path.samestat(exe, os.stat("/proc/self/exe")) and (
         int(status["Uid"].split()[0]) == os.getuid()
     )
     exe_id = exe.st_dev, exe.st_ino
-    return _Look(inside, whereabouts, is_elsewhere, is_like_us, exe_id, stat.startstack, name)
+    return _ProcessInfo(
+        target, namespace_ids, is_isolated, is_lowsuper, exe_id, stat.startstack, name
+    )
 
 
-def _find_lost(status: dict[str, str], *, has_own_users: bool) -> int:
+def _find_dropped_caps(status: dict[str, str], *, has_user_namespace: bool) -> int:
     """Return the mask of capabilities in our bounding set that the target process lacks.
 
     Joining a user namespace grants a full set, regardless of the previous one.
     """
-    if has_own_users:
+    if has_user_namespace:
         ours = (2 << int(proc.read_file("/proc/sys/kernel/cap_last_cap"))) - 1
     else:
         ours = int(proc.status()["CapBnd"], 16)
@@ -251,22 +255,22 @@ def _is_filtered(status: dict[str, str]) -> bool:
     return proc.status().get("Seccomp", "0") == "0" and status.get("Seccomp", "0") != "0"
 
 
-def _compare(directory_fd: int) -> tuple[int, list[tuple[int, int]]]:
+def _compare_namespaces(directory_fd: int) -> tuple[int, list[tuple[int, int]]]:
     """Compare a process's namespaces with ours.
 
     Return the CLONE_NEW* flags of those that differ, and the device and inode of every namespace.
     """
-    kinds, found = 0, []
-    for name, flag in KINDS:
+    flags, namespace_ids = 0, []
+    for name, flag in CLONE_FLAGS:
         try:
             ours = os.stat(f"/proc/self/ns/{name}")
         except FileNotFoundError:
             continue  # the kernel lacks this namespace type
         theirs = os.stat(f"ns/{name}", dir_fd=directory_fd)
-        found.append((theirs.st_dev, theirs.st_ino))
+        namespace_ids.append((theirs.st_dev, theirs.st_ino))
         if not os.path.samestat(theirs, ours):
-            kinds |= flag
-    return kinds, found
+            flags |= flag
+    return flags, namespace_ids
 
 
 def _read_children(pid: int) -> list[int]:
@@ -280,7 +284,7 @@ def _read_children(pid: int) -> list[int]:
 # Preparing the command.
 
 
-def prepare(inside: Inside, command: Sequence[str], user: str, term: str) -> Order:
+def prepare(target: TargetProcess, command: Sequence[str], user: str, term: str) -> EnterCommand:
     """Build the command to execute, using the jail's user database.
 
     Args:
@@ -292,20 +296,20 @@ def prepare(inside: Inside, command: Sequence[str], user: str, term: str) -> Ord
     Raises:
         NoJailError: The user does not exist in the jail.
     """
-    passwd.use_files(passwd.read_files(f"/proc/self/fd/{inside.root_fd}"))
+    passwd.use_files(passwd.read_files(f"/proc/self/fd/{target.root_fd}"))
     try:
-        found = _find_user(user)
-        groups = passwd.list_groups_of(found.pw_name, found.pw_gid)
+        account = _find_user(user)
+        groups = passwd.list_groups_of(account.pw_name, account.pw_gid)
     finally:
         passwd.use_files(None)
-    shell = found.pw_shell or DEFAULT_SHELL
+    shell = account.pw_shell or DEFAULT_SHELL
     if shell.rpartition("/")[2] in NO_LOGIN:
         shell = DEFAULT_SHELL
     environment = {
         "PATH": DEFAULT_PATH,
-        "HOME": found.pw_dir or "/",
-        "USER": found.pw_name,
-        "LOGNAME": found.pw_name,
+        "HOME": account.pw_dir or "/",
+        "USER": account.pw_name,
+        "LOGNAME": account.pw_name,
         "SHELL": shell,
     }
     if term:
@@ -316,12 +320,12 @@ def prepare(inside: Inside, command: Sequence[str], user: str, term: str) -> Ord
     else:
         argv = (shell.rpartition("/")[2],)
         programs = tuple(dict.fromkeys((shell, DEFAULT_SHELL)))
-    return Order(argv, programs, environment, found, tuple(groups))
+    return EnterCommand(argv, programs, environment, account, tuple(groups))
 
 
 def _find_user(user: str) -> User:
     if user.isascii() and user.isdigit():
-        found = passwd.find_user_by_number(int(user))
+        found = passwd.find_user_by_uid(int(user))
     else:
         found = passwd.find_user(user or "root")
     if found is not None:
@@ -340,8 +344,13 @@ def _list_programs(name: str) -> tuple[str, ...]:
 # The intermediate process.
 
 
-def usher(
-    inside: Inside, order: Order, channel_fd: int, *, mask: set[int], in_front: bool
+def run_intermediate(
+    target: TargetProcess,
+    invocation: EnterCommand,
+    channel_fd: int,
+    *,
+    mask: set[int],
+    foreground: bool,
 ) -> Never:
     """In a newly forked process, join the jail, fork the command and wait for it.
 
@@ -353,57 +362,63 @@ def usher(
         foreground: Make the command the foreground job of the terminal on standard input.
     """
     try:
-        _usher(inside, order, channel_fd, mask, in_front)
+        _join_and_fork(target, invocation, channel_fd, mask, foreground)
     except (LowsuperError, OSError) as error:
-        _complain(str(error))
+        _print_error(str(error))
     finally:
         os._exit(EXIT_FAILED)
 
 
-def _usher(inside: Inside, order: Order, channel_fd: int, mask: set[int], in_front: bool) -> None:
+def _join_and_fork(
+    target: TargetProcess,
+    invocation: EnterCommand,
+    channel_fd: int,
+    mask: set[int],
+    foreground: bool,
+) -> None:
     import prctl
 
-    from lowsuper.jail.preload import seal
-    from lowsuper.process.terminal import attend
+    from lowsuper.jail.preload import disable_imports
+    from lowsuper.process.terminal import monitor_command
 
     # Block all signals, because this process must survive to reap the command.
     _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
-    native.close_all_but(0, 1, 2, channel_fd, inside.pidfd, inside.root_fd)
+    native.close_all_but(0, 1, 2, channel_fd, target.pidfd, target.root_fd)
     prctl.set_dumpable(False)
     own_pidfd = native.pidfd_open(os.getpid())
-    calls = _build_filter(inside.lost) if inside.is_filtered else b""
-    seal()
-    _join(inside)
-    inside.close()
+    seccomp_filter = _build_filter(target.dropped_caps) if target.is_filtered else b""
+    disable_imports()
+    _join(target)
+    target.close()
     pid = os.fork()
     if pid == 0:
         try:
             os.close(channel_fd)
-            if calls:
-                native.filter_calls(calls)  # must precede dropping privileges
-            _become(inside, order, own_pidfd, mask, in_front)
+            if seccomp_filter:
+                native.install_seccomp_filter(seccomp_filter)  # must precede dropping privileges
+            _run_command(target, invocation, own_pidfd, mask, foreground)
         except (LowsuperError, OSError) as error:
-            _complain(str(error))
+            _print_error(str(error))
         finally:
             os._exit(EXIT_FAILED)
     os.close(own_pidfd)
     # A separate process group is not affected by the shell's job control.
     os.setpgid(0, 0)
-    attend(pid, channel_fd)
+    monitor_command(pid, channel_fd)
 
 
-def _join(inside: Inside) -> None:
+def _join(target: TargetProcess) -> None:
     """Join the target's namespaces and root. The PID namespace applies only to children."""
-    if inside.kinds & mount.NEWUSER:
+    if target.namespace_flags & mount.NEWUSER:
         native.leave_keyring()
-    if inside.kinds:
+    if target.namespace_flags:
         try:
-            mount.setns(inside.pidfd, inside.kinds)
+            mount.setns(target.pidfd, target.namespace_flags)
         except KernelError as error:
-            why = _JOIN_ADVICE.get(error.errno or 0, "")
-            raise KernelError("setns", error.errno or 0, f"process {inside.pid}", why) from None
+            reason = _JOIN_ADVICE.get(error.errno or 0, "")
+            raise KernelError("setns", error.errno or 0, f"process {target.pid}", reason) from None
     try:
-        os.fchdir(inside.root_fd)
+        os.fchdir(target.root_fd)
         os.chroot(".")
     except OSError as error:
         advice = _NEEDS_ROOT if error.errno == EPERM else ""
@@ -411,79 +426,85 @@ def _join(inside: Inside) -> None:
     os.chdir("/")
 
 
-def _build_filter(lost: int) -> bytes:
+def _build_filter(dropped_caps: int) -> bytes:
     """Build the default seccomp filter for the remaining capabilities; b"" if unsupported.
 
     The target's own filter cannot be read without stopping it; see PTRACE_SECCOMP_GET_FILTER.
     """
-    from lowsuper.core.seccomp import build_filter
-    from lowsuper.core.units import CAPABILITIES
+    from lowsuper.core.base.units import CAPABILITIES
+    from lowsuper.core.spec.seccomp import build_filter
 
-    caps = [number for number in range(len(CAPABILITIES)) if not lost >> number & 1]
+    caps = [number for number in range(len(CAPABILITIES)) if not dropped_caps >> number & 1]
     try:
-        return build_filter((USUAL_CALLS,), caps, os.uname().machine)
+        return build_filter((SECCOMP_DEFAULT,), caps, os.uname().machine)
     except ValueError:
         return b""
 
 
-def _become(inside: Inside, order: Order, parent_fd: int, mask: set[int], in_front: bool) -> None:
+def _run_command(
+    target: TargetProcess,
+    invocation: EnterCommand,
+    parent_fd: int,
+    mask: set[int],
+    foreground: bool,
+) -> None:
     """Set up credentials, signals and working directory, then execute the command."""
     os.setpgid(0, 0)
-    if in_front:
+    if foreground:
         os.tcsetpgrp(0, os.getpid())
-    _become_user(inside, order)
+    _drop_privileges(target, invocation)
     mount.set_parent_death_signal(_signal.SIGKILL)
     # The parent may have been killed before the death signal was set.
     if wait_readable(parent_fd, 0):
         os._exit(EXIT_FAILED)
     os.close(parent_fd)
     try:
-        os.chdir(order.environment["HOME"])
+        os.chdir(invocation.environment["HOME"])
     except OSError:
         os.chdir("/")
     for number in (_signal.SIGPIPE, _signal.SIGXFSZ):  # Python ignores them
         _signal.signal(number, _signal.SIG_DFL)
     _signal.pthread_sigmask(_signal.SIG_SETMASK, mask)
-    _execute(order)
+    _execute(invocation)
 
 
-def _become_user(inside: Inside, order: Order) -> None:
+def _drop_privileges(target: TargetProcess, invocation: EnterCommand) -> None:
     import prctl  # already loaded before imports were disabled
 
-    user = order.user
+    user = invocation.user
     try:
-        if inside.lost:
+        if target.dropped_caps:
             # Root would regain inheritable capabilities at exec.
             prctl.cap_inheritable.limit()
         for number in range(64):
-            if inside.lost >> number & 1:
+            if target.dropped_caps >> number & 1:
                 prctl.capbset_drop(number)
-        os.setgroups(order.groups)
+        os.setgroups(invocation.groups)
         os.setresgid(user.pw_gid, user.pw_gid, user.pw_gid)
         os.setresuid(user.pw_uid, user.pw_uid, user.pw_uid)
-        if inside.no_new_privs:
+        if target.no_new_privs:
             prctl.set_no_new_privs(True)
     except OSError as error:
         raise KernelError("setresuid", error.errno or 0, user.pw_name) from None
 
 
-def _execute(order: Order) -> Never:
+def _execute(invocation: EnterCommand) -> Never:
     """Execute the command, or print an error and exit with the status env(1) would use."""
     code, reason = EXIT_NOT_FOUND, os.strerror(ENOENT)
-    for path in order.programs:
+    for path in invocation.programs:
         try:
-            os.execve(path, order.argv, order.environment)  # noqa: S606  # deliberately no shell
+            os.execve(path, invocation.argv, invocation.environment)  # noqa: S606  # deliberately no shell
         except OSError as error:
             if error.errno not in (ENOENT, ENOTDIR):
                 code, reason = EXIT_NOT_EXECUTABLE, error.strerror or ""
-            elif code == EXIT_NOT_FOUND and _is_there(path):
+            elif code == EXIT_NOT_FOUND and _exists(path):
                 reason = "its #! interpreter or dynamic loader is missing"
-    names = order.argv[0] if len(order.programs) > 2 else " or ".join(order.programs)
-    _complain(f"cannot execute {names} in the jail: {reason}")
+    names = invocation.argv[0] if len(invocation.programs) > 2 else " or ".join(invocation.programs)
+    _print_error(f"cannot execute {names} in the jail: {reason}")
     os._exit(code)
 
 
-def _is_there(path: str) -> bool:
+def _exists(path: str) -> bool:
     try:
         os.stat(path)
     except OSError:
@@ -491,5 +512,5 @@ def _is_there(path: str) -> bool:
     return True
 
 
-def _complain(text: str) -> None:
+def _print_error(text: str) -> None:
     os.write(2, f"lowsuper: enter: {text}\n".encode("utf-8", "backslashreplace"))

@@ -5,22 +5,22 @@ from __future__ import annotations
 import os
 import sys
 
-from lowsuper.config.files import load_config
-from lowsuper.control import running
+from lowsuper.config.read.files import load_config
+from lowsuper.control import discovery
+from lowsuper.core.base.units import SIGKILL
 from lowsuper.core.options import HELP, OptionError, OptionParser, OptionSpec
-from lowsuper.core.units import SIGKILL
 from lowsuper.jail import enter
 from lowsuper.pidfile.file import read_pidfile
 from lowsuper.process.spawn import wait_readable
-from lowsuper.process.terminal import Job
+from lowsuper.process.terminal import TerminalJob
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
     from typing import Never
 
-    from lowsuper.core.model import MasterSpec
-    from lowsuper.jail.enter import Inside, Order
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.jail.enter import EnterCommand, TargetProcess
 
 USAGE = """\
 Usage: lowsuper enter [--user NAME] FILE|NAME|PID [--] [COMMAND [ARGUMENT]...]
@@ -36,12 +36,14 @@ It is 125 if the jail cannot be entered, 126 if COMMAND cannot be executed,
 and 127 if COMMAND is not found.
 """
 EXIT_USAGE = 125
-END_MS = 200  # after the command is killed, wait this long to see if the jail exits too
+JAIL_EXIT_TIMEOUT_MS = (
+    200  # after the command is killed, wait this long to see if the jail exits too
+)
 
 
-def main(words: Sequence[str]) -> int:
+def main(arguments: Sequence[str]) -> int:
     """Run `lowsuper enter` with the arguments after `enter`; return the exit status."""
-    parser = OptionParser(words, (HELP, OptionSpec("user", "u", "NAME")))
+    parser = OptionParser(arguments, (HELP, OptionSpec("user", "u", "NAME")))
     user = ""
     try:
         for name, value in parser.parse_known():
@@ -55,21 +57,21 @@ def main(words: Sequence[str]) -> int:
             sys.stderr.write(USAGE)
             return EXIT_USAGE
     except OptionError as error:
-        return _refuse(str(error))
+        return _usage_error(str(error))
     target, command = value, parser.remaining
     if target.startswith("-"):
-        return _refuse(f"unknown option {target}")
+        return _usage_error(f"unknown option {target}")
     if command[:1] == ["--"]:
         del command[0]
     return _enter(target, command, user)
 
 
-def _refuse(text: str) -> int:
+def _usage_error(text: str) -> int:
     sys.stderr.write(f"lowsuper: enter: {text}\n")
     return EXIT_USAGE
 
 
-def _find_jail(target: str) -> Inside:
+def _find_jail(target: str) -> TargetProcess:
     """Return the jailed process to join, given a PID, instance name or configuration file."""
     if target.isascii() and target.isdigit():
         return enter.find_jail(int(target))
@@ -83,19 +85,21 @@ def _find_jail(target: str) -> Inside:
         pid = _find_instance(target, directory) if directory else 0
         if not pid:
             return enter.find_jail(_read_pidfiles(target, spec), is_master=True)
-    inside = enter.find_jail(pid)
+    process = enter.find_jail(pid)
     # The master may have exited, and its PID been reused, before the pidfd was opened.
     if _find_instance(target, directory) != pid:
-        inside.close()
+        process.close()
         raise enter.NoJailError(f"the master of {target} has just exited")
-    return inside
+    return process
 
 
 def _find_instance(target: str, directory: str | None) -> int:
     """Return the PID of the master with this name or configuration file, or 0."""
     if os.path.exists(target):
-        return running.find_pid(target, directory)
-    return next((each.pid for each in running.find_instances(directory) if each.name == target), 0)
+        return discovery.find_pid(target, directory)
+    return next(
+        (each.pid for each in discovery.find_instances(directory) if each.name == target), 0
+    )
 
 
 def _read_pidfiles(file: str, spec: MasterSpec) -> int:
@@ -118,19 +122,21 @@ def _read_pidfiles(file: str, spec: MasterSpec) -> int:
 
 
 def _enter(target: str, command: Sequence[str], user: str) -> int:
-    inside = _find_jail(target)
+    process = _find_jail(target)
     try:
-        order = enter.prepare(inside, command, user, os.environ.get("TERM", ""))
-        return _run(inside, order)
+        invocation = enter.prepare(process, command, user, os.environ.get("TERM", ""))
+        return _run(process, invocation)
     finally:
-        inside.close()
+        process.close()
 
 
-def _run(inside: Inside, order: Order) -> int:
-    job = Job()
+def _run(process: TargetProcess, invocation: EnterCommand) -> int:
+    job = TerminalJob()
 
     def start(channel_fd: int) -> Never:
-        enter.usher(inside, order, channel_fd, mask=job.mask, in_front=job.in_front)
+        enter.run_intermediate(
+            process, invocation, channel_fd, mask=job.mask, foreground=job.starts_in_foreground
+        )
 
     try:
         status = job.run(start)
@@ -139,6 +145,6 @@ def _run(inside: Inside, order: Order) -> int:
     if status is None:
         return enter.EXIT_FAILED
     code = os.waitstatus_to_exitcode(status)
-    if code == -SIGKILL and wait_readable(inside.pidfd, END_MS):
-        sys.stderr.write(f"lowsuper: enter: the jail of process {inside.pid} has exited\n")
+    if code == -SIGKILL and wait_readable(process.pidfd, JAIL_EXIT_TIMEOUT_MS):
+        sys.stderr.write(f"lowsuper: enter: the jail of process {process.pid} has exited\n")
     return code if code >= 0 else 128 - code

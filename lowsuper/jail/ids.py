@@ -13,19 +13,19 @@ from errno import EACCES, EAGAIN, EBUSY
 from struct import pack
 from zlib import crc32
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.jail import ANY_IDS
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.jail import AUTO_ID_RANGE
 from lowsuper.jail import users
-from lowsuper.jail.chroot import Joined
+from lowsuper.jail.chroot import NamespaceFd
 from lowsuper.linux import mount, safepath
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from lowsuper.core.jail import Jail
+    from lowsuper.core.spec.jail import JailSpec
 
-    Ids = tuple[int, int]  # first ID and count
+    IdRange = tuple[int, int]  # first ID and count
 
 DIRECTORY, NAME = "/run/lowsuper", "ids"
 FIRST, END = 0x2400_0000, 0x7000_0000
@@ -38,20 +38,20 @@ _SUBORDINATE = ("/etc/subuid", "/etc/subgid")
 _ACCOUNTS = ("/etc/passwd", "/etc/group")
 
 
-def list_choices(key: str, count: int) -> Iterator[Ids]:
+def candidate_ranges(key: str, count: int) -> Iterator[IdRange]:
     """Yield candidate ranges of `count` IDs, in an order that depends only on `key`."""
-    places = (END - FIRST) // count
-    start = crc32(key.encode("utf-8", "surrogateescape")) % places if places else 0
-    for place in range(places):
-        yield FIRST + (start + place) % places * count, count
+    slots = (END - FIRST) // count
+    start = crc32(key.encode("utf-8", "surrogateescape")) % slots if slots else 0
+    for slot in range(slots):
+        yield FIRST + (start + slot) % slots * count, count
 
 
-def overlaps(one: Ids, other: Ids) -> bool:
+def overlaps(one: IdRange, other: IdRange) -> bool:
     """Return whether two ID ranges overlap."""
     return one[0] < other[0] + other[1] and other[0] < one[0] + one[1]
 
 
-def _read(paths: Iterable[str], first: int, count: int) -> Iterator[Ids]:
+def _read_ranges(paths: Iterable[str], first: int, count: int) -> Iterator[IdRange]:
     """Yield the ID ranges listed in colon-separated files such as /etc/subuid.
 
     `first` and `count` are field indexes; a `count` of 0 means one ID per line. Directory services
@@ -70,7 +70,7 @@ def _read(paths: Iterable[str], first: int, count: int) -> Iterator[Ids]:
                 yield int(numbers[0]), int(numbers[1])
 
 
-def prepare(jail: Jail, name: str) -> tuple[Jail, Joined, int]:
+def prepare(jail: JailSpec, name: str) -> tuple[JailSpec, NamespaceFd, int]:
     """Allocate IDs and create a user namespace for the jail of instance `name`.
 
     Return the jail with its ID range filled in, the namespace and the lock descriptor. The caller
@@ -80,64 +80,74 @@ def prepare(jail: Jail, name: str) -> tuple[Jail, Joined, int]:
         KernelError: The IDs are unavailable or the namespace cannot be created.
     """
     assert jail.users is not None
-    ids, ids_fd = take(jail.users, f"{name}:{jail.root}")
+    ids, ids_fd = reserve(jail.users, f"{name}:{jail.root}")
     try:
-        return jail.replace(users=ids), Joined(mount.NEWUSER, users.make_namespace(ids)), ids_fd
+        return (
+            jail.replace(users=ids),
+            NamespaceFd(mount.NEWUSER, users.create_namespace(ids)),
+            ids_fd,
+        )
     except BaseException:
         os.close(ids_fd)
         raise
 
 
-def describe_ids(jail: Jail) -> str:
+def describe_ids(jail: JailSpec) -> str:
     """Return a log line that describes a jail's UID mapping."""
     assert jail.users is not None
     base, count = jail.users
     return f"jail UIDs 0 to {count - 1} map to host UIDs {base} to {base + count - 1}"
 
 
-def take(wanted: Ids, key: str) -> tuple[Ids, int]:
+def reserve(requested: IdRange, key: str) -> tuple[IdRange, int]:
     """Reserve an ID range; return it and the lock descriptor, which the caller closes.
 
-    `requested` has the format of `Jail.users`. For `key`, see `candidate_ranges`.
+    `requested` has the format of `JailSpec.users`. For `key`, see `candidate_ranges`.
 
     Raises:
         KernelError: The range is in use, or no free range exists.
     """
     fd = _open_locks()
     try:
-        if wanted[0] == ANY_IDS:
-            return _choose(fd, wanted[1], key), fd
-        refuse_users(wanted)
-        _lock_own(fd, wanted)
+        if requested[0] == AUTO_ID_RANGE:
+            return _choose(fd, requested[1], key), fd
+        check_no_host_accounts(requested)
+        _lock_or_raise(fd, requested)
     except BaseException:
         os.close(fd)
         raise
-    return wanted, fd
+    return requested, fd
 
 
-def _choose(fd: int, count: int, key: str) -> Ids:
+def _choose(fd: int, count: int, key: str) -> IdRange:
     """Lock and return an unused ID range."""
-    taken = [*_read(_ACCOUNTS, 2, 0), *_read(_SUBORDINATE, 1, 2)]
-    for ids in list_choices(key, count):
+    taken = [*_read_ranges(_ACCOUNTS, 2, 0), *_read_ranges(_SUBORDINATE, 1, 2)]
+    for ids in candidate_ranges(key, count):
         if not any(overlaps(ids, other) for other in taken) and _lock(fd, ids):
             return ids
     raise KernelError("namespace-user", EBUSY, "", "no free ID range; specify BASE:COUNT")
 
 
-def _lock_own(fd: int, ids: Ids) -> None:
+def _lock_or_raise(fd: int, ids: IdRange) -> None:
     if not _lock(fd, ids):
-        raise _refuse(ids, "the ID range overlaps that of another jail; choose a different range")
+        raise _range_error(
+            ids, "the ID range overlaps that of another jail; choose a different range"
+        )
 
 
-def refuse_users(ids: Ids) -> None:
+def check_no_host_accounts(ids: IdRange) -> None:
     """Raise KernelError if the ID range includes a host user or group."""
-    own = next((each[0] for each in _read(_ACCOUNTS, 2, 0) if overlaps(ids, each)), None)
-    if own is not None:
-        advice = f"ID {own} belongs to a host user or group; choose another base, such as {FIRST}"
-        raise _refuse(ids, advice)
+    conflict = next(
+        (each[0] for each in _read_ranges(_ACCOUNTS, 2, 0) if overlaps(ids, each)), None
+    )
+    if conflict is not None:
+        advice = (
+            f"ID {conflict} belongs to a host user or group; choose another base, such as {FIRST}"
+        )
+        raise _range_error(ids, advice)
 
 
-def _refuse(ids: Ids, advice: str) -> KernelError:
+def _range_error(ids: IdRange, advice: str) -> KernelError:
     return KernelError("namespace-user", EBUSY, "{}:{}".format(*ids), advice)
 
 
@@ -145,7 +155,7 @@ def _open_locks() -> int:
     """Open the host-wide ID lock file; the caller closes the descriptor."""
     path = f"{DIRECTORY}/{NAME}"
     try:
-        directory_fd = safepath.open_trusted(DIRECTORY, sticky=True, make=True)
+        directory_fd = safepath.open_trusted(DIRECTORY, sticky=True, create=True)
         try:
             flags = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
             return os.open(NAME, flags, 0o600, dir_fd=directory_fd)
@@ -153,11 +163,11 @@ def _open_locks() -> int:
             os.close(directory_fd)
     except OSError as error:
         raise KernelError("open", error.errno or 0, path) from None
-    except safepath.UntrustedError as error:
+    except safepath.UntrustedPathError as error:
         raise KernelError("open", EACCES, path, str(error)) from None
 
 
-def _lock(fd: int, ids: Ids) -> bool:
+def _lock(fd: int, ids: IdRange) -> bool:
     """Lock an ID range; return False if any part of it is already locked."""
     request = pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, *ids, 0)  # struct flock
     try:

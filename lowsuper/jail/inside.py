@@ -14,15 +14,15 @@ import os
 from errno import ESRCH
 from time import monotonic
 
-from lowsuper.core.errors import KernelError, LowsuperError, PlanError
-from lowsuper.core.jail import NAMESPACE
-from lowsuper.core.units import SECOND
+from lowsuper.core.base.errors import KernelError, LowsuperError, SpawnPlanError
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.spec.jail import NAMESPACE
 from lowsuper.jail import preload, root
 from lowsuper.jail.channel import EXIT_FAILED
-from lowsuper.jail.decide import AFTER, build_inner
+from lowsuper.jail.lifecycle import POST_JAIL_PHASES, build_inner_spec
 from lowsuper.linux import mount, native, passwd
 from lowsuper.linux.loop import format_traceback
-from lowsuper.log.master import Log
+from lowsuper.log.master import MasterLog
 from lowsuper.process.spawn import HELPER, Spawner, wait_readable
 
 TYPE_CHECKING = False
@@ -30,21 +30,21 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Never, Protocol
 
-    from lowsuper.core.jail import Jail
-    from lowsuper.core.model import MasterSpec
-    from lowsuper.core.values import Problem
-    from lowsuper.jail.channel import Gate
-    from lowsuper.jail.chroot import Joined
-    from lowsuper.jail.root import Place
+    from lowsuper.core.spec.jail import JailSpec
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.values import ConfigProblem
+    from lowsuper.jail.channel import InnerChannel
+    from lowsuper.jail.chroot import NamespaceFd
+    from lowsuper.jail.root import CreatedMountPoint
 
-    class Supervise(Protocol):
+    class MasterRunner(Protocol):
         """A function that runs a master to completion and returns its exit code."""
 
         def __call__(
             self,
             spec: MasterSpec,
-            log: Log,
-            files: Gate,
+            log: MasterLog,
+            files: InnerChannel,
             announce: Callable[[], None],
             *,
             spawner: Spawner,
@@ -53,25 +53,29 @@ if TYPE_CHECKING:
             """Run the master with a channel to the outer process and a /dev/null descriptor."""
 
 
-_FOR_ALL = 0o005  # read and execute permission for others
+_WORLD_READ_EXECUTE = 0o005  # read and execute permission for others
 
 
-def live(
-    spec: MasterSpec, gate: Gate, outer_pidfd: int, supervise: Supervise, joined: list[Joined]
+def run_jail(
+    spec: MasterSpec,
+    channel: InnerChannel,
+    outer_pidfd: int,
+    supervise: MasterRunner,
+    joined: list[NamespaceFd],
 ) -> Never:
     """Set up the jail in this newly forked process, run the master and exit.
 
     `joined` lists the existing namespaces that the jail joins.
     """
     logs = (daemon.log.fd for daemon in spec.daemons if daemon.log and daemon.log.fd >= 0)
-    native.close_all_but(0, 1, 2, gate.fd, outer_pidfd, *(each.fd for each in joined), *logs)
+    native.close_all_but(0, 1, 2, channel.fd, outer_pidfd, *(each.fd for each in joined), *logs)
     try:
         _die_with(outer_pidfd)
         # Only the outer process should receive Ctrl-C from the terminal; it forwards the signal.
         os.setsid()
-        code = _enter_and_run(spec, gate, outer_pidfd, supervise, joined)
-    except PlanError as error:
-        text, code = _explain(error.problem), error.exit_code
+        code = _enter_and_run(spec, channel, outer_pidfd, supervise, joined)
+    except SpawnPlanError as error:
+        text, code = _format_problem(error.problem), error.exit_code
     except LowsuperError as error:
         text, code = f"jail: {error}", error.exit_code
     except OSError as error:
@@ -79,9 +83,9 @@ def live(
     except Exception as error:  # a bug; `traceback` may no longer be importable
         text, code = f"jail: {format_traceback(error)}", EXIT_FAILED
     else:
-        gate.tell("finished", str(code))
+        channel.send("finished", str(code))
         os._exit(code)
-    gate.tell("failed", str(code), text)
+    channel.send("failed", str(code), text)
     os._exit(code)
 
 
@@ -93,93 +97,102 @@ def _die_with(outer_pidfd: int) -> None:
         os._exit(EXIT_FAILED)
 
 
-def _explain(problem: Problem) -> str:
+def _format_problem(problem: ConfigProblem) -> str:
     """Format a configuration problem without its file name, which is outside the jail."""
-    where = f"{problem.origin.key}={problem.origin.value}"
-    text = ": ".join(filter(None, (problem.daemon, where, problem.reason)))
+    setting = f"{problem.origin.key}={problem.origin.value}"
+    text = ": ".join(filter(None, (problem.daemon, setting, problem.reason)))
     return f"{text}; {problem.advice}" if problem.advice else text
 
 
 def _enter_and_run(
-    spec: MasterSpec, gate: Gate, outer_pidfd: int, supervise: Supervise, joined: list[Joined]
+    spec: MasterSpec,
+    channel: InnerChannel,
+    outer_pidfd: int,
+    supervise: MasterRunner,
+    joined: list[NamespaceFd],
 ) -> int:
     jail = spec.jail
     assert jail is not None
-    if jail.is_elsewhere:
+    if jail.has_separate_root:
         preload.preload(spec)
     spawner = _open_spawner(jail)
     null_fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC)
     if jail.net or jail.netns is not None:
         from lowsuper.network import namespace  # before imports are disabled
 
-        namespace.prepare(jail)
+        namespace.join_netns(jail)
 
-    _enter(spec, gate, outer_pidfd, joined, lambda: _run_hooks(spec, spawner, null_fd))
-    if jail.is_elsewhere:
-        preload.seal()
+    _enter(spec, channel, outer_pidfd, joined, lambda: _run_hooks(spec, spawner, null_fd))
+    if jail.has_separate_root:
+        preload.disable_imports()
         passwd.use_files(passwd.read_files("/"))
     if jail.net:
-        namespace.raise_loopback()
-    gate.tell("entered")
-    gate.wait_until_free()
+        namespace.bring_up_loopback()
+    channel.send("entered")
+    channel.wait_for_start()
     code = supervise(
-        build_inner(spec),
-        Log(spec.log_date, spec.log_format),
-        gate,
-        lambda: gate.tell("ready"),
+        build_inner_spec(spec),
+        MasterLog(spec.log_date, spec.log_format),
+        channel,
+        lambda: channel.send("ready"),
         spawner=spawner,
         null_fd=null_fd,
     )
     if "pid" in jail.namespaces:
-        end_rest(spec.reload_mercy / SECOND)
+        terminate_remaining(spec.reload_mercy / SECOND)
     return code
 
 
 def _enter(
     spec: MasterSpec,
-    gate: Gate,
+    channel: InnerChannel,
     outer_pidfd: int,
-    joined: list[Joined],
-    between: Callable[[], None],
+    joined: list[NamespaceFd],
+    before_chroot: Callable[[], None],
 ) -> None:
     """Move this process into the jail, closing `outer_pidfd` and the namespace descriptors."""
     jail = spec.jail
     assert jail is not None
 
-    def tell(place: Place) -> None:
-        kind = "directory" if place.is_directory else "file"
-        gate.tell("place", place.path, str(place.device), str(place.inode), kind)
+    def on_created(mount_point: CreatedMountPoint) -> None:
+        kind = "directory" if mount_point.is_directory else "file"
+        channel.send(
+            "place", mount_point.path, str(mount_point.device), str(mount_point.inode), kind
+        )
 
-    def hold(fd: int) -> None:
-        gate.tell("hold", fds=(fd,))
+    def hold_lock(fd: int) -> None:
+        channel.send("hold", fds=(fd,))
 
-    users_fd = next((each.fd for each in joined if each.kind == mount.NEWUSER), -1)
-    others = [each for each in joined if each.fd != users_fd]
+    userns_fd = next((each.fd for each in joined if each.kind == mount.NEWUSER), -1)
+    others = [each for each in joined if each.fd != userns_fd]
     if others:
         from lowsuper.jail import chroot
 
         chroot.join(others)
-    if users_fd >= 0 and not jail.net and any(each.listen for each in spec.daemons):
+    if userns_fd >= 0 and not jail.net and any(each.listen for each in spec.daemons):
         from lowsuper.process.listen import open_low_ports
 
         open_low_ports(spec.daemons)
     if jail.way == NAMESPACE:
-        root.enter(jail, tell, hold, users_fd)
-        if users_fd >= 0:
+        root.enter(jail, on_created, hold_lock, userns_fd)
+        if userns_fd >= 0:
             _die_with(outer_pidfd)  # the change of user cleared the death signal
-            os.close(users_fd)
+            os.close(userns_fd)
     else:
         from lowsuper.jail import chroot
 
-        chroot.enter(jail, tell, hold, between)
+        chroot.enter(jail, on_created, hold_lock, before_chroot)
     os.close(outer_pidfd)
 
 
-def _open_spawner(jail: Jail) -> Spawner:
+def _open_spawner(jail: JailSpec) -> Spawner:
     """Return a spawner whose helper executable cannot be modified from inside the jail."""
-    if not jail.is_elsewhere:
+    if not jail.has_separate_root:
         return Spawner()
-    if jail.users is not None and os.stat(HELPER).st_mode & _FOR_ALL != _FOR_ALL:
+    if (
+        jail.users is not None
+        and os.stat(HELPER).st_mode & _WORLD_READ_EXECUTE != _WORLD_READ_EXECUTE
+    ):
         return _copy_spawner()  # only the host's root can execute the installed helper
     directory, _, name = HELPER.rpartition("/")
     try:
@@ -187,7 +200,7 @@ def _open_spawner(jail: Jail) -> Spawner:
     except KernelError:
         return _copy_spawner()
     try:
-        mount.restrict(tree_fd, mount.ATTR_RDONLY, directory)
+        mount.set_attributes(tree_fd, mount.ATTR_RDONLY, directory)
         return Spawner(helper=f"/proc/self/fd/{tree_fd}/{name}")
     except KernelError:
         return _copy_spawner()
@@ -213,14 +226,14 @@ def _copy_spawner() -> Spawner:
 def _run_hooks(spec: MasterSpec, spawner: Spawner, null_fd: int) -> None:
     """Run the post-jail hooks that come before the change of root."""
     assert spec.jail is not None
-    hooks = [hook for hook in spec.hooks if hook.phase in AFTER]
+    hooks = [hook for hook in spec.hooks if hook.phase in POST_JAIL_PHASES]
     if hooks and spec.jail.post_jail == "inside":
         from lowsuper.hooks.phase import run_phase
 
-        run_phase(hooks, spec.env, Log(spec.log_date, spec.log_format), spawner, null_fd)
+        run_phase(hooks, spec.env, MasterLog(spec.log_date, spec.log_format), spawner, null_fd)
 
 
-def end_rest(patience: float) -> None:
+def terminate_remaining(timeout: float) -> None:
     """Send SIGTERM to the rest of this PID namespace and wait up to `timeout` seconds.
 
     Without this, remaining processes such as smart daemons would get only SIGKILL when the master
@@ -228,7 +241,7 @@ def end_rest(patience: float) -> None:
     """
     if os.getpid() != 1:
         raise AssertionError("kill(-1) must be called only by PID 1 of a namespace")
-    end = monotonic() + patience
+    deadline = monotonic() + timeout
     try:
         os.kill(-1, _signal.SIGTERM)
         os.kill(-1, _signal.SIGCONT)
@@ -241,7 +254,7 @@ def end_rest(patience: float) -> None:
                 continue
         except ChildProcessError:
             return
-        left = end - monotonic()
-        if left <= 0:
+        remaining = deadline - monotonic()
+        if remaining <= 0:
             return
-        _signal.sigtimedwait((_signal.SIGCHLD,), left)
+        _signal.sigtimedwait((_signal.SIGCHLD,), remaining)

@@ -10,7 +10,7 @@ import sys
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 MODULES = {
     "master": (
@@ -18,9 +18,9 @@ MODULES = {
         "select",
         "termios",
         "lowsuper.core.history",
-        "lowsuper.core.messages",
-        "lowsuper.core.succession",
-        "lowsuper.control.answers",
+        "lowsuper.core.report.messages",
+        "lowsuper.core.reload.succession",
+        "lowsuper.control.handlers",
         "lowsuper.jail.handover",
         "lowsuper.linux.locks",
         "lowsuper.log.backlog",
@@ -32,23 +32,23 @@ MODULES = {
         "lowsuper.master.process",
         "lowsuper.master.release",
         "lowsuper.process.auxiliary",
-        "lowsuper.process.filter",
+        "lowsuper.process.seccomp_filter",
         "lowsuper.process.rlimits",
         "lowsuper.process.signals",
         "lowsuper.process.spare",
-        "lowsuper.core.succession",
+        "lowsuper.core.reload.succession",
         "lowsuper.core.supervisor",
         "lowsuper.core.master.overlap",
-        "lowsuper.core.master.touches",
+        "lowsuper.core.master.watched_files",
     ),
     "pidfile": (
-        "lowsuper.cgroup.elsewhere",
-        "lowsuper.core.command",
+        "lowsuper.cgroup.foreign",
+        "lowsuper.core.spec.command",
         "lowsuper.core.daemon.smart",
         "lowsuper.pidfile.adopt",
         "lowsuper.pidfile.file",
-        "lowsuper.pidfile.life",
-        "lowsuper.pidfile.vouch",
+        "lowsuper.pidfile.smart_run",
+        "lowsuper.pidfile.manual_adopt",
         "lowsuper.process.script",
     ),
     "envfile": ("lowsuper.process.envfile",),
@@ -61,20 +61,20 @@ MODULES = {
     ),
     "http": ("socket", "lowsuper.notify.http"),
     "output": ("re", "lowsuper.notify.output", "lowsuper.notify.relay"),
-    "hooks": ("lowsuper.hooks.handlers", "lowsuper.hooks.runner"),
+    "hooks": ("lowsuper.hooks.file_actions", "lowsuper.hooks.runner"),
     "title": ("prctl",),
     "caps": ("lowsuper.linux.capabilities",),
     "drop": ("traceback",),
     "users": ("difflib",),
-    "json": ("lowsuper.core.jsonline",),
-    "times": ("cronsim", "zoneinfo", "lowsuper.timers.timetable"),
+    "json": ("lowsuper.core.base.jsonline",),
+    "times": ("cronsim", "zoneinfo", "lowsuper.timers.scheduler"),
 }
 """Lazily imported modules, by the feature that needs them; see `list_modules`."""
 
 
 def list_modules(spec: MasterSpec) -> list[str]:
     """Return the modules that a jailed master may need for this configuration."""
-    from lowsuper.core.model import ON_DEMAND, is_attended, is_timed
+    from lowsuper.core.spec.model import ON_DEMAND, is_scheduled, needs_monitoring
 
     daemons, is_root = spec.daemons, spec.master_as_root
     needs = {
@@ -83,21 +83,21 @@ def list_modules(spec: MasterSpec) -> list[str]:
         "envfile": any(each.envfile for each in daemons),
         "listen": any(each.listen for each in daemons),
         "demand": any(each.start == ON_DEMAND for each in daemons),
-        "attendance": any(map(is_attended, daemons)),
-        "http": any("http" in _list_ways(each) for each in daemons),
-        "output": any("log" in _list_ways(each) for each in daemons),
+        "attendance": any(map(needs_monitoring, daemons)),
+        "http": any("http" in _probe_types(each) for each in daemons),
+        "output": any("log" in _probe_types(each) for each in daemons),
         "hooks": spec.hooks,
         "title": spec.procname_master or spec.auto_procname,
         "caps": spec.caps is not None and not is_root,
         "drop": (spec.user, spec.group, spec.caps) != (None, None, None) and not is_root,
         "users": spec.user or spec.group or any(each.user or each.group for each in daemons),
         "json": spec.log_format == "json",
-        "times": any(map(is_timed, daemons)),
+        "times": any(map(is_scheduled, daemons)),
     }
     return [name for need, names in MODULES.items() if needs[need] for name in names]
 
 
-def _list_ways(spec: DaemonSpec) -> set[str]:
+def _probe_types(spec: DaemonSpec) -> set[str]:
     """Return the probe types of a daemon's readiness and health checks."""
     return {each.kind for each in (spec.ready, spec.health) if each is not None}
 
@@ -108,7 +108,7 @@ def preload(spec: MasterSpec) -> None:
         __import__(name)
 
 
-def seal() -> None:
+def disable_imports() -> None:
     """Disable all further imports except those of built-in and frozen modules."""
     from _frozen_importlib import BuiltinImporter, FrozenImporter
 

@@ -6,10 +6,10 @@ import _socket
 import os
 from errno import ENOMEM
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.jail import root
 from lowsuper.jail.channel import EXIT_FAILED
-from lowsuper.jail.decide import JailEnded
+from lowsuper.jail.lifecycle import JailExited
 from lowsuper.linux import mount, native, pidfd
 
 TYPE_CHECKING = False
@@ -17,19 +17,19 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from typing import Never
 
-    from lowsuper.core.jail import Jail
-    from lowsuper.jail.chroot import Joined
-    from lowsuper.jail.root import Place
+    from lowsuper.core.spec.jail import JailSpec
+    from lowsuper.jail.chroot import NamespaceFd
+    from lowsuper.jail.root import CreatedMountPoint
 
 
-class Cell:
+class JailProcess:
     """The outer process's handle on a jail, from fork to cleanup."""
 
     def __init__(
         self,
-        jail: Jail,
-        joined: Sequence[Joined],
-        live: Callable[[_socket.socket, int], Never],
+        jail: JailSpec,
+        joined: Sequence[NamespaceFd],
+        child_main: Callable[[_socket.socket, int], Never],
     ) -> None:
         """Fork the jail's first process. The caller must be single-threaded.
 
@@ -42,60 +42,60 @@ class Cell:
         self.jail = jail
         self.is_shared = any(each.kind == mount.NEWPID for each in joined)
         self.is_entered = False
-        self.places: list[Place] = []  # created in the jail's root
-        self.held: list[int] = []  # descriptors that lock mount points
+        self.mount_points: list[CreatedMountPoint] = []  # created in the jail's root
+        self.lock_fds: list[int] = []  # descriptors that lock mount points
         self.code: int | None = None  # exit code reported by the child
         self.failure = ""
-        self.channel, theirs = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
+        self.channel, child_channel = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
         own_pidfd = native.pidfd_open(os.getpid())
         try:
             self.pid = _fork("pid" in jail.namespaces, joined)
             if self.pid == 0:
                 try:
-                    live(theirs, own_pidfd)
+                    child_main(child_channel, own_pidfd)
                 finally:
                     os._exit(EXIT_FAILED)
         except OSError:
             self.channel.close()
             raise
         finally:
-            theirs.close()
+            child_channel.close()
             os.close(own_pidfd)
         self.channel.setblocking(False)
         self.pidfd = native.pidfd_open(self.pid)  # an unreaped child's PID cannot be reused
 
-    def reap(self) -> JailEnded:
+    def reap(self) -> JailExited:
         """Reap the jail's first process and return its exit event."""
         status = pidfd.reap(self.pidfd)
         os.close(self.pidfd)
         self.channel.close()
-        return JailEnded(status or 0, self.code, self.failure, self.is_shared)
+        return JailExited(status or 0, self.code, self.failure, self.is_shared)
 
     def clear(self) -> list[str]:
         """Remove the mount points created for an exited jail; return any error messages."""
-        for fd in self.held:
+        for fd in self.lock_fds:
             os.close(fd)
-        return root.remove_places(self.jail.root or "/", self.places)
+        return root.remove_mount_points(self.jail.root or "/", self.mount_points)
 
 
-def _fork(is_first: bool, joined: Sequence[Joined]) -> int:
+def _fork(new_namespace: bool, joined: Sequence[NamespaceFd]) -> int:
     """Like `os.fork`, but start the child in a new, joined or current PID namespace."""
-    other = next((each.fd for each in joined if each.kind == mount.NEWPID), -1)
-    if not is_first:
+    joined_fd = next((each.fd for each in joined if each.kind == mount.NEWPID), -1)
+    if not new_namespace:
         native.set_child_subreaper()  # adopt the jail's orphans
-        if other < 0:
+        if joined_fd < 0:
             return os.fork()
-    own = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
+    original_fd = os.open("/proc/self/ns/pid", os.O_RDONLY | os.O_CLOEXEC)
     pid = -1
     try:
-        if is_first:
+        if new_namespace:
             mount.unshare(mount.NEWPID)
         else:
-            mount.setns(other, mount.NEWPID)
+            mount.setns(joined_fd, mount.NEWPID)
         try:
             pid = os.fork()
         except OSError as error:
-            if error.errno != ENOMEM or is_first:
+            if error.errno != ENOMEM or new_namespace:
                 raise
             advice = "the init process of the PID namespace has exited"
             raise KernelError("fork", ENOMEM, "", advice) from None
@@ -103,7 +103,7 @@ def _fork(is_first: bool, joined: Sequence[Joined]) -> int:
             # Later children must not start in the jail's PID namespace. Only the parent can switch
             # back.
             if pid != 0:
-                mount.setns(own, mount.NEWPID)
+                mount.setns(original_fd, mount.NEWPID)
     finally:
-        os.close(own)
+        os.close(original_fd)
     return pid

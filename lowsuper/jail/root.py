@@ -19,8 +19,8 @@ import os
 import stat
 from errno import EACCES, EBADF, EINVAL, EISDIR, ELOOP, ENOENT, ENOTDIR, EOPNOTSUPP, EROFS
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.record import Record
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.record import Record
 from lowsuper.jail import users
 from lowsuper.linux import mount, native, proc
 
@@ -28,23 +28,23 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
-    from lowsuper.core.jail import Jail
-    from lowsuper.core.values import Keep
+    from lowsuper.core.spec.jail import JailSpec
+    from lowsuper.core.spec.values import BindMount
 
-TERMINALS, PTMX = "/dev/pts", "/dev/ptmx"
-_PLACE = os.O_PATH | os.O_CLOEXEC
-_TAKES_PATHS = (EINVAL, EBADF, EOPNOTSUPP)
+DEV_PTS, PTMX = "/dev/pts", "/dev/ptmx"
+_PATH_FLAGS = os.O_PATH | os.O_CLOEXEC
+_LAYER_FD_UNSUPPORTED = (EINVAL, EBADF, EOPNOTSUPP)
 """Errors from fsconfig(2) before Linux 6.13 when an overlay layer is a descriptor.
 
 Linux 6.12 returns EBADF, and 6.1 returns EOPNOTSUPP.
 """
 _DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
-_MOST_LINKS = 40  # as in path_resolution(7)
+_MAX_SYMLINKS = 40  # as in path_resolution(7)
 _STRICT = 0x04 | 0x08  # RESOLVE_NO_SYMLINKS | RESOLVE_BENEATH
 _PROC = mount.ATTR_NOSUID | mount.ATTR_NODEV | mount.ATTR_NOEXEC
 
 
-class Place(Record):
+class CreatedMountPoint(Record):
     """A mount point, or one of its parent directories, created in a jail's root."""
 
     path: str  # canonical absolute path inside the jail
@@ -54,7 +54,10 @@ class Place(Record):
 
 
 def enter(
-    jail: Jail, tell: Callable[[Place], None], hold: Callable[[int], None], users_fd: int = -1
+    jail: JailSpec,
+    on_created: Callable[[CreatedMountPoint], None],
+    hold_lock: Callable[[int], None],
+    userns_fd: int = -1,
 ) -> None:
     """Move this single-threaded process permanently into a `namespace` jail.
 
@@ -73,33 +76,33 @@ def enter(
     """
     network = mount.NEWNET if jail.net else 0
     cgroup = mount.NEWCGROUP if "cgroup" in jail.namespaces else 0
-    own = mount.NEWNS | mount.NEWUTS | mount.NEWIPC | network | cgroup
-    mount.unshare(own if users_fd < 0 else mount.NEWNS)
+    flags = mount.NEWNS | mount.NEWUTS | mount.NEWIPC | network | cgroup
+    mount.unshare(flags if userns_fd < 0 else mount.NEWNS)
     mount.make_private("/")
-    if users_fd >= 0:
-        users.open_output()
-    own_trees: list[tuple[str, int]] = []
-    trees: list[tuple[Keep, int]] = []
+    if userns_fd >= 0:
+        users.allow_output_reopen()
+    private_trees: list[tuple[str, int]] = []
+    trees: list[tuple[BindMount, int]] = []
     try:
-        for path, make in _list_own(jail.users):
-            own_trees.append((path, make()))
-        for keep in jail.keeps:
-            if jail.users is not None and keep.target == TERMINALS:
+        for path, make in _private_filesystems(jail.users):
+            private_trees.append((path, make()))
+        for bind in jail.keeps:
+            if jail.users is not None and bind.target == DEV_PTS:
                 continue  # the jail has a private devpts
-            tree_fd = _clone_kept(keep, users_fd)
+            tree_fd = _clone_bind_source(bind, userns_fd)
             if tree_fd >= 0:
-                trees.append((keep, tree_fd))
-        _change_root(jail, users_fd)
+                trees.append((bind, tree_fd))
+        _change_root(jail, userns_fd)
         if jail.users is not None:
             # Host UID 0 is unmapped in the new root and could not create mount points there.
             mount.set_file_ids(jail.users[0], jail.users[0])
-        _attach_all(jail, own_trees, trees, tell, hold)
+        _attach_all(jail, private_trees, trees, on_created, hold_lock)
     finally:
-        for _, tree_fd in (*own_trees, *trees):
+        for _, tree_fd in (*private_trees, *trees):
             os.close(tree_fd)
-    if users_fd >= 0:
-        users.join(users_fd)
-        mount.unshare(own)
+    if userns_fd >= 0:
+        users.join(userns_fd)
+        mount.unshare(flags)
     if jail.hostname is not None:
         _set_hostname(jail.hostname)
 
@@ -113,85 +116,85 @@ def _set_hostname(name: str) -> None:
         raise KernelError("sethostname", error.errno or 0, name) from None
 
 
-def _change_root(jail: Jail, users_fd: int) -> None:
+def _change_root(jail: JailSpec, userns_fd: int) -> None:
     """Pivot into the jail's root directory, including its submounts."""
     assert jail.root is not None
-    below: list[tuple[str, int]] = []
+    submounts: list[tuple[str, int]] = []
     try:
-        if users_fd >= 0 and not (jail.hides_mounts or jail.overlay):
-            below += users.clone_below(jail.root, users_fd)
-        go_to_tree(_make_root(jail, users_fd), jail.root)
-        for place, tree_fd in below:
-            users.attach_below(place, tree_fd)
-        mount.pivot_here()
+        if userns_fd >= 0 and not (jail.hides_mounts or jail.overlay):
+            submounts += users.clone_submounts(jail.root, userns_fd)
+        attach_and_chdir(_make_root(jail, userns_fd), jail.root)
+        for mount_point, tree_fd in submounts:
+            users.attach_submount(mount_point, tree_fd)
+        mount.pivot_to_cwd()
     finally:
-        for _, tree_fd in below:
+        for _, tree_fd in submounts:
             os.close(tree_fd)
 
 
-def _make_root(jail: Jail, users_fd: int) -> int:
+def _make_root(jail: JailSpec, userns_fd: int) -> int:
     """Return a detached mount of the jail's root; the caller closes it."""
     assert jail.root is not None
-    if users_fd < 0:
+    if userns_fd < 0:
         if jail.overlay:
-            return _make_overlay(jail.root, _open_place(jail.root))
-        return mount.clone_tree(jail.root, is_whole=not jail.hides_mounts)
-    tree_fd = users.clone_mapped(jail.root, users_fd, is_whole=False)
+            return _make_overlay(jail.root, _open_directory(jail.root))
+        return mount.clone_tree(jail.root, recursive=not jail.hides_mounts)
+    tree_fd = users.clone_mapped(jail.root, userns_fd, recursive=False)
     if not jail.overlay:
         return tree_fd
-    place_fd = _open_place(jail.root)
+    target_fd = _open_directory(jail.root)
     try:
-        mount.attach(tree_fd, place_fd, jail.root)
+        mount.attach(tree_fd, target_fd, jail.root)
     finally:
-        os.close(place_fd)
+        os.close(target_fd)
     return _make_overlay(jail.root, tree_fd, mount.ATTR_NODEV)
 
 
-def _list_own(ids: tuple[int, int] | None) -> Iterator[tuple[str, Callable[[], int]]]:
+def _private_filesystems(ids: tuple[int, int] | None) -> Iterator[tuple[str, Callable[[], int]]]:
     """Yield the path and factory function of each file system private to the jail."""
     yield "/proc", make_proc
     if ids is not None:
-        yield "/dev", lambda: users.make_devices(ids[0])
-        yield TERMINALS, lambda: users.make_terminals(ids)
+        yield "/dev", lambda: users.create_dev(ids[0])
+        yield DEV_PTS, lambda: users.create_devpts(ids)
 
 
-def _clone_kept(keep: Keep, users_fd: int) -> int:
+def _clone_bind_source(bind: BindMount, userns_fd: int) -> int:
     """Clone a bind mount's source; return its descriptor, or -1 if optional and missing."""
     try:
-        if keep.mapped and users_fd >= 0:
-            tree_fd = users.clone_mapped(keep.source, users_fd, is_whole=True)
+        if bind.mapped and userns_fd >= 0:
+            tree_fd = users.clone_mapped(bind.source, userns_fd, recursive=True)
         else:
-            tree_fd = mount.clone_tree(keep.source)
+            tree_fd = mount.clone_tree(bind.source)
     except KernelError as error:
         if error.errno != ENOENT:
             raise
-        if keep.optional:
+        if bind.optional:
             return -1
-        advice = f"create it, or specify optional:{keep.source} in namespace-keep-mount"
-        raise KernelError(error.call, ENOENT, keep.source, advice) from None
-    if keep.read_only:
+        advice = f"create it, or specify optional:{bind.source} in namespace-keep-mount"
+        raise KernelError(error.call, ENOENT, bind.source, advice) from None
+    if bind.read_only:
         try:
-            mount.restrict(tree_fd, mount.ATTR_RDONLY, keep.source)
+            mount.set_attributes(tree_fd, mount.ATTR_RDONLY, bind.source)
         except KernelError:
             os.close(tree_fd)
             raise
     return tree_fd
 
 
-def go_to_tree(tree_fd: int, path: str) -> None:
+def attach_and_chdir(tree_fd: int, path: str) -> None:
     """Attach a mount tree at `path`, change into it and close `tree_fd`."""
     try:
-        place_fd = _open_place(path)
+        target_fd = _open_directory(path)
         try:
-            mount.attach(tree_fd, place_fd, path)
+            mount.attach(tree_fd, target_fd, path)
         finally:
-            os.close(place_fd)
+            os.close(target_fd)
         os.fchdir(tree_fd)  # the path may have been replaced meanwhile
     finally:
         os.close(tree_fd)
 
 
-def _open_place(path: str) -> int:
+def _open_directory(path: str) -> int:
     """Open a directory with O_PATH; the caller closes it."""
     try:
         return os.open(path, _DIRECTORY)
@@ -207,7 +210,7 @@ def _make_overlay(root: str, lower_fd: int, attributes: int = 0) -> int:
     """
     fds: list[int] = []
     try:
-        fds.append(mount.make_filesystem("tmpfs", texts=(("mode", "0755"),)))
+        fds.append(mount.create_filesystem("tmpfs", options=(("mode", "0755"),)))
         for name in ("upper", "work"):
             os.mkdir(name, dir_fd=fds[0])
             fds.append(os.open(name, _DIRECTORY, dir_fd=fds[0]))
@@ -220,48 +223,48 @@ def _make_overlay(root: str, lower_fd: int, attributes: int = 0) -> int:
         os.chown(f"/proc/self/fd/{fds[1]}", status.st_uid, status.st_gid)
         layers = (("lowerdir+", fds[3]), ("upperdir", fds[1]), ("workdir", fds[2]))
         try:
-            return mount.make_filesystem("overlay", attributes=attributes, fds=layers)
+            return mount.create_filesystem("overlay", attributes=attributes, fds=layers)
         except KernelError as error:
-            if error.call != "fsconfig" or error.errno not in _TAKES_PATHS:
+            if error.call != "fsconfig" or error.errno not in _LAYER_FD_UNSUPPORTED:
                 raise
         # Before Linux 6.13, layers must be given as paths.
         keys = ("lowerdir", "upperdir", "workdir")
         numbers = (fds[3], fds[1], fds[2])
-        texts = tuple((key, f"/proc/self/fd/{fd}") for key, fd in zip(keys, numbers, strict=True))
-        return mount.make_filesystem("overlay", attributes=attributes, texts=texts)
+        options = tuple((key, f"/proc/self/fd/{fd}") for key, fd in zip(keys, numbers, strict=True))
+        return mount.create_filesystem("overlay", attributes=attributes, options=options)
     finally:
         for fd in fds:
             os.close(fd)
 
 
 def _attach_all(
-    jail: Jail,
-    own_trees: list[tuple[str, int]],
-    trees: list[tuple[Keep, int]],
-    tell: Callable[[Place], None],
-    hold: Callable[[int], None],
+    jail: JailSpec,
+    private_trees: list[tuple[str, int]],
+    trees: list[tuple[BindMount, int]],
+    on_created: Callable[[CreatedMountPoint], None],
+    hold_lock: Callable[[int], None],
 ) -> None:
     """Attach the private file systems, then the bind mounts, in the new root."""
-    points = _Points(_nobody, _nobody) if jail.overlay else _Points(tell, hold)
+    points = _MountPoints(_ignore, _ignore) if jail.overlay else _MountPoints(on_created, hold_lock)
     if jail.users is not None:
         points.root_id = jail.users[0]
-    for path, tree_fd in own_trees:
+    for path, tree_fd in private_trees:
         points.attach(tree_fd, path)
-    points.own = read_mount_ids()
-    for keep, tree_fd in trees:
-        points.attach(tree_fd, keep.target)
-    if any(keep.target == TERMINALS for keep, _ in trees) and not os.path.lexists(PTMX):
+    points.own_mount_ids = read_mount_ids()
+    for bind, tree_fd in trees:
+        points.attach(tree_fd, bind.target)
+    if any(bind.target == DEV_PTS for bind, _ in trees) and not os.path.lexists(PTMX):
         _attach_ptmx(points)
 
 
-def _attach_ptmx(points: _Points) -> None:
+def _attach_ptmx(points: _MountPoints) -> None:
     """Bind /dev/pts/ptmx to /dev/ptmx so that the jail can allocate pseudoterminals.
 
     The host's /dev/ptmx would not work, because the kernel looks for `pts` next to the node.
     """
     # This fails on a read-only root, which is harmless if the jail needs no terminal.
     with contextlib.suppress(KernelError):
-        tree_fd = mount.clone_tree(f"{TERMINALS}/ptmx")
+        tree_fd = mount.clone_tree(f"{DEV_PTS}/ptmx")
         try:
             points.attach(tree_fd, PTMX)
         finally:
@@ -270,15 +273,17 @@ def _attach_ptmx(points: _Points) -> None:
 
 def make_proc() -> int:
     """Return a detached procfs mount for this PID namespace; the caller closes it."""
-    return mount.make_filesystem("proc", attributes=_PROC)
+    return mount.create_filesystem("proc", attributes=_PROC)
 
 
-def attach_proc(proc_fd: int, tell: Callable[[Place], None], hold: Callable[[int], None]) -> None:
+def attach_proc(
+    proc_fd: int, on_created: Callable[[CreatedMountPoint], None], hold_lock: Callable[[int], None]
+) -> None:
     """Attach a mount at /proc, creating and reporting the directory if it is missing."""
-    _Points(tell, hold).attach(proc_fd, "/proc")
+    _MountPoints(on_created, hold_lock).attach(proc_fd, "/proc")
 
 
-def _nobody(_place: object) -> None:
+def _ignore(_mount_point: object) -> None:
     """Ignore a mount point in an overlay, which needs no locking or cleanup."""
 
 
@@ -295,13 +300,15 @@ def read_mount_id(fd: int) -> int:
     raise KernelError("fdinfo", EINVAL, str(fd))
 
 
-class _Points:
+class _MountPoints:
     """Attaches mounts in the jail's root, creating missing mount points."""
 
-    def __init__(self, made: Callable[[Place], None], hold: Callable[[int], None]) -> None:
+    def __init__(
+        self, on_created: Callable[[CreatedMountPoint], None], hold_lock: Callable[[int], None]
+    ) -> None:
         """Store the callbacks. Setting `own_mount_ids` restricts creation to those mounts."""
-        self._made, self._hold = made, hold
-        self.own: frozenset[int] | None = None
+        self._on_created, self._hold_lock = on_created, hold_lock
+        self.own_mount_ids: frozenset[int] | None = None
         self.root_id = 0  # symbolic links owned by this UID are followed
 
     def attach(self, tree_fd: int, path: str) -> None:
@@ -323,51 +330,51 @@ class _Points:
             if target_fd >= 0:
                 os.close(target_fd)
 
-    def _lock(self, place_fd: int, is_directory: bool) -> bool:
+    def _lock(self, target_fd: int, is_directory: bool) -> bool:
         """Lock a mount point against removal; return False if it was already removed."""
-        lock_fd = _open_lock(place_fd, is_directory)
+        lock_fd = _open_lock(target_fd, is_directory)
         if lock_fd >= 0:
             try:
-                self._hold(lock_fd)
+                self._hold_lock(lock_fd)
             finally:
                 os.close(lock_fd)
-        return os.fstat(place_fd).st_nlink > 0
+        return os.fstat(target_fd).st_nlink > 0
 
     def _find(self, path: str, is_directory: bool) -> int:
         """Open a mount point with O_PATH, creating it if missing; the caller closes it."""
         fd = os.open("/", _DIRECTORY)
         names = _split(path)
         links = 0
-        left = len(names)  # components left in `path`; any before them come from a symlink
+        remaining = len(names)  # components left in `path`; any before them come from a symlink
         try:
             while names:
                 as_directory = is_directory or len(names) > 1
-                is_linked = len(names) > left
+                is_linked = len(names) > remaining
                 name = names.pop(0)
-                left = min(left, len(names))
-                following = self._step_down(fd, name, path, as_directory, is_linked)
-                if stat.S_ISLNK(os.fstat(following).st_mode):
+                remaining = min(remaining, len(names))
+                next_fd = self._open_component(fd, name, path, as_directory, is_linked)
+                if stat.S_ISLNK(os.fstat(next_fd).st_mode):
                     links += 1
-                    target = _read_link(following, path, links, self.root_id)
+                    target = _read_link(next_fd, path, links, self.root_id)
                     names[:0] = _split(target)
                     if not target.startswith("/"):
-                        os.close(following)
+                        os.close(next_fd)
                         continue
-                    os.close(following)
-                    following = os.open("/", _DIRECTORY)
+                    os.close(next_fd)
+                    next_fd = os.open("/", _DIRECTORY)
                 os.close(fd)
-                fd = following
+                fd = next_fd
             _check_kind(fd, path, is_directory)
         except BaseException:
             os.close(fd)
             raise
         return fd
 
-    def _step_down(
+    def _open_component(
         self, parent_fd: int, name: str, path: str, as_directory: bool, is_linked: bool
     ) -> int:
         """Open one path component with O_PATH and O_NOFOLLOW, creating it if missing."""
-        flags = _PLACE | os.O_NOFOLLOW
+        flags = _PATH_FLAGS | os.O_NOFOLLOW
         try:
             return os.open(name, flags, dir_fd=parent_fd)
         except FileNotFoundError:
@@ -376,14 +383,16 @@ class _Points:
                 raise KernelError("open", ELOOP, path, advice) from None
         except OSError as error:
             raise KernelError("open", error.errno or 0, path) from None
-        if self.own is not None and read_mount_id(parent_fd) not in self.own:
+        if self.own_mount_ids is not None and read_mount_id(parent_fd) not in self.own_mount_ids:
             advice = "cannot create a mount point inside another namespace-keep-mount"
             raise KernelError("mkdir", ENOENT, path, advice)
         if not _make_entry(parent_fd, name, path, as_directory):
             return os.open(name, flags, dir_fd=parent_fd)  # another jail created it and removes it
         fd = os.open(name, flags, dir_fd=parent_fd)
         status = os.fstat(fd)
-        self._made(Place(_path_of(fd, path), status.st_dev, status.st_ino, as_directory))
+        self._on_created(
+            CreatedMountPoint(_path_of(fd, path), status.st_dev, status.st_ino, as_directory)
+        )
         return fd
 
 
@@ -393,7 +402,7 @@ def _split(path: str) -> list[str]:
 
 def _read_link(fd: int, path: str, count: int, root_id: int) -> str:
     """Return a symbolic link's target after checking its owner and the link limit."""
-    if count > _MOST_LINKS:
+    if count > _MAX_SYMLINKS:
         raise KernelError("open", ELOOP, path)
     owner = os.fstat(fd).st_uid
     target = os.readlink("", dir_fd=fd)
@@ -405,24 +414,24 @@ def _read_link(fd: int, path: str, count: int, root_id: int) -> str:
 
 def _check_kind(fd: int, path: str, is_directory: bool) -> None:
     if stat.S_ISDIR(os.fstat(fd).st_mode) != is_directory:
-        wanted = "a directory" if is_directory else "a file"
-        advice = f"the mount point must be {wanted} to match the source"
+        expected = "a directory" if is_directory else "a file"
+        advice = f"the mount point must be {expected} to match the source"
         errno = ENOTDIR if is_directory else EISDIR
         raise KernelError("namespace-keep-mount", errno, path, advice)
 
 
-def _open_lock(place_fd: int, is_directory: bool) -> int:
+def _open_lock(target_fd: int, is_directory: bool) -> int:
     """Take a shared lock on a mount point; return a descriptor to close, or -1.
 
     Only directories and empty files are locked, because jails create nothing else.
     """
-    status = os.fstat(place_fd)
+    status = os.fstat(target_fd)
     fd = -1
     try:
         if is_directory:
-            fd = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=place_fd)
+            fd = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=target_fd)
         elif stat.S_ISREG(status.st_mode) and not status.st_size:
-            fd = os.open(f"/proc/self/fd/{place_fd}", os.O_RDONLY | os.O_CLOEXEC)
+            fd = os.open(f"/proc/self/fd/{target_fd}", os.O_RDONLY | os.O_CLOEXEC)
         else:
             return -1
         # This blocks only briefly, while another process removes the mount point.
@@ -463,26 +472,26 @@ def _path_of(fd: int, path: str) -> str:
         return path
 
 
-def remove_places(root: str, places: Iterable[Place]) -> list[str]:
+def remove_mount_points(root: str, mount_points: Iterable[CreatedMountPoint]) -> list[str]:
     """Remove the mount points that an exited jail created; return any error messages.
 
     An entry is removed only if it is empty and still has the same inode. Symbolic links are not
     followed, because the jail may have planted them.
     """
     problems = []
-    for place in reversed(list(places)):
+    for mount_point in reversed(list(mount_points)):
         try:
-            _remove_place(root, place)
+            _remove_mount_point(root, mount_point)
         except OSError as error:
-            why = error.strerror
+            reason = error.strerror
             if isinstance(error, BlockingIOError):
-                why = "in use by another jail"
-            problems.append(f"cannot remove mount point {root}{place.path}: {why}")
+                reason = "in use by another jail"
+            problems.append(f"cannot remove mount point {root}{mount_point.path}: {reason}")
     return problems
 
 
-def _remove_place(root: str, place: Place) -> None:
-    parent, _, name = place.path.rpartition("/")
+def _remove_mount_point(root: str, mount_point: CreatedMountPoint) -> None:
+    parent, _, name = mount_point.path.rpartition("/")
     root_fd = os.open(root, _DIRECTORY)
     try:
         fd = native.openat2(root_fd, parent.strip("/") or ".", _DIRECTORY, resolve=_STRICT)
@@ -490,15 +499,15 @@ def _remove_place(root: str, place: Place) -> None:
         os.close(root_fd)
     try:
         status = os.stat(name, dir_fd=fd, follow_symlinks=False)
-        if (status.st_dev, status.st_ino) != (place.device, place.inode):
+        if (status.st_dev, status.st_ino) != (mount_point.device, mount_point.inode):
             return
-        if not place.is_directory and (not stat.S_ISREG(status.st_mode) or status.st_size):
+        if not mount_point.is_directory and (not stat.S_ISREG(status.st_mode) or status.st_size):
             return
         flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
         lock_fd = os.open(name, flags, dir_fd=fd)
         try:
-            _take_alone(lock_fd)
-            if place.is_directory:
+            _lock_exclusive(lock_fd)
+            if mount_point.is_directory:
                 os.rmdir(name, dir_fd=fd)
             else:
                 os.unlink(name, dir_fd=fd)
@@ -510,7 +519,7 @@ def _remove_place(root: str, place: Place) -> None:
         os.close(fd)
 
 
-def _take_alone(fd: int) -> None:
+def _lock_exclusive(fd: int) -> None:
     """Lock a mount point exclusively; raise BlockingIOError if a jail is using it."""
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

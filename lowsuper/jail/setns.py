@@ -16,32 +16,32 @@ import sys
 from fcntl import ioctl
 from struct import calcsize
 
-from lowsuper.core.errors import LowsuperError
-from lowsuper.core.units import SECOND, Ns
-from lowsuper.core.values import Endpoint
-from lowsuper.jail.chroot import Joined, find_own
+from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.base.units import SECOND, Ns
+from lowsuper.core.spec.values import Endpoint
+from lowsuper.jail.chroot import NamespaceFd, unshare_flags
 from lowsuper.linux import mount, unix
-from lowsuper.linux.listener import Entrance, Listener
+from lowsuper.linux.listener import ConnectionAcceptor, Listener
 from lowsuper.linux.loop import READ
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.core.jail import Jail
-    from lowsuper.core.model import MasterSpec
-    from lowsuper.linux.inotify import Watcher
-    from lowsuper.linux.loop import Loop
+    from lowsuper.core.spec.jail import JailSpec
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.linux.inotify import FileWatcher
+    from lowsuper.linux.loop import EventLoop
 
-WORD = b"uwsgi-setns"
-MOST = 64  # descriptors, as in uWSGI
+MAGIC = b"uwsgi-setns"
+MAX_FDS = 64  # descriptors, as in uWSGI
 OPTION, MODE = "setns-socket", 0o600
 TIMER = "setns"
-AGAIN = 1 * SECOND  # as in uWSGI
-PATIENCE = 10 * SECOND  # from connecting until the response arrives
+RETRY_DELAY = 1 * SECOND  # as in uWSGI
+TIMEOUT = 10 * SECOND  # from connecting until the response arrives
 NS_GET_NSTYPE = 0xB703  # ioctl_nsfs(2); Linux 4.11
 NEWTIME = 0x80
-NAMES = {
+CLONE_FLAGS = {
     "mnt": mount.NEWNS,
     "uts": mount.NEWUTS,
     "ipc": mount.NEWIPC,
@@ -54,7 +54,7 @@ NAMES = {
 _INT = calcsize("i")
 
 
-class RefusedError(LowsuperError):
+class SetnsProtocolError(LowsuperError):
     """The peer sent an invalid namespace-sharing message."""
 
 
@@ -66,7 +66,7 @@ def is_trusted(uid: int) -> bool:
 # Sharing.
 
 
-class Share:
+class NamespaceServer:
     """A socket server that sends a process's namespace descriptors to clients."""
 
     def __init__(
@@ -74,10 +74,10 @@ class Share:
         path: str,
         skip: tuple[str, ...],
         *,
-        loop: Loop,
-        watcher: Watcher,
-        find: Callable[[], int],
-        say: Callable[[str], None],
+        loop: EventLoop,
+        watcher: FileWatcher,
+        get_pid: Callable[[], int],
+        log_line: Callable[[str], None],
     ) -> None:
         """Listen on `path`, replacing a stale socket if there is one.
 
@@ -88,35 +88,35 @@ class Share:
             KernelError: The path is in use or cannot be bound.
         """
         self.path, self.skip = path, skip
-        self._find, self._say = find, say
+        self._get_pid, self._log_line = get_pid, log_line
         endpoint = Endpoint(path, "unix", path)
-        self._entrance = Entrance(
+        self._acceptor = ConnectionAcceptor(
             loop,
             watcher,
-            say,
+            log_line,
             key=OPTION,
             listen=lambda: Listener(OPTION, endpoint, MODE, (-1, -1)),
-            take=self._take,
+            on_client=self._on_client,
         )
 
     def close(self) -> None:
         """Stop listening and remove the socket file unless it has been replaced."""
-        self._entrance.close()
+        self._acceptor.close()
 
-    def _take(self, client: _socket.socket) -> None:
+    def _on_client(self, client: _socket.socket) -> None:
         try:
             self._serve(client)
         except OSError as error:
-            self._say(f"{OPTION} {self.path}: {error.strerror}")
+            self._log_line(f"{OPTION} {self.path}: {error.strerror}")
         finally:
             client.close()
 
     def _serve(self, client: _socket.socket) -> None:
         _, uid, _ = unix.peer_credentials(client)
         if not is_trusted(uid):
-            self._say(f"{OPTION} {self.path}: permission denied for uid {uid}")
+            self._log_line(f"{OPTION} {self.path}: permission denied for uid {uid}")
             return
-        pid = self._find()
+        pid = self._get_pid()
         if not pid:
             return  # the client will retry
         fds: list[int] = []
@@ -125,7 +125,7 @@ class Share:
             for name in filter(self._shares, os.listdir(directory)):
                 # keep partial results for cleanup
                 fds.append(os.open(f"{directory}/{name}", os.O_RDONLY | os.O_CLOEXEC))  # noqa: PERF401
-            text = WORD + len(fds).to_bytes(_INT, sys.byteorder)
+            text = MAGIC + len(fds).to_bytes(_INT, sys.byteorder)
             client.sendmsg([text], unix.pack_fds(fds))
         finally:
             for fd in fds:
@@ -133,47 +133,49 @@ class Share:
 
     def _shares(self, name: str) -> bool:
         kind = name.removesuffix("_for_children")
-        return kind in NAMES and not {name, kind} & {*self.skip}
+        return kind in CLONE_FLAGS and not {name, kind} & {*self.skip}
 
 
-def share(
-    before: Share | None,
+def update_server(
+    previous: NamespaceServer | None,
     spec: MasterSpec,
     *,
-    loop: Loop,
-    watcher: Watcher,
-    find: Callable[[], int],
-    say: Callable[[str], None],
-) -> Share | None:
+    loop: EventLoop,
+    watcher: FileWatcher,
+    get_pid: Callable[[], int],
+    log_line: Callable[[str], None],
+) -> NamespaceServer | None:
     """Keep, replace or close the namespace server to match the configuration.
 
     Raises:
         KernelError: The new socket cannot be bound. The previous one is already closed.
     """
     path, skip = spec.setns_socket, spec.setns_skip
-    if before is not None:
-        if (before.path, before.skip) == (path, skip):
-            return before
-        before.close()
+    if previous is not None:
+        if (previous.path, previous.skip) == (path, skip):
+            return previous
+        previous.close()
     if path is None:
         return None
-    return Share(path, skip, loop=loop, watcher=watcher, find=find, say=say)
+    return NamespaceServer(
+        path, skip, loop=loop, watcher=watcher, get_pid=get_pid, log_line=log_line
+    )
 
 
 # Joining.
 
 
-class Joiner:
+class NamespaceClient:
     """Requests another master's namespaces, retrying until they are available."""
 
     def __init__(
         self,
-        loop: Loop,
-        jail: Jail,
+        loop: EventLoop,
+        jail: JailSpec,
         *,
-        take: Callable[[list[Joined]], None],
-        fail: Callable[[str], None],
-        say: Callable[[str], None],
+        on_received: Callable[[list[NamespaceFd]], None],
+        on_error: Callable[[str], None],
+        log_line: Callable[[str], None],
     ) -> None:
         """Schedule the first attempt. No callback runs before this returns.
 
@@ -181,10 +183,10 @@ class Joiner:
         itself. `on_error` receives a message if the peer or its response is invalid.
         """
         assert jail.joins is not None
-        self._loop, self._path, self._own = loop, jail.joins, find_own(jail)
-        self._take, self._fail, self._say = take, fail, say
+        self._loop, self._path, self._unshare_flags = loop, jail.joins, unshare_flags(jail)
+        self._on_received, self._on_error, self._log_line = on_received, on_error, log_line
         self._socket: _socket.socket | None = None
-        self._said = ""
+        self._last_reason = ""
         self._loop.set_timer(TIMER, self._loop.now(), self._connect)
 
     def close(self) -> None:
@@ -198,55 +200,55 @@ class Joiner:
             self._socket.close()
             self._socket = None
 
-    def _wait(self, reason: str) -> None:
+    def _retry_later(self, reason: str) -> None:
         """Schedule a retry, as uWSGI does, and log the reason if it has changed."""
         self._disconnect()
-        if reason != self._said:
-            self._said = reason
-            self._say(f"waiting for the namespaces of {self._path}: {reason}")
-        self._loop.set_timer(TIMER, Ns(self._loop.now() + AGAIN), self._connect)
+        if reason != self._last_reason:
+            self._last_reason = reason
+            self._log_line(f"waiting for the namespaces of {self._path}: {reason}")
+        self._loop.set_timer(TIMER, Ns(self._loop.now() + RETRY_DELAY), self._connect)
 
     def _connect(self) -> None:
         self._socket = _socket.socket(
             _socket.AF_UNIX, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC | _socket.SOCK_NONBLOCK
         )
-        self._loop.watch(self._socket.fileno(), READ, self._on_answer)
+        self._loop.watch(self._socket.fileno(), READ, self._on_response)
         try:
             self._socket.connect(self._path)
             _, uid, _ = unix.peer_credentials(self._socket)
         except OSError as error:
-            self._wait(error.strerror or "no response")
+            self._retry_later(error.strerror or "no response")
             return
         if not is_trusted(uid):
             self.close()
-            self._fail(f"setns {self._path}: the server runs as uid {uid} instead of root")
+            self._on_error(f"setns {self._path}: the server runs as uid {uid} instead of root")
             return
         self._loop.set_timer(
-            TIMER, Ns(self._loop.now() + PATIENCE), lambda: self._wait("no response")
+            TIMER, Ns(self._loop.now() + TIMEOUT), lambda: self._retry_later("no response")
         )
 
-    def _on_answer(self) -> None:
+    def _on_response(self) -> None:
         if self._socket is None:
             return
         try:
             joined = receive(self._socket)
         except BlockingIOError:
             return
-        except (RefusedError, OSError) as error:
+        except (SetnsProtocolError, OSError) as error:
             self.close()
-            self._fail(f"setns {self._path}: {error}")
+            self._on_error(f"setns {self._path}: {error}")
             return
         if joined is None:
-            self._wait("the server has no namespaces to share yet")
+            self._retry_later("the server has no namespaces to share yet")
             return
         self.close()
         for each in joined:
-            if each.kind & self._own:
+            if each.kind & self._unshare_flags:
                 os.close(each.fd)
-        self._take([each for each in joined if not each.kind & self._own])
+        self._on_received([each for each in joined if not each.kind & self._unshare_flags])
 
 
-def receive(connection: _socket.socket) -> list[Joined] | None:
+def receive(connection: _socket.socket) -> list[NamespaceFd] | None:
     """Receive namespace descriptors, which the caller closes; return None on EOF.
 
     Namespaces that this process is already in are omitted. If a type occurs twice, the last one
@@ -256,32 +258,34 @@ def receive(connection: _socket.socket) -> list[Joined] | None:
         BlockingIOError: No message has arrived.
         SetnsProtocolError: The message is malformed or a descriptor is not a namespace.
     """
-    size = len(WORD) + _INT
-    space = _socket.CMSG_SPACE(MOST * _INT)
-    text, rights, flags, _ = connection.recvmsg(size + 1, space, _socket.MSG_CMSG_CLOEXEC)
-    fds = unix.unpack_fds(rights)
+    size = len(MAGIC) + _INT
+    space = _socket.CMSG_SPACE(MAX_FDS * _INT)
+    text, ancillary, flags, _ = connection.recvmsg(size + 1, space, _socket.MSG_CMSG_CLOEXEC)
+    fds = unix.unpack_fds(ancillary)
     if not text and not fds:
         return None
-    found: dict[int, int] = {}
+    namespaces: dict[int, int] = {}
     try:
-        found = _judge(text, fds, is_cut=bool(flags & (_socket.MSG_CTRUNC | _socket.MSG_TRUNC)))
+        namespaces = _validate(
+            text, fds, is_truncated=bool(flags & (_socket.MSG_CTRUNC | _socket.MSG_TRUNC))
+        )
     finally:
-        for fd in set(fds) - set(found.values()):
+        for fd in set(fds) - set(namespaces.values()):
             os.close(fd)
-    return [Joined(kind, fd) for kind, fd in found.items()]
+    return [NamespaceFd(kind, fd) for kind, fd in namespaces.items()]
 
 
-def _judge(text: bytes, fds: list[int], *, is_cut: bool) -> dict[int, int]:
+def _validate(text: bytes, fds: list[int], *, is_truncated: bool) -> dict[int, int]:
     """Validate a response and return the descriptors to join, by CLONE_NEW* flag."""
-    if is_cut:
-        raise RefusedError("invalid response: too much data or too many descriptors")
-    if text != WORD + len(fds).to_bytes(_INT, sys.byteorder) or not fds:
-        raise RefusedError("invalid response: expected a uwsgi-setns message")
-    kinds = {fd: find_kind(fd) for fd in fds}
+    if is_truncated:
+        raise SetnsProtocolError("invalid response: too much data or too many descriptors")
+    if text != MAGIC + len(fds).to_bytes(_INT, sys.byteorder) or not fds:
+        raise SetnsProtocolError("invalid response: expected a uwsgi-setns message")
+    kinds = {fd: namespace_type(fd) for fd in fds}
     return {kind: fd for fd, kind in kinds.items() if kind}
 
 
-def find_kind(fd: int) -> int:
+def namespace_type(fd: int) -> int:
     """Return a namespace's CLONE_NEW* flag, or 0 if this process is already in it.
 
     Raises:
@@ -289,9 +293,9 @@ def find_kind(fd: int) -> int:
     """
     link = os.readlink(f"/proc/self/fd/{fd}")
     name, _, number = link.partition(":[")
-    if name not in NAMES or not number.removesuffix("]").isdigit():
-        what = "a user namespace" if name == "user" else f"{link}, which is not a namespace"
-        raise RefusedError(f"invalid response: received {what}")
-    if ioctl(fd, NS_GET_NSTYPE) != NAMES[name]:
-        raise RefusedError(f"invalid response: namespace type mismatch for {link}")
-    return 0 if os.readlink(f"/proc/self/ns/{name}") == link else NAMES[name]
+    if name not in CLONE_FLAGS or not number.removesuffix("]").isdigit():
+        description = "a user namespace" if name == "user" else f"{link}, which is not a namespace"
+        raise SetnsProtocolError(f"invalid response: received {description}")
+    if ioctl(fd, NS_GET_NSTYPE) != CLONE_FLAGS[name]:
+        raise SetnsProtocolError(f"invalid response: namespace type mismatch for {link}")
+    return 0 if os.readlink(f"/proc/self/ns/{name}") == link else CLONE_FLAGS[name]

@@ -19,7 +19,7 @@ import os
 import stat
 from errno import EINVAL, ENOSPC, ENOSYS, EPERM
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount, native
 
 TYPE_CHECKING = False
@@ -45,63 +45,63 @@ _LINKS = {
     "stderr": "/proc/self/fd/2",
 }
 _STRICT = 0x04 | 0x08  # RESOLVE_NO_SYMLINKS | RESOLVE_BENEATH
-_TERMINALS = mount.ATTR_NOSUID | mount.ATTR_NOEXEC
-_TTY = 5  # GID of the tty group on all distributions
-_LEAVE_OUT = "or disable namespace-user"
+_DEVPTS_ATTRIBUTES = mount.ATTR_NOSUID | mount.ATTR_NOEXEC
+_TTY_GID = 5  # GID of the tty group on all distributions
+_DISABLE_HINT = "or disable namespace-user"
 _ADVICE = {
-    EPERM: f"run with full root privileges on the host, which containers lack, {_LEAVE_OUT}",
-    EINVAL: f"use a kernel with CONFIG_USER_NS, {_LEAVE_OUT}",
-    ENOSPC: f"raise /proc/sys/user/max_user_namespaces, {_LEAVE_OUT}",
+    EPERM: f"run with full root privileges on the host, which containers lack, {_DISABLE_HINT}",
+    EINVAL: f"use a kernel with CONFIG_USER_NS, {_DISABLE_HINT}",
+    ENOSPC: f"raise /proc/sys/user/max_user_namespaces, {_DISABLE_HINT}",
 }
 _MAP_ADVICE = {
     EPERM: "the file system belongs to a container or is already idmapped; move the jail's root "
-    f"to another one, {_LEAVE_OUT}",
+    f"to another one, {_DISABLE_HINT}",
     EINVAL: "idmapped mounts are unsupported on this file system; put the jail's root on ext4, "
-    f"xfs or btrfs, {_LEAVE_OUT}",
-    ENOSYS: f"idmapped mounts require Linux 5.12; upgrade the kernel, {_LEAVE_OUT}",
+    f"xfs or btrfs, {_DISABLE_HINT}",
+    ENOSYS: f"idmapped mounts require Linux 5.12; upgrade the kernel, {_DISABLE_HINT}",
 }
 
 
-def make_namespace(ids: tuple[int, int]) -> int:
+def create_namespace(ids: tuple[int, int]) -> int:
     """Create a user namespace mapped to the host range `ids`; the caller closes it.
 
     Raises:
         KernelError: The namespace cannot be created.
     """
-    told_fd, tell_fd = os.pipe()
-    end_fd, hold_fd = os.pipe()
+    status_read_fd, status_write_fd = os.pipe()
+    wait_fd, hold_fd = os.pipe()
     try:
         pid = os.fork()
     except OSError as error:
-        for fd in (told_fd, tell_fd, end_fd, hold_fd):
+        for fd in (status_read_fd, status_write_fd, wait_fd, hold_fd):
             os.close(fd)
         raise KernelError("fork", error.errno or EPERM, "a user namespace") from None
     if pid == 0:
         os.close(hold_fd)
-        _be_in_one(tell_fd, end_fd)
+        _hold_namespace(status_write_fd, wait_fd)
     try:
-        os.close(tell_fd)
-        os.close(end_fd)
-        errno = int(os.read(told_fd, 16) or EPERM)
+        os.close(status_write_fd)
+        os.close(wait_fd)
+        errno = int(os.read(status_read_fd, 16) or EPERM)
         if errno:
             raise KernelError("unshare", errno, "a user namespace", _ADVICE.get(errno, ""))
         _write_maps(pid, ids)
         return os.open(f"/proc/{pid}/ns/user", os.O_RDONLY | os.O_CLOEXEC)
     finally:
-        os.close(told_fd)
+        os.close(status_read_fd)
         os.close(hold_fd)
         os.waitpid(pid, 0)
 
 
-def _be_in_one(tell_fd: int, end_fd: int) -> Never:
+def _hold_namespace(status_write_fd: int, wait_fd: int) -> Never:
     """In a child, create a user namespace and keep it alive until the parent opens it."""
     try:
         try:
             mount.unshare(mount.NEWUSER)
-            os.write(tell_fd, b"0")
+            os.write(status_write_fd, b"0")
         except KernelError as error:
-            os.write(tell_fd, b"%d" % (error.errno or EPERM))
-        os.read(end_fd, 1)
+            os.write(status_write_fd, b"%d" % (error.errno or EPERM))
+        os.read(wait_fd, 1)
     finally:
         os._exit(0)
 
@@ -121,7 +121,7 @@ def _write_maps(pid: int, ids: tuple[int, int]) -> None:
             raise KernelError(name, error.errno or 0, subject, advice) from None
 
 
-def open_output() -> None:
+def allow_output_reopen() -> None:
     """Allow the jail to reopen output pipes through /dev/stdout and /dev/stderr.
 
     By default only a pipe's owner can reopen it. Relaxing the mode is safe, because an anonymous
@@ -132,37 +132,37 @@ def open_output() -> None:
             os.fchmod(fd, 0o622)
 
 
-def join(users_fd: int) -> None:
+def join(userns_fd: int) -> None:
     """Join a user namespace as its root user. The process must be single-threaded.
 
     This clears the parent death signal, so the caller must set it again.
     """
     native.leave_keyring()
-    mount.setns(users_fd, mount.NEWUSER)
+    mount.setns(userns_fd, mount.NEWUSER)
     os.setgroups([])
     os.setresgid(0, 0, 0)
     os.setresuid(0, 0, 0)
 
 
-def clone_mapped(path: str, users_fd: int, *, is_whole: bool) -> int:
+def clone_mapped(path: str, userns_fd: int, *, recursive: bool) -> int:
     """Return a detached, idmapped, nodev clone of the mount tree at `path`.
 
     Raises:
         KernelError: A file system in the tree does not support idmapped mounts.
     """
-    tree_fd = mount.clone_tree(path, is_whole=is_whole)
+    tree_fd = mount.clone_tree(path, recursive=recursive)
     try:
-        mount.restrict(tree_fd, mount.ATTR_NODEV, path)
-        mount.map_ids(tree_fd, users_fd, path)
+        mount.set_attributes(tree_fd, mount.ATTR_NODEV, path)
+        mount.map_ids(tree_fd, userns_fd, path)
     except KernelError as error:
         os.close(tree_fd)
         errno = error.errno or 0
-        advice = _MAP_ADVICE.get(errno, _LEAVE_OUT)
+        advice = _MAP_ADVICE.get(errno, _DISABLE_HINT)
         raise KernelError("namespace-user", errno, path, advice) from None
     return tree_fd
 
 
-def clone_below(path: str, users_fd: int) -> Iterator[tuple[str, int]]:
+def clone_submounts(path: str, userns_fd: int) -> Iterator[tuple[str, int]]:
     """Yield the relative path and a clone of each submount; the caller closes the clones.
 
     A file system is idmapped only if it supports that and is mounted nowhere else. Mapping one that
@@ -170,35 +170,38 @@ def clone_below(path: str, users_fd: int) -> Iterator[tuple[str, int]]:
     """
     root = f"{os.path.realpath(path)}/"
     mounts = [*mount.list_devices()]
-    shared = {device for device, place in mounts if not place.startswith(root)}
-    for device, place in mounts:
-        if place.startswith(root):
-            yield place[len(root) :], _clone_one(place, -1 if device in shared else users_fd)
+    shared = {device for device, mount_point in mounts if not mount_point.startswith(root)}
+    for device, mount_point in mounts:
+        if mount_point.startswith(root):
+            yield (
+                mount_point[len(root) :],
+                _clone_one(mount_point, -1 if device in shared else userns_fd),
+            )
 
 
-def _clone_one(place: str, users_fd: int) -> int:
-    if users_fd >= 0:
+def _clone_one(mount_point: str, userns_fd: int) -> int:
+    if userns_fd >= 0:
         with contextlib.suppress(KernelError):
-            return clone_mapped(place, users_fd, is_whole=False)
-    return mount.clone_tree(place, is_whole=False)
+            return clone_mapped(mount_point, userns_fd, recursive=False)
+    return mount.clone_tree(mount_point, recursive=False)
 
 
-def attach_below(place: str, tree_fd: int) -> None:
+def attach_submount(mount_point: str, tree_fd: int) -> None:
     """Attach a clone from `clone_submounts` in the new root, the working directory."""
-    here_fd = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    cwd_fd = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        place_fd = native.openat2(here_fd, place, os.O_PATH | os.O_CLOEXEC, resolve=_STRICT)
+        target_fd = native.openat2(cwd_fd, mount_point, os.O_PATH | os.O_CLOEXEC, resolve=_STRICT)
     except OSError as error:
-        raise KernelError("openat2", error.errno or 0, place) from None
+        raise KernelError("openat2", error.errno or 0, mount_point) from None
     finally:
-        os.close(here_fd)
+        os.close(cwd_fd)
     try:
-        mount.attach(tree_fd, place_fd, place)
+        mount.attach(tree_fd, target_fd, mount_point)
     finally:
-        os.close(place_fd)
+        os.close(target_fd)
 
 
-def make_devices(base: int) -> int:
+def create_dev(base: int) -> int:
     """Return a detached tmpfs for /dev, owned by host ID `base`; the caller closes it.
 
     The nodes are created rather than bind-mounted, because /dev/ptmx allocates terminals in the
@@ -207,16 +210,16 @@ def make_devices(base: int) -> int:
     Raises:
         KernelError: The file system or a node cannot be created.
     """
-    texts = (("mode", "0755"), ("uid", str(base)), ("gid", str(base)))
-    tree_fd = mount.make_filesystem("tmpfs", attributes=mount.ATTR_NOSUID, texts=texts)
+    options = (("mode", "0755"), ("uid", str(base)), ("gid", str(base)))
+    tree_fd = mount.create_filesystem("tmpfs", attributes=mount.ATTR_NOSUID, options=options)
     name = ""
     try:
         for name, device in DEVICES.items():
             os.mknod(name, stat.S_IFCHR, os.makedev(*device), dir_fd=tree_fd)
-            _give(name, 0o666, base, tree_fd)
+            _set_owner_and_mode(name, 0o666, base, tree_fd)
         for name, mode in _DIRECTORIES.items():
             os.mkdir(name, dir_fd=tree_fd)
-            _give(name, mode, base, tree_fd)
+            _set_owner_and_mode(name, mode, base, tree_fd)
         for name, target in _LINKS.items():
             os.symlink(target, name, dir_fd=tree_fd)
             os.chown(name, base, base, dir_fd=tree_fd, follow_symlinks=False)
@@ -226,16 +229,20 @@ def make_devices(base: int) -> int:
     return tree_fd
 
 
-def _give(name: str, mode: int, owner: int, dir_fd: int) -> None:
+def _set_owner_and_mode(name: str, mode: int, owner: int, dir_fd: int) -> None:
     os.chown(name, owner, owner, dir_fd=dir_fd)
     os.chmod(name, mode, dir_fd=dir_fd)
 
 
-def make_terminals(ids: tuple[int, int]) -> int:
+def create_devpts(ids: tuple[int, int]) -> int:
     """Return a detached private devpts mount for the jail; the caller closes it.
 
     The host's terminals belong to host users. See "devpts" in the kernel documentation.
     """
     base, count = ids
-    texts = (("gid", str(base + min(_TTY, count - 1))), ("mode", "0620"), ("ptmxmode", "0666"))
-    return mount.make_filesystem("devpts", attributes=_TERMINALS, texts=texts)
+    options = (
+        ("gid", str(base + min(_TTY_GID, count - 1))),
+        ("mode", "0620"),
+        ("ptmxmode", "0666"),
+    )
+    return mount.create_filesystem("devpts", attributes=_DEVPTS_ATTRIBUTES, options=options)

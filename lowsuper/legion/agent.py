@@ -21,41 +21,41 @@ from time import CLOCK_BOOTTIME
 
 import prctl
 
-from lowsuper.core.errors import LowsuperError
+from lowsuper.core.base.errors import LowsuperError
 from lowsuper.legion import messages
-from lowsuper.legion.cipher import spare_legacy
+from lowsuper.legion.agent_config import CHANNEL_FD, CONFIG_FD, PROMISE_FD, decode_config
 from lowsuper.legion.driver import ElectionDriver, now_boot
-from lowsuper.legion.memory import Store
 from lowsuper.legion.sandbox import confine
-from lowsuper.legion.start import CHANNEL_FD, MEMORY_FD, ORDERS_FD, decode_orders
-from lowsuper.legion.udp import UdpLegion
+from lowsuper.legion.udp.cipher import disable_unused_legacy_provider
+from lowsuper.legion.udp.driver import UdpDriver
+from lowsuper.legion.udp.promises import PromiseFile
 from lowsuper.linux import native
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.legion import Legion
-    from lowsuper.core.record import Record
-    from lowsuper.core.units import Ns
-    from lowsuper.legion.start import Orders
+    from lowsuper.core.base.record import Record
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.spec.legion import LegionSpec
+    from lowsuper.legion.agent_config import AgentConfig
 
 
-MOST_WAITING = 256
+MAX_QUEUED = 256
 """Length of the send queue at which nonessential messages to the master are dropped."""
 
-_HEARD_AT_ONCE = 16
+_MESSAGE_BATCH = 16
 
 
 class MasterGoneError(Exception):
     """The master has closed its end of the socket pair."""
 
 
-class Channel:
+class MasterChannel:
     """The agent's socket to the master, with a bounded send queue."""
 
     def __init__(self, sock: socket.socket) -> None:
         """Wrap a nonblocking socket."""
         self._socket = sock
-        self._waiting: dict[object, bytes] = {}
+        self._queued: dict[object, bytes] = {}
         self._counter = 0
 
     def fileno(self) -> int:
@@ -63,11 +63,11 @@ class Channel:
         return self._socket.fileno()
 
     @property
-    def has_waiting(self) -> bool:
+    def has_queued(self) -> bool:
         """Whether any messages are queued for sending."""
-        return bool(self._waiting)
+        return bool(self._queued)
 
-    def say(self, message: Record) -> None:
+    def send(self, message: Record) -> None:
         """Send a message, or queue it if the socket is full.
 
         A lease, resignation or status replaces a queued message of the same type and legion. A full
@@ -75,23 +75,23 @@ class Channel:
         master resigns.
         """
         data = messages.encode(message)
-        if not self._waiting and self._send(data):
+        if not self._queued and self._send(data):
             return
         key: object = self._counter
         self._counter += 1
-        if isinstance(message, messages.Lease | messages.Resign | messages.View):
+        if isinstance(message, messages.Lease | messages.Resign | messages.LegionStatus):
             key = (type(message), message.legion)
-            self._waiting.pop(key, None)
-        elif len(self._waiting) >= MOST_WAITING and _is_small_talk(message):
+            self._queued.pop(key, None)
+        elif len(self._queued) >= MAX_QUEUED and _is_droppable(message):
             return
-        self._waiting[key] = data
+        self._queued[key] = data
 
     def flush(self) -> None:
         """Send queued messages until the socket is full."""
-        for key, data in [*self._waiting.items()]:
+        for key, data in [*self._queued.items()]:
             if not self._send(data):
                 return
-            del self._waiting[key]
+            del self._queued[key]
 
     def _send(self, data: bytes) -> bool:
         try:
@@ -104,10 +104,10 @@ class Channel:
             raise
         return True
 
-    def hear(self) -> list[Record]:
+    def receive(self) -> list[Record]:
         """Return a batch of messages received from the master."""
-        heard = []
-        for _ in range(_HEARD_AT_ONCE):
+        received = []
+        for _ in range(_MESSAGE_BATCH):
             try:
                 data = self._socket.recv(messages.MESSAGE_MAX)
             except OSError as error:
@@ -118,29 +118,29 @@ class Channel:
                 raise
             if not data:
                 raise MasterGoneError
-            heard.append(messages.decode(data, messages.FROM_MASTER))
-        return heard
+            received.append(messages.decode(data, messages.FROM_MASTER))
+        return received
 
 
-def _is_small_talk(message: Record) -> bool:
-    if isinstance(message, messages.Occurred):
+def _is_droppable(message: Record) -> bool:
+    if isinstance(message, messages.LegionEvent):
         return message.event in ("node-joined", "node-left")
-    return isinstance(message, messages.Told)
+    return isinstance(message, messages.LogMessage)
 
 
 class Agent:
     """The agent's event loop, which handles master messages, network input and timers."""
 
-    def __init__(self, channel: Channel, engines: dict[str, ElectionDriver]) -> None:
+    def __init__(self, channel: MasterChannel, drivers: dict[str, ElectionDriver]) -> None:
         """Create the epoll and timer descriptors; `drivers` is keyed by legion name."""
-        self._channel, self._engines = channel, engines
+        self._channel, self._drivers = channel, drivers
         self._epoll = select.epoll()
         self._timer = native.timerfd_create(CLOCK_BOOTTIME)
         self._epoll.register(self._timer, select.EPOLLIN)
         self._events = select.EPOLLIN
         self._epoll.register(channel.fileno(), self._events)
-        for engine in engines.values():
-            self._epoll.register(engine.fileno(), select.EPOLLIN)
+        for driver in drivers.values():
+            self._epoll.register(driver.fileno(), select.EPOLLIN)
 
     def run(self) -> None:
         """Run until the node has left all legions and the master has been notified.
@@ -148,96 +148,96 @@ class Agent:
         Raises:
             MasterGoneError: The master closed the socket.
         """
-        while self._engines:
-            self._turn()
-        self._channel.say(messages.Gone())
-        while self._channel.has_waiting:
+        while self._drivers:
+            self._run_once()
+        self._channel.send(messages.AgentExiting())
+        while self._channel.has_queued:
             self._wait()
 
-    def _turn(self) -> None:
-        engines = [*self._engines.items()]
-        ready = self._wait(min(engine.next_wake() for _, engine in engines))
-        for _, engine in engines:
-            if engine.fileno() in ready:
-                engine.take()
+    def _run_once(self) -> None:
+        drivers = [*self._drivers.items()]
+        ready = self._wait(min(driver.next_wake() for _, driver in drivers))
+        for _, driver in drivers:
+            if driver.fileno() in ready:
+                driver.on_readable()
         now = now_boot()
-        for name, engine in engines:
-            engine.wake(now)
-            if engine.is_over:
-                self._epoll.unregister(engine.fileno())
-                del self._engines[name]
+        for name, driver in drivers:
+            driver.on_timer(now)
+            if driver.is_finished:
+                self._epoll.unregister(driver.fileno())
+                del self._drivers[name]
 
     def _wait(self, until: Ns | None = None) -> set[int]:
         """Wait for events, service the master socket and return the other ready descriptors."""
         if until is not None:
             native.timerfd_settime(self._timer, max(1, until))  # 0 would disarm it
-        events = select.EPOLLIN | (select.EPOLLOUT if self._channel.has_waiting else 0)
+        events = select.EPOLLIN | (select.EPOLLOUT if self._channel.has_queued else 0)
         if events != self._events:
             self._events = events
             self._epoll.modify(self._channel.fileno(), events)
         ready = dict(self._epoll.poll())
-        told = ready.pop(self._channel.fileno(), 0)
-        if told & ~select.EPOLLOUT:
-            for message in self._channel.hear():
-                self._pass(message)
-        if told & select.EPOLLOUT:
+        channel_events = ready.pop(self._channel.fileno(), 0)
+        if channel_events & ~select.EPOLLOUT:
+            for message in self._channel.receive():
+                self._dispatch(message)
+        if channel_events & select.EPOLLOUT:
             self._channel.flush()
         return set(ready)
 
-    def _pass(self, message: Record) -> None:
+    def _dispatch(self, message: Record) -> None:
         legion = getattr(message, "legion", None)
-        for name, engine in self._engines.items():
+        for name, driver in self._drivers.items():
             if legion in (None, name):
-                engine.hear(message)
+                driver.on_master_message(message)
 
 
-def read_orders() -> Orders:
+def read_config() -> AgentConfig:
     """Read the agent's configuration and close its descriptor."""
-    with open(ORDERS_FD, "rb") as file:
-        return decode_orders(file.read())
+    with open(CONFIG_FD, "rb") as file:
+        return decode_config(file.read())
 
 
-def make_engine(
-    legion: Legion, orders: Orders, patience: Ns, channel: Channel, store: Store
+def create_driver(
+    legion: LegionSpec, config: AgentConfig, timeout: Ns, channel: MasterChannel, store: PromiseFile
 ) -> ElectionDriver:
     """Create the UDP or etcd driver for a legion."""
     if legion.etcd is not None:
-        from lowsuper.legion.etcd import EtcdLegion  # slow to import
+        from lowsuper.legion.etcd.driver import EtcdDriver  # slow to import
 
-        return EtcdLegion(legion, orders.name, patience, channel.say)
-    return UdpLegion(legion, orders.name, orders.pid, patience, say=channel.say, store=store)
+        return EtcdDriver(legion, config.name, timeout, channel.send)
+    return UdpDriver(legion, config.name, config.pid, timeout, send=channel.send, store=store)
 
 
-def prepare(channel: Channel, orders: Orders) -> Agent:
+def prepare(channel: MasterChannel, config: AgentConfig) -> Agent:
     """Create the drivers and the event loop, then enter the sandbox.
 
     Raises:
         LowsuperError: Setup failed; the error has already been sent to the master.
     """
-    spare_legacy(
-        cipher for legion in orders.legions for cipher in (legion.cipher, legion.next_cipher)
+    disable_unused_legacy_provider(
+        cipher for legion in config.legions for cipher in (legion.cipher, legion.next_cipher)
     )
-    store = Store(MEMORY_FD)
-    engines = {}
-    for legion, patience in zip(orders.legions, orders.patience, strict=True):
+    store = PromiseFile(PROMISE_FD)
+    drivers = {}
+    for legion, timeout in zip(config.legions, config.patience, strict=True):
         try:
-            engines[legion.name] = make_engine(legion, orders, patience, channel, store)
+            drivers[legion.name] = create_driver(legion, config, timeout, channel, store)
         except LowsuperError as error:
-            channel.say(messages.Told(legion.name, str(error)))
+            channel.send(messages.LogMessage(legion.name, str(error)))
             raise
-    agent = Agent(channel, engines)
-    threads = any(legion.etcd is not None for legion in orders.legions)
+    agent = Agent(channel, drivers)
+    threads = any(legion.etcd is not None for legion in config.legions)
 
-    def tell(problem: str) -> None:
-        channel.say(messages.Told(orders.legions[0].name, f"agent sandbox: {problem}"))
+    def report(problem: str) -> None:
+        channel.send(messages.LogMessage(config.legions[0].name, f"agent sandbox: {problem}"))
 
     try:
-        problems = confine(orders.uid, orders.gid, threads=threads)
+        problems = confine(config.uid, config.gid, threads=threads)
     except LowsuperError as error:
-        tell(str(error))
+        report(str(error))
         raise
     for problem in problems:
-        tell(problem)
+        report(problem)
     return agent
 
 
@@ -247,14 +247,14 @@ def main() -> int:
     # stops.
     for signo in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(signo, signal.SIG_IGN)
-    native.close_all_but(0, 1, 2, CHANNEL_FD, ORDERS_FD, MEMORY_FD)
-    orders = read_orders()
+    native.close_all_but(0, 1, 2, CHANNEL_FD, CONFIG_FD, PROMISE_FD)
+    config = read_config()
     sock = socket.socket(fileno=CHANNEL_FD)
     sock.setblocking(False)
-    channel = Channel(sock)
+    channel = MasterChannel(sock)
     prctl.set_name("lowsuper-legion")
     try:
-        prepare(channel, orders).run()
+        prepare(channel, config).run()
     except (MasterGoneError, LowsuperError):
         return 1
     return 0

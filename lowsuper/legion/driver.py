@@ -6,15 +6,15 @@ import os
 from abc import ABC, abstractmethod
 from time import CLOCK_BOOTTIME, clock_gettime_ns
 
-from lowsuper.core.units import SECOND, Ns
+from lowsuper.core.base.units import SECOND, Ns
 from lowsuper.legion import messages, states
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.core.record import Record
-    from lowsuper.legion.absence import Absence
+    from lowsuper.core.base.record import Record
+    from lowsuper.legion.no_lord_warning import NoLordWarning
 
 MIN_STATUS_INTERVAL = Ns(SECOND // 20)
 MAX_SCROLL = 32768  # bytes; leaves space for the other fields of a packet
@@ -46,20 +46,24 @@ class ElectionDriver(ABC):
     """
 
     def __init__(
-        self, name: str, send: Callable[[Record], None], absence: Absence, status_interval: Ns
+        self,
+        name: str,
+        send: Callable[[Record], None],
+        no_lord_warning: NoLordWarning,
+        status_interval: Ns,
     ) -> None:
         """Initialize the state common to all drivers.
 
         Args:
             name: Name of the legion.
             send: Sends a message to the master.
-            absence: Produces warnings while the legion has no lord.
+            no_lord_warning: Produces warnings while the legion has no lord.
             status_interval: Maximum time between status messages to the master.
         """
         self.name = name
-        self.is_over = False  # this node has left the legion permanently
+        self.is_finished = False  # this node has left the legion permanently
         self._send_to_master = send
-        self._absence = absence
+        self._no_lord_warning = no_lord_warning
         self._status_interval = status_interval
         self._is_started = False
         self._wake_at = self._status_due = self._status_sent = Ns(0)
@@ -69,29 +73,29 @@ class ElectionDriver(ABC):
         """Return the descriptor to poll for input."""
 
     @abstractmethod
-    def take(self) -> None:
+    def on_readable(self) -> None:
         """Process a batch of pending input."""
 
     @abstractmethod
-    def wake(self, now: Ns) -> None:
+    def on_timer(self, now: Ns) -> None:
         """Start the election if necessary, and handle expired timers."""
 
     def next_wake(self) -> Ns:
         """Return the CLOCK_BOOTTIME time at which the next timer expires."""
         return min(self._wake_at, self._status_due)
 
-    def hear(self, message: Record) -> None:
+    def on_master_message(self, message: Record) -> None:
         """Pass a message from the master to the election."""
         if not self._is_started:
-            self.is_over = self.is_over or isinstance(message, messages.Quit)
+            self.is_finished = self.is_finished or isinstance(message, messages.Quit)
             return
         match message:
-            case messages.Busy(busy=busy, until=until):
-                self._step(states.Busy(busy, until))
+            case messages.BusyReport(busy=busy, until=until):
+                self._step(states.BusyReported(busy, until))
             case messages.HookFailed():
                 self._step(states.HookFailed())
-            case messages.Quit(why=why):
-                self._step(states.Quit(why))
+            case messages.Quit(why=reason):
+                self._step(states.QuitRequested(reason))
             case _:
                 raise AssertionError(f"unhandled message: {message!r}")
 
@@ -100,31 +104,31 @@ class ElectionDriver(ABC):
         """Pass an event to the election and execute the resulting actions."""
 
     @abstractmethod
-    def _build_status(self, now: Ns) -> messages.View:
+    def _build_status(self, now: Ns) -> messages.LegionStatus:
         """Return the current status of the legion."""
 
     def _execute_common(self, action: states.CommonAction) -> None:
         match action:
-            case states.WakeAt(at=at):
+            case states.SetTimer(at=at):
                 self._wake_at = at
-            case states.Resign(until=until, why=why):
-                self._send_to_master(messages.Resign(self.name, until, why))
-            case states.Tell(text=text):
+            case states.Resign(until=until, reason=reason):
+                self._send_to_master(messages.Resign(self.name, until, reason))
+            case states.LogLine(text=text):
                 self._log_line(text)
-            case states.Show():
+            case states.ReportStatus():
                 earliest = Ns(self._status_sent + MIN_STATUS_INTERVAL)
                 self._status_due = min(self._status_due, earliest)
-            case states.End():
+            case states.StopDriver():
                 self._send_status(now_boot())
-                self.is_over = True
+                self.is_finished = True
 
     def _send_status(self, now: Ns) -> None:
         self._status_sent, self._status_due = now, Ns(now + self._status_interval)
         status = self._build_status(now)
         self._send_to_master(status)
-        warning = self._absence.look(status, now)
+        warning = self._no_lord_warning.check(status, now)
         if warning:
             self._log_line(warning)
 
     def _log_line(self, text: str) -> None:
-        self._send_to_master(messages.Told(self.name, text))
+        self._send_to_master(messages.LogMessage(self.name, text))

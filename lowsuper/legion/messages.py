@@ -7,14 +7,14 @@ belong to an older release; see PROTOCOL_VERSION.
 
 from __future__ import annotations
 
-from lowsuper.core import jsonline
-from lowsuper.core.record import Record
+from lowsuper.core.base import jsonline
+from lowsuper.core.base.record import Record
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.units import Ns
+    from lowsuper.core.base.units import Ns
 
-TONGUE = 1
+PROTOCOL_VERSION = 1
 """Version of the agent protocol; increment it on any incompatible change.
 
 A master sends only `Quit` to an agent of another version, so that message must never change.
@@ -24,7 +24,7 @@ MESSAGE_MAX = 65536
 """Maximum message size in bytes. A longer status message omits some nodes."""
 
 
-class Node(Record):
+class NodeInfo(Record):
     """Description of a legion node for status output and hooks."""
 
     wire_name = "Node"
@@ -62,17 +62,17 @@ class Resign(Record):
     why: str
 
 
-class Occurred(Record):
+class LegionEvent(Record):
     """Message: an event occurred that may trigger hooks; `node` is the node concerned."""
 
     wire_name = "Occurred"
 
     legion: str
     event: str  # one of model.LEGION_EVENTS
-    node: Node
+    node: NodeInfo
 
 
-class Told(Record):
+class LogMessage(Record):
     """Message: a line for the master's log."""
 
     wire_name = "Told"
@@ -81,7 +81,7 @@ class Told(Record):
     text: str
 
 
-class View(Record):
+class LegionStatus(Record):
     """Message: the status of a legion as seen by this node."""
 
     wire_name = "View"
@@ -92,12 +92,12 @@ class View(Record):
     votes: int
     quorum: int  # as configured
     until: Ns  # lease expiry, or 0
-    nodes: tuple[Node, ...]  # the local node comes first
+    nodes: tuple[NodeInfo, ...]  # the local node comes first
     left_out: int = 0  # number of nodes omitted to fit the size limit
     note: str = ""  # reason why there is no lord
 
 
-class Gone(Record):
+class AgentExiting(Record):
     """Message: the agent has left all legions and is about to exit."""
 
     wire_name = "Gone"
@@ -106,7 +106,7 @@ class Gone(Record):
 # From the master.
 
 
-class Busy(Record):
+class BusyReport(Record):
     """Message: whether any of the legion's daemons may be running on this node.
 
     The master sends it after each change and to acknowledge each lease. Without an acknowledgment,
@@ -137,11 +137,18 @@ class Quit(Record):
     why: str
 
 
-FROM_AGENT: tuple[type[Record], ...] = (Lease, Resign, Occurred, Told, View, Gone)
-FROM_MASTER: tuple[type[Record], ...] = (Busy, HookFailed, Quit)
+FROM_AGENT: tuple[type[Record], ...] = (
+    Lease,
+    Resign,
+    LegionEvent,
+    LogMessage,
+    LegionStatus,
+    AgentExiting,
+)
+FROM_MASTER: tuple[type[Record], ...] = (BusyReport, HookFailed, Quit)
 
 _TYPES: dict[type[Record], dict[str, type]] = {
-    Node: {
+    NodeInfo: {
         **dict.fromkeys(("name", "uuid", "vote", "scroll", "peer"), str),
         "valor": int,
         "lord": bool,
@@ -149,15 +156,15 @@ _TYPES: dict[type[Record], dict[str, type]] = {
     },
     Lease: {"legion": str, "until": int, "token": str},
     Resign: {"legion": str, "until": int, "why": str},
-    Occurred: {"legion": str, "event": str, "node": Node},
-    Told: {"legion": str, "text": str},
-    View: {
+    LegionEvent: {"legion": str, "event": str, "node": NodeInfo},
+    LogMessage: {"legion": str, "text": str},
+    LegionStatus: {
         **dict.fromkeys(("legion", "state", "lord", "note"), str),
         **dict.fromkeys(("votes", "quorum", "until", "left_out"), int),
         "nodes": tuple,
     },
-    Gone: {},
-    Busy: {"legion": str, "busy": bool, "until": int},
+    AgentExiting: {},
+    BusyReport: {"legion": str, "busy": bool, "until": int},
     HookFailed: {"legion": str},
     Quit: {"why": str},
 }
@@ -171,11 +178,11 @@ def encode(message: Record) -> bytes:
     """
     data = _dump(message)
     while len(data) > MESSAGE_MAX:
-        if not isinstance(message, View) or not message.nodes:
+        if not isinstance(message, LegionStatus) or not message.nodes:
             raise ValueError(f"{message.wire_name} message too long: {len(data)} bytes")
         kept = message.nodes[: len(message.nodes) // 2]
-        lost = len(message.nodes) - len(kept)
-        message = message.replace(nodes=kept, left_out=message.left_out + lost)
+        omitted = len(message.nodes) - len(kept)
+        message = message.replace(nodes=kept, left_out=message.left_out + omitted)
         data = _dump(message)
     return data
 
@@ -185,11 +192,11 @@ def _dump(message: Record) -> bytes:
 
 
 def _fields(value: Record) -> dict[str, object]:
-    return {name: _plain(getattr(value, name)) for name in _TYPES[type(value)]}
+    return {name: _to_json(getattr(value, name)) for name in _TYPES[type(value)]}
 
 
-def _plain(value: object) -> object:
-    if isinstance(value, Node):
+def _to_json(value: object) -> object:
+    if isinstance(value, NodeInfo):
         return _fields(value)
     return [_fields(node) for node in value] if isinstance(value, tuple) else value
 
@@ -201,28 +208,30 @@ def decode(data: bytes, kinds: tuple[type[Record], ...]) -> Record:
         ValueError: The message is malformed or has an unexpected type.
     """
     try:
-        said = jsonline.decode(data.decode("ascii"))
+        document = jsonline.decode(data.decode("ascii"))
     except (ValueError, RecursionError) as error:
         raise ValueError(f"invalid JSON: {error}") from None
-    kind = said.pop("kind", None) if isinstance(said, dict) else None
-    for each in kinds:
-        if kind == each.wire_name:
-            return _build(each, said)
+    kind = document.pop("kind", None) if isinstance(document, dict) else None
+    for item in kinds:
+        if kind == item.wire_name:
+            return _build(item, document)
     raise ValueError("unknown message type")
 
 
-def _build(kind: type[Record], said: object) -> Record:
+def _build(kind: type[Record], document: object) -> Record:
     types = _TYPES[kind]
-    if not isinstance(said, dict) or said.keys() != types.keys():
+    if not isinstance(document, dict) or document.keys() != types.keys():
         raise ValueError(f"missing or unexpected fields in {kind.wire_name}")
-    return kind(*(_take(kind, name, types[name], said[name]) for name in kind.__match_args__))
+    return kind(
+        *(_parse_field(kind, name, types[name], document[name]) for name in kind.__match_args__)
+    )
 
 
-def _take(kind: type[Record], name: str, wanted: type, value: object) -> object:
-    if wanted is Node:
-        return _build(Node, value)
-    if wanted is tuple and isinstance(value, list):
-        return tuple(_build(Node, each) for each in value)
-    if type(value) is not wanted:
+def _parse_field(kind: type[Record], name: str, expected: type, value: object) -> object:
+    if expected is NodeInfo:
+        return _build(NodeInfo, value)
+    if expected is tuple and isinstance(value, list):
+        return tuple(_build(NodeInfo, item) for item in value)
+    if type(value) is not expected:
         raise ValueError(f"wrong type for field {name} of {kind.wire_name}")
     return value

@@ -8,16 +8,16 @@ import sys
 from errno import EAGAIN, EPIPE
 from zlib import crc32
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.events import ExecOk, Exited, SpawnFailed
-from lowsuper.core.notes import DaemonNotStarted
+from lowsuper.core.report.log_events import StartFailed
 from lowsuper.legion import messages
-from lowsuper.legion.start import CHANNEL_FD, MEMORY_FD, ORDERS_FD, encode_orders
+from lowsuper.legion.agent_config import CHANNEL_FD, CONFIG_FD, PROMISE_FD, encode_config
 from lowsuper.linux import native, passwd
 from lowsuper.linux.loop import READ
-from lowsuper.process.life import Life
+from lowsuper.process.daemon_run import DaemonRun
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
-from lowsuper.process.spawn import Child
+from lowsuper.process.spawn import ChildProcess
 from lowsuper.process.user import resolve_identity
 
 TYPE_CHECKING = False
@@ -25,35 +25,35 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from typing import Protocol
 
+    from lowsuper.core.base.record import Record
+    from lowsuper.core.base.units import Ns
     from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.handover import SavedAgent
-    from lowsuper.core.model import MasterSpec
-    from lowsuper.core.notes import Note
-    from lowsuper.core.record import Record
-    from lowsuper.core.units import Ns
-    from lowsuper.linux.loop import Loop
+    from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.core.saved_state import SavedAgent
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.linux.loop import EventLoop
     from lowsuper.process.spawn import Spawner
 
-    class Owner(Protocol):
+    class AgentOwner(Protocol):
         """The master services that `AgentProcess` uses."""
 
-        def say(self, note: Note) -> None:
+        def log_event(self, event: LogEvent) -> None:
             """Log an event."""
 
-        def say_line(self, line: str) -> None:
+        def log_line(self, line: str) -> None:
             """Log a line of text."""
 
-        def put_over(self, life: Life) -> None:
+        def defer_release(self, daemon_run: DaemonRun) -> None:
             """Release a run's resources after this event loop iteration."""
 
-        def open_memory(self) -> int:
+        def open_promise_file(self) -> int:
             """Open the promise file, or return -1 if it is unavailable. The caller closes it."""
 
 
 MODULE = "lowsuper.legion.agent"
 NAME = "legion agent"
-FREE_UIDS = range(61184, 65520)  # the range that systemd uses for DynamicUser=
-AT_ONCE = 16  # messages per loop iteration, so that the agent cannot starve the master
+DYNAMIC_UIDS = range(61184, 65520)  # the range that systemd uses for DynamicUser=
+MESSAGE_BATCH = 16  # messages per loop iteration, so that the agent cannot starve the master
 
 
 class AgentProcess:
@@ -61,35 +61,35 @@ class AgentProcess:
 
     def __init__(
         self,
-        loop: Loop,
+        loop: EventLoop,
         spawner: Spawner,
         children: dict[int, Callable[[], None]],
-        owner: Owner,
+        owner: AgentOwner,
         null_fd: int,
     ) -> None:
         """Initialize the handle; `children` is the master's table of exit callbacks by pid."""
         self._loop, self._spawner, self._children = loop, spawner, children
         self._owner, self._null_fd = owner, null_fd
-        self._life: Life | None = None
-        self._wanted: tuple[str | None, str] | None = None  # cache key for `_user`
+        self._run: DaemonRun | None = None
+        self._user_key: tuple[str | None, str] | None = None  # cache key for `_user`
         self._user = 0, 0
         self._channel: _socket.socket | None = None
-        self.has_begun = False  # exec succeeded
-        self._is_understood = True
-        self._take: Callable[[Record], None]
-        self._ended: Callable[[int], None]
+        self.has_started = False  # exec succeeded
+        self._is_compatible = True
+        self._on_message: Callable[[Record], None]
+        self._on_exit: Callable[[int], None]
 
     @property
-    def is_there(self) -> bool:
+    def is_running(self) -> bool:
         """Whether an agent process exists."""
-        return self._life is not None
+        return self._run is not None
 
     def start(
         self,
         spec: MasterSpec,
-        patience: Mapping[str, Ns],
-        take: Callable[[Record], None],
-        ended: Callable[[int], None],
+        stop_timeouts: Mapping[str, Ns],
+        on_message: Callable[[Record], None],
+        on_exit: Callable[[int], None],
     ) -> None:
         """Start the agent.
 
@@ -103,71 +103,73 @@ class AgentProcess:
             OSError: The process cannot be spawned.
             PlanError: The configured user does not exist.
         """
-        self._take, self._ended = take, ended
-        self.has_begun, self._is_understood = False, True
-        life = self._life = self._spawn(spec, patience)
-        self._children[life.pid] = life.on_exit
+        self._on_message, self._on_exit = on_message, on_exit
+        self.has_started, self._is_compatible = False, True
+        daemon_run = self._run = self._spawn(spec, stop_timeouts)
+        self._children[daemon_run.pid] = daemon_run.on_exit
 
-    def hand_over(self) -> SavedAgent | None:
+    def save_state(self) -> SavedAgent | None:
         """Return the state that `resume` needs after a re-exec, or None if no agent is running."""
-        from lowsuper.linux.kept import Kept
+        from lowsuper.linux.inherited_fds import InheritedFd
 
-        if self._life is None:
+        if self._run is None:
             return None
         channel = -1 if self._channel is None else self._channel.fileno()
-        return {"life": self._life.hand_over(), "channel": Kept(channel)}
+        return {"life": self._run.save_state(), "channel": InheritedFd(channel)}
 
     def resume(
         self,
-        known: SavedAgent,
-        take: Callable[[Record], None],
-        ended: Callable[[int], None],
+        saved: SavedAgent,
+        on_message: Callable[[Record], None],
+        on_exit: Callable[[int], None],
         *,
-        is_understood: bool,
+        is_compatible: bool,
     ) -> None:
         """Reconnect to the running agent after a re-exec.
 
         The callbacks are the same as for `start`. If `is_compatible` is false, the agent's messages
         are discarded.
         """
-        self._take, self._ended = take, ended
-        self.has_begun, self._is_understood = True, is_understood
+        self._on_message, self._on_exit = on_message, on_exit
+        self.has_started, self._is_compatible = True, is_compatible
         plan = SpawnPlan(name=NAME, role=EXEC, programs=(), argv=(), envp=(), fds=())
-        child = Child(*known["life"]["child"])
-        life = Life(self._loop, 1, plan, child=child, leaf=None, rung="", post=self._on_life)
-        life.resume(known["life"])
-        self._life, self._children[life.pid] = life, life.on_exit
-        if known["channel"] >= 0:
-            self._channel = _socket.socket(fileno=known["channel"])
+        child = ChildProcess(*saved["life"]["child"])
+        daemon_run = DaemonRun(
+            self._loop, 1, plan, child=child, leaf=None, domain_type="", post=self._on_run_event
+        )
+        daemon_run.resume(saved["life"])
+        self._run, self._children[daemon_run.pid] = daemon_run, daemon_run.on_exit
+        if saved["channel"] >= 0:
+            self._channel = _socket.socket(fileno=saved["channel"])
             self._channel.setblocking(False)
-            self._loop.watch(known["channel"], READ, self._on_channel)
+            self._loop.watch(saved["channel"], READ, self._on_channel)
 
-    def _spawn(self, spec: MasterSpec, patience: Mapping[str, Ns]) -> Life:
-        wanted = spec.legion_user, spec.name
-        if wanted != self._wanted:  # cached, because a user lookup may need the network
-            self._user, self._wanted = find_agent_user(spec), wanted
+    def _spawn(self, spec: MasterSpec, stop_timeouts: Mapping[str, Ns]) -> DaemonRun:
+        user_key = spec.legion_user, spec.name
+        if user_key != self._user_key:  # cached, because a user lookup may need the network
+            self._user, self._user_key = find_agent_user(spec), user_key
         uid, gid = self._user
-        orders = encode_orders(
+        config = encode_config(
             spec.legions,
-            patience,
+            stop_timeouts,
             name=os.uname().nodename,
             pid=os.getpid(),
             uid=uid,
             gid=gid,
         )
-        orders_fd = make_sealed(orders)
-        memory_fd = self._owner.open_memory()
+        config_fd = create_sealed_memfd(config)
+        promise_fd = self._owner.open_promise_file()
         kind = _socket.SOCK_SEQPACKET | _socket.SOCK_CLOEXEC | _socket.SOCK_NONBLOCK
-        ours, theirs = _socket.socketpair(_socket.AF_UNIX, kind)
+        master_end, agent_end = _socket.socketpair(_socket.AF_UNIX, kind)
         fds = [
             FdSource(0, self._null_fd),
             FdSource(1, 2),
             FdSource(2, 2),
-            FdSource(CHANNEL_FD, theirs.fileno()),
-            FdSource(ORDERS_FD, orders_fd),
+            FdSource(CHANNEL_FD, agent_end.fileno()),
+            FdSource(CONFIG_FD, config_fd),
         ]
-        if memory_fd >= 0:
-            fds.append(FdSource(MEMORY_FD, memory_fd))
+        if promise_fd >= 0:
+            fds.append(FdSource(PROMISE_FD, promise_fd))
         plan = SpawnPlan(
             name=NAME,
             role=EXEC,
@@ -179,42 +181,44 @@ class AgentProcess:
         try:
             child = self._spawner.spawn(plan)
         except OSError:
-            ours.close()
+            master_end.close()
             raise
         finally:
-            theirs.close()
-            os.close(orders_fd)
-            if memory_fd >= 0:
-                os.close(memory_fd)
-        self._channel = ours
-        self._loop.watch(ours.fileno(), READ, self._on_channel)
-        return Life(self._loop, 1, plan, child=child, leaf=None, rung="", post=self._on_life)
+            agent_end.close()
+            os.close(config_fd)
+            if promise_fd >= 0:
+                os.close(promise_fd)
+        self._channel = master_end
+        self._loop.watch(master_end.fileno(), READ, self._on_channel)
+        return DaemonRun(
+            self._loop, 1, plan, child=child, leaf=None, domain_type="", post=self._on_run_event
+        )
 
-    def _on_life(self, event: DaemonEvent) -> None:
+    def _on_run_event(self, event: DaemonEvent) -> None:
         match event:
             case SpawnFailed():
-                self._owner.say(
-                    DaemonNotStarted(NAME, event.step, event.errno, event.subject, None)
+                self._owner.log_event(
+                    StartFailed(NAME, event.step, event.errno, event.subject, None)
                 )
             case ExecOk():
-                self.has_begun = True
+                self.has_started = True
             case Exited(status=status):
-                while self._channel is not None and self._hear_one():
+                while self._channel is not None and self._receive_one():
                     pass
                 self.close_channel()
-                life, self._life = self._life, None
-                assert life is not None, "the agent must have been started"
-                self._owner.put_over(life)
-                self._ended(status or 0)
+                daemon_run, self._run = self._run, None
+                assert daemon_run is not None, "the agent must have been started"
+                self._owner.defer_release(daemon_run)
+                self._on_exit(status or 0)
             case _:
                 pass
 
     def kill(self) -> None:
         """Send SIGKILL to the agent if it is running."""
-        if self._life is not None:
-            self._life.kill()
+        if self._run is not None:
+            self._run.kill()
 
-    def send(self, message: messages.Busy | messages.HookFailed | messages.Quit) -> None:
+    def send(self, message: messages.BusyReport | messages.HookFailed | messages.Quit) -> None:
         """Send a message to the agent if it is connected."""
         if self._channel is None:
             return
@@ -223,7 +227,7 @@ class AgentProcess:
         except OSError as error:
             # A stuck agent soon loses its lease, and the pidfd reports a dead one.
             if error.errno not in (EAGAIN, EPIPE):
-                self._owner.say_line(f"{NAME}: cannot send message: {error.strerror}")
+                self._owner.log_line(f"{NAME}: cannot send message: {error.strerror}")
 
     def close_channel(self) -> None:
         """Close the socket to the agent."""
@@ -233,11 +237,11 @@ class AgentProcess:
             channel.close()
 
     def _on_channel(self) -> None:
-        for _ in range(AT_ONCE):
-            if self._channel is None or not self._hear_one():
+        for _ in range(MESSAGE_BATCH):
+            if self._channel is None or not self._receive_one():
                 break
 
-    def _hear_one(self) -> bool:
+    def _receive_one(self) -> bool:
         """Receive and dispatch one message; return False if none is available."""
         assert self._channel is not None, "the channel must be open"
         try:
@@ -245,19 +249,19 @@ class AgentProcess:
         except BlockingIOError:
             return False
         except OSError as error:
-            self._owner.say_line(f"{NAME}: cannot receive message: {error.strerror}")
+            self._owner.log_line(f"{NAME}: cannot receive message: {error.strerror}")
             data = b""
         if not data:
             self.close_channel()
             return False
-        if not self._is_understood:
+        if not self._is_compatible:
             return True
         try:
             message = messages.decode(data, messages.FROM_AGENT)
         except ValueError as error:
-            self._owner.say_line(f"{NAME}: ignoring invalid message: {error}")
+            self._owner.log_line(f"{NAME}: ignoring invalid message: {error}")
         else:
-            self._take(message)
+            self._on_message(message)
         return True
 
 
@@ -277,14 +281,14 @@ def find_agent_user(spec: MasterSpec) -> tuple[int, int]:
         assert identity is not None
         return identity.uid, identity.gid
     first = crc32(spec.name.encode("utf-8", "surrogateescape"))
-    for step in range(len(FREE_UIDS)):
-        uid = FREE_UIDS[(first + step) % len(FREE_UIDS)]
-        if passwd.find_user_by_number(uid) is None:
+    for step in range(len(DYNAMIC_UIDS)):
+        uid = DYNAMIC_UIDS[(first + step) % len(DYNAMIC_UIDS)]
+        if passwd.find_user_by_uid(uid) is None:
             return uid, uid
     raise KernelError("getpwuid", EAGAIN, "", "no free UID from 61184 to 65519; set legion-user")
 
 
-def make_sealed(data: bytes) -> int:
+def create_sealed_memfd(data: bytes) -> int:
     """Return a sealed (immutable) memfd containing `data`. The caller closes it."""
     fd = native.memfd_create("lowsuper-legion", sealable=True)
     os.write(fd, data)

@@ -17,15 +17,15 @@ from signal import SIGKILL
 
 import prctl
 
-from lowsuper.core import bpf
-from lowsuper.core.errors import KernelError
-from lowsuper.core.syscalls import MACHINES, read_numbers
+from lowsuper.core.base import bpf
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.syscalls import MACHINES, syscall_numbers
 from lowsuper.linux import capabilities, native
 
-MEMORY = 64 << 20
-MEMORY_OF_THREADS = 1 << 30  # address space; each thread needs a stack and a malloc arena
-MOST_THREADS = 64
-MOST_FDS = 256
+EXTRA_MEMORY = 64 << 20
+EXTRA_MEMORY_THREADED = 1 << 30  # address space; each thread needs a stack and a malloc arena
+MAX_THREADS = 64
+MAX_CLIENT_FDS = 256
 
 _CALLS = """
 read write writev close lseek fstat newfstatat fcntl recvfrom recvmsg sendto sendmsg bind
@@ -35,7 +35,7 @@ rt_sigreturn sigaltstack restart_syscall exit exit_group
 """
 """System calls that every agent needs. Some exist on one architecture only."""
 
-_CALLS_OF_CLIENTS = """
+_CLIENT_CALLS = """
 socket socketpair connect shutdown getsockname getpeername getsockopt sendmmsg recvmmsg poll ppoll
 select pselect6 pipe2 eventfd2 ioctl stat statx access faccessat faccessat2 readlink readlinkat
 getdents64 uname sysinfo getuid geteuid getgid getegid clock_getres clock_nanosleep nanosleep
@@ -47,7 +47,7 @@ _CLONE_THREAD, _PROT_EXEC, _ACCESS_MODE = 0x10000, 4, 3
 _SIOCGIFINDEX = 0x8933  # looks up the index of a link that was re-created
 
 
-def make_filter(machine: str, *, threads: bool) -> bytes | None:
+def build_filter(machine: str, *, threads: bool) -> bytes | None:
     """Build the seccomp filter, or return None for an unsupported architecture.
 
     Args:
@@ -57,31 +57,31 @@ def make_filter(machine: str, *, threads: bool) -> bytes | None:
     if machine not in MACHINES:
         return None
     arch = MACHINES[machine][0]
-    numbers = read_numbers(arch)
+    numbers = syscall_numbers(arch)
     program = [(bpf.LOAD, 0, 0, bpf.ARCHITECTURE), (bpf.EQUAL, 1, 0, arch), *bpf.EPERM]
     program.append((bpf.LOAD, 0, 0, bpf.NUMBER))
-    for name in (_CALLS + (_CALLS_OF_CLIENTS if threads else "")).split():
+    for name in (_CALLS + (_CLIENT_CALLS if threads else "")).split():
         if name in numbers:
             program += [(bpf.EQUAL, 0, 1, numbers[name]), *bpf.ALLOW]
     for name in ("mmap", "mprotect"):  # no new executable memory
-        program += _when(numbers[name], 2, _PROT_EXEC, 0)
+        program += _allow_if(numbers[name], 2, _PROT_EXEC, 0)
     if threads:
-        program += _when(numbers["openat"], 2, _ACCESS_MODE, os.O_RDONLY)
-        program += _when(numbers["clone"], 0, _CLONE_THREAD, _CLONE_THREAD)
+        program += _allow_if(numbers["openat"], 2, _ACCESS_MODE, os.O_RDONLY)
+        program += _allow_if(numbers["clone"], 0, _CLONE_THREAD, _CLONE_THREAD)
         # A filter cannot read the flags of clone3; on ENOSYS the C library uses clone.
         program += [(bpf.EQUAL, 0, 1, numbers["clone3"]), *bpf.ENOSYS]
     else:
-        program += _when(numbers["ioctl"], 1, 0xFFFFFFFF, _SIOCGIFINDEX)
+        program += _allow_if(numbers["ioctl"], 1, 0xFFFFFFFF, _SIOCGIFINDEX)
     return bpf.assemble([*program, *bpf.EPERM])
 
 
-def _when(number: int, argument: int, mask: int, wanted: int) -> list[bpf.Instruction]:
+def _allow_if(number: int, argument: int, mask: int, expected: int) -> list[bpf.Instruction]:
     """Return BPF code that allows a system call only if a masked argument equals `expected`."""
     return [
         (bpf.EQUAL, 0, 5, number),
         (bpf.LOAD, 0, 0, bpf.FIRST_ARGUMENT + 8 * argument),  # assumes little-endian
         (bpf.AND, 0, 0, mask),
-        (bpf.EQUAL, 0, 1, wanted),
+        (bpf.EQUAL, 0, 1, expected),
         *bpf.ALLOW,
         *bpf.EPERM,
     ]
@@ -119,8 +119,8 @@ def confine(uid: int, gid: int, *, threads: bool) -> list[str]:
     prctl.set_no_new_privs(1)
     # Changing the UID clears the parent-death signal, so set it afterwards.
     prctl.set_pdeathsig(SIGKILL)
-    _set_limits(threads=threads, alone=not problems)
-    problems += _filter(threads=threads)
+    _set_limits(threads=threads, dedicated_uid=not problems)
+    problems += _install_filter(threads=threads)
     return problems
 
 
@@ -140,8 +140,8 @@ def _drop_privileges(uid: int, gid: int) -> list[str]:
         os.setresuid(uid, uid, uid)
     except OSError as error:
         raise KernelError("setresuid", error.errno or 0, f"{uid}:{gid}") from None
-    found = (*os.getresuid(), *os.getresgid(), *os.getgroups())
-    if found != (uid, uid, uid, gid, gid, gid):
+    actual_ids = (*os.getresuid(), *os.getresgid(), *os.getgroups())
+    if actual_ids != (uid, uid, uid, gid, gid, gid):
         raise KernelError(
             "setresuid", EPERM, f"{uid}:{gid}", "the user and group IDs did not change"
         )
@@ -153,39 +153,39 @@ def _drop_privileges(uid: int, gid: int) -> list[str]:
 
 
 def _drop_capabilities() -> None:
-    known = capabilities.list_known()
+    supported = capabilities.list_supported()
     kinds = (prctl.CAP_INHERITABLE, prctl.CAP_EFFECTIVE, prctl.CAP_PERMITTED)
     try:
-        prctl.set_caps(*((known, kind, False) for kind in kinds))
+        prctl.set_caps(*((supported, kind, False) for kind in kinds))
     except OSError as error:
         raise KernelError("capset", error.errno or 0) from None
 
 
-def _set_limits(*, threads: bool, alone: bool) -> None:
+def _set_limits(*, threads: bool, dedicated_uid: bool) -> None:
     """Set resource limits; RLIMIT_NPROC is set only if the agent has a dedicated UID."""
     with open("/proc/self/statm", "rb") as file:
         pages = int(file.read().split()[0])
-    memory = pages * resource.getpagesize() + (MEMORY_OF_THREADS if threads else MEMORY)
+    memory = pages * resource.getpagesize() + (EXTRA_MEMORY_THREADED if threads else EXTRA_MEMORY)
     limits = {
         resource.RLIMIT_CORE: 0,
         resource.RLIMIT_AS: memory,
-        resource.RLIMIT_NOFILE: _find_last_fd() + 1 + (MOST_FDS if threads else 0),
+        resource.RLIMIT_NOFILE: _find_last_fd() + 1 + (MAX_CLIENT_FDS if threads else 0),
     }
-    if alone:
-        limits[resource.RLIMIT_NPROC] = MOST_THREADS if threads else 0
+    if dedicated_uid:
+        limits[resource.RLIMIT_NPROC] = MAX_THREADS if threads else 0
     for which, value in limits.items():
         _, hard = resource.getrlimit(which)
         bound = value if hard == resource.RLIM_INFINITY else min(value, hard)
         resource.setrlimit(which, (bound, bound))
 
 
-def _filter(*, threads: bool) -> list[str]:
+def _install_filter(*, threads: bool) -> list[str]:
     machine = os.uname().machine
-    code = make_filter(machine, threads=threads)
+    code = build_filter(machine, threads=threads)
     if code is None:
         return [f"no seccomp filter is available for {machine}"]
     try:
-        native.filter_calls(code)
+        native.install_seccomp_filter(code)
     except KernelError as error:
         return [f"cannot install the seccomp filter: {error}"]
     return []

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from lowsuper.core.record import Record
-from lowsuper.core.units import Ns
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import Ns
 
 FOLLOWER, LORD, RESIGNING, SUSPENDED, ENDED = (
     "follower",
@@ -16,11 +16,11 @@ FOLLOWER, LORD, RESIGNING, SUSPENDED, ENDED = (
 # Events.
 
 
-class Woke(Record):
+class TimerExpired(Record):
     """Event: the timer requested with `SetTimer` has fired, possibly early."""
 
 
-class Busy(Record):
+class BusyReported(Record):
     """Event: the master reports whether the legion's daemons may be running.
 
     It does so after each change and each lease. An idle report that predates the latest lease
@@ -35,10 +35,10 @@ class HookFailed(Record):
     """Event: a lord hook has failed."""
 
 
-class Quit(Record):
+class QuitRequested(Record):
     """Event: the master requests that this node leave the legion."""
 
-    why: str = "the master is stopping"
+    reason: str = "the master is stopping"
 
 
 # Actions.
@@ -48,28 +48,28 @@ class Resign(Record):
     """Action: stop the legion's daemons gracefully; all must have exited by `until`."""
 
     until: Ns
-    why: str
+    reason: str
 
 
-class Tell(Record):
+class LogLine(Record):
     """Action: write a line to the master's log."""
 
     text: str
 
 
-class Show(Record):
+class ReportStatus(Record):
     """Action: send the updated legion status to the master."""
 
 
-class WakeAt(Record):
+class SetTimer(Record):
     """Action: set the election's only timer to fire no later than `at`."""
 
     at: Ns
 
 
-class End(Record):
+class StopDriver(Record):
     """Action: stop the driver, because this node has left the legion permanently."""
 
 
-CommonEvent = Woke | Busy | HookFailed | Quit
-CommonAction = Resign | Tell | Show | WakeAt | End
+CommonEvent = TimerExpired | BusyReported | HookFailed | QuitRequested
+CommonAction = Resign | LogLine | ReportStatus | SetTimer | StopDriver

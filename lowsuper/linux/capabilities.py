@@ -12,8 +12,8 @@ from errno import EPERM
 
 import prctl  # slow to import, so the master loads this module only on demand
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.units import CAPABILITIES
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.units import CAPABILITIES
 from lowsuper.linux import proc
 from lowsuper.linux.native import lib
 
@@ -21,22 +21,22 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-_MOST = 64  # bits in a capability set
+_MAX_CAPABILITIES = 64  # bits in a capability set
 _SETS = ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb")
 _FLAGS = (prctl.CAP_PERMITTED, prctl.CAP_EFFECTIVE, prctl.CAP_INHERITABLE)
 _ADVICE = "start lowsuper as root with all of the requested capabilities"
 
 
-def list_known() -> list[int]:
+def list_supported() -> list[int]:
     """Return the capabilities that this kernel has. See PR_CAPBSET_READ(2const)."""
-    known = []
-    for cap in range(_MOST):
+    supported = []
+    for cap in range(_MAX_CAPABILITIES):
         try:
             prctl.capbset_read(cap)
         except (OSError, ValueError):
             break  # unknown to the kernel or to python-prctl
-        known.append(cap)
-    return known
+        supported.append(cap)
+    return supported
 
 
 def prepare(caps: Collection[int]) -> None:
@@ -47,7 +47,7 @@ def prepare(caps: Collection[int]) -> None:
     """
     cap = -1
     try:
-        for cap in list_known():
+        for cap in list_supported():
             if cap not in caps and prctl.capbset_read(cap):
                 prctl.capbset_drop(cap)
         prctl.set_keepcaps(bool(caps))
@@ -63,7 +63,7 @@ def finish(caps: Collection[int]) -> None:
         KernelError: The capabilities cannot be set.
     """
     names = " ".join(map(format_capability, sorted(caps)))
-    others = [cap for cap in list_known() if cap not in caps]
+    others = [cap for cap in list_supported() if cap not in caps]
     # The permitted set must be reduced last and extended first.
     changes = [(others, flag, False) for flag in reversed(_FLAGS) if others]
     changes += [(list(caps), flag, True) for flag in _FLAGS if caps]
@@ -76,11 +76,11 @@ def finish(caps: Collection[int]) -> None:
         result = lib.lowsuper_raise_ambient(cap)
         if result < 0:
             raise KernelError("prctl", -result, f"PR_CAP_AMBIENT {format_capability(cap)}", _ADVICE)
-    wanted = sum(1 << cap for cap in caps)
-    for name, found in read_sets().items():
-        if found != wanted:
+    expected = sum(1 << cap for cap in caps)
+    for name, actual in read_sets().items():
+        if actual != expected:
             advice = (
-                f"expected {wanted:x}, got {found:x}; python-prctl may be older than the kernel"
+                f"expected {expected:x}, got {actual:x}; python-prctl may be older than the kernel"
             )
             raise KernelError("capset", EPERM, name, advice)
 
@@ -95,11 +95,11 @@ def format_capability(cap: int) -> str:
     return CAPABILITIES[cap] if 0 <= cap < len(CAPABILITIES) else str(cap)
 
 
-def find_unknown(caps: Collection[int]) -> list[str]:
+def find_unavailable(caps: Collection[int]) -> list[str]:
     """Return the names of the capabilities that the kernel or this root process lacks."""
-    known = list_known()
-    missing = [cap for cap in sorted(caps) if cap not in known]
+    supported = list_supported()
+    missing = [cap for cap in sorted(caps) if cap not in supported]
     if os.geteuid() == 0:
         permitted = read_sets()["CapPrm"]
-        missing += [cap for cap in sorted(caps) if cap in known and not permitted >> cap & 1]
+        missing += [cap for cap in sorted(caps) if cap in supported and not permitted >> cap & 1]
     return [format_capability(cap) for cap in missing]

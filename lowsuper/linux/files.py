@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 
-def fill_and_rename(fd: int, data: bytes, names: tuple[str, str], dir_fd: int, mode: int) -> None:
+def write_and_rename(fd: int, data: bytes, names: tuple[str, str], dir_fd: int, mode: int) -> None:
     """Write `data` to the temporary file `fd`, close it and rename it into place.
 
     `names` holds the temporary and final names in `dir_fd`. The umask does not affect `mode`.
@@ -18,18 +18,18 @@ def fill_and_rename(fd: int, data: bytes, names: tuple[str, str], dir_fd: int, m
     try:
         try:
             os.fchmod(fd, mode)
-            done = 0
-            while done < len(data):  # after a short write, the next one reports the error
-                done += os.write(fd, data[done:])
+            written = 0
+            while written < len(data):  # after a short write, the next one reports the error
+                written += os.write(fd, data[written:])
         finally:
             os.close(fd)
         os.rename(temporary, name, src_dir_fd=dir_fd, dst_dir_fd=dir_fd)
     except OSError:
-        unlink_if_there(temporary, dir_fd)
+        unlink_if_exists(temporary, dir_fd)
         raise
 
 
-def unlink_if_there(name: str, dir_fd: int) -> None:
+def unlink_if_exists(name: str, dir_fd: int) -> None:
     """Remove a directory entry if it exists."""
     try:
         os.unlink(name, dir_fd=dir_fd)

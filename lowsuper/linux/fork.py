@@ -10,8 +10,8 @@ import gc
 import os
 from errno import EAGAIN
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.units import SIGKILL
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.units import SIGKILL
 from lowsuper.linux import native
 from lowsuper.linux.loop import format_traceback
 

@@ -21,20 +21,22 @@ import time
 from errno import EMFILE, ENFILE, ENOMEM, ENOSPC
 from struct import Struct
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.units import SECOND
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.units import SECOND
 from lowsuper.linux import native, proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
 
-    from lowsuper.core.handover import SavedWatch
-    from lowsuper.core.units import Ns
-    from lowsuper.linux.loop import Loop
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.saved_state import SavedWatch
+    from lowsuper.linux.loop import EventLoop
 
-    Look = tuple[int, ...] | None  # stat fields that reveal a change; None if the file is missing
-    File = tuple[str, Callable[[], None]]
+    FileSignature = (
+        tuple[int, ...] | None
+    )  # stat fields that reveal a change; None if the file is missing
+    WatchRequest = tuple[str, Callable[[], None]]
 
 IN_MODIFY, IN_ATTRIB, IN_CLOSE_WRITE = 0x2, 0x4, 0x8
 IN_MOVED_FROM, IN_MOVED_TO, IN_CREATE, IN_DELETE = 0x40, 0x80, 0x100, 0x200
@@ -53,16 +55,18 @@ TOUCH, PIDFILE, PLAIN = 1, 2, 3
 """Watch types: a touch file, a pidfile, or a file with a caller-supplied event mask."""
 
 READ_BYTES = 64 * 1024
-LONGEST_EVENT = 16 + 256
+MAX_EVENT_SIZE = 16 + 256
 MAX_READS = 100  # more than enough to drain a full queue (fs.inotify.max_queued_events)
 MAX_WAKES = 40  # per second; more count as a flood
-PAUSE: Ns = SECOND // 20  # between reads during a flood, and between callbacks for one file
+THROTTLE_INTERVAL: Ns = (
+    SECOND // 20
+)  # between reads during a flood, and between callbacks for one file
 BURST = 4  # undelayed callbacks; creating, writing and closing a pidfile are three events
 TICK: Ns = SECOND // 50  # two ticks of the coarsest file timestamp clock
 ARM_TRIES = 3
-SCARCE = (EMFILE, ENFILE, ENOMEM, ENOSPC)
-GLANCE: Ns = 3 * SECOND  # for files that inotify cannot watch reliably
-SHARED = {
+RESOURCE_ERRORS = (EMFILE, ENFILE, ENOMEM, ENOSPC)
+POLL_INTERVAL: Ns = 3 * SECOND  # for files that inotify cannot watch reliably
+SHARED_FSTYPES = {
     *("9p", "afs", "ceph", "cifs", "fakeowner", "fuse", "lustre", "nfs", "nfs4"),
     *("prl_fs", "smb3", "smbfs", "vboxsf", "virtiofs", "vmhgfs"),
 }
@@ -70,7 +74,7 @@ SHARED = {
 _EVENT = Struct("iIII")  # struct inotify_event: watch, mask, cookie, length of the name
 
 
-def look_at(path: str) -> Look:
+def file_signature(path: str) -> FileSignature:
     """Return the stat fields that reveal changes to a touch file, or None on error."""
     try:
         status = os.stat(path)
@@ -79,7 +83,7 @@ def look_at(path: str) -> Look:
     return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns
 
 
-def look_at_pidfile(path: str) -> Look:
+def pidfile_signature(path: str) -> FileSignature:
     """Return the lstat fields that reveal changes to a pidfile, or None on error."""
     try:
         status = os.lstat(path)
@@ -96,80 +100,93 @@ def look_at_pidfile(path: str) -> Look:
     )
 
 
-def list_shared() -> set[int]:
+def shared_devices() -> set[int]:
     """Return the device numbers of all mounted network and shared file systems."""
-    found: set[int] = set()
+    devices: set[int] = set()
     try:
         mounts = proc.mounts()
     except OSError:
-        return found  # a jail may have no /proc
+        return devices  # a jail may have no /proc
     for mount in mounts:
-        if mount.fstype.partition(".")[0] in SHARED:
+        if mount.fstype.partition(".")[0] in SHARED_FSTYPES:
             major, _, minor = mount.device.partition(":")
-            found.add(os.makedev(int(major), int(minor)))
-    return found
+            devices.add(os.makedev(int(major), int(minor)))
+    return devices
 
 
-class Row:
+class WatchedFile:
     """A watched file with its callback and last known state."""
 
     __slots__ = (
-        "burst", "callback", "called", "is_due", "is_recent", "kind", "look", "mask", "number",
-        "path", "watches",
+        "burst",
+        "callback",
+        "entry_id",
+        "is_due",
+        "is_recent",
+        "kind",
+        "last_called",
+        "mask",
+        "path",
+        "signature",
+        "watches",
     )  # fmt: skip
 
     def __init__(
-        self, number: int, path: str, callback: Callable[[], None], kind: int, mask: int
+        self, entry_id: int, path: str, callback: Callable[[], None], kind: int, mask: int
     ) -> None:
         """Create an entry whose file counts as missing until `refresh` is called."""
-        self.number, self.path, self.callback, self.kind = number, path, callback, kind
+        self.entry_id, self.path, self.callback, self.kind = entry_id, path, callback, kind
         self.mask = mask | IN_GONE  # the kernel watch may be shared and have a wider mask
-        self.look: Look = None
+        self.signature: FileSignature = None
         self.is_recent = False  # a second change in the same tick would be invisible
-        self.called: Ns = 0
+        self.last_called: Ns = 0
         self.burst = 0  # callbacks still allowed without a delay
         self.is_due = False  # a delayed callback is pending
         self.watches: dict[int, bytes | None] = {}  # name filter per watch; None matches all
 
-    def look_again(self) -> bool:
+    def refresh(self) -> bool:
         """Refresh the stored signature and return whether the file may have changed."""
         if self.kind == TOUCH:
-            look = look_at(self.path)
-            changed = look != self.look
+            signature = file_signature(self.path)
+            changed = signature != self.signature
         else:
-            look = look_at_pidfile(self.path)
-            changed = self.is_recent or look != self.look
-            self.is_recent = look is not None and abs(time.time_ns() - look[-1]) < TICK
-        self.look = look
+            signature = pidfile_signature(self.path)
+            changed = self.is_recent or signature != self.signature
+            self.is_recent = signature is not None and abs(time.time_ns() - signature[-1]) < TICK
+        self.signature = signature
         return changed
 
-    def is_being_made(self) -> bool:
+    def is_being_created(self) -> bool:
         """Return whether a new touch file is still empty and presumably about to be written."""
         if self.kind != TOUCH or os.path.islink(self.path):
             return False
-        look = look_at(self.path)
-        return look is not None and look[2] == 0
+        signature = file_signature(self.path)
+        return signature is not None and signature[2] == 0
 
 
-class Watcher:
+class FileWatcher:
     """Watches files by path, using a single inotify instance."""
 
-    def __init__(self, loop: Loop) -> None:
+    def __init__(self, loop: EventLoop) -> None:
         """Create an empty watcher. The inotify instance exists only while files are watched."""
         self._loop = loop
         self._fd = -1
-        self._rows: dict[int, Row] = {}
-        self._last = 0
-        self._users: dict[int, dict[bytes | None, set[int]]] = {}  # entry IDs by watch and name
+        self._entries: dict[int, WatchedFile] = {}
+        self._last_id = 0
+        self._subscribers: dict[
+            int, dict[bytes | None, set[int]]
+        ] = {}  # entry IDs by watch and name
         self._key = f"watch\0{id(self)}"  # timer key; NUL avoids clashes with daemon names
-        self._second: Ns = 0  # start of the current one-second window
+        self._window_start: Ns = 0  # start of the current one-second window
         self._wakes = 0  # wake-ups in that window
-        self._is_paused = self._is_blind = False  # flood handling
-        self._lacking: dict[int, str] = {}  # sysctl to raise, by ID of an unwatched entry
+        self._is_paused = self._events_dropped = False  # flood handling
+        self._unwatched: dict[int, str] = {}  # sysctl to raise, by ID of an unwatched entry
         self._remote: set[int] = set()  # IDs of entries on shared file systems
         self._devices: dict[int, bool] = {}  # whether each device is shared
 
-    def replace(self, files: Sequence[File], pidfiles: Sequence[File] = ()) -> list[str]:
+    def replace(
+        self, files: Sequence[WatchRequest], pidfiles: Sequence[WatchRequest] = ()
+    ) -> list[str]:
         """Replace the watched touch files and pidfiles; return warnings about failed watches.
 
         Both arguments list (path, callback) pairs. Watches created by `add` are unaffected. No
@@ -179,51 +196,54 @@ class Watcher:
         After a short burst, a pidfile's callback runs at most every 50 ms. It always runs after the
         last change and may also run spuriously.
         """
-        before: dict[tuple[int, str], tuple[Look, bool]] = {}
-        for row in list(self._rows.values()):
-            if row.kind != PLAIN:
-                before[row.kind, row.path] = row.look, row.is_due
-                self.remove(row.number)
+        before: dict[tuple[int, str], tuple[FileSignature, bool]] = {}
+        for entry in list(self._entries.values()):
+            if entry.kind != PLAIN:
+                before[entry.kind, entry.path] = entry.signature, entry.is_due
+                self.remove(entry.entry_id)
         self._devices.clear()
         problems: list[str] = []
         missed: list[Callable[[], None]] = []
-        for kind, mask, rows in (
+        for kind, mask, requests in (
             (TOUCH, IN_DIRECTORY | IN_FILE, files),
             (PIDFILE, IN_DIRECTORY | IN_FILE | IN_MODIFY, pidfiles),
         ):
-            for path, callback in rows:
-                row = self._insert(os.path.abspath(path), callback, kind, mask)
-                problems.append(self._arm(row))
-                row.look_again()
-                look, is_due = before.get((kind, row.path), (row.look, False))
-                if is_due or look != row.look:
+            for path, callback in requests:
+                entry = self._insert(os.path.abspath(path), callback, kind, mask)
+                problems.append(self._arm(entry))
+                entry.refresh()
+                signature, is_due = before.get((kind, entry.path), (entry.signature, False))
+                if is_due or signature != entry.signature:
                     missed.append(callback)  # the event was lost with the old watch
-        if self._lacking:
-            number, limit = next(iter(self._lacking.items()))
-            more = f" and {len(self._lacking) - 1} more" if len(self._lacking) > 1 else ""
-            what = f"{self._rows[number].path}{more}: inotify limit reached (raise {limit})"
-            problems.append(f"{what}; polling every {GLANCE // SECOND} s instead")
+        if self._unwatched:
+            entry_id, limit = next(iter(self._unwatched.items()))
+            more = f" and {len(self._unwatched) - 1} more" if len(self._unwatched) > 1 else ""
+            message = f"{self._entries[entry_id].path}{more}: inotify limit reached (raise {limit})"
+            problems.append(f"{message}; polling every {POLL_INTERVAL // SECOND} s instead")
         for callback in missed:
             callback()
         return [problem for problem in problems if problem]
 
-    def hand_over(self) -> list[SavedWatch]:
+    def save_state(self) -> list[SavedWatch]:
         """Return the signatures of the touch files and pidfiles, to be saved for a re-exec."""
         return [
-            (row.kind, row.path, row.look, row.is_due)
-            for row in self._rows.values()
-            if row.kind != PLAIN
+            (entry.kind, entry.path, entry.signature, entry.is_due)
+            for entry in self._entries.values()
+            if entry.kind != PLAIN
         ]
 
-    def resume(self, known: Iterable[SavedWatch]) -> None:
+    def resume(self, saved: Iterable[SavedWatch]) -> None:
         """Run the callbacks of files that changed during a re-exec. Call `replace` first."""
-        before = {(kind, path): (look and tuple(look), due) for kind, path, look, due in known}
-        for row in tuple(self._rows.values()):
-            look, is_due = before.get((row.kind, row.path), (row.look, False))
-            if row.look is None and not os.path.isdir(os.path.dirname(row.path)):
-                look = None  # an ancestor may have been renamed long ago, which is not a touch
-            if is_due or look != row.look:
-                row.callback()
+        before = {
+            (kind, path): (signature and tuple(signature), due)
+            for kind, path, signature, due in saved
+        }
+        for entry in tuple(self._entries.values()):
+            signature, is_due = before.get((entry.kind, entry.path), (entry.signature, False))
+            if entry.signature is None and not os.path.isdir(os.path.dirname(entry.path)):
+                signature = None  # an ancestor may have been renamed long ago, which is not a touch
+            if is_due or signature != entry.signature:
+                entry.callback()
 
     def add(self, path: str, callback: Callable[[], None], mask: int) -> int:
         """Watch a file for `mask` events and for removal; return an ID for `remove`.
@@ -240,15 +260,15 @@ class Watcher:
             KernelError: The file does not exist or cannot be watched.
         """
         self._open()
-        row = self._insert(path, callback, PLAIN, mask)
+        entry = self._insert(path, callback, PLAIN, mask)
         mask |= IN_DELETE_SELF | IN_MOVE_SELF | IN_DONT_FOLLOW | IN_MASK_ADD
         try:
             watch = native.inotify_add(self._fd, path, mask)
         except OSError:
-            self.remove(row.number)
+            self.remove(entry.entry_id)
             raise
-        self._use(row, {watch: None})
-        return row.number
+        self._set_watches(entry, {watch: None})
+        return entry.entry_id
 
     def expect(self, path: str, callback: Callable[[], None]) -> int:
         """Watch a path like a pidfile; return an ID for `remove`.
@@ -256,40 +276,40 @@ class Watcher:
         Neither the file nor its directory has to exist. A call to `replace` discards this watch.
         """
         mask = IN_DIRECTORY | IN_FILE | IN_MODIFY
-        row = self._insert(os.path.abspath(path), callback, PIDFILE, mask)
-        problem = self._arm(row)
+        entry = self._insert(os.path.abspath(path), callback, PIDFILE, mask)
+        problem = self._arm(entry)
         if problem:
-            self.remove(row.number)
+            self.remove(entry.entry_id)
             raise KernelError("inotify_add_watch", 0, path, problem)
-        row.look_again()
-        return row.number
+        entry.refresh()
+        return entry.entry_id
 
-    def remove(self, number: int) -> None:
+    def remove(self, entry_id: int) -> None:
         """Remove a watch created by `add` or `expect`. Unknown IDs are ignored."""
-        row = self._rows.pop(number, None)
-        if row is None:
+        entry = self._entries.pop(entry_id, None)
+        if entry is None:
             return
-        self._loop.cancel_timer(f"{self._key}\0{number}")
-        self._lacking.pop(number, None)
-        self._remote.discard(number)
-        self._use(row, {})
-        if not self._rows:
+        self._loop.cancel_timer(f"{self._key}\0{entry_id}")
+        self._unwatched.pop(entry_id, None)
+        self._remote.discard(entry_id)
+        self._set_watches(entry, {})
+        if not self._entries:
             self.close()
 
     def close(self) -> None:
         """Remove all watches and close the inotify instance."""
-        for number in self._rows:
-            self._loop.cancel_timer(f"{self._key}\0{number}")
+        for entry_id in self._entries:
+            self._loop.cancel_timer(f"{self._key}\0{entry_id}")
         self._loop.cancel_timer(self._key)
         self._loop.cancel_timer(f"{self._key}\0glance")
-        self._lacking.clear()
+        self._unwatched.clear()
         self._remote.clear()
         if self._fd >= 0:
             self._loop.unwatch(self._fd)
             os.close(self._fd)
         self._fd = -1
-        self._rows, self._users = {}, {}
-        self._is_paused = self._is_blind = False
+        self._entries, self._subscribers = {}, {}
+        self._is_paused = self._events_dropped = False
         self._wakes = 0
 
     def _open(self) -> None:
@@ -297,33 +317,35 @@ class Watcher:
             self._fd = native.inotify_create()
             self._loop.watch(self._fd, 1, self._on_wake)
 
-    def _insert(self, path: str, callback: Callable[[], None], kind: int, mask: int) -> Row:
-        self._last += 1
-        row = self._rows[self._last] = Row(self._last, path, callback, kind, mask)
-        return row
+    def _insert(self, path: str, callback: Callable[[], None], kind: int, mask: int) -> WatchedFile:
+        self._last_id += 1
+        entry = self._entries[self._last_id] = WatchedFile(
+            self._last_id, path, callback, kind, mask
+        )
+        return entry
 
     # Kernel watches.
 
-    def _arm(self, row: Row) -> str:
+    def _arm(self, entry: WatchedFile) -> str:
         """Watch a file and its directory, or the nearest directory that exists."""
         watches: dict[int, bytes | None] = {}
         try:
             self._open()
-            problem = self._arm_directory(row, watches)
-            self._arm_file(row, watches)
+            problem = self._arm_directory(entry, watches)
+            self._arm_file(entry, watches)
         except OSError as error:
-            if error.errno not in SCARCE:
+            if error.errno not in RESOURCE_ERRORS:
                 raise
-            self._glance_later()
+            self._schedule_poll()
             limit = "instances" if error.errno == EMFILE else "watches"
-            self._lacking[row.number] = f"fs.inotify.max_user_{limit}"
+            self._unwatched[entry.entry_id] = f"fs.inotify.max_user_{limit}"
             problem = ""
         else:
-            self._lacking.pop(row.number, None)
-        self._use(row, watches)
-        if self._is_remote(row.path):
-            self._glance_later()
-            self._remote.add(row.number)
+            self._unwatched.pop(entry.entry_id, None)
+        self._set_watches(entry, watches)
+        if self._is_remote(entry.path):
+            self._schedule_poll()
+            self._remote.add(entry.entry_id)
         return problem
 
     def _is_remote(self, path: str) -> bool:
@@ -339,120 +361,122 @@ class Watcher:
         if os.major(device):
             return False  # a local block device
         if device not in self._devices:
-            self._devices[device] = device in list_shared()
+            self._devices[device] = device in shared_devices()
         return self._devices[device]
 
-    def _glance_later(self) -> None:
-        if self._lacking or self._remote:
+    def _schedule_poll(self) -> None:
+        if self._unwatched or self._remote:
             return  # the timer is already set
-        at = self._loop.now() + GLANCE
-        self._loop.set_timer(f"{self._key}\0glance", at, self._glance)
+        at = self._loop.now() + POLL_INTERVAL
+        self._loop.set_timer(f"{self._key}\0glance", at, self._poll)
 
-    def _glance(self) -> None:
+    def _poll(self) -> None:
         """Poll the files that inotify cannot cover, and retry any missing watches."""
-        numbers = {*self._lacking, *self._remote}
-        self._lacking.clear()
+        entry_ids = {*self._unwatched, *self._remote}
+        self._unwatched.clear()
         self._remote.clear()
-        for number in sorted(numbers):
-            row = self._rows.get(number)  # an earlier callback may have removed it
-            if row is not None:
-                self._arm(row)
-                self._look_again(row, is_known=True)
+        for entry_id in sorted(entry_ids):
+            entry = self._entries.get(entry_id)  # an earlier callback may have removed it
+            if entry is not None:
+                self._arm(entry)
+                self._check(entry, keep_watches=True)
 
-    def _arm_file(self, row: Row, watches: dict[int, bytes | None]) -> None:
+    def _arm_file(self, entry: WatchedFile, watches: dict[int, bytes | None]) -> None:
         # Watch the file itself, because a symlink's target may be in another directory. The
         # directory watch covers a missing file. Masks are merged, since a touch file may also be
         # another daemon's pidfile.
-        mask = IN_FILE if row.kind == TOUCH else IN_FILE | IN_MODIFY | IN_DONT_FOLLOW
+        mask = IN_FILE if entry.kind == TOUCH else IN_FILE | IN_MODIFY | IN_DONT_FOLLOW
         try:
-            watches[native.inotify_add(self._fd, row.path, mask | IN_MASK_ADD)] = None
+            watches[native.inotify_add(self._fd, entry.path, mask | IN_MASK_ADD)] = None
         except OSError as error:
-            if error.errno in SCARCE:
+            if error.errno in RESOURCE_ERRORS:
                 raise
 
-    def _arm_directory(self, row: Row, watches: dict[int, bytes | None]) -> str:
-        home = os.path.dirname(row.path)
+    def _arm_directory(self, entry: WatchedFile, watches: dict[int, bytes | None]) -> str:
+        parent = os.path.dirname(entry.path)
         for _ in range(ARM_TRIES):
-            directory, name = os.path.split(row.path)
+            directory, name = os.path.split(entry.path)
             while True:
                 try:
                     watch = native.inotify_add(self._fd, directory, IN_DIRECTORY | IN_MASK_ADD)
                     break
                 except OSError as error:
-                    if error.errno in SCARCE:
+                    if error.errno in RESOURCE_ERRORS:
                         raise
                     if directory in ("/", ""):
-                        return f"cannot watch {row.path}: {error}"
+                        return f"cannot watch {entry.path}: {error}"
                     directory, name = os.path.split(directory)
             # A symlink's target may be created later in the same directory.
-            is_link = row.kind == TOUCH and os.path.islink(row.path)
+            is_link = entry.kind == TOUCH and os.path.islink(entry.path)
             watches[watch] = None if is_link else os.fsencode(name)
             # Retry if the subdirectory was created before its parent was watched.
-            if directory == home or not os.path.isdir(os.path.join(directory, name)):
+            if directory == parent or not os.path.isdir(os.path.join(directory, name)):
                 break
         return ""
 
-    def _use(self, row: Row, watches: dict[int, bytes | None]) -> None:
+    def _set_watches(self, entry: WatchedFile, watches: dict[int, bytes | None]) -> None:
         """Replace an entry's kernel watches and remove those that are no longer used."""
-        for watch, name in row.watches.items():
-            users = self._users.get(watch)
-            if users is not None and (watch not in watches or watches[watch] != name):
-                numbers = users.get(name, set())
-                numbers.discard(row.number)
-                if not numbers:
-                    users.pop(name, None)
-                if not users and watch not in watches:
-                    del self._users[watch]
+        for watch, name in entry.watches.items():
+            subscribers = self._subscribers.get(watch)
+            if subscribers is not None and (watch not in watches or watches[watch] != name):
+                entry_ids = subscribers.get(name, set())
+                entry_ids.discard(entry.entry_id)
+                if not entry_ids:
+                    subscribers.pop(name, None)
+                if not subscribers and watch not in watches:
+                    del self._subscribers[watch]
                     native.inotify_remove(self._fd, watch)
         for watch, name in watches.items():
-            self._users.setdefault(watch, {}).setdefault(name, set()).add(row.number)
-        row.watches = watches
+            self._subscribers.setdefault(watch, {}).setdefault(name, set()).add(entry.entry_id)
+        entry.watches = watches
 
     # Events.
 
     def _on_wake(self) -> None:
         now = self._loop.now()
-        if now - self._second > SECOND:
-            self._second, self._wakes = now, 0
+        if now - self._window_start > SECOND:
+            self._window_start, self._wakes = now, 0
         self._wakes += 1
-        self._take_events()
+        self._process_events()
         if self._wakes > MAX_WAKES and self._fd >= 0:
             self._is_paused = True
             self._loop.unwatch(self._fd)
-            self._loop.set_timer(self._key, now + PAUSE, self._on_pause_end)
+            self._loop.set_timer(self._key, now + THROTTLE_INTERVAL, self._on_pause_end)
 
     def _on_pause_end(self) -> None:
         """Process queued events, and stop throttling if there were none."""
-        if self._take_events():
+        if self._process_events():
             if self._is_paused:  # false if a callback closed the watcher
-                self._loop.set_timer(self._key, self._loop.now() + PAUSE, self._on_pause_end)
+                self._loop.set_timer(
+                    self._key, self._loop.now() + THROTTLE_INTERVAL, self._on_pause_end
+                )
             return
         self._is_paused, self._wakes = False, 0
         self._loop.watch(self._fd, 1, self._on_wake)
-        if self._is_blind:
+        if self._events_dropped:
             # The discarded events may have included the removal of a watch (IN_IGNORED).
-            self._look_at_all()
+            self._check_all()
 
-    def _take_events(self) -> bool:
+    def _process_events(self) -> bool:
         """Read and dispatch pending events; return whether there were any."""
         events = self._read()
-        if len(events) <= READ_BYTES - LONGEST_EVENT:
-            self._look_through(events)
+        if len(events) <= READ_BYTES - MAX_EVENT_SIZE:
+            self._dispatch(events)
             return bool(events)
         # Checking every file is cheaper than parsing a backlog of thousands of events.
         for _ in range(MAX_READS):
-            if len(self._read()) <= READ_BYTES - LONGEST_EVENT:
+            if len(self._read()) <= READ_BYTES - MAX_EVENT_SIZE:
                 break
-        self._look_at_all()
+        self._check_all()
         return True
 
-    def _look_at_all(self) -> None:
+    def _check_all(self) -> None:
         """Check every file for changes. During a flood, skip renewing unchanged watches."""
         # An unchanged file almost always still has valid watches.
-        self._is_blind = self._is_paused
-        for row in list(self._rows.values()):
-            if row.number in self._rows:  # an earlier callback may have removed it
-                self._look_again(row, is_known=self._is_blind)
+        self._events_dropped = self._is_paused
+        for entry in list(self._entries.values()):
+            if entry.entry_id in self._entries:  # an earlier callback may have removed it
+                self._check(entry, keep_watches=self._events_dropped)
 
     def _read(self) -> bytes:
         try:
@@ -460,79 +484,81 @@ class Watcher:
         except BlockingIOError:
             return b""
 
-    def _look_through(self, events: bytes) -> None:
-        hit: set[int] = set()
-        made: set[int] = set()
+    def _dispatch(self, events: bytes) -> None:
+        changed: set[int] = set()
+        created: set[int] = set()
         offset = 0
         while offset < len(events):
             watch, mask, _, length = _EVENT.unpack_from(events, offset)
             name = events[offset + 16 : offset + 16 + length].rstrip(b"\0")
             offset += 16 + length
-            users = self._users.get(watch)
-            if users is not None:
-                numbers = self._concerned(users, name, mask)
-                (made if mask & IN_CREATE else hit).update(numbers)
+            subscribers = self._subscribers.get(watch)
+            if subscribers is not None:
+                entry_ids = self._matching_ids(subscribers, name, mask)
+                (created if mask & IN_CREATE else changed).update(entry_ids)
                 if mask & IN_IGNORED:
-                    self._users.pop(watch, None)
+                    self._subscribers.pop(watch, None)
             elif mask & IN_Q_OVERFLOW:
-                hit.update(self._rows)
-        for number in sorted(hit | made):
-            row = self._rows.get(number)  # an earlier callback may have removed it
-            if row is not None:
-                self._look_again(row, being_made=number not in hit)
+                changed.update(self._entries)
+        for entry_id in sorted(changed | created):
+            entry = self._entries.get(entry_id)  # an earlier callback may have removed it
+            if entry is not None:
+                self._check(entry, just_created=entry_id not in changed)
 
-    def _concerned(
-        self, users: dict[bytes | None, set[int]], name: bytes, mask: int
+    def _matching_ids(
+        self, subscribers: dict[bytes | None, set[int]], name: bytes, mask: int
     ) -> Iterable[int]:
         """Return the IDs of the entries that match an event. A nameless event matches any name."""
         if name:
-            numbers = users.get(name, set()) | users.get(None, set())
+            entry_ids = subscribers.get(name, set()) | subscribers.get(None, set())
         else:
-            numbers = set().union(*users.values())
-        return [number for number in numbers if self._rows[number].mask & mask]
+            entry_ids = set().union(*subscribers.values())
+        return [entry_id for entry_id in entry_ids if self._entries[entry_id].mask & mask]
 
-    def _look_again(self, row: Row, *, being_made: bool = False, is_known: bool = False) -> None:
+    def _check(
+        self, entry: WatchedFile, *, just_created: bool = False, keep_watches: bool = False
+    ) -> None:
         """Run a file's callback if the file has changed.
 
         `just_created` means that only IN_CREATE was seen. With `keep_watches`, the kernel watches
         of an existing file are renewed only if it changed.
         """
-        if row.kind == PLAIN:
-            self._call_soon(row, again=True)
+        if entry.kind == PLAIN:
+            self._call_soon(entry, repeat=True)
             return
-        if not is_known or row.look is None:
-            self._arm(row)
-        if being_made and row.is_being_made():
+        if not keep_watches or entry.signature is None:
+            self._arm(entry)
+        if just_created and entry.is_being_created():
             return  # wait for IN_CLOSE_WRITE
-        before = row.look
+        before = entry.signature
         # Report every pidfile event: a file that was created and removed since the last check looks
         # unchanged, but the master may have read it in between.
-        if not row.look_again() and (is_known or row.kind != PIDFILE):
+        if not entry.refresh() and (keep_watches or entry.kind != PIDFILE):
             return
-        if is_known and row.look != before:
-            self._arm(row)
-            row.look_again()
-        if row.kind == TOUCH:
-            row.callback()
+        if keep_watches and entry.signature != before:
+            self._arm(entry)
+            entry.refresh()
+        if entry.kind == TOUCH:
+            entry.callback()
         else:
-            self._call_soon(row)
+            self._call_soon(entry)
 
-    def _call_soon(self, row: Row, *, again: bool = False) -> None:
+    def _call_soon(self, entry: WatchedFile, *, repeat: bool = False) -> None:
         """Run a callback now or when the rate limit allows; with `repeat`, also once later."""
         now = self._loop.now()
-        if now >= row.called + PAUSE:
-            row.burst = BURST
-        is_free = row.burst > 0
-        if is_free:
-            row.burst -= 1
-            row.called = now
-            row.callback()
-        if row.number in self._rows and (again or not is_free):
+        if now >= entry.last_called + THROTTLE_INTERVAL:
+            entry.burst = BURST
+        may_call = entry.burst > 0
+        if may_call:
+            entry.burst -= 1
+            entry.last_called = now
+            entry.callback()
+        if entry.entry_id in self._entries and (repeat or not may_call):
             # Only `repeat` postpones a callback that is already pending.
-            at = now + PAUSE if again else row.called + PAUSE
-            row.is_due = True
-            self._loop.set_timer(f"{self._key}\0{row.number}", at, lambda: self._on_due(row))
+            at = now + THROTTLE_INTERVAL if repeat else entry.last_called + THROTTLE_INTERVAL
+            entry.is_due = True
+            self._loop.set_timer(f"{self._key}\0{entry.entry_id}", at, lambda: self._on_due(entry))
 
-    def _on_due(self, row: Row) -> None:
-        row.called, row.is_due = self._loop.now(), False
-        row.callback()
+    def _on_due(self, entry: WatchedFile) -> None:
+        entry.last_called, entry.is_due = self._loop.now(), False
+        entry.callback()

@@ -7,7 +7,7 @@ the wake-up itself. See io_submit(2).
 
 from __future__ import annotations
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.native import ffi, lib
 
 TYPE_CHECKING = False
@@ -19,7 +19,7 @@ CAPACITY = 1024  # counts against fs.aio-max-nr
 CANCEL_TIMEOUT_MS = 100
 
 
-class Latches:
+class ReadabilityLatches:
     """Named latches, each of which is set by any of its descriptors."""
 
     def __init__(self) -> None:

@@ -11,9 +11,9 @@ import os
 import stat
 from errno import EACCES, EADDRINUSE, ECONNABORTED, ECONNREFUSED, EINVAL, ENOENT
 
-from lowsuper.core.errors import KernelError, LowsuperError
+from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.linux import safepath
-from lowsuper.linux.kept import Kept
+from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import move_high, openat2
 
 TYPE_CHECKING = False
@@ -21,40 +21,40 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
     from typing import Protocol, TypeVar
 
-    from lowsuper.core.units import Ns
-    from lowsuper.core.values import Endpoint
-    from lowsuper.linux.inotify import Watcher
-    from lowsuper.linux.loop import Loop
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.spec.values import Endpoint
+    from lowsuper.linux.inotify import FileWatcher
+    from lowsuper.linux.loop import EventLoop
 
     T = TypeVar("T")
-    Left = tuple[int, int, int, int]  # socket fd, directory fd, file device, file inode
+    SavedListener = tuple[int, int, int, int]  # socket fd, directory fd, file device, file inode
 
-    class Companions(Protocol):
+    class CompanionFiles(Protocol):
         """Files that accompany a socket file and are recreated with it."""
 
         def watched(self) -> list[str]:
             """Return the paths to watch for removal."""
 
-        def mend(self) -> bool:
+        def recreate_files(self) -> bool:
             """Recreate missing files; return whether any were missing, or raise on failure."""
 
 
 BACKLOG = 128
-LONGEST_PATH = 107  # size of sun_path without the NUL; see unix(7)
+MAX_SOCKET_PATH = 107  # size of sun_path without the NUL; see unix(7)
 RESOLVE_NO_SYMLINKS = 0x04
-LOOK = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
+DIRECTORY_FLAGS = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 
-ACCEPTS = 8  # per event loop iteration
-REST: Ns = 1_000_000_000  # after running out of descriptors
-AGAIN: Ns = 50_000_000  # when a file is removed again before it can be watched
-LATER: Ns = 10_000_000_000  # after a failure to recreate the socket file
+MAX_ACCEPTS = 8  # per event loop iteration
+ACCEPT_RETRY_DELAY: Ns = 1_000_000_000  # after running out of descriptors
+RECHECK_DELAY: Ns = 50_000_000  # when a file is removed again before it can be watched
+RECREATE_RETRY_DELAY: Ns = 10_000_000_000  # after a failure to recreate the socket file
 IN_ATTRIB, IN_MOVE_SELF = 0x4, 0x800
 
 
 class Listener:
     """A listening socket and, for a UNIX socket, its file."""
 
-    __slots__ = ("_dir_fd", "_key", "_made", "_name", "fd", "path", "socket")
+    __slots__ = ("_dir_fd", "_file_id", "_key", "_name", "fd", "path", "socket")
 
     def __init__(
         self,
@@ -79,11 +79,11 @@ class Listener:
         Raises:
             KernelError: The address cannot be bound.
         """
-        self._dir_fd, self._name, self._made = -1, "", (0, 0)
+        self._dir_fd, self._name, self._file_id = -1, "", (0, 0)
         self.path = endpoint.host if endpoint.kind == "unix" else ""  # the socket file
         self._key = _key_of(endpoint)
-        if self._key in _left:
-            self._resume(*_left.pop(self._key))
+        if self._key in _unclaimed:
+            self._resume(*_unclaimed.pop(self._key))
             return
         if not _may_bind:
             raise KernelError(option, ENOENT, endpoint.text, "the socket was not inherited")
@@ -91,8 +91,8 @@ class Listener:
             endpoint.kind, _socket.AF_UNIX
         )
         try:
-            made = _socket.socket(family, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
-            self.fd = move_high(made.detach())
+            sock = _socket.socket(family, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
+            self.fd = move_high(sock.detach())
             self.socket = _socket.socket(family, _socket.SOCK_STREAM, 0, fileno=self.fd)
         except OSError as error:
             raise KernelError(option, error.errno or 0, endpoint.text) from None
@@ -111,56 +111,56 @@ class Listener:
             advice = error.advice if isinstance(error, KernelError) else ""
             if not advice and error.errno == EADDRINUSE:
                 advice = "another process is listening on this address"
-            number = error.errno or 0
+            errno = error.errno or 0
             if isinstance(error, _socket.gaierror):
-                number, advice = EINVAL, "cannot resolve the address"
-            raise KernelError(option, number, endpoint.text, advice) from None
+                errno, advice = EINVAL, "cannot resolve the address"
+            raise KernelError(option, errno, endpoint.text, advice) from None
         _open[self._key] = self
 
-    def hand_over(self) -> Left:
+    def hand_over(self) -> SavedListener:
         """Return the descriptors and file identity to save for a re-exec."""
-        return Kept(self.fd), Kept(self._dir_fd), *self._made
+        return InheritedFd(self.fd), InheritedFd(self._dir_fd), *self._file_id
 
-    def leave(self) -> None:
+    def detach(self) -> None:
         """Detach the open socket so that the next `Listener` for this address takes it over."""
         del _open[self._key]
-        _left[self._key] = self.socket.detach(), self._dir_fd, *self._made
+        _unclaimed[self._key] = self.socket.detach(), self._dir_fd, *self._file_id
 
-    def _resume(self, fd: int, dir_fd: int, *made: int) -> None:
+    def _resume(self, fd: int, dir_fd: int, *file_id: int) -> None:
         """Take over an open socket without affecting other processes that share it."""
         self.fd, self.socket = fd, _socket.socket(fileno=fd)
         self._dir_fd, self._name = dir_fd, self.path.rpartition("/")[2]
-        self._made = made[0], made[1]
+        self._file_id = file_id[0], file_id[1]
         _open[self._key] = self
 
     def _bind_file(self, mode: int | None, owner: tuple[int, int], *, guarded: bool) -> None:
         directory, _, name = self.path.rpartition("/")
-        self._dir_fd, is_trusted = open_place(directory or "/", guarded=guarded)
-        make_room(name, self._dir_fd, None if guarded else owner[0])
+        self._dir_fd, is_trusted = open_socket_directory(directory or "/", guarded=guarded)
+        remove_stale_socket(name, self._dir_fd, None if guarded else owner[0])
         # Binding through /proc avoids the path length limit and uses the verified directory.
-        place = f"/proc/self/fd/{self._dir_fd}/{name}"
-        if is_trusted and len(os.fsencode(self.path)) <= LONGEST_PATH:
-            place = self.path  # so that ss(8) shows the real path
+        bind_path = f"/proc/self/fd/{self._dir_fd}/{name}"
+        if is_trusted and len(os.fsencode(self.path)) <= MAX_SOCKET_PATH:
+            bind_path = self.path  # so that ss(8) shows the real path
         if mode is None:
-            self.socket.bind(place)
+            self.socket.bind(bind_path)
         else:
             # The file gets the mode of the socket, less the umask: see unix_bind() in the kernel.
             os.fchmod(self.fd, mode)
             umask = os.umask(0)
             try:
-                self.socket.bind(place)
+                self.socket.bind(bind_path)
             finally:
                 os.umask(umask)
         self._name = name
         status = os.stat(name, dir_fd=self._dir_fd, follow_symlinks=False)
-        self._made = status.st_dev, status.st_ino
+        self._file_id = status.st_dev, status.st_ino
         if owner != (-1, -1):
             os.chown(name, *owner, dir_fd=self._dir_fd, follow_symlinks=False)
 
     @property
     def file(self) -> tuple[int, int] | None:
         """The device and inode of the socket file, or None if there is no file."""
-        return self._made if self._name else None
+        return self._file_id if self._name else None
 
     def accept(self) -> _socket.socket:
         """Accept a connection and return it as a non-blocking socket.
@@ -171,11 +171,13 @@ class Listener:
         """
         # `_accept` is the primitive behind socket.socket.accept.
         fd, _ = self.socket._accept()  # type: ignore[attr-defined]
-        made = _socket.socket(self.socket.family, _socket.SOCK_STREAM, 0, fileno=move_high(fd))
-        made.setblocking(False)
-        return made
+        connection = _socket.socket(
+            self.socket.family, _socket.SOCK_STREAM, 0, fileno=move_high(fd)
+        )
+        connection.setblocking(False)
+        return connection
 
-    def is_there(self) -> bool:
+    def is_file_intact(self) -> bool:
         """Return False if the socket file has been removed or replaced."""
         if not self._name:
             return True
@@ -183,7 +185,7 @@ class Listener:
             status = os.stat(self._name, dir_fd=self._dir_fd, follow_symlinks=False)
         except FileNotFoundError:
             return False
-        return (status.st_dev, status.st_ino) == self._made
+        return (status.st_dev, status.st_ino) == self._file_id
 
     def restore_directory(self) -> None:
         """Recreate the socket file's directory with its old owner and mode, if it is missing.
@@ -196,7 +198,7 @@ class Listener:
             return
         before = os.fstat(self._dir_fd)
         parent, name = os.path.split(directory)
-        parent_fd, is_trusted = open_place(parent)
+        parent_fd, is_trusted = open_socket_directory(parent)
         try:
             if not is_trusted and os.geteuid() == 0:
                 return  # another user could swap the directory before the chown
@@ -220,7 +222,7 @@ class Listener:
         if self._dir_fd < 0:
             return
         try:
-            if remove and self._name and self.is_there():
+            if remove and self._name and self.is_file_intact():
                 os.unlink(self._name, dir_fd=self._dir_fd)
         except PermissionError:
             return  # privileges were dropped; the next master replaces the stale file
@@ -232,7 +234,9 @@ class Listener:
 
 
 _open: dict[str, Listener] = {}  # active listeners, by address
-_left: dict[str, Left] = {}  # inherited or detached sockets that no Listener has claimed
+_unclaimed: dict[
+    str, SavedListener
+] = {}  # inherited or detached sockets that no Listener has claimed
 _may_bind = True
 
 
@@ -248,41 +252,41 @@ def allow_binding(*, allowed: bool) -> None:
 
 def is_inherited(endpoint: Endpoint) -> bool:
     """Return whether an inherited socket is waiting for a `Listener` of this address."""
-    return _key_of(endpoint) in _left
+    return _key_of(endpoint) in _unclaimed
 
 
 def close_unclaimed(keep: Iterable[Endpoint]) -> None:
     """Close the inherited sockets without a `Listener`, whose clients would wait forever."""
-    for key in _left.keys() - map(_key_of, keep):
-        for fd in _left.pop(key)[:2]:
+    for key in _unclaimed.keys() - map(_key_of, keep):
+        for fd in _unclaimed.pop(key)[:2]:
             if fd >= 0:
                 os.close(fd)
 
 
-def hand_over() -> dict[str, Left]:
+def save_state() -> dict[str, SavedListener]:
     """Return all listening sockets, to be passed to `resume` after a re-exec."""
-    unclaimed: dict[str, Left] = {
-        key: (Kept(fd), Kept(dir_fd), device, inode)
-        for key, (fd, dir_fd, device, inode) in _left.items()
+    unclaimed: dict[str, SavedListener] = {
+        key: (InheritedFd(fd), InheritedFd(dir_fd), device, inode)
+        for key, (fd, dir_fd, device, inode) in _unclaimed.items()
     }
     return unclaimed | {key: listener.hand_over() for key, listener in _open.items()}
 
 
-def open_ahead(option: str, endpoint: Endpoint, backlog: int) -> None:
+def prebind(option: str, endpoint: Endpoint, backlog: int) -> None:
     """Bind an address while still privileged, for a later `Listener` to take over.
 
     Raises:
         KernelError: The address cannot be bound.
     """
-    Listener(option, endpoint, None, (-1, -1), backlog=backlog).leave()
+    Listener(option, endpoint, None, (-1, -1), backlog=backlog).detach()
 
 
-def resume(left: Mapping[str, Left]) -> None:
+def resume(saved: Mapping[str, SavedListener]) -> None:
     """Register inherited sockets so that new listeners reuse them instead of binding."""
-    _left.update(left)
+    _unclaimed.update(saved)
 
 
-def open_place(directory: str, *, guarded: bool = False) -> tuple[int, bool]:
+def open_socket_directory(directory: str, *, guarded: bool = False) -> tuple[int, bool]:
     """Open a socket's directory; return a descriptor to close and whether it is trusted.
 
     A path that other users can modify must contain no symbolic links, so that they cannot redirect
@@ -293,16 +297,16 @@ def open_place(directory: str, *, guarded: bool = False) -> tuple[int, bool]:
     """
     try:
         return safepath.open_trusted(directory, sticky=True), True
-    except safepath.UntrustedError as error:
+    except safepath.UntrustedPathError as error:
         if guarded:
             raise KernelError("open", EACCES, directory, str(error)) from None
         try:
-            return openat2(-100, directory, LOOK, resolve=RESOLVE_NO_SYMLINKS), False
+            return openat2(-100, directory, DIRECTORY_FLAGS, resolve=RESOLVE_NO_SYMLINKS), False
         except OSError as failure:
             raise KernelError("open", failure.errno or 0, directory, str(error)) from None
 
 
-def make_room(name: str, dir_fd: int, owner: int | None) -> None:
+def remove_stale_socket(name: str, dir_fd: int, owner: int | None) -> None:
     """Remove a socket file if no process is listening on it.
 
     The file must belong to root, our user or `owner`. If `owner` is None, any owner is accepted.
@@ -311,8 +315,8 @@ def make_room(name: str, dir_fd: int, owner: int | None) -> None:
         KernelError: EADDRINUSE if the file exists and must not be removed.
     """
 
-    def refuse(why: str) -> KernelError:
-        return KernelError("bind", EADDRINUSE, name, why)
+    def refuse(reason: str) -> KernelError:
+        return KernelError("bind", EADDRINUSE, name, reason)
 
     try:
         status = os.stat(name, dir_fd=dir_fd, follow_symlinks=False)
@@ -336,10 +340,10 @@ def make_room(name: str, dir_fd: int, owner: int | None) -> None:
     os.unlink(name, dir_fd=dir_fd)
 
 
-def close_each(close: Callable[[T], None], held: Iterable[T]) -> None:
+def close_each(close: Callable[[T], None], items: Iterable[T]) -> None:
     """Call `close` on every item, then raise the last OSError, if any."""
     problem: OSError | None = None
-    for each in held:
+    for each in items:
         try:
             close(each)
         except OSError as error:
@@ -348,25 +352,34 @@ def close_each(close: Callable[[T], None], held: Iterable[T]) -> None:
         raise problem
 
 
-class Entrance:
+class ConnectionAcceptor:
     """Accepts connections on a socket and recreates the socket file if it is removed."""
 
     __slots__ = (
-        "_companions", "_is_full", "_keys", "_listen", "_listener", "_loop", "_numbers", "_problem",
-        "_say", "_take", "_watcher",
+        "_companions",
+        "_is_full",
+        "_keys",
+        "_listen",
+        "_listener",
+        "_log_line",
+        "_loop",
+        "_on_client",
+        "_problem",
+        "_watch_ids",
+        "_watcher",
     )  # fmt: skip
 
     def __init__(
         self,
-        loop: Loop,
-        watcher: Watcher,
-        say: Callable[[str], None],
+        loop: EventLoop,
+        watcher: FileWatcher,
+        log_line: Callable[[str], None],
         *,
         key: str,
         listen: Callable[[], Listener],
-        take: Callable[[_socket.socket], None],
+        on_client: Callable[[_socket.socket], None],
         is_full: Callable[[], bool] = lambda: False,
-        companions: Companions | None = None,
+        companions: CompanionFiles | None = None,
     ) -> None:
         """Create the socket and start accepting connections.
 
@@ -383,33 +396,33 @@ class Entrance:
         Raises:
             KernelError: `listen` failed.
         """
-        self._loop, self._watcher, self._say = loop, watcher, say
-        self._listen, self._take, self._is_full = listen, take, is_full
+        self._loop, self._watcher, self._log_line = loop, watcher, log_line
+        self._listen, self._on_client, self._is_full = listen, on_client, is_full
         self._companions = companions
         self._keys = f"{key}\0rest", f"{key}\0file"  # NUL avoids clashes with daemon names
-        self._numbers: list[int] = []
+        self._watch_ids: list[int] = []
         self._problem = ""  # last error from recreating the files
         self._listener = listen()
-        self._open()
+        self._start_accepting()
         self._watch()
 
     def close(self) -> None:
         """Stop accepting connections and remove the socket file."""
         self._unwatch()
-        self._shut()
+        self._stop_accepting()
         self._listener.close()
 
     # Clients.
 
-    def _open(self) -> None:
+    def _start_accepting(self) -> None:
         self._loop.watch(self._listener.fd, 1, self._on_clients)
 
-    def _shut(self) -> None:
+    def _stop_accepting(self) -> None:
         self._loop.cancel_timer(self._keys[0])
         self._loop.unwatch(self._listener.fd)
 
     def _on_clients(self) -> None:
-        for _ in range(ACCEPTS):
+        for _ in range(MAX_ACCEPTS):
             if self._is_full():
                 return
             try:
@@ -420,11 +433,13 @@ class Entrance:
                 if error.errno == ECONNABORTED:
                     continue
                 # Pending clients keep the socket readable, so pause to avoid a busy loop.
-                self._shut()
-                self._loop.set_timer(self._keys[0], self._loop.now() + REST, self._open)
+                self._stop_accepting()
+                self._loop.set_timer(
+                    self._keys[0], self._loop.now() + ACCEPT_RETRY_DELAY, self._start_accepting
+                )
                 return
             try:
-                self._take(client)
+                self._on_client(client)
             except BaseException:
                 client.close()
                 raise
@@ -440,48 +455,52 @@ class Entrance:
                 continue
             try:
                 # Unlinking an open file only changes its link count, which raises IN_ATTRIB.
-                number = self._watcher.add(path, self._look, IN_ATTRIB | IN_MOVE_SELF)
+                watch_id = self._watcher.add(path, self._check_files, IN_ATTRIB | IN_MOVE_SELF)
             except OSError as error:
                 if error.errno != ENOENT:
-                    self._say(f"cannot watch {path}: {error.strerror}")
+                    self._log_line(f"cannot watch {path}: {error.strerror}")
                     continue
                 # Another process is still removing the files one by one.
-                self._loop.set_timer(self._keys[1], self._loop.now() + AGAIN, self._look)
+                self._loop.set_timer(
+                    self._keys[1], self._loop.now() + RECHECK_DELAY, self._check_files
+                )
             else:
-                self._numbers.append(number)
+                self._watch_ids.append(watch_id)
 
     def _unwatch(self) -> None:
         self._loop.cancel_timer(self._keys[1])
-        for number in self._numbers:
-            self._watcher.remove(number)
-        self._numbers.clear()
+        for watch_id in self._watch_ids:
+            self._watcher.remove(watch_id)
+        self._watch_ids.clear()
 
-    def _look(self) -> None:
+    def _check_files(self) -> None:
         """Recreate removed or replaced files, log the outcome and retry later on failure."""
         path = self._listener.path
         try:
-            renewed = self._renew()
+            recreated = self._recreate()
         except (OSError, LowsuperError) as error:
             if str(error) != self._problem:
                 self._problem = str(error)
-                self._say(f"cannot recreate removed socket {path}: {error}; will retry")
+                self._log_line(f"cannot recreate removed socket {path}: {error}; will retry")
             self._unwatch()
-            self._loop.set_timer(self._keys[1], self._loop.now() + LATER, self._look)
+            self._loop.set_timer(
+                self._keys[1], self._loop.now() + RECREATE_RETRY_DELAY, self._check_files
+            )
         else:
-            if renewed:
-                self._say(f"{path} was removed or replaced; recreated it")
-            if renewed or self._problem:
+            if recreated:
+                self._log_line(f"{path} was removed or replaced; recreated it")
+            if recreated or self._problem:
                 self._problem = ""
                 self._watch()
 
-    def _renew(self) -> bool:
+    def _recreate(self) -> bool:
         """Recreate the socket and its companion files; return whether any were missing."""
-        renewed = self._companions is not None and self._companions.mend()
-        if self._listener.is_there():
-            return renewed
+        recreated = self._companions is not None and self._companions.recreate_files()
+        if self._listener.is_file_intact():
+            return recreated
         listener = self._listen()
-        self._shut()
+        self._stop_accepting()
         self._listener.close()
         self._listener = listener
-        self._open()
+        self._start_accepting()
         return True

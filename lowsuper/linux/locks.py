@@ -12,14 +12,14 @@ def find_lock_holder(fd: int) -> int:
     status = os.fstat(fd)
     device = f"{os.major(status.st_dev):02x}:{os.minor(status.st_dev):02x}"
     text = proc.read_file("/proc/locks")
-    found = 0
+    holder = 0
     for line in text.splitlines():
         fields = line.split()
         # Format: "1: FLOCK ADVISORY WRITE PID MAJOR:MINOR:INODE 0 EOF"; waiters have "1: -> ...".
         if fields[1] != "FLOCK" or fields[5].rpartition(":")[2] != str(status.st_ino):
             continue
-        found = max(0, int(fields[4]))
+        holder = max(0, int(fields[4]))
         # On btrfs and overlayfs the device can differ from the one that stat(2) reports.
         if fields[5].startswith(f"{device}:"):
             break
-    return found
+    return holder

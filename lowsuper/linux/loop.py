@@ -30,39 +30,39 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
-    from lowsuper.core.units import Ns
+    from lowsuper.core.base.units import Ns
 
 READ, WRITE, URGENT, HANGUP = select.EPOLLIN, select.EPOLLOUT, select.EPOLLPRI, 0
 """Event masks for `watch`. HANGUP is empty because epoll always reports hangups."""
 
 MAX_EVENTS = 128  # per iteration; the rest are reported in the next one
-FEW = 2  # one child exit causes two events: its pidfd and SIGCHLD
-GIVEN = 0.001  # seconds
-REST: Ns = 1_000_000_000
-SILENCE: Ns = 60_000_000_000  # minimum interval between reports of the same error
+MAX_IDLE_EVENTS = 2  # one child exit causes two events: its pidfd and SIGCHLD
+YIELD_TIME = 0.001  # seconds
+SUSPEND_TIME: Ns = 1_000_000_000
+ERROR_REPEAT_INTERVAL: Ns = 60_000_000_000  # minimum interval between reports of the same error
 
 
-class Loop:
+class EventLoop:
     """Dispatches descriptor, signal and timer events. Never closes a caller's descriptor."""
 
-    def __init__(self, tell: Callable[[str], None] | None = None) -> None:
+    def __init__(self, on_error: Callable[[str], None] | None = None) -> None:
         """Create the epoll instance and the timerfd.
 
         `on_error` receives a message for each exception in a callback, and the loop continues. If
         it is None, exceptions propagate from `run_once`.
         """
-        self._tell = tell
+        self._on_error = on_error
         self._epoll = select.epoll(sizehint=MAX_EVENTS, flags=select.EPOLL_CLOEXEC)
         self._callbacks: dict[int, tuple[Callable[[], None], int]] = {}  # with their masks
-        self._resting: dict[int, Ns] = {}  # resume times of suspended descriptors
-        self._told: tuple[str, Ns] = "", 0  # last error, and until when it is suppressed
+        self._suspended: dict[int, Ns] = {}  # resume times of suspended descriptors
+        self._last_error: tuple[str, Ns] = "", 0  # last error, and until when it is suppressed
         self._unwatched: set[int] = set()
-        self._orders: set[int] = set()
+        self._run_last: set[int] = set()
         self._timers: dict[str, tuple[Ns, Callable[[], None]]] = {}
         self._heap: list[tuple[Ns, str]] = []
         self._armed: Ns = 0
         self.max_timers: int | None = None  # per iteration, earliest first; None: no limit
-        self._has_time = True  # the loop is nearly idle and has not yielded the CPU yet
+        self._may_yield = True  # the loop is nearly idle and has not yielded the CPU yet
         self._timer_fd = native.timerfd_create()
         self._signal_fd = -1
         self.watch(self._timer_fd, READ, self._on_timer)
@@ -72,7 +72,7 @@ class Loop:
         return monotonic_ns()
 
     def watch(
-        self, fd: int, mask: int, callback: Callable[[], None], *, orders: bool = False
+        self, fd: int, mask: int, callback: Callable[[], None], *, run_last: bool = False
     ) -> None:
         """Run `callback` in each iteration in which `fd` is ready, hung up or in error.
 
@@ -81,23 +81,25 @@ class Loop:
         try:
             self._epoll.register(fd, mask)
         except OSError as error:
-            if self._tell is None or error.errno not in (ENOMEM, ENOSPC):
+            if self._on_error is None or error.errno not in (ENOMEM, ENOSPC):
                 raise
-            self._tell(f"epoll: cannot register {_name(callback)}: {error.strerror}; will retry")
-            self._resting[fd] = monotonic_ns() + REST
+            self._on_error(
+                f"epoll: cannot register {_callback_name(callback)}: {error.strerror}; will retry"
+            )
+            self._suspended[fd] = monotonic_ns() + SUSPEND_TIME
         self._callbacks[fd] = callback, mask
-        if orders:
-            self._orders.add(fd)
+        if run_last:
+            self._run_last.add(fd)
 
     def unwatch(self, fd: int) -> None:
         """Stop watching `fd` so that it can be closed. An unknown descriptor is ignored."""
         if self._callbacks.pop(fd, None) is not None:
-            if self._resting.pop(fd, None) is None:
-                self._forget(fd)
+            if self._suspended.pop(fd, None) is None:
+                self._unregister(fd)
             self._unwatched.add(fd)
-            self._orders.discard(fd)
+            self._run_last.discard(fd)
 
-    def _forget(self, fd: int) -> None:
+    def _unregister(self, fd: int) -> None:
         try:
             self._epoll.unregister(fd)
         except OSError as error:
@@ -108,24 +110,24 @@ class Loop:
         """Block `signals` permanently and pass each received signal number to `callback`."""
         self._signal_fd = native.signalfd_create(signals)
 
-        left: list[int] = []
+        pending: list[int] = []
 
-        def take() -> None:
-            callback(left.pop(0))
+        def dispatch_next() -> None:
+            callback(pending.pop(0))
 
         def on_signals() -> None:
-            left.extend(native.signalfd_read(self._signal_fd))
-            while left:
-                self.attempt(take)
+            pending.extend(native.signalfd_read(self._signal_fd))
+            while pending:
+                self.call_guarded(dispatch_next)
 
-        self.watch(self._signal_fd, READ, on_signals, orders=True)
+        self.watch(self._signal_fd, READ, on_signals, run_last=True)
 
     def set_timer(self, key: str, at: Ns, callback: Callable[[], None]) -> None:
         """Run `callback` once at time `at`, replacing any timer with the same key."""
         self._timers[key] = (at, callback)
         heappush(self._heap, (at, key))
 
-    def time_of(self, key: str) -> Ns:
+    def timer_deadline(self, key: str) -> Ns:
         """Return a timer's expiry time, or 0 if it is not set."""
         timer = self._timers.get(key)
         return 0 if timer is None else timer[0]
@@ -134,7 +136,7 @@ class Loop:
         """Cancel a timer if it is set."""
         self._timers.pop(key, None)
 
-    def run_turn(self, after: Callable[[], None], *, sleeps: bool = True) -> None:
+    def run_once(self, after: Callable[[], None], *, block: bool = True) -> None:
         """Wait for events and run their callbacks once.
 
         Args:
@@ -143,72 +145,75 @@ class Loop:
             block: If false, return immediately when no event is pending.
         """
         self._arm()
-        if self._resting:
-            self._end_rests()
-        patience = REST / 1e9 if self._resting else -1
-        events = self._epoll.poll(patience if sleeps else 0, MAX_EVENTS)
+        if self._suspended:
+            self._resume_suspended()
+        timeout = SUSPEND_TIME / 1e9 if self._suspended else -1
+        events = self._epoll.poll(timeout if block else 0, MAX_EVENTS)
         self._unwatched.clear()
-        self._has_time = sleeps and len(events) <= FEW
+        self._may_yield = block and len(events) <= MAX_IDLE_EVENTS
         if len(events) > 1:
-            events.sort(key=lambda event: event[0] in self._orders)
+            events.sort(key=lambda event: event[0] in self._run_last)
         for fd, _ in events:
             if fd in self._unwatched:
                 continue
             if fd not in self._callbacks:
-                self._forget(fd)  # `unwatch` failed to unregister it
+                self._unregister(fd)  # `unwatch` failed to unregister it
                 continue
-            if not self.attempt(self._callbacks[fd][0]):
-                self._let_rest(fd)
+            if not self.call_guarded(self._callbacks[fd][0]):
+                self._suspend(fd)
             after()
 
-    def give_way(self) -> None:
+    def yield_cpu(self) -> None:
         """Sleep briefly so that a newly started process can run, unless the loop is busy.
 
         The child may be queued on our CPU while another is idle, because a guest kernel treats idle
         virtual CPUs as preempted. Waiting for its exec is not enough: the master would resume
         before the new program's first instruction.
         """
-        if self._has_time:
-            self._has_time = False
-            sleep(GIVEN)
+        if self._may_yield:
+            self._may_yield = False
+            sleep(YIELD_TIME)
 
-    def attempt(self, step: Callable[..., object], *arguments: object) -> bool:
+    def call_guarded(self, function: Callable[..., object], *arguments: object) -> bool:
         """Call a function and report any exception to `on_error`; return whether it succeeded."""
-        if self._tell is None:
-            step(*arguments)
+        if self._on_error is None:
+            function(*arguments)
             return True
         try:
-            step(*arguments)
+            function(*arguments)
         except Exception as error:  # one failure must not stop the other callbacks
-            line = f"unexpected error in {_name(step)}, continuing: {format_traceback(error)}"
+            line = (
+                f"unexpected error in {_callback_name(function)}, "
+                f"continuing: {format_traceback(error)}"
+            )
             now = monotonic_ns()
-            if line != self._told[0] or now >= self._told[1]:
-                self._told = line, now + SILENCE
-                self._tell(line)
+            if line != self._last_error[0] or now >= self._last_error[1]:
+                self._last_error = line, now + ERROR_REPEAT_INTERVAL
+                self._on_error(line)
             return False
         return True
 
-    def _let_rest(self, fd: int) -> None:
+    def _suspend(self, fd: int) -> None:
         """Stop polling a descriptor temporarily. The timerfd is never suspended."""
-        if fd in self._callbacks and fd not in (self._timer_fd, *self._resting):
-            self._forget(fd)
-            self._resting[fd] = monotonic_ns() + REST
+        if fd in self._callbacks and fd not in (self._timer_fd, *self._suspended):
+            self._unregister(fd)
+            self._suspended[fd] = monotonic_ns() + SUSPEND_TIME
 
-    def _end_rests(self) -> None:
+    def _resume_suspended(self) -> None:
         """Resume polling the descriptors whose suspension has expired."""
         now = monotonic_ns()
-        for fd, until in tuple(self._resting.items()):
+        for fd, until in tuple(self._suspended.items()):
             if until > now:
                 continue
             try:
                 self._epoll.register(fd, self._callbacks[fd][1])
             except OSError as error:
                 if error.errno in (ENOMEM, ENOSPC):
-                    self._resting[fd] = now + REST
+                    self._suspended[fd] = now + SUSPEND_TIME
                     continue
                 if error.errno != EEXIST:  # EEXIST: the earlier unregister failed
                     raise
-            del self._resting[fd]
+            del self._suspended[fd]
 
     def close(self) -> None:
         """Close the epoll instance, the timerfd and the signalfd."""
@@ -243,22 +248,22 @@ class Loop:
             if timer is not None and timer[0] == at:
                 del timers[key]
                 fired += 1
-                self.attempt(timer[1])
+                self.call_guarded(timer[1])
 
 
-def _name(step: Callable[..., object]) -> str:
+def _callback_name(function: Callable[..., object]) -> str:
     """Return a callback's name for error messages, such as `DaemonRun.on_exit of web`."""
-    owner = getattr(getattr(step, "__self__", None), "name", "")
-    what = getattr(step, "__qualname__", "").replace(".<locals>", "").replace(".<lambda>", "")
-    return f"{what} of {owner}" if isinstance(owner, str) and owner else what
+    owner = getattr(getattr(function, "__self__", None), "name", "")
+    name = getattr(function, "__qualname__", "").replace(".<locals>", "").replace(".<lambda>", "")
+    return f"{name} of {owner}" if isinstance(owner, str) and owner else name
 
 
 def format_traceback(error: BaseException) -> str:
     """Format an exception and its traceback on one line, without reading source files."""
-    places = []
-    where = error.__traceback__
-    while where is not None:
-        code = where.tb_frame.f_code
-        places.append(f"{code.co_filename.rpartition('/')[2]}:{where.tb_lineno} {code.co_name}")
-        where = where.tb_next
-    return f"{type(error).__name__}: {error} ({', '.join(places)})"
+    frames = []
+    traceback = error.__traceback__
+    while traceback is not None:
+        code = traceback.tb_frame.f_code
+        frames.append(f"{code.co_filename.rpartition('/')[2]}:{traceback.tb_lineno} {code.co_name}")
+        traceback = traceback.tb_next
+    return f"{type(error).__name__}: {error} ({', '.join(frames)})"

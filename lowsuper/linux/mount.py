@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from errno import EINVAL, ENOSYS, EPERM
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import proc
 from lowsuper.linux.native import ffi, lib
 
@@ -48,7 +48,7 @@ _ADVICE = {
 }
 
 
-def _succeed(result: int, call: str, subject: str = "") -> int:
+def _check_result(result: int, call: str, subject: str = "") -> int:
     """Return the result, or raise for a negative errno."""
     if result < 0:
         raise KernelError(call, -result, subject, _ADVICE.get(-result, ""))
@@ -57,12 +57,12 @@ def _succeed(result: int, call: str, subject: str = "") -> int:
 
 def unshare(flags: int) -> None:
     """Move this process into new namespaces. NEWPID applies only to future children."""
-    _succeed(lib.lowsuper_unshare(flags), "unshare")
+    _check_result(lib.lowsuper_unshare(flags), "unshare")
 
 
 def setns(fd: int, kind: int) -> None:
     """Join the namespace that `fd` refers to, leaving `fd` open."""
-    _succeed(lib.lowsuper_setns(fd, kind), "setns")
+    _check_result(lib.lowsuper_setns(fd, kind), "setns")
 
 
 def set_parent_death_signal(signal: int) -> None:
@@ -71,7 +71,7 @@ def set_parent_death_signal(signal: int) -> None:
     A change of UID clears the setting. The caller must check afterwards that the parent has not
     already exited.
     """
-    _succeed(lib.lowsuper_set_pdeathsig(signal), "prctl", "PR_SET_PDEATHSIG")
+    _check_result(lib.lowsuper_set_pdeathsig(signal), "prctl", "PR_SET_PDEATHSIG")
 
 
 def make_private(path: str) -> None:
@@ -87,21 +87,21 @@ def make_slave(path: str) -> None:
 def _set_propagation(path: str, kind: int) -> None:
     # mount(2) is more widely available than mount_setattr(2).
     result = lib.lowsuper_mount(b"none", os.fsencode(path), b"", _MS_REC | kind, b"")
-    _succeed(result, "mount", path)
+    _check_result(result, "mount", path)
 
 
-def restrict(tree_fd: int, attributes: int, subject: str) -> None:
+def set_attributes(tree_fd: int, attributes: int, subject: str) -> None:
     """Set ATTR_* on every mount of a tree that is not attached yet.
 
     See mount_setattr(2); Linux 5.12.
     """
     flags = _AT_EMPTY_PATH | _AT_RECURSIVE
-    _succeed(
+    _check_result(
         lib.lowsuper_mount_setattr(tree_fd, b"", flags, attributes, 0), "mount_setattr", subject
     )
 
 
-def map_ids(tree_fd: int, users_fd: int, subject: str) -> None:
+def map_ids(tree_fd: int, userns_fd: int, subject: str) -> None:
     """Apply a user namespace's ID mapping to a detached mount tree.
 
     `subject` is used in error messages. See MOUNT_ATTR_IDMAP in mount_setattr(2); Linux 5.12.
@@ -110,24 +110,26 @@ def map_ids(tree_fd: int, users_fd: int, subject: str) -> None:
         KernelError: EINVAL if a file system lacks support, or EPERM if it belongs to another user
             namespace.
     """
-    result = lib.lowsuper_mount_idmap(tree_fd, b"", _AT_EMPTY_PATH | _AT_RECURSIVE, users_fd)
+    result = lib.lowsuper_mount_idmap(tree_fd, b"", _AT_EMPTY_PATH | _AT_RECURSIVE, userns_fd)
     if result < 0:
         raise KernelError("mount_setattr", -result, subject)
 
 
 def set_file_ids(uid: int, gid: int) -> None:
     """Set the file system UID and GID while keeping all capabilities; see setfsuid(2)."""
-    _succeed(lib.lowsuper_set_file_ids(uid, gid), "setfsuid", str(uid))
+    _check_result(lib.lowsuper_set_file_ids(uid, gid), "setfsuid", str(uid))
 
 
-def clone_tree(path: str, *, is_whole: bool = True) -> int:
+def clone_tree(path: str, *, recursive: bool = True) -> int:
     """Return a detached clone of the mount at `path`; the caller closes it.
 
     With `recursive`, submounts are included. Closing a detached tree unmounts it. See open_tree(2);
     Linux 5.2.
     """
-    flags = _OPEN_TREE_CLONE | os.O_CLOEXEC | (_AT_RECURSIVE if is_whole else 0)
-    return _succeed(lib.lowsuper_open_tree(AT_FDCWD, os.fsencode(path), flags), "open_tree", path)
+    flags = _OPEN_TREE_CLONE | os.O_CLOEXEC | (_AT_RECURSIVE if recursive else 0)
+    return _check_result(
+        lib.lowsuper_open_tree(AT_FDCWD, os.fsencode(path), flags), "open_tree", path
+    )
 
 
 def attach(tree_fd: int, target_fd: int, subject: str) -> None:
@@ -136,14 +138,16 @@ def attach(tree_fd: int, target_fd: int, subject: str) -> None:
     See move_mount(2); Linux 5.2.
     """
     flags = _MOVE_FROM_FD | _MOVE_TO_FD
-    _succeed(lib.lowsuper_move_mount(tree_fd, b"", target_fd, b"", flags), "move_mount", subject)
+    _check_result(
+        lib.lowsuper_move_mount(tree_fd, b"", target_fd, b"", flags), "move_mount", subject
+    )
 
 
-def make_filesystem(
-    kind: str,
+def create_filesystem(
+    fstype: str,
     *,
     attributes: int = 0,
-    texts: tuple[tuple[str, str], ...] = (),
+    options: tuple[tuple[str, str], ...] = (),
     fds: tuple[tuple[str, int], ...] = (),
 ) -> int:
     """Create a file system and return it as a detached mount; the caller closes it.
@@ -151,27 +155,27 @@ def make_filesystem(
     `attributes` holds ATTR_* flags. `options` and `fds` are the mount options with string and
     descriptor values. See fsopen(2), fsconfig(2) and fsmount(2); Linux 5.2.
     """
-    context = _succeed(lib.lowsuper_fsopen(kind.encode()), "fsopen", kind)
+    context = _check_result(lib.lowsuper_fsopen(fstype.encode()), "fsopen", fstype)
     null = ffi.NULL
     try:
-        for key, text in texts:
+        for key, text in options:
             result = lib.lowsuper_fsconfig(context, _SET_STRING, key.encode(), os.fsencode(text), 0)
-            _succeed(result, "fsconfig", f"{kind} {key}")
+            _check_result(result, "fsconfig", f"{fstype} {key}")
         for key, fd in fds:
             result = lib.lowsuper_fsconfig(context, _SET_FD, key.encode(), null, fd)
-            _succeed(result, "fsconfig", f"{kind} {key}")
-        _succeed(lib.lowsuper_fsconfig(context, _CREATE, null, null, 0), "fsconfig", kind)
-        return _succeed(lib.lowsuper_fsmount(context, attributes), "fsmount", kind)
+            _check_result(result, "fsconfig", f"{fstype} {key}")
+        _check_result(lib.lowsuper_fsconfig(context, _CREATE, null, null, 0), "fsconfig", fstype)
+        return _check_result(lib.lowsuper_fsmount(context, attributes), "fsmount", fstype)
     finally:
         os.close(context)
 
 
-def pivot_keeping(old_root: str) -> None:
+def pivot_keeping_old_root(old_root: str) -> None:
     """Pivot into the working directory, keeping the old root at the relative `old_root`.
 
     The working directory must be a mount point.
     """
-    _succeed(lib.lowsuper_pivot_root(b".", os.fsencode(old_root)), "pivot_root", old_root)
+    _check_result(lib.lowsuper_pivot_root(b".", os.fsencode(old_root)), "pivot_root", old_root)
     os.chdir("/")
 
 
@@ -180,21 +184,21 @@ def _is_initramfs() -> bool:
     return any(mount.mount_point == "/" for mount in proc.mounts("rootfs"))
 
 
-def _cover_root() -> None:
+def _overmount_root() -> None:
     """Move the working directory's mount onto / and chroot into it."""
     flags = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
-    here_fd = os.open(".", flags)
+    cwd_fd = os.open(".", flags)
     root_fd = os.open("/", flags)
     try:
-        attach(here_fd, root_fd, "/")
+        attach(cwd_fd, root_fd, "/")
         os.chroot(".")
         os.chdir("/")
     finally:
         os.close(root_fd)
-        os.close(here_fd)
+        os.close(cwd_fd)
 
 
-def pivot_here() -> None:
+def pivot_to_cwd() -> None:
     """Pivot into the working directory, which must be a mount, and detach the old root.
 
     See pivot_root(2). An initramfs cannot be detached, so it is overmounted as in switch_root(8); a
@@ -202,16 +206,16 @@ def pivot_here() -> None:
     """
     result = lib.lowsuper_pivot_root(b".", b".")
     if result == -EINVAL and _is_initramfs():
-        _cover_root()
+        _overmount_root()
         return
-    _succeed(result, "pivot_root")
-    _succeed(lib.lowsuper_umount(b".", _MNT_DETACH), "umount2", "the old root")
+    _check_result(result, "pivot_root")
+    _check_result(lib.lowsuper_umount(b".", _MNT_DETACH), "umount2", "the old root")
     os.chdir("/")
 
 
 def list_mounts() -> Iterator[str]:
     """Yield the mount points of this namespace in mount order."""
-    return (place for _, place in list_devices())
+    return (mount_point for _, mount_point in list_devices())
 
 
 def list_devices() -> list[tuple[str, str]]:

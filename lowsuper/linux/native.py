@@ -11,8 +11,8 @@ from errno import EAGAIN, EINVAL, ENOSYS, ENOTTY, EPERM
 from fcntl import F_DUPFD_CLOEXEC, fcntl
 from time import CLOCK_MONOTONIC
 
-from lowsuper.core.errors import KernelError, UnsupportedError
-from lowsuper.core.record import Record
+from lowsuper.core.base.errors import KernelError, UnsupportedError
+from lowsuper.core.base.record import Record
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -33,13 +33,13 @@ HIGH_FD = lib.LOWSUPER_HIGH_FD
 """Descriptors from this number up are not copied to spawned children."""
 _F_ADD_SEALS, _F_GET_SEALS = 1033, 1034
 _SEALS = 0xF  # F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW and F_SEAL_WRITE
-SIGNALS_AT_ONCE = 16
-MOST_GROUPS = 1 << 16  # NGROUPS_MAX, see credentials(7)
-_signals = ffi.new("struct lowsuper_signal[]", SIGNALS_AT_ONCE)
+SIGNALS_PER_READ = 16
+MAX_GROUPS = 1 << 16  # NGROUPS_MAX, see credentials(7)
+_signals = ffi.new("struct lowsuper_signal[]", SIGNALS_PER_READ)
 _exit_info = ffi.new("struct lowsuper_exit_info *")
 
 
-class Signal(Record):
+class SignalInfo(Record):
     """A signal read from a signalfd."""
 
     signo: int
@@ -55,7 +55,7 @@ class ExitInfo(Record):
     cgroup_id: int  # inode number of its cgroup v2 directory; 0: unknown
 
 
-def _succeed(result: int, call: str, subject: str = "") -> int:
+def _check_result(result: int, call: str, subject: str = "") -> int:
     """Return the result, or raise for a negative errno."""
     if result < 0:
         raise KernelError(call, -result, subject)
@@ -88,19 +88,19 @@ def signalfd_create(signals: Iterable[int]) -> int:
     mask = 0
     for signo in signals:
         mask |= 1 << (signo - 1)
-    return _succeed(lib.lowsuper_signalfd(mask), "signalfd")
+    return _check_result(lib.lowsuper_signalfd(mask), "signalfd")
 
 
-def signalfd_read_infos(fd: int) -> list[Signal]:
+def signalfd_read_infos(fd: int) -> list[SignalInfo]:
     """Read all pending signals, with their senders, from a signalfd."""
-    found: list[Signal] = []
+    signals: list[SignalInfo] = []
     while True:
-        count = _succeed(lib.lowsuper_signalfd_read(fd, _signals, SIGNALS_AT_ONCE), "read")
+        count = _check_result(lib.lowsuper_signalfd_read(fd, _signals, SIGNALS_PER_READ), "read")
         for index in range(count):
             signal = _signals[index]
-            found.append(Signal(signal.signo, signal.pid, signal.uid, signal.code))
-        if count < SIGNALS_AT_ONCE:
-            return found
+            signals.append(SignalInfo(signal.signo, signal.pid, signal.uid, signal.code))
+        if count < SIGNALS_PER_READ:
+            return signals
 
 
 def signalfd_read(fd: int) -> list[int]:
@@ -122,7 +122,7 @@ def pidfd_open(pid: int) -> int:
 
 def memfd_create(name: str, *, sealable: bool = False) -> int:
     """Create an anonymous close-on-exec file, which the caller closes."""
-    return _succeed(lib.lowsuper_memfd(os.fsencode(name), sealable), "memfd_create", name)
+    return _check_result(lib.lowsuper_memfd(os.fsencode(name), sealable), "memfd_create", name)
 
 
 def seal(fd: int) -> None:
@@ -137,12 +137,12 @@ def is_sealed(fd: int) -> bool:
 
 def attach_filter(fd: int, code: bytes) -> None:
     """Attach a classic BPF program to a socket; see SO_ATTACH_FILTER in socket(7)."""
-    _succeed(lib.lowsuper_attach_filter(fd, code, len(code)), "setsockopt", "SO_ATTACH_FILTER")
+    _check_result(lib.lowsuper_attach_filter(fd, code, len(code)), "setsockopt", "SO_ATTACH_FILTER")
 
 
 def timerfd_create(clock_id: int = CLOCK_MONOTONIC) -> int:
     """Create a disarmed, non-blocking timer, which the caller closes."""
-    return _succeed(lib.lowsuper_timerfd(clock_id), "timerfd_create")
+    return _check_result(lib.lowsuper_timerfd(clock_id), "timerfd_create")
 
 
 def timerfd_settime(fd: int, at: int, *, wall: bool = False) -> None:
@@ -151,28 +151,28 @@ def timerfd_settime(fd: int, at: int, *, wall: bool = False) -> None:
     A time in the past expires immediately. Set `wall` for a real-time timer; a read then fails with
     ECANCELED if the clock is changed.
     """
-    _succeed(lib.lowsuper_timerfd_settime(fd, at, wall), "timerfd_settime")
+    _check_result(lib.lowsuper_timerfd_settime(fd, at, wall), "timerfd_settime")
 
 
 def timerfd_read(fd: int) -> int:
     """Return how often the timer has fired since the last read; 0 if it has not."""
     try:
-        return int.from_bytes(os.read(fd, 8), "little" if _LITTLE else "big")
+        return int.from_bytes(os.read(fd, 8), "little" if _LITTLE_ENDIAN else "big")
     except BlockingIOError:
         return 0
 
 
-_LITTLE = memoryview(b"\1\0").cast("H")[0] == 1
+_LITTLE_ENDIAN = memoryview(b"\1\0").cast("H")[0] == 1
 
 
 def inotify_create() -> int:
     """Create a non-blocking inotify instance, which the caller closes."""
-    return _succeed(lib.lowsuper_inotify(), "inotify_init1")
+    return _check_result(lib.lowsuper_inotify(), "inotify_init1")
 
 
 def inotify_add(fd: int, path: str, mask: int) -> int:
     """Add an inotify watch for `path` and return the watch descriptor."""
-    return _succeed(
+    return _check_result(
         lib.lowsuper_inotify_add(fd, os.fsencode(path), mask), "inotify_add_watch", path
     )
 
@@ -182,7 +182,7 @@ def inotify_remove(fd: int, watch: int) -> None:
     result = lib.lowsuper_inotify_remove(fd, watch)
     # Deleting a file removes its watch, possibly before that event has been read.
     if result != -EINVAL:
-        _succeed(result, "inotify_rm_watch")
+        _check_result(result, "inotify_rm_watch")
 
 
 def read_peer_groups(fd: int) -> bytes:
@@ -190,9 +190,9 @@ def read_peer_groups(fd: int) -> bytes:
 
     See SO_PEERGROUPS in socket(7). Python's getsockopt is limited to 256 groups.
     """
-    room = ffi.new("char[]", 4 * MOST_GROUPS)
-    size = _succeed(lib.lowsuper_peer_groups(fd, room, 4 * MOST_GROUPS), "getsockopt")
-    return bytes(ffi.buffer(room)[:size])
+    buffer = ffi.new("char[]", 4 * MAX_GROUPS)
+    size = _check_result(lib.lowsuper_peer_groups(fd, buffer, 4 * MAX_GROUPS), "getsockopt")
+    return bytes(ffi.buffer(buffer)[:size])
 
 
 def openat2(dir_fd: int, path: str, flags: int, *, mode: int = 0, resolve: int = 0) -> int:
@@ -202,17 +202,19 @@ def openat2(dir_fd: int, path: str, flags: int, *, mode: int = 0, resolve: int =
     result.
     """
     encoded = os.fsencode(path)
-    return _succeed(lib.lowsuper_openat2(dir_fd, encoded, flags, mode, resolve), "openat2", path)
+    return _check_result(
+        lib.lowsuper_openat2(dir_fd, encoded, flags, mode, resolve), "openat2", path
+    )
 
 
 def set_child_subreaper(on: bool = True) -> None:
     """Adopt orphaned descendants; see PR_SET_CHILD_SUBREAPER(2const)."""
-    _succeed(lib.lowsuper_set_child_subreaper(on), "prctl", "PR_SET_CHILD_SUBREAPER")
+    _check_result(lib.lowsuper_set_child_subreaper(on), "prctl", "PR_SET_CHILD_SUBREAPER")
 
 
-def filter_calls(code: bytes) -> None:
-    """Install a seccomp filter, built by `core.seccomp`, in this process."""
-    _succeed(lib.lowsuper_seccomp(code, len(code)), "seccomp")
+def install_seccomp_filter(code: bytes) -> None:
+    """Install a seccomp filter, built by `core.spec.seccomp`, in this process."""
+    _check_result(lib.lowsuper_seccomp(code, len(code)), "seccomp")
 
 
 def leave_keyring() -> None:
@@ -222,7 +224,7 @@ def leave_keyring() -> None:
     """
     result = lib.lowsuper_leave_keyring()
     if result not in (-ENOSYS, -EPERM):
-        _succeed(result, "keyctl")
+        _check_result(result, "keyctl")
 
 
 def close_range(first: int, last: int = 0xFFFFFFFF, flags: int = 0) -> None:
@@ -230,17 +232,17 @@ def close_range(first: int, last: int = 0xFFFFFFFF, flags: int = 0) -> None:
 
     See close_range(2); Linux 5.9.
     """
-    _succeed(lib.lowsuper_close_range(first, last, flags), "close_range")
+    _check_result(lib.lowsuper_close_range(first, last, flags), "close_range")
 
 
 def close_all_but(*fds: int) -> None:
     """Close every descriptor except `fds`."""
-    following = 0
+    next_fd = 0
     for fd in sorted(fds):
-        if fd > following:
-            close_range(following, fd - 1)
-        following = fd + 1
-    close_range(following)
+        if fd > next_fd:
+            close_range(next_fd, fd - 1)
+        next_fd = fd + 1
+    close_range(next_fd)
 
 
 def reap(pidfd: int) -> int | None:
@@ -252,7 +254,7 @@ def reap(pidfd: int) -> int | None:
         KernelError: ECHILD if the process is not our child or was already reaped.
     """
     status = lib.lowsuper_reap(pidfd, False)
-    return None if status == -EAGAIN else _succeed(status, "waitid")
+    return None if status == -EAGAIN else _check_result(status, "waitid")
 
 
 def peek_status(pidfd: int) -> int | None:
@@ -264,12 +266,12 @@ def peek_status(pidfd: int) -> int | None:
         KernelError: See `reap`.
     """
     status = lib.lowsuper_reap(pidfd, True)
-    return None if status == -EAGAIN else _succeed(status, "waitid")
+    return None if status == -EAGAIN else _check_result(status, "waitid")
 
 
 def peek_child() -> int:
     """Return the PID of any exited child without reaping it, or 0 if there is none."""
-    return _succeed(lib.lowsuper_peek_child(), "waitid")
+    return _check_result(lib.lowsuper_peek_child(), "waitid")
 
 
 def pidfd_send_signal(pidfd: int, signo: int, *, group: bool = False) -> None:
@@ -277,7 +279,7 @@ def pidfd_send_signal(pidfd: int, signo: int, *, group: bool = False) -> None:
 
     See pidfd_send_signal(2); Linux 5.1. Before Linux 6.9, `group` fails with EINVAL.
     """
-    _succeed(lib.lowsuper_send_signal(pidfd, signo, group), "pidfd_send_signal")
+    _check_result(lib.lowsuper_send_signal(pidfd, signo, group), "pidfd_send_signal")
 
 
 def pidfd_get_info(pidfd: int) -> ExitInfo | None:
@@ -292,7 +294,7 @@ def pidfd_get_info(pidfd: int) -> ExitInfo | None:
     result = lib.lowsuper_exit_info(pidfd, _exit_info)
     if result in (-ENOTTY, -EINVAL):
         return None
-    _succeed(result, "ioctl", "PIDFD_GET_INFO")
+    _check_result(result, "ioctl", "PIDFD_GET_INFO")
     status = _exit_info.status if _exit_info.has_status else None
     return ExitInfo(status, _exit_info.cgroup_id)
 

@@ -9,7 +9,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-_HEAD = Struct("=IHHII")  # struct nlmsghdr: length, type, flags, sequence, port
+_HEADER = Struct("=IHHII")  # struct nlmsghdr: length, type, flags, sequence, port
 _ATTRIBUTE = Struct("=HH")  # struct nlattr: length, type
 _ERROR = Struct("=i")
 
@@ -19,7 +19,7 @@ REQUEST, ACK, DUMP = 1, 4, 0x300  # NLM_F_*
 ERROR, DONE = 2, 3
 
 
-class Netlink:
+class NetlinkClient:
     """A netlink socket."""
 
     def __init__(self, sock: _socket.socket | None = None) -> None:
@@ -32,7 +32,7 @@ class Netlink:
         """Close the socket."""
         self._socket.close()
 
-    def ask(self, kind: int, flags: int, body: bytes, **attributes: bytes) -> Iterator[bytes]:
+    def query(self, kind: int, flags: int, body: bytes, **attributes: bytes) -> Iterator[bytes]:
         """Send a request and yield the payload of each response message.
 
         Args:
@@ -47,41 +47,41 @@ class Netlink:
         for name, value in attributes.items():
             body += _ATTRIBUTE.pack(4 + len(value), int(name[1:])) + value + bytes(-len(value) % 4)
         self._sequence += 1
-        head = _HEAD.pack(_HEAD.size + len(body), kind, REQUEST | flags, self._sequence, 0)
-        self._socket.send(head + body)
+        header = _HEADER.pack(_HEADER.size + len(body), kind, REQUEST | flags, self._sequence, 0)
+        self._socket.send(header + body)
         while True:
             data = self._socket.recv(1 << 16)
             while data:
-                length, answer, _, sequence, _ = _HEAD.unpack_from(data)
-                found, data = data[_HEAD.size : length], data[(length + 3) & ~3 :]
+                length, response_type, _, sequence, _ = _HEADER.unpack_from(data)
+                payload, data = data[_HEADER.size : length], data[(length + 3) & ~3 :]
                 if sequence != self._sequence:
                     continue
-                if answer == DONE:
+                if response_type == DONE:
                     return
-                if answer == ERROR:
-                    (number,) = _ERROR.unpack_from(found)
+                if response_type == ERROR:
+                    (number,) = _ERROR.unpack_from(payload)
                     if number:
                         raise OSError(-number, "")
                     return
-                yield found
+                yield payload
 
-    def do(self, kind: int, flags: int, body: bytes, **attributes: bytes) -> None:
+    def execute(self, kind: int, flags: int, body: bytes, **attributes: bytes) -> None:
         """Send a request and wait for its acknowledgement.
 
         Raises:
             OSError: The kernel returned an error.
         """
-        for _ in self.ask(kind, ACK | flags, body, **attributes):
+        for _ in self.query(kind, ACK | flags, body, **attributes):
             pass
 
 
 def read_attributes(data: bytes) -> dict[int, bytes]:
     """Parse netlink attributes into a dictionary keyed by attribute type."""
-    found = {}
+    attributes = {}
     while len(data) >= _ATTRIBUTE.size:
         length, number = _ATTRIBUTE.unpack_from(data)
         if length < _ATTRIBUTE.size:
             break
-        found[number] = data[_ATTRIBUTE.size : length]
+        attributes[number] = data[_ATTRIBUTE.size : length]
         data = data[(length + 3) & ~3 :]
-    return found
+    return attributes

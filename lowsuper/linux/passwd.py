@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 import stat
 
-from lowsuper.core.record import Record
+from lowsuper.core.base.record import Record
 from lowsuper.linux import native
 
 TYPE_CHECKING = False
@@ -23,10 +23,10 @@ if TYPE_CHECKING:
     from pwd import struct_passwd
     from typing import Any, TypeVar
 
-    Answers = dict[tuple[object, ...], Any]
+    LookupCache = dict[tuple[object, ...], Any]
     T = TypeVar("T")
 
-_LARGEST = 1 << 22
+_MAX_FILE_SIZE = 1 << 22
 _IN_ROOT = 0x10 | 0x02  # RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS
 
 
@@ -42,7 +42,7 @@ class User(Record):
     pw_shell: str = ""  # "": /bin/sh, see passwd(5)
 
 
-class Files:
+class UserDatabase:
     """Users and groups parsed from the contents of passwd and group files."""
 
     def __init__(self, passwd: str, group: str) -> None:
@@ -51,13 +51,13 @@ class Files:
         self.groups: dict[str, tuple[int, tuple[str, ...]]] = {}
         for line in passwd.splitlines():
             fields = line.split(":")
-            if len(fields) >= 6 and _is_number(fields[2]) and _is_number(fields[3]):
+            if len(fields) >= 6 and _is_valid_id(fields[2]) and _is_valid_id(fields[3]):
                 ids = int(fields[2]), int(fields[3])
                 shell = fields[6] if len(fields) > 6 else ""
                 self.users.append(User(fields[0], *ids, fields[5], shell))
         for line in group.splitlines():
             fields = line.split(":")
-            if len(fields) >= 4 and _is_number(fields[2]):
+            if len(fields) >= 4 and _is_valid_id(fields[2]):
                 members = tuple(name for name in fields[3].split(",") if name)
                 self.groups.setdefault(fields[0], (int(fields[2]), members))
 
@@ -67,64 +67,64 @@ class Files:
         return list(dict.fromkeys((gid, *found)))
 
 
-_files: Files | None = None  # set when this process is in a jail
+_files: UserDatabase | None = None  # set when this process is in a jail
 
 
-def use_files(files: Files | None) -> None:
+def use_files(files: UserDatabase | None) -> None:
     """Use `files` for all further lookups, or NSS if it is None."""
     global _files  # noqa: PLW0603  # a jail applies to the whole process
     _files = files
 
 
-_answers: Answers = {}
-_keeps = False  # whether new lookup results are cached
+_cache: LookupCache = {}
+_is_caching = False  # whether new lookup results are cached
 
 
-def keep_answers() -> Answers:
+def start_caching() -> LookupCache:
     """Clear the cache, start recording lookup results and return the new cache."""
-    global _answers, _keeps  # the cache is process-wide
-    _answers, _keeps = {}, True
-    return _answers
+    global _cache, _is_caching  # the cache is process-wide
+    _cache, _is_caching = {}, True
+    return _cache
 
 
-def take_answers(answers: Answers) -> None:
+def load_cache(results: LookupCache) -> None:
     """Add results to the cache and stop recording; other lookups then always query NSS."""
-    global _keeps  # noqa: PLW0603  # the cache is process-wide
-    _answers.update(answers)
-    _keeps = False
+    global _is_caching  # noqa: PLW0603  # the cache is process-wide
+    _cache.update(results)
+    _is_caching = False
 
 
-def hand_over() -> tuple[tuple[Any, ...], ...]:
+def save_state() -> tuple[tuple[Any, ...], ...]:
     """Return the cached lookups, to be passed to `resume` after a re-exec."""
-    return tuple([(*question, answer) for question, answer in _answers.items()])
+    return tuple([(*query, result) for query, result in _cache.items()])
 
 
-def resume(known: tuple[tuple[Any, ...], ...]) -> None:
+def resume(cached: tuple[tuple[Any, ...], ...]) -> None:
     """Restore the lookup cache after a re-exec."""
-    for *question, answer in known:
-        _answers[tuple(question)] = answer
+    for *query, result in cached:
+        _cache[tuple(query)] = result
 
 
-def _ask(key: str, look_up: Callable[..., T], *arguments: object) -> T:
+def _cached_lookup(key: str, look_up: Callable[..., T], *arguments: object) -> T:
     """Run a lookup through the cache. `key` is part of the re-exec state and must not change."""
-    question = (key, *arguments)
-    if question in _answers:
-        known: T = _answers[question]
-        return known
+    query = (key, *arguments)
+    if query in _cache:
+        cached: T = _cache[query]
+        return cached
     found = look_up(*arguments)
-    if _keeps:
-        _answers[question] = found
+    if _is_caching:
+        _cache[query] = found
     return found
 
 
-def read_files(root: str) -> Files:
+def read_files(root: str) -> UserDatabase:
     """Read the users and groups under a root directory; missing files count as empty.
 
     Symbolic links are resolved inside that root.
     """
     root_fd = os.open(root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        return Files(_read(root_fd, "etc/passwd"), _read(root_fd, "etc/group"))
+        return UserDatabase(_read(root_fd, "etc/passwd"), _read(root_fd, "etc/group"))
     finally:
         os.close(root_fd)
 
@@ -138,7 +138,7 @@ def _read(root_fd: int, path: str) -> str:
         return ""
     try:
         status = os.fstat(fd)
-        if not stat.S_ISREG(status.st_mode) or status.st_size > _LARGEST:
+        if not stat.S_ISREG(status.st_mode) or status.st_size > _MAX_FILE_SIZE:
             return ""
         pieces = []
         while piece := os.read(fd, 1 << 16):
@@ -148,7 +148,7 @@ def _read(root_fd: int, path: str) -> str:
         os.close(fd)
 
 
-def _is_number(text: str) -> bool:
+def _is_valid_id(text: str) -> bool:
     """Return whether a string is a valid UID or GID. 0xFFFFFFFF is reserved."""
     return text.isascii() and text.isdigit() and len(text) <= 10 and int(text) < 0xFFFFFFFF
 
@@ -157,7 +157,7 @@ def find_user(name: str) -> User | None:
     """Look up a user by name; return None if unknown."""
     if _files is not None:
         return next((user for user in _files.users if user.pw_name == name), None)
-    return _ask("_find_user", _find_user, name)
+    return _cached_lookup("_find_user", _find_user, name)
 
 
 def _find_user(name: str) -> User | None:
@@ -170,11 +170,11 @@ def _find_user(name: str) -> User | None:
     return _copy(entry)
 
 
-def find_user_by_number(uid: int) -> User | None:
+def find_user_by_uid(uid: int) -> User | None:
     """Look up a user by UID; return None if unknown."""
     if _files is not None:
         return next((user for user in _files.users if user.pw_uid == uid), None)
-    return _ask("_find_user_by_number", _find_user_by_number, uid)
+    return _cached_lookup("_find_user_by_number", _find_user_by_number, uid)
 
 
 def _find_user_by_number(uid: int) -> User | None:
@@ -196,7 +196,7 @@ def find_group(name: str) -> int | None:
     if _files is not None:
         found = _files.groups.get(name)
         return None if found is None else found[0]
-    return _ask("_find_group", _find_group, name)
+    return _cached_lookup("_find_group", _find_group, name)
 
 
 def _find_group(name: str) -> int | None:
@@ -230,7 +230,7 @@ def list_groups_of(name: str, gid: int) -> Sequence[int]:
     """Return the GIDs of a user's groups, including the primary group `gid`."""
     if _files is not None:
         return _files.groups_of(name, gid)
-    return _ask("_list_groups_of", _list_groups_of, name, gid)
+    return _cached_lookup("_list_groups_of", _list_groups_of, name, gid)
 
 
 def _list_groups_of(name: str, gid: int) -> tuple[int, ...]:

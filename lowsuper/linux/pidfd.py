@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from errno import ECHILD, EINVAL, ENOSYS, EPERM, ESRCH
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import native, proc
 from lowsuper.linux.native import ExitInfo, peek_child, peek_status, reap
 
@@ -16,20 +16,22 @@ __all__ = [
     "ExitInfo",
     "exit_info",
     "exit_status",
-    "has_ended",
+    "has_exited",
     "is_running",
+    "may_report_status",
     "open_pidfd",
     "peek_child",
     "peek_status",
     "read_state",
     "reap",
     "send_signal",
-    "signal_stranger",
+    "signal_non_child",
     "stopped_child",
-    "tells_status",
 ]
 
-_NEEDED = "lowsuper requires Linux 5.10 and permission to use this system call; run lowsuper doctor"
+_UNSUPPORTED_HINT = (
+    "lowsuper requires Linux 5.10 and permission to use this system call; run lowsuper doctor"
+)
 
 
 def read_state(pid: int) -> str:
@@ -60,7 +62,7 @@ def open_pidfd(pid: int) -> int:
     try:
         return native.pidfd_open(pid)
     except OSError as error:
-        advice = _NEEDED if error.errno in (ENOSYS, EPERM) else ""
+        advice = _UNSUPPORTED_HINT if error.errno in (ENOSYS, EPERM) else ""
         raise KernelError("pidfd_open", error.errno or 0, str(pid), advice) from None
 
 
@@ -102,7 +104,7 @@ def _signal_group(pidfd: int, signal: int) -> None:
             os.killpg(pid, signal)
 
 
-def signal_stranger(pidfd: int, signal: int, *, group: bool = True) -> bool:
+def signal_non_child(pidfd: int, signal: int, *, group: bool = True) -> bool:
     """Signal a process that need not be our child; return whether a recipient existed.
 
     With `group`, the process group that it leads is signalled. PIDFD_SIGNAL_PROCESS_GROUP (Linux
@@ -113,18 +115,18 @@ def signal_stranger(pidfd: int, signal: int, *, group: bool = True) -> bool:
     Raises:
         KernelError: EPERM, or EINVAL for an invalid signal.
     """
-    for whole in (True, False) if group else (False,):
+    for to_group in (True, False) if group else (False,):
         try:
-            native.pidfd_send_signal(pidfd, signal, group=whole)
+            native.pidfd_send_signal(pidfd, signal, group=to_group)
         except KernelError as error:
-            if error.errno not in (ESRCH, EINVAL) or (error.errno == EINVAL and not whole):
+            if error.errno not in (ESRCH, EINVAL) or (error.errno == EINVAL and not to_group):
                 raise
         else:
             return True
     return False
 
 
-def has_ended(pidfd: int) -> bool:
+def has_exited(pidfd: int) -> bool:
     """Return whether a process has exited, even if it has not been reaped."""
     import select  # already loaded by the event loop
 
@@ -165,7 +167,7 @@ def peek_child_status(pid: int) -> int | None:
         return None
 
 
-def tells_status(pidfd: int) -> bool:
+def may_report_status(pidfd: int) -> bool:
     """Return whether the kernel may provide the exit status later (Linux 6.13)."""
     return exit_info(pidfd) is not None
 

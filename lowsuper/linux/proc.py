@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.core.record import Record
+from lowsuper.core.base.record import Record
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -17,14 +17,14 @@ import time
 from errno import EACCES, EINVAL, ENOENT, ENOTTY, EPERM, ESRCH
 from select import POLLIN, poll
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.identity import Process, ProcessId
-from lowsuper.core.units import SECOND
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.spec.identity import ProcessId, ProcessInfo
 from lowsuper.linux import native, proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.units import Ns
+    from lowsuper.core.base.units import Ns
 
 
 MAX_CMDLINE = 4096
@@ -41,7 +41,7 @@ _NS_GET_TGID_FROM_PIDNS = 0x8004_B707
 # Process attributes.
 
 
-def open_process(pid: int) -> tuple[int, Process] | None:
+def open_process(pid: int) -> tuple[int, ProcessInfo] | None:
     """Return a pidfd and the attributes of a live process.
 
     The caller closes the pidfd, and must poll it again before acting on information from other
@@ -83,7 +83,7 @@ def is_alive(pidfd: int) -> bool:
     return not poller.poll(0)
 
 
-def _read_process(pid: int, pidfd: int) -> Process | None:
+def _read_process(pid: int, pidfd: int) -> ProcessInfo | None:
     """Read a process's attributes, or return None if it no longer exists."""
     directory_fd = _open_directory(pid)
     if directory_fd < 0:
@@ -108,7 +108,7 @@ def _read_process(pid: int, pidfd: int) -> Process | None:
     finally:
         os.close(directory_fd)
     start = stat.starttime
-    return Process(
+    return ProcessInfo(
         id=ProcessId(pid, start, _inode_of(pidfd)),
         uid=int(uids[1]),
         gid=int(gids[1]),
@@ -118,7 +118,9 @@ def _read_process(pid: int, pidfd: int) -> Process | None:
         is_kernel=is_kernel,
         inner_pid=int(inner[-1]) if inner else pid,
         comm=stat.comm,
-        since=born_at(start) + time.clock_gettime_ns(time.CLOCK_REALTIME) - time.monotonic_ns(),
+        since=monotonic_start_time(start)
+        + time.clock_gettime_ns(time.CLOCK_REALTIME)
+        - time.monotonic_ns(),
     )
 
 
@@ -160,10 +162,10 @@ def _read_argv(directory_fd: int, name: str) -> tuple[str, ...]:
         data = _read_at(directory_fd, name, MAX_CMDLINE)
     except OSError:
         return ()  # the process has exited; the caller checks for that
-    words = data.split(b"\0")
-    if not words[-1] or len(data) == MAX_CMDLINE:
-        words.pop()  # the text after the last NUL is empty or truncated
-    return tuple(map(decode, words))
+    arguments = data.split(b"\0")
+    if not arguments[-1] or len(data) == MAX_CMDLINE:
+        arguments.pop()  # the text after the last NUL is empty or truncated
+    return tuple(map(decode, arguments))
 
 
 def _find_thread(directory_fd: int) -> str:
@@ -196,13 +198,13 @@ def decode(data: bytes) -> str:
     return data.decode("utf-8", "surrogateescape")
 
 
-def born_at(start_ticks: int) -> Ns:
+def monotonic_start_time(start_ticks: int) -> Ns:
     """Convert a process's start time from clock ticks since boot to CLOCK_MONOTONIC.
 
     The ticks include time spent suspended, so the result can be negative after a long suspend.
     """
-    ahead = time.clock_gettime_ns(time.CLOCK_BOOTTIME) - time.monotonic_ns()
-    return start_ticks * SECOND // os.sysconf("SC_CLK_TCK") - ahead
+    suspended = time.clock_gettime_ns(time.CLOCK_BOOTTIME) - time.monotonic_ns()
+    return start_ticks * SECOND // os.sysconf("SC_CLK_TCK") - suspended
 
 
 # Ancestry, cgroups and PID namespaces.
@@ -229,7 +231,7 @@ def _read_parent(directory_fd: int) -> int:
         raise KernelError("read", error.errno or 0, "/proc/PID/stat") from None
 
 
-def find_negligent(pid: int) -> str:
+def describe_zombie_parent(pid: int) -> str:
     """Describe a zombie's parent for a log message; return "" if `pid` is not a zombie.
 
     A daemon that checks for a previous instance with kill(2) mistakes a zombie for a live process.
@@ -247,7 +249,7 @@ def find_negligent(pid: int) -> str:
     return f"its parent, pid {parent} ({name})"
 
 
-def is_below(pid: int, ancestor_pid: int) -> bool:
+def is_descendant(pid: int, ancestor_pid: int) -> bool:
     """Return whether one process is a descendant of another.
 
     Orphans are reparented to their subreaper, so this also shows whether a process belongs to a
@@ -294,7 +296,7 @@ def cgroup_of(pid: int) -> str:
     return decode(rest.partition(b"\n")[0]) if found else ""
 
 
-def translate(number: int, keeper_pid: int) -> int:
+def translate_pid(inner_pid: int, init_pid: int) -> int:
     """Translate a PID from a child PID namespace into ours.
 
     A daemon with `ns_pid` writes such a PID to its pidfile. `init_pid` is the namespace's init as
@@ -307,36 +309,36 @@ def translate(number: int, keeper_pid: int) -> int:
     Returns:
         0 if there is no such process, or `init_pid` is not the init of a child namespace.
     """
-    keeper_numbers = _read_numbers(str(keeper_pid))
-    if len(keeper_numbers) < 2 or keeper_numbers[-1] != 1:
+    init_pids = _read_namespace_pids(str(init_pid))
+    if len(init_pids) < 2 or init_pids[-1] != 1:
         return 0
     try:
-        namespace_fd = os.open(f"/proc/{keeper_pid}/ns/pid", READ)
+        namespace_fd = os.open(f"/proc/{init_pid}/ns/pid", READ)
     except OSError as error:
         if error.errno in _GONE:
             return 0
-        return _search(number, keeper_pid, len(keeper_numbers))
+        return _translate_by_scan(inner_pid, init_pid, len(init_pids))
     try:
-        return _ask_namespace(namespace_fd, number)
+        return _translate_by_ioctl(namespace_fd, inner_pid)
     except OSError as error:
         if error.errno == ESRCH:
             return 0
         if error.errno != ENOTTY:
             raise KernelError("ioctl", error.errno or 0, "NS_GET_PID_FROM_PIDNS") from None
-        return _search(number, keeper_pid, len(keeper_numbers))
+        return _translate_by_scan(inner_pid, init_pid, len(init_pids))
     finally:
         os.close(namespace_fd)
 
 
-def _ask_namespace(namespace_fd: int, number: int) -> int:
+def _translate_by_ioctl(namespace_fd: int, inner_pid: int) -> int:
     """Translate a PID with the nsfs ioctls; return 0 if it is only a thread ID."""
     from fcntl import ioctl
 
-    pid = ioctl(namespace_fd, _NS_GET_PID_FROM_PIDNS, number)
-    return pid if ioctl(namespace_fd, _NS_GET_TGID_FROM_PIDNS, number) == pid else 0
+    pid = ioctl(namespace_fd, _NS_GET_PID_FROM_PIDNS, inner_pid)
+    return pid if ioctl(namespace_fd, _NS_GET_TGID_FROM_PIDNS, inner_pid) == pid else 0
 
 
-def _search(number: int, keeper_pid: int, depth: int) -> int:
+def _translate_by_scan(inner_pid: int, init_pid: int, depth: int) -> int:
     """Scan /proc for the process that has `inner_pid` in the namespace of `init_pid`.
 
     Only descendants of that init are considered. Any other process entered with setns(2) and cannot
@@ -344,15 +346,15 @@ def _search(number: int, keeper_pid: int, depth: int) -> int:
     """
     for name in os.listdir("/proc"):
         if name.isdigit():
-            numbers = _read_numbers(name)
-            if len(numbers) == depth and numbers[-1] == number:
+            pids = _read_namespace_pids(name)
+            if len(pids) == depth and pids[-1] == inner_pid:
                 pid = int(name)
-                if pid == keeper_pid or is_below(pid, keeper_pid):
+                if pid == init_pid or is_descendant(pid, init_pid):
                     return pid
     return 0
 
 
-def _read_numbers(name: str) -> list[int]:
+def _read_namespace_pids(name: str) -> list[int]:
     """Return a process's PID in each namespace, outermost first, or [] if it is gone."""
     try:
         return [int(word) for word in proc.status(name).get("NSpid", "").split()]
@@ -370,5 +372,5 @@ ELF = b"\x7fELF"
 
 
 ENV_FLAGS = frozenset(("-", "-i", "--ignore-environment", "-v", "--debug"))
-PLAIN_WORDS = frozenset("\"'\\#$")
+ENV_SPECIAL_CHARACTERS = frozenset("\"'\\#$")
 """Characters that have a special meaning in the argument of `env -S`."""

@@ -16,15 +16,15 @@ import os
 import stat
 from errno import ELOOP, ENOTDIR
 
-from lowsuper.core.errors import LowsuperError
+from lowsuper.core.base.errors import LowsuperError
 
 OTHERS_WRITE = 0o022
 MAX_LINKS = 40  # as in path_resolution(7)
-LOOK = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
-MAKE_MODE = 0o755
+PATH_FLAGS = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+CREATE_MODE = 0o755
 
 
-class UntrustedError(LowsuperError):
+class UntrustedPathError(LowsuperError):
     """Another user could modify or redirect a path."""
 
 
@@ -45,7 +45,7 @@ def is_trusted(path: str, dir_fd: int) -> bool:
     """Return whether `path` resolves to `dir_fd` and other users cannot redirect it."""
     try:
         fd = open_trusted(path)
-    except (OSError, UntrustedError):
+    except (OSError, UntrustedPathError):
         return False
     try:
         return os.path.samestat(os.fstat(fd), os.fstat(dir_fd))
@@ -53,7 +53,7 @@ def is_trusted(path: str, dir_fd: int) -> bool:
         os.close(fd)
 
 
-def open_trusted(path: str, *, sticky: bool = False, make: bool = False) -> int:
+def open_trusted(path: str, *, sticky: bool = False, create: bool = False) -> int:
     """Open a trusted directory with O_PATH; the caller closes it.
 
     Args:
@@ -66,30 +66,30 @@ def open_trusted(path: str, *, sticky: bool = False, make: bool = False) -> int:
         UntrustedPathError: Another user could redirect the path.
         OSError: The directory cannot be opened or created.
     """
-    walk = _Walk(sticky, make)
+    resolver = _PathResolver(sticky, create)
     try:
-        walk.follow(path if path.startswith("/") else f"{os.getcwd()}/{path}")
+        resolver.follow(path if path.startswith("/") else f"{os.getcwd()}/{path}")
     except BaseException:
-        os.close(walk.fd)
+        os.close(resolver.fd)
         raise
-    return walk.fd
+    return resolver.fd
 
 
-class _Walk:
+class _PathResolver:
     """Resolves a path from the root. `fd` is the current directory; the caller closes it."""
 
-    __slots__ = ("_is_shared", "_links", "_make", "_sticky", "fd")
+    __slots__ = ("_create", "_is_shared", "_links", "_sticky", "fd")
 
-    def __init__(self, sticky: bool, make: bool) -> None:
-        self._sticky, self._make = sticky, make
+    def __init__(self, sticky: bool, create: bool) -> None:
+        self._sticky, self._create = sticky, create
         self._is_shared = False  # other users can create entries in the current directory
         self._links = 0
-        self.fd = os.open("/", LOOK)
+        self.fd = os.open("/", PATH_FLAGS)
 
     def follow(self, path: str) -> None:
         """Resolve `path` from the current directory, following symbolic links."""
         if path.startswith("/"):
-            self._enter(os.open("/", LOOK))
+            self._enter(os.open("/", PATH_FLAGS))
         names = path.split("/")
         for index, name in enumerate(names):
             if name in ("", "."):
@@ -107,13 +107,13 @@ class _Walk:
 
     def _open(self, name: str) -> int:
         try:
-            return os.open(name, LOOK, dir_fd=self.fd)
+            return os.open(name, PATH_FLAGS, dir_fd=self.fd)
         except FileNotFoundError:
-            if not self._make:
+            if not self._create:
                 raise
-        fd = make_directory(name, self.fd, MAKE_MODE)
+        fd = make_directory(name, self.fd, CREATE_MODE)
         os.close(fd)
-        return os.open(name, LOOK, dir_fd=self.fd)
+        return os.open(name, PATH_FLAGS, dir_fd=self.fd)
 
     def _enter(self, fd: int) -> None:
         """Take ownership of `fd` as the current directory and verify that it is trusted."""
@@ -121,13 +121,13 @@ class _Walk:
         self.fd = fd
         status = os.fstat(fd)
         if not stat.S_ISDIR(status.st_mode):
-            raise NotADirectoryError(ENOTDIR, os.strerror(ENOTDIR), where_is(fd))
+            raise NotADirectoryError(ENOTDIR, os.strerror(ENOTDIR), describe_fd(fd))
         self._is_shared = bool(status.st_mode & OTHERS_WRITE)
         if status.st_uid not in (0, os.geteuid()):
-            raise UntrustedError(f"{where_is(fd)} belongs to uid {status.st_uid}")
+            raise UntrustedPathError(f"{describe_fd(fd)} belongs to uid {status.st_uid}")
         if self._is_shared and not (self._sticky and status.st_mode & stat.S_ISVTX):
-            raise UntrustedError(
-                f"{where_is(fd)} is writable by users other than uid {status.st_uid}"
+            raise UntrustedPathError(
+                f"{describe_fd(fd)} is writable by users other than uid {status.st_uid}"
             )
 
     def _read_link(self, fd: int) -> str:
@@ -135,12 +135,12 @@ class _Walk:
         # In a shared directory, trust depends on the symlink's owner. Reject multiple links too:
         # another user could have hard-linked a symlink that root created elsewhere.
         if self._is_shared and (status.st_uid not in (0, os.geteuid()) or status.st_nlink > 1):
-            raise UntrustedError(
-                f"{where_is(fd)} is an untrusted symbolic link (uid {status.st_uid})"
+            raise UntrustedPathError(
+                f"{describe_fd(fd)} is an untrusted symbolic link (uid {status.st_uid})"
             )
         self._links += 1
         if self._links > MAX_LINKS:
-            raise OSError(ELOOP, os.strerror(ELOOP), where_is(fd))
+            raise OSError(ELOOP, os.strerror(ELOOP), describe_fd(fd))
         return os.readlink("", dir_fd=fd)
 
 
@@ -161,7 +161,7 @@ def make_directory(name: str, dir_fd: int, mode: int) -> int:
     return fd
 
 
-def where_is(fd: int) -> str:
+def describe_fd(fd: int) -> str:
     """Return the current path of an open file, for use in messages."""
     try:
         return os.readlink(f"/proc/self/fd/{fd}")

@@ -6,14 +6,14 @@ import _socket
 from errno import EADDRNOTAVAIL
 from struct import Struct
 
-from lowsuper.core.record import Record
+from lowsuper.core.base.record import Record
 from lowsuper.linux.netlink import DUMP, read_attributes
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from lowsuper.linux.netlink import Netlink
+    from lowsuper.linux.netlink import NetlinkClient
 
 _BY_FAMILY = 20  # SOCK_DIAG_BY_FAMILY
 _TCP = 6
@@ -24,13 +24,15 @@ _NUMBER = Struct("=I")
 _LONG = Struct("=Q")
 
 # struct inet_diag_req_v2: family, protocol, extensions, states, local port; the rest is wildcard.
-_INET_ASKED = Struct("=BBBxI2s46x")
+_INET_REQUEST = Struct("=BBBxI2s46x")
 # struct inet_diag_msg: family, local address, interface, UID, inode.
-_INET_FOUND = Struct("=B3x4x16s16xI8x12xII")
+_INET_RESPONSE = Struct("=B3x4x16s16xI8x12xII")
 _CGROUP_ID, _V6_ONLY = 21, 11  # INET_DIAG_*
 
-_UNIX_ASKED = Struct("=BBHIIIII")  # struct unix_diag_req: family, ..., states, inode, show, cookie
-_UNIX_FOUND = Struct("=BBBxI8x")  # struct unix_diag_msg: family, type, state, inode
+_UNIX_REQUEST = Struct(
+    "=BBHIIIII"
+)  # struct unix_diag_req: family, ..., states, inode, show, cookie
+_UNIX_RESPONSE = Struct("=BBBxI8x")  # struct unix_diag_msg: family, type, state, inode
 _SHOW = 3  # UDIAG_SHOW_NAME | UDIAG_SHOW_VFS
 _NAME, _VFS = 0, 1  # UNIX_DIAG_*
 _FILE = Struct("=II")  # struct unix_diag_vfs: inode, device
@@ -38,7 +40,7 @@ _FILE = Struct("=II")  # struct unix_diag_vfs: inode, device
 _LOOPBACK = 1  # index of the loopback interface
 
 
-class Bound(Record):
+class BoundSocket(Record):
     """A listening socket as reported by sock_diag."""
 
     inode: int  # what /proc/PID/fd shows as socket:[INODE]
@@ -46,7 +48,7 @@ class Bound(Record):
     uid: int = -1  # creator's UID; -1 if unknown
 
 
-def find_tcp(netlink: Netlink, host: str, port: int) -> tuple[Bound, ...]:
+def find_tcp(netlink: NetlinkClient, host: str, port: int) -> tuple[BoundSocket, ...]:
     """Return the listening sockets that would receive a local connection to host:port.
 
     There can be several with SO_REUSEPORT. As in the kernel, an exact address takes precedence over
@@ -57,32 +59,34 @@ def find_tcp(netlink: Netlink, host: str, port: int) -> tuple[Bound, ...]:
         OSError: The kernel does not support the query.
     """
     is_v4 = ":" not in host
-    wanted = _socket.inet_pton(_socket.AF_INET if is_v4 else _socket.AF_INET6, host)
-    mapped = bytes(10) + b"\xff\xff" + wanted
-    ranked: dict[int, list[Bound]] = {}
+    target = _socket.inet_pton(_socket.AF_INET if is_v4 else _socket.AF_INET6, host)
+    mapped = bytes(10) + b"\xff\xff" + target
+    ranked: dict[int, list[BoundSocket]] = {}
     for family in (_socket.AF_INET, _socket.AF_INET6) if is_v4 else (_socket.AF_INET6,):
         for address, is_v6_only, bound in _list_tcp(netlink, family, port):
             if family == _socket.AF_INET:
-                rank = {wanted: 4, bytes(4): 2}.get(address[:4], 0)
+                rank = {target: 4, bytes(4): 2}.get(address[:4], 0)
             elif is_v4:
                 rank = 0 if is_v6_only else {mapped: 3, bytes(16): 1}.get(address, 0)
             else:
-                rank = {wanted: 4, bytes(16): 2}.get(address, 0)
+                rank = {target: 4, bytes(16): 2}.get(address, 0)
             ranked.setdefault(rank, []).append(bound)
     ranked.pop(0, None)
     return tuple(ranked[max(ranked)]) if ranked else ()
 
 
-def _list_tcp(netlink: Netlink, family: int, port: int) -> Iterator[tuple[bytes, bool, Bound]]:
-    asked = _INET_ASKED.pack(family, _TCP, 0, _LISTEN, _PORT.pack(port))
-    for found in netlink.ask(_BY_FAMILY, DUMP, asked):
-        _, address, interface, uid, inode = _INET_FOUND.unpack_from(found)
+def _list_tcp(
+    netlink: NetlinkClient, family: int, port: int
+) -> Iterator[tuple[bytes, bool, BoundSocket]]:
+    request = _INET_REQUEST.pack(family, _TCP, 0, _LISTEN, _PORT.pack(port))
+    for response in netlink.query(_BY_FAMILY, DUMP, request):
+        _, address, interface, uid, inode = _INET_RESPONSE.unpack_from(response)
         if interface not in (0, _LOOPBACK):
             continue
-        more = read_attributes(found[_INET_FOUND.size :])
-        cgroup = more.get(_CGROUP_ID, bytes(8))
-        bound = Bound(inode, _LONG.unpack(cgroup)[0], uid)
-        yield address, more.get(_V6_ONLY, b"\0") != b"\0", bound
+        attributes = read_attributes(response[_INET_RESPONSE.size :])
+        cgroup = attributes.get(_CGROUP_ID, bytes(8))
+        bound = BoundSocket(inode, _LONG.unpack(cgroup)[0], uid)
+        yield address, attributes.get(_V6_ONLY, b"\0") != b"\0", bound
 
 
 def is_local(sock: _socket.socket, host: str) -> bool:
@@ -94,7 +98,9 @@ def is_local(sock: _socket.socket, host: str) -> bool:
     return True
 
 
-def find_unix(netlink: Netlink, name: bytes, file: tuple[int, int] | None) -> tuple[Bound, ...]:
+def find_unix(
+    netlink: NetlinkClient, name: bytes, file: tuple[int, int] | None
+) -> tuple[BoundSocket, ...]:
     """Return the UNIX sockets, usually one, that listen on an abstract name or a file.
 
     Args:
@@ -105,34 +111,36 @@ def find_unix(netlink: Netlink, name: bytes, file: tuple[int, int] | None) -> tu
     Raises:
         OSError: The kernel does not support the query.
     """
-    asked = _UNIX_ASKED.pack(_socket.AF_UNIX, 0, 0, _CLOSE | _LISTEN, 0, _SHOW, 0, 0)
-    return _pick_unix(netlink, asked, _LISTEN, name, file)
+    request = _UNIX_REQUEST.pack(_socket.AF_UNIX, 0, 0, _CLOSE | _LISTEN, 0, _SHOW, 0, 0)
+    return _pick_unix(netlink, request, _LISTEN, name, file)
 
 
 def _pick_unix(
-    netlink: Netlink, asked: bytes, state: int, name: bytes, file: tuple[int, int] | None
-) -> tuple[Bound, ...]:
+    netlink: NetlinkClient, request: bytes, state: int, name: bytes, file: tuple[int, int] | None
+) -> tuple[BoundSocket, ...]:
     """Return the UNIX sockets at an address that match `state` or are datagram sockets."""
-    exact: list[Bound] = []
-    near: list[Bound] = []
-    for found in netlink.ask(_BY_FAMILY, DUMP, asked):
-        _, kind, its_state, inode = _UNIX_FOUND.unpack_from(found)
-        if kind != _socket.SOCK_DGRAM and not 1 << its_state & state:
+    exact: list[BoundSocket] = []
+    inode_matches: list[BoundSocket] = []
+    for response in netlink.query(_BY_FAMILY, DUMP, request):
+        _, kind, socket_state, inode = _UNIX_RESPONSE.unpack_from(response)
+        if kind != _socket.SOCK_DGRAM and not 1 << socket_state & state:
             continue
-        more = read_attributes(found[_UNIX_FOUND.size :])
+        attributes = read_attributes(response[_UNIX_RESPONSE.size :])
         if file is None:
-            if more.get(_NAME) == name:
-                exact.append(Bound(inode))
-        elif _VFS in more:
-            file_inode, device = _FILE.unpack(more[_VFS])
+            if attributes.get(_NAME) == name:
+                exact.append(BoundSocket(inode))
+        elif _VFS in attributes:
+            file_inode, device = _FILE.unpack(attributes[_VFS])
             if file_inode == file[1] & 0xFFFFFFFF:
                 # On btrfs and overlayfs, stat(2) can report a different device.
                 is_exact = device == _pack_device(file[0])
-                (exact if is_exact else near).append(Bound(inode))
-    return tuple(exact or near)
+                (exact if is_exact else inode_matches).append(BoundSocket(inode))
+    return tuple(exact or inode_matches)
 
 
-def is_connected(netlink: Netlink, listener: _socket.socket, file: tuple[int, int] | None) -> bool:
+def has_connections(
+    netlink: NetlinkClient, listener: _socket.socket, file: tuple[int, int] | None
+) -> bool:
     """Return whether any connection made to a listening socket is still open.
 
     `netlink` and `file` are as for `find_unix`.
@@ -140,16 +148,16 @@ def is_connected(netlink: Netlink, listener: _socket.socket, file: tuple[int, in
     Raises:
         OSError: The kernel does not support the query.
     """
-    place = listener.getsockname()
+    sockname = listener.getsockname()
     if listener.family == _socket.AF_UNIX:
-        asked = _UNIX_ASKED.pack(_socket.AF_UNIX, 0, 0, _CONNECTED, 0, _SHOW, 0, 0)
-        name = place if isinstance(place, bytes) else place.encode()
-        return bool(_pick_unix(netlink, asked, _CONNECTED, name, file))
-    wanted = _socket.inet_pton(listener.family, place[0])
-    asked = _INET_ASKED.pack(listener.family, _TCP, 0, _CONNECTED, _PORT.pack(place[1]))
-    for found in netlink.ask(_BY_FAMILY, DUMP, asked):
-        address = _INET_FOUND.unpack_from(found)[1]
-        if not any(wanted) or address.startswith(wanted):
+        request = _UNIX_REQUEST.pack(_socket.AF_UNIX, 0, 0, _CONNECTED, 0, _SHOW, 0, 0)
+        name = sockname if isinstance(sockname, bytes) else sockname.encode()
+        return bool(_pick_unix(netlink, request, _CONNECTED, name, file))
+    target = _socket.inet_pton(listener.family, sockname[0])
+    request = _INET_REQUEST.pack(listener.family, _TCP, 0, _CONNECTED, _PORT.pack(sockname[1]))
+    for response in netlink.query(_BY_FAMILY, DUMP, request):
+        address = _INET_RESPONSE.unpack_from(response)[1]
+        if not any(target) or address.startswith(target):
             return True
     return False
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from errno import EINVAL, EPERM
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import safepath
 
 TYPE_CHECKING = False
@@ -40,19 +40,19 @@ def user_directories(environ: Mapping[str, str] = os.environ) -> list[str]:
 
     Clients search all of them, because XDG_RUNTIME_DIR is not set under cron or su.
     """
-    login = environ.get("XDG_RUNTIME_DIR", "")
-    found = [f"{login.rstrip('/')}/lowsuper"] if login.startswith("/") else []
-    return [*found, *filter(None, (user_directory(environ),))]
+    runtime_dir = environ.get("XDG_RUNTIME_DIR", "")
+    directories = [f"{runtime_dir.rstrip('/')}/lowsuper"] if runtime_dir.startswith("/") else []
+    return [*directories, *filter(None, (user_directory(environ),))]
 
 
 def default_directory(uid: int) -> str:
     """Return the default state directory for a master that runs as `uid`."""
     if uid == 0:
         return DEFAULT_DIRECTORY
-    made = f"{DEFAULT_DIRECTORY}-{uid}"
+    system_directory = f"{DEFAULT_DIRECTORY}-{uid}"
     # Root creates this directory for a master that drops privileges.
-    home = "" if os.geteuid() != uid or os.path.isdir(made) else user_directory()
-    return f"{home}/state" if home else made
+    home = "" if os.geteuid() != uid or os.path.isdir(system_directory) else user_directory()
+    return f"{home}/state" if home else system_directory
 
 
 def prepare_for(directory: str, uid: int, gid: int) -> None:
@@ -67,19 +67,19 @@ def prepare_for(directory: str, uid: int, gid: int) -> None:
     directory, name = split(directory)
     path = f"{directory.rstrip('/')}/{name}"
     try:
-        parent_fd = safepath.open_trusted(directory, sticky=True, make=True)
-    except safepath.UntrustedError:
+        parent_fd = safepath.open_trusted(directory, sticky=True, create=True)
+    except safepath.UntrustedPathError:
         return
     except OSError as error:
-        raise refuse(path, error) from error
+        raise unusable_error(path, error) from error
     try:
-        fd = _open_or_make(name, parent_fd)
+        fd = _open_or_create(name, parent_fd)
         try:
-            _give(fd, uid, gid)
+            _transfer_ownership(fd, uid, gid)
         finally:
             os.close(fd)
-    except (OSError, safepath.UntrustedError) as error:
-        raise refuse(path, error) from error
+    except (OSError, safepath.UntrustedPathError) as error:
+        raise unusable_error(path, error) from error
     finally:
         os.close(parent_fd)
 
@@ -93,46 +93,46 @@ def split(directory: str) -> tuple[str, str]:
     return parent or "/", name
 
 
-def _open_or_make(name: str, parent_fd: int) -> int:
+def _open_or_create(name: str, parent_fd: int) -> int:
     try:
         return safepath.make_directory(name, parent_fd, DIRECTORY_MODE)
     except FileExistsError:
         return os.open(name, DIRECTORY, dir_fd=parent_fd)
 
 
-def open_own(name: str, parent_fd: int) -> int:
+def open_private(name: str, parent_fd: int) -> int:
     """Open a private directory, creating it if necessary; the caller closes it.
 
     Raises:
         UntrustedPathError: Another user owns the directory or can write to it.
     """
-    fd = _open_or_make(name, parent_fd)
+    fd = _open_or_create(name, parent_fd)
     status = os.fstat(fd)
-    why = ""
+    reason = ""
     if status.st_uid != os.geteuid():
-        why = f"the directory belongs to uid {status.st_uid}"
+        reason = f"the directory belongs to uid {status.st_uid}"
     elif status.st_mode & safepath.OTHERS_WRITE:
-        why = "the directory is writable by other users"
-    if why:
+        reason = "the directory is writable by other users"
+    if reason:
         os.close(fd)
-        raise safepath.UntrustedError(why)
+        raise safepath.UntrustedPathError(reason)
     return fd
 
 
-def _give(fd: int, uid: int, gid: int) -> None:
+def _transfer_ownership(fd: int, uid: int, gid: int) -> None:
     """Transfer an empty, root-owned directory to `uid`."""
     owner = os.fstat(fd).st_uid
     if owner == uid:
         return
     if owner != os.geteuid():
-        raise safepath.UntrustedError(f"the directory belongs to uid {owner}")
+        raise safepath.UntrustedPathError(f"the directory belongs to uid {owner}")
     if os.listdir(fd):
-        raise safepath.UntrustedError(f"the directory belongs to uid {owner} and is not empty")
+        raise safepath.UntrustedPathError(f"the directory belongs to uid {owner} and is not empty")
     os.fchmod(fd, DIRECTORY_MODE)
     os.fchown(fd, uid, gid)
 
 
-def refuse(path: str, error: OSError | safepath.UntrustedError) -> KernelError:
+def unusable_error(path: str, error: OSError | safepath.UntrustedPathError) -> KernelError:
     """Build the error for an unusable state directory."""
     advice = "set state-dir to a directory that only root and this user can write to"
     if isinstance(error, OSError):

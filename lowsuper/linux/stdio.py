@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 
 
 def write(text: str, fd: int = 1) -> None:
@@ -30,5 +30,5 @@ def write(text: str, fd: int = 1) -> None:
         except BrokenPipeError:
             raise
         except OSError as error:
-            where = "standard error" if fd == 2 else "standard output"
-            raise KernelError("write", error.errno or 0, where) from None
+            stream_name = "standard error" if fd == 2 else "standard output"
+            raise KernelError("write", error.errno or 0, stream_name) from None

@@ -20,12 +20,12 @@ if TYPE_CHECKING:
 
 OUTPUTS = (0, 1)  # their rings hold the lines that are staged for writing
 RING_BYTES = lib.LOWSUPER_TEE_BYTES
-PLACE_BYTES = lib.LOWSUPER_RING_HEAD + RING_BYTES
+SLOT_BYTES = lib.LOWSUPER_RING_HEAD + RING_BYTES
 _RING = Struct("4Q")  # struct lowsuper_ring: size, reserved, total, sent
 _LOSS = Struct("2Q")  # struct lowsuper_tee_loss: lines, err
 
 
-class Backlog:
+class OutputBacklog:
     """The output that is in transit at the time when this object is created."""
 
     def __init__(self, memory_fd: int, pipes: Mapping[int, Sequence[int]]) -> None:
@@ -39,29 +39,29 @@ class Backlog:
         # A process that escaped its daemon may write forever. Beyond this offset, a ring carries
         # only later output. The margin covers staged lines and the hidden buffer of a terminal.
         self._limits: dict[int, int] = {}
-        for place, fds in pipes.items():
+        for slot, fds in pipes.items():
             unread = sum(count_unread(fd) for fd in fds if fd in readable)
-            reserved, total, sent = self._read_offsets(place)
+            reserved, total, sent = self._read_offsets(slot)
             if unread or sent < reserved:
-                self._limits[place] = total + unread + 3 * RING_BYTES
+                self._limits[slot] = total + unread + 3 * RING_BYTES
         self._has_late_writer = False
 
-    def _read_offsets(self, place: int) -> tuple[int, ...]:
+    def _read_offsets(self, slot: int) -> tuple[int, ...]:
         """Return `reserved`, `total` and `sent` of a ring."""
-        return _RING.unpack(os.pread(self._memory_fd, _RING.size, place * PLACE_BYTES))[1:]
+        return _RING.unpack(os.pread(self._memory_fd, _RING.size, slot * SLOT_BYTES))[1:]
 
     def find_pending(self) -> dict[int, object]:
         """Return the rings that still have output, each with a value that changes on progress."""
         pending: dict[int, object] = {}
         # Check in the direction of the flow, so that moving bytes are not missed.
-        for place, limit in self._limits.items():
-            has_unread = any(map(count_unread, self._pipes[place]))
-            reserved, _, sent = self._read_offsets(place)
+        for slot, limit in self._limits.items():
+            has_unread = any(map(count_unread, self._pipes[slot]))
+            reserved, _, sent = self._read_offsets(slot)
             if sent >= limit:
                 self._has_late_writer = True
             elif has_unread or sent < reserved:
-                pending[place] = sent
-        self._limits = {place: self._limits[place] for place in pending}
+                pending[slot] = sent
+        self._limits = {slot: self._limits[slot] for slot in pending}
         for output in OUTPUTS if pending or not self._has_late_writer else ():
             _, total, sent = self._read_offsets(output)
             if sent < total:
@@ -73,9 +73,9 @@ class Backlog:
     def discard(self) -> int:
         """Empty the pipes and rings; return the number of lines. The tee must not be running."""
         lines = 0
-        for place, fds in self._pipes.items():
-            _, total, sent = self._read_offsets(place)
-            offset, start = place * PLACE_BYTES, sent % RING_BYTES
+        for slot, fds in self._pipes.items():
+            _, total, sent = self._read_offsets(slot)
+            offset, start = slot * SLOT_BYTES, sent % RING_BYTES
             ring = os.pread(self._memory_fd, RING_BYTES, offset + lib.LOWSUPER_RING_HEAD)
             os.pwrite(self._memory_fd, bytes(_RING.size), offset)
             data = (ring[start:] + ring[:start])[: max(total - sent, 0)]
@@ -85,19 +85,19 @@ class Backlog:
 
     def cancel_reads(self) -> list[int]:
         """Reset and return the rings into which a dead tee was reading."""
-        places = []
-        for place in self._pipes:
-            reserved, total, sent = self._read_offsets(place)
+        slots = []
+        for slot in self._pipes:
+            reserved, total, sent = self._read_offsets(slot)
             if reserved > total:
                 header = _RING.pack(RING_BYTES, total, total, sent)
-                os.pwrite(self._memory_fd, header, place * PLACE_BYTES)
-                places.append(place)
-        return places
+                os.pwrite(self._memory_fd, header, slot * SLOT_BYTES)
+                slots.append(slot)
+        return slots
 
 
 def take_loss(memory_fd: int, output: int) -> tuple[int, int]:
     """Return and reset the number of lines that the tee failed to write, and the errno or 0."""
-    offset = output * PLACE_BYTES + _RING.size
+    offset = output * SLOT_BYTES + _RING.size
     lines, err = _LOSS.unpack(os.pread(memory_fd, _LOSS.size, offset))
     os.pwrite(memory_fd, bytes(_LOSS.size), offset)
     return max(lines, 1) if err else 0, err  # part of a line counts as one

@@ -12,7 +12,7 @@ TIMEOUT = 30.0
 """Seconds without progress after which the remaining output is dropped."""
 GRACE = 1.0
 """Seconds that remain after the second stop request."""
-SHORTEST_SLEEP, LONGEST_SLEEP = 0.001, 0.05
+MIN_SLEEP, MAX_SLEEP = 0.001, 0.05
 STOP_SIGNALS = (_signal.SIGINT, _signal.SIGQUIT, _signal.SIGTERM)
 
 
@@ -24,14 +24,14 @@ def count_unread(fd: int) -> int:
         return 0
 
 
-class Drain:
+class DrainTimeout:
     """The time limit shared by all waits for output. The stop signals must be blocked."""
 
     def __init__(self, stop_requests: int, timeout: float = TIMEOUT) -> None:
         """Start the timeout; `stop_requests` is how many the master has received so far."""
         self._stop_requests, self._timeout = stop_requests, timeout
         self._deadline = monotonic() + (GRACE if self._is_forced else timeout)
-        self._sleep = SHORTEST_SLEEP
+        self._sleep = MIN_SLEEP
         self._position: object = None
         self._has_expired = False
 
@@ -42,7 +42,7 @@ class Drain:
     @property
     def is_stalled(self) -> bool:
         """Whether the last several waits saw no progress."""
-        return self._sleep == LONGEST_SLEEP
+        return self._sleep == MAX_SLEEP
 
     @property
     def reason(self) -> str:
@@ -58,7 +58,7 @@ class Drain:
             position: any value that changes when the reader makes progress.
         """
         if position != self._position:
-            self._position, self._sleep = position, SHORTEST_SLEEP
+            self._position, self._sleep = position, MIN_SLEEP
             if not self._is_forced and not self._has_expired:
                 self._deadline = monotonic() + self._timeout
         self._has_expired = monotonic() >= self._deadline
@@ -68,5 +68,5 @@ class Drain:
             self._stop_requests += 1
             if self._is_forced:
                 self._deadline = min(self._deadline, monotonic() + GRACE)
-        self._sleep = min(2 * self._sleep, LONGEST_SLEEP)
+        self._sleep = min(2 * self._sleep, MAX_SLEEP)
         return True

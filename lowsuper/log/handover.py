@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-from lowsuper.linux.kept import Kept
+from lowsuper.linux.inherited_fds import InheritedFd
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from lowsuper.core.handover import SavedOutputs, SavedTeeFiles
+    from lowsuper.core.saved_state import SavedOutputs, SavedTeeFiles
 
-    Word = tuple[int, int, int, int, bytes, int]
-    Ends = tuple[int, tuple[int, int], Mapping[int, int], Mapping[int, int]]
+    TeeMessage = tuple[int, int, int, int, bytes, int]
+    PipeState = tuple[int, tuple[int, int], Mapping[int, int], Mapping[int, int]]
     """A daemon's ring slot, its target outputs, and its read and write descriptors by output."""
 
 
 def pack(
-    queue: Iterable[Word], ends: Mapping[str, Ends], memory_fd: int, process: Sequence[int] | None
+    queue: Iterable[TeeMessage],
+    pipes: Mapping[str, PipeState],
+    memory_fd: int,
+    process: Sequence[int] | None,
 ) -> SavedTeeFiles:
     """Convert the tee's state to serializable values and inherited descriptors.
 
@@ -27,25 +30,27 @@ def pack(
         process: The tee's pidfd and channel, or None if it is not running.
     """
     return {
-        "memory": Kept(memory_fd),
-        "queue": [(*word[:4], word[4].decode(), word[5]) for word in queue],
-        "process": process and [*map(Kept, process)],
+        "memory": InheritedFd(memory_fd),
+        "queue": [(*message[:4], message[4].decode(), message[5]) for message in queue],
+        "process": process and [*map(InheritedFd, process)],
         "ends": {
-            name: (place, outputs, _keep(read_fds), _keep(write_fds))
-            for name, (place, outputs, read_fds, write_fds) in ends.items()
+            name: (slot, outputs, _inherit_fds(read_fds), _inherit_fds(write_fds))
+            for name, (slot, outputs, read_fds, write_fds) in pipes.items()
         },
     }
 
 
-def _keep(fds: Mapping[int, int]) -> SavedOutputs:
-    return [(output, Kept(fd)) for output, fd in fds.items()]
+def _inherit_fds(fds: Mapping[int, int]) -> SavedOutputs:
+    return [(output, InheritedFd(fd)) for output, fd in fds.items()]
 
 
-def unpack(known: SavedTeeFiles) -> tuple[list[Word], dict[str, Ends]]:
+def unpack(saved: SavedTeeFiles) -> tuple[list[TeeMessage], dict[str, PipeState]]:
     """Restore the message queue and the pipes that `pack` saved."""
-    queue: list[Word] = [(*word[:4], word[4].encode(), word[5]) for word in known["queue"]]
-    ends: dict[str, Ends] = {
-        name: (place, (outputs[0], outputs[1]), dict(read_fds), dict(write_fds))
-        for name, (place, outputs, read_fds, write_fds) in known["ends"].items()
+    queue: list[TeeMessage] = [
+        (*message[:4], message[4].encode(), message[5]) for message in saved["queue"]
+    ]
+    pipes: dict[str, PipeState] = {
+        name: (slot, (outputs[0], outputs[1]), dict(read_fds), dict(write_fds))
+        for name, (slot, outputs, read_fds, write_fds) in saved["ends"].items()
     }
-    return queue, ends
+    return queue, pipes

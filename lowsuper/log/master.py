@@ -14,28 +14,28 @@ import time
 from fcntl import fcntl
 from select import PIPE_BUF, POLLOUT, poll
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.core.handover import SavedLog
-    from lowsuper.linux.loop import Loop
-    from lowsuper.log.drain import Drain
+    from lowsuper.core.saved_state import SavedLog
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.log.drain import DrainTimeout
 
 
 MSG_DONTWAIT = _socket.MSG_DONTWAIT
 
 F_SETPIPE_SZ, F_GETPIPE_SZ = 1031, 1032
-LAST_TIMEOUT = 1.0  # seconds to wait for a reader where stop signals are not handled
-LIMIT = 256 * 1024
+FINAL_WRITE_TIMEOUT = 1.0  # seconds to wait for a reader where stop signals are not handled
+MAX_BUFFER_BYTES = 256 * 1024
 MODE = 0o640
-KEPT = 100
+MAX_HELD_LINES = 100
 """The number of most recent lines that are kept while logging is paused."""
 
 
-class Sink:
+class NonBlockingWriter:
     """Writes lines to a descriptor without blocking.
 
     Setting O_NONBLOCK on standard error would affect the daemons that share its open file
@@ -46,11 +46,11 @@ class Sink:
     def __init__(self, fd: int = 2, format_line: Callable[[str], str] | None = None) -> None:
         """Write to `fd`, which the caller owns. `format_line` formats reports of lost lines."""
         self._format_line = format_line or (lambda line: PREFIX + line)
-        self._loop: Loop | None = None
+        self._loop: EventLoop | None = None
         self._waiting = False
         self._is_blocked = False  # the reader was not ready at the last write
         self._lines: list[bytes] = []  # added since the last flush
-        self.left = b""  # buffered until the reader is ready
+        self.unwritten = b""  # buffered until the reader is ready
         self.is_held = False  # while paused, only the most recent lines are kept
         self.dropped = 0  # lines that were lost and not yet reported
         self.error = ""  # the last write error that caused lines to be lost
@@ -73,7 +73,7 @@ class Sink:
                 # /proc is missing or the terminal is inaccessible, so poll before each write.
                 self._own_fd, self._fd = -1, fd
 
-    def attach(self, loop: Loop) -> None:
+    def attach(self, loop: EventLoop) -> None:
         """Use `loop` to resume writing when a slow reader becomes ready."""
         self._loop = loop
 
@@ -84,24 +84,24 @@ class Sink:
     def flush(self) -> None:
         """Write as much queued output as possible without blocking."""
         if self.is_held:
-            del self._lines[:-KEPT]
+            del self._lines[:-MAX_HELD_LINES]
         elif self._lines:
-            self.left += b"".join(self._lines)
+            self.unwritten += b"".join(self._lines)
             self._lines = []
-        if self.left:
+        if self.unwritten:
             self._write_pending()
 
     def _write_pending(self) -> None:
         """Write the buffered lines, and then the number of lost lines."""
         self._is_blocked = False
         try:
-            while self.left:
-                self.left = self.left[self._write(self.left) :]
+            while self.unwritten:
+                self.unwritten = self.unwritten[self._write(self.unwritten) :]
             if self.dropped:
-                why = self.error or "the reader did not keep up"
-                line = self._format_line(f"{self.dropped} lines were lost: {why}")
+                reason = self.error or "the reader did not keep up"
+                line = self._format_line(f"{self.dropped} lines were lost: {reason}")
                 report = f"{line}\n".encode("utf-8", "surrogateescape")
-                self.left = report[self._write(report) :]
+                self.unwritten = report[self._write(report) :]
                 self.dropped, self.error = 0, ""
                 self._write_pending()
         except BlockingIOError:
@@ -109,17 +109,17 @@ class Sink:
             self._keep_within_limit()
             self._wait()
         except OSError as error:  # the reader is gone, or the disk is full
-            self.dropped += self.left.count(b"\n")
-            self.left, self.error = b"", os.strerror(error.errno or 0)
+            self.dropped += self.unwritten.count(b"\n")
+            self.unwritten, self.error = b"", os.strerror(error.errno or 0)
 
     def _keep_within_limit(self) -> None:
         """Drop the newest buffered lines if the buffer exceeds its size limit."""
-        if len(self.left) > LIMIT:
-            end = self.left.rfind(b"\n", 0, LIMIT) + 1
-            self.dropped += self.left.count(b"\n", end)
-            self.left = self.left[:end]
+        if len(self.unwritten) > MAX_BUFFER_BYTES:
+            end = self.unwritten.rfind(b"\n", 0, MAX_BUFFER_BYTES) + 1
+            self.dropped += self.unwritten.count(b"\n", end)
+            self.unwritten = self.unwritten[:end]
 
-    def drain(self, drain: Drain | None = None) -> None:
+    def drain(self, drain: DrainTimeout | None = None) -> None:
         """Write the remaining lines, waiting for a slow reader until `drain` expires.
 
         Without `drain`, each wait is limited to `FINAL_WRITE_TIMEOUT`.
@@ -132,14 +132,14 @@ class Sink:
             self._enlarge_pipe()
             self._write_pending()
         while self._is_blocked and (
-            self._poll(LAST_TIMEOUT) if drain is None else drain.wait(len(self.left))
+            self._poll(FINAL_WRITE_TIMEOUT) if drain is None else drain.wait(len(self.unwritten))
         ):
             self._write_pending()
 
     def _enlarge_pipe(self) -> None:
         """Grow the pipe to fit the final lines, so that a stalled reader still gets them."""
         try:
-            size = fcntl(self._fd, F_GETPIPE_SZ) + 2 * len(self.left) + PIPE_BUF
+            size = fcntl(self._fd, F_GETPIPE_SZ) + 2 * len(self.unwritten) + PIPE_BUF
             fcntl(self._fd, F_SETPIPE_SZ, size)
         except OSError:
             return  # not a pipe, or the user's quota is exhausted
@@ -223,7 +223,7 @@ def open_log(path: str) -> int:
 PREFIX = "lowsuper: "
 
 
-class Log:
+class MasterLog:
     """Formats the master's log messages as text or JSON and writes them."""
 
     def __init__(self, date_format: str | None = None, line_format: str = "text") -> None:
@@ -234,54 +234,57 @@ class Log:
             line_format: "text" or "json". JSON lines always have a timestamp.
         """
         self._encode: Callable[[object], str] | None = None
-        self._choose(date_format, line_format)
+        self._set_format(date_format, line_format)
         self.path: str | None = None  # absolute path of the log file
         self.tap: list[str] | None = None  # if set, receives a copy of every message
-        self.is_poured = False  # output goes through the logger's FIFO
+        self.uses_logger = False  # output goes through the logger's FIFO
         self.has_new = False  # lines were added since the last flush
-        self.ended: list[str] = []  # exited daemons whose output must precede these lines
-        self.moved: Callable[[], None] | None = None  # called after stderr is replaced
-        self._sink = Sink(2, self._format)
+        self.exited_daemons: list[str] = []  # exited daemons whose output must precede these lines
+        self.on_redirect: Callable[[], None] | None = None  # called after stderr is replaced
+        self._writer = NonBlockingWriter(2, self._format)
 
-    def hand_over(self) -> SavedLog:
+    def save_state(self) -> SavedLog:
         """Return the state that `resume` needs after a re-exec."""
         self.flush()
-        left, lost = self._sink.left.decode("latin-1"), (self._sink.dropped, self._sink.error)
-        return {"path": self.path, "left": left, "lost": lost}
+        unwritten, lost = (
+            self._writer.unwritten.decode("latin-1"),
+            (self._writer.dropped, self._writer.error),
+        )
+        return {"path": self.path, "left": unwritten, "lost": lost}
 
-    def resume(self, known: SavedLog) -> None:
+    def resume(self, saved: SavedLog) -> None:
         """Restore the log path and the buffered output after a re-exec."""
-        self.path, self._sink.left = known["path"], known["left"].encode("latin-1")
-        self._sink.dropped, self._sink.error = known.get("lost", (0, ""))
+        self.path, self._writer.unwritten = saved["path"], saved["left"].encode("latin-1")
+        self._writer.dropped, self._writer.error = saved.get("lost", (0, ""))
 
-    def attach(self, loop: Loop) -> None:
+    def attach(self, loop: EventLoop) -> None:
         """Use `loop` to resume writing when a slow reader becomes ready."""
-        self._sink.attach(loop)
+        self._writer.attach(loop)
 
-    def _choose(self, date_format: str | None, line_format: str) -> None:
+    def _set_format(self, date_format: str | None, line_format: str) -> None:
         self.date_format, self._encode = date_format, None
         if line_format == "json":
-            from lowsuper.core.jsonline import encode
+            from lowsuper.core.base.jsonline import encode
 
             self._encode = encode
 
-    def put(self, line: str, **more: str) -> None:
+    def put(self, line: str, **fields: str) -> None:
         """Queue a message for the next `flush`. `fields` appear only in JSON logs."""
         if self.tap is not None:
             self.tap.append(line)
         self.has_new = True
-        self._sink.put(self._format(line, **more))
+        self._writer.put(self._format(line, **fields))
 
-    def _format(self, line: str, **more: str) -> str:
+    def _format(self, line: str, **fields: str) -> str:
         if self._encode is not None:
             now = time.time_ns()
-            when = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(now // 1_000_000_000))
+            timestamp = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(now // 1_000_000_000))
             line = self._encode(
                 {
-                    "time": f"{when}.{now // 1_000_000 % 1000:03}Z",
+                    "time": f"{timestamp}.{now // 1_000_000 % 1000:03}Z",
                     "monotonic": time.monotonic_ns() / 1e9,
                     "pid": os.getpid(),
-                    **more,
+                    **fields,
                     "message": line,
                 }
             )
@@ -293,16 +296,16 @@ class Log:
 
     def hold(self, *, is_held: bool) -> None:
         """Pause or resume logging. The most recent lines are written after resuming."""
-        self._sink.is_held = is_held
+        self._writer.is_held = is_held
 
     def flush(self) -> None:
         """Write queued messages without blocking."""
         self.has_new = False
-        self._sink.flush()
+        self._writer.flush()
 
-    def drain(self, drain: Drain | None = None) -> None:
+    def drain(self, drain: DrainTimeout | None = None) -> None:
         """Write the remaining messages before exit; see `NonBlockingWriter.drain`."""
-        self._sink.drain(drain)
+        self._writer.drain(drain)
 
     def open(self, path: str) -> None:
         """Redirect standard output and error to the file at `path`.
@@ -319,24 +322,26 @@ class Log:
         os.dup2(fd, 1)
         os.dup2(fd, 2)
         os.close(fd)
-        self.path, self.is_poured = path, False
-        self._follow()
+        self.path, self.uses_logger = path, False
+        self._after_redirect()
 
-    def pour(self, take_fd: int) -> None:
+    def redirect_to_logger(self, fifo_fd: int) -> None:
         """Redirect standard output and error to the logger's FIFO, and close `fifo_fd`."""
         self.flush()
-        os.dup2(take_fd, 1)
-        os.dup2(take_fd, 2)
-        os.close(take_fd)
-        self.is_poured = True
-        self._follow()
+        os.dup2(fifo_fd, 1)
+        os.dup2(fifo_fd, 2)
+        os.close(fifo_fd)
+        self.uses_logger = True
+        self._after_redirect()
 
-    def _follow(self) -> None:
-        self._sink.redirect(2)
-        if self.moved is not None:
-            self.moved()
+    def _after_redirect(self) -> None:
+        self._writer.redirect(2)
+        if self.on_redirect is not None:
+            self.on_redirect()
 
-    def use(self, path: str | None, date_format: str | None, line_format: str = "text") -> None:
+    def configure(
+        self, path: str | None, date_format: str | None, line_format: str = "text"
+    ) -> None:
         """Apply new log settings. If `path` is None, the current destination is kept.
 
         A file that was renamed or removed is reopened, because a log rotation tool may only request
@@ -347,9 +352,9 @@ class Log:
         """
         if path is not None and os.path.abspath(path) != self.path:
             self.open(path)
-        elif self.path is not None and not self.is_poured and not _is_open(self.path):
+        elif self.path is not None and not self.uses_logger and not _is_stderr(self.path):
             self.reopen(rotate=False)
-        self._choose(date_format, line_format)
+        self._set_format(date_format, line_format)
 
     def reopen(self, rotate: bool) -> None:
         """Reopen the log file. With `rotate`, first rename it to `PATH.UNIXTIME`, as uWSGI does.
@@ -367,7 +372,7 @@ class Log:
             self.put(f"cannot reopen the log file: {error}")
 
 
-def _is_open(path: str) -> bool:
+def _is_stderr(path: str) -> bool:
     """Return whether standard error refers to the file at `path`."""
     try:
         return os.path.samestat(os.stat(path), os.fstat(2))

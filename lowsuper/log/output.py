@@ -9,21 +9,21 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.log.streams import is_managed
+from lowsuper.log.streams import uses_logger
 from lowsuper.process.plan import LOG_FD, FdSource
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.model import DaemonSpec
-    from lowsuper.core.values import Output
-    from lowsuper.log.process import Logger
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.spec.values import OutputTarget
+    from lowsuper.log.process import LoggerClient
 
 
 STDOUT, STDERR = 1, 2
 
 
 def plan_output(
-    spec: DaemonSpec, output: Output, null_fd: int, logger: Logger | None
+    spec: DaemonSpec, output: OutputTarget, null_fd: int, logger: LoggerClient | None
 ) -> tuple[tuple[FdSource, FdSource], str | None]:
     """Return the sources of a daemon's stdout and stderr, and the path to open as LOG_FD.
 
@@ -35,8 +35,8 @@ def plan_output(
         KernelError: A rotated or in-memory log cannot be opened.
     """
     # A daemon may still restart after a reload has removed its log from the logger.
-    if is_managed(spec) and logger is not None and logger.has(spec.name):
-        path = os.fsencode(logger.find_fifo(spec.name))
+    if uses_logger(spec) and logger is not None and logger.has(spec.name):
+        path = os.fsencode(logger.ensure_fifo(spec.name))
         # O_RDWR keeps open(2) from blocking and prevents SIGPIPE if the logger dies.
         return (
             FdSource(1, path=path, flags=os.O_RDWR),

@@ -19,22 +19,22 @@ from errno import EACCES, EAGAIN, ECONNREFUSED, ECONNRESET, EINVAL, ENOENT, ETIM
 from fcntl import LOCK_EX, LOCK_NB, flock
 from resource import RLIMIT_NOFILE, getrlimit
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import safepath, statedir, unix
-from lowsuper.linux.files import unlink_if_there
+from lowsuper.linux.files import unlink_if_exists
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import ffi, lib, move_high
 from lowsuper.log.drain import count_unread
 from lowsuper.log.streams import (
-    HEAD,
     MASTER,
-    Stream,
-    find_backup,
-    is_managed,
-    open_place,
+    RING_HEADER_BYTES,
+    LogStream,
+    backup_name,
+    open_log_directory,
     rotates_master,
     stream_of,
     stream_of_master,
+    uses_logger,
 )
 from lowsuper.pidfile import records
 from lowsuper.process.killdomain import instance_id
@@ -45,10 +45,10 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Mapping
 
-    from lowsuper.core.model import MasterSpec
-    from lowsuper.linux.loop import Loop
-    from lowsuper.log.master import Log
-    from lowsuper.process.plan import Identity
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.log.master import MasterLog
+    from lowsuper.process.plan import UserIdentity
     from lowsuper.process.spawn import Spawner
 
 
@@ -56,69 +56,71 @@ SOCKET = "socket"
 TIMER = "logger\0"  # the NUL prevents a clash with a daemon name
 BACKLOG = 8
 FDS_PER_DAEMON = 10  # an upper bound
-TRIES = 100  # 10 ms apart, which gives an exiting logger time to finish
-PAUSE = 0.01
-PATIENCE_MS = 2000  # for a new logger to report that it is ready
-SHORT_MS = 100  # for a running logger, which may be blocked on disk I/O
+MAX_ATTEMPTS = 100  # 10 ms apart, which gives an exiting logger time to finish
+RETRY_DELAY = 0.01
+TIMEOUT_MS = 2000  # for a new logger to report that it is ready
+SHORT_TIMEOUT_MS = 100  # for a running logger, which may be blocked on disk I/O
 SECOND = 1_000_000_000
-DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-READER = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC
-RING = os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
-_SIZE = ffi.sizeof("struct lowsuper_log_msg")
+DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+FIFO_FLAGS = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW | os.O_CLOEXEC
+RING_FLAGS = os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+_MESSAGE_SIZE = ffi.sizeof("struct lowsuper_log_msg")
 _passed_fd = ffi.new("int32_t *")
 
 
-class Logger:
+class LoggerClient:
     """Starts or connects to the logger process and sends it commands."""
 
-    def __init__(self, loop: Loop, spawner: Spawner, log: Log, say: Callable[[str], None]) -> None:
+    def __init__(
+        self, loop: EventLoop, spawner: Spawner, log: MasterLog, log_line: Callable[[str], None]
+    ) -> None:
         """Create a disconnected client. `log` is the master's log, which may also be rotated."""
-        self._loop, self._spawner, self._log, self._say = loop, spawner, log, say
+        self._loop, self._spawner, self._log, self._log_line = loop, spawner, log, log_line
         self._spec: MasterSpec | None = None
         self._channel: _socket.socket | None = None
         self._directory = ""
         self._dir_fd = -1
-        self._wanted: dict[str, Stream] = {}
+        self._streams: dict[str, LogStream] = {}
         self._added: set[str] = set()
-        self._losing: set[str] = set()
+        self._dropping: set[str] = set()
         self._fifos: dict[str, int] = {}  # read ends: see `_hold_fifo`
         self._started = 0.0
-        self._news: dict[str, list[Callable[[], None]]] = {}
+        self._subscribers: dict[str, list[Callable[[], None]]] = {}
         self._message = ffi.new("struct lowsuper_log_msg *")
 
     # Interface for the master.
 
-    def use(self, spec: MasterSpec, identities: Mapping[str, Identity]) -> None:
+    def configure(self, spec: MasterSpec, identities: Mapping[str, UserIdentity]) -> None:
         """Add and remove logs so that the logger matches the configuration.
 
         An error in a daemon's log makes its next start fail. Other errors are logged.
         """
         self._spec = spec
-        before = self._wanted
+        previous = self._streams
         if self._channel is None and self._fifos:
-            self._keep()  # the logger died, and a FIFO that is about to be dropped may hold lines
-        me = os.geteuid()
+            self._sync_streams()  # the logger died, and an obsolete FIFO may still hold lines
+        euid = os.geteuid()
         streams = [
-            stream_of(daemon, identities[daemon.name].uid if daemon.name in identities else me)
+            stream_of(daemon, identities[daemon.name].uid if daemon.name in identities else euid)
             for daemon in spec.daemons
-            if is_managed(daemon)
+            if uses_logger(daemon)
         ]
         if rotates_master(spec) and self._log.path is not None:
             streams.append(stream_of_master(spec, self._log.path))
-        self._wanted = {stream.name: stream for stream in streams}
-        for name in before.keys() - self._wanted.keys():
+        self._streams = {stream.name: stream for stream in streams}
+        for name in previous.keys() - self._streams.keys():
             self._drop(name)
-        for name, stream in self._wanted.items():
-            if before.get(name) != stream:
+        for name, stream in self._streams.items():
+            if previous.get(name) != stream:
                 self._added.discard(name)
         # A smart daemon may already be running, so no failed start would report its log error.
         smart = {daemon.name for daemon in spec.daemons if daemon.pidfile is not None}
-        if self._wanted:
-            self._keep(tells=smart)
+        if self._streams:
+            self._sync_streams(report_for=smart)
         else:
-            self._hang_up(SHORT_MS)
+            self._hang_up(SHORT_TIMEOUT_MS)
 
-    def _keep(self, tells: Container[str] = ()) -> bool:
+    def _sync_streams(self, report_for: Container[str] = ()) -> bool:
         """Connect to the logger and register every log; return False if a log was not added.
 
         Errors are logged for the master's log and for the daemons in `report_for`. A connection
@@ -127,33 +129,33 @@ class Logger:
         try:
             is_new = self._connect()
         except OSError as error:
-            self._say(f"cannot connect to the logger: {error}; retrying in 1 s")
-            self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._try_again)
+            self._log_line(f"cannot connect to the logger: {error}; retrying in 1 s")
+            self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._retry)
             return True
         has_all = True
-        for stream in self._wanted.values():
+        for stream in self._streams.values():
             try:
                 self._add(stream)
-                if stream.name == MASTER and not self._log.is_poured:
+                if stream.name == MASTER and not self._log.uses_logger:
                     # This FIFO also carries the output of daemons without a `log` setting.
                     flags = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
-                    self._log.pour(os.open(self.fifo_of(MASTER), flags))
+                    self._log.redirect_to_logger(os.open(self.fifo_of(MASTER), flags))
             except OSError as error:
                 has_all = False
-                if stream.name == MASTER or stream.name in tells:
-                    self._say(f"{stream.name.lstrip('.')}: {error}")
+                if stream.name == MASTER or stream.name in report_for:
+                    self._log_line(f"{stream.name.lstrip('.')}: {error}")
         if is_new:
             self._send(lib.LOWSUPER_LOG_SETTLED)
         return has_all
 
-    def _try_again(self) -> None:
+    def _retry(self) -> None:
         """Register the logs again, and schedule another attempt on failure."""
-        if not self._keep():
-            self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._try_again)
+        if not self._sync_streams():
+            self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._retry)
 
     def _drop(self, name: str) -> None:
         self._added.discard(name)
-        self._losing.discard(name)
+        self._dropping.discard(name)
         if name == MASTER and self._log.path is not None:
             self._log.open(self._log.path)
         self._send(lib.LOWSUPER_LOG_DROP, name)
@@ -175,9 +177,9 @@ class Logger:
 
     def has(self, name: str) -> bool:
         """Return whether the logger handles this daemon's output."""
-        return name in self._wanted
+        return name in self._streams
 
-    def find_fifo(self, name: str) -> str:
+    def ensure_fifo(self, name: str) -> str:
         """Register a daemon's log if necessary and return the path of its FIFO.
 
         Raises:
@@ -186,45 +188,45 @@ class Logger:
         if name not in self._added:
             self._connect()
             try:
-                self._add(self._wanted[name])
+                self._add(self._streams[name])
             except KernelError as error:
                 if error.errno != EAGAIN:
                     raise
                 # The logger's queue is full, but the FIFO exists, so the daemon can start.
-                self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._try_again)
+                self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._retry)
         return self.fifo_of(name)
 
-    def act(self, *, rotate: bool, name: str | None = None) -> bool:
+    def reopen(self, *, rotate: bool, name: str | None = None) -> bool:
         """Rotate or reopen the named log file, or all; return whether any file matched."""
         op = lib.LOWSUPER_LOG_ROTATE if rotate else lib.LOWSUPER_LOG_REOPEN
         names = [
-            each for each in self._wanted if name in (None, each) and not self._wanted[each].ring
+            each for each in self._streams if name in (None, each) and not self._streams[each].ring
         ]
         for each in names:
             self._send(op, each)
         return bool(names)
 
-    def listen(self, name: str, callback: Callable[[], None]) -> None:
+    def subscribe(self, name: str, callback: Callable[[], None]) -> None:
         """Register a callback for new output; `request_notification` arms it."""
-        self._news.setdefault(name, []).append(callback)
+        self._subscribers.setdefault(name, []).append(callback)
 
-    def unlisten(self, name: str, callback: Callable[[], None]) -> None:
+    def unsubscribe(self, name: str, callback: Callable[[], None]) -> None:
         """Remove a callback that `subscribe` registered."""
-        self._news[name].remove(callback)
+        self._subscribers[name].remove(callback)
 
-    def expect(self, name: str, total: int) -> None:
+    def request_notification(self, name: str, total: int) -> None:
         """Notify subscribers once when the daemon's total output exceeds `total` bytes."""
         self._send(lib.LOWSUPER_LOG_FOLLOW, name, value=total)
 
     def close(self) -> None:
         """Let the logger write pending lines, and disconnect. It exits after its last writer."""
         has_died = self._channel is None
-        self._hang_up(PATIENCE_MS)
-        if (has_died and self._wanted) or any(map(count_unread, self._fifos.values())):
-            self._keep()  # the logger may have died
+        self._hang_up(TIMEOUT_MS)
+        if (has_died and self._streams) or any(map(count_unread, self._fifos.values())):
+            self._sync_streams()  # the logger may have died
             if self._channel is None:
                 self._report_unread()
-            self._hang_up(SHORT_MS)
+            self._hang_up(SHORT_TIMEOUT_MS)
         self._loop.cancel_timer(TIMER)
         while self._fifos:
             os.close(self._fifos.popitem()[1])
@@ -241,7 +243,9 @@ class Logger:
     def _report_unread(self) -> None:
         for name, fd in self._fifos.items():
             if size := count_unread(fd):
-                self._say(f"{name.lstrip('.')}: {size} bytes were not logged: no logger is running")
+                self._log_line(
+                    f"{name.lstrip('.')}: {size} bytes were not logged: no logger is running"
+                )
 
     # Connection to the logger.
 
@@ -259,7 +263,7 @@ class Logger:
         name = f"log-{instance_id(self._spec)}"
         try:
             parent_fd = safepath.open_trusted(base, sticky=True)
-        except safepath.UntrustedError as error:
+        except safepath.UntrustedPathError as error:
             raise KernelError("logger", EACCES, base, str(error)) from error
         try:
             self._started = time.monotonic()
@@ -272,12 +276,12 @@ class Logger:
         return True
 
     def _find_or_start(self, name: str, parent_fd: int) -> _socket.socket:
-        for _ in range(TRIES):
+        for _ in range(MAX_ATTEMPTS):
             dir_fd = _open_directory(name, parent_fd)
             # Use a separate open file description for the lock, which the logger inherits.
             lock_fd = _open_directory(name, parent_fd)
             try:
-                channel = self._try(name, (dir_fd, lock_fd, parent_fd))
+                channel = self._try_connect(name, (dir_fd, lock_fd, parent_fd))
             except OSError:
                 os.close(dir_fd)
                 raise
@@ -287,43 +291,43 @@ class Logger:
                 self._dir_fd = move_high(dir_fd)
                 return channel
             os.close(dir_fd)
-            time.sleep(PAUSE)  # the previous logger is exiting
+            time.sleep(RETRY_DELAY)  # the previous logger is exiting
         raise KernelError("logger", ETIMEDOUT, name)
 
-    def _try(self, name: str, fds: tuple[int, int, int]) -> _socket.socket | None:
+    def _try_connect(self, name: str, fds: tuple[int, int, int]) -> _socket.socket | None:
         """Start or connect to the logger; return None if the previous one is still exiting."""
         dir_fd, lock_fd, _ = fds
-        patience = PATIENCE_MS
+        timeout = TIMEOUT_MS
         try:
             flock(lock_fd, LOCK_EX | LOCK_NB)
         except BlockingIOError:
-            patience = SHORT_MS
-            channel = _find(dir_fd)
+            timeout = SHORT_TIMEOUT_MS
+            channel = _connect_existing(dir_fd)
         else:
-            one, other = os.fstat(dir_fd), os.fstat(lock_fd)
-            if not one.st_nlink or not os.path.samestat(one, other):
+            dir_stat, lock_stat = os.fstat(dir_fd), os.fstat(lock_fd)
+            if not dir_stat.st_nlink or not os.path.samestat(dir_stat, lock_stat):
                 return None  # the previous logger removed the directory as it exited
             channel = self._start(name, fds)
         if channel is None:
             return None
-        if not wait_readable(channel.fileno(), patience):
-            if patience == SHORT_MS:
-                self._say(
+        if not wait_readable(channel.fileno(), timeout):
+            if timeout == SHORT_TIMEOUT_MS:
+                self._log_line(
                     "the logger is not responding, possibly due to disk I/O; logs may be delayed"
                 )
                 return channel  # commands stay queued until the logger recovers
             channel.close()
             raise KernelError("logger", ETIMEDOUT, name, "it may be blocked on disk I/O")
         message = self._message
-        size = lib.lowsuper_receive(channel.fileno(), message, _SIZE, _passed_fd)
-        if size != _SIZE or message.op != lib.LOWSUPER_LOG_READY:
+        size = lib.lowsuper_receive(channel.fileno(), message, _MESSAGE_SIZE, _passed_fd)
+        if size != _MESSAGE_SIZE or message.op != lib.LOWSUPER_LOG_READY:
             channel.close()
             return None
         return channel
 
     def _start(self, name: str, fds: tuple[int, int, int]) -> _socket.socket:
         dir_fd, lock_fd, parent_fd = fds
-        unlink_if_there(SOCKET, dir_fd)  # left behind by a killed logger
+        unlink_if_exists(SOCKET, dir_fd)  # left behind by a killed logger
         listener = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET | _socket.SOCK_NONBLOCK)
         try:
             # Bind through /proc, because the real path may exceed the sun_path limit.
@@ -354,7 +358,7 @@ class Logger:
 
     # Messages.
 
-    def _add(self, stream: Stream) -> None:
+    def _add(self, stream: LogStream) -> None:
         """Register a log with the logger unless it is already registered.
 
         Raises:
@@ -374,18 +378,18 @@ class Logger:
                 message.ring_bytes = stream.ring
                 fds.append(self._open_ring(stream))
             else:
-                directory_fd, file, shared = open_place(stream)
+                directory_fd, file, shared = open_log_directory(stream)
                 fds.append(directory_fd)
                 message.file, message.shared = file, shared
-                message.backup = find_backup(stream)
+                message.backup = backup_name(stream)
             self._hold_fifo(stream)
-            self._post(bytes(ffi.buffer(message)), fds)
+            self._send_packet(bytes(ffi.buffer(message)), fds)
         finally:
             for fd in fds:
                 os.close(fd)
         self._added.add(stream.name)
 
-    def _hold_fifo(self, stream: Stream) -> None:
+    def _hold_fifo(self, stream: LogStream) -> None:
         """Keep a FIFO open, so that its contents survive when both daemon and logger are gone.
 
         If descriptors are scarce, they are left for the daemons.
@@ -396,12 +400,12 @@ class Logger:
         if FDS_PER_DAEMON * len(self._spec.daemons) <= getrlimit(RLIMIT_NOFILE)[0]:
             self._fifos[stream.name] = move_high(self._open_fifo(stream))
 
-    def _open_fifo(self, stream: Stream) -> int:
+    def _open_fifo(self, stream: LogStream) -> int:
         name = f"{stream.name}.fifo"
         try:
             if not os.path.lexists(f"/proc/self/fd/{self._dir_fd}/{name}"):
                 os.mkfifo(name, 0o600, dir_fd=self._dir_fd)
-            fd = os.open(name, READER, dir_fd=self._dir_fd)
+            fd = os.open(name, FIFO_FLAGS, dir_fd=self._dir_fd)
         except OSError as error:
             raise KernelError("log", error.errno or 0, f"{self._directory}/{name}") from error
         if not stat.S_ISFIFO(os.fstat(fd).st_mode):
@@ -414,22 +418,22 @@ class Logger:
             os.fchown(fd, stream.uid, -1)
         return fd
 
-    def _open_ring(self, stream: Stream) -> int:
+    def _open_ring(self, stream: LogStream) -> int:
         """Open or create a ring buffer file with all its space allocated.
 
         A failed allocation in the mapped file would later kill the logger with SIGBUS.
         """
-        name, size = f"{stream.name}.ring", HEAD + stream.ring
+        name, size = f"{stream.name}.ring", RING_HEADER_BYTES + stream.ring
         try:
             try:
-                fd = os.open(name, RING, dir_fd=self._dir_fd)
+                fd = os.open(name, RING_FLAGS, dir_fd=self._dir_fd)
                 if os.fstat(fd).st_size == size:
                     return fd
                 os.close(fd)
                 os.unlink(name, dir_fd=self._dir_fd)
             except FileNotFoundError:
                 pass
-            fd = os.open(name, RING | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=self._dir_fd)
+            fd = os.open(name, RING_FLAGS | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=self._dir_fd)
             try:
                 os.posix_fallocate(fd, 0, size)
             except OSError:
@@ -446,78 +450,82 @@ class Logger:
         message = ffi.new("struct lowsuper_log_msg *")
         message.op, message.name, message.value = op, name.encode(), value
         try:
-            self._post(bytes(ffi.buffer(message)), [])
+            self._send_packet(bytes(ffi.buffer(message)), [])
         except KernelError as error:
-            self._say(str(error))
+            self._log_line(str(error))
 
-    def _post(self, data: bytes, fds: list[int]) -> None:
+    def _send_packet(self, data: bytes, fds: list[int]) -> None:
         if self._channel is None:
             raise KernelError("logger", ENOENT, "")
-        rights = unix.pack_fds(fds)
+        ancillary = unix.pack_fds(fds)
         try:
-            self._channel.sendmsg([data], rights, _socket.MSG_DONTWAIT | _socket.MSG_NOSIGNAL)
+            self._channel.sendmsg([data], ancillary, _socket.MSG_DONTWAIT | _socket.MSG_NOSIGNAL)
         except OSError as error:
             advice = "it may be blocked on disk I/O" if error.errno == EAGAIN else ""
             raise KernelError("logger", error.errno or 0, "", advice) from error
 
     def _on_message(self) -> None:
         if not self._receive():
-            self._on_end()
+            self._on_logger_exit()
 
     def _receive(self) -> bool:
         """Handle the queued messages; return False if the logger has closed the connection."""
         while self._channel is not None:
             message = self._message
-            size = lib.lowsuper_receive(self._channel.fileno(), message, _SIZE, _passed_fd)
+            size = lib.lowsuper_receive(self._channel.fileno(), message, _MESSAGE_SIZE, _passed_fd)
             if size == -EAGAIN:
                 break
             if size in (0, -ECONNRESET):
                 return False
-            if size != _SIZE:
+            if size != _MESSAGE_SIZE:
                 raise KernelError("recvmsg", -size if size < 0 else EINVAL, "logger")
-            self._hear(message.op, ffi.string(message.name).decode(), message.err, message.value)
+            self._handle_message(
+                message.op, ffi.string(message.name).decode(), message.err, message.value
+            )
         return True
 
-    def _hear(self, op: int, name: str, err: int, value: int) -> None:
-        what = "log file" if name == MASTER else f"{name}: log"
-        stream = self._wanted.get(name)
+    def _handle_message(self, op: int, name: str, err: int, value: int) -> None:
+        subject = "log file" if name == MASTER else f"{name}: log"
+        stream = self._streams.get(name)
         path = stream.path if stream is not None else ""
         match op:
             case lib.LOWSUPER_LOG_LOST if err and value:
-                self._say(f"{what} {path}: {value} lines were lost: {os.strerror(err)}")
+                self._log_line(f"{subject} {path}: {value} lines were lost: {os.strerror(err)}")
             case lib.LOWSUPER_LOG_LOST if err:
-                if name not in self._losing:  # report repeated failures only once
-                    self._losing.add(name)
-                    self._say(f"{what} {path}: {os.strerror(err)}; dropping lines")
+                if name not in self._dropping:  # report repeated failures only once
+                    self._dropping.add(name)
+                    self._log_line(f"{subject} {path}: {os.strerror(err)}; dropping lines")
             case lib.LOWSUPER_LOG_LOST:
-                if value or name in self._losing:
-                    self._say(f"{what} {path}: writing resumed; lines dropped: {value}")
-                self._losing.discard(name)
+                if value or name in self._dropping:
+                    self._log_line(f"{subject} {path}: writing resumed; lines dropped: {value}")
+                self._dropping.discard(name)
             case lib.LOWSUPER_LOG_FAILED:
-                self._say(f"{what} {path}: rotation failed: {os.strerror(err)}")
+                self._log_line(f"{subject} {path}: rotation failed: {os.strerror(err)}")
             case lib.LOWSUPER_LOG_FULL:
-                self._say("cannot add a log: the logger has reached its capacity")
-            case lib.LOWSUPER_LOG_NEWS:
-                for callback in tuple(self._news.get(name, ())):
+                self._log_line("cannot add a log: the logger has reached its capacity")
+            case lib.LOWSUPER_LOG_NEW_DATA:
+                for callback in tuple(self._subscribers.get(name, ())):
                     callback()
 
-    def _on_end(self) -> None:
+    def _on_logger_exit(self) -> None:
         self._disconnect()
         self._added.clear()
-        self._say("up to 64 KiB of daemon output may be lost if the logger died while copying")
-        for name in sorted(self._losing):
-            self._say(f"{name.lstrip('.')}: the logger died before reporting its dropped lines")
-        self._losing.clear()
+        self._log_line("up to 64 KiB of daemon output may be lost if the logger died while copying")
+        for name in sorted(self._dropping):
+            self._log_line(
+                f"{name.lstrip('.')}: the logger died before reporting its dropped lines"
+            )
+        self._dropping.clear()
         if time.monotonic() < self._started + 1:
-            self._say("the logger exited; restarting it in 1 s")
-            self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._try_again)
+            self._log_line("the logger exited; restarting it in 1 s")
+            self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._retry)
             return
-        self._say("the logger exited; restarting it")
-        if not self._keep(self._wanted):
-            self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._try_again)
+        self._log_line("the logger exited; restarting it")
+        if not self._sync_streams(self._streams):
+            self._loop.set_timer(TIMER, self._loop.now() + SECOND, self._retry)
 
 
-def prepare_for(spec: MasterSpec, identity: Identity) -> None:
+def prepare_state_directory(spec: MasterSpec, identity: UserIdentity) -> None:
     """Create the state directory for the user that the master is about to switch to.
 
     Raises:
@@ -537,7 +545,7 @@ def _open_directory(name: str, parent_fd: int) -> int:
         try:
             return safepath.make_directory(name, parent_fd, 0o700)
         except FileExistsError:
-            fd = os.open(name, DIRECTORY, dir_fd=parent_fd)
+            fd = os.open(name, DIRECTORY_FLAGS, dir_fd=parent_fd)
     except OSError as error:
         raise KernelError("logger", error.errno or 0, name) from error
     status = os.fstat(fd)
@@ -549,7 +557,7 @@ def _open_directory(name: str, parent_fd: int) -> int:
     return fd
 
 
-def _find(dir_fd: int) -> _socket.socket | None:
+def _connect_existing(dir_fd: int) -> _socket.socket | None:
     """Connect to the running logger; return None if it is exiting."""
     channel = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET | _socket.SOCK_NONBLOCK)
     try:

@@ -6,17 +6,17 @@ import os
 from errno import EINVAL
 from struct import Struct
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.record import Record
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.record import Record
 from lowsuper.linux.native import ffi, lib
 from lowsuper.process.plan import LOG_REASONS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
-def is_managed(spec: DaemonSpec) -> bool:
+def uses_logger(spec: DaemonSpec) -> bool:
     """Return whether a daemon's log is rotated or in memory, and so needs the logger."""
     output = spec.log
     if output is None or output.kind not in ("file", "ring"):
@@ -31,19 +31,19 @@ def rotates_master(spec: MasterSpec) -> bool:
     return rotation != (None, None, None, None)
 
 
-def has_managed(spec: MasterSpec) -> bool:
+def needs_logger(spec: MasterSpec) -> bool:
     """Return whether a configuration needs the logger process."""
-    return rotates_master(spec) or any(is_managed(daemon) for daemon in spec.daemons)
+    return rotates_master(spec) or any(uses_logger(daemon) for daemon in spec.daemons)
 
 
 MASTER = ".master"
 """The stream name of the master's log. Daemon names cannot start with a dot."""
-BACKUPS = 5
+DEFAULT_BACKUPS = 5
 _RING_HEAD = Struct("3Q")  # struct lowsuper_ring: size, reserved, total
-HEAD = lib.LOWSUPER_RING_HEAD
+RING_HEADER_BYTES = lib.LOWSUPER_RING_HEAD
 
 
-class Stream(Record):
+class LogStream(Record):
     """The destination and rotation settings of one log."""
 
     name: str  # a daemon name, or MASTER
@@ -53,34 +53,34 @@ class Stream(Record):
     max_bytes: int = 0
     max_age: int = 0  # nanoseconds
     naming: int = lib.LOWSUPER_LOG_NUMBERED
-    backups: int = BACKUPS
+    backups: int = DEFAULT_BACKUPS
     backup: str = ""  # name of the rotated file
 
 
-def stream_of(spec: DaemonSpec, uid: int) -> Stream:
+def stream_of(spec: DaemonSpec, uid: int) -> LogStream:
     """Return the log stream for a daemon. The log file will be owned by `uid`."""
     output = spec.log
     assert output is not None
     if output.kind == "ring":
-        return Stream(spec.name, ring=output.size, uid=uid)
-    return Stream(
+        return LogStream(spec.name, ring=output.size, uid=uid)
+    return LogStream(
         spec.name,
         path=os.path.abspath(output.path),
         uid=uid,
         max_bytes=spec.log_maxsize or 0,
         max_age=spec.log_max_age or 0,
-        backups=BACKUPS if spec.log_backups is None else spec.log_backups,
+        backups=DEFAULT_BACKUPS if spec.log_backups is None else spec.log_backups,
     )
 
 
-def stream_of_master(spec: MasterSpec, path: str) -> Stream:
+def stream_of_master(spec: MasterSpec, path: str) -> LogStream:
     """Return the log stream for the master and the daemons that share its output."""
     naming, backup = lib.LOWSUPER_LOG_TIME, ""
     if spec.log_backups is not None:
         naming = lib.LOWSUPER_LOG_NUMBERED
     elif spec.log_backupname is not None:
         naming, backup = lib.LOWSUPER_LOG_FIXED, spec.log_backupname
-    return Stream(
+    return LogStream(
         MASTER,
         path=path,
         uid=os.geteuid(),
@@ -92,7 +92,7 @@ def stream_of_master(spec: MasterSpec, path: str) -> Stream:
     )
 
 
-def find_backup(stream: Stream) -> bytes:
+def backup_name(stream: LogStream) -> bytes:
     """Return the name of the rotated file, which must be in the log's directory."""
     directory, slash, name = stream.backup.rpartition("/")
     if slash and os.path.abspath(directory) != os.path.dirname(stream.path):
@@ -101,7 +101,7 @@ def find_backup(stream: Stream) -> bytes:
     return os.fsencode(name)
 
 
-def open_place(stream: Stream) -> tuple[int, bytes, int]:
+def open_log_directory(stream: LogStream) -> tuple[int, bytes, int]:
     """Return a log's directory descriptor, its file name and whether the directory is shared.
 
     The caller closes the descriptor. The file is also opened once, so that an unusable log makes
@@ -116,7 +116,7 @@ def open_place(stream: Stream) -> tuple[int, bytes, int]:
     dir_fd = lib.lowsuper_log_directory(path, name, shared, reason)
     if dir_fd < 0:
         raise KernelError("log", -dir_fd, stream.path + LOG_REASONS[reason[0]])
-    access = lib.LOWSUPER_LOG_BOTH
+    access = lib.LOWSUPER_LOG_RDWR
     fd = lib.lowsuper_log_file(dir_fd, name, shared[0], stream.uid, access, reason)
     if fd < 0:
         os.close(dir_fd)
@@ -125,16 +125,16 @@ def open_place(stream: Stream) -> tuple[int, bytes, int]:
     return dir_fd, ffi.string(name), shared[0]
 
 
-def read_ring(fd: int, start: int = 0, place: int = 0) -> tuple[bytes, int]:
+def read_ring(fd: int, start: int = 0, offset: int = 0) -> tuple[bytes, int]:
     """Return a ring buffer's data from stream position `start`, and the total bytes written.
 
     Data that has been overwritten is omitted. The ring buffer begins at `offset` in `fd`.
     """
-    size, _, total = _RING_HEAD.unpack(os.pread(fd, _RING_HEAD.size, place))
+    size, _, total = _RING_HEAD.unpack(os.pread(fd, _RING_HEAD.size, offset))
     if not size:
         return b"", 0
-    body = os.pread(fd, size, place + HEAD)
-    _, reserved, _ = _RING_HEAD.unpack(os.pread(fd, _RING_HEAD.size, place))
+    body = os.pread(fd, size, offset + RING_HEADER_BYTES)
+    _, reserved, _ = _RING_HEAD.unpack(os.pread(fd, _RING_HEAD.size, offset))
     first = max(start, total - size, reserved - size, 0)
     if first >= total:
         return b"", total

@@ -11,10 +11,10 @@ import os
 from errno import ENOENT
 from fcntl import F_SETFL, fcntl
 
-from lowsuper.core.errors import KernelError, LowsuperError
-from lowsuper.core.units import SECOND
+from lowsuper.core.base.errors import KernelError, LowsuperError
+from lowsuper.core.base.units import SECOND
 from lowsuper.linux.native import ffi, lib, move_high
-from lowsuper.log.streams import is_managed, read_ring
+from lowsuper.log.streams import read_ring, uses_logger
 from lowsuper.process.plan import LOG_REASONS
 
 TYPE_CHECKING = False
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Protocol
 
-    from lowsuper.core.model import DaemonSpec
-    from lowsuper.core.units import Ns
-    from lowsuper.linux.inotify import Watcher
-    from lowsuper.linux.loop import Loop
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.linux.inotify import FileWatcher
+    from lowsuper.linux.loop import EventLoop
 
-    class Rings(Protocol):
+    class RingBufferSource(Protocol):
         """Access to in-memory daemon output, implemented by `log.process` and `log.tee`."""
 
         def has(self, name: str) -> bool:
@@ -36,30 +36,30 @@ if TYPE_CHECKING:
         def open_ring(self, name: str) -> tuple[int, int]:
             """Return a descriptor and offset for a daemon's ring buffer. The caller closes it."""
 
-        def listen(self, name: str, callback: Callable[[], None]) -> None:
+        def subscribe(self, name: str, callback: Callable[[], None]) -> None:
             """Register a callback for new output; `request_notification` arms it."""
 
-        def unlisten(self, name: str, callback: Callable[[], None]) -> None:
+        def unsubscribe(self, name: str, callback: Callable[[], None]) -> None:
             """Remove a callback that `subscribe` registered."""
 
-        def expect(self, name: str, total: int) -> None:
+        def request_notification(self, name: str, total: int) -> None:
             """Notify subscribers once when the daemon's total output exceeds `total` bytes."""
 
 
-BLOCK = 64 * 1024
-MOST_BYTES = 4 << 20
+BLOCK_SIZE = 64 * 1024
+MAX_TAIL_BYTES = 4 << 20
 """The maximum number of bytes that `tail` returns."""
-BACKUPS_MAX = 9  # rotated files that `tail` reads
+MAX_BACKUPS = 9  # rotated files that `tail` reads
 IN_MODIFY, IN_ATTRIB = 0x2, 0x4
-RETRY: Ns = SECOND // 10  # while the log file is missing, as during rotation
-WORDS = {"stdout": "the master's standard output", "stderr": "the master's standard error"}
+RETRY_DELAY: Ns = SECOND // 10  # while the log file is missing, as during rotation
+OUTPUT_NAMES = {"stdout": "the master's standard output", "stderr": "the master's standard error"}
 
 
 class NoOutputError(LowsuperError):
     """A daemon's output is not available for reading."""
 
 
-def tail(spec: DaemonSpec, lines: int, rings: Rings | None, uid: int) -> bytes:
+def tail(spec: DaemonSpec, lines: int, rings: RingBufferSource | None, uid: int) -> bytes:
     """Return a daemon's last `lines` lines of output, including a final partial line.
 
     The result is limited to `MAX_TAIL_BYTES`. `uid` is the daemon's user.
@@ -68,11 +68,11 @@ def tail(spec: DaemonSpec, lines: int, rings: Rings | None, uid: int) -> bytes:
         NoOutputError: The daemon's output is not stored.
         KernelError: The log file cannot be read.
     """
-    kind, path = _find_place(spec, rings)
+    kind, path = _find_destination(spec, rings)
     if kind == "ring":
-        fd, place = _open_ring(spec.name, rings)
+        fd, offset = _open_ring(spec.name, rings)
         try:
-            data, total = read_ring(fd, place=place)
+            data, total = read_ring(fd, offset=offset)
         finally:
             os.close(fd)
         if len(data) < total:
@@ -82,7 +82,7 @@ def tail(spec: DaemonSpec, lines: int, rings: Rings | None, uid: int) -> bytes:
         assert spec.log is not None, "an open log requires a log setting"
         return _last_lines(_read_end(spec.log.fd, lines), lines)
     data = b""
-    for number in range((BACKUPS_MAX if is_managed(spec) else 0) + 1):
+    for number in range((MAX_BACKUPS if uses_logger(spec) else 0) + 1):
         try:
             fd = open_file(f"{path}.{number}" if number else path, uid)
         except KernelError as error:
@@ -93,25 +93,26 @@ def tail(spec: DaemonSpec, lines: int, rings: Rings | None, uid: int) -> bytes:
             data = _read_end(fd, lines - data.count(b"\n")) + data
         finally:
             os.close(fd)
-        if data.count(b"\n") >= lines or len(data) >= MOST_BYTES:
+        if data.count(b"\n") >= lines or len(data) >= MAX_TAIL_BYTES:
             break
     return _last_lines(data, lines)
 
 
-def _find_place(spec: DaemonSpec, rings: Rings | None) -> tuple[str, str]:
+def _find_destination(spec: DaemonSpec, rings: RingBufferSource | None) -> tuple[str, str]:
     output = spec.log
     if output is None and rings is not None and rings.has(spec.name):
         return "ring", ""
     if output is None:
-        where = "the master's standard output and error"
+        destination = "the master's standard output and error"
     elif output.kind == "null":
         raise NoOutputError(f"{spec.name}: output is discarded (log = null)")
-    elif output.kind in WORDS:
-        where = WORDS[output.kind]
+    elif output.kind in OUTPUT_NAMES:
+        destination = OUTPUT_NAMES[output.kind]
     else:
         return output.kind, os.path.abspath(output.path) if output.path else ""
     raise NoOutputError(
-        f"{spec.name} writes directly to {where}; set log = PATH or log = ring to store its output"
+        f"{spec.name} writes directly to {destination}; set log = PATH or "
+        "log = ring to store its output"
     )
 
 
@@ -130,7 +131,7 @@ def open_log(path: str) -> int:
     Raises:
         KernelError: The file cannot be opened or fails the safety checks.
     """
-    fd = move_high(_open_as(path, os.geteuid(), lib.LOWSUPER_LOG_BOTH))
+    fd = move_high(_open_as(path, os.geteuid(), lib.LOWSUPER_LOG_RDWR))
     fcntl(fd, F_SETFL, os.O_APPEND)
     return fd
 
@@ -143,7 +144,7 @@ def _open_as(path: str, uid: int, access: int) -> int:
     return fd
 
 
-def _open_ring(name: str, rings: Rings | None) -> tuple[int, int]:
+def _open_ring(name: str, rings: RingBufferSource | None) -> tuple[int, int]:
     if rings is None:
         raise NoOutputError(f"{name}: the logger is not running")
     try:
@@ -158,12 +159,12 @@ def _read_end(fd: int, lines: int) -> bytes:
     """Read blocks from the end of a file until they contain the last `lines` lines."""
     end = os.fstat(fd).st_size
     blocks: list[bytes] = []
-    size = found = 0
-    while end > 0 and found <= lines and size < MOST_BYTES:
-        start = max(0, end - BLOCK)
+    size = newlines = 0
+    while end > 0 and newlines <= lines and size < MAX_TAIL_BYTES:
+        start = max(0, end - BLOCK_SIZE)
         block = os.pread(fd, end - start, start)
         blocks.append(block)
-        found += block.count(b"\n")
+        newlines += block.count(b"\n")
         size += len(block)
         end = start
     return b"".join(reversed(blocks))
@@ -173,15 +174,15 @@ def _last_lines(data: bytes, lines: int) -> bytes:
     """Return the last `lines` lines of `data`, counting an unterminated final line."""
     if lines <= 0:
         return b""
-    at = len(data) - (not data.endswith(b"\n"))
+    position = len(data) - (not data.endswith(b"\n"))
     for _ in range(lines + data.endswith(b"\n") if data else 0):
-        at = data.rfind(b"\n", 0, at)
-        if at < 0:
-            return data[-MOST_BYTES:]
-    return data[at + 1 :][-MOST_BYTES:]
+        position = data.rfind(b"\n", 0, position)
+        if position < 0:
+            return data[-MAX_TAIL_BYTES:]
+    return data[position + 1 :][-MAX_TAIL_BYTES:]
 
 
-class Follower:
+class LogFollower:
     """Follows a daemon's output, like `tail -F`.
 
     `wake` is called once when new output is available, and not again until after the next `read`.
@@ -189,8 +190,20 @@ class Follower:
     """
 
     __slots__ = (
-        "_at", "_fd", "_key", "_loop", "_number", "_path", "_place", "_rings", "_told", "_uid",
-        "_wake", "_watcher", "name", "skipped",
+        "_fd",
+        "_loop",
+        "_notified",
+        "_path",
+        "_position",
+        "_ring_offset",
+        "_rings",
+        "_timer_key",
+        "_uid",
+        "_wake",
+        "_watch_id",
+        "_watcher",
+        "name",
+        "skipped",
     )  # fmt: skip
 
     def __init__(
@@ -198,9 +211,9 @@ class Follower:
         spec: DaemonSpec,
         wake: Callable[[], None],
         *,
-        loop: Loop,
-        watcher: Watcher,
-        rings: Rings | None,
+        loop: EventLoop,
+        watcher: FileWatcher,
+        rings: RingBufferSource | None,
         uid: int,
     ) -> None:
         """Start following at the current end of the output. `uid` is the daemon's user.
@@ -211,83 +224,83 @@ class Follower:
         """
         self.name, self._wake, self._uid = spec.name, wake, uid
         self._loop, self._watcher, self._rings = loop, watcher, rings
-        self._key = f"follow\0{id(self)}"
-        self._number = self._fd = -1
-        self._at = self.skipped = 0
-        self._told = False
-        kind, self._path = _find_place(spec, rings)
+        self._timer_key = f"follow\0{id(self)}"
+        self._watch_id = self._fd = -1
+        self._position = self.skipped = 0
+        self._notified = False
+        kind, self._path = _find_destination(spec, rings)
         if kind == "open":
             raise NoOutputError(
                 f"{spec.name}: cannot follow {self._path}: the file is outside the jail"
             )
         if kind == "ring":
             self._path = ""
-            self._fd, self._place = _open_ring(spec.name, rings)
-            self._at = read_ring(self._fd, place=self._place)[1]
+            self._fd, self._ring_offset = _open_ring(spec.name, rings)
+            self._position = read_ring(self._fd, offset=self._ring_offset)[1]
             assert rings is not None
-            rings.listen(spec.name, self._tell)
-            rings.expect(spec.name, self._at)
+            rings.subscribe(spec.name, self._notify)
+            rings.request_notification(spec.name, self._position)
         else:
             try:
                 self._open()
-                self._at = os.fstat(self._fd).st_size
+                self._position = os.fstat(self._fd).st_size
             except KernelError as error:
                 if error.errno != ENOENT:
                     raise
                 self._retry()
 
-    def read(self, limit: int = BLOCK) -> bytes:
+    def read(self, limit: int = BLOCK_SIZE) -> bytes:
         """Return up to `limit` bytes of new output, or b"" if there is none."""
-        self._told = False
+        self._notified = False
         if not self._path:
             return self._read_ring(limit)
         data = self._read_file(limit)
         if len(data) == limit:
-            self._tell()  # more output may be available
+            self._notify()  # more output may be available
         return data
 
     def close(self) -> None:
         """Stop following. `wake` is not called again."""
-        self._told = True
+        self._notified = True
         if self._path:
-            self._leave_file()
-            self._loop.cancel_timer(self._key)
+            self._close_file()
+            self._loop.cancel_timer(self._timer_key)
         else:
             os.close(self._fd)
             if self._rings is not None:
-                self._rings.unlisten(self.name, self._tell)
+                self._rings.unsubscribe(self.name, self._notify)
         self._fd = -1
 
-    def _tell(self) -> None:
-        if not self._told:
-            self._told = True
+    def _notify(self) -> None:
+        if not self._notified:
+            self._notified = True
             self._wake()
 
     def _read_ring(self, limit: int) -> bytes:
         assert self._rings is not None
-        data, total = read_ring(self._fd, self._at, self._place)
+        data, total = read_ring(self._fd, self._position, self._ring_offset)
         first = total - len(data)
-        self.skipped += max(0, first - self._at)
+        self.skipped += max(0, first - self._position)
         data = data[:limit]
-        self._at = first + len(data)
-        self._rings.expect(self.name, self._at)
+        self._position = first + len(data)
+        self._rings.request_notification(self.name, self._position)
         return data
 
     def _read_file(self, limit: int) -> bytes:
         data = b""
         while self._fd >= 0 and len(data) < limit:
             size = os.fstat(self._fd).st_size
-            if size < self._at:
-                self.skipped += self._at - size
-                self._at = 0  # the file was truncated
-            piece = os.pread(self._fd, limit - len(data), self._at)
-            self._at += len(piece)
-            data += piece
-            if not piece and not self._take_next():
+            if size < self._position:
+                self.skipped += self._position - size
+                self._position = 0  # the file was truncated
+            chunk = os.pread(self._fd, limit - len(data), self._position)
+            self._position += len(chunk)
+            data += chunk
+            if not chunk and not self._follow_rotation():
                 break
         return data
 
-    def _take_next(self) -> bool:
+    def _follow_rotation(self) -> bool:
         """Switch to the new file after a rotation; return whether there may be more to read."""
         try:
             fd = open_file(self._path, self._uid)
@@ -298,10 +311,10 @@ class Follower:
             os.close(fd)
             return False
         # Race: the old file may have grown since it was read to the end.
-        if os.fstat(self._fd).st_size > self._at:
+        if os.fstat(self._fd).st_size > self._position:
             os.close(fd)
             return True
-        self._leave_file()
+        self._close_file()
         self._watch(fd)
         return True
 
@@ -309,33 +322,33 @@ class Follower:
         self._watch(open_file(self._path, self._uid))
 
     def _watch(self, fd: int) -> None:
-        self._fd, self._at = fd, 0
+        self._fd, self._position = fd, 0
         # Watch the resolved path, because the configured one may be a symlink.
         path = os.readlink(f"/proc/self/fd/{fd}")
         try:
-            self._number = self._watcher.add(path, self._on_change, IN_MODIFY | IN_ATTRIB)
+            self._watch_id = self._watcher.add(path, self._on_change, IN_MODIFY | IN_ATTRIB)
         except KernelError:
             self._retry()  # the file was just renamed
 
     def _on_change(self) -> None:
-        self._tell()
+        self._notify()
 
     def _retry(self) -> None:
         """Schedule another attempt to open a log file that is currently missing."""
-        self._loop.set_timer(self._key, self._loop.now() + RETRY, self._on_due)
+        self._loop.set_timer(self._timer_key, self._loop.now() + RETRY_DELAY, self._on_retry)
 
-    def _on_due(self) -> None:
+    def _on_retry(self) -> None:
         if self._fd < 0:
             try:
                 self._open()
             except KernelError:
                 self._retry()
                 return
-        self._tell()
+        self._notify()
 
-    def _leave_file(self) -> None:
-        if self._number >= 0:
-            self._watcher.remove(self._number)
+    def _close_file(self) -> None:
+        if self._watch_id >= 0:
+            self._watcher.remove(self._watch_id)
         if self._fd >= 0:
             os.close(self._fd)
-        self._number = self._fd = -1
+        self._watch_id = self._fd = -1

@@ -25,47 +25,47 @@ from lowsuper.linux import native
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import ffi, lib, move_high, reap
 from lowsuper.linux.pidfd import send_signal
-from lowsuper.process.plan import EXEC, FdSource, SpawnPlan, find_source
+from lowsuper.process.plan import EXEC, FdSource, SpawnPlan, shared_fd_source
 from lowsuper.process.spawn import pack, wait_readable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
-    from lowsuper.core.handover import SavedTee
-    from lowsuper.core.model import MasterSpec
-    from lowsuper.core.units import Ns
-    from lowsuper.linux.loop import Loop
-    from lowsuper.log.drain import Drain
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.saved_state import SavedTee
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.log.drain import DrainTimeout
     from lowsuper.process.spawn import Spawner
 
 DIRECT, TERMINAL, PLAIN = "direct", "terminal", "plain"
 F_SETPIPE_SZ = 1031
 PIPE_BYTES = 8192  # small, to stay below fs.pipe-user-pages-soft; busy pipes are enlarged
-PLACE_BYTES = lib.LOWSUPER_RING_HEAD + lib.LOWSUPER_TEE_BYTES
-FIRST_PLACE = 2
+SLOT_BYTES = lib.LOWSUPER_RING_HEAD + lib.LOWSUPER_TEE_BYTES
+FIRST_SLOT = 2
 COLORS = (36, 33, 35, 32, 34, 96, 93, 95, 92, 94)  # see console_codes(4); red is for errors
-WIDEST = 20  # daemon names are padded to at most this width
-MOST_LABEL = 64
-FILES = 10  # an upper bound
-TIMER, LATE = "tee\0", "tee late\0"  # the NUL avoids daemon names
-REST: Ns = 1_000_000_000
-SOON: Ns = 10_000_000
-MOST_WAIT: Ns = 50_000_000
+MAX_NAME_WIDTH = 20  # daemon names are padded to at most this width
+MAX_LABEL_LENGTH = 64
+FDS_PER_DAEMON = 10  # an upper bound
+TIMER, SYNC_TIMER = "tee\0", "tee late\0"  # the NUL avoids daemon names
+RESTART_DELAY: Ns = 1_000_000_000
+SEND_RETRY_DELAY: Ns = 10_000_000
+SYNC_TIMEOUT: Ns = 50_000_000
 """The longest time that a master log line waits for earlier daemon output."""
-LAST_WAIT_MS = 1000
+EXIT_TIMEOUT_MS = 1000
 OUTPUT_NAMES = ("standard output", "standard error")
-_SIZE = ffi.sizeof("struct lowsuper_tee_msg")
+_MESSAGE_SIZE = ffi.sizeof("struct lowsuper_tee_msg")
 _passed_fd = ffi.new("int32_t *")
 
 
-def find_kept(spec: MasterSpec, files: int) -> list[str]:
+def captured_daemons(spec: MasterSpec, fd_limit: int) -> list[str]:
     """Return the names of the daemons whose output passes through the tee.
 
     The result is empty if `fd_limit`, the master's descriptor limit, is too low for both the
     daemons and their pipes.
     """
-    if spec.daemons_honour_stdin or FILES * len(spec.daemons) > files:
+    if spec.daemons_honour_stdin or FDS_PER_DAEMON * len(spec.daemons) > fd_limit:
         return []
     return [
         daemon.name
@@ -74,29 +74,29 @@ def find_kept(spec: MasterSpec, files: int) -> list[str]:
     ]
 
 
-def count_places() -> int:
+def count_slots() -> int:
     """Return how many rings fit the resource limits. Further daemons bypass the tee."""
-    places = lib.LOWSUPER_TEE_RINGS
+    slots = lib.LOWSUPER_TEE_RINGS
     # The memory is a file, and the tee maps it into at most half of its address space.
-    for resource, cost in ((RLIMIT_FSIZE, PLACE_BYTES), (RLIMIT_AS, 2 * PLACE_BYTES)):
+    for resource, cost in ((RLIMIT_FSIZE, SLOT_BYTES), (RLIMIT_AS, 2 * SLOT_BYTES)):
         limit = getrlimit(resource)[0]
         if limit != RLIM_INFINITY:
-            places = min(places, limit // cost)
-    return places
+            slots = min(slots, limit // cost)
+    return slots
 
 
-Word = tuple[int, int, int, int, bytes, int]
+TeeMessage = tuple[int, int, int, int, bytes, int]
 """A message to the tee: op, slot, output, value, label, and a descriptor or -1."""
 
 
-class Ends:
+class OutputPipes:
     """A daemon's pipes to the tee, one per master output (0 is stdout, 1 is stderr)."""
 
-    __slots__ = ("labels", "outputs", "pipes", "place")
+    __slots__ = ("labels", "outputs", "pipes", "slot")
 
-    def __init__(self, place: int, outputs: tuple[int, int]) -> None:
+    def __init__(self, slot: int, outputs: tuple[int, int]) -> None:
         """Record the ring slot, and the master outputs for the daemon's stdout and stderr."""
-        self.place, self.outputs = place, outputs
+        self.slot, self.outputs = slot, outputs
         # Entries are (output, read_fd, write_fd). There may be thousands of these objects, and a
         # dictionary would use four times as much memory.
         self.pipes: tuple[tuple[int, int, int], ...] = ()
@@ -141,16 +141,16 @@ class Ends:
 _NO_LABELS: Mapping[int, bytes] = {}
 
 
-class Tee:
+class TeeClient:
     """Owns the daemons' output pipes and manages the tee process that reads them."""
 
     def __init__(
         self,
-        loop: Loop,
+        loop: EventLoop,
         spawner: Spawner,
-        say: Callable[[str], None],
+        log_line: Callable[[str], None],
         null_fd: int,
-        known: SavedTee | None = None,
+        saved: SavedTee | None = None,
     ) -> None:
         """Set up the shared memory. The tee process is started on first use.
 
@@ -158,78 +158,80 @@ class Tee:
             null_fd: A descriptor for /dev/null, owned by the caller.
             saved: The result of `save_state`, when resuming after a re-exec.
         """
-        self._loop, self._spawner, self._say, self._null_fd = loop, spawner, say, null_fd
+        self._loop, self._spawner, self._log_line, self._null_fd = loop, spawner, log_line, null_fd
         self._message = ffi.new("struct lowsuper_tee_msg *")
-        self._wanted: dict[str, int] = {}  # each daemon's index, which selects its colour
+        self._captured: dict[str, int] = {}  # each daemon's index, which selects its colour
         self._width = 0
-        self._has_names: bool | None = None
-        self._ends: dict[str, Ends] = {}
-        self._queue: list[Word] = []  # not yet sent to the tee
-        self._leaving: set[int] = set()  # slots that the tee has not released yet
-        places = count_places()
-        self._free = list(range(places - 1, FIRST_PLACE - 1, -1))
-        self._news: dict[int, list[Callable[[], None]]] = {}
+        self._prefix_names: bool | None = None
+        self._daemon_pipes: dict[str, OutputPipes] = {}
+        self._queue: list[TeeMessage] = []  # not yet sent to the tee
+        self._closing_slots: set[int] = set()  # slots that the tee has not released yet
+        slots = count_slots()
+        self._free_slots = list(range(slots - 1, FIRST_SLOT - 1, -1))
+        self._subscribers: dict[int, list[Callable[[], None]]] = {}
         self._channel: _socket.socket | None = None
         self._pidfd = -1
         self._started = 0.0
-        self._rests_until: Ns = 0
-        self._waiting: Callable[[], None] | None = None  # called after the latest sync
-        self._question = 0
-        self._is_open = False  # the terminal shows an unterminated line
-        self._look_at_outputs()
+        self._restart_at: Ns = 0
+        self._sync_callback: Callable[[], None] | None = None  # called after the latest sync
+        self._sync_id = 0
+        self._has_partial_line = False  # the terminal shows an unterminated line
+        self._inspect_outputs()
         # Spawn plans refer to descriptors by number, and a child inherits only the low ones.
-        self._low = [fcntl(null_fd, F_DUPFD_CLOEXEC, 3) for _ in range(2)]
-        if known is None:
+        self._low_fds = [fcntl(null_fd, F_DUPFD_CLOEXEC, 3) for _ in range(2)]
+        if saved is None:
             self._memory = move_high(native.memfd_create("lowsuper-output"))
-            os.ftruncate(self._memory, PLACE_BYTES * places)
+            os.ftruncate(self._memory, SLOT_BYTES * slots)
         else:
-            self._resume(known)
+            self._resume(saved)
 
     # Re-exec; see `master.reexec`.
 
-    def hand_over(self) -> SavedTee:
+    def save_state(self) -> SavedTee:
         """Return the state that the constructor needs after a re-exec."""
         from lowsuper.log.handover import pack
 
         process = None if self._channel is None else (self._pidfd, self._channel.fileno())
-        ends = {name: (each.place, each.outputs, *each.fds) for name, each in self._ends.items()}
-        files = pack(self._queue, ends, self._memory, process)
-        return {**files, "free": self._free, "leaving": [*self._leaving]}
+        daemon_pipes = {
+            name: (each.slot, each.outputs, *each.fds) for name, each in self._daemon_pipes.items()
+        }
+        files = pack(self._queue, daemon_pipes, self._memory, process)
+        return {**files, "free": self._free_slots, "leaving": [*self._closing_slots]}
 
-    def _resume(self, known: SavedTee) -> None:
+    def _resume(self, saved: SavedTee) -> None:
         from lowsuper.log.handover import unpack
 
-        self._memory, self._free = known["memory"], known["free"]
-        self._leaving = {*known["leaving"]}
-        self._queue, ends = unpack(known)
-        for name, (place, outputs, read_fds, write_fds) in ends.items():
-            each = self._ends[name] = Ends(place, outputs)
+        self._memory, self._free_slots = saved["memory"], saved["free"]
+        self._closing_slots = {*saved["leaving"]}
+        self._queue, daemon_pipes = unpack(saved)
+        for name, (slot, outputs, read_fds, write_fds) in daemon_pipes.items():
+            each = self._daemon_pipes[name] = OutputPipes(slot, outputs)
             each.pipes = tuple((output, fd, write_fds[output]) for output, fd in read_fds.items())
-        if known["process"] is not None:
-            self._pidfd, channel_fd = known["process"]
+        if saved["process"] is not None:
+            self._pidfd, channel_fd = saved["process"]
             self._connect(channel_fd)
 
     # Daemons.
 
-    def use(self, names: Collection[str], *, has_names: bool | None = None) -> None:
+    def configure(self, names: Collection[str], *, prefix_names: bool | None = None) -> None:
         """Set the daemons whose output is captured.
 
         The slots of other daemons are freed after their last writer exits. `prefix_names` prefixes
         each line with the daemon's name; None does so only on a terminal.
         """
-        self._look_at_outputs()
-        self._has_names = has_names
-        self._wanted = {name: number for number, name in enumerate(names)}
-        self._width = min(max(map(len, names), default=0), WIDEST)
-        self.end_turn()
-        for name in self._ends.keys() - self._wanted.keys():
-            ends = self._ends.pop(name)
-            self._queue = [each for each in self._queue if each[1] != ends.place]
-            self._news.pop(ends.place, None)
-            ends.close()
-            self._leaving.add(ends.place)
-            self._tell(lib.LOWSUPER_TEE_DROP, ends.place)
-        for fd in self._low:
+        self._inspect_outputs()
+        self._prefix_names = prefix_names
+        self._captured = {name: number for number, name in enumerate(names)}
+        self._width = min(max(map(len, names), default=0), MAX_NAME_WIDTH)
+        self.send_pending()
+        for name in self._daemon_pipes.keys() - self._captured.keys():
+            daemon_pipes = self._daemon_pipes.pop(name)
+            self._queue = [each for each in self._queue if each[1] != daemon_pipes.slot]
+            self._subscribers.pop(daemon_pipes.slot, None)
+            daemon_pipes.close()
+            self._closing_slots.add(daemon_pipes.slot)
+            self._enqueue(lib.LOWSUPER_TEE_DROP, daemon_pipes.slot)
+        for fd in self._low_fds:
             os.dup2(self._null_fd, fd, inheritable=False)
         self._relabel()
 
@@ -238,81 +240,90 @@ class Tee:
 
         Call `select_pipes` before each start of the daemon.
         """
-        ends = self._ends.get(name) or self._open(name)
-        if ends is None:
-            return find_source(1, 1), find_source(2, 2)
+        daemon_pipes = self._daemon_pipes.get(name) or self._open(name)
+        if daemon_pipes is None:
+            return shared_fd_source(1, 1), shared_fd_source(2, 2)
         if uid != os.geteuid():
-            for _, _, fd in ends.pipes:
+            for _, _, fd in daemon_pipes.pipes:
                 os.fchown(fd, uid, -1)  # allow the daemon to open /dev/stdout
-        ours = [output for output, _, _ in ends.pipes]
+        captured = [output for output, _, _ in daemon_pipes.pipes]
         first, second = (
-            self._low[output] if output in ours else target
-            for target, output in enumerate(ends.outputs, 1)
+            self._low_fds[output] if output in captured else target
+            for target, output in enumerate(daemon_pipes.outputs, 1)
         )
-        return find_source(1, first), find_source(2, second)
+        return shared_fd_source(1, first), shared_fd_source(2, second)
 
-    def aim(self, name: str) -> None:
+    def select_pipes(self, name: str) -> None:
         """Duplicate a daemon's pipes onto the descriptor numbers that `plan` returned."""
-        ends = self._ends.get(name)
-        if ends is not None:
-            for output, _, fd in ends.pipes:
-                os.dup2(fd, self._low[output], inheritable=False)
+        daemon_pipes = self._daemon_pipes.get(name)
+        if daemon_pipes is not None:
+            for output, _, fd in daemon_pipes.pipes:
+                os.dup2(fd, self._low_fds[output], inheritable=False)
 
-    def use_pipe(self, name: str, ends: tuple[int, int]) -> None:
+    def replace_pipe(self, name: str, pipe_fds: tuple[int, int]) -> None:
         """Replace a daemon's pipe with an existing one, and close the given descriptors.
 
         Call this in the same loop iteration as `plan`, before the tee reads the original pipe.
         `pipe_fds` holds the read end and the write end.
         """
-        for _, *own in self._ends[name].pipes:
-            for theirs, fd in zip(ends, own, strict=True):
-                os.dup2(theirs, fd, inheritable=False)
-        for theirs in ends:
-            os.close(theirs)
+        for _, *target_fds in self._daemon_pipes[name].pipes:
+            for source_fd, fd in zip(pipe_fds, target_fds, strict=True):
+                os.dup2(source_fd, fd, inheritable=False)
+        for source_fd in pipe_fds:
+            os.close(source_fd)
 
-    def _open(self, name: str) -> Ends | None:
+    def _open(self, name: str) -> OutputPipes | None:
         """Create a daemon's pipes; return None if it must write directly to the master's output."""
-        if name not in self._wanted or not self._free:
+        if name not in self._captured or not self._free_slots:
             return None
-        ends = Ends(self._free[-1], self._outputs)
+        daemon_pipes = OutputPipes(self._free_slots[-1], self._outputs)
         try:
             columns = [self._make_label(name, output)[1] for output in range(2)]
-            ends.open(self._kinds, columns)
+            daemon_pipes.open(self._kinds, columns)
         except OSError:
             # Out of descriptors. Starting the daemon matters more than capturing its output.
-            ends.close()
+            daemon_pipes.close()
             return None
-        if not ends.pipes:
+        if not daemon_pipes.pipes:
             return None
-        self._free.pop()
-        self._ends[name] = ends
-        self._add(name, ends)
-        return ends
+        self._free_slots.pop()
+        self._daemon_pipes[name] = daemon_pipes
+        self._add(name, daemon_pipes)
+        return daemon_pipes
 
-    def _add(self, name: str, ends: Ends) -> None:
-        for output, fd, _ in ends.pipes:
+    def _add(self, name: str, daemon_pipes: OutputPipes) -> None:
+        for output, fd, _ in daemon_pipes.pipes:
             label, columns = self._make_label(name, output)
             if label:
-                ends.labels = {**ends.labels, output: label}
-            self._queue.append((lib.LOWSUPER_TEE_ADD, ends.place, output, columns, label, fd))
+                daemon_pipes.labels = {**daemon_pipes.labels, output: label}
+            self._queue.append(
+                (lib.LOWSUPER_TEE_ADD, daemon_pipes.slot, output, columns, label, fd)
+            )
 
     def _relabel(self) -> None:
         """Send changed line prefixes to the tee."""
-        for name, ends in self._ends.items():
-            for output, _, _ in ends.pipes:
+        for name, daemon_pipes in self._daemon_pipes.items():
+            for output, _, _ in daemon_pipes.pipes:
                 label, columns = self._make_label(name, output)
-                if label != ends.labels.get(output, b""):
-                    ends.labels = {**ends.labels, output: label}
-                    word = (lib.LOWSUPER_TEE_RELABEL, ends.place, output, columns, label, -1)
-                    self._queue.append(word)
-        self.end_turn()
+                if label != daemon_pipes.labels.get(output, b""):
+                    daemon_pipes.labels = {**daemon_pipes.labels, output: label}
+                    message = (
+                        lib.LOWSUPER_TEE_RELABEL,
+                        daemon_pipes.slot,
+                        output,
+                        columns,
+                        label,
+                        -1,
+                    )
+                    self._queue.append(message)
+        self.send_pending()
 
     def _make_label(self, name: str, output: int) -> tuple[bytes, int]:
         """Return a daemon's line prefix for an output, and its width in columns."""
         is_terminal = self._kinds[output] == TERMINAL
-        if not (is_terminal if self._has_names is None else self._has_names):
+        if not (is_terminal if self._prefix_names is None else self._prefix_names):
             return b"", 0
-        text = f"{name:{self._width}} |"[:MOST_LABEL]
+        text = f"{name:{self._width}} |"[:MAX_LABEL_LENGTH]
         columns = len(text) + 1
         if (
             is_terminal
@@ -320,7 +331,7 @@ class Tee:
             and os.environ.get("TERM", "dumb") != "dumb"
         ):
             # The 0 resets any attributes that the previous daemon left enabled.
-            color = COLORS[self._wanted.get(name, 0) % len(COLORS)]
+            color = COLORS[self._captured.get(name, 0) % len(COLORS)]
             text = f"\x1b[0;{color}m{text}\x1b[0m"
         return f"{text} ".encode(), columns
 
@@ -328,40 +339,40 @@ class Tee:
 
     def has(self, name: str) -> bool:
         """Return whether the tee captures this daemon's output, creating its pipes if needed."""
-        return name in self._ends or self._open(name) is not None
+        return name in self._daemon_pipes or self._open(name) is not None
 
     def open_ring(self, name: str) -> tuple[int, int]:
         """Return a descriptor and offset for a daemon's ring buffer. The caller closes it."""
-        return os.dup(self._memory), self._ends[name].place * PLACE_BYTES
+        return os.dup(self._memory), self._daemon_pipes[name].slot * SLOT_BYTES
 
-    def listen(self, name: str, callback: Callable[[], None]) -> None:
+    def subscribe(self, name: str, callback: Callable[[], None]) -> None:
         """Register a callback for new output; `request_notification` arms it."""
-        self._news.setdefault(self._ends[name].place, []).append(callback)
+        self._subscribers.setdefault(self._daemon_pipes[name].slot, []).append(callback)
 
-    def unlisten(self, name: str, callback: Callable[[], None]) -> None:
+    def unsubscribe(self, name: str, callback: Callable[[], None]) -> None:
         """Remove a callback that `subscribe` registered."""
-        for callbacks in self._news.values():
+        for callbacks in self._subscribers.values():
             if callback in callbacks:
                 callbacks.remove(callback)
 
-    def expect(self, name: str, total: int) -> None:
+    def request_notification(self, name: str, total: int) -> None:
         """Notify subscribers once when the daemon's total output exceeds `total` bytes."""
-        if name in self._ends:
-            self._tell(lib.LOWSUPER_TEE_FOLLOW, self._ends[name].place, value=total)
+        if name in self._daemon_pipes:
+            self._enqueue(lib.LOWSUPER_TEE_FOLLOW, self._daemon_pipes[name].slot, value=total)
 
     # Ordering of master log lines and daemon output.
 
     @property
-    def goes_first(self) -> bool:
+    def needs_sync(self) -> bool:
         """Whether the master must call `sync` before writing a log line."""
-        return self._is_open or self.is_awaited
+        return self._has_partial_line or self.is_syncing
 
     @property
-    def is_awaited(self) -> bool:
+    def is_syncing(self) -> bool:
         """Whether a `sync` callback is pending."""
-        return self._waiting is not None
+        return self._sync_callback is not None
 
-    def precede(self, write: Callable[[], None], ended: Iterable[str] = ()) -> None:
+    def sync(self, write: Callable[[], None], exited: Iterable[str] = ()) -> None:
         """Call `write` once the daemons' output so far is written, or after `SYNC_TIMEOUT`.
 
         For the daemons in `exited`, a final line without a newline is also flushed.
@@ -369,50 +380,50 @@ class Tee:
         if self._channel is None:
             write()
             return
-        if self._waiting is None:
-            self._loop.set_timer(LATE, self._loop.now() + MOST_WAIT, self._stop_waiting)
-        self._waiting, self._is_open = write, False
-        self._question += 1
-        for name in ended if self._has_names else ():
-            if name in self._ends:
-                place = self._ends[name].place
-                self._tell(lib.LOWSUPER_TEE_ENDED, place, value=self._question)
-        self._tell(lib.LOWSUPER_TEE_ASK, value=self._question)
+        if self._sync_callback is None:
+            self._loop.set_timer(SYNC_TIMER, self._loop.now() + SYNC_TIMEOUT, self._finish_sync)
+        self._sync_callback, self._has_partial_line = write, False
+        self._sync_id += 1
+        for name in exited if self._prefix_names else ():
+            if name in self._daemon_pipes:
+                slot = self._daemon_pipes[name].slot
+                self._enqueue(lib.LOWSUPER_TEE_EXITED, slot, value=self._sync_id)
+        self._enqueue(lib.LOWSUPER_TEE_SYNC, value=self._sync_id)
 
-    def _stop_waiting(self) -> None:
-        write, self._waiting = self._waiting, None
-        self._loop.cancel_timer(LATE)
+    def _finish_sync(self) -> None:
+        write, self._sync_callback = self._sync_callback, None
+        self._loop.cancel_timer(SYNC_TIMER)
         if write is not None:
             write()
 
-    def renew_outputs(self) -> None:
+    def update_outputs(self) -> None:
         """Send the master's standard output and error to the tee after a redirection."""
-        self._look_at_outputs()
+        self._inspect_outputs()
         if self._channel is not None:
             for output in range(2):
-                self._tell(lib.LOWSUPER_TEE_OUTPUT, output=output, fd=output + 1)
+                self._enqueue(lib.LOWSUPER_TEE_OUTPUT, output=output, fd=output + 1)
         self._relabel()
 
-    def _look_at_outputs(self) -> None:
+    def _inspect_outputs(self) -> None:
         first, second = os.fstat(1), os.fstat(2)
         self._outputs = (1 if os.path.samestat(first, second) else 0, 1)
         self._kinds = _find_kind(1, first.st_mode), _find_kind(2, second.st_mode)
 
     # The tee process.
 
-    def end_turn(self) -> None:
+    def send_pending(self) -> None:
         """Send queued messages, starting the tee if necessary. Daemon starts do not wait for it."""
-        if not self._queue or self._loop.now() < self._rests_until:
+        if not self._queue or self._loop.now() < self._restart_at:
             return
         try:
             if self._channel is None:
                 self._start()
             self._send()
         except OSError as error:
-            self._say(
+            self._log_line(
                 f"cannot start the tee process: {error}; daemon output is delayed, retrying in 1 s"
             )
-            self._rest()
+            self._delay_restart()
 
     def _start(self) -> None:
         fds = (self._memory, 1, 2)
@@ -427,11 +438,11 @@ class Tee:
         self._channel = _socket.socket(fileno=channel_fd)
         self._loop.watch(channel_fd, READ, self._on_message)
 
-    def _tell(
-        self, op: int, place: int = 0, *, output: int = 0, value: int = 0, fd: int = -1
+    def _enqueue(
+        self, op: int, slot: int = 0, *, output: int = 0, value: int = 0, fd: int = -1
     ) -> None:
         """Send a message and a copy of `fd` to the tee, or queue them until it is ready."""
-        self._queue.append((op, place, output, value, b"", fd))
+        self._queue.append((op, slot, output, value, b"", fd))
         if self._channel is not None:
             self._send()
 
@@ -439,12 +450,12 @@ class Tee:
         assert self._channel is not None
         message = self._message
         while self._queue:
-            op, place, output, value, label, fd = self._queue[0]
-            message.op, message.place, message.output = op, place, output
+            op, slot, output, value, label, fd = self._queue[0]
+            message.op, message.place, message.output = op, slot, output
             message.value, message.label = value, label
-            result = lib.lowsuper_send(self._channel.fileno(), message, _SIZE, fd)
+            result = lib.lowsuper_send(self._channel.fileno(), message, _MESSAGE_SIZE, fd)
             if result == -EAGAIN:  # the socket buffer is full
-                self._loop.set_timer(TIMER, self._loop.now() + SOON, self.end_turn)
+                self._loop.set_timer(TIMER, self._loop.now() + SEND_RETRY_DELAY, self.send_pending)
             if result:
                 return  # `_on_message` detects that the tee has exited
             del self._queue[0]
@@ -452,73 +463,77 @@ class Tee:
     def _on_message(self) -> None:
         message = self._message
         while self._channel is not None:
-            size = lib.lowsuper_receive(self._channel.fileno(), message, _SIZE, _passed_fd)
+            size = lib.lowsuper_receive(self._channel.fileno(), message, _MESSAGE_SIZE, _passed_fd)
             if size == -EAGAIN:
                 return
-            if size != _SIZE:
-                self._on_end()
+            if size != _MESSAGE_SIZE:
+                self._on_tee_exit()
                 return
             self._handle(message.op, message.place, message.value)
 
-    def _handle(self, op: int, place: int, value: int) -> None:
+    def _handle(self, op: int, slot: int, value: int) -> None:
         match op:
-            case lib.LOWSUPER_TEE_NEWS:
-                for callback in tuple(self._news.get(place, ())):
+            case lib.LOWSUPER_TEE_NEW_DATA:
+                for callback in tuple(self._subscribers.get(slot, ())):
                     callback()
             case lib.LOWSUPER_TEE_FREE:
-                self._leaving.discard(place)
-                self._free.append(place)
-            case lib.LOWSUPER_TEE_OPEN:
-                self._is_open = True
-            case lib.LOWSUPER_TEE_ANSWER if value == self._question:
-                self._stop_waiting()
+                self._closing_slots.discard(slot)
+                self._free_slots.append(slot)
+            case lib.LOWSUPER_TEE_PARTIAL:
+                self._has_partial_line = True
+            case lib.LOWSUPER_TEE_SYNCED if value == self._sync_id:
+                self._finish_sync()
             case lib.LOWSUPER_TEE_FAILING:
-                name, reason = OUTPUT_NAMES[place], os.strerror(value)
-                self._say(f"cannot write to {name}: {reason}; dropping daemon output")
+                name, reason = OUTPUT_NAMES[slot], os.strerror(value)
+                self._log_line(f"cannot write to {name}: {reason}; dropping daemon output")
             case lib.LOWSUPER_TEE_RECOVERED:
-                name = OUTPUT_NAMES[place]
+                name = OUTPUT_NAMES[slot]
                 self._report_loss(value, f"{name} was not writable")
 
     def _report_loss(self, lines: int, reason: str) -> None:
         if lines:
-            self._say(f"{lines} lines of daemon output were lost: {reason}")
+            self._log_line(f"{lines} lines of daemon output were lost: {reason}")
 
     def _list_pipes(self) -> dict[int, Sequence[int]]:
         """Return the read ends of the pipes for each ring that is in use."""
-        pipes: dict[int, Sequence[int]] = dict.fromkeys(self._leaving, ())
-        return pipes | {each.place: [*each.fds[0].values()] for each in self._ends.values()}
+        pipes: dict[int, Sequence[int]] = dict.fromkeys(self._closing_slots, ())
+        return pipes | {each.slot: [*each.fds[0].values()] for each in self._daemon_pipes.values()}
 
-    def _on_end(self) -> None:
+    def _on_tee_exit(self) -> None:
         """Report lost output after the tee dies, and start a replacement with the same pipes."""
-        from lowsuper.log.backlog import Backlog
+        from lowsuper.log.backlog import OutputBacklog
 
         os.close(self._disconnect())  # the master reaps all its children
-        if Backlog(self._memory, self._list_pipes()).cancel_reads():
-            self._say("up to 64 KiB of daemon output may be lost: the tee died while reading")
-        if Backlog(self._memory, {}).find_pending():  # staged lines
-            self._say("up to 64 KiB of daemon output may be repeated: the tee died while writing")
-        removed = Backlog(self._memory, dict.fromkeys(self._leaving, ()))
+        if OutputBacklog(self._memory, self._list_pipes()).cancel_reads():
+            self._log_line("up to 64 KiB of daemon output may be lost: the tee died while reading")
+        if OutputBacklog(self._memory, {}).find_pending():  # staged lines
+            self._log_line(
+                "up to 64 KiB of daemon output may be repeated: the tee died while writing"
+            )
+        removed = OutputBacklog(self._memory, dict.fromkeys(self._closing_slots, ()))
         self._report_loss(removed.discard(), "the tee died")
-        self._free += self._leaving
-        self._leaving.clear()
+        self._free_slots += self._closing_slots
+        self._closing_slots.clear()
         self._queue.clear()
-        for name, ends in self._ends.items():
-            self._add(name, ends)
-        for callbacks in self._news.values():
+        for name, daemon_pipes in self._daemon_pipes.items():
+            self._add(name, daemon_pipes)
+        for callbacks in self._subscribers.values():
             for callback in tuple(callbacks):
                 callback()
-        self._stop_waiting()
+        self._finish_sync()
         if monotonic() < self._started + 1:
-            self._say("the tee process that forwards daemon output exited; restarting it in 1 s")
-            self._rest()
+            self._log_line(
+                "the tee process that forwards daemon output exited; restarting it in 1 s"
+            )
+            self._delay_restart()
             return
-        self._say("the tee process that forwards daemon output exited; restarting it")
-        self.end_turn()
+        self._log_line("the tee process that forwards daemon output exited; restarting it")
+        self.send_pending()
 
-    def _rest(self) -> None:
+    def _delay_restart(self) -> None:
         """Postpone the next start of the tee by `RESTART_DELAY`."""
-        self._rests_until = self._loop.now() + REST
-        self._loop.set_timer(TIMER, self._rests_until, self.end_turn)
+        self._restart_at = self._loop.now() + RESTART_DELAY
+        self._loop.set_timer(TIMER, self._restart_at, self.send_pending)
 
     def _disconnect(self) -> int:
         """Close the channel and return the tee's pidfd, which the caller must close."""
@@ -528,55 +543,55 @@ class Tee:
         self._channel = None
         return self._pidfd
 
-    def _flush(self, drain: Drain) -> None:
+    def _flush(self, drain: DrainTimeout) -> None:
         """Wait until the daemons' output is written, or `drain` gives up; report what is lost.
 
         The channel stays open meanwhile: without it, the tee of an earlier release exits after 1s.
         """
-        from lowsuper.log.backlog import OUTPUTS, Backlog, take_loss
+        from lowsuper.log.backlog import OUTPUTS, OutputBacklog, take_loss
 
-        backlog = Backlog(self._memory, self._list_pipes())
+        backlog = OutputBacklog(self._memory, self._list_pipes())
         while (pending := backlog.find_pending()) and drain.wait(pending):
             self._on_message()
-            self.end_turn()
+            self.send_pending()
             if self._channel is None or self._queue:
                 continue
             if drain.is_stalled:
                 send_signal(self._pidfd, _signal.SIGCONT)  # in case it was stopped
             if pending.keys().isdisjoint(OUTPUTS):  # release last lines that have no newline
-                self._question += 1
-                for place in pending:
-                    self._tell(lib.LOWSUPER_TEE_ENDED, place, value=self._question)
-                self._tell(lib.LOWSUPER_TEE_ASK, value=self._question)
+                self._sync_id += 1
+                for slot in pending:
+                    self._enqueue(lib.LOWSUPER_TEE_EXITED, slot, value=self._sync_id)
+                self._enqueue(lib.LOWSUPER_TEE_SYNC, value=self._sync_id)
         self._on_message()
         if pending:
             if self._channel is not None:
                 send_signal(self._pidfd, _signal.SIGKILL)
-                wait_readable(self._pidfd, LAST_WAIT_MS)
-            unwritten = Backlog(self._memory, self._list_pipes() | dict.fromkeys(OUTPUTS, ()))
+                wait_readable(self._pidfd, EXIT_TIMEOUT_MS)
+            unwritten = OutputBacklog(self._memory, self._list_pipes() | dict.fromkeys(OUTPUTS, ()))
             self._report_loss(unwritten.discard(), drain.reason)
         for output in OUTPUTS:
             lines, err = take_loss(self._memory, output)
             self._report_loss(lines, os.strerror(err))
 
-    def close(self, drain: Drain) -> None:
+    def close(self, drain: DrainTimeout) -> None:
         """Write the daemons' remaining output, and let the tee exit."""
-        self._rests_until = 0
-        self.end_turn()
-        if self._channel is not None or self._ends:
+        self._restart_at = 0
+        self.send_pending()
+        if self._channel is not None or self._daemon_pipes:
             self._flush(drain)
-        for ends in self._ends.values():
-            ends.close()
-        self._ends.clear()
-        for fd in (*self._low, self._memory):
+        for daemon_pipes in self._daemon_pipes.values():
+            daemon_pipes.close()
+        self._daemon_pipes.clear()
+        for fd in (*self._low_fds, self._memory):
             os.close(fd)
         self._loop.cancel_timer(TIMER)
         if self._channel is not None:
             pidfd = self._disconnect()
-            if wait_readable(pidfd, LAST_WAIT_MS):
+            if wait_readable(pidfd, EXIT_TIMEOUT_MS):
                 reap(pidfd)
             os.close(pidfd)
-        self._stop_waiting()
+        self._finish_sync()
 
 
 def _find_kind(fd: int, mode: int) -> str:

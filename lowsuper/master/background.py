@@ -8,10 +8,10 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-FAILED = 125
+EXIT_FAILED = 125
 
 
-class Announcement:
+class StartupNotifier:
     """A callback that lets the waiting foreground process exit successfully."""
 
     def __init__(self, fd: int) -> None:
@@ -28,7 +28,7 @@ class Announcement:
                 os.close(fd)
 
 
-def go_to_background(log_path: str) -> Callable[[], None]:
+def daemonize(log_path: str) -> Callable[[], None]:
     """Double-fork into a new session, and return only in the background process.
 
     The foreground process exits with status 0 when the returned function is called. If the
@@ -44,7 +44,7 @@ def go_to_background(log_path: str) -> Callable[[], None]:
         if os.read(read_fd, 1):
             os._exit(0)
         os.write(2, f"lowsuper: the master exited during startup; see {log_path}\n".encode())
-        os._exit(FAILED)
+        os._exit(EXIT_FAILED)
     os.close(read_fd)
     os.setsid()
     if os.fork() != 0:
@@ -52,4 +52,4 @@ def go_to_background(log_path: str) -> Callable[[], None]:
     null_fd = os.open("/dev/null", os.O_RDONLY)
     os.dup2(null_fd, 0)
     os.close(null_fd)
-    return Announcement(write_fd)
+    return StartupNotifier(write_fd)

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.master.access import watch_files
+from lowsuper.master.interfaces import watch_files
 from lowsuper.master.runtime import set_title
-from lowsuper.process.user import become, resolve, resolve_master
+from lowsuper.process.user import drop_privileges, resolve, resolve_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from lowsuper.core.events import DaemonEvent, MasterEvent
-    from lowsuper.core.model import MasterSpec
-    from lowsuper.log.master import Log
-    from lowsuper.master.daemons import Runs
-    from lowsuper.master.logs import Logs
-    from lowsuper.master.runtime import Runtime
-    from lowsuper.master.subsystems import Subsystems
-    from lowsuper.process.killdomain import Domains
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.log.master import MasterLog
+    from lowsuper.master.daemons import DaemonRunner
+    from lowsuper.master.logs import LogManager
+    from lowsuper.master.runtime import ProcessRuntime
+    from lowsuper.master.subsystems import OptionalSubsystems
+    from lowsuper.process.killdomain import KillDomainManager
 
 
 class ConfigApplier:
@@ -29,13 +29,13 @@ class ConfigApplier:
 
     def __init__(
         self,
-        runtime: Runtime,
-        domains: Domains,
-        runs: Runs,
-        subsystems: Subsystems,
+        runtime: ProcessRuntime,
+        domains: KillDomainManager,
+        runs: DaemonRunner,
+        subsystems: OptionalSubsystems,
         *,
-        log: Log,
-        logs: Logs,
+        log: MasterLog,
+        logs: LogManager,
         post_master: Callable[[MasterEvent], None],
         post_daemon: Callable[[str, DaemonEvent], None],
     ) -> None:
@@ -45,20 +45,20 @@ class ConfigApplier:
 
     def prepare_reload(self, spec: MasterSpec) -> None:
         """Set up the cgroups and state directory of a configuration before it takes effect."""
-        self._domains.renew(spec)
+        self._domains.reconfigure(spec)
         self._runs.smart.open_records(spec)
 
     def apply(self, spec: MasterSpec) -> None:
         """Apply the environment, working directory, users, sockets and file watches."""
-        self._runtime.surroundings.adopt(spec)
+        self._runtime.exec_context.configure(spec)
         self.configure(spec)
         self.watch_files(spec)
 
     def configure(self, spec: MasterSpec) -> None:
         """Apply the users, listening sockets and process title of a configuration."""
         self._identities = resolve(spec)
-        self._subsystems.watch_calls(spec)
-        self._runs.use(spec, self._identities)
+        self._subsystems.configure_activation(spec)
+        self._runs.configure(spec, self._identities)
         if spec.procname_master or spec.auto_procname:
             set_title(spec)
 
@@ -72,10 +72,10 @@ class ConfigApplier:
         """Return whether the master already runs as the user that must own its files."""
         return self.dropped or resolve_master(spec) is None
 
-    def use_logs(self, spec: MasterSpec) -> None:
+    def configure_logs(self, spec: MasterSpec) -> None:
         """Apply the log settings, unless they have to wait for the privilege drop."""
         if self.has_final_user(spec):
-            self._logs.use(spec, self._identities)
+            self._logs.configure(spec, self._identities)
 
     def drop_privileges(self, spec: MasterSpec) -> None:
         """Switch permanently to the configured user and capabilities, then open its files."""
@@ -84,39 +84,39 @@ class ConfigApplier:
             if spec.caps is not None:
                 # Root without CAP_DAC_OVERRIDE may not write in the directory above our cgroups.
                 self._domains.delegate(os.geteuid(), os.getegid())
-                become(None, spec.caps)
+                drop_privileges(None, spec.caps)
             return
         self._domains.delegate(identity.uid, identity.gid)
-        self._runs.prepare_for(spec, identity)
-        from lowsuper.log.streams import has_managed
+        self._runs.prepare_privilege_drop(spec, identity)
+        from lowsuper.log.streams import needs_logger
 
-        if has_managed(spec):
-            from lowsuper.log.process import prepare_for
+        if needs_logger(spec):
+            from lowsuper.log.process import prepare_state_directory
 
-            prepare_for(spec, identity)
-        become(identity, spec.caps)
+            prepare_state_directory(spec, identity)
+        drop_privileges(identity, spec.caps)
         self.dropped = True
         self._runs.smart.open_records(spec)
-        self._runtime.surroundings.follow(identity)
-        self._runs.forget_plans()
+        self._runtime.exec_context.set_user(identity)
+        self._runs.invalidate_plans()
         if spec.logto2:
             self._log.open(spec.logto2)
-        self._logs.use(spec, self._identities)
+        self._logs.configure(spec, self._identities)
 
 
 def preload_before_drop(*, reads_config: bool, has_control_socket: bool) -> None:
     """Import the modules needed later, because the new user may be unable to read them."""
     import traceback  # noqa: F401
 
-    import lowsuper.core.messages
+    import lowsuper.core.report.messages
     import lowsuper.process.auxiliary
     import lowsuper.process.spare
 
     if reads_config:  # needed to reload the configuration and report its errors
-        import lowsuper.config.wording
-        import lowsuper.control.reading
+        import lowsuper.config.advice.diagnostics
+        import lowsuper.control.config_reader
 
     if has_control_socket:
-        import lowsuper.control.answers
-        import lowsuper.control.rights
+        import lowsuper.control.handlers
+        import lowsuper.control.permissions
         import lowsuper.log.tail  # noqa: F401

@@ -8,56 +8,62 @@ from __future__ import annotations
 
 from time import monotonic_ns
 
-from lowsuper.core.daemon import Awaiting, Looking, Starting, Up
+from lowsuper.core.daemon import AwaitingPidfile, CheckingPidfile, Starting, Up
 from lowsuper.core.events import (
+    LookupFailed,
     SpawnFailed,
-    Timer,
-    Unseen,
+    TimerExpired,
 )
-from lowsuper.core.model import has_smart, is_attended
+from lowsuper.core.spec.model import has_smart_daemons, needs_monitoring
 from lowsuper.linux.pidfd import peek_child_status
-from lowsuper.master.prepare import Preparer
+from lowsuper.master.prepare import StartPreparer
 from lowsuper.master.readiness import ReadinessChecks
 from lowsuper.master.run_table import RunTable
 from lowsuper.master.signaller import RunSignaller
 from lowsuper.master.smart import SmartDaemons
 from lowsuper.master.starter import DaemonStarter
-from lowsuper.process.life import Life
+from lowsuper.process.daemon_run import DaemonRun
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from lowsuper.control.instance import Claim
+    from lowsuper.control.instance import InstanceLock
+    from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import State
-    from lowsuper.core.events import Absent, DaemonEvent, Found, HeldBy, NotNamed
-    from lowsuper.core.handover import SavedRuns
-    from lowsuper.core.model import DaemonSpec, MasterSpec
-    from lowsuper.core.notes import Note
-    from lowsuper.core.units import Ns, RunId
-    from lowsuper.master.logs import Logs
-    from lowsuper.master.runtime import Runtime
-    from lowsuper.pidfile.life import SmartLife
-    from lowsuper.process.killdomain import Domains
-    from lowsuper.process.plan import Environment, Identity
+    from lowsuper.core.events import (
+        DaemonEvent,
+        PidfileLocked,
+        PidfileWriteFailed,
+        ProcessFound,
+        ProcessNotFound,
+    )
+    from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.core.saved_state import SavedRuns
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.master.logs import LogManager
+    from lowsuper.master.runtime import ProcessRuntime
+    from lowsuper.pidfile.smart_run import SmartDaemonRun
+    from lowsuper.process.killdomain import KillDomainManager
+    from lowsuper.process.plan import Environment, UserIdentity
 
 
-class Runs:
+class DaemonRunner:
     """Routes daemon actions to the components that start, signal and check daemons."""
 
     def __init__(
         self,
-        runtime: Runtime,
-        domains: Domains,
-        logs: Logs,
-        claim: Claim | None,
+        runtime: ProcessRuntime,
+        domains: KillDomainManager,
+        logs: LogManager,
+        instance_lock: InstanceLock | None,
         *,
         get_spec: Callable[[], MasterSpec],
         legion_deadline: Callable[[str], Ns],
         legion_environment: Callable[[DaemonSpec, Environment], Environment],
         post: Callable[[str, DaemonEvent], None],
         log_line: Callable[[str], None],
-        log_event: Callable[[Note], None],
+        log_event: Callable[[LogEvent], None],
         on_status: Callable[[str], None],
     ) -> None:
         self._runtime, self._loop, self._post = runtime, runtime.loop, post
@@ -67,16 +73,16 @@ class Runs:
             count_smart=lambda: 0 if self.smart.manager is None else self.smart.manager.count,
             on_release=self._on_release,
         )
-        self.preparer: Preparer = Preparer(
+        self.preparer: StartPreparer = StartPreparer(
             logs,
             domains,
-            runtime.surroundings,
+            runtime.exec_context,
             lambda: self._readiness.get_monitor(),  # noqa: PLW0108
             get_spec=get_spec,
             legion_environment=legion_environment,
             null_fd=runtime.null_fd,
             limits=runtime.limits,
-            find_place=lambda: "" if claim is None else claim.directory,
+            get_runtime_dir=lambda: "" if instance_lock is None else instance_lock.directory,
         )
         self.signaller = RunSignaller(runtime.loop, self.table, post, log_line)
         self._readiness: ReadinessChecks = ReadinessChecks(
@@ -85,7 +91,7 @@ class Runs:
             self.preparer,
             domains,
             logs,
-            claim=claim,
+            instance_lock=instance_lock,
             post=post,
             log_line=log_line,
             on_status=on_status,
@@ -120,10 +126,10 @@ class Runs:
         return self.starter.start(spec, run)
 
     def signal(
-        self, name: str, run: RunId, signal: int, *, group: bool = True, wakes: bool = False
+        self, name: str, run: RunId, signal: int, *, group: bool = True, send_cont: bool = False
     ) -> None:
         """Send a signal to a daemon: see `RunSignaller.signal`."""
-        self.signaller.signal(name, run, signal, group=group, wakes=wakes)
+        self.signaller.signal(name, run, signal, group=group, wakes=send_cont)
 
     def kill(self, name: str, run: RunId) -> None:
         """Send SIGKILL to every process of a daemon."""
@@ -133,25 +139,27 @@ class Runs:
         """Probe a daemon until its state changes, posting Unready and Ready events."""
         self._readiness.await_ready(spec, run)
 
-    def check(self, spec: DaemonSpec, run: RunId, at: Ns) -> None:
+    def schedule_health_check(self, spec: DaemonSpec, run: RunId, at: Ns) -> None:
         """Schedule a health check. A change of the daemon's state cancels the check."""
         self._readiness.check(spec, run, at, self.starter.activation)
 
-    def look(self, spec: DaemonSpec, run: RunId) -> Found | Absent | Unseen | HeldBy:
+    def find_running(
+        self, spec: DaemonSpec, run: RunId
+    ) -> ProcessFound | ProcessNotFound | LookupFailed | PidfileLocked:
         """Check whether a smart daemon is running and, if so, monitor it."""
         return self.smart.find_running(spec, run)
 
-    def name(self, spec: DaemonSpec, run: RunId) -> Found | NotNamed:
+    def write_pidfile(self, spec: DaemonSpec, run: RunId) -> ProcessFound | PidfileWriteFailed:
         """Write a pidfile on behalf of a running daemon."""
-        return self.smart.get_manager().name(spec, run)
+        return self.smart.get_manager().write_daemon_pidfile(spec, run)
 
-    def unname(self, spec: DaemonSpec, run: RunId) -> None:
+    def remove_pidfile(self, spec: DaemonSpec, run: RunId) -> None:
         """Remove a pidfile that the master wrote, unless it has been replaced."""
-        self.smart.get_manager().unname(spec, run)
+        self.smart.get_manager().remove_daemon_pidfile(spec, run)
 
-    def leave(self, spec: DaemonSpec, run: RunId) -> None:
+    def release_daemon(self, spec: DaemonSpec, run: RunId) -> None:
         """Stop supervising a smart daemon, leaving its processes running."""
-        self.smart.get_manager().leave(spec)
+        self.smart.get_manager().release(spec)
         self.table.detach(spec.name, run)
 
     def set_timer(self, name: str, run: RunId, at: Ns) -> None:
@@ -160,11 +168,11 @@ class Runs:
 
     def _on_timer(self, name: str, run: RunId) -> None:
         if self._readiness.monitor is not None:
-            later = self._readiness.monitor.awaited_until(name, run)
-            if later > monotonic_ns():
-                self.set_timer(name, run, later)
+            extended_deadline = self._readiness.monitor.extended_deadline(name, run)
+            if extended_deadline > monotonic_ns():
+                self.set_timer(name, run, extended_deadline)
                 return
-        self._post(name, Timer(run))
+        self._post(name, TimerExpired(run))
 
     def cancel_timer(self, name: str) -> None:
         """Cancel a daemon's timer."""
@@ -174,73 +182,73 @@ class Runs:
 
     def leaf_of(self, name: str) -> str | None:
         """Return the path of a daemon's cgroup, or None if it has no cgroup."""
-        life = self.table.current.get(name)
-        leaf = None if life is None or life.over else life.leaf
+        daemon_run = self.table.current.get(name)
+        leaf = None if daemon_run is None or daemon_run.over else daemon_run.leaf
         return None if leaf is None else leaf.path
 
     def status_of(self, name: str) -> str | None:
         """Return the last STATUS= text that a daemon sent with sd_notify(3), or None."""
         return None if self._readiness.monitor is None else self._readiness.monitor.status_of(name)
 
-    def vouch(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
+    def request_adoption(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
         """Register a PID as a smart daemon's process, for `lowsuper adopt`."""
-        return self.smart.get_manager().vouch(spec, pid, uid)
+        return self.smart.get_manager().request_adoption(spec, pid, uid)
 
-    def withdraw(self, name: str) -> None:
+    def cancel_adoption(self, name: str) -> None:
         """Discard the manual adoption request for a smart daemon."""
-        self.smart.get_manager().withdraw(name)
+        self.smart.get_manager().cancel_adoption(name)
 
     # Changes that affect several components.
 
-    def use(self, spec: MasterSpec, identities: Mapping[str, Identity]) -> None:
+    def configure(self, spec: MasterSpec, identities: Mapping[str, UserIdentity]) -> None:
         """Apply a configuration and the resolved users of its daemons."""
         running = (each.name for each in spec.daemons if each.name in self.table.current)
         self.table.reserve.hold(running, len(self.table.current), self.table.count_stop_fds())
-        self.preparer.use(spec, identities)
-        if has_smart(spec):
-            self.smart.get_manager().use(
-                spec, identities, self._runtime.surroundings.environment.path
+        self.preparer.configure(spec, identities)
+        if has_smart_daemons(spec):
+            self.smart.get_manager().configure(
+                spec, identities, self._runtime.exec_context.environment.path
             )
         self.starter.configure(spec)
 
-    def forget_plans(self, legion: str | None = None) -> None:
+    def invalidate_plans(self, legion: str | None = None) -> None:
         """Discard the cached spawn plans of all daemons, or of one legion's daemons."""
-        self.preparer.forget(legion)
+        self.preparer.invalidate(legion)
         if self.starter.spares is not None:
             self.starter.spares.renew()
 
-    def prepare_for(self, spec: MasterSpec, identity: Identity) -> None:
+    def prepare_privilege_drop(self, spec: MasterSpec, identity: UserIdentity) -> None:
         """Set up the pidfile and readiness resources that require the master's privileges."""
-        if has_smart(spec):
+        if has_smart_daemons(spec):
             self.smart.get_manager().prepare_for(spec, identity)
-        if any(map(is_attended, spec.daemons)):
+        if any(map(needs_monitoring, spec.daemons)):
             self._readiness.get_monitor().prepare()
 
-    def moved(self, name: str, state: State) -> None:
+    def on_state_change(self, name: str, state: State) -> None:
         """Update a daemon's checks and spare process after a state change."""
         self._readiness.on_state_change(name, state)
         if self.starter.spares is not None:
-            self.starter.spares.moved(name, state)
+            self.starter.spares.on_state_change(name, state)
 
-    def rename(self, name: str, new: str) -> None:
+    def rename(self, name: str, new_name: str) -> None:
         """Move a daemon's current run, spawn plan and timer to a new name."""
         self.table.reserve.release(name)  # the old process keeps its descriptors
-        life = self.table.current.pop(name)
+        daemon_run = self.table.current.pop(name)
         if self._readiness.monitor is not None:
-            self._readiness.monitor.rename(name, new, life)
-        self.preparer.move_plan(name, new)
-        life.name = new
-        self.table.current[new] = life
-        limit = self._loop.time_of(name)
-        if limit:
+            self._readiness.monitor.rename(name, new_name, daemon_run)
+        self.preparer.move_plan(name, new_name)
+        daemon_run.name = new_name
+        self.table.current[new_name] = daemon_run
+        deadline = self._loop.timer_deadline(name)
+        if deadline:
             self._loop.cancel_timer(name)
-            self.set_timer(new, life.run, limit)
+            self.set_timer(new_name, daemon_run.run, deadline)
 
-    def _on_release(self, life: Life | SmartLife) -> None:
+    def _on_release(self, daemon_run: DaemonRun | SmartDaemonRun) -> None:
         if self._readiness.monitor is not None:
-            self._readiness.monitor.forget(life.name, life)
-        if isinstance(life, Life) and life.name not in self.table.current:
-            self.preparer.move_plan(life.name, None)
+            self._readiness.monitor.forget(daemon_run.name, daemon_run)
+        if isinstance(daemon_run, DaemonRun) and daemon_run.name not in self.table.current:
+            self.preparer.move_plan(daemon_run.name, None)
 
     def close(self) -> None:
         """Release all runs, spare processes and sockets."""
@@ -248,26 +256,26 @@ class Runs:
             self.starter.spares.close()
         self.table.close()
         self.preparer.close()
-        for held in (self.smart.manager, self._readiness.monitor):
-            if held is not None:
-                held.close()
+        for component in (self.smart.manager, self._readiness.monitor):
+            if component is not None:
+                component.close()
 
     # Re-exec: see `master.reexec`.
 
-    def hand_over(self) -> SavedRuns:
+    def save_state(self) -> SavedRuns:
         """Return the state for the `resume` methods of the next program."""
         self.table.release_all_finished()
         return {
             "told": None
             if self._readiness.monitor is None
-            else self._readiness.monitor.hand_over(),
-            "smart": None if self.smart.manager is None else self.smart.manager.hand_over(),
+            else self._readiness.monitor.save_state(),
+            "smart": None if self.smart.manager is None else self.smart.manager.save_state(),
             "checks": self._readiness.next_checks,
-            "environments": self.preparer.hand_over(),
+            "environments": self.preparer.save_state(),
             "lives": {
-                name: life.hand_over()
-                for name, life in self.table.current.items()
-                if isinstance(life, Life) and not life.over
+                name: daemon_run.save_state()
+                for name, daemon_run in self.table.current.items()
+                if isinstance(daemon_run, DaemonRun) and not daemon_run.over
             },
         }
 
@@ -291,21 +299,25 @@ class Runs:
         if spec.listen:
             self.preparer.resume_sockets(spec)
         if isinstance(state, Up) and state.ready and spec.health is not None:
-            self.check(spec, run, saved["checks"].get(spec.name) or self._loop.now())
-        self.moved(spec.name, state)
+            self.schedule_health_check(
+                spec, run, saved["checks"].get(spec.name) or self._loop.now()
+            )
+        self.on_state_change(spec.name, state)
 
     def reactivate(self, spec: DaemonSpec, state: State) -> None:
         """Find a smart daemon's processes again, and restart a readiness probe."""
         from lowsuper.core import reexec
 
-        if spec.pidfile is not None and isinstance(state, Up | Awaiting | Looking):
-            result = self.look(spec, state.run)
-            status = None if isinstance(state, Looking) else peek_child_status(state.pid)
-            event = reexec.catch_up(state, result, status, left=spec.name in self.table.current)
+        if spec.pidfile is not None and isinstance(state, Up | AwaitingPidfile | CheckingPidfile):
+            result = self.find_running(spec, state.run)
+            status = None if isinstance(state, CheckingPidfile) else peek_child_status(state.pid)
+            event = reexec.catch_up(
+                state, result, status, has_processes=spec.name in self.table.current
+            )
             self._post(spec.name, event)
-            self.moved(spec.name, state)
-        life = self.table.current.get(spec.name)
-        if isinstance(state, Starting) and isinstance(life, Life):
-            life.use_plan(self.preparer.prepare(spec).plan)
+            self.on_state_change(spec.name, state)
+        daemon_run = self.table.current.get(spec.name)
+        if isinstance(state, Starting) and isinstance(daemon_run, DaemonRun):
+            daemon_run.use_plan(self.preparer.prepare(spec).plan)
         if reexec.needs_probe(spec, state):
             self.await_ready(spec, state.run)

@@ -11,75 +11,75 @@ import os
 from struct import Struct
 from time import monotonic_ns
 
-from lowsuper.core.record import Record
-from lowsuper.core.units import SIGKILL, SIGTERM
-from lowsuper.linux.kept import let_survive
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SIGKILL, SIGTERM
+from lowsuper.linux.inherited_fds import set_inheritable
 from lowsuper.linux.native import lib
 from lowsuper.linux.pidfd import peek_status, send_signal
 from lowsuper.process.plan import FdSource
-from lowsuper.process.spawn import Child, pack, wait_readable
+from lowsuper.process.spawn import ChildProcess, pack, wait_readable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
 
-    from lowsuper.cgroup.leaf import Leaf
-    from lowsuper.master.logs import Logs
-    from lowsuper.process.killdomain import Domains
-    from lowsuper.process.launch import Start
+    from lowsuper.cgroup.leaf import LeafCgroup
+    from lowsuper.master.logs import LogManager
+    from lowsuper.process.killdomain import KillDomainManager
+    from lowsuper.process.launch import PreparedStart
     from lowsuper.process.plan import SpawnPlan
 
-PLAN = "/etc/lowsuper/init.plan"
+PLAN_PATH = "/etc/lowsuper/init.plan"
 """The early-boot plan, written by `lowsuper boot --plan` and read by lowsuper-init."""
 
 RECORD = Struct("2IQ")  # struct lowsuper_early_record
 _HEAD = Struct("2i")  # struct lowsuper_early
 _DAEMON = Struct("7i")  # struct lowsuper_early_daemon
 MS = 1_000_000  # nanoseconds
-PATIENCE_MS = 3000  # total time for daemons that are not adopted to exit
-NULL = FdSource(0, path=b"/dev/null", flags=os.O_RDWR)
+STOP_TIMEOUT_MS = 3000  # total time for daemons that are not adopted to exit
+NULL_STDIN = FdSource(0, path=b"/dev/null", flags=os.O_RDWR)
 
 
-class Begun(Record):
+class EarlyDaemon(Record):
     """A daemon started by lowsuper-init. It may already have exited."""
 
-    child: Child
+    child: ChildProcess
     leaf: str  # path of its cgroup
     leaf_fd: int
-    ends: tuple[int, int]  # the output pipe; -1 if the daemon shares the master's output
+    pipe_fds: tuple[int, int]  # the output pipe; -1 if the daemon shares the master's output
     packed: bytes  # the spawn plan that was used
 
 
 def pack_early(plan: SpawnPlan) -> bytes:
     """Serialize a spawn plan for lowsuper-init, without the master's descriptors."""
     if not plan.has_tty:
-        plan = plan.replace(fds=(NULL, FdSource(1, 1), FdSource(2, 2)))
+        plan = plan.replace(fds=(NULL_STDIN, FdSource(1, 1), FdSource(2, 2)))
     return pack(plan)
 
 
 def read_records(data: bytes) -> Iterator[tuple[int, int, bytes]]:
     """Yield the kind, value and content of each record in an early-boot plan."""
-    at = 0
-    while at < len(data):
-        kind, size, value = RECORD.unpack_from(data, at)
-        at += RECORD.size
-        yield kind, value, data[at : at + size]
-        at += -(-size // 8) * 8
+    offset = 0
+    while offset < len(data):
+        kind, size, value = RECORD.unpack_from(data, offset)
+        offset += RECORD.size
+        yield kind, value, data[offset : offset + size]
+        offset += -(-size // 8) * 8
 
 
-class Early:
+class EarlyBootDaemons:
     """Holds the daemons started by lowsuper-init until the master adopts them."""
 
-    _domains: Domains
-    _logs: Logs
+    _domains: KillDomainManager
+    _logs: LogManager
     _children: dict[int, Callable[[], None]]
-    _say: Callable[[str], None]
+    _log_line: Callable[[str], None]
 
     def __init__(self, state_fd: int) -> None:
         """Take over the processes and descriptors listed in `state_fd`, and close that file."""
         state = os.pread(state_fd, os.fstat(state_fd).st_size, 0)
         os.close(state_fd)
-        with open(PLAN, "rb") as file:
+        with open(PLAN_PATH, "rb") as file:
             records = tuple(read_records(file.read()))
         path = next(text for kind, _, text in records if kind == lib.LOWSUPER_EARLY_TREE)
         leaves = [text for kind, _, text in records if kind == lib.LOWSUPER_EARLY_LEAF]
@@ -87,34 +87,39 @@ class Early:
         parent_fd, base_fd = _HEAD.unpack_from(state)
         self.tree: tuple[str, int, int] = os.fsdecode(path[:-1]), parent_fd, base_fd
         """Path and descriptors of the instance's cgroup, which is locked."""
-        self._begun: dict[str, Begun] = {}
+        self._daemons: dict[str, EarlyDaemon] = {}
         fds = [parent_fd, base_fd]
-        for place, pid, *own in _DAEMON.iter_unpack(state[_HEAD.size :]):
-            pidfd, error_fd, leaf_fd, *ends = own
-            leaf = os.fsdecode(leaves[place][:-1])
-            self._begun[leaf.rpartition(".")[0]] = Begun(
-                Child(pid, pidfd, error_fd, -1),
+        for index, pid, *daemon_fds in _DAEMON.iter_unpack(state[_HEAD.size :]):
+            pidfd, error_fd, leaf_fd, *pipe_fds = daemon_fds
+            leaf = os.fsdecode(leaves[index][:-1])
+            self._daemons[leaf.rpartition(".")[0]] = EarlyDaemon(
+                ChildProcess(pid, pidfd, error_fd, -1),
                 f"{self.tree[0]}/dumb/{leaf}",
                 leaf_fd,
-                (ends[0], ends[1]),
-                plans[place],
+                (pipe_fds[0], pipe_fds[1]),
+                plans[index],
             )
-            fds += [fd for fd in own if fd >= 0]
-        let_survive(fds, survive=False)
+            fds += [fd for fd in daemon_fds if fd >= 0]
+        set_inheritable(fds, inheritable=False)
 
-    def join(
+    def attach(
         self,
-        domains: Domains,
-        logs: Logs,
+        domains: KillDomainManager,
+        logs: LogManager,
         children: dict[int, Callable[[], None]],
-        say: Callable[[str], None],
+        log_line: Callable[[str], None],
     ) -> None:
         """Connect to the master's components, and record the exits of early daemons."""
-        self._domains, self._logs, self._children, self._say = domains, logs, children, say
-        for begun in self._begun.values():
-            children[begun.child.pid] = lambda child=begun.child: _note_end(child)  # type: ignore[misc]
+        self._domains, self._logs, self._children, self._log_line = (
+            domains,
+            logs,
+            children,
+            log_line,
+        )
+        for daemon in self._daemons.values():
+            children[daemon.child.pid] = lambda child=daemon.child: _save_exit_status(child)  # type: ignore[misc]
 
-    def take(self, start: Start) -> tuple[Child, Leaf] | None:
+    def take(self, start: PreparedStart) -> tuple[ChildProcess, LeafCgroup] | None:
         """Transfer an early daemon's process and cgroup to the caller.
 
         Returns None if there is no such process, or if it was killed because its plan is outdated.
@@ -122,43 +127,43 @@ class Early:
         Raises:
             OSError: The cgroup cannot be guarded. The process is kept for the next attempt.
         """
-        begun = self._begun.get(start.name)
-        if begun is None:
+        daemon = self._daemons.get(start.name)
+        if daemon is None:
             return None
-        leaf = self._domains.take_leaf(begun.leaf, begun.leaf_fd)
-        del self._begun[start.name]
-        self._children.pop(begun.child.pid, None)  # absent if the child was already reaped
-        tee, has_pipe = self._logs.tee, begun.ends[0] >= 0
-        has_own = tee is not None and tee.has(start.name)
-        if begun.packed == pack_early(start.plan) and has_own == has_pipe:
+        leaf = self._domains.adopt_leaf(daemon.leaf, daemon.leaf_fd)
+        del self._daemons[start.name]
+        self._children.pop(daemon.child.pid, None)  # absent if the child was already reaped
+        tee, has_pipe = self._logs.tee, daemon.pipe_fds[0] >= 0
+        needs_pipe = tee is not None and tee.has(start.name)
+        if daemon.packed == pack_early(start.plan) and needs_pipe == has_pipe:
             if tee is not None and has_pipe:
-                tee.use_pipe(start.name, begun.ends)
-            return begun.child, leaf
-        self._say(f"{start.name}: early-boot plan is outdated; restarting")
+                tee.replace_pipe(start.name, daemon.pipe_fds)
+            return daemon.child, leaf
+        self._log_line(f"{start.name}: early-boot plan is outdated; restarting")
         leaf.kill()
-        wait_readable(begun.child.pidfd, PATIENCE_MS)
+        wait_readable(daemon.child.pidfd, STOP_TIMEOUT_MS)
         leaf.release()
-        _close(begun)
+        _close(daemon)
         return None
 
     def close(self) -> None:
         """Terminate the early daemons that the master has not adopted."""
-        for begun in self._begun.values():
-            send_signal(begun.child.pidfd, SIGTERM, group=True)
-        end = monotonic_ns() // MS + PATIENCE_MS
-        for begun in self._begun.values():
-            if not wait_readable(begun.child.pidfd, max(0, end - monotonic_ns() // MS)):
-                send_signal(begun.child.pidfd, SIGKILL, group=True)
-            _close(begun)
-        self._begun.clear()
+        for daemon in self._daemons.values():
+            send_signal(daemon.child.pidfd, SIGTERM, group=True)
+        deadline = monotonic_ns() // MS + STOP_TIMEOUT_MS
+        for daemon in self._daemons.values():
+            if not wait_readable(daemon.child.pidfd, max(0, deadline - monotonic_ns() // MS)):
+                send_signal(daemon.child.pidfd, SIGKILL, group=True)
+            _close(daemon)
+        self._daemons.clear()
 
 
-def _note_end(child: Child) -> None:
+def _save_exit_status(child: ChildProcess) -> None:
     """Save a child's exit status, which is unavailable once the child is reaped."""
     child.status = peek_status(child.pidfd)
 
 
-def _close(begun: Begun) -> None:
-    for fd in (begun.child.pidfd, begun.child.error_fd, *begun.ends):
+def _close(daemon: EarlyDaemon) -> None:
+    for fd in (daemon.child.pidfd, daemon.child.error_fd, *daemon.pipe_fds):
         if fd >= 0:
             os.close(fd)

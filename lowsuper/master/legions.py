@@ -3,63 +3,71 @@
 from __future__ import annotations
 
 from lowsuper.core.events import LordChanged
-from lowsuper.legion.master import Legions
+from lowsuper.legion.master import LegionManager
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Protocol
 
-    from lowsuper.control.instance import Claim
+    from lowsuper.control.instance import InstanceLock
+    from lowsuper.core.base.units import Ns
     from lowsuper.core.events import MasterEvent
-    from lowsuper.core.notes import Note
+    from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.supervisor import Supervisor
-    from lowsuper.core.units import Ns
-    from lowsuper.master.daemons import Runs
-    from lowsuper.master.runtime import Runtime
-    from lowsuper.process.life import Life
+    from lowsuper.master.daemons import DaemonRunner
+    from lowsuper.master.runtime import ProcessRuntime
+    from lowsuper.process.daemon_run import DaemonRun
     from lowsuper.process.plan import Environment
 
-    class Master(Protocol):
+    class LegionOwner(Protocol):
         """The parts of `MasterProcess` that legions use."""
 
         @property
-        def runs(self) -> Runs:
+        def runs(self) -> DaemonRunner:
             """The component that starts and signals daemons."""
 
-        def say(self, note: Note) -> None:
+        def log_event(self, event: LogEvent) -> None:
             """Write an event to the log."""
 
-        def say_line(self, line: str) -> None:
+        def log_line(self, line: str) -> None:
             """Write a line to the log."""
 
-        def put_over(self, life: Life) -> None:
+        def defer_release(self, daemon_run: DaemonRun) -> None:
             """Release a run's resources after this event loop iteration."""
 
 
-class Host:
+class LegionCallbacks:
     """Implements the master's callbacks for `legion.master`."""
 
     def __init__(
-        self, master: Master, runtime: Runtime, supervisor: Supervisor, claim: Claim | None
+        self,
+        master: LegionOwner,
+        runtime: ProcessRuntime,
+        supervisor: Supervisor,
+        instance_lock: InstanceLock | None,
     ) -> None:
         self._runs, self._runtime, self._supervisor = master.runs, runtime, supervisor
-        self._claim = claim
-        self.say, self.say_line, self.put_over = master.say, master.say_line, master.put_over
+        self._instance_lock = instance_lock
+        self.log_event, self.log_line, self.defer_release = (
+            master.log_event,
+            master.log_line,
+            master.defer_release,
+        )
 
-    def open_memory(self) -> int:
+    def open_promise_file(self) -> int:
         """Open the agent's persistent promise file, or return -1. The caller closes it."""
-        return -1 if self._claim is None else self._claim.open_file("legion")
+        return -1 if self._instance_lock is None else self._instance_lock.open_file("legion")
 
     def post_master(self, event: MasterEvent) -> None:
         """Queue an event for the master state machine."""
         if isinstance(event, LordChanged):
             # The environment in the cached spawn plans names the previous leader.
-            self._runs.forget_plans(event.legion)
+            self._runs.invalidate_plans(event.legion)
         self._supervisor.post(event)
 
     def is_busy(self, legion: str) -> bool:
         """Return whether any process of a legion's daemons may still be running."""
-        return self._supervisor.has_any_of(legion)
+        return self._supervisor.has_active_daemons(legion)
 
     def fence(self, legion: str, until: Ns) -> None:
         """Arrange for a legion's daemons to be killed by a CLOCK_BOOTTIME deadline."""
@@ -67,18 +75,21 @@ class Host:
 
     def hook_environment(self) -> Environment:
         """Return the base environment for legion hooks."""
-        return self._runtime.surroundings.environment
+        return self._runtime.exec_context.environment
 
 
-def make_legions(
-    master: Master, runtime: Runtime, supervisor: Supervisor, claim: Claim | None
-) -> Legions:
+def create_legions(
+    master: LegionOwner,
+    runtime: ProcessRuntime,
+    supervisor: Supervisor,
+    instance_lock: InstanceLock | None,
+) -> LegionManager:
     """Create the manager of the master's legions."""
-    return Legions(
+    return LegionManager(
         runtime.loop,
         runtime.spawner,
         runtime.children,
-        Host(master, runtime, supervisor, claim),
+        LegionCallbacks(master, runtime, supervisor, instance_lock),
         null_fd=runtime.null_fd,
         limits=runtime.limits,
     )

@@ -2,31 +2,31 @@
 
 from __future__ import annotations
 
-from lowsuper.linux.inotify import Watcher
-from lowsuper.log.tee import Tee, find_kept
+from lowsuper.linux.inotify import FileWatcher
+from lowsuper.log.tee import TeeClient, captured_daemons
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from lowsuper.core.handover import SavedTee
-    from lowsuper.core.model import DaemonSpec, MasterSpec
-    from lowsuper.linux.loop import Loop
-    from lowsuper.log.drain import Drain
-    from lowsuper.log.master import Log
-    from lowsuper.log.process import Logger
-    from lowsuper.log.tail import Follower, Rings
-    from lowsuper.master.runtime import Runtime
-    from lowsuper.process.plan import Identity
+    from lowsuper.core.saved_state import SavedTee
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.log.drain import DrainTimeout
+    from lowsuper.log.master import MasterLog
+    from lowsuper.log.process import LoggerClient
+    from lowsuper.log.tail import LogFollower, RingBufferSource
+    from lowsuper.master.runtime import ProcessRuntime
+    from lowsuper.process.plan import UserIdentity
 
 
-class Logs:
+class LogManager:
     """Manages the master's log and the optional logger and tee processes."""
 
     def __init__(
         self,
-        runtime: Runtime,
-        log: Log,
+        runtime: ProcessRuntime,
+        log: MasterLog,
         uid_of: Callable[[DaemonSpec], int],
         *,
         is_jailed: bool = False,
@@ -38,60 +38,64 @@ class Logs:
             is_jailed: Never start a tee, so that only the master and daemons run in the jail.
         """
         self._is_jailed = is_jailed
-        self._drain: Drain | None = None
+        self._drain: DrainTimeout | None = None
         self._runtime, self._log, self._uid_of = runtime, log, uid_of
-        self.logger: Logger | None = None  # writes the logs that daemons cannot write directly
-        self.tee: Tee | None = None  # forwards and buffers the output of daemons without `log`
+        self.logger: LoggerClient | None = (
+            None  # writes the logs that daemons cannot write directly
+        )
+        self.tee: TeeClient | None = (
+            None  # forwards and buffers the output of daemons without `log`
+        )
 
     def resume(self, tee: SavedTee | None) -> None:
         """Take over the tee process of the previous program."""
         if tee is not None:
-            self._make_tee(tee)
+            self._create_tee(tee)
 
-    def use(self, spec: MasterSpec, identities: Mapping[str, Identity]) -> None:
+    def configure(self, spec: MasterSpec, identities: Mapping[str, UserIdentity]) -> None:
         """Apply the log settings, starting the tee and the logger if they are needed."""
-        self._use_tee(spec)
+        self._configure_tee(spec)
         if self.logger is None:
             options = (spec.log_maxsize, spec.log_max_age, spec.log_backups, spec.log_backupname)
             if options == (None,) * 4 and all(daemon.log is None for daemon in spec.daemons):
                 return  # the common case; avoids the import
-            from lowsuper.log.streams import has_managed
+            from lowsuper.log.streams import needs_logger
 
-            if not has_managed(spec):
+            if not needs_logger(spec):
                 return
-            from lowsuper.log.process import Logger
+            from lowsuper.log.process import LoggerClient
 
             runtime = self._runtime
-            self.logger = Logger(runtime.loop, runtime.spawner, self._log, self._log.put)
-        self.logger.use(spec, identities)
+            self.logger = LoggerClient(runtime.loop, runtime.spawner, self._log, self._log.put)
+        self.logger.configure(spec, identities)
 
-    def _use_tee(self, spec: MasterSpec) -> None:
+    def _configure_tee(self, spec: MasterSpec) -> None:
         from resource import RLIMIT_NOFILE, getrlimit
 
-        kept = [] if self._is_jailed else find_kept(spec, getrlimit(RLIMIT_NOFILE)[0])
-        if self.tee is None and kept:
-            self._make_tee()
+        buffered = [] if self._is_jailed else captured_daemons(spec, getrlimit(RLIMIT_NOFILE)[0])
+        if self.tee is None and buffered:
+            self._create_tee()
         if self.tee is not None:
-            self.tee.use(kept, has_names=spec.log_prefix)
+            self.tee.configure(buffered, prefix_names=spec.log_prefix)
 
-    def _make_tee(self, known: SavedTee | None = None) -> None:
+    def _create_tee(self, saved: SavedTee | None = None) -> None:
         runtime = self._runtime
-        self.tee = Tee(runtime.loop, runtime.spawner, self._log.put, runtime.null_fd, known)
-        self._log.moved = self.tee.renew_outputs
+        self.tee = TeeClient(runtime.loop, runtime.spawner, self._log.put, runtime.null_fd, saved)
+        self._log.on_redirect = self.tee.update_outputs
 
-    def end_turn(self) -> None:
+    def flush(self) -> None:
         """Flush the master's log, placing exit messages after the daemon's last output."""
-        ended, self._log.ended = self._log.ended, []
+        exited, self._log.exited_daemons = self._log.exited_daemons, []
         if self.tee is not None:
-            self.tee.end_turn()
-            if ended or (self._log.has_new and self.tee.goes_first):
+            self.tee.send_pending()
+            if exited or (self._log.has_new and self.tee.needs_sync):
                 self._log.has_new = False
-                self.tee.precede(self._log.flush, ended)
-            if self.tee.is_awaited:
+                self.tee.sync(self._log.flush, exited)
+            if self.tee.is_syncing:
                 return
         self._log.flush()
 
-    def find_rings(self, spec: DaemonSpec) -> Rings | None:
+    def find_rings(self, spec: DaemonSpec) -> RingBufferSource | None:
         """Return the process that buffers a daemon's recent output: tee, logger or None."""
         return self.tee if spec.log is None else self.logger
 
@@ -99,8 +103,8 @@ class Logs:
         """Reopen or rotate the master's log file and the logger's files."""
         if (
             self.logger is not None
-            and self.logger.act(rotate=rotate)
-            and (self._log.is_poured or self._log.path is None)
+            and self.logger.reopen(rotate=rotate)
+            and (self._log.uses_logger or self._log.path is None)
         ):
             return
         self._log.reopen(rotate)
@@ -116,8 +120,8 @@ class Logs:
         return tail(spec, lines, self.find_rings(spec), self._uid_of(spec))
 
     def follow(
-        self, spec: DaemonSpec, wake: Callable[[], None], alone: Loop | None = None
-    ) -> Follower:
+        self, spec: DaemonSpec, wake: Callable[[], None], worker_loop: EventLoop | None = None
+    ) -> LogFollower:
         """Return a reader for a daemon's future output: see `log.tail`.
 
         Args:
@@ -127,26 +131,26 @@ class Logs:
         Raises:
             LowsuperError: The output is unavailable.
         """
-        from lowsuper.log.tail import Follower
+        from lowsuper.log.tail import LogFollower
 
         loop, watcher = self._runtime.loop, self._runtime.watcher
-        if alone is not None:
-            loop, watcher = alone, Watcher(alone)
+        if worker_loop is not None:
+            loop, watcher = worker_loop, FileWatcher(worker_loop)
         uid, rings = self._uid_of(spec), self.find_rings(spec)
-        return Follower(spec, wake, loop=loop, watcher=watcher, rings=rings, uid=uid)
+        return LogFollower(spec, wake, loop=loop, watcher=watcher, rings=rings, uid=uid)
 
-    def end_tee(self, stop_requests: int) -> None:
+    def stop_tee(self, stop_requests: int) -> None:
         """Write the remaining output of the exited daemons, and stop the tee.
 
         Args:
             stop_requests: The number received so far. A second request ends the wait for a slow
                 reader.
         """
-        from lowsuper.log.drain import Drain
+        from lowsuper.log.drain import DrainTimeout
 
-        self._drain = Drain(stop_requests)
+        self._drain = DrainTimeout(stop_requests)
         if self.tee is not None:
-            self._log.moved = None
+            self._log.on_redirect = None
             self.tee.close(self._drain)
             self.tee = None
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 import os
 from errno import ENOENT
 
-from lowsuper.core.errors import KernelError, PlanError
-from lowsuper.core.model import is_attended
-from lowsuper.process.launch import Start
+from lowsuper.core.base.errors import KernelError, SpawnPlanError
+from lowsuper.core.spec.model import needs_monitoring
+from lowsuper.process.launch import PreparedStart
 from lowsuper.process.plan import (
     DEFAULT_PATH,
     EXEC,
@@ -19,11 +19,11 @@ from lowsuper.process.plan import (
     FdSource,
     add_credentials,
     add_sockets,
+    add_terminal,
     build_plan,
     find_settings,
-    find_source,
-    give_terminal,
     isolate,
+    shared_fd_source,
 )
 from lowsuper.process.spawn import SETTINGS, pack_parts
 from lowsuper.process.user import resolve
@@ -32,62 +32,64 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from lowsuper.core.model import DaemonSpec, MasterSpec
-    from lowsuper.core.values import EnvChange
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import EnvChange
     from lowsuper.linux.listener import Listener
-    from lowsuper.master.logs import Logs
-    from lowsuper.notify.readiness import Attendance
-    from lowsuper.process.environment import Surroundings
-    from lowsuper.process.killdomain import Domains
-    from lowsuper.process.listen import Sockets
-    from lowsuper.process.plan import Identity, Limit, SpawnPlan
+    from lowsuper.master.logs import LogManager
+    from lowsuper.notify.readiness import ReadinessMonitor
+    from lowsuper.process.environment import ExecContext
+    from lowsuper.process.killdomain import KillDomainManager
+    from lowsuper.process.listen import ListenSockets
+    from lowsuper.process.plan import SpawnLimit, SpawnPlan, UserIdentity
 
 
-_STANDARD = FdSource(1, 1), FdSource(2, 2)
+_INHERITED_OUTPUT = FdSource(1, 1), FdSource(2, 2)
 
 
-class Preparer:
+class StartPreparer:
     """Builds and caches the spawn plans of daemons, and owns their listening sockets."""
 
-    _sockets: Sockets | None = None  # created on first use
+    _sockets: ListenSockets | None = None  # created on first use
 
     def __init__(
         self,
-        logs: Logs,
-        domains: Domains,
-        surroundings: Surroundings,
-        attendance: Callable[[], Attendance],
+        logs: LogManager,
+        domains: KillDomainManager,
+        exec_context: ExecContext,
+        get_monitor: Callable[[], ReadinessMonitor],
         *,
         get_spec: Callable[[], MasterSpec],
         legion_environment: Callable[[DaemonSpec, Environment], Environment],
         null_fd: int,
-        limits: tuple[Limit, ...],
-        find_place: Callable[[], str],
+        limits: tuple[SpawnLimit, ...],
+        get_runtime_dir: Callable[[], str],
     ) -> None:
-        self._find_place = find_place
+        self._get_runtime_dir = get_runtime_dir
         self._get_spec, self._legion_environment = get_spec, legion_environment
-        self._logs, self._domains, self._surroundings = logs, domains, surroundings
-        self._attendance, self._null_fd, self._limits = attendance, null_fd, limits
-        self._made: dict[str, tuple[DaemonSpec, Start]] = {}
-        self._identities: Mapping[str, Identity] = {}
-        self._wanted: dict[str, DaemonSpec] = {}  # the daemons that `_identities` was resolved for
+        self._logs, self._domains, self._exec_context = logs, domains, exec_context
+        self._get_monitor, self._null_fd, self._limits = get_monitor, null_fd, limits
+        self._cache: dict[str, tuple[DaemonSpec, PreparedStart]] = {}
+        self._identities: Mapping[str, UserIdentity] = {}
+        self._configured: dict[
+            str, DaemonSpec
+        ] = {}  # the daemons that `_identities` was resolved for
         self.started: dict[str, SpawnPlan] = {}  # the plans of running daemons, for their probes
         # environments of running daemons, saved by a re-exec
         self._resumed: dict[str, list[str]] = {}
 
-    def use(self, spec: MasterSpec, identities: Mapping[str, Identity]) -> None:
+    def configure(self, spec: MasterSpec, identities: Mapping[str, UserIdentity]) -> None:
         """Apply a configuration and the resolved users of its daemons."""
         self._identities = identities
-        self._wanted = {daemon.name: daemon for daemon in spec.daemons}
-        self._made.clear()
+        self._configured = {daemon.name: daemon for daemon in spec.daemons}
+        self._cache.clear()
         if self._sockets is not None or any(daemon.listen for daemon in spec.daemons):
-            self._listen_sockets.use(spec, identities)
+            self._listen_sockets.configure(spec, identities)
 
-    def forget(self, legion: str | None = None) -> None:
+    def invalidate(self, legion: str | None = None) -> None:
         """Discard the cached spawn plans of all daemons, or of one legion's daemons."""
-        for name, (spec, _) in tuple(self._made.items()):
+        for name, (spec, _) in tuple(self._cache.items()):
             if legion is None or spec.legion == legion:
-                del self._made[name]
+                del self._cache[name]
 
     def plan_of(self, spec: DaemonSpec) -> SpawnPlan:
         """Return the plan that a running daemon was started with.
@@ -100,29 +102,29 @@ class Preparer:
             envfile = spec.envfile if saved is None else ()
             bare = spec.replace(envfile=envfile, log=None)
             try:
-                plan = self._prepare(bare, anew=True).plan
+                plan = self._prepare(bare, refresh=True).plan
             except KernelError:  # an adopted daemon holds sockets that this master cannot bind
-                plan = self._prepare(bare.replace(listen=()), anew=True).plan
+                plan = self._prepare(bare.replace(listen=()), refresh=True).plan
             if saved is not None:
                 plan = plan.replace(envp=tuple(each.encode("latin-1") for each in saved))
             self.started[spec.name] = plan
         return self.started[spec.name]
 
-    def move_plan(self, name: str, new: str | None) -> None:
+    def move_plan(self, name: str, new_name: str | None) -> None:
         """Keep a running daemon's plan under a new name, or with None discard it."""
         plan, saved = self.started.pop(name, None), self._resumed.pop(name, None)
-        if new is not None and plan is not None:
-            self.started[new] = plan
-        if new is not None and saved is not None:
-            self._resumed[new] = saved
+        if new_name is not None and plan is not None:
+            self.started[new_name] = plan
+        if new_name is not None and saved is not None:
+            self._resumed[new_name] = saved
 
-    def hand_over(self) -> dict[str, list[str]]:
+    def save_state(self) -> dict[str, list[str]]:
         """Return the environments of running daemons that differ from the common one."""
         saved = {name: envp for name, envp in self._resumed.items() if name not in self.started}
         return saved | {
             name: [each.decode("latin-1") for each in plan.envp]
             for name, plan in self.started.items()
-            if plan.envp != self._surroundings.environment.packed
+            if plan.envp != self._exec_context.environment.packed
         }
 
     def resume(self, environments: Mapping[str, list[str]]) -> None:
@@ -133,7 +135,7 @@ class Preparer:
         """Reopen a daemon's unusable listening sockets, and discard the cached plans."""
 
         def release(fd: int) -> None:
-            self._made.clear()  # plans refer to the descriptor
+            self._cache.clear()  # plans refer to the descriptor
             before_close(fd)
 
         self._listen_sockets.repair(spec, release)
@@ -158,23 +160,23 @@ class Preparer:
         if self._sockets is not None:
             self._sockets.close()
 
-    def prepare(self, spec: DaemonSpec, *, anew: bool = False) -> Start:
+    def prepare(self, spec: DaemonSpec, *, refresh: bool = False) -> PreparedStart:
         """Return the prepared start of a daemon, from the cache unless `refresh` is set.
 
         Raises:
             OSError: A required file, socket or user is unavailable.
         """
-        start = self._prepare(spec, anew=anew)
+        start = self._prepare(spec, refresh=refresh)
         if self._logs.tee is not None:
-            self._logs.tee.aim(spec.name)
+            self._logs.tee.select_pipes(spec.name)
         return start
 
-    def _prepare(self, spec: DaemonSpec, *, anew: bool) -> Start:
-        made = self._made.get(spec.name)
-        if made is not None and made[0] is spec and not anew:
-            return made[1]
+    def _prepare(self, spec: DaemonSpec, *, refresh: bool) -> PreparedStart:
+        cached = self._cache.get(spec.name)
+        if cached is not None and cached[0] is spec and not refresh:
+            return cached[1]
         master, is_smart = self._get_spec(), spec.pidfile is not None
-        rung, role = self._domains.choose(spec, master)
+        domain_type, role = self._domains.choose_type(spec, master)
         stdin = 0 if spec.stdin or master.daemons_honour_stdin else self._null_fd
         output, log_path = self._find_output(spec)
         plan = build_plan(
@@ -185,45 +187,45 @@ class Preparer:
             new_pid_ns=spec.ns_pid,
             identity=self._find_identity(spec),
             chdir=spec.chdir,
-            fds=(find_source(0, stdin), *output),
+            fds=(shared_fd_source(0, stdin), *output),
             limits=self._find_limits(spec),
             settings=find_settings(spec, SETTINGS),
             log=log_path,
-            own=self._find_changes(spec),
+            env_overrides=self._find_env_changes(spec),
         )
         if spec.listen:
             names = [each.name or spec.name for each in spec.listen]
             plan = add_sockets(plan, self._listen_sockets.open(spec), names)
         if spec.tty is not None:
-            plan = give_terminal(plan, spec.tty, os.O_RDWR | os.O_NONBLOCK)
+            plan = add_terminal(plan, spec.tty, os.O_RDWR | os.O_NONBLOCK)
         plan = isolate(plan, spec)
         if spec.seccomp is not None:
-            from lowsuper.process.filter import add_filter  # rarely needed
+            from lowsuper.process.seccomp_filter import add_filter  # rarely needed
 
             plan = add_filter(plan, spec.seccomp, spec.caps)
         if spec.credentials:
-            place = self._find_place()
-            if not place:
+            runtime_dir = self._get_runtime_dir()
+            if not runtime_dir:
                 raise KernelError(
                     "credential", 0, spec.name, "credentials require a runtime directory"
                 )
-            plan = add_credentials(plan, spec.credentials, f"{place}/credentials")
+            plan = add_credentials(plan, spec.credentials, f"{runtime_dir}/credentials")
         if is_smart and role == EXEC:
             # A keeper, by contrast, is told to outlive the master only after its record is written.
             plan = plan.replace(dies_with_master=False)
-        if is_attended(spec):
-            plan = self._attendance().equip(spec, plan)
-        start = Start(plan, pack_parts(plan), rung, is_smart, spec.cgroup)
-        self._made[spec.name] = spec, start
+        if needs_monitoring(spec):
+            plan = self._get_monitor().add_notify_variables(spec, plan)
+        start = PreparedStart(plan, pack_parts(plan), domain_type, is_smart, spec.cgroup)
+        self._cache[spec.name] = spec, start
         return start
 
     def _find_environment(self, spec: DaemonSpec) -> Environment:
-        environment = self._surroundings.environment
+        environment = self._exec_context.environment
         if spec.clean_env:
             environment = Environment({"PATH": DEFAULT_PATH})
         return environment if spec.legion is None else self._legion_environment(spec, environment)
 
-    def _find_changes(self, spec: DaemonSpec) -> tuple[EnvChange, ...]:
+    def _find_env_changes(self, spec: DaemonSpec) -> tuple[EnvChange, ...]:
         """Return a daemon's environment changes from `envfile` and `env`."""
         if not spec.envfile:
             return spec.env
@@ -235,25 +237,27 @@ class Preparer:
         """Return standard output and error, and the path of a log that the helper opens."""
         if spec.log is None:
             tee = self._logs.tee
-            return _STANDARD if tee is None else tee.plan(spec.name, self.uid_of(spec)), None
+            return _INHERITED_OUTPUT if tee is None else tee.plan(
+                spec.name, self.uid_of(spec)
+            ), None
         from lowsuper.log.output import plan_output
 
         return plan_output(spec, spec.log, self._null_fd, self._logs.logger)
 
-    def _find_limits(self, spec: DaemonSpec) -> tuple[Limit, ...]:
+    def _find_limits(self, spec: DaemonSpec) -> tuple[SpawnLimit, ...]:
         if not spec.limits:
             return self._limits
-        from lowsuper.process.rlimits import find_limits
+        from lowsuper.process.rlimits import merge_limits
 
-        return find_limits(self._limits, spec.limits)
+        return merge_limits(self._limits, spec.limits)
 
     @property
-    def _listen_sockets(self) -> Sockets:
+    def _listen_sockets(self) -> ListenSockets:
         """The daemons' listening sockets, imported and created on first use."""
         if self._sockets is None:
-            from lowsuper.process.listen import Sockets
+            from lowsuper.process.listen import ListenSockets
 
-            self._sockets = Sockets()
+            self._sockets = ListenSockets()
         return self._sockets
 
     def uid_of(self, spec: DaemonSpec) -> int:
@@ -261,19 +265,22 @@ class Preparer:
         identity = self._find_identity(spec)
         return os.geteuid() if identity is None else identity.uid
 
-    def _find_identity(self, spec: DaemonSpec) -> Identity | None:
+    def _find_identity(self, spec: DaemonSpec) -> UserIdentity | None:
         """Return the user and groups for a daemon, or None to inherit the master's.
 
         Raises:
             KernelError: The user no longer exists.
         """
-        wanted = self._wanted.get(spec.name)
-        if wanted is not None and (wanted.user, wanted.group) == (spec.user, spec.group):
+        configured = self._configured.get(spec.name)
+        if configured is not None and (configured.user, configured.group) == (
+            spec.user,
+            spec.group,
+        ):
             return self._identities.get(spec.name)
         # A daemon that a reload has removed or changed may restart before it is stopped. It must
         # run as its old user, and never fall back to root.
         try:
             return resolve(self._get_spec().replace(daemons=(spec,))).get(spec.name)
-        except PlanError as error:
+        except SpawnPlanError as error:
             subject = error.problem.origin.value
             raise KernelError("user", ENOENT, subject, error.problem.reason) from None

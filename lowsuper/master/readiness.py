@@ -3,58 +3,63 @@
 from __future__ import annotations
 
 from lowsuper.core.daemon import Up
-from lowsuper.process.life import Life
+from lowsuper.process.daemon_run import DaemonRun
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.control.instance import Claim
+    from lowsuper.control.instance import InstanceLock
+    from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import State
     from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.model import DaemonSpec
-    from lowsuper.core.units import Ns, RunId
-    from lowsuper.master.logs import Logs
-    from lowsuper.master.prepare import Preparer
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.master.logs import LogManager
+    from lowsuper.master.prepare import StartPreparer
     from lowsuper.master.run_table import RunTable
-    from lowsuper.master.runtime import Runtime
-    from lowsuper.notify.probes import Launch
-    from lowsuper.notify.readiness import Attendance
-    from lowsuper.pidfile.life import SmartLife
-    from lowsuper.process.activation import Activation
-    from lowsuper.process.killdomain import Domains
+    from lowsuper.master.runtime import ProcessRuntime
+    from lowsuper.notify.probes import LaunchContext
+    from lowsuper.notify.readiness import ReadinessMonitor
+    from lowsuper.pidfile.smart_run import SmartDaemonRun
+    from lowsuper.process.activation import SocketActivation
+    from lowsuper.process.killdomain import KillDomainManager
 
 
 class ReadinessChecks:
     """Schedules readiness and health checks. Imports `notify` only if a daemon needs it."""
 
-    monitor: Attendance | None = None
+    monitor: ReadinessMonitor | None = None
 
     def __init__(
         self,
-        runtime: Runtime,
+        runtime: ProcessRuntime,
         table: RunTable,
-        preparer: Preparer,
-        domains: Domains,
-        logs: Logs,
+        preparer: StartPreparer,
+        domains: KillDomainManager,
+        logs: LogManager,
         *,
-        claim: Claim | None,
+        instance_lock: InstanceLock | None,
         post: Callable[[str, DaemonEvent], None],
         log_line: Callable[[str], None],
         on_status: Callable[[str], None],
     ) -> None:
         self._runtime, self._loop, self._table = runtime, runtime.loop, table
-        self._preparer, self._domains, self._logs, self._claim = preparer, domains, logs, claim
+        self._preparer, self._domains, self._logs, self._instance_lock = (
+            preparer,
+            domains,
+            logs,
+            instance_lock,
+        )
         self._post, self._log_line, self._on_status = post, log_line, on_status
         self.next_checks: dict[str, Ns] = {}  # when each daemon's next health check is due
 
-    def get_monitor(self) -> Attendance:
+    def get_monitor(self) -> ReadinessMonitor:
         """Return the readiness monitor, importing and creating it on first use."""
         if self.monitor is None:
-            from lowsuper.notify.probes import Crew
-            from lowsuper.notify.readiness import Attendance
+            from lowsuper.notify.probes import ProbeContext
+            from lowsuper.notify.readiness import ReadinessMonitor
 
-            crew = Crew(
+            context = ProbeContext(
                 self._loop,
                 self._runtime.spawner,
                 self._runtime.children,
@@ -65,44 +70,48 @@ class ReadinessChecks:
                     self._preparer.uid_of(spec),
                 ),
             )
-            claim = self._claim
-            has_place = claim is not None and claim.directory
-            self.monitor = Attendance(
-                crew,
-                path=f"{claim.directory}/{claim.name}.notify" if claim and has_place else "",
+            instance_lock = self._instance_lock
+            has_runtime_dir = instance_lock is not None and instance_lock.directory
+            self.monitor = ReadinessMonitor(
+                context,
+                path=f"{instance_lock.directory}/{instance_lock.name}.notify"
+                if instance_lock and has_runtime_dir
+                else "",
                 instance=lambda: self._domains.instance,
                 post=self._post,
-                say=self._log_line,
-                changed=self._on_status,
+                log_line=self._log_line,
+                on_change=self._on_status,
             )
         return self.monitor
 
-    def track(self, spec: DaemonSpec, run: RunId, life: Life | SmartLife) -> None:
+    def track(self, spec: DaemonSpec, run: RunId, daemon_run: DaemonRun | SmartDaemonRun) -> None:
         """Start accepting notifications from a newly spawned run."""
         if self.monitor is not None:
-            self.monitor.begin(spec, run, life, found=False)
+            self.monitor.track_run(spec, run, daemon_run, adopted=False)
 
     def await_ready(self, spec: DaemonSpec, run: RunId) -> None:
         """Probe a daemon until its state changes, posting Unready and Ready events."""
         self.get_monitor().await_ready(spec, run, *self._find_launch(spec, run))
 
-    def check(self, spec: DaemonSpec, run: RunId, at: Ns, activation: Activation | None) -> None:
+    def check(
+        self, spec: DaemonSpec, run: RunId, at: Ns, activation: SocketActivation | None
+    ) -> None:
         """Schedule a health check. A change of the daemon's state cancels the check."""
         self.next_checks[spec.name] = at
         self.get_monitor().check(spec, run, at, lambda: self._find_launch(spec, run), activation)
 
-    def _find_launch(self, spec: DaemonSpec, run: RunId) -> tuple[int, Launch]:
+    def _find_launch(self, spec: DaemonSpec, run: RunId) -> tuple[int, LaunchContext]:
         """Return the PID of a daemon's main process and the settings it was started with."""
-        from lowsuper.notify.readiness import make_launch
+        from lowsuper.notify.readiness import make_launch_context
 
-        life = self._table.current.get(spec.name)
-        pid = 0 if life is None or life.run != run else life.known_pid
-        environment = self._runtime.surroundings.environment
-        return pid, make_launch(environment, lambda: self._preparer.plan_of(spec))
+        daemon_run = self._table.current.get(spec.name)
+        pid = 0 if daemon_run is None or daemon_run.run != run else daemon_run.known_pid
+        environment = self._runtime.exec_context.environment
+        return pid, make_launch_context(environment, lambda: self._preparer.plan_of(spec))
 
     def on_state_change(self, name: str, state: State) -> None:
         """Cancel the checks that do not apply to a daemon's new state."""
         if not isinstance(state, Up):
             self.next_checks.pop(name, None)
         if self.monitor is not None:
-            self.monitor.moved(name, state)
+            self.monitor.on_state_change(name, state)

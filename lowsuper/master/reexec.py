@@ -14,19 +14,19 @@ from errno import EINVAL
 
 import lowsuper
 from lowsuper.core import reexec
-from lowsuper.core.errors import KernelError, LowsuperError
+from lowsuper.core.base.errors import KernelError, LowsuperError
+from lowsuper.core.base.serialize import to_plain
+from lowsuper.core.base.units import SECOND, SIGKILL
 from lowsuper.core.master import STOPPING
-from lowsuper.core.serialize import to_plain
-from lowsuper.core.supervisor import MASTER
-from lowsuper.core.units import SECOND, SIGKILL
+from lowsuper.core.supervisor import MASTER_TIMER
 from lowsuper.linux import listener, native, passwd
-from lowsuper.linux.kept import Kept, find_kept, let_survive
+from lowsuper.linux.inherited_fds import InheritedFd, find_inherited_fds, set_inheritable
 from lowsuper.linux.loop import READ, format_traceback
 from lowsuper.linux.native import lib, reap
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.master import state_file
-from lowsuper.master.background import Announcement
-from lowsuper.master.files import Files
+from lowsuper.master.background import StartupNotifier
+from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.process.spawn import wait_readable
 
 TYPE_CHECKING = False
@@ -34,101 +34,101 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Protocol
 
-    from lowsuper.control.instance import Claim
-    from lowsuper.core.handover import SavedInit, SavedState
+    from lowsuper.control.instance import InstanceLock
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.saved_state import SavedInit, SavedState
     from lowsuper.core.supervisor import Supervisor
-    from lowsuper.core.units import Ns
-    from lowsuper.jail.channel import Gate
-    from lowsuper.log.master import Log
-    from lowsuper.master.access import Access
+    from lowsuper.jail.channel import InnerChannel
+    from lowsuper.log.master import MasterLog
     from lowsuper.master.configure import ConfigApplier
-    from lowsuper.master.daemons import Runs
-    from lowsuper.master.logs import Logs
-    from lowsuper.master.report import Report
-    from lowsuper.master.runtime import Runtime
-    from lowsuper.master.subsystems import Subsystems
-    from lowsuper.process.killdomain import Domains
+    from lowsuper.master.daemons import DaemonRunner
+    from lowsuper.master.interfaces import MasterInterfaces
+    from lowsuper.master.logs import LogManager
+    from lowsuper.master.report import EventReporter
+    from lowsuper.master.runtime import ProcessRuntime
+    from lowsuper.master.subsystems import OptionalSubsystems
+    from lowsuper.process.killdomain import KillDomainManager
 
-    class Master(Protocol):
+    class MasterComponents(Protocol):
         """The parts of `master.process.MasterProcess` that have state."""
 
-        access: Access
-        claim: Claim | None
+        interfaces: MasterInterfaces
+        instance_lock: InstanceLock | None
         config: ConfigApplier
-        domains: Domains
-        files: Files | Gate
-        log: Log
-        logs: Logs
+        domains: KillDomainManager
+        config_source: ConfigLoader | InnerChannel
+        log: MasterLog
+        logs: LogManager
         on_started: Callable[[], None]
-        partner: Partner | None
-        report: Report
-        runs: Runs
-        runtime: Runtime
-        subsystems: Subsystems
+        init_channel: ResumableChannel | None
+        report: EventReporter
+        runs: DaemonRunner
+        runtime: ProcessRuntime
+        subsystems: OptionalSubsystems
 
-    class Partner(Protocol):
+    class ResumableChannel(Protocol):
         """The channel to lowsuper-init, which survives a re-exec: see `init.channel`."""
 
-        def find_unfinished(self) -> str:
+        def pending_operation(self) -> str:
             """Describe the operation that must finish before a re-exec, or return ""."""
 
-        def find_risk(self, took: Ns) -> str:
+        def pause_refusal_reason(self, duration: Ns) -> str:
             """Return why the master must not pause for this long, or an empty string."""
 
-        def hand_over(self) -> SavedInit:
+        def save_state(self) -> SavedInit:
             """Return the channel's state for a re-exec."""
 
 
-VARIABLE = "LOWSUPER_REEXEC"
+REEXEC_VARIABLE = "LOWSUPER_REEXEC"
 """Passes the mode (`try` or `resume`) and the state file's descriptor to the new program."""
-MACHINE_VARIABLE = "LOWSUPER_REEXEC_BOOT"
+BOOT_REEXEC_VARIABLE = "LOWSUPER_REEXEC_BOOT"
 """Replaces LOWSUPER_REEXEC for `resume` under lowsuper-init. `lowsuper boot` reads it."""
 
 TIMER = "reexec\0"  # NUL cannot occur in a daemon name
-PAUSE: Ns = SECOND // 100  # between checks for operations in progress
-PATIENCE: Ns = 60 * SECOND  # for operations in progress and the dry run together
-CLIENT_PATIENCE: Ns = 5 * SECOND  # for a client to read its response
-CONTENT = "lowsuper can go on from here\n"
+POLL_INTERVAL: Ns = SECOND // 100  # between checks for operations in progress
+TIMEOUT: Ns = 60 * SECOND  # for operations in progress and the dry run together
+CLIENT_TIMEOUT: Ns = 5 * SECOND  # for a client to read its response
+DRY_RUN_SUCCESS = "lowsuper can go on from here\n"
 """Printed by a successful dry run. Older masters match this text, so it must not change."""
-MOST_RESCUES, RESCUE_WINDOW = 3, 60 * SECOND
+MAX_RECOVERIES, RECOVERY_WINDOW = 3, 60 * SECOND
 """The rate limit for recovery by re-exec after internal errors. Beyond it, the master stops."""
-RESCUE_PATIENCE: Ns = 10 * SECOND  # for the dry run of a recovery, which blocks the master
-LONGEST = 1 << 20  # bytes that are read from the end of the dry run's output
-TRIAL_FD = 3
+RECOVERY_TIMEOUT: Ns = 10 * SECOND  # for the dry run of a recovery, which blocks the master
+MAX_OUTPUT = 1 << 20  # bytes that are read from the end of the dry run's output
+DRY_RUN_FD = 3
 
 
-class Reexec:
+class ReexecCoordinator:
     """Waits for a safe moment, tests the installed program with a dry run, and executes it."""
 
-    def __init__(self, master: Master, supervisor: Supervisor) -> None:
+    def __init__(self, master: MasterComponents, supervisor: Supervisor) -> None:
         """Check that the master supports re-exec.
 
         Raises:
             LowsuperError: The master is controlled by `lowsuper run`.
         """
-        files = master.files
-        assert isinstance(files, Files), "a jailed master cannot re-execute"
-        if files.has_teller and master.partner is None:
+        loader = master.config_source
+        assert isinstance(loader, ConfigLoader), "a jailed master cannot re-execute"
+        if loader.has_controller and master.init_channel is None:
             raise LowsuperError("cannot re-execute a master that another process controls")
-        self._master, self._supervisor, self._files = master, supervisor, files
+        self._master, self._supervisor, self._loader = master, supervisor, loader
         self._loop, self._children = master.runtime.loop, master.runtime.children
-        self._tell: list[Callable[[str], None]] = []  # one per pending request
-        self._trial: Trial | None = None
-        self._is_tried = False
-        self._until: Ns = 0
-        self._began: Ns = 0
+        self._failure_callbacks: list[Callable[[str], None]] = []  # one per pending request
+        self._dry_run: DryRunProcess | None = None
+        self._dry_run_passed = False
+        self._deadline: Ns = 0
+        self._dry_run_started_at: Ns = 0
 
-    def begin(self, tell: Callable[[str], None]) -> None:
+    def request(self, on_failure: Callable[[str], None]) -> None:
         """Request a dry run and a re-exec as soon as no operation is in progress.
 
         `on_failure` receives the reason if the re-exec is cancelled.
         """
-        self._tell.append(tell)
-        if len(self._tell) == 1:
-            self._is_tried, self._until = False, self._loop.now() + PATIENCE
-            self._look()
+        self._failure_callbacks.append(on_failure)
+        if len(self._failure_callbacks) == 1:
+            self._dry_run_passed, self._deadline = False, self._loop.now() + TIMEOUT
+            self._poll()
 
-    def become_at_once(self, before: list[Ns]) -> None:
+    def recover(self, previous: list[Ns]) -> None:
         """Re-execute synchronously to recover from a failure of the event loop.
 
         Args:
@@ -138,198 +138,211 @@ class Reexec:
             LowsuperError: A re-exec is not possible.
         """
         now = self._loop.now()
-        rescues = [at for at in before if now - at < RESCUE_WINDOW]
-        if len(rescues) >= MOST_RESCUES:
-            raise LowsuperError(f"the event loop has failed {len(rescues)} times within a minute")
-        why = self._find_unfinished()
-        known = None if why else self._save(at_once=True)
-        if known is None:
-            raise LowsuperError(why)
-        patience = RESCUE_PATIENCE
-        while self._find_risk(patience):
-            patience //= 2
-        known["rescues"] = [*rescues, now]
-        state_fd = state_file.write(known)
+        recoveries = [at for at in previous if now - at < RECOVERY_WINDOW]
+        if len(recoveries) >= MAX_RECOVERIES:
+            raise LowsuperError(
+                f"the event loop has failed {len(recoveries)} times within a minute"
+            )
+        reason = self._pending_operation()
+        saved = None if reason else self._save(force=True)
+        if saved is None:
+            raise LowsuperError(reason)
+        timeout = RECOVERY_TIMEOUT
+        while self._pause_refusal_reason(timeout):
+            timeout //= 2
+        saved["rescues"] = [*recoveries, now]
+        state_fd = state_file.write(saved)
         try:
-            trial = Trial(self._files, state_fd)
-            wait_readable(trial.pidfd, patience // 1_000_000)
-            why = trial.finish()
-            if why:
-                raise LowsuperError(why)
-            self._become(state_fd, known["fds"])
+            dry_run = DryRunProcess(self._loader, state_fd)
+            wait_readable(dry_run.pidfd, timeout // 1_000_000)
+            reason = dry_run.finish()
+            if reason:
+                raise LowsuperError(reason)
+            self._exec(state_fd, saved["fds"])
         finally:
             os.close(state_fd)
 
     def close(self) -> None:
         """Cancel a pending re-exec because the master is stopping."""
-        if self._tell:
-            self._give_up("the master is stopping")
+        if self._failure_callbacks:
+            self._cancel("the master is stopping")
 
-    def _find_unfinished(self) -> str:
+    def _pending_operation(self) -> str:
         """Describe the operation that must finish before a re-exec, or return ""."""
         supervisor = self._supervisor
-        reason = reexec.find_unfinished(supervisor.master, supervisor.specs, supervisor.states)
-        for part in (self._master.subsystems.legions, self._master.partner):
+        reason = reexec.busy_reason(supervisor.master, supervisor.specs, supervisor.states)
+        for part in (self._master.subsystems.legions, self._master.init_channel):
             if not reason and part is not None:
-                reason = part.find_unfinished()
+                reason = part.pending_operation()
         return reason
 
-    def _find_risk(self, took: Ns) -> str:
+    def _pause_refusal_reason(self, duration: Ns) -> str:
         """Return why the master must not pause for this long, or an empty string."""
-        partner = self._master.partner
-        return "" if partner is None else partner.find_risk(took)
+        init_channel = self._master.init_channel
+        return "" if init_channel is None else init_channel.pause_refusal_reason(duration)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Take the next step; any error cancels the re-exec."""
         try:
             self._advance()
         except (OSError, LowsuperError) as error:
-            self._give_up(str(error))
+            self._cancel(str(error))
         except Exception as error:
-            self._give_up(format_traceback(error))
+            self._cancel(format_traceback(error))
 
     def _advance(self) -> None:
         """Proceed with the re-exec if no operation is in progress; otherwise poll again."""
-        self._supervisor.settle()  # other timers of this iteration may have posted events
-        known, why = None, self._find_unfinished()
-        if self._trial is not None:
-            why = "the dry run of the new program timed out"
-        elif not why and self._supervisor.is_settled:
+        self._supervisor.process_events()  # other timers of this iteration may have posted events
+        saved, reason = None, self._pending_operation()
+        if self._dry_run is not None:
+            reason = "the dry run of the new program timed out"
+        elif not reason and self._supervisor.is_drained:
             # A client that does not read its response must not block an upgrade.
-            is_late = self._loop.now() >= self._until - PATIENCE + CLIENT_PATIENCE
-            known = self._save(at_once=is_late)
-        if known is not None:
-            self._go_on(known)
+            is_late = self._loop.now() >= self._deadline - TIMEOUT + CLIENT_TIMEOUT
+            saved = self._save(force=is_late)
+        if saved is not None:
+            self._dry_run_or_exec(saved)
         elif self._supervisor.master.phase == STOPPING:
-            self._give_up("the master is stopping")
-        elif self._loop.now() >= self._until:
-            self._give_up(why or "timed out waiting for the master to become idle")
+            self._cancel("the master is stopping")
+        elif self._loop.now() >= self._deadline:
+            self._cancel(reason or "timed out waiting for the master to become idle")
         else:
-            self._loop.set_timer(TIMER, self._loop.now() + PAUSE, self._look)
+            self._loop.set_timer(TIMER, self._loop.now() + POLL_INTERVAL, self._poll)
 
-    def _go_on(self, known: SavedState) -> None:
-        state_fd = state_file.write(known)
+    def _dry_run_or_exec(self, saved: SavedState) -> None:
+        state_fd = state_file.write(saved)
         try:
-            if self._is_tried:
-                self._become(state_fd, known["fds"])
-            self._began = self._loop.now()
-            self._trial = trial = Trial(self._files, state_fd)
+            if self._dry_run_passed:
+                self._exec(state_fd, saved["fds"])
+            self._dry_run_started_at = self._loop.now()
+            self._dry_run = dry_run = DryRunProcess(self._loader, state_fd)
         finally:
             os.close(state_fd)
-        self._children[trial.pid] = self._on_trial_end
-        self._loop.watch(trial.pidfd, READ, self._on_trial_end)
-        self._loop.set_timer(TIMER, self._until, self._look)
+        self._children[dry_run.pid] = self._on_dry_run_exit
+        self._loop.watch(dry_run.pidfd, READ, self._on_dry_run_exit)
+        self._loop.set_timer(TIMER, self._deadline, self._poll)
 
-    def _save(self, *, at_once: bool) -> SavedState | None:
+    def _save(self, *, force: bool) -> SavedState | None:
         """Return the state, or None while a response is being sent and `force` is false.
 
         Raises:
             LowsuperError: The configuration does not permit a re-exec.
         """
         master, supervisor = self._master, self._supervisor
-        if reason := reexec.find_bar(supervisor.spec, has_cgroups=bool(master.domains.instance)):
+        if reason := reexec.refusal_reason(
+            supervisor.spec, has_cgroups=bool(master.domains.instance)
+        ):
             raise LowsuperError(reason)
-        access = master.access.hand_over(at_once=at_once)
+        access = master.interfaces.save_state(force=force)
         if access is None:
             return None
-        assert master.claim is not None, "only a master in a jail has no instance lock"
+        assert master.instance_lock is not None, "only a master in a jail has no instance lock"
         runtime, tee, on_started = master.runtime, master.logs.tee, master.on_started
-        runs = master.runs.hand_over()  # first, as it closes the descriptors of finished runs
+        runs = master.runs.save_state()  # first, as it closes the descriptors of finished runs
         state: SavedState = {
             "version": state_file.VERSION,
             "release": lowsuper.__version__,
-            "tongue": lib.LOWSUPER_TONGUE,
+            "tongue": lib.LOWSUPER_PROTOCOL_VERSION,
             "rescues": [],
             "fds": [],
-            "arguments": self._files.arguments,
-            "start": self._files.start,
-            "users": to_plain(passwd.hand_over()),
+            "arguments": self._loader.arguments,
+            "start": self._loader.start_directory,
+            "users": to_plain(passwd.save_state()),
             "spec": to_plain(supervisor.spec),
             "master": to_plain(supervisor.master),
             "daemons": [
-                (to_plain(supervisor.specs[name]), to_plain(there))
-                for name, there in supervisor.states.items()
+                (to_plain(supervisor.specs[name]), to_plain(daemon_state))
+                for name, daemon_state in supervisor.states.items()
             ],
-            "timers": {name: self._loop.time_of(name) for name in (MASTER, *supervisor.states)},
+            "timers": {
+                name: self._loop.timer_deadline(name) for name in (MASTER_TIMER, *supervisor.states)
+            },
             "limits": [(each.resource, each.soft, each.hard) for each in runtime.limits],
             "dropped": master.config.dropped,
-            "announce": Kept(on_started.fd if isinstance(on_started, Announcement) else -1),
-            "log": master.log.hand_over(),
-            "claim": master.claim.hand_over(),
-            "listeners": listener.hand_over(),
+            "announce": InheritedFd(
+                on_started.fd if isinstance(on_started, StartupNotifier) else -1
+            ),
+            "log": master.log.save_state(),
+            "claim": master.instance_lock.save_state(),
+            "listeners": listener.save_state(),
             "access": access,
-            "surroundings": runtime.surroundings.hand_over(),
-            "files": runtime.watcher.hand_over(),
-            "domains": master.domains.hand_over(),
-            "tee": None if tee is None else tee.hand_over(),
+            "surroundings": runtime.exec_context.save_state(),
+            "files": runtime.watcher.save_state(),
+            "domains": master.domains.save_state(),
+            "tee": None if tee is None else tee.save_state(),
             "runs": runs,
-            "chronicles": master.report.hand_over(),
-            "partner": None if master.partner is None else master.partner.hand_over(),
-            **master.subsystems.hand_over(),
+            "chronicles": master.report.save_state(),
+            "partner": None if master.init_channel is None else master.init_channel.save_state(),
+            **master.subsystems.save_state(),
         }
-        state["fds"] = find_kept(state)
+        state["fds"] = find_inherited_fds(state)
         return state
 
-    def _become(self, state_fd: int, fds: list[int]) -> None:
+    def _exec(self, state_fd: int, fds: list[int]) -> None:
         """Execute the new program. Raises KernelError on failure, and never returns."""
-        fds, program = [*fds, state_fd], [*find_program(self._files.start), *sys.argv[1:]]
-        variable = MACHINE_VARIABLE if self._files.has_teller else VARIABLE
-        environment = {**self._files.environ, variable: f"resume {state_fd}"}
+        fds, program = (
+            [*fds, state_fd],
+            [*find_program(self._loader.start_directory), *sys.argv[1:]],
+        )
+        variable = BOOT_REEXEC_VARIABLE if self._loader.has_controller else REEXEC_VARIABLE
+        environment = {**self._loader.environ, variable: f"resume {state_fd}"}
         self._master.runs.prepare_exec()
-        self._master.access.prepare_exec()
+        self._master.interfaces.prepare_exec()
         try:
-            let_survive(fds, survive=True)
+            set_inheritable(fds, inheritable=True)
             os.execve(program[0], program, environment)  # noqa: S606
         except OSError as error:
-            let_survive(fds, survive=False)
+            set_inheritable(fds, inheritable=False)
             raise KernelError("execve", error.errno or 0, program[0]) from None
 
-    def _on_trial_end(self) -> None:
-        if self._trial is None:
+    def _on_dry_run_exit(self) -> None:
+        if self._dry_run is None:
             return
-        why = self._end_trial() or self._find_risk(self._loop.now() - self._began)
-        if why:
-            self._give_up(why)
+        reason = self._finish_dry_run() or self._pause_refusal_reason(
+            self._loop.now() - self._dry_run_started_at
+        )
+        if reason:
+            self._cancel(reason)
         else:
-            self._is_tried = True
-            self._look()
+            self._dry_run_passed = True
+            self._poll()
 
-    def _end_trial(self) -> str:
-        trial, self._trial = self._trial, None
-        assert trial is not None
-        self._loop.unwatch(trial.pidfd)
+    def _finish_dry_run(self) -> str:
+        dry_run, self._dry_run = self._dry_run, None
+        assert dry_run is not None
+        self._loop.unwatch(dry_run.pidfd)
         self._loop.cancel_timer(TIMER)
-        self._children.pop(trial.pid, None)
-        return trial.finish()
+        self._children.pop(dry_run.pid, None)
+        return dry_run.finish()
 
-    def _give_up(self, why: str) -> None:
-        if self._trial is not None:
-            self._end_trial()
-        self._master.log.put(f"reexec: cancelled: {why}")
-        tell, self._tell = self._tell, []
-        for each in tell:
-            each(why)
+    def _cancel(self, reason: str) -> None:
+        if self._dry_run is not None:
+            self._finish_dry_run()
+        self._master.log.put(f"reexec: cancelled: {reason}")
+        callbacks, self._failure_callbacks = self._failure_callbacks, []
+        for each in callbacks:
+            each(reason)
 
 
-class Trial:
+class DryRunProcess:
     """A child process that checks whether the new program can restore the saved state.
 
     The child gets `--version`, so that a release without re-exec support prints its version instead
     of starting a second master.
     """
 
-    def __init__(self, files: Files, state_fd: int) -> None:
+    def __init__(self, loader: ConfigLoader, state_fd: int) -> None:
         """Start the child. The caller must call `finish`, and still owns `state_fd`.
 
         Raises:
             KernelError: The program cannot be started.
         """
-        program = [*find_program(files.start), "--version"]
-        environment = {**files.environ, VARIABLE: f"try {TRIAL_FD}"}
+        program = [*find_program(loader.start_directory), "--version"]
+        environment = {**loader.environ, REEXEC_VARIABLE: f"try {DRY_RUN_FD}"}
         # Unlike a pipe, a file cannot fill up and block a child that prints many warnings.
         self._output = native.memfd_create("lowsuper-dry-run")
         actions = [(os.POSIX_SPAWN_DUP2, self._output, target) for target in (1, 2)]
-        actions.append((os.POSIX_SPAWN_DUP2, state_fd, TRIAL_FD))
+        actions.append((os.POSIX_SPAWN_DUP2, state_fd, DRY_RUN_FD))
         try:
             self.pid = os.posix_spawn(
                 program[0], program, environment, file_actions=actions, setsigmask=()
@@ -350,18 +363,18 @@ class Trial:
             status = reap(self.pidfd)
             if status is None:
                 send_signal(self.pidfd, SIGKILL)
-            offset = max(0, os.fstat(self._output).st_size - LONGEST)
-            text = os.pread(self._output, LONGEST, offset).decode("utf-8", "replace")
+            offset = max(0, os.fstat(self._output).st_size - MAX_OUTPUT)
+            text = os.pread(self._output, MAX_OUTPUT, offset).decode("utf-8", "replace")
         finally:
             os.close(self.pidfd)
             os.close(self._output)
-        if status == 0 and CONTENT in text:
+        if status == 0 and DRY_RUN_SUCCESS in text:
             return ""
-        last = text.strip().rpartition("\n")[2] or f"wait status {status}"
-        return f"the new program cannot restore the master's state: {last}"
+        last_line = text.strip().rpartition("\n")[2] or f"wait status {status}"
+        return f"the new program cannot restore the master's state: {last_line}"
 
 
-def find_program(start: str) -> list[str]:
+def find_program(start_directory: str) -> list[str]:
     """Return the command that started this program, without its arguments.
 
     A relative script path is resolved against `start_directory`.
@@ -369,12 +382,12 @@ def find_program(start: str) -> list[str]:
     Raises:
         KernelError: The command cannot be determined.
     """
-    words = sys.orig_argv[: len(sys.orig_argv) - len(sys.argv) + 1]
-    if not words or not sys.executable:
+    argv = sys.orig_argv[: len(sys.orig_argv) - len(sys.argv) + 1]
+    if not argv or not sys.executable:
         raise KernelError("reexec", EINVAL, "", "cannot determine the interpreter's command line")
-    if len(words) > 1 and not words[1].startswith("-"):
-        script = os.path.join(start, words[1])
+    if len(argv) > 1 and not argv[1].startswith("-"):
+        script = os.path.join(start_directory, argv[1])
         if os.path.isfile(script) and os.access(script, os.X_OK):
-            return [script, *words[2:]]  # an upgrade may have changed the script's #! line
-        words[1] = script
-    return [sys.executable, *words[1:]]
+            return [script, *argv[2:]]  # an upgrade may have changed the script's #! line
+        argv[1] = script
+    return [sys.executable, *argv[1:]]

@@ -24,21 +24,21 @@ ARCHIVE = "release.zip"
 """The module archive in the package directory. CMake builds it, except for editable installs."""
 
 
-class Release:
+class ReleaseArchiveFinder:
     """An import finder that uses the release's archive once the installed package is replaced."""
 
-    def __init__(self, package: str, archive: int) -> None:
+    def __init__(self, package: str, archive_fd: int) -> None:
         """Take the package directory and the archive's descriptor, which is never closed."""
-        self._module = f"{package}/__init__.py"
-        self._place = _identify(self._module)
+        self._init_path = f"{package}/__init__.py"
+        self._file_identity = _identify(self._init_path)
         # Not /proc/self: forked workers also import modules, and have closed the descriptor.
-        self._archive = f"/proc/{os.getpid()}/fd/{archive}"
+        self._archive = f"/proc/{os.getpid()}/fd/{archive_fd}"
 
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """Find a lowsuper module in the archive, or return None to use the normal import."""
-        if not name.startswith("lowsuper.") or _identify(self._module) == self._place:
+        if not name.startswith("lowsuper.") or _identify(self._init_path) == self._file_identity:
             return None
         directory = name.rpartition(".")[0].replace(".", "/")
         return zipimporter(f"{self._archive}/{directory}").find_spec(name)
@@ -46,20 +46,20 @@ class Release:
 
 def _identify(path: str) -> tuple[int, int, int] | None:
     try:
-        seen = os.stat(path)
+        info = os.stat(path)
     except OSError:
         return None
-    return seen.st_dev, seen.st_ino, seen.st_mtime_ns
+    return info.st_dev, info.st_ino, info.st_mtime_ns
 
 
-def settle() -> None:
+def finish_startup() -> None:
     """Freeze the objects created during startup, and open this release's module archive."""
     gc.freeze()  # startup objects are permanent, so the collector can skip them
     if not sys.path:
         return  # in a jail, all required modules were preloaded
     package = os.path.dirname(os.path.abspath(lowsuper.__file__))
     try:
-        archive = os.open(f"{package}/{ARCHIVE}", os.O_RDONLY | os.O_CLOEXEC)
+        archive_fd = os.open(f"{package}/{ARCHIVE}", os.O_RDONLY | os.O_CLOEXEC)
     except OSError:
         return
-    sys.meta_path.insert(0, Release(package, archive))
+    sys.meta_path.insert(0, ReleaseArchiveFinder(package, archive_fd))

@@ -8,134 +8,137 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
+    from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
-    from lowsuper.core.handover import SavedHistory
-    from lowsuper.core.history import Chronicle
-    from lowsuper.core.notes import Note
-    from lowsuper.core.units import Ns
-    from lowsuper.log.master import Log
+    from lowsuper.core.history import DaemonHistory
+    from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.core.saved_state import SavedHistory
+    from lowsuper.log.master import MasterLog
 
-MOST_UNTOLD = 1000  # events buffered before the histories are updated
+MAX_PENDING_EVENTS = 1000  # events buffered before the histories are updated
 
 
-class Report:
+class EventReporter:
     """Sends events to the log, to subscribed clients and to the daemon histories."""
 
-    def __init__(self, log: Log) -> None:
+    def __init__(self, log: MasterLog) -> None:
         self._log = log
-        self.listener: Callable[[str | None, Note], None] | None = None
+        self.listener: Callable[[str | None, LogEvent], None] | None = None
         """Receives each event and its daemon's name, for clients that subscribe to events."""
-        self._format: Callable[[Note], str] | None = None
-        self._made: dict[str, Chronicle] | None = None
-        self._untold: list[tuple[Ns, Note]] = []  # not yet added to a history
+        self._format: Callable[[LogEvent], str] | None = None
+        self._histories: dict[str, DaemonHistory] | None = None
+        self._pending: list[tuple[Ns, LogEvent]] = []  # not yet added to a history
 
     @property
-    def chronicles(self) -> dict[str, Chronicle]:
+    def histories(self) -> dict[str, DaemonHistory]:
         """The history of each daemon, updated lazily to keep its import out of startup."""
-        from lowsuper.core.history import Chronicle
+        from lowsuper.core.history import DaemonHistory
 
-        made = self._made
-        if made is None:
-            made = self._made = {}
-        untold, self._untold = self._untold, []
-        for at, note in untold:
-            name = getattr(note, "name", "")
-            if name not in made:
-                made[name] = Chronicle()
-            made[name].record(note, at)
-        return made
+        histories = self._histories
+        if histories is None:
+            histories = self._histories = {}
+        pending, self._pending = self._pending, []
+        for at, event in pending:
+            name = getattr(event, "name", "")
+            if name not in histories:
+                histories[name] = DaemonHistory()
+            histories[name].record(event, at)
+        return histories
 
-    def hand_over(self) -> dict[str, SavedHistory]:
+    def save_state(self) -> dict[str, SavedHistory]:
         """Return all daemon histories in the re-exec format."""
-        from lowsuper.core.serialize import to_plain
+        from lowsuper.core.base.serialize import to_plain
 
         return {
             name: {
-                "restarts": made.restarts,
-                "uid": made.uid,
-                "gid": made.gid,
-                "rung": made.rung,
-                "pid": made.pid,
-                "began": made.began,
-                "came": made.came,
-                "failures": made.failures,
-                "origin": made.origin,
-                "exit": to_plain(made.exit),
-                "failure": to_plain(made.failure),
-                "notes": [(at, to_plain(note)) for at, note in made.notes],
+                "restarts": entry.restarts,
+                "uid": entry.uid,
+                "gid": entry.gid,
+                "rung": entry.rung,
+                "pid": entry.pid,
+                "began": entry.first_started_at,
+                "came": entry.first_ready_at,
+                "failures": entry.failures,
+                "origin": entry.origin,
+                "exit": to_plain(entry.exit),
+                "failure": to_plain(entry.failure),
+                "notes": [(at, to_plain(event)) for at, event in entry.events],
             }
-            for name, made in self.chronicles.items()
+            for name, entry in self.histories.items()
         }
 
-    def resume(self, known: Mapping[str, SavedHistory]) -> None:
+    def resume(self, saved: Mapping[str, SavedHistory]) -> None:
         """Restore the daemon histories after a re-exec.
 
         Raises:
             IncompatibleStateError: A history contains a record unknown to this release.
         """
-        from lowsuper.core import history, notes
-        from lowsuper.core.serialize import find_classes, to_value
+        from lowsuper.core import history
+        from lowsuper.core.base.serialize import find_classes, from_plain
+        from lowsuper.core.report import log_events
 
-        classes = find_classes((history, notes))
-        made = self.chronicles
-        for name, told in known.items():
-            chronicle = made[name] = history.Chronicle()
-            chronicle.restarts = told["restarts"]
-            chronicle.uid = told["uid"]
-            chronicle.gid = told["gid"]
-            chronicle.rung = told["rung"]
-            chronicle.pid = told["pid"]
-            chronicle.began = told["began"]
-            chronicle.came = told["came"]
-            chronicle.failures = told.get("failures", 0)
-            chronicle.origin = told.get("origin", "")
-            chronicle.exit = to_value(told["exit"], classes)
-            chronicle.failure = to_value(told["failure"], classes)
-            for at, note in told["notes"]:
-                chronicle.notes.append((at, to_value(note, classes)))
+        classes = find_classes((history, log_events))
+        histories = self.histories
+        for name, fields in saved.items():
+            entry = histories[name] = history.DaemonHistory()
+            entry.restarts = fields["restarts"]
+            entry.uid = fields["uid"]
+            entry.gid = fields["gid"]
+            entry.rung = fields["rung"]
+            entry.pid = fields["pid"]
+            entry.first_started_at = fields["began"]
+            entry.first_ready_at = fields["came"]
+            entry.failures = fields.get("failures", 0)
+            entry.origin = fields.get("origin", "")
+            entry.exit = from_plain(fields["exit"], classes)
+            entry.failure = from_plain(fields["failure"], classes)
+            for at, event in fields["notes"]:
+                entry.events.append((at, from_plain(event, classes)))
 
-    def say(self, note: Note) -> None:
+    def log_event(self, event: LogEvent) -> None:
         """Log an event, record it in its daemon's history and notify subscribers."""
         if self._format is None:
-            from lowsuper.core.messages import format_note  # deferred to speed up startup
+            from lowsuper.core.report.messages import (
+                format_log_event,  # deferred to speed up startup
+            )
 
-            self._format = format_note
-        more = {"event": note.wire_name}
+            self._format = format_log_event
+        fields = {"event": event.wire_name}
         name: str | None = None
-        if "name" in note.__match_args__:
-            name = more["daemon"] = note.name  # type: ignore[union-attr]  # checked above
-            self._untold.append((monotonic_ns(), note))
-            if len(self._untold) > MOST_UNTOLD:
-                self.chronicles  # noqa: B018  # flushes the pending events
+        if "name" in event.__match_args__:
+            name = fields["daemon"] = event.name  # type: ignore[union-attr]  # checked above
+            self._pending.append((monotonic_ns(), event))
+            if len(self._pending) > MAX_PENDING_EVENTS:
+                self.histories  # noqa: B018  # flushes the pending events
         if self.listener is not None:
-            self.listener(name, note)
-        if "status" in note.__match_args__:
-            self._log.ended.append(name or "")
-        self._log.put(self._format(note), **more)
+            self.listener(name, event)
+        if "status" in event.__match_args__:
+            self._log.exited_daemons.append(name or "")
+        self._log.put(self._format(event), **fields)
 
-    def say_states(self, states: Mapping[str, State]) -> None:
+    def log_states(self, states: Mapping[str, State]) -> None:
         """Log the state of every daemon."""
-        from lowsuper.core.messages import describe_past, describe_state
+        from lowsuper.core.report.messages import describe_history, describe_state
 
         now = monotonic_ns()
         for name, state in states.items():
             line = f"{name}: {describe_state(state, now)}"
-            told = self.chronicles.get(name)
-            if told is not None:
-                last = told.exit
+            entry = self.histories.get(name)
+            if entry is not None:
+                last = entry.exit
                 past = (None, None, "") if last is None else (last.status, now - last.at, last.oom)
-                line += f"; {describe_past(told.restarts, *past)}"
+                line += f"; {describe_history(entry.restarts, *past)}"
             self._log.put(line)
 
-    def part(self, name: str, new: str) -> None:
+    def split_history(self, name: str, new_name: str) -> None:
         """Copy the history of a daemon's current process to a new name."""
-        known = self.chronicles.get(name)
-        if known is not None:
-            self.chronicles[new] = known.part(name)
+        entry = self.histories.get(name)
+        if entry is not None:
+            self.histories[new_name] = entry.split_off(name)
 
     def forget(self, name: str) -> None:
         """Drop a daemon's history. A replaced instance's failures count toward its successor."""
-        known = self.chronicles.pop(name, None)
-        origin = known and self.chronicles.get(known.origin)
-        if known is not None and origin:
-            origin.failures += known.failures
+        entry = self.histories.pop(name, None)
+        origin = entry and self.histories.get(entry.origin)
+        if entry is not None and origin:
+            origin.failures += entry.failures

@@ -18,50 +18,50 @@ import contextlib
 import os
 
 import lowsuper
-from lowsuper.control.instance import Claim
-from lowsuper.core.errors import LowsuperError
-from lowsuper.core.supervisor import MASTER, Supervisor
+from lowsuper.control.instance import InstanceLock
+from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.supervisor import MASTER_TIMER, Supervisor
 from lowsuper.linux import listener, passwd
 from lowsuper.linux.loop import format_traceback
-from lowsuper.log.master import Log
+from lowsuper.log.master import MasterLog
 from lowsuper.master import background, release
-from lowsuper.master.files import Files
+from lowsuper.master.config_loader import ConfigLoader
 from lowsuper.master.process import MasterProcess
-from lowsuper.process.plan import Limit
+from lowsuper.process.plan import SpawnLimit
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from lowsuper.core.reexec import Snapshot
-    from lowsuper.master.start import Listener
+    from lowsuper.core.reexec import ReexecSnapshot
+    from lowsuper.master.start import ControllerChannel
 
 
-class Restorer:
+class MasterRestorer:
     """Creates `master` and `supervisor`, and fills them from a snapshot."""
 
-    def __init__(self, snapshot: Snapshot, partner: Listener | None) -> None:
+    def __init__(self, snapshot: ReexecSnapshot, init_channel: ControllerChannel | None) -> None:
         """Create an unconfigured master. `init_channel` is None without lowsuper-init."""
         saved, spec = snapshot.saved, snapshot.spec
-        self._snapshot, self._partner = snapshot, partner
+        self._snapshot, self._init_channel = snapshot, init_channel
         self._watched = {path for _, path, _, _ in saved["files"]}
         self.errors: list[str] = []
-        log = Log(spec.log_date, spec.log_format)
+        log = MasterLog(spec.log_date, spec.log_format)
         log.resume(saved["log"])
-        files = Files(saved["arguments"], saved["start"], partner)
-        files.follow(spec, log, spec.daemonize or spec.daemonize2)
+        loader = ConfigLoader(saved["arguments"], saved["start"], init_channel)
+        loader.set_active(spec, log, spec.daemonize or spec.daemonize2)
         listener.resume(saved["listeners"])
         passwd.resume(snapshot.users)
-        self.claim = Claim.resume(saved["claim"])
+        self.instance_lock = InstanceLock.resume(saved["claim"])
         self.master = master = MasterProcess(
             spec,
             log,
-            files,
-            background.Announcement(saved["announce"]),
-            claim=self.claim,
-            limits=tuple(Limit(*each) for each in saved["limits"]),
+            loader,
+            background.StartupNotifier(saved["announce"]),
+            instance_lock=self.instance_lock,
+            limits=tuple(SpawnLimit(*each) for each in saved["limits"]),
         )
-        master.config.dropped, master.rescues = saved["dropped"], saved["rescues"]
+        master.config.dropped, master.recoveries = saved["dropped"], saved["rescues"]
         self.supervisor = Supervisor(spec, master)
         self.supervisor.resume(snapshot.master, snapshot.daemons)
         master.bind(self.supervisor)
@@ -74,7 +74,7 @@ class Restorer:
             is_expected = isinstance(error, LowsuperError | OSError)
             reason = str(error) if is_expected else format_traceback(error)
             self.errors.append(f"cannot restore {part}: {reason}")
-            self.master.say_line(f"reexec: {self.errors[-1]}")
+            self.master.log_line(f"reexec: {self.errors[-1]}")
 
     def restore(self) -> None:
         """Take over the saved state and the inherited descriptors."""
@@ -89,7 +89,7 @@ class Restorer:
     def _restore_process(self) -> None:
         master, saved, spec = self.master, self._snapshot.saved, self._snapshot.spec
         with self._step("the environment"):
-            master.runtime.surroundings.resume(spec, saved["surroundings"])
+            master.runtime.exec_context.resume(spec, saved["surroundings"])
         with self._step("the kill domains"):
             master.domains.resume(spec, saved["domains"])
         with self._step("the output of daemons"):
@@ -99,8 +99,8 @@ class Restorer:
         with self._step("the configuration"):
             master.config.configure(spec)
         with self._step("the channel to init"):
-            if self._partner is not None:
-                self._partner.attach(master, self.supervisor)
+            if self._init_channel is not None:
+                self._init_channel.attach(master, self.supervisor)
 
     def _restore_daemons(self) -> None:
         runs, saved = self.master.runs, self._snapshot.saved
@@ -113,15 +113,15 @@ class Restorer:
                 if deadline := saved["timers"][spec.name]:
                     runs.set_timer(spec.name, state.run, deadline)
                 runs.resume(spec, state, saved["runs"])
-        if deadline := saved["timers"][MASTER]:
-            runs.set_timer(MASTER, 0, deadline)
+        if deadline := saved["timers"][MASTER_TIMER]:
+            runs.set_timer(MASTER_TIMER, 0, deadline)
 
     def _restore_services(self) -> None:
         master, saved, spec = self.master, self._snapshot.saved, self._snapshot.spec
         with self._step("the legions"):
             master.subsystems.resume_legions(spec, saved)
         with self._step("the schedule"):
-            master.subsystems.resume_timetable(spec, saved)
+            master.subsystems.resume_schedule(spec, saved)
         with self._step("the idle timers"):
             master.subsystems.resume_idle(saved)
         with self._step("the stats sockets"):
@@ -130,10 +130,10 @@ class Restorer:
             master.config.watch_files(spec, self._locate)
             master.runtime.watcher.resume(saved["files"])
         with self._step("the master FIFO and the control socket"):
-            master.access.resume(saved["access"])
+            master.interfaces.resume(saved["access"])
         for client in saved["access"]["clients"]:
             with self._step("a client"):
-                master.access.serve().resume(client)
+                master.interfaces.get_server().resume(client)
 
     def _locate(self, path: str) -> str:
         """Return the absolute path that the previous program used for a watched file."""
@@ -149,17 +149,17 @@ class Restorer:
         """Restart what cannot be inherited, and catch up on what happened meanwhile."""
         master, spec = self.master, self._snapshot.spec
         with self._step("the logs"):
-            master.config.use_logs(spec)
+            master.config.configure_logs(spec)
         for daemon, state in self._snapshot.daemons:
             with self._step(daemon.name):
                 master.runs.reactivate(daemon, state)
         with self._step("the legion deadlines"):
             if master.subsystems.legions is not None:
-                master.subsystems.legions.hold()
+                master.subsystems.legions.restore_fences()
         with self._step("the control socket"):
-            master.access.open_control_socket()
+            master.interfaces.open_control_socket()
         with self._step("the master FIFO and the namespace socket"):
-            master.access.use(spec)
+            master.interfaces.configure(spec)
         with self._step("the stats sockets"):
             master.subsystems.serve_stats(spec)
         with self._step("the listening sockets"):
@@ -167,7 +167,11 @@ class Restorer:
         with self._step("the child processes"):
             master.runtime.reap()
         with self._step("the module archive"):
-            release.settle()
-        before, now = self._snapshot.saved["release"], lowsuper.__version__
-        change = now if before == now else f"{now} (previously {before})"
-        master.say_line(f"reexec: now running lowsuper {change}; daemons were not restarted")
+            release.finish_startup()
+        old_version, new_version = self._snapshot.saved["release"], lowsuper.__version__
+        change = (
+            new_version
+            if old_version == new_version
+            else f"{new_version} (previously {old_version})"
+        )
+        master.log_line(f"reexec: now running lowsuper {change}; daemons were not restarted")

@@ -8,25 +8,27 @@ import os
 from time import monotonic_ns, time_ns
 
 import lowsuper
-from lowsuper.core import command, events, hook, jail, legion, machine, model, serialize, values
+from lowsuper.core import events
+from lowsuper.core.base import serialize
+from lowsuper.core.base.errors import LowsuperError
 from lowsuper.core.daemon import states
-from lowsuper.core.errors import LowsuperError
 from lowsuper.core.master import states as master_states
-from lowsuper.core.reexec import Snapshot
+from lowsuper.core.reexec import ReexecSnapshot
+from lowsuper.core.spec import command, hook, jail, legion, machine, model, values
 from lowsuper.linux import passwd
-from lowsuper.linux.kept import let_survive
+from lowsuper.linux.inherited_fds import set_inheritable
 from lowsuper.master import state_file
-from lowsuper.master.reexec import CONTENT
-from lowsuper.master.restore import Restorer
+from lowsuper.master.reexec import DRY_RUN_SUCCESS
+from lowsuper.master.restore import MasterRestorer
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.core.handover import SavedInit, SavedState
-    from lowsuper.master.start import Listener
+    from lowsuper.core.saved_state import SavedInit, SavedState
+    from lowsuper.master.start import ControllerChannel
 
-    TakePartner = Callable[[SavedInit], Listener]
+    RestoreChannel = Callable[[SavedInit], ControllerChannel]
 
 MODULES = (
     *(values, command, events, hook, jail, legion, machine, model),
@@ -35,7 +37,7 @@ MODULES = (
 """The modules that define the records in the saved state."""
 
 
-def main(variable: str, take_partner: TakePartner) -> int:
+def main(variable: str, restore_channel: RestoreChannel) -> int:
     """Perform the dry run or resume the master, and return the exit code.
 
     Args:
@@ -45,60 +47,60 @@ def main(variable: str, take_partner: TakePartner) -> int:
     Raises:
         LowsuperError: The saved state is incompatible with this release.
     """
-    way, _, number = os.environ.pop(variable).partition(" ")
-    if not number.isdecimal():
+    mode, _, fd_text = os.environ.pop(variable).partition(" ")
+    if not fd_text.isdecimal():
         raise LowsuperError(f"{variable} is for internal use; unset it")
-    snapshot = read_state(int(number))
-    os.close(int(number))
-    if way == "try":
-        _dry_run(snapshot, take_partner)
-        os.write(1, CONTENT.encode())
+    snapshot = read_state(int(fd_text))
+    os.close(int(fd_text))
+    if mode == "try":
+        _dry_run(snapshot, restore_channel)
+        os.write(1, DRY_RUN_SUCCESS.encode())
         return 0
-    restorer = _restore(snapshot, take_partner)
+    restorer = _restore(snapshot, restore_channel)
     restorer.activate()
-    master, claim = restorer.master, restorer.claim
+    master, instance_lock = restorer.master, restorer.instance_lock
     del snapshot, restorer  # the state is large
     try:
         return master.run()
     finally:
         master.log.drain()
-        claim.close()
+        instance_lock.close()
 
 
-def read_state(fd: int) -> Snapshot:
+def read_state(fd: int) -> ReexecSnapshot:
     """Return the decoded contents of a state file.
 
     Raises:
         LowsuperError: The file is not a saved state, or is incompatible with this release.
     """
-    known = state_file.read(fd)
+    saved = state_file.read(fd)
     classes = serialize.find_classes(MODULES)
     try:
         daemons = [
-            (serialize.to_value(spec, classes), serialize.to_value(state, classes))
-            for spec, state in known["daemons"]
+            (serialize.from_plain(spec, classes), serialize.from_plain(state, classes))
+            for spec, state in saved["daemons"]
         ]
-        spec = serialize.to_value(known["spec"], classes)
-        master = serialize.to_value(known["master"], classes)
-        users = serialize.to_value(known["users"], classes)
-    except serialize.ForeignError as error:
+        spec = serialize.from_plain(saved["spec"], classes)
+        master = serialize.from_plain(saved["master"], classes)
+        users = serialize.from_plain(saved["users"], classes)
+    except serialize.IncompatibleStateError as error:
         raise LowsuperError(
             f"{error} in lowsuper {lowsuper.__version__}; restart the master"
         ) from None
     age = max(0, time_ns() - os.fstat(fd).st_mtime_ns)
-    return Snapshot(known, spec, master, tuple(daemons), users, monotonic_ns() - age)
+    return ReexecSnapshot(saved, spec, master, tuple(daemons), users, monotonic_ns() - age)
 
 
-def _restore(snapshot: Snapshot, take_partner: TakePartner) -> Restorer:
-    let_survive(snapshot.saved["fds"], survive=False)
+def _restore(snapshot: ReexecSnapshot, restore_channel: RestoreChannel) -> MasterRestorer:
+    set_inheritable(snapshot.saved["fds"], inheritable=False)
     init = snapshot.saved["partner"]
-    partner = None if init is None else take_partner(init)
-    restorer = Restorer(snapshot, partner)
+    init_channel = None if init is None else restore_channel(init)
+    restorer = MasterRestorer(snapshot, init_channel)
     restorer.restore()
     return restorer
 
 
-def _dry_run(snapshot: Snapshot, take_partner: TakePartner) -> None:
+def _dry_run(snapshot: ReexecSnapshot, restore_channel: RestoreChannel) -> None:
     """Restore a master whose event loop never runs.
 
     Raises:
@@ -106,13 +108,13 @@ def _dry_run(snapshot: Snapshot, take_partner: TakePartner) -> None:
     """
     legions = snapshot.saved["legions"]
     if legions is not None:
-        from lowsuper.legion import standing
+        from lowsuper.legion import reexec_state
 
-        if reason := standing.find_bar(standing.read(legions["standing"])):
+        if reason := reexec_state.refusal_reason(reexec_state.load_snapshot(legions["standing"])):
             raise LowsuperError(reason)
     os.environ.pop("NOTIFY_SOCKET", None)  # a dry run must not notify the service manager
     _open_placeholders(snapshot.saved)
-    errors = _restore(snapshot, take_partner).errors
+    errors = _restore(snapshot, restore_channel).errors
     if errors:
         raise LowsuperError(errors[0])
 

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from lowsuper.core.errors import KernelError
-from lowsuper.process.launch import Reserve
-from lowsuper.process.life import Life
+from lowsuper.core.base.errors import KernelError
+from lowsuper.process.daemon_run import DaemonRun
+from lowsuper.process.launch import FdReserve
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.cgroup.leaf import Leaf
-    from lowsuper.core.model import DaemonSpec
-    from lowsuper.core.units import RunId
-    from lowsuper.master.runtime import Runtime
-    from lowsuper.pidfile.life import SmartLife
+    from lowsuper.cgroup.leaf import LeafCgroup
+    from lowsuper.core.base.units import RunId
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.master.runtime import ProcessRuntime
+    from lowsuper.pidfile.smart_run import SmartDaemonRun
 
 
 RELEASE_BATCH = 64  # runs per event loop iteration
@@ -26,17 +26,17 @@ class RunTable:
 
     def __init__(
         self,
-        runtime: Runtime,
+        runtime: ProcessRuntime,
         log_line: Callable[[str], None],
         *,
         count_smart: Callable[[], int],
-        on_release: Callable[[Life | SmartLife], None],
+        on_release: Callable[[DaemonRun | SmartDaemonRun], None],
     ) -> None:
         self._runtime, self._loop, self._log_line = runtime, runtime.loop, log_line
         self._count_smart, self._on_release = count_smart, on_release
-        self.reserve = Reserve()
-        self.current: dict[str, Life | SmartLife] = {}
-        self._finished: list[Life | SmartLife] = []
+        self.reserve = FdReserve()
+        self.current: dict[str, DaemonRun | SmartDaemonRun] = {}
+        self._finished: list[DaemonRun | SmartDaemonRun] = []
 
     def reserve_fds(self, name: str) -> None:
         """Ensure that enough descriptors remain to start this daemon and to stop all daemons.
@@ -59,36 +59,36 @@ class RunTable:
         """Return the number of descriptors needed to stop all runs: one or two each."""
         return len(self.current) + self._count_smart()
 
-    def retire(self, spec: DaemonSpec, *, takes_leaf: bool) -> Leaf | None:
+    def retire(self, spec: DaemonSpec, *, takes_leaf: bool) -> LeafCgroup | None:
         """Remove a daemon's previous run, and return its cgroup if that can be reused."""
-        before = self.current.pop(spec.name, None)
-        if before is None:
+        previous = self.current.pop(spec.name, None)
+        if previous is None:
             return None
-        leaf = before.take_leaf() if takes_leaf and spec.pidfile is None else None
-        if not before.over:
-            self._finished.append(before)  # abandoned because it survived SIGKILL
+        leaf = previous.take_leaf() if takes_leaf and spec.pidfile is None else None
+        if not previous.over:
+            self._finished.append(previous)  # abandoned because it survived SIGKILL
         return leaf
 
-    def defer_release(self, life: Life | SmartLife) -> None:
+    def defer_release(self, daemon_run: DaemonRun | SmartDaemonRun) -> None:
         """Release a run's resources after this event loop iteration."""
-        self._finished.append(life)
+        self._finished.append(daemon_run)
 
     def release_batch(self) -> None:
         """Release a batch of finished runs, leaving the rest for later loop iterations."""
         if not self._finished:
             return
         count = max(RELEASE_BATCH, len(self._finished) - len(self.current))  # bounds the backlog
-        over, self._finished = self._finished[:count], self._finished[count:]
+        batch, self._finished = self._finished[:count], self._finished[count:]
         if self._finished:
             # The timer only forces another iteration.
             self._loop.set_timer(RELEASE_TIMER, self._loop.now(), lambda: None)
         # A run is listed twice if it finished and was replaced in the same iteration.
-        for life in dict.fromkeys(over):
-            if self.current.get(life.name) is life:
-                if not life.over:
+        for daemon_run in dict.fromkeys(batch):
+            if self.current.get(daemon_run.name) is daemon_run:
+                if not daemon_run.over:
                     continue  # the run has adopted a new process in the meantime
-                del self.current[life.name]
-            self._release(life)
+                del self.current[daemon_run.name]
+            self._release(daemon_run)
 
     def release_all_finished(self) -> None:
         """Release every finished run immediately."""
@@ -97,25 +97,25 @@ class RunTable:
 
     def detach(self, name: str, run: RunId) -> None:
         """Stop tracking a run, leaving its processes running."""
-        life = self.current.get(name)
-        if life is not None and life.run == run and not life.over:
+        daemon_run = self.current.get(name)
+        if daemon_run is not None and daemon_run.run == run and not daemon_run.over:
             del self.current[name]
-            self._finished = [each for each in self._finished if each is not life]
-            self._release(life)
+            self._finished = [each for each in self._finished if each is not daemon_run]
+            self._release(daemon_run)
 
     def close(self) -> None:
         """Release every run."""
         self.release_all_finished()
-        for life in self.current.values():
-            self._release(life)
+        for daemon_run in self.current.values():
+            self._release(daemon_run)
 
-    def _release(self, life: Life | SmartLife) -> None:
-        for pid in life.pids:
+    def _release(self, daemon_run: DaemonRun | SmartDaemonRun) -> None:
+        for pid in daemon_run.pids:
             callback = self._runtime.children.get(pid)
-            if callback is not None and life.owns(callback):
+            if callback is not None and daemon_run.owns(callback):
                 del self._runtime.children[pid]
-        self._on_release(life)
+        self._on_release(daemon_run)
         try:
-            life.release()
+            daemon_run.release()
         except OSError as error:
             self._log_line(str(error))

@@ -9,35 +9,35 @@ import gc
 import os
 from time import monotonic_ns
 
-from lowsuper.core.units import SIGCHLD, SIGINT
+from lowsuper.core.base.units import SIGCHLD, SIGINT
 from lowsuper.linux import pidfd
-from lowsuper.linux.inotify import Watcher
-from lowsuper.linux.loop import Loop, format_traceback
-from lowsuper.process.environment import Surroundings
-from lowsuper.process.plan import Limit
+from lowsuper.linux.inotify import FileWatcher
+from lowsuper.linux.loop import EventLoop, format_traceback
+from lowsuper.process.environment import ExecContext
+from lowsuper.process.plan import SpawnLimit
 from lowsuper.process.spawn import Spawner
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.core.model import MasterSpec
-    from lowsuper.core.units import Ns
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.spec.model import MasterSpec
     from lowsuper.hooks import runner
-    from lowsuper.hooks.runner import Hooks
-    from lowsuper.log.master import Log
+    from lowsuper.hooks.runner import HookRunner
+    from lowsuper.log.master import MasterLog
 
 RLIMIT_NOFILE = 7
 NICE = -10
 SIGNALS = (1, 2, 3, 10, 12, 15, SIGCHLD)  # HUP INT QUIT USR1 USR2 TERM
 
 
-MOST_FAILURES = 100  # event loop failures tolerated during an orderly shutdown
-REAPING: Ns = 5_000_000  # maximum time spent reaping per iteration
-REAP_KEY = "reap\0"  # NUL cannot occur in a daemon name
-CONTINUE_KEY = "continue\0"
+MAX_LOOP_FAILURES = 100  # event loop failures tolerated during an orderly shutdown
+REAP_BUDGET: Ns = 5_000_000  # maximum time spent reaping per iteration
+REAP_TIMER = "reap\0"  # NUL cannot occur in a daemon name
+CONTINUE_TIMER = "continue\0"
 CONTINUE_INTERVAL: Ns = 100_000_000  # rate limit for a process that is stopped again and again
-COLLECT_ALL = 100_000
+FULL_GC_INTERVAL = 100_000
 """The number of event loop iterations between full garbage collections.
 
 Automatic collection is disabled: it would scan thousands of daemons at unpredictable times and find
@@ -46,24 +46,24 @@ generation, and the rare full collection catches unforeseen cycles.
 """
 
 
-class Runtime:
+class ProcessRuntime:
     """The event loop, spawner, file watcher and child table of a supervising process."""
 
-    _runner: Hooks | None = None  # created on first use
+    _runner: HookRunner | None = None  # created on first use
     failures = 0  # failures of the event loop itself
-    survive: Callable[[], None] | None = None  # tries a re-exec after the first such failure
+    recover: Callable[[], None] | None = None  # tries a re-exec after the first such failure
     wake_guard: Callable[[], None] | None = None  # see `continue_stopped`
-    _turns = 0
+    _iterations = 0
 
     def __init__(
         self,
-        log: Log,
-        owner: runner.Owner,
+        log: MasterLog,
+        owner: runner.HookOwner,
         on_signal: Callable[[int], None],
         *,
         spawner: Spawner | None = None,
         null_fd: int = -1,
-        limits: tuple[Limit, ...] = (),
+        limits: tuple[SpawnLimit, ...] = (),
     ) -> None:
         """Create the event loop and start handling signals. Call `close` when done.
 
@@ -81,14 +81,14 @@ class Runtime:
         self._log, self._owner, self._post_signal = log, owner, on_signal
         self.children: dict[int, Callable[[], None]] = {}
         """The exit callback of each child process, by PID."""
-        self.surroundings = Surroundings(log.put)
-        self.loop = Loop(log.put)
+        self.exec_context = ExecContext(log.put)
+        self.loop = EventLoop(log.put)
         self.loop.watch_signals(SIGNALS, self._on_signal)
         log.attach(self.loop)
         self.null_fd = os.open("/dev/null", os.O_RDWR | os.O_CLOEXEC) if null_fd < 0 else null_fd
         self.limits = limits
         self.spawner = spawner or Spawner()
-        self.watcher = Watcher(self.loop)
+        self.watcher = FileWatcher(self.loop)
         gc.disable()
         gc.freeze()  # startup objects are permanent, so the collector can skip them
 
@@ -99,8 +99,8 @@ class Runtime:
             self._post_signal(signal)
 
     def _reap_some(self) -> None:
-        if not self.reap(monotonic_ns() + REAPING):
-            self.loop.set_timer(REAP_KEY, self.loop.now(), self._reap_some)
+        if not self.reap(monotonic_ns() + REAP_BUDGET):
+            self.loop.set_timer(REAP_TIMER, self.loop.now(), self._reap_some)
 
     def _continue_stopped(self) -> None:
         if not pidfd.stopped_child():
@@ -109,35 +109,35 @@ class Runtime:
 
         if continue_stopped(self._log.put, self.wake_guard):
             at = self.loop.now() + CONTINUE_INTERVAL
-            self.loop.set_timer(CONTINUE_KEY, at, self._continue_stopped)
+            self.loop.set_timer(CONTINUE_TIMER, at, self._continue_stopped)
 
-    def reap(self, until: Ns | None = None) -> bool:
+    def reap(self, deadline: Ns | None = None) -> bool:
         """Reap exited children and orphans; return False if the deadline interrupted the work.
 
         A child's callback may already have seen the exit through its pidfd in this iteration.
         Auxiliary processes that were stopped by a signal are continued.
         """
         while (pid := pidfd.peek_child()) != 0:
-            if until is not None and monotonic_ns() >= until:
+            if deadline is not None and monotonic_ns() >= deadline:
                 return False
             callback = self.children.pop(pid, None)
             if callback is not None:
-                self.loop.attempt(callback)
+                self.loop.call_guarded(callback)
             try:
                 os.waitpid(pid, os.WNOHANG)
             except ChildProcessError:
                 continue  # the callback has reaped the child
-        if not self.loop.time_of(CONTINUE_KEY):
-            self.loop.attempt(self._continue_stopped)
+        if not self.loop.timer_deadline(CONTINUE_TIMER):
+            self.loop.call_guarded(self._continue_stopped)
         return True
 
     @property
-    def hooks(self) -> Hooks:
+    def hooks(self) -> HookRunner:
         """The hook runner, imported and created on first use."""
         if self._runner is None:
-            from lowsuper.hooks.runner import Hooks
+            from lowsuper.hooks.runner import HookRunner
 
-            self._runner = Hooks(
+            self._runner = HookRunner(
                 self.loop,
                 self.spawner,
                 self.children,
@@ -147,7 +147,7 @@ class Runtime:
             )
         return self._runner
 
-    def run_turn(self, settle: Callable[[], None], *, sleeps: bool = True) -> None:
+    def run_iteration(self, process_events: Callable[[], None], *, sleeps: bool = True) -> None:
         """Run one event loop iteration. If the loop fails, try `recover`, then shut down.
 
         Args:
@@ -155,24 +155,24 @@ class Runtime:
             sleeps: Block if no event is pending.
         """
         try:
-            self.loop.run_turn(settle, sleeps=sleeps)
+            self.loop.run_once(process_events, block=sleeps)
         except Exception as error:
             self.failures += 1
-            if self.failures > MOST_FAILURES:
+            if self.failures > MAX_LOOP_FAILURES:
                 raise  # an orderly shutdown is impossible; the guards kill the daemons
             if self.failures == 1:
                 self._log.put(f"the event loop has failed: {format_traceback(error)}")
-                if self.survive is not None:
-                    self.loop.attempt(self.survive)
+                if self.recover is not None:
+                    self.loop.call_guarded(self.recover)
                 self._log.put("shutting down after the event loop failure")
                 self._post_signal(SIGINT)
-        self._turns += 1
-        gc.collect(0 if self._turns % COLLECT_ALL else 2)
+        self._iterations += 1
+        gc.collect(0 if self._iterations % FULL_GC_INTERVAL else 2)
 
     def attempt(self, *steps: Callable[[], object]) -> None:
         """Call each function in order, logging exceptions instead of propagating them."""
         for step in steps:
-            self.loop.attempt(step)
+            self.loop.call_guarded(step)
 
     def close(self) -> None:
         """Drain the log, and close the watcher, the spawner and the event loop."""
@@ -188,7 +188,7 @@ def set_title(spec: MasterSpec) -> None:
     prctl.set_proctitle(f"{spec.procname_prefix}{title}{spec.procname_append}")
 
 
-def come_before_daemons() -> None:
+def raise_priority() -> None:
     """Raise the master's scheduling priority without affecting its daemons.
 
     Otherwise the master competes for the CPU with the daemons that it has just started. Children
@@ -205,7 +205,7 @@ def come_before_daemons() -> None:
         return  # unprivileged: keep the default priority
 
 
-def raise_file_limit() -> tuple[Limit, ...]:
+def raise_file_limit() -> tuple[SpawnLimit, ...]:
     """Raise the soft RLIMIT_NOFILE to the hard limit; return the old limit for daemons."""
     import resource
 
@@ -213,4 +213,4 @@ def raise_file_limit() -> tuple[Limit, ...]:
     if soft == hard:
         return ()
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    return (Limit(RLIMIT_NOFILE, soft, hard),)
+    return (SpawnLimit(RLIMIT_NOFILE, soft, hard),)

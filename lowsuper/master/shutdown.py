@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
-from lowsuper.core.events import Asked
-from lowsuper.core.master import is_idle
+from lowsuper.core.events import ControlCommand
+from lowsuper.core.master import is_inactive
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from lowsuper.core.supervisor import Supervisor
-    from lowsuper.linux.loop import Loop
+    from lowsuper.linux.loop import EventLoop
 
 TIMER = "(ending)"  # no daemon can have this name
 
 
-class Ending:
+class OrderedShutdown:
     """Stops the daemons, including smart ones, in dependency order, and then the master."""
 
     def __init__(
-        self, loop: Loop, supervisor: Supervisor, who: str, *, stays: Iterable[str] = ()
+        self,
+        loop: EventLoop,
+        supervisor: Supervisor,
+        requester: str,
+        *,
+        keep_running: Iterable[str] = (),
     ) -> None:
         """Start the shutdown. Call `poll` after each event loop iteration.
 
@@ -27,24 +32,24 @@ class Ending:
             requester: The origin of the request, for log messages.
             keep_running: The names of smart daemons that must not be stopped.
         """
-        self._loop, self._supervisor, self._who = loop, supervisor, who
-        specs, left = supervisor.specs, {*stays}
-        self._names = tuple(name for name in specs if name not in left)
-        self._is_over = False
+        self._loop, self._supervisor, self._requester = loop, supervisor, requester
+        specs, excluded = supervisor.specs, {*keep_running}
+        self._names = tuple(name for name in specs if name not in excluded)
+        self._is_finished = False
         if any(specs[name].pidfile is not None for name in self._names):
-            supervisor.post(Asked("stop", self._names, who))
+            supervisor.post(ControlCommand("stop", self._names, requester))
         else:
             self._finish()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Stop the master once all selected daemons have stopped."""
         states = self._supervisor.states
-        if not self._is_over and all(
-            name not in states or is_idle(states[name]) for name in self._names
+        if not self._is_finished and all(
+            name not in states or is_inactive(states[name]) for name in self._names
         ):
             # This iteration's events are already processed, so use a timer to force another.
             self._loop.set_timer(TIMER, self._loop.now(), self._finish)
 
     def _finish(self) -> None:
-        self._is_over = True
-        self._supervisor.post(Asked("shutdown", (), self._who))
+        self._is_finished = True
+        self._supervisor.post(ControlCommand("shutdown", (), self._requester))

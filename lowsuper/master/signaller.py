@@ -5,19 +5,19 @@ from __future__ import annotations
 from errno import EAGAIN, EIO, EMFILE, ENFILE, ENOBUFS, ENOMEM
 
 from lowsuper.core.events import (
-    Halt,
+    Terminate,
 )
-from lowsuper.process.life import Life
+from lowsuper.process.daemon_run import DaemonRun
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.units import Ns, RunId
-    from lowsuper.linux.loop import Loop
+    from lowsuper.linux.loop import EventLoop
     from lowsuper.master.run_table import RunTable
-    from lowsuper.pidfile.life import SmartLife
+    from lowsuper.pidfile.smart_run import SmartDaemonRun
 
 
 TRANSIENT_ERRORS = (EAGAIN, EIO, EMFILE, ENFILE, ENOBUFS, ENOMEM)
@@ -29,7 +29,7 @@ class RunSignaller:
 
     def __init__(
         self,
-        loop: Loop,
+        loop: EventLoop,
         table: RunTable,
         post: Callable[[str, DaemonEvent], None],
         log_line: Callable[[str], None],
@@ -44,55 +44,59 @@ class RunSignaller:
         `group` includes the process group. `wakes` also continues processes stopped by SIGSTOP.
         """
 
-        def tell(life: Life | SmartLife) -> None:
-            life.signal(signal, group=group)
+        def send(daemon_run: DaemonRun | SmartDaemonRun) -> None:
+            daemon_run.signal(signal, group=group)
             if wakes:
-                life.wake()
+                daemon_run.wake()
 
-        self._act(name, run, "signal", tell)
+        self._apply_with_retry(name, run, "signal", send)
 
     def kill(self, name: str, run: RunId) -> None:
         """Send SIGKILL to every process of a daemon."""
-        self._act(name, run, "kill", lambda life: life.kill())
+        self._apply_with_retry(name, run, "kill", lambda daemon_run: daemon_run.kill())
 
-    def _act(
+    def _apply_with_retry(
         self,
         name: str,
         run: RunId,
-        what: str,
-        act: Callable[[Life | SmartLife], None],
-        told: str = "",
+        label: str,
+        operation: Callable[[DaemonRun | SmartDaemonRun], None],
+        last_error: str = "",
     ) -> None:
         """Apply an operation to a run that is still active, retrying after transient errors.
 
         An error is logged only if it differs from `last_error`.
         """
-        life = self._table.current.get(name)
-        if life is None or life.run != run or life.over:
+        daemon_run = self._table.current.get(name)
+        if daemon_run is None or daemon_run.run != run or daemon_run.over:
             return
         try:
-            act(life)
+            operation(daemon_run)
         except OSError as error:
-            why = str(error)
-            if why != told:
-                self._log_line(f"{name}: cannot {what} the daemon: {why}")
+            reason = str(error)
+            if reason != last_error:
+                self._log_line(f"{name}: cannot {label} the daemon: {reason}")
             if error.errno in TRANSIENT_ERRORS:
                 at = self._loop.now() + RETRY_DELAY
                 self._loop.set_timer(
-                    f"{what}\0{name}", at, lambda: self._act(name, run, what, act, why)
+                    f"{label}\0{name}",
+                    at,
+                    lambda: self._apply_with_retry(name, run, label, operation, reason),
                 )
 
-    def fence(self, is_member: Callable[[str], bool], until: Ns) -> None:
+    def fence(self, is_member: Callable[[str], bool], deadline: Ns) -> None:
         """Arrange for a legion's daemons to be killed by a CLOCK_BOOTTIME deadline."""
-        for name, life in self._table.current.items():
-            if life.over or not is_member(name):
+        for name, daemon_run in self._table.current.items():
+            if daemon_run.over or not is_member(name):
                 continue
             try:
-                is_fenced = life.fence(until)
+                is_fenced = daemon_run.fence(deadline)
             except OSError as error:
                 # A transient error is no reason to stop the daemon. A deadline remains in force,
                 # and the next renewal repeats the check.
                 self._log_line(f"{name}: cannot verify the legion deadline: {error}")
                 is_fenced = error.errno in TRANSIENT_ERRORS
             if not is_fenced:
-                self._post(name, Halt("the legion deadline cannot be enforced if the master dies"))
+                self._post(
+                    name, Terminate("the legion deadline cannot be enforced if the master dies")
+                )

@@ -2,72 +2,72 @@
 
 from __future__ import annotations
 
+from lowsuper.core.base.errors import KernelError
 from lowsuper.core.daemon import Up
-from lowsuper.core.errors import KernelError
 from lowsuper.core.events import (
-    Emptied,
     Exited,
+    KillDomainEmpty,
+    LookupFailed,
     Reaped,
-    Unseen,
 )
-from lowsuper.core.model import has_smart, is_attended
-from lowsuper.core.notes import DaemonReaped
-from lowsuper.process.life import Life
-from lowsuper.process.spawn import Child
+from lowsuper.core.report.log_events import DaemonReaped
+from lowsuper.core.spec.model import has_smart_daemons, needs_monitoring
+from lowsuper.process.daemon_run import DaemonRun
+from lowsuper.process.spawn import ChildProcess
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.cgroup.leaf import Leaf
-    from lowsuper.core.events import Absent, DaemonEvent, Found, HeldBy
-    from lowsuper.core.model import DaemonSpec, MasterSpec
-    from lowsuper.core.notes import Note
-    from lowsuper.core.reexec import Snapshot
-    from lowsuper.core.units import RunId
+    from lowsuper.cgroup.leaf import LeafCgroup
+    from lowsuper.core.base.units import RunId
+    from lowsuper.core.events import DaemonEvent, PidfileLocked, ProcessFound, ProcessNotFound
+    from lowsuper.core.reexec import ReexecSnapshot
+    from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.master.readiness import ReadinessChecks
     from lowsuper.master.run_table import RunTable
-    from lowsuper.master.runtime import Runtime
-    from lowsuper.pidfile.adopt import Governor
-    from lowsuper.pidfile.life import Informant, SmartLife
-    from lowsuper.process.killdomain import Domains
-    from lowsuper.process.launch import Start
+    from lowsuper.master.runtime import ProcessRuntime
+    from lowsuper.pidfile.adopt import SmartDaemonManager
+    from lowsuper.pidfile.smart_run import ExitStatusSource, SmartDaemonRun
+    from lowsuper.process.killdomain import KillDomainManager
+    from lowsuper.process.launch import PreparedStart
 
 
 class SmartDaemons:
     """Creates the runs of smart daemons, whether launched or adopted through a pidfile."""
 
-    manager: Governor | None = None
-    exit_source: Informant | None = None  # reports exit statuses of non-child processes
+    manager: SmartDaemonManager | None = None
+    exit_source: ExitStatusSource | None = None  # reports exit statuses of non-child processes
 
     def __init__(
         self,
-        runtime: Runtime,
+        runtime: ProcessRuntime,
         table: RunTable,
-        domains: Domains,
+        domains: KillDomainManager,
         readiness: ReadinessChecks,
         *,
         post: Callable[[str, DaemonEvent], None],
         log_line: Callable[[str], None],
-        log_event: Callable[[Note], None],
+        log_event: Callable[[LogEvent], None],
     ) -> None:
         self._runtime, self._loop, self._table = runtime, runtime.loop, table
         self._domains, self._readiness = domains, readiness
         self._post, self._log_line, self._log_event = post, log_line, log_event
 
-    def get_manager(self) -> Governor:
+    def get_manager(self) -> SmartDaemonManager:
         """Return the smart daemon manager, importing and creating it on first use."""
         if self.manager is None:
-            from lowsuper.pidfile.adopt import Governor
+            from lowsuper.pidfile.adopt import SmartDaemonManager
 
-            self.manager = Governor(
+            self.manager = SmartDaemonManager(
                 self._loop,
                 self._domains,
                 self._runtime.watcher,
                 children=self._runtime.children,
-                begin_life=self._create_run,
+                create_run=self._create_run,
                 post=self._post,
-                say=self._log_line,
+                log_line=self._log_line,
                 helper=self._runtime.spawner.identify_helper(),
             )
         return self.manager
@@ -78,71 +78,78 @@ class SmartDaemons:
         Raises:
             KernelError: The directory cannot be opened or is not trustworthy.
         """
-        if has_smart(spec):
+        if has_smart_daemons(spec):
             self.get_manager().open(spec)
 
-    def find_running(self, spec: DaemonSpec, run: RunId) -> Found | Absent | Unseen | HeldBy:
+    def find_running(
+        self, spec: DaemonSpec, run: RunId
+    ) -> ProcessFound | ProcessNotFound | LookupFailed | PidfileLocked:
         """Check whether a smart daemon is running and, if so, monitor it."""
-        if not self.get_manager().holds(spec.name):
+        if not self.get_manager().holds_lock(spec.name):
             try:
                 self._table.reserve_fds(spec.name)
             except KernelError as error:
-                return Unseen(run, f"cannot check whether {spec.name} is running: {error}")
-        return self.get_manager().look(spec, run)
+                return LookupFailed(run, f"cannot check whether {spec.name} is running: {error}")
+        return self.get_manager().find_running(spec, run)
 
-    def record_launch(self, spec: DaemonSpec, leaf: Leaf) -> None:
+    def record_launch(self, spec: DaemonSpec, leaf: LeafCgroup) -> None:
         """Record the cgroup in which a daemon is about to be launched."""
-        self.get_manager().launching(spec, leaf)
+        self.get_manager().before_launch(spec, leaf)
 
     def track(
-        self, spec: DaemonSpec, run: RunId, start: Start, child: Child, leaf: Leaf | None
+        self,
+        spec: DaemonSpec,
+        run: RunId,
+        start: PreparedStart,
+        child: ChildProcess,
+        leaf: LeafCgroup | None,
     ) -> None:
         """Track the launch command of a smart daemon."""
         smart = self._create_run(spec, run)
-        launch = Life(
+        launch = DaemonRun(
             self._loop,
             run,
             start.plan,
             child=child,
             leaf=leaf,
-            rung=start.rung,
+            domain_type=start.rung,
             post=smart.on_launch,
         )
         self._runtime.children[child.pid] = launch.on_exit
-        smart.launched(launch)
+        smart.set_launch(launch)
         self._readiness.track(spec, run, smart)
-        self.get_manager().launched(spec, run, smart, launch)
+        self.get_manager().after_launch(spec, run, smart, launch)
 
-    def _create_run(self, spec: DaemonSpec, run: RunId) -> SmartLife:
+    def _create_run(self, spec: DaemonSpec, run: RunId) -> SmartDaemonRun:
         """Add a smart daemon run, still without a process, to the run table and return it."""
-        from lowsuper.pidfile.life import SmartLife, find_patience
+        from lowsuper.pidfile.smart_run import SmartDaemonRun, reap_timeout
 
         name = spec.name
 
         def post(event: DaemonEvent) -> None:
             self._post(name, event)
             if isinstance(event, Reaped):
-                self._log_event(DaemonReaped(name, life.reaped_pid, event.status))
-            elif life.over and isinstance(event, Exited | Emptied):
-                self._table.defer_release(life)
+                self._log_event(DaemonReaped(name, daemon_run.reaped_pid, event.status))
+            elif daemon_run.over and isinstance(event, Exited | KillDomainEmpty):
+                self._table.defer_release(daemon_run)
 
-        before = self._table.current.get(name)
-        if before is not None:
-            self._table.defer_release(before)
-        life = SmartLife(
+        previous = self._table.current.get(name)
+        if previous is not None:
+            self._table.defer_release(previous)
+        daemon_run = SmartDaemonRun(
             self._loop,
             name,
             run,
             post=post,
-            patience=find_patience(spec),
-            informant=self.exit_source,
+            timeout=reap_timeout(spec),
+            status_source=self.exit_source,
         )
-        self._table.current[name] = life
-        if is_attended(spec):
-            self._readiness.get_monitor().begin(spec, run, life, found=True)
-        return life
+        self._table.current[name] = daemon_run
+        if needs_monitoring(spec):
+            self._readiness.get_monitor().track_run(spec, run, daemon_run, adopted=True)
+        return daemon_run
 
-    def resume(self, snapshot: Snapshot, locate: Callable[[str], str]) -> None:
+    def resume(self, snapshot: ReexecSnapshot, locate: Callable[[str], str]) -> None:
         """Take over the pidfiles of smart daemons. `locate` makes a path absolute."""
         saved = snapshot.saved["runs"]["smart"]
         if saved is not None:
@@ -152,4 +159,6 @@ class SmartDaemons:
             if spec.pidfile is not None:
                 self.get_manager().open(snapshot.spec)
                 if isinstance(state, Up):
-                    self.get_manager().recall(spec, locate(spec.pidfile), state.pid, snapshot.taken)
+                    self.get_manager().rebuild_record(
+                        spec, locate(spec.pidfile), state.pid, snapshot.taken
+                    )

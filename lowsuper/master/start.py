@@ -5,25 +5,25 @@ from __future__ import annotations
 import gc
 import os
 
-from lowsuper.core.errors import KernelError
-from lowsuper.master.files import Files
+from lowsuper.core.base.errors import KernelError
+from lowsuper.master.config_loader import ConfigLoader
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Protocol
 
-    from lowsuper.control.instance import Claim
-    from lowsuper.core.model import MasterSpec
+    from lowsuper.control.instance import InstanceLock
+    from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
-    from lowsuper.jail.channel import Gate
-    from lowsuper.jail.inside import Supervise
-    from lowsuper.log.master import Log
-    from lowsuper.master.early import Early
+    from lowsuper.jail.channel import InnerChannel
+    from lowsuper.jail.inside import MasterRunner
+    from lowsuper.log.master import MasterLog
+    from lowsuper.master.early import EarlyBootDaemons
     from lowsuper.master.process import MasterProcess
     from lowsuper.process.spawn import Spawner
 
-    class Listener(Protocol):
+    class ControllerChannel(Protocol):
         """The master's channel to its controlling process: `lowsuper run` or lowsuper-init."""
 
         @property
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
             """Whether the master runs under lowsuper-init."""
 
         @property
-        def early(self) -> Early | None:
+        def early(self) -> EarlyBootDaemons | None:
             """Daemons that were started before the master."""
 
         def adapt(self, spec: MasterSpec) -> MasterSpec:
@@ -40,10 +40,10 @@ if TYPE_CHECKING:
         def rename(self, name: str) -> bool:
             """Choose another instance name after a conflict; return False if not allowed."""
 
-        def begin_jailed(self) -> None:
+        def report_jailed(self) -> None:
             """Report that this process supervises a jail and is controlled by signals."""
 
-        def relay(self, words: list[str]) -> None:
+        def relay(self, fields: list[str]) -> None:
             """Forward a message from the jailed master to the controlling process."""
 
         def attach(
@@ -52,75 +52,75 @@ if TYPE_CHECKING:
             """Connect the channel to a master whose event loop is about to start."""
 
 
-COLLECT_AFTER = 50_000  # more objects than startup allocates; few of those are garbage
+GC_THRESHOLD = 50_000  # more objects than startup allocates; few of those are garbage
 
 
-def _nothing() -> None:
+def _noop() -> None:
     """Do nothing. The default callback when no process waits for startup."""
 
 
-def start_master(arguments: list[str], teller: Listener | None = None) -> int:
+def start_master(arguments: list[str], controller: ControllerChannel | None = None) -> int:
     """Load the configuration, take the instance lock, run the master and return its exit code."""
-    gc.set_threshold(COLLECT_AFTER)
+    gc.set_threshold(GC_THRESHOLD)
     try:
-        start = os.getcwd()
+        start_directory = os.getcwd()
     except OSError as error:
         raise KernelError(
             "getcwd", error.errno or 0, "", "start lowsuper from a directory that exists"
         ) from error
-    files = Files(arguments, start, teller)
+    files = ConfigLoader(arguments, start_directory, controller)
     spec = files.load()
-    from lowsuper.control.instance import TakenError, claim
+    from lowsuper.control.instance import AlreadyRunningError, lock_instance
 
     try:
-        claimed = claim(spec, os.environ, arguments)
-    except TakenError:
-        if teller is None or not teller.rename(spec.name):
+        instance_lock = lock_instance(spec, os.environ, arguments)
+    except AlreadyRunningError:
+        if controller is None or not controller.rename(spec.name):
             raise
         spec = files.load()
-        claimed = claim(spec, os.environ, arguments)
+        instance_lock = lock_instance(spec, os.environ, arguments)
     try:
-        return _run_claimed(spec, files, claimed, teller)
+        return _run_with_lock(spec, files, instance_lock, controller)
     finally:
-        claimed.close()
+        instance_lock.close()
 
 
-def _run_claimed(
+def _run_with_lock(
     spec: MasterSpec,
-    files: Files,
-    claimed: Claim,
-    teller: Listener | None = None,
+    files: ConfigLoader,
+    instance_lock: InstanceLock,
+    controller: ControllerChannel | None = None,
 ) -> int:
     """Daemonize if configured, open the log and run the master. The instance lock is held."""
-    announce: Callable[[], None] = _nothing
+    announce: Callable[[], None] = _noop
     background = spec.daemonize or spec.daemonize2
     if background:
-        from lowsuper.master.background import go_to_background
+        from lowsuper.master.background import daemonize
 
-        ready = go_to_background(background)
-        claimed.sign()
+        ready = daemonize(background)
+        instance_lock.write_holder()
         if spec.daemonize2:
             announce = ready
     log = _open_log(spec, background)
-    if claimed.problem:
-        log.put(claimed.problem)
-    files.follow(spec, log, background)
-    prepared = ready if spec.daemonize else _nothing
+    if instance_lock.problem:
+        log.put(instance_lock.problem)
+    files.set_active(spec, log, background)
+    prepared = ready if spec.daemonize else _noop
     try:
-        return _run_logged(spec, log, files, announce, prepared, claimed, teller)
+        return _run_master_or_jail(spec, log, files, announce, prepared, instance_lock, controller)
     except BaseException:
         log.drain()  # the buffered lines may explain the error
         raise
 
 
-def _run_logged(  # noqa: PLR0917
+def _run_master_or_jail(  # noqa: PLR0917
     spec: MasterSpec,
-    log: Log,
-    files: Files,
+    log: MasterLog,
+    files: ConfigLoader,
     announce: Callable[[], None],
     prepared: Callable[[], None],
-    claimed: Claim,
-    teller: Listener | None,
+    instance_lock: InstanceLock,
+    controller: ControllerChannel | None,
 ) -> int:
     """Run the master, in a jail if configured. Calls `prepared` before starting daemons."""
     if spec.jail is None:
@@ -130,35 +130,37 @@ def _run_logged(  # noqa: PLR0917
             files,
             announce,
             prepared=prepared,
-            claim=claimed,
-            teller=teller,
+            claim=instance_lock,
+            controller=controller,
         )
-    supervise: Supervise = _supervise
-    if teller is not None:
+    supervise: MasterRunner = _supervise
+    if controller is not None:
         from functools import partial
 
-        teller.begin_jailed()
-        supervise = partial(_supervise, teller=teller)
-    from lowsuper.master.jailer import Jailer
+        controller.report_jailed()
+        supervise = partial(_supervise, controller=controller)
+    from lowsuper.master.jail_supervisor import JailSupervisor
 
-    jailer = Jailer(spec, log, files, announce, supervise, claim=claimed)
-    if teller is not None:
-        jailer.relay = teller.relay
+    jail_supervisor = JailSupervisor(
+        spec, log, files, announce, supervise, instance_lock=instance_lock
+    )
+    if controller is not None:
+        jail_supervisor.relay = controller.relay
     prepared()
-    return jailer.run()
+    return jail_supervisor.run()
 
 
 def _supervise(
     spec: MasterSpec,
-    log: Log,
-    files: Files | Gate,
+    log: MasterLog,
+    files: ConfigLoader | InnerChannel,
     announce: Callable[[], None],
     *,
     spawner: Spawner | None = None,
     null_fd: int = -1,
-    prepared: Callable[[], None] = _nothing,
-    claim: Claim | None = None,
-    teller: Listener | None = None,
+    prepared: Callable[[], None] = _noop,
+    claim: InstanceLock | None = None,
+    controller: ControllerChannel | None = None,
 ) -> int:
     """Run a master in this process and return its exit code."""
     from lowsuper.core.events import Boot
@@ -172,27 +174,27 @@ def _supervise(
         announce,
         spawner=spawner,
         null_fd=null_fd,
-        claim=claim,
+        instance_lock=claim,
     )
-    master.begin(spec, None if teller is None else teller.early)
+    master.initialize(spec, None if controller is None else controller.early)
     prepared()
     supervisor = Supervisor(spec, master)
-    if teller is not None:
-        teller.attach(master, supervisor, -1 if isinstance(files, Files) else files.fd)
+    if controller is not None:
+        controller.attach(master, supervisor, -1 if isinstance(files, ConfigLoader) else files.fd)
     supervisor.post(Boot())
     master.bind(supervisor)
-    master.subsystems.begin(spec)
+    master.subsystems.start(spec)
     return master.run()
 
 
-def _open_log(spec: MasterSpec, background: str | None) -> Log:
+def _open_log(spec: MasterSpec, background: str | None) -> MasterLog:
     """Open the master's log, after reporting the configuration's warnings."""
-    from lowsuper.log.master import Log
+    from lowsuper.log.master import MasterLog
 
-    log = Log(spec.log_date, spec.log_format)
-    path = background or _first_log(spec)
+    log = MasterLog(spec.log_date, spec.log_format)
+    path = background or _initial_log_path(spec)
     if spec.notices:
-        from lowsuper.config.wording import format_problem
+        from lowsuper.config.advice.diagnostics import format_problem
 
         for notice in spec.notices:
             log.put(format_problem(notice))
@@ -202,7 +204,7 @@ def _open_log(spec: MasterSpec, background: str | None) -> Log:
     return log
 
 
-def _first_log(spec: MasterSpec) -> str | None:
+def _initial_log_path(spec: MasterSpec) -> str | None:
     """Return the initial log file. `logto2` is opened only after any privilege drop."""
     drops = not spec.master_as_root and (spec.user is not None or spec.group is not None)
     return spec.logto if drops else spec.logto2 or spec.logto

@@ -4,56 +4,56 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.units import SIGKILL
 from lowsuper.core.events import (
-    Emptied,
     Exited,
+    KillDomainEmpty,
     SpawnFailed,
 )
-from lowsuper.core.units import SIGKILL
 from lowsuper.linux.pidfd import send_signal
-from lowsuper.process.launch import Launcher
-from lowsuper.process.life import Life
+from lowsuper.process.daemon_run import DaemonRun
+from lowsuper.process.launch import DaemonLauncher
 from lowsuper.process.plan import EXEC, SpawnPlan
-from lowsuper.process.spawn import Child, pack
+from lowsuper.process.spawn import ChildProcess, pack
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.cgroup.leaf import Leaf
+    from lowsuper.cgroup.leaf import LeafCgroup
+    from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.handover import SavedRuns
-    from lowsuper.core.model import DaemonSpec, MasterSpec
-    from lowsuper.core.units import Ns, RunId
+    from lowsuper.core.saved_state import SavedRuns
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.linux.listener import Listener
-    from lowsuper.master.early import Early
-    from lowsuper.master.prepare import Preparer
+    from lowsuper.master.early import EarlyBootDaemons
+    from lowsuper.master.prepare import StartPreparer
     from lowsuper.master.readiness import ReadinessChecks
     from lowsuper.master.run_table import RunTable
-    from lowsuper.master.runtime import Runtime
+    from lowsuper.master.runtime import ProcessRuntime
     from lowsuper.master.signaller import RunSignaller
     from lowsuper.master.smart import SmartDaemons
-    from lowsuper.process.activation import Activation
-    from lowsuper.process.killdomain import Domains
-    from lowsuper.process.launch import Start
-    from lowsuper.process.spare import Spares
+    from lowsuper.process.activation import SocketActivation
+    from lowsuper.process.killdomain import KillDomainManager
+    from lowsuper.process.launch import PreparedStart
+    from lowsuper.process.spare import SpareProcessPool
 
 
 class DaemonStarter:
     """Starts daemon processes and adds them to the run table."""
 
-    spares: Spares | None = None  # created on first use
-    early: Early | None = None  # daemons that lowsuper-init started before the master
-    activation: Activation | None = None  # watches the sockets of on-demand daemons
+    spares: SpareProcessPool | None = None  # created on first use
+    early: EarlyBootDaemons | None = None  # daemons that lowsuper-init started before the master
+    activation: SocketActivation | None = None  # watches the sockets of on-demand daemons
     _wants_spares = False  # some daemon may need a spare process from its first run
 
     def __init__(
         self,
-        runtime: Runtime,
+        runtime: ProcessRuntime,
         table: RunTable,
-        preparer: Preparer,
-        domains: Domains,
+        preparer: StartPreparer,
+        domains: KillDomainManager,
         *,
         readiness: ReadinessChecks,
         smart: SmartDaemons,
@@ -68,7 +68,7 @@ class DaemonStarter:
         self._readiness, self._smart, self._signaller = readiness, smart, signaller
         self._get_spec, self._legion_deadline = get_spec, legion_deadline
         self._post, self._log_line = post, log_line
-        self._launcher = Launcher(runtime.spawner, domains)
+        self._launcher = DaemonLauncher(runtime.spawner, domains)
 
     def configure(self, spec: MasterSpec) -> None:
         """Apply a configuration to the spare processes."""
@@ -76,7 +76,7 @@ class DaemonStarter:
             each.quick_restart or each.requires or each.wants for each in spec.daemons
         )
         if self.spares is not None:
-            self.spares.use(spec)
+            self.spares.configure(spec)
 
     def start(self, spec: DaemonSpec, run: RunId) -> SpawnFailed | None:
         """Start a daemon. An immediate failure is returned; later results are events."""
@@ -87,11 +87,11 @@ class DaemonStarter:
         except OSError as error:
             if self._readiness.monitor is not None:
                 self._readiness.monitor.close_pipe(spec.name)
-            return fail_spawn(run, error)
+            return _spawn_failure(run, error)
         finally:
             for fd in opened:
                 os.close(fd)
-        self._loop.give_way()
+        self._loop.yield_cpu()
         try:
             self._track(spec, run, start, child, leaf)
         except Exception:
@@ -101,20 +101,20 @@ class DaemonStarter:
             raise
         return None
 
-    def _prepare(self, spec: DaemonSpec, run: RunId, opened: list[int]) -> Start:
+    def _prepare(self, spec: DaemonSpec, run: RunId, opened: list[int]) -> PreparedStart:
         """Create a run's resources. The caller closes the descriptors added to `opened`."""
         self._table.reserve_fds(spec.name)
         if spec.listen:
             self.repair_sockets(spec)
-        start = self._preparer.prepare(spec, anew=bool(spec.envfile))
+        start = self._preparer.prepare(spec, refresh=bool(spec.envfile))
         plan = self._preparer.started[spec.name] = start.plan
         if spec.credentials:
-            from lowsuper.process.credentials import supply
+            from lowsuper.process.credentials import mount_credentials
 
-            plan, mount_fd = supply(plan)
+            plan, mount_fd = mount_credentials(plan)
             opened.append(mount_fd)
         if spec.ready is not None:
-            self._readiness.get_monitor().look_ahead(spec)
+            self._readiness.get_monitor().record_baseline(spec)
             if spec.ready.kind == "fd":
                 write_fd, packed = self._readiness.get_monitor().open_pipe(spec, run, plan)
                 opened.append(write_fd)
@@ -124,7 +124,9 @@ class DaemonStarter:
                 plan = self._readiness.get_monitor().relay_output(spec, run, plan, daemons, opened)
         return start if plan is start.plan else start.replace(plan=plan, packed=(pack(plan),))
 
-    def _spawn(self, spec: DaemonSpec, run: RunId, start: Start) -> tuple[Child, Leaf | None]:
+    def _spawn(
+        self, spec: DaemonSpec, run: RunId, start: PreparedStart
+    ) -> tuple[ChildProcess, LeafCgroup | None]:
         """Return a run's process and cgroup, using an early-boot or spare process if possible."""
         existing = None if self.early is None else self.early.take(start)
         if existing is None and self.spares is not None:
@@ -135,68 +137,84 @@ class DaemonStarter:
             run,
             previous_leaf,
             until=0 if spec.legion is None else self._legion_deadline(spec.legion),
-            tell=(lambda leaf: self._smart.record_launch(spec, leaf)) if start.survives else None,
+            on_leaf=(lambda leaf: self._smart.record_launch(spec, leaf))
+            if start.survives
+            else None,
         )
 
     def _track(
-        self, spec: DaemonSpec, run: RunId, start: Start, child: Child, leaf: Leaf | None
+        self,
+        spec: DaemonSpec,
+        run: RunId,
+        start: PreparedStart,
+        child: ChildProcess,
+        leaf: LeafCgroup | None,
     ) -> None:
         if start.survives:
             self._smart.track(spec, run, start, child, leaf)
             return
         self._readiness.track(spec, run, self._create_run(run, start.plan, child, leaf, start.rung))
-        self._loop.attempt(self._request_spare, spec, run)
+        self._loop.call_guarded(self._request_spare, spec, run)
 
     def _create_run(
-        self, run: RunId, plan: SpawnPlan, child: Child, leaf: Leaf | None, rung: str
-    ) -> Life:
+        self,
+        run: RunId,
+        plan: SpawnPlan,
+        child: ChildProcess,
+        leaf: LeafCgroup | None,
+        domain_type: str,
+    ) -> DaemonRun:
         """Add a plain daemon's process to the run table, and return the new run."""
 
         def post(event: DaemonEvent) -> None:
-            self._post(life.name, event)
-            if life.over and isinstance(event, Exited | Emptied):
-                self._table.defer_release(life)
+            self._post(daemon_run.name, event)
+            if daemon_run.over and isinstance(event, Exited | KillDomainEmpty):
+                self._table.defer_release(daemon_run)
 
-        life = Life(self._loop, run, plan, child=child, leaf=leaf, rung=rung, post=post)
-        self._table.current[life.name] = life
-        self._runtime.children[child.pid] = life.on_exit
-        return life
+        daemon_run = DaemonRun(
+            self._loop, run, plan, child=child, leaf=leaf, domain_type=domain_type, post=post
+        )
+        self._table.current[daemon_run.name] = daemon_run
+        self._runtime.children[child.pid] = daemon_run.on_exit
+        return daemon_run
 
     def _request_spare(self, spec: DaemonSpec, run: RunId) -> None:
-        """Request a spare process for a daemon's next run, if useful: see `core.spare`."""
+        """Request a spare process for a daemon's next run, if useful: see `core.spare_policy`."""
         if self.spares is None:
             if run == 1 and not self._wants_spares:
                 return  # the common case; avoids the import
-            from lowsuper.process.spare import Spares
+            from lowsuper.process.spare import SpareProcessPool
 
-            self.spares = Spares(
+            self.spares = SpareProcessPool(
                 self._loop,
                 self._launcher,
                 self._runtime.children,
                 self._get_spec(),
                 self._prepare_spare,
             )
-        self.spares.expect(spec, run + 1)
+        self.spares.schedule(spec, run + 1)
 
-    def _prepare_spare(self, spec: DaemonSpec) -> Start | None:
+    def _prepare_spare(self, spec: DaemonSpec) -> PreparedStart | None:
         """Prepare the start of a spare process, or return None if descriptors are scarce."""
         if not self._table.reserve.is_ample(self._table.count_stop_fds()):
             return None
-        return self._preparer.prepare(spec, anew=bool(spec.envfile))
+        return self._preparer.prepare(spec, refresh=bool(spec.envfile))
 
     def resume(self, spec: DaemonSpec, run: RunId, saved: SavedRuns) -> None:
         """Track a plain daemon that was running before a re-exec."""
-        known = saved["lives"].get(spec.name)
-        if known is None:
+        saved_run = saved["lives"].get(spec.name)
+        if saved_run is None:
             return
         plan = SpawnPlan(name=spec.name, role=EXEC, programs=(), argv=(), envp=(), fds=())
         leaf = None
-        if known["leaf"] is not None:
-            path, directory_fd, limited = known["leaf"]
+        if saved_run["leaf"] is not None:
+            path, directory_fd, limited = saved_run["leaf"]
             leaf = self._domains.open_leaf(path, directory_fd, limited=limited)
-        life = self._create_run(run, plan, Child(*known["child"]), leaf, known["rung"])
-        life.resume(known)
-        self._readiness.track(spec, run, life)
+        daemon_run = self._create_run(
+            run, plan, ChildProcess(*saved_run["child"]), leaf, saved_run["rung"]
+        )
+        daemon_run.resume(saved_run)
+        self._readiness.track(spec, run, daemon_run)
         self._request_spare(spec, run)
 
     def find_sockets(self, spec: DaemonSpec) -> tuple[Listener, ...]:
@@ -214,7 +232,7 @@ class DaemonStarter:
         self._preparer.repair_sockets(spec, before_close)
 
 
-def fail_spawn(run: RunId, error: OSError) -> SpawnFailed:
+def _spawn_failure(run: RunId, error: OSError) -> SpawnFailed:
     """Convert an error that occurred before clone(2) into a SpawnFailed event."""
     if isinstance(error, KernelError):
         subject = error.subject

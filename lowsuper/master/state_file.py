@@ -6,8 +6,8 @@ import contextlib
 import os
 
 import lowsuper
-from lowsuper.core.errors import KernelError, LowsuperError
-from lowsuper.core.jsonline import decode, encode
+from lowsuper.core.base.errors import KernelError, LowsuperError
+from lowsuper.core.base.jsonline import decode, encode
 from lowsuper.linux import listener, native
 from lowsuper.linux.native import lib
 
@@ -15,9 +15,9 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-    from lowsuper.core.handover import SavedState
+    from lowsuper.core.saved_state import SavedState
 
-VERSION, OLDEST = 3, 1
+VERSION, MIN_VERSION = 3, 1
 """The current and the oldest readable version of the state format.
 
 Increment VERSION if an earlier release would misinterpret the new state; that release then refuses
@@ -53,12 +53,12 @@ def read(fd: int) -> SavedState:
         raise LowsuperError("LOWSUPER_REEXEC is for internal use; unset it")
     fields = decode(os.pread(fd, os.fstat(fd).st_size, 0).decode())
     version = fields["version"]
-    if not OLDEST <= version <= VERSION:
+    if not MIN_VERSION <= version <= VERSION:
         raise LowsuperError(
             f"unsupported state version {version} of lowsuper {fields['release']} "
             f"({lowsuper.__version__} reads up to {VERSION}); restart the master"
         )
-    if fields["tongue"] != lib.LOWSUPER_TONGUE:
+    if fields["tongue"] != lib.LOWSUPER_PROTOCOL_VERSION:
         raise LowsuperError("incompatible internal protocol version; restart the master")
     if version < 2:
         _upgrade_to_2(fields)
@@ -72,8 +72,8 @@ def _upgrade_to_2(fields: dict[str, Any]) -> None:
     fields.setdefault("files", [])
     if fields["tee"] is not None:
         fields["tee"].setdefault("queue", [])
-    for life in fields["runs"]["lives"].values():
-        life.setdefault("main_status", None)
+    for daemon_run in fields["runs"]["lives"].values():
+        daemon_run.setdefault("main_status", None)
     listeners = fields["listeners"]
     for key, (fd, *file) in listeners.items():
         kind, _, rest = key.partition(" ")
@@ -81,7 +81,7 @@ def _upgrade_to_2(fields: dict[str, Any]) -> None:
         directory_fd = -1
         if kind == "unix":
             with contextlib.suppress(KernelError):  # the socket file is then never removed
-                directory_fd = listener.open_place(path.rpartition("/")[0] or "/")[0]
+                directory_fd = listener.open_socket_directory(path.rpartition("/")[0] or "/")[0]
         listeners[key] = [fd, directory_fd, *file]
 
 

@@ -6,8 +6,8 @@ every later configuration.
 
 from __future__ import annotations
 
-from lowsuper.core.errors import KernelError, LowsuperError
-from lowsuper.core.model import ON_DEMAND, is_timed
+from lowsuper.core.base.errors import KernelError, LowsuperError
+from lowsuper.core.spec.model import ON_DEMAND, is_scheduled
 from lowsuper.process.user import resolve_master
 
 TYPE_CHECKING = False
@@ -15,51 +15,55 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Protocol
 
-    from lowsuper.control.instance import Claim
+    from lowsuper.control.instance import InstanceLock
+    from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
-    from lowsuper.core.handover import SavedLegions, SavedSubsystems
-    from lowsuper.core.model import DaemonSpec, MasterSpec
+    from lowsuper.core.saved_state import SavedLegions, SavedSubsystems
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.supervisor import Supervisor
-    from lowsuper.core.units import Ns
-    from lowsuper.legion.master import Legions
+    from lowsuper.legion.master import LegionManager
     from lowsuper.master import legions
-    from lowsuper.master.runtime import Runtime
+    from lowsuper.master.runtime import ProcessRuntime
     from lowsuper.process import activation
-    from lowsuper.process.activation import Activation
+    from lowsuper.process.activation import SocketActivation
     from lowsuper.process.plan import Environment
     from lowsuper.stats import server
-    from lowsuper.stats.server import Stats
-    from lowsuper.timers.timetable import Timetable
+    from lowsuper.stats.server import StatsServer
+    from lowsuper.timers.scheduler import DaemonScheduler
 
-    class Master(legions.Master, server.Master, activation.Owner, Protocol):
+    class SubsystemOwner(
+        legions.LegionOwner, server.StatsSource, activation.ActivationHost, Protocol
+    ):
         """The parts of `MasterProcess` that the optional subsystems use."""
 
 
-class Subsystems:
+class OptionalSubsystems:
     """Creates the optional subsystems on demand, and forwards changes to them."""
 
-    legions: Legions | None = None
-    _stats: Stats | None = None
-    _timetable: Timetable | None = None
-    _activation: Activation | None = None
+    legions: LegionManager | None = None
+    _stats: StatsServer | None = None
+    _schedule: DaemonScheduler | None = None
+    _activation: SocketActivation | None = None
     _supervisor: Supervisor
 
-    def __init__(self, master: Master, runtime: Runtime, claim: Claim | None) -> None:
-        self._master, self._runtime, self._claim = master, runtime, claim
+    def __init__(
+        self, master: SubsystemOwner, runtime: ProcessRuntime, instance_lock: InstanceLock | None
+    ) -> None:
+        self._master, self._runtime, self._instance_lock = master, runtime, instance_lock
 
     # The configuration.
 
-    def watch_calls(self, spec: MasterSpec) -> None:
+    def configure_activation(self, spec: MasterSpec) -> None:
         """Configure socket activation. Call this before obsolete sockets are closed."""
         if self._activation is None:
             if not any(each.start == ON_DEMAND for each in spec.daemons):
                 return
-            from lowsuper.process.activation import Activation
+            from lowsuper.process.activation import SocketActivation
 
             master = self._master
-            self._activation = Activation(self._runtime.loop, master, master.runs.starter)
+            self._activation = SocketActivation(self._runtime.loop, master, master.runs.starter)
             master.runs.starter.activation = self._activation
-        self._activation.use(spec)
+        self._activation.configure(spec)
 
     def serve_stats(self, spec: MasterSpec) -> None:
         """Open or update the stats and metrics sockets, if configured.
@@ -69,120 +73,126 @@ class Subsystems:
         """
         if spec.stats is None and spec.metrics is None and self._stats is None:
             return
-        stats = self._stats or self._make_stats()
+        stats = self._stats or self._create_stats()
         try:
-            stats.use(spec, _find_owner(spec))
+            stats.configure(spec, _find_owner(spec))
         except KernelError:
             if self._stats is None:
                 stats.close()
             raise
         self._stats = stats
 
-    def _make_stats(self) -> Stats:
-        from lowsuper.stats.server import Stats
+    def _create_stats(self) -> StatsServer:
+        from lowsuper.stats.server import StatsServer
 
         runtime, master = self._runtime, self._master
-        return Stats(
-            runtime.loop, master, lambda: self._supervisor, runtime.watcher, master.say_line
+        return StatsServer(
+            runtime.loop, master, lambda: self._supervisor, runtime.watcher, master.log_line
         )
 
     def bind(self, supervisor: Supervisor) -> None:
         """Set the supervisor that holds the states of the daemons."""
         self._supervisor = supervisor
 
-    def begin(self, spec: MasterSpec) -> None:
+    def start(self, spec: MasterSpec) -> None:
         """Start the legions and the schedule of the first configuration."""
-        self._use_legions(spec, None)
-        self._use_timetable(spec)
+        self._configure_legions(spec, None)
+        self._configure_schedule(spec)
 
-    def use(self, spec: MasterSpec) -> None:
+    def configure(self, spec: MasterSpec) -> None:
         """Apply a new configuration to every subsystem except socket activation."""
         try:
             self.serve_stats(spec)
         except (LowsuperError, OSError) as error:
-            self._master.say_line(str(error))
+            self._master.log_line(str(error))
         self._runtime.attempt(
-            lambda: self._use_legions(spec, None), lambda: self._use_timetable(spec)
+            lambda: self._configure_legions(spec, None), lambda: self._configure_schedule(spec)
         )
 
-    def _use_legions(self, spec: MasterSpec, known: SavedLegions | None) -> None:
+    def _configure_legions(self, spec: MasterSpec, saved: SavedLegions | None) -> None:
         if self.legions is None:
-            if not spec.legions and known is None:
+            if not spec.legions and saved is None:
                 return
-            from lowsuper.master.legions import make_legions
+            from lowsuper.master.legions import create_legions
 
-            self.legions = make_legions(self._master, self._runtime, self._supervisor, self._claim)
-            if known is not None:
-                self.legions.resume(spec, known)
+            self.legions = create_legions(
+                self._master, self._runtime, self._supervisor, self._instance_lock
+            )
+            if saved is not None:
+                self.legions.resume(spec, saved)
                 return
-        self.legions.use(spec)
+        self.legions.configure(spec)
 
-    def _use_timetable(self, spec: MasterSpec) -> None:
-        if self._timetable is None:
-            if not any(map(is_timed, spec.daemons)):
+    def _configure_schedule(self, spec: MasterSpec) -> None:
+        if self._schedule is None:
+            if not any(map(is_scheduled, spec.daemons)):
                 return
-            from lowsuper.timers.timetable import Timetable
+            from lowsuper.timers.scheduler import DaemonScheduler
 
-            self._timetable = Timetable(self._runtime.loop, self._master)
-        self._timetable.use(spec)
+            self._schedule = DaemonScheduler(self._runtime.loop, self._master)
+        self._schedule.configure(spec)
 
     # Updates and queries.
 
-    def moved(self, name: str, state: State) -> None:
+    def on_state_change(self, name: str, state: State) -> None:
         """Notify socket activation and legions that a daemon has changed state."""
         if self._activation is not None:
-            self._activation.moved(name)
+            self._activation.on_state_change(name)
         if self.legions is not None:
             legion = self._supervisor.legion_of(name)
             if legion is not None:
-                self.legions.moved(legion)
+                self.legions.on_daemon_changed(legion)
 
-    def end_turn(self) -> None:
+    def finish_iteration(self) -> None:
         """Update socket activation and legions at the end of an event loop iteration."""
         supervisor, activation, legions = self._supervisor, self._activation, self.legions
         attempt = self._runtime.attempt
-        if activation is not None and supervisor.is_settled:
-            attempt(lambda: activation.follow(supervisor.states, supervisor.master.held))
+        if activation is not None and supervisor.is_drained:
+            attempt(
+                lambda: activation.update_watches(
+                    supervisor.states, supervisor.master.manually_stopped
+                )
+            )
         if legions is not None:
-            attempt(lambda: legions.follow(supervisor.master.phase))
+            attempt(lambda: legions.on_master_phase(supervisor.master.phase))
 
     def next_run(self, name: str) -> Ns | None:
         """Return the CLOCK_REALTIME time of a daemon's next scheduled run, or None."""
-        if self._timetable is None or name in self._supervisor.master.held:
+        if self._schedule is None or name in self._supervisor.master.manually_stopped:
             return None
-        return self._timetable.next_run(name)
+        return self._schedule.next_run(name)
 
     def legion_deadline(self, legion: str) -> Ns:
         """Return when this node's leadership expires (CLOCK_BOOTTIME), or 0 for no limit."""
         legions = self.legions
-        return 0 if legions is None else legions.until_of(legion)
+        return 0 if legions is None else legions.lease_expiry(legion)
 
     def legion_environment(self, spec: DaemonSpec, environment: Environment) -> Environment:
         """Return a daemon's environment with its legion's variables added."""
         legions = self.legions
-        return environment if legions is None else legions.adapt(spec, environment)
+        return environment if legions is None else legions.daemon_environment(spec, environment)
 
     # Re-exec: see `master.restore`.
 
-    def hand_over(self) -> SavedSubsystems:
+    def save_state(self) -> SavedSubsystems:
         """Return the state for the `resume_*` methods of the next program."""
         return {
-            "timetable": None if self._timetable is None else self._timetable.hand_over(),
-            "legions": None if self.legions is None else self.legions.hand_over(),
-            "stats": {} if self._stats is None else self._stats.hand_over(),
-            "idle": {} if self._activation is None else self._activation.hand_over(),
+            "timetable": None if self._schedule is None else self._schedule.save_state(),
+            "legions": None if self.legions is None else self.legions.save_state(),
+            "stats": {} if self._stats is None else self._stats.save_state(),
+            "idle": {} if self._activation is None else self._activation.save_state(),
         }
 
     def resume_legions(self, spec: MasterSpec, saved: SavedSubsystems) -> None:
         """Take over the legion agent."""
         if saved["legions"] is not None:
-            self._use_legions(spec, saved["legions"])
+            self._configure_legions(spec, saved["legions"])
 
-    def resume_timetable(self, spec: MasterSpec, saved: SavedSubsystems) -> None:
+    def resume_schedule(self, spec: MasterSpec, saved: SavedSubsystems) -> None:
         """Restore the times of the scheduled runs."""
-        self._use_timetable(spec)
-        if self._timetable is not None and saved["timetable"] is not None:
-            self._timetable.resume(saved["timetable"])
+        self._configure_schedule(spec)
+        if self._schedule is not None and saved["timetable"] is not None:
+            self._schedule.resume(saved["timetable"])
 
     def resume_idle(self, saved: SavedSubsystems) -> None:
         """Restore the `idle_stop` deadlines. Call `configure_activation` first."""
@@ -192,21 +202,21 @@ class Subsystems:
     def resume_stats(self, spec: MasterSpec, saved: SavedSubsystems) -> None:
         """Take over the stats and metrics sockets."""
         if saved["stats"] or spec.stats is not None or spec.metrics is not None:
-            self._stats = self._make_stats()
+            self._stats = self._create_stats()
             self._stats.resume(spec, _find_owner(spec), saved["stats"])
 
     # Shutdown.
 
-    def close(self, run_turn: Callable[[], None]) -> None:
+    def close(self, run_iteration: Callable[[], None]) -> None:
         """Close every subsystem except statistics, which stay available during shutdown.
 
         `run_iteration` drives the event loop while the master leaves its legions.
         """
         legions, attempt = self.legions, self._runtime.attempt
         if legions is not None:
-            attempt(lambda: legions.finish(run_turn))
-        if self._timetable is not None:
-            attempt(self._timetable.close)
+            attempt(lambda: legions.finish(run_iteration))
+        if self._schedule is not None:
+            attempt(self._schedule.close)
         if self._activation is not None:
             attempt(self._activation.close)
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 import os
 import sys
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.machine import LEASE
-from lowsuper.linux.netlink import Netlink
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.machine import LEASE_SCRIPT
+from lowsuper.linux.netlink import NetlinkClient
 from lowsuper.network.netlink import add_address, add_gateway, find_index, remove_addresses
-from lowsuper.network.resolv_conf import name_servers
+from lowsuper.network.resolv_conf import update_name_servers
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -37,11 +37,11 @@ from lowsuper.network.dhcp import main
 sys.exit(main(sys.argv[1:]))
 """
     try:
-        fd = os.open(LEASE, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, MODE)
+        fd = os.open(LEASE_SCRIPT, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, MODE)
         with open(fd, "w", encoding="utf-8") as file:
             file.write(text)
     except OSError as error:
-        raise KernelError("write", error.errno or 0, LEASE) from None
+        raise KernelError("write", error.errno or 0, LEASE_SCRIPT) from None
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -51,7 +51,7 @@ def main(arguments: Sequence[str]) -> int:
         if event == "deconfig":
             release(os.environ["interface"])  # noqa: SIM112  # udhcpc uses lowercase
         elif event in ("bound", "renew"):
-            take(os.environ)
+            apply_lease(os.environ)
     except OSError as error:
         sys.stderr.write(f"lowsuper: dhcp: {event}: {error}\n")
         return 1
@@ -60,19 +60,19 @@ def main(arguments: Sequence[str]) -> int:
 
 def release(name: str) -> None:
     """Remove an interface's leased address and name servers, leaving the interface up."""
-    netlink = Netlink()
+    netlink = NetlinkClient()
     try:
         remove_addresses(netlink, find_index(name, 0))
     finally:
         netlink.close()
-    name_servers(name, ())
+    update_name_servers(name, ())
     try:
-        os.unlink(f"{LEASE}.{name}")
+        os.unlink(f"{LEASE_SCRIPT}.{name}")
     except FileNotFoundError:
         return
 
 
-def take(lease: Mapping[str, str]) -> None:
+def apply_lease(lease: Mapping[str, str]) -> None:
     """Apply a lease's address, default route and name servers to an interface.
 
     Raises:
@@ -80,8 +80,8 @@ def take(lease: Mapping[str, str]) -> None:
     """
     name = lease["interface"]
     address = f"{lease['ip']}/{lease.get('mask', '24')}"
-    is_new = _read(name) != address
-    netlink = Netlink()
+    is_new = _leased_address(name) != address
+    netlink = NetlinkClient()
     try:
         index = find_index(name, 0)
         if is_new:
@@ -91,26 +91,26 @@ def take(lease: Mapping[str, str]) -> None:
             for gateway in lease.get("router", "").split()[:1]:
                 add_gateway(netlink, index, gateway, METRIC + index)
         finally:
-            _finish(name, lease, address if is_new else "")
+            _record_lease(name, lease, address if is_new else "")
     finally:
         netlink.close()
 
 
-def _finish(name: str, lease: Mapping[str, str], address: str) -> None:
+def _record_lease(name: str, lease: Mapping[str, str], address: str) -> None:
     """Update the name servers, then save and log `address` unless it is empty."""
     try:
-        name_servers(name, lease.get("dns", "").split(), lease.get("domain", ""))
+        update_name_servers(name, lease.get("dns", "").split(), lease.get("domain", ""))
     finally:
         if address:
-            with open(f"{LEASE}.{name}", "w", encoding="utf-8") as file:
+            with open(f"{LEASE_SCRIPT}.{name}", "w", encoding="utf-8") as file:
                 file.write(f"{address}\n")
             sys.stderr.write(f"lowsuper: dhcp: {name}: leased {address}\n")
 
 
-def _read(name: str) -> str:
+def _leased_address(name: str) -> str:
     """Return the address of the last lease, or ""."""
     try:
-        with open(f"{LEASE}.{name}", encoding="utf-8") as file:
+        with open(f"{LEASE_SCRIPT}.{name}", encoding="utf-8") as file:
             return file.read().strip()
     except FileNotFoundError:
         return ""

@@ -12,7 +12,7 @@ import sys
 from errno import EBUSY, EEXIST, EINVAL, ENODEV, EOPNOTSUPP
 from time import monotonic, sleep
 
-from lowsuper.config.network import MACVLAN, VETH, parse_link
+from lowsuper.config.instance.network import MACVLAN, VETH, parse_link
 from lowsuper.linux import mount, proc, unix
 
 TYPE_CHECKING = False
@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence
     from typing import Protocol
 
-    from lowsuper.core.values import Link
+    from lowsuper.core.spec.values import NetworkLink
 
-    class Message(Protocol):
+    class LinkMessage(Protocol):
         """A pyroute2 netlink message that describes a link."""
 
         def __getitem__(self, field: str) -> int:
@@ -31,27 +31,27 @@ if TYPE_CHECKING:
         def get_attr(self, attribute: str) -> str | None:
             """Return a netlink attribute, or None if it is absent."""
 
-    class Side(Protocol):
+    class NetlinkSocket(Protocol):
         """The methods of pyroute2's `IPRoute` that the helper uses."""
 
-        def link(self, verb: str, **fields: object) -> Iterable[Message]:
+        def link(self, command: str, **fields: object) -> Iterable[LinkMessage]:
             """Create, modify, delete or query links."""
 
-        def addr(self, verb: str, **fields: object) -> object:
+        def addr(self, command: str, **fields: object) -> object:
             """Add addresses."""
 
-        def route(self, verb: str, **fields: object) -> object:
+        def route(self, command: str, **fields: object) -> object:
             """Add routes."""
 
 
 NETNS_FD, RESULT_FD = 3, 4
 ALIAS_PREFIX = "lowsuper:"
-PATIENCE = 2.0  # seconds to wait for links to become operational
+TIMEOUT = 2.0  # seconds to wait for links to become operational
 _ON_LINK = 0x04  # RTNH_F_ONLINK
-_NO_DUPLICATES = 0x02  # IFA_F_NODAD: the address is usable immediately
+_NODAD = 0x02  # IFA_F_NODAD: the address is usable immediately
 
 
-class StepError(Exception):
+class LinkError(Exception):
     """An operation on a network link failed."""
 
     def __init__(self, step: str, link: str, errno_: int, text: str = "") -> None:
@@ -64,12 +64,12 @@ class StepError(Exception):
             text: Explanation; if empty, strerror(3) is used.
         """
         super().__init__(step, link, errno_, text)
-        self.words = (step, link, str(errno_), text)
+        self.fields = (step, link, str(errno_), text)
 
 
-def tell(*words: str) -> None:
+def report(*fields: str) -> None:
     """Write one result line to the parent process."""
-    line = unix.encode_fields(word.replace("\n", " ") for word in words)
+    line = unix.encode_fields(field.replace("\n", " ") for field in fields)
     os.write(RESULT_FD, line + b"\n")
 
 
@@ -86,31 +86,33 @@ def is_alive(pid: str, start: str) -> bool:
     return pid.isdecimal() and bool(start) and proc.start_time(pid) == start
 
 
-def judge_alias(alias: str, own: str) -> str:
+def ownership_conflict(alias: str, own_alias: str) -> str:
     """Return the reason why a link with `alias` must not be removed, or "" if it may be.
 
     `own_alias` is the alias that this instance gives to its links.
     """
-    whose, _, owner = alias.rpartition(":")
-    if whose != own.rpartition(":")[0]:
+    instance, _, owner = alias.rpartition(":")
+    if instance != own_alias.rpartition(":")[0]:
         return (
-            f"it belongs to {whose}"
+            f"it belongs to {instance}"
             if alias.startswith(ALIAS_PREFIX)
             else "it was not created by lowsuper"
         )
-    if alias == own:
+    if alias == own_alias:
         return ""
     pid, _, rest = owner.partition(".")
     start, _, namespace = rest.partition(".")
-    if namespace != own.rpartition(".")[2]:
+    if namespace != own_alias.rpartition(".")[2]:
         return "it belongs to the same instance in another pid namespace"
     return f"it belongs to the running master with pid {pid}" if is_alive(pid, start) else ""
 
 
-class Worker:
+class LinkBuilder:
     """Creates and removes links through netlink sockets on the host and in the jail."""
 
-    def __init__(self, own: str, netlink: Callable[[], Side], error: type[Exception]) -> None:
+    def __init__(
+        self, own_alias: str, netlink: Callable[[], NetlinkSocket], error: type[Exception]
+    ) -> None:
         """Open the netlink socket on the host.
 
         Args:
@@ -118,7 +120,7 @@ class Worker:
             netlink: Creates a netlink socket in the current network namespace.
             error: Exception type raised by those sockets.
         """
-        self._own, self._netlink, self._error = own, netlink, error
+        self._own_alias, self._netlink, self._error = own_alias, netlink, error
         self.host = netlink()
         self.jail = self.host  # until `open_jail`
         self._undo: list[Callable[[], object]] = []
@@ -133,36 +135,40 @@ class Worker:
             mount.setns(own_fd, mount.NEWNET)
             os.close(own_fd)
 
-    def make(self, links: Sequence[Link]) -> None:
+    def create(self, links: Sequence[NetworkLink]) -> None:
         """Create the links; if one fails, remove all of them and raise `LinkError`."""
-        made: list[tuple[Side, int]] = []
+        created: list[tuple[NetlinkSocket, int]] = []
         try:
             for link in links:
-                made += self._make_veth(link) if link.kind == VETH else self._make_macvlan(link)
-        except StepError:
+                created += (
+                    self._create_veth(link) if link.kind == VETH else self._create_macvlan(link)
+                )
+        except LinkError:
             for undo in reversed(self._undo):
                 try:
                     undo()
                 except self._error as error:
-                    tell("note", f"{self._own}: cannot remove a link during rollback: {error}")
+                    report(
+                        "note", f"{self._own_alias}: cannot remove a link during rollback: {error}"
+                    )
             raise
-        _wait_up(made)
+        _wait_up(created)
 
-    def remove(self, links: Sequence[Link]) -> None:
+    def remove(self, links: Sequence[NetworkLink]) -> None:
         """Remove the remaining host-side interfaces that belong to this instance."""
         for link in links:
             name = link.host_name
             found = None if name is None else self._find(self.host, name)
-            if found is not None and not self._judge(found, link):
+            if found is not None and not self._ownership_conflict(found, link):
                 self._delete(found["index"], f"remove {name}", link)
 
     # Link types.
 
-    def _make_veth(self, link: Link) -> list[tuple[Side, int]]:
+    def _create_veth(self, link: NetworkLink) -> list[tuple[NetlinkSocket, int]]:
         name, mac = link.host_name, link.mac
         assert name is not None
         assert mac is not None
-        self._clear(name, link)
+        self._remove_stale(name, link)
         ends: list[dict[str, object]] = [
             {"ifname": name, "address": host_mac(mac)},
             {"ifname": link.name, "address": mac, "net_ns_fd": NETNS_FD},
@@ -170,24 +176,28 @@ class Worker:
         if link.mtu is not None:
             for end in ends:
                 end["mtu"] = link.mtu
-        self._do(f"create veth pair {name}", link, "add", kind="veth", **ends[0], peer=ends[1])
+        self._host_link_command(
+            f"create veth pair {name}", link, "add", kind="veth", **ends[0], peer=ends[1]
+        )
         index = self._index(self.host, name, link)
         self._undo.append(lambda: self.host.link("del", index=index))
-        self._do(f"set the alias of {name}", link, "set", index=index, ifalias=self._own)
+        self._host_link_command(
+            f"set the alias of {name}", link, "set", index=index, ifalias=self._own_alias
+        )
         if link.bridge is not None:
             bridge = self._index(self.host, link.bridge, link, "bridge")
             step = f"attach {name} to bridge {link.bridge}"
-            self._do(step, link, "set", index=index, master=bridge)
+            self._host_link_command(step, link, "set", index=index, master=bridge)
         self._add_addresses(self.host, index, link.peer_addresses, link)
-        inner = self._finish_inside(link)
-        self._do(f"bring up {name}", link, "set", index=index, state="up")
+        inner = self._configure_jail_end(link)
+        self._host_link_command(f"bring up {name}", link, "set", index=index, state="up")
         self._add_gateways(inner, link)
         return [(self.host, index), (self.jail, inner)]
 
-    def _make_macvlan(self, link: Link) -> list[tuple[Side, int]]:
+    def _create_macvlan(self, link: NetworkLink) -> list[tuple[NetlinkSocket, int]]:
         assert link.parent is not None
         fields: dict[str, object] = {} if link.mtu is None else {"mtu": link.mtu}
-        self._do(
+        self._host_link_command(
             f"create a macvlan on {link.parent}",
             link,
             "add",
@@ -201,93 +211,97 @@ class Worker:
         )
         found = self._index(self.jail, link.name, link)
         self._undo.append(lambda: self.jail.link("del", index=found))
-        inner = self._finish_inside(link)
+        inner = self._configure_jail_end(link)
         self._add_gateways(inner, link)
         return [(self.jail, inner)]
 
-    def _finish_inside(self, link: Link) -> int:
+    def _configure_jail_end(self, link: NetworkLink) -> int:
         """Bring up the interface in the jail, add its addresses and return its index."""
         index = self._index(self.jail, link.name, link)
-        with self._explain("bring up the interface", link):
+        with self._translate_errors("bring up the interface", link):
             self.jail.link("set", index=index, state="up")
         self._add_addresses(self.jail, index, link.addresses, link)
         return index
 
-    def _add_addresses(self, side: Side, index: int, addresses: Sequence[str], link: Link) -> None:
+    def _add_addresses(
+        self, sock: NetlinkSocket, index: int, addresses: Sequence[str], link: NetworkLink
+    ) -> None:
         for text in addresses:
             address, _, length = text.partition("/")
-            flags = {"flags": _NO_DUPLICATES} if ":" in address else {}
-            with self._explain(f"add the address {text}", link):
-                side.addr("add", index=index, address=address, prefixlen=int(length), **flags)
+            flags = {"flags": _NODAD} if ":" in address else {}
+            with self._translate_errors(f"add the address {text}", link):
+                sock.addr("add", index=index, address=address, prefixlen=int(length), **flags)
 
-    def _add_gateways(self, index: int, link: Link) -> None:
+    def _add_gateways(self, index: int, link: NetworkLink) -> None:
         for gateway in link.gateways:
             # With a /32 or /128 address the gateway is outside the subnet, so mark it on-link.
-            alone = "/128" if ":" in gateway else "/32"
-            is_alone = any(
-                each.endswith(alone) and (":" in each) == (":" in gateway)
-                for each in link.addresses
+            host_prefix = "/128" if ":" in gateway else "/32"
+            has_host_prefix = any(
+                address.endswith(host_prefix) and (":" in address) == (":" in gateway)
+                for address in link.addresses
             )
-            more = {"flags": _ON_LINK} if is_alone else {}
-            with self._explain(f"add the gateway {gateway}", link):
-                self.jail.route("add", dst="default", gateway=gateway, oif=index, **more)
+            extra = {"flags": _ON_LINK} if has_host_prefix else {}
+            with self._translate_errors(f"add the gateway {gateway}", link):
+                self.jail.route("add", dst="default", gateway=gateway, oif=index, **extra)
 
     # Shared helpers.
 
-    def _explain(self, step: str, link: Link) -> _Explain:
-        return _Explain(step, link.name, self._error)
+    def _translate_errors(self, step: str, link: NetworkLink) -> _ErrorTranslator:
+        return _ErrorTranslator(step, link.name, self._error)
 
-    def _do(self, step: str, link: Link, verb: str, /, **fields: object) -> None:
-        with self._explain(step, link):
-            self.host.link(verb, **fields)
+    def _host_link_command(
+        self, step: str, link: NetworkLink, command: str, /, **fields: object
+    ) -> None:
+        with self._translate_errors(step, link):
+            self.host.link(command, **fields)
 
-    def _find(self, side: Side, name: str) -> Message | None:
+    def _find(self, sock: NetlinkSocket, name: str) -> LinkMessage | None:
         """Return the link with the given name, or None."""
         try:
-            return next(iter(side.link("get", ifname=name)), None)
+            return next(iter(sock.link("get", ifname=name)), None)
         except self._error as error:
             if getattr(error, "code", 0) != ENODEV:
                 raise
             return None
 
-    def _index(self, side: Side, name: str, link: Link, kind: str = "link") -> int:
-        found = self._find(side, name)
+    def _index(self, sock: NetlinkSocket, name: str, link: NetworkLink, kind: str = "link") -> int:
+        found = self._find(sock, name)
         if found is None:
             text = f"{kind} {name} does not exist; create it first"
-            raise StepError(f"find {name}", link.name, ENODEV, text)
+            raise LinkError(f"find {name}", link.name, ENODEV, text)
         return int(found["index"])
 
-    def _judge(self, found: Message, link: Link) -> str:
+    def _ownership_conflict(self, found: LinkMessage, link: NetworkLink) -> str:
         """Return the reason why a host link must not be removed, or "" if it may be."""
         alias = found.get_attr("IFLA_IFALIAS") or ""
         if alias:
-            return judge_alias(alias, self._own)
+            return ownership_conflict(alias, self._own_alias)
         # An earlier helper may have died between creating the link and setting its alias.
         is_same = link.mac is not None and found.get_attr("IFLA_ADDRESS") == host_mac(link.mac)
         return "" if is_same else "it was not created by lowsuper"
 
-    def _clear(self, name: str, link: Link) -> None:
+    def _remove_stale(self, name: str, link: NetworkLink) -> None:
         """Remove a stale link left by a killed master; fail if the link has another owner."""
         found = self._find(self.host, name)
         if found is None:
             return
-        reason = self._judge(found, link)
+        reason = self._ownership_conflict(found, link)
         if reason:
             text = f"the link already exists and {reason}; remove it or set a different host-name"
-            raise StepError(f"create veth pair {name}", link.name, EEXIST, text)
+            raise LinkError(f"create veth pair {name}", link.name, EEXIST, text)
         self._delete(found["index"], f"remove stale link {name}", link)
-        tell("note", f"{link.name}: removed stale link {name} left by an earlier master")
+        report("note", f"{link.name}: removed stale link {name} left by an earlier master")
 
-    def _delete(self, index: int, step: str, link: Link) -> None:
+    def _delete(self, index: int, step: str, link: NetworkLink) -> None:
         try:
             self.host.link("del", index=index)
         except self._error as error:
             # Race: the kernel may already have removed the pair along with its namespace.
             if getattr(error, "code", 0) != ENODEV:
-                raise StepError(step, link.name, *_read_error(error)) from None
+                raise LinkError(step, link.name, *_read_error(error)) from None
 
 
-class _Explain:
+class _ErrorTranslator:
     """Context manager that converts netlink exceptions to `LinkError`."""
 
     __slots__ = ("_error", "_link", "_step")
@@ -300,7 +314,7 @@ class _Explain:
 
     def __exit__(self, _type: object, error: BaseException | None, _trace: object) -> None:
         if isinstance(error, self._error):
-            raise StepError(self._step, self._link, *_read_error(error)) from None
+            raise LinkError(self._step, self._link, *_read_error(error)) from None
 
 
 _ADVICE = {
@@ -312,55 +326,55 @@ _ADVICE = {
 def _read_error(error: Exception) -> tuple[int, str]:
     """Return the errno and message of a netlink error, with the kernel's explanation."""
     code = getattr(error, "code", 0) or EINVAL
-    usual = os.strerror(code)
-    words = str(error.args[1]) if len(error.args) > 1 else usual
-    text = usual if words == usual else f"{usual} ({words})"
+    strerror = os.strerror(code)
+    detail = str(error.args[1]) if len(error.args) > 1 else strerror
+    text = strerror if detail == strerror else f"{strerror} ({detail})"
     return code, "; ".join(filter(None, (text, _ADVICE.get(code, ""))))
 
 
-def _wait_up(ends: Sequence[tuple[Side, int]]) -> None:
+def _wait_up(ends: Sequence[tuple[NetlinkSocket, int]]) -> None:
     """Wait for the links to become operational, which happens shortly after they are set up."""
-    end = monotonic() + PATIENCE
-    for side, index in ends:
-        while _is_down(side, index) and monotonic() < end:
+    deadline = monotonic() + TIMEOUT
+    for sock, index in ends:
+        while _is_down(sock, index) and monotonic() < deadline:
             sleep(0.002)
 
 
-def _is_down(side: Side, index: int) -> bool:
-    return any(found.get_attr("IFLA_OPERSTATE") != "UP" for found in side.link("get", index=index))
+def _is_down(sock: NetlinkSocket, index: int) -> bool:
+    return any(found.get_attr("IFLA_OPERSTATE") != "UP" for found in sock.link("get", index=index))
 
 
-def read_links(words: Sequence[str]) -> Iterator[Link]:
+def read_links(arguments: Sequence[str]) -> Iterator[NetworkLink]:
     """Parse the link specifications given on the command line."""
-    for word in words:
-        link, reasons = parse_link(word)
+    for argument in arguments:
+        link, reasons = parse_link(argument)
         if link is None:
-            raise AssertionError(f"{word}: {reasons}")
+            raise AssertionError(f"{argument}: {reasons}")
         yield link
 
 
 def main(argv: Sequence[str]) -> int:
     """Create or remove the links, report the result and return the exit status."""
-    deed, own, *words = argv
+    action, own_alias, *arguments = argv
     try:
         from pyroute2 import IPRoute  # type: ignore[attr-defined,unused-ignore]
         from pyroute2.netlink.exceptions import NetlinkError
     except ImportError as error:
         text = f"pyroute2 is missing ({error}); pip install pyroute2"
-        tell("failed", "import pyroute2", words[0].partition(",")[0], "0", text)
+        report("failed", "import pyroute2", arguments[0].partition(",")[0], "0", text)
         return 1
-    links = list(read_links(words))
+    links = list(read_links(arguments))
     try:
-        worker = Worker(own, lambda: IPRoute(ext_ack=True), NetlinkError)
-        if deed == "make":
+        worker = LinkBuilder(own_alias, lambda: IPRoute(ext_ack=True), NetlinkError)
+        if action == "make":
             worker.open_jail()
-            worker.make(links)
+            worker.create(links)
         else:
             worker.remove(links)
-    except StepError as error:
-        tell("failed", *error.words)
+    except LinkError as error:
+        report("failed", *error.fields)
         return 1
-    tell("done")
+    report("done")
     return 0
 
 

@@ -11,19 +11,19 @@ from errno import EINVAL, ENOENT
 from fcntl import ioctl
 from struct import Struct
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.jail import Jail
+    from lowsuper.core.spec.jail import JailSpec
 
 _GET_FLAGS, _SET_FLAGS = 0x8913, 0x8914  # SIOCGIFFLAGS, SIOCSIFFLAGS
 _UP = 1  # IFF_UP
 _REQUEST = Struct("16sh22x")  # struct ifreq
 
 
-def prepare(jail: Jail) -> None:
+def join_netns(jail: JailSpec) -> None:
     """Join the existing network namespace configured for a jail, if any.
 
     Call this before changing the root directory, because the path is on the host.
@@ -49,7 +49,7 @@ def prepare(jail: Jail) -> None:
         os.close(fd)
 
 
-def raise_loopback() -> None:
+def bring_up_loopback() -> None:
     """Bring up the loopback interface, which is down in a new network namespace.
 
     This uses ioctl calls and needs no further imports; see netdevice(7).
@@ -57,15 +57,15 @@ def raise_loopback() -> None:
     Raises:
         KernelError: An ioctl failed.
     """
-    channel = _socket.socket(_socket.AF_INET, _socket.SOCK_DGRAM | _socket.SOCK_CLOEXEC)
+    sock = _socket.socket(_socket.AF_INET, _socket.SOCK_DGRAM | _socket.SOCK_CLOEXEC)
     try:
-        answer = ioctl(channel.fileno(), _GET_FLAGS, _REQUEST.pack(b"lo", 0))
-        name, flags = _REQUEST.unpack(answer)
-        ioctl(channel.fileno(), _SET_FLAGS, _REQUEST.pack(name, flags | _UP))
+        ifreq = ioctl(sock.fileno(), _GET_FLAGS, _REQUEST.pack(b"lo", 0))
+        name, flags = _REQUEST.unpack(ifreq)
+        ioctl(sock.fileno(), _SET_FLAGS, _REQUEST.pack(name, flags | _UP))
     except OSError as error:
         raise KernelError("ioctl", error.errno or 0, "to bring up the loopback interface") from None
     finally:
-        channel.close()
+        sock.close()
 
 
 def has_link(name: str) -> bool:

@@ -12,12 +12,12 @@ from errno import EEXIST, EHOSTUNREACH, ENETUNREACH, ENODEV
 from struct import Struct
 from time import monotonic
 
-from lowsuper.core.errors import KernelError
-from lowsuper.linux.netlink import DUMP, NETLINK, ROUTE, Netlink
+from lowsuper.core.base.errors import KernelError
+from lowsuper.linux.netlink import DUMP, NETLINK, ROUTE, NetlinkClient
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.values import Link
+    from lowsuper.core.spec.values import NetworkLink
 
 _LINK = Struct("=BxHiII")  # struct ifinfomsg: family, type, index, flags, change
 _ADDRESS = Struct("=BBBBi")  # struct ifaddrmsg: family, prefix, flags, scope, index
@@ -26,12 +26,12 @@ _NUMBER = Struct("=I")
 
 CREATE, REPLACE = 0x400, 0x100  # NLM_F_*
 SET_LINK, ADD_ADDRESS, DELETE_ADDRESS, GET_ADDRESS, ADD_ROUTE = 19, 20, 21, 22, 24  # RTM_*
-LINK_NEWS = 1  # RTMGRP_LINK
+LINK_GROUP = 1  # RTMGRP_LINK
 IFLA_ADDRESS, IFLA_MTU, IFA_ADDRESS, IFA_LOCAL, IFA_FLAGS = 1, 4, 1, 2, 8
 RTA_OIF, RTA_GATEWAY, RTA_PRIORITY = 4, 5, 6
 ON_LINK = 4  # RTNH_F_ONLINK
-MAIN, BOOT, UNICAST, UP, NO_DUPLICATES = 254, 3, 1, 1, 2
-PATIENCE = 5.0
+MAIN, BOOT, UNICAST, UP, NODAD = 254, 3, 1, 1, 2
+TIMEOUT = 5.0
 """Seconds to wait for an interface to appear while its driver probes the hardware."""
 
 
@@ -41,43 +41,43 @@ def pack_address(text: str) -> tuple[int, bytes]:
     return family, _socket.inet_pton(family, text)
 
 
-def find_index(name: str, patience: float = PATIENCE) -> int:
+def find_index(name: str, timeout: float = TIMEOUT) -> int:
     """Return an interface's index, waiting up to `timeout` seconds for it to appear.
 
     Raises:
         KernelError: The interface did not appear (ENODEV).
     """
-    news = _socket.socket(NETLINK, _socket.SOCK_RAW | _socket.SOCK_CLOEXEC, ROUTE)
+    monitor = _socket.socket(NETLINK, _socket.SOCK_RAW | _socket.SOCK_CLOEXEC, ROUTE)
     try:
-        news.bind((0, LINK_NEWS))
-        end = monotonic() + patience
+        monitor.bind((0, LINK_GROUP))
+        deadline = monotonic() + timeout
         while True:
             try:
                 return _socket.if_nametoindex(name)
             except OSError:
-                left = end - monotonic()
-            if left <= 0 or not select.select([news], [], [], left)[0]:
+                remaining = deadline - monotonic()
+            if remaining <= 0 or not select.select([monitor], [], [], remaining)[0]:
                 advice = "check that its driver module is loaded"
                 raise KernelError("find", ENODEV, name, advice)
-            news.recv(1 << 16)
+            monitor.recv(1 << 16)
     finally:
-        news.close()
+        monitor.close()
 
 
-def configure(link: Link) -> None:
+def configure(link: NetworkLink) -> None:
     """Bring up an interface and add its addresses and default routes, keeping existing addresses.
 
     Raises:
         KernelError: The interface does not exist or the kernel rejected a change.
     """
     index = find_index(link.name)
-    netlink = Netlink()
+    netlink = NetlinkClient()
     step = f"bring up {link.name}"
     try:
-        more = {} if link.mtu is None else {f"_{IFLA_MTU}": _NUMBER.pack(link.mtu)}
+        attributes = {} if link.mtu is None else {f"_{IFLA_MTU}": _NUMBER.pack(link.mtu)}
         if link.mac is not None:
-            more[f"_{IFLA_ADDRESS}"] = bytes.fromhex(link.mac.replace(":", ""))
-        netlink.do(SET_LINK, 0, _LINK.pack(0, 0, index, UP, UP), **more)
+            attributes[f"_{IFLA_ADDRESS}"] = bytes.fromhex(link.mac.replace(":", ""))
+        netlink.execute(SET_LINK, 0, _LINK.pack(0, 0, index, UP, UP), **attributes)
         for text in link.addresses:
             step = f"add the address {text}"
             add_address(netlink, index, text)
@@ -90,34 +90,34 @@ def configure(link: Link) -> None:
         netlink.close()
 
 
-def add_address(netlink: Netlink, index: int, text: str) -> None:
+def add_address(netlink: NetlinkClient, index: int, text: str) -> None:
     """Add an address in CIDR notation to an interface, unless it is already present."""
     address, _, length = text.partition("/")
     family, packed = pack_address(address)
-    more = {f"_{IFA_LOCAL}": packed, f"_{IFA_ADDRESS}": packed}
+    attributes = {f"_{IFA_LOCAL}": packed, f"_{IFA_ADDRESS}": packed}
     if family == _socket.AF_INET6:
-        more[f"_{IFA_FLAGS}"] = _NUMBER.pack(NO_DUPLICATES)  # usable immediately
+        attributes[f"_{IFA_FLAGS}"] = _NUMBER.pack(NODAD)  # usable immediately
     body = _ADDRESS.pack(family, int(length), 0, 0, index)
     try:
-        netlink.do(ADD_ADDRESS, CREATE | REPLACE, body, **more)
+        netlink.execute(ADD_ADDRESS, CREATE | REPLACE, body, **attributes)
     except OSError as error:
         if error.errno != EEXIST:
             raise
 
 
-def add_gateway(netlink: Netlink, index: int, text: str, metric: int = 0) -> None:
+def add_gateway(netlink: NetlinkClient, index: int, text: str, metric: int = 0) -> None:
     """Add a default route through a gateway, replacing any with the same metric.
 
     A gateway outside the interface's subnets, as with a /32 address, is treated as on-link.
     """
     family, packed = pack_address(text)
-    more = {f"_{RTA_GATEWAY}": packed, f"_{RTA_OIF}": _NUMBER.pack(index)}
+    attributes = {f"_{RTA_GATEWAY}": packed, f"_{RTA_OIF}": _NUMBER.pack(index)}
     if metric:
-        more[f"_{RTA_PRIORITY}"] = _NUMBER.pack(metric)
+        attributes[f"_{RTA_PRIORITY}"] = _NUMBER.pack(metric)
     for flags in (0, ON_LINK):
         body = _ROUTE.pack(family, 0, 0, 0, MAIN, BOOT, 0, UNICAST, flags)
         try:
-            netlink.do(ADD_ROUTE, CREATE | REPLACE, body, **more)
+            netlink.execute(ADD_ROUTE, CREATE | REPLACE, body, **attributes)
         except OSError as error:
             if flags or error.errno not in (ENETUNREACH, EHOSTUNREACH):
                 raise
@@ -125,10 +125,10 @@ def add_gateway(netlink: Netlink, index: int, text: str, metric: int = 0) -> Non
             return
 
 
-def remove_addresses(netlink: Netlink, index: int) -> None:
+def remove_addresses(netlink: NetlinkClient, index: int) -> None:
     """Remove all IPv4 addresses from an interface, and with them the dependent routes."""
-    asked = _ADDRESS.pack(_socket.AF_INET, 0, 0, 0, 0)
-    for found in list(netlink.ask(GET_ADDRESS, DUMP, asked)):
-        family, _, _, _, its = _ADDRESS.unpack_from(found)
-        if family == _socket.AF_INET and its == index:
-            netlink.do(DELETE_ADDRESS, 0, found)
+    request = _ADDRESS.pack(_socket.AF_INET, 0, 0, 0, 0)
+    for message in list(netlink.query(GET_ADDRESS, DUMP, request)):
+        family, _, _, _, address_index = _ADDRESS.unpack_from(message)
+        if family == _socket.AF_INET and address_index == index:
+            netlink.execute(DELETE_ADDRESS, 0, message)

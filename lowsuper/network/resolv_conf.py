@@ -11,21 +11,21 @@ from _socket import if_nametoindex
 from errno import EACCES, ENOENT, EROFS
 from fcntl import LOCK_EX, flock
 
-from lowsuper.core.machine import RUNTIME
+from lowsuper.core.spec.machine import RUNTIME_DIR
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-PATH, OWN = "/etc/resolv.conf", "/run/resolv.conf"
-SAID = f"{RUNTIME}/resolv"
+PATH, FALLBACK_PATH = "/etc/resolv.conf", "/run/resolv.conf"
+SOURCES_DIR = f"{RUNTIME_DIR}/resolv"
 """Directory with one file per source of name servers, named after the interface or `CONFIGURED`."""
 
 CONFIGURED = ":"  # no interface can have this name
 MS_BIND = 0x1000
 
 
-def name_servers(who: str, servers: Sequence[str], domain: str = "") -> str:
+def update_name_servers(source: str, servers: Sequence[str], domain: str = "") -> str:
     """Save one source's name servers, rewrite resolv.conf and return its location for the log.
 
     Args:
@@ -36,29 +36,31 @@ def name_servers(who: str, servers: Sequence[str], domain: str = "") -> str:
     Raises:
         OSError: A file cannot be written.
     """
-    os.makedirs(SAID, 0o755, exist_ok=True)
-    fd = os.open(SAID, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    os.makedirs(SOURCES_DIR, 0o755, exist_ok=True)
+    fd = os.open(SOURCES_DIR, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         flock(fd, LOCK_EX)  # DHCP clients can run concurrently
-        _write(f"{SAID}/{who}", " ".join(servers) + f"\n{domain}\n")
-        said = list(map(_read, sorted(os.listdir(SAID), key=_rank)))
-        found = _join(names for names, _ in said)
-        return write_servers(found, " ".join(_join(names for _, names in said))) if found else ""
+        _write(f"{SOURCES_DIR}/{source}", " ".join(servers) + f"\n{domain}\n")
+        entries = list(map(_read, sorted(os.listdir(SOURCES_DIR), key=_rank)))
+        merged = _join(names for names, _ in entries)
+        return (
+            write_servers(merged, " ".join(_join(names for _, names in entries))) if merged else ""
+        )
     finally:
         os.close(fd)
 
 
-def _rank(who: str) -> int:
+def _rank(source: str) -> int:
     """Return a source's sort key: the configuration first, then interfaces by index."""
     try:
-        return 0 if who == CONFIGURED else if_nametoindex(who)
+        return 0 if source == CONFIGURED else if_nametoindex(source)
     except OSError:
         return 1 << 31  # the interface no longer exists
 
 
-def _read(who: str) -> tuple[list[str], list[str]]:
+def _read(source: str) -> tuple[list[str], list[str]]:
     """Return the name servers and search domains saved for a source."""
-    with open(f"{SAID}/{who}", encoding="utf-8", errors="replace") as file:
+    with open(f"{SOURCES_DIR}/{source}", encoding="utf-8", errors="replace") as file:
         return file.readline().split(), file.readline().split()
 
 
@@ -84,14 +86,16 @@ def write_servers(servers: Sequence[str], domain: str = "") -> str:
     except OSError as error:
         if error.errno not in (EROFS, EACCES, ENOENT):
             raise
-        _write(OWN, text)
+        _write(FALLBACK_PATH, text)
         if not os.path.exists(PATH):
-            return f"{OWN} ({PATH} does not exist)"
-        from lowsuper.core.hook import Mount
-        from lowsuper.hooks.handlers import do  # imported late; lease renewals do not need it
+            return f"{FALLBACK_PATH} ({PATH} does not exist)"
+        from lowsuper.core.spec.hook import Mount
+        from lowsuper.hooks.file_actions import (
+            perform_action,  # imported late; lease renewals do not need it
+        )
 
-        do(Mount("", OWN, PATH, MS_BIND))
-        return f"{OWN} (bind-mounted on {PATH})"
+        perform_action(Mount("", FALLBACK_PATH, PATH, MS_BIND))
+        return f"{FALLBACK_PATH} (bind-mounted on {PATH})"
     return PATH
 
 

@@ -9,24 +9,24 @@ from __future__ import annotations
 import _socket
 from time import monotonic
 
-from lowsuper.core.units import SECOND
-from lowsuper.notify.helper import Helper, drop_rights
-from lowsuper.notify.receive import clean
+from lowsuper.core.base.units import SECOND
+from lowsuper.notify.receive import sanitize_status
 from lowsuper.notify.response import check_response
+from lowsuper.notify.worker import ProbeWorker, drop_to_nobody
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
     from socket import socket
 
-    from lowsuper.core.units import Ns
-    from lowsuper.linux.loop import Loop
+    from lowsuper.core.base.units import Ns
+    from lowsuper.linux.loop import EventLoop
 
-    Tell = Callable[[str | None], None]
+    ResultCallback = Callable[[str | None], None]
     """Receives "" on success, a reason on failure, or None if the worker has exited."""
 
 NAME = "lowsuper-http"
-LONGEST = 4096  # bytes per message to the worker
+MAX_REQUEST = 4096  # bytes per message to the worker
 THREAD_BYTES = 256 * 1024
 BODY_TIMEOUT = 0.25  # seconds; some servers wait for the client to close first
 READ_BYTES = 64 * 1024
@@ -36,16 +36,18 @@ REQUEST = (
 )
 
 
-class Requests:
+class HttpWorker:
     """Submits HTTP probe requests to a shared worker process, started on first use."""
 
-    def __init__(self, loop: Loop) -> None:
+    def __init__(self, loop: EventLoop) -> None:
         self._loop = loop
-        self._helper: Helper | None = None
-        self._asked: dict[int, Tell] = {}
+        self._worker: ProbeWorker | None = None
+        self._pending: dict[int, ResultCallback] = {}
         self._count = 0
 
-    def ask(self, fd: int, address: str, path: str, patience: Ns, tell: Tell) -> int:
+    def submit(
+        self, fd: int, address: str, path: str, timeout: Ns, on_result: ResultCallback
+    ) -> int:
         """Submit a GET request on an open connection; return an ID for `cancel`.
 
         Args:
@@ -58,42 +60,42 @@ class Requests:
         Raises:
             OSError: The worker cannot be started or cannot accept the request.
         """
-        if self._helper is None:
-            self._helper = Helper(self._loop, NAME, serve, self._take)
+        if self._worker is None:
+            self._worker = ProbeWorker(self._loop, NAME, serve, self._on_message)
         self._count += 1
-        text = f"{self._count} {patience} {address} {path}"
-        self._helper.send(text.encode("ascii"), fd)
-        self._asked[self._count] = tell
+        text = f"{self._count} {timeout} {address} {path}"
+        self._worker.send(text.encode("ascii"), fd)
+        self._pending[self._count] = on_result
         return self._count
 
-    def forget(self, number: int) -> None:
+    def cancel(self, request_id: int) -> None:
         """Discard the result of a pending request."""
-        self._asked.pop(number, None)
+        self._pending.pop(request_id, None)
 
-    def renew(self) -> None:
+    def reset(self) -> None:
         """Kill an unresponsive worker and report None for all pending requests."""
-        if self._helper is not None:
-            self._helper.close()
-            self._take(b"")
+        if self._worker is not None:
+            self._worker.close()
+            self._on_message(b"")
 
-    def _take(self, data: bytes) -> None:
+    def _on_message(self, data: bytes) -> None:
         if data:
-            number, _, finding = data.partition(b" ")
-            tell = self._asked.pop(int(number), None)
-            if tell is not None:
-                tell(clean(finding))
+            request_id, _, finding = data.partition(b" ")
+            on_result = self._pending.pop(int(request_id), None)
+            if on_result is not None:
+                on_result(sanitize_status(finding))
             return
-        self._helper = None
-        asked, self._asked = self._asked, {}
-        for tell in asked.values():
-            tell(None)
+        self._worker = None
+        pending, self._pending = self._pending, {}
+        for on_result in pending.values():
+            on_result(None)
 
     def close(self) -> None:
         """Kill the worker and discard all pending requests."""
-        self._asked.clear()
-        if self._helper is not None:
-            self._helper.close(waits=True)
-            self._helper = None
+        self._pending.clear()
+        if self._worker is not None:
+            self._worker.close(waits=True)
+            self._worker = None
 
 
 # The worker process.
@@ -104,12 +106,12 @@ def serve(channel: _socket.socket) -> None:
     from _thread import stack_size
     from socket import socket
 
-    drop_rights()  # after the imports: only root may be able to read the library
+    drop_to_nobody()  # after the imports: only root may be able to read the library
     stack_size(THREAD_BYTES)
-    Client(channel, socket).run()
+    HttpProbeClient(channel, socket).run()
 
 
-class Client:
+class HttpProbeClient:
     """Performs HTTP probe requests inside the worker process."""
 
     def __init__(self, channel: _socket.socket, socket_type: type[socket]) -> None:
@@ -122,54 +124,58 @@ class Client:
         from _thread import start_new_thread
 
         while True:
-            self._cut_off()
-            ends = [end for end, _ in tuple(self._open.values())]
-            self._channel.settimeout(max(0.001, min(ends) - monotonic()) if ends else None)
+            self._abort_expired()
+            deadlines = [deadline for deadline, _ in tuple(self._open.values())]
+            self._channel.settimeout(
+                max(0.001, min(deadlines) - monotonic()) if deadlines else None
+            )
             try:
-                data, ancillary, _, _ = self._channel.recvmsg(LONGEST, _socket.CMSG_SPACE(4))
+                data, ancillary, _, _ = self._channel.recvmsg(MAX_REQUEST, _socket.CMSG_SPACE(4))
             except TimeoutError:
                 continue
             if not data:
                 return
-            number, patience, address, path = data.decode("ascii").split(" ", 3)
+            request_id, timeout, address, path = data.decode("ascii").split(" ", 3)
             sock = self._socket_type(fileno=memoryview(ancillary[0][2]).cast("i")[0])
-            sock.settimeout(int(patience) / SECOND)
-            self._open[int(number)] = monotonic() + int(patience) / SECOND, sock
+            sock.settimeout(int(timeout) / SECOND)
+            self._open[int(request_id)] = monotonic() + int(timeout) / SECOND, sock
             request = REQUEST.format(path=path, host=address.removesuffix(":80"))
-            start_new_thread(self._ask, (sock, request.encode(), int(number)))
+            start_new_thread(self._request, (sock, request.encode(), int(request_id)))
 
-    def _cut_off(self) -> None:
+    def _abort_expired(self) -> None:
         now = monotonic()
-        for number, (end, sock) in tuple(self._open.items()):
-            if end <= now:
-                self._open.pop(number, None)
+        for request_id, (deadline, sock) in tuple(self._open.items()):
+            if deadline <= now:
+                self._open.pop(request_id, None)
                 try:  # noqa: SIM105  # contextlib is slow to import
                     sock.shutdown(_socket.SHUT_RDWR)  # the request's thread sees end of file
                 except OSError:
                     pass  # the request has just finished
 
-    def _ask(self, sock: socket, request: bytes, number: int) -> None:
+    def _request(self, sock: socket, request: bytes, request_id: int) -> None:
         """Send one request and report the result to the master."""
         try:
             sock.sendall(request)
             with sock.makefile("rb") as response:
                 finding = check_response(response.readline)
-                is_late = bool(finding) and number not in self._open
-                self._tell(number, "request timed out" if is_late else finding)
+                timed_out = bool(finding) and request_id not in self._open
+                self._send_result(request_id, "request timed out" if timed_out else finding)
                 # Read the body, or the server would log a broken pipe.
                 sock.settimeout(BODY_TIMEOUT)
                 while response.read1(READ_BYTES):
                     pass
         except OSError as error:
-            is_late = number not in self._open or isinstance(error, TimeoutError)
-            self._tell(number, "request timed out" if is_late else str(error) or repr(error))
+            timed_out = request_id not in self._open or isinstance(error, TimeoutError)
+            self._send_result(
+                request_id, "request timed out" if timed_out else str(error) or repr(error)
+            )
         finally:
-            self._open.pop(number, None)
+            self._open.pop(request_id, None)
             sock.close()
 
-    def _tell(self, number: int, finding: str) -> None:
+    def _send_result(self, request_id: int, finding: str) -> None:
         """Send a result to the master, which uses only the first result of each request."""
         try:
-            self._channel.sendmsg([f"{number} {finding}".encode("utf-8", "replace")])
+            self._channel.sendmsg([f"{request_id} {finding}".encode("utf-8", "replace")])
         except ConnectionError:
             return  # the master is exiting or re-executing

@@ -13,23 +13,23 @@ import os
 from select import select
 from time import monotonic
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.log.streams import read_ring
 from lowsuper.log.tail import open_file
-from lowsuper.notify.helper import MESSAGE, drop_rights
+from lowsuper.notify.worker import MAX_MESSAGE, drop_to_nobody
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.linux.inotify import Look
+    from lowsuper.linux.inotify import FileSignature
 
 BUDGET = 1.0  # seconds of CPU time for all matches of one start
 BLOCK = 64 * 1024
-LONGEST = 4096  # characters of a line that are matched
-SHORTEST_PAUSE, LONGEST_PAUSE = 0.01, 0.25
+MAX_LINE = 4096  # characters of a line that are matched
+MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.01, 0.25
 WATCH, LINES, FORGET = range(3)  # requests: (operation, job number, argument)
-FOUND, GIVEN_UP, DONE = b"+", b"-", b"."  # replies, each followed by the job number
+FOUND, TIMED_OUT, DONE = b"+", b"-", b"."  # replies, each followed by the job number
 
 
 def serve(channel: _socket.socket, *, opens_files: bool) -> None:
@@ -37,19 +37,21 @@ def serve(channel: _socket.socket, *, opens_files: bool) -> None:
     import re
 
     if not opens_files:
-        drop_rights()
+        drop_to_nobody()
     _signal.signal(_signal.SIGVTALRM, _interrupt)
-    jobs: dict[int, Job] = {}
-    pause, poll_at = SHORTEST_PAUSE, 0.0
+    jobs: dict[int, MatchJob] = {}
+    interval, poll_at = MIN_POLL_INTERVAL, 0.0
     while True:
         polled = [job for job in jobs.values() if job.log is not None]
         if monotonic() >= poll_at:
             progress = sum(job.poll() for job in polled)
-            pause = 0 if progress else min(max(2 * pause, SHORTEST_PAUSE), LONGEST_PAUSE)
-            poll_at = monotonic() + pause
+            interval = (
+                0 if progress else min(max(2 * interval, MIN_POLL_INTERVAL), MAX_POLL_INTERVAL)
+            )
+            poll_at = monotonic() + interval
         if not select([channel], [], [], max(0, poll_at - monotonic()) if polled else None)[0]:
             continue
-        data, ancillary, _, _ = channel.recvmsg(MESSAGE, _socket.CMSG_SPACE(4))
+        data, ancillary, _, _ = channel.recvmsg(MAX_MESSAGE, _socket.CMSG_SPACE(4))
         if not data:
             return
         operation, number, argument = marshal.loads(data)  # noqa: S302  # from the master
@@ -57,8 +59,8 @@ def serve(channel: _socket.socket, *, opens_files: bool) -> None:
             expression, source = argument
             fd = memoryview(ancillary[0][2]).cast("i")[0] if ancillary else -1
             log = None if source is None else LogReader(fd, *source)
-            jobs[number] = Job(channel, number, re.compile(expression).search, log)
-            pause, poll_at = 0, min(poll_at, monotonic() + SHORTEST_PAUSE)
+            jobs[number] = MatchJob(channel, number, re.compile(expression).search, log)
+            interval, poll_at = 0, min(poll_at, monotonic() + MIN_POLL_INTERVAL)
         elif operation == LINES:
             jobs[number].match(argument)
         elif number in jobs:
@@ -66,7 +68,7 @@ def serve(channel: _socket.socket, *, opens_files: bool) -> None:
         channel.send(b"%s%d" % (DONE, number))
 
 
-class Job:
+class MatchJob:
     """The search for one daemon's readiness line."""
 
     def __init__(
@@ -91,13 +93,13 @@ class Job:
         """Match more output, and send a verdict if there is one."""
         *lines, rest = (self._rest + data).split(b"\n")
         self._rest = rest[:BLOCK]
-        texts = [line.decode("utf-8", "replace").rstrip("\r")[:LONGEST] for line in lines]
+        texts = [line.decode("utf-8", "replace").rstrip("\r")[:MAX_LINE] for line in lines]
         try:
             _signal.setitimer(_signal.ITIMER_VIRTUAL, self._budget)
             verdict = FOUND if any(map(self._search, texts)) else b""
             self._budget = _signal.setitimer(_signal.ITIMER_VIRTUAL, 0)[0]
         except TimeoutError:
-            verdict = GIVEN_UP
+            verdict = TIMED_OUT
         if verdict:
             self.close()
             self._channel.send(b"%s%d" % (verdict, self._number))
@@ -117,27 +119,27 @@ def _interrupt(_number: int, _frame: object) -> None:
 class LogReader:
     """Incrementally reads new output from a ring buffer or log file."""
 
-    def __init__(self, fd: int, place: int, path: str, uid: int, mark: Look) -> None:
+    def __init__(self, fd: int, ring_offset: int, path: str, uid: int, mark: FileSignature) -> None:
         """Start reading at `mark`; see `open_source` and `find_end` in `notify.output`."""
-        self._fd, self._place, self._path, self._uid = fd, place, path, uid
+        self._fd, self._ring_offset, self._path, self._uid = fd, ring_offset, path, uid
         self._mark = mark
-        self._at = 0 if mark is None else mark[2]
+        self._position = 0 if mark is None else mark[2]
 
     def read(self) -> bytes:
         """Return new output, or b"" if there is none."""
-        if self._place >= 0:
-            data, self._at = read_ring(self._fd, self._at, self._place)
+        if self._ring_offset >= 0:
+            data, self._position = read_ring(self._fd, self._position, self._ring_offset)
             return data
         if self._fd >= 0:
-            if os.fstat(self._fd).st_size < self._at:
-                self._at = 0  # the file was truncated
-            data = os.pread(self._fd, BLOCK, self._at)
-            self._at += len(data)
+            if os.fstat(self._fd).st_size < self._position:
+                self._position = 0  # the file was truncated
+            data = os.pread(self._fd, BLOCK, self._position)
+            self._position += len(data)
             if data:
                 return data
-        return self.read() if self._path and self._take_next() else b""
+        return self.read() if self._path and self._reopen() else b""
 
-    def _take_next(self) -> bool:
+    def _reopen(self) -> bool:
         """Reopen the log if it was created or rotated; return whether the file changed."""
         try:
             fd = open_file(self._path, self._uid)
@@ -149,9 +151,9 @@ class LogReader:
                 os.close(fd)
                 return False
             os.close(self._fd)
-            self._at = 0
+            self._position = 0
         elif self._mark is None or self._mark[:2] != (status.st_dev, status.st_ino):
-            self._at = 0  # the file was replaced after the daemon started
+            self._position = 0  # the file was replaced after the daemon started
         self._fd = fd
         return True
 

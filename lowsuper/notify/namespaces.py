@@ -17,14 +17,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from typing import TypeVar
 
-    from lowsuper.core.model import DaemonSpec
+    from lowsuper.core.spec.model import DaemonSpec
 
     T = TypeVar("T")
 
 _SHARED = ("net", "ipc", "uts")  # the daemon's namespaces that a probe command joins
 
 
-class Vantage:
+class NamespaceView:
     """Resolves paths and opens sockets inside a daemon's namespaces."""
 
     __slots__ = ("has_net", "has_root", "pid", "shared")
@@ -32,12 +32,12 @@ class Vantage:
     def __init__(self, spec: DaemonSpec, pid: int) -> None:
         """Use the namespaces of the main process `pid`, or the master's if `pid` is 0."""
         self.pid = pid
-        own = set(spec.namespaces)
+        private = set(spec.namespaces)
         if spec.hostname is not None:
-            own.add("uts")
+            private.add("uts")
         self.has_root = pid > 0 and has_own_root(spec)
-        self.has_net = pid > 0 and ("net" in own or spec.netns is not None)
-        self.shared = tuple(name for name in _SHARED if name in own) if pid > 0 else ()
+        self.has_net = pid > 0 and ("net" in private or spec.netns is not None)
+        self.shared = tuple(name for name in _SHARED if name in private) if pid > 0 else ()
 
     def locate(self, path: str) -> str:
         """Translate an absolute path in the daemon's root to a path usable by the master."""
@@ -51,9 +51,9 @@ class Vantage:
         """
         names = ("net",) if self.has_net else ()
         kind |= _socket.SOCK_NONBLOCK
-        return self.within(names, lambda: _socket.socket(family, kind, protocol))
+        return self.call_inside(names, lambda: _socket.socket(family, kind, protocol))
 
-    def within(self, names: Sequence[str], call: Callable[[], T]) -> T:
+    def call_inside(self, names: Sequence[str], call: Callable[[], T]) -> T:
         """Run `call` in the named namespaces of the daemon, then switch back; see setns(2).
 
         Raises:
@@ -61,12 +61,12 @@ class Vantage:
         """
         if not names:
             return call()
-        back: list[tuple[int, int]] = []
+        originals: list[tuple[int, int]] = []
         try:
             for name in names:
                 kind = NAMESPACES[name]
                 own_fd = os.open(f"/proc/self/ns/{name}", os.O_RDONLY | os.O_CLOEXEC)
-                back.append((own_fd, kind))
+                originals.append((own_fd, kind))
                 other_fd = os.open(f"/proc/{self.pid}/ns/{name}", os.O_RDONLY | os.O_CLOEXEC)
                 try:
                     mount.setns(other_fd, kind)
@@ -74,7 +74,7 @@ class Vantage:
                     os.close(other_fd)
             return call()
         finally:
-            for own_fd, kind in back:
+            for own_fd, kind in originals:
                 mount.setns(own_fd, kind)
                 os.close(own_fd)
 
@@ -100,10 +100,12 @@ def resolve(spec: DaemonSpec, directory: str, path: str) -> str:
     return os.path.join("/" if has_own_root(spec) else directory, spec.chdir or "", path)
 
 
-def find_before(spec: DaemonSpec, path: str) -> str:
+def host_path(spec: DaemonSpec, path: str) -> str:
     """Map a daemon's absolute path to a host path, using its configured root and mounts."""
-    over = [keep for keep in spec.mounts if f"{path}/".startswith(f"{keep.target.rstrip('/')}/")]
-    if over:
-        keep = max(over, key=lambda each: len(each.target))
-        return keep.source.rstrip("/") + path[len(keep.target.rstrip("/")) :]
+    covering = [
+        bind for bind in spec.mounts if f"{path}/".startswith(f"{bind.target.rstrip('/')}/")
+    ]
+    if covering:
+        bind = max(covering, key=lambda each: len(each.target))
+        return bind.source.rstrip("/") + path[len(bind.target.rstrip("/")) :]
     return (spec.root or "").rstrip("/") + path

@@ -10,35 +10,35 @@ import marshal
 import os
 from functools import partial
 
-from lowsuper.core.errors import KernelError
-from lowsuper.linux.inotify import look_at
-from lowsuper.log.streams import is_managed, read_ring
-from lowsuper.notify.helper import Helper
+from lowsuper.core.base.errors import KernelError
+from lowsuper.linux.inotify import file_signature
+from lowsuper.log.streams import read_ring, uses_logger
 from lowsuper.notify.matcher import BUDGET, DONE, FORGET, FOUND, LINES, WATCH, serve
+from lowsuper.notify.worker import ProbeWorker
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from typing import Any
 
-    from lowsuper.core.model import DaemonSpec
-    from lowsuper.linux.inotify import Look
-    from lowsuper.linux.loop import Loop
-    from lowsuper.log.tail import Rings
-    from lowsuper.notify.probes import Crew, Prober
-    from lowsuper.notify.relay import Capture
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.linux.inotify import FileSignature
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.log.tail import RingBufferSource
+    from lowsuper.notify.probes import ProbeContext, ProbeRunner
+    from lowsuper.notify.relay import LineCapture
 
 NAME = "lowsuper-match"
 CHUNK = 48 * 1024  # bytes of lines in one request
 
 
-class Matcher:
+class LogMatcher:
     """Shares one worker among probes, one request at a time. Without probes there is no worker."""
 
-    def __init__(self, loop: Loop, *, opens_files: bool) -> None:
+    def __init__(self, loop: EventLoop, *, opens_files: bool) -> None:
         """Create an idle matcher. Its worker stays privileged only if `opens_files` is set."""
         self._loop, self._serve = loop, partial(serve, opens_files=opens_files)
-        self._helper: Helper | None = None
+        self._worker: ProbeWorker | None = None
         self._probes: dict[int, OutputProbe] = {}
         self._queue: dict[int, None] = {}  # an ordered set of the jobs that have a request
         self._count = 0
@@ -50,8 +50,8 @@ class Matcher:
         Raises:
             OSError: the worker could not be started.
         """
-        if self._helper is None:
-            self._helper = Helper(self._loop, NAME, self._serve, self._on_reply)
+        if self._worker is None:
+            self._worker = ProbeWorker(self._loop, NAME, self._serve, self._on_reply)
         self._count += 1
         self._probes[self._count] = probe
         return self._count
@@ -71,13 +71,13 @@ class Matcher:
         self._send_next()
 
     def _send_next(self) -> None:
-        while self._helper is not None and self._queue and not self._is_busy:
+        while self._worker is not None and self._queue and not self._is_busy:
             number = next(iter(self._queue))
             del self._queue[number]
             probe = self._probes.get(number)
             operation, argument, fd = (FORGET, None, -1) if probe is None else probe.next_request()
             try:
-                self._helper.send(marshal.dumps((operation, number, argument)), fd)
+                self._worker.send(marshal.dumps((operation, number, argument)), fd)
                 self._is_busy = True
             except OSError:
                 self._reset()
@@ -93,10 +93,10 @@ class Matcher:
             self._send_next()
 
     def _reset(self) -> None:
-        if self._helper is not None:
-            self._helper.close()
+        if self._worker is not None:
+            self._worker.close()
         probes = self._probes
-        self._helper, self._probes, self._queue, self._is_busy = None, {}, {}, False
+        self._worker, self._probes, self._queue, self._is_busy = None, {}, {}, False
         for probe in probes.values():
             probe.on_worker_exit()
 
@@ -106,13 +106,13 @@ class OutputProbe:
 
     def __init__(
         self,
-        prober: Prober,
-        crew: Crew,
+        prober: ProbeRunner,
+        context: ProbeContext,
         spec: DaemonSpec,
-        matchers: dict[bool, Matcher],
+        matchers: dict[bool, LogMatcher],
         *,
-        capture: Capture | None,
-        mark: Look,
+        capture: LineCapture | None,
+        mark: FileSignature,
     ) -> None:
         """Start searching the daemon's output.
 
@@ -125,35 +125,35 @@ class OutputProbe:
             mark: The end of the log before the start, or None if there was no log.
         """
         assert spec.ready is not None
-        self._prober, self._crew, self._spec = prober, crew, spec
+        self._prober, self._context, self._spec = prober, context, spec
         self._expression, self._capture, self._mark = spec.ready.target, capture, mark
         self._path = _path_of(spec) if capture is None else ""
         opens_files = bool(self._path)
         self._matcher = matchers.setdefault(
-            opens_files, Matcher(crew.loop, opens_files=opens_files)
+            opens_files, LogMatcher(context.loop, opens_files=opens_files)
         )
-        self._source: tuple[int, str, int, Look] | None = None
-        self._fd, self._number = -1, 0
+        self._source: tuple[int, str, int, FileSignature] | None = None
+        self._fd, self._job_id = -1, 0
         self._is_registered = False
         self._sent = 0  # bytes of the capture that the worker has not acknowledged
-        self._begin()
+        self._start()
 
-    def _begin(self) -> None:
-        self._prober.attempt(self._register, self._begin)
+    def _start(self) -> None:
+        self._prober.attempt(self._register, self._start)
         if self._capture is not None:
-            self._capture.consume(0, may_block=bool(self._number))
+            self._capture.consume(0, may_block=bool(self._job_id))
 
     def _register(self) -> None:
         self._close_source()
         if self._capture is None:
-            rings, uid = self._crew.find_output(self._spec)
-            self._fd, place = open_source(self._spec, rings)
-            self._source = place, self._path, uid, self._mark
-        self._number = self._matcher.add(self)
+            rings, uid = self._context.find_output(self._spec)
+            self._fd, ring_offset = open_source(self._spec, rings)
+            self._source = ring_offset, self._path, uid, self._mark
+        self._job_id = self._matcher.add(self)
         if self._capture is not None:
-            self._capture.on_lines = partial(self._matcher.schedule, self._number)
-        self._prober.find(f"no output line matches {self._expression}")
-        self._matcher.schedule(self._number)
+            self._capture.on_lines = partial(self._matcher.schedule, self._job_id)
+        self._prober.fail(f"no output line matches {self._expression}")
+        self._matcher.schedule(self._job_id)
 
     def next_request(self) -> tuple[int, Any, int]:
         """Return the operation, its argument, and a descriptor to pass or -1."""
@@ -172,16 +172,16 @@ class OutputProbe:
             if self._capture is not None:
                 self._capture.consume(self._sent)
                 if self._capture.lines:
-                    self._matcher.schedule(self._number)
+                    self._matcher.schedule(self._job_id)
         else:
             self.close()
-            what = f"matching {self._expression} exceeded {BUDGET:g} s of CPU time"
-            self._prober.find(f"{what} and was aborted")
+            problem = f"matching {self._expression} exceeded {BUDGET:g} s of CPU time"
+            self._prober.fail(f"{problem} and was aborted")
 
     def on_worker_exit(self) -> None:
         """Start again with a new worker, which is sent all unacknowledged lines."""
-        self._number, self._sent, self._is_registered = 0, 0, False
-        self._prober.unknown("the log matcher exited", self._begin)
+        self._job_id, self._sent, self._is_registered = 0, 0, False
+        self._prober.unknown("the log matcher exited", self._start)
 
     def _close_source(self) -> None:
         if self._fd >= 0:
@@ -190,7 +190,7 @@ class OutputProbe:
 
     def close(self) -> None:
         """Stop the search."""
-        self._matcher.remove(self._number)
+        self._matcher.remove(self._job_id)
         self._close_source()
         if self._capture is not None:
             self._capture.stop()
@@ -200,7 +200,7 @@ def needs_relay(spec: DaemonSpec, daemons: Iterable[DaemonSpec]) -> bool:
     """Return whether a daemon's log might lose its line, or contain another process's line."""
     if spec.pidfile is not None:
         return False  # a smart daemon must not depend on the master
-    if spec.log is None or spec.overlap or is_managed(spec):
+    if spec.log is None or spec.overlap or uses_logger(spec):
         return True
     # Comparing only file names also catches different paths to the same directory.
     name = os.path.basename(spec.log.path)
@@ -214,7 +214,7 @@ def _path_of(spec: DaemonSpec) -> str:
     return os.path.abspath(spec.log.path) if spec.log is not None and is_file else ""
 
 
-def open_source(spec: DaemonSpec, rings: Rings | None) -> tuple[int, int]:
+def open_source(spec: DaemonSpec, rings: RingBufferSource | None) -> tuple[int, int]:
     """Open a daemon's output; return a descriptor and the offset of its ring buffer.
 
     The caller closes the descriptor. It is -1 for a log that is opened by path, and the offset is
@@ -234,17 +234,17 @@ def open_source(spec: DaemonSpec, rings: Rings | None) -> tuple[int, int]:
     return rings.open_ring(spec.name)
 
 
-def find_end(spec: DaemonSpec, rings: Rings | None) -> Look:
+def find_end(spec: DaemonSpec, rings: RingBufferSource | None) -> FileSignature:
     """Return the current end position of a daemon's log, or None if there is no log."""
     path = _path_of(spec)
     if path:
-        return look_at(path)
+        return file_signature(path)
     try:
-        fd, place = open_source(spec, rings)
+        fd, ring_offset = open_source(spec, rings)
     except OSError:
         return None
     try:
-        end = os.fstat(fd).st_size if place < 0 else read_ring(fd, place=place)[1]
+        end = os.fstat(fd).st_size if ring_offset < 0 else read_ring(fd, offset=ring_offset)[1]
         return 0, 0, end, 0
     finally:
         os.close(fd)

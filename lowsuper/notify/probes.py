@@ -13,11 +13,11 @@ from __future__ import annotations
 import os
 from errno import EAGAIN, EMFILE, ENFILE, ENOBUFS, ENOENT, ENOMEM, ENOTDIR
 
-from lowsuper.core.events import Checked, Ready, Unready
-from lowsuper.core.record import Record
-from lowsuper.core.units import SECOND
-from lowsuper.linux.inotify import look_at
-from lowsuper.linux.kept import Kept
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.events import HealthCheckResult, NotReady, Ready
+from lowsuper.linux.inherited_fds import InheritedFd
+from lowsuper.linux.inotify import file_signature
 from lowsuper.linux.loop import READ
 
 TYPE_CHECKING = False
@@ -25,14 +25,14 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Protocol
 
+    from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.handover import SavedPipe
-    from lowsuper.core.model import DaemonSpec
-    from lowsuper.core.units import Ns, RunId
-    from lowsuper.linux.inotify import Look, Watcher
-    from lowsuper.linux.loop import Loop
-    from lowsuper.log.tail import Rings
-    from lowsuper.process.life import Life
+    from lowsuper.core.saved_state import SavedPipe
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.linux.inotify import FileSignature, FileWatcher
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.log.tail import RingBufferSource
+    from lowsuper.process.daemon_run import DaemonRun
     from lowsuper.process.plan import Environment, SpawnPlan
     from lowsuper.process.spawn import Spawner
 
@@ -52,18 +52,18 @@ if TYPE_CHECKING:
             """Note that no check is running any more."""
 
 
-PATIENCE: Ns = 10 * SECOND  # for a probe command or an HTTP request
-SHORTEST_PAUSE: Ns = SECOND // 50
-LONGEST_PAUSE: Ns = SECOND
-KEY = "ready\0"  # timer key prefix; daemon names cannot contain NUL
-CHECK_KEY = "health\0"
-SHORT = (EAGAIN, EMFILE, ENFILE, ENOBUFS, ENOMEM)
+TIMEOUT: Ns = 10 * SECOND  # for a probe command or an HTTP request
+MIN_RETRY_DELAY: Ns = SECOND // 50
+MAX_RETRY_DELAY: Ns = SECOND
+READY_TIMER = "ready\0"  # timer key prefix; daemon names cannot contain NUL
+CHECK_TIMER = "health\0"
+RESOURCE_ERRNOS = (EAGAIN, EMFILE, ENFILE, ENOBUFS, ENOMEM)
 """Errors that indicate a temporary resource shortage."""
-NOT_THERE = (ENOENT, ENOTDIR)
-HELD = " is held by "  # marks a probe result as an address conflict
+MISSING_ERRNOS = (ENOENT, ENOTDIR)
+ADDRESS_HELD = " is held by "  # marks a probe result as an address conflict
 
 
-class Prober:
+class ProbeRunner:
     """Schedules the retries of one probe and posts its results.
 
     A readiness probe runs until it succeeds or is closed. A health check (`once`) closes after its
@@ -72,13 +72,13 @@ class Prober:
 
     def __init__(
         self,
-        loop: Loop,
+        loop: EventLoop,
         name: str,
         run: RunId,
         post: Callable[[str, DaemonEvent], None],
         *,
         once: bool = False,
-        patience: Ns = PATIENCE,
+        timeout: Ns = TIMEOUT,
         report: Callable[[str, str], None] | None = None,
     ) -> None:
         """Create a runner. The caller sets `probe` next.
@@ -89,10 +89,10 @@ class Prober:
         self._report = report
         self.starved_at: Ns = 0  # when the master last lacked the resources to run the probe
         self._loop, self.name, self.run, self._post = loop, name, run, post
-        self._once, self.patience = once, patience
-        self._key = (CHECK_KEY if once else KEY) + name
+        self._once, self.timeout = once, timeout
+        self._key = (CHECK_TIMER if once else READY_TIMER) + name
         self._finding = ""
-        self._pause = SHORTEST_PAUSE
+        self._retry_delay = MIN_RETRY_DELAY
         self.probe: Probe | None = None
         self.is_closed = False
 
@@ -100,30 +100,32 @@ class Prober:
         """Report that the daemon is ready or healthy, and close the probe."""
         if not self.is_closed:
             self.close()
-            self._post(self.name, Checked(self.run) if self._once else Ready(self.run))
+            self._post(self.name, HealthCheckResult(self.run) if self._once else Ready(self.run))
 
-    def find(self, finding: str) -> None:
+    def fail(self, finding: str) -> None:
         """Report evidence that the daemon is not ready, or not healthy. Compare `unknown`."""
         if self._once and not self.is_closed:
             self.close()
-            self._post(self.name, Checked(self.run, finding))
+            self._post(self.name, HealthCheckResult(self.run, finding))
         elif not self.is_closed and finding != self._finding:
             self._finding = finding
-            self._post(self.name, Unready(self.run, finding))
+            self._post(self.name, NotReady(self.run, finding))
 
     def retry(self, call: Callable[[], None]) -> None:
         """Schedule `call` with exponential backoff."""
-        self.wait(self._pause, call)
-        self._pause = min(2 * self._pause, self.patience if self._once else LONGEST_PAUSE)
+        self.wait(self._retry_delay, call)
+        self._retry_delay = min(
+            2 * self._retry_delay, self.timeout if self._once else MAX_RETRY_DELAY
+        )
 
-    def hurry(self) -> None:
+    def reset_backoff(self) -> None:
         """Reset the retry delay to its minimum."""
-        self._pause = SHORTEST_PAUSE
+        self._retry_delay = MIN_RETRY_DELAY
 
-    def wait(self, span: Ns, call: Callable[[], None]) -> None:
+    def wait(self, delay: Ns, call: Callable[[], None]) -> None:
         """Schedule `call` after `delay`, replacing any pending timer."""
         if not self.is_closed:
-            self._loop.set_timer(self._key, self._loop.now() + span, call)
+            self._loop.set_timer(self._key, self._loop.now() + delay, call)
 
     def attempt(self, call: Callable[[], None], again: Callable[[], None]) -> None:
         """Run one step of a probe. An exception is never evidence: the result is `unknown`."""
@@ -141,12 +143,12 @@ class Prober:
         """
         if self.is_closed:
             return
-        if errno in SHORT:
+        if errno in RESOURCE_ERRNOS:
             self.starved_at = self._loop.now()
         if self._report is not None:
             self._report(self.name, reason)
         if not self._once:
-            self.find(reason)  # only shown in the status
+            self.fail(reason)  # only shown in the status
         self.retry(again)
 
     def cancel(self) -> None:
@@ -170,7 +172,13 @@ class FileProbe:
     """A probe that succeeds when a file is created or modified after the daemon starts."""
 
     def __init__(
-        self, prober: Prober, watcher: Watcher, path: str, title: str, *, before: Look
+        self,
+        prober: ProbeRunner,
+        watcher: FileWatcher,
+        path: str,
+        title: str,
+        *,
+        before: FileSignature,
     ) -> None:
         """Start watching the file.
 
@@ -179,44 +187,44 @@ class FileProbe:
         """
         self._prober, self._watcher, self._path, self._title = prober, watcher, path, title
         self._before = before
-        self._number = watcher.expect(path, self._look)
-        self._look()
+        self._watch_id = watcher.expect(path, self._check)
+        self._check()
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         try:
             os.stat(self._path)
         except OSError as error:
-            if error.errno in NOT_THERE:
-                self._prober.find(f"{self._title} does not exist")
+            if error.errno in MISSING_ERRNOS:
+                self._prober.fail(f"{self._title} does not exist")
             else:
-                self._prober.find(f"{self._title}: {error.strerror}")
+                self._prober.fail(f"{self._title}: {error.strerror}")
             return
-        if self._before is not None and look_at(self._path) == self._before:
-            self._prober.find(f"{self._title} has not changed since the daemon started")
+        if self._before is not None and file_signature(self._path) == self._before:
+            self._prober.fail(f"{self._title} has not changed since the daemon started")
         else:
             self._prober.succeed()
 
     def close(self) -> None:
         """Stop watching the file."""
-        self._watcher.remove(self._number)
+        self._watcher.remove(self._watch_id)
 
 
 class PipeProbe:
     """A probe that succeeds when the daemon writes a newline to its readiness descriptor."""
 
-    def __init__(self, prober: Prober, pipe: Pipe, number: str) -> None:
+    def __init__(self, prober: ProbeRunner, pipe: ReadinessPipe, number: str) -> None:
         """Start watching the pipe; results are reported to `prober`."""
         self._prober, self._pipe, self._number = prober, pipe, number
-        pipe.on_change = self._look
-        self._look()
+        pipe.on_change = self._check
+        self._check()
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         if self._pipe.is_ready:
             self._prober.succeed()
         elif self._pipe.is_closed:
-            self._prober.find(f"descriptor {self._number} was closed before a newline was written")
+            self._prober.fail(f"descriptor {self._number} was closed before a newline was written")
         else:
-            self._prober.find(f"no newline received on descriptor {self._number}")
+            self._prober.fail(f"no newline received on descriptor {self._number}")
 
     def close(self) -> None:
         """Stop watching the pipe."""
@@ -226,20 +234,20 @@ class PipeProbe:
 class NotifyProbe:
     """The placeholder probe for `ready = notify`; `NotifyServer` reports the readiness."""
 
-    def __init__(self, prober: Prober) -> None:
+    def __init__(self, prober: ProbeRunner) -> None:
         """Report that no notification has arrived yet."""
-        prober.find("no READY=1 notification received")
+        prober.fail("no READY=1 notification received")
 
     def close(self) -> None:
         """Do nothing; this probe holds no resources."""
 
 
-class Pipe:
+class ReadinessPipe:
     """The read end of a readiness pipe. Closes itself on a newline or end of file."""
 
     __slots__ = ("_fd", "_loop", "is_closed", "is_ready", "on_change", "run")
 
-    def __init__(self, loop: Loop, run: RunId, fd: int, is_ready: bool = False) -> None:
+    def __init__(self, loop: EventLoop, run: RunId, fd: int, is_ready: bool = False) -> None:
         """Watch the read end; after a re-exec, -1 stands for a pipe that is already closed."""
         self._loop, self.run, self._fd = loop, run, fd
         self.is_ready, self.is_closed = is_ready, fd < 0
@@ -247,9 +255,9 @@ class Pipe:
         if fd >= 0:
             loop.watch(fd, READ, self._on_readable)
 
-    def hand_over(self) -> SavedPipe:
+    def save_state(self) -> SavedPipe:
         """Return the constructor arguments for use after a re-exec."""
-        return self.run, Kept(self._fd), self.is_ready
+        return self.run, InheritedFd(self._fd), self.is_ready
 
     def _on_readable(self) -> None:
         try:
@@ -274,20 +282,20 @@ class Pipe:
 # Context shared by all probe types.
 
 
-class Crew:
+class ProbeContext:
     """The master's resources that probes use."""
 
-    __slots__ = ("children", "find_output", "loop", "null_fd", "put_over", "spawner")
+    __slots__ = ("children", "defer_release", "find_output", "loop", "null_fd", "spawner")
 
     def __init__(
         self,
-        loop: Loop,
+        loop: EventLoop,
         spawner: Spawner,
         children: dict[int, Callable[[], None]],
-        put_over: Callable[[Life], None],
+        defer_release: Callable[[DaemonRun], None],
         *,
         null_fd: int,
-        find_output: Callable[[DaemonSpec], tuple[Rings | None, int]],
+        find_output: Callable[[DaemonSpec], tuple[RingBufferSource | None, int]],
     ) -> None:
         """Store the resources.
 
@@ -300,11 +308,11 @@ class Crew:
             find_output: Returns the ring buffers that hold a daemon's output, and its uid.
         """
         self.loop, self.spawner, self.children = loop, spawner, children
-        self.put_over, self.null_fd = put_over, null_fd
+        self.defer_release, self.null_fd = defer_release, null_fd
         self.find_output = find_output
 
 
-class Launch(Record):
+class LaunchContext(Record):
     """The directory, environment and spawn plan that a daemon was started with."""
 
     directory: str  # the master's absolute working directory

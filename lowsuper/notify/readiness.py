@@ -8,12 +8,12 @@ from __future__ import annotations
 from lowsuper.core.daemon import Starting
 from lowsuper.notify import receive
 from lowsuper.notify.namespaces import current_directory
-from lowsuper.notify.probers import Probers
+from lowsuper.notify.probe_manager import ProbeManager
 from lowsuper.notify.probes import (
-    Crew,
-    Launch,
+    LaunchContext,
+    ProbeContext,
 )
-from lowsuper.notify.receive import Notifications
+from lowsuper.notify.receive import NotifyServer
 from lowsuper.process.plan import FdSource
 from lowsuper.process.spawn import pack
 
@@ -21,55 +21,60 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
+    from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import State
     from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.handover import SavedReadiness
-    from lowsuper.core.model import DaemonSpec
-    from lowsuper.core.units import Ns, RunId
-    from lowsuper.notify.peers import Life
+    from lowsuper.core.saved_state import SavedReadiness
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.notify.peers import TrackedRun
     from lowsuper.notify.probes import CheckObserver
     from lowsuper.process.plan import Environment, SpawnPlan
 
 
-_OWN_VARIABLES = (b"NOTIFY_SOCKET=", b"WATCHDOG_USEC=", b"WATCHDOG_PID=")
+_NOTIFY_VARIABLES = (b"NOTIFY_SOCKET=", b"WATCHDOG_USEC=", b"WATCHDOG_PID=")
 
 
-class Attendance:
+class ReadinessMonitor:
     """Owns the probes and the notification sockets."""
 
     def __init__(
         self,
-        crew: Crew,
+        context: ProbeContext,
         *,
         path: str,
         instance: Callable[[], str],
         post: Callable[[str, DaemonEvent], None],
-        say: Callable[[str], None],
-        changed: Callable[[str], None],
+        log_line: Callable[[str], None],
+        on_change: Callable[[str], None],
     ) -> None:
         """Create a monitor without opening any socket. See `NotifyServer` for the arguments."""
-        self._probers = Probers(crew, post, say)
-        self._notifications = Notifications(
-            crew.loop, path=path, instance=instance, post=post, say=say, changed=changed
+        self._probes = ProbeManager(context, post, log_line)
+        self._notifications = NotifyServer(
+            context.loop,
+            path=path,
+            instance=instance,
+            post=post,
+            log_line=log_line,
+            on_change=on_change,
         )
         self._post = post
 
-    def hand_over(self) -> SavedReadiness:
+    def save_state(self) -> SavedReadiness:
         """Return the state for `resume` after a re-exec."""
         return {
-            **self._notifications.hand_over(),
-            "output": None if self._probers.relays is None else self._probers.relays.hand_over(),
-            "marks": self._probers.list_marks(),
-            "pipes": self._probers.list_pipes(),
+            **self._notifications.save_state(),
+            "output": None if self._probes.relays is None else self._probes.relays.save_state(),
+            "marks": self._probes.list_marks(),
+            "pipes": self._probes.list_pipes(),
         }
 
-    def resume(self, known: SavedReadiness) -> None:
+    def resume(self, saved: SavedReadiness) -> None:
         """Restore the state after a re-exec. Call `track_run` next for each running daemon."""
-        if output := known.get("output"):
-            self._probers.find_relays().resume(output)
-        self._notifications.resume(known)
-        self._probers.resume(known["marks"])
-        self._probers.resume_pipes(known["pipes"])
+        if output := saved.get("output"):
+            self._probes.find_relays().resume(output)
+        self._notifications.resume(saved)
+        self._probes.resume(saved["marks"])
+        self._probes.resume_pipes(saved["pipes"])
 
     def prepare(self) -> None:
         """Open the notification socket before the master drops privileges."""
@@ -77,16 +82,16 @@ class Attendance:
 
     # Starting a daemon.
 
-    def equip(self, spec: DaemonSpec, plan: SpawnPlan) -> SpawnPlan:
+    def add_notify_variables(self, spec: DaemonSpec, plan: SpawnPlan) -> SpawnPlan:
         """Return the plan with the sd_notify(3) variables added, if the daemon uses them.
 
         Raises:
             KernelError: No socket that the daemon can reach is available.
         """
-        if not receive.asks(spec):
+        if not receive.uses_notify(spec):
             return plan
         variables = self._notifications.variables(spec)
-        kept = (each for each in plan.envp if not each.startswith(_OWN_VARIABLES))
+        kept = (each for each in plan.envp if not each.startswith(_NOTIFY_VARIABLES))
         return plan.replace(envp=(*kept, *variables))
 
     def open_pipe(self, spec: DaemonSpec, run: RunId, plan: SpawnPlan) -> tuple[int, bytes]:
@@ -98,7 +103,7 @@ class Attendance:
             OSError: No descriptor is available.
         """
         assert spec.ready is not None, "a readiness pipe requires ready = fd:N"
-        write_fd = self._probers.open_pipe(spec.name, run)
+        write_fd = self._probes.open_pipe(spec.name, run)
         number = int(spec.ready.target)
         fds = tuple(source for source in plan.fds if source.target != number)
         return write_fd, pack(plan.replace(fds=(*fds, FdSource(number, write_fd))))
@@ -117,36 +122,38 @@ class Attendance:
         if not needs_relay(spec, daemons):
             return plan
         try:
-            return self._probers.find_relays().insert(plan, run, opened)
+            return self._probes.find_relays().insert(plan, run, opened)
         except OSError:
             return plan  # the probe reads the log instead; the start reports an unusable log
 
-    def look_ahead(self, spec: DaemonSpec) -> None:
+    def record_baseline(self, spec: DaemonSpec) -> None:
         """Record the state of a daemon's readiness target just before the daemon starts."""
-        self._probers.look_ahead(spec)
+        self._probes.record_baseline(spec)
 
-    def begin(self, spec: DaemonSpec, run: RunId, life: Life, *, found: bool) -> None:
+    def track_run(
+        self, spec: DaemonSpec, run: RunId, daemon_run: TrackedRun, *, adopted: bool
+    ) -> None:
         """Start monitoring a run. `adopted` means that another master started it."""
         if spec.ready is not None:
-            self._probers.remember(spec, life, found=found)
-        if receive.asks(spec):
-            self._notifications.expect(spec, run, life, found=found)
+            self._probes.attach_run(spec, daemon_run, adopted=adopted)
+        if receive.uses_notify(spec):
+            self._notifications.register(spec, run, daemon_run, adopted=adopted)
 
     # Running daemons.
 
-    def await_ready(self, spec: DaemonSpec, run: RunId, pid: int, launch: Launch) -> None:
+    def await_ready(self, spec: DaemonSpec, run: RunId, pid: int, launch: LaunchContext) -> None:
         """Start a daemon's readiness probe, which posts its results as events."""
-        self._probers.begin(spec, run, pid, launch)
+        self._probes.start(spec, run, pid, launch)
         if self._notifications.is_ready(spec.name, run):
             # Race: READY=1 arrived before the result of exec.
-            self._notifications.tell_ready(spec.name)
+            self._notifications.post_ready(spec.name)
 
     def check(
         self,
         spec: DaemonSpec,
         run: RunId,
         at: Ns,
-        find: Callable[[], tuple[int, Launch]],
+        find_target: Callable[[], tuple[int, LaunchContext]],
         observer: CheckObserver | None,
     ) -> None:
         """Schedule one health check, which is cancelled if the daemon stops being ready.
@@ -158,38 +165,40 @@ class Attendance:
             find_target: Returns the main pid and the launch context at that time.
             observer: Is notified of the check and may postpone it.
         """
-        self._probers.check(spec, run, at, find, observer)
+        self._probes.check(spec, run, at, find_target, observer)
 
-    def moved(self, name: str, state: State) -> None:
+    def on_state_change(self, name: str, state: State) -> None:
         """Update a daemon's probes and watchdog after a state change."""
         is_ready = getattr(state, "ready", None)  # only the Up state has this attribute
         if is_ready is not False:
-            self._probers.end(name)
-            relays = self._probers.relays
+            self._probes.cancel(name)
+            relays = self._probes.relays
             capture = None if relays is None else relays.captures.get(name)
             if relays and capture and capture.run == state.run and not isinstance(state, Starting):
                 relays.stop_capture(name)
         if not is_ready:
-            self._probers.end_check(name)
-        self._notifications.runs(name, ready=is_ready)
+            self._probes.cancel_check(name)
+        self._notifications.set_readiness(name, ready=is_ready)
 
-    def awaited_until(self, name: str, run: RunId) -> Ns:
+    def extended_deadline(self, name: str, run: RunId) -> Ns:
         """Return the time to which a run's start timeout has been extended, or 0."""
-        return max(self._notifications.awaited_until(name, run), self._probers.starved_until(name))
+        return max(
+            self._notifications.extended_deadline(name, run), self._probes.starved_until(name)
+        )
 
-    def forget(self, name: str, life: Life) -> None:
+    def forget(self, name: str, daemon_run: TrackedRun) -> None:
         """Stop monitoring a finished run."""
-        self._notifications.forget(name, life)
-        self._probers.forget(name, life)
+        self._notifications.forget(name, daemon_run)
+        self._probes.forget(name, daemon_run)
 
-    def rename(self, name: str, new: str, life: Life) -> None:
+    def rename(self, name: str, new: str, daemon_run: TrackedRun) -> None:
         """Continue monitoring a ready run under a new daemon name."""
         self._notifications.rename(name, new)
-        self._probers.forget(name, life)
+        self._probes.forget(name, daemon_run)
 
     def close_pipe(self, name: str) -> None:
         """Close the read end of a daemon's readiness pipe, if it has one."""
-        self._probers.close_pipe(name)
+        self._probes.close_pipe(name)
 
     def status_of(self, name: str) -> str | None:
         """Return the daemon's last STATUS= text, or None."""
@@ -201,10 +210,12 @@ class Attendance:
 
     def close(self) -> None:
         """Cancel all probes and close the notification sockets."""
-        self._probers.close()
+        self._probes.close()
         self._notifications.close()
 
 
-def make_launch(environment: Environment, find_plan: Callable[[], SpawnPlan]) -> Launch:
+def make_launch_context(
+    environment: Environment, find_plan: Callable[[], SpawnPlan]
+) -> LaunchContext:
     """Return a launch context with the master's current working directory."""
-    return Launch(current_directory(), environment, find_plan)
+    return LaunchContext(current_directory(), environment, find_plan)

@@ -13,7 +13,7 @@ from fcntl import F_SETPIPE_SZ, fcntl
 from select import POLLOUT, poll
 from stat import S_ISREG
 
-from lowsuper.linux.kept import Kept
+from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ, WRITE
 from lowsuper.linux.native import ffi, lib, move_high
 from lowsuper.process.plan import LOG_FD, FdSource
@@ -22,9 +22,9 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.core.handover import SavedRelays
-    from lowsuper.core.units import RunId
-    from lowsuper.linux.loop import Loop
+    from lowsuper.core.base.units import RunId
+    from lowsuper.core.saved_state import SavedRelays
+    from lowsuper.linux.loop import EventLoop
     from lowsuper.process.plan import SpawnPlan
 
 BLOCK = 64 * 1024  # a whole pipe, so that no write of the daemon is split
@@ -35,13 +35,13 @@ FINAL_TIMEOUT_MS = 1000
 _REOPEN = os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 
 
-class Capture:
+class LineCapture:
     """The complete lines of one run that have not been matched yet."""
 
     def __init__(self, run: RunId, lines: bytes = b"") -> None:
         """Start capturing."""
         self.run, self.lines = run, bytearray(lines)
-        self.relays: list[Relay] = []
+        self.relays: list[OutputRelay] = []
         self.on_lines: Callable[[], None] | None = None
         self._may_block = True
 
@@ -74,11 +74,11 @@ class Capture:
         self.relays.clear()
 
 
-class Relay:
+class OutputRelay:
     """Copies one pipe or pseudoterminal to a log."""
 
     def __init__(
-        self, owner: Relays, name: str, fds: tuple[int, int], capture: Capture | None
+        self, owner: OutputRelays, name: str, fds: tuple[int, int], capture: LineCapture | None
     ) -> None:
         """Take ownership of the source and destination descriptors. `update` starts copying."""
         self._owner, self.name, self.capture = owner, name, capture
@@ -158,13 +158,13 @@ class Relay:
             self.capture.relays.remove(self)
 
 
-class Relays:
+class OutputRelays:
     """The relays of one master, and the captures of the daemons that are not ready yet."""
 
-    def __init__(self, loop: Loop, log: Callable[[str], None]) -> None:
+    def __init__(self, loop: EventLoop, log: Callable[[str], None]) -> None:
         self.loop, self.log = loop, log
-        self.active: list[Relay] = []
-        self.captures: dict[str, Capture] = {}
+        self.active: list[OutputRelay] = []
+        self.captures: dict[str, LineCapture] = {}
 
     def insert(self, plan: SpawnPlan, run: RunId, opened: list[int]) -> SpawnPlan:
         """Return a plan whose standard output and error go through new relays.
@@ -178,7 +178,7 @@ class Relays:
             OSError: a relay could not be created.
         """
         self.stop_capture(plan.name)
-        capture = Capture(run)
+        capture = LineCapture(run)
         pipes: dict[FdSource, int] = {}
         fds = [source for source in plan.fds if source.target not in (1, 2)]
         for source in plan.fds:
@@ -190,7 +190,9 @@ class Relays:
         self.captures[plan.name] = capture
         return plan.replace(fds=tuple(fds), log=None)
 
-    def _open(self, plan: SpawnPlan, source: FdSource, capture: Capture, opened: list[int]) -> int:
+    def _open(
+        self, plan: SpawnPlan, source: FdSource, capture: LineCapture, opened: list[int]
+    ) -> int:
         uid = os.geteuid() if plan.uid is None else plan.uid
         with ExitStack() as on_error:
             destination = move_high(_open_destination(plan, source, uid))
@@ -204,7 +206,7 @@ class Relays:
                 os.set_blocking(read_fd, False)
             on_error.pop_all()
         opened.append(write_fd)
-        Relay(self, plan.name, (move_high(read_fd), destination), capture).update()
+        OutputRelay(self, plan.name, (move_high(read_fd), destination), capture).update()
         if uid != os.geteuid():
             os.fchown(write_fd, uid, -1)  # lets the daemon open /dev/stdout
         return write_fd
@@ -214,7 +216,7 @@ class Relays:
         if capture := self.captures.pop(name, None):
             capture.stop()
 
-    def hand_over(self) -> SavedRelays:
+    def save_state(self) -> SavedRelays:
         """Return the state for `resume`."""
         return {
             "captures": {
@@ -223,7 +225,7 @@ class Relays:
             "relays": [
                 {
                     "name": each.name,
-                    "fds": (Kept(each.source), Kept(each.destination)),
+                    "fds": (InheritedFd(each.source), InheritedFd(each.destination)),
                     "captured": each.capture is not None,
                     "pending": each.pending.hex(),
                     "partial_line": each.partial_line.hex(),
@@ -235,10 +237,10 @@ class Relays:
     def resume(self, state: SavedRelays) -> None:
         """Continue after a re-exec."""
         for name, (run, lines) in state["captures"].items():
-            self.captures[name] = Capture(run, bytes.fromhex(lines))
+            self.captures[name] = LineCapture(run, bytes.fromhex(lines))
         for saved in state["relays"]:
             capture = self.captures.get(saved["name"]) if saved["captured"] else None
-            relay = Relay(self, saved["name"], saved["fds"], capture)
+            relay = OutputRelay(self, saved["name"], saved["fds"], capture)
             relay.pending = bytes.fromhex(saved["pending"])
             relay.partial_line = bytes.fromhex(saved["partial_line"])
             relay.update()

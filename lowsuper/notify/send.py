@@ -10,28 +10,28 @@ import _socket
 import os
 from errno import EAGAIN, EINVAL, ENOBUFS
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.units import SECOND
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.units import SECOND
 from lowsuper.linux.loop import READ
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, MutableMapping
 
-    from lowsuper.core.units import Ns
-    from lowsuper.linux.loop import Loop
+    from lowsuper.core.base.units import Ns
+    from lowsuper.linux.loop import EventLoop
 
 BOOTING, READY, RELOADING, STOPPING = "booting", "ready", "reloading", "stopping"
 
 KEY, WATCHDOG_KEY, RELAY_KEY = "parent\0", "parent\0watchdog", "parent\0relay"  # timer keys
-PAUSE: Ns = SECOND // 10
-MOST_WAITING = 16
-MOST_BYTES = 8192
+RETRY_DELAY: Ns = SECOND // 10
+MAX_QUEUED = 16
+MAX_BYTES = 8192
 SCM_CREDENTIALS = 2  # see unix(7)
-_LATER = (EAGAIN, ENOBUFS)
+_RETRY_ERRNOS = (EAGAIN, ENOBUFS)
 
 
-class Outbox:
+class NotifyQueue:
     """Sends datagrams to the service manager, queueing them while its socket is full."""
 
     def __init__(self, address: str, key: str) -> None:
@@ -47,13 +47,13 @@ class Outbox:
         self._key = key
         self._waiting: list[bytes] = []
         self._has_failed = False
-        self._loop: Loop
-        self._say: Callable[[str], None]
+        self._loop: EventLoop
+        self._log_line: Callable[[str], None]
         self._socket = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM | _socket.SOCK_NONBLOCK)
 
-    def attach(self, loop: Loop, say: Callable[[str], None]) -> None:
+    def attach(self, loop: EventLoop, log_line: Callable[[str], None]) -> None:
         """Set the event loop for retries and the callback for logging errors."""
-        self._loop, self._say = loop, say
+        self._loop, self._log_line = loop, log_line
 
     def close(self) -> None:
         """Close the socket."""
@@ -62,7 +62,7 @@ class Outbox:
 
     def send(self, text: bytes) -> None:
         """Send or queue a message. It is dropped if the queue is full."""
-        if len(self._waiting) < MOST_WAITING:
+        if len(self._waiting) < MAX_QUEUED:
             self._waiting.append(text)
         self._flush()
 
@@ -71,17 +71,17 @@ class Outbox:
             try:
                 self._socket.sendto(self._waiting[0], _socket.MSG_NOSIGNAL, self._address)
             except OSError as error:
-                if error.errno in _LATER:
-                    self._loop.set_timer(self._key, self._loop.now() + PAUSE, self._flush)
+                if error.errno in _RETRY_ERRNOS:
+                    self._loop.set_timer(self._key, self._loop.now() + RETRY_DELAY, self._flush)
                     return
                 if not self._has_failed:
                     self._has_failed = True
                     name = os.fsdecode(self._address).replace("\0", "@", 1)
-                    self._say(str(KernelError("sendto", error.errno or 0, name)))
+                    self._log_line(str(KernelError("sendto", error.errno or 0, name)))
             del self._waiting[0]
 
 
-class Parent:
+class NotifyClient:
     """Reports the master's state and watchdog pings to the service manager."""
 
     def __init__(self, address: str, *, interval: Ns, pid: int) -> None:
@@ -95,19 +95,19 @@ class Parent:
         Raises:
             KernelError: The address is invalid.
         """
-        self._outbox = Outbox(address, KEY)
+        self._outbox = NotifyQueue(address, KEY)
         self._interval, self._pid = interval, pid
         self._phase = BOOTING
-        self._loop: Loop
+        self._loop: EventLoop
 
-    def attach(self, loop: Loop, say: Callable[[str], None]) -> None:
+    def attach(self, loop: EventLoop, log_line: Callable[[str], None]) -> None:
         """Attach to the event loop and start sending watchdog pings from it."""
         self._loop = loop
-        self._outbox.attach(loop, say)
+        self._outbox.attach(loop, log_line)
         if self._interval:
-            self._feed()
+            self._ping_watchdog()
 
-    def follow(self, phase: str, status: Callable[[], str]) -> None:
+    def report_phase(self, phase: str, status: Callable[[], str]) -> None:
         """Report the master's phase if it has changed. `status` returns the STATUS= text."""
         if phase == self._phase:
             return
@@ -132,14 +132,18 @@ class Parent:
         self._loop.cancel_timer(WATCHDOG_KEY)
         self._outbox.close()
 
-    def _feed(self) -> None:
+    def _ping_watchdog(self) -> None:
         self._outbox.send(b"WATCHDOG=1")
-        self._loop.set_timer(WATCHDOG_KEY, self._loop.now() + self._interval, self._feed)
+        self._loop.set_timer(WATCHDOG_KEY, self._loop.now() + self._interval, self._ping_watchdog)
 
 
-def open_parent(
-    environ: Mapping[str, str], loop: Loop, say: Callable[[str], None], *, in_background: bool
-) -> Parent | None:
+def open_notify_client(
+    environ: Mapping[str, str],
+    loop: EventLoop,
+    log_line: Callable[[str], None],
+    *,
+    in_background: bool,
+) -> NotifyClient | None:
     """Return an sd_notify client, or None if NOTIFY_SOCKET is unset or unusable.
 
     `in_background` means that the master is a child of the process that the service manager
@@ -149,20 +153,26 @@ def open_parent(
     if not address:
         return None
     pid = os.getpid()
-    span, whose = environ.get("WATCHDOG_USEC", ""), environ.get("WATCHDOG_PID", "")
-    wanted = span.isdigit() and len(span) < 20 and (in_background or whose in ("", str(pid)))
+    watchdog_usec, watchdog_pid = environ.get("WATCHDOG_USEC", ""), environ.get("WATCHDOG_PID", "")
+    wanted = (
+        watchdog_usec.isdigit()
+        and len(watchdog_usec) < 20
+        and (in_background or watchdog_pid in ("", str(pid)))
+    )
     # Half the timeout, as sd_watchdog_enabled(3) recommends.
-    interval = max(int(span) * 1000 // 2, SECOND // 1000) if wanted and int(span) else 0
+    interval = (
+        max(int(watchdog_usec) * 1000 // 2, SECOND // 1000) if wanted and int(watchdog_usec) else 0
+    )
     try:
-        parent = Parent(address, interval=interval, pid=pid if in_background else 0)
+        client = NotifyClient(address, interval=interval, pid=pid if in_background else 0)
     except OSError as error:
-        say(f"{error}; readiness will not be reported to the service manager")
+        log_line(f"{error}; readiness will not be reported to the service manager")
         return None
-    parent.attach(loop, say)
-    return parent
+    client.attach(loop, log_line)
+    return client
 
 
-class Relay:
+class NotifyRelay:
     """Forwards notifications from a master in a child process to the service manager.
 
     With NotifyAccess=main, systemd accepts messages only from the process that it started. That
@@ -175,40 +185,40 @@ class Relay:
         Raises:
             KernelError: The address is invalid.
         """
-        self._outbox = Outbox(address, RELAY_KEY)
+        self._outbox = NotifyQueue(address, RELAY_KEY)
         self._socket = _socket.socket(_socket.AF_UNIX, _socket.SOCK_DGRAM | _socket.SOCK_NONBLOCK)
         self._socket.setsockopt(_socket.SOL_SOCKET, _socket.SO_PASSCRED, 1)
         self._socket.bind(b"")  # the kernel chooses a name: see unix(7)
-        self._loop: Loop
+        self._loop: EventLoop
         self._pid = 0
 
-    def equip(self, environ: MutableMapping[str, str], parent: int) -> None:
+    def redirect_environment(self, environ: MutableMapping[str, str], parent: int) -> None:
         """Point the master's notification variables at the relay in the process `parent`."""
         name: bytes = self._socket.getsockname()
         environ["NOTIFY_SOCKET"] = "@" + name[1:].decode()
         if environ.get("WATCHDOG_PID") == str(parent):
             environ["WATCHDOG_PID"] = str(os.getpid())
 
-    def attach(self, pid: int, loop: Loop, say: Callable[[str], None]) -> None:
+    def attach(self, pid: int, loop: EventLoop, log_line: Callable[[str], None]) -> None:
         """Start forwarding messages from the master with this pid."""
         self._pid, self._loop = pid, loop
-        self._outbox.attach(loop, say)
-        loop.watch(self._socket.fileno(), READ, self.take)
+        self._outbox.attach(loop, log_line)
+        loop.watch(self._socket.fileno(), READ, self.forward)
 
-    def take(self) -> None:
+    def forward(self) -> None:
         """Forward all pending messages from the master."""
         while True:
             try:
-                text, about, _, _ = self._socket.recvmsg(MOST_BYTES, _socket.CMSG_SPACE(12))
+                text, ancillary, _, _ = self._socket.recvmsg(MAX_BYTES, _socket.CMSG_SPACE(12))
             except BlockingIOError:
                 return
-            senders = [data[:4] for _, kind, data in about if kind == SCM_CREDENTIALS]
+            senders = [data[:4] for _, kind, data in ancillary if kind == SCM_CREDENTIALS]
             if [int.from_bytes(sender, "little") for sender in senders] == [self._pid]:
                 self._outbox.send(text)
 
     def close(self, code: int) -> None:
         """Forward the last messages, send EXIT_STATUS= if this is pid 1, and close."""
-        self.take()
+        self.forward()
         if os.getpid() == 1:
             self._outbox.send(b"EXIT_STATUS=%d" % code)
         self._loop.unwatch(self._socket.fileno())

@@ -23,29 +23,37 @@ from errno import (
 )
 from struct import pack
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.units import SECOND
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.units import SECOND
 from lowsuper.linux.loop import WRITE
-from lowsuper.notify.probes import HELD, LONGEST_PAUSE, NOT_THERE
-from lowsuper.notify.rivals import split_target
+from lowsuper.notify.address_conflicts import split_target
+from lowsuper.notify.probes import ADDRESS_HELD, MAX_RETRY_DELAY, MISSING_ERRNOS
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.core.units import Ns
-    from lowsuper.linux.inotify import Watcher
-    from lowsuper.linux.loop import Loop
-    from lowsuper.notify.http import Requests
-    from lowsuper.notify.namespaces import Vantage
-    from lowsuper.notify.probes import Prober
-    from lowsuper.notify.rivals import Rivals
+    from lowsuper.core.base.units import Ns
+    from lowsuper.linux.inotify import FileWatcher
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.notify.address_conflicts import AddressConflicts
+    from lowsuper.notify.http import HttpWorker
+    from lowsuper.notify.namespaces import NamespaceView
+    from lowsuper.notify.probes import ProbeRunner
 
-CONNECT_PATIENCE: Ns = 2 * SECOND
-SLACK: Ns = 5 * SECOND  # extra time before the HTTP worker is considered hung
-NOBODY = "connection refused"
-LONGEST_UNIX = 107  # bytes of a path in sun_path, see unix(7)
-EVIDENCE = (ECONNREFUSED, ECONNRESET, EPIPE, ETIMEDOUT, EHOSTUNREACH, ENETUNREACH, *NOT_THERE)
+CONNECT_TIMEOUT: Ns = 2 * SECOND
+WORKER_GRACE: Ns = 5 * SECOND  # extra time before the HTTP worker is considered hung
+REFUSED = "connection refused"
+MAX_UNIX_PATH = 107  # bytes of a path in sun_path, see unix(7)
+DAEMON_ERRNOS = (
+    ECONNREFUSED,
+    ECONNRESET,
+    EPIPE,
+    ETIMEDOUT,
+    EHOSTUNREACH,
+    ENETUNREACH,
+    *MISSING_ERRNOS,
+)
 """Errors of connect(2) that every client would get. Any other error is the master's problem."""
 NO_IPV6 = (EAFNOSUPPORT, EADDRNOTAVAIL)
 
@@ -55,32 +63,32 @@ class UnixProbe:
 
     def __init__(
         self,
-        prober: Prober,
-        watcher: Watcher,
-        vantage: Vantage,
+        prober: ProbeRunner,
+        watcher: FileWatcher,
+        view: NamespaceView,
         path: str,
         title: str,
         *,
-        rivals: Rivals | None,
+        conflicts: AddressConflicts | None,
     ) -> None:
         """Start probing; results are reported to `prober`."""
-        self._prober, self._watcher, self._vantage = prober, watcher, vantage
-        self._rivals, self._path, self._title = rivals, path, title
-        self._number = 0 if path.startswith("@") else watcher.expect(path, self._on_change)
-        self._begin()
+        self._prober, self._watcher, self._view = prober, watcher, view
+        self._conflicts, self._path, self._title = conflicts, path, title
+        self._watch_id = 0 if path.startswith("@") else watcher.expect(path, self._on_change)
+        self._start()
 
     def _on_change(self) -> None:
-        self._prober.hurry()
-        self._begin()
+        self._prober.reset_backoff()
+        self._start()
 
-    def _begin(self) -> None:
+    def _start(self) -> None:
         if not self._prober.is_closed:
             self._prober.cancel()
-            self._prober.attempt(self._try, self._begin)
+            self._prober.attempt(self._try, self._start)
 
     def _try(self) -> None:
-        holder = "" if self._rivals is None else self._rivals.find_unix(self._path)
-        if wait_for_rival(self._prober, holder, self._title, self._begin):
+        holder = "" if self._conflicts is None else self._conflicts.find_unix(self._path)
+        if retry_on_conflict(self._prober, holder, self._title, self._start):
             return
         errno = 0
         for kind in (_socket.SOCK_STREAM, _socket.SOCK_DGRAM, _socket.SOCK_SEQPACKET):
@@ -89,27 +97,27 @@ class UnixProbe:
                 break
         if errno in (0, EAGAIN):  # EAGAIN: listening, but the backlog is full
             self._prober.succeed()
-        elif errno in NOT_THERE and self._number:
-            self._prober.find(f"{self._title} does not exist")
+        elif errno in MISSING_ERRNOS and self._watch_id:
+            self._prober.fail(f"{self._title} does not exist")
         else:
             # listen(2) causes no inotify event, so poll.
             self._fail(describe_failure(errno, self._title))
 
-    def _fail(self, why: str) -> None:
-        self._prober.find(f"{self._title}: {why}")
-        self._prober.retry(self._begin)
+    def _fail(self, reason: str) -> None:
+        self._prober.fail(f"{self._title}: {reason}")
+        self._prober.retry(self._start)
 
     def _connect(self, kind: int) -> int:
-        sock = self._vantage.open_socket(_socket.AF_UNIX, kind)
+        sock = self._view.open_socket(_socket.AF_UNIX, kind)
         try:
             if self._path.startswith("@"):
                 return sock.connect_ex(b"\0" + os.fsencode(self._path[1:]))
-            if len(os.fsencode(self._path)) <= LONGEST_UNIX:
+            if len(os.fsencode(self._path)) <= MAX_UNIX_PATH:
                 return sock.connect_ex(self._path)
             try:
                 path_fd = os.open(self._path, os.O_PATH | os.O_CLOEXEC)
             except (FileNotFoundError, NotADirectoryError):
-                return NOT_THERE[0]
+                return MISSING_ERRNOS[0]
             try:
                 return sock.connect_ex(f"/proc/self/fd/{path_fd}")
             finally:
@@ -119,8 +127,8 @@ class UnixProbe:
 
     def close(self) -> None:
         """Stop watching the socket path."""
-        if self._number:
-            self._watcher.remove(self._number)
+        if self._watch_id:
+            self._watcher.remove(self._watch_id)
 
 
 class TcpProbe:
@@ -128,40 +136,40 @@ class TcpProbe:
 
     def __init__(
         self,
-        prober: Prober,
-        loop: Loop,
-        vantage: Vantage,
+        prober: ProbeRunner,
+        loop: EventLoop,
+        view: NamespaceView,
         target: str,
         *,
-        rivals: Rivals | None,
-        requests: Requests | None = None,
+        conflicts: AddressConflicts | None,
+        http_worker: HttpWorker | None = None,
     ) -> None:
         """Start probing; results are reported to `prober`.
 
         `target` is HOST:PORT, or //HOST:PORT/PATH if `http_worker` is given. If `conflicts` is
         None, any listener is accepted.
         """
-        self._prober, self._loop, self._vantage = prober, loop, vantage
-        self._rivals, self._target, self._requests = rivals, target, requests
-        self._title = target if requests is None else f"http:{target}"
+        self._prober, self._loop, self._view = prober, loop, view
+        self._conflicts, self._target, self._http_worker = conflicts, target, http_worker
+        self._title = target if http_worker is None else f"http:{target}"
         self._request = 0
         self._findings: list[str] = []  # failures at the addresses tried so far
         self._addresses = split_target(target)
         self._next = 0
         self._socket: _socket.socket | None = None
-        self._begin()
+        self._start()
 
-    def _begin(self) -> None:
-        self._prober.attempt(lambda: self._step(self._try), self._begin)
+    def _start(self) -> None:
+        self._prober.attempt(lambda: self._step(self._try), self._start)
 
     def _step(self, call: Callable[[], None]) -> None:
         try:
             call()
         except OSError as error:
-            self._drop()
+            self._close_socket()
             is_optional = len(self._addresses) > 1 and ":" in self._addresses[self._next][0]
             if is_optional and error.errno in NO_IPV6:
-                self._fail(NOBODY)  # "localhost" on a host without IPv6
+                self._fail(REFUSED)  # "localhost" on a host without IPv6
                 return
             self._next, self._findings = 0, []
             raise
@@ -169,28 +177,28 @@ class TcpProbe:
     def _try(self) -> None:
         host, port = address = self._addresses[self._next]
         title = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-        holder = "" if self._rivals is None else self._rivals.find_tcp(host, port)
-        if wait_for_rival(self._prober, holder, title, self._begin):
+        holder = "" if self._conflicts is None else self._conflicts.find_tcp(host, port)
+        if retry_on_conflict(self._prober, holder, title, self._start):
             return
         family = _socket.AF_INET6 if ":" in host else _socket.AF_INET
-        sock = self._socket = self._vantage.open_socket(family, _socket.SOCK_STREAM)
+        sock = self._socket = self._view.open_socket(family, _socket.SOCK_STREAM)
         errno = sock.connect_ex(address)
         if errno != EINPROGRESS:
-            self._judge(errno)
+            self._handle_connect_result(errno)
             return
         self._loop.watch(sock.fileno(), WRITE, self._on_outcome)
-        self._prober.wait(CONNECT_PATIENCE, lambda: self._fail("connection timed out"))
+        self._prober.wait(CONNECT_TIMEOUT, lambda: self._fail("connection timed out"))
 
     def _on_outcome(self) -> None:
         sock = self._socket
         if sock is not None:
 
-            def judge() -> None:
-                self._judge(sock.getsockopt(_socket.SOL_SOCKET, _socket.SO_ERROR))
+            def check_result() -> None:
+                self._handle_connect_result(sock.getsockopt(_socket.SOL_SOCKET, _socket.SO_ERROR))
 
-            self._prober.attempt(lambda: self._step(judge), self._begin)
+            self._prober.attempt(lambda: self._step(check_result), self._start)
 
-    def _judge(self, errno: int) -> None:
+    def _handle_connect_result(self, errno: int) -> None:
         sock = self._socket
         if errno == 0 and sock is not None and sock.getsockname()[1] == self._addresses[0][1]:
             # A socket can connect to itself if the target is an unused port in ip_local_port_range.
@@ -198,44 +206,46 @@ class TcpProbe:
             # server may already have reset the connection.
             sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_LINGER, pack("ii", 1, 0))
             errno = ECONNREFUSED
-        if errno == 0 and sock is not None and self._requests is not None:
-            self._ask(sock, self._requests)
-        elif errno in (0, ECONNRESET) and self._requests is None:  # accepted, then reset
-            self._drop()
+        if errno == 0 and sock is not None and self._http_worker is not None:
+            self._send_request(sock, self._http_worker)
+        elif errno in (0, ECONNRESET) and self._http_worker is None:  # accepted, then reset
+            self._close_socket()
             self._prober.succeed()
         else:
             self._fail(describe_failure(errno, self._title))
 
-    def _ask(self, sock: _socket.socket, requests: Requests) -> None:
+    def _send_request(self, sock: _socket.socket, http_worker: HttpWorker) -> None:
         """Pass the established connection to the HTTP worker."""
         address, _, path = self._target.removeprefix("//").partition("/")
-        patience = self._prober.patience
-        self._request = requests.ask(sock.fileno(), address, f"/{path}", patience, self._on_answer)
-        self._drop()
-        self._prober.wait(patience + SLACK, requests.renew)
+        timeout = self._prober.timeout
+        self._request = http_worker.submit(
+            sock.fileno(), address, f"/{path}", timeout, self._on_response
+        )
+        self._close_socket()
+        self._prober.wait(timeout + WORKER_GRACE, http_worker.reset)
 
-    def _on_answer(self, finding: str | None) -> None:
+    def _on_response(self, finding: str | None) -> None:
         self._request = 0
         if finding is None:
-            self._prober.unknown("the HTTP worker exited", self._begin)
+            self._prober.unknown("the HTTP worker exited", self._start)
         elif finding:
             self._fail(finding)
         else:
             self._prober.succeed()
 
-    def _fail(self, why: str) -> None:
-        self._drop()
-        self._findings.append(why)
+    def _fail(self, reason: str) -> None:
+        self._close_socket()
+        self._findings.append(reason)
         self._next = (self._next + 1) % len(self._addresses)
         if self._next:
-            self._begin()
+            self._start()
             return
-        found, self._findings = self._findings, []
-        telling = [each for each in found if each != NOBODY] or found
-        self._prober.find(f"{self._title}: {telling[0]}")
-        self._prober.retry(self._begin)
+        failures, self._findings = self._findings, []
+        specific = [each for each in failures if each != REFUSED] or failures
+        self._prober.fail(f"{self._title}: {specific[0]}")
+        self._prober.retry(self._start)
 
-    def _drop(self) -> None:
+    def _close_socket(self) -> None:
         if self._socket is not None:
             self._loop.unwatch(self._socket.fileno())
             self._socket.close()
@@ -243,9 +253,9 @@ class TcpProbe:
 
     def close(self) -> None:
         """Cancel the pending connection or HTTP request."""
-        if self._request and self._requests is not None:
-            self._requests.forget(self._request)
-        self._drop()
+        if self._request and self._http_worker is not None:
+            self._http_worker.cancel(self._request)
+        self._close_socket()
 
 
 def describe_failure(errno: int, address: str) -> str:
@@ -254,13 +264,13 @@ def describe_failure(errno: int, address: str) -> str:
     Raises:
         KernelError: the error is not evidence about the daemon.
     """
-    if errno not in EVIDENCE:
+    if errno not in DAEMON_ERRNOS:
         raise KernelError("connect", errno, address)
-    return NOBODY if errno == ECONNREFUSED else os.strerror(errno)
+    return REFUSED if errno == ECONNREFUSED else os.strerror(errno)
 
 
-def wait_for_rival(
-    prober: Prober, holder: str | None, title: str, again: Callable[[], None]
+def retry_on_conflict(
+    prober: ProbeRunner, holder: str | None, title: str, again: Callable[[], None]
 ) -> bool:
     """Report an address conflict and schedule a retry; return False if there is none.
 
@@ -272,6 +282,6 @@ def wait_for_rival(
     if holder is None:
         prober.wait(0, again)
     else:
-        prober.find(f"{title}{HELD}{holder}")
-        prober.wait(LONGEST_PAUSE, again)
+        prober.fail(f"{title}{ADDRESS_HELD}{holder}")
+        prober.wait(MAX_RETRY_DELAY, again)
     return True

@@ -10,51 +10,70 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.core.errors import KernelError, LowsuperError
-from lowsuper.core.events import Absent, Found, HeldBy, NotNamed, PidfileTouched, Unseen
-from lowsuper.core.identity import is_same
+from lowsuper.core.base.errors import KernelError, LowsuperError
+from lowsuper.core.events import (
+    LookupFailed,
+    PidfileChanged,
+    PidfileLocked,
+    PidfileWriteFailed,
+    ProcessFound,
+    ProcessNotFound,
+)
+from lowsuper.core.spec.identity import is_same_process
 from lowsuper.linux import procfs, statedir
 from lowsuper.pidfile import records
-from lowsuper.pidfile.domain import KeeperDomain, LeafDomain, Territory, find_first
+from lowsuper.pidfile.domain import (
+    CgroupKillDomain,
+    KeeperKillDomain,
+    KillDomainFinder,
+    find_launched_pid,
+)
 from lowsuper.pidfile.file import read_pidfile, remove_pidfile, write_pidfile
-from lowsuper.pidfile.judge import Claim, Decision, Reading, Recorded, decide, matches
-from lowsuper.pidfile.life import SmartLife
-from lowsuper.pidfile.ward import Registry, Ward
+from lowsuper.pidfile.registry import PidfileRegistry, SmartDaemonEntry
+from lowsuper.pidfile.smart_run import SmartDaemonRun
+from lowsuper.pidfile.verify import (
+    AdoptionDecision,
+    DaemonRecord,
+    PidfileClaim,
+    PidfileContents,
+    decide,
+    matches,
+)
 from lowsuper.process import program
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
 
-    from lowsuper.cgroup.leaf import Leaf
+    from lowsuper.cgroup.leaf import LeafCgroup
+    from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.handover import SavedSmart
-    from lowsuper.core.identity import Process
-    from lowsuper.core.model import DaemonSpec, MasterSpec
-    from lowsuper.core.units import Ns, RunId
-    from lowsuper.linux.inotify import Watcher
-    from lowsuper.linux.loop import Loop
-    from lowsuper.pidfile.vouch import Words
-    from lowsuper.process.killdomain import Domains
-    from lowsuper.process.life import Life
-    from lowsuper.process.plan import Identity
+    from lowsuper.core.saved_state import SavedSmart
+    from lowsuper.core.spec.identity import ProcessInfo
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.linux.inotify import FileWatcher
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.pidfile.manual_adopt import ManualAdoptions
+    from lowsuper.process.daemon_run import DaemonRun
+    from lowsuper.process.killdomain import KillDomainManager
+    from lowsuper.process.plan import UserIdentity
 
-    Opened = tuple[int, Process]
+    OpenedProcess = tuple[int, ProcessInfo]
 
 
-class Governor:
+class SmartDaemonManager:
     """Manages the smart daemons of one master."""
 
     def __init__(
         self,
-        loop: Loop,
-        domains: Domains,
-        watcher: Watcher,
+        loop: EventLoop,
+        domains: KillDomainManager,
+        watcher: FileWatcher,
         *,
         children: dict[int, Callable[[], None]],
-        begin_life: Callable[[DaemonSpec, RunId], SmartLife],
+        create_run: Callable[[DaemonSpec, RunId], SmartDaemonRun],
         post: Callable[[str, DaemonEvent], None],
-        say: Callable[[str], None],
+        log_line: Callable[[str], None],
         helper: tuple[int, int],
     ) -> None:
         """Create a manager with no daemons.
@@ -63,23 +82,27 @@ class Governor:
         and registers it with the master. `helper` is the device and inode of the helper program.
         """
         self._loop, self._watcher, self._children = loop, watcher, children
-        self._begin_life, self._post, self._say = begin_life, post, say
-        self._territory = Territory(domains)
-        self._wards: dict[str, Ward] = {}
-        self._registry = Registry(loop, watcher, post, say)
-        self._identities: Mapping[str, Identity] = {}
-        self._search: tuple[str, ...] = ()
+        self._create_run, self._post, self._log_line = create_run, post, log_line
+        self._domain_finder = KillDomainFinder(domains)
+        self._entries: dict[str, SmartDaemonEntry] = {}
+        self._registry = PidfileRegistry(loop, watcher, post, log_line)
+        self._identities: Mapping[str, UserIdentity] = {}
+        self._search_path: tuple[str, ...] = ()
         self._smart: tuple[DaemonSpec, ...] = ()
         self._helper = helper
-        self._words: Words | None = None  # created on first use
+        self._adoptions: ManualAdoptions | None = None  # created on first use
 
     # Configuration.
 
-    def use(
-        self, spec: MasterSpec, identities: Mapping[str, Identity], search: tuple[str, ...]
+    def configure(
+        self, spec: MasterSpec, identities: Mapping[str, UserIdentity], search_path: tuple[str, ...]
     ) -> None:
         """Apply a configuration. `search_path` lists the directories of PATH."""
-        self._identities, self._search, self._registry.instance = identities, search, spec.name
+        self._identities, self._search_path, self._registry.instance = (
+            identities,
+            search_path,
+            spec.name,
+        )
         self._smart = tuple(daemon for daemon in spec.daemons if daemon.pidfile is not None)
 
     def open(self, spec: MasterSpec) -> None:
@@ -90,7 +113,7 @@ class Governor:
         """
         self._registry.open(spec)
 
-    def prepare_for(self, spec: MasterSpec, identity: Identity) -> None:
+    def prepare_for(self, spec: MasterSpec, identity: UserIdentity) -> None:
         """Create the state directory for the user that the master is about to switch to.
 
         Raises:
@@ -101,228 +124,249 @@ class Governor:
 
     def close(self) -> None:
         """Release all locks and descriptors; the daemons keep running."""
-        for ward in self._wards.values():
-            ward.let_go()
-        self._wards.clear()
-        if self._words is not None:
-            self._words.close()
+        for entry in self._entries.values():
+            entry.release_lock()
+        self._entries.clear()
+        if self._adoptions is not None:
+            self._adoptions.close()
         self._registry.close()
 
     # Re-exec: see `master.restore`.
 
-    def hand_over(self) -> SavedSmart:
+    def save_state(self) -> SavedSmart:
         """Return the locks and records for `resume` after a re-exec."""
-        pidfiles = {name: ward.hand_over() for name, ward in self._wards.items()}
-        return {"store": self._registry.hand_over(), "pidfiles": pidfiles}
+        pidfiles = {name: entry.save_state() for name, entry in self._entries.items()}
+        return {"store": self._registry.save_state(), "pidfiles": pidfiles}
 
     def prepare_exec(self) -> None:
         """Let keeper processes survive the re-exec, even if their records could not be saved."""
-        for ward in self._wards.values():
-            if ward.life is not None and not ward.life.over:
-                self._registry.leave(ward)
+        for entry in self._entries.values():
+            if entry.daemon_run is not None and not entry.daemon_run.over:
+                self._registry.detach(entry)
 
     def resume(self, specs: Mapping[str, DaemonSpec], saved: SavedSmart) -> None:
         """Restore the locks and records. Call `find_running` next for each running daemon."""
         if saved["store"] is not None:
             self._registry.resume(*saved["store"])
         for name, pidfile in saved["pidfiles"].items():
-            self._wards[name] = Ward.resume(specs[name], pidfile)
+            self._entries[name] = SmartDaemonEntry.resume(specs[name], pidfile)
 
-    def recall(self, spec: DaemonSpec, path: str, pid: int, alive_at: Ns) -> None:
+    def rebuild_record(self, spec: DaemonSpec, path: str, pid: int, alive_at: Ns) -> None:
         """Rebuild a daemon's record after a re-exec from a release that passes no records.
 
         `path` is the pidfile. The main process `pid` was running at `alive_at`; a process that
         started later has merely reused the pid.
         """
-        ward = self._wards[spec.name] = Ward(spec, path)
+        entry = self._entries[spec.name] = SmartDaemonEntry(spec, path)
         if self._registry.store.load(path)[0] is not None:
             return
         opened = procfs.open_process(pid)
         if opened is not None:
-            pidfd, found = opened
+            pidfd, process = opened
             os.close(pidfd)
-            if procfs.born_at(found.id.start) <= alive_at:
-                ward.record = Recorded(path, records.boot_id(), main=found.id, exe=found.exe)
+            if procfs.monotonic_start_time(process.id.start) <= alive_at:
+                entry.record = DaemonRecord(
+                    path, records.boot_id(), main=process.id, exe=process.exe
+                )
 
     # Manual adoption, which overrides the pidfile.
 
-    def vouch(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
+    def request_adoption(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
         """Register a process for manual adoption; see `ManualAdoptions`."""
-        if self._words is None:
-            from lowsuper.pidfile.vouch import Words
+        if self._adoptions is None:
+            from lowsuper.pidfile.manual_adopt import ManualAdoptions
 
-            self._words = Words(
-                self._registry, self._territory, self._children, self._helper, self._find_other
+            self._adoptions = ManualAdoptions(
+                self._registry,
+                self._domain_finder,
+                self._children,
+                self._helper,
+                self._find_other_daemon,
             )
-        return self._words.vouch(spec, pid, uid)
+        return self._adoptions.request_adoption(spec, pid, uid)
 
-    def withdraw(self, name: str) -> None:
+    def cancel_adoption(self, name: str) -> None:
         """Cancel a daemon's pending manual adoption."""
-        if self._words is not None:
-            self._words.withdraw(name)
+        if self._adoptions is not None:
+            self._adoptions.cancel_adoption(name)
 
-    def _take_word(self, ward: Ward) -> Found | None:
+    def _adopt_requested(self, entry: SmartDaemonEntry) -> ProcessFound | None:
         """Adopt the process that the operator specified, or return None if there is none."""
-        word = None if self._words is None else self._words.find(ward.spec.name)
-        if word is None:
+        adoption = None if self._adoptions is None else self._adoptions.find(entry.spec.name)
+        if adoption is None:
             return None
-        reading = read_pidfile(ward.path)
-        pidfd, found, why = word
+        reading = read_pidfile(entry.path)
+        pidfd, process, reason = adoption
         if not procfs.is_alive(pidfd):
             return None
-        is_inner = ward.spec.ns_pid and not ward.spec.daemonize
+        is_inner = entry.spec.ns_pid and not entry.spec.daemonize
         finding = ""
-        if reading.pid != (found.inner_pid if is_inner else found.id.pid):
-            what = f"contains pid {reading.pid}" if reading.pid else reading.reason
-            finding = f"the pidfile {ward.path} {what}"
-        return self._take_over(ward, (os.dup(pidfd), found), Decision("named", why, finding))
+        if reading.pid != (process.inner_pid if is_inner else process.id.pid):
+            detail = f"contains pid {reading.pid}" if reading.pid else reading.reason
+            finding = f"the pidfile {entry.path} {detail}"
+        return self._adopt(
+            entry, (os.dup(pidfd), process), AdoptionDecision("named", reason, finding)
+        )
 
     # Actions requested by the state machine.
 
     @property
     def count(self) -> int:
         """The number of managed smart daemons."""
-        return len(self._wards)
+        return len(self._entries)
 
-    def holds(self, name: str) -> bool:
+    def holds_lock(self, name: str) -> bool:
         """Return whether this master holds the lock on a daemon's pidfile."""
-        ward = self._wards.get(name)
-        return ward is not None and ward.lock is not None
+        entry = self._entries.get(name)
+        return entry is not None and entry.lock is not None
 
-    def look(self, spec: DaemonSpec, run: RunId) -> Found | Absent | Unseen | HeldBy:
+    def find_running(
+        self, spec: DaemonSpec, run: RunId
+    ) -> ProcessFound | ProcessNotFound | LookupFailed | PidfileLocked:
         """Check whether a smart daemon is running, and start watching it if so."""
-        ward = self._wards.get(spec.name)
-        if ward is None:
-            ward = self._wards[spec.name] = Ward(spec)
-        if ward.run != run:
-            ward.run, ward.life = run, None
+        entry = self._entries.get(spec.name)
+        if entry is None:
+            entry = self._entries[spec.name] = SmartDaemonEntry(spec)
+        if entry.run != run:
+            entry.run, entry.daemon_run = run, None
         try:
-            if ward.lock is None:
-                held = self._registry.take_lock(ward)
+            if entry.lock is None:
+                held = self._registry.take_lock(entry)
                 if held is not None:
                     return held
-            return self._take_word(ward) or self._look(ward)
+            return self._adopt_requested(entry) or self._check_pidfile(entry)
         except (LowsuperError, OSError) as error:
-            return Unseen(run, f"cannot check pidfile {ward.path}: {error}")
+            return LookupFailed(run, f"cannot check pidfile {entry.path}: {error}")
 
-    def name(self, spec: DaemonSpec, run: RunId) -> Found | NotNamed:
+    def write_daemon_pidfile(
+        self, spec: DaemonSpec, run: RunId
+    ) -> ProcessFound | PidfileWriteFailed:
         """Write the pidfile on behalf of a running daemon."""
-        ward = self._wards[spec.name]
-        life = ward.life
-        assert life is not None, "the daemon must be running"
-        assert ward.run == run, "the pidfile must be checked before the launch"
-        pid = life.launched_pid or life.pid
+        entry = self._entries[spec.name]
+        daemon_run = entry.daemon_run
+        assert daemon_run is not None, "the daemon must be running"
+        assert entry.run == run, "the pidfile must be checked before the launch"
+        pid = daemon_run.launched_pid or daemon_run.pid
         opened = procfs.open_process(pid) if pid else None
         if opened is None:
-            return self._find_ended(run, life.known_pid, life)
+            return self._exited_result(run, daemon_run.known_pid, daemon_run)
         try:
-            write_pidfile(ward.path, pid)
+            write_pidfile(entry.path, pid)
         except KernelError as error:
             os.close(opened[0])
-            return NotNamed(run, f"cannot write pidfile {ward.path}: {error}")
-        ward.written = pid
-        return self._accept(ward, life, opened, "lowsuper wrote its pidfile")
+            return PidfileWriteFailed(run, f"cannot write pidfile {entry.path}: {error}")
+        entry.written_pid = pid
+        return self._accept(entry, daemon_run, opened, "lowsuper wrote its pidfile")
 
-    def unname(self, spec: DaemonSpec, run: RunId) -> None:
+    def remove_daemon_pidfile(self, spec: DaemonSpec, run: RunId) -> None:
         """Remove a pidfile that lowsuper wrote, unless it now contains another pid."""
-        ward = self._wards.get(spec.name)
-        if ward is None or not ward.written or ward.run != run:
+        entry = self._entries.get(spec.name)
+        if entry is None or not entry.written_pid or entry.run != run:
             return
-        pid, ward.written = ward.written, 0
+        pid, entry.written_pid = entry.written_pid, 0
         try:
-            remove_pidfile(ward.path, pid)
+            remove_pidfile(entry.path, pid)
         except KernelError as error:
-            self._say(f"{spec.name}: {error}")
+            self._log_line(f"{spec.name}: {error}")
 
-    def leave(self, spec: DaemonSpec) -> None:
+    def release(self, spec: DaemonSpec) -> None:
         """Stop managing a daemon and unlock its pidfile. The caller releases the run."""
-        ward = self._wards.pop(spec.name, None)
-        if ward is None:
+        entry = self._entries.pop(spec.name, None)
+        if entry is None:
             return
-        is_over = ward.life is None or ward.life.over
-        if ward.record is not None and is_over:
+        is_over = entry.daemon_run is None or entry.daemon_run.over
+        if entry.record is not None and is_over:
             try:
-                self._registry.store.remove(ward.path)
+                self._registry.store.remove(entry.path)
             except (LowsuperError, OSError) as error:
-                self._say(f"{spec.name}: {error}")
+                self._log_line(f"{spec.name}: {error}")
         elif not is_over:
-            self._registry.leave(ward)
-        ward.let_go()
+            self._registry.detach(entry)
+        entry.release_lock()
 
-    def launching(self, spec: DaemonSpec, leaf: Leaf) -> None:
+    def before_launch(self, spec: DaemonSpec, leaf: LeafCgroup) -> None:
         """Record the cgroup in which a daemon is about to be launched.
 
         If this master is killed from here on, the next one can wait for the pidfile or stop the
         launch.
         """
-        ward = self._wards[spec.name]
-        ward.life, ward.survives = None, True
-        self._registry.save(ward, Recorded(ward.path, records.boot_id(), leaf=leaf.path))
+        entry = self._entries[spec.name]
+        entry.daemon_run, entry.survives = None, True
+        self._registry.save(entry, DaemonRecord(entry.path, records.boot_id(), leaf=leaf.path))
 
-    def launched(self, spec: DaemonSpec, run: RunId, life: SmartLife, launch: Life) -> None:
+    def after_launch(
+        self, spec: DaemonSpec, run: RunId, daemon_run: SmartDaemonRun, launch: DaemonRun
+    ) -> None:
         """Track a launched daemon, and record its shim or namespace init if it has one.
 
         If the master is killed before this, that keeper kills its domain, because it has not been
         allowed to survive.
         """
-        ward = self._wards[spec.name]
-        ward.run, ward.life = run, life
+        entry = self._entries[spec.name]
+        entry.run, entry.daemon_run = run, daemon_run
         if launch.rung == "cgroup":
             return
-        ward.survives = launch.channel_fd < 0
+        entry.survives = launch.channel_fd < 0
         kind, keeper = "", None
         try:
             opened = procfs.open_process(launch.pid)
         except OSError as error:
             # Without a record, the keeper dies with the master.
-            self._say(f"{spec.name}: {error}; the next master will restart the daemon")
+            self._log_line(f"{spec.name}: {error}; the next master will restart the daemon")
             return
         if opened is not None:
             os.close(opened[0])
             kind, keeper = launch.rung, opened[1].id
         self._registry.save(
-            ward, Recorded(ward.path, records.boot_id(), keeper_kind=kind, keeper=keeper)
+            entry, DaemonRecord(entry.path, records.boot_id(), keeper_kind=kind, keeper=keeper)
         )
 
     # Process lookup.
 
-    def _find_ended(self, run: RunId, pid: int, life: SmartLife) -> Found:
+    def _exited_result(self, run: RunId, pid: int, daemon_run: SmartDaemonRun) -> ProcessFound:
         """Return a placeholder result for a daemon whose exit is about to be reported."""
-        return Found(run, pid, 0, 0, life.rung, self._loop.now(), "")
+        return ProcessFound(run, pid, 0, 0, daemon_run.rung, self._loop.now(), "")
 
-    def _look(self, ward: Ward) -> Found | Absent:
-        reading = read_pidfile(ward.path)
-        recorded = self._open_recorded(ward)
-        life = ward.life
-        if recorded is None and life is not None and life.pid and not life.has_ended:
-            return self._find_ended(ward.run, life.pid, life)
-        named: Opened | None = None
+    def _check_pidfile(self, entry: SmartDaemonEntry) -> ProcessFound | ProcessNotFound:
+        reading = read_pidfile(entry.path)
+        recorded = self._open_recorded(entry)
+        daemon_run = entry.daemon_run
+        if (
+            recorded is None
+            and daemon_run is not None
+            and daemon_run.pid
+            and not daemon_run.has_exited
+        ):
+            return self._exited_result(entry.run, daemon_run.pid, daemon_run)
+        named: OpenedProcess | None = None
         try:
-            named = self._open_named(ward, reading, recorded)
-            claim = self._make_claim(ward, reading, named, recorded)
-            decision = decide(ward.path, claim, named and named[1], recorded and recorded[1])
+            named = self._open_named(entry, reading, recorded)
+            claim = self._make_claim(entry, reading, named, recorded)
+            decision = decide(entry.path, claim, named and named[1], recorded and recorded[1])
             chosen = named if decision.which == "named" else recorded
             if not decision.which or chosen is None:
-                return self._absent(ward, decision)
+                return self._handle_absent(entry, decision)
             if not procfs.is_alive(chosen[0]):
-                gone = f"the pidfile {ward.path} refers to pid {reading.pid}, which has just exited"
-                return self._absent(ward, decision.replace(finding=gone, telling=True))
-            watched = ward.life is not None and ward.life.is_watching(chosen[1].id)
+                gone = (
+                    f"the pidfile {entry.path} refers to pid {reading.pid}, which has just exited"
+                )
+                return self._handle_absent(entry, decision.replace(finding=gone, noteworthy=True))
+            watched = entry.daemon_run is not None and entry.daemon_run.is_watching(chosen[1].id)
             if watched and decision.finding:
-                return Absent(ward.run, decision.finding, True, True)
-            return self._take_over(ward, (os.dup(chosen[0]), chosen[1]), decision)
+                return ProcessNotFound(entry.run, decision.finding, True, True)
+            return self._adopt(entry, (os.dup(chosen[0]), chosen[1]), decision)
         finally:
             for pidfd in {opened[0] for opened in (named, recorded) if opened is not None}:
                 os.close(pidfd)
 
-    def _open_recorded(self, ward: Ward) -> Opened | None:
+    def _open_recorded(self, entry: SmartDaemonEntry) -> OpenedProcess | None:
         """Open the watched or recorded main process, if it is still running."""
-        life, record = ward.life, ward.record
-        if life is not None and life.pid and not life.has_ended:
-            opened = procfs.open_process(life.pid)
-            if opened is None or is_same(opened[1].id, life.identity):
+        daemon_run, record = entry.daemon_run, entry.record
+        if daemon_run is not None and daemon_run.pid and not daemon_run.has_exited:
+            opened = procfs.open_process(daemon_run.pid)
+            if opened is None or is_same_process(opened[1].id, daemon_run.identity):
                 return opened
-        elif life is None and record is not None and record.main is not None:
+        elif daemon_run is None and record is not None and record.main is not None:
             opened = procfs.open_process(record.main.pid)
             if opened is None or matches(record, opened[1], records.boot_id()):
                 return opened
@@ -331,13 +375,15 @@ class Governor:
         os.close(opened[0])
         return None
 
-    def _open_named(self, ward: Ward, reading: Reading, recorded: Opened | None) -> Opened | None:
+    def _open_named(
+        self, entry: SmartDaemonEntry, reading: PidfileContents, recorded: OpenedProcess | None
+    ) -> OpenedProcess | None:
         """Open the process in the pidfile. Return `recorded` itself if the pids are equal."""
         number = reading.pid
-        is_inner = ward.spec.ns_pid and not ward.spec.daemonize
+        is_inner = entry.spec.ns_pid and not entry.spec.daemonize
         if number and is_inner:
-            keeper = self._territory.find_keeper(ward.record)
-            number = procfs.translate(number, keeper) if keeper else 0
+            keeper = self._domain_finder.find_keeper(entry.record)
+            number = procfs.translate_pid(number, keeper) if keeper else 0
         if not number:
             return None
         if recorded is not None and recorded[1].id.pid == number:
@@ -350,42 +396,46 @@ class Governor:
         return opened
 
     def _make_claim(
-        self, ward: Ward, reading: Reading, named: Opened | None, recorded: Opened | None
-    ) -> Claim:
+        self,
+        entry: SmartDaemonEntry,
+        reading: PidfileContents,
+        named: OpenedProcess | None,
+        recorded: OpenedProcess | None,
+    ) -> PidfileClaim:
         """Collect the facts that are needed to verify the process in the pidfile."""
         if named is recorded and named is not None:
-            return Claim(reading, os.getpid())
+            return PidfileClaim(reading, os.getpid())
         if named is None:
-            is_outer = reading.pid and not ward.spec.ns_pid
-            negligent = procfs.find_negligent(reading.pid) if is_outer else ""
-            return Claim(reading, os.getpid(), negligent=negligent)
-        spec, life = ward.spec, ward.life
-        if life is not None and life.launched_pid == named[1].id.pid:
+            is_outer = reading.pid and not entry.spec.ns_pid
+            zombie_parent = procfs.describe_zombie_parent(reading.pid) if is_outer else ""
+            return PidfileClaim(reading, os.getpid(), zombie_parent=zombie_parent)
+        spec, daemon_run = entry.spec, entry.daemon_run
+        if daemon_run is not None and daemon_run.launched_pid == named[1].id.pid:
             in_domain, other = True, ""
         else:
-            in_domain, other = self._territory.place(spec.name, ward.record, named[1])
+            in_domain, other = self._domain_finder.classify(spec.name, entry.record, named[1])
         if not in_domain and not other:
-            other = self._find_other(spec, named[1])
-        if not in_domain and isinstance(ward.program, bool):
+            other = self._find_other_daemon(spec, named[1])
+        if not in_domain and isinstance(entry.program, bool):
             directory = os.path.abspath(spec.chdir or ".")
-            ward.program = program.look_up_program(spec.command, self._search, directory)
+            entry.program = program.look_up_program(spec.command, self._search_path, directory)
         identity = self._identities.get(spec.name)
         # A pidfile owned by the daemon's user may select any process in the kill domain, but not
         # another user's process outside it.
         users = () if identity is None or not in_domain else (identity.uid,)
-        return Claim(
+        return PidfileClaim(
             reading,
             os.getpid(),
             in_domain,
             other,
-            program=None if isinstance(ward.program, bool) else ward.program,
+            program=None if isinstance(entry.program, bool) else entry.program,
             text=spec.command.text,
             owners=(os.geteuid(), *users),
             helpers=(self._helper,),
             has_init=spec.ns_pid and spec.ns_init,
         )
 
-    def _find_other(self, spec: DaemonSpec, process: Process) -> str:
+    def _find_other_daemon(self, spec: DaemonSpec, process: ProcessInfo) -> str:
         """Return a description of the other daemon that a process belongs to, or "".
 
         This is the fallback when the cgroup path is inconclusive. Keepers are recognized by the
@@ -395,130 +445,154 @@ class Governor:
         for other in self._smart:
             if other.name == spec.name:
                 continue
-            ward = self._wards.get(other.name)
-            if ward is not None and ward.lock is not None:
-                record = ward.record
+            entry = self._entries.get(other.name)
+            if entry is not None and entry.lock is not None:
+                record = entry.record
             else:  # not checked yet, or managed by another master
                 record = self._registry.store.load(os.path.abspath(other.pidfile or ""))[0]
-            keeper = self._territory.find_keeper(record)
-            if keeper and (keeper == pid or procfs.is_below(pid, keeper)):
+            keeper = self._domain_finder.find_keeper(record)
+            if keeper and (keeper == pid or procfs.is_descendant(pid, keeper)):
                 return other.name
             if record is not None and matches(record, process, records.boot_id()):
                 return other.name
-        above = procfs.parent_of(pid)
-        while above > 1 and above not in self._children:
-            above = procfs.parent_of(above)
-        opened = procfs.open_process(above) if above > 1 else None
+        ancestor = procfs.parent_of(pid)
+        while ancestor > 1 and ancestor not in self._children:
+            ancestor = procfs.parent_of(ancestor)
+        opened = procfs.open_process(ancestor) if ancestor > 1 else None
         if opened is None:
             return ""
         os.close(opened[0])
-        is_kept = opened[1].exe_id == self._helper and procfs.is_below(pid, above)
-        return "another daemon of this master" if is_kept else ""
+        has_keeper = opened[1].exe_id == self._helper and procfs.is_descendant(pid, ancestor)
+        return "another daemon of this master" if has_keeper else ""
 
     # Handling the lookup result.
 
-    def _absent(self, ward: Ward, decision: Decision) -> Found | Absent:
+    def _handle_absent(
+        self, entry: SmartDaemonEntry, decision: AdoptionDecision
+    ) -> ProcessFound | ProcessNotFound:
         """Handle a lookup that accepted no process, adopting any left from an earlier start."""
-        has_ended = False
-        if ward.life is None:
+        has_exited = False
+        if entry.daemon_run is None:
             leaves = self._drop_foreign(
-                ward, self._territory.open_leaves(ward.spec.name, ward.record)
+                entry, self._domain_finder.open_leaves(entry.spec.name, entry.record)
             )
             # A recorded main process would have been accepted if it were still running.
-            has_ended = ward.record is not None and ward.record.main is not None
-            first = find_first(leaves) if ward.spec.daemonize and not has_ended else 0
-            keeper, leaves = self._open_keeper(ward, leaves)
+            has_exited = entry.record is not None and entry.record.main is not None
+            first = find_launched_pid(leaves) if entry.spec.daemonize and not has_exited else 0
+            keeper, leaves = self._open_keeper(entry, leaves)
             if leaves or keeper >= 0:
-                self._begin(ward, leaves, keeper)
+                self._start_adopted_run(entry, leaves, keeper)
             opened = procfs.open_process(first) if first else None
             if opened is not None:
                 # The pidfile was removed, or the master was killed before writing it.
-                why = f"it is the first process of its kill domain, though {decision.finding}"
-                return self._take_over(ward, opened, decision.replace(why=why))
-            has_ended = has_ended or ward.spec.daemonize  # only lowsuper writes this pidfile
-        left = ward.life is not None and not ward.life.over
-        return Absent(ward.run, decision.finding, left, decision.telling, left and has_ended)
+                reason = f"it is the first process of its kill domain, though {decision.finding}"
+                return self._adopt(entry, opened, decision.replace(reason=reason))
+            has_exited = has_exited or entry.spec.daemonize  # only lowsuper writes this pidfile
+        has_remaining = entry.daemon_run is not None and not entry.daemon_run.over
+        return ProcessNotFound(
+            entry.run,
+            decision.finding,
+            has_remaining,
+            decision.noteworthy,
+            has_remaining and has_exited,
+        )
 
-    def _take_over(self, ward: Ward, opened: Opened, decision: Decision) -> Found:
+    def _adopt(
+        self, entry: SmartDaemonEntry, opened: OpenedProcess, decision: AdoptionDecision
+    ) -> ProcessFound:
         """Adopt a verified process and its kill domain, taking ownership of the pidfd."""
-        found = opened[1]
-        if ward.life is None:
+        process = opened[1]
+        if entry.daemon_run is None:
             leaves = self._drop_foreign(
-                ward, self._territory.leaves_of(ward.spec.name, ward.record, found)
+                entry, self._domain_finder.leaves_of(entry.spec.name, entry.record, process)
             )
-            keeper, leaves = self._open_keeper(ward, leaves)
-            self._begin(ward, leaves, keeper)
-        assert ward.life is not None
-        if ward.spec.daemonize:
-            ward.written = found.id.pid
+            keeper, leaves = self._open_keeper(entry, leaves)
+            self._start_adopted_run(entry, leaves, keeper)
+        assert entry.daemon_run is not None
+        if entry.spec.daemonize:
+            entry.written_pid = process.id.pid
             if decision.finding:
-                self._rewrite(ward)
-        why = decision.why
-        if decision.finding and decision.finding not in why:
-            why = f"{why}, though {decision.finding}"
-        return self._accept(ward, ward.life, opened, why)
+                self._rewrite(entry)
+        reason = decision.reason
+        if decision.finding and decision.finding not in reason:
+            reason = f"{reason}, though {decision.finding}"
+        return self._accept(entry, entry.daemon_run, opened, reason)
 
-    def _rewrite(self, ward: Ward) -> None:
+    def _rewrite(self, entry: SmartDaemonEntry) -> None:
         """Rewrite the missing or incorrect pidfile of a running daemon."""
         try:
-            write_pidfile(ward.path, ward.written)
+            write_pidfile(entry.path, entry.written_pid)
         except KernelError as error:
-            self._say(f"{ward.spec.name}: cannot write pidfile {ward.path}: {error}")
-            self._post(ward.spec.name, PidfileTouched())  # makes the state machine retry
+            self._log_line(f"{entry.spec.name}: cannot write pidfile {entry.path}: {error}")
+            self._post(entry.spec.name, PidfileChanged())  # makes the state machine retry
 
-    def _accept(self, ward: Ward, life: SmartLife, opened: Opened, why: str) -> Found:
+    def _accept(
+        self,
+        entry: SmartDaemonEntry,
+        daemon_run: SmartDaemonRun,
+        opened: OpenedProcess,
+        reason: str,
+    ) -> ProcessFound:
         """Watch the process and record it."""
-        pidfd, found = opened
-        life.follow(found.id, pidfd)
-        if life.launched_pid != found.id.pid:
-            self._children[found.id.pid] = life.on_named_exit
-        before = ward.record or Recorded(ward.path, "")
-        record = before.replace(boot_id=records.boot_id(), main=found.id, exe=found.exe)
-        if record != ward.record or not (ward.is_saved and ward.survives):
-            self._registry.save(ward, record)
-        born = procfs.born_at(found.id.start)
-        return Found(ward.run, found.id.pid, found.uid, found.gid, life.rung, born, why)
+        pidfd, process = opened
+        daemon_run.watch_main(process.id, pidfd)
+        if daemon_run.launched_pid != process.id.pid:
+            self._children[process.id.pid] = daemon_run.on_main_exit
+        before = entry.record or DaemonRecord(entry.path, "")
+        record = before.replace(boot_id=records.boot_id(), main=process.id, exe=process.exe)
+        if record != entry.record or not (entry.is_saved and entry.survives):
+            self._registry.save(entry, record)
+        started_at = procfs.monotonic_start_time(process.id.start)
+        return ProcessFound(
+            entry.run, process.id.pid, process.uid, process.gid, daemon_run.rung, started_at, reason
+        )
 
-    def _drop_foreign(self, ward: Ward, leaves: list[Leaf]) -> list[Leaf]:
+    def _drop_foreign(self, entry: SmartDaemonEntry, leaves: list[LeafCgroup]) -> list[LeafCgroup]:
         """Release the cgroups that are recorded for another pidfile and return the rest.
 
         An earlier master may have used this daemon's name for a different daemon.
         """
-        own = "" if ward.record is None else ward.record.leaf
-        if all(leaf.path == own for leaf in leaves):
+        own_leaf = "" if entry.record is None else entry.record.leaf
+        if all(leaf.path == own_leaf for leaf in leaves):
             return leaves
         kept = []
         for leaf in leaves:
-            if self._registry.owner_of(leaf.path) in ("", ward.path):
+            if self._registry.owner_of(leaf.path) in ("", entry.path):
                 kept.append(leaf)
             else:
                 leaf.release()
         return kept
 
-    def _open_keeper(self, ward: Ward, leaves: list[Leaf]) -> tuple[int, list[Leaf]]:
+    def _open_keeper(
+        self, entry: SmartDaemonEntry, leaves: list[LeafCgroup]
+    ) -> tuple[int, list[LeafCgroup]]:
         """Return a daemon's kill domain as either (keeper pidfd, []) or (-1, leaf cgroups).
 
         A daemon in a pid namespace may have a cgroup for its limits, but its domain is the
         namespace.
         """
-        is_inner = ward.record is not None and ward.record.keeper_kind == "pidns"
-        keeper = self._territory.open_keeper(ward.record) if is_inner or not leaves else -1
+        is_inner = entry.record is not None and entry.record.keeper_kind == "pidns"
+        keeper = self._domain_finder.open_keeper(entry.record) if is_inner or not leaves else -1
         if keeper < 0:
             return -1, leaves
         for leaf in leaves:
             leaf.close()
         return keeper, []
 
-    def _begin(self, ward: Ward, leaves: list[Leaf], keeper: int) -> None:
+    def _start_adopted_run(
+        self, entry: SmartDaemonEntry, leaves: list[LeafCgroup], keeper: int
+    ) -> None:
         """Create the run of an adopted daemon, which then owns `leaves` and the `keeper` pidfd."""
-        life = ward.life = self._begin_life(ward.spec, ward.run)
-        ward.survives = True
-        before = ward.record or Recorded(ward.path, "")
+        daemon_run = entry.daemon_run = self._create_run(entry.spec, entry.run)
+        entry.survives = True
+        before = entry.record or DaemonRecord(entry.path, "")
         if leaves:
-            life.adopt(LeafDomain(self._loop, leaves, life.on_domain))
-            ward.record = before.replace(leaf=leaves[0].path, keeper_kind="", keeper=None)
+            daemon_run.adopt(CgroupKillDomain(self._loop, leaves, daemon_run.on_domain))
+            entry.record = before.replace(leaf=leaves[0].path, keeper_kind="", keeper=None)
         elif keeper >= 0:
-            life.adopt(KeeperDomain(self._loop, before.keeper_kind, keeper, life.on_domain))
+            daemon_run.adopt(
+                KeeperKillDomain(self._loop, before.keeper_kind, keeper, daemon_run.on_domain)
+            )
         else:
-            ward.record = before.replace(leaf="", keeper_kind="", keeper=None)
-        ward.is_saved = ward.is_saved and ward.record == before
+            entry.record = before.replace(leaf="", keeper_kind="", keeper=None)
+        entry.is_saved = entry.is_saved and entry.record == before

@@ -9,37 +9,37 @@ from __future__ import annotations
 import os
 
 from lowsuper.cgroup import paths
-from lowsuper.core.identity import is_same
-from lowsuper.core.units import SIGCONT, SIGKILL, SIGQUIT, SIGTERM
+from lowsuper.core.base.units import SIGCONT, SIGKILL, SIGQUIT, SIGTERM
+from lowsuper.core.spec.identity import is_same_process
 from lowsuper.linux import procfs
 from lowsuper.linux.loop import READ, URGENT
 from lowsuper.linux.native import pid_of
-from lowsuper.linux.pidfd import has_ended, send_signal
+from lowsuper.linux.pidfd import has_exited, send_signal
 from lowsuper.pidfile import records
-from lowsuper.process.signals import list_below, signal_members
+from lowsuper.process.signals import list_descendants, signal_members
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.cgroup.leaf import Leaf
-    from lowsuper.core.identity import Process, ProcessId
-    from lowsuper.core.units import Ns
-    from lowsuper.linux.loop import Loop
-    from lowsuper.pidfile.judge import Recorded
-    from lowsuper.process.killdomain import Domains
-    from lowsuper.process.signals import Asked
+    from lowsuper.cgroup.leaf import LeafCgroup
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.spec.identity import ProcessId, ProcessInfo
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.pidfile.verify import DaemonRecord
+    from lowsuper.process.killdomain import KillDomainManager
+    from lowsuper.process.signals import SignalRecipients
 
 
-class Territory:
+class KillDomainFinder:
     """Locates existing kill domains and checks which one a process belongs to."""
 
     __slots__ = ("_domains",)
 
-    def __init__(self, domains: Domains) -> None:
+    def __init__(self, domains: KillDomainManager) -> None:
         self._domains = domains
 
-    def find_keeper(self, record: Recorded | None) -> int:
+    def find_keeper(self, record: DaemonRecord | None) -> int:
         """Return the pid of the recorded shim or namespace init, or 0 if it is not running."""
         pidfd = self.open_keeper(record)
         if pidfd < 0 or record is None or record.keeper is None:
@@ -47,13 +47,15 @@ class Territory:
         os.close(pidfd)
         return record.keeper.pid
 
-    def open_keeper(self, record: Recorded | None) -> int:
+    def open_keeper(self, record: DaemonRecord | None) -> int:
         """Return a pidfd for the recorded shim or namespace init, or -1. The caller closes it."""
         if record is None or record.keeper is None or record.boot_id != records.boot_id():
             return -1
-        return open_same(record.keeper)
+        return open_exact_process(record.keeper)
 
-    def open_leaves(self, name: str, record: Recorded | None, path: str = "") -> list[Leaf]:
+    def open_leaves(
+        self, name: str, record: DaemonRecord | None, path: str = ""
+    ) -> list[LeafCgroup]:
         """Return a daemon's populated leaf cgroups. The caller releases them.
 
         Args:
@@ -63,29 +65,31 @@ class Territory:
             path: The cgroup directory of one of its processes, or "".
         """
         leaves = self._domains.find_smart(name)
-        known = {leaf.path for leaf in leaves}
+        seen_paths = {leaf.path for leaf in leaves}
         wanted = [] if record is None else [record.leaf]
-        place = paths.describe_path(path)
-        if place is not None and place.kind == "smart" and place.daemon == name:
+        leaf_path = paths.parse_path(path)
+        if leaf_path is not None and leaf_path.kind == "smart" and leaf_path.daemon == name:
             wanted.append(path)
         for other in wanted:
-            if not other or other in known:
+            if not other or other in seen_paths:
                 continue
-            from lowsuper.cgroup.elsewhere import open_leaf
+            from lowsuper.cgroup.foreign import open_leaf
 
             leaf = open_leaf(other)
             if leaf is None:
                 continue
             if leaf.is_populated():
-                known.add(other)
+                seen_paths.add(other)
                 leaves.append(leaf)
             else:
                 leaf.release()
         for leaf in leaves:
-            leaf.fencer = self._domains.fence_smart
+            leaf.set_kill_deadline = self._domains.fence_smart
         return leaves
 
-    def leaves_of(self, name: str, record: Recorded | None, process: Process) -> list[Leaf]:
+    def leaves_of(
+        self, name: str, record: DaemonRecord | None, process: ProcessInfo
+    ) -> list[LeafCgroup]:
         """Return a daemon's leaf cgroups if one of them contains `process`, otherwise []."""
         path = paths.directory_of(procfs.cgroup_of(process.id.pid))
         leaves = self.open_leaves(name, record, path)
@@ -95,41 +99,43 @@ class Territory:
             leaf.release()
         return []
 
-    def place(self, name: str, record: Recorded | None, process: Process) -> tuple[bool, str]:
+    def classify(
+        self, name: str, record: DaemonRecord | None, process: ProcessInfo
+    ) -> tuple[bool, str]:
         """Return (True, "") if a process is in the daemon's domain, else (False, owner or "")."""
         keeper = self.find_keeper(record)
         if record is not None and keeper:
             # The init of a pid namespace may be the daemon itself (ns_init = false).
             is_pending = record.main is None and record.keeper_kind == "pidns"
             is_init = keeper == process.id.pid and (is_pending or record.main == record.keeper)
-            if is_init or procfs.is_below(process.id.pid, keeper):
+            if is_init or procfs.is_descendant(process.id.pid, keeper):
                 return True, ""
         path = paths.directory_of(procfs.cgroup_of(process.id.pid))
         is_recorded = record is not None and record.leaf and _is_in(path, record.leaf)
-        if is_recorded and paths.is_ours(path):
+        if is_recorded and paths.is_trusted(path):
             return True, ""
-        place = paths.find_place(path)
-        if place is None:
+        leaf_path = paths.find_owner(path)
+        if leaf_path is None:
             return False, ""
-        own = (place.instance, place.kind, place.daemon)
-        if own == (self._domains.instance, "smart", name):
+        owner = (leaf_path.instance, leaf_path.kind, leaf_path.daemon)
+        if owner == (self._domains.instance, "smart", name):
             return True, ""
-        return False, f"{place.daemon} of {place.instance}"
+        return False, f"{leaf_path.daemon} of {leaf_path.instance}"
 
 
-def open_same(wanted: ProcessId) -> int:
+def open_exact_process(wanted: ProcessId) -> int:
     """Return a pidfd for exactly this process, or -1 if it has exited. The caller closes it."""
     opened = procfs.open_process(wanted.pid)
     if opened is None:
         return -1
     pidfd, process = opened
-    if is_same(process.id, wanted):
+    if is_same_process(process.id, wanted):
         return pidfd
     os.close(pidfd)
     return -1
 
 
-def find_first(leaves: list[Leaf]) -> int:
+def find_launched_pid(leaves: list[LeafCgroup]) -> int:
     """Return the pid of the process originally launched in these cgroups, or 0.
 
     That process is a session leader whose parent is outside the cgroups. The result is 0 unless
@@ -151,20 +157,22 @@ def _is_in(path: str, directory: str) -> bool:
     return path == directory or path.startswith(f"{directory}/")
 
 
-class LeafDomain:
+class CgroupKillDomain:
     """An adopted kill domain that consists of leaf cgroups, usually one."""
 
     __slots__ = ("_leaves", "_loop", "rung")
 
-    def __init__(self, loop: Loop, leaves: list[Leaf], on_change: Callable[[], None]) -> None:
+    def __init__(
+        self, loop: EventLoop, leaves: list[LeafCgroup], on_change: Callable[[], None]
+    ) -> None:
         """Take ownership of the cgroups. `on_change` is called when they may be empty."""
         self._loop, self._leaves, self.rung = loop, leaves, "cgroup"
         for leaf in leaves:
-            leaf.forget_ooms()
+            leaf.reset_oom_baseline()
             loop.watch(leaf.events_fd(), URGENT, on_change)
 
     @property
-    def leaf(self) -> Leaf:
+    def leaf(self) -> LeafCgroup:
         """The cgroup in the daemon's record. The domain keeps ownership."""
         return self._leaves[0]
 
@@ -180,9 +188,9 @@ class LeafDomain:
         """Return the pids of all processes in the cgroups."""
         return [pid for leaf in self._leaves for pid in leaf.members()]
 
-    def signal(self, signal: int, asked: Asked | None) -> None:
+    def signal(self, signal: int, recipients: SignalRecipients | None) -> None:
         """Signal every process in the cgroups, except the earlier `recipients`."""
-        signal_members(self.members, signal, asked)
+        signal_members(self.members, signal, recipients)
 
     def kill(self) -> None:
         """Send SIGKILL to every process in the cgroups."""
@@ -192,9 +200,9 @@ class LeafDomain:
     def fence(self, until: Ns, pid: int) -> bool:
         """Set the kill deadline; return False on failure or if a nonzero `pid` is outside."""
         for leaf in self._leaves:
-            if leaf.fencer is None or not leaf.fencer(leaf, until):
+            if leaf.set_kill_deadline is None or not leaf.set_kill_deadline(leaf, until):
                 return False
-        return not pid or any(leaf.holds(pid) for leaf in self._leaves)
+        return not pid or any(leaf.contains(pid) for leaf in self._leaves)
 
     def release(self) -> None:
         """Stop watching the cgroups and remove those that are empty."""
@@ -203,14 +211,16 @@ class LeafDomain:
             leaf.release()
 
 
-class KeeperDomain:
+class KeeperKillDomain:
     """An adopted kill domain under a shim or namespace init from an earlier master."""
 
     __slots__ = ("_loop", "_pidfd", "rung")
 
-    def __init__(self, loop: Loop, rung: str, pidfd: int, on_change: Callable[[], None]) -> None:
+    def __init__(
+        self, loop: EventLoop, domain_type: str, pidfd: int, on_change: Callable[[], None]
+    ) -> None:
         """Take ownership of the keeper's pidfd. The keeper exits when its domain is empty."""
-        self._loop, self.rung, self._pidfd = loop, rung, pidfd
+        self._loop, self.rung, self._pidfd = loop, domain_type, pidfd
 
         def on_end() -> None:
             # Report only once: the daemon may keep running after its keeper was killed.
@@ -221,21 +231,21 @@ class KeeperDomain:
 
     def is_empty(self) -> bool:
         """Return whether the keeper process has exited."""
-        return has_ended(self._pidfd)
+        return has_exited(self._pidfd)
 
-    def signal(self, signal: int, asked: Asked | None) -> None:
+    def signal(self, signal: int, recipients: SignalRecipients | None) -> None:
         """Send a stop signal to every process in the domain, except the earlier `recipients`."""
         send_signal(self._pidfd, SIGCONT)  # the keeper may be stopped without our knowledge
-        if asked is None:
+        if recipients is None:
             # A keeper without a master forwards only SIGTERM.
             send_signal(self._pidfd, SIGKILL if signal == SIGKILL else SIGTERM)
         else:
-            signal_members(self.members, signal, asked)
+            signal_members(self.members, signal, recipients)
 
     def members(self) -> list[int]:
         """Return the pids of the keeper's visible descendants."""
         pid = pid_of(self._pidfd)
-        return list_below(pid) if pid > 0 else []
+        return list_descendants(pid) if pid > 0 else []
 
     def kill(self) -> None:
         """Send SIGKILL to every process in the domain."""

@@ -31,11 +31,11 @@ from errno import (
     EXDEV,
 )
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.notes import PIDFILE_MISSING
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.report.log_events import PIDFILE_MISSING
 from lowsuper.linux import native, safepath
-from lowsuper.linux.files import fill_and_rename
-from lowsuper.pidfile.judge import Reading
+from lowsuper.linux.files import write_and_rename
+from lowsuper.pidfile.verify import PidfileContents
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -47,17 +47,17 @@ MAX_LINE = 64
 MAX_BYTES = 64 * 1024
 MAX_DIGITS = 10
 MAX_PID = 1 << 22  # PID_MAX_LIMIT, see proc_sys_kernel(5)
-NAMES = 100  # temporary file names to try
-TRIES = 10
+MAX_TEMP_NAMES = 100  # temporary file names to try
+MAX_READ_ATTEMPTS = 10
 
 DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
-LOOK = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+PATH_FLAGS = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 READ = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 WRITE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 RESOLVE_NO_XDEV, RESOLVE_NO_SYMLINKS, RESOLVE_BENEATH = 0x01, 0x04, 0x08
 RESOLVE = RESOLVE_NO_XDEV | RESOLVE_NO_SYMLINKS | RESOLVE_BENEATH
 
-KINDS = {
+FILE_TYPE_REASONS = {
     stat.S_IFLNK: "is a symbolic link",
     stat.S_IFIFO: "is a FIFO",
     stat.S_IFDIR: "is a directory",
@@ -68,7 +68,7 @@ KINDS = {
 REASONS = {
     EACCES: "cannot be accessed: Permission denied",
     EINVAL: "has an invalid name",
-    EISDIR: KINDS[stat.S_IFDIR],
+    EISDIR: FILE_TYPE_REASONS[stat.S_IFDIR],
     ELOOP: "cannot be accessed: too many symbolic links",
     ENAMETOOLONG: "cannot be accessed: file name too long",
     ENOENT: PIDFILE_MISSING,
@@ -77,11 +77,11 @@ REASONS = {
 }
 
 
-class _RefusedError(Exception):
+class _InvalidPidfileError(Exception):
     """A pidfile is unsafe to read or contains no valid pid."""
 
 
-def read_pidfile(path: str) -> Reading:
+def read_pidfile(path: str) -> PidfileContents:
     """Read a pidfile without blocking. Any problem is returned in `reason`, not raised.
 
     The directory may contain symbolic links, but the file must not be a link or a mount point. Only
@@ -96,15 +96,17 @@ def read_pidfile(path: str) -> Reading:
     try:
         dir_fd, name = _open_parent(path)
     except FileNotFoundError:
-        return Reading(reason=f"{PIDFILE_MISSING}, and neither does its directory", missing=True)
+        return PidfileContents(
+            reason=f"{PIDFILE_MISSING}, and neither does its directory", missing=True
+        )
     except OSError as error:
-        return Reading(reason=_explain(error))
+        return PidfileContents(reason=_explain(error))
     try:
-        reading = _read_at(dir_fd, name)
-        if reading.safe:
+        contents = _read_at(dir_fd, name)
+        if contents.safe:
             directory = os.path.dirname(path) or "."
-            return reading.replace(safe=safepath.is_trusted(directory, dir_fd))
-        return reading
+            return contents.replace(safe=safepath.is_trusted(directory, dir_fd))
+        return contents
     finally:
         os.close(dir_fd)
 
@@ -119,32 +121,32 @@ def _open_parent(path: str) -> tuple[int, str]:
     except ValueError:  # a NUL byte or an unencodable character
         raise OSError(EINVAL, os.strerror(EINVAL), path) from None
     try:
-        is_possible = b"\0" not in os.fsencode(name)  # C would truncate the name
+        is_valid = b"\0" not in os.fsencode(name)  # C would truncate the name
     except UnicodeEncodeError:
-        is_possible = False
-    if not is_possible:
+        is_valid = False
+    if not is_valid:
         os.close(dir_fd)
         raise OSError(EINVAL, os.strerror(EINVAL), path)
     return dir_fd, name
 
 
-def _read_at(dir_fd: int, name: str) -> Reading:
+def _read_at(dir_fd: int, name: str) -> PidfileContents:
     """Read a pidfile relative to `dir_fd`. The result's `safe` ignores the directory."""
-    for _ in range(TRIES):
+    for _ in range(MAX_READ_ATTEMPTS):
         try:
-            fd = _look(dir_fd, name)
+            fd = _open_entry(dir_fd, name)
         except OSError as error:
-            return Reading(reason=_explain(error), missing=error.errno == ENOENT)
+            return PidfileContents(reason=_explain(error), missing=error.errno == ENOENT)
         try:
             status = os.fstat(fd)
             try:
                 if _was_replaced(fd, dir_fd, name, status):
                     continue
                 pid, complete = parse_pid(_read_start(fd, status))
-            except _RefusedError as refused:
-                return Reading(reason=str(refused), owner=status.st_uid)
+            except _InvalidPidfileError as refused:
+                return PidfileContents(reason=str(refused), owner=status.st_uid)
             safe = safepath.is_owned(status)
-            return Reading(
+            return PidfileContents(
                 pid,
                 owner=status.st_uid,
                 safe=safe,
@@ -153,19 +155,19 @@ def _read_at(dir_fd: int, name: str) -> Reading:
             )
         finally:
             os.close(fd)
-    return Reading(reason="keeps being replaced")
+    return PidfileContents(reason="keeps being replaced")
 
 
-def _look(dir_fd: int, name: str) -> int:
+def _open_entry(dir_fd: int, name: str) -> int:
     """Open a directory entry with O_PATH, without following links or crossing mounts."""
     try:
-        return native.openat2(dir_fd, name, LOOK, resolve=RESOLVE)
+        return native.openat2(dir_fd, name, PATH_FLAGS, resolve=RESOLVE)
     except KernelError as error:
         # EPERM comes from a seccomp filter that predates openat2; O_PATH itself never causes it.
         if error.errno not in (ENOSYS, EPERM):
             raise
-    fd = os.open(name, LOOK, dir_fd=dir_fd)
-    if _mount_of(fd) != _mount_of(dir_fd):
+    fd = os.open(name, PATH_FLAGS, dir_fd=dir_fd)
+    if _mount_id(fd) != _mount_id(dir_fd):
         os.close(fd)
         raise OSError(EXDEV, os.strerror(EXDEV), name)
     return fd
@@ -189,13 +191,13 @@ def _was_replaced(fd: int, dir_fd: int, name: str, status: os.stat_result) -> bo
     try:
         _wait_for_removals(dir_fd)
         directory = os.readlink(b"/proc/self/fd/%d" % dir_fd)
-        now = os.readlink(b"/proc/self/fd/%d" % fd)
+        current_path = os.readlink(b"/proc/self/fd/%d" % fd)
     except OSError as error:
-        raise _RefusedError(_explain_proc(error)) from None
-    where, _, what = now.rpartition(b"/")
-    is_deleted = what.endswith(b" (deleted)") and what != os.fsencode(name)
+        raise _InvalidPidfileError(_explain_proc(error)) from None
+    parent, _, basename = current_path.rpartition(b"/")
+    is_deleted = basename.endswith(b" (deleted)") and basename != os.fsencode(name)
     # If the entry was moved to another directory, an unlink may be in progress there.
-    return is_deleted or (where or b"/") != directory
+    return is_deleted or (parent or b"/") != directory
 
 
 def _wait_for_removals(dir_fd: int) -> None:
@@ -216,7 +218,7 @@ def _wait_for_removals(dir_fd: int) -> None:
         os.close(list_fd)
 
 
-def _mount_of(fd: int) -> str:
+def _mount_id(fd: int) -> str:
     """Return the mount ID of an open file; see proc_pid_fdinfo(5)."""
     with open(f"/proc/self/fdinfo/{fd}", "rb") as file:
         for line in file:
@@ -229,19 +231,21 @@ def _mount_of(fd: int) -> str:
 def _read_start(fd: int, status: os.stat_result) -> bytes:
     """Validate the file behind an O_PATH descriptor and return its first bytes."""
     if not stat.S_ISREG(status.st_mode):
-        raise _RefusedError(KINDS.get(stat.S_IFMT(status.st_mode), "is not a regular file"))
+        raise _InvalidPidfileError(
+            FILE_TYPE_REASONS.get(stat.S_IFMT(status.st_mode), "is not a regular file")
+        )
     if status.st_nlink > 1:
-        raise _RefusedError("has more than one hard link")
+        raise _InvalidPidfileError("has more than one hard link")
     if status.st_size > MAX_BYTES:
-        raise _RefusedError("is larger than 64 KiB")
+        raise _InvalidPidfileError("is larger than 64 KiB")
     try:
         read_fd = os.open(f"/proc/self/fd/{fd}", READ)
     except OSError as error:
-        raise _RefusedError(_explain_proc(error)) from None
+        raise _InvalidPidfileError(_explain_proc(error)) from None
     try:
         return os.read(read_fd, MAX_LINE + 1)
     except OSError as error:
-        raise _RefusedError(f"cannot be read: {error.strerror}") from None
+        raise _InvalidPidfileError(f"cannot be read: {error.strerror}") from None
     finally:
         os.close(read_fd)
 
@@ -252,21 +256,21 @@ def parse_pid(text: bytes) -> tuple[int, bool]:
     `text` is the first 65 bytes of the file, or all of a shorter file.
     """
     if not text:
-        raise _RefusedError("is empty")
+        raise _InvalidPidfileError("is empty")
     line, newline, _ = text.partition(b"\n")
     if len(line) > MAX_LINE:
-        raise _RefusedError("has a first line of more than 64 bytes")
+        raise _InvalidPidfileError("has a first line of more than 64 bytes")
     digits = line.strip(b" \t\r")
     if digits.startswith(b"-") and digits[1:].isdigit():
-        raise _RefusedError("contains a negative number")
+        raise _InvalidPidfileError("contains a negative number")
     if not digits[:1].isdigit():
-        raise _RefusedError("does not begin with a number")
+        raise _InvalidPidfileError("does not begin with a number")
     if not digits.isdigit():
-        raise _RefusedError("contains extra text after the pid")
+        raise _InvalidPidfileError("contains extra text after the pid")
     if len(digits) > MAX_DIGITS or int(digits) > MAX_PID:
-        raise _RefusedError("contains an out-of-range pid")
+        raise _InvalidPidfileError("contains an out-of-range pid")
     if int(digits) == 0:
-        raise _RefusedError("contains the invalid pid 0")
+        raise _InvalidPidfileError("contains the invalid pid 0")
     return int(digits), bool(newline)
 
 
@@ -296,7 +300,7 @@ def write_pidfile(path: str, pid: int) -> None:
     except OSError as error:
         raise KernelError("pidfile", error.errno or 0, path) from error
     try:
-        _replace_beside(dir_fd, name, b"%d\n" % pid)
+        _replace_atomically(dir_fd, name, b"%d\n" % pid)
     except OSError as error:
         advice = "all temporary file names are in use" if error.errno == EEXIST else ""
         raise KernelError("pidfile", error.errno or 0, path, advice) from error
@@ -304,15 +308,15 @@ def write_pidfile(path: str, pid: int) -> None:
         os.close(dir_fd)
 
 
-def _replace_beside(dir_fd: int, name: str, data: bytes) -> None:
+def _replace_atomically(dir_fd: int, name: str, data: bytes) -> None:
     """Replace a file atomically, using the first unused temporary name."""
-    for number in range(NAMES):
+    for number in range(MAX_TEMP_NAMES):
         temporary = f".{name[:50]}.{os.getpid()}.{number}"
         try:
             fd = os.open(temporary, WRITE, MODE, dir_fd=dir_fd)
         except FileExistsError:
             continue
-        fill_and_rename(fd, data, (temporary, name), dir_fd, MODE)
+        write_and_rename(fd, data, (temporary, name), dir_fd, MODE)
         return
     raise FileExistsError(EEXIST, os.strerror(EEXIST), name)
 
@@ -337,8 +341,8 @@ def remove_pidfile(path: str, pid: int | None = None) -> str:
     except OSError as error:
         raise KernelError("unlink", error.errno or 0, path) from error
     try:
-        reading = _read_at(dir_fd, name)
-        if pid in (None, reading.pid):
+        contents = _read_at(dir_fd, name)
+        if pid in (None, contents.pid):
             os.unlink(name, dir_fd=dir_fd)
             return ""
     except FileNotFoundError:
@@ -347,10 +351,10 @@ def remove_pidfile(path: str, pid: int | None = None) -> str:
         raise KernelError("unlink", error.errno or 0, path) from error
     finally:
         os.close(dir_fd)
-    return "" if reading.missing or reading.pid else reading.reason
+    return "" if contents.missing or contents.pid else contents.reason
 
 
-def write_own(paths: Iterable[str], say: Callable[[str], None]) -> set[str]:
+def write_own_pidfiles(paths: Iterable[str], log_line: Callable[[str], None]) -> set[str]:
     """Write this process's pid to each path, log errors, and return the absolute paths written."""
     written = set()
     for path in paths:
@@ -358,16 +362,16 @@ def write_own(paths: Iterable[str], say: Callable[[str], None]) -> set[str]:
             write_pidfile(path, os.getpid())
             written.add(os.path.abspath(path))
         except KernelError as error:
-            say(str(error))
+            log_line(str(error))
     return written
 
 
-def remove_own(paths: Iterable[str], say: Callable[[str], None]) -> None:
+def remove_own_pidfiles(paths: Iterable[str], log_line: Callable[[str], None]) -> None:
     """Remove the pidfiles that contain this process's pid, logging any errors."""
     for path in paths:
         try:
-            why = remove_pidfile(path, os.getpid())
-            if why:
-                say(f"not removing pidfile {path}: the file {why}")
+            reason = remove_pidfile(path, os.getpid())
+            if reason:
+                log_line(f"not removing pidfile {path}: the file {reason}")
         except KernelError as error:
-            say(str(error))
+            log_line(str(error))

@@ -18,14 +18,14 @@ import stat
 from errno import EDQUOT, EIO, ENOENT, ENOSPC, EPERM, EROFS
 from fcntl import F_DUPFD_CLOEXEC, LOCK_EX, LOCK_NB, LOCK_UN, fcntl, flock
 
-from lowsuper.core.errors import KernelError, LowsuperError
-from lowsuper.core.identity import ProcessId
+from lowsuper.core.base.errors import KernelError, LowsuperError
+from lowsuper.core.spec.identity import ProcessId
 from lowsuper.linux import safepath
-from lowsuper.linux.files import fill_and_rename, unlink_if_there
-from lowsuper.linux.kept import Kept
+from lowsuper.linux.files import unlink_if_exists, write_and_rename
+from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.native import move_high
-from lowsuper.linux.statedir import close_all, open_own, refuse, split
-from lowsuper.pidfile.judge import Recorded
+from lowsuper.linux.statedir import close_all, open_private, split, unusable_error
+from lowsuper.pidfile.verify import DaemonRecord
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -39,21 +39,21 @@ KEYS = ("pidfile", "boot_id", "main", "exe", "leaf", "keeper_kind", "keeper")
 MAX_BYTES = 64 * 1024
 MAX_PID = 1 << 22
 MAX_HOLDER = 200
-FULL = (ENOSPC, EDQUOT, EIO, EROFS)  # errors of a file system that accepts no writes
+UNWRITABLE_ERRNOS = (ENOSPC, EDQUOT, EIO, EROFS)  # errors of a file system that accepts no writes
 
 FILE_MODE = 0o600
 READ = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 WRITE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-SHARE = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
+READ_WRITE = os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 
 _boot_id: list[str] = []
 
 
-class BrokenError(LowsuperError):
+class InvalidRecordError(LowsuperError):
     """A record or lock file is malformed or untrusted."""
 
 
-class HeldError(LowsuperError):
+class LockHeldError(LowsuperError):
     """Another master holds the lock on a pidfile.
 
     Attributes:
@@ -82,7 +82,7 @@ def boot_id() -> str:
     return _boot_id[0]
 
 
-def render(recorded: Recorded) -> str:
+def render(recorded: DaemonRecord) -> str:
     """Serialize a record as a version line, `key value` lines and an end marker."""
     lines = [VERSION]
     for key in KEYS:
@@ -96,7 +96,7 @@ def render(recorded: Recorded) -> str:
     return "\n".join((*lines, END, ""))
 
 
-def parse(text: str) -> Recorded:
+def parse(text: str) -> DaemonRecord:
     """Parse the output of `render`.
 
     Raises:
@@ -105,19 +105,21 @@ def parse(text: str) -> Recorded:
     version, *lines = text.split("\n")
     if version != VERSION:
         is_other = version.startswith(VERSION.rpartition(" ")[0] + " ") and lines
-        raise BrokenError("has an unsupported version" if is_other else "has an invalid format")
+        raise InvalidRecordError(
+            "has an unsupported version" if is_other else "has an invalid format"
+        )
     if len(lines) < len(KEYS) + 2 or lines[len(KEYS) :] != [END, ""]:
-        raise BrokenError("is truncated or too long")
+        raise InvalidRecordError("is truncated or too long")
     values = []
     for key, line in zip(KEYS, lines, strict=False):
-        found, blank, value = line.partition(" ")
-        if found != key or not blank:
-            raise BrokenError(f"lacks the {key} field")
+        actual_key, blank, value = line.partition(" ")
+        if actual_key != key or not blank:
+            raise InvalidRecordError(f"lacks the {key} field")
         values.append(value)
     pidfile, boot, main, exe, leaf, kind, keeper = values
     if not boot:
-        raise BrokenError("has no boot id")
-    return Recorded(
+        raise InvalidRecordError("has no boot id")
+    return DaemonRecord(
         pidfile=_unescape(pidfile),
         boot_id=_unescape(boot),
         main=_parse_process(main),
@@ -135,7 +137,7 @@ def _escape(text: str) -> str:
 def _unescape(text: str) -> str:
     parts = [part.replace("\\n", "\n") for part in text.split("\\\\")]
     if any("\\" in part for part in parts):
-        raise BrokenError("contains an invalid escape sequence")
+        raise InvalidRecordError("contains an invalid escape sequence")
     return "\\".join(parts)
 
 
@@ -145,13 +147,13 @@ def _parse_process(text: str) -> ProcessId | None:
     words = text.split(" ")
     numbers = [int(word) for word in words if word.isascii() and word.isdigit() and len(word) < 20]
     if len(numbers) != 3 or [str(number) for number in numbers] != words:
-        raise BrokenError("contains an invalid process identity")
+        raise InvalidRecordError("contains an invalid process identity")
     if not 1 <= numbers[0] <= MAX_PID:
-        raise BrokenError("contains an invalid pid")
+        raise InvalidRecordError("contains an invalid pid")
     return ProcessId(*numbers)
 
 
-class Lock:
+class PidfileLock:
     """The exclusive lock for managing a pidfile, held until `release` or process exit."""
 
     __slots__ = ("_lock_fd", "_text_fd")
@@ -160,9 +162,9 @@ class Lock:
         """Take ownership of two descriptors for the lock file; only `lock_fd` holds the flock."""
         self._lock_fd, self._text_fd = lock_fd, text_fd
 
-    def hand_over(self) -> tuple[int, int]:
+    def save_state(self) -> tuple[int, int]:
         """Return the descriptors, so that the lock is held throughout a re-exec."""
-        return Kept(self._lock_fd), Kept(self._text_fd)
+        return InheritedFd(self._lock_fd), InheritedFd(self._text_fd)
 
     def release(self) -> None:
         """Unlock the file, then close it, which wakes waiters with IN_CLOSE_WRITE."""
@@ -178,7 +180,7 @@ class Lock:
             os.close(text_fd)
 
 
-class Store:
+class RecordStore:
     """The records and locks in one state directory. Created by `open_store`."""
 
     def __init__(self, directory: str, dir_fd: int) -> None:
@@ -187,11 +189,11 @@ class Store:
         self._fd = dir_fd
         self._uid = os.geteuid()
 
-    def hand_over(self) -> tuple[str, int]:
+    def save_state(self) -> tuple[str, int]:
         """Return the constructor arguments for use after a re-exec."""
-        return self.directory, Kept(self._fd)
+        return self.directory, InheritedFd(self._fd)
 
-    def load(self, pidfile: str) -> tuple[Recorded | None, str]:
+    def load(self, pidfile: str) -> tuple[DaemonRecord | None, str]:
         """Return a pidfile's record (or None) and an error message (or "").
 
         A missing record is not an error.
@@ -203,16 +205,16 @@ class Store:
         except FileNotFoundError:
             return None, ""
         except OSError as error:
-            why = f"cannot be read: {error.strerror}"
-        except BrokenError as error:
-            why = str(error)
+            reason = f"cannot be read: {error.strerror}"
+        except InvalidRecordError as error:
+            reason = str(error)
         else:
             if os.path.abspath(recorded.pidfile) == pidfile:
                 return recorded, ""
-            why = "belongs to another pidfile"
-        return None, f"record {self.directory}/{name} for {pidfile} {why}; ignoring it"
+            reason = "belongs to another pidfile"
+        return None, f"record {self.directory}/{name} for {pidfile} {reason}; ignoring it"
 
-    def load_all(self) -> Iterator[Recorded]:
+    def load_all(self) -> Iterator[DaemonRecord]:
         """Lazily yield every valid record, including those of other masters.
 
         Raises:
@@ -221,15 +223,15 @@ class Store:
         try:
             names = [name for name in os.listdir(self._fd) if name.endswith(".record")]
         except OSError as error:
-            raise self._explain("readdir", error, "") from error
+            raise self._wrap_error("readdir", error, "") from error
         for name in names:
             try:
                 recorded = parse(self._read(name))
-            except (OSError, BrokenError):
+            except (OSError, InvalidRecordError):
                 continue  # reported by the master that manages this pidfile
             yield recorded
 
-    def save(self, recorded: Recorded) -> None:
+    def save(self, recorded: DaemonRecord) -> None:
         """Atomically replace a record. The caller must hold the pidfile's lock.
 
         Raises:
@@ -240,11 +242,11 @@ class Store:
         data = render(recorded).encode("utf-8", "surrogateescape")
         try:
             # Only the lock holder writes, so an existing file was left by a killed master.
-            unlink_if_there(temporary, self._fd)
+            unlink_if_exists(temporary, self._fd)
             fd = os.open(temporary, WRITE, FILE_MODE, dir_fd=self._fd)
-            fill_and_rename(fd, data, (temporary, f"{key}.record"), self._fd, FILE_MODE)
+            write_and_rename(fd, data, (temporary, f"{key}.record"), self._fd, FILE_MODE)
         except OSError as error:
-            raise self._explain("record", error, f"{key}.record") from error
+            raise self._wrap_error("record", error, f"{key}.record") from error
 
     def remove(self, pidfile: str) -> None:
         """Remove a pidfile's record if it exists. The caller must hold the lock.
@@ -255,9 +257,9 @@ class Store:
         key = make_key(pidfile)
         for name in (f"{key}.new", f"{key}.record"):
             try:
-                unlink_if_there(name, self._fd)
+                unlink_if_exists(name, self._fd)
             except OSError as error:
-                raise self._explain("unlink", error, name) from error
+                raise self._wrap_error("unlink", error, name) from error
 
     def lock_path(self, pidfile: str) -> str:
         """Return the path of a pidfile's lock file, which the first `lock` call creates.
@@ -269,7 +271,7 @@ class Store:
         """
         return f"{self.directory}/{make_key(pidfile)}.lock"
 
-    def lock(self, pidfile: str, holder: str) -> Lock:
+    def lock(self, pidfile: str, holder: str) -> PidfileLock:
         """Acquire a pidfile's lock without blocking.
 
         `holder` is a one-line description of this master, shown by other masters.
@@ -286,25 +288,25 @@ class Store:
             lock_fd = self._open_lock(name)
             fds.append(lock_fd)
             flock(lock_fd, LOCK_EX | LOCK_NB)
-            text_fd = move_high(os.open(name, SHARE, FILE_MODE, dir_fd=self._fd))
+            text_fd = move_high(os.open(name, READ_WRITE, FILE_MODE, dir_fd=self._fd))
             fds.append(text_fd)
-            _write_text(text_fd, _sign(holder))
+            _write_text(text_fd, _format_holder(holder))
             # Race: the close event precedes the release of that file's lock. A killed process's
             # descriptors are closed in descending order, so give the lock the higher number.
             fds[0] = fcntl(lock_fd, F_DUPFD_CLOEXEC, text_fd + 1)
             os.close(lock_fd)
         except BlockingIOError as error:
-            held = HeldError(*_find_holder(fds[0]))
+            held = LockHeldError(*_find_holder(fds[0]))
             close_all(fds)
             raise held from error
-        except BrokenError as error:
+        except InvalidRecordError as error:
             raise KernelError(
                 "lock", EPERM, f"{self.directory}/{name}", f"the file {error}"
             ) from error
         except OSError as error:
             close_all(fds)
-            raise self._explain("lock", error, name) from error
-        return Lock(*fds)
+            raise self._wrap_error("lock", error, name) from error
+        return PidfileLock(*fds)
 
     def close(self) -> None:
         """Close the directory; locks that are held stay held."""
@@ -315,11 +317,11 @@ class Store:
         try:
             fd = os.open(name, READ, dir_fd=self._fd)
         except FileNotFoundError:
-            os.close(os.open(name, SHARE, FILE_MODE, dir_fd=self._fd))
+            os.close(os.open(name, READ_WRITE, FILE_MODE, dir_fd=self._fd))
             fd = os.open(name, READ, dir_fd=self._fd)
         try:
-            self._judge(fd)
-        except BrokenError:
+            self._validate_file(fd)
+        except InvalidRecordError:
             os.close(fd)
             raise
         return move_high(fd)
@@ -327,26 +329,26 @@ class Store:
     def _read(self, name: str) -> str:
         fd = os.open(name, READ, dir_fd=self._fd)
         try:
-            self._judge(fd)
+            self._validate_file(fd)
             data = os.read(fd, MAX_BYTES + 1)
         finally:
             os.close(fd)
         try:
             return data.decode("utf-8", "surrogateescape")
         except UnicodeDecodeError:
-            raise BrokenError("has an invalid format") from None
+            raise InvalidRecordError("has an invalid format") from None
 
-    def _judge(self, fd: int) -> None:
+    def _validate_file(self, fd: int) -> None:
         """Check that an open file is regular and writable only by the master's user."""
         status = os.fstat(fd)
         if not stat.S_ISREG(status.st_mode):
-            raise BrokenError("is not a regular file")
+            raise InvalidRecordError("is not a regular file")
         if status.st_uid != self._uid:
-            raise BrokenError(f"belongs to uid {status.st_uid}")
+            raise InvalidRecordError(f"belongs to uid {status.st_uid}")
         if status.st_mode & safepath.OTHERS_WRITE or status.st_nlink != 1:
-            raise BrokenError("is writable by other users or has multiple hard links")
+            raise InvalidRecordError("is writable by other users or has multiple hard links")
 
-    def _explain(self, call: str, error: OSError, name: str) -> KernelError:
+    def _wrap_error(self, call: str, error: OSError, name: str) -> KernelError:
         advice = ""
         if error.errno == ENOENT and not os.fstat(self._fd).st_nlink:
             advice = "the state directory was removed; restart lowsuper to recreate it"
@@ -368,7 +370,7 @@ def make_key(pidfile: str) -> str:
     return f"{clean.lstrip('.') or 'pidfile'}-{digest:016x}"
 
 
-def open_store(directory: str) -> Store:
+def open_store(directory: str) -> RecordStore:
     """Open the state directory, an absolute path, creating it if necessary.
 
     Only root and the master's user may control its ancestors. The directory must be owned and
@@ -380,16 +382,16 @@ def open_store(directory: str) -> Store:
     """
     directory, name = split(directory)
     try:
-        parent_fd = safepath.open_trusted(directory, sticky=True, make=True)
-    except (OSError, safepath.UntrustedError) as error:
-        raise refuse(f"{directory}/{name}", error) from error
+        parent_fd = safepath.open_trusted(directory, sticky=True, create=True)
+    except (OSError, safepath.UntrustedPathError) as error:
+        raise unusable_error(f"{directory}/{name}", error) from error
     try:
-        fd = open_own(name, parent_fd)
-    except (OSError, safepath.UntrustedError) as error:
-        raise refuse(f"{directory}/{name}", error) from error
+        fd = open_private(name, parent_fd)
+    except (OSError, safepath.UntrustedPathError) as error:
+        raise unusable_error(f"{directory}/{name}", error) from error
     finally:
         os.close(parent_fd)
-    return Store(f"{directory.rstrip('/')}/{name}", move_high(fd))
+    return RecordStore(f"{directory.rstrip('/')}/{name}", move_high(fd))
 
 
 def _write_text(fd: int, text: bytes) -> None:
@@ -401,7 +403,7 @@ def _write_text(fd: int, text: bytes) -> None:
         return
 
 
-def _sign(holder: str) -> bytes:
+def _format_holder(holder: str) -> bytes:
     clean = "".join(char if char.isprintable() else "?" for char in holder)[:MAX_HOLDER]
     return f"{os.getpid()} {clean}\n".encode("utf-8", "surrogateescape")
 

@@ -12,41 +12,40 @@ from contextlib import suppress
 from functools import partial
 from select import EPOLLET
 
-from lowsuper.core import idleness
-from lowsuper.core.daemon import Down, Over, Up
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.units import SECOND, format_duration
+from lowsuper.core.daemon import Down, Finished, Up, idleness
 from lowsuper.core.daemon.states import FAILED
-from lowsuper.core.errors import KernelError
-from lowsuper.core.events import Due, Halt
-from lowsuper.core.model import ON_DEMAND
-from lowsuper.core.units import SECOND, format_duration
+from lowsuper.core.events import StartTriggered, Terminate
+from lowsuper.core.spec.model import ON_DEMAND
 from lowsuper.linux import sockdiag
-from lowsuper.linux.latch import Latches
+from lowsuper.linux.latch import ReadabilityLatches
 from lowsuper.linux.loop import READ
-from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, Netlink
+from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
     from typing import Protocol
 
+    from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
+    from lowsuper.core.daemon.idleness import IdleState
     from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.idleness import Idleness
-    from lowsuper.core.model import DaemonSpec, MasterSpec
-    from lowsuper.core.units import Ns
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.linux.listener import Listener
-    from lowsuper.linux.loop import Loop
+    from lowsuper.linux.loop import EventLoop
 
-    class Owner(Protocol):
+    class ActivationHost(Protocol):
         """The master methods that socket activation uses."""
 
-        def post_master(self, event: Due) -> None:
+        def post_master(self, event: StartTriggered) -> None:
             """Queue an event for the master's state machine."""
 
         def post_daemon(self, name: str, event: DaemonEvent) -> None:
             """Queue an event for a daemon's state machine."""
 
-        def say_line(self, line: str) -> None:
+        def log_line(self, line: str) -> None:
             """Write a line to the master's log."""
 
     class SocketOwner(Protocol):
@@ -59,36 +58,36 @@ if TYPE_CHECKING:
             """Repair a daemon's unusable sockets, or raise KernelError."""
 
 
-CHECK_KEY = "idle check\0"
-KEY = "idle\0"  # timer key prefix; daemon names cannot contain NUL
+CHECK_TIMER = "idle check\0"
+IDLE_TIMER = "idle\0"  # timer key prefix; daemon names cannot contain NUL
 
 
-class Activation:
+class SocketActivation:
     """Starts on-demand daemons when a client connects and stops them when idle."""
 
     def __init__(
         self,
-        loop: Loop,
-        owner: Owner,
+        loop: EventLoop,
+        owner: ActivationHost,
         sockets: SocketOwner,
     ) -> None:
-        self._loop, self._owner, self._find = loop, owner, sockets.find_sockets
+        self._loop, self._owner, self._find_sockets = loop, owner, sockets.find_sockets
         self._repair = sockets.repair_sockets
-        self._arrivals = Latches()
+        self._arrivals = ReadabilityLatches()
         self._warned: set[str] = set()
         self._specs: dict[str, DaemonSpec] = {}
         self._watched: dict[int, set[str]] = {}  # daemon names by socket descriptor
-        self._called: set[str] = set()  # start requested, but not yet begun
-        self._idle: dict[str, Idleness] = {}  # running daemons with idle_stop
+        self._requested: set[str] = set()  # start requested, but not yet begun
+        self._idle: dict[str, IdleState] = {}  # running daemons with idle_stop
         self._held: tuple[str, ...] = ()
-        self._is_settled = False  # no change since `update_watches`
+        self._is_current = False  # no change since `update_watches`
 
-    def use(self, spec: MasterSpec | None) -> None:
+    def configure(self, spec: MasterSpec | None) -> None:
         """Apply a configuration, or clear it with None. Call before closing old sockets."""
         for fd in self._watched:
             self._loop.unwatch(fd)
         self._watched.clear()
-        self._called.clear()
+        self._requested.clear()
         daemons = () if spec is None else spec.daemons
         self._specs = {each.name: each for each in daemons if each.start == ON_DEMAND}
         for name in tuple(self._idle):
@@ -96,7 +95,7 @@ class Activation:
                 self._forget(name)
         self._collect(self._arrivals.cancel)
 
-    def hand_over(self) -> dict[str, tuple[Ns, Ns, bool]]:
+    def save_state(self) -> dict[str, tuple[Ns, Ns, bool]]:
         """Return the `idle_stop` deadlines, for `resume` after a re-exec."""
         self._collect(self._arrivals.take)
         return {name: (each.since, each.at, each.is_busy) for name, each in self._idle.items()}
@@ -104,7 +103,7 @@ class Activation:
     def resume(self, saved: Mapping[str, tuple[Ns, Ns, bool]]) -> None:
         """Restore the saved `idle_stop` deadlines. Call after `configure`."""
         for name, times in saved.items():
-            self._plan(self._specs[name], idleness.Idleness(*times, used=times[0]))
+            self._schedule_sample(self._specs[name], idleness.IdleState(*times, used=times[0]))
 
     def release(self, fd: int) -> None:
         """Stop watching a socket that is about to be closed."""
@@ -117,39 +116,43 @@ class Activation:
         for name, state in self._idle.items():
             if take(name):
                 self._idle[name] = state.replace(is_busy=True)
-        self._is_settled = False
+        self._is_current = False
 
-    def moved(self, name: str) -> None:
+    def on_state_change(self, name: str) -> None:
         """Record that a daemon has changed state."""
         if name in self._specs:
-            self._called.discard(name)
-            self._is_settled = False
+            self._requested.discard(name)
+            self._is_current = False
 
-    def follow(self, states: Mapping[str, State], held: tuple[str, ...]) -> None:
+    def update_watches(self, states: Mapping[str, State], held: tuple[str, ...]) -> None:
         """Update the set of watched sockets at the end of an event loop iteration.
 
         Args:
             states: The state of every daemon, by name.
             held: Manually stopped daemons, which a connection must not start.
         """
-        if self._is_settled and held is self._held:
+        if self._is_current and held is self._held:
             return
-        self._is_settled, self._held = True, held
-        self._called.difference_update(held)  # their start requests were ignored
+        self._is_current, self._held = True, held
+        self._requested.difference_update(held)  # their start requests were ignored
         for name, spec in self._specs.items():
-            if isinstance(states.get(name), Down | Over):
+            if isinstance(states.get(name), Down | Finished):
                 with suppress(KernelError):  # reported by the next start
                     self._repair(spec)
         wanted: dict[int, set[str]] = {}
         for name, spec in self._specs.items():
             state = states.get(name)
-            if not (self._attend(spec) if isinstance(state, Up) else self._awaits(spec, state)):
+            if not (
+                self._track_idle(spec)
+                if isinstance(state, Up)
+                else self._awaits_connection(spec, state)
+            ):
                 continue
             try:
-                for listener in self._find(spec):
+                for listener in self._find_sockets(spec):
                     wanted.setdefault(listener.fd, set()).add(name)
             except KernelError:
-                self._call((name,))  # the start reports the error and is retried
+                self._request_start((name,))  # the start reports the error and is retried
         for fd in self._watched.keys() - wanted.keys():
             self._loop.unwatch(fd)
         for fd in wanted.keys() - self._watched.keys():
@@ -157,41 +160,43 @@ class Activation:
             self._loop.watch(fd, READ | EPOLLET, partial(self._on_connection, fd))
         self._watched = wanted
 
-    def _awaits(self, spec: DaemonSpec, state: State | None) -> bool:
+    def _awaits_connection(self, spec: DaemonSpec, state: State | None) -> bool:
         """Return whether the next connection should start this stopped daemon."""
         self._forget(spec.name)
-        is_idle = isinstance(state, Down) or (isinstance(state, Over) and state.outcome != FAILED)
-        return is_idle and spec.name not in self._held and spec.name not in self._called
+        is_idle = isinstance(state, Down) or (
+            isinstance(state, Finished) and state.outcome != FAILED
+        )
+        return is_idle and spec.name not in self._held and spec.name not in self._requested
 
     def _on_connection(self, fd: int) -> None:
         """Unwatch the socket, start its stopped daemons and mark its running ones as busy."""
         self._loop.unwatch(fd)
         names = self._watched.pop(fd)
         for name in names & self._idle.keys():
-            self._plan(self._specs[name], self._idle[name].replace(is_busy=True))
+            self._schedule_sample(self._specs[name], self._idle[name].replace(is_busy=True))
         absent = tuple(name for name in self._specs if name in names and name not in self._idle)
         if absent:
-            self._call(absent)
+            self._request_start(absent)
 
-    def _call(self, names: tuple[str, ...]) -> None:
-        self._called.update(names)
-        self._owner.post_master(Due(names))
+    def _request_start(self, names: tuple[str, ...]) -> None:
+        self._requested.update(names)
+        self._owner.post_master(StartTriggered(names))
 
     # Idle detection for running daemons.
 
-    def _attend(self, spec: DaemonSpec) -> bool:
+    def _track_idle(self, spec: DaemonSpec) -> bool:
         """Track a running daemon's idle time; return whether epoll must watch its sockets."""
         if spec.idle_stop is None:
             self._forget(spec.name)
             return False
         if spec.name not in self._idle:
-            self._plan(spec, idleness.begin(self._loop.now(), spec.idle_stop))
+            self._schedule_sample(spec, idleness.initial_state(self._loop.now(), spec.idle_stop))
         return not self._arm(spec) and not self._idle[spec.name].is_busy
 
     def _arm(self, spec: DaemonSpec) -> bool:
         """Arm a latch for the next connection; return False if epoll must be used instead."""
         try:
-            self._arrivals.arm(spec.name, [each.fd for each in self._find(spec)])
+            self._arrivals.arm(spec.name, [each.fd for each in self._find_sockets(spec)])
         except KernelError as error:
             self._warn_once(f"{spec.name}: {error}; idle_stop may overlook short connections")
             return False
@@ -200,27 +205,29 @@ class Activation:
     def _warn_once(self, line: str) -> None:
         if line not in self._warned:
             self._warned.add(line)
-            self._owner.say_line(line)
+            self._owner.log_line(line)
 
-    def _plan(self, spec: DaemonSpec, known: Idleness) -> None:
-        self._idle[spec.name] = known
-        self._loop.set_timer(KEY + spec.name, known.at, partial(self._look, spec.name))
-        self._is_settled = False
+    def _schedule_sample(self, spec: DaemonSpec, state: IdleState) -> None:
+        self._idle[spec.name] = state
+        self._loop.set_timer(
+            IDLE_TIMER + spec.name, state.at, partial(self._stop_if_idle, spec.name)
+        )
+        self._is_current = False
 
     def _forget(self, name: str) -> None:
         if self._idle.pop(name, None) is not None:
-            self._loop.cancel_timer(KEY + name)
-            self._loop.cancel_timer(CHECK_KEY + name)
+            self._loop.cancel_timer(IDLE_TIMER + name)
+            self._loop.cancel_timer(CHECK_TIMER + name)
             self._arrivals.cancel(name)
 
-    def _sample(self, name: str) -> tuple[Idleness, Ns, Ns]:
+    def _sample(self, name: str) -> tuple[IdleState, Ns, Ns]:
         """Sample a daemon's sockets; return the new state, the time and the timeout."""
         spec, now = self._specs[name], self._loop.now()
         assert spec.idle_stop is not None
         has_arrived = self._arrivals.take(name)
         self._arm(spec)
         try:
-            is_connected = _is_connected(self._find(spec))
+            is_connected = _is_connected(self._find_sockets(spec))
         except OSError as error:
             has_arrived, is_connected = True, False  # unknown, so assume that it is in use
             self._warn_once(f"{name}: cannot list connections: {error}; idle_stop is delayed")
@@ -231,22 +238,22 @@ class Activation:
             has_arrived=has_arrived,
             is_connected=is_connected,
         )
-        self._plan(spec, state)
+        self._schedule_sample(spec, state)
         return state, now, spec.idle_stop
 
-    def _look(self, name: str) -> None:
+    def _stop_if_idle(self, name: str) -> None:
         """Stop a daemon if it has been idle for long enough."""
         state, now, timeout = self._sample(name)
         if idleness.is_idle(state, now, timeout):
             self._forget(name)
-            why = f"no connections for {format_duration(now - state.since)}"
-            self._owner.post_daemon(name, Halt(why))
+            reason = f"no connections for {format_duration(now - state.since)}"
+            self._owner.post_daemon(name, Terminate(reason))
 
     def begin_check(self, name: str) -> bool:
         """Note that a health check is due; return whether it may run."""
         if name not in self._idle:
             return True
-        self._loop.cancel_timer(CHECK_KEY + name)
+        self._loop.cancel_timer(CHECK_TIMER + name)
         state, now, timeout = self._sample(name)
         may_run = idleness.allows_check(state, now, timeout)
         self._idle[name] = state.replace(is_checking=may_run)
@@ -264,11 +271,11 @@ class Activation:
         if failed:  # let the next checks run, to reach a verdict
             self._idle[name] = self._idle[name].replace(used=now)
         delay = min(SECOND, (self._specs[name].health_every or 2 * SECOND) // 2)
-        self._loop.set_timer(CHECK_KEY + name, now + delay, settle)
+        self._loop.set_timer(CHECK_TIMER + name, now + delay, settle)
 
     def close(self) -> None:
         """Stop watching all sockets."""
-        self.use(None)
+        self.configure(None)
 
 
 def _is_connected(listeners: Iterable[Listener]) -> bool:
@@ -278,8 +285,8 @@ def _is_connected(listeners: Iterable[Listener]) -> bool:
         OSError: The sock_diag(7) query failed.
     """
     kind = _socket.SOCK_RAW | _socket.SOCK_CLOEXEC
-    netlink = Netlink(_socket.socket(NETLINK, kind, SOCK_DIAG))
+    netlink = NetlinkClient(_socket.socket(NETLINK, kind, SOCK_DIAG))
     try:
-        return any(sockdiag.is_connected(netlink, each.socket, each.file) for each in listeners)
+        return any(sockdiag.has_connections(netlink, each.socket, each.file) for each in listeners)
     finally:
         netlink.close()

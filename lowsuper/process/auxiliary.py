@@ -60,9 +60,9 @@ def _auxiliary_name(pid: int) -> str:
     except (FileNotFoundError, ProcessLookupError, PermissionError):
         return ""
     # A process that has only just started has not set its name yet.
-    known = [each for each in (name, argv[0]) if each in _NAMES]
-    known += [each for each in _MODULES if each in argv and "-m" in argv]
-    return known[0] if known else ""
+    matches = [each for each in (name, argv[0]) if each in _NAMES]
+    matches += [each for each in _MODULES if each in argv and "-m" in argv]
+    return matches[0] if matches else ""
 
 
 def _read(pid: int, name: str) -> str:

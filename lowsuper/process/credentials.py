@@ -15,18 +15,18 @@ from contextlib import ExitStack, suppress
 from errno import EFBIG, EPERM
 from stat import S_ISREG
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount
 from lowsuper.linux.native import openat2
 from lowsuper.process import envfile
-from lowsuper.process.plan import Mount
+from lowsuper.process.plan import SpawnMount
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.process.plan import SpawnPlan
 
 CALL = "credential"
-MOST_BYTES = 1 << 20  # total per daemon, as in systemd
+MAX_BYTES = 1 << 20  # total per daemon, as in systemd
 RESOLVE_IN_ROOT = 0x10
 FILE_MODE, DIRECTORY_MODE = 0o400, 0o500
 
@@ -57,12 +57,12 @@ def _read_copy(pid: int, path: str, uid: int) -> bytes:
         if not S_ISREG(status.st_mode) or status.st_uid != uid:
             raise KernelError(CALL, EPERM, path)
         with open(f"/proc/self/fd/{fd}", "rb") as file:
-            return file.read(min(status.st_size, MOST_BYTES))
+            return file.read(min(status.st_size, MAX_BYTES))
 
 
 def _read_all(plan: SpawnPlan, uid: int, pid: int) -> list[tuple[str, bytes]]:
     if pid:
-        directory = os.fsdecode(plan.credentials_at)
+        directory = os.fsdecode(plan.credentials_dir)
         # The copies are out of reach without CAP_SYS_PTRACE, or after the daemon's chroot(2).
         with suppress(OSError):
             names = (name for name, _ in plan.credentials)
@@ -70,7 +70,7 @@ def _read_all(plan: SpawnPlan, uid: int, pid: int) -> list[tuple[str, bytes]]:
     return [(name, read_credential(path, uid)) for name, path in plan.credentials]
 
 
-def supply(plan: SpawnPlan, pid: int = 0) -> tuple[SpawnPlan, int]:
+def mount_credentials(plan: SpawnPlan, pid: int = 0) -> tuple[SpawnPlan, int]:
     """Create the credentials mount; return the extended plan and the mount descriptor.
 
     The caller closes the descriptor after the spawn. A probe passes the `pid` of its daemon and
@@ -82,24 +82,24 @@ def supply(plan: SpawnPlan, pid: int = 0) -> tuple[SpawnPlan, int]:
     uid = os.geteuid() if plan.uid is None else plan.uid
     contents = _read_all(plan, uid, pid)
     size = sum(len(data) for _, data in contents)
-    if size > MOST_BYTES:
-        advice = f"total size of credentials exceeds {MOST_BYTES} bytes"
+    if size > MAX_BYTES:
+        advice = f"total size of credentials exceeds {MAX_BYTES} bytes"
         raise KernelError(CALL, EFBIG, plan.name, advice)
-    os.makedirs(plan.credentials_at, 0o755, exist_ok=True)
+    os.makedirs(plan.credentials_dir, 0o755, exist_ok=True)
     attributes = mount.ATTR_NOSUID | mount.ATTR_NODEV | mount.ATTR_NOEXEC
-    mount_fd = mount.make_filesystem("ramfs", attributes=attributes)
+    mount_fd = mount.create_filesystem("ramfs", attributes=attributes)
     try:
-        _fill(mount_fd, contents, uid)
-        mount.restrict(mount_fd, mount.ATTR_RDONLY, CALL)
+        _write_files(mount_fd, contents, uid)
+        mount.set_attributes(mount_fd, mount.ATTR_RDONLY, CALL)
         os.set_inheritable(mount_fd, True)  # inherited by the child that is spawned next
     except BaseException:
         os.close(mount_fd)
         raise
-    own = Mount(b"credentials", plan.credentials_at, fd=mount_fd)
-    return plan.replace(mounts=(*plan.mounts, own)), mount_fd
+    credentials_mount = SpawnMount(b"credentials", plan.credentials_dir, fd=mount_fd)
+    return plan.replace(mounts=(*plan.mounts, credentials_mount)), mount_fd
 
 
-def _fill(mount_fd: int, contents: list[tuple[str, bytes]], uid: int) -> None:
+def _write_files(mount_fd: int, contents: list[tuple[str, bytes]], uid: int) -> None:
     directory_fd = os.open(".", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=mount_fd)
     try:
         for name, data in contents:

@@ -13,41 +13,41 @@ import os
 from errno import ECONNRESET, ENOENT, ENOSPC, ETIMEDOUT
 from time import monotonic_ns
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux.native import move_high
 from lowsuper.process.guard import (
-    MOST_DOMAINS,
-    PATIENCE_MS,
+    MAX_DOMAINS,
+    TIMEOUT_MS,
     GuardAdded,
     GuardExpired,
     GuardFull,
-    note_deadline,
+    publish_deadline,
 )
-from lowsuper.process.spawn import Closed, wait_readable
+from lowsuper.process.spawn import ChannelClosed, wait_readable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.cgroup.leaf import Leaf
-    from lowsuper.core.handover import SavedFence, SavedFences
-    from lowsuper.core.units import Ns
-    from lowsuper.process.guard import Guard
+    from lowsuper.cgroup.leaf import LeafCgroup
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.saved_state import SavedFence, SavedFences
+    from lowsuper.process.guard import GuardProcess
 
 
-PATIENCE: Ns = PATIENCE_MS * 1_000_000
+TIMEOUT: Ns = TIMEOUT_MS * 1_000_000
 
 
-class FullError(KernelError):
+class GuardFullError(KernelError):
     """The guard cannot accept another kill domain; replacing it would not help."""
 
 
-class Fence:
+class CgroupFence:
     """The kill deadline of one cgroup. Owns `kill_fd`."""
 
-    __slots__ = ("id", "kill_fd", "name", "noted", "survives", "until")
+    __slots__ = ("id", "kill_fd", "name", "published", "survives", "until")
 
-    def __init__(self, number: int, leaf: Leaf, *, survives: bool) -> None:
+    def __init__(self, number: int, leaf: LeafCgroup, *, survives: bool) -> None:
         """Open the leaf's cgroup.kill file.
 
         Args:
@@ -61,34 +61,34 @@ class Fence:
         self.id, self.survives = number, survives
         self.name = leaf.path.rpartition("/")[2]
         self.until: Ns = 0
-        self.noted = False
+        self.published = False
         try:
             fd = os.open("cgroup.kill", os.O_WRONLY | os.O_CLOEXEC, dir_fd=leaf.directory_fd)
         except OSError as error:
             raise KernelError("open", error.errno or 0, f"{leaf.path}/cgroup.kill") from None
         self.kill_fd = move_high(fd)
 
-    def hand_over(self) -> SavedFence:
+    def save_state(self) -> SavedFence:
         """Return the arguments for `resume` after a re-exec."""
-        from lowsuper.linux.kept import Kept
+        from lowsuper.linux.inherited_fds import InheritedFd
 
-        kill_fd = Kept(self.kill_fd)
-        return self.id, self.name, int(self.survives), self.until, int(self.noted), kill_fd
+        kill_fd = InheritedFd(self.kill_fd)
+        return self.id, self.name, int(self.survives), self.until, int(self.published), kill_fd
 
     @classmethod
     def resume(  # noqa: PLR0917  # same order as SavedFence
-        cls, number: int, name: str, survives: int, until: Ns, noted: int, kill_fd: int
-    ) -> Fence:
+        cls, number: int, name: str, survives: int, until: Ns, published: int, kill_fd: int
+    ) -> CgroupFence:
         """Restore a fence after a re-exec, taking ownership of `kill_fd`."""
         fence = cls.__new__(cls)
         fence.id, fence.name, fence.kill_fd = number, name, kill_fd
-        fence.survives, fence.until, fence.noted = bool(survives), until, bool(noted)
+        fence.survives, fence.until, fence.published = bool(survives), until, bool(published)
         return fence
 
-    def note(self, until: Ns) -> None:
+    def set_deadline(self, until: Ns) -> None:
         """Set the deadline; for a surviving cgroup, also publish it to earlier masters' guards."""
         self.until = until
-        self.noted = self.survives and note_deadline(self.kill_fd, until)
+        self.published = self.survives and publish_deadline(self.kill_fd, until)
 
     def kill(self) -> None:
         """Send SIGKILL to every process in the cgroup."""
@@ -102,48 +102,55 @@ class Fence:
         os.close(self.kill_fd)
 
 
-class Fences:
+class FenceRegistry:
     """Registers a master's kill deadlines with the guard process."""
 
-    __slots__ = ("_asked", "_by_leaf", "_find_guard", "_last", "_replace_guard", "_say")
+    __slots__ = (
+        "_by_leaf",
+        "_find_guard",
+        "_last_id",
+        "_log_line",
+        "_replace_guard",
+        "_requested_at",
+    )
 
     def __init__(
         self,
-        find_guard: Callable[[], Guard],
+        find_guard: Callable[[], GuardProcess],
         replace_guard: Callable[[], None],
-        say: Callable[[str], None],
+        log_line: Callable[[str], None],
     ) -> None:
         """Create an empty registry.
 
         `find_guard` returns the guard, starting one if necessary. `replace_guard` kills the guard,
         starts another and calls `renew_all`. Both raise KernelError if no guard can be started.
         """
-        self._find_guard, self._replace_guard, self._say = find_guard, replace_guard, say
-        self._by_leaf: dict[int, Fence] = {}
-        self._last = 0
-        self._asked: Ns = 0  # time of the oldest unacknowledged request
+        self._find_guard, self._replace_guard, self._log_line = find_guard, replace_guard, log_line
+        self._by_leaf: dict[int, CgroupFence] = {}
+        self._last_id = 0
+        self._requested_at: Ns = 0  # time of the oldest unacknowledged request
 
     def __len__(self) -> int:
         """Return the number of fences."""
         return len(self._by_leaf)
 
-    def hand_over(self) -> SavedFences:
+    def save_state(self) -> SavedFences:
         """Return the state for `resume` after a re-exec.
 
         The guard keeps enforcing the deadlines, so the new master needs the fence IDs to renew
         them.
         """
         return {
-            "last": self._last,
-            "fences": [(leaf, *made.hand_over()) for leaf, made in self._by_leaf.items()],
+            "last": self._last_id,
+            "fences": [(leaf, *fence.save_state()) for leaf, fence in self._by_leaf.items()],
         }
 
-    def resume(self, known: SavedFences) -> None:
+    def resume(self, saved: SavedFences) -> None:
         """Restore the fences after a re-exec; the guard is still running."""
-        self._last = known["last"]
-        self._by_leaf = {each[0]: Fence.resume(*each[1:]) for each in known["fences"]}
+        self._last_id = saved["last"]
+        self._by_leaf = {each[0]: CgroupFence.resume(*each[1:]) for each in saved["fences"]}
 
-    def set(self, leaf: Leaf, until: Ns, *, survives: bool) -> None:
+    def set(self, leaf: LeafCgroup, until: Ns, *, survives: bool) -> None:
         """Schedule a leaf to be killed at `until` (CLOCK_BOOTTIME), or now if that has passed.
 
         Raises:
@@ -152,55 +159,59 @@ class Fences:
         leaf.limited = True
         fence = self._by_leaf.get(leaf.id)
         if fence is not None and fence.survives == survives:
-            fence.note(until)
-            self._try_twice(lambda: self._renew(fence))
+            fence.set_deadline(until)
+            self._retry_with_new_guard(lambda: self._renew(fence))
             return
-        self.lift(leaf)
-        self._last += 1
-        made = Fence(self._last, leaf, survives=survives)
+        self.remove(leaf)
+        self._last_id += 1
+        new_fence = CgroupFence(self._last_id, leaf, survives=survives)
         try:
-            made.note(until)
-            self._try_twice(lambda: self._add(self._find_guard(), made))
+            new_fence.set_deadline(until)
+            self._retry_with_new_guard(lambda: self._add(self._find_guard(), new_fence))
         except KernelError:
-            made.close()
+            new_fence.close()
             raise
-        self._by_leaf[leaf.id] = made
+        self._by_leaf[leaf.id] = new_fence
 
-    def lift(self, leaf: Leaf) -> None:
+    def remove(self, leaf: LeafCgroup) -> None:
         """Remove a leaf's kill deadline, if it has one."""
         fence = self._by_leaf.pop(leaf.id, None)
         if fence is None:
             return
         try:
-            fence.note(0)
+            fence.set_deadline(0)
             self._find_guard().drop(fence.id)
         except KernelError as error:
-            self._say(f"{fence.name}: {error}")  # a new guard will not receive this fence
+            self._log_line(f"{fence.name}: {error}")  # a new guard will not receive this fence
         fence.close()
 
-    def _try_twice(self, act: Callable[[], None]) -> None:
+    def _retry_with_new_guard(self, request: Callable[[], None]) -> None:
         try:
-            act()
-        except FullError:
+            request()
+        except GuardFullError:
             raise
         except KernelError as error:
-            self._say(f"guard request failed: {error}; restarting the guard")
+            self._log_line(f"guard request failed: {error}; restarting the guard")
             self._replace_guard()
-            act()
+            request()
 
-    def _renew(self, fence: Fence) -> None:
+    def _renew(self, fence: CgroupFence) -> None:
         """Send a new deadline to the guard. A later renewal checks the acknowledgement."""
         guard = self._find_guard()
-        if self._asked and monotonic_ns() - self._asked > PATIENCE:
-            self.hear(guard)
-            if self._asked:
+        if self._requested_at and monotonic_ns() - self._requested_at > TIMEOUT:
+            self.read_replies(guard)
+            if self._requested_at:
                 raise KernelError("guard", ETIMEDOUT, fence.name)
         guard.renew(
-            fence.id, survives=fence.survives, deadline=fence.until, noted=fence.noted, asks=True
+            fence.id,
+            survives=fence.survives,
+            deadline=fence.until,
+            published=fence.published,
+            acknowledge=True,
         )
-        self._asked = self._asked or monotonic_ns()
+        self._requested_at = self._requested_at or monotonic_ns()
 
-    def _add(self, guard: Guard, fence: Fence) -> None:
+    def _add(self, guard: GuardProcess, fence: CgroupFence) -> None:
         """Register a fence with the guard and wait for the acknowledgement.
 
         Raises:
@@ -211,41 +222,41 @@ class Fences:
             fence.kill_fd,
             survives=fence.survives,
             deadline=fence.until,
-            noted=fence.noted,
-            asks=True,
+            published=fence.published,
+            acknowledge=True,
         )
-        end = monotonic_ns() + PATIENCE
+        deadline = monotonic_ns() + TIMEOUT
         while True:
             match guard.receive():
                 case GuardAdded(id=number):
-                    self._asked = 0
+                    self._requested_at = 0
                     if number == fence.id:
                         return
                 case GuardFull(id=number) if number == fence.id:
                     advice = (
-                        f"the guard is out of descriptors or at its limit of {MOST_DOMAINS} domains"
+                        f"the guard is out of descriptors or at its limit of {MAX_DOMAINS} domains"
                     )
-                    raise FullError("guard", ENOSPC, fence.name, advice)
+                    raise GuardFullError("guard", ENOSPC, fence.name, advice)
                 case GuardExpired(id=number):
                     self._expire(number)
-                case Closed():
+                case ChannelClosed():
                     raise KernelError("guard", ECONNRESET, fence.name)
                 case None:
-                    left = (end - monotonic_ns()) // 1_000_000
-                    if left <= 0 or not wait_readable(guard.channel_fd, left):
+                    remaining_ms = (deadline - monotonic_ns()) // 1_000_000
+                    if remaining_ms <= 0 or not wait_readable(guard.channel_fd, remaining_ms):
                         raise KernelError("guard", ETIMEDOUT, fence.name)
                 case _:
                     pass  # reply to an abandoned request
 
-    def hear(self, guard: Guard) -> bool:
+    def read_replies(self, guard: GuardProcess) -> bool:
         """Handle the guard's pending messages; return False if its channel is closed."""
         while (message := guard.receive()) is not None:
             match message:
                 case GuardAdded():
-                    self._asked = 0
+                    self._requested_at = 0
                 case GuardExpired(id=number):
                     self._expire(number)
-                case Closed():
+                case ChannelClosed():
                     return False
                 case _:
                     pass
@@ -257,28 +268,28 @@ class Fences:
             if fence.id == number:
                 del self._by_leaf[leaf_id]
                 fence.close()
-                self._say(f"{fence.name}: deadline expired; killed by the guard")
+                self._log_line(f"{fence.name}: deadline expired; killed by the guard")
                 return
 
-    def renew_all(self, guard: Guard) -> None:
+    def renew_all(self, guard: GuardProcess) -> None:
         """Register all fences with a new guard, and kill the cgroups that it does not accept."""
-        self._asked = 0
+        self._requested_at = 0
         for leaf_id, fence in tuple(self._by_leaf.items()):
             try:
                 self._add(guard, fence)
             except KernelError as error:
                 # The fence is already gone if the guard has just reported its expiry.
                 if self._by_leaf.pop(leaf_id, None) is not None:
-                    self._fall(fence, str(error))
+                    self._kill(fence, str(error))
 
-    def fall(self, why: str) -> None:
+    def kill_all(self, reason: str) -> None:
         """Kill every fenced cgroup because no guard is available."""
         fences, self._by_leaf = self._by_leaf, {}
         for fence in fences.values():
-            self._fall(fence, why)
+            self._kill(fence, reason)
 
-    def _fall(self, fence: Fence, why: str) -> None:
-        self._say(f"{fence.name}: cannot enforce deadline: {why}; killing the daemon")
+    def _kill(self, fence: CgroupFence, reason: str) -> None:
+        self._log_line(f"{fence.name}: cannot enforce deadline: {reason}; killing the daemon")
         fence.kill()
         fence.close()
 
@@ -289,7 +300,7 @@ class Fences:
         self._by_leaf.clear()
 
 
-def explain_missing(name: str) -> KernelError:
+def fence_unsupported_error(name: str) -> KernelError:
     """Return the error for a daemon whose kill deadline cannot be enforced."""
     advice = "a kill deadline requires cgroup v2 or ns-init = true"
     return KernelError("fence", ENOENT, name, advice)

@@ -11,8 +11,8 @@ import os
 import stat
 from errno import EFBIG, EINVAL, ENOENT, EPERM
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.values import EnvChange
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.values import EnvChange
 from lowsuper.linux.native import ffi, lib
 from lowsuper.process.plan import LOG_REASONS
 
@@ -20,10 +20,10 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from lowsuper.core.model import DaemonSpec
+    from lowsuper.core.spec.model import DaemonSpec
 
 CALL = "envfile"
-MOST_BYTES = 256 * 1024
+MAX_BYTES = 256 * 1024
 OTHERS_WRITE = 0o022
 
 
@@ -71,11 +71,11 @@ def _read(fd: int, path: str, uid: int) -> bytes:
     if status.st_mode & OTHERS_WRITE:
         raise KernelError(CALL, EPERM, path, "must not be writable by group or others")
     parts, size = [], 0
-    while piece := os.read(fd, MOST_BYTES):
-        parts.append(piece)
-        size += len(piece)
-        if size > MOST_BYTES:
-            raise KernelError(CALL, EFBIG, path, f"must not exceed {MOST_BYTES} bytes")
+    while chunk := os.read(fd, MAX_BYTES):
+        parts.append(chunk)
+        size += len(chunk)
+        if size > MAX_BYTES:
+            raise KernelError(CALL, EFBIG, path, f"must not exceed {MAX_BYTES} bytes")
     return b"".join(parts)
 
 
@@ -93,7 +93,7 @@ def parse(data: bytes, path: str) -> list[EnvChange]:
         raise KernelError(CALL, EINVAL, path, "unsupported encoding UTF-16; save the file as UTF-8")
     if b"\n" not in data and b"\r" in data.rstrip(b"\r"):
         raise KernelError(CALL, EINVAL, path, "unsupported CR line endings; convert them to LF")
-    found: list[EnvChange] = []
+    changes: list[EnvChange] = []
     text = data.decode("utf-8", "surrogateescape").removeprefix("\ufeff")
     lines = enumerate(text.split("\n"), 1)
     for number, line in lines:
@@ -108,8 +108,8 @@ def parse(data: bytes, path: str) -> list[EnvChange]:
         if value[:1] in ("'", '"'):
             _, _, rest = line.partition("=")
             value = _read_quoted(rest.lstrip(), lines, f"{path}:{number}")
-        found.append(EnvChange(name, value))
-    return found
+        changes.append(EnvChange(name, value))
+    return changes
 
 
 def find_comments(data: bytes) -> list[int]:
@@ -123,7 +123,7 @@ def find_comments(data: bytes) -> list[int]:
     ]
 
 
-def _read_quoted(text: str, lines: Iterator[tuple[int, str]], place: str) -> str:
+def _read_quoted(text: str, lines: Iterator[tuple[int, str]], location: str) -> str:
     """Parse a quoted value, consuming further lines until the closing quote.
 
     `text` starts at the opening quote. `location` is FILE:LINE for error messages.
@@ -131,45 +131,45 @@ def _read_quoted(text: str, lines: Iterator[tuple[int, str]], place: str) -> str
     quote, rest = text[0], text[1:]
     inner: list[str] = []
     while True:
-        end = _find_end(rest, quote)
+        end = _find_closing_quote(rest, quote)
         inner.append(rest[:end] if end >= 0 else rest + "\n")
         if end >= 0:
             break
         _, following = next(lines, (0, None))
         if following is None:
-            raise KernelError(CALL, EINVAL, place, "unterminated quote")
+            raise KernelError(CALL, EINVAL, location, "unterminated quote")
         rest = following
-    behind = rest[end + 1 :]
-    if behind.strip() and not (behind[0].isspace() and behind.lstrip()[0] == "#"):
-        raise KernelError(CALL, EINVAL, place, "unexpected text after the closing quote")
+    trailing = rest[end + 1 :]
+    if trailing.strip() and not (trailing[0].isspace() and trailing.lstrip()[0] == "#"):
+        raise KernelError(CALL, EINVAL, location, "unexpected text after the closing quote")
     value = "".join(inner)
     if "\0" in value:
-        raise KernelError(CALL, EINVAL, place, "value contains a NUL byte")
-    return value if quote == "'" else _take_backslashes(value)
+        raise KernelError(CALL, EINVAL, location, "value contains a NUL byte")
+    return value if quote == "'" else _unescape(value)
 
 
-def _find_end(text: str, quote: str) -> int:
+def _find_closing_quote(text: str, quote: str) -> int:
     """Return the index of the closing quote, or -1."""
-    at = 0
-    while at < len(text):
-        if text[at] == quote:
-            return at
-        at += 2 if text[at] == "\\" and quote == '"' else 1
+    index = 0
+    while index < len(text):
+        if text[index] == quote:
+            return index
+        index += 2 if text[index] == "\\" and quote == '"' else 1
     return -1
 
 
-def _take_backslashes(text: str) -> str:
+def _unescape(text: str) -> str:
     """Resolve backslash escapes in double-quoted text (POSIX Shell Command Language, 2.2.3)."""
     if "\\" not in text:
         return text
-    kept: list[str] = []
+    chars: list[str] = []
     rest = iter(text)
     for char in rest:
         after = next(rest, "") if char == "\\" else ""
         if char != "\\":
-            kept.append(char)
+            chars.append(char)
         elif after not in ("$", "`", '"', "\\", "\n"):
-            kept.append(char + after)
+            chars.append(char + after)
         elif after != "\n":
-            kept.append(after)
-    return "".join(kept)
+            chars.append(after)
+    return "".join(chars)

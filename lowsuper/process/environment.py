@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.events import HookEnded
-from lowsuper.core.hook import ChangeDirectory, SetVariable
-from lowsuper.core.values import EnvChange
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.events import HookFinished
+from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
+from lowsuper.core.spec.values import EnvChange
 from lowsuper.process.plan import (
     Environment,
     build_environment,
@@ -24,28 +24,28 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.core.handover import SavedEnvironment
-    from lowsuper.core.model import MasterSpec
-    from lowsuper.process.plan import Identity
+    from lowsuper.core.saved_state import SavedEnvironment
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.process.plan import UserIdentity
 
 FAILED = 1 << 8  # the wait status of exit(1)
 
 
-class Surroundings:
+class ExecContext:
     """The environment, working directory and umask for the master's next child process."""
 
-    def __init__(self, say: Callable[[str], None]) -> None:
+    def __init__(self, log_line: Callable[[str], None]) -> None:
         """Capture the current environment and umask. Call `configure` or `restore` next."""
-        self._say = say
+        self._log_line = log_line
         self._inherited = dict(os.environ)
         self._umask = os.umask(0)
         os.umask(self._umask)  # there is no other way to read it
-        self._of_user: tuple[EnvChange, ...] = ()
-        self._of_hooks: dict[str, EnvChange] = {}
-        self._left: str | None = None
+        self._user_variables: tuple[EnvChange, ...] = ()
+        self._hook_variables: dict[str, EnvChange] = {}
+        self._return_directory: str | None = None
         self.environment = Environment({})
 
-    def adopt(self, spec: MasterSpec) -> None:
+    def configure(self, spec: MasterSpec) -> None:
         """Apply the configured environment, working directory and umask.
 
         Raises:
@@ -58,58 +58,58 @@ class Surroundings:
 
     def restore(self, env: tuple[EnvChange, ...]) -> None:
         """Rebuild the environment and undo any directory change made by a hook."""
-        changes = (*env, *self._of_user, *self._of_hooks.values())
+        changes = (*env, *self._user_variables, *self._hook_variables.values())
         self.environment = build_environment(self._inherited, changes)
-        if self._left is not None:
+        if self._return_directory is not None:
             try:
-                os.chdir(self._left)
+                os.chdir(self._return_directory)
             except OSError as error:
-                self._say(str(KernelError("chdir", error.errno or 0, self._left)))
-            self._left = None
+                self._log_line(str(KernelError("chdir", error.errno or 0, self._return_directory)))
+            self._return_directory = None
 
-    def hand_on(self) -> None:
+    def export_hook_variables(self) -> None:
         """Apply the hooks' variable changes to `os.environ`."""
-        for change in self._of_hooks.values():
+        for change in self._hook_variables.values():
             if change.value is None:
                 os.environ.pop(change.name, None)
             else:
                 os.environ[change.name] = change.value
 
-    def hand_over(self) -> SavedEnvironment:
+    def save_state(self) -> SavedEnvironment:
         """Return the state for `resume` after a re-exec."""
         return {
-            "variables": [(each.name, each.value) for each in self._of_hooks.values()],
-            "return_directory": self._left,
+            "variables": [(each.name, each.value) for each in self._hook_variables.values()],
+            "return_directory": self._return_directory,
             "umask": self._umask,
-            "user": [(each.name, each.value) for each in self._of_user],
+            "user": [(each.name, each.value) for each in self._user_variables],
         }
 
     def resume(self, spec: MasterSpec, saved: SavedEnvironment) -> None:
         """Rebuild the environment. The working directory and the umask are inherited."""
         self._umask = saved["umask"]
-        self._of_user = tuple(EnvChange(*each) for each in saved["user"])
-        self._of_hooks = {name: EnvChange(name, value) for name, value in saved["variables"]}
+        self._user_variables = tuple(EnvChange(*each) for each in saved["user"])
+        self._hook_variables = {name: EnvChange(name, value) for name, value in saved["variables"]}
         self.restore(spec.env)
-        self._left = saved["return_directory"]
+        self._return_directory = saved["return_directory"]
 
-    def follow(self, identity: Identity) -> None:
+    def set_user(self, identity: UserIdentity) -> None:
         """Set HOME, USER and LOGNAME after the master has switched user."""
         if identity.name:
             changes = identity_variables(identity).items()
-            self._of_user = tuple(EnvChange(name, value) for name, value in changes)
-            self.environment = change_environment(self.environment, self._of_user)
+            self._user_variables = tuple(EnvChange(name, value) for name, value in changes)
+            self.environment = change_environment(self.environment, self._user_variables)
 
-    def change(self, deed: ChangeDirectory | SetVariable) -> HookEnded:
+    def apply_hook(self, action: ChangeDirectory | SetVariable) -> HookFinished:
         """Run a hook that sets a variable or changes directory, and return its result."""
-        if isinstance(deed, SetVariable):
-            self._of_hooks[deed.change.name] = deed.change
-            self.environment = change_environment(self.environment, (deed.change,))
-            return HookEnded(0)
+        if isinstance(action, SetVariable):
+            self._hook_variables[action.change.name] = action.change
+            self.environment = change_environment(self.environment, (action.change,))
+            return HookFinished(0)
         try:
             before = os.getcwd()
-            os.chdir(deed.path)
+            os.chdir(action.path)
         except OSError as error:
-            return HookEnded(FAILED, str(KernelError("chdir", error.errno or 0, deed.path)))
-        if self._left is None:
-            self._left = before
-        return HookEnded(0)
+            return HookFinished(FAILED, str(KernelError("chdir", error.errno or 0, action.path)))
+        if self._return_directory is None:
+            self._return_directory = before
+        return HookFinished(0)

@@ -9,23 +9,23 @@ from __future__ import annotations
 import os
 from errno import EAGAIN, ECONNRESET
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.record import Record
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.record import Record
 from lowsuper.linux.native import ffi, lib
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan
-from lowsuper.process.spawn import Closed, pack, wait_readable
+from lowsuper.process.spawn import ChannelClosed, pack, wait_readable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.units import Ns
-    from lowsuper.process.spawn import Child, Spawner
+    from lowsuper.core.base.units import Ns
+    from lowsuper.process.spawn import ChildProcess, Spawner
 
 _SIZE = ffi.sizeof("struct lowsuper_guard_msg")
 _passed_fd = ffi.new("int32_t *")
-_CLOSED = Closed()
-MOST_DOMAINS = lib.LOWSUPER_GUARD_DOMAINS_MAX
-PATIENCE_MS = 1000  # for the guard to read or acknowledge a request
-_ADOPTED_UNTIL = "trusted.lowsuper.until"  # LOWSUPER_GUARD_XATTR
+_CLOSED = ChannelClosed()
+MAX_DOMAINS = lib.LOWSUPER_GUARD_DOMAINS_MAX
+TIMEOUT_MS = 1000  # for the guard to read or acknowledge a request
+_DEADLINE_XATTR = "trusted.lowsuper.until"  # LOWSUPER_GUARD_XATTR
 
 
 class GuardReady(Record):
@@ -50,7 +50,7 @@ class GuardExpired(Record):
     id: int
 
 
-class Guard:
+class GuardProcess:
     """Handle to the process that kills daemons and removes cgroups when the master dies.
 
     The guard kills everything in dumb/ and the domains added without `survives`, removes the empty
@@ -60,19 +60,19 @@ class Guard:
 
     __slots__ = ("_message", "channel_fd", "pid", "pidfd")
 
-    def __init__(self, child: Child) -> None:
+    def __init__(self, child: ChildProcess) -> None:
         """Take ownership of the child's pidfd and channel."""
         self.pid, self.pidfd, self.channel_fd = child.pid, child.pidfd, child.channel_fd
         self._message = ffi.new("struct lowsuper_guard_msg *")
 
-    def ready(self, timeout_ms: int = 5000) -> bool:
+    def wait_ready(self, timeout_ms: int = 5000) -> bool:
         """Wait until the guard monitors the master; return False if it times out or dies.
 
         Daemons that rely on the guard must not be started earlier.
         """
         return wait_readable(self.channel_fd, timeout_ms) and isinstance(self.receive(), GuardReady)
 
-    def receive(self) -> GuardReady | GuardFull | GuardAdded | GuardExpired | Closed | None:
+    def receive(self) -> GuardReady | GuardFull | GuardAdded | GuardExpired | ChannelClosed | None:
         """Return the guard's next message, or None if none is pending."""
         message = self._message
         size = lib.lowsuper_receive(self.channel_fd, message, _SIZE, _passed_fd)
@@ -100,8 +100,8 @@ class Guard:
         *,
         survives: bool = False,
         deadline: Ns = 0,
-        noted: bool = False,
-        asks: bool = False,
+        published: bool = False,
+        acknowledge: bool = False,
     ) -> None:
         """Register a kill domain, in addition to the cgroups in dumb/.
 
@@ -116,7 +116,7 @@ class Guard:
         Raises:
             KernelError: The guard is dead or is not reading requests.
         """
-        flags = _flags(survives, noted, asks)
+        flags = _flags(survives, published, acknowledge)
         self._send(lib.LOWSUPER_GUARD_ADD, domain, flags, deadline, kill_fd)
 
     def renew(
@@ -125,11 +125,13 @@ class Guard:
         *,
         survives: bool = False,
         deadline: Ns = 0,
-        noted: bool = False,
-        asks: bool = False,
+        published: bool = False,
+        acknowledge: bool = False,
     ) -> None:
         """Update the deadline and flags of a registered domain; see `add`."""
-        self._send(lib.LOWSUPER_GUARD_RENEW, domain, _flags(survives, noted, asks), deadline)
+        self._send(
+            lib.LOWSUPER_GUARD_RENEW, domain, _flags(survives, published, acknowledge), deadline
+        )
 
     def drop(self, domain: int) -> None:
         """Unregister a domain without killing it. An unknown ID is ignored."""
@@ -149,22 +151,22 @@ class Guard:
         message.op, message.id, message.deadline_ns = op, domain, deadline
         message.flags = flags
         result = lib.lowsuper_send(self.channel_fd, message, _SIZE, fd)
-        if result == -EAGAIN and wait_writable(self.channel_fd, PATIENCE_MS):
+        if result == -EAGAIN and wait_writable(self.channel_fd, TIMEOUT_MS):
             # A burst of requests had filled the socket buffer.
             result = lib.lowsuper_send(self.channel_fd, message, _SIZE, fd)
         if result:
             raise KernelError("sendmsg", -result, "guard")
 
 
-def _flags(survives: bool, noted: bool, asks: bool) -> int:
+def _flags(survives: bool, published: bool, acknowledge: bool) -> int:
     return (
         (lib.LOWSUPER_GUARD_SURVIVES if survives else 0)
-        | (lib.LOWSUPER_GUARD_NOTED if noted else 0)
-        | (lib.LOWSUPER_GUARD_ASKS if asks else 0)
+        | (lib.LOWSUPER_GUARD_HAS_XATTR if published else 0)
+        | (lib.LOWSUPER_GUARD_WANTS_ACK if acknowledge else 0)
     )
 
 
-def note_deadline(kill_fd: int, deadline: Ns) -> bool:
+def publish_deadline(kill_fd: int, deadline: Ns) -> bool:
     """Store a deadline in an extended attribute, where earlier masters' guards read it.
 
     Call this before sending the deadline to the current guard. See xattr(7).
@@ -178,7 +180,7 @@ def note_deadline(kill_fd: int, deadline: Ns) -> bool:
         is safe.
     """
     try:
-        os.setxattr(kill_fd, _ADOPTED_UNTIL, b"%d" % max(0, deadline))
+        os.setxattr(kill_fd, _DEADLINE_XATTR, b"%d" % max(0, deadline))
     except OSError:
         return False
     return True
@@ -195,7 +197,7 @@ def wait_writable(fd: int, timeout_ms: int) -> bool:
 
 def start_guard(
     spawner: Spawner, instance_fd: int, parent_fd: int, name: str, *, leaf_fd: int = -1
-) -> Guard:
+) -> GuardProcess:
     """Start the guard for this master. The caller keeps ownership of all descriptors.
 
     Args:
@@ -225,4 +227,4 @@ def start_guard(
     finally:
         os.close(kill_fd)
     os.close(child.error_fd)
-    return Guard(child)
+    return GuardProcess(child)

@@ -13,37 +13,37 @@ from time import CLOCK_BOOTTIME, clock_gettime_ns
 from zlib import crc32
 
 from lowsuper.cgroup import paths
-from lowsuper.cgroup.leaf import Leaf
-from lowsuper.cgroup.tree import LockedError, Tree, open_tree, sweep_unlocked
-from lowsuper.core.errors import KernelError, LowsuperError, UnsupportedError
-from lowsuper.core.units import SECOND, SIGKILL
+from lowsuper.cgroup.leaf import LeafCgroup
+from lowsuper.cgroup.tree import CgroupTree, InstanceLockedError, open_tree, sweep_unlocked
+from lowsuper.core.base.errors import KernelError, LowsuperError, UnsupportedError
+from lowsuper.core.base.units import SECOND, SIGKILL
 from lowsuper.linux import pidfd as process
 from lowsuper.linux.loop import READ
 from lowsuper.linux.pidfd import send_signal
-from lowsuper.process.guard import Guard, start_guard
+from lowsuper.process.guard import GuardProcess, start_guard
 from lowsuper.process.plan import EXEC, NSINIT, SHIM
-from lowsuper.process.spawn import Child
+from lowsuper.process.spawn import ChildProcess
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from lowsuper.cgroup.limits import Place
-    from lowsuper.core.handover import SavedDomains
-    from lowsuper.core.model import DaemonSpec, MasterSpec
-    from lowsuper.core.units import Ns
-    from lowsuper.core.values import CgroupSetting
-    from lowsuper.linux.loop import Loop
-    from lowsuper.process.deadlines import Fences
+    from lowsuper.cgroup.limits import MasterCgroup
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.saved_state import SavedDomains
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import CgroupSetting
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.process.deadlines import FenceRegistry
     from lowsuper.process.spawn import Spawner
 
 COMMAND_LINE = "cmdline"
-PATIENCE_MS = 5000  # for the guard to exit
-GUARD_PAUSE: Ns = 2 * SECOND  # between attempts to start a guard
+TIMEOUT_MS = 5000  # for the guard to exit
+GUARD_RETRY_DELAY: Ns = 2 * SECOND  # between attempts to start a guard
 GUARD_TIMER = "guard\0"  # daemon names cannot contain NUL
 
 
-class InstanceRunsError(LowsuperError):
+class InstanceRunningError(LowsuperError):
     """Another master holds the lock of this instance."""
 
 
@@ -58,31 +58,36 @@ def instance_id(spec: MasterSpec) -> str:
     return f"{spec.name}-{digest:08x}"
 
 
-class Domains:
+class KillDomainManager:
     """Owns the cgroup tree and the guard of one master."""
 
     def __init__(
         self,
-        loop: Loop,
+        loop: EventLoop,
         spawner: Spawner,
         children: dict[int, Callable[[], None]],
-        say: Callable[[str], None],
+        log_line: Callable[[str], None],
     ) -> None:
         """Initialize without probing the host.
 
         `children` is the master's table of exit callbacks by pid. The attribute `self_write` is set
         later if children must move themselves into their cgroup.
         """
-        self._loop, self._spawner, self._children, self._say = loop, spawner, children, say
-        self._tree: Tree | None = None
+        self._loop, self._spawner, self._children, self._log_line = (
+            loop,
+            spawner,
+            children,
+            log_line,
+        )
+        self._tree: CgroupTree | None = None
         self._tried = self._delegated = self._controlled = False
         self.self_write = False
-        self._guard: Guard | None = None
-        self._place: Place | None = None
-        self._fences: Fences | None = None
-        self._made: tuple[str, int, int] | None = None
+        self._guard: GuardProcess | None = None
+        self._master_cgroup: MasterCgroup | None = None
+        self._fences: FenceRegistry | None = None
+        self._existing_tree: tuple[str, int, int] | None = None
 
-    def begin(self, spec: MasterSpec, made: tuple[str, int, int] | None = None) -> None:
+    def start(self, spec: MasterSpec, existing_tree: tuple[str, int, int] | None = None) -> None:
         """Move the master into its configured cgroup, then call `prepare`.
 
         Args:
@@ -93,17 +98,17 @@ class Domains:
         Raises:
             LowsuperError: The cgroup cannot be entered, or `prepare` failed.
         """
-        self._made = made
-        self._place = enter_place(spec)
+        self._existing_tree = existing_tree
+        self._master_cgroup = enter_master_cgroup(spec)
         try:
             self.prepare(spec)
         except LowsuperError:
             self._leave()
             raise
 
-    def hand_over(self) -> SavedDomains:
+    def save_state(self) -> SavedDomains:
         """Return the state for `resume` after a re-exec."""
-        from lowsuper.linux.kept import Kept
+        from lowsuper.linux.inherited_fds import InheritedFd
 
         tree, guard = self._tree, self._guard
         return {
@@ -111,53 +116,57 @@ class Domains:
             "controlled": self._controlled,
             "delegated": self._delegated,
             "self_write": self.self_write,
-            "origin": None if self._place is None else self._place.origin,
-            "tree": None if tree is None else (tree.path, Kept(tree.parent_fd), Kept(tree.base_fd)),
+            "origin": None if self._master_cgroup is None else self._master_cgroup.origin,
+            "tree": None
+            if tree is None
+            else (tree.path, InheritedFd(tree.parent_fd), InheritedFd(tree.base_fd)),
             "guard": None
             if guard is None
-            else (guard.pid, Kept(guard.pidfd), Kept(guard.channel_fd)),
-            "fences": None if self._fences is None else self._fences.hand_over(),
+            else (guard.pid, InheritedFd(guard.pidfd), InheritedFd(guard.channel_fd)),
+            "fences": None if self._fences is None else self._fences.save_state(),
         }
 
-    def resume(self, spec: MasterSpec, known: SavedDomains) -> None:
+    def resume(self, spec: MasterSpec, saved: SavedDomains) -> None:
         """Restore the cgroup tree, its lock and the guard after a re-exec."""
-        self._tried, self._controlled = known["tried"], known["controlled"]
-        self._delegated, self.self_write = known["delegated"], known["self_write"]
-        if known["origin"] is not None:
-            from lowsuper.cgroup.limits import Place
+        self._tried, self._controlled = saved["tried"], saved["controlled"]
+        self._delegated, self.self_write = saved["delegated"], saved["self_write"]
+        if saved["origin"] is not None:
+            from lowsuper.cgroup.limits import MasterCgroup
 
-            self._place = Place(spec, instance_id(spec), known["origin"])
-        if known["tree"] is not None:
-            self._tree = Tree(*known["tree"])
-        if known["guard"] is not None:
-            pid, pidfd, channel_fd = known["guard"]
-            self._take_guard(Guard(Child(pid, pidfd, -1, channel_fd)))
-        if known["fences"] is not None:
-            self._own_fences().resume(known["fences"])
+            self._master_cgroup = MasterCgroup(spec, instance_id(spec), saved["origin"])
+        if saved["tree"] is not None:
+            self._tree = CgroupTree(*saved["tree"])
+        if saved["guard"] is not None:
+            pid, pidfd, channel_fd = saved["guard"]
+            self._watch_guard(GuardProcess(ChildProcess(pid, pidfd, -1, channel_fd)))
+        if saved["fences"] is not None:
+            self._ensure_fences().resume(saved["fences"])
 
-    def open_leaf(self, path: str, directory_fd: int, *, limited: bool) -> Leaf:
+    def open_leaf(self, path: str, directory_fd: int, *, limited: bool) -> LeafCgroup:
         """Return the leaf cgroup of an already running daemon. The caller closes it."""
         assert self._tree is not None, "a leaf requires a cgroup tree"
-        leaf = Leaf(path, directory_fd, self._tree.dumb_fd, controllers=self._tree.controllers)
-        leaf.limited, leaf.fencer = limited, self.fence_dumb
+        leaf = LeafCgroup(
+            path, directory_fd, self._tree.dumb_fd, controllers=self._tree.controllers
+        )
+        leaf.limited, leaf.set_kill_deadline = limited, self.fence_plain
         return leaf
 
-    def take_leaf(self, path: str, directory_fd: int) -> Leaf:
+    def adopt_leaf(self, path: str, directory_fd: int) -> LeafCgroup:
         """Like `open_leaf`, but start the guard first if necessary.
 
         Raises:
             OSError: The guard cannot be started.
         """
-        self._find_guard()
+        self._ensure_guard()
         return self.open_leaf(path, directory_fd, limited=False)
 
-    def renew(self, spec: MasterSpec) -> None:
+    def reconfigure(self, spec: MasterSpec) -> None:
         """Apply a reloaded configuration to the master's own cgroup.
 
         Raises:
             KernelError: The change cannot be applied.
         """
-        renew_place(self._place, spec)
+        update_master_cgroup(self._master_cgroup, spec)
 
     def prepare(self, spec: MasterSpec) -> None:
         """Create the cgroup tree if needed, and kill processes left by a previous master.
@@ -176,49 +185,51 @@ class Domains:
             return
         self._tried = True
         try:
-            if self._made is None:
+            if self._existing_tree is None:
                 sweep_unlocked(f"{COMMAND_LINE}-")
                 self._tree = open_tree(instance_id(spec))
-                found = self._tree.sweep()
+                killed = self._tree.sweep()
             else:
-                self._tree, found = Tree(*self._made), 0
-        except LockedError as error:
-            who = f"with pid {error.pid}" if error.pid else "in another pid namespace"
-            raise InstanceRunsError(
+                self._tree, killed = CgroupTree(*self._existing_tree), 0
+        except InstanceLockedError as error:
+            holder = f"with pid {error.pid}" if error.pid else "in another pid namespace"
+            raise InstanceRunningError(
                 f"{spec.files[0] if spec.files else spec.name} is already in use by a "
-                f"master {who}; stop it first, or set a different name with instance = "
+                f"master {holder}; stop it first, or set a different name with instance = "
                 "NAME"
             ) from error
         except UnsupportedError as error:
             if spec.kill_domain == "cgroup":
                 raise
-            self._say(f"{error}; using one shim process per daemon instead")
+            self._log_line(f"{error}; using one shim process per daemon instead")
             return
-        if found:
-            self._say(f"killed leftover processes of {found} daemon(s) from a previous master")
-        self._tell_strangers(self._tree, spec)
-        self._enable(self._tree, spec)
+        if killed:
+            self._log_line(
+                f"killed leftover processes of {killed} daemon(s) from a previous master"
+            )
+        self._log_unconfigured(self._tree, spec)
+        self._enable_controllers(self._tree, spec)
         self._probe(self._tree)
         if any(daemon.legion is not None for daemon in spec.daemons):
             # A legion daemon may start much later. Without a guard, a master killed before then
             # would leave an empty tree behind.
             self._start_guard(self._tree)
 
-    def _tell_strangers(self, tree: Tree, spec: MasterSpec) -> None:
+    def _log_unconfigured(self, tree: CgroupTree, spec: MasterSpec) -> None:
         """Log smart daemons that are still running but no longer configured with a pidfile."""
         names = {daemon.name for daemon in spec.daemons if daemon.pidfile is not None}
-        for leaf in tree.open("smart"):
-            place = paths.describe_path(leaf.path)
-            if place is not None and place.daemon not in names and leaf.is_populated():
+        for leaf in tree.open_leaves("smart"):
+            cgroup = paths.parse_path(leaf.path)
+            if cgroup is not None and cgroup.daemon not in names and leaf.is_populated():
                 count = len(leaf.members())
-                self._say(
-                    f"{place.daemon} from a previous configuration is still running in "
+                self._log_line(
+                    f"{cgroup.daemon} from a previous configuration is still running in "
                     f"{leaf.path} ({count} process{'' if count == 1 else 'es'}); leaving "
                     "it running"
                 )
             leaf.close()
 
-    def _enable(self, tree: Tree, spec: MasterSpec) -> None:
+    def _enable_controllers(self, tree: CgroupTree, spec: MasterSpec) -> None:
         """Enable the required cgroup controllers before any running process can prevent it.
 
         A failure is reported later, when a daemon's limit is applied.
@@ -234,7 +245,7 @@ class Domains:
         except KernelError:
             return
 
-    def limit(self, leaf: Leaf, settings: Sequence[CgroupSetting]) -> None:
+    def apply_limits(self, leaf: LeafCgroup, settings: Sequence[CgroupSetting]) -> None:
         """Apply resource limits to a new leaf cgroup.
 
         Raises:
@@ -244,12 +255,12 @@ class Domains:
 
         assert self._tree is not None, "a leaf requires a cgroup tree"
         leaf.limited = True
-        limits.limit(self._tree, leaf.directory_fd, leaf.path, settings)
+        limits.apply_limits(self._tree, leaf.directory_fd, leaf.path, settings)
         if not self._controlled:
             self._controlled = True
             self._probe(self._tree)  # the master may have moved
 
-    def _probe(self, tree: Tree) -> None:
+    def _probe(self, tree: CgroupTree) -> None:
         """Test whether CLONE_INTO_CGROUP works, and set `self_write` if it does not.
 
         It fails where clone3 is blocked. Since Linux 6.14 it also fails if the master's cgroup was
@@ -257,18 +268,18 @@ class Domains:
         kills the new child. A child can always move itself, but that costs an RCU grace period, 7
         to 15 ms on an idle host.
         """
-        leaf = tree.make("probe")
+        leaf = tree.create_leaf("probe")
         try:
             self.self_write = not self._spawner.probe_into_cgroup(leaf.directory_fd)
         finally:
             leaf.release()
         if self.self_write:
-            self._say(
+            self._log_line(
                 "cannot use CLONE_INTO_CGROUP; daemons will join their cgroup after the "
                 "fork, which is slower"
             )
 
-    def choose(self, spec: DaemonSpec, master: MasterSpec) -> tuple[str, str]:
+    def choose_type(self, spec: DaemonSpec, master: MasterSpec) -> tuple[str, str]:
         """Return a daemon's kill domain type and the helper role that implements it.
 
         Raises:
@@ -286,8 +297,8 @@ class Domains:
             from lowsuper.cgroup import limits
 
             file = spec.cgroup[0].file
-            why = limits.explain_absent(file.partition(".")[0]) or "cannot create cgroups"
-            raise KernelError("cgroup", EOPNOTSUPP, f"{file} = {spec.cgroup[0].value}", why)
+            reason = limits.explain_absent(file.partition(".")[0]) or "cannot create cgroups"
+            raise KernelError("cgroup", EOPNOTSUPP, f"{file} = {spec.cgroup[0].value}", reason)
         if spec.ns_pid:
             return "pidns", NSINIT if spec.ns_init else EXEC
         if self._tree is None and master.kill_domain == "cgroup":
@@ -301,29 +312,29 @@ class Domains:
         """The instance ID used in cgroup names, or "" without cgroups."""
         return "" if self._tree is None else self._tree.name.removeprefix("lowsuper-")
 
-    def find_smart(self, daemon: str) -> list[Leaf]:
+    def find_smart(self, daemon: str) -> list[LeafCgroup]:
         """Return the populated leaf cgroups of a smart daemon. The caller closes them."""
         return [] if self._tree is None else self._tree.find_smart(daemon)
 
-    def make_leaf(self, name: str, *, smart: bool = False) -> Leaf:
+    def make_leaf(self, name: str, *, smart: bool = False) -> LeafCgroup:
         """Create a daemon's leaf cgroup, and start the guard unless the daemon is `smart`.
 
         Raises:
             OSError: The cgroup cannot be created or the guard cannot be started.
         """
         if self._tree is None:
-            from lowsuper.process.deadlines import explain_missing
+            from lowsuper.process.deadlines import fence_unsupported_error
 
-            raise explain_missing(name)
+            raise fence_unsupported_error(name)
         if self._guard is None and not smart:
             self._start_guard(self._tree)
-        leaf = self._tree.make(name, smart=smart)
-        leaf.fencer = self.fence_smart if smart else self.fence_dumb
+        leaf = self._tree.create_leaf(name, smart=smart)
+        leaf.set_kill_deadline = self.fence_smart if smart else self.fence_plain
         return leaf
 
     # Deadlines.
 
-    def fence(self, leaf: Leaf, until: Ns, *, survives: bool) -> None:
+    def fence(self, leaf: LeafCgroup, until: Ns, *, survives: bool) -> None:
         """Set a kill deadline on a still empty leaf and wait for the guard to confirm it.
 
         Args:
@@ -337,37 +348,37 @@ class Domains:
         """
         if until <= clock_gettime_ns(CLOCK_BOOTTIME):
             raise KernelError("fence", ETIME, leaf.path.rpartition("/")[2])
-        self._own_fences().set(leaf, until, survives=survives)
+        self._ensure_fences().set(leaf, until, survives=survives)
 
-    def fence_dumb(self, leaf: Leaf, until: Ns) -> bool:
+    def fence_plain(self, leaf: LeafCgroup, until: Ns) -> bool:
         """Set a plain daemon's kill deadline (0 clears it); return whether that succeeded."""
         return self._fence(leaf, until, survives=False)
 
-    def fence_smart(self, leaf: Leaf, until: Ns) -> bool:
+    def fence_smart(self, leaf: LeafCgroup, until: Ns) -> bool:
         """Like `fence_plain`, for a leaf cgroup that outlives the master."""
         return self._fence(leaf, until, survives=True)
 
-    def _fence(self, leaf: Leaf, until: Ns, *, survives: bool) -> bool:
+    def _fence(self, leaf: LeafCgroup, until: Ns, *, survives: bool) -> bool:
         try:
             if until:
-                self._own_fences().set(leaf, until, survives=survives)
+                self._ensure_fences().set(leaf, until, survives=survives)
             elif self._fences is not None:
-                self._fences.lift(leaf)
+                self._fences.remove(leaf)
         except OSError as error:
-            self._say(f"{leaf.path.rpartition('/')[2]}: cannot set kill deadline: {error}")
+            self._log_line(f"{leaf.path.rpartition('/')[2]}: cannot set kill deadline: {error}")
             return False
         return True
 
-    def _own_fences(self) -> Fences:
+    def _ensure_fences(self) -> FenceRegistry:
         if self._fences is None:
-            from lowsuper.process.deadlines import Fences
+            from lowsuper.process.deadlines import FenceRegistry
 
-            self._fences = Fences(self._find_guard, self._replace_guard, self._say)
+            self._fences = FenceRegistry(self._ensure_guard, self._replace_guard, self._log_line)
             if self._guard is not None:
-                self._loop.watch(self._guard.channel_fd, READ, self._on_guard_word)
+                self._loop.watch(self._guard.channel_fd, READ, self._on_guard_message)
         return self._fences
 
-    def _find_guard(self) -> Guard:
+    def _ensure_guard(self) -> GuardProcess:
         """Return the guard, starting it if necessary.
 
         Raises:
@@ -390,13 +401,13 @@ class Domains:
         if guard is not None:
             send_signal(guard.pidfd, SIGKILL)
             # Never run two guards: the old one would enforce outdated deadlines.
-            _wait_until_ended(guard.pidfd)
+            _wait_for_exit(guard.pidfd)
             self._forget_guard(guard)
         try:
-            self._find_guard()
+            self._ensure_guard()
         except OSError as error:
             if self._fences is not None:
-                self._fences.fall(str(error))
+                self._fences.kill_all(str(error))
             raise
 
     def wake_guard(self) -> None:
@@ -404,57 +415,57 @@ class Domains:
         if self._guard is not None:
             self._guard.drop(0)  # domain ids start at 1
 
-    def _on_guard_word(self) -> None:
+    def _on_guard_message(self) -> None:
         """Handle messages or end of file on the guard's channel."""
         guard = self._guard
-        if guard is not None and self._fences is not None and not self._fences.hear(guard):
+        if guard is not None and self._fences is not None and not self._fences.read_replies(guard):
             self._loop.unwatch(guard.channel_fd)  # the pidfd reports the exit
 
-    def _start_guard(self, tree: Tree) -> None:
+    def _start_guard(self, tree: CgroupTree) -> None:
         guard = start_guard(self._spawner, tree.base_fd, tree.parent_fd, tree.name)
-        if not guard.ready():
+        if not guard.wait_ready():
             guard.close()
             raise KernelError("guard", ETIMEDOUT, tree.name)
-        self._take_guard(guard)
+        self._watch_guard(guard)
 
-    def _take_guard(self, guard: Guard) -> None:
+    def _watch_guard(self, guard: GuardProcess) -> None:
         self._guard = guard
-        self._children[guard.pid] = self._on_guard_end
-        self._loop.watch(guard.pidfd, READ, self._on_guard_end)
+        self._children[guard.pid] = self._on_guard_exit
+        self._loop.watch(guard.pidfd, READ, self._on_guard_exit)
         if self._fences is not None:
-            self._loop.watch(guard.channel_fd, READ, self._on_guard_word)
+            self._loop.watch(guard.channel_fd, READ, self._on_guard_message)
             self._fences.renew_all(guard)
 
-    def _on_guard_end(self) -> None:
+    def _on_guard_exit(self) -> None:
         guard = self._guard
         if guard is None or process.peek_status(guard.pidfd) is None:
             return
         self._forget_guard(guard)
-        self._say("the guard was killed; starting another")
-        self._renew_guard("")
+        self._log_line("the guard was killed; starting another")
+        self._restart_guard("")
 
-    def _renew_guard(self, trouble: str) -> None:
+    def _restart_guard(self, last_error: str) -> None:
         """Start a new guard, retrying until that succeeds. `last_error` is not logged again."""
         if self._guard is not None or self._tree is None:
             return
         try:
             self._start_guard(self._tree)
         except OSError as error:
-            why = str(error)
-            if why != trouble:
-                self._say(
-                    f"cannot start the guard: {why}; retrying (until then, daemons would "
+            reason = str(error)
+            if reason != last_error:
+                self._log_line(
+                    f"cannot start the guard: {reason}; retrying (until then, daemons would "
                     "outlive a killed master)"
                 )
             if self._fences is not None:
-                self._fences.fall(why)
-            at = self._loop.now() + GUARD_PAUSE
-            self._loop.set_timer(GUARD_TIMER, at, lambda: self._renew_guard(why))
+                self._fences.kill_all(reason)
+            at = self._loop.now() + GUARD_RETRY_DELAY
+            self._loop.set_timer(GUARD_TIMER, at, lambda: self._restart_guard(reason))
         else:
-            if trouble:
-                self._say("guard restarted")
+            if last_error:
+                self._log_line("guard restarted")
 
-    def _forget_guard(self, guard: Guard) -> None:
+    def _forget_guard(self, guard: GuardProcess) -> None:
         self._guard = None
         self._loop.unwatch(guard.pidfd)
         if self._fences is not None:
@@ -478,10 +489,10 @@ class Domains:
         the guard stays and cleans up after the master exits. The guard also stays while it has
         deadlines to enforce.
         """
-        stays = self._delegated or bool(self._fences)
+        keep_guard = self._delegated or bool(self._fences)
         for step in (
             self._close_fences,
-            self._dismiss_guard if not stays else None,
+            self._stop_guard if not keep_guard else None,
             self._close_tree,
             self._leave,
         ):
@@ -489,26 +500,26 @@ class Domains:
                 if step is not None:
                     step()
             except OSError as error:  # the remaining steps must still run
-                self._say(str(error))
+                self._log_line(str(error))
 
     def _close_fences(self) -> None:
         if self._fences is not None:
             self._fences.close()
 
-    def _dismiss_guard(self) -> None:
+    def _stop_guard(self) -> None:
         self._loop.cancel_timer(GUARD_TIMER)
         guard = self._guard
         if guard is None:
             return
         self._loop.unwatch(guard.pidfd)
         guard.quit()
-        _wait_for(guard.pidfd)
+        _wait_and_reap(guard.pidfd)
         self._children.pop(guard.pid, None)
         self._forget_guard(guard)
 
     def _leave(self) -> None:
-        if self._place is not None:
-            leave_place(self._place, self._say)
+        if self._master_cgroup is not None:
+            leave_master_cgroup(self._master_cgroup, self._log_line)
 
     def _close_tree(self) -> None:
         tree = self._tree
@@ -518,13 +529,13 @@ class Domains:
             from lowsuper.cgroup import limits
 
             try:
-                limits.withdraw(tree)
+                limits.disable_controllers(tree)
             except KernelError as error:
-                self._say(str(error))
+                self._log_line(str(error))
         tree.close(remove=not self._delegated)
 
 
-def enter_place(spec: MasterSpec) -> Place | None:
+def enter_master_cgroup(spec: MasterSpec) -> MasterCgroup | None:
     """Move the master into its configured cgroup; return None if none is configured.
 
     Raises:
@@ -532,39 +543,39 @@ def enter_place(spec: MasterSpec) -> Place | None:
     """
     if spec.cgroup is None:
         return None
-    from lowsuper.cgroup.limits import Place
+    from lowsuper.cgroup.limits import MasterCgroup
 
-    return Place(spec, instance_id(spec))
+    return MasterCgroup(spec, instance_id(spec))
 
 
-def renew_place(place: Place | None, spec: MasterSpec) -> None:
+def update_master_cgroup(cgroup: MasterCgroup | None, spec: MasterSpec) -> None:
     """Apply a reloaded configuration to the master's own cgroup.
 
     Raises:
         KernelError: The change cannot be applied.
     """
-    if place is not None:
-        place.renew(spec)
+    if cgroup is not None:
+        cgroup.reconfigure(spec)
     elif spec.cgroup is not None:
         advice = "a reload cannot move the master to another cgroup; restart the master"
         raise KernelError("cgroup", EBUSY, spec.cgroup, advice)
 
 
-def leave_place(place: Place, say: Callable[[str], None]) -> None:
+def leave_master_cgroup(cgroup: MasterCgroup, log_line: Callable[[str], None]) -> None:
     """Move the master out of its configured cgroup at shutdown, logging any error."""
     try:
-        place.leave()
+        cgroup.leave()
     except OSError as error:
-        say(str(error))
+        log_line(str(error))
 
 
-def _wait_until_ended(pidfd: int) -> None:
+def _wait_for_exit(pidfd: int) -> None:
     """Wait up to TIMEOUT_MS for a child to exit."""
     poll = select.poll()
     poll.register(pidfd, select.POLLIN)
-    poll.poll(PATIENCE_MS)
+    poll.poll(TIMEOUT_MS)
 
 
-def _wait_for(pidfd: int) -> None:
-    _wait_until_ended(pidfd)
+def _wait_and_reap(pidfd: int) -> None:
+    _wait_for_exit(pidfd)
     process.reap(pidfd)

@@ -9,23 +9,23 @@ from __future__ import annotations
 import os
 from errno import EMFILE
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.record import Record
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.record import Record
 from lowsuper.process.plan import EXEC
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable
 
-    from lowsuper.cgroup.leaf import Leaf
-    from lowsuper.core.units import Ns, RunId
-    from lowsuper.core.values import CgroupSetting
-    from lowsuper.process.killdomain import Domains
+    from lowsuper.cgroup.leaf import LeafCgroup
+    from lowsuper.core.base.units import Ns, RunId
+    from lowsuper.core.spec.values import CgroupSetting
+    from lowsuper.process.killdomain import KillDomainManager
     from lowsuper.process.plan import SpawnPlan
-    from lowsuper.process.spawn import Child, Spawner
+    from lowsuper.process.spawn import ChildProcess, Spawner
 
 
-class Start(Record):
+class PreparedStart(Record):
     """The inputs for starting a daemon, except the run ID and the kill deadline."""
 
     plan: SpawnPlan
@@ -40,27 +40,27 @@ class Start(Record):
         return self.plan.name
 
 
-RESERVE = 32  # descriptors kept free for the master's own work
-START = 8  # descriptors that one start uses temporarily
-AMPLE = 16  # with a limit this many times the demand, counting is unnecessary
+RESERVED_FDS = 32  # descriptors kept free for the master's own work
+FDS_PER_START = 8  # descriptors that one start uses temporarily
+AMPLE_FACTOR = 16  # with a limit this many times the demand, counting is unnecessary
 
 
-class Launcher:
+class DaemonLauncher:
     """Starts the daemons of one master."""
 
-    def __init__(self, spawner: Spawner, domains: Domains) -> None:
+    def __init__(self, spawner: Spawner, domains: KillDomainManager) -> None:
         self._spawner, self._domains = spawner, domains
 
     def launch(
         self,
-        start: Start,
+        start: PreparedStart,
         run: RunId,
-        last: Leaf | None,
+        previous_leaf: LeafCgroup | None,
         *,
         until: Ns = 0,
-        tell: Callable[[Leaf], None] | None = None,
+        on_leaf: Callable[[LeafCgroup], None] | None = None,
         waits: bool = False,
-    ) -> tuple[Child, Leaf | None]:
+    ) -> tuple[ChildProcess, LeafCgroup | None]:
         """Spawn a daemon in its kill domain. The child's error pipe reports the result.
 
         Args:
@@ -77,7 +77,7 @@ class Launcher:
         Raises:
             OSError: No process was started.
         """
-        leaf = last
+        leaf = previous_leaf
         try:
             if leaf is not None and (start.settings or start.rung != "cgroup"):
                 # Limits and their event counters must not carry over to the next run.
@@ -88,11 +88,11 @@ class Launcher:
             if start.rung == "cgroup" or start.settings or guarded:
                 leaf = leaf or self._domains.make_leaf(f"{start.name}.{run}", smart=start.survives)
                 if start.settings:
-                    self._domains.limit(leaf, start.settings)
+                    self._domains.apply_limits(leaf, start.settings)
                 if guarded:
                     self._domains.fence(leaf, until, survives=start.survives)
-                if tell is not None and start.rung == "cgroup":
-                    tell(leaf)
+                if on_leaf is not None and start.rung == "cgroup":
+                    on_leaf(leaf)
             child = self._spawner.spawn(
                 start.plan,
                 leaf_fd=-1 if leaf is None else leaf.directory_fd,
@@ -108,7 +108,7 @@ class Launcher:
         return child, leaf
 
 
-class Reserve:
+class FdReserve:
     """Keeps enough file descriptors free for the master to stop its daemons.
 
     Each daemon uses several descriptors while it runs and one or two more while it stops. Clients,
@@ -121,7 +121,7 @@ class Reserve:
 
         limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         self._limit = 1 << 30 if limit < 0 else limit
-        self._wanted = min(RESERVE, self._limit // 4) + START
+        self._min_free = min(RESERVED_FDS, self._limit // 4) + FDS_PER_START
         self._holders: set[str] = set()  # daemons with a reservation
         self._share = 0  # descriptors reserved for each of them
 
@@ -135,7 +135,7 @@ class Reserve:
         """
         self._holders.update(names)
         if running:
-            self._share = min(START, (count_fds() + promised) // running + 1)
+            self._share = min(FDS_PER_START, (count_fds() + promised) // running + 1)
 
     def release(self, name: str | None = None) -> None:
         """Cancel the reservation of one daemon, or of all."""
@@ -147,16 +147,16 @@ class Reserve:
     def admit(self, name: str, running: Container[str], promised: int) -> None:
         """Raise EMFILE unless enough unreserved descriptors are free to start the daemon."""
         if name in self._holders:
-            self.keep(0)  # it fitted before; other starts and stops borrow descriptors briefly
+            self.require(0)  # it fitted before; other starts and stops borrow descriptors briefly
         else:
             absent = sum(holder not in running for holder in self._holders)
-            self.keep(promised + absent * self._share)
+            self.require(promised + absent * self._share)
 
     def is_ample(self, promised: int) -> bool:
         """Return whether the limit is so high that open descriptors need not be counted."""
-        return self._limit >= AMPLE * (promised + self._wanted)
+        return self._limit >= AMPLE_FACTOR * (promised + self._min_free)
 
-    def keep(self, promised: int) -> None:
+    def require(self, promised: int) -> None:
         """Check that a start would leave enough descriptors to stop all daemons.
 
         Args:
@@ -167,7 +167,7 @@ class Reserve:
         """
         if self.is_ample(promised):
             return
-        if self._limit - count_fds() < self._wanted + promised:
+        if self._limit - count_fds() < self._min_free + promised:
             raise KernelError("spawn", EMFILE, "", "raise the hard limit of open files")
 
 

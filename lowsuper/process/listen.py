@@ -9,21 +9,21 @@ import contextlib
 import os
 from select import POLLRDHUP, poll
 
-from lowsuper.core.errors import KernelError
-from lowsuper.linux.listener import Listener, close_each, open_ahead
+from lowsuper.core.base.errors import KernelError
+from lowsuper.linux.listener import Listener, close_each, prebind
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
 
-    from lowsuper.core.model import DaemonSpec, MasterSpec
-    from lowsuper.core.values import Endpoint
-    from lowsuper.process.plan import Identity
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import Endpoint
+    from lowsuper.process.plan import UserIdentity
 
 OPTION = "listen"
 BACKLOG = 4096
 """The usual value of net.core.somaxconn; the kernel uses the smaller of the two."""
-FIRST_PORT = 1024  # default of net.ipv4.ip_unprivileged_port_start
+FIRST_UNPRIVILEGED_PORT = 1024  # default of net.ipv4.ip_unprivileged_port_start
 
 
 def open_low_ports(daemons: Iterable[DaemonSpec]) -> None:
@@ -33,25 +33,25 @@ def open_low_ports(daemons: Iterable[DaemonSpec]) -> None:
     """
     for endpoint in list_low_ports(daemons):
         with contextlib.suppress(KernelError):
-            open_ahead(OPTION, endpoint, BACKLOG)
+            prebind(OPTION, endpoint, BACKLOG)
 
 
 def list_low_ports(daemons: Iterable[DaemonSpec]) -> frozenset[Endpoint]:
     """Return the daemons' endpoints that use a privileged port."""
-    found = (each.endpoint for daemon in daemons for each in daemon.listen)
-    return frozenset(each for each in found if 0 < each.port < FIRST_PORT)
+    endpoints = (each.endpoint for daemon in daemons for each in daemon.listen)
+    return frozenset(each for each in endpoints if 0 < each.port < FIRST_UNPRIVILEGED_PORT)
 
 
-class Sockets:
+class ListenSockets:
     """The listening sockets of all daemons, by address. Daemons may share a socket."""
 
     def __init__(self) -> None:
         self._listeners: dict[Endpoint, Listener] = {}
-        self._kept: set[Endpoint] = set()  # used by daemons that outlive the master
+        self._persistent: set[Endpoint] = set()  # used by daemons that outlive the master
         self._mode: int | None = None
-        self._identities: Mapping[str, Identity] = {}
+        self._identities: Mapping[str, UserIdentity] = {}
 
-    def use(self, spec: MasterSpec, identities: Mapping[str, Identity]) -> None:
+    def configure(self, spec: MasterSpec, identities: Mapping[str, UserIdentity]) -> None:
         """Apply a configuration: open new sockets and close those no longer used.
 
         A failure is retried and reported when the daemon starts. The sockets of smart and legion
@@ -91,7 +91,7 @@ class Sockets:
                 os.set_blocking(listener.fd, True)  # daemons expect a blocking socket
                 self._listeners[endpoint] = listener
             if daemon.pidfile is not None:
-                self._kept.add(endpoint)
+                self._persistent.add(endpoint)
         return tuple(self._listeners[each.endpoint] for each in daemon.listen)
 
     def repair(self, daemon: DaemonSpec, before_close: Callable[[int], None]) -> None:
@@ -123,7 +123,7 @@ class Sockets:
         close_each(self._close, list(self._listeners))
 
     def _close(self, endpoint: Endpoint) -> None:
-        self._listeners.pop(endpoint).close(remove=endpoint not in self._kept)
+        self._listeners.pop(endpoint).close(remove=endpoint not in self._persistent)
 
 
 def _is_shut_down(listener: Listener) -> bool:

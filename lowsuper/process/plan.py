@@ -6,15 +6,15 @@ files and starts no processes.
 
 from __future__ import annotations
 
-from lowsuper.core.record import Record
-from lowsuper.core.units import CAPABILITIES
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import CAPABILITIES
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
-    from lowsuper.core.model import DaemonSpec
-    from lowsuper.core.values import Command, Credential, EnvChange
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.core.spec.values import Command, Credential, EnvChange
 
 EXEC, NSINIT, SHIM = "exec", "nsinit", "shim"
 
@@ -39,7 +39,7 @@ class FdSource(Record):
 _sources: dict[tuple[int, int], FdSource] = {}
 
 
-def find_source(target: int, fd: int) -> FdSource:
+def shared_fd_source(target: int, fd: int) -> FdSource:
     """Return a cached FdSource, so that thousands of daemons can share one object."""
     source = _sources.get((target, fd))
     if source is None:
@@ -47,7 +47,7 @@ def find_source(target: int, fd: int) -> FdSource:
     return source
 
 
-class Limit(Record):
+class SpawnLimit(Record):
     """One resource limit: see setrlimit(2). -1 stands for RLIM_INFINITY."""
 
     resource: int
@@ -56,7 +56,7 @@ class Limit(Record):
     name: str = ""  # resource name, for messages
 
 
-class Mount(Record):
+class SpawnMount(Record):
     """A recursive bind mount of a host file or directory."""
 
     source: bytes
@@ -83,7 +83,7 @@ class SpawnPlan(Record):
     uid: int | None = None
     gid: int | None = None
     groups: tuple[int, ...] | None = None  # None: keep the master's
-    limits: tuple[Limit, ...] = ()
+    limits: tuple[SpawnLimit, ...] = ()
     settings: tuple[tuple[str, int], ...] = ()  # named as in csrc/common/settings.c
     namespaces: int = 0  # CLONE_NEW* flags, except for the pid namespace
     hostname: bytes | None = None
@@ -91,18 +91,18 @@ class SpawnPlan(Record):
     log: bytes | None = None  # absolute path of the file for LOG_FD
     root: bytes | None = None
     own_proc: bool = False  # mount a /proc for the new pid namespace
-    mounts: tuple[Mount, ...] = ()
+    mounts: tuple[SpawnMount, ...] = ()
     caps: int | None = None  # bit n keeps capability n; None: the user's default
-    filter: bytes = b""  # seccomp program; see `core.seccomp`
-    filter_is_vital: bool = True  # if false, start even where seccomp is unavailable
+    filter: bytes = b""  # seccomp program; see `core.spec.seccomp`
+    filter_is_required: bool = True  # if false, start even where seccomp is unavailable
     has_tty: bool = False  # make descriptor 0 the controlling terminal
     dies_with_master: bool = True  # set the parent-death signal; keepers watch the master
     credentials: tuple[tuple[str, str], ...] = ()  # names and paths: see `process.credentials`
-    credentials_at: bytes = b""  # the directory in which the credentials are mounted
+    credentials_dir: bytes = b""  # the directory in which the credentials are mounted
     follows_mounts: bool = False  # the mount namespace is not for isolation: later mounts appear
 
 
-class Identity(Record):
+class UserIdentity(Record):
     """The resolved user and groups that a process runs as."""
 
     uid: int
@@ -133,9 +133,9 @@ LOG_REASONS = (
 
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
-_NOTHING = (None,) * 4
+_NO_ISOLATION = (None,) * 4
 
-OWN_VARIABLES = frozenset(
+MASTER_VARIABLES = frozenset(
     (
         "NOTIFY_SOCKET",
         "LISTEN_PID",
@@ -147,34 +147,34 @@ OWN_VARIABLES = frozenset(
         "MAINPID",
     )
 )
-OWN_PREFIX = "LOWSUPER_"
+MASTER_PREFIX = "LOWSUPER_"
 
 
 class Environment:
     """Environment variables, encoded once for all daemons that share them."""
 
-    __slots__ = ("_places", "packed", "path", "variables")
+    __slots__ = ("_candidates", "packed", "path", "variables")
 
     def __init__(self, variables: dict[str, str]) -> None:
         """Take ownership of `variables`, which must not be modified afterwards."""
         self.variables = variables
         self.packed = tuple(encode(f"{name}={value}") for name, value in variables.items())
         path = variables.get("PATH", DEFAULT_PATH)
-        self.path = tuple(place or "." for place in path.split(":"))
-        self._places: dict[str, tuple[bytes, ...]] = {}
+        self.path = tuple(directory or "." for directory in path.split(":"))
+        self._candidates: dict[str, tuple[bytes, ...]] = {}
 
     def locate(self, program: str) -> tuple[bytes, ...]:
         """Return where execvp(3) would look for a program, in order."""
         if "/" in program:
             return (encode(program),)
-        places = self._places.get(program)
-        if places is None:
-            places = tuple(encode(f"{place}/{program}") for place in self.path)
-            self._places[program] = places
-        return places
+        candidates = self._candidates.get(program)
+        if candidates is None:
+            candidates = tuple(encode(f"{directory}/{program}") for directory in self.path)
+            self._candidates[program] = candidates
+        return candidates
 
 
-def identity_variables(identity: Identity) -> dict[str, str]:
+def identity_variables(identity: UserIdentity) -> dict[str, str]:
     """Return HOME, USER and LOGNAME for a user."""
     return {"HOME": identity.home, "USER": identity.name, "LOGNAME": identity.name}
 
@@ -189,9 +189,9 @@ def build_environment(inherited: Mapping[str, str], changes: Sequence[EnvChange]
     env = {
         name: value
         for name, value in inherited.items()
-        if name not in OWN_VARIABLES and not name.startswith(OWN_PREFIX)
+        if name not in MASTER_VARIABLES and not name.startswith(MASTER_PREFIX)
     }
-    _change(env, changes)
+    _apply_changes(env, changes)
     return Environment(env)
 
 
@@ -201,11 +201,11 @@ def change_environment(env: Environment, changes: Iterable[EnvChange]) -> Enviro
     if not changes:
         return env
     variables = dict(env.variables)
-    _change(variables, changes)
+    _apply_changes(variables, changes)
     return Environment(variables)
 
 
-def _change(variables: dict[str, str], changes: Iterable[EnvChange]) -> None:
+def _apply_changes(variables: dict[str, str], changes: Iterable[EnvChange]) -> None:
     for change in changes:
         if change.value is None:
             variables.pop(change.name, None)
@@ -220,13 +220,13 @@ def build_plan(
     *,
     role: str = EXEC,
     new_pid_ns: bool = False,
-    identity: Identity | None = None,
+    identity: UserIdentity | None = None,
     chdir: str | None = None,
     fds: tuple[FdSource, ...] = (),
-    limits: tuple[Limit, ...] = (),
+    limits: tuple[SpawnLimit, ...] = (),
     settings: tuple[tuple[str, int], ...] = (),
     log: str | None = None,
-    own: Sequence[EnvChange] = (),
+    env_overrides: Sequence[EnvChange] = (),
 ) -> SpawnPlan:
     """Return the spawn plan for a command.
 
@@ -246,7 +246,7 @@ def build_plan(
     """
     if identity is not None and identity.name:
         env = Environment(env.variables | identity_variables(identity))
-    env = change_environment(env, own)
+    env = change_environment(env, env_overrides)
     return SpawnPlan(
         name=name,
         role=role,
@@ -267,12 +267,12 @@ def build_plan(
 
 def find_settings(spec: DaemonSpec, names: Iterable[str]) -> tuple[tuple[str, int], ...]:
     """Return (name, value) for each of the named numeric settings that the daemon sets."""
-    found = []
+    settings = []
     for name in names:
         value = getattr(spec, name)
         if value is not None and value is not False:
-            found.append((name, int(value)))
-    return tuple(found)
+            settings.append((name, int(value)))
+    return tuple(settings)
 
 
 def isolate(plan: SpawnPlan, spec: DaemonSpec) -> SpawnPlan:
@@ -280,8 +280,8 @@ def isolate(plan: SpawnPlan, spec: DaemonSpec) -> SpawnPlan:
 
     A setting that would otherwise affect the host implies the matching namespace.
     """
-    single = (spec.hostname, spec.netns, spec.root, spec.caps)
-    if not (spec.namespaces or spec.mounts) and single == _NOTHING:
+    options = (spec.hostname, spec.netns, spec.root, spec.caps)
+    if not (spec.namespaces or spec.mounts) and options == _NO_ISOLATION:
         return plan  # fast path: there may be thousands of daemons
     namespaces = {name for name in spec.namespaces if name in NAMESPACES}
     if spec.root is not None or spec.mounts:
@@ -295,7 +295,8 @@ def isolate(plan: SpawnPlan, spec: DaemonSpec) -> SpawnPlan:
         root=None if spec.root is None else encode(spec.root),
         own_proc=spec.ns_pid and "mount" in namespaces,
         mounts=tuple(
-            Mount(encode(keep.source), encode(keep.target), keep.read_only) for keep in spec.mounts
+            SpawnMount(encode(bind.source), encode(bind.target), bind.read_only)
+            for bind in spec.mounts
         ),
         caps=None if spec.caps is None else sum(1 << cap for cap in set(spec.caps)),
     )
@@ -315,12 +316,12 @@ def add_credentials(
         envp=(*rest, variable + path),
         namespaces=plan.namespaces | NAMESPACES["mount"],
         credentials=tuple((each.name, each.path) for each in credentials),
-        credentials_at=path,
+        credentials_dir=path,
         follows_mounts=not plan.namespaces & NAMESPACES["mount"],
     )
 
 
-def give_terminal(plan: SpawnPlan, path: str, flags: int) -> SpawnPlan:
+def add_terminal(plan: SpawnPlan, path: str, flags: int) -> SpawnPlan:
     """Return a plan with a controlling terminal as standard input, output and error.
 
     `flags` should be O_RDWR | O_NONBLOCK, because the terminal may have no carrier yet.
@@ -337,14 +338,14 @@ def add_sockets(plan: SpawnPlan, fds: Sequence[int], names: Sequence[str]) -> Sp
     """Return a plan that passes listening sockets as sd_listen_fds_with_names(3) expects."""
     if not fds:
         return plan
-    found = (
+    variables = (
         b"LISTEN_FDS=%d" % len(fds),
         b"LISTEN_FDNAMES=" + encode(":".join(names)),
         b"LISTEN_PID=0000000000",  # the helper fills it in: csrc/helper/start/exec.c
     )
     rest = tuple(text for text in plan.envp if text.partition(b"=")[0] not in _LISTEN_VARIABLES)
     sources = tuple(FdSource(FIRST_LISTEN_FD + i, fd) for i, fd in enumerate(fds))
-    return plan.replace(envp=(*rest, *found), fds=(*plan.fds, *sources))
+    return plan.replace(envp=(*rest, *variables), fds=(*plan.fds, *sources))
 
 
 _LISTEN_VARIABLES = (b"LISTEN_FDS", b"LISTEN_FDNAMES", b"LISTEN_PID")
@@ -414,6 +415,6 @@ def _describe_isolation(  # noqa: PLR0911  # one per step
             return str(dict(plan.settings).get(step, ""))
 
 
-def _describe_limit(limit: Limit) -> str:
+def _describe_limit(limit: SpawnLimit) -> str:
     soft, hard = ("unlimited" if value < 0 else value for value in (limit.soft, limit.hard))
     return f"{limit.name or f'resource {limit.resource}'} to {soft}:{hard}"

@@ -5,23 +5,25 @@ from __future__ import annotations
 import os
 from stat import S_ISREG
 
-from lowsuper.core.identity import NO_SCRIPT, Program
+from lowsuper.core.spec.identity import NO_SCRIPT, ExpectedProgram
 from lowsuper.linux.procfs import (
     ELF,
     ENV_FLAGS,
+    ENV_SPECIAL_CHARACTERS,
     HEAD_BYTES,
     MAX_INTERPRETERS,
-    PLAIN_WORDS,
     READ,
     decode,
 )
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.values import Command
+    from lowsuper.core.spec.values import Command
 
 
-def look_up_program(command: Command, path: tuple[str, ...], directory: str) -> Program | None:
+def look_up_program(
+    command: Command, path: tuple[str, ...], directory: str
+) -> ExpectedProgram | None:
     """Return the executable and script by which a daemon's process can be recognized.
 
     This emulates execvp(3) and env(1). It reads files and can block on a hung file system, so call
@@ -36,67 +38,67 @@ def look_up_program(command: Command, path: tuple[str, ...], directory: str) -> 
         None if the program is missing or cannot be determined statically. The result's `script` is
         NO_SCRIPT for an interpreter whose script is unknown.
     """
-    from lowsuper.core.command import find_words
+    from lowsuper.core.spec.command import static_argv
 
-    words = find_words(command)
-    found = ""
+    argv = static_argv(command)
+    command_path = ""
     for _ in range(MAX_INTERPRETERS + 1):
-        words = _skip_env(words)
-        program = _find_in_path(words[0], path, directory) if words else ""
+        argv = _skip_env(argv)
+        program = _find_in_path(argv[0], path, directory) if argv else ""
         if not program:
             return None
-        found = found or program
+        command_path = command_path or program
         file = os.path.join(directory, program)
         head = _read_head(file)
         if not head.startswith(b"#!"):
             is_binary = head.startswith(ELF)
-            return _describe_binary(found, file, words, directory) if is_binary else None
+            return _describe_binary(command_path, file, argv, directory) if is_binary else None
         interpreter = _read_interpreter(head)
         if not interpreter:
             return None
-        words = (*interpreter, program, *words[1:])
+        argv = (*interpreter, program, *argv[1:])
     return None
 
 
-def _skip_env(words: tuple[str, ...]) -> tuple[str, ...]:
+def _skip_env(argv: tuple[str, ...]) -> tuple[str, ...]:
     """Strip a leading env(1) invocation; return () if the command cannot be determined.
 
     `env -S` is supported if its string contains only plain words.
     """
-    while words and os.path.basename(words[0]) == "env":
-        words = _skip_env_options(words[1:])
-        while words and "=" in words[0]:
-            if words[0].startswith("PATH="):
+    while argv and os.path.basename(argv[0]) == "env":
+        argv = _skip_env_options(argv[1:])
+        while argv and "=" in argv[0]:
+            if argv[0].startswith("PATH="):
                 return ()  # env would search a different PATH
-            words = words[1:]
-    return words
+            argv = argv[1:]
+    return argv
 
 
-def _skip_env_options(words: tuple[str, ...]) -> tuple[str, ...]:
-    while words and words[0].startswith("-"):
-        word, words = words[0], words[1:]
+def _skip_env_options(argv: tuple[str, ...]) -> tuple[str, ...]:
+    while argv and argv[0].startswith("-"):
+        word, argv = argv[0], argv[1:]
         if word == "--":
             break
-        if word in ("-S", "--split-string") and words:
-            word, words = "-S" + words[0], words[1:]
+        if word in ("-S", "--split-string") and argv:
+            word, argv = "-S" + argv[0], argv[1:]
         if word.startswith(("-S", "--split-string=")):
             text = word.removeprefix("--split-string=").removeprefix("-S")
-            if not PLAIN_WORDS.isdisjoint(text):
+            if not ENV_SPECIAL_CHARACTERS.isdisjoint(text):
                 return ()
-            words = (*text.split(), *words)
+            argv = (*text.split(), *argv)
         elif word in ("-u", "--unset"):
-            words = words[1:]
+            argv = argv[1:]
         elif word not in ENV_FLAGS and not word.startswith("--unset="):
             return ()  # --chdir or an unknown option
-    return words
+    return argv
 
 
 def _find_in_path(name: str, path: tuple[str, ...], directory: str) -> str:
     """Return the path that execvp(3) hands to execve(2), or ""."""
     if "/" in name:
         return name
-    for place in path:
-        candidate = f"{place or '.'}/{name}"
+    for entry in path:
+        candidate = f"{entry or '.'}/{name}"
         try:
             status = os.stat(os.path.join(directory, candidate))
         except (OSError, ValueError):
@@ -130,7 +132,7 @@ def _read_head(file: str) -> bytes:
 def _read_interpreter(head: bytes) -> tuple[str, ...]:
     """Return the interpreter of a #! line and its one argument, if any; () if there is none."""
     line = decode(head[2:].partition(b"\n")[0]).strip(" \t")
-    end = min((place for place in map(line.find, " \t\0") if place >= 0), default=len(line))
+    end = min((index for index in map(line.find, " \t\0") if index >= 0), default=len(line))
     argument = line[end:].strip(" \t").partition("\0")[0]
     if "/" not in line[:end]:
         return ()
@@ -138,8 +140,8 @@ def _read_interpreter(head: bytes) -> tuple[str, ...]:
 
 
 def _describe_binary(
-    found: str, file: str, words: tuple[str, ...], directory: str
-) -> Program | None:
+    command_path: str, file: str, argv: tuple[str, ...], directory: str
+) -> ExpectedProgram | None:
     """Return the executable and script that a process running this command would show.
 
     Args:
@@ -154,12 +156,12 @@ def _describe_binary(
         status = os.stat(file)
     except OSError:
         return None  # removed just now
-    path = os.path.normpath(os.path.join(directory, found))
-    program = Program(path, ((status.st_dev, status.st_ino),))
+    path = os.path.normpath(os.path.join(directory, command_path))
+    program = ExpectedProgram(path, ((status.st_dev, status.st_ino),))
     name = os.path.basename(os.path.realpath(file))
-    if not needs_script(name) and os.path.join(directory, found) == file:
+    if not needs_script(name) and os.path.join(directory, command_path) == file:
         return program
-    script = find_script(words, name)
+    script = find_script(argv, name)
     script_file = os.path.normpath(os.path.join(directory, script))
     is_file = bool(script) and os.path.isfile(script_file)
     return program.replace(

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-from lowsuper.process.plan import Limit
+from lowsuper.process.plan import SpawnLimit
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from lowsuper.core.values import ResourceLimit
+    from lowsuper.core.spec.values import ResourceLimit
 
 
-def find_limits(inherited: Iterable[Limit], wanted: Iterable[ResourceLimit]) -> tuple[Limit, ...]:
+def merge_limits(
+    inherited: Iterable[SpawnLimit], configured: Iterable[ResourceLimit]
+) -> tuple[SpawnLimit, ...]:
     """Merge a daemon's resource limits into the defaults. The last one per resource wins."""
     import resource  # already loaded at master start-up
 
-    found = {limit.resource: limit for limit in inherited}
-    for limit in wanted:
+    limits = {limit.resource: limit for limit in inherited}
+    for limit in configured:
         number: int = getattr(resource, f"RLIMIT_{limit.resource.upper()}")
-        found[number] = Limit(number, limit.soft, limit.hard, limit.resource)
-    return tuple(found.values())
+        limits[number] = SpawnLimit(number, limit.soft, limit.hard, limit.resource)
+    return tuple(limits.values())

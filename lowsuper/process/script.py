@@ -6,10 +6,10 @@ than accuracy. A command line that cannot be parsed yields "", which never match
 
 from __future__ import annotations
 
-from lowsuper.core.record import Record
+from lowsuper.core.base.record import Record
 
 
-class _Syntax(Record):
+class _OptionSyntax(Record):
     """The option syntax of an interpreter, as far as needed to find the script argument."""
 
     values: str = ""  # letters that take a value, in the same word or the next
@@ -20,16 +20,16 @@ class _Syntax(Record):
     clusters: bool = True  # short options can be combined, as in -abc
 
 
-_PYTHON = _Syntax("WXQ", "cm", long_values=("--check-hash-based-pycs",))
-_PERL = _Syntax("I", "eE", "0CDFMTVilmx")
-_RUBY = _Syntax("CEIr", "e", "0FKTWilx", ("--encoding", "--disable", "--enable"))
-_PHP = _Syntax("cdtz", "frS")
+_PYTHON = _OptionSyntax("WXQ", "cm", long_values=("--check-hash-based-pycs",))
+_PERL = _OptionSyntax("I", "eE", "0CDFMTVilmx")
+_RUBY = _OptionSyntax("CEIr", "e", "0FKTWilx", ("--encoding", "--disable", "--enable"))
+_PHP = _OptionSyntax("cdtz", "frS")
 # A shell's -c takes no value: the command string is the first operand.
-_SHELL = _Syntax("oO", long_values=("--rcfile", "--init-file"))
-_LUA = _Syntax("el")
-_AWK = _Syntax("Fv", "fE")
-_EXPECT = _Syntax("c", "f")
-_NODE = _Syntax(
+_SHELL = _OptionSyntax("oO", long_values=("--rcfile", "--init-file"))
+_LUA = _OptionSyntax("el")
+_AWK = _OptionSyntax("Fv", "fE")
+_EXPECT = _OptionSyntax("c", "f")
+_NODE = _OptionSyntax(
     long_values=("-r", "--require", "--import", "--loader", "-C", "--conditions", "--title"),
     long_scripts=("-e", "--eval", "-p", "--print", "-pe"),
     clusters=False,
@@ -38,12 +38,12 @@ _JAVA_VALUES = (
     "-cp -classpath --class-path -p --module-path --upgrade-module-path --add-modules --add-opens"
     " --add-exports --add-reads --limit-modules --patch-module --enable-native-access --source"
 )
-_JAVA = _Syntax(
+_JAVA = _OptionSyntax(
     long_values=tuple(_JAVA_VALUES.split()),
     long_scripts=("-jar", "-m", "--module"),
     clusters=False,
 )
-_PLAIN = _Syntax(clusters=False)
+_PLAIN = _OptionSyntax(clusters=False)
 
 _SYNTAX = {
     "python": _PYTHON,
@@ -81,19 +81,19 @@ def base_name(path: str) -> str:
     return path.rpartition("/")[2]
 
 
-def _find_syntax(program: str) -> _Syntax | None:
+def _find_syntax(program: str) -> _OptionSyntax | None:
     """Return an interpreter's syntax, ignoring version suffixes as in python3.11-dbg."""
     bare = program.rstrip(_VERSION)
-    found = _SYNTAX.get(program) or _SYNTAX.get(bare)
-    if found is None:
+    syntax = _SYNTAX.get(program) or _SYNTAX.get(bare)
+    if syntax is None:
         stem, dash, build = bare.rpartition("-")
         if not dash:
-            stem, build = _cut_digits(program)
-        found = _SYNTAX.get(stem.rstrip(_VERSION)) if build in _BUILDS else None
-    return found
+            stem, build = _split_build_suffix(program)
+        syntax = _SYNTAX.get(stem.rstrip(_VERSION)) if build in _BUILDS else None
+    return syntax
 
 
-def _cut_digits(program: str) -> tuple[str, str]:
+def _split_build_suffix(program: str) -> tuple[str, str]:
     """Split a name after its last digit: "python3.13t" becomes ("python3.13", "t")."""
     build = program
     for digit in "0123456789":
@@ -141,25 +141,25 @@ def _find_applet(argv: tuple[str, ...]) -> str:
     return find_script(argv, applet) if needs_script(applet) else applet
 
 
-def _find_operand(words: tuple[str, ...], syntax: _Syntax) -> str:
+def _find_operand(words: tuple[str, ...], syntax: _OptionSyntax) -> str:
     """Return the first word that is neither an option nor an option's value, or ""."""
     index = 0
     while index < len(words):
         word = words[index]
         if word == "--":
-            return _at(words, index + 1)
+            return _word_at(words, index + 1)
         if word[:1] not in ("-", "+") or (word[0] == "+" and syntax is not _SHELL):
             return word
         if word == "-":
             return ""  # it reads its script from standard input
         kind, rest = _read_option(word, syntax)
         if kind == "script":
-            return rest or _at(words, index + 1)
+            return rest or _word_at(words, index + 1)
         index += 2 if kind == "value" and not rest else 1
     return ""
 
 
-def _read_option(word: str, syntax: _Syntax) -> tuple[str, str]:
+def _read_option(word: str, syntax: _OptionSyntax) -> tuple[str, str]:
     """Return an option's kind ("script", "value" or "") and its attached value, if any."""
     if word in syntax.long_scripts:
         return "script", ""
@@ -167,15 +167,15 @@ def _read_option(word: str, syntax: _Syntax) -> tuple[str, str]:
         return "value", ""
     if not syntax.clusters or word.startswith("--"):
         return "", ""
-    for place, letter in enumerate(word[1:], 2):
+    for index, letter in enumerate(word[1:], 2):
         if letter in syntax.scripts:
-            return "script", word[place:]
+            return "script", word[index:]
         if letter in syntax.values:
-            return "value", word[place:]
+            return "value", word[index:]
         if letter in syntax.attached:
             break
     return "", ""
 
 
-def _at(words: tuple[str, ...], index: int) -> str:
+def _word_at(words: tuple[str, ...], index: int) -> str:
     return words[index] if index < len(words) else ""

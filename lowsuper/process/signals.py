@@ -10,9 +10,9 @@ from __future__ import annotations
 import os
 from errno import EMFILE, ENFILE, ESRCH
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.record import Record
-from lowsuper.core.units import SIGABRT
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SIGABRT
 from lowsuper.linux import native, proc
 from lowsuper.linux.pidfd import open_pidfd, send_signal
 
@@ -21,10 +21,10 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
 
 PF_FORKNOEXEC = 0x40
-SIGNALLED_AT_ONCE = 64  # each process needs one pidfd
+BATCH_SIZE = 64  # each process needs one pidfd
 
 
-class Seen(Record):
+class ProcessSnapshot(Record):
     """The fields of proc_pid_stat(5) that identify a signal's recipient."""
 
     group: int
@@ -32,23 +32,23 @@ class Seen(Record):
     forked: bool  # has not called exec since its fork (PF_FORKNOEXEC in linux/sched.h)
 
 
-class Asked(Record):
+class SignalRecipients(Record):
     """The members of a process group at the time when it was sent a stop signal."""
 
     signal: int
-    members: dict[int, Seen]  # by pid
+    members: dict[int, ProcessSnapshot]  # by pid
 
-    def has_reached(self, pid: int) -> bool:
+    def has_received(self, pid: int) -> bool:
         """Return whether the process received the stop signal."""
         before = self.members.get(pid)
-        now = None if before is None else _see(pid)
+        now = None if before is None else _snapshot(pid)
         if before is None or now is None or now.start != before.start:
             return False
         # Race: between fork and exec a process has its parent's handlers and loses the signal.
         return now.forked or not before.forked
 
 
-def note_group(signal: int, group: int, pids: Iterable[int]) -> Asked | None:
+def record_recipients(signal: int, group: int, pids: Iterable[int]) -> SignalRecipients | None:
     """Record the members of a process group that is about to be signalled.
 
     Args:
@@ -58,16 +58,20 @@ def note_group(signal: int, group: int, pids: Iterable[int]) -> Asked | None:
     """
     if signal == SIGABRT:
         return None
-    found = {pid: seen for pid in pids if pid not in (0, group) and (seen := _see(pid))}
-    return Asked(signal, {pid: seen for pid, seen in found.items() if seen.group == group})
+    snapshots = {
+        pid: snapshot for pid in pids if pid not in (0, group) and (snapshot := _snapshot(pid))
+    }
+    return SignalRecipients(
+        signal, {pid: snapshot for pid, snapshot in snapshots.items() if snapshot.group == group}
+    )
 
 
-def _see(pid: int) -> Seen | None:
+def _snapshot(pid: int) -> ProcessSnapshot | None:
     try:
         stat = proc.stat(pid)
     except (FileNotFoundError, ProcessLookupError):
         return None  # the process has exited
-    return Seen(stat.pgrp, stat.starttime, bool(stat.flags & PF_FORKNOEXEC))
+    return ProcessSnapshot(stat.pgrp, stat.starttime, bool(stat.flags & PF_FORKNOEXEC))
 
 
 def leads_group(pidfd: int) -> bool:
@@ -79,21 +83,27 @@ def leads_group(pidfd: int) -> bool:
     return True
 
 
-def signal_members(find: Callable[[], Iterable[int]], signal: int, asked: Asked | None) -> None:
+def signal_members(
+    list_members: Callable[[], Iterable[int]], signal: int, recipients: SignalRecipients | None
+) -> None:
     """Signal every process in a kill domain, except the earlier `recipients`.
 
     `list_members` returns the domain's pids, with 0 for a process outside this pid namespace.
     """
-    pids = [pid for pid in find() if pid > 0 and (asked is None or not asked.has_reached(pid))]
+    pids = [
+        pid
+        for pid in list_members()
+        if pid > 0 and (recipients is None or not recipients.has_received(pid))
+    ]
     while pids:
-        _signal_some(find, pids, signal)
+        _signal_batch(list_members, pids, signal)
 
 
-def _signal_some(find: Callable[[], Iterable[int]], pids: list[int], signal: int) -> None:
+def _signal_batch(list_members: Callable[[], Iterable[int]], pids: list[int], signal: int) -> None:
     """Signal one batch from the end of `pids` and remove it from the list."""
     pidfds: dict[int, int] = {}
     try:
-        while pids and len(pidfds) < SIGNALLED_AT_ONCE:
+        while pids and len(pidfds) < BATCH_SIZE:
             try:
                 pidfds[pids[-1]] = open_pidfd(pids[-1])
             except KernelError as error:
@@ -103,7 +113,7 @@ def _signal_some(find: Callable[[], Iterable[int]], pids: list[int], signal: int
                     raise
             pids.pop()
         # Race: a pid may have been reused before its pidfd was opened, so check membership again.
-        members = set(find())
+        members = set(list_members())
         for pid, pidfd in pidfds.items():
             if pid in members:
                 send_signal(pidfd, signal)
@@ -112,15 +122,15 @@ def _signal_some(find: Callable[[], Iterable[int]], pids: list[int], signal: int
             os.close(pidfd)
 
 
-def list_below(keeper_pid: int) -> list[int]:
+def list_descendants(keeper_pid: int) -> list[int]:
     """Return all descendants of a process whose pidfd the caller holds.
 
     The result is empty without CONFIG_PROC_CHILDREN; see proc_pid_task_children(5).
     """
-    found: list[int] = []
-    ahead = [keeper_pid]
-    while ahead:
-        parent = ahead.pop()
+    descendants: list[int] = []
+    pending = [keeper_pid]
+    while pending:
+        parent = pending.pop()
         try:
             threads = os.listdir(f"/proc/{parent}/task")
         except (FileNotFoundError, ProcessLookupError):
@@ -131,6 +141,6 @@ def list_below(keeper_pid: int) -> list[int]:
                     children = [int(word) for word in file.read().split()]
             except (FileNotFoundError, ProcessLookupError):
                 continue
-            found += children
-            ahead += children
-    return found
+            descendants += children
+            pending += children
+    return descendants

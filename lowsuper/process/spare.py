@@ -12,56 +12,56 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.core.record import Record
-from lowsuper.core.spare import find_awaited, is_to_run, wants_spare
-from lowsuper.core.units import SECOND, SIGKILL
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SECOND, SIGKILL
+from lowsuper.core.spare_policy import find_dependencies, stays_active, wants_spare
 from lowsuper.linux.pidfd import reap, send_signal
-from lowsuper.process.spawn import Child, wait_readable
+from lowsuper.process.spawn import ChildProcess, wait_readable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.cgroup.leaf import Leaf
+    from lowsuper.cgroup.leaf import LeafCgroup
+    from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import State
-    from lowsuper.core.model import DaemonSpec, MasterSpec
-    from lowsuper.core.units import Ns, RunId
-    from lowsuper.linux.loop import Loop
-    from lowsuper.process.launch import Launcher, Start
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.process.launch import DaemonLauncher, PreparedStart
     from lowsuper.process.plan import SpawnPlan
 
 TIMER = "spare\0"  # daemon names cannot contain NUL
-AFTER: Ns = 4 * SECOND  # a daemon that exits sooner is not restarted immediately anyway
-PATIENCE_MS = 1000  # for a killed spare to exit
+MIN_UPTIME: Ns = 4 * SECOND  # a daemon that exits sooner is not restarted immediately anyway
+TIMEOUT_MS = 1000  # for a killed spare to exit
 
 
-class Spare(Record):
+class SpareProcess(Record):
     """A pre-forked helper process that waits to become a daemon's next run."""
 
     spec: DaemonSpec
     run: RunId  # the run that it will become
-    start: Start
+    start: PreparedStart
     files: tuple[tuple[int, int], ...]  # see `identify_files`
-    child: Child
-    leaf: Leaf
+    child: ChildProcess
+    leaf: LeafCgroup
 
 
 def identify_files(plan: SpawnPlan) -> tuple[tuple[int, int], ...]:
     """Return the device and inode of each descriptor that a plan passes to the daemon."""
-    found = [os.fstat(source.fd) for source in plan.fds if source.fd >= 0]
-    return tuple((status.st_dev, status.st_ino) for status in found)
+    statuses = [os.fstat(source.fd) for source in plan.fds if source.fd >= 0]
+    return tuple((status.st_dev, status.st_ino) for status in statuses)
 
 
-class Spares:
+class SpareProcessPool:
     """Manages the pre-forked spare processes of one master."""
 
     def __init__(
         self,
-        loop: Loop,
-        launcher: Launcher,
+        loop: EventLoop,
+        launcher: DaemonLauncher,
         children: dict[int, Callable[[], None]],
         spec: MasterSpec,
-        prepare: Callable[[DaemonSpec], Start | None],
+        prepare: Callable[[DaemonSpec], PreparedStart | None],
     ) -> None:
         """Create an empty pool.
 
@@ -69,40 +69,40 @@ class Spares:
         current start parameters, or None if descriptors are scarce.
         """
         self._loop, self._launcher, self._children = loop, launcher, children
-        self._prepare, self._awaited = prepare, find_awaited(spec)
-        self._expected: dict[str, tuple[Ns, DaemonSpec, RunId]] = {}  # the earliest first
-        self._waiting: dict[str, Spare] = {}
-        self._ending: dict[int, Spare] = {}  # by pid
+        self._prepare, self._awaited = prepare, find_dependencies(spec)
+        self._scheduled: dict[str, tuple[Ns, DaemonSpec, RunId]] = {}  # the earliest first
+        self._waiting: dict[str, SpareProcess] = {}
+        self._exiting: dict[int, SpareProcess] = {}  # by pid
 
-    def use(self, spec: MasterSpec) -> None:
+    def configure(self, spec: MasterSpec) -> None:
         """Apply a new configuration."""
-        self._awaited = find_awaited(spec)
+        self._awaited = find_dependencies(spec)
         self.renew()
 
-    def expect(self, spec: DaemonSpec, run: RunId) -> None:
+    def schedule(self, spec: DaemonSpec, run: RunId) -> None:
         """Schedule a spare for the next run of a daemon that has just started."""
         self.drop(spec.name)
-        is_awaited, others = spec.name in self._awaited, len(self._expected) + len(self._waiting)
-        if wants_spare(spec, run, is_awaited=is_awaited, others=others):
-            self._expected[spec.name] = self._loop.now() + AFTER, spec, run
+        is_awaited, others = spec.name in self._awaited, len(self._scheduled) + len(self._waiting)
+        if wants_spare(spec, run, has_dependents=is_awaited, spare_count=others):
+            self._scheduled[spec.name] = self._loop.now() + MIN_UPTIME, spec, run
             self._set_timer()
 
     def _set_timer(self) -> None:
-        if self._expected and not self._loop.time_of(TIMER):
-            at = next(iter(self._expected.values()))[0]
+        if self._scheduled and not self._loop.timer_deadline(TIMER):
+            at = next(iter(self._scheduled.values()))[0]
             # A timer in the past would fire again in this loop iteration.
             self._loop.set_timer(TIMER, max(at, self._loop.now()), self._on_timer)
 
     def _on_timer(self) -> None:
         """Create at most one spare per event loop iteration."""
-        for name, (at, spec, run) in self._expected.items():
+        for name, (at, spec, run) in self._scheduled.items():
             if at <= self._loop.now():
-                del self._expected[name]
-                self._make(spec, run)
+                del self._scheduled[name]
+                self._create(spec, run)
             break
         self._set_timer()
 
-    def _make(self, spec: DaemonSpec, run: RunId) -> None:
+    def _create(self, spec: DaemonSpec, run: RunId) -> None:
         try:
             start = self._prepare(spec)
             if start is None or start.rung != "cgroup":
@@ -112,10 +112,10 @@ class Spares:
         except OSError:
             return  # the next start runs without a spare and reports the error
         assert leaf is not None, "a cgroup kill domain must have a leaf"
-        spare = self._waiting[spec.name] = Spare(spec, run, start, files, child, leaf)
+        spare = self._waiting[spec.name] = SpareProcess(spec, run, start, files, child, leaf)
         self._children[child.pid] = lambda: self._on_exit(spare)
 
-    def take(self, start: Start) -> tuple[Child, Leaf] | None:
+    def take(self, start: PreparedStart) -> tuple[ChildProcess, LeafCgroup] | None:
         """Wake the daemon's spare and return its process and cgroup, which the caller owns.
 
         Return None if there is no spare or it no longer matches `start`.
@@ -132,32 +132,32 @@ class Spares:
             return None  # the spare has just exited
         os.close(child.channel_fd)
         del self._waiting[start.name], self._children[child.pid]
-        return Child(child.pid, child.pidfd, child.error_fd, -1), spare.leaf
+        return ChildProcess(child.pid, child.pidfd, child.error_fd, -1), spare.leaf
 
-    def moved(self, name: str, state: State) -> None:
+    def on_state_change(self, name: str, state: State) -> None:
         """Discard a daemon's spare if its new state will not lead to a restart."""
-        if (name in self._waiting or name in self._expected) and not is_to_run(state):
+        if (name in self._waiting or name in self._scheduled) and not stays_active(state):
             self.drop(name)
 
     def drop(self, name: str) -> None:
         """Kill or cancel a daemon's spare, if it has one."""
-        self._expected.pop(name, None)
+        self._scheduled.pop(name, None)
         spare = self._waiting.pop(name, None)
         if spare is not None:
-            self._ending[spare.child.pid] = spare
+            self._exiting[spare.child.pid] = spare
             send_signal(spare.child.pidfd, SIGKILL)
 
     def renew(self) -> None:
         """Kill all spares and schedule replacements."""
         for spare in tuple(self._waiting.values()):
-            self.expect(spare.spec, spare.run)
+            self.schedule(spare.spec, spare.run)
 
-    def _on_exit(self, spare: Spare) -> None:
+    def _on_exit(self, spare: SpareProcess) -> None:
         """Release the descriptors and cgroup of a spare that has exited."""
         name, child = spare.spec.name, spare.child
         if self._waiting.get(name) is spare:
             del self._waiting[name]
-        self._ending.pop(child.pid, None)
+        self._exiting.pop(child.pid, None)
         for fd in (child.pidfd, child.error_fd, child.channel_fd):
             os.close(fd)
         try:
@@ -168,8 +168,8 @@ class Spares:
     def close(self) -> None:
         """Like `renew`, but wait for the killed spares to exit."""
         self.renew()
-        for pid, spare in tuple(self._ending.items()):
-            wait_readable(spare.child.pidfd, PATIENCE_MS)
+        for pid, spare in tuple(self._exiting.items()):
+            wait_readable(spare.child.pidfd, TIMEOUT_MS)
             if reap(spare.child.pidfd) is not None:
                 del self._children[pid]
                 self._on_exit(spare)

@@ -15,9 +15,9 @@ from errno import EACCES, EAGAIN, EBUSY, ECONNRESET, EINVAL, ENOSPC, ENOSYS, EPE
 from struct import Struct
 from struct import pack as struct_pack
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.record import Record
-from lowsuper.core.units import SIGKILL
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SIGKILL
 from lowsuper.linux.native import ffi, lib, pid_of, reap
 from lowsuper.linux.pidfd import open_pidfd
 from lowsuper.process.plan import EXEC, NSINIT, SHIM, SpawnPlan
@@ -26,11 +26,11 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
 
-    from lowsuper.core.units import Ns
+    from lowsuper.core.base.units import Ns
 
 HELPER = os.path.join(os.path.dirname(os.path.dirname(__file__)), "lowsuper-helper")
 
-AUTO, CLONE3, CLONE = lib.LOWSUPER_WAY_AUTO, lib.LOWSUPER_WAY_CLONE3, lib.LOWSUPER_WAY_CLONE
+AUTO, CLONE3, CLONE = lib.LOWSUPER_METHOD_AUTO, lib.LOWSUPER_METHOD_CLONE3, lib.LOWSUPER_METHOD_CLONE
 """The clone system call to use. AUTO detects it; the others are for tests."""
 
 _ROLES = {
@@ -85,11 +85,11 @@ class StepFailed(Record):
     arg: int  # index of the failed item, if the step has several
 
 
-class DiedBefore(Record):
+class KilledBeforeExec(Record):
     """The helper was killed before it could execute the program."""
 
 
-class Started(Record):
+class MainStarted(Record):
     """The shim or namespace init has started the daemon's main process."""
 
     pid: int  # as seen in the master's /proc
@@ -100,18 +100,18 @@ class MainExited(Record):
     """The daemon's main process has exited."""
 
     status: int  # raw wait status
-    left: bool  # other processes remain, so the keeper stays alive
-    asked: int = 0  # the last signal sent to the process group, or 0
+    has_remaining: bool  # other processes remain, so the keeper stays alive
+    last_signal: int = 0  # the last signal sent to the process group, or 0
 
 
-class Closed(Record):
+class ChannelClosed(Record):
     """The helper process has exited and its channel is closed."""
 
 
-EXEC_OK, _DIED_BEFORE, _CLOSED = ExecOk(), DiedBefore(), Closed()
+EXEC_OK, _KILLED_BEFORE_EXEC, _CLOSED = ExecOk(), KilledBeforeExec(), ChannelClosed()
 
 
-class Child:
+class ChildProcess:
     """A spawned daemon or helper process. The owner closes its descriptors."""
 
     __slots__ = ("channel_fd", "error_fd", "pid", "pidfd", "status")
@@ -126,7 +126,7 @@ class Child:
         self.status: int | None = None  # raw wait status, if it was reaped before it was watched
 
 
-def _find_flags(plan: SpawnPlan) -> int:
+def _plan_flags(plan: SpawnPlan) -> int:
     flags = _DIES_WITH_MASTER if plan.dies_with_master else 0
     if plan.own_proc:
         flags |= _OWN_PROC
@@ -178,8 +178,8 @@ def pack_parts(plan: SpawnPlan) -> tuple[bytes, ...]:
     Raises:
         KernelError: EINVAL if a string contains a NUL byte.
     """
-    single = (plan.chdir, plan.root, plan.hostname, plan.log, plan.netns)
-    strings = [text for text in single if text is not None]
+    optional = (plan.chdir, plan.root, plan.hostname, plan.log, plan.netns)
+    strings = [text for text in optional if text is not None]
     programs, argv, envp, groups = plan.programs, plan.argv, plan.envp, plan.groups or ()
     paths: list[bytes] = []
     numbers: list[int] = []
@@ -205,7 +205,7 @@ def pack_parts(plan: SpawnPlan) -> tuple[bytes, ...]:
     caps = plan.caps or 0
     header = _HEADER.pack(
         _MAGIC,
-        _find_flags(plan),
+        _plan_flags(plan),
         plan.uid or 0,
         plan.gid or 0,
         caps & 0xFFFFFFFF,
@@ -217,7 +217,7 @@ def pack_parts(plan: SpawnPlan) -> tuple[bytes, ...]:
         len(groups),
         len(plan.settings),
         len(plan.filter) // 8,
-        plan.filter_is_vital,
+        plan.filter_is_required,
         len(programs),
         len(argv),
         len(envp),
@@ -253,7 +253,7 @@ class Spawner:
 
     __slots__ = ("_helper_fd", "_master_fd", "_request")
 
-    def __init__(self, *, way: int = AUTO, helper: str = HELPER) -> None:
+    def __init__(self, *, clone_method: int = AUTO, helper: str = HELPER) -> None:
         """Open the helper program, so that it remains available after pivot_root(2).
 
         Raises:
@@ -272,7 +272,7 @@ class Spawner:
             raise
         self._request = request = ffi.new("struct lowsuper_spawn *")
         request.helper_fd, request.master_fd = self._helper_fd, self._master_fd
-        request.way = way
+        request.way = clone_method
         request.ignored = lib.lowsuper_ignored_signals()
 
     def close(self) -> None:
@@ -286,7 +286,7 @@ class Spawner:
         return status.st_dev, status.st_ino
 
     @property
-    def way(self) -> int:
+    def clone_method(self) -> int:
         """The clone system call in use, or AUTO before the first successful spawn."""
         return self._request.way
 
@@ -299,7 +299,7 @@ class Spawner:
         packed: bytes | None = None,
         fence: Ns = 0,
         waits: bool = False,
-    ) -> Child:
+    ) -> ChildProcess:
         """Spawn a plan and return as soon as the helper runs, after about 0.1 ms.
 
         Args:
@@ -342,7 +342,7 @@ class Spawner:
         self_write: bool = False,
         new_pid_ns: bool = False,
         fence: Ns = 0,
-    ) -> Child:
+    ) -> ChildProcess:
         """Start the helper in a role, one of LOWSUPER_ROLE_*, with a packed plan: see `spawn`."""
         request = self._request
         request.role = role
@@ -354,7 +354,7 @@ class Spawner:
         if result:
             call = ffi.string(request.call).decode()
             raise KernelError(call, -result, name, _ADVICE.get((call, -result), ""))
-        return Child(request.pid, request.pidfd, request.error_fd, request.channel_fd)
+        return ChildProcess(request.pid, request.pidfd, request.error_fd, request.channel_fd)
 
     def probe_into_cgroup(self, leaf_fd: int) -> bool:
         """Return whether CLONE_INTO_CGROUP works. If not, `self_write` is required.
@@ -369,8 +369,8 @@ class Spawner:
         Raises:
             KernelError: The cgroup is unusable with either method (EBUSY, EACCES, ...).
         """
-        request, way = self._request, self._request.way
-        if way == CLONE:
+        request, clone_method = self._request, self._request.way
+        if clone_method == CLONE:
             return False
         request.way = CLONE3
         try:
@@ -380,7 +380,7 @@ class Spawner:
                 return False
             raise
         finally:
-            request.way = way
+            request.way = clone_method
         os.close(child.error_fd)
         try:
             wait_readable(child.pidfd, -1)
@@ -395,7 +395,7 @@ _message = ffi.new("struct lowsuper_message *")
 _passed_fd = ffi.new("int32_t *")
 
 
-def read_outcome(error_fd: int) -> ExecOk | StepFailed | DiedBefore:
+def read_outcome(error_fd: int) -> ExecOk | StepFailed | KilledBeforeExec:
     """Read the result of a spawn after `error_fd` has hung up. The caller closes it.
 
     The helper writes a record just before execve(2). That record alone means success, a further
@@ -406,14 +406,14 @@ def read_outcome(error_fd: int) -> ExecOk | StepFailed | DiedBefore:
     except BlockingIOError:
         raise AssertionError("read_outcome before the pipe has hung up") from None
     if not records:
-        return _DIED_BEFORE
+        return _KILLED_BEFORE_EXEC
     step, errno, arg = _ERROR.unpack_from(records, len(records) - _ERROR.size)
     if not errno and step == _STEP_EXECVE:
         return EXEC_OK
     return StepFailed(ffi.string(lib.lowsuper_step_name(step)).decode(), errno, arg)
 
 
-def receive(channel_fd: int) -> Started | MainExited | Closed | None:
+def receive(channel_fd: int) -> MainStarted | MainExited | ChannelClosed | None:
     """Return the keeper's next message, or None. The caller owns any descriptor in it."""
     size = lib.lowsuper_receive(channel_fd, _message, _MESSAGE_SIZE, _passed_fd)
     if size == -EAGAIN:
@@ -424,7 +424,7 @@ def receive(channel_fd: int) -> Started | MainExited | Closed | None:
         raise KernelError("recvmsg", -size if size < 0 else EINVAL, "channel")
     if _message.op == _STARTED:
         pidfd = _passed_fd[0]
-        return Started(pid_of(pidfd) if pidfd >= 0 else 0, pidfd)
+        return MainStarted(pid_of(pidfd) if pidfd >= 0 else 0, pidfd)
     if _message.op == _EXITED:
         return MainExited(_message.value, bool(_message.left), _message.asked)
     raise AssertionError(f"unexpected keeper message {_message.op}")

@@ -29,9 +29,9 @@ if TYPE_CHECKING:
 
 HANG_UP_MS = 2000  # from SIGHUP to SIGKILL after the caller has exited
 EXIT_FAILED = 125
-_PACKET = 64
+_PACKET_SIZE = 64
 _STOPS = (_signal.SIGTSTP, _signal.SIGTTIN, _signal.SIGTTOU)
-_PASSED = (
+_FORWARDED = (
     *(_signal.SIGHUP, _signal.SIGINT, _signal.SIGQUIT, _signal.SIGTERM),
     *(_signal.SIGUSR1, _signal.SIGUSR2, _signal.SIGTSTP),
 )
@@ -40,7 +40,7 @@ _PASSED = (
 # The monitor process.
 
 
-def attend(pid: int, channel_fd: int, *, sweeps: bool = False) -> Never:
+def monitor_command(pid: int, channel_fd: int, *, kill_orphans: bool = False) -> Never:
     """Relay signals and status for the child `pid`, and exit when it does.
 
     All signals must be blocked. Set `kill_orphans` if this process is a subreaper: the command's
@@ -48,48 +48,48 @@ def attend(pid: int, channel_fd: int, *, sweeps: bool = False) -> Never:
     """
     signal_fd = native.signalfd_create((_signal.SIGCHLD,))
     channel = _socket.socket(_socket.AF_UNIX, _socket.SOCK_SEQPACKET, fileno=channel_fd)
-    _tell(channel, f"started {pid}")
+    _send_status(channel, f"started {pid}")
     poller = poll()
     poller.register(channel_fd, POLLIN)
     poller.register(signal_fd, POLLIN)
-    is_alone, patience = False, -1
+    caller_exited, timeout = False, -1
     while True:
-        ready = [fd for fd, _ in poller.poll(patience)]
+        ready = [fd for fd, _ in poller.poll(timeout)]
         if not ready:
             _signal_group(pid, _signal.SIGKILL)
         if signal_fd in ready:
             native.signalfd_read(signal_fd)
-            _reap(pid, channel, sweeps=sweeps and is_alone)
-        if channel_fd in ready and not is_alone:
+            _reap(pid, channel, kill_orphans=kill_orphans and caller_exited)
+        if channel_fd in ready and not caller_exited:
             try:
-                packet = channel.recv(_PACKET)
+                packet = channel.recv(_PACKET_SIZE)
             except ConnectionResetError:
                 packet = b""  # the caller died with unread messages
             if packet:
                 _signal_group(pid, int(packet))
                 continue
-            is_alone, patience = True, HANG_UP_MS
+            caller_exited, timeout = True, HANG_UP_MS
             poller.unregister(channel_fd)
             _signal_group(pid, _signal.SIGHUP)
             _signal_group(pid, _signal.SIGCONT)
 
 
-def _reap(pid: int, channel: _socket.socket, *, sweeps: bool) -> None:
+def _reap(pid: int, channel: _socket.socket, *, kill_orphans: bool) -> None:
     while True:
-        found, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
-        if not found:
+        waited_pid, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
+        if not waited_pid:
             return
-        if found != pid:
+        if waited_pid != pid:
             continue  # a reparented orphan
         if not os.WIFSTOPPED(status):
-            _tell(channel, f"ended {status}")
-            if sweeps:
-                _kill_rest()
+            _send_status(channel, f"ended {status}")
+            if kill_orphans:
+                _kill_children()
             os._exit(0)
-        _tell(channel, f"stopped {os.WSTOPSIG(status)}")
+        _send_status(channel, f"stopped {os.WSTOPSIG(status)}")
 
 
-def _kill_rest() -> None:
+def _kill_children() -> None:
     """Kill all children, including newly reparented ones, until none remain."""
     while pids := list_children():
         for pid in pids:
@@ -120,7 +120,7 @@ def _signal_group(pid: int, signal: int) -> None:
         os.kill(pid, signal)
 
 
-def _tell(channel: _socket.socket, text: str) -> None:
+def _send_status(channel: _socket.socket, text: str) -> None:
     try:
         channel.send(text.encode())
     except (BrokenPipeError, ConnectionResetError):
@@ -130,13 +130,13 @@ def _tell(channel: _socket.socket, text: str) -> None:
 # The calling process.
 
 
-class Job:
+class TerminalJob:
     """Runs a command as a shell job, forwarding signals and sharing the terminal."""
 
-    def __init__(self, *more: int) -> None:
+    def __init__(self, *extra_signals: int) -> None:
         """Open the terminal and a signalfd for the forwarded signals and `extra_signals`."""
         self.mask: set[int] = _signal.pthread_sigmask(_signal.SIG_BLOCK, ())
-        self.signal_fd = native.signalfd_create((*_PASSED, _signal.SIGCONT, *more))
+        self.signal_fd = native.signalfd_create((*_FORWARDED, _signal.SIGCONT, *extra_signals))
         # Needed to call tcsetpgrp(3) from the background, and for `suspend`.
         _signal.pthread_sigmask(_signal.SIG_BLOCK, _STOPS)
         self._channel: _socket.socket | None = None
@@ -145,7 +145,7 @@ class Job:
             self._terminal_fd = os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
         except OSError:
             self._terminal_fd = -1  # no terminal, so no job control
-        self.in_front = self._is_lent = False  # set when the command starts
+        self.starts_in_foreground = self._is_lent = False  # set when the command starts
         self._modes: list[int | list[bytes | int]] | None = None
         self._status: int | None = None
 
@@ -167,22 +167,22 @@ class Job:
 
         `start` is called in a child process with the channel descriptor for `monitor_command`.
         """
-        pid, channel = self.begin(start)
+        pid, channel = self.start(start)
         try:
             self._wait(channel)
         finally:
-            self.end()
+            self.finish()
             os.waitpid(pid, 0)
         return self._status
 
-    def begin(self, start: Callable[[int], Never]) -> tuple[int, _socket.socket]:
+    def start(self, start: Callable[[int], Never]) -> tuple[int, _socket.socket]:
         """Start the command like `run`, but return the child's pid and channel without waiting.
 
         The caller must call `read_packet` whenever the channel is readable, then call `finish` and
         reap the child.
         """
-        self.in_front = self._is_lent = self._is_interactive()
-        self._modes = self._read_modes() if self.in_front else None
+        self.starts_in_foreground = self._is_lent = self._is_interactive()
+        self._modes = self._read_modes() if self.starts_in_foreground else None
         ours, theirs = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
         pid = os.fork()
         if pid == 0:
@@ -194,12 +194,12 @@ class Job:
         self._channel = ours
         return pid, ours
 
-    def end(self) -> int | None:
+    def finish(self) -> int | None:
         """Reclaim the terminal; return the raw wait status, or None if the start failed."""
         assert self._channel is not None
         self._channel.close()
         self._channel = None
-        self._take_terminal()
+        self._reclaim_terminal()
         if self._status is not None and os.WIFSIGNALED(self._status):
             self._restore_modes()
         return self._status
@@ -216,24 +216,24 @@ class Job:
         poller.register(self.signal_fd, POLLIN)
         while True:
             ready = [fd for fd, _ in poller.poll()]
-            if channel.fileno() in ready and not self.take_packet():
+            if channel.fileno() in ready and not self.read_packet():
                 return
             if self.signal_fd in ready:
                 for number in native.signalfd_read(self.signal_fd):
-                    self.pass_on(number)
+                    self.forward_signal(number)
 
-    def take_packet(self) -> bool:
+    def read_packet(self) -> bool:
         """Handle one message from the monitor process; return False at end of file."""
         assert self._channel is not None
         try:
-            packet = self._channel.recv(_PACKET)
+            packet = self._channel.recv(_PACKET_SIZE)
         except ConnectionResetError:
             return True  # the monitor exited with unread input; its messages are still queued
         if packet:
-            self._take(packet.decode())
+            self._handle_packet(packet.decode())
         return bool(packet)
 
-    def _take(self, packet: str) -> None:
+    def _handle_packet(self, packet: str) -> None:
         word, number = packet.split()
         match word:
             case "started":
@@ -245,10 +245,10 @@ class Job:
             case _:
                 raise AssertionError(packet)
 
-    def pass_on(self, signal: int) -> None:
+    def forward_signal(self, signal: int) -> None:
         """Forward a signal to the command's process group."""
         # As at the start, a command in a pipeline only gets the terminal on first access.
-        if signal == _signal.SIGCONT and self.in_front and self._is_in_foreground():
+        if signal == _signal.SIGCONT and self.starts_in_foreground and self._is_in_foreground():
             self._lend_terminal()
         self._send(signal)
 
@@ -268,17 +268,17 @@ class Job:
             self._lend_terminal()
             self._send(_signal.SIGCONT)
             return
-        self._take_terminal()
-        if self.stop_here(signal if signal in _STOPS else _signal.SIGTSTP):
+        self._reclaim_terminal()
+        if self.suspend(signal if signal in _STOPS else _signal.SIGTSTP):
             return  # the signalfd reports SIGCONT
         # The kernel does not stop an orphaned process group, since no shell could continue it.
         if wants_terminal and not self._is_in_foreground():
             self._send(_signal.SIGHUP)
-        elif self.in_front:
+        elif self.starts_in_foreground:
             self._lend_terminal()
         self._send(_signal.SIGCONT)
 
-    def stop_here(self, signal: int) -> bool:
+    def suspend(self, signal: int) -> bool:
         """Stop this process group; return whether it was actually stopped and continued."""
         os.kill(0, signal)
         _signal.pthread_sigmask(_signal.SIG_UNBLOCK, (signal,))  # the process stops here
@@ -296,7 +296,7 @@ class Job:
     def _lend_terminal(self) -> None:
         self._is_lent = self._set_foreground(self._command)
 
-    def _take_terminal(self) -> None:
+    def _reclaim_terminal(self) -> None:
         if self._is_lent:
             self._is_lent = False
             self._set_foreground(os.getpgrp())

@@ -7,44 +7,46 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.core.errors import KernelError, PlanError
-from lowsuper.core.units import nearest_name
-from lowsuper.core.values import Origin, Problem
+from lowsuper.core.base.errors import KernelError, SpawnPlanError
+from lowsuper.core.base.units import nearest_name
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import passwd
-from lowsuper.process.plan import Identity
+from lowsuper.process.plan import UserIdentity
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from lowsuper.core.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.linux.passwd import User
 
 
-def resolve(spec: MasterSpec) -> dict[str, Identity]:
+def resolve(spec: MasterSpec) -> dict[str, UserIdentity]:
     """Return each daemon's identity by name, omitting daemons that keep the master's.
 
     Raises:
         PlanError: A user or group does not exist, or switching to it requires root.
     """
-    found = {}
+    identities = {}
     master = resolve_master(spec) if os.geteuid() == 0 else None
     for daemon in spec.daemons:
         user, group = daemon.user, daemon.group
         groups: tuple[str, ...] = ()
         if user is None and group is None and spec.master_as_root:
-            user, group, groups = _name_user(spec), spec.group, spec.add_groups
+            user, group, groups = _configured_user(spec), spec.group, spec.add_groups
         identity = resolve_identity(user, group, daemon.origin, daemon.name, groups)
         if identity is None:
             continue
         if master is None or master.uid == 0:
-            found[daemon.name] = identity
-        elif problems := list_unreachable(daemon, identity, master):
-            raise PlanError(*problems)
-    return found
+            identities[daemon.name] = identity
+        elif problems := check_switchable(daemon, identity, master):
+            raise SpawnPlanError(*problems)
+    return identities
 
 
-def list_unreachable(daemon: DaemonSpec, wanted: Identity, master: Identity) -> list[Problem]:
+def check_switchable(
+    daemon: DaemonSpec, wanted: UserIdentity, master: UserIdentity
+) -> list[ConfigProblem]:
     """Return an error for each ID of a daemon that an unprivileged master cannot switch to.
 
     `master` is the master's identity after it has dropped privileges.
@@ -55,18 +57,18 @@ def list_unreachable(daemon: DaemonSpec, wanted: Identity, master: Identity) -> 
     )
     reason = "cannot switch user or group after the master has dropped its privileges"
     return [
-        Problem(
+        ConfigProblem(
             daemon.origin.replace(key=key, value=text),
             reason,
             daemon.name,
             "set master-as-root = true",
         )
-        for key, text, its, mine in pairs
-        if text is not None and its != mine
+        for key, text, daemon_id, master_id in pairs
+        if text is not None and daemon_id != master_id
     ]
 
 
-def resolve_master(spec: MasterSpec) -> Identity | None:
+def resolve_master(spec: MasterSpec) -> UserIdentity | None:
     """Return the identity that the master switches to after its as-root hooks, or None.
 
     The result includes the `add-gid` groups.
@@ -77,47 +79,51 @@ def resolve_master(spec: MasterSpec) -> Identity | None:
     if spec.master_as_root:
         return None
     if spec.caps:
-        require_known(spec)
-    origin = Origin(spec.files[0] if spec.files else "command line", 0, "uid", spec.user or "")
+        require_capabilities(spec)
+    origin = ConfigOrigin(
+        spec.files[0] if spec.files else "command line", 0, "uid", spec.user or ""
+    )
     try:
-        return resolve_identity(_name_user(spec), spec.group, origin, add_groups=spec.add_groups)
-    except PlanError as error:
-        places = {(place.key, place.value): place for place in spec.origins}
-        found = [
-            each.replace(origin=places.get((each.origin.key, each.origin.value), each.origin))
+        return resolve_identity(
+            _configured_user(spec), spec.group, origin, add_groups=spec.add_groups
+        )
+    except SpawnPlanError as error:
+        origins = {(source.key, source.value): source for source in spec.origins}
+        problems = [
+            each.replace(origin=origins.get((each.origin.key, each.origin.value), each.origin))
             for each in error.problems
         ]
-        raise PlanError(*found) from None
+        raise SpawnPlanError(*problems) from None
 
 
-def _name_user(spec: MasterSpec) -> str | None:
+def _configured_user(spec: MasterSpec) -> str | None:
     """Return the configured user, as a number if `no-initgroups` is set."""
     user = passwd.find_user(spec.user) if spec.no_initgroups and spec.user else None
     return spec.user if user is None else str(user.pw_uid)
 
 
-def require_known(spec: MasterSpec) -> None:
+def require_capabilities(spec: MasterSpec) -> None:
     """Check that the capabilities that the master should keep are available.
 
     Raises:
         PlanError: The kernel or this process lacks one of them.
     """
-    from lowsuper.linux.capabilities import find_unknown
+    from lowsuper.linux.capabilities import find_unavailable
 
-    missing = find_unknown(spec.caps or ())
+    missing = find_unavailable(spec.caps or ())
     if missing:
-        raise PlanError(describe_unknown(spec, missing))
+        raise SpawnPlanError(missing_caps_problem(spec, missing))
 
 
-def describe_unknown(spec: MasterSpec, missing: list[str]) -> Problem:
+def missing_caps_problem(spec: MasterSpec, missing: list[str]) -> ConfigProblem:
     """Return the configuration error for unavailable capabilities."""
-    known = (each for each in reversed(spec.origins) if each.key == "cap")
-    origin = next(known, Origin("command line", 0, "cap", ""))
+    origins = (each for each in reversed(spec.origins) if each.key == "cap")
+    origin = next(origins, ConfigOrigin("command line", 0, "cap", ""))
     reason = f"capability unavailable in this kernel or container: {', '.join(missing)}"
-    return Problem(origin, reason, advice="remove it")
+    return ConfigProblem(origin, reason, advice="remove it")
 
 
-def become(identity: Identity | None, caps: tuple[int, ...] | None = None) -> None:
+def drop_privileges(identity: UserIdentity | None, caps: tuple[int, ...] | None = None) -> None:
     """Permanently switch user and restrict capabilities, then verify the result.
 
     Args:
@@ -137,7 +143,7 @@ def become(identity: Identity | None, caps: tuple[int, ...] | None = None) -> No
         finish(caps)
 
 
-def _change_ids(identity: Identity) -> None:
+def _change_ids(identity: UserIdentity) -> None:
     """Set the groups while still privileged, then the uid; see credentials(7)."""
     try:
         os.setgroups(identity.groups)
@@ -145,31 +151,31 @@ def _change_ids(identity: Identity) -> None:
         os.setresuid(identity.uid, identity.uid, identity.uid)
     except OSError as error:
         raise KernelError("setresuid", error.errno or 0, str(identity.uid)) from error
-    taken = os.getresuid(), os.getresgid(), set(os.getgroups())
+    actual = os.getresuid(), os.getresgid(), set(os.getgroups())
     wanted = (identity.uid,) * 3, (identity.gid,) * 3, set(identity.groups)
-    if taken != wanted:
-        raise AssertionError(f"expected credentials {wanted}, got {taken}")
+    if actual != wanted:
+        raise AssertionError(f"expected credentials {wanted}, got {actual}")
 
 
-_LARGEST_ID = (1 << 32) - 2
+_MAX_ID = (1 << 32) - 2
 
 
-class _UnknownError(Exception):
+class _UnknownIdError(Exception):
     """Unknown user or group. The arguments are key, value, reason and advice."""
 
 
-def read_own_identity() -> Identity:
+def read_own_identity() -> UserIdentity:
     """Return the identity of this process, without user name and home directory."""
-    return Identity(os.geteuid(), os.getegid(), tuple(os.getgroups()))
+    return UserIdentity(os.geteuid(), os.getegid(), tuple(os.getgroups()))
 
 
 def resolve_identity(
     user: str | None,
     group: str | None,
-    origin: Origin,
+    origin: ConfigOrigin,
     daemon: str = "",
     add_groups: Sequence[str] = (),
-) -> Identity | None:
+) -> UserIdentity | None:
     """Resolve the `uid` and `gid` settings, each a name or a number.
 
     A user name supplies the primary group, supplementary groups and home directory. A numeric uid
@@ -188,8 +194,8 @@ def resolve_identity(
     master = read_own_identity()
     try:
         identity = _look_up(user, group, master, add_groups)
-    except _UnknownError as error:
-        raise PlanError(*_list_unknown(error, user, origin, daemon)) from None
+    except _UnknownIdError as error:
+        raise SpawnPlanError(*_list_unknown(error, user, origin, daemon)) from None
     if master.uid == 0:
         return identity
     if identity.uid == master.uid and (group is None or identity.gid == master.gid):
@@ -197,62 +203,66 @@ def resolve_identity(
     key, value = ("uid", user) if user is not None else ("gid", group or "")
     reason = f"cannot switch user: lowsuper is running as uid {master.uid}"
     advice = f"start lowsuper as root, or remove {key}"
-    raise PlanError(Problem(origin.replace(key=key, value=value), reason, daemon, advice))
+    raise SpawnPlanError(
+        ConfigProblem(origin.replace(key=key, value=value), reason, daemon, advice)
+    )
 
 
 def _list_unknown(
-    error: _UnknownError, user: str | None, origin: Origin, daemon: str
-) -> list[Problem]:
+    error: _UnknownIdError, user: str | None, origin: ConfigOrigin, daemon: str
+) -> list[ConfigProblem]:
     """Convert a lookup error to problems. If the group is unknown, check the user too."""
     errors = [error]
     if user is not None and error.args[0] != "uid":
         try:
             _find_user(user, _parse_number(user, "uid"), needs_entry=not user.isdigit())
-        except _UnknownError as other:
+        except _UnknownIdError as other:
             errors.insert(0, other)
     return [
-        Problem(origin.replace(key=key, value=value), reason, daemon, advice)
+        ConfigProblem(origin.replace(key=key, value=value), reason, daemon, advice)
         for key, value, reason, advice in (each.args for each in errors)
     ]
 
 
 def _look_up(
-    user: str | None, group: str | None, master: Identity, add_groups: Sequence[str]
-) -> Identity:
+    user: str | None, group: str | None, master: UserIdentity, add_groups: Sequence[str]
+) -> UserIdentity:
     gid = None if group is None else find_group(group, "gid")
-    further = tuple(find_group(name, "add-gid") for name in add_groups)
+    extra_gids = tuple(find_group(name, "add-gid") for name in add_groups)
     if user is None:
-        own = master.gid if gid is None else gid
-        return Identity(master.uid, own, further)
+        primary_gid = master.gid if gid is None else gid
+        return UserIdentity(master.uid, primary_gid, extra_gids)
     number = _parse_number(user, "uid")
     entry = _find_user(user, number, needs_entry=number is None or gid is None)
     if entry is None:  # a uid without a passwd entry, and an explicit group
-        return Identity(number or 0, gid or 0, further)
+        return UserIdentity(number or 0, gid or 0, extra_gids)
     gid = entry.pw_gid if gid is None else gid
     if number is not None:
-        return Identity(number, gid, further, entry.pw_name, entry.pw_dir)
-    groups = dict.fromkeys((*passwd.list_groups_of(user, gid), *further))
-    return Identity(entry.pw_uid, gid, tuple(groups), user, entry.pw_dir)
+        return UserIdentity(number, gid, extra_gids, entry.pw_name, entry.pw_dir)
+    groups = dict.fromkeys((*passwd.list_groups_of(user, gid), *extra_gids))
+    return UserIdentity(entry.pw_uid, gid, tuple(groups), user, entry.pw_dir)
 
 
 def _parse_number(text: str, key: str) -> int | None:
     """Parse a numeric user or group ID; return None for a name."""
     if not (text.isascii() and text.isdigit()):
         return None
-    if len(text) > 10 or int(text) > _LARGEST_ID:
-        raise _UnknownError(key, text, f"must be at most {_LARGEST_ID}", "")
+    if len(text) > 10 or int(text) > _MAX_ID:
+        raise _UnknownIdError(key, text, f"must be at most {_MAX_ID}", "")
     return int(text)
 
 
 def _find_user(user: str, number: int | None, *, needs_entry: bool) -> User | None:
-    entry = passwd.find_user(user) if number is None else passwd.find_user_by_number(number)
+    entry = passwd.find_user(user) if number is None else passwd.find_user_by_uid(number)
     if entry is not None or not needs_entry:
         return entry
     if number is not None:
         reason = "cannot determine the primary group: uid has no passwd entry"
-        raise _UnknownError("uid", user, reason, "set gid as well")
-    near = nearest_name(user, passwd.list_users())
-    raise _UnknownError("uid", user, "unknown user", f"did you mean {near}?" if near else "")
+        raise _UnknownIdError("uid", user, reason, "set gid as well")
+    suggestion = nearest_name(user, passwd.list_users())
+    raise _UnknownIdError(
+        "uid", user, "unknown user", f"did you mean {suggestion}?" if suggestion else ""
+    )
 
 
 def find_group(group: str, key: str) -> int:
@@ -264,15 +274,15 @@ def find_group(group: str, key: str) -> int:
     number = _parse_number(group, key)
     if number is not None:
         return number
-    found = passwd.find_group(group)
-    if found is not None:
-        return found
-    near = nearest_name(group, passwd.list_groups())
-    advice = f"did you mean {near}?" if near else ""
-    raise _UnknownError(key, group, "unknown group", advice)
+    gid = passwd.find_group(group)
+    if gid is not None:
+        return gid
+    suggestion = nearest_name(group, passwd.list_groups())
+    advice = f"did you mean {suggestion}?" if suggestion else ""
+    raise _UnknownIdError(key, group, "unknown group", advice)
 
 
-def find_user_number(user: str) -> int:
+def resolve_uid(user: str) -> int:
     """Return the uid of a user given by name or number.
 
     Raises:
@@ -281,12 +291,12 @@ def find_user_number(user: str) -> int:
     try:
         number = _parse_number(user, "uid")
         entry = _find_user(user, number, needs_entry=number is None)
-    except _UnknownError as error:
-        raise _name_unknown(error) from None
+    except _UnknownIdError as error:
+        raise _to_plan_error(error) from None
     return entry.pw_uid if entry is not None else number or 0
 
 
-def find_group_number(group: str) -> int:
+def resolve_gid(group: str) -> int:
     """Return the gid of a group given by name or number.
 
     Raises:
@@ -294,10 +304,12 @@ def find_group_number(group: str) -> int:
     """
     try:
         return find_group(group, "gid")
-    except _UnknownError as error:
-        raise _name_unknown(error) from None
+    except _UnknownIdError as error:
+        raise _to_plan_error(error) from None
 
 
-def _name_unknown(error: _UnknownError) -> PlanError:
+def _to_plan_error(error: _UnknownIdError) -> SpawnPlanError:
     key, value, reason, advice = error.args
-    return PlanError(Problem(Origin("", 0, key, value), f"{value}: {reason}", advice=advice))
+    return SpawnPlanError(
+        ConfigProblem(ConfigOrigin("", 0, key, value), f"{value}: {reason}", advice=advice)
+    )

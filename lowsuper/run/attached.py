@@ -14,33 +14,33 @@ import os
 
 from lowsuper.linux import unix
 from lowsuper.linux.loop import READ
-from lowsuper.run.decide import CommandEnded, FrontSignalled, RunCommand, SignalCommand
-from lowsuper.run.front import Stage
-from lowsuper.run.master import Teller
-from lowsuper.run.own import open_to_all
+from lowsuper.run.channel import RunnerChannel
+from lowsuper.run.front import CommandRunner
+from lowsuper.run.resources import make_world_writable
+from lowsuper.run.state_machine import CommandExited, RunCommand, SignalCommand, SignalReceived
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.core.units import Ns
-    from lowsuper.run.decide import Action
-    from lowsuper.run.own import Own
+    from lowsuper.core.base.units import Ns
+    from lowsuper.run.resources import RunResources
+    from lowsuper.run.state_machine import Action
 
-TEXT = "-"  # as a file name: read the configuration from standard input
+STDIN_NAME = "-"  # as a file name: read the configuration from standard input
 
 
-class AttachedStage(Stage):
+class AttachedRunner(CommandRunner):
     """Runs daemons for as long as a client holds the other end of a socketpair."""
 
     def __init__(
         self,
-        link_fd: int,
+        client_fd: int,
         arguments: list[str],
-        serve: Callable[[list[str], Teller], int],
+        serve: Callable[[list[str], RunnerChannel], int],
         *,
         timeout: Ns | None,
-        own: Own,
+        resources: RunResources,
     ) -> None:
         """Create the log directory, and send the run's address and directory to the client.
 
@@ -50,68 +50,68 @@ class AttachedStage(Stage):
             serve: Runs the master in a child process and returns its exit code.
             timeout: Maximum time for the daemons to become ready, or None for no limit.
         """
-        directory = f"{own.directory}/.lowsuper"
-        name = f"{_find_stem(arguments)}-{own.directory.rpartition('-')[2]}"
-        self._control = f"{directory}/{name}.sock"
+        directory = f"{resources.directory}/.lowsuper"
+        name = f"{_instance_stem(arguments)}-{resources.directory.rpartition('-')[2]}"
+        self._control_path = f"{directory}/{name}.sock"
         # Daemons write directly to files, so their last output is available as soon as they exit.
-        logs = f"{own.directory}/.logs"
+        logs = f"{resources.directory}/.logs"
         os.mkdir(logs)
-        open_to_all(logs)
+        make_world_writable(logs)
 
-        def be_master(teller: Teller) -> int:
-            teller = Teller(teller.fd, timeout, logs)
-            teller.fixed = {
+        def run_master(channel: RunnerChannel) -> int:
+            channel = RunnerChannel(channel.fd, timeout, logs)
+            channel.overrides = {
                 "name": name,
                 "runtime_dir": directory,
                 "state_dir": f"{directory}/state",
-                "control_socket": self._control,
+                "control_socket": self._control_path,
             }
-            return serve(arguments, teller)
+            return serve(arguments, channel)
 
-        super().__init__([], be_master, timeout=timeout, strict=False, keep=None)
-        self._link = _socket.socket(fileno=link_fd)
-        self._say("own", own.address, own.directory)
+        super().__init__([], run_master, timeout=timeout, strict=False, log_directory=None)
+        self._client = _socket.socket(fileno=client_fd)
+        self._send("own", resources.address, resources.directory)
 
     def run(self) -> int:
         """Run the daemons until the client disconnects, and return the exit code."""
         try:
             return super().run()
         finally:
-            self._link.close()
+            self._client.close()
 
-    def _begin(self) -> None:
-        self._loop.watch(self._link.fileno(), READ, self._on_end)
+    def _add_watches(self) -> None:
+        self._loop.watch(self._client.fileno(), READ, self._on_disconnect)
 
-    def _on_end(self) -> None:
+    def _on_disconnect(self) -> None:
         """Stop the daemons because the client has exited or closed its socket."""
-        self._loop.unwatch(self._link.fileno())
+        self._loop.unwatch(self._client.fileno())
         # The command's exit is ignored until all daemons are ready, so also post SIGTERM.
-        self._queue += [FrontSignalled(_signal.SIGTERM), CommandEnded(0)]
+        self._queue += [SignalReceived(_signal.SIGTERM), CommandExited(0)]
 
     def _perform(self, action: Action) -> None:
         match action:
             case RunCommand():
-                self._say("ready", self._control)
+                self._send("ready", self._control_path)
             case SignalCommand():
-                self._queue.append(CommandEnded(0))
+                self._queue.append(CommandExited(0))
             case _:
                 super()._perform(action)
 
     def _export(self, name: str, value: str) -> None:
-        self._say("export", name, value)
+        self._send("export", name, value)
 
-    def _tell(self, name: str, text: str, why: str) -> None:
-        super()._tell(name, text, why)
-        self._say("failed", name, why)
+    def _report_failure(self, name: str, text: str, reason: str) -> None:
+        super()._report_failure(name, text, reason)
+        self._send("failed", name, reason)
 
-    def _say(self, *words: str) -> None:
+    def _send(self, *fields: str) -> None:
         try:
-            self._link.send(unix.encode_fields(words))
+            self._client.send(unix.encode_fields(fields))
         except OSError:
             return  # the client has disconnected, which `_on_disconnect` handles
 
 
-def take_text(directory: str) -> str:
+def save_stdin_config(directory: str) -> str:
     """Save the configuration from standard input in `directory`, and return its path."""
     path = f"{directory}/services.ini"
     with open(path, "xb") as file, open(0, "rb", closefd=False) as source:
@@ -120,10 +120,10 @@ def take_text(directory: str) -> str:
     return path
 
 
-def _find_stem(arguments: list[str]) -> str:
+def _instance_stem(arguments: list[str]) -> str:
     """Derive an instance name, usable in a socket path, from the configuration's file name."""
-    from lowsuper.config.keys import clean_name  # the master imports this module anyway
+    from lowsuper.config.daemon.keys import sanitize_name  # the master imports this module anyway
 
     files = [each for each in arguments if not each.startswith("-")]
     stem = os.path.splitext(os.path.basename(files[0]))[0] if files else ""
-    return clean_name(stem) or "lowsuper"
+    return sanitize_name(stem) or "lowsuper"

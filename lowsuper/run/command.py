@@ -5,17 +5,17 @@ from __future__ import annotations
 import os
 import sys
 
+from lowsuper.core.base.units import parse_duration
 from lowsuper.core.options import OPERAND, OptionParser, OptionSpec
-from lowsuper.core.units import parse_duration
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from lowsuper.core.units import Ns
-    from lowsuper.run.front import Stage
-    from lowsuper.run.master import Teller
-    from lowsuper.run.own import Own
+    from lowsuper.core.base.units import Ns
+    from lowsuper.run.channel import RunnerChannel
+    from lowsuper.run.front import CommandRunner
+    from lowsuper.run.resources import RunResources
 
 USAGE = """\
 usage: lowsuper run [FILE] [OPTION]... -- COMMAND [ARGUMENT]...
@@ -44,25 +44,25 @@ _OPTIONS = (
 )
 
 
-class Wishes:
+class RunOptions:
     """The parsed command line of `lowsuper run`."""
 
-    __slots__ = ("arguments", "command", "keep", "link", "quiet", "strict", "timeout")
+    __slots__ = ("arguments", "client_fd", "command", "log_directory", "quiet", "strict", "timeout")
 
-    def __init__(self, words: Sequence[str]) -> None:
+    def __init__(self, argv: Sequence[str]) -> None:
         """Parse the arguments after `run`, which must include `--`.
 
         Raises:
             ValueError: The arguments are invalid.
         """
-        split = words.index("--")
-        self.command = list(words[split + 1 :])
+        split = argv.index("--")
+        self.command = list(argv[split + 1 :])
         self.arguments: list[str] = []  # passed to the master
         self.timeout: Ns | None = None
-        self.keep: str | None = None
-        self.link: int | None = None
+        self.log_directory: str | None = None
+        self.client_fd: int | None = None
         self.strict = self.quiet = False
-        for name, value in OptionParser(words[:split], _OPTIONS).parse_known():
+        for name, value in OptionParser(argv[:split], _OPTIONS).parse_known():
             if name == OPERAND:
                 self.arguments.append(value)
             elif name == "strict":
@@ -70,16 +70,16 @@ class Wishes:
             elif name == "quiet":
                 self.quiet = True
             else:
-                self._take(f"--{name}", value)
-        if not self.command and self.link is None:
+                self._set_option(f"--{name}", value)
+        if not self.command and self.client_fd is None:
             raise ValueError("missing command after --")
 
-    def _take(self, name: str, value: str) -> None:
+    def _set_option(self, name: str, value: str) -> None:
         if name == "--keep-logs":
-            self.keep = os.path.abspath(value)
+            self.log_directory = os.path.abspath(value)
             return
         if name == ATTACHED:
-            self.link = int(value)
+            self.client_fd = int(value)
             return
         try:
             self.timeout = parse_duration(value)
@@ -87,67 +87,73 @@ class Wishes:
             raise ValueError(f"{name} {value}: {error}") from None
 
 
-def main(words: Sequence[str], serve: Callable[[Sequence[str], Teller], int]) -> int:
+def main(argv: Sequence[str], serve: Callable[[Sequence[str], RunnerChannel], int]) -> int:
     """Run `lowsuper run ... -- COMMAND` and return its exit status.
 
     Args:
         argv: The arguments after `run`.
         serve: Runs the master in a child process and returns its exit code.
     """
-    if words[0] in ("--help", "-h"):
+    if argv[0] in ("--help", "-h"):
         sys.stdout.write(USAGE)
         return 0
     try:
-        wishes = Wishes(words)
-        if wishes.keep is not None:
-            os.makedirs(wishes.keep, exist_ok=True)
+        options = RunOptions(argv)
+        if options.log_directory is not None:
+            os.makedirs(options.log_directory, exist_ok=True)
     except ValueError as error:
         sys.stderr.write(f"lowsuper: run: {error}\n")
         return EXIT_USAGE
     except OSError as error:
         sys.stderr.write(f"lowsuper: run: --keep-logs {error.filename}: {error.strerror}\n")
         return EXIT_USAGE
-    from lowsuper.run.own import Own
+    from lowsuper.run.resources import RunResources
 
-    own = Own()
+    resources = RunResources()
     try:
-        return _build(wishes, own, serve).run()
+        return _create_runner(options, resources, serve).run()
     finally:
-        left = own.remove()
-        if left:
-            sys.stderr.write(f"lowsuper: run: cannot remove {left}\n")
+        cleanup_error = resources.remove()
+        if cleanup_error:
+            sys.stderr.write(f"lowsuper: run: cannot remove {cleanup_error}\n")
 
 
-def _build(wishes: Wishes, own: Own, serve: Callable[[Sequence[str], Teller], int]) -> Stage:
+def _create_runner(
+    options: RunOptions,
+    resources: RunResources,
+    serve: Callable[[Sequence[str], RunnerChannel], int],
+) -> CommandRunner:
     """Create the runner for a command or, with --attached, for a client program."""
-    front = os.getpid()
+    front_pid = os.getpid()
 
-    def be_master(arguments: Sequence[str], teller: Teller) -> int:
-        teller.directory = own.directory
+    def run_master(arguments: Sequence[str], channel: RunnerChannel) -> int:
+        channel.directory = resources.directory
         try:
-            return serve(arguments, teller)
+            return serve(arguments, channel)
         finally:
-            if os.getppid() != front:  # the front process was killed and cannot clean up
-                own.remove()
+            if os.getppid() != front_pid:  # the front process was killed and cannot clean up
+                resources.remove()
 
-    arguments = [*own.arguments, *wishes.arguments]
-    if wishes.link is not None:
+    arguments = [*resources.arguments, *options.arguments]
+    if options.client_fd is not None:
         from lowsuper.run import attached
 
-        if own.problem is not None:
-            raise own.problem
-        if attached.TEXT in arguments:
-            arguments[arguments.index(attached.TEXT)] = attached.take_text(own.directory)
-        return attached.AttachedStage(
-            wishes.link, arguments, be_master, timeout=wishes.timeout, own=own
+        if resources.problem is not None:
+            raise resources.problem
+        if attached.STDIN_NAME in arguments:
+            arguments[arguments.index(attached.STDIN_NAME)] = attached.save_stdin_config(
+                resources.directory
+            )
+        return attached.AttachedRunner(
+            options.client_fd, arguments, run_master, timeout=options.timeout, resources=resources
         )
-    from lowsuper.run.front import Stage
+    from lowsuper.run.front import CommandRunner
 
-    return Stage(
-        wishes.command,
-        lambda teller: be_master(arguments, teller),
-        timeout=wishes.timeout,
-        strict=wishes.strict,
-        keep=wishes.keep,
-        quiet=wishes.quiet,
+    return CommandRunner(
+        options.command,
+        lambda channel: run_master(arguments, channel),
+        timeout=options.timeout,
+        strict=options.strict,
+        log_directory=options.log_directory,
+        quiet=options.quiet,
     )

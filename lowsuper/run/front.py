@@ -14,64 +14,64 @@ import sys
 from select import POLLIN, poll
 from time import monotonic
 
-from lowsuper.core.errors import KernelError, assert_never
-from lowsuper.core.units import SECOND, Ns, exit_code, format_duration
+from lowsuper.core.base.errors import KernelError, assert_never
+from lowsuper.core.base.units import SECOND, Ns, exit_code, format_duration
 from lowsuper.linux import mount, native, pidfd, unix
-from lowsuper.linux.loop import READ, Loop
+from lowsuper.linux.loop import READ, EventLoop
 from lowsuper.process.spawn import HELPER, wait_readable
-from lowsuper.process.terminal import Job, attend, list_children
-from lowsuper.run import decide
-from lowsuper.run.decide import (
-    AllReady,
-    CommandEnded,
-    FinishFront,
-    Front,
-    FrontSignalled,
-    GivenUp,
-    MasterEnded,
+from lowsuper.process.terminal import TerminalJob, list_children, monitor_command
+from lowsuper.run import state_machine
+from lowsuper.run.channel import MAX_PACKET, RunnerChannel
+from lowsuper.run.state_machine import (
+    AllDaemonsReady,
+    CleanupFinished,
+    CommandExited,
+    DaemonFailed,
+    ExitRunner,
+    KillLeftovers,
+    MasterExited,
     MasterStopping,
-    NotReady,
-    PatienceOver,
+    PrintMessage,
     RunCommand,
-    SayFront,
-    SetPatience,
+    RunnerState,
+    SetStopTimer,
     SignalCommand,
+    SignalReceived,
+    StartupFailed,
     StopMaster,
-    Sweep,
-    Swept,
+    StopTimedOut,
 )
-from lowsuper.run.master import PACKET, Teller
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import Never
 
-    from lowsuper.notify.send import Relay
-    from lowsuper.run.decide import Action, Event
+    from lowsuper.notify.send import NotifyRelay
+    from lowsuper.run.state_machine import Action, Event
 
 EXIT_FAILED, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 125, 126, 127
-LATE, PATIENCE = "late", "patience"
-GRACE: Ns = 2 * SECOND
+READY_TIMER, STOP_TIMER = "late", "patience"
+READY_GRACE: Ns = 2 * SECOND
 """Added to the readiness timeout, so that the master can first report the unready daemons."""
-ECHO: Ns = 1 * SECOND
+DUPLICATE_WINDOW: Ns = 1 * SECOND
 """A signal that our process group leader repeats within this time counts only once."""
-SWEEPS = ((1.0, 0), (2.0, _signal.SIGTERM), (2.0, _signal.SIGKILL))
+CLEANUP_STEPS = ((1.0, 0), (2.0, _signal.SIGTERM), (2.0, _signal.SIGKILL))
 """The steps for terminating leftover processes: (seconds to wait, signal to send first)."""
-HELPER_PATIENCE = 10.0  # extra seconds for the master's helper processes to exit
+HELPER_TIMEOUT = 10.0  # extra seconds for the master's helper processes to exit
 
 
-class Stage:
+class CommandRunner:
     """Starts the daemons, runs a command once they are ready, and then stops them."""
 
     def __init__(
         self,
         command: list[str],
-        serve: Callable[[Teller], int],
+        serve: Callable[[RunnerChannel], int],
         *,
         timeout: Ns | None,
         strict: bool,
-        keep: str | None,
+        log_directory: str | None,
         quiet: bool = False,
     ) -> None:
         """Store the options of the run.
@@ -84,41 +84,48 @@ class Stage:
             quiet: Print only the command's output, unless something fails.
         """
         self._command, self._serve = command, serve
-        self._timeout, self._strict, self._keep, self._quiet = timeout, strict, keep, quiet
-        self._state = Front()
+        self._timeout, self._strict, self._log_directory, self._quiet = (
+            timeout,
+            strict,
+            log_directory,
+            quiet,
+        )
+        self._state = RunnerState()
         self._queue: list[Event] = []
         self._code: int | None = None
-        self._usher = 0
-        self._echoes: dict[int, Ns] = {}  # by signal: until when a repeat is ignored
+        self._monitor_fd = 0
+        self._duplicate_deadlines: dict[int, Ns] = {}  # by signal: until when a repeat is ignored
         self._is_up = self._is_jailed = self._was_stopped = False
 
     def run(self) -> int:
         """Run the master and the command, and return the exit code."""
         native.set_child_subreaper()
         # Blocked signals reach the signalfd even if the caller ignores them, as nohup(1) does.
-        self._ignored = [n for n in decide.ENDING if _signal.getsignal(n) == _signal.SIG_IGN]
-        self._job = Job(_signal.SIGCHLD)
-        ours, theirs = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
+        self._ignored = [
+            n for n in state_machine.TERMINATION_SIGNALS if _signal.getsignal(n) == _signal.SIG_IGN
+        ]
+        self._job = TerminalJob(_signal.SIGCHLD)
+        front_socket, master_socket = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
         self._relay = open_relay()
-        front = os.getpid()
-        self._master = os.fork()
-        if self._master == 0:
-            ours.close()
-            self._be_master(theirs.fileno(), front)
-        theirs.close()
-        ours.setblocking(False)
-        self._channel = ours
-        self._loop = Loop()
+        front_pid = os.getpid()
+        self._master_pid = os.fork()
+        if self._master_pid == 0:
+            front_socket.close()
+            self._run_master(master_socket.fileno(), front_pid)
+        master_socket.close()
+        front_socket.setblocking(False)
+        self._channel = front_socket
+        self._loop = EventLoop()
         self._loop.watch(self._job.signal_fd, READ, self._on_signals)
-        self._loop.watch(ours.fileno(), READ, self._on_packets)
-        self._begin()
+        self._loop.watch(front_socket.fileno(), READ, self._on_packets)
+        self._add_watches()
         if self._relay is not None:
-            self._relay.attach(self._master, self._loop, say)
+            self._relay.attach(self._master_pid, self._loop, print_message)
         if self._timeout is not None:
-            at = Ns(self._loop.now() + self._timeout + GRACE)
-            self._loop.set_timer(LATE, at, self._on_late)
+            at = Ns(self._loop.now() + self._timeout + READY_GRACE)
+            self._loop.set_timer(READY_TIMER, at, self._on_ready_timeout)
         while self._code is None:
-            self._loop.run_turn(self._settle)
+            self._loop.run_once(self._process_events)
         if self._relay is not None:
             self._relay.close(self._code)
         self._loop.close()
@@ -126,10 +133,10 @@ class Stage:
         self._job.close()
         return self._code
 
-    def _begin(self) -> None:
+    def _add_watches(self) -> None:
         """Watch additional descriptors. Subclasses may override this."""
 
-    def _be_master(self, channel_fd: int, front: int) -> Never:
+    def _run_master(self, channel_fd: int, front_pid: int) -> Never:
         """Run the master in the forked child, detached from the terminal."""
         code = EXIT_FAILED
         try:
@@ -140,40 +147,44 @@ class Stage:
             os.close(null_fd)
             os.dup2(2, 1)
             if self._relay is not None:
-                self._relay.equip(os.environ, front)
+                self._relay.redirect_environment(os.environ, front_pid)
             _signal.pthread_sigmask(_signal.SIG_SETMASK, self._job.mask)
-            code = self._serve(Teller(channel_fd, self._timeout, self._keep, quiet=self._quiet))
+            code = self._serve(
+                RunnerChannel(channel_fd, self._timeout, self._log_directory, quiet=self._quiet)
+            )
             if sys.stdout is not None:
                 sys.stdout.flush()
         finally:
             os._exit(code)
 
-    def _settle(self) -> None:
+    def _process_events(self) -> None:
         while self._queue:
             event = self._queue.pop(0)
-            self._state, actions = decide.step(self._state, event, strict=self._strict)
+            self._state, actions = state_machine.step(self._state, event, strict=self._strict)
             for action in actions:
                 self._perform(action)
 
     # Events.
 
-    def _on_late(self) -> None:
-        if self._state.phase == decide.WAITING:
+    def _on_ready_timeout(self) -> None:
+        if self._state.phase == state_machine.WAITING:
             assert self._timeout is not None
-            say(f"timed out after {format_duration(self._timeout)} waiting for the daemons")
-        self._queue.append(NotReady())
+            print_message(
+                f"timed out after {format_duration(self._timeout)} waiting for the daemons"
+            )
+        self._queue.append(StartupFailed())
 
     def _on_signals(self) -> None:
         for info in native.signalfd_read_infos(self._job.signal_fd):
-            number = info.signo
-            if number == _signal.SIGCHLD:
+            signum = info.signo
+            if signum == _signal.SIGCHLD:
                 self._reap()
-            elif number in (_signal.SIGCONT, _signal.SIGTSTP):
-                self._pass_on(number)
-            elif number not in self._ignored and not self._is_echo(number, info.pid):
-                self._queue.append(FrontSignalled(number))
+            elif signum in (_signal.SIGCONT, _signal.SIGTSTP):
+                self._forward_signal(signum)
+            elif signum not in self._ignored and not self._is_duplicate(signum, info.pid):
+                self._queue.append(SignalReceived(signum))
 
-    def _is_echo(self, number: int, sender: int) -> bool:
+    def _is_duplicate(self, signum: int, sender: int) -> bool:
         """Return whether a signal duplicates one that our process group leader just sent.
 
         timeout(1) signals first its child and then the whole process group.
@@ -181,31 +192,31 @@ class Stage:
         if sender == 0 or sender != os.getpgrp():
             return False
         now = self._loop.now()
-        if now < self._echoes.get(number, 0):
+        if now < self._duplicate_deadlines.get(signum, 0):
             return True
-        self._echoes[number] = Ns(now + ECHO)
+        self._duplicate_deadlines[signum] = Ns(now + DUPLICATE_WINDOW)
         return False
 
-    def _pass_on(self, number: int) -> None:
-        if self._usher:
-            self._job.pass_on(number)
-        elif number == _signal.SIGTSTP:
-            self._job.stop_here(number)
+    def _forward_signal(self, signum: int) -> None:
+        if self._monitor_fd:
+            self._job.forward_signal(signum)
+        elif signum == _signal.SIGTSTP:
+            self._job.suspend(signum)
 
     def _reap(self) -> None:
         """Reap all exited children, including reparented orphans."""
         while (pid := pidfd.peek_child()) != 0:
             _, status = os.waitpid(pid, os.WNOHANG)
-            if pid == self._master:
+            if pid == self._master_pid:
                 self._on_packets()
                 self._loop.unwatch(self._channel.fileno())
-                self._queue.append(MasterEnded(exit_code(status)))
+                self._queue.append(MasterExited(exit_code(status)))
 
     def _on_packets(self) -> None:
         """Read and handle the pending messages from the master."""
         while True:
             try:
-                packet = self._channel.recv(PACKET)
+                packet = self._channel.recv(MAX_PACKET)
             except BlockingIOError:
                 return
             except ConnectionResetError:
@@ -213,184 +224,186 @@ class Stage:
             if not packet:
                 self._loop.unwatch(self._channel.fileno())  # SIGCHLD reports the master's exit
                 return
-            self._take(unix.decode_fields(packet))
+            self._handle_message(unix.decode_fields(packet))
 
-    def _take(self, words: list[str]) -> None:
-        match words:
+    def _handle_message(self, fields: list[str]) -> None:
+        match fields:
             case ["up"]:
                 self._is_up = True
             case ["jailed"]:
                 self._is_up = self._is_jailed = True
             case ["ready"]:
-                self._loop.cancel_timer(LATE)
-                self._queue.append(AllReady())
+                self._loop.cancel_timer(READY_TIMER)
+                self._queue.append(AllDaemonsReady())
             case ["export", text]:
                 self._export(*text.split("=", 1))
-            case ["not-ready", name, why]:
-                self._tell(name, f"{name} is not ready: {why}", why)
-            case ["refused", why]:
-                if why:
-                    say(why)
-                self._queue.append(NotReady())
-            case ["given-up", name, why]:
-                self._tell(name, f"{name} has failed: {why}", why)
-                self._queue.append(GivenUp(name))
+            case ["not-ready", name, reason]:
+                self._report_failure(name, f"{name} is not ready: {reason}", reason)
+            case ["refused", reason]:
+                if reason:
+                    print_message(reason)
+                self._queue.append(StartupFailed())
+            case ["given-up", name, reason]:
+                self._report_failure(name, f"{name} has failed: {reason}", reason)
+                self._queue.append(DaemonFailed(name))
             case ["stopping"]:
                 self._queue.append(MasterStopping())
             case _:
-                raise AssertionError(f"unexpected message from the master: {words}")
+                raise AssertionError(f"unexpected message from the master: {fields}")
 
     def _export(self, name: str, value: str) -> None:
         """Set a variable in the command's environment."""
         os.environ[name] = value
 
-    def _tell(self, name: str, text: str, why: str) -> None:
+    def _report_failure(self, name: str, text: str, reason: str) -> None:
         """Print a daemon's failure report and, with --keep-logs, append it to NAME.why."""
-        say(text)
-        if self._keep is None:
+        print_message(text)
+        if self._log_directory is None:
             return
-        path = f"{self._keep}/{name}.why"
+        path = f"{self._log_directory}/{name}.why"
         try:
             with open(path, "a", encoding="utf-8", errors="surrogateescape") as file:
-                file.write(f"{name}: {why}\n")
+                file.write(f"{name}: {reason}\n")
         except OSError as error:
-            say(f"cannot write {path}: {error.strerror}")
+            print_message(f"cannot write {path}: {error.strerror}")
 
-    def _on_usher(self) -> None:
+    def _on_monitor_message(self) -> None:
         """Handle a message from the command monitor. EOF means that the command has exited."""
-        if self._job.take_packet():
+        if self._job.read_packet():
             return
-        self._loop.unwatch(self._usher)
-        self._usher = 0
-        self._loop.cancel_timer(PATIENCE)
-        status = self._job.end()
+        self._loop.unwatch(self._monitor_fd)
+        self._monitor_fd = 0
+        self._loop.cancel_timer(STOP_TIMER)
+        status = self._job.finish()
         if status is None:
-            say("the command was killed because its parent process exited unexpectedly")
-        self._queue.append(CommandEnded(EXIT_FAILED if status is None else exit_code(status)))
+            print_message("the command was killed because its parent process exited unexpectedly")
+        self._queue.append(CommandExited(EXIT_FAILED if status is None else exit_code(status)))
 
     # Actions.
 
     def _perform(self, action: Action) -> None:
         match action:
             case RunCommand():
-                _, channel = self._job.begin(self._start)
-                self._usher = channel.fileno()
-                self._loop.watch(self._usher, READ, self._on_usher)
+                _, channel = self._job.start(self._run_monitor)
+                self._monitor_fd = channel.fileno()
+                self._loop.watch(self._monitor_fd, READ, self._on_monitor_message)
             case SignalCommand(signal=signal):
-                if self._usher:
-                    self._job.pass_on(signal)
-            case SetPatience(after=after):
+                if self._monitor_fd:
+                    self._job.forward_signal(signal)
+            case SetStopTimer(after=after):
                 at = Ns(self._loop.now() + after)
-                self._loop.set_timer(PATIENCE, at, lambda: self._queue.append(PatienceOver()))
+                self._loop.set_timer(STOP_TIMER, at, lambda: self._queue.append(StopTimedOut()))
             case StopMaster(now=now):
                 self._stop_master(now=now)
-            case Sweep():
-                self._queue.append(Swept(self._sweep()))
-            case SayFront(text=text):
-                say(text)
-            case FinishFront(code=code):
+            case KillLeftovers():
+                self._queue.append(CleanupFinished(self._kill_leftovers()))
+            case PrintMessage(text=text):
+                print_message(text)
+            case ExitRunner(code=code):
                 self._code = code
             case _:
                 assert_never(action)
 
     def _stop_master(self, *, now: bool) -> None:
         if not self._is_up:
-            os.kill(self._master, _signal.SIGTERM)  # an unreaped child's PID cannot be reused
+            os.kill(self._master_pid, _signal.SIGTERM)  # an unreaped child's PID cannot be reused
         elif self._is_jailed:
             # A second signal kills the daemons and a third kills the jail. Use different signals,
             # because identical pending signals are merged.
-            numbers = [_signal.SIGQUIT] if self._was_stopped else [_signal.SIGINT]
+            signals = [_signal.SIGQUIT] if self._was_stopped else [_signal.SIGINT]
             if now and not self._was_stopped:
-                numbers.append(_signal.SIGQUIT)
-            for number in numbers:
-                os.kill(self._master, number)
+                signals.append(_signal.SIGQUIT)
+            for signum in signals:
+                os.kill(self._master_pid, signum)
         else:
             try:
                 self._channel.send(b"kill" if now else b"stop")
                 if now and self._was_stopped:
                     # A master that is only draining its output no longer reads the channel.
-                    os.kill(self._master, _signal.SIGQUIT)
+                    os.kill(self._master_pid, _signal.SIGQUIT)
             except OSError:
                 return  # Race: the master has exited; SIGCHLD reports that next.
         self._was_stopped = True
 
-    def _sweep(self) -> bool:
+    def _kill_leftovers(self) -> bool:
         """Terminate the remaining child processes, and return whether all have exited."""
-        for patience, number in SWEEPS:
-            rest = [pid for pid in list_children() if not is_helper(pid)]
-            if number == _signal.SIGTERM and rest:
-                names = ", ".join(map(describe, rest))
-                say(f"terminating leftover processes: {names}")
-            if self._wait_for_end(patience, number):
+        for timeout, signum in CLEANUP_STEPS:
+            leftovers = [pid for pid in list_children() if not is_helper(pid)]
+            if signum == _signal.SIGTERM and leftovers:
+                names = ", ".join(map(describe_process, leftovers))
+                print_message(f"terminating leftover processes: {names}")
+            if self._signal_and_wait(timeout, signum):
                 return True
-        if any(map(is_helper, list_children())) and self._wait_for_end(HELPER_PATIENCE, 0):
+        if any(map(is_helper, list_children())) and self._signal_and_wait(HELPER_TIMEOUT, 0):
             return True
-        say(f"cannot kill leftover processes: {', '.join(map(describe, list_children()))}")
+        print_message(
+            f"cannot kill leftover processes: {', '.join(map(describe_process, list_children()))}"
+        )
         return False
 
-    def _wait_for_end(self, patience: float, number: int) -> bool:
+    def _signal_and_wait(self, timeout: float, signum: int) -> bool:
         """Signal children, including newly reparented ones; return whether all exit in time.
 
         The master's guard and logger are not signalled, because they exit when their work is done.
         """
         poller = poll()
         poller.register(self._job.signal_fd, POLLIN)
-        end = monotonic() + patience
+        deadline = monotonic() + timeout
         while not reap_all():
-            for pid in list_children() if number else ():
+            for pid in list_children() if signum else ():
                 if not is_helper(pid):
-                    os.kill(pid, number)  # an unreaped child's PID cannot be reused
+                    os.kill(pid, signum)  # an unreaped child's PID cannot be reused
                     os.kill(pid, _signal.SIGCONT)
-            left = end - monotonic()
-            if left <= 0 or not poller.poll(left * 1000):
+            remaining = deadline - monotonic()
+            if remaining <= 0 or not poller.poll(remaining * 1000):
                 return reap_all()
             native.signalfd_read(self._job.signal_fd)
         return True
 
     # The command.
 
-    def _start(self, channel_fd: int) -> Never:
+    def _run_monitor(self, channel_fd: int) -> Never:
         """Run the command monitor: fork the command and wait for it."""
         _signal.pthread_sigmask(_signal.SIG_BLOCK, _signal.valid_signals())
         native.set_child_subreaper()
         own_pidfd = native.pidfd_open(os.getpid())
         pid = os.fork()
         if pid == 0:
-            self._become(own_pidfd)
+            self._exec_command(own_pidfd)
         # Other processes detect the front process's exit by EOF on these descriptors.
         native.close_range(3, channel_fd - 1)
         native.close_range(channel_fd + 1)
         # A separate process group shields the monitor from the shell's job control.
         os.setpgid(0, 0)
-        attend(pid, channel_fd, sweeps=True)
+        monitor_command(pid, channel_fd, kill_orphans=True)
 
-    def _become(self, parent_fd: int) -> Never:
+    def _exec_command(self, parent_fd: int) -> Never:
         try:
             os.setpgid(0, 0)
-            if self._job.in_front:
+            if self._job.starts_in_foreground:
                 os.tcsetpgrp(0, os.getpid())
             mount.set_parent_death_signal(_signal.SIGKILL)
             # Race: the parent died before the parent-death signal was set.
             if wait_readable(parent_fd, 0):
                 os._exit(EXIT_FAILED)
             # Python ignores these signals by default
-            for number in (_signal.SIGPIPE, _signal.SIGXFSZ):
-                _signal.signal(number, _signal.SIG_DFL)
+            for signum in (_signal.SIGPIPE, _signal.SIGXFSZ):
+                _signal.signal(signum, _signal.SIG_DFL)
             _signal.pthread_sigmask(_signal.SIG_SETMASK, self._job.mask)
             execute(self._command)
         finally:
             os._exit(EXIT_FAILED)
 
 
-def open_relay() -> Relay | None:
+def open_relay() -> NotifyRelay | None:
     """Return a relay for the master's sd_notify messages, or None without a service manager."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address:
         return None
-    from lowsuper.notify.send import Relay
+    from lowsuper.notify.send import NotifyRelay
 
     try:
-        return Relay(address)
+        return NotifyRelay(address)
     except KernelError:
         return None  # the master logs the error
 
@@ -400,10 +413,10 @@ def execute(command: list[str]) -> Never:
     try:
         os.execvp(command[0], command)  # noqa: S606  # deliberately without a shell
     except (FileNotFoundError, NotADirectoryError) as error:
-        say(f"{command[0]}: {error.strerror}")
+        print_message(f"{command[0]}: {error.strerror}")
         os._exit(EXIT_NOT_FOUND)
     except OSError as error:
-        say(f"{command[0]}: {error.strerror}")
+        print_message(f"{command[0]}: {error.strerror}")
         os._exit(EXIT_NOT_EXECUTABLE)
 
 
@@ -426,7 +439,7 @@ def is_helper(pid: int) -> bool:
         return False  # the process has exited or belongs to another user
 
 
-def describe(pid: int) -> str:
+def describe_process(pid: int) -> str:
     """Format a process as "pid PID (NAME)"."""
     try:
         with open(f"/proc/{pid}/comm", encoding="utf-8", errors="replace") as file:
@@ -435,7 +448,7 @@ def describe(pid: int) -> str:
         return f"pid {pid}"
 
 
-def say(text: str) -> None:
+def print_message(text: str) -> None:
     """Print a message to standard error, ignoring write errors."""
     try:
         os.write(2, f"lowsuper: run: {text}\n".encode("utf-8", "backslashreplace"))

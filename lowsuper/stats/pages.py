@@ -7,60 +7,60 @@ fragment is cached until its inputs change.
 from __future__ import annotations
 
 import lowsuper
-from lowsuper.control.describe import Place, describe_daemon, seconds
+from lowsuper.control.describe import DaemonRuntimeInfo, describe_daemon, seconds
 from lowsuper.control.protocol import SCHEMA
+from lowsuper.core.base.jsonline import encode
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SECOND, exit_code
 from lowsuper.core.daemon import Backoff, Up
-from lowsuper.core.jsonline import encode
-from lowsuper.core.record import Record
-from lowsuper.core.units import SECOND, exit_code
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable
     from typing import Protocol
 
+    from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
-    from lowsuper.core.history import Chronicle
-    from lowsuper.core.legion import Legion
-    from lowsuper.core.model import DaemonSpec
-    from lowsuper.core.units import Ns
+    from lowsuper.core.history import DaemonHistory
+    from lowsuper.core.spec.legion import LegionSpec
+    from lowsuper.core.spec.model import DaemonSpec
     from lowsuper.legion import messages
 
-    class Page(Protocol):
+    class StatsPage(Protocol):
         """A statistics document that is built one daemon at a time."""
 
         content_type: str
-        for_all: bool  # allow cross-origin requests, as uWSGI does
+        allows_cors: bool  # allow cross-origin requests, as uWSGI does
 
-        def add(self, view: View) -> None:
+        def add(self, view: DaemonSnapshot) -> None:
             """Add a daemon to the page."""
 
-        def finish(self, instance: Instance) -> bytes:
+        def finish(self, instance: MasterSnapshot) -> bytes:
             """Return the complete page and reset for the next one."""
 
 
-class View(Record):
+class DaemonSnapshot(Record):
     """The data from which a daemon's statistics are rendered."""
 
     spec: DaemonSpec
     state: State
-    chronicle: Chronicle | None
-    place: Place
+    history: DaemonHistory | None
+    info: DaemonRuntimeInfo
 
     @property
     def key(self) -> tuple[object, ...]:
         """The cache key for the daemon's rendered fragment."""
-        told = self.chronicle
-        if told is None:
-            return self.spec, self.state, self.place
+        history = self.history
+        if history is None:
+            return self.spec, self.state, self.info
         return (
-            *(self.spec, self.state, self.place, told.restarts, told.exit),
-            told.failures,
-            *(told.uid, told.gid, told.rung),
+            *(self.spec, self.state, self.info, history.restarts, history.exit),
+            history.failures,
+            *(history.uid, history.gid, history.rung),
         )
 
 
-class Instance(Record):
+class MasterSnapshot(Record):
     """The data from which the master's statistics are rendered."""
 
     name: str
@@ -77,7 +77,7 @@ class Instance(Record):
 
 
 def describe_legion(
-    legion: Legion, view: messages.View | None, boot: Ns, time: Ns
+    legion: LegionSpec, view: messages.LegionStatus | None, boot: Ns, time: Ns
 ) -> dict[str, object]:
     """Return a legion's statistics in uWSGI's format, with extra fields but no checksums.
 
@@ -114,62 +114,64 @@ def describe_legion(
     }
 
 
-class Parts:
+class FragmentCache:
     """Caches the rendered page fragment of each daemon."""
 
-    __slots__ = ("_before", "_made")
+    __slots__ = ("_current", "_previous")
 
     def __init__(self) -> None:
-        self._made: dict[str, tuple[tuple[object, ...], tuple[str, ...]]] = {}
-        self._before: dict[str, tuple[tuple[object, ...], tuple[str, ...]]] = {}
+        self._current: dict[str, tuple[tuple[object, ...], tuple[str, ...]]] = {}
+        self._previous: dict[str, tuple[tuple[object, ...], tuple[str, ...]]] = {}
 
-    def find(self, view: View, key: tuple[object, ...]) -> tuple[str, ...] | None:
+    def find(self, view: DaemonSnapshot, key: tuple[object, ...]) -> tuple[str, ...] | None:
         """Return a daemon's cached fragment, or None if it is missing or stale."""
-        kept = self._before.get(view.spec.name)
-        if kept is None or kept[0] != key:
+        cached = self._previous.get(view.spec.name)
+        if cached is None or cached[0] != key:
             return None
-        self._made[view.spec.name] = kept
-        return kept[1]
+        self._current[view.spec.name] = cached
+        return cached[1]
 
-    def keep(self, view: View, key: tuple[object, ...], part: tuple[str, ...]) -> tuple[str, ...]:
+    def store(
+        self, view: DaemonSnapshot, key: tuple[object, ...], fragment: tuple[str, ...]
+    ) -> tuple[str, ...]:
         """Cache a fragment and return it."""
-        self._made[view.spec.name] = key, part
-        return part
+        self._current[view.spec.name] = key, fragment
+        return fragment
 
-    def turn(self) -> None:
+    def evict_unused(self) -> None:
         """Evict the fragments that were not used since the previous call."""
-        self._before, self._made = self._made, {}
+        self._previous, self._current = self._current, {}
 
 
 class JsonPage:
     """uWSGI's JSON statistics. Daemon fields beyond `cmd`, `pid` and `respawns` are extensions."""
 
     content_type = "application/json"
-    for_all = True
+    allows_cors = True
 
     def __init__(self, *, minified: bool) -> None:
         """Create an empty page, which is indented with tabs unless `minified` is set."""
         self._minified = minified
-        self._parts = Parts()
+        self._cache = FragmentCache()
         self._texts: list[str] = []
 
-    def add(self, view: View) -> None:
+    def add(self, view: DaemonSnapshot) -> None:
         """Add a daemon to the page."""
         key = view.key
-        part = self._parts.find(view, key)
-        if part is None:
-            told = describe_daemon(view.spec, view.state, view.chronicle, view.place)
-            command = told.pop("command")
-            restarts, pid = told.pop("restarts"), told.pop("pid")
+        fragment = self._cache.find(view, key)
+        if fragment is None:
+            details = describe_daemon(view.spec, view.state, view.history, view.info)
+            command = details.pop("command")
+            restarts, pid = details.pop("restarts"), details.pop("pid")
             respawns = restarts_done(view)
             fields = {"cmd": command, "pid": pid or 0, "respawns": respawns, "restarts": restarts}
-            part = self._parts.keep(view, key, (self._format({**fields, **told}, 2),))
-        self._texts += part
+            fragment = self._cache.store(view, key, (self._format({**fields, **details}, 2),))
+        self._texts += fragment
 
-    def finish(self, instance: Instance) -> bytes:
+    def finish(self, instance: MasterSnapshot) -> bytes:
         """Return the complete JSON document and reset for the next one."""
         texts, self._texts = self._texts, []
-        self._parts.turn()
+        self._cache.evict_unused()
         head = {
             "version": lowsuper.__version__,
             "listen_queue": 0,
@@ -196,16 +198,16 @@ class JsonPage:
                 "time": seconds(instance.time),
             },
         }
-        whole = self._format(head, 0)
+        document = self._format(head, 0)
         if texts:
             # Quotes inside JSON strings are escaped, so this can match only the key.
-            before, after = whole.split('"daemons":[]', 1)
+            before, after = document.split('"daemons":[]', 1)
             if self._minified:
-                whole = f'{before}"daemons":[{",".join(texts)}]{after}'
+                document = f'{before}"daemons":[{",".join(texts)}]{after}'
             else:
                 items = ",\n\t\t".join(texts)
-                whole = f'{before}"daemons":[\n\t\t{items}\n\t]{after}'
-        return whole.encode()
+                document = f'{before}"daemons":[\n\t\t{items}\n\t]{after}'
+        return document.encode()
 
     def _format(self, fields: dict[str, object], depth: int) -> str:
         if self._minified:
@@ -228,45 +230,49 @@ _LEGION = (
     ("lowsuper_legion_votes", "votes", "Nodes that agree on the lord, as this node sees it."),
     ("lowsuper_legion_quorum", "quorum", "Number of votes required to elect a lord."),
 )
-_SINCE = "lowsuper_daemon_start_time_seconds", "gauge", "Start time of the daemon, as Unix time."
+_START_TIME = (
+    "lowsuper_daemon_start_time_seconds",
+    "gauge",
+    "Start time of the daemon, as Unix time.",
+)
 
 
 class MetricsPage:
     """Statistics in OpenMetrics 1.0 format, for Prometheus."""
 
     content_type = "application/openmetrics-text; version=1.0.0; charset=utf-8"
-    for_all = False
+    allows_cors = False
 
     def __init__(self) -> None:
-        self._parts = Parts()
+        self._cache = FragmentCache()
         self._lines: tuple[list[str], ...] = tuple([] for _ in _FAMILIES)
-        self._since: list[tuple[str, Ns]] = []
+        self._start_times: list[tuple[str, Ns]] = []
 
-    def add(self, view: View) -> None:
+    def add(self, view: DaemonSnapshot) -> None:
         """Add a daemon to the page."""
         key = view.key
-        part = self._parts.find(view, key) or self._parts.keep(view, key, self._render(view))
-        for lines, line in zip(self._lines, part, strict=True):
+        fragment = self._cache.find(view, key) or self._cache.store(view, key, self._render(view))
+        for lines, line in zip(self._lines, fragment, strict=True):
             if line:
                 lines.append(line)
         state = view.state
         if isinstance(state, Up):
-            self._since.append((view.spec.name, state.since))
+            self._start_times.append((view.spec.name, state.since))
 
-    def _render(self, view: View) -> tuple[str, ...]:
-        told = describe_daemon(view.spec, view.state, view.chronicle, view.place)
-        last = view.chronicle.exit if view.chronicle is not None else None
+    def _render(self, view: DaemonSnapshot) -> tuple[str, ...]:
+        details = describe_daemon(view.spec, view.state, view.history, view.info)
+        last = view.history.exit if view.history is not None else None
         status = None if last is None else last.status
         code = None if status is None else exit_code(status)
         values = (
             int(isinstance(view.state, Up)),
-            int(bool(told["ready"])),
-            int(told["state"] == "failed"),
+            int(bool(details["ready"])),
+            int(details["state"] == "failed"),
             restarts_done(view),
-            0 if view.chronicle is None else view.chronicle.failures,
+            0 if view.history is None else view.history.failures,
             code,
         )
-        label = quote_label(view.spec.name)
+        label = escape_label(view.spec.name)
         return tuple(
             ""
             if value is None
@@ -274,24 +280,24 @@ class MetricsPage:
             for (name, kind, _), value in zip(_FAMILIES, values, strict=True)
         )
 
-    def finish(self, instance: Instance) -> bytes:
+    def finish(self, instance: MasterSnapshot) -> bytes:
         """Return the complete OpenMetrics document and reset for the next one."""
         lines, self._lines = self._lines, tuple([] for _ in _FAMILIES)
-        begun, self._since = self._since, []
-        self._parts.turn()
+        start_times, self._start_times = self._start_times, []
+        self._cache.evict_unused()
         wall = instance.time - instance.now
-        name = quote_label(instance.name)
+        name = escape_label(instance.name)
         out = [
             "# TYPE lowsuper info\n# HELP lowsuper Instance name and version.\n",
             f'lowsuper_info{{name="{name}",version="{lowsuper.__version__}"}} 1\n',
         ]
         for (family, kind, text), items in zip(_FAMILIES, lines, strict=True):
             out += (f"# TYPE {family} {kind}\n# HELP {family} {text}\n", *items)
-        family, kind, text = _SINCE
+        family, kind, text = _START_TIME
         out.append(f"# TYPE {family} {kind}\n# UNIT {family} seconds\n# HELP {family} {text}\n")
         out += [
-            f'{family}{{daemon="{quote_label(daemon)}"}} {seconds(wall + since):.3f}\n'
-            for daemon, since in begun
+            f'{family}{{daemon="{escape_label(daemon)}"}} {seconds(wall + since):.3f}\n'
+            for daemon, since in start_times
         ]
         if instance.legions:
             out += render_legions(instance.legions)
@@ -305,18 +311,18 @@ def render_legions(legions: Iterable[dict[str, object]]) -> list[str]:
     for family, key, text in _LEGION:
         out.append(f"# TYPE {family} gauge\n# HELP {family} {text}\n")
         out += [
-            f'{family}{{legion="{quote_label(str(each["legion"]))}"}} {each[key]}\n'
+            f'{family}{{legion="{escape_label(str(each["legion"]))}"}} {each[key]}\n'
             for each in legions
         ]
     return out
 
 
-def restarts_done(view: View) -> int:
+def restarts_done(view: DaemonSnapshot) -> int:
     """Return a daemon's restart count, excluding a restart that is still pending."""
-    decided = 0 if view.chronicle is None else view.chronicle.restarts
-    return max(0, decided - isinstance(view.state, Backoff))
+    restarts = 0 if view.history is None else view.history.restarts
+    return max(0, restarts - isinstance(view.state, Backoff))
 
 
-def quote_label(text: str) -> str:
+def escape_label(text: str) -> str:
     """Escape a string for use as an OpenMetrics label value."""
     return text.replace("\\", "\\\\").replace("\n", "\\n").replace('"', '\\"')

@@ -12,10 +12,10 @@ import os
 from errno import EADDRINUSE
 from time import CLOCK_BOOTTIME, clock_gettime_ns, monotonic_ns, time_ns
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.units import SECOND, Ns
-from lowsuper.core.values import Endpoint
-from lowsuper.linux.listener import Entrance, Listener, close_each, is_inherited
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.units import SECOND, Ns
+from lowsuper.core.spec.values import Endpoint
+from lowsuper.linux.listener import ConnectionAcceptor, Listener, close_each, is_inherited
 from lowsuper.linux.loop import READ, WRITE
 
 TYPE_CHECKING = False
@@ -23,16 +23,16 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from typing import Protocol
 
-    from lowsuper.core.handover import SavedPort
-    from lowsuper.core.history import Chronicle
-    from lowsuper.core.model import MasterSpec
+    from lowsuper.core.history import DaemonHistory
+    from lowsuper.core.saved_state import SavedPort
+    from lowsuper.core.spec.model import MasterSpec
     from lowsuper.core.supervisor import Supervisor
-    from lowsuper.legion.messages import View
-    from lowsuper.linux.inotify import Watcher
-    from lowsuper.linux.loop import Loop
-    from lowsuper.stats.pages import Page
+    from lowsuper.legion.messages import LegionStatus
+    from lowsuper.linux.inotify import FileWatcher
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.stats.pages import StatsPage
 
-    class Runs(Protocol):
+    class DaemonStatusSource(Protocol):
         """The methods of the daemon runner that statistics use; see `master.daemons`."""
 
         def leaf_of(self, name: str) -> str | None:
@@ -41,22 +41,22 @@ if TYPE_CHECKING:
         def status_of(self, name: str) -> str | None:
             """Return the status text that a daemon last reported, if any."""
 
-    class Master(Protocol):
+    class StatsSource(Protocol):
         """The master's state from which statistics are built; see `master.process`."""
 
         @property
-        def runs(self) -> Runs:
+        def runs(self) -> DaemonStatusSource:
             """The daemon runner."""
 
         def next_run(self, name: str) -> Ns | None:
             """Return the CLOCK_REALTIME time of a daemon's next run, or None if unscheduled."""
 
         @property
-        def chronicles(self) -> Mapping[str, Chronicle]:
+        def chronicles(self) -> Mapping[str, DaemonHistory]:
             """The history of each daemon, by name."""
 
         @property
-        def legions(self) -> Mapping[str, View]:
+        def legions(self) -> Mapping[str, LegionStatus]:
             """The latest election state of each legion, by name."""
 
         @property
@@ -64,19 +64,19 @@ if TYPE_CHECKING:
             """The name that identifies this master to clients."""
 
 
-MOST = 32  # per address
-PATIENCE: Ns = Ns(10 * SECOND)  # maximum lifetime of a connection
-BUDGET: Ns = Ns(500_000)  # per event loop iteration
-AT_ONCE = 8  # daemons rendered between checks of the time budget
-LONGEST_REQUEST = 8192
-LONGEST_REST = 64 * 1024  # input tolerated after the request
-SEND = _socket.MSG_DONTWAIT | _socket.MSG_NOSIGNAL
+MAX_CLIENTS = 32  # per address
+CLIENT_TIMEOUT: Ns = Ns(10 * SECOND)  # maximum lifetime of a connection
+TIME_BUDGET: Ns = Ns(500_000)  # per event loop iteration
+BATCH_SIZE = 8  # daemons rendered between checks of the time budget
+MAX_REQUEST_BYTES = 8192
+MAX_EXTRA_BYTES = 64 * 1024  # input tolerated after the request
+SEND_FLAGS = _socket.MSG_DONTWAIT | _socket.MSG_NOSIGNAL
 
 
-class Client:
+class StatsConnection:
     """The state of one connection to a statistics endpoint."""
 
-    __slots__ = ("data", "deadline", "is_done", "is_head", "out", "socket", "taken")
+    __slots__ = ("data", "deadline", "extra_bytes", "is_done", "is_head", "out", "socket")
 
     def __init__(self, socket: _socket.socket, deadline: Ns) -> None:
         self.socket, self.deadline = socket, deadline
@@ -84,14 +84,14 @@ class Client:
         self.out = memoryview(b"")
         self.is_head = False  # an HTTP HEAD request
         self.is_done = False  # the response was sent; waiting for the client to close
-        self.taken = 0  # bytes received after the request
+        self.extra_bytes = 0  # bytes received after the request
 
 
-class Port:
+class StatsEndpoint:
     """Serves one statistics page on one address."""
 
     def __init__(
-        self, loop: Loop, key: str, views: Callable[[Page], Iterator[bytes | None]]
+        self, loop: EventLoop, key: str, render_page: Callable[[StatsPage], Iterator[bytes | None]]
     ) -> None:
         """Create the endpoint. Call `open` and `set_page` next.
 
@@ -99,17 +99,20 @@ class Port:
             key: A unique prefix for event loop timer keys.
             render_page: Yields None after each batch of daemons, and finally the complete page.
         """
-        self._loop, self._key, self._views = loop, key, views
-        self._entrance: Entrance
-        self._timer, self._turn = f"{key}\0clients", f"{key}\0page"  # NUL avoids daemon names
-        self._clients: dict[int, Client] = {}  # oldest first
-        self._line: list[int] = []  # clients waiting for the page
+        self._loop, self._key, self._render_page = loop, key, render_page
+        self._acceptor: ConnectionAcceptor
+        self._timer, self._render_timer = (
+            f"{key}\0clients",
+            f"{key}\0page",
+        )  # NUL avoids daemon names
+        self._clients: dict[int, StatsConnection] = {}  # oldest first
+        self._waiting: list[int] = []  # clients waiting for the page
         self._job: Iterator[bytes | None] | None = None
-        self._page: Page
+        self._page: StatsPage
         self._http = False
 
     def open(
-        self, watcher: Watcher, say: Callable[[str], None], listen: Callable[[], Listener]
+        self, watcher: FileWatcher, log_line: Callable[[str], None], listen: Callable[[], Listener]
     ) -> None:
         """Start accepting connections.
 
@@ -119,34 +122,34 @@ class Port:
         Raises:
             KernelError: `listen` failed.
         """
-        self._entrance = Entrance(
-            self._loop, watcher, say, key=self._key, listen=listen, take=self._take
+        self._acceptor = ConnectionAcceptor(
+            self._loop, watcher, log_line, key=self._key, listen=listen, on_client=self._accept
         )
 
-    def serve_as(self, page: Page, *, http: bool) -> None:
+    def set_page(self, page: StatsPage, *, http: bool) -> None:
         """Set the page to serve, and restart any rendering in progress."""
         self._page, self._http = page, http
         if self._job is not None:
-            self._job = self._views(page)
+            self._job = self._render_page(page)
 
     def close(self) -> None:
         """Close the listening socket and all connections."""
         for fd in list(self._clients):
             self._drop(fd)
-        for key in (self._timer, self._turn):
+        for key in (self._timer, self._render_timer):
             self._loop.cancel_timer(key)
-        self._entrance.close()
+        self._acceptor.close()
 
     # Clients.
 
-    def _take(self, socket: _socket.socket) -> None:
-        if len(self._clients) >= MOST:
+    def _accept(self, socket: _socket.socket) -> None:
+        if len(self._clients) >= MAX_CLIENTS:
             self._drop(next(iter(self._clients)))
         fd = socket.fileno()
-        deadline = Ns(self._loop.now() + PATIENCE)
+        deadline = Ns(self._loop.now() + CLIENT_TIMEOUT)
         if not self._clients:
             self._loop.set_timer(self._timer, deadline, self._on_deadline)
-        self._clients[fd] = Client(socket, deadline)
+        self._clients[fd] = StatsConnection(socket, deadline)
         if self._http:
             self._loop.watch(fd, READ, lambda: self._read(fd))
         else:
@@ -171,7 +174,7 @@ class Port:
         """Read an HTTP request up to the end of its headers. The path is ignored."""
         client = self._clients[fd]
         try:
-            data = client.socket.recv(LONGEST_REQUEST)
+            data = client.socket.recv(MAX_REQUEST_BYTES)
         except BlockingIOError:
             return
         except OSError:
@@ -181,8 +184,8 @@ class Port:
         if not client.data:
             self._drop(fd)
             return
-        ends = b"\r\n\r\n" in client.data or b"\n\n" in client.data
-        if ends or not data or len(client.data) >= LONGEST_REQUEST:
+        is_complete = b"\r\n\r\n" in client.data or b"\n\n" in client.data
+        if is_complete or not data or len(client.data) >= MAX_REQUEST_BYTES:
             client.is_head = client.data.startswith(b"HEAD ")
             client.data = b""
             self._loop.unwatch(fd)
@@ -192,52 +195,52 @@ class Port:
 
     def _queue(self, fd: int) -> None:
         """Queue a client for the next page. Its socket is not watched in the meantime."""
-        self._line.append(fd)
+        self._waiting.append(fd)
         if self._job is None:
-            self._job = self._views(self._page)
-            self._loop.set_timer(self._turn, self._loop.now(), self._render)
+            self._job = self._render_page(self._page)
+            self._loop.set_timer(self._render_timer, self._loop.now(), self._render)
 
     def _render(self) -> None:
         """Render until the time budget is spent. On error, disconnect the waiting clients."""
         assert self._job is not None
-        end = monotonic_ns() + BUDGET
+        deadline = monotonic_ns() + TIME_BUDGET
         try:
-            while (whole := next(self._job)) is None:
-                if monotonic_ns() >= end:
-                    self._loop.set_timer(self._turn, self._loop.now(), self._render)
+            while (body := next(self._job)) is None:
+                if monotonic_ns() >= deadline:
+                    self._loop.set_timer(self._render_timer, self._loop.now(), self._render)
                     return
         except Exception:
             self._job = None
-            line, self._line = self._line, []
-            for fd in {*line} & self._clients.keys():
+            waiting, self._waiting = self._waiting, []
+            for fd in {*waiting} & self._clients.keys():
                 self._drop(fd)
             raise
         self._job = None
-        self._give(whole)
+        self._send_page(body)
 
-    def _give(self, whole: bytes) -> None:
-        header = self._format_header(len(whole)) if self._http else b""
-        full = header + whole
-        line, self._line = self._line, []
-        for fd in line:
+    def _send_page(self, body: bytes) -> None:
+        header = self._format_header(len(body)) if self._http else b""
+        response = header + body
+        waiting, self._waiting = self._waiting, []
+        for fd in waiting:
             # Race: the client may have been dropped, and its descriptor reused by a queued client.
             client = self._clients.get(fd)
             if client is not None and not client.out and not client.is_done:
-                client.out = memoryview(header if client.is_head else full)
+                client.out = memoryview(header if client.is_head else response)
                 self._loop.unwatch(fd)
                 self._loop.watch(fd, WRITE, lambda fd=fd: self._write(fd))  # type: ignore[misc]
 
     def _format_header(self, length: int) -> bytes:
-        everybody = "Access-Control-Allow-Origin: *\r\n" if self._page.for_all else ""
+        cors_header = "Access-Control-Allow-Origin: *\r\n" if self._page.allows_cors else ""
         return (
-            f"HTTP/1.0 200 OK\r\nConnection: close\r\n{everybody}"
+            f"HTTP/1.0 200 OK\r\nConnection: close\r\n{cors_header}"
             f"Content-Type: {self._page.content_type}\r\nContent-Length: {length}\r\n\r\n"
         ).encode()
 
     def _write(self, fd: int) -> None:
         client = self._clients[fd]
         try:
-            client.out = client.out[client.socket.send(client.out, SEND) :]
+            client.out = client.out[client.socket.send(client.out, SEND_FLAGS) :]
             if client.out:
                 return
             # Closing a socket with unread input resets the connection and discards unsent output,
@@ -255,33 +258,33 @@ class Port:
     def _drain(self, fd: int) -> None:
         client = self._clients[fd]
         try:
-            data = client.socket.recv(LONGEST_REQUEST)
+            data = client.socket.recv(MAX_REQUEST_BYTES)
         except BlockingIOError:
             return
         except OSError:
             data = b""
-        client.taken += len(data)
-        if not data or client.taken > LONGEST_REST:
+        client.extra_bytes += len(data)
+        if not data or client.extra_bytes > MAX_EXTRA_BYTES:
             self._drop(fd)
 
 
-class Stats:
+class StatsServer:
     """Manages the `stats` and `metrics` endpoints."""
 
     def __init__(
         self,
-        loop: Loop,
-        master: Master,
+        loop: EventLoop,
+        master: StatsSource,
         supervisor: Callable[[], Supervisor],
-        watcher: Watcher,
-        say: Callable[[str], None],
+        watcher: FileWatcher,
+        log_line: Callable[[str], None],
     ) -> None:
         self._loop, self._master, self._supervisor = loop, master, supervisor
-        self._watcher, self._say = watcher, say
+        self._watcher, self._log_line = watcher, log_line
         self._owner = -1, -1
-        self._ports: dict[str, tuple[Endpoint, int | None, Port]] = {}
+        self._endpoints: dict[str, tuple[Endpoint, int | None, StatsEndpoint]] = {}
 
-    def use(self, spec: MasterSpec, owner: tuple[int, int] = (-1, -1)) -> None:
+    def configure(self, spec: MasterSpec, owner: tuple[int, int] = (-1, -1)) -> None:
         """Open, replace or close endpoints to match the configuration.
 
         `owner` is the uid and gid for socket files; -1 leaves an ID unchanged.
@@ -291,12 +294,12 @@ class Stats:
         """
         self._owner = owner
         for option, endpoint in (("stats", spec.stats), ("metrics", spec.metrics)):
-            before = self._ports.get(option)
+            previous = self._endpoints.get(option)
             if endpoint is None:
-                if before is not None:
+                if previous is not None:
                     self._close(option)
                 continue
-            if before is None or before[:2] != (endpoint, spec.socket_mode):
+            if previous is None or previous[:2] != (endpoint, spec.socket_mode):
                 self._replace(option, endpoint, spec.socket_mode)
             self._choose_page(option, spec)
 
@@ -304,17 +307,17 @@ class Stats:
         # This runs before dropping privileges, after which modules may be unreadable.
         from lowsuper.stats.pages import JsonPage, MetricsPage
 
-        port = self._ports[option][2]
+        port = self._endpoints[option][2]
         if option == "stats":
-            port.serve_as(JsonPage(minified=spec.stats_minified), http=spec.stats_http)
+            port.set_page(JsonPage(minified=spec.stats_minified), http=spec.stats_http)
         else:
-            port.serve_as(MetricsPage(), http=True)
+            port.set_page(MetricsPage(), http=True)
 
-    def hand_over(self) -> dict[str, SavedPort]:
+    def save_state(self) -> dict[str, SavedPort]:
         """Return the bound addresses, which may differ from the configuration after a reload."""
         return {
             option: (endpoint.text, endpoint.kind, endpoint.host, endpoint.port, mode)
-            for option, (endpoint, mode, _) in self._ports.items()
+            for option, (endpoint, mode, _) in self._endpoints.items()
         }
 
     def resume(
@@ -332,32 +335,38 @@ class Stats:
 
     def _replace(self, option: str, endpoint: Endpoint, mode: int | None) -> None:
         """Move an endpoint to a new address, keeping the old address if binding fails."""
-        before = self._ports.get(option)
+        previous = self._endpoints.get(option)
         try:
             port = self._open(option, endpoint, mode)
         except KernelError as error:
-            if before is None or error.errno != EADDRINUSE or not may_clash(before[0], endpoint):
+            if (
+                previous is None
+                or error.errno != EADDRINUSE
+                or not may_clash(previous[0], endpoint)
+            ):
                 raise
             self._close(option)
             try:
                 port = self._open(option, endpoint, mode)
             except KernelError:
-                self._ports[option] = *before[:2], self._open(option, *before[:2])
+                self._endpoints[option] = *previous[:2], self._open(option, *previous[:2])
                 raise
-        if option in self._ports:
+        if option in self._endpoints:
             self._close(option)
-        self._ports[option] = endpoint, mode, port
+        self._endpoints[option] = endpoint, mode, port
 
-    def _open(self, option: str, endpoint: Endpoint, mode: int | None) -> Port:
-        port = Port(self._loop, f"{option} {endpoint.text}", self._fill)
-        port.open(self._watcher, self._say, lambda: Listener(option, endpoint, mode, self._owner))
+    def _open(self, option: str, endpoint: Endpoint, mode: int | None) -> StatsEndpoint:
+        port = StatsEndpoint(self._loop, f"{option} {endpoint.text}", self._render_page)
+        port.open(
+            self._watcher, self._log_line, lambda: Listener(option, endpoint, mode, self._owner)
+        )
         return port
 
-    def _fill(self, page: Page) -> Iterator[bytes | None]:
+    def _render_page(self, page: StatsPage) -> Iterator[bytes | None]:
         """Render a page, yielding None after each batch of daemons and finally the result."""
-        from lowsuper.control.describe import Place
+        from lowsuper.control.describe import DaemonRuntimeInfo
         from lowsuper.core.master import find_waiting
-        from lowsuper.stats.pages import Instance, View, describe_legion
+        from lowsuper.stats.pages import DaemonSnapshot, MasterSnapshot, describe_legion
 
         supervisor, master = self._supervisor(), self._master
         waiting = find_waiting(supervisor.spec, supervisor.master)
@@ -366,42 +375,42 @@ class Stats:
             spec, state = specs.get(name), supervisor.states.get(name)
             if spec is None or state is None:
                 continue  # removed by a concurrent reload
-            place = Place(
+            info = DaemonRuntimeInfo(
                 name in waiting,
                 master.runs.leaf_of(name),
                 master.runs.status_of(name),
                 next_run=master.next_run(name),
             )
-            page.add(View(spec, state, master.chronicles.get(name), place))
-            if number % AT_ONCE == AT_ONCE - 1:
+            page.add(DaemonSnapshot(spec, state, master.chronicles.get(name), info))
+            if number % BATCH_SIZE == BATCH_SIZE - 1:
                 yield None
-        now, spec_of_all = supervisor.master, supervisor.spec
+        master_state, master_spec = supervisor.master, supervisor.spec
         boot = clock_gettime_ns(CLOCK_BOOTTIME)
         yield page.finish(
-            Instance(
+            MasterSnapshot(
                 name=master.instance_name,
                 pid=os.getpid(),
                 uid=os.getuid(),
                 gid=os.getgid(),
-                cwd=find_directory(),
-                files=spec_of_all.files,
-                phase=now.phase,
-                since=now.since,
+                cwd=working_directory(),
+                files=master_spec.files,
+                phase=master_state.phase,
+                since=master_state.since,
                 now=Ns(monotonic_ns()),
                 time=Ns(time_ns()),
                 legions=tuple(
                     describe_legion(legion, master.legions.get(legion.name), boot, Ns(time_ns()))
-                    for legion in spec_of_all.legions
+                    for legion in master_spec.legions
                 ),
             )
         )
 
     def close(self) -> None:
         """Close all endpoints."""
-        close_each(self._close, list(self._ports))
+        close_each(self._close, list(self._endpoints))
 
     def _close(self, option: str) -> None:
-        self._ports.pop(option)[2].close()
+        self._endpoints.pop(option)[2].close()
 
 
 def may_clash(one: Endpoint, other: Endpoint) -> bool:
@@ -411,7 +420,7 @@ def may_clash(one: Endpoint, other: Endpoint) -> bool:
     return (one.kind, one.host) == (other.kind, other.host)
 
 
-def find_directory() -> str:
+def working_directory() -> str:
     """Return the working directory, or "" if it was removed or is unreachable."""
     try:
         return os.getcwd()

@@ -7,28 +7,28 @@ from time import CLOCK_BOOTTIME, CLOCK_REALTIME, clock_gettime_ns
 
 from lowsuper.linux import native
 from lowsuper.linux.loop import READ
-from lowsuper.timers.decide import Moment
+from lowsuper.timers.decide import ClockReading
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.core.units import Ns
-    from lowsuper.linux.loop import Loop
+    from lowsuper.core.base.units import Ns
+    from lowsuper.linux.loop import EventLoop
 
 
-class Clock:
+class AlarmClock:
     """A wall-clock alarm. If it expires during system suspend, it fires on resume."""
 
-    def __init__(self, loop: Loop, on_alarm: Callable[[], None]) -> None:
+    def __init__(self, loop: EventLoop, on_alarm: Callable[[], None]) -> None:
         """Create a disarmed timerfd and register it with the event loop."""
         self._loop, self._on_alarm = loop, on_alarm
         self._fd = native.timerfd_create(CLOCK_REALTIME)
         loop.watch(self._fd, READ, self._on_ready)
 
-    def now(self) -> Moment:
+    def now(self) -> ClockReading:
         """Return the current CLOCK_REALTIME and CLOCK_BOOTTIME values."""
-        return Moment(clock_gettime_ns(CLOCK_REALTIME), clock_gettime_ns(CLOCK_BOOTTIME))
+        return ClockReading(clock_gettime_ns(CLOCK_REALTIME), clock_gettime_ns(CLOCK_BOOTTIME))
 
     def set_alarm(self, at: Ns) -> None:
         """Set the alarm to a CLOCK_REALTIME time, or disarm it with 0."""

@@ -6,22 +6,22 @@ Both advance during system suspend, so a daemon that missed runs is started once
 
 from __future__ import annotations
 
-from lowsuper.core.record import Record
-from lowsuper.core.units import SECOND, Ns
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SECOND, Ns
 
 MINUTE: Ns = 60 * SECOND
-WRONG: Ns = 180 * MINUTE
+CORRECTION_THRESHOLD: Ns = 180 * MINUTE
 """A clock step this large is a correction, and skipped runs are not made up, as in cron(8)."""
 
 
-class Moment(Record):
+class ClockReading(Record):
     """Simultaneous readings of the wall clock and the boot clock."""
 
     wall: Ns  # CLOCK_REALTIME
     boot: Ns  # CLOCK_BOOTTIME
 
 
-class Turn(Record):
+class NextRun(Record):
     """The next scheduled run of a daemon."""
 
     planned: Ns  # CLOCK_BOOTTIME for an interval schedule, otherwise CLOCK_REALTIME
@@ -29,20 +29,20 @@ class Turn(Record):
     delay: Ns = 0  # random jitter
 
 
-def find_step(before: Moment, now: Moment) -> Ns:
+def clock_step(before: ClockReading, now: ClockReading) -> Ns:
     """Return how far the wall clock was stepped between two readings; negative is backward."""
     return (now.wall - before.wall) - (now.boot - before.boot)
 
 
-def is_other_time(step: Ns) -> bool:
+def needs_rescheduling(step: Ns) -> bool:
     """Return whether a clock step requires calendar schedules to be recomputed.
 
     A small forward step does not, because the skipped runs simply become overdue.
     """
-    return step <= -MINUTE or step >= WRONG
+    return step <= -MINUTE or step >= CORRECTION_THRESHOLD
 
 
-def find_seen(seen: Ns, step: Ns, now: Moment) -> Ns:
+def latest_time_reached(previous: Ns, step: Ns, now: ClockReading) -> Ns:
     """Return the latest wall-clock time reached before the clock was set back, or 0.
 
     Args:
@@ -50,21 +50,21 @@ def find_seen(seen: Ns, step: Ns, now: Moment) -> Ns:
         step: The result of `clock_step`.
         now: The time after the step.
     """
-    if abs(step) >= WRONG:
+    if abs(step) >= CORRECTION_THRESHOLD:
         return Ns(0)
-    return max(seen, now.wall - step) if step < 0 else seen
+    return max(previous, now.wall - step) if step < 0 else previous
 
 
-def find_due(turn: Turn, now: Moment) -> Ns:
+def due_time(run: NextRun, now: ClockReading) -> Ns:
     """Return the wall-clock time at which a run is due."""
-    due = turn.planned + turn.delay
-    return due + now.wall - now.boot if turn.every else due
+    due = run.planned + run.delay
+    return due + now.wall - now.boot if run.every else due
 
 
-def repeat(turn: Turn, now: Moment, delay: Ns) -> Turn:
+def next_interval_run(run: NextRun, now: ClockReading, delay: Ns) -> NextRun:
     """Return the run that follows `run` in an interval schedule, with `delay` as jitter.
 
     The interval is counted from the planned time, so the schedule does not drift.
     """
-    missed = max(0, now.boot - turn.planned) // turn.every
-    return Turn(turn.planned + (missed + 1) * turn.every, turn.every, delay)
+    missed = max(0, now.boot - run.planned) // run.every
+    return NextRun(run.planned + (missed + 1) * run.every, run.every, delay)

@@ -11,9 +11,9 @@ import stat
 import struct
 from zoneinfo import ZoneInfo
 
-LOCAL = "/etc/localtime"
-ZONES = "/usr/share/zoneinfo/"
-_LARGEST = 1 << 20
+LOCALTIME_PATH = "/etc/localtime"
+ZONEINFO_DIRECTORY = "/usr/share/zoneinfo/"
+_MAX_FILE_SIZE = 1 << 20
 _DEFAULT_TRANSITIONS = ",M3.2.0,M11.1.0"  # glibc's, for a daylight saving zone without dates
 
 
@@ -28,16 +28,16 @@ def find_zone(name: str | None, directory: str | None = None) -> ZoneInfo:
         ValueError: The time zone is unknown.
     """
     if name is None:
-        return _read_zone(LOCAL) or _make_zone("UTC0")
-    name = name.removeprefix(":").removeprefix(ZONES)
+        return _read_zone(LOCALTIME_PATH) or _zone_from_rule("UTC0")
+    name = name.removeprefix(":").removeprefix(ZONEINFO_DIRECTORY)
     if name in ("", "UTC", "GMT"):
-        return _make_zone("UTC0")
-    for base in (directory, ZONES):
+        return _zone_from_rule("UTC0")
+    for base in (directory, ZONEINFO_DIRECTORY):
         if base and (zone := _read_zone(os.path.join(base, name))):  # `name` may be absolute
             return zone
     for rule in (name, name.removesuffix(",") + _DEFAULT_TRANSITIONS):
         try:
-            return _make_zone(rule)
+            return _zone_from_rule(rule)
         except ValueError:
             continue
     raise ValueError(f"unknown time zone {name!r}")
@@ -51,17 +51,17 @@ def _read_zone(path: str) -> ZoneInfo | None:
         return None
     try:
         status = os.fstat(fd)
-        if not stat.S_ISREG(status.st_mode) or status.st_size > _LARGEST:
+        if not stat.S_ISREG(status.st_mode) or status.st_size > _MAX_FILE_SIZE:
             return None
         # zoneinfo loops forever on a truncated file that lacks the final newline.
-        return ZoneInfo.from_file(io.BytesIO(os.read(fd, _LARGEST) + b"\n\n"), key=path)
+        return ZoneInfo.from_file(io.BytesIO(os.read(fd, _MAX_FILE_SIZE) + b"\n\n"), key=path)
     except (AssertionError, OSError, ValueError, struct.error):
         return None
     finally:
         os.close(fd)
 
 
-def _make_zone(rule: str) -> ZoneInfo:
+def _zone_from_rule(rule: str) -> ZoneInfo:
     """Return the time zone for a POSIX rule such as CET-1CEST,M3.5.0,M10.5.0/3.
 
     The rule is wrapped in a minimal tzfile(5) image so that zoneinfo can parse it.

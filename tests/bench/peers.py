@@ -19,7 +19,7 @@ class Peer:
         """Return the path of the program, or None if it is not installed."""
         return shutil.which(self.program)
 
-    def configure(self, place: Path, commands: list[str]) -> list[str]:
+    def configure(self, work_dir: Path, commands: list[str]) -> list[str]:
         """Write the configuration into an empty directory; return the supervisor's argv."""
         raise NotImplementedError
 
@@ -29,10 +29,10 @@ class Lowsuper(Peer):
 
     program = str(Path(sys.executable).with_name("lowsuper"))
 
-    def configure(self, place, commands):
+    def configure(self, work_dir, commands):
         lines = "".join(f"attach-daemon = {command}\n" for command in commands)
-        (place / "bench.ini").write_text(f"[uwsgi]\n{lines}")
-        return [self.program, str(place / "bench.ini")]
+        (work_dir / "bench.ini").write_text(f"[uwsgi]\n{lines}")
+        return [self.program, str(work_dir / "bench.ini")]
 
 
 class Uwsgi(Peer):
@@ -40,11 +40,11 @@ class Uwsgi(Peer):
 
     program = "uwsgi-core"
 
-    def configure(self, place, commands):
+    def configure(self, work_dir, commands):
         lines = "".join(f"attach-daemon = exec {command}\n" for command in commands)
         head = "[uwsgi]\nmaster = true\nprocesses = 0\ndie-on-term = true\nmax-fd = 1024\n"
-        (place / "bench.ini").write_text(head + lines)
-        return [self.program, "--ini", str(place / "bench.ini")]
+        (work_dir / "bench.ini").write_text(head + lines)
+        return [self.program, "--ini", str(work_dir / "bench.ini")]
 
 
 class Dinit(Peer):
@@ -52,44 +52,54 @@ class Dinit(Peer):
 
     program = "dinit"
 
-    def configure(self, place, commands):
+    def configure(self, work_dir, commands):
         names = [f"d{number}" for number in range(len(commands))]
         for name, command in zip(names, commands, strict=True):
-            (place / name).write_text(
+            (work_dir / name).write_text(
                 f"type = process\ncommand = {command}\nrestart = yes\nsmooth-recovery = yes\n"
                 "restart-delay = 0\nrestart-limit-count = 0\nlog-type = none\n"
             )
         waits = "".join(f"waits-for: {name}\n" for name in names)
-        (place / "boot").write_text(f"type = internal\n{waits}")
-        return [self.program, "-u", "-o", "-q", "-d", str(place), "-p", f"{place}/ctl", "boot"]
+        (work_dir / "boot").write_text(f"type = internal\n{waits}")
+        return [
+            self.program,
+            "-u",
+            "-o",
+            "-q",
+            "-d",
+            str(work_dir),
+            "-p",
+            f"{work_dir}/ctl",
+            "boot",
+        ]
 
 
-class Directories(Peer):
+class ScanDirectoryPeer(Peer):
     """A supervisor that scans service directories. The `run` files use no shell."""
 
-    def configure(self, place, commands):
+    def configure(self, work_dir, commands):
         for number, command in enumerate(commands):
-            run = place / "scan" / str(number) / "run"
+            run = work_dir / "scan" / str(number) / "run"
             run.parent.mkdir(parents=True)
             run.write_text(f"#!{command}\n")
             run.chmod(0o755)
-        os.utime(place / "scan", (0, 0))  # runsvdir waits a second if the mtime is recent
-        return [self.program, str(place / "scan")]
+        os.utime(work_dir / "scan", (0, 0))  # runsvdir waits a second if the mtime is recent
+        return [self.program, str(work_dir / "scan")]
 
 
-class Runit(Directories):
+class Runit(ScanDirectoryPeer):
     program = "runsvdir"
     stop_signal = signal.SIGHUP  # SIGTERM would leave the daemons running
 
 
-class S6(Directories):
+class S6(ScanDirectoryPeer):
     """s6, with readiness notification to avoid its one-second restart delay."""
 
     program = "s6-svscan"
 
-    def configure(self, place, commands):
-        program, *rest = super().configure(place, commands)
-        for directory in (place / "scan").iterdir():
+    def configure(self, work_dir, commands):
+        program, *rest = super().configure(work_dir, commands)
+        for directory in (work_dir / "scan").iterdir():
             (directory / "notification-fd").write_text("3\n")
         return [program, "-c", str(len(commands) + 10), *rest]
 

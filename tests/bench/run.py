@@ -28,10 +28,10 @@ from pathlib import Path
 from peers import PEERS, Peer
 
 REPORT = struct.Struct("qqq")
-PATIENCE = 60.0
+TIMEOUT = 60.0
 STABLE = 6.0  # uptime in seconds after which no supervisor delays a restart
 FEW = 10  # number of daemons killed one at a time
-APART = 0.1  # seconds between kills
+KILL_INTERVAL = 0.1  # seconds between kills
 PR_SET_CHILD_SUBREAPER = 36
 
 ROWS = {
@@ -46,14 +46,14 @@ ROWS = {
 }
 
 
-class Life:
+class SupervisorRun:
     """One run of a supervisor. All its processes are descendants of this process."""
 
     def __init__(self, peer: Peer, daemon: Path, place: Path, count: int):
         self._peer, self.pids = peer, []
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.bind(str(place / "s"))
-        self._socket.settimeout(PATIENCE)
+        self._socket.settimeout(TIMEOUT)
         (place / "c").mkdir()
         commands = [f"{daemon} {place}/s,{number}" for number in range(count)]
         argv = peer.configure(place / "c", commands)
@@ -97,7 +97,7 @@ class Life:
         """Stop the supervisor and return the seconds until all processes have exited."""
         began = time.monotonic()
         self.process.send_signal(self._peer.stop_signal)
-        if self.process.wait(PATIENCE) and self._peer is PEERS["lowsuper"]:
+        if self.process.wait(TIMEOUT) and self._peer is PEERS["lowsuper"]:
             raise AssertionError(f"lowsuper exited with {self.process.returncode}")
         while left := children_of(os.getpid()):  # orphans are reparented to this process
             wait_end(left[0])
@@ -120,7 +120,7 @@ def children_of(pid: int) -> list[int]:
 def wait_end(pid: int) -> None:
     pidfd = os.pidfd_open(pid)
     try:
-        select.select([pidfd], [], [], PATIENCE)
+        select.select([pidfd], [], [], TIMEOUT)
         with contextlib.suppress(ChildProcessError):
             os.waitpid(pid, os.WNOHANG)
     finally:
@@ -138,34 +138,34 @@ def memory(pids: list[int]) -> int:
     return sum(int(text.partition("\nPss:")[2].split()[0]) for text in rollups)
 
 
-def measure_one(begin: Callable[[int], Life]) -> Iterator[tuple[str, float]]:
+def measure_one(begin: Callable[[int], SupervisorRun]) -> Iterator[tuple[str, float]]:
     """Measure a cold start with one daemon."""
-    life = begin(1)
-    yield "cold", (life.wait_for(1) - life.began) * 1000
+    supervisor = begin(1)
+    yield "cold", (supervisor.wait_for(1) - supervisor.began) * 1000
 
 
-def measure_few(begin: Callable[[int], Life]) -> Iterator[tuple[str, float]]:
+def measure_few(begin: Callable[[int], SupervisorRun]) -> Iterator[tuple[str, float]]:
     """Measure restart latency by killing each of a few daemons twice."""
-    life = begin(FEW)
-    life.wait_for(FEW)
+    supervisor = begin(FEW)
+    supervisor.wait_for(FEW)
     for row in ("restart", "again"):
         time.sleep(STABLE)
         for _ in range(FEW):
-            time.sleep(APART)
-            yield row, life.kill(1) * 1000
+            time.sleep(KILL_INTERVAL)
+            yield row, supervisor.kill(1) * 1000
 
 
-def measure_many(begin: Callable[[int], Life], count: int) -> Iterator[tuple[str, float]]:
+def measure_many(begin: Callable[[int], SupervisorRun], count: int) -> Iterator[tuple[str, float]]:
     """Measure start, resource use, mass restart and shutdown with many daemons."""
-    life = begin(count)
-    yield "start", (life.wait_for(count) - life.began) * 1000
+    supervisor = begin(count)
+    yield "start", (supervisor.wait_for(count) - supervisor.began) * 1000
     time.sleep(STABLE)
-    own = life.own()
+    own = supervisor.own()
     yield "work", processor_time(own) * 1000
     yield "memory", memory(own)
-    yield "crash", life.kill(count) * 1000
+    yield "crash", supervisor.kill(count) * 1000
     time.sleep(STABLE)
-    yield "stop", life.stop() * 1000
+    yield "stop", supervisor.stop() * 1000
 
 
 def measure(peer: Peer, daemon: Path, count: int) -> Iterator[tuple[str, float]]:
@@ -173,15 +173,15 @@ def measure(peer: Peer, daemon: Path, count: int) -> Iterator[tuple[str, float]]
         # Use tmpfs, as s6 recommends.
         with tempfile.TemporaryDirectory(dir="/dev/shm") as name, contextlib.ExitStack() as stack:
 
-            def begin(wanted: int, place: Path = Path(name), stack=stack) -> Life:
-                life = Life(peer, daemon, place, wanted)
-                stack.callback(life.close)
-                return life
+            def begin(wanted: int, place: Path = Path(name), stack=stack) -> SupervisorRun:
+                supervisor = SupervisorRun(peer, daemon, place, wanted)
+                stack.callback(supervisor.close)
+                return supervisor
 
             try:
                 yield from scenario(begin)
             except (TimeoutError, subprocess.TimeoutExpired):
-                sys.stderr.write(f"gave up after {PATIENCE:.0f} s\n")
+                sys.stderr.write(f"gave up after {TIMEOUT:.0f} s\n")
 
 
 def format_number(value: float | None) -> str:

@@ -116,8 +116,8 @@ def main():
             text += os.read(fd, 4096)
         line, _, text = text.partition(b"\n")
         word, _, rest = line.decode().partition(" ")
-        said = do(word, rest)
-        say(f"done {word} {said}")
+        result = do(word, rest)
+        say(f"done {word} {result}")
 
 
 main()

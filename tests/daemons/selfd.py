@@ -54,7 +54,7 @@ def write_pidfile():
         put(text[len(first) :], "a")
 
 
-def names_me():
+def owns_pidfile():
     try:
         with open(pidfile) as file:
             return file.read().strip() == str(os.getpid())
@@ -98,6 +98,6 @@ while True:
     if number == signal.SIGTERM and "ignore" in options:
         continue
     if number in (signal.SIGTERM, signal.SIGINT, signal.SIGQUIT):
-        if names_me() and "keep" not in options:
+        if owns_pidfile() and "keep" not in options:
             os.unlink(pidfile)
         os._exit(0)

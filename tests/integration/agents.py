@@ -14,12 +14,12 @@ from pathlib import Path
 
 from masters import DEADLINE
 
-from lowsuper.core.legion import Legion
-from lowsuper.core.record import Record
-from lowsuper.core.units import SECOND
-from lowsuper.core.values import Endpoint, Origin, Secret
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.spec.legion import LegionSpec
+from lowsuper.core.spec.values import ConfigOrigin, Endpoint, Secret
 from lowsuper.legion import messages
-from lowsuper.legion.start import CHANNEL_FD, ORDERS_FD, encode_orders
+from lowsuper.legion.agent_config import CHANNEL_FD, CONFIG_FD, encode_config
 
 SECRET = "xyzzy-plugh-a-secret-of-some-length"
 FREQ, TOLERANCE = SECOND // 5, 3 * SECOND // 2
@@ -48,7 +48,7 @@ def free_ports(*hosts: str) -> list[Endpoint]:
     return found
 
 
-def make_legion(address: Endpoint, nodes: tuple[Endpoint, ...], **fields: object) -> Legion:
+def make_legion(address: Endpoint, nodes: tuple[Endpoint, ...], **fields: object) -> LegionSpec:
     defaults = {
         "valor": 10,
         "cipher": "aes-256-gcm",
@@ -57,8 +57,8 @@ def make_legion(address: Endpoint, nodes: tuple[Endpoint, ...], **fields: object
         "freq": FREQ,
         "tolerance": TOLERANCE,
     }
-    origin = Origin("", 0, "", "")
-    return Legion("web", origin, address=address, nodes=nodes, **{**defaults, **fields})
+    origin = ConfigOrigin("", 0, "", "")
+    return LegionSpec("web", origin, address=address, nodes=nodes, **{**defaults, **fields})
 
 
 class Agent:
@@ -66,9 +66,9 @@ class Agent:
 
     def __init__(
         self,
-        *legions: Legion,
+        *legions: LegionSpec,
         name: str = "node",
-        patience: int = SECOND // 10,
+        timeout: int = SECOND // 10,
         prefix: tuple[str, ...] = (),
         uid: int = UID,
         buffer: int = 0,
@@ -79,17 +79,17 @@ class Agent:
         self._seen = 0
         self.is_closed = False
         self.answers = True
-        waits = {legion.name: patience for legion in legions}
-        text = encode_orders(legions, waits, name=name, pid=os.getpid(), uid=uid, gid=uid)
+        waits = {legion.name: timeout for legion in legions}
+        text = encode_config(legions, waits, name=name, pid=os.getpid(), uid=uid, gid=uid)
         orders = os.memfd_create("orders")
         os.write(orders, text)
         os.lseek(orders, 0, os.SEEK_SET)
-        self.channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self.channel, agent_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         if buffer:
-            theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, buffer)
+            agent_socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, buffer)
         # Use a shell to move the descriptors to the numbers that the agent expects.
-        fds = tuple(fcntl.fcntl(fd, fcntl.F_DUPFD, 10) for fd in (theirs.fileno(), orders))
-        script = f'exec "$@" {CHANNEL_FD}<&{fds[0]} {ORDERS_FD}<&{fds[1]}'
+        fds = tuple(fcntl.fcntl(fd, fcntl.F_DUPFD, 10) for fd in (agent_socket.fileno(), orders))
+        script = f'exec "$@" {CHANNEL_FD}<&{fds[0]} {CONFIG_FD}<&{fds[1]}'
         command = ["bash", "-c", script, "bash", *prefix, sys.executable, *program]
         self.process = subprocess.Popen(
             command,
@@ -100,7 +100,7 @@ class Agent:
             stderr=subprocess.PIPE,
         )
         self.pid = self.process.pid
-        theirs.close()
+        agent_socket.close()
         for fd in (orders, *fds):
             os.close(fd)
         self.channel.setblocking(False)
@@ -126,9 +126,11 @@ class Agent:
             self.said.append(message)
             self.times.append(now())
             if self.answers and isinstance(message, messages.Lease):
-                self.say(messages.Busy(message.legion, True, message.until))
+                self.say(messages.BusyReport(message.legion, True, message.until))
             elif self.answers and isinstance(message, messages.Resign):
-                self.say(messages.Busy(message.legion, False, self.last(messages.Lease).until))
+                self.say(
+                    messages.BusyReport(message.legion, False, self.last(messages.Lease).until)
+                )
 
     def say(self, message: Record) -> None:
         self.channel.send(messages.encode(message))
@@ -146,14 +148,14 @@ class Agent:
         return self.of(kind)[-1]
 
     def told(self) -> list[str]:
-        return [each.text for each in self.of(messages.Told)]
+        return [each.text for each in self.of(messages.LogMessage)]
 
     def occurred(self) -> list[str]:
-        return [each.event for each in self.of(messages.Occurred)]
+        return [each.event for each in self.of(messages.LegionEvent)]
 
     @property
     def uuid(self) -> str:
-        return self.last(messages.View).nodes[0].uuid
+        return self.last(messages.LegionStatus).nodes[0].uuid
 
     @property
     def leads(self) -> bool:
@@ -193,16 +195,16 @@ class Agents:
     def __init__(self) -> None:
         self.all: list[Agent] = []
 
-    def start(self, *legions: Legion, **options: object) -> Agent:
+    def start(self, *legions: LegionSpec, **options: object) -> Agent:
         agent = Agent(*legions, name=options.pop("name", f"node{len(self.all)}"), **options)
         self.all.append(agent)
         return agent
 
     def wait(self, condition: Callable[[], object], timeout: float = DEADLINE) -> None:
         """Read messages from all agents until the condition holds."""
-        end = time.monotonic() + timeout
+        deadline = time.monotonic() + timeout
         while not condition():
-            left = end - time.monotonic()
+            left = deadline - time.monotonic()
             assert left > 0, "\n".join(repr((each.pid, each.said[-6:])) for each in self.all)
             live = [each for each in self.all if not each.is_closed]
             ready, _, _ = select.select(live, [], [], min(left, 0.05))
@@ -211,8 +213,8 @@ class Agents:
 
     def hear(self, seconds: float) -> None:
         """Read messages for a fixed time, to check that an event does not occur."""
-        end = time.monotonic() + seconds
-        self.wait(lambda: time.monotonic() >= end)
+        deadline = time.monotonic() + seconds
+        self.wait(lambda: time.monotonic() >= deadline)
 
     def close(self) -> None:
         errors = [each.close() for each in self.all]

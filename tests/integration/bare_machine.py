@@ -28,8 +28,14 @@ def make_root(files):
     root = f"{files}/.root"
     os.makedirs(root, exist_ok=True)
     attach("none", root, b"tmpfs")
-    places = {*PROGRAMS, sys.prefix, sys.base_prefix, os.getcwd(), *filter(os.path.isdir, sys.path)}
-    for path in sorted(places):
+    directories = {
+        *PROGRAMS,
+        sys.prefix,
+        sys.base_prefix,
+        os.getcwd(),
+        *filter(os.path.isdir, sys.path),
+    }
+    for path in sorted(directories):
         target = f"{root}{path}"
         if not os.path.exists(path) or os.path.lexists(target):
             continue  # missing, or covered by the bind mount of a parent
@@ -79,7 +85,7 @@ def main(files, *command):
             pass
         attach(console, f"{root}/console", flags=MS_BIND)
     os.chdir(root)
-    mount.pivot_here()
+    mount.pivot_to_cwd()
     if init:
         os.execv(init, [init, "--console=/console", *command])
     master = os.fork()

@@ -54,7 +54,7 @@ def say(text: str) -> None:
     print(text, flush=True)  # noqa: T201
 
 
-def play_one(what: str, kind: str, seed: int) -> dict[str, object]:
+def run_schedule(what: str, kind: str, seed: int) -> dict[str, object]:
     """Run one schedule in this process."""
     if what == "simulation":
         sys.path.insert(0, str(SIMULATION))
@@ -75,16 +75,20 @@ def play_one(what: str, kind: str, seed: int) -> dict[str, object]:
 
     with tempfile.TemporaryDirectory(prefix="lowsuper-test-") as directory:
         if what == "outages":
-            return faults.go_away(Path(directory), seed, etcd=kind == "etcd")
-        plays = {"faults": faults.play, "takeovers": faults.take_over, "stills": faults.stand_still}
+            return faults.measure_outages(Path(directory), seed, etcd=kind == "etcd")
+        plays = {
+            "faults": faults.play,
+            "takeovers": faults.measure_failover,
+            "stills": faults.measure_stalls,
+        }
         return plays[what](Path(directory), seed, uwsgi=kind == "uWSGI")
 
 
-def play_apart(what: str, kind: str, seed: int) -> dict[str, object] | None:
+def run_in_subprocess(what: str, kind: str, seed: int) -> dict[str, object] | None:
     """Run one schedule in a subprocess, so that its leak checks see only its own children."""
-    words = [sys.executable, __file__, "--one", what, kind, str(seed)]
+    argv = [sys.executable, __file__, "--one", what, kind, str(seed)]
     done = subprocess.run(
-        words, check=False, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        argv, check=False, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     )
     if done.returncode == 0:
         return json.loads(done.stdout.splitlines()[-1])
@@ -92,7 +96,7 @@ def play_apart(what: str, kind: str, seed: int) -> dict[str, object] | None:
     return None
 
 
-def spread(values: list[float]) -> str:
+def format_percentiles(values: list[float]) -> str:
     """Format the minimum, median, 95th percentile and maximum in seconds."""
     values = sorted(values)
     spots = [values[min(len(values) - 1, int(share * len(values)))] for share in (0, 0.5, 0.95, 1)]
@@ -117,16 +121,16 @@ def show(what: str, kind: str, results: list[dict]) -> None:
         sums = [sum(each[key] for each in results) for key in ("faults", "daemons")]
         say(f"  {sums[0]} faults, {sums[1]} daemons")
         if kind == "lowsuper":
-            again = spread([each["recovered"] for each in results])
+            again = format_percentiles([each["recovered"] for each in results])
             say(f"{'':20}{HEAD}\n{'  best node again':20}{again}")
     else:
         title = "downtime, s" if what == "outages" else "fault on the lord"
         say(f"  {title:18}{HEAD}")
         for fault in LINES[what]:
-            say(f"  {fault:18}{spread([each[fault] for each in results])}")
+            say(f"  {fault:18}{format_percentiles([each[fault] for each in results])}")
 
 
-def leave(*_: object) -> None:
+def on_sigterm(*_: object) -> None:
     """Exit cleanly, ignoring further SIGTERMs during cleanup."""
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     sys.exit(1)
@@ -136,9 +140,9 @@ def main() -> int:
     if sys.argv[1:2] == ["--one"]:
         what, kind, seed = sys.argv[2:]
         # Clean up nodes and networks when the campaign is terminated.
-        signal.signal(signal.SIGTERM, leave)
+        signal.signal(signal.SIGTERM, on_sigterm)
         prctl.set_pdeathsig(signal.SIGTERM)
-        say(json.dumps(play_one(what, kind, int(seed))))
+        say(json.dumps(run_schedule(what, kind, int(seed))))
         return 0
     parser = argparse.ArgumentParser(usage=__doc__)
     parser.add_argument("what", nargs="*", choices=[*COUNTS, []])
@@ -148,17 +152,17 @@ def main() -> int:
     options = parser.parse_args()
     failed = False
     with ThreadPoolExecutor(int(os.environ.get("JOBS", "6"))) as pool:
-        for what in options.what or COUNTS:
+        for what in options.request or COUNTS:
             seeds = range(options.first, options.first + (options.count or COUNTS[what]))
             if what == "simulation":
                 seeds = seeds[::50]
             kinds = KINDS.get(what, ("lowsuper", "uWSGI"))
             for kind in (options.kind,) if options.kind else kinds:
-                results = [*pool.map(partial(play_apart, what, kind), seeds)]
-                whole = [each for each in results if each is not None]
-                failed = failed or len(whole) < len(results)
-                if whole:
-                    show(what, kind, whole)
+                results = [*pool.map(partial(run_in_subprocess, what, kind), seeds)]
+                completed = [each for each in results if each is not None]
+                failed = failed or len(completed) < len(results)
+                if completed:
+                    show(what, kind, completed)
     return int(failed)
 
 

@@ -12,7 +12,7 @@ import subprocess
 from pathlib import Path
 
 from masters import find_program
-from wires import Place
+from wires import NodeNamespace
 
 SOURCE = Path(__file__).with_name("dayclock.c")
 AHEAD = "/etc/dayclock.ahead"
@@ -20,7 +20,7 @@ LIBRARY = "/etc/dayclock.so"
 MOUNT = 'mount -t overlay etc -o lowerdir=$0:/etc /etc; exec "$@"'
 
 
-class ClockedPlace(Place):
+class ClockedNamespace(NodeNamespace):
     """A network namespace whose processes have independent clocks."""
 
     def __init__(self, number: int, directory: Path, since_boot: int):
@@ -33,8 +33,8 @@ class ClockedPlace(Place):
         """
         self._directory = directory
         library = str(directory / Path(LIBRARY).name)
-        words = ("-shared", "-fPIC", "-Wall", "-Werror", f'-DAHEAD="{AHEAD}"', "-o", library)
-        subprocess.run([find_program("cc"), *words, str(SOURCE)], check=True)
+        flags = ("-shared", "-fPIC", "-Wall", "-Werror", f'-DAHEAD="{AHEAD}"', "-o", library)
+        subprocess.run([find_program("cc"), *flags, str(SOURCE)], check=True)
         (directory / "ld.so.preload").write_text(f"{LIBRARY}\n")
         ahead = directory / Path(AHEAD).name
         ahead.write_bytes(bytes(8))

@@ -12,7 +12,7 @@ import pytest
 from leftovers import Snapshot
 from legions import Legion
 from masters import Masters
-from wires import Wire
+from wires import VirtualNetwork
 
 from lowsuper.linux import native
 
@@ -59,7 +59,7 @@ def masters(tmp_path):
 @pytest.fixture
 def wire():
     """Yield a virtual network that connects three network namespaces."""
-    found = Wire(3)
+    found = VirtualNetwork(3)
     yield found
     found.close()
 

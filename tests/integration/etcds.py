@@ -29,7 +29,7 @@ import urllib.request
 from pathlib import Path
 
 DEADLINE = 20.0
-LOOK = 2.0  # seconds to wait for a server's status before trying the next
+STATUS_TIMEOUT = 2.0  # seconds to wait for a server's status before trying the next
 SECOND = 1_000_000_000
 MS = SECOND // 1000
 
@@ -46,7 +46,7 @@ def free_ports(count: int) -> list[int]:
     return ports
 
 
-class Member:
+class EtcdMember:
     """One server of a cluster."""
 
     def __init__(
@@ -88,15 +88,15 @@ class Member:
         self.process = None
         os.close(self.pidfd)
 
-    def ask(self, path: str, patience: float = DEADLINE, **body: object) -> dict:
+    def ask(self, path: str, timeout: float = DEADLINE, **body: object) -> dict:
         """Send a request without using lowsuper's client; raise OSError on failure."""
         data = json.dumps(body).encode()
         url = f"{self.url}/v3/{path}"
-        with urllib.request.urlopen(url, data, timeout=patience, context=self._context) as answer:
+        with urllib.request.urlopen(url, data, timeout=timeout, context=self._context) as answer:
             return json.load(answer)
 
     def is_leader(self) -> bool:
-        status = self.ask("maintenance/status", LOOK)
+        status = self.ask("maintenance/status", STATUS_TIMEOUT)
         return status.get("leader") == status["header"]["member_id"]
 
 
@@ -135,7 +135,7 @@ class Cluster:
             self.close()
         raise AssertionError(self.members[0].log.read_text())
 
-    def _make(self, attempt: int) -> list[Member]:
+    def _make(self, attempt: int) -> list[EtcdMember]:
         ports = free_ports(2 * self.size)
         scheme = "https" if self.tls else "http"
         peers = {f"m{n}": f"http://127.0.0.1:{ports[self.size + n]}" for n in range(self.size)}
@@ -150,7 +150,7 @@ class Cluster:
                 ]
             log = self.directory / f"{name}.log"
             context = self.tls.context if self.tls else None
-            members.append(Member(name, client, arguments, log, context))
+            members.append(EtcdMember(name, client, arguments, log, context))
         return members
 
     @property
@@ -159,8 +159,8 @@ class Cluster:
 
     def wait_ready(self) -> bool:
         """Wait for all members; return False on timeout or if one exits (port in use)."""
-        end = time.monotonic() + DEADLINE
-        while time.monotonic() < end:
+        deadline = time.monotonic() + DEADLINE
+        while time.monotonic() < deadline:
             if any(member.process.poll() is not None for member in self.members):
                 return False
             if self.find_leader() is not None and self._has_all():
@@ -170,11 +170,13 @@ class Cluster:
 
     def _has_all(self) -> bool:
         try:
-            return all(member.ask("kv/range", LOOK, key="AA==") for member in self.members)
+            return all(
+                member.ask("kv/range", STATUS_TIMEOUT, key="AA==") for member in self.members
+            )
         except OSError:
             return False
 
-    def find_leader(self) -> Member | None:
+    def find_leader(self) -> EtcdMember | None:
         for member in self.members:
             try:
                 if member.is_leader():
@@ -224,7 +226,7 @@ class Certificates:
             .not_valid_after(now + timedelta(hours=1))
             .add_extension(x509.BasicConstraints(ca=is_ca, path_length=None), critical=True)
             .add_extension(address, critical=False)
-            .sign(sign_with, hashes.SHA256())
+            .write_holder(sign_with, hashes.SHA256())
         )
         return subject, certificate
 
@@ -258,7 +260,7 @@ class Certificates:
         return ec.generate_private_key(ec.SECP256R1())
 
 
-class Proxy:
+class FaultyProxy:
     """A TCP proxy that delays data by `delay` seconds, or drops it if `is_deaf` is set."""
 
     def __init__(self, port: int):
@@ -319,7 +321,7 @@ class Proxy:
 class Contender:
     """A node of a legion."""
 
-    def __init__(self, arena: Arena, servers: list[str], **options: object):
+    def __init__(self, arena: ContenderGroup, servers: list[str], **options: object):
         self.lines: list[dict] = []
         self._seen = 0
         self._partial = b""
@@ -362,7 +364,7 @@ class Contender:
 
     def wait(self, kind: str, timeout: float = DEADLINE, **fields: object) -> dict:
         """Wait for a message with this type and these fields, consuming earlier ones."""
-        end = time.monotonic() + timeout
+        deadline = time.monotonic() + timeout
         while True:
             while self._seen < len(self.lines):
                 line = self.lines[self._seen]
@@ -372,9 +374,9 @@ class Contender:
                     for key, value in fields.items()
                 ):
                     return line
-            alive = self.read(end - time.monotonic())
+            alive = self.read(deadline - time.monotonic())
             assert alive, f"contender exited without sending {kind} {fields}: {self.brief()}"
-            assert time.monotonic() < end, f"no {kind} {fields} in {self.brief()}"
+            assert time.monotonic() < deadline, f"no {kind} {fields} in {self.brief()}"
 
     def brief(self) -> str:
         """Format the most recent messages for a failure report."""
@@ -399,7 +401,7 @@ class Contender:
         os.close(self.pidfd)
 
 
-class Arena:
+class ContenderGroup:
     """A legion's contenders and daemon journal. The caller must call `close`."""
 
     def __init__(self, directory: Path, servers: list[str]):
@@ -426,9 +428,9 @@ class Arena:
 
     def wait(self, number: int, timeout: float = DEADLINE) -> dict:
         """Wait for the nth daemon start and return its journal entry."""
-        end = time.monotonic() + timeout
+        deadline = time.monotonic() + timeout
         while len(found := self.of("up")) < number:
-            assert time.monotonic() < end, (
+            assert time.monotonic() < deadline, (
                 self.entries,
                 "\n\n".join(contender.brief() for contender in self.contenders),
             )
@@ -449,7 +451,7 @@ class Arena:
         for contender in self.contenders:
             contender.close()
         # A daemon may outlive its contender, but exits when the lifeline pipe closes.
-        end = time.monotonic() + DEADLINE
+        deadline = time.monotonic() + DEADLINE
         if self.journal.exists():
             lock = os.open(f"{self.journal}.lock", os.O_RDWR)
             while True:
@@ -457,7 +459,7 @@ class Arena:
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     break
                 except BlockingIOError:
-                    assert time.monotonic() < end, "timed out waiting for a daemon to exit"
+                    assert time.monotonic() < deadline, "timed out waiting for a daemon to exit"
                     select.select([], [], [], 0.01)
             os.close(lock)
 
@@ -471,12 +473,12 @@ def now_boot() -> int:
 
 def contend(orders: dict) -> None:
     """Run a node: the election engine and a minimal master."""
-    from lowsuper.core.legion import Etcd, Legion
-    from lowsuper.core.values import Origin, Secret
+    from lowsuper.core.spec.legion import EtcdSpec, LegionSpec
+    from lowsuper.core.spec.values import ConfigOrigin, Secret
     from lowsuper.legion import messages
-    from lowsuper.legion.etcd import EtcdLegion
+    from lowsuper.legion.etcd.driver import EtcdDriver
 
-    etcd = Etcd(
+    etcd = EtcdSpec(
         tuple(orders["servers"]),
         int(orders["ttl"] * SECOND),
         orders.get("ca"),
@@ -485,24 +487,24 @@ def contend(orders: dict) -> None:
         orders.get("user"),
         Secret(orders["password"]) if "password" in orders else None,
     )
-    legion = Legion(
+    legion = LegionSpec(
         orders["legion"],
-        Origin("", 0, "", ""),
+        ConfigOrigin("", 0, "", ""),
         orders["valor"],
         death_on_lord_error=int(orders.get("suspension", 0) * SECOND),
         scroll=orders.get("scroll", ""),
         etcd=etcd,
     )
-    Master(orders, legion, messages, EtcdLegion).run()
+    MinimalMaster(orders, legion, messages, EtcdDriver).run()
 
 
-class Master:
+class MinimalMaster:
     """A minimal master that starts and stops a contender's daemon."""
 
     def __init__(self, orders: dict, legion, words, engine) -> None:
         self.orders, self.words = orders, words
-        self.patience = int(orders["patience"] * SECOND)
-        self.legion = engine(legion, orders["node"], self.patience, self.take)
+        self.timeout = int(orders["patience"] * SECOND)
+        self.legion = engine(legion, orders["node"], self.timeout, self.take)
         self.poll = select.poll()
         self.daemon: subprocess.Popen | None = None
         self.pidfd = -1
@@ -513,17 +515,17 @@ class Master:
     def run(self) -> None:
         self.poll.register(0, select.POLLIN)
         self.poll.register(self.legion.fileno(), select.POLLIN)
-        while not self.legion.is_over:
-            self.legion.wake(now_boot())
+        while not self.legion.is_finished:
+            self.legion.on_timer(now_boot())
             self.lapse()
             self.obey_all()
             times = [self.legion.next_wake()]
             if self.is_lord:
-                times.append(self.until - self.patience)
+                times.append(self.until - self.timeout)
             wait = max(0, min(times) - now_boot())
             fds = {fd for fd, _ in self.poll.poll(min(wait // 10**6 + 1, 60_000))}
             if self.legion.fileno() in fds:
-                self.legion.take()
+                self.legion.on_readable()
             if self.pidfd in fds:
                 self.reap()
             if 0 in fds:
@@ -551,7 +553,7 @@ class Master:
 
     def renew(self, lease) -> None:
         self.read = self.until = lease.until
-        self.is_lord = now_boot() < self.until - self.patience
+        self.is_lord = now_boot() < self.until - self.timeout
         if self.is_lord and self.daemon is None:
             orders = self.orders
             words = (orders["journal"], orders["node"], lease.token, str(orders["lifeline"]))
@@ -569,7 +571,7 @@ class Master:
         self.say_busy()
 
     def lapse(self) -> None:
-        if self.is_lord and now_boot() >= self.until - self.patience:
+        if self.is_lord and now_boot() >= self.until - self.timeout:
             self.lose()
 
     def lose(self) -> None:
@@ -610,11 +612,11 @@ class Master:
         words, name = self.words, self.orders["legion"]
         if command == "busy":
             busy = self.is_lord or self.daemon is not None
-            self.legion.hear(words.Busy(name, busy, self.read))
+            self.legion.on_master_message(words.Busy(name, busy, self.read))
         elif command == "quit":
-            self.legion.hear(words.Quit("the master stops"))
+            self.legion.on_master_message(words.Quit("the master stops"))
         elif command == "fail":
-            self.legion.hear(words.HookFailed(name))
+            self.legion.on_master_message(words.HookFailed(name))
 
 
 def hold(journal: str, node: str, token: str, lifeline: str) -> None:

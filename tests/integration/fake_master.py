@@ -69,8 +69,8 @@ class FakeMaster:
 
     def __init__(self, directory: Path, name: str = "fake", file: str = "/etc/fake.ini"):
         self.name, self.file = name, file
-        self._claim = instance.Claim(name, file, fixed=True)
-        self._claim.take(str(directory))
+        self._claim = instance.InstanceLock(name, file, has_explicit_name=True)
+        self._claim.acquire(str(directory))
         self.path = directory / f"{name}.sock"
         self._listener = socket.socket(socket.AF_UNIX)
         # Bind through /proc to avoid the socket path length limit.

@@ -17,11 +17,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from clocks import ClockedPlace
-from etcds import Member, list_arguments
+from clocks import ClockedNamespace
+from etcds import EtcdMember, list_arguments
 from legions import TOLERANCE, Legion
 from masters import Masters, is_alive, send
-from wires import Wire
+from wires import VirtualNetwork
 
 from lowsuper.linux import native
 
@@ -61,36 +61,35 @@ class Schedule:
     faults: tuple[Fault, ...]
 
 
-def draw(seed: int) -> Schedule:
+def generate_schedule(seed: int) -> Schedule:
     """Generate a schedule. Consecutive seeds cycle through the types of first fault."""
-    source = random.Random(seed)
-    cipher = source.choice(["aes-256-cbc", "aes-256-gcm", "etcd"])
+    rng = random.Random(seed)
+    cipher = rng.choice(["aes-256-cbc", "aes-256-gcm", "etcd"])
     kinds = (*FAULTS, "stop etcd") if cipher == "etcd" else FAULTS
-    faults = [Fault(1.0, FAULTS[seed % len(FAULTS)], 0, source.uniform(1, 3) * TOLERANCE)]
+    faults = [Fault(1.0, FAULTS[seed % len(FAULTS)], 0, rng.uniform(1, 3) * TOLERANCE)]
     faults += [
         Fault(
-            source.uniform(1, SPAN),
-            source.choice(kinds),
-            source.choice([0, 0, 1, 2, 3]),
-            source.choice([0.3, 0.5 * TOLERANCE, source.uniform(0, 2) * TOLERANCE]),
+            rng.uniform(1, SPAN),
+            rng.choice(kinds),
+            rng.choice([0, 0, 1, 2, 3]),
+            rng.choice([0.3, 0.5 * TOLERANCE, rng.uniform(0, 2) * TOLERANCE]),
         )
-        for _ in range(source.choice([3, 6, 9]))
+        for _ in range(rng.choice([3, 6, 9]))
     ]
     jumps = (-86400, -61, -10, 10, 61, 86400)
     return Schedule(
         seed,
-        valors=tuple(source.sample(range(1, 9), 3)),
+        valors=tuple(rng.sample(range(1, 9), 3)),
         cipher=cipher,
-        unicast=source.random() < 0.3,
-        smart=source.random() < 0.5,
-        words=source.choice(["end=TERM", "end=TERM", ""]),
-        rung=source.choice(["cgroup", "cgroup", "shim"]),
-        delay=source.choice([(0.0, 0.0), (0.001, 0.02), (0.05, 0.3)]),
-        loss=source.choice([0.0, 0.02, 0.2]),
-        twice=source.choice([0.0, 0.1]),
+        unicast=rng.random() < 0.3,
+        smart=rng.random() < 0.5,
+        words=rng.choice(["end=TERM", "end=TERM", ""]),
+        rung=rng.choice(["cgroup", "cgroup", "shim"]),
+        delay=rng.choice([(0.0, 0.0), (0.001, 0.02), (0.05, 0.3)]),
+        loss=rng.choice([0.0, 0.02, 0.2]),
+        twice=rng.choice([0.0, 0.1]),
         faults=tuple(
-            Fault(each.at, each.kind, each.node, each.lasts, source.choice(jumps))
-            for each in faults
+            Fault(each.at, each.kind, each.node, each.lasts, rng.choice(jumps)) for each in faults
         ),
     )
 
@@ -98,15 +97,15 @@ def draw(seed: int) -> Schedule:
 @contextlib.contextmanager
 def open_legion(directory: Path, seed: int, **options: object) -> Iterator[Legion]:
     """Yield a three-node legion with independent clocks, and clean it up afterwards."""
-    source = random.Random(seed)
+    rng = random.Random(seed)
 
-    def make(number: int) -> ClockedPlace:
+    def make(number: int) -> ClockedNamespace:
         path = directory / f"clocks{number}"
         path.mkdir()
-        return ClockedPlace(number, path, source.randrange(10**7))
+        return ClockedNamespace(number, path, rng.randrange(10**7))
 
     native.set_child_subreaper()
-    wire = Wire(3, seed, make)
+    wire = VirtualNetwork(3, seed, make)
     try:
         masters = Masters(directory)
         masters.allow_survivors()
@@ -121,7 +120,7 @@ def open_legion(directory: Path, seed: int, **options: object) -> Iterator[Legio
         native.set_child_subreaper(False)
 
 
-def start_etcd(legion: Legion) -> dict[int, Member]:
+def start_etcd(legion: Legion) -> dict[int, EtcdMember]:
     """Start an etcd server on each node. The caller must kill the servers."""
     places, directory = legion.wire.places, legion.masters.directory
     peers = {f"m{number}": f"http://{place.address}:2380" for number, place in places.items()}
@@ -129,12 +128,14 @@ def start_etcd(legion: Legion) -> dict[int, Member]:
     for number, place in places.items():
         name, url = f"m{number}", f"http://{place.address}:2379"
         words = list_arguments(name, url, peers, directory / name)
-        servers[number] = Member(name, url, words, directory / f"{name}.log", prefix=place.prefix)
+        servers[number] = EtcdMember(
+            name, url, words, directory / f"{name}.log", prefix=place.prefix
+        )
         servers[number].start()
     return servers
 
 
-class Ordeal:
+class FaultRunner:
     """Apply a fault schedule to a legion."""
 
     def __init__(self, legion: Legion, schedule: Schedule, *, uwsgi: bool = False):
@@ -142,9 +143,9 @@ class Ordeal:
         self.places = legion.wire.places
         self.by_etcd = schedule.cipher == "etcd" and not uwsgi
         self.story: list[str] = []
-        self.servers: dict[int, Member] = {}  # etcd servers by node number
-        self._begun = 0.0
-        self._later: list[tuple[float, int, Callable[[], None]]] = []
+        self.servers: dict[int, EtcdMember] = {}  # etcd servers by node number
+        self._start_time = 0.0
+        self._pending: list[tuple[float, int, Callable[[], None]]] = []
         self._counter = itertools.count()
         self._stopped: set[int] = set()
 
@@ -163,12 +164,12 @@ class Ordeal:
             self.start(number)
         self.legion.journal.wait(1, 60)
         wire.delay, wire.loss, wire.twice = schedule.delay, schedule.loss, schedule.twice
-        self._begun = time.monotonic()
+        self._start_time = time.monotonic()
         for fault in schedule.faults:
             self.at(fault.at, lambda fault=fault: self.strike(fault))
-        while self._later:
-            at, _, act = heapq.heappop(self._later)
-            self.legion.pass_time(self._begun + at - time.monotonic())
+        while self._pending:
+            at, _, act = heapq.heappop(self._pending)
+            self.legion.pass_time(self._start_time + at - time.monotonic())
             act()
         if self.uwsgi:
             return 0.0
@@ -186,13 +187,13 @@ class Ordeal:
         self.legion.nodes[number].signal(signal.SIGHUP)
 
     def at(self, at: float, act: Callable[[], None]) -> None:
-        heapq.heappush(self._later, (at, next(self._counter), act))
+        heapq.heappush(self._pending, (at, next(self._counter), act))
 
     def after(self, seconds: float, act: Callable[[], None]) -> None:
-        self.at(time.monotonic() - self._begun + seconds, act)
+        self.at(time.monotonic() - self._start_time + seconds, act)
 
     def note(self, text: str) -> None:
-        self.story.append(f"{time.monotonic() - self._begun:7.2f} {text}")
+        self.story.append(f"{time.monotonic() - self._start_time:7.2f} {text}")
 
     def tell(self) -> str:
         """Return a failure report with the timeline and all logs."""
@@ -307,7 +308,7 @@ class Ordeal:
 
     def set_clock(self, number: int, ahead: int) -> None:
         place = self.places[number]
-        assert isinstance(place, ClockedPlace)
+        assert isinstance(place, ClockedNamespace)
         place.set_day(ahead)
 
     # Recovery.
@@ -342,9 +343,9 @@ class Ordeal:
                 self.note(f"CPU pressure during recovery: {100 * waited:.0f} %")
                 raise AssertionError(f"legion did not recover:\n{self.tell()}")
             self.legion.pass_time(0.1)
-        took = time.monotonic() - begun
+        elapsed = time.monotonic() - begun
         self.legion.journal.check()
-        return took
+        return elapsed
 
     def return_if_gone(self, number: int) -> None:
         node = self.legion.nodes[number]
@@ -368,11 +369,11 @@ def count_clashes(legion: Legion) -> int:
 
 def play(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str, object]:
     """Run a seed's schedule in an empty directory and return its statistics."""
-    schedule = draw(seed)
+    schedule = generate_schedule(seed)
     with open_legion(directory, seed) as legion:
-        ordeal = Ordeal(legion, schedule, uwsgi=uwsgi)
+        ordeal = FaultRunner(legion, schedule, uwsgi=uwsgi)
         try:
-            took = ordeal.play()
+            elapsed = ordeal.play()
         except AssertionError as error:
             raise AssertionError(f"seed {seed}: {error}\n{ordeal.tell()}") from None
         finally:
@@ -384,14 +385,14 @@ def play(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str, object
             "faults": len(schedule.faults),
             "daemons": len(legion.journal.pids),
             "clashes": count_clashes(legion),
-            "recovered": took,
+            "recovered": elapsed,
         }
 
 
 # Failover time.
 
 
-def wait_begun(legion: Legion, count: int, timeout: float) -> float:
+def wait_for_starts(legion: Legion, count: int, timeout: float) -> float:
     """Wait for `count` daemon starts, including clashes, and return the current time."""
     end = time.monotonic() + timeout
     while sum(words[1] in ("up", "clash") for words in legion.journal.lines) < count:
@@ -404,12 +405,12 @@ def wait_begun(legion: Legion, count: int, timeout: float) -> float:
     return time.monotonic()
 
 
-def take_over(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str, object]:
+def measure_failover(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str, object]:
     """Measure failover time after stopping, killing and isolating the lord.
 
     Uses the default legion timing.
     """
-    source = random.Random(seed)
+    rng = random.Random(seed)
     freq, tolerance = 3, 15
     result: dict[str, object] = {"seed": seed}
     with open_legion(directory, seed, freq=freq, tolerance=tolerance) as legion:
@@ -417,10 +418,10 @@ def take_over(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str, o
         for number in (1, 2, 3):
             start(number, valor=40 - 10 * number)
         begun = 1
-        wait_begun(legion, begun, 90)
+        wait_for_starts(legion, begun, 90)
         for number, fault in ((1, "stop"), (2, "kill"), (3, "cut off")):
             # Let membership settle, and pick a random point in the announcement interval.
-            pause = (4 + source.random()) * freq
+            pause = (4 + rng.random()) * freq
             select.select([], [], [], pause)
             begun = sum(words[1] in ("up", "clash") for words in legion.journal.lines)
             node, at = legion.nodes[number], time.monotonic()
@@ -430,7 +431,7 @@ def take_over(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str, o
                 node.kill()
             else:
                 legion.wire.isolate(number)
-            result[fault] = wait_begun(legion, begun + 1, 120) - at
+            result[fault] = wait_for_starts(legion, begun + 1, 120) - at
             if fault != "cut off":
                 node.wait()
                 start(number, valor=10 - number)
@@ -438,9 +439,9 @@ def take_over(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str, o
     return result
 
 
-def stand_still(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str, object]:
+def measure_stalls(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str, object]:
     """Measure failover when the lord is suspended, or restarted while a node is down."""
-    source = random.Random(seed)
+    rng = random.Random(seed)
     result: dict[str, object] = {"seed": seed, "clashes": 0}
     for fault in ("SIGSTOP", "restart"):
         place = directory / fault
@@ -449,11 +450,11 @@ def stand_still(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str,
             start = legion.start_uwsgi if uwsgi else legion.start
             for number in (1, 2, 3):
                 start(number, valor=40 - 10 * number)
-            wait_begun(legion, 1, 90)
+            wait_for_starts(legion, 1, 90)
             if fault == "restart":
                 legion.nodes[3].kill()
                 select.select([], [], [], 20)
-            select.select([], [], [], (4 + source.random()) * 3)
+            select.select([], [], [], (4 + rng.random()) * 3)
             begun = sum(words[1] in ("up", "clash") for words in legion.journal.lines)
             node, at = legion.nodes[1], time.monotonic()
             if fault == "SIGSTOP":
@@ -464,7 +465,7 @@ def stand_still(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str,
                 node.signal(signal.SIGINT if uwsgi else signal.SIGTERM)
                 node.wait()
                 start(1, valor=30)
-            result[fault] = wait_begun(legion, begun + 1, 120) - at
+            result[fault] = wait_for_starts(legion, begun + 1, 120) - at
             result["clashes"] += count_clashes(legion)
             if fault == "SIGSTOP":
                 for pid in stopped:
@@ -472,12 +473,12 @@ def stand_still(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str,
     return result
 
 
-def go_away(directory: Path, seed: int, *, etcd: bool = False) -> dict[str, object]:
+def measure_outages(directory: Path, seed: int, *, etcd: bool = False) -> dict[str, object]:
     """Measure daemon downtime while the lord is isolated for various durations.
 
     Uses the default legion timing.
     """
-    source = random.Random(seed)
+    rng = random.Random(seed)
     result: dict[str, object] = {"seed": seed}
     with (
         open_legion(directory, seed, freq=3, tolerance=15) as legion,
@@ -491,9 +492,9 @@ def go_away(directory: Path, seed: int, *, etcd: bool = False) -> dict[str, obje
             options["etcd"] = ",".join(server.url for server in servers.values())
         for number in (1, 2, 3):
             legion.start(number, valor=10, **options)
-        wait_begun(legion, 1, 90)
+        wait_for_starts(legion, 1, 90)
         for seconds in OUTAGES:
-            select.select([], [], [], (4 + source.random()) * 3)
+            select.select([], [], [], (4 + rng.random()) * 3)
             legion.wire.isolate(legion.lord())
             missed = watch_daemons(legion, seconds)
             legion.wire.heal()

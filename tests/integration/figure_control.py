@@ -10,25 +10,25 @@ import socket
 import sys
 import time
 
-from lowsuper.control.answers import MasterAnswers
-from lowsuper.control.rights import Peer, Rights
-from lowsuper.control.server import Server
+from lowsuper.control.handlers import RequestHandler
+from lowsuper.control.permissions import ClientIdentity, ControlPermissions
+from lowsuper.control.server import ControlServer
 from lowsuper.core.daemon import Up
-from lowsuper.core.history import Chronicle
-from lowsuper.core.master import Master
-from lowsuper.core.model import DaemonSpec, MasterSpec
-from lowsuper.core.notes import DaemonStarted
-from lowsuper.core.values import Command, Origin
-from lowsuper.linux.loop import Loop
+from lowsuper.core.history import DaemonHistory
+from lowsuper.core.master import MasterState
+from lowsuper.core.report.log_events import DaemonStarted
+from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+from lowsuper.core.spec.values import Command, ConfigOrigin
+from lowsuper.linux.loop import EventLoop
 
 
-class Stage:
+class StubSupervisor:
     """A stub supervisor whose daemons are all running."""
 
     is_settled = True
 
     def __init__(self, count: int):
-        origin = Origin("test.ini", 1, "attach-daemon", "sleep")
+        origin = ConfigOrigin("test.ini", 1, "attach-daemon", "sleep")
         specs = [
             DaemonSpec(f"web{number}", Command("sleep 1000", ("sleep", "1000")), origin)
             for number in range(count)
@@ -39,13 +39,13 @@ class Stage:
             spec.name: Up(1, time.monotonic_ns(), 1, 1000 + number)
             for number, spec in enumerate(specs)
         }
-        self.master = Master(phase="running")
+        self.master = MasterState(phase="running")
         self.posted: list[object] = []
         self.runs = self  # also acts as the daemon runner
-        self.chronicles = {name: Chronicle() for name in self.specs}
-        for name, chronicle in self.chronicles.items():
+        self.chronicles = {name: DaemonHistory() for name in self.specs}
+        for name, history in self.chronicles.items():
             pid = self.states[name].pid
-            chronicle.record(DaemonStarted(name, pid, 0, 0, "cgroup"), time.monotonic_ns())
+            history.record(DaemonStarted(name, pid, 0, 0, "cgroup"), time.monotonic_ns())
 
     def post(self, event) -> None:
         self.posted.append(event)
@@ -60,26 +60,28 @@ class Stage:
         return None
 
 
-class Site:
+class ServerHarness:
     """A control server with its own event loop, reached through socket pairs."""
 
     def __init__(self, daemons: int):
-        self.stage, self.loop = Stage(daemons), Loop()
-        self.answers = MasterAnswers(self.loop, self.stage, self.stage, name="test")
-        self.server = Server(self.loop, self.answers, lambda: Rights(frozenset((0,))))
+        self.stage, self.loop = StubSupervisor(daemons), EventLoop()
+        self.answers = RequestHandler(self.loop, self.stage, self.stage, name="test")
+        self.server = ControlServer(
+            self.loop, self.answers, lambda: ControlPermissions(frozenset((0,)))
+        )
         self.turns: list[float] = []
         self.work: list[float] = []  # CPU time of each iteration
 
     def connect(self) -> socket.socket:
         ours, theirs = socket.socketpair()
-        self.server.take(socket.socket(fileno=theirs.detach()), Peer(0, 0, None))
+        self.server.add_client(socket.socket(fileno=theirs.detach()), ClientIdentity(0, 0, None))
         ours.setblocking(False)
         return ours
 
     def turn(self) -> None:
         """Run and time one loop iteration. Blocks unless work is pending."""
         begin, work = time.perf_counter(), time.thread_time()
-        self.loop.run_turn(lambda: None)
+        self.loop.run_once(lambda: None)
         self.work.append(time.thread_time() - work)
         self.turns.append(time.perf_counter() - begin)
 
@@ -88,9 +90,9 @@ class Site:
         self.loop.close()
 
 
-def measure(daemons: int, clients: int, request: bytes = b'{"do":"status"}\n') -> Site:
+def measure(daemons: int, clients: int, request: bytes = b'{"do":"status"}\n') -> ServerHarness:
     """Send concurrent requests, read the responses and return the closed harness."""
-    site = Site(daemons)
+    site = ServerHarness(daemons)
     sockets = [site.connect() for _ in range(clients)]
     gc.freeze()  # as the master does
     for each in sockets:

@@ -23,7 +23,7 @@ from pathlib import Path
 
 from jails import make_root
 
-WORD = b"begun"
+MARKER = b"begun"
 LIMIT = 20.0  # seconds for one start
 JAIL, PLAIN = "lowsuper, jailed", "lowsuper, no jail"
 SCRIPT = 'mount -t proc proc "$1/proc" && exec chroot "$1" /bin/busybox echo begun'
@@ -31,7 +31,7 @@ SCRIPT = 'mount -t proc proc "$1/proc" && exec chroot "$1" /bin/busybox echo beg
 
 def list_commands(directory: Path, root: Path) -> dict[str, list[str]]:
     """Write the configuration files and return the command for each variant."""
-    inside = ["/bin/busybox", "echo", WORD.decode()]
+    inside = ["/bin/busybox", "echo", MARKER.decode()]
     daemon = f"attach-control-daemon = {' '.join(inside)}\n"
     lowsuper = [sys.executable, "-m", "lowsuper"]
     if os.access(Path(sys.executable).with_name("lowsuper"), os.X_OK):
@@ -43,7 +43,7 @@ def list_commands(directory: Path, root: Path) -> dict[str, list[str]]:
     own = ["--unshare-pid", "--unshare-uts", "--unshare-ipc", "--hostname", "testns"]
     nspawn = ["--quiet", "--register=no", "--keep-unit", "--as-pid2", "--pipe", "-D", str(root)]
     return {
-        "python -I -S -c pass": [sys.executable, "-I", "-S", "-c", f"print({WORD.decode()!r})"],
+        "python -I -S -c pass": [sys.executable, "-I", "-S", "-c", f"print({MARKER.decode()!r})"],
         PLAIN: [*lowsuper, str(plain)],
         JAIL: [*lowsuper, str(jailed)],
         "unshare and chroot": ["unshare", *namespaces, "sh", "-c", SCRIPT, "sh", str(root)],
@@ -70,7 +70,7 @@ def measure(command: list[str], env: dict[str, str]) -> float:
         text = b""
         with selectors.DefaultSelector() as selector:
             selector.register(process.stdout, selectors.EVENT_READ)
-            while WORD not in text.split(b"\n"):
+            while MARKER not in text.split(b"\n"):
                 if not selector.select(LIMIT):
                     process.kill()
                     raise OSError(f"no output within {LIMIT:.0f} s")
@@ -80,7 +80,7 @@ def measure(command: list[str], env: dict[str, str]) -> float:
                 text += piece.replace(b"\r", b"")
         took = (time.perf_counter() - began) * 1000
         process.communicate()
-    if process.returncode or WORD not in text.split(b"\n"):
+    if process.returncode or MARKER not in text.split(b"\n"):
         lines = text.decode(errors="replace").strip().splitlines()
         raise OSError(lines[-1] if lines else f"status {process.returncode}")
     return took
@@ -102,8 +102,8 @@ def compare(
         else:
             times[name] = []
     for _ in range(rounds):
-        for name, found in times.items():
-            found.append(measure(commands[name], env))
+        for name, samples in times.items():
+            samples.append(measure(commands[name], env))
     return times, problems
 
 
@@ -125,8 +125,8 @@ def main(rounds: int) -> None:
     load = ", ".join(f"{each:.1f}" for each in os.getloadavg())
     say(f"{rounds} rounds on {os.cpu_count()} processors, load {load}; in ms:")
     say(f"{'':22}{'median':>8}{'least':>8}")
-    for name, found in times.items():
-        say(f"{name:22}{statistics.median(found):8.1f}{min(found):8.1f}")
+    for name, samples in times.items():
+        say(f"{name:22}{statistics.median(samples):8.1f}{min(samples):8.1f}")
     if {JAIL, PLAIN} <= set(times):
         more = [jailed - plain for jailed, plain in zip(times[JAIL], times[PLAIN], strict=True)]
         medians = statistics.median(times[JAIL]) - statistics.median(times[PLAIN])

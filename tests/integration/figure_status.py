@@ -41,9 +41,9 @@ def compare(commands: list[list[str]], env: dict[str, str], rounds: int = 15) ->
     """Run the commands in rotation and return their median times in seconds."""
     times: list[list[float]] = [[] for _ in commands]
     for _ in range(rounds + 1):  # the first round warms the page and bytecode caches
-        for command, found in zip(commands, times, strict=True):
-            found.append(measure(command, env))
-    return [statistics.median(found[1:]) for found in times]
+        for command, samples in zip(commands, times, strict=True):
+            samples.append(measure(command, env))
+    return [statistics.median(samples[1:]) for samples in times]
 
 
 def measure_status(
@@ -57,22 +57,22 @@ def measure_status(
     try:
         line = fill(master, os.getpid(), count)
         master.answers["status"] = lambda _request: line
-        nothing, status = compare(
+        baseline, status = compare(
             [[sys.executable, "-c", "pass"], [*program, "status"]], env, rounds
         )
     finally:
         master.close()
-    return nothing, status
+    return baseline, status
 
 
 def main() -> None:
     program = Path(sys.executable).with_name("lowsuper")
     for count in (1, COUNT):
         with tempfile.TemporaryDirectory(prefix="lowsuper-figure-") as directory:
-            nothing, status = measure_status(Path(directory), [str(program)], count=count)
+            baseline, status = measure_status(Path(directory), [str(program)], count=count)
         sys.stdout.write(
-            f"python3 -c pass: {nothing * 1000:.1f} ms; lowsuper status of {count}: "
-            f"{status * 1000:.1f} ms, {status / nothing:.2f} times as long\n"
+            f"python3 -c pass: {baseline * 1000:.1f} ms; lowsuper status of {count}: "
+            f"{status * 1000:.1f} ms, {status / baseline:.2f} times as long\n"
         )
 
 

@@ -92,7 +92,7 @@ def opens(path: Path):
 
 
 @contextlib.contextmanager
-def roots_directory():
+def root_only_directory():
     """Yield a temporary directory whose entire path is writable only by root."""
     path = Path(tempfile.mkdtemp(prefix="lowsuper-test-", dir=find_root_only()))
     path.chmod(0o755)
@@ -109,7 +109,7 @@ def mount(source: str, target: Path, kind: str = "", flags: int = 0, data: str =
         raise OSError(ctypes.get_errno(), "mount", str(target))
 
 
-def leave_mounts() -> None:
+def unshare_mounts() -> None:
     """Enter a private mount namespace, which disappears when this process exits."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(CLONE_NEWNS):
@@ -119,8 +119,8 @@ def leave_mounts() -> None:
 
 def find_root_only() -> str:
     """Return a directory writable only by root; /run does not always qualify."""
-    for place in ("/run", "/var/lib", "/"):
-        status = Path(place).stat()
+    for directory in ("/run", "/var/lib", "/"):
+        status = Path(directory).stat()
         if status.st_uid == 0 and not status.st_mode & 0o022:
-            return place
+            return directory
     raise AssertionError("cannot find a directory writable only by root")

@@ -119,9 +119,9 @@ class Init:
 
     @property
     def pid(self):
-        end = time.monotonic() + DEADLINE
+        deadline = time.monotonic() + DEADLINE
         while not (found := children_of(self.process.pid)):
-            assert time.monotonic() < end, "unshare has no child"
+            assert time.monotonic() < deadline, "unshare has no child"
             select.select([], [], [], 0.01)
         return found[0]
 

@@ -97,26 +97,28 @@ class Injection:
         return f"{self.call} {self.error} {self.when}"
 
 
-def draw(seed: int, calls: tuple[Counter[str], Counter[str]], count: int) -> list[Injection]:
+def choose_injections(
+    seed: int, calls: tuple[Counter[str], Counter[str]], count: int
+) -> list[Injection]:
     """Choose `count` seeded random injections from the result of `count_calls`."""
-    source, (before, known) = random.Random(seed), calls
-    names = [call for call in sorted(ERRORS) if known[call] > before[call]]
+    rng, (before, totals) = random.Random(seed), calls
+    names = [call for call in sorted(ERRORS) if totals[call] > before[call]]
     found = []
     for _ in range(count):
-        call = source.choice(names)
-        when = source.randint(before[call] + 1, known[call])
-        found.append(Injection(call, source.choice(ERRORS[call]), when))
+        call = rng.choice(names)
+        when = rng.randint(before[call] + 1, totals[call])
+        found.append(Injection(call, rng.choice(ERRORS[call]), when))
     return found
 
 
 def trace(path: Path, injection: Injection | None) -> tuple[str, ...]:
     """Return the strace command prefix that performs an injection."""
     need(Path("/usr/bin/strace").exists(), "strace")
-    words = ("strace", "-qq", "-o", str(path))
+    args = ("strace", "-qq", "-o", str(path))
     if injection is None:
-        return words
+        return args
     what = f"{injection.call}:error={injection.error}:when={injection.when}"
-    return *words, "-e", f"trace={injection.call}", "-e", f"inject={what}"
+    return *args, "-e", f"trace={injection.call}", "-e", f"inject={what}"
 
 
 class Trace:
@@ -136,13 +138,13 @@ class Trace:
 
 def wait_until(condition: Callable[[], object], what: str, timeout: float = DEADLINE) -> None:
     """Poll until the condition holds."""
-    end = time.monotonic() + timeout
+    deadline = time.monotonic() + timeout
     while not condition():
-        assert time.monotonic() < end, what
+        assert time.monotonic() < deadline, what
         select.select([], [], [], 0.01)
 
 
-class Life:
+class LifecycleScenario:
     """Drive a master through daemon crashes, apply, reload and shutdown."""
 
     def __init__(self, masters: Masters, injection: Injection | None = None):
@@ -154,14 +156,14 @@ class Life:
 
     def ask(self, verb: str, *names: str) -> dict:
         """Send a request, retrying until it succeeds, and return the response."""
-        end = time.monotonic() + DEADLINE
+        deadline = time.monotonic() + DEADLINE
         while True:
             with contextlib.suppress(OSError, ValueError, AssertionError):
                 with Client(socket_of(self.masters)) as client:
                     answer = client.ask(verb, *names)
                 if answer["ok"]:
                     return answer
-            assert time.monotonic() < end, f"no response to {verb}"
+            assert time.monotonic() < deadline, f"no response to {verb}"
             assert self.master._process.poll() is None, "the master has died"
             select.select([], [], [], 0.05)
 
@@ -171,18 +173,18 @@ class Life:
 
     def wait_new(self, what: str, *names: str, again: Callable[[], object] | None = None) -> None:
         """Wait until the named daemons have restarted and all daemons are running."""
-        end = time.monotonic() + DEADLINE
-        late = time.monotonic() + 3
+        deadline = time.monotonic() + DEADLINE
+        retry_time = time.monotonic() + 3
         while True:
             now = self.find_pids()
             if now.keys() == {*NAMES} and all(now[name] != self.pids[name] for name in names):
                 break
-            assert time.monotonic() < end, (
+            assert time.monotonic() < deadline, (
                 f"unexpected PIDs after {what}: {now}, previously {self.pids}"
             )
-            if again is not None and time.monotonic() > late:
+            if again is not None and time.monotonic() > retry_time:
                 again()  # a rejected operation must succeed when retried
-                late += 3
+                retry_time += 3
             select.select([], [], [], 0.05)
         self.pids = now
 
@@ -241,9 +243,9 @@ def count_calls(directory: Path, *, at_start: bool) -> tuple[Counter[str], Count
             play_start(masters, None)
             text = (directory / "trace").read_text(errors="replace")
         else:
-            life = Life(masters)
-            life.play()
-            text = life.trace.read()
+            daemon_run = LifecycleScenario(masters)
+            daemon_run.play()
+            text = daemon_run.trace.read()
     finally:
         masters.close()
     begin = text.find("test.ini") if at_start else 0
@@ -257,14 +259,14 @@ def play_start(masters: Masters, injection: Injection | None) -> Master:
     path = masters.directory / "trace"
     # With -D, strace detaches and the master remains our direct child.
     master = masters.begin(TEXT.format(0), prefix=(*trace(path, injection), "-D"))
-    late = time.monotonic() + 3
+    retry_time = time.monotonic() + 3
 
     def is_settled() -> bool:
         master.drain()
         if master.has_said("ready:") or not is_alive(master.pid):
             return True
         # The injected error may have dropped the "ready" line.
-        return time.monotonic() > late and find_running(masters).keys() == {*NAMES}
+        return time.monotonic() > retry_time and find_running(masters).keys() == {*NAMES}
 
     wait_until(is_settled, "the master neither became ready nor exited")
     if is_alive(master.pid):
@@ -282,9 +284,9 @@ def try_one(directory: Path, injection: Injection, *, at_start: bool = False) ->
         if at_start:
             play_start(masters, injection)
         else:
-            life = Life(masters, injection)
-            life.play()
-            life.trace.read()
+            daemon_run = LifecycleScenario(masters, injection)
+            daemon_run.play()
+            daemon_run.trace.read()
     except AssertionError as error:
         problem = str(error)
     (master,) = masters._masters
@@ -294,8 +296,8 @@ def try_one(directory: Path, injection: Injection, *, at_start: bool = False) ->
     except AssertionError as error:
         # A leftover cgroup is acceptable if the master reported it.
         found = re.fullmatch(r"cgroup .*/(\S+) is left", str(error))
-        is_told = found and master.has_said(re.escape(found[1]))
-        problem = problem or ("" if is_told else str(error))
+        was_reported = found and master.has_said(re.escape(found[1]))
+        problem = problem or ("" if was_reported else str(error))
     return problem and "\n".join((f"{injection}: {problem}", *master.lines[-15:]))
 
 
@@ -306,25 +308,25 @@ def main() -> int:
     parser.add_argument("--start", action="store_true")
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 30))
     parser.add_argument("--count", type=int, default=100)
-    words = parser.parse_args()
+    args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="lowsuper-test-") as name:
-        place = Path(name)
-        if words.one:
-            call, error, when = words.one
+        directory = Path(name)
+        if args.one:
+            call, error, when = args.one
             injections = [Injection(call, error, int(when))]
         else:
-            (place / "count").mkdir()
-            calls = count_calls(place / "count", at_start=words.start)
-            injections = draw(words.seed, calls, words.count)
+            (directory / "count").mkdir()
+            calls = count_calls(directory / "count", at_start=args.start)
+            injections = choose_injections(args.seed, calls, args.count)
         problems = 0
         for number, injection in enumerate(injections):
-            (place / str(number)).mkdir()
+            (directory / str(number)).mkdir()
             begin = time.monotonic()
-            problem = try_one(place / str(number), injection, at_start=words.start)
+            problem = try_one(directory / str(number), injection, at_start=args.start)
             problems += bool(problem)
             took = time.monotonic() - begin
             print(problem or f"{injection}: passed, {took:.1f} s", flush=True)  # noqa: T201
-    print(f"seed {words.seed}: {problems} of {len(injections)} failed")  # noqa: T201
+    print(f"seed {args.seed}: {problems} of {len(injections)} failed")  # noqa: T201
     return bool(problems)
 
 

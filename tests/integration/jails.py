@@ -35,7 +35,7 @@ def make_root(path: Path) -> Path:
     return path
 
 
-def find_first(master: Master) -> int:
+def find_jail_init(master: Master) -> int:
     """Return the host PID of the jail's PID 1."""
     (pid,) = [
         pid
@@ -95,7 +95,7 @@ imports.seal = seal
 """Patch for `PatchedMaster` that prints `ASKED FOR` on each import inside the jail."""
 
 
-class Tampered(Master):
+class PatchedMaster(Master):
     """A master that runs a patch script before it starts."""
 
     def __init__(self, script: str, *arguments: str, **keywords):

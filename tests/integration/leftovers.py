@@ -23,19 +23,19 @@ class Snapshot:
         self.namespaces = read_namespaces()
         self.cgroups = find_cgroups()
 
-    def compare(self, patience: float = 10.0) -> list[str]:
+    def compare(self, timeout: float = 10.0) -> list[str]:
         """Describe each resource that has appeared since the snapshot.
 
         Resources of a master that has just exited get `timeout` seconds to disappear.
         """
-        problems = wait_children(self.children, patience)
+        problems = wait_children(self.children, timeout)
         problems += [f"mount {line}" for line in sorted(read_mounts(self.temporary) - self.mounts)]
         for name, pids in read_namespaces().items():
             if name not in self.namespaces and is_below(pids, os.getpid()):
                 problems.append(f"namespace {name} of {describe(pids)}")
         new = sorted(find_cgroups() - self.cgroups)
-        end = time.monotonic() + patience
-        problems += [f"cgroup {path}" for path in new if stays_abandoned(path, end)]
+        deadline = time.monotonic() + timeout
+        problems += [f"cgroup {path}" for path in new if stays_abandoned(path, deadline)]
         problems += [f"record {path}" for path in sorted(find_records(self.temporary))]
         return problems
 
@@ -77,7 +77,7 @@ def find_cgroups() -> set[Path]:
     return set(base.glob("lowsuper-*")) if base is not None else set()
 
 
-def stays_abandoned(path: Path, end: float) -> bool:
+def stays_abandoned(path: Path, deadline: float) -> bool:
     """Return whether an instance's cgroup still has no master at the deadline.
 
     Concurrent smart daemon tests leave such cgroups between two masters, either populated or
@@ -87,7 +87,7 @@ def stays_abandoned(path: Path, end: float) -> bool:
         members = members_of(path)
         if members and not is_below(members, os.getpid()):
             return False
-        if time.monotonic() >= end:
+        if time.monotonic() >= deadline:
             return True
         select.select([], [], [], 0.02)
     return False

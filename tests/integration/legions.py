@@ -15,7 +15,7 @@ import time
 from pathlib import Path
 
 from masters import DEADLINE, Master, Masters, children_of, kill_all, need
-from wires import MULTICAST, Wire
+from wires import MULTICAST, VirtualNetwork
 
 SOLE = Path(__file__).with_name("sole.py")
 DAEMON = Path(sys.executable).name
@@ -63,9 +63,9 @@ class Journal:
 
     def wait(self, count: int, timeout: float = DEADLINE) -> int:
         """Wait for the nth daemon to start and return its PID."""
-        end = time.monotonic() + timeout
+        deadline = time.monotonic() + timeout
         while len(self.pids) < count:
-            assert time.monotonic() < end, (
+            assert time.monotonic() < deadline, (
                 f"timed out waiting for daemon start {count}: {self.lines}"
             )
             select.select([], [], [], 0.01)
@@ -79,7 +79,7 @@ class Journal:
 class Legion:
     """The nodes of a test legion. Add nodes with `start`."""
 
-    def __init__(self, masters: Masters, wire: Wire, **options: object):
+    def __init__(self, masters: Masters, wire: VirtualNetwork, **options: object):
         """Create an empty legion. `options` are passed to `configure` for every node."""
         self.masters, self.wire, self.options = masters, wire, options
         self.journal = Journal(masters.directory / "journal")
@@ -166,8 +166,8 @@ class Legion:
 
     def pass_time(self, seconds: float) -> None:
         """Wait while draining the masters' output, so that they never block on a pipe."""
-        end = time.monotonic() + seconds
-        while (left := end - time.monotonic()) > 0:
+        deadline = time.monotonic() + seconds
+        while (left := deadline - time.monotonic()) > 0:
             for node in self.nodes.values():
                 node.drain()
             select.select([], [], [], min(left, 0.05))
@@ -192,10 +192,10 @@ class Legion:
 
     def close(self) -> None:
         """Stop all nodes and kill any processes that uWSGI left behind."""
-        originals = [node for node in self.nodes.values() if isinstance(node, Uwsgi)]
-        for node in originals:
+        uwsgi_nodes = [node for node in self.nodes.values() if isinstance(node, Uwsgi)]
+        for node in uwsgi_nodes:
             node.kill_if_alive()
-        for node in originals:
+        for node in uwsgi_nodes:
             kill_all(node.family())
         self.masters.end()
 

@@ -51,7 +51,7 @@ from masters import (
 from smart_tools import Bystanders, read_number
 from steering import Client, socket_of
 
-from lowsuper.core.units import SECOND, parse_duration
+from lowsuper.core.base.units import SECOND, parse_duration
 from lowsuper.linux import native
 
 ROUNDS = 5  # in a whole life
@@ -469,13 +469,13 @@ def live(place: Path, program: str, seed: int, rounds: int = ROUNDS) -> tuple[fl
     try:
         with small_disks(place):
             try:
-                life = Life(masters, bystanders, program, seed)
+                daemon_run = Life(masters, bystanders, program, seed)
                 try:
-                    life.play(rounds)
-                    return max(life.rests)
+                    daemon_run.play(rounds)
+                    return max(daemon_run.rests)
                 except BaseException as error:
-                    text = "\n".join(master.text[-4000:] for master in life.all[-3:])
-                    error.add_note("\n".join((f"SEED={seed}", *life.story[-80:], text)))
+                    text = "\n".join(master.text[-4000:] for master in daemon_run.all[-3:])
+                    error.add_note("\n".join((f"SEED={seed}", *daemon_run.story[-80:], text)))
                     raise
             finally:
                 try:

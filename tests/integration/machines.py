@@ -13,14 +13,14 @@ from pathlib import Path
 
 from masters import DEADLINE, Master
 
-from lowsuper.core.machine import POWEROFF
+from lowsuper.core.spec.machine import POWEROFF
 from lowsuper.init.channel import MESSAGE, SHUTDOWN, VARIABLE
 
 BARE = Path(__file__).parent / "bare_machine.py"
 _NUMBERS = itertools.count()
 
 
-def name_one() -> str:
+def unique_instance_name() -> str:
     """Return a unique instance name, since simulated hosts share the real cgroup tree."""
     return f"machine-{os.getpid()}-{next(_NUMBERS)}"
 
@@ -43,7 +43,11 @@ class Machine(Master):
             *arguments,
             cwd=files,
             prefix=prefix,
-            env={VARIABLE: str(theirs.fileno()), "UWSGI_INSTANCE": name_one(), **(env or {})},
+            env={
+                VARIABLE: str(theirs.fileno()),
+                "UWSGI_INSTANCE": unique_instance_name(),
+                **(env or {}),
+            },
             pass_fds=(theirs.fileno(),),
         )
         theirs.close()
@@ -54,9 +58,11 @@ class Machine(Master):
 
     def hear(self, op: int, timeout: float = DEADLINE) -> tuple[int, int]:
         """Return `value` and `extra` of the next `op` message, skipping other messages."""
-        end = time.monotonic() + timeout
+        deadline = time.monotonic() + timeout
         while True:
-            ready, _, _ = select.select([self.channel], [], [], max(0.0, end - time.monotonic()))
+            ready, _, _ = select.select(
+                [self.channel], [], [], max(0.0, deadline - time.monotonic())
+            )
             packet = self.channel.recv(MESSAGE.size) if ready else b""
             if not packet:
                 self.drain()
@@ -90,9 +96,9 @@ class Machine(Master):
         lines = Path(f"/proc/{self.first}/mountinfo").read_text().splitlines()
         return {line.split()[4]: line.partition(" - ")[2].split()[0] for line in lines}
 
-    def run(self, *words: str) -> str:
+    def run(self, *argv: str) -> str:
         """Run a program in the simulated host and return its output."""
-        command = ("nsenter", f"--target={self.first}", "--all", *words)
+        command = ("nsenter", f"--target={self.first}", "--all", *argv)
         return subprocess.run(
             command, check=True, timeout=DEADLINE, stdout=subprocess.PIPE, text=True
         ).stdout

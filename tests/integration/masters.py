@@ -263,11 +263,11 @@ class Masters:
         self._before = set(children_of(os.getpid()))
         self._instances: set[Path] = set()
         self._survive = False
-        self._last_wishes: list[Callable[[], None]] = []
+        self._cleanups: list[Callable[[], None]] = []
         self.checks_leftovers = True
-        self.patience = 10.0  # seconds to wait for processes to exit during teardown
+        self.timeout = 10.0  # seconds to wait for processes to exit during teardown
 
-    def allow_survivors(self, last_wish: Callable[[], None] | None = None) -> None:
+    def allow_survivors(self, cleanup: Callable[[], None] | None = None) -> None:
         """Allow smart daemons to outlive their masters until teardown kills them.
 
         Their records are stored in the test directory. Plain daemons in cgroups are still checked
@@ -275,8 +275,8 @@ class Masters:
         """
         assert not self._instances, "allow_survivors() must be called before write()"
         self._survive = True
-        if last_wish is not None:
-            self._last_wishes.append(last_wish)
+        if cleanup is not None:
+            self._cleanups.append(cleanup)
 
     def write(self, text: str, name: str = "test.ini") -> Path:
         """Write a configuration file, adding a `[uwsgi]` header if the text has none."""
@@ -356,21 +356,21 @@ class Masters:
             found |= master.family()
         return found.union(*map(members_of, self.cgroups()))
 
-    def _end_survivors(self) -> list[str]:
+    def _kill_survivors(self) -> list[str]:
         """Kill the allowed survivors and return a list of error messages."""
         problems = []
-        for wish in self._last_wishes:
+        for cleanup in self._cleanups:
             try:
-                wish()
+                cleanup()
             except AssertionError as error:
                 problems.append(str(error))
         dumb = set().union(*(members_of(path / "dumb") for path in self.cgroups()))
         for pid in dumb:
             try:
-                wait_gone(pid, self.patience)
+                wait_gone(pid, self.timeout)
             except AssertionError as error:
                 problems.append(f"outlives its master: {error}")
-        end = time.monotonic() + self.patience
+        end = time.monotonic() + self.timeout
         while pids := self.survivors():
             kill_all(pids)
             # Check again: the deadline may have passed only because the host stalled.
@@ -383,17 +383,17 @@ class Masters:
         """Kill all masters; raise AssertionError if they leak processes or cgroups."""
         for master in self._masters:
             master.close()
-        problems = self._end_survivors() if self._survive else []
+        problems = self._kill_survivors() if self._survive else []
         for master in self._masters:
             try:
-                master.wait_family_gone(self.patience)
+                master.wait_family_gone(self.timeout)
             except AssertionError as error:
                 problems.append(str(error))
                 kill_all(master.family())
-        problems += wait_children(self._before, self.patience)
+        problems += wait_children(self._before, self.timeout)
         if self._survive:
             for path in self.cgroups():
-                remove_cgroup(path, self.patience)
+                remove_cgroup(path, self.timeout)
         if self.checks_leftovers:
             problems += [f"cgroup {path} is left" for path in self.cgroups()]
         for path in self.cgroups():
@@ -594,7 +594,7 @@ def wait_text(path: Path, pattern: str, timeout: float = DEADLINE) -> re.Match[s
         os.close(fd)
 
 
-def put_file(path: Path, text: str) -> None:
+def replace_file(path: Path, text: str) -> None:
     """Create or replace a file atomically, so that watchers see a single change."""
     new = Path(f"{path}.put")
     with new.open("w") as file:
@@ -602,7 +602,7 @@ def put_file(path: Path, text: str) -> None:
     new.rename(path)
 
 
-def grow_file(path: Path, text: str) -> None:
+def overwrite_file(path: Path, text: str) -> None:
     """Overwrite an existing file in place without truncating it."""
     with path.open("r+") as file:
         file.write(text)
@@ -687,11 +687,11 @@ def has_cgroups() -> bool:
         probe.rmdir()
 
 
-RUNGS = {"pidns": "ns_pid=true", "cgroup": "", "shim": ""}
+DOMAIN_TYPES = {"pidns": "ns_pid=true", "cgroup": "", "shim": ""}
 """The attach-daemon2 key that each kill domain type requires."""
 
 
-def rung_options(rung: str) -> str:
+def domain_type_options(rung: str) -> str:
     """Return the option that selects a kill domain type; skip the test if unavailable."""
     if rung == "pidns":
         need(IS_ROOT, "root")
@@ -703,6 +703,6 @@ def rung_options(rung: str) -> str:
 def daemon_line(rung: str, command: str, **keys: object) -> str:
     """Return an attach-daemon2 line for a daemon with this kill domain type."""
     words = [f"cmd={command}", *(f"{key}={value}" for key, value in keys.items())]
-    if RUNGS[rung]:
-        words.append(RUNGS[rung])
+    if DOMAIN_TYPES[rung]:
+        words.append(DOMAIN_TYPES[rung])
     return f"attach-daemon2 = {','.join(words)}\n"

@@ -43,15 +43,15 @@ class Host:
         """The command prefix that runs a program in this namespace."""
         return ("nsenter", f"--net={self.path}")
 
-    def run(self, *words: str) -> str:
+    def run(self, *argv: str) -> str:
         """Run a program in this network and return its output."""
-        command = [*self.prefix, *words]
+        command = [*self.prefix, *argv]
         return subprocess.run(
             command, check=True, timeout=DEADLINE, stdout=subprocess.PIPE, text=True
         ).stdout
 
-    def busybox(self, *words: str) -> str:
-        return self.run(BUSYBOX, *words)
+    def busybox(self, *argv: str) -> str:
+        return self.run(BUSYBOX, *argv)
 
     def netlink(self, script: str) -> str:
         """Run a Python script in this namespace, with `ip` bound to a pyroute2 IPRoute."""
@@ -64,9 +64,9 @@ class Host:
 
     def wait_links(self, wanted: set[str]) -> None:
         """Poll until the namespace has exactly these links."""
-        end = time.monotonic() + DEADLINE
+        deadline = time.monotonic() + DEADLINE
         while (found := self.links()) != wanted:
-            assert time.monotonic() < end, f"expected links {wanted}, got {found}"
+            assert time.monotonic() < deadline, f"expected links {wanted}, got {found}"
             select.select([], [], [], 0.01)
 
     def close(self) -> None:

@@ -30,7 +30,7 @@ MEMORY = "/dev/shm"
 """Location of the overlay's upper directory, which cannot itself be on overlayfs."""
 QUIET = 2.0
 """Seconds without a new program after which startup is considered complete."""
-LONGEST = 60.0
+RUN_TIMEOUT = 60.0
 REAL = re.compile(
     "((da|ba)?sh|env|exec|cd|if|then|else|fi|for|do|done|test|true|false|echo|printf|rm|mkdir|sleep"
     "|cat|grep|sed|setsid|nice)"
@@ -81,7 +81,7 @@ def wait_quiet(process: subprocess.Popen, record: Path) -> None:
     """Wait until no further program starts."""
     seen, begin = 0, time.monotonic()
     since = begin
-    while time.monotonic() - begin < LONGEST and process.poll() is None:
+    while time.monotonic() - begin < RUN_TIMEOUT and process.poll() is None:
         count = sum(each.name.isdecimal() for each in record.iterdir())
         if count != seen:
             seen, since = count, time.monotonic()
@@ -96,7 +96,7 @@ def stop(process: subprocess.Popen) -> None:
     with contextlib.suppress(OSError):  # the supervisor may have exited
         for pid in children.read_text().split():
             os.kill(int(pid), signal.SIGTERM)
-    process.wait(LONGEST)
+    process.wait(RUN_TIMEOUT)
 
 
 def read_records(upper: Path) -> list[dict]:
@@ -121,14 +121,14 @@ def read_records(upper: Path) -> list[dict]:
 # In the new root.
 
 
-def furnish(file: Path) -> None:
+def populate_root(file: Path) -> None:
     """Create the programs, users and directories that a file refers to."""
     texts = [file.read_text()]
     if not is_procfile(file):
         texts = read_values(file)
     for word in {word for text in texts for word in re.findall(r"[\w./+~-]+", text)}:
         if not REAL.fullmatch(os.path.basename(word)) and word[0] != "-" and word.strip("./~"):
-            put_stand_in(file.parent / os.path.expanduser(word) if "/" in word else Path(word))
+            install_stub(file.parent / os.path.expanduser(word) if "/" in word else Path(word))
 
 
 def read_values(file: Path) -> list[str]:
@@ -153,7 +153,7 @@ def read_values(file: Path) -> list[str]:
     return commands
 
 
-def put_stand_in(path: Path) -> None:
+def install_stub(path: Path) -> None:
     """Install the stub program at a path or in PATH, without replacing non-executables."""
     path = Path("/usr/local/bin") / path
     if path.exists() and (path.is_dir() or not os.access(path, os.X_OK)):
@@ -172,7 +172,7 @@ def enter(file: Path, command: list[str]) -> None:
     text = STAND_IN.read_text().partition("\n")[2]
     Path("/record/.stand-in").write_text(f"#!{python} -IS\n{text}")
     Path("/record/.stand-in").chmod(0o755)
-    furnish(file)
+    populate_root(file)
     os.environ["PATH"] = f"/usr/local/bin:{os.environ['PATH']}"
     os.chdir(file.parent)
     os.execv(command[0], command)

@@ -22,14 +22,14 @@ def read_pid(path: Path | str) -> int:
     return int(Path(path).read_text().splitlines()[0])
 
 
-def begin_smart(masters: Masters, text: str, name: str, **keywords) -> tuple[Master, int]:
+def start_smart(masters: Masters, text: str, name: str, **keywords) -> tuple[Master, int]:
     """Start a master and its smart daemon; return the master and the daemon's PID."""
     master = masters.begin(text, **keywords)
     started, _ = master.wait_lines(rf"lowsuper: {name}: started, pid (\d+)", "lowsuper: ready: ")
     return master, int(started[1])
 
 
-def begin_adopting(masters: Masters, text: str, name: str, pid: int, **keywords) -> Master:
+def start_adopting(masters: Masters, text: str, name: str, pid: int, **keywords) -> Master:
     """Start a master and assert that it adopts the running daemon."""
     master = masters.begin(text, **keywords)
     found, _ = master.wait_lines(
@@ -40,14 +40,14 @@ def begin_adopting(masters: Masters, text: str, name: str, pid: int, **keywords)
     return master
 
 
-def stop_without(master: Master, name: str, pid: int) -> None:
+def stop_master_only(master: Master, name: str, pid: int) -> None:
     """Stop the master and assert that the daemon keeps running."""
     assert master.stop() == 0, master.text
     assert master.has_said(rf"lowsuper: {name}: stop: left running, pid {pid}\b"), master.text
     assert is_alive(pid)
 
 
-def reload_without(master: Master, name: str, pid: int) -> None:
+def reload_master_only(master: Master, name: str, pid: int) -> None:
     """Reload the master and assert that the daemon keeps running."""
     master.drain()
     before = count_starts(master, name)
@@ -66,7 +66,7 @@ def count_starts(master: Master, name: str) -> int:
     return sum(f"lowsuper: {name}: started," in line for line in master.lines)
 
 
-def end_and_reap(pid: int, number: int = signal.SIGKILL) -> None:
+def kill_and_reap(pid: int, number: int = signal.SIGKILL) -> None:
     """Signal a process, wait for it to exit, and reap it if it is our child."""
     pidfd = os.pidfd_open(pid)
     try:
@@ -76,7 +76,7 @@ def end_and_reap(pid: int, number: int = signal.SIGKILL) -> None:
         os.close(pidfd)
 
 
-def see_end(pid: int) -> None:
+def wait_and_reap(pid: int) -> None:
     """Wait for a process to exit, and reap it if it is our child."""
     try:
         pidfd = os.pidfd_open(pid)
@@ -106,7 +106,7 @@ def reap(pidfd: int) -> None:
         return  # not our child
 
 
-def outlive(pid: int, seconds: float) -> None:
+def wait_for_uptime(pid: int, seconds: float) -> None:
     """Wait until a process is `seconds` old; fail if it exits first."""
     ticks = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[19])
     age = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
@@ -120,14 +120,14 @@ def outlive(pid: int, seconds: float) -> None:
 
 def replace_killed(master: Master, name: str, pid: int) -> int:
     """Kill the daemon and return the PID of its replacement."""
-    end_and_reap(pid)
+    kill_and_reap(pid)
     master.wait_line(rf"lowsuper: {name}: pid {pid} (was killed by SIGKILL \(9\)|ended) after")
     new = master.wait_started(name)
     assert new != pid
     return new
 
 
-def go_through_all(
+def check_smart_lifecycle(
     masters: Masters, text: str, *, name: str, pidfile: Path | str, work: Callable[[], None]
 ) -> tuple[Master, int]:
     """Check a smart daemon across master stop, reload and crash, then kill the daemon.
@@ -142,22 +142,22 @@ def go_through_all(
     Returns:
         The last master and the PID of the restarted daemon.
     """
-    master, pid = begin_smart(masters, text, name)
+    master, pid = start_smart(masters, text, name)
     assert read_pid(pidfile) == pid
     work()
 
-    stop_without(master, name, pid)
+    stop_master_only(master, name, pid)
     work()
-    master = begin_adopting(masters, text, name, pid)
+    master = start_adopting(masters, text, name, pid)
     work()
 
-    reload_without(master, name, pid)
+    reload_master_only(master, name, pid)
     work()
 
     master.kill()
     assert is_alive(pid)
     work()
-    master = begin_adopting(masters, text, name, pid)
+    master = start_adopting(masters, text, name, pid)
     work()
 
     new = replace_killed(master, name, pid)
@@ -167,12 +167,12 @@ def go_through_all(
 
 
 @contextlib.contextmanager
-def run_client(*words: str, **popen) -> Iterator[Callable[[object], None]]:
+def run_client(*argv: str, **popen) -> Iterator[Callable[[object], None]]:
     """Start a line-oriented client and yield a function that sends it a line.
 
     One process serves the whole test, because interpreted clients start slowly.
     """
-    with subprocess.Popen(words, stdin=subprocess.PIPE, text=True, **popen) as process:
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, text=True, **popen) as process:
 
         def give(line: object) -> None:
             process.stdin.write(f"{line}\n")
@@ -180,4 +180,4 @@ def run_client(*words: str, **popen) -> Iterator[Callable[[object], None]]:
 
         yield give
         process.stdin.close()
-        assert process.wait(DEADLINE) == 0, f"{words[0]} failed"
+        assert process.wait(DEADLINE) == 0, f"{argv[0]} failed"

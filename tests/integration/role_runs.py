@@ -7,12 +7,12 @@ import signal
 import time
 from pathlib import Path
 
-from spawning import DEADLINE_MS, NULL, Run, has_happened, make_plan, read_exactly, wait_for
+from spawning import DEADLINE_MS, NULL, SpawnedChild, make_plan, poll_fd, read_exactly, wait_for
 
 from lowsuper.linux import pidfd
 from lowsuper.process import spawn
 from lowsuper.process.plan import NSINIT, FdSource
-from lowsuper.process.spawn import ExecOk, Started
+from lowsuper.process.spawn import ExecOk, MainStarted
 
 SIGTERM, SIGKILL, SIGQUIT = int(signal.SIGTERM), int(signal.SIGKILL), int(signal.SIGQUIT)
 
@@ -27,7 +27,7 @@ printf x >&3
 """A script that starts detached descendants, all of which inherit the pipe."""
 
 
-class RoleRun(Run):
+class RoleRun(SpawnedChild):
     """A shell script run under a helper role, with a pipe to the test on descriptor 3."""
 
     def __init__(
@@ -66,7 +66,7 @@ class RoleRun(Run):
         """Wait until the daemon runs; return its pid."""
         assert self.outcome() == ExecOk()
         started = self.receive()
-        assert isinstance(started, Started)
+        assert isinstance(started, MainStarted)
         self.main_pidfd = started.pidfd
         return started.pid
 
@@ -88,10 +88,10 @@ class RoleRun(Run):
         The helper also reads its channel while handling a signal. A response therefore does not
         prove that it is idle, and using the channel then would affect how that signal is handled.
         """
-        end = time.monotonic() + DEADLINE_MS / 1000
+        deadline = time.monotonic() + DEADLINE_MS / 1000
         while not self.rests():
-            assert time.monotonic() < end, "the helper did not become idle"
-            assert not has_happened(self.child.pidfd, timeout_ms=1), "the helper exited"
+            assert time.monotonic() < deadline, "the helper did not become idle"
+            assert not poll_fd(self.child.pidfd, timeout_ms=1), "the helper exited"
 
     def rests(self) -> bool:
         text = Path(f"/proc/{self.child.pid}/status").read_text()

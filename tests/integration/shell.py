@@ -27,10 +27,10 @@ class Shell:
         for name in ("NO_COLOR", "LOWSUPER_SOCKET", "LOWSUPER_INSTANCE"):
             self.env.pop(name, None)
 
-    def pipe(self, *words: str, **env: str) -> subprocess.CompletedProcess:
+    def pipe(self, *args: str, **env: str) -> subprocess.CompletedProcess:
         """Run a command with its output captured through pipes."""
         return subprocess.run(
-            [*PROGRAM, *words],
+            [*PROGRAM, *args],
             env=self.env | env,
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -40,17 +40,17 @@ class Shell:
         )
 
     @contextlib.contextmanager
-    def terminal(self, *words: str, columns: int = 120, rows: int = 24, **env: str):
+    def terminal(self, *args: str, columns: int = 120, rows: int = 24, **env: str):
         """Start a command in a terminal."""
-        session = Terminal([*PROGRAM, *words], self.env | env, columns, rows)
+        session = Terminal([*PROGRAM, *args], self.env | env, columns, rows)
         try:
             yield session
         finally:
             session.close()
 
-    def show(self, *words: str, **keywords) -> tuple[int, str]:
+    def show(self, *args: str, **keywords) -> tuple[int, str]:
         """Return the exit code of a command and what it prints on a terminal."""
-        with self.terminal(*words, **keywords) as session:
+        with self.terminal(*args, **keywords) as session:
             return session.wait()
 
 
@@ -69,8 +69,8 @@ class Terminal:
     def resize(self, columns: int, rows: int) -> None:
         fcntl.ioctl(self.fd, termios.TIOCSWINSZ, struct.pack("HHHH", rows, columns, 0, 0))
 
-    def read(self, end: float) -> bool:
-        ready, _, _ = select.select([self.fd], [], [], max(0.0, end - time.monotonic()))
+    def read(self, deadline: float) -> bool:
+        ready, _, _ = select.select([self.fd], [], [], max(0.0, deadline - time.monotonic()))
         assert ready, f"timed out waiting for output after:\n{self.text}"
         try:
             data = os.read(self.fd, 65536)
@@ -81,15 +81,15 @@ class Terminal:
 
     def wait_text(self, pattern: str) -> str:
         """Consume and return the output up to the end of the first match."""
-        end = time.monotonic() + DEADLINE
+        deadline = time.monotonic() + DEADLINE
         while (match := re.search(pattern, self.text)) is None:
-            assert self.read(end), f"no {pattern!r} in:\n{self.text}"
+            assert self.read(deadline), f"no {pattern!r} in:\n{self.text}"
         found, self.text = self.text[: match.end()], self.text[match.end() :]
         return found
 
     def wait(self) -> tuple[int, str]:
-        end = time.monotonic() + DEADLINE
-        while self.read(end):
+        deadline = time.monotonic() + DEADLINE
+        while self.read(deadline):
             pass
         return self.process.wait(DEADLINE), self.text
 

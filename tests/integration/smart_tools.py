@@ -20,10 +20,10 @@ def find_python() -> str:
     """Return a Python binary, not a wrapper script, that every user can run."""
     own = Path(sys.executable).resolve()
     is_open = all(place.stat().st_mode & stat.S_IXOTH for place in (own, *own.parents))
-    return str(own) if is_open else find_program_of_all("python3")
+    return str(own) if is_open else find_system_program("python3")
 
 
-def find_program_of_all(name: str) -> str:
+def find_system_program(name: str) -> str:
     path = shutil.which(name, path="/usr/bin:/bin:/usr/local/bin")
     assert path, f"{name} is not installed where every user can run it"
     return path
@@ -33,11 +33,11 @@ PYTHON = f"{find_python()} -I -S"
 SOLE = f"{PYTHON} {Path(__file__).with_name('sole.py')}"
 SELFD = f"{PYTHON} {DAEMONS}/selfd.py"
 SAY_SIGNALS = f"{PYTHON} {DAEMONS}/say_signals.py"
-BRIEFLY = 0.02
+POLL_INTERVAL = 0.02
 """Polling interval in seconds."""
 
 
-class Smart:
+class MarkedDaemon:
     """A smart daemon identified by a unique command-line argument."""
 
     def __init__(self, name: str, pidfile: Path, mark: str):
@@ -76,7 +76,7 @@ def read_number(path: Path) -> int:
     return int(text) if text.isdigit() else 0
 
 
-def ask_states(master: Master, names) -> dict[str, str]:
+def query_states(master: Master, names) -> dict[str, str]:
     """Send SIGUSR1 to a ready master and return the states it logs for these daemons."""
     master.signal(signal.SIGUSR1)
     found = master.wait_lines(*(rf"lowsuper: ({name}): {STATE}" for name in names))
@@ -142,28 +142,28 @@ class Bystanders:
         self.all: list[Bystander] = []
 
     def add(self, name: str, *, uid: int | None = None) -> Bystander:
-        one = Bystander(self.directory, name, uid=uid)
-        self.all.append(one)
-        return one
+        bystander = Bystander(self.directory, name, uid=uid)
+        self.all.append(bystander)
+        return bystander
 
     def problems(self) -> list[str]:
-        return [problem for one in self.all for problem in one.problems()]
+        return [problem for bystander in self.all for problem in bystander.problems()]
 
     def close(self) -> None:
         problems = self.problems()
-        for one in self.all:
-            one.close()
+        for bystander in self.all:
+            bystander.close()
         assert not problems, "\n".join(problems)
 
 
 def wait_until(check, what: str, timeout: float = DEADLINE, master: Master | None = None):
     """Poll `check`, also after each output of `master`, and return its first true result."""
-    end = time.monotonic() + timeout
+    deadline = time.monotonic() + timeout
     while not (result := check()):
         text = "" if master is None else f"\n{master.text}"
-        assert time.monotonic() < end, f"{what}{text}"
-        if master is None or not master._read(BRIEFLY):
-            select.select([], [], [], BRIEFLY)
+        assert time.monotonic() < deadline, f"{what}{text}"
+        if master is None or not master._read(POLL_INTERVAL):
+            select.select([], [], [], POLL_INTERVAL)
     return result
 
 

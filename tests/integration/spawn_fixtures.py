@@ -178,12 +178,12 @@ def cgroup(cgroup_root: Path, request: pytest.FixtureRequest):
 
 def remove_cgroup(path: Path) -> None:
     """Remove an empty cgroup, retrying on the EBUSY that can follow the last exit."""
-    end = time.monotonic() + 20
+    deadline = time.monotonic() + 20
     while True:
         try:
             path.rmdir()
         except OSError as error:
-            if error.errno != errno.EBUSY or time.monotonic() > end:
+            if error.errno != errno.EBUSY or time.monotonic() > deadline:
                 raise
             select.select([], [], [], 0.01)
         else:

@@ -12,7 +12,7 @@ import os
 import signal
 import sys
 
-from spawning import Run, make_plan
+from spawning import SpawnedChild, make_plan
 
 from lowsuper.process import spawn
 from lowsuper.process.guard import start_guard
@@ -44,7 +44,7 @@ def main() -> None:
         own = os.open("master/cgroup.procs", os.O_WRONLY | os.O_CLOEXEC, dir_fd=instance_fd)
         os.write(own, b"0")
         guard = start_guard(spawner, instance_fd, parent_fd, name)
-        assert guard.ready()
+        assert guard.wait_ready()
         leaf_fd = os.open(options["leaf"], os.O_RDONLY | os.O_CLOEXEC, dir_fd=instance_fd)
     role = options.get("role", EXEC)
     plan = make_plan(
@@ -57,7 +57,7 @@ def main() -> None:
         fds=(FdSource(0, 4), FdSource(1, 2), FdSource(2, 2), FdSource(3, 3)),
     )
     # No `with`: the test checks what remains after this process dies.
-    run = Run(spawner, plan, leaf_fd=-1 if leaf_fd is None else leaf_fd)
+    run = SpawnedChild(spawner, plan, leaf_fd=-1 if leaf_fd is None else leaf_fd)
     assert run.outcome() == spawn.ExecOk()
     daemon = run.child.pid
     if run.child.channel_fd >= 0:

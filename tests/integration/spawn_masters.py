@@ -16,10 +16,10 @@ class SpawnMaster:
 
     def __init__(self, **options) -> None:
         self.life, life_writer = os.pipe()
-        asks_reader, self._asks = os.pipe()
-        high = [os.dup2(fd, 100 + n) for n, fd in enumerate((life_writer, asks_reader))]
+        input_reader, self._input_fd = os.pipe()
+        high = [os.dup2(fd, 100 + n) for n, fd in enumerate((life_writer, input_reader))]
         os.close(life_writer)
-        os.close(asks_reader)
+        os.close(input_reader)
         # A shell moves the pipes to descriptors 3 and 4 and then execs Python.
         script = f'exec 3>&{high[0]} 4<&{high[1]} {high[0]}>&- {high[1]}<&-; exec "$@"'
         code = Path(__file__).with_name("spawn_master.py")
@@ -46,7 +46,7 @@ class SpawnMaster:
         self.kill()
         self._process.stdin.close()
         self._process.stdout.close()
-        for fd in (self._asks, self.life, *self._pidfds):
+        for fd in (self._input_fd, self.life, *self._pidfds):
             if fd >= 0:
                 os.close(fd)
 
@@ -70,10 +70,10 @@ class SpawnMaster:
 
     def ask(self) -> None:
         """Assert that the echo daemon responds."""
-        os.write(self._asks, b"y\n")
+        os.write(self._input_fd, b"y\n")
         assert read_exactly(self.life, 2) == b"y\n"
 
     def stop_asking(self) -> None:
         """Close the echo daemon's input so that it exits."""
-        os.close(self._asks)
-        self._asks = -1
+        os.close(self._input_fd)
+        self._input_fd = -1

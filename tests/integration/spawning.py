@@ -39,7 +39,7 @@ def make_plan(*argv: str, **fields) -> SpawnPlan:
     return SpawnPlan(**(given | fields))
 
 
-def has_happened(fd: int, events: int = select.POLLIN, timeout_ms: int = DEADLINE_MS) -> bool:
+def poll_fd(fd: int, events: int = select.POLLIN, timeout_ms: int = DEADLINE_MS) -> bool:
     """Wait for `events` on `fd`, or its hang-up."""
     poll = select.poll()
     poll.register(fd, events)
@@ -48,7 +48,7 @@ def has_happened(fd: int, events: int = select.POLLIN, timeout_ms: int = DEADLIN
 
 def wait_for(fd: int, events: int = select.POLLIN) -> None:
     """Wait for `events` on `fd`, or its hang-up, and fail at the deadline."""
-    assert has_happened(fd, events), "timed out polling the descriptor"
+    assert poll_fd(fd, events), "timed out polling the descriptor"
 
 
 def read_exactly(fd: int, count: int) -> bytes:
@@ -73,14 +73,14 @@ def read_all(fd: int) -> bytes:
         data += piece
 
 
-class Run:
+class SpawnedChild:
     """Context manager that spawns a child, then kills it and closes its descriptors."""
 
     def __init__(self, spawner: spawn.Spawner, plan: SpawnPlan, **options) -> None:
         self.child = spawner.spawn(plan, **options)
         self.status: int | None = None
 
-    def __enter__(self) -> Run:
+    def __enter__(self) -> SpawnedChild:
         return self
 
     def __exit__(self, *_) -> None:
@@ -138,13 +138,15 @@ def in_child(act, *, uid: int | None = None, limits: dict[int, int] | None = Non
     text = read_all(reader).decode()
     os.close(reader)
     os.waitpid(pid, 0)
-    names = {kind.__name__: kind for kind in (spawn.ExecOk, spawn.StepFailed, spawn.DiedBefore)}
+    names = {
+        kind.__name__: kind for kind in (spawn.ExecOk, spawn.StepFailed, spawn.KilledBeforeExec)
+    }
     return eval(text, {"__builtins__": {}}, names)
 
 
 def outcome_of(spawner: spawn.Spawner, plan: SpawnPlan, **options):
     """Spawn a plan and return its exec outcome."""
-    with Run(spawner, plan, **options) as run:
+    with SpawnedChild(spawner, plan, **options) as run:
         return run.outcome()
 
 

@@ -16,7 +16,7 @@ int main(int argc, char **argv)
 		.master_fd = -1,
 		.leaf_fd = -1,
 		.role = LOWSUPER_ROLE_PROBE,
-		.way = LOWSUPER_WAY_CLONE3,
+		.way = LOWSUPER_METHOD_CLONE3,
 	};
 
 	lowsuper_spawn(&spawn, (const void *)&plan, sizeof plan, "web");

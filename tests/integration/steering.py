@@ -10,7 +10,7 @@ from pathlib import Path
 from masters import DEADLINE
 from schema import validate
 
-from lowsuper.control.running import connect
+from lowsuper.control.discovery import connect
 
 
 def socket_of(masters, name: str = "test") -> str:
@@ -18,7 +18,7 @@ def socket_of(masters, name: str = "test") -> str:
     return str(Path(masters.directory) / ".run" / f"{name}.sock")
 
 
-ANSWERS = {
+RESPONSE_SCHEMAS = {
     **dict.fromkeys(("start", "stop", "restart", "try-restart", "reset-failed"), "asked"),
     "reexec": "hello",
     **{
@@ -60,44 +60,44 @@ class Client:
             request["names"] = list(names)
         self.send(json.dumps(request).encode() + b"\n")
         try:
-            found = self.next()
+            response = self.next()
         except TimeoutError as error:
             error.add_note(f"no response to {request}")
             raise
-        assert found is not None, f"no response to {request}"
-        if found["ok"]:
+        assert response is not None, f"no response to {request}"
+        if response["ok"]:
             validate(request, "request")
-            kind = "shutdown" if "waiting" in found else ANSWERS.get(verb, "done")
-            validate(found, kind)
+            kind = "shutdown" if "waiting" in response else RESPONSE_SCHEMAS.get(verb, "done")
+            validate(response, kind)
         else:
-            validate(found, "error")
-        return found
+            validate(response, "error")
+        return response
 
     def done(self, verb: str, *names: str, **fields) -> dict:
         """Send a request, assert that it succeeds and return the response."""
-        found = self.ask(verb, *names, **fields)
-        assert found["ok"] is True, found
-        assert found["schema"] == 1
-        return found
+        response = self.ask(verb, *names, **fields)
+        assert response["ok"] is True, response
+        assert response["schema"] == 1
+        return response
 
     def refused(self, verb: str, *names: str, **fields) -> tuple[str, str]:
         """Send a request, assert that it fails and return the error code and message."""
-        found = self.ask(verb, *names, **fields)
-        assert found["ok"] is False, found
-        return found["error"], found["message"]
+        response = self.ask(verb, *names, **fields)
+        assert response["ok"] is False, response
+        return response["error"], response["message"]
 
     def daemon(self, name: str) -> dict:
         """Return a daemon's entry in the `status` response."""
-        (found,) = self.done("status", name)["daemons"]
-        return found
+        (response,) = self.done("status", name)["daemons"]
+        return response
 
     def wait(self, goal: str, *names: str, **fields) -> list[dict]:
         return self.done("wait", *names, **{"for": goal, **fields})["daemons"]
 
     def until(self, event: str, **wanted) -> dict:
         """Read the event stream until an event has this type and these fields."""
-        while (found := self.next()) is not None:
-            validate(found, "event")
-            if found["event"] == event and wanted.items() <= found.items():
-                return found
+        while (response := self.next()) is not None:
+            validate(response, "event")
+            if response["event"] == event and wanted.items() <= response.items():
+                return response
         raise AssertionError(f"the stream closed before event {event}")

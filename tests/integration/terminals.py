@@ -43,9 +43,9 @@ class Terminal:
 
     def expect(self, pattern):
         """Wait for output that matches `pattern`, consume it and return the match."""
-        end = time.monotonic() + DEADLINE
+        deadline = time.monotonic() + DEADLINE
         while not (match := re.search(pattern.encode(), self._seen)):
-            ready, _, _ = select.select([self.fd], [], [], max(0.0, end - time.monotonic()))
+            ready, _, _ = select.select([self.fd], [], [], max(0.0, deadline - time.monotonic()))
             assert ready, f"no {pattern!r} in {self._seen!r}"
             self._seen += os.read(self.fd, 65536)
         self._seen = self._seen[match.end() :]
@@ -58,8 +58,8 @@ class Terminal:
 
 def read_until(fd, wanted):
     seen = b""
-    end = time.monotonic() + DEADLINE
+    deadline = time.monotonic() + DEADLINE
     while wanted not in seen:
-        ready, _, _ = select.select([fd], [], [], max(0.0, end - time.monotonic()))
+        ready, _, _ = select.select([fd], [], [], max(0.0, deadline - time.monotonic()))
         assert ready, seen
         seen += os.read(fd, 65536)

@@ -11,7 +11,7 @@ import pytest
 from masters import free_port, wait_gone
 from steering import Client, socket_of
 
-from lowsuper.linux.latch import Latches
+from lowsuper.linux.latch import ReadabilityLatches
 
 SERVER = """
 import os, socket, sys
@@ -156,7 +156,7 @@ def test_daemon_is_started_by_hand_only_and_survives_a_reload(masters):
 
 
 def test_latch_records_an_accepted_connection_and_releases_the_socket():
-    latches = Latches()
+    latches = ReadabilityLatches()
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = listener.getsockname()
         latches.arm("web", [listener.fileno()])

@@ -139,12 +139,12 @@ NEVER = {
 @pytest.mark.parametrize("which", NEVER)
 def test_word_is_not_taken_for_everything(scene, which):
     master = scene.start()
-    choose, why = NEVER[which]
+    choose, reason = NEVER[which]
     with scene.client() as client:
         wait_failed(client)
         code, message = client.refused("adopt", name="web", pid=choose(scene, master))
         assert code == "not-possible"
-        assert why in message
+        assert reason in message
         assert client.daemon("web")["state"] == "failed"
         assert client.refused("adopt", name="plain", pid=scene.pid)[0] == "not-possible"
         assert client.refused("adopt", name="nope", pid=scene.pid)[0] == "unknown-name"

@@ -6,12 +6,12 @@ import signal
 
 import pytest
 from masters import (
+    DOMAIN_TYPES,
     NOBODY,
-    RUNGS,
     children_of,
+    domain_type_options,
     name_of,
     needs_root,
-    rung_options,
     send,
     status_of,
     wait_gone,
@@ -25,8 +25,9 @@ ROLES = {"cgroup": ("guard", "spare"), "shim": ("shim",), "pidns": ("nsinit",)}
 def start(masters, rung):
     """Start a master; return it and the pids of its auxiliary processes."""
     master = masters.start(
-        f"{rung_options(rung)}[daemon:web]\ncommand = sleep 1000\nquick_restart = true\n"
-        f"{RUNGS[rung]}\n[daemon:db]\ncommand = sleep 1000\nlog = {{T}}/db.log\nlog_maxsize = 1M\n"
+        f"{domain_type_options(rung)}[daemon:web]\ncommand = sleep 1000\nquick_restart = true\n"
+        f"{DOMAIN_TYPES[rung]}\n[daemon:db]\ncommand = sleep 1000\nlog = "
+        f"{{T}}/db.log\nlog_maxsize = 1M\n"
     )
     return master, [find(master, role) for role in ("tee", "logger", *ROLES[rung])]
 
@@ -55,7 +56,7 @@ def expect_continued(master, pids):
     wait_until(lambda: not any(map(is_stopped, pids)), "still stopped", 20, master)
 
 
-@pytest.mark.parametrize("rung", RUNGS)
+@pytest.mark.parametrize("rung", DOMAIN_TYPES)
 def test_only_auxiliary_processes_are_continued(masters, rung):
     master, pids = start(masters, rung)
     daemon = master.pid_of("web")
@@ -68,7 +69,7 @@ def test_only_auxiliary_processes_are_continued(masters, rung):
     assert master.stop() == 0
 
 
-@pytest.mark.parametrize("rung", RUNGS)
+@pytest.mark.parametrize("rung", DOMAIN_TYPES)
 def test_stopped_processes_do_not_outlive_a_killed_master(masters, rung):
     master, pids = start(masters, rung)
     for pid in (master.pid, *pids):
@@ -81,7 +82,8 @@ def test_stopped_processes_do_not_outlive_a_killed_master(masters, rung):
 @needs_root
 def test_privileged_guard_of_an_unprivileged_master(masters):
     master = masters.start(
-        f"{rung_options('cgroup')}uid = {NOBODY}\ngid = {NOBODY}\nattach-daemon = sleep 1000\n"
+        f"{domain_type_options('cgroup')}uid = {NOBODY}\ngid = "
+        f"{NOBODY}\nattach-daemon = sleep 1000\n"
     )
     guard = find(master, "guard")
     expect_continued(master, [guard, find(master, "tee")])

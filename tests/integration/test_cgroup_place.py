@@ -6,7 +6,7 @@ import pytest
 from masters import needs_root
 
 from lowsuper.cgroup import paths
-from lowsuper.core.errors import UnsupportedError
+from lowsuper.core.base.errors import UnsupportedError
 
 COVERED = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /sys/fs/cgroup; exec "$@"', "sh")
 

@@ -6,18 +6,18 @@ import tempfile
 
 import pytest
 
-from lowsuper.check.facts import Facts
-from lowsuper.core.errors import PlanError
-from lowsuper.core.values import Origin
-from lowsuper.process.plan import Identity
+from lowsuper.check.facts import HostFacts
+from lowsuper.core.base.errors import SpawnPlanError
+from lowsuper.core.spec.values import ConfigOrigin
+from lowsuper.process.plan import UserIdentity
 from lowsuper.process.user import read_own_identity, resolve_identity
 
-ORIGIN = Origin("a.ini", 3, "attach-daemon2", "cmd=x")
+ORIGIN = ConfigOrigin("a.ini", 3, "attach-daemon2", "cmd=x")
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs: root")
 
 
 def refuse(user, group=None):
-    with pytest.raises(PlanError) as caught:
+    with pytest.raises(SpawnPlanError) as caught:
         resolve_identity(user, group, ORIGIN, "web")
     return caught.value.problem
 
@@ -41,11 +41,11 @@ def test_number_brings_home_and_group_but_no_further_groups(group):
     entry = pwd.getpwnam("nobody")
     identity = resolve_identity(str(entry.pw_uid), group, ORIGIN)
     gid = int(group or entry.pw_gid)
-    assert identity == Identity(entry.pw_uid, gid, (), "nobody", entry.pw_dir)
+    assert identity == UserIdentity(entry.pw_uid, gid, (), "nobody", entry.pw_dir)
 
 
 def test_wrong_user_is_told_beside_a_wrong_group():
-    with pytest.raises(PlanError) as caught:
+    with pytest.raises(SpawnPlanError) as caught:
         resolve_identity("nosuchuser", "nosuchgroup", ORIGIN, "web")
     assert [(each.origin.key, each.origin.value) for each in caught.value.problems] == [
         ("uid", "nosuchuser"),
@@ -76,7 +76,7 @@ def test_group_alone_keeps_the_user():
 )
 def test_unknown_name_is_refused_with_its_place(user, group, key, advice):
     problem = refuse(user, group)
-    assert problem.origin == Origin("a.ini", 3, key, user or group)
+    assert problem.origin == ConfigOrigin("a.ini", 3, key, user or group)
     assert problem.daemon == "web"
     assert "of that name" in problem.reason
     assert advice in problem.advice
@@ -122,28 +122,28 @@ def make(tmp_path):
     ],
 )
 def test_program_is_judged_by_mode_and_first_line(make, text, mode, reason):
-    judged = Facts(os.environ).judge_program(make("x", text, mode), None, by_shell=False)
+    judged = HostFacts(os.environ).check_program(make("x", text, mode), None, by_shell=False)
     assert reason in judged
     assert bool(reason) == bool(judged)
 
 
 def test_shell_takes_a_file_without_first_line_for_a_script(make):
-    assert Facts({}).judge_program(make("x", b"echo hi\n"), None, by_shell=True) == ""
+    assert HostFacts({}).check_program(make("x", b"echo hi\n"), None, by_shell=True) == ""
 
 
 @needs_root
 def test_program_is_judged_for_the_daemons_user(make, tmp_path):
-    facts = Facts(os.environ)
+    facts = HostFacts(os.environ)
     nobody = facts.resolve_identity("nobody", None, ORIGIN)
     path = make("x", b"#!/bin/sh\n", 0o700)
     for directory in (tmp_path, *tmp_path.parents):
         if directory.stat().st_uid == 0 and str(directory).startswith("/tmp/"):
             directory.chmod(0o755)
-    assert facts.judge_program(path, nobody, by_shell=False) == "user nobody may not execute it"
+    assert facts.check_program(path, nobody, by_shell=False) == "user nobody may not execute it"
     os.chmod(path, 0o755)
-    assert facts.judge_program(path, nobody, by_shell=False) == ""
+    assert facts.check_program(path, nobody, by_shell=False) == ""
     tmp_path.chmod(0o700)
-    assert facts.judge_program(path, nobody, by_shell=False) == (
+    assert facts.check_program(path, nobody, by_shell=False) == (
         f"user nobody may not enter {tmp_path}"
     )
 
@@ -162,24 +162,24 @@ def test_program_is_judged_for_the_daemons_user(make, tmp_path):
     ],
 )
 def test_program_is_told_from_a_pidfile(make, text, mode, is_program):
-    assert Facts({}).is_program(make("x", text, mode)) is is_program
+    assert HostFacts({}).is_program(make("x", text, mode)) is is_program
 
 
 def test_what_would_not_be_believed_as_a_pidfile(make, tmp_path):
-    facts = Facts({})
-    assert facts.judge_pidfile(f"{tmp_path}/nope") == ""
+    facts = HostFacts({})
+    assert facts.check_pidfile(f"{tmp_path}/nope") == ""
     path = make("x.pid", b"1\n", 0o644)
-    assert facts.judge_pidfile(path) == ""
+    assert facts.check_pidfile(path) == ""
     os.symlink("x.pid", tmp_path / "link")
-    assert facts.judge_pidfile(f"{tmp_path}/link") == "is a symbolic link"
+    assert facts.check_pidfile(f"{tmp_path}/link") == "is a symbolic link"
     os.mkfifo(tmp_path / "fifo")
-    assert facts.judge_pidfile(f"{tmp_path}/fifo") == "is not a regular file"
+    assert facts.check_pidfile(f"{tmp_path}/fifo") == "is not a regular file"
     assert not facts.is_program(f"{tmp_path}/fifo")
     os.link(path, tmp_path / "other")
-    assert facts.judge_pidfile(path) == "has another hard link"
+    assert facts.check_pidfile(path) == "has another hard link"
 
 
-WWW = Identity(4000000001, 4000000002, (4000000003,), "www")
+WWW = UserIdentity(4000000001, 4000000002, (4000000003,), "www")
 
 
 @needs_root
@@ -197,24 +197,24 @@ WWW = Identity(4000000001, 4000000002, (4000000003,), "www")
     ],
 )
 def test_who_may_make_files_in_a_directory(open_directory, owner, mode, is_allowed):
-    facts = Facts({})
+    facts = HostFacts({})
     os.chmod(open_directory, mode)
     os.chown(open_directory, *owner)
-    reason = facts.judge_writing(open_directory, WWW)
+    reason = facts.check_writable(open_directory, WWW)
     assert reason == ("" if is_allowed else f"user www may not write to {open_directory}")
-    assert facts.judge_writing(open_directory, None) == ""
+    assert facts.check_writable(open_directory, None) == ""
 
 
 @needs_root
 def test_who_may_write_to_a_file(open_directory):
-    facts = Facts({})
+    facts = HostFacts({})
     path = f"{open_directory}/x.pid"
-    assert facts.judge_writing(path, WWW) == "No such file or directory"
+    assert facts.check_writable(path, WWW) == "No such file or directory"
     with open(path, "w"):
         os.chmod(path, 0o602)
-    assert facts.judge_writing(path, WWW) == ""
+    assert facts.check_writable(path, WWW) == ""
     os.chmod(open_directory, 0o700)
-    assert facts.judge_writing(path, WWW) == f"user www may not enter {open_directory}"
+    assert facts.check_writable(path, WWW) == f"user www may not enter {open_directory}"
 
 
 @needs_root
@@ -236,7 +236,7 @@ def test_who_may_write_to_a_file(open_directory):
 def test_who_can_replace_a_file(open_directory, owner, mode, writers):
     os.chmod(open_directory, mode)
     os.chown(open_directory, *owner)
-    assert Facts({}).name_writers(open_directory, WWW) == writers
+    assert HostFacts({}).describe_untrusted_writers(open_directory, WWW) == writers
 
 
 @needs_root
@@ -257,40 +257,40 @@ def test_directory_for_records(open_directory, owner, mode, holds, reason):
     os.chown(path, owner, owner)
     if holds:
         os.mkdir(f"{path}/{holds}")
-    facts = Facts({})
+    facts = HostFacts({})
     assert facts.find_state_directory(path, None) == path
-    assert facts.judge_state_directory(path, None) == reason
-    assert facts.judge_state_directory(f"{path}/", None) == reason
+    assert facts.check_state_directory(path, None) == reason
+    assert facts.check_state_directory(f"{path}/", None) == reason
     # One of root's that is empty is handed to the user that the master becomes.
     for_www = f"belongs to uid {owner}" if holds else reason
-    assert facts.judge_state_directory(path, WWW) == for_www
+    assert facts.check_state_directory(path, WWW) == for_www
 
 
 @needs_root
 def test_directory_for_records_that_is_to_be_made(open_directory, not_root):
-    facts = Facts({})
-    assert facts.judge_state_directory(f"{open_directory}/a/b/c", None) == ""
-    assert facts.judge_state_directory("/lowsuper-none/a", None) == ""
+    facts = HostFacts({})
+    assert facts.check_state_directory(f"{open_directory}/a/b/c", None) == ""
+    assert facts.check_state_directory("/lowsuper-none/a", None) == ""
     assert facts.find_state_directory(None, None) == "/run/lowsuper/state"
     assert facts.find_state_directory(None, WWW) == "/run/lowsuper/state-4000000001"
     os.symlink("/run", f"{open_directory}/link")
-    assert facts.judge_state_directory(f"{open_directory}/link", None) == "is not a directory"
+    assert facts.check_state_directory(f"{open_directory}/link", None) == "is not a directory"
     os.mkdir(f"{open_directory}/shared")
     os.chmod(f"{open_directory}/shared", 0o777)
-    reason = facts.judge_state_directory(f"{open_directory}/shared/a", None)
+    reason = facts.check_state_directory(f"{open_directory}/shared/a", None)
     assert reason == f"is not safe: others than uid 0 can write to {open_directory}/shared"
     os.mkdir(f"{open_directory}/own")
     os.chown(f"{open_directory}/own", WWW.uid, WWW.gid)
-    assert facts.judge_state_directory(f"{open_directory}/own/a", WWW) == ""
+    assert facts.check_state_directory(f"{open_directory}/own/a", WWW) == ""
     not_root()
-    facts = Facts({})
+    facts = HostFacts({})
     uid = os.geteuid()
-    reason = facts.judge_state_directory("/lowsuper-none/a", None)
+    reason = facts.check_state_directory("/lowsuper-none/a", None)
     assert reason == f"is not there, and user {uid} may not write to /"
 
 
 def test_nobody_can_write_where_nothing_is(tmp_path):
-    assert Facts({}).name_writers(f"{tmp_path}/nope", None) == ""
+    assert HostFacts({}).describe_untrusted_writers(f"{tmp_path}/nope", None) == ""
 
 
 @pytest.fixture
@@ -303,13 +303,13 @@ def open_directory():
 
 
 def test_directory_is_no_program(tmp_path):
-    assert Facts({}).judge_program(str(tmp_path), None, by_shell=False) == "is a directory"
+    assert HostFacts({}).check_program(str(tmp_path), None, by_shell=False) == "is a directory"
 
 
 def test_program_is_found_in_path(make, tmp_path):
     make("plain", b"", 0o644)
     path = make("tool", b"#!/bin/sh\n")
-    facts = Facts({"PATH": f"/nope:{tmp_path}"})
+    facts = HostFacts({"PATH": f"/nope:{tmp_path}"})
     assert facts.find_program("tool", "/") == path
     assert facts.find_program("plain", "/") == f"{tmp_path}/plain"
     assert facts.find_program("nope", "/") == ""

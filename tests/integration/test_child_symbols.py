@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from spawning import NULL, SOURCES, make_plan, run_helper
 
-from lowsuper.process.plan import LOG_FD, NAMESPACES, FdSource, Limit, Mount
+from lowsuper.process.plan import LOG_FD, NAMESPACES, FdSource, SpawnLimit, SpawnMount
 from lowsuper.process.spawn import ExecOk
 
 ALLOWED = {
@@ -163,8 +163,8 @@ def test_stage_2_makes_its_calls_in_order(cgroup, tmp_path):
         netns=b"/proc/self/ns/net",
         root=b"/",
         own_proc=True,
-        mounts=(Mount(b"/usr", b"/usr", read_only=True),),
-        limits=(Limit(resource.RLIMIT_CORE, 0, 0),),
+        mounts=(SpawnMount(b"/usr", b"/usr", read_only=True),),
+        limits=(SpawnLimit(resource.RLIMIT_CORE, 0, 0),),
         fds=(NULL, FdSource(1, LOG_FD), FdSource(2, 2)),
         log=b"/dev/null",
     )

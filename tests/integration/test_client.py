@@ -63,11 +63,12 @@ with lowsuper.connect() as master:
     master.restart("web")
 loaded = {name for name in sys.modules if name.startswith("lowsuper")}
 loaded -= {name for name in loaded if name.startswith("lowsuper.client.")}
-assert loaded <= {"lowsuper", "lowsuper.client", "lowsuper.core.errors", "lowsuper.core.jsonline",
-    "lowsuper.core", "lowsuper.core.record", "lowsuper._record", "lowsuper.linux",
-    "lowsuper.control", "lowsuper.control.instance", "lowsuper.control.running",
+assert loaded <= {"lowsuper", "lowsuper.client", "lowsuper.core.base.errors",
+    "lowsuper.core.base", "lowsuper.core.base.jsonline",
+    "lowsuper.core", "lowsuper.core.base.record", "lowsuper._record", "lowsuper.linux",
+    "lowsuper.control", "lowsuper.control.instance", "lowsuper.control.discovery",
     "lowsuper.linux.proc", "lowsuper.linux.unix", "lowsuper.linux.safepath",
-    "lowsuper.core.units"}, loaded
+    "lowsuper.core.base.units"}, loaded
 heavy = {"json", "typing", "dataclasses", "argparse", "re", "enum", "socket", "logging"}
 assert not heavy & sys.modules.keys(), heavy & sys.modules.keys()
 """
@@ -302,8 +303,8 @@ def test_start_of_what_fails_raises_with_the_reason(fake):
         fake.change("db", state="backoff", run=2, words="waiting before the next try")
         return {"schema": 1, "ok": True, "names": request["names"], "runs": {"db": 1}}
 
-    why = {**fake.daemons["db"], "failure": "db: exec /srv/db: No such file or directory"}
-    fake.answers |= {"start": start, "why": lambda _: {"schema": 1, "ok": True, **why}}
+    reason = {**fake.daemons["db"], "failure": "db: exec /srv/db: No such file or directory"}
+    fake.answers |= {"start": start, "why": lambda _: {"schema": 1, "ok": True, **reason}}
     with lowsuper.connect() as master:
         with pytest.raises(lowsuper.ClientError, match="come up: exec /srv/db: No") as caught:
             master.start("db", timeout=20)
@@ -409,7 +410,7 @@ def test_client_can_be_selected(fake):
 
 
 def test_shutdown_tells_whom_it_waits_for(fake, monkeypatch):
-    monkeypatch.setattr(client.master, "PATIENCE", 0.01)  # the process that plays it lives on
+    monkeypatch.setattr(client.master, "TIMEOUT", 0.01)  # the process that plays it lives on
     waiting = {"waiting": [{"name": "web", "pid": 1, "seconds": 1.0, "process_state": "S"}]}
     was_told = threading.Event()
 

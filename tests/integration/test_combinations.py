@@ -15,7 +15,7 @@ from combinations.subject import Run, Subject
 from masters import needs_root
 from releases import find_place
 
-from lowsuper.config.keys import KEYS
+from lowsuper.config.daemon.keys import KEYS
 
 
 def find_rejected(base: Path, daemons: list[frozenset[str]]) -> set[frozenset[str]]:

@@ -11,8 +11,8 @@ import sys
 import pytest
 from masters import DEADLINE, RUNTIME
 
-from lowsuper.ctl.completion import SHELLS, list_switches
-from lowsuper.ctl.verbs import VERBS
+from lowsuper.ctl.completion import SHELLS, list_options
+from lowsuper.ctl.subcommands import SUBCOMMANDS
 
 TEXT = "".join(
     f"attach-daemon2 = name={name},cmd=sleep 1000\n" for name in ("web", "web:2", "worker", "db")
@@ -125,9 +125,9 @@ zpty -d z
 @pytest.mark.parametrize("name", SHELLS)
 def test_script_has_every_verb_and_option(masters, tmp_path, name):
     text = Shell(masters, tmp_path).run("lowsuper", "completion", name).stdout
-    for verb in VERBS:
+    for verb in SUBCOMMANDS:
         assert verb in text
-        for each in list_switches(verb):
+        for each in list_options(verb):
             assert (f"-l {each.name}" if name == "fish" else f"--{each.name}") in text
     if shutil.which(name) is not None:
         flag = "--no-execute" if name == "fish" else "-n"

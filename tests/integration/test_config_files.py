@@ -5,9 +5,9 @@ import threading
 
 import pytest
 
-from lowsuper.config import files
-from lowsuper.config.files import load_config
-from lowsuper.core.errors import ConfigError
+from lowsuper.config.read import files
+from lowsuper.config.read.files import load_config
+from lowsuper.core.base.errors import ConfigError
 
 
 @pytest.fixture
@@ -85,14 +85,14 @@ def test_bytes_that_are_not_utf8_come_through(write):
 
 
 def test_fifo_without_a_writer_is_given_up(tmp_path, monkeypatch):
-    monkeypatch.setattr(files, "PATIENCE", 0.1)
+    monkeypatch.setattr(files, "TIMEOUT", 0.1)
     path = tmp_path / "fifo.ini"
     os.mkfifo(path)
     assert "gave no end of file" in refuse(str(path))[0]
 
 
 def test_fifo_that_is_never_closed_is_given_up(tmp_path, monkeypatch):
-    monkeypatch.setattr(files, "PATIENCE", 0.1)
+    monkeypatch.setattr(files, "TIMEOUT", 0.1)
     path = str(tmp_path / "fifo.ini")
     os.mkfifo(path)
     held_fd = os.open(path, os.O_RDWR)
@@ -141,7 +141,7 @@ def test_command_that_fails_is_refused(write):
 
 
 def test_command_that_does_not_end_is_killed(write, tmp_path, monkeypatch):
-    monkeypatch.setattr(files, "PATIENCE", 0.2)
+    monkeypatch.setattr(files, "TIMEOUT", 0.2)
     note = tmp_path / "pid"
     path = write(f"[uwsgi]\nchdir = @(exec://echo $$ > {note}; exec sleep 600)\n")
     (reason,) = refuse(path, environ=dict(os.environ))

@@ -15,23 +15,23 @@ import struct
 import time
 
 import pytest
-from figure_control import Site, measure
+from figure_control import ServerHarness, measure
 from masters import DEADLINE, NOBODY, needs_root
 from steering import Client, socket_of
 
 from lowsuper.control import server
-from lowsuper.control.protocol import LONGEST_LINE
-from lowsuper.control.rights import Peer
+from lowsuper.control.permissions import ClientIdentity
+from lowsuper.control.protocol import MAX_REQUEST_BYTES
 from lowsuper.core.daemon import Backoff
-from lowsuper.core.events import Asked
-from lowsuper.core.notes import DaemonStarted
+from lowsuper.core.events import ControlCommand
+from lowsuper.core.report.log_events import DaemonStarted
 
 STATUS = b'{"do":"status"}\n'
 
 
 @pytest.fixture
 def site():
-    made = Site(5)
+    made = ServerHarness(5)
     yield made
     made.close()
 
@@ -126,14 +126,14 @@ def read_once(client) -> bytes:
 
 @pytest.mark.parametrize("extra", [-1, 0])
 def test_longest_line_is_taken_and_one_byte_more_is_not(site, extra):
-    line = b'{"do":"status"' + b" " * (LONGEST_LINE - 16 + extra) + b"}\n"
-    assert len(line) == LONGEST_LINE + extra
+    line = b'{"do":"status"' + b" " * (MAX_REQUEST_BYTES - 16 + extra) + b"}\n"
+    assert len(line) == MAX_REQUEST_BYTES + extra
     with site.connect() as client:
         client.send(line)
         run(site)
         assert json.loads(read(client))["ok"] is True
         assert not is_closed(client)
-        client.send(b"x" + line if extra == 0 else b"x" * LONGEST_LINE)
+        client.send(b"x" + line if extra == 0 else b"x" * MAX_REQUEST_BYTES)
         run(site)
         assert json.loads(read(client))["error"] == "bad-request"
         assert is_closed(client)
@@ -182,7 +182,7 @@ def test_client_that_goes_at_any_byte_leaves_nothing(site, request_):
     assert len(os.listdir("/proc/self/fd")) == before
     assert not site.server._connections
     assert not site.server._users
-    assert not site.answers._events.are_followed
+    assert not site.answers._events.has_subscribers
     waiters = site.answers._waiters
     assert not waiters._waiters
     assert not waiters._watchers
@@ -203,7 +203,7 @@ def test_request_of_a_client_that_is_gone_is_done(site):
     client.send(b'{"do":"stop","names":["web1"]}\n')
     client.close()
     run(site)
-    assert site.stage.posted == [Asked("stop", ("web1",), "uid 0")]
+    assert site.stage.posted == [ControlCommand("stop", ("web1",), "uid 0")]
 
 
 def test_client_that_never_reads_keeps_one_answer_and_nobody(site):
@@ -226,7 +226,7 @@ def test_slow_reader_of_events_loses_some_and_is_told_how_many(site):
         client.send(b'{"do":"events"}\n')
         run(site)
         for number in range(10000):
-            site.answers.noted("web1", DaemonStarted("web1", number, 0, 0, "cgroup"))
+            site.answers.on_log_event("web1", DaemonStarted("web1", number, 0, 0, "cgroup"))
             if number % 1000 == 0:
                 run(site)
         run(site)
@@ -244,7 +244,7 @@ def test_slow_reader_of_events_loses_some_and_is_told_how_many(site):
 
 
 def test_wait_misses_nothing_whenever_it_happens(site, monkeypatch):
-    monkeypatch.setattr(server, "BUDGET", 1)  # one step a turn
+    monkeypatch.setattr(server, "TIME_BUDGET", 1)  # one step a turn
     states = site.stage.states
     up = states["web1"]
     for turns in range(12):
@@ -255,7 +255,7 @@ def test_wait_misses_nothing_whenever_it_happens(site, monkeypatch):
                 if has_work(site):
                     site.turn()
             states["web1"] = up
-            site.answers.moved("web1", up)
+            site.answers.on_state_changed("web1", up)
             run(site)
             assert json.loads(read(client))["ok"] is True, f"after {turns} turns"
         run(site)
@@ -305,7 +305,7 @@ def test_nonsense_is_refused_and_the_next_line_is_answered(site, line):
 
 @pytest.mark.parametrize("verb", ["why", "logs"])
 def test_pattern_for_one_daemon_of_a_master_without_any_is_refused(verb):
-    site = Site(0)
+    site = ServerHarness(0)
     with site.connect() as client:
         client.send(b'{"do":"%s","name":"*"}\n' % verb.encode())
         run(site)
@@ -338,8 +338,8 @@ def test_everything_that_can_be_sent_is_answered(site):
 
 def test_verbs_that_a_peer_may_not_ask_are_refused_one_by_one(site):
     ours, theirs = socket.socketpair()
-    peer = Peer(1, NOBODY, frozenset(("status", "hello")))
-    site.server.take(socket.socket(fileno=theirs.detach()), peer)
+    peer = ClientIdentity(1, NOBODY, frozenset(("status", "hello")))
+    site.server.add_client(socket.socket(fileno=theirs.detach()), peer)
     ours.setblocking(False)
     with ours:
         ours.send(b'{"do":"stop","names":["web1"]}\n' + STATUS + b'{"do":"shutdown"}\n')
@@ -398,7 +398,7 @@ def test_ten_thousand_connections_do_no_harm(masters):
             if len(open_ones) > 300:
                 first = open_ones.pop(280)
                 first.close()
-        for client in open_ones[server.MOST : server.MOST + 5]:
+        for client in open_ones[server.MAX_CONNECTIONS : server.MAX_CONNECTIONS + 5]:
             refused += json.loads(client.recv(4096))["error"] == "too-many"
     finally:
         for client in open_ones:

@@ -456,14 +456,14 @@ def test_apply_in_a_jail_touches_only_what_differs(masters, jailed):
         client.wait("running", "db", past={"db": 1})
         assert client.daemon("db")["command"] == "/bin/sleep 2"
         assert client.daemon("web")["pid"] == web
-    for more, why in (
+    for more, reason in (
         ("umask = 077\n", "umask: only a reload"),
         ("smart-attach-daemon = /x.pid /bin/sleep 3\n", "made without"),
         ("attach-daemon2 = cmd=/bin/sleep 3,colour=red\n", "no such key"),
     ):
         masters.write(text + new.format(2) + more)
         with Client(path) as client:
-            assert why in client.refused("apply")[1]
+            assert reason in client.refused("apply")[1]
     masters.write(text)
     with Client(path) as client:
         assert client.done("apply")["changes"]["removed"] == ["db"]

@@ -7,7 +7,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from masters import NOBODY, needs_root, quote, rung_options
+from masters import NOBODY, domain_type_options, needs_root, quote
 from steering import Client, socket_of
 
 pytestmark = needs_root
@@ -37,7 +37,7 @@ def test_daemon_alone_finds_its_file(open_masters, key, rung):
     keys = f"uid = {NOBODY}\ngid = {NOBODY}\ncredential = key:{key}\n"
     keys += "ns_pid = true\n" if rung == "pidns" else ""
     before = list_places()
-    text = f"[uwsgi]\n{rung_options(rung)}[daemon:web]\ncommand = {SHOW}\n{keys}"
+    text = f"[uwsgi]\n{domain_type_options(rung)}[daemon:web]\ncommand = {SHOW}\n{keys}"
     master = open_masters.start(text)
     for line in (rf"^\. 500 {NOBODY}$", rf"^key 400 {NOBODY}$", f"^{SECRET}$", f"^{NOBODY}$"):
         master.wait_output(line)

@@ -8,14 +8,14 @@ import signal
 
 import pytest
 from masters import (
-    RUNGS,
+    DOMAIN_TYPES,
     daemon_line,
+    domain_type_options,
     has_cgroups,
     is_alive,
     kill_all,
     name_of,
     need,
-    rung_options,
     send,
     wait_gone,
 )
@@ -30,14 +30,14 @@ BEHAVIOURS = {
 }
 """The program, and how often it says "settled" until all of it is there."""
 
-each_rung = pytest.mark.parametrize("rung", RUNGS)
+each_rung = pytest.mark.parametrize("rung", DOMAIN_TYPES)
 each_behaviour = pytest.mark.parametrize("program", BEHAVIOURS)
 
 
 def start(masters, rung, program, **keys):
     keys = {"name": "web", "stop_timeout": "300ms"} | keys
     line = daemon_line(rung, f"{{D}}/{program}", **keys)
-    master = masters.begin(rung_options(rung) + line)
+    master = masters.begin(domain_type_options(rung) + line)
     for _ in range(BEHAVIOURS.get(program, 1)):
         master.wait_output("settled")
     return master
@@ -88,7 +88,7 @@ def test_reload_leaves_nothing_of_the_old_one(masters, rung, program):
 @each_rung
 def test_what_an_ended_daemon_leaves_is_ended_before_it_starts_again(masters, rung):
     master = masters.begin(
-        rung_options(rung)
+        domain_type_options(rung)
         + daemon_line(rung, "{D}/leaves_children.sh", name="web", stop_timeout="5")
     )
     first = master.wait_started("web")
@@ -104,7 +104,8 @@ def test_what_an_ended_daemon_leaves_is_ended_before_it_starts_again(masters, ru
 @each_rung
 def test_what_goes_to_the_background_is_watched_and_not_started_again(masters, rung):
     master = masters.begin(
-        rung_options(rung) + daemon_line(rung, "{D}/daemonizes.sh", name="web", stop_timeout="5")
+        domain_type_options(rung)
+        + daemon_line(rung, "{D}/daemonizes.sh", name="web", stop_timeout="5")
     )
     first = master.wait_started("web")
     master.wait_output("settled")
@@ -125,7 +126,7 @@ def test_killed_master_leaves_nothing_of_an_ended_daemon(masters, rung, status):
     """Its own process is gone; what it left ignores SIGTERM, and is watched or being ended."""
     command = f"{{D}}/leaves_stubborn.sh {{T}}/fifo {status}"
     master = masters.begin(
-        rung_options(rung) + daemon_line(rung, command, name="web", stop_timeout="600")
+        domain_type_options(rung) + daemon_line(rung, command, name="web", stop_timeout="600")
     )
     master.wait_output("settled")
     master.wait_line("left processes (behind|running)")
@@ -146,7 +147,7 @@ def test_stop_signal_comes_to_the_daemon_once(masters, rung):
 @each_rung
 def test_status_of_the_daemon_is_its_own(masters, rung):
     master = masters.begin(
-        rung_options(rung) + daemon_line(rung, "{D}/exits.sh -s USR1", name="web")
+        domain_type_options(rung) + daemon_line(rung, "{D}/exits.sh -s USR1", name="web")
     )
     master.wait_line(r"web: pid \d+ was killed by SIGUSR1 \(10\) after \d+ ms; next try in 1 s")
     assert master.stop() == 0
@@ -156,7 +157,7 @@ def test_status_of_the_daemon_is_its_own(masters, rung):
 def test_group_of_the_daemon_gets_the_stop_signal_too(masters, rung):
     """As in uWSGI: the signal goes to the daemon and its process group."""
     master = masters.begin(
-        rung_options(rung) + daemon_line(rung, "{D}/group.sh", name="web", stop_timeout="20")
+        domain_type_options(rung) + daemon_line(rung, "{D}/group.sh", name="web", stop_timeout="20")
     )
     master.wait_output("settled")
     assert master.stop() == 0
@@ -165,7 +166,7 @@ def test_group_of_the_daemon_gets_the_stop_signal_too(masters, rung):
 
 @each_rung
 def test_stop_of_many_stubborn_daemons_is_parallel(masters, rung):
-    text = rung_options(rung) + "".join(
+    text = domain_type_options(rung) + "".join(
         daemon_line(rung, "{D}/ignore_term.sh", name=f"web{number}", stop_timeout="1")
         for number in range(8)
     )
@@ -197,7 +198,7 @@ def test_rungs_are_chosen_as_asked_for(masters):
 
 def test_daemon_with_ns_pid_is_not_the_init_of_its_namespace(masters):
     """In uWSGI it is pid 1, and so ignores a SIGTERM that it has no handler for."""
-    rung_options("pidns")
+    domain_type_options("pidns")
     master = masters.start("attach-daemon2 = cmd=sleep 1000,name=web,ns_pid=true")
     pid = master.pid_of("web")
     with open(f"/proc/{pid}/status") as file:
@@ -208,7 +209,7 @@ def test_daemon_with_ns_pid_is_not_the_init_of_its_namespace(masters):
 
 
 def test_daemon_without_ns_init_is_pid_1(masters):
-    rung_options("pidns")
+    domain_type_options("pidns")
     master = masters.start(
         "attach-daemon2 = cmd=sleep 1000,name=web,ns_pid=true,ns_init=false,stop_timeout=200ms"
     )
@@ -222,7 +223,7 @@ def test_daemon_without_ns_init_is_pid_1(masters):
 
 def test_killed_role_takes_its_daemon_along(masters):
     """The namespace's init is killed: the daemon ends with it and starts again."""
-    rung_options("pidns")
+    domain_type_options("pidns")
     master = masters.start(
         "attach-daemon2 = cmd={D}/setsid_children.sh,name=web,ns_pid=true,stop_timeout=300ms"
     )
@@ -241,7 +242,7 @@ def test_killed_role_takes_its_daemon_along(masters):
 
 
 def start_guarded(masters, text):
-    rung_options("cgroup")
+    domain_type_options("cgroup")
     return masters.start("kill-domain = cgroup\n" + text)
 
 
@@ -316,7 +317,7 @@ def test_next_master_waits_for_a_guard_that_still_cleans_up(masters):
 @pytest.mark.parametrize("seed", range(4))
 def test_master_killed_at_any_moment_of_the_start_leaves_nothing(masters, rung, seed):
     moment = random.Random(f"{rung}{seed}")
-    text = rung_options(rung) + "".join(
+    text = domain_type_options(rung) + "".join(
         daemon_line(rung, "{D}/double_fork.sh", name=f"web{number}") for number in range(50)
     )
     master = masters.begin(text)
@@ -365,7 +366,7 @@ def test_same_name_of_another_file_is_another_instance(masters):
 
 
 def test_masters_without_a_file_do_not_hinder_each_other(masters):
-    rung_options("cgroup")
+    domain_type_options("cgroup")
     both = [
         masters.launch("--attach-daemon", "sleep 1000", "--kill-domain", "cgroup") for _ in range(2)
     ]

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from masters import IS_ROOT, NOBODY, Master, is_alive, need, needs_root
 
-from lowsuper.core.units import CAPABILITIES
+from lowsuper.core.base.units import CAPABILITIES
 
 
 def read_proc(pid, name):

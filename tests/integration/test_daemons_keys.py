@@ -6,7 +6,7 @@ import stat
 import time
 
 import pytest
-from masters import IS_ROOT, grow_file, is_alive, needs_root, put_file, shown, wait_gone
+from masters import IS_ROOT, is_alive, needs_root, overwrite_file, replace_file, shown, wait_gone
 
 
 def show(masters, text, **keywords):
@@ -124,14 +124,14 @@ def test_touch_restarts_the_daemon_for_every_kind_of_change(masters):
         (directory / "link.new").rename(link)
 
     changes = [
-        (lambda: put_file(one, "made"), one),
-        (lambda: grow_file(one, "written again"), one),
+        (lambda: replace_file(one, "made"), one),
+        (lambda: overwrite_file(one, "written again"), one),
         (lambda: os.utime(one, (1, 1)), one),  # backwards: uWSGI would not see it
         (one.unlink, one),
-        (lambda: put_file(two, "new"), two),
+        (lambda: replace_file(two, "new"), two),
         (lambda: link.symlink_to("v1"), link),
         (switch_link, link),
-        (lambda: grow_file(directory / "v2", "longer"), link),
+        (lambda: overwrite_file(directory / "v2", "longer"), link),
         (lambda: two.rename(directory / "away"), two),
     ]
     for number, (change, path) in enumerate(changes):
@@ -160,7 +160,7 @@ def test_touch_sends_the_stop_signal_and_kills_at_the_deadline(masters):
         f"attach-daemon2 = cmd={{D}}/ignore_term.sh,name=web,touch={file},stop_timeout=200ms"
     )
     master.wait_output("settled")
-    put_file(file, "made")
+    replace_file(file, "made")
     master.wait_line(r"web: still there after \d+ ms: SIGKILL to all of it")
     master.wait_started("web")
     assert master.stop() == 0
@@ -170,7 +170,7 @@ def test_touch_of_other_files_in_the_directory_does_nothing(masters):
     master = masters.start("attach-daemon2 = cmd=sleep 1000,name=web,touch={T}/file")
     for number in range(200):
         (masters.directory / f"other{number}").write_text("x")
-    put_file(masters.directory / "file", "x")
+    replace_file(masters.directory / "file", "x")
     master.wait_line("web: touch .*/file: SIGTERM")
     master.wait_started("web")
     assert master.stop() == 0
@@ -452,10 +452,10 @@ def test_daemon_of_a_user_gets_the_users_groups(open_masters):
 @needs_root
 def test_daemon_that_changed_its_user_still_dies_with_a_killed_master(open_masters):
     """The parent-death signal is lost when the uid changes after it."""
-    for rung in ("cgroup", "shim"):
+    for domain_type in ("cgroup", "shim"):
         master = open_masters.start(
-            f"kill-domain = {rung}\nattach-daemon2 = cmd=sleep 1000,name=one,uid=www-data",
-            name=f"{rung}.ini",
+            f"kill-domain = {domain_type}\nattach-daemon2 = cmd=sleep 1000,name=one,uid=www-data",
+            name=f"{domain_type}.ini",
         )
         pid = master.pid_of("one")
         master.kill()

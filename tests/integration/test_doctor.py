@@ -12,10 +12,10 @@ import pytest
 from jails import make_root
 from masters import DEADLINE, has_cgroups, need, needs_root, own_cgroup
 
-from lowsuper.check.doctor import find_needs
-from lowsuper.core.jail import Jail
-from lowsuper.core.model import DaemonSpec
-from lowsuper.core.values import Keep, Origin
+from lowsuper.check.doctor import required_features
+from lowsuper.core.spec.jail import JailSpec
+from lowsuper.core.spec.model import DaemonSpec
+from lowsuper.core.spec.values import BindMount, ConfigOrigin
 
 DOCTOR = (sys.executable, "-m", "lowsuper", "doctor")
 
@@ -80,8 +80,8 @@ def test_rows_are_told_apart_and_complete(usual):
 
 def test_every_row_that_can_be_needed_exists(usual):
     rows = usual[1].keys()
-    origin = Origin("", 0, "", "")
-    keep = Keep("/a", "/b", read_only=True)
+    origin = ConfigOrigin("", 0, "", "")
+    keep = BindMount("/a", "/b", read_only=True)
     daemon = DaemonSpec(
         name="",
         origin=origin,
@@ -93,7 +93,7 @@ def test_every_row_that_can_be_needed_exists(usual):
         pidfile="/a",
         touch=("/a",),
     )
-    jail = Jail("/", net=True, overlay=True, keeps=(keep,))
+    jail = JailSpec("/", net=True, overlay=True, keeps=(keep,))
 
     class Spec:
         daemons = (daemon,)
@@ -103,7 +103,7 @@ def test_every_row_that_can_be_needed_exists(usual):
         cgroup_settings = (1,)
 
     Spec.jail = jail
-    wanted = {name for name in find_needs(Spec) if not name.startswith("capability ")}
+    wanted = {name for name in required_features(Spec) if not name.startswith("capability ")}
     assert wanted <= rows
 
 
@@ -217,7 +217,7 @@ def test_proc_that_hides_is_told(tmp_path):
 def test_user_who_is_not_root_is_told_what_root_would_have(tmp_path):
     code = (
         "import os,sys,importlib.util,subprocess,textwrap,pwd,grp,json,resource,prctl,select,zlib,"
-        "lowsuper.check.doctor,lowsuper.check.machine,lowsuper.pidfile.records;"
+        "lowsuper.check.doctor,lowsuper.check.host,lowsuper.pidfile.records;"
         "from lowsuper.cli import main;"
         "os.getuid() or (os.setgroups([]), os.setresgid(65534,65534,65534),"
         " os.setresuid(65534,65534,65534));"

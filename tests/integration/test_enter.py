@@ -15,14 +15,14 @@ import termios
 import time
 
 import pytest
-from jails import find_first, make_root
+from jails import find_jail_init, make_root
 from masters import (
     DEADLINE,
     RUNTIME,
     children_of,
     kill_all,
     needs_root,
-    put_file,
+    replace_file,
     status_of,
     wait_file,
     wait_gone,
@@ -110,7 +110,7 @@ def test_user_of_the_host_is_none_of_the_jail(master):
 
 
 def test_any_process_of_the_jail_leads_into_it(master):
-    first = find_first(master)
+    first = find_jail_init(master)
     (daemon,) = (pid for shim in children_of(first) for pid in children_of(shim))
     for pid in (first, daemon):
         assert enter(pid, "hostname").stdout == "testns\n"
@@ -119,7 +119,7 @@ def test_any_process_of_the_jail_leads_into_it(master):
 def test_jail_of_a_master_in_a_namespace_is_meant_and_not_that_namespace(masters, root):
     """As with `ip netns exec`, or in a container: the master itself is elsewhere, too."""
     master = masters.start(jail(root), prefix=("unshare", "--net"))
-    first = find_first(master)
+    first = find_jail_init(master)
     for pid in (master.pid, first):
         assert enter(pid, "hostname").stdout == "testns\n"
 
@@ -201,14 +201,16 @@ def test_missing_shell_is_named(master, root):
     result = enter(master.pid)
     assert result.returncode == 127
     assert result.stderr == "lowsuper: enter: /bin/sh in the jail: No such file or directory\n"
-    put_file(root / "etc" / "passwd", "root:x:0:0::/:/bin/bash\n")
+    replace_file(root / "etc" / "passwd", "root:x:0:0::/:/bin/bash\n")
     assert ": /bin/bash or /bin/sh in the jail: No such file" in enter(master.pid).stderr
 
 
 def test_shell_is_that_of_the_user(master, root):
     (root / "bin" / "mine").write_text("#!/bin/sh\necho mine\n")
     (root / "bin" / "mine").chmod(0o755)
-    put_file(root / "etc" / "passwd", "root:x:0:0::/:/bin/mine\nweb:x:1:1::/:/usr/sbin/nologin\n")
+    replace_file(
+        root / "etc" / "passwd", "root:x:0:0::/:/bin/mine\nweb:x:1:1::/:/usr/sbin/nologin\n"
+    )
     assert enter(master.pid).stdout == "mine\n"
     read_fd, write_fd = os.pipe()
     os.write(write_fd, b"id -u\n")

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.process.envfile import find_comments, parse
 
 KEY = "-----BEGIN KEY-----\nMIIB+/=\n-----END KEY-----"

@@ -44,7 +44,7 @@ except OSError:
 
 def test_stopped_worker_dies_with_its_parent_after_dropping_privileges():
     script = """
-from lowsuper.notify.helper import drop_rights
+from lowsuper.notify.worker import drop_rights
 pid, _ = fork_worker(lambda: drop_rights() or os.kill(os.getpid(), signal.SIGSTOP), os.pipe()[1])
 print(pid, os.waitpid(pid, os.WUNTRACED)[1])
 """

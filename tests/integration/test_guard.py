@@ -15,22 +15,22 @@ import pytest
 from smart_tools import wait_until
 from spawn_fixtures import wait_until_empty
 from spawn_masters import SpawnMaster
-from spawning import Run, has_happened, make_plan, wait_for
+from spawning import SpawnedChild, make_plan, poll_fd, wait_for
 from tracing import suspended
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import native, pidfd
 from lowsuper.process import spawn
 from lowsuper.process.guard import (
-    MOST_DOMAINS,
-    Guard,
+    MAX_DOMAINS,
     GuardAdded,
     GuardExpired,
     GuardFull,
-    note_deadline,
+    GuardProcess,
+    publish_deadline,
     start_guard,
 )
-from lowsuper.process.spawn import Closed, ExecOk
+from lowsuper.process.spawn import ChannelClosed, ExecOk
 
 SIGKILL = int(signal.SIGKILL)
 SECOND = 1_000_000_000
@@ -53,9 +53,9 @@ def guard(spawner: spawn.Spawner, instance: Path):
     made = start_guard(spawner, directory, parent, instance.name)
     os.close(parent)
     os.close(directory)
-    assert made.ready()
+    assert made.wait_ready()
     yield made
-    if not has_happened(made.pidfd, timeout_ms=0):
+    if not poll_fd(made.pidfd, timeout_ms=0):
         made.quit()
     wait_for(made.pidfd)
     pidfd.reap(made.pidfd)
@@ -68,7 +68,7 @@ class Domain:
     def __init__(self, spawner: spawn.Spawner, leaf: Path, program: str) -> None:
         self.kill_fd = os.open(leaf / "cgroup.kill", os.O_WRONLY)
         leaf_fd = os.open(leaf, os.O_RDONLY)
-        self._run = Run(spawner, make_plan(program), leaf_fd=leaf_fd)
+        self._run = SpawnedChild(spawner, make_plan(program), leaf_fd=leaf_fd)
         os.close(leaf_fd)
         self.pidfd = self._run.child.pidfd
 
@@ -81,7 +81,7 @@ class Domain:
         os.close(self.kill_fd)
 
     def is_alive(self) -> bool:
-        return not has_happened(self.pidfd, timeout_ms=0)
+        return not poll_fd(self.pidfd, timeout_ms=0)
 
     def expect_killed(self) -> None:
         assert self._run.wait() == SIGKILL
@@ -97,7 +97,7 @@ def later(seconds: float) -> int:
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) + int(seconds * SECOND)
 
 
-def synchronize(guard: Guard, kill_fd: int) -> None:
+def synchronize(guard: GuardProcess, kill_fd: int) -> None:
     """Wait until the guard has done all that it was told: it answers to this one."""
     guard.add(0xFFFFFFFF, kill_fd, deadline=1)
     wait_for(guard.channel_fd)
@@ -215,7 +215,7 @@ def test_guard_when_added_again_replaces(guard, domain, harmless):
 
 def test_guard_when_full_says_so(guard, harmless):
     resource.prlimit(guard.pid, resource.RLIMIT_NOFILE, (2048, 2048))
-    for number in range(MOST_DOMAINS):
+    for number in range(MAX_DOMAINS):
         guard.add(number, harmless)
     guard.add(5000, harmless)
     wait_for(guard.channel_fd)
@@ -236,13 +236,13 @@ def test_guard_when_it_cannot_open_more_says_so(guard, harmless):
 
 
 def test_guard_when_asked_confirms(guard, domain, harmless):
-    guard.add(7, domain.kill_fd, deadline=later(3600), asks=True)
+    guard.add(7, domain.kill_fd, deadline=later(3600), acknowledge=True)
     wait_for(guard.channel_fd)
     assert guard.receive() == GuardAdded(7)
-    guard.renew(7, deadline=later(7200), asks=True)
+    guard.renew(7, deadline=later(7200), acknowledge=True)
     wait_for(guard.channel_fd)
     assert guard.receive() == GuardAdded(7)
-    guard.renew(8, deadline=later(7200), asks=True)  # there is no such domain
+    guard.renew(8, deadline=later(7200), acknowledge=True)  # there is no such domain
     synchronize(guard, harmless)
     assert domain.is_alive()
 
@@ -254,14 +254,14 @@ def test_guard_counts_what_the_machine_sleeps_through(guard):
 
 
 def test_guard_when_renewed_in_time_does_not_kill_though_it_was_late_to_read(guard, domain):
-    guard.add(7, domain.kill_fd, deadline=later(0.1), asks=True)
+    guard.add(7, domain.kill_fd, deadline=later(0.1), acknowledge=True)
     wait_for(guard.channel_fd)
     assert guard.receive() == GuardAdded(7)
     with suspended(guard.pid):
         for _ in range(3):  # one is read before the timer is looked at in any case
             guard.renew(7, deadline=later(0.1))
-        guard.renew(7, deadline=later(3600), asks=True)
-        assert not has_happened(guard.channel_fd, timeout_ms=300)
+        guard.renew(7, deadline=later(3600), acknowledge=True)
+        assert not poll_fd(guard.channel_fd, timeout_ms=300)
     wait_for(guard.channel_fd)
     assert guard.receive() == GuardAdded(7)
     assert domain.is_alive()
@@ -283,7 +283,7 @@ def test_guard_when_told_to_quit_kills_nothing(guard, domain):
     guard.add(7, domain.kill_fd)
     guard.quit()
     wait_for(guard.pidfd)
-    assert guard.receive() == Closed()
+    assert guard.receive() == ChannelClosed()
     assert domain.is_alive()
     with pytest.raises(KernelError):
         guard.drop(7)
@@ -315,12 +315,12 @@ def test_guard_without_master_heeds_what_the_next_one_writes(
 ):
     with Domain(plain_spawner, instance / "smart/db.1", still) as domain:
         first = later(0.3)
-        assert note_deadline(domain.kill_fd, first)
+        assert publish_deadline(domain.kill_fd, first)
         guard = leave_guard(helper, instance, domain.kill_fd, deadline=first, noted=noted)
-        assert note_deadline(domain.kill_fd, later(2))
+        assert publish_deadline(domain.kill_fd, later(2))
         if noted:
-            assert not has_happened(domain.pidfd, timeout_ms=400)
-            assert note_deadline(domain.kill_fd, 0)
+            assert not poll_fd(domain.pidfd, timeout_ms=400)
+            assert publish_deadline(domain.kill_fd, 0)
             wait_for(guard)
             assert domain.is_alive()
         else:
@@ -345,10 +345,10 @@ def test_guard_that_waits_for_a_deadline_does_not_keep_the_next_master_waiting(
                 break
             except BlockingIOError:
                 assert time.monotonic() < end, "the guard keeps the lock"
-                assert not has_happened(guard, timeout_ms=1)
+                assert not poll_fd(guard, timeout_ms=1)
         os.close(directory)
         assert domain.is_alive()
-        assert not has_happened(guard, timeout_ms=0)
+        assert not poll_fd(guard, timeout_ms=0)
         signal.pidfd_send_signal(guard, SIGKILL)
         wait_for(guard)
         os.close(guard)
@@ -392,8 +392,8 @@ def start_guarding_master(
         if locked:
             fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
         guard = start_guard(spawner, directory, parent, instance.name)
-        assert guard.ready()
-        guard.add(7, kill_fd, survives=survives, deadline=deadline, noted=noted)
+        assert guard.wait_ready()
+        guard.add(7, kill_fd, survives=survives, deadline=deadline, published=noted)
         os.write(tell, str(guard.pid).encode())
         signal.pause()
     finally:

@@ -6,7 +6,8 @@ import pytest
 from masters import ROOT
 
 from lowsuper import cli
-from lowsuper.config import keys, machine, options
+from lowsuper.config.daemon import keys
+from lowsuper.config.instance import machine, options
 from lowsuper.ctl import entry
 
 

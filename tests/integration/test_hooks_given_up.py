@@ -9,12 +9,12 @@ from time import monotonic_ns
 import pytest
 from masters import DEADLINE, wait_gone
 
-from lowsuper.core.hook import Exec, Hook, MakeDirectory, Write
-from lowsuper.core.units import SECOND
-from lowsuper.core.values import Command, Origin
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.spec.hook import Exec, Hook, MakeDirectory, WriteFile
+from lowsuper.core.spec.values import Command, ConfigOrigin
 from lowsuper.hooks import runner as hooks
-from lowsuper.hooks.runner import Hooks
-from lowsuper.linux.loop import Loop
+from lowsuper.hooks.runner import HookRunner
+from lowsuper.linux.loop import EventLoop
 from lowsuper.process.plan import Environment
 from lowsuper.process.spawn import Spawner
 
@@ -24,13 +24,13 @@ class Owner:
 
     def __init__(self):
         self.ends, self.lines, self.over = [], [], []
-        self.say = self.say_line = self.lines.append
-        self.hook_ended, self.put_over = self.ends.append, self.over.append
+        self.log_event = self.log_line = self.lines.append
+        self.hook_ended, self.defer_release = self.ends.append, self.over.append
 
 
 @pytest.fixture
 def loop():
-    loop = Loop()
+    loop = EventLoop()
     yield loop
     loop.close()
 
@@ -46,19 +46,19 @@ def run_until(loop, is_over):
     """Run the loop until something is so."""
     loop.set_timer("deadline", monotonic_ns() + int(DEADLINE * SECOND), pytest.fail)
     while not is_over():
-        loop.run_turn(lambda: None)
+        loop.run_once(lambda: None)
     loop.cancel_timer("deadline")
 
 
-def hook_of(deed):
-    return Hook("asap", deed, Origin("f", 1, "hook-asap", "it"))
+def hook_of(action):
+    return Hook("asap", action, ConfigOrigin("f", 1, "hook-asap", "it"))
 
 
 def test_command_that_cannot_be_killed_is_given_up(loop, spawner, monkeypatch):
     """A shim that is stopped stands for one whose process is in a call that does not end."""
-    monkeypatch.setattr(hooks, "STUCK", SECOND // 20)
+    monkeypatch.setattr(hooks, "KILL_TIMEOUT", SECOND // 20)
     owner, children = Owner(), {}
-    runner = Hooks(loop, spawner, children, owner, null_fd=0)
+    runner = HookRunner(loop, spawner, children, owner, null_fd=0)
     runner.run(hook_of(Exec(Command("sleep", ("/bin/sleep", "999")))), Environment({}))
     ((pid, _),) = children.items()
     os.kill(pid, signal.SIGSTOP)
@@ -66,21 +66,21 @@ def test_command_that_cannot_be_killed_is_given_up(loop, spawner, monkeypatch):
     run_until(loop, lambda: owner.ends)
     assert [(end.status, end.problem) for end in owner.ends] == [(256, "was given up")]
     assert "hook-asap: it: still there" in owner.lines[-1]
-    (life,) = owner.over
+    (daemon_run,) = owner.over
     os.kill(pid, signal.SIGCONT)  # now it obeys
     wait_gone(pid)
     os.waitpid(pid, 0)
-    life.release()
+    daemon_run.release()
     assert len(owner.ends) == 1
 
 
 def test_deed_that_cannot_be_killed_is_given_up(loop, spawner, monkeypatch, tmp_path):
-    monkeypatch.setattr(hooks, "STUCK", SECOND // 20)
+    monkeypatch.setattr(hooks, "KILL_TIMEOUT", SECOND // 20)
     monkeypatch.setattr("lowsuper.linux.pidfd.send_signal", lambda *_: True)
     os.mkfifo(tmp_path / "fifo")
     owner, children = Owner(), {}
-    runner = Hooks(loop, spawner, children, owner, null_fd=0)
-    runner.run(hook_of(Write(str(tmp_path / "fifo"), "x")), Environment({}))
+    runner = HookRunner(loop, spawner, children, owner, null_fd=0)
+    runner.run(hook_of(WriteFile(str(tmp_path / "fifo"), "x")), Environment({}))
     runner.kill()
     run_until(loop, lambda: owner.ends)
     assert [(end.status, end.problem) for end in owner.ends] == [(256, "was given up")]
@@ -93,7 +93,7 @@ def test_deed_that_cannot_be_killed_is_given_up(loop, spawner, monkeypatch, tmp_
 
 def test_deed_whose_end_is_told_twice_ends_once(loop, spawner, tmp_path):
     owner, children = Owner(), {}
-    runner = Hooks(loop, spawner, children, owner, null_fd=0)
+    runner = HookRunner(loop, spawner, children, owner, null_fd=0)
     runner.run(hook_of(MakeDirectory(str(tmp_path / "d"))), Environment({}))
     run_until(loop, lambda: owner.ends)
     ((pid, on_exit),) = children.items()

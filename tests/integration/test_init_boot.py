@@ -11,7 +11,7 @@ import pytest
 from machines import Machine
 from masters import needs_root, wait_text
 
-from lowsuper.core.machine import HALT, LEASE, POWEROFF, REBOOT
+from lowsuper.core.spec.machine import HALT, LEASE_SCRIPT, POWEROFF, REBOOT
 from lowsuper.init import channel, steps
 from lowsuper.init.boot import describe_mount, parse_hostname
 from lowsuper.linux import proc
@@ -192,11 +192,11 @@ def test_machine_whose_disk_was_repaired_under_it_starts_again(start):
     [
         (
             "22 1 254:1 / / ro,noatime shared:1 - ext4 /dev/root ro,errors=remount-ro\n",
-            steps.Mounted("/", "ext4", "/dev/root", "254:1", is_writable=False),
+            steps.MountedFileSystem("/", "ext4", "/dev/root", "254:1", is_writable=False),
         ),
         (
             "23 22 0:21 / /a\\040b rw,relatime - tmpfs  rw,size=64k\n",
-            steps.Mounted("/a b", "tmpfs", "", "0:21", is_writable=True),
+            steps.MountedFileSystem("/a b", "tmpfs", "", "0:21", is_writable=True),
         ),
     ],
 )
@@ -240,7 +240,7 @@ def test_lease_of_a_dhcp_client_gives_address_route_and_name_servers(start):
 
     def tell(event, **lease):
         words = [f"{key}={value}" for key, value in lease.items()]
-        machine.run("env", "interface=eth0", *words, LEASE, event)
+        machine.run("env", "interface=eth0", *words, LEASE_SCRIPT, event)
 
     def read(*words):
         return machine.run("/bin/busybox", "ip", *words)
@@ -254,7 +254,7 @@ def test_lease_of_a_dhcp_client_gives_address_route_and_name_servers(start):
         "search example.org\nnameserver 10.1.0.3\nnameserver 10.1.0.4\n"
     )
     tell("renew", ip="10.1.2.3", mask="16", **more)
-    assert machine.run("cat", f"{LEASE}.eth0") == "10.1.2.3/16\n"
+    assert machine.run("cat", f"{LEASE_SCRIPT}.eth0") == "10.1.2.3/16\n"
     tell("bound", ip="10.9.0.9", mask="24")  # another network: nothing of the old one stays
     assert "10.1.2.3" not in read("address", "show", "eth0")
     tell("deconfig")
@@ -292,8 +292,8 @@ def test_two_links_share_routes_and_name_servers(start, tmp_path):
     servers = "".join(SERVER.format(n=n) for n in (0, 1))
     clients = "".join(
         f"[daemon:dhcp-eth{n}]\nrequires = server{n}\npidfile = /run/client{n}\n"
-        f"command = busybox udhcpc -C -f -i eth{n} -s {LEASE} -p /run/client{n}\n"
-        f"ready = file:{LEASE}.eth{n}\n"
+        f"command = busybox udhcpc -C -f -i eth{n} -s {LEASE_SCRIPT} -p /run/client{n}\n"
+        f"ready = file:{LEASE_SCRIPT}.eth{n}\n"
         for n in (0, 1)
     )
     machine = start(text + servers + clients, env={"TEST_LINK": "eth0 eth1"})
@@ -312,7 +312,7 @@ def test_two_links_share_routes_and_name_servers(start, tmp_path):
     machine.run("sh", "-c", "rm /run/lowsuper/resolv/eth0; kill -USR1 $(cat /run/client0)")
     machine.run("sh", "-c", "until [ -e /run/lowsuper/resolv/eth0 ]; do sleep 0.05; done")
     assert look() == wanted
-    machine.run("env", "interface=eth0", LEASE, "deconfig")
+    machine.run("env", "interface=eth0", LEASE_SCRIPT, "deconfig")
     assert look() == wanted[1:]
     assert machine.run("cat", "/etc/resolv.conf") == (
         "search eth1.example\nnameserver 10.8.8.8\nnameserver 10.1.0.1\nnameserver 10.9.9.9\n"
@@ -364,7 +364,7 @@ def test_master_of_no_machine_loads_nothing_of_all_this(masters):
     ours = {
         "lowsuper.init.steps",
         "lowsuper.init",
-        "lowsuper.config.machine",
+        "lowsuper.config.instance.machine",
         "lowsuper.init.channel",
     }
     assert not loaded & ours

@@ -9,18 +9,18 @@ from types import SimpleNamespace
 
 import pytest
 
-from lowsuper.init.channel import MESSAGE, REAPED, VARIABLE, take_channel
+from lowsuper.init.channel import MESSAGE, REAPED, VARIABLE, open_channel
 from lowsuper.linux import pidfd as process
-from lowsuper.linux.loop import Loop
-from lowsuper.pidfile import life as smart
-from lowsuper.pidfile.life import START_PATIENCE, SmartLife
+from lowsuper.linux.loop import EventLoop
+from lowsuper.pidfile import smart_run as smart
+from lowsuper.pidfile.smart_run import SHORT_REAP_TIMEOUT, SmartDaemonRun
 
 
 class World:
     observer = informant = None
 
     def __init__(self):
-        self.loop = Loop()
+        self.loop = EventLoop()
         self.runs = SimpleNamespace(informant=None)
 
     def say_line(self, line):
@@ -31,7 +31,7 @@ class World:
 def init():
     """Return a channel that is attached to a world without a master, and our end of it."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    channel = take_channel({VARIABLE: str(theirs.detach())})
+    channel = open_channel({VARIABLE: str(theirs.detach())})
     world = World()
     channel.attach(world, None)
     yield channel, world, lambda pid, status: ours.send(MESSAGE.pack(REAPED, pid, status))
@@ -45,7 +45,7 @@ def run_until(loop, found):
     loop.set_timer("deadline", loop.now() + 20_000_000_000, lambda: None)
     while not found:
         assert time.monotonic() < end
-        loop.run_turn(lambda: None)
+        loop.run_once(lambda: None)
 
 
 @pytest.mark.parametrize("comes_first", [True, False])
@@ -58,19 +58,21 @@ def test_status_of_an_adopted_daemon_is_that_which_init_tells(init, monkeypatch,
         os._exit(7)
     pidfd = os.pidfd_open(pid)
     events = []
-    patience = START_PATIENCE
-    life = SmartLife(world.loop, "db", 1, post=events.append, patience=patience, informant=channel)
+    timeout = SHORT_REAP_TIMEOUT
+    daemon_run = SmartDaemonRun(
+        world.loop, "db", 1, post=events.append, timeout=timeout, status_source=channel
+    )
     tell(pid, 9 << 8)  # an earlier process of that number
-    channel.take()
-    life.follow(smart.ProcessId(pid, 1), pidfd)
+    channel.receive()
+    daemon_run.watch_main(smart.ProcessId(pid, 1), pidfd)
     if comes_first:
         tell(pid, 7 << 8)
-        channel.take()
+        channel.receive()
         os.waitpid(pid, 0)
     else:
         world.loop.set_timer("reaped", world.loop.now() + 20_000_000, lambda: tell(pid, 7 << 8))
     run_until(world.loop, events)
     assert [event.status for event in events] == [7 << 8]
-    life.release()
+    daemon_run.release()
     if not comes_first:
         os.waitpid(pid, 0)

@@ -13,10 +13,10 @@ import pytest
 from masters import needs_root
 from spawning import read_exactly
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import inotify, native
-from lowsuper.linux.inotify import BURST, IN_CLOSE_WRITE, MAX_WAKES, Watcher
-from lowsuper.linux.loop import READ, Loop
+from lowsuper.linux.inotify import BURST, IN_CLOSE_WRITE, MAX_WAKES, FileWatcher
+from lowsuper.linux.loop import READ, EventLoop
 
 SECOND = 1_000_000_000
 DEADLINE = 20 * SECOND
@@ -28,8 +28,8 @@ class Bench:
 
     def __init__(self, path):
         self.path = path
-        self.loop = Loop()
-        self.watcher = Watcher(self.loop)
+        self.loop = EventLoop()
+        self.watcher = FileWatcher(self.loop)
         self.calls: dict[str, list[int]] = {}
         self.turns = 0
 
@@ -50,7 +50,7 @@ class Bench:
         """Turn the loop until the time `until`, or until something happens before."""
         happened = []
         self.loop.set_timer("test", until, lambda: happened.append(1))
-        self.loop.run_turn(lambda: None)
+        self.loop.run_once(lambda: None)
         self.loop.cancel_timer("test")
         self.turns += 1
         return not happened
@@ -373,8 +373,8 @@ def test_callback_may_replace_and_close(bench, tmp_path):
 @needs_root
 def test_file_that_others_may_change_is_looked_at(bench, tmp_path, monkeypatch):
     """What is written below an overlayfs is told there as little as on a server of files."""
-    monkeypatch.setattr(inotify, "SHARED", {"overlay"})
-    monkeypatch.setattr(inotify, "GLANCE", SECOND // 5)
+    monkeypatch.setattr(inotify, "SHARED_FSTYPES", {"overlay"})
+    monkeypatch.setattr(inotify, "POLL_INTERVAL", SECOND // 5)
     places = [tmp_path / name for name in ("seen", "own", "work", "lower")]
     subprocess.run(["mount", "-t", "tmpfs", "shared", tmp_path], check=True)
     try:
@@ -455,7 +455,7 @@ def test_lock_of_a_process_that_is_killed_can_be_had_after_the_call(bench, tmp_p
 
 @pytest.mark.parametrize("call", ["inotify_add", "inotify_create"])
 def test_file_without_a_watch_is_looked_at_now_and_then(bench, tmp_path, monkeypatch, call):
-    monkeypatch.setattr(inotify, "GLANCE", PAUSE)
+    monkeypatch.setattr(inotify, "POLL_INTERVAL", PAUSE)
 
     def refuse(*_):
         raise OSError(ENOSPC, "no watch is left")

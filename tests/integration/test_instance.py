@@ -19,7 +19,7 @@ from smart_tools import wait_until
 from steering import Client, socket_of
 
 import lowsuper
-from lowsuper.control import instance, running
+from lowsuper.control import discovery, instance
 from lowsuper.linux import native, unix
 
 SLEEP = "attach-daemon2 = name=web,cmd=sleep 1000\n"
@@ -29,16 +29,18 @@ def runtime(masters) -> Path:
     return Path(masters.directory) / ".run"
 
 
-def find(masters) -> dict[str, running.Instance]:
-    return {each.name: each for each in running.find_instances(str(runtime(masters)))}
+def find(masters) -> dict[str, discovery.RunningMaster]:
+    return {each.name: each for each in discovery.find_instances(str(runtime(masters)))}
 
 
 def test_instance_is_found_by_name_and_by_file(masters):
     master = masters.start(SLEEP)
     file = str(masters.directory / "test.ini")
-    assert find(masters) == {"test": running.Instance("test", master.pid, file, socket_of(masters))}
-    assert running.find_pid(file, str(runtime(masters))) == master.pid
-    assert running.find_pid("/nowhere.ini", str(runtime(masters))) == 0
+    assert find(masters) == {
+        "test": discovery.RunningMaster("test", master.pid, file, socket_of(masters))
+    }
+    assert discovery.find_pid(file, str(runtime(masters))) == master.pid
+    assert discovery.find_pid("/nowhere.ini", str(runtime(masters))) == 0
     modes = {path.name: stat.S_IMODE(path.lstat().st_mode) for path in runtime(masters).iterdir()}
     assert modes.pop("test.sock") == 0o660
     assert modes.pop("test.lock") == 0o600
@@ -47,7 +49,7 @@ def test_instance_is_found_by_name_and_by_file(masters):
     assert master.stop() == 0
     assert find(masters) == {}
     assert list(runtime(masters).iterdir()) == []
-    assert running.find_pid(file, str(runtime(masters))) == 0
+    assert discovery.find_pid(file, str(runtime(masters))) == 0
 
 
 @pytest.mark.parametrize("rung", ["", "kill-domain = shim\n"])
@@ -65,7 +67,7 @@ def test_second_master_of_a_file_is_refused(masters, rung):
     }
     file = str(masters.directory / "test.ini")
     with pytest.raises(instance.LowsuperError, match=r"other \(pid .*test \(pid"):
-        running.find_pid(file, str(runtime(masters)))
+        discovery.find_pid(file, str(runtime(masters)))
     fourth = masters.launch("test.ini", "--instance", "other")
     assert fourth.wait() == 125
     assert f"the instance other is already run by another lowsuper, with pid {third.pid}" in (
@@ -85,11 +87,11 @@ def test_master_is_known_by_the_link_that_was_switched_since(masters, word):
     first = masters.launch(word.format("current/web.ini")).wait_ready()
     link.unlink()
     link.symlink_to("two")
-    assert running.find_pid(str(link / "web.ini"), str(runtime(masters))) == first.pid
+    assert discovery.find_pid(str(link / "web.ini"), str(runtime(masters))) == first.pid
     second = masters.launch(word.format("current/web.ini")).wait_ready()
     said = rf"the lowsuper with pid {first.pid} was started with \S+/current/web\.ini, too, when"
     assert second.has_said(rf"{said} that led to \S+/one/web\.ini: stop it before it reads")
-    assert running.find_pid(str(link / "web.ini"), str(runtime(masters))) == second.pid
+    assert discovery.find_pid(str(link / "web.ini"), str(runtime(masters))) == second.pid
     assert first.stop() == 0
     assert second.stop() == 0
     assert list(runtime(masters).iterdir()) == []
@@ -328,7 +330,7 @@ def test_socket_where_the_configuration_wants_it_or_none(masters):
     assert not path.exists()
     master = masters.start("control-socket = none\n" + SLEEP)
     assert list(runtime(masters).glob("*.sock")) == []
-    assert find(masters)["test"] == running.Instance(
+    assert find(masters)["test"] == discovery.RunningMaster(
         "test", master.pid, str(masters.directory / "test.ini"), ""
     )
     assert masters.launch("test.ini").wait() == 125
@@ -368,7 +370,7 @@ def test_long_path_is_no_hindrance(masters):
     master = masters.start(f"runtime-dir = {place}\n" + SLEEP)
     with Client(str(place / "test.sock")) as client:
         assert client.done("hello")["instance"]["pid"] == master.pid
-    assert running.find_instances(str(place))[0].pid == master.pid
+    assert discovery.find_instances(str(place))[0].pid == master.pid
     assert master.stop() == 0
 
 

@@ -7,10 +7,10 @@ import re
 from pathlib import Path
 
 import pytest
-from jails import Tampered, find_first, make_root
+from jails import PatchedMaster, find_jail_init, make_root
 from masters import children_of, need, needs_root
 
-from lowsuper.core.units import CAPABILITIES
+from lowsuper.core.base.units import CAPABILITIES
 
 pytestmark = needs_root
 
@@ -110,7 +110,7 @@ def test_master_in_a_jail_keeps_them(masters, tmp_path):
     master = masters.start(
         text_of(f"namespace = {root}", "uid = web", "cap = kill", "attach-daemon = sleep 1000")
     )
-    assert sets_of_process(find_first(master)) == dict.fromkeys(SETS, frozenset({"kill"}))
+    assert sets_of_process(find_jail_init(master)) == dict.fromkeys(SETS, frozenset({"kill"}))
     assert master.stop() == 0
 
 
@@ -147,13 +147,13 @@ def test_bad_configuration_says_what_is_wrong(masters, lines, reason):
 def test_check_tells_of_capabilities_that_there_are_not(masters):
     daemon = "attach-daemon2 = cmd=sleep 9,caps=sys_boot"
     path = masters.write(text_of("cap = sys_boot,setpcap", daemon))
-    master = masters.adopt(Tampered(LACK, "check", str(path), cwd=masters.directory))
+    master = masters.adopt(PatchedMaster(LACK, "check", str(path), cwd=masters.directory))
     assert master.wait() == 78
     assert master.text.count("does not have sys_boot; leave it out") == 2
 
 
 def test_capability_that_we_lack_ourselves_is_refused(masters):
     path = masters.write(text_of("cap = sys_boot,chown", "attach-daemon = sleep 1000"))
-    master = masters.adopt(Tampered(LACK, str(path), cwd=masters.directory))
+    master = masters.adopt(PatchedMaster(LACK, str(path), cwd=masters.directory))
     master.wait_line("cap=.*: this kernel, or this container, does not have sys_boot; leave it out")
     assert master.wait() == 78

@@ -10,7 +10,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from jails import find_first, read_mounts
+from jails import find_jail_init, read_mounts
 from masters import find_program, need, needs_root
 
 pytestmark = [
@@ -19,7 +19,7 @@ pytestmark = [
     pytest.mark.xdist_group("debian"),  # one worker makes the system
 ]
 
-PATIENCE = 300.0  # seconds for a slow mirror
+TIMEOUT = 300.0  # seconds for a slow mirror
 TOOLS = "/usr/sbin:/usr/bin:/sbin:/bin"
 
 
@@ -43,14 +43,14 @@ def tree(tmp_path_factory):
             check=False,
             capture_output=True,
             text=True,
-            timeout=PATIENCE,
+            timeout=TIMEOUT,
             stdin=subprocess.DEVNULL,
         )
     except subprocess.TimeoutExpired:
-        pytest.skip(f"needs: a Debian mirror; {program} took more than {PATIENCE:.0f} s")
+        pytest.skip(f"needs: a Debian mirror; {program} took more than {TIMEOUT:.0f} s")
     if made.returncode:
-        why = (made.stderr.strip().splitlines() or [f"status {made.returncode}"])[-1]
-        pytest.skip(f"needs: a Debian mirror; {program} says: {why}")
+        reason = (made.stderr.strip().splitlines() or [f"status {made.returncode}"])[-1]
+        pytest.skip(f"needs: a Debian mirror; {program} says: {reason}")
     yield path
     shutil.rmtree(path)
 
@@ -87,7 +87,7 @@ def test_debian_runs_in_a_jail_and_is_left_as_it_was(masters, tree, overlay, use
     passwd = (tree / "etc" / "passwd").read_text()
     uid = re.search(r"^www-data:[^:]*:(\d+):", passwd, re.MULTILINE)[1]
     master.wait_output(rf"^uid={uid}\(www-data\) ")
-    exe = os.readlink(f"/proc/{find_first(master)}/exe")
+    exe = os.readlink(f"/proc/{find_jail_init(master)}/exe")
     assert "python" in exe  # of the host: in the jail there is neither Python nor lowsuper
     assert not list(tree.glob("usr/bin/python*"))
     assert master.stop() == 0

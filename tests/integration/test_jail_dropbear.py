@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 
 import pytest
-from jails import find_first, make_root, read_mounts
+from jails import find_jail_init, make_root, read_mounts
 from masters import DEADLINE, ROOT, need, needs_root
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
@@ -195,7 +195,7 @@ def test_end_of_the_master_ends_every_session_and_what_it_started(master, connec
     # Out of dropbear's tree, session and process group.
     sessions[0].type("(setsid sh -c 'trap \"\" TERM HUP INT; sleep 1000' &); echo be''gun")
     sessions[0].expect("^begun$")
-    jailed = list_jailed(find_first(master))
+    jailed = list_jailed(find_jail_init(master))
     assert len(jailed) >= 8
     pidfds = [os.pidfd_open(pid) for pid in jailed]
     try:

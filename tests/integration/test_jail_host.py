@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from effort import times
-from jails import Tampered, find_first, make_root
+from jails import PatchedMaster, find_jail_init, make_root
 from masters import children_of, find_program, needs_root, wait_gone
 
 pytestmark = needs_root
@@ -74,7 +74,7 @@ def test_mount_table_of_the_host_stays_to_the_byte(masters, host, root, overlay)
     master.wait_line("ending the jail, to make a new one")
     master.wait_ready()
     assert host.read() == before
-    os.kill(find_first(master), signal.SIGKILL)
+    os.kill(find_jail_init(master), signal.SIGKILL)
     master.wait_line("the jail died")
     assert host.read() == before
     master.wait_ready()
@@ -86,7 +86,7 @@ def test_mount_table_of_the_host_stays_to_the_byte(masters, host, root, overlay)
 def test_mount_table_stays_when_the_process_outside_is_killed(masters, host, root):
     before = host.read()
     master = masters.start(jail(root), prefix=host.prefix)
-    first = find_first(master)
+    first = find_jail_init(master)
     master.kill()
     wait_gone(first)
     master.wait_family_gone()
@@ -135,7 +135,7 @@ def test_crash_at_a_mount_step_leaves_a_host_where_mounts_spread_as_it_was(
     path = masters.write(jail(root, f"namespace-user = {users}"))
     script = CRASH.replace("{step}", str(step))
     keywords = {"cwd": root.parent, "prefix": host.prefix}
-    master = masters.adopt(Tampered(script, str(path), **keywords))
+    master = masters.adopt(PatchedMaster(script, str(path), **keywords))
     if step in STEPS[users]:
         master.wait_line("the jail died: exited with 99")
     else:
@@ -178,7 +178,7 @@ def test_many_starts_and_stops_of_jails_leave_nothing(masters, host, root, users
         master = masters.start(text, prefix=host.prefix)
         fds = count_fds(master.pid)
         while True:
-            first = find_first(master)
+            first = find_jail_init(master)
             kinds |= read_kinds(first) - own
             made += 1
             if made % 10 == 0:

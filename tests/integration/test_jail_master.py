@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 import pytest
-from jails import RECORD, Tampered, find_first, make_root, read_mounts
+from jails import RECORD, PatchedMaster, find_jail_init, make_root, read_mounts
 from masters import children_of, needs_root, wait_gone
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
@@ -49,7 +49,7 @@ def test_jailed_master_is_process_1_and_reaps_orphans_of_others(masters, root):
     # An orphan of a hook that ended long ago has nobody but process 1.
     hook = "exec-as-root = sleep 0.2 & echo $! > /tmp/orphan"
     master = masters.start(jail(root, NULL, hook, "attach-daemon = sleep 1000"))
-    first = find_first(master)
+    first = find_jail_init(master)
     assert (root / "tmp" / "orphan").read_text().strip().isdigit()
     wait_until(lambda: len(children_of(first)) == 1)  # the shim of the daemon
     assert master.stop() == 0
@@ -134,19 +134,19 @@ def test_nothing_is_imported_in_the_jail(masters, root):
             "attach-daemon2 = name=e,cmd=sh -c 'exit 3'",
         )
     )
-    master = masters.adopt(Tampered(RECORD, str(path), cwd=masters.directory))
+    master = masters.adopt(PatchedMaster(RECORD, str(path), cwd=masters.directory))
     master.wait_output("SEALED")
     master.wait_ready()
     master.signal(signal.SIGUSR1)
     master.wait_line(" e: ")
-    Path(f"/proc/{find_first(master)}/root/etc/passwd").touch()
+    Path(f"/proc/{find_jail_init(master)}/root/etc/passwd").touch()
     assert master.stop() == 0
     master.expect_silence("ASKED FOR")
 
 
 def test_uid_of_the_master_is_a_user_of_the_jail(masters, root):
     path = masters.write(jail(root, "uid = web", "exec-as-user = id", "attach-daemon = sleep 1000"))
-    master = masters.adopt(Tampered(RECORD, str(path), cwd=masters.directory))
+    master = masters.adopt(PatchedMaster(RECORD, str(path), cwd=masters.directory))
     master.wait_output(r"uid=1234\(web\)")
     master.wait_ready()
     assert master.stop() == 0
@@ -189,7 +189,7 @@ def test_second_stop_kills(masters, root):
 
 def test_third_stop_kills_a_jail_that_hangs(masters, root):
     master = masters.start(jail(root, "attach-daemon = sleep 1000"))
-    os.kill(find_first(master), signal.SIGSTOP)
+    os.kill(find_jail_init(master), signal.SIGSTOP)
     for _ in range(2):
         master.signal(signal.SIGTERM)
     # The two may have come as one.
@@ -202,13 +202,13 @@ def test_third_stop_kills_a_jail_that_hangs(masters, root):
 def test_reload_makes_a_new_jail_from_the_new_file(masters, root):
     text = jail(root, "attach-daemon = sleep 1000")
     master = masters.start(text)
-    first = find_first(master)
+    first = find_jail_init(master)
     masters.write(text.replace("testns", "other") + "exec-as-root = hostname\n")
     master.signal(signal.SIGHUP)
     master.wait_line("SIGHUP: reloading")
     master.wait_output("^other$")
     master.wait_ready()
-    assert find_first(master) != first
+    assert find_jail_init(master) != first
     assert master.stop() == 0
     assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
 
@@ -224,12 +224,12 @@ def test_reload_makes_a_new_jail_from_the_new_file(masters, root):
 def test_reload_of_a_bad_file_changes_nothing(masters, root, bad, reason):
     text = jail(root, "attach-daemon = sleep 1000")
     master = masters.start(text)
-    first = find_first(master)
+    first = find_jail_init(master)
     masters.write(text + bad)
     master.signal(signal.SIGHUP)
     master.wait_line(reason)
     master.wait_line("nothing was changed")
-    assert find_first(master) == first
+    assert find_jail_init(master) == first
     assert master.stop() == 0
 
 
@@ -273,7 +273,7 @@ def test_stop_during_a_reload_stops(masters, root):
 
 def test_jail_that_dies_is_made_again_after_a_pause(masters, root):
     master = masters.start(jail(root, "attach-daemon = sleep 1000"))
-    os.kill(find_first(master), signal.SIGKILL)
+    os.kill(find_jail_init(master), signal.SIGKILL)
     master.wait_line(r"the jail died: was killed by SIGKILL \(9\) after .*; made again in 1 s")
     master.wait_ready()
     assert master.stop() == 0
@@ -282,7 +282,7 @@ def test_jail_that_dies_is_made_again_after_a_pause(masters, root):
 
 def test_stop_during_the_pause_ends_at_once(masters, root):
     master = masters.start(jail(root, "attach-daemon = sleep 1000"))
-    os.kill(find_first(master), signal.SIGKILL)
+    os.kill(find_jail_init(master), signal.SIGKILL)
     master.wait_line("made again in 1 s")
     assert master.stop() == 0
 
@@ -293,7 +293,7 @@ def test_killed_process_outside_takes_the_jail_with_it(masters, root):
     )
     master = masters.start(jail(root, NULL, deep))
     master.wait_output("^up$")
-    first = find_first(master)
+    first = find_jail_init(master)
     master.kill()
     wait_gone(first)
     master.wait_family_gone()
@@ -440,7 +440,9 @@ def test_crash_at_a_mount_step_leaves_the_host_as_it_was(masters, root, step):
         jail(root, "namespace-keep-mount = /dev:/a/dev", "attach-daemon = sleep 1000")
     )
     before = read_mounts()
-    master = masters.adopt(Tampered(CRASH.replace("{step}", str(step)), str(path), cwd=root.parent))
+    master = masters.adopt(
+        PatchedMaster(CRASH.replace("{step}", str(step)), str(path), cwd=root.parent)
+    )
     if step < 11:  # there are ten
         master.wait_line("the jail died: exited with 99")
     else:
@@ -452,14 +454,14 @@ def test_crash_at_a_mount_step_leaves_the_host_as_it_was(masters, root, step):
 
 def test_process_outside_has_no_other_child(masters, root):
     master = masters.start(jail(root, "attach-daemon = sleep 1000"))
-    assert children_of(master.pid) == [find_first(master)]
+    assert children_of(master.pid) == [find_jail_init(master)]
     assert master.stop() == 0
 
 
 def test_killed_process_outside_takes_a_jail_whose_master_dropped_its_privileges(masters, root):
     # The parent-death signal is gone with the change of the user.
     master = masters.start(jail(root, "uid = web", "attach-daemon = sleep 1000"))
-    first = find_first(master)
+    first = find_jail_init(master)
     master.kill()
     wait_gone(first)
     master.wait_family_gone()
@@ -519,7 +521,7 @@ def test_overlay_keeps_what_is_written_in_memory(masters, root):
         jail(root, "namespace-overlay = true", write, "attach-daemon = sleep 1000")
     )
     assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
-    first = find_first(master)
+    first = find_jail_init(master)
     assert sorted(os.listdir(f"/proc/{first}/root")) == ["bin", "etc", "proc"]
     assert master.stop() == 0
     assert sorted(os.listdir(root / "etc")) == ["group", "passwd"]
@@ -540,7 +542,7 @@ def test_mounts_below_the_root_are_seen_unless_they_are_hidden(masters, root, li
         (root / "tmp" / place / name).touch()
     lines = [line.format(root=root) for line in lines]
     master = masters.start(jail(root, *lines, "attach-daemon = sleep 1000"))
-    inside = Path(f"/proc/{find_first(master)}/root/tmp")
+    inside = Path(f"/proc/{find_jail_init(master)}/root/tmp")
     assert sorted(path.name for path in inside.glob("[ab]/*")) == seen
     assert master.stop() == 0
     for place in ("a", "b"):
@@ -549,7 +551,7 @@ def test_mounts_below_the_root_are_seen_unless_they_are_hidden(masters, root, li
 
 def test_network_of_its_own(masters, root):
     master = masters.start(jail(root, "namespace-net = true", "attach-daemon = sleep 1000"))
-    first = find_first(master)
+    first = find_jail_init(master)
     assert os.readlink(f"/proc/{first}/ns/net") != os.readlink("/proc/self/ns/net")
     assert master.stop() == 0
 
@@ -576,11 +578,11 @@ def test_second_jailed_master_of_other_masters_daemons_is_independent(masters, r
     refused.wait_line(rf"is already run by another lowsuper, with pid {first.pid};")
     assert refused.wait() != 0
     second = masters.start(text + "instance = other\n", name="other.ini")
-    assert find_first(first) != find_first(second)
+    assert find_jail_init(first) != find_jail_init(second)
     assert first.stop() == 0
     # The removal of the first one's mount point would unmount what is on it in the second.
     first.wait_line("/proc is left behind: another jail uses it")
-    proc = Path(f"/proc/{find_first(second)}/root/proc/1")
+    proc = Path(f"/proc/{find_jail_init(second)}/root/proc/1")
     assert proc.is_dir()
     assert second.stop() == 0
 
@@ -590,14 +592,14 @@ def test_mount_point_goes_with_the_jail_that_made_it_if_that_is_the_last(masters
     first = masters.start(text)
     second = masters.start(text + "instance = other\n", name="other.ini")
     assert second.stop() == 0
-    assert Path(f"/proc/{find_first(first)}/root/proc/1").is_dir()
+    assert Path(f"/proc/{find_jail_init(first)}/root/proc/1").is_dir()
     assert first.stop() == 0
     assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
 
 
 def test_root_in_the_jail_cannot_write_to_the_helper_of_the_host(masters, root):
     master = masters.start(jail(root, "attach-daemon = sleep 1000"))
-    first = find_first(master)
+    first = find_jail_init(master)
     paths = [f"/proc/{first}/fd/{name}" for name in os.listdir(f"/proc/{first}/fd")]
     paths += [f"/proc/{pid}/exe" for pid in children_of(first)]
     found = [path for path in paths if os.readlink(path).endswith("lowsuper-helper")]
@@ -613,7 +615,7 @@ def test_root_in_the_jail_cannot_write_to_the_helper_of_the_host(masters, root):
 
 
 UNABLE = """
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount
 
 count = 0
@@ -633,7 +635,7 @@ mount.unshare = unshare
 def test_jail_that_cannot_be_made_at_the_start_is_fatal(masters, root):
     path = masters.write(jail(root, "attach-daemon = sleep 1000"))
     script = UNABLE.replace("{number}", "1")
-    master = masters.adopt(Tampered(script, str(path), cwd=masters.directory))
+    master = masters.adopt(PatchedMaster(script, str(path), cwd=masters.directory))
     master.wait_line("the jail: unshare: Operation not permitted; injected")
     assert master.wait() == 125
 
@@ -641,8 +643,8 @@ def test_jail_that_cannot_be_made_at_the_start_is_fatal(masters, root):
 def test_jail_that_cannot_be_made_again_is_tried_again(masters, root):
     path = masters.write(jail(root, "attach-daemon = sleep 1000"))
     script = UNABLE.replace("{number}", "2")
-    master = masters.adopt(Tampered(script, str(path), cwd=masters.directory)).wait_ready()
-    os.kill(find_first(master), signal.SIGKILL)
+    master = masters.adopt(PatchedMaster(script, str(path), cwd=masters.directory)).wait_ready()
+    os.kill(find_jail_init(master), signal.SIGKILL)
     master.wait_line("the jail: unshare: Operation not permitted; injected")
     master.wait_line("the jail could not be made after .*; made again in 2 s")
     master.wait_ready()

@@ -12,7 +12,7 @@ import subprocess
 import sys
 
 import pytest
-from jails import BUSYBOX, Tampered, find_first, make_root
+from jails import BUSYBOX, PatchedMaster, find_jail_init, make_root
 from masters import DEADLINE, needs_root, send, wait_gone
 from networks import Host, links_of
 
@@ -63,7 +63,7 @@ def test_loopback_is_up(masters, host, root):
     hook = f"exec-as-root = {PING} 127.0.0.1 && echo answered"
     master = masters.begin(jail(root, hook, DAEMON), prefix=host.prefix).wait_ready()
     master.wait_output("^answered$")
-    assert links_of(find_first(master)) == {"lo"}
+    assert links_of(find_jail_init(master)) == {"lo"}
     assert master.stop() == 0
 
 
@@ -149,7 +149,7 @@ def test_macvlan_is_on_a_link_of_the_host(masters, hosts, root):
     hook = f"exec-as-root = {PING} 10.8.0.1 && echo over"
     master = masters.start(jail(root, link, hook, DAEMON), prefix=host.prefix)
     master.wait_output("^over$")
-    assert links_of(find_first(master)) == {"lo", "eth0"}
+    assert links_of(find_jail_init(master)) == {"lo", "eth0"}
     assert master.stop() == 0
     assert host.links() == {"lo", "lan0", "far0"}
 
@@ -177,7 +177,7 @@ def test_post_jail_hook_finds_the_link(masters, host, root):
 def test_killed_outside_process_leaves_no_link(masters, host, root):
     before = host.links()
     master = masters.start(jail(root, ON_BRIDGE, DAEMON), prefix=host.prefix)
-    first = find_first(master)
+    first = find_jail_init(master)
     master.kill()
     wait_gone(first)
     host.wait_links(before)  # the kernel removes it with the namespace
@@ -191,7 +191,7 @@ def test_starts_and_stops_and_reloads_leave_no_link(masters, host, root):
         names = host.links() - before
         for number in range(4):
             if number % 2:
-                send(find_first(master), signal.SIGKILL)  # made again after a pause of 1 s
+                send(find_jail_init(master), signal.SIGKILL)  # made again after a pause of 1 s
                 master.wait_line("the jail died")
                 master.signal(signal.SIGHUP)
             else:
@@ -258,9 +258,9 @@ def test_what_a_killed_master_has_left_is_replaced(masters, host, root):
     text = jail(root, ON_BRIDGE, DAEMON)
     master = masters.start(text, prefix=host.prefix)
     (name,) = host.links() - before
-    netns_fd = os.open(f"/proc/{find_first(master)}/ns/net", os.O_RDONLY)
+    netns_fd = os.open(f"/proc/{find_jail_init(master)}/ns/net", os.O_RDONLY)
     try:
-        first = find_first(master)
+        first = find_jail_init(master)
         master.kill()
         wait_gone(first)
         assert name in host.links()
@@ -312,7 +312,9 @@ def hang(tmp_path):
 def tamper(masters, host, hang, deadline, text):
     path = masters.write(text)
     script = HANG.format(deadline=deadline, program=str(hang))
-    return masters.adopt(Tampered(script, str(path), cwd=masters.directory, prefix=host.prefix))
+    return masters.adopt(
+        PatchedMaster(script, str(path), cwd=masters.directory, prefix=host.prefix)
+    )
 
 
 def test_helper_that_hangs_is_killed_and_what_it_made_is_removed(masters, host, root, hang):
@@ -364,7 +366,7 @@ def test_jail_joins_a_network_by_path(masters, hosts, root):
     host, other = hosts(), hosts(PAIR)
     hook = f"exec-as-root = {BUSYBOX} ip link; echo over"
     master = masters.start(jail(root, hook, DAEMON, net=other.path), prefix=host.prefix)
-    assert links_of(find_first(master)) == {"lo", "blue0", "blue1"}
+    assert links_of(find_jail_init(master)) == {"lo", "blue0", "blue1"}
     assert master.stop() == 0
     assert other.links() == {"lo", "blue0", "blue1"}
 
@@ -380,7 +382,7 @@ def test_jail_and_daemon_join_a_network_by_name(masters, hosts, root):
     other = hosts(PAIR)
     prefix = ("unshare", "--mount", "sh", "-c", NAMED, other.path)
     master = masters.start(jail(root, DAEMON, net="blue"), prefix=prefix)
-    assert links_of(find_first(master)) == {"lo", "blue0", "blue1"}
+    assert links_of(find_jail_init(master)) == {"lo", "blue0", "blue1"}
     assert master.stop() == 0
     daemon = "attach-daemon2 = cmd=sleep 1000,name=web,netns=blue\nkill-domain = shim"
     master = masters.start(daemon, prefix=prefix)

@@ -8,7 +8,7 @@ import subprocess
 import sys
 
 import pytest
-from jails import RECORD, Tampered, make_root
+from jails import RECORD, PatchedMaster, make_root
 from masters import RUNTIME, free_port, needs_root
 
 pytestmark = needs_root
@@ -24,7 +24,7 @@ def root(tmp_path):
 
 def begin(masters, lines):
     path = masters.write("\n".join(lines) + "\n")
-    master = masters.adopt(Tampered(RECORD, str(path), cwd=masters.directory))
+    master = masters.adopt(PatchedMaster(RECORD, str(path), cwd=masters.directory))
     master.wait_output("SEALED")
     return master
 

@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from jails import find_first, make_root
+from jails import find_jail_init, make_root
 from masters import NOBODY, children_of, need, needs_root, wait_gone
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
@@ -75,7 +75,7 @@ def test_join_a_jail_with_its_root_and_processes(masters, path, tmp_path):
     second.wait_output("^testns$")
     second.wait_output("^bin$")
     assert int(second.wait_output(r"^(\d+)$")[1]) < 50
-    inner, jail = find_inner(second), find_first(first)
+    inner, jail = find_inner(second), find_jail_init(first)
     for kind in ("mnt", "pid", "uts", "ipc"):
         assert namespace_of(inner, kind) == namespace_of(jail, kind)
     # The jail takes with it whoever is in its pid namespace; then one waits for the next.
@@ -134,7 +134,7 @@ def test_what_a_jail_has_of_its_own_is_not_joined(masters, path, tmp_path):
     second = masters.start(
         text_of(f"namespace = {two}:two", f"setns = {path}", SLEEP), name="b.ini"
     )
-    inner, jail = find_first(second), find_first(first)
+    inner, jail = find_jail_init(second), find_jail_init(first)
     for kind in ("mnt", "pid", "uts", "ipc"):
         assert namespace_of(inner, kind) != namespace_of(jail, kind)
     assert namespace_of(inner, "net") == namespace_of(jail, "net")

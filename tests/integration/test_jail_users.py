@@ -11,11 +11,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from jails import find_first, make_root, own_mounts
+from jails import find_jail_init, make_root, own_mounts
 from masters import RUNTIME, children_of, needs_root, wait_gone
 
-from lowsuper.check.users import judge_mapping
-from lowsuper.core.errors import KernelError
+from lowsuper.check.users import check_idmapped_mount
+from lowsuper.core.base.errors import KernelError
 from lowsuper.jail import ids, users
 from lowsuper.linux import mount
 
@@ -28,8 +28,8 @@ def root(tmp_path):
     path = make_root(tmp_path / "root")
     for name in TOOLS:
         (path / "bin" / name).symlink_to("busybox")
-    if why := judge_mapping(str(path), (0, 65536)):
-        pytest.skip(f"needs: idmapped mounts ({why})")
+    if reason := check_idmapped_mount(str(path), (0, 65536)):
+        pytest.skip(f"needs: idmapped mounts ({reason})")
     return path
 
 
@@ -65,7 +65,7 @@ def test_root_of_the_jail_is_nobody_outside(masters, root):
     )
     master = masters.start(jail(root, script, "attach-daemon2 = name=web,cmd=sleep 1001,uid=web"))
     assert "webs 1234 1235" in master.lines
-    first = find_first(master)
+    first = find_jail_init(master)
     base, count = read_ids(first)
     assert count == 65536
     assert base >= ids.FIRST
@@ -132,31 +132,31 @@ def test_root_of_the_jail_gets_at_nothing_of_the_host(masters, root, tmp_path):
 def test_ids_are_the_same_at_every_start_and_no_other_jails(masters, root):
     text = jail(root, "namespace-overlay = true")
     master = masters.start(text)
-    found = read_ids(find_first(master))
+    found = read_ids(find_jail_init(master))
     master.signal(signal.SIGHUP)
     master.wait_line("ending the jail, to make a new one")
     master.wait_ready()
-    assert read_ids(find_first(master)) == found
+    assert read_ids(find_jail_init(master)) == found
     other = masters.begin(jail(root, users=f"{found[0] + found[1] - 1}:2"), name="other.ini")
     other.wait_line("namespace-user .*: Device or resource busy; another jail has ids among them")
     assert other.wait() != 0
     assert master.stop() == 0
     again = masters.start(jail(root, users=f"{found[0]}:70000"))
-    assert read_ids(find_first(again)) == (found[0], 70000)
+    assert read_ids(find_jail_init(again)) == (found[0], 70000)
 
 
 def test_jail_ends_with_the_process_outside(masters, root):
     master = masters.start(jail(root))
-    first = find_first(master)
+    first = find_jail_init(master)
     master.kill()
     wait_gone(first)
     master.wait_family_gone()
 
 
 def test_file_system_that_cannot_map_is_refused():
-    fd = users.make_namespace((700000, 10))
+    fd = users.create_namespace((700000, 10))
     with pytest.raises(KernelError, match="this file system, or this kernel for it, cannot map"):
-        users.clone_mapped("/proc", fd, is_whole=False)
+        users.clone_mapped("/proc", fd, recursive=False)
     os.close(fd)
 
 
@@ -175,7 +175,7 @@ def test_enter_is_root_of_the_jail(masters, root):
     master = masters.start(jail(root))
     command = [*master.program, "enter", str(master.pid), "--", "cat", "/proc/self/uid_map"]
     text = subprocess.run(command, check=True, capture_output=True, text=True).stdout
-    assert tuple(map(int, text.split())) == (0, *read_ids(find_first(master)))
+    assert tuple(map(int, text.split())) == (0, *read_ids(find_jail_init(master)))
     command[-2:] = ["sh", "-c", "id -u; touch /tmp/entered"]
     assert subprocess.run(command, check=True, capture_output=True, text=True).stdout == "0\n"
     assert (root / "tmp" / "entered").stat().st_uid == 0
@@ -242,31 +242,31 @@ def test_keys_of_the_session_stay_outside(masters, root, ids, sees_it):
 
 
 def test_choice_is_stable_and_does_not_overlap():
-    first = [next(ids.list_choices(f"{name}:/ns", 65536)) for name in range(50)]
-    assert first == [next(ids.list_choices(f"{name}:/ns", 65536)) for name in range(50)]
-    places = list(ids.list_choices("one", 1 << 24))
+    first = [next(ids.candidate_ranges(f"{name}:/ns", 65536)) for name in range(50)]
+    assert first == [next(ids.candidate_ranges(f"{name}:/ns", 65536)) for name in range(50)]
+    places = list(ids.candidate_ranges("one", 1 << 24))
     assert len(set(places)) == len(places) == (ids.END - ids.FIRST) >> 24
     assert not any(ids.overlaps(one, two) for one, two in itertools.pairwise(places))
-    assert list(ids.list_choices("one", 1 << 32)) == []
+    assert list(ids.candidate_ranges("one", 1 << 32)) == []
 
 
 def test_ids_of_the_machines_users_are_refused():
     with pytest.raises(KernelError, match="65534 is a user or group of this machine"):
-        ids.take((60000, 65536), "")
+        ids.reserve((60000, 65536), "")
 
 
 def test_ids_of_subuid_are_left_alone(tmp_path, monkeypatch):
-    first, second = list(ids.list_choices("one", 65536))[:2]
+    first, second = list(ids.candidate_ranges("one", 65536))[:2]
     file = tmp_path / "subuid"
     file.write_text(f"# a comment\nanna:{first[0] + 65535}:1\n")
     monkeypatch.setattr(ids, "_SUBORDINATE", (str(file), "/nowhere"))
-    found, fd = ids.take((0, 65536), "one")
+    found, fd = ids.reserve((0, 65536), "one")
     os.close(fd)
     assert found == second
 
 
 def test_namespace_has_the_ids_and_is_gone_with_its_descriptor():
-    fd = users.make_namespace((700000, 10))
+    fd = users.create_namespace((700000, 10))
     pid = os.fork()
     if pid == 0:
         users.join(fd)

@@ -8,7 +8,7 @@ import signal
 from pathlib import Path
 
 import pytest
-from jails import RECORD, Tampered, make_root
+from jails import RECORD, PatchedMaster, make_root
 from masters import children_of, needs_root, wait_gone
 
 pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
@@ -90,7 +90,7 @@ def test_nothing_is_imported_in_another_root(masters, rooted):
             "attach-daemon2 = name=d,cmd=/no/such",
         )
     )
-    master = masters.adopt(Tampered(RECORD, str(path), cwd=masters.directory))
+    master = masters.adopt(PatchedMaster(RECORD, str(path), cwd=masters.directory))
     master.wait_output("SEALED")
     master.wait_ready()
     assert master.stop() == 0

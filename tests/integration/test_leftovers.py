@@ -41,7 +41,7 @@ def test_orphan_is_found(snapshot):
         text=True,
     )
     pid = int(shell.stdout)
-    (problem,) = snapshot.compare(patience=0.1)
+    (problem,) = snapshot.compare(timeout=0.1)
     assert f"process {pid}" in problem
     wait_gone(pid)  # the check has killed it
 
@@ -83,7 +83,7 @@ def test_cgroup_is_found(snapshot):
     try:
         (path / "cgroup.procs").write_text(str(process.pid))
         assert is_abandoned(path)
-        found = snapshot.compare(patience=0.1)
+        found = snapshot.compare(timeout=0.1)
         # The next master of another test may have ended it meanwhile, with all that is in it.
         assert f"cgroup {path}" in found or process.poll() is not None
     finally:
@@ -129,7 +129,7 @@ def test_survivor_that_was_allowed_is_ended_with_the_test(survived):
 def test_survivor_that_should_have_died_is_found_all_the_same(survived):
     masters, start = survived
     pid = start("dumb/a.1")
-    masters.patience = 0.1
+    masters.timeout = 0.1
     with pytest.raises(AssertionError, match=f"outlives its master: process {pid} "):
         masters.close()
     assert not is_alive(pid)

@@ -31,14 +31,14 @@ from legions import uwsgi_binary
 from masters import DEADLINE, NOBODY, need, needs_root
 from networks import Host
 
-from lowsuper.core.legion import Etcd, Legion
-from lowsuper.core.units import SECOND
-from lowsuper.core.values import Origin, Secret
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.spec.legion import EtcdSpec, LegionSpec
+from lowsuper.core.spec.values import ConfigOrigin, Secret
 from lowsuper.legion import messages
-from lowsuper.legion.cipher import make_seal
-from lowsuper.legion.memory import Store
-from lowsuper.legion.packet import Packet, encode
-from lowsuper.legion.udp import AT_ONCE, UdpLegion
+from lowsuper.legion.udp.cipher import create_cipher
+from lowsuper.legion.udp.driver import PACKET_BATCH, UdpDriver
+from lowsuper.legion.udp.packet import Packet, encode
+from lowsuper.legion.udp.promises import PromiseFile
 
 GROUP, GROUP6 = "225.1.1.1", "ff15::91"
 LOOPBACK = ("127.0.0.1", "127.0.0.2", "127.0.0.3")
@@ -82,7 +82,7 @@ def wait_lord(agents, lord):
     """Wait until an agent is the lord, and all others say so."""
     agents.wait(lambda: lord.leads)
     live = [each for each in agents.all if not each.is_closed]
-    agents.wait(lambda: all(each.last(messages.View).lord == lord.uuid for each in live))
+    agents.wait(lambda: all(each.last(messages.LegionStatus).lord == lord.uuid for each in live))
 
 
 # Elections.
@@ -101,7 +101,7 @@ def test_two_agents_elect_the_higher_valor_and_hand_over(agents, cipher):
     assert not low.of(messages.Lease)
     high.say(messages.Quit("the master stops"))
     agents.wait(lambda: high.is_closed)
-    assert isinstance(high.said[-1], messages.Gone)
+    assert isinstance(high.said[-1], messages.AgentExiting)
     assert high.wait() == 0
     assert high.occurred()[-2:] == ["unlord", "death"]
     agents.wait(lambda: "node-left" in low.occurred())
@@ -135,7 +135,7 @@ def test_lord_that_hears_nobody_any_more_gives_up_before_its_lease_is_over(agent
     assert at < resigned.until
     assert resigned.until == high.last(messages.Lease).until
     agents.wait(lambda: "unlord" in high.occurred())
-    agents.wait(lambda: "no quorum" in high.last(messages.View).note)
+    agents.wait(lambda: "no quorum" in high.last(messages.LegionStatus).note)
 
 
 def test_silent_master_loses_the_title(agents):
@@ -146,7 +146,7 @@ def test_silent_master_loses_the_title(agents):
     assert high.last(messages.Resign).why == "the master does not answer"
     agents.wait(lambda: middle.leads)
     high.answers = True
-    high.say(messages.Busy("web", False, high.last(messages.Lease).until))
+    high.say(messages.BusyReport("web", False, high.last(messages.Lease).until))
     wait_lord(agents, high)
     assert middle.last(messages.Resign).why == "node2 has a higher valor"
 
@@ -172,7 +172,7 @@ def test_agents_of_one_host_share_a_multicast_group(agents, network, group):
         for valor in (1, 2)
     )
     wait_lord(agents, high)
-    assert [node.name for node in low.last(messages.View).nodes] == ["node0", "node1"]
+    assert [node.name for node in low.last(messages.LegionStatus).nodes] == ["node0", "node1"]
 
 
 def test_agent_of_two_legions_leaves_both(agents):
@@ -182,11 +182,14 @@ def test_agent_of_two_legions_leaves_both(agents):
         make_legion(second, (other,), quorum=0, cipher="aes-128-cbc").replace(name="mail"),
     )
     agents.wait(lambda: {each.legion for each in agent.of(messages.Lease)} == {"web", "mail"})
-    agent.say(messages.Busy("mail", True, 0))
+    agent.say(messages.BusyReport("mail", True, 0))
     agent.say(messages.Quit("the master stops"))
     agents.wait(lambda: agent.is_closed)
     assert agent.wait() == 0
-    assert {each.legion for each in agent.of(messages.Occurred, event="death")} == {"web", "mail"}
+    assert {each.legion for each in agent.of(messages.LegionEvent, event="death")} == {
+        "web",
+        "mail",
+    }
 
 
 def test_agent_with_threads_ends_in_order_whatever_they_wait_for(agents):
@@ -195,14 +198,14 @@ def test_agent_with_threads_ends_in_order_whatever_they_wait_for(agents):
         server.bind(("127.0.0.1", 0))
         server.listen()
         url = f"http://localhost:{server.getsockname()[1]}"
-        origin = Origin("", 0, "", "")
-        legion = Legion("web", origin, valor=1, etcd=Etcd((url,), 5 * SECOND))
+        origin = ConfigOrigin("", 0, "", "")
+        legion = LegionSpec("web", origin, valor=1, etcd=EtcdSpec((url,), 5 * SECOND))
         agent = agents.start(legion)
         assert select.select([server], [], [], DEADLINE)[0]
         connection, _ = server.accept()
         with connection:
             assert connection.recv(1)
-            agents.wait(lambda: agent.of(messages.View))
+            agents.wait(lambda: agent.of(messages.LegionStatus))
             agent.say(messages.Quit("the master stops"))
             agents.wait(lambda: agent.is_closed)
             assert agent.wait() == 0
@@ -213,7 +216,7 @@ def test_hook_that_fails_keeps_the_node_out(agents):
     wait_lord(agents, high)
     high.say(messages.HookFailed("web"))
     agents.wait(lambda: middle.leads)
-    agents.wait(lambda: high.last(messages.View).state == "suspended")
+    agents.wait(lambda: high.last(messages.LegionStatus).state == "suspended")
 
 
 def test_scroll_that_is_too_long_is_not_shown(agents):
@@ -224,10 +227,12 @@ def test_scroll_that_is_too_long_is_not_shown(agents):
         agents.start(make_legion(address, (other,), scroll=scroll, scroll_max_size=50))
     first, second = agents.all
     agents.wait(lambda: all("node-joined" in each.occurred() for each in agents.all))
-    agents.wait(lambda: all(each.of(messages.View) for each in agents.all))
-    agents.wait(lambda: all(len(each.last(messages.View).nodes) == 2 for each in agents.all))
-    assert first.last(messages.View).nodes[1].scroll == "y" * 10
-    assert second.last(messages.View).nodes[1].scroll == ""
+    agents.wait(lambda: all(each.of(messages.LegionStatus) for each in agents.all))
+    agents.wait(
+        lambda: all(len(each.last(messages.LegionStatus).nodes) == 2 for each in agents.all)
+    )
+    assert first.last(messages.LegionStatus).nodes[1].scroll == "y" * 10
+    assert second.last(messages.LegionStatus).nodes[1].scroll == ""
 
 
 # Its place between master and network.
@@ -236,14 +241,14 @@ def test_scroll_that_is_too_long_is_not_shown(agents):
 def test_view_comes_every_freq_and_not_all_the_time(agents):
     address, other = free_ports(*LOOPBACK[:2])
     agent = agents.start(make_legion(address, (other,)))
-    agents.wait(lambda: len(agent.of(messages.View)) >= 3)
+    agents.wait(lambda: len(agent.of(messages.LegionStatus)) >= 3)
     times = [
         at
         for said, at in zip(agent.said, agent.times, strict=True)
-        if isinstance(said, messages.View)
+        if isinstance(said, messages.LegionStatus)
     ]
     began = now()
-    agents.wait(lambda: len(agent.of(messages.View)) >= len(times) + 5)
+    agents.wait(lambda: len(agent.of(messages.LegionStatus)) >= len(times) + 5)
     assert now() - began >= 4 * FREQ
 
 
@@ -301,10 +306,10 @@ def test_address_that_is_taken_is_told_once_and_tried_again(agents):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as holder:
         holder.bind((address.host, address.port))
         agent = agents.start(make_legion(address, (other,)))
-        agents.wait(lambda: len(agent.of(messages.View)) >= 4)
+        agents.wait(lambda: len(agent.of(messages.LegionStatus)) >= 4)
         problem = f"bind {address.text}: Address already in use"
         assert agent.told() == [f"{problem}; tried again until it can be had"]
-        assert agent.last(messages.View).note == problem
+        assert agent.last(messages.LegionStatus).note == problem
         assert agent.occurred() == []
     agents.wait(lambda: "setup" in agent.occurred())
     assert agent.told()[1] == f"listens on {address.text}"
@@ -325,7 +330,7 @@ def test_agent_that_never_listened_ends_when_it_is_told(agents):
 def test_node_that_cannot_be_sent_to_is_told_once(agents, network):
     first, second = endpoint("127.0.0.1", 9191), endpoint("192.0.2.1", 9191)
     agent = agents.start(make_legion(first, (second,)), prefix=network.prefix)
-    agents.wait(lambda: len(agent.of(messages.View)) >= 8)
+    agents.wait(lambda: len(agent.of(messages.LegionStatus)) >= 8)
     wanted = "packets do not go out to 192.0.2.1:9191: Network is unreachable"
     assert agent.told().count(wanted) == 1
     network.busybox("ip", "route", "add", "192.0.2.0/24", "dev", "lo")
@@ -388,9 +393,9 @@ def test_secret_is_in_no_place_that_others_can_read(agents):
 AS_NOBODY = """
 import os, prctl, sys
 from lowsuper.legion import agent
-from lowsuper.legion.cipher import make_seal
-from lowsuper.core.model import Legion
-from lowsuper.core.values import Origin
+from lowsuper.legion.udp.cipher import make_seal
+from lowsuper.core.spec.model import Legion
+from lowsuper.core.spec.values import Origin
 # What is imported when it is needed is perhaps where only root can read.
 make_seal(Legion("", Origin("", 0, "", ""), cipher="aes-256-gcm"))
 os.setgroups([])
@@ -501,7 +506,7 @@ class Attacker:
     """Sends what it likes to an agent."""
 
     def __init__(self, legion):
-        self.legion, self.seal = legion, make_seal(legion)
+        self.legion, self.seal = legion, create_cipher(legion)
         self.target = (legion.address.host, legion.address.port)
         self.socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self.socket.bind(("127.0.0.1", 0))
@@ -512,7 +517,7 @@ class Attacker:
 
     def make(self, **fields: object) -> bytes:
         packet = Packet("web", 5, int(time.time()), "mallory", 1, "m" * 36)
-        return self.seal.close(encode(packet.replace(**fields)))
+        return self.seal.encrypt(encode(packet.replace(**fields)))
 
     def kinds(self, valid: list[bytes]) -> list[bytes]:
         """Return one packet of each kind that says nothing."""
@@ -583,7 +588,7 @@ def test_hostile_packets_change_nothing_and_are_told_once(agents, attacker, ear,
         agents.hear(0.02)
     agents.wait(lambda: len(high.of(messages.Lease)) >= leases + 5)
     assert high.occurred()[events:] == []
-    assert low.last(messages.View).lord == high.uuid
+    assert low.last(messages.LegionStatus).lord == high.uuid
     (news,) = high.told()[told:]
     sender = f"127.0.0.1:{mallory.socket.getsockname()[1]}"
     assert re.fullmatch(rf"a packet was not taken, of {sender}: it (is|does|has|ends) .*", news)
@@ -594,7 +599,7 @@ def test_replays_do_not_keep_a_uwsgi_that_is_gone(agents, attacker):
     address, other = free_ports(*LOOPBACK[:2])
     legion = make_legion(address, (other,), cipher="aes-256-cbc")
     agent = agents.start(legion)
-    agents.wait(lambda: agent.of(messages.View))
+    agents.wait(lambda: agent.of(messages.LegionStatus))
     mallory = attacker(legion)
     data = mallory.make()
 
@@ -611,7 +616,7 @@ def test_packets_of_others_and_its_own_are_no_news(agents, attacker, what):
     address, other = free_ports(*LOOPBACK[:2])
     legion = make_legion(address, (other,), cipher="aes-256-cbc")
     agent = agents.start(legion)
-    agents.wait(lambda: agent.of(messages.View))
+    agents.wait(lambda: agent.of(messages.LegionStatus))
     mallory = attacker(legion)
     match what:
         case "another legion":
@@ -624,7 +629,7 @@ def test_packets_of_others_and_its_own_are_no_news(agents, attacker, what):
     mallory.send(b"m????")  # it has taken the one before when it tells of this one
     agents.wait(lambda: len(agent.told()) == 2)
     assert "is not as long as it says" in agent.told()[1]
-    assert len(agent.last(messages.View).nodes) == 1
+    assert len(agent.last(messages.LegionStatus).nodes) == 1
 
 
 def test_ten_thousand_packets_a_second_do_not_hinder_an_election(agents, attacker, ear):
@@ -643,7 +648,7 @@ def test_ten_thousand_packets_a_second_do_not_hinder_an_election(agents, attacke
     try:
         for legion in legions:
             agents.start(legion)
-        agents.wait(lambda: all(each.of(messages.View) for each in agents.all))
+        agents.wait(lambda: all(each.of(messages.LegionStatus) for each in agents.all))
         began = [rss_of(each.pid) for each in agents.all]
         agents.wait(lambda: select.select([ear], [], [], 0)[0])
         kinds = attacker(legions[0]).kinds(hear_all(ear))
@@ -709,16 +714,16 @@ def test_turn_takes_no_more_packets_than_others_can_wait_for(attacker):
     (address,) = free_ports(LOOPBACK[0])
     legion = make_legion(address, (), quorum=0)
     said = []
-    engine = UdpLegion(legion, "node", 1, 0, say=said.append, store=Store(-1))
-    engine.wake(now())
+    engine = UdpDriver(legion, "node", 1, 0, send=said.append, store=PromiseFile(-1))
+    engine.on_timer(now())
     mallory = attacker(legion)
-    for _ in range(3 * AT_ONCE):
+    for _ in range(3 * PACKET_BATCH):
         mallory.send(mallory.make(legion="mail"))
-    engine.take()
+    engine.on_readable()
     with socket.socket(fileno=os.dup(engine.fileno())) as sock:
         left = len(hear_all(sock))
     engine.close()
-    assert left == 2 * AT_ONCE
+    assert left == 2 * PACKET_BATCH
 
 
 @needs_root
@@ -803,9 +808,12 @@ def test_uwsgi_and_an_agent_know_each_other(agents, cipher, tmp_path):
         uwsgi = subprocess.Popen(words_of_uwsgi, stdout=file, stderr=file, cwd=tmp_path)
     try:
         agents.wait(
-            lambda: len(agent.of(messages.View)) and len(agent.last(messages.View).nodes) == 2
+            lambda: (
+                len(agent.of(messages.LegionStatus))
+                and len(agent.last(messages.LegionStatus).nodes) == 2
+            )
         )
-        found = agent.last(messages.View).nodes[1]
+        found = agent.last(messages.LegionStatus).nodes[1]
         assert (found.valor, found.scroll, found.peer) == (9, "theirs", "uwsgi")
         agents.wait(lambda: re.search(r"node: node0 valor: 1 .*joined Legion web", log.read_text()))
         agents.wait(

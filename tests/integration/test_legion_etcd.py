@@ -12,21 +12,21 @@ from threading import Thread
 from urllib.parse import quote
 
 import pytest
-from etcds import Arena, Certificates, Cluster, Proxy, now_boot
+from etcds import Certificates, Cluster, ContenderGroup, FaultyProxy, now_boot
 from masters import need
 
-from lowsuper.core.legion import Etcd
-from lowsuper.core.values import Secret
-from lowsuper.legion.etcd_client import Access, Gateway
-from lowsuper.legion.etcd_states import (
-    Done,
-    Failed,
-    Flight,
-    Grant,
-    Granted,
+from lowsuper.core.spec.legion import EtcdSpec
+from lowsuper.core.spec.values import Secret
+from lowsuper.legion.etcd.client import EtcdClient, SharedClientState
+from lowsuper.legion.etcd.states import (
+    ElectionConfig,
+    GrantLease,
     KeepAlive,
-    Revoke,
-    Rules,
+    LeaseGranted,
+    PendingRequest,
+    RequestDone,
+    RequestFailed,
+    RevokeLease,
 )
 
 TTL = 3.0
@@ -44,7 +44,7 @@ def cluster(tmp_path_factory):
 
 @pytest.fixture
 def arena(cluster, tmp_path):
-    arena = Arena(tmp_path, cluster.urls)
+    arena = ContenderGroup(tmp_path, cluster.urls)
     yield arena
     arena.close()
     arena.check()
@@ -195,9 +195,9 @@ def test_etcd_without_a_majority_stops_the_daemon_in_time(cluster, arena):
 
 
 def test_servers_that_are_deaf_or_gone_cost_no_title(cluster, arena):
-    deaf = Proxy(cluster.members[0].port)
+    deaf = FaultyProxy(cluster.members[0].port)
     deaf.is_deaf = True
-    gone = Proxy(cluster.members[0].port)
+    gone = FaultyProxy(cluster.members[0].port)
     gone.close()
     try:
         first = arena.enter(node="first", servers=[deaf.url, gone.url, cluster.urls[1]])
@@ -214,7 +214,7 @@ def test_servers_that_are_deaf_or_gone_cost_no_title(cluster, arena):
 
 
 def test_server_that_goes_deaf_costs_no_title(cluster, arena):
-    proxy = Proxy(cluster.members[0].port)
+    proxy = FaultyProxy(cluster.members[0].port)
     try:
         first = arena.enter(node="first", servers=[proxy.url, cluster.urls[1]])
         arena.wait(1)
@@ -230,7 +230,7 @@ def test_server_that_goes_deaf_costs_no_title(cluster, arena):
 
 def test_slow_server_is_no_lie(cluster, arena):
     """Answers that are late prove what they prove from when they were asked for."""
-    proxy = Proxy(cluster.members[0].port)
+    proxy = FaultyProxy(cluster.members[0].port)
     try:
         first = arena.enter(node="first", servers=[proxy.url])
         arena.wait(1)
@@ -294,7 +294,7 @@ def set_up_users(member):
 
 @pytest.fixture
 def guarded_arena(guarded, tmp_path):
-    arena = Arena(tmp_path, guarded.urls)
+    arena = ContenderGroup(tmp_path, guarded.urls)
     yield arena
     arena.close()
     arena.check()
@@ -355,7 +355,7 @@ def test_token_that_has_run_out_is_renewed(guarded, guarded_arena):
 def test_users_that_are_made_while_a_legion_runs_do_not_end_it(tmp_path):
     need(shutil.which("etcd") is not None, "etcd (etcd-server)")
     cluster = Cluster(tmp_path, 1)
-    arena = Arena(tmp_path, cluster.urls)
+    arena = ContenderGroup(tmp_path, cluster.urls)
     try:
         # To compare a password takes a server some time.
         node = arena.enter(user="beat", password="of-beat", ttl=10.0)
@@ -411,13 +411,13 @@ def mock():
 def ask_mock(mock, request, **answers):
     """Return what is made of an answer; `lease_revoke` is that to lease/revoke."""
     mock.answers = {name.replace("_", "/"): list(each) for name, each in answers.items()}
-    etcd = Etcd(
+    etcd = EtcdSpec(
         (f"http://127.0.0.1:{mock.server_port}",), 15 * SECOND, user="u", password=Secret("p")
     )
-    rules = Rules("l", 1, "node", "uuid", etcd.servers, etcd.ttl, 0)
-    gateway = Gateway(Access(etcd), rules, 4096, print)
+    rules = ElectionConfig("l", 1, "node", "uuid", etcd.servers, etcd.ttl, 0)
+    gateway = EtcdClient(SharedClientState(etcd), rules, 4096, print)
     try:
-        return gateway.carry_out(Flight(7, 0, 0, SECOND, request))
+        return gateway.execute(PendingRequest(7, 0, 0, SECOND, request))
     finally:
         gateway.close()
 
@@ -434,20 +434,22 @@ def say_35(status, code, message):
 def test_errors_mean_the_same_in_each_version(mock, say):
     no_users = say(400, 9, NO_USERS)
     assert ask_mock(
-        mock, Revoke(5), auth_authenticate=[no_users], lease_revoke=[say(404, 5, GONE)]
-    ) == Done(7)
+        mock, RevokeLease(5), auth_authenticate=[no_users], lease_revoke=[say(404, 5, GONE)]
+    ) == RequestDone(7)
     assert ask_mock(
         mock, KeepAlive(5), auth_authenticate=[no_users], lease_keepalive=[say(404, 5, GONE)]
-    ) == Failed(7, "says that the lease is no more", 5)
+    ) == RequestFailed(7, "says that the lease is no more", 5)
     granted = 200, {"header": {"cluster_id": "1", "revision": "2"}, "ID": "9", "TTL": "15"}
     tokens = [(200, {"token": "old"}), (200, {"token": "new"})]
     again = [say(401, 16, OLD_TOKEN), granted]
     mock.asked.clear()
-    assert ask_mock(mock, Grant(15), auth_authenticate=tokens, lease_grant=again) == Granted(7, 9)
+    assert ask_mock(
+        mock, GrantLease(15), auth_authenticate=tokens, lease_grant=again
+    ) == LeaseGranted(7, 9)
     assert [token for path, token, _ in mock.asked if path.endswith("grant")] == ["old", "new"]
     busy = say(503, 14, "etcdserver: no leader")
-    found = ask_mock(mock, Grant(15), auth_authenticate=[no_users], lease_grant=[busy])
-    assert found == Failed(7, "says: etcdserver: no leader")
+    found = ask_mock(mock, GrantLease(15), auth_authenticate=[no_users], lease_grant=[busy])
+    assert found == RequestFailed(7, "says: etcdserver: no leader")
 
 
 def test_error_of_a_stream_is_an_object(mock):
@@ -459,4 +461,4 @@ def test_error_of_a_stream_is_an_object(mock):
             auth_authenticate=[say_36(400, 9, NO_USERS)],
             lease_keepalive=[(status, error)],
         )
-        assert GONE.partition(": ")[2] in found.why or "lease is no more" in found.why
+        assert GONE.partition(": ")[2] in found.reason or "lease is no more" in found.reason

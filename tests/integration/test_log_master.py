@@ -4,11 +4,11 @@ import os
 
 import pytest
 
-from lowsuper.log.master import LIMIT, Log, Sink
-from lowsuper.master.logs import Logs
+from lowsuper.log.master import MAX_BUFFER_BYTES, MasterLog, NonBlockingWriter
+from lowsuper.master.logs import LogManager
 
 LINE = "a line of a master with many daemons"
-MANY = 2 * LIMIT // len(LINE)
+MANY = 2 * MAX_BUFFER_BYTES // len(LINE)
 
 
 @pytest.fixture
@@ -21,7 +21,7 @@ def pipe():
 
 def test_more_than_the_limit_in_one_turn_is_written_when_the_reader_takes_it(tmp_path):
     fd = os.open(tmp_path / "log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-    sink = Sink(fd)
+    sink = NonBlockingWriter(fd)
     for _ in range(MANY):
         sink.put(LINE)
     sink.flush()
@@ -33,7 +33,7 @@ def test_more_than_the_limit_in_one_turn_is_written_when_the_reader_takes_it(tmp
 def test_what_nobody_reads_is_kept_up_to_the_limit_and_the_rest_counted(pipe):
     read_fd, write_fd = pipe
     os.set_blocking(read_fd, False)
-    sink = Sink(write_fd)
+    sink = NonBlockingWriter(write_fd)
     for _ in range(MANY):
         sink.put(LINE)
     sink.flush()
@@ -50,13 +50,13 @@ def test_what_nobody_reads_is_kept_up_to_the_limit_and_the_rest_counted(pipe):
     lines = text.decode().splitlines()
     lost = int(lines[-1].split()[1])
     assert lines[:-1] == [LINE] * (MANY - lost)
-    assert LIMIT <= len(text) <= LIMIT + 3 * 65536
+    assert MAX_BUFFER_BYTES <= len(text) <= MAX_BUFFER_BYTES + 3 * 65536
 
 
 def test_lines_lost_to_a_full_disk_are_told_with_that_reason(pipe):
     read_fd, write_fd = pipe
     fd = os.open("/dev/full", os.O_WRONLY)
-    sink = Sink(fd)
+    sink = NonBlockingWriter(fd)
     sink.put(LINE)
     sink.put(LINE)
     sink.flush()
@@ -95,20 +95,20 @@ class Tee:
 
 def test_turn_without_a_new_line_does_not_ask_for_the_last_words_again(capfd):
     """Each question makes the answer to the one before void, and each answer is a turn."""
-    log = Log()
-    logs, tee = Logs(None, log, None), Tee()
+    log = MasterLog()
+    logs, tee = LogManager(None, log, None), Tee()
     logs.tee = tee
     log.put("web: exited with 1")
-    log.ended.append("web")
+    log.exited_daemons.append("web")
     for _ in range(3):
-        logs.end_turn()
+        logs.flush()
     assert tee.asked == 1
     log.put("web: started")
-    logs.end_turn()
-    logs.end_turn()
+    logs.flush()
+    logs.flush()
     assert tee.asked == 2
     assert capfd.readouterr().err == ""
     tee.answer()
-    logs.end_turn()
+    logs.flush()
     assert capfd.readouterr().err == "lowsuper: web: exited with 1\nlowsuper: web: started\n"
     assert tee.asked == 2

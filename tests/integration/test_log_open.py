@@ -12,7 +12,7 @@ from errno import ELOOP, ENOENT, ENXIO, EPERM
 from pathlib import Path
 
 import pytest
-from spawning import NULL, Run, make_plan, outcome_of
+from spawning import NULL, SpawnedChild, make_plan, outcome_of
 
 from lowsuper.linux import native
 from lowsuper.process.plan import LOG_FD, FdSource
@@ -73,7 +73,7 @@ def plan_for(path: Path, *argv: str, **fields):
 def say(spawner, path: Path, **fields):
     """Let a program write to both its outputs, and return how its start went."""
     plan = plan_for(path, "/bin/sh", "-c", "echo out; echo err >&2", **fields)
-    with Run(spawner, plan) as run:
+    with SpawnedChild(spawner, plan) as run:
         outcome = run.outcome()
         run.wait()
         return outcome
@@ -111,7 +111,9 @@ def test_log_is_opened_by_root_and_written_by_the_user(spawner, place):
 
 def test_log_appends_whatever_another_writer_does(spawner, place):
     path = place / "web.log"
-    with Run(spawner, plan_for(path, "/bin/sh", "-c", "echo one; read x; echo two")) as run:
+    with SpawnedChild(
+        spawner, plan_for(path, "/bin/sh", "-c", "echo one; read x; echo two")
+    ) as run:
         run.wait()
     with path.open("r+b") as file:
         file.truncate(0)  # copytruncate of logrotate(8)
@@ -141,14 +143,14 @@ def test_log_that_is_a_link_of_a_user_is_refused(spawner, place, shared):
     secret = place / "secret"
     secret.write_text("secret\n")
     (shared / "web.log").symlink_to(secret)
-    expected = StepFailed("log", ELOOP, LIB.LOWSUPER_LOG_LINK)
+    expected = StepFailed("log", ELOOP, LIB.LOWSUPER_LOG_SYMLINK)
     assert outcome_of(spawner, plan_for(shared / "web.log")) == expected
     assert secret.read_text() == "secret\n"
 
 
 def test_log_below_a_link_of_a_user_is_refused(spawner, place, shared):
     (shared / "logs").symlink_to(place)
-    expected = StepFailed("log", ELOOP, LIB.LOWSUPER_LOG_LINK)
+    expected = StepFailed("log", ELOOP, LIB.LOWSUPER_LOG_SYMLINK)
     assert outcome_of(spawner, plan_for(shared / "logs" / "web.log")) == expected
     assert not (place / "web.log").exists()
 
@@ -157,7 +159,7 @@ def test_log_below_a_directory_of_a_user_stays_shared(spawner, shared):
     # The user can put a directory of his own in the place of this one of root's.
     (shared / "root").mkdir()
     (shared / "root" / "web.log").symlink_to("/etc/hostname")
-    expected = StepFailed("log", ELOOP, LIB.LOWSUPER_LOG_LINK)
+    expected = StepFailed("log", ELOOP, LIB.LOWSUPER_LOG_SYMLINK)
     assert outcome_of(spawner, plan_for(shared / "root" / "web.log")) == expected
 
 
@@ -173,7 +175,7 @@ def test_log_of_another_user_is_refused_and_one_of_the_daemons_own_taken(spawner
     path = shared / "web.log"
     path.write_text("")
     os.chown(path, OTHER, OTHER)
-    expected = StepFailed("log", EPERM, LIB.LOWSUPER_LOG_OWNER)
+    expected = StepFailed("log", EPERM, LIB.LOWSUPER_LOG_BAD_OWNER)
     assert outcome_of(spawner, plan_for(path)) == expected
     user = {"uid": OTHER, "gid": OTHER, "groups": ()}
     assert say(spawner, path, **user) == ExecOk()
@@ -184,7 +186,7 @@ def test_log_with_another_name_is_refused(spawner, place, shared):
     secret = place / "secret"
     secret.write_text("")
     os.link(secret, shared / "web.log")
-    expected = StepFailed("log", EPERM, LIB.LOWSUPER_LOG_NAMES)
+    expected = StepFailed("log", EPERM, LIB.LOWSUPER_LOG_HARD_LINK)
     assert outcome_of(spawner, plan_for(shared / "web.log")) == expected
 
 
@@ -192,7 +194,7 @@ def test_log_with_another_name_is_refused(spawner, place, shared):
 def test_log_where_a_group_or_everybody_can_write_is_shared(spawner, place, mode):
     place.chmod(mode)
     (place / "web.log").symlink_to(place / "target")
-    expected = StepFailed("log", ELOOP, LIB.LOWSUPER_LOG_LINK)
+    expected = StepFailed("log", ELOOP, LIB.LOWSUPER_LOG_SYMLINK)
     assert outcome_of(spawner, plan_for(place / "web.log")) == expected
 
 
@@ -212,7 +214,7 @@ def test_log_below_a_directory_of_others_in_a_sticky_one_is_shared(spawner, stic
     place.chmod(mode)
     os.chown(place, owner, owner)
     (place / "web.log").symlink_to("/etc/hostname")
-    expected = StepFailed("log", ELOOP, LIB.LOWSUPER_LOG_LINK)
+    expected = StepFailed("log", ELOOP, LIB.LOWSUPER_LOG_SYMLINK)
     assert outcome_of(spawner, plan_for(place / "web.log")) == expected
 
 
@@ -221,7 +223,7 @@ def test_log_in_a_sticky_directory_below_one_of_a_user_is_shared(spawner, shared
         path.mkdir()
     (shared / "sticky").chmod(0o1777)
     (shared / "sticky" / "root" / "web.log").symlink_to("/etc/hostname")
-    expected = StepFailed("log", ELOOP, LIB.LOWSUPER_LOG_LINK)
+    expected = StepFailed("log", ELOOP, LIB.LOWSUPER_LOG_SYMLINK)
     path = shared / "sticky" / "root" / "web.log"
     assert outcome_of(spawner, plan_for(path)) == expected
 
@@ -245,13 +247,13 @@ print(native.lib.lowsuper_log_open(log, 0, native.lib.LOWSUPER_LOG_READ, reason)
 """
     command = [sys.executable, "-c", script]
     output = subprocess.run(command, check=True, stdout=subprocess.PIPE, timeout=30).stdout
-    assert output.split() == [b"%d" % -ELOOP, b"%d" % LIB.LOWSUPER_LOG_LINK]
+    assert output.split() == [b"%d" % -ELOOP, b"%d" % LIB.LOWSUPER_LOG_SYMLINK]
 
 
 def test_log_that_is_a_fifo_of_a_user_is_refused_at_once(spawner, shared, reading):
     os.mkfifo(shared / "fifo")
     reading(shared / "fifo")
-    expected = StepFailed("log", EPERM, LIB.LOWSUPER_LOG_KIND)
+    expected = StepFailed("log", EPERM, LIB.LOWSUPER_LOG_BAD_TYPE)
     assert outcome_of(spawner, plan_for(shared / "fifo")) == expected
 
 
@@ -262,17 +264,17 @@ def test_log_that_is_a_fifo_in_a_sticky_directory_is_for_its_owner_to_say(spawne
     assert say(spawner, path) == ExecOk()
     assert os.read(reader, 100) == b"out\nerr\n"
     os.link(path, sticky / "other")
-    expected = StepFailed("log", EPERM, LIB.LOWSUPER_LOG_NAMES)
+    expected = StepFailed("log", EPERM, LIB.LOWSUPER_LOG_HARD_LINK)
     assert outcome_of(spawner, plan_for(path)) == expected
     os.chown(path, OTHER, OTHER)
-    expected = StepFailed("log", EPERM, LIB.LOWSUPER_LOG_KIND)
+    expected = StepFailed("log", EPERM, LIB.LOWSUPER_LOG_BAD_TYPE)
     assert outcome_of(spawner, plan_for(path, uid=OTHER, gid=OTHER, groups=())) == expected
 
 
 def test_log_that_is_a_fifo_of_root_is_written_once_somebody_reads(spawner, place, reading):
     path = place / "fifo"
     os.mkfifo(path)
-    expected = StepFailed("log", ENXIO, LIB.LOWSUPER_LOG_READER)
+    expected = StepFailed("log", ENXIO, LIB.LOWSUPER_LOG_NO_READER)
     assert outcome_of(spawner, plan_for(path)) == expected
     reader = reading(path)
     assert say(spawner, path) == ExecOk()
@@ -294,7 +296,7 @@ def test_log_descriptor_takes_the_place_of_what_has_its_number(spawner, place):
     fds = (NULL, *(FdSource(target, LOG_FD) for target in (1, 2, 3, 4, 5, 6, 7, 8, 9, 10)))
     script = "for fd in 1 2 3 4 5 6 7 8 9; do echo $fd >&$fd; done"
     plan = make_plan("/bin/sh", "-c", script, log=os.fsencode(path), fds=fds)
-    with Run(spawner, plan) as run:
+    with SpawnedChild(spawner, plan) as run:
         assert run.outcome() == ExecOk()
         assert run.wait() == 0
     assert path.read_text().split() == [str(fd) for fd in range(1, 10)]

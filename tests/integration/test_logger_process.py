@@ -17,17 +17,17 @@ import pytest
 from effort import times
 from masters import children_of, name_of
 
-from lowsuper.core.command import parse_command
-from lowsuper.core.model import DaemonSpec, MasterSpec
-from lowsuper.core.values import Origin, Output
+from lowsuper.core.spec.command import parse_command
+from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+from lowsuper.core.spec.values import ConfigOrigin, OutputTarget
 from lowsuper.linux import native
-from lowsuper.linux.inotify import Watcher
-from lowsuper.linux.loop import Loop
+from lowsuper.linux.inotify import FileWatcher
+from lowsuper.linux.loop import EventLoop
 from lowsuper.log.drain import count_unread
-from lowsuper.log.master import Log
-from lowsuper.log.process import Logger
-from lowsuper.log.tail import Follower, NoOutputError, tail
-from lowsuper.process.plan import Identity
+from lowsuper.log.master import MasterLog
+from lowsuper.log.process import LoggerClient
+from lowsuper.log.tail import LogFollower, NoOutputError, tail
+from lowsuper.process.plan import UserIdentity
 
 pytestmark = pytest.mark.usefixtures("root")
 
@@ -49,29 +49,29 @@ class Bench:
         self.spawner, self.place = spawner, place
         self.lines: list[str] = []
         self.writers: dict[str, int] = {}
-        self.loop = Loop()
-        self.watcher = Watcher(self.loop)
+        self.loop = EventLoop()
+        self.watcher = FileWatcher(self.loop)
         self.logger = self.make()
 
-    def make(self) -> Logger:
-        return Logger(self.loop, self.spawner, Log(), self.lines.append)
+    def make(self) -> LoggerClient:
+        return LoggerClient(self.loop, self.spawner, MasterLog(), self.lines.append)
 
     def use(self, *daemons: DaemonSpec, uid: int = 0) -> None:
         spec = MasterSpec("test", ("/test.ini",), daemons, state_dir=f"{self.place}/state")
-        identities = {each.name: Identity(uid, uid, ()) for each in daemons if uid}
-        self.logger.use(spec, identities)
+        identities = {each.name: UserIdentity(uid, uid, ()) for each in daemons if uid}
+        self.logger.configure(spec, identities)
 
     def write(self, name: str, data: bytes) -> None:
         """Write as a daemon does: whatever happens, it goes on."""
         if name not in self.writers:
-            self.writers[name] = os.open(self.logger.find_fifo(name), os.O_RDWR)
+            self.writers[name] = os.open(self.logger.ensure_fifo(name), os.O_RDWR)
         while data:
             data = data[os.write(self.writers[name], data) :]
 
     def turn(self) -> None:
         """One turn of the master's loop."""
         self.loop.set_timer("test", time.monotonic_ns() + 10_000_000, lambda: None)
-        self.loop.run_turn(lambda: None)
+        self.loop.run_once(lambda: None)
 
     def wait(self, condition, what: str = "nothing happened until the deadline"):
         end = time.monotonic() + DEADLINE
@@ -124,13 +124,13 @@ def wait_for_children(before: Collection[int], end: float) -> None:
             select.select([], [], [], 0.01)
 
 
-def daemon(name: str, output: Output, **fields) -> DaemonSpec:
-    origin = Origin("test.ini", 1, "attach-daemon", name)
+def daemon(name: str, output: OutputTarget, **fields) -> DaemonSpec:
+    origin = ConfigOrigin("test.ini", 1, "attach-daemon", name)
     return DaemonSpec(name, parse_command("true"), origin, log=output, **fields)
 
 
-def file(path: Path) -> Output:
-    return Output("file", path=str(path))
+def file(path: Path) -> OutputTarget:
+    return OutputTarget("file", path=str(path))
 
 
 def numbered(count: int, width: int = 64) -> list[bytes]:
@@ -180,7 +180,7 @@ def test_no_byte_is_lost_whatever_is_written(bench, place, seed):
         elif act == "use":
             use()
         else:
-            bench.logger.act(rotate=act == "rotate")
+            bench.logger.reopen(rotate=act == "rotate")
     bench.wait(lambda: joined(path) == written, f"{len(joined(path))} of {len(written)} bytes")
 
 
@@ -197,7 +197,7 @@ def test_rotation_on_request_waits_for_the_end_of_the_line(bench, place):
     bench.use(daemon("web", file(path), log_backups=2))
     bench.write("web", b"one\ntwo")
     bench.wait_content(path, b"one\ntwo")
-    assert bench.logger.act(rotate=True)
+    assert bench.logger.reopen(rotate=True)
     bench.write("web", b" and half\nthree\n")
     bench.wait_content(old, b"one\ntwo and half\n")
     bench.wait_content(path, b"three\n")
@@ -211,7 +211,7 @@ def test_rotation_of_a_long_log_waits_for_the_end_of_the_line(bench, place):
     bench.use(daemon("web", file(path), log_backups=2))
     bench.write("web", b"one")
     bench.wait(lambda: path.stat().st_size == size + 3)
-    assert bench.logger.act(rotate=True)
+    assert bench.logger.reopen(rotate=True)
     bench.write("web", b" and half\ntwo\n")
     bench.wait_content(path, b"two\n")
     assert old.read_bytes().endswith(b"y\none and half\n")
@@ -264,7 +264,7 @@ def test_daemon_with_another_name_writes_on_to_its_file(bench, place):
 def test_pipes_leave_others_their_share(bench, place):
     """What the pipes of one user may take is counted together, in every container of his."""
     names = [f"d{number}" for number in range(200)]
-    bench.use(*(daemon(name, Output("ring", size=4096)) for name in names))
+    bench.use(*(daemon(name, OutputTarget("ring", size=4096)) for name in names))
     for name in names:
         bench.write(name, b"x\n")
     pages = int(Path("/proc/sys/fs/pipe-user-pages-soft").read_text()) or 16384
@@ -279,7 +279,7 @@ def test_reopen_follows_what_moved_the_file_away(bench, place):
     bench.write("web", b"one\n")
     bench.wait_content(path, b"one\n")
     path.rename(place / "moved")
-    assert bench.logger.act(rotate=False)
+    assert bench.logger.reopen(rotate=False)
     bench.write("web", b"two\n")
     bench.wait_content(path, b"two\n")
     assert (place / "moved").read_bytes() == b"one\n"
@@ -308,7 +308,7 @@ def test_link_in_the_place_of_the_next_file_is_not_followed(bench, place):
     bench.use(daemon("web", file(path), log_backups=2), uid=NOBODY)
     path.rename(home / "gone")
     path.symlink_to(secret)
-    bench.logger.act(rotate=False)
+    bench.logger.reopen(rotate=False)
     bench.wait(lambda: any("lines are dropped" in line for line in bench.lines))
     bench.write("web", b"two\n")
     bench.wait(lambda: not count_unread(bench.writers["web"]))
@@ -331,7 +331,7 @@ def test_backups_over_links_replace_the_links(bench, place):
     bench.use(daemon("web", file(home / "web.log"), log_backups=2), uid=NOBODY)
     bench.write("web", b"one\n")
     bench.wait_content(home / "web.log", b"one\n")
-    bench.logger.act(rotate=True)
+    bench.logger.reopen(rotate=True)
     bench.write("web", b"two\n")
     bench.wait_content(home / "web.log", b"two\n")
     assert not (home / "web.log.1").is_symlink()
@@ -345,7 +345,7 @@ def test_rotation_that_fails_is_told_and_loses_nothing(bench, place):
     bench.use(daemon("web", file(path), log_backups=1))
     bench.write("web", b"one\n")
     bench.wait_content(path, b"one\n")
-    bench.logger.act(rotate=True)
+    bench.logger.reopen(rotate=True)
     bench.wait(lambda: any("could not be rotated: Is a directory" in line for line in bench.lines))
     bench.write("web", b"two\n")
     bench.wait_content(path, b"one\ntwo\n")
@@ -425,11 +425,11 @@ def test_second_master_at_once_is_refused(bench, place):
 
 
 def test_ring_keeps_the_end_and_tells_who_follows(bench, place):
-    spec = daemon("web", Output("ring", size=4096))
+    spec = daemon("web", OutputTarget("ring", size=4096))
     bench.use(spec)
     calls: list[int] = []
     lines = numbered(200)
-    follower = Follower(
+    follower = LogFollower(
         spec,
         lambda: calls.append(1),
         loop=bench.loop,
@@ -462,7 +462,7 @@ def test_file_is_followed_through_rotations(bench, place):
     spec = daemon("web", file(path), log_maxsize=4096, log_backups=99)
     bench.use(spec)
     calls: list[int] = []
-    follower = Follower(
+    follower = LogFollower(
         spec,
         lambda: calls.append(1),
         loop=bench.loop,
@@ -523,7 +523,7 @@ def test_tail_explains_where_there_is_none(place):
     with pytest.raises(NoOutputError, match="log = PATH or log = ring keeps it"):
         tail(daemon("web", None), 5, None, 0)
     with pytest.raises(NoOutputError, match="thrown away"):
-        tail(daemon("web", Output("null")), 5, None, 0)
+        tail(daemon("web", OutputTarget("null")), 5, None, 0)
 
 
 def test_tail_shows_no_file_of_root_through_a_link(place):

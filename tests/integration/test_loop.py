@@ -14,20 +14,20 @@ from masters import RUNTIME, Master, needs_root
 from steering import Client, socket_of
 
 from lowsuper.linux import loop as loops
-from lowsuper.linux.loop import HANGUP, READ, Loop
+from lowsuper.linux.loop import HANGUP, READ, EventLoop
 
 
 def test_orders_come_after_what_their_giver_may_have_seen():
     """A stop that came with the news of an exec once killed the daemon, as if none ran yet."""
-    loop, called = Loop(), []
+    loop, called = EventLoop(), []
     order_fd, orders_end = os.pipe()
     news_fd, news_end = os.pipe()
     try:
-        loop.watch(order_fd, READ, lambda: called.append("order"), orders=True)
+        loop.watch(order_fd, READ, lambda: called.append("order"), run_last=True)
         loop.watch(news_fd, HANGUP, lambda: called.append("news"))
         os.write(orders_end, b"q")
         os.close(news_end)
-        loop.run_turn(lambda: None)
+        loop.run_once(lambda: None)
         assert called == ["news", "order"]
     finally:
         loop.close()
@@ -36,7 +36,7 @@ def test_orders_come_after_what_their_giver_may_have_seen():
 
 
 def test_stale_event_is_not_delivered_to_a_reused_descriptor():
-    loop, called = Loop(), []
+    loop, called = EventLoop(), []
     first, reused, idle = os.eventfd(1), os.eventfd(1), os.eventfd(0)
 
     def reuse_descriptor():
@@ -47,8 +47,8 @@ def test_stale_event_is_not_delivered_to_a_reused_descriptor():
 
     try:
         loop.watch(first, READ, reuse_descriptor)
-        loop.watch(reused, READ, lambda: called.append("old"), orders=True)
-        loop.run_turn(lambda: None)
+        loop.watch(reused, READ, lambda: called.append("old"), run_last=True)
+        loop.run_once(lambda: None)
         assert called == ["first"]
     finally:
         loop.close()
@@ -67,9 +67,9 @@ def pipe():
 
 def test_error_of_a_callback_is_told_and_the_others_go_on(pipe, monkeypatch):
     """The descriptor rests then: it stays readable, and would be reported without end."""
-    monkeypatch.setattr(loops, "REST", 50_000_000)
+    monkeypatch.setattr(loops, "SUSPEND_TIME", 50_000_000)
     told, calls = [], []
-    loop = Loop(told.append)
+    loop = EventLoop(told.append)
 
     def fail():
         calls.append(loop.now())
@@ -80,7 +80,7 @@ def test_error_of_a_callback_is_told_and_the_others_go_on(pipe, monkeypatch):
         loop.set_timer("a", 1, fail)
         loop.set_timer("b", 2, lambda: calls.append("b"))
         while len(calls) < 4:
-            loop.run_turn(lambda: None)
+            loop.run_once(lambda: None)
         assert "b" in calls
         first, last = [each for each in calls if each != "b"][-2:]
         assert last - first >= 50_000_000
@@ -93,11 +93,11 @@ def test_error_of_a_callback_is_told_and_the_others_go_on(pipe, monkeypatch):
 
 
 def test_error_of_a_callback_ends_the_turn_where_nobody_is_told(pipe):
-    loop = Loop()
+    loop = EventLoop()
     try:
         loop.watch(pipe, READ, lambda: 1 // 0)
         with pytest.raises(ZeroDivisionError):
-            loop.run_turn(lambda: None)
+            loop.run_once(lambda: None)
     finally:
         loop.close()
 
@@ -109,12 +109,12 @@ def test_processor_is_given_once_in_a_turn_that_has_little_to_do(
     """To start a thousand takes many turns that need not sleep: none of them may cost a pause."""
     pauses, pipes = [], [os.pipe() for _ in range(events)]
     monkeypatch.setattr(loops, "sleep", pauses.append)
-    loop = Loop()
+    loop = EventLoop()
     try:
         for read_fd, write_fd in pipes:
             os.write(write_fd, b"x")
-            loop.watch(read_fd, READ, loop.give_way)
-        loop.run_turn(loop.give_way, sleeps=sleeps)
+            loop.watch(read_fd, READ, loop.yield_cpu)
+        loop.run_once(loop.yield_cpu, block=sleeps)
         assert len(pauses) == given
     finally:
         loop.close()
@@ -138,14 +138,14 @@ class FullEpoll:
 
 
 def test_descriptor_that_epoll_has_no_room_for_is_watched_later(pipe, monkeypatch):
-    monkeypatch.setattr(loops, "REST", 20_000_000)
+    monkeypatch.setattr(loops, "SUSPEND_TIME", 20_000_000)
     told, calls = [], []
-    loop = Loop(told.append)
+    loop = EventLoop(told.append)
     loop._epoll = FullEpoll(loop._epoll, [loops.ENOMEM, loops.ENOSPC])
     try:
         loop.watch(pipe, READ, lambda: calls.append("read"))
         while not calls:
-            loop.run_turn(lambda: None)
+            loop.run_once(lambda: None)
         assert len(told) == 1
     finally:
         loop.close()

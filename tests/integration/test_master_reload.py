@@ -6,10 +6,10 @@ import socket
 
 from masters import (
     free_port,
-    grow_file,
     is_alive,
     needs_root,
-    put_file,
+    overwrite_file,
+    replace_file,
     shown,
     wait_file,
     wait_gone,
@@ -234,8 +234,8 @@ def test_touch_reload_reloads_when_the_file_changes(masters):
     trigger = masters.directory / "trigger"
     master = masters.start(f"touch-reload = {trigger}\n" + ONE)
     for change in (
-        lambda: put_file(trigger, "made"),
-        lambda: grow_file(trigger, "changed!"),
+        lambda: replace_file(trigger, "made"),
+        lambda: overwrite_file(trigger, "changed!"),
         trigger.unlink,
     ):
         old = master.pid_of("one")
@@ -253,7 +253,7 @@ def test_touch_reload_works_where_the_kernel_gives_no_more_watches(masters):
     trigger = masters.directory / "trigger"
     master = masters.start(f"touch-reload = {trigger}\n" + ONE, prefix=prefix)
     assert master.has_said("no inotify watch is left")
-    put_file(trigger, "made")
+    replace_file(trigger, "made")
     master.wait_line(rf"touch-reload {trigger}: reloading")
     master.wait_line("reloaded")
     assert master.stop() == 0

@@ -13,9 +13,9 @@ import time
 from errno import EBADF, ELOOP, ENOENT, ESRCH
 
 import pytest
-from spawning import NULL, Run, in_child, make_plan, wait_for
+from spawning import NULL, SpawnedChild, in_child, make_plan, wait_for
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import native
 from lowsuper.linux.pidfd import exit_info, open_pidfd, send_signal
 from lowsuper.process.plan import FdSource
@@ -130,7 +130,7 @@ def test_exit_info_when_reaped_by_another_tells_the_status(plain_spawner, tmp_pa
     reader, writer = os.pipe()
     script = f"sh -c 'read line <{fifo}; exit 7' & echo $!; wait"
     plan = make_plan("/bin/sh", "-c", script, fds=(NULL, FdSource(1, writer), FdSource(2, 2)))
-    with Run(plain_spawner, plan) as run:
+    with SpawnedChild(plain_spawner, plan) as run:
         os.close(writer)
         wait_for(reader)
         pidfd = open_pidfd(int(os.read(reader, 20)))

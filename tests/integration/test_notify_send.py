@@ -14,8 +14,8 @@ import pytest
 from masters import DEADLINE, needs_root, read_environ
 from puppets import Puppet
 
-from lowsuper.linux.loop import Loop
-from lowsuper.notify.send import Relay
+from lowsuper.linux.loop import EventLoop
+from lowsuper.notify.send import NotifyRelay
 
 
 class Manager:
@@ -220,10 +220,10 @@ def test_signs_of_life_are_those_of_the_master(manager, front):
 
 
 def test_relay_believes_only_its_master(manager):
-    loop = Loop()
-    relay = Relay(manager.env["NOTIFY_SOCKET"])
+    loop = EventLoop()
+    relay = NotifyRelay(manager.env["NOTIFY_SOCKET"])
     environ = {"WATCHDOG_PID": "5"}
-    relay.equip(environ, 5)
+    relay.redirect_environment(environ, 5)
     assert environ["WATCHDOG_PID"] == str(os.getpid())
     address = "\0" + environ["NOTIFY_SOCKET"][1:]
     relay.attach(os.getpid(), loop, print)
@@ -231,7 +231,7 @@ def test_relay_believes_only_its_master(manager):
     subprocess.run([sys.executable, "-c", code], check=True)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as own:
         own.sendto(b"STATUS=own", address)
-    relay.take()
+    relay.forward()
     assert manager.get("STATUS") == {"STATUS": "own"}
     assert manager.is_empty()
     relay.close(0)

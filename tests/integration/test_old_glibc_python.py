@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from jails import Tampered
+from jails import PatchedMaster
 from masters import quote
 
 SCRIPT = """
@@ -38,7 +38,7 @@ def test_master_runs_without_patching_the_standard_library(masters):
     program = masters.directory / "ask.py"
     program.write_text(ASK)
     path = masters.write(f"attach-control-daemon = {quote(sys.executable, program)}\n")
-    master = masters.adopt(Tampered(SCRIPT, str(path), cwd=masters.directory))
+    master = masters.adopt(PatchedMaster(SCRIPT, str(path), cwd=masters.directory))
     master.wait_output("^False False True$")
     master.wait_output("^3$")
     assert master.wait() == 0, master.text

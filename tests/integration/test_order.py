@@ -6,7 +6,7 @@ import signal
 import subprocess
 
 import pytest
-from masters import RUNTIME, put_file, send, wait_gone
+from masters import RUNTIME, replace_file, send, wait_gone
 from shell import Shell
 from smart_tools import wait_until
 
@@ -121,7 +121,7 @@ def test_launcher_that_asks_another_service_is_given_its_time(masters):
     master.wait_line("web: pid .* exited with 0; .* waiting up to .* s for whatever it has asked")
     with subprocess.Popen(["sleep", "1000"]) as other:
         try:
-            put_file(masters.directory / "w.pid", f"{other.pid}\n")
+            replace_file(masters.directory / "w.pid", f"{other.pid}\n")
             assert master.wait_started("web") == other.pid
             master.wait_ready()
         finally:

@@ -4,7 +4,7 @@ import os
 import resource
 import stat
 
-from masters import needs_root, put_file, send, shown, wait_text
+from masters import needs_root, replace_file, send, shown, wait_text
 
 ORDINARY = """
 die-on-term = true        ; stop at SIGTERM
@@ -34,7 +34,7 @@ def test_file_of_an_application_starts_its_daemon_with_the_same_limits_and_varia
     for release in ("one", "two"):
         (top / release).mkdir()
     (top / "current").symlink_to("one")
-    put_file(top / "app.env", "# settings\n\nDATABASE_URL=postgres://db/app\n")
+    replace_file(top / "app.env", "# settings\n\nDATABASE_URL=postgres://db/app\n")
     master = masters.begin(ORDINARY)
     first = shown(top / "shown")
     assert first["env"]["DATABASE_URL"] == "postgres://db/app"

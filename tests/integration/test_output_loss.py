@@ -15,7 +15,7 @@ import pytest
 from installed import install
 from masters import DEADLINE, RUNTIME, children_of, name_of, needs_root, send, wait_gone
 from releases import find_place, find_source, install_release
-from spawning import has_happened, read_all
+from spawning import poll_fd, read_all
 from steering import Client, socket_of
 from test_tee import find_tee, wait_until
 
@@ -49,7 +49,7 @@ def piped(masters, tmp_path):
 
 def check_paused_reader(master, read_fd):
     master.signal(signal.SIGTERM)
-    assert not has_happened(master.pidfd, timeout_ms=2500)
+    assert not poll_fd(master.pidfd, timeout_ms=2500)
     assert read_all(read_fd) == EXPECTED
     assert master.wait() == 0
 
@@ -84,7 +84,7 @@ def test_exit_waits_with_the_tee_of_an_earlier_release(masters, piped, tmp_path,
 def test_tee_of_a_killed_master_waits_for_a_paused_reader(piped):
     master, read_fd = piped(WRITER)
     master.kill()
-    assert not has_happened(read_fd, 0, timeout_ms=1500)  # no hang-up
+    assert not poll_fd(read_fd, 0, timeout_ms=1500)  # no hang-up
     assert read_all(read_fd) == EXPECTED
 
 
@@ -93,7 +93,7 @@ def test_tee_of_a_killed_master_waits_for_a_paused_reader(piped):
 def test_second_stop_signal_gives_up_and_counts_the_rest(piped, tmp_path, merge, pause_ms):
     master, read_fd = piped(WRITER, merge=merge)
     master.signal(signal.SIGTERM)
-    assert not has_happened(master.pidfd, timeout_ms=pause_ms)
+    assert not poll_fd(master.pidfd, timeout_ms=pause_ms)
     master.signal(signal.SIGINT)
     master.wait(drain.TIMEOUT / 2)
     text = read_all(read_fd).decode() + (tmp_path / "log").read_text()
@@ -103,7 +103,7 @@ def test_second_stop_signal_gives_up_and_counts_the_rest(piped, tmp_path, merge,
 def test_timeout_counts_from_the_last_progress(monkeypatch):
     clock = [0.0]
     monkeypatch.setattr(drain, "monotonic", lambda: clock[0])
-    waiter = drain.Drain(1)
+    waiter = drain.DrainTimeout(1)
     for clock[0], position in ((0, 1), (29, 1), (29.5, 2), (59, 2)):
         assert waiter.wait(position)
     clock[0] = 60
@@ -122,9 +122,9 @@ def test_lines_stay_whole_when_the_reader_is_slow(piped, tmp_path, prefix):
     text += "[daemon:z]\ncommand = true\nrequires = a b c\ncontrol = true\n"
     master, read_fd = piped(text, merge=True)
     data = b""
-    while has_happened(read_fd) and (part := os.read(read_fd, 16384)):
+    while poll_fd(read_fd) and (part := os.read(read_fd, 16384)):
         data += part
-        has_happened(master.pidfd, timeout_ms=5)
+        poll_fd(master.pidfd, timeout_ms=5)
     lines = [line for line in data.decode().splitlines() if not line.startswith("lowsuper: ")]
     label = "{} | " if prefix == "true" else ""
     assert Counter(lines) == {label.format(name) + name * 199: 2000 for name in "abc"}

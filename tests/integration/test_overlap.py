@@ -125,8 +125,8 @@ def test_last_one_is_no_daemon_to_be_asked_for(masters, web):
         pid = fail_to_replace(client, master, broken)
         for verb in ("start", "stop", "restart"):
             assert "last instance of web" in client.refused(verb, "web~1")[1]
-        why = client.done("why", name="web~1")
-        assert (why["pid"], why["uid"], why["kill_domain"]) == (pid, 0, "cgroup")
+        reason = client.done("why", name="web~1")
+        assert (reason["pid"], reason["uid"], reason["kill_domain"]) == (pid, 0, "cgroup")
         assert client.done("stop", "web*")["names"] == ["web"]
         master.wait_line(rf"web~1: pid {pid} exited with 0")
     assert master.stop() == 0
@@ -157,13 +157,13 @@ while True:
 def test_words_of_the_last_one_are_not_taken_for_those_of_the_next(masters, access):
     program, words = masters.directory / "notifier.py", masters.directory / "words"
     program.write_text(NOTIFIER)
-    for life in (1, 2):
-        os.mkfifo(f"{words}.{life}")
-    life = masters.directory / "life"
-    life.write_text("LIFE=1\n")
+    for daemon_run in (1, 2):
+        os.mkfifo(f"{words}.{daemon_run}")
+    daemon_run = masters.directory / "life"
+    daemon_run.write_text("LIFE=1\n")
     text = (
         f"[daemon:web]\ncommand = {sys.executable} -I -S {program} {words}\nready = notify\n"
-        f"overlap = true\nenvfile = {life}\nnotify_access = {access}\nwatchdog = 1h\n"
+        f"overlap = true\nenvfile = {daemon_run}\nnotify_access = {access}\nwatchdog = 1h\n"
         "min_uptime = 0\n"
     )
     master = masters.begin(text)
@@ -175,7 +175,7 @@ def test_words_of_the_last_one_are_not_taken_for_those_of_the_next(masters, acce
 
     tell(1, "READY=1")
     master.wait_ready()
-    life.write_text("LIFE=2\n")
+    daemon_run.write_text("LIFE=2\n")
     with Client(socket_of(masters)) as client:
         client.done("restart", "web")
         tell(1, "READY=1\nSTATUS=still here")

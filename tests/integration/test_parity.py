@@ -16,7 +16,7 @@ from masters import (
     children_of,
     is_alive,
     need,
-    put_file,
+    replace_file,
     send,
     shown,
     wait_gone,
@@ -184,7 +184,7 @@ def expect_touch_backwards(masters):
 def expect_touch_of_creation(masters):
     file = masters.directory / "file"
     master = masters.start(f"attach-daemon2 = cmd=sleep 999,name=one,touch={file}")
-    put_file(file, "x")
+    replace_file(file, "x")
     master.wait_line("one: touch")
     master.wait_started("one")
 

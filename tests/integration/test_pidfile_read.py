@@ -17,20 +17,20 @@ from hostile import (
     MS_BIND,
     NOBODY,
     deadline,
-    leave_mounts,
     mount,
     needs_root,
     opens,
     other,
-    roots_directory,
+    root_only_directory,
+    unshare_mounts,
 )
 from spawning import in_child
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import native, safepath
 from lowsuper.pidfile import file as pidfile
-from lowsuper.pidfile.file import _look, read_pidfile, write_pidfile
-from lowsuper.pidfile.judge import Reading
+from lowsuper.pidfile.file import _open_entry, read_pidfile, write_pidfile
+from lowsuper.pidfile.verify import PidfileContents
 
 SECRET = "4242\n"
 US = os.geteuid()
@@ -54,7 +54,7 @@ def path(tmp_path):
 
 @pytest.fixture
 def safe():
-    with roots_directory() as directory:
+    with root_only_directory() as directory:
         (directory / "sub").mkdir(mode=0o755)
         (directory / "sub/x.pid").write_text("123\n")
         yield directory
@@ -93,7 +93,7 @@ def test_number_on_the_first_line_is_the_pid(path, text, pid, complete):
     path.write_text(text)
     reading = read_pidfile(str(path))
     changed = path.stat().st_ctime_ns
-    expected = Reading(pid, owner=US, complete=complete, safe=reading.safe, changed=changed)
+    expected = PidfileContents(pid, owner=US, complete=complete, safe=reading.safe, changed=changed)
     assert reading == expected
 
 
@@ -129,7 +129,7 @@ def test_number_on_the_first_line_is_the_pid(path, text, pid, complete):
 )
 def test_text_that_is_no_pid_is_refused_and_not_quoted(path, text, reason):
     path.write_text(text)
-    assert read_pidfile(str(path)) == Reading(reason=reason, owner=US)
+    assert read_pidfile(str(path)) == PidfileContents(reason=reason, owner=US)
 
 
 def test_sparse_file_of_a_terabyte_is_refused(path):
@@ -192,7 +192,7 @@ def test_what_is_no_plain_file_of_one_name_is_refused_and_not_opened(path, make,
     with opens(watched) as was_opened:
         reading = read_pidfile(str(path))
         assert not was_opened()
-    assert reading == Reading(reason=reason, owner=US)
+    assert reading == PidfileContents(reason=reason, owner=US)
 
 
 @pytest.mark.usefixtures("any_kernel")
@@ -228,7 +228,7 @@ def test_path_that_leads_nowhere_is_told(tmp_path, name, reason, missing):
     (tmp_path / "loop").symlink_to("loop")
     (tmp_path / "a").write_text("123\n")
     reading = read_pidfile(f"{tmp_path}/{name}")
-    assert reading == Reading(reason=reason, missing=missing)
+    assert reading == PidfileContents(reason=reason, missing=missing)
 
 
 @pytest.mark.usefixtures("any_kernel")
@@ -251,7 +251,7 @@ def test_file_that_may_not_be_read_is_told(safe, not_root):
     (safe / "sub/x.pid").chmod(0o600)
     not_root()
     reading = read_pidfile(f"{safe}/sub/x.pid")
-    assert reading == Reading(reason="cannot be read: Permission denied", owner=0)
+    assert reading == PidfileContents(reason="cannot be read: Permission denied", owner=0)
 
 
 @needs_root
@@ -260,7 +260,7 @@ def test_directory_that_may_not_be_entered_is_told(tmp_path, path, not_root):
     tmp_path.chmod(0o700)
     not_root()
     reading = read_pidfile(str(path))
-    assert reading == Reading(reason="cannot be reached: Permission denied")
+    assert reading == PidfileContents(reason="cannot be reached: Permission denied")
 
 
 @pytest.mark.usefixtures("any_kernel")
@@ -280,7 +280,7 @@ def test_file_under_a_lease_is_busy(path):
         started = time.monotonic()
         reading = read_pidfile(str(path))
         assert time.monotonic() - started < 1
-    assert reading == Reading(reason="is busy (somebody holds a lease on it)", owner=US)
+    assert reading == PidfileContents(reason="is busy (somebody holds a lease on it)", owner=US)
 
 
 @needs_root
@@ -291,7 +291,7 @@ def test_file_that_is_a_mount_is_refused_and_a_mounted_directory_is_not(tmp_path
     (tmp_path / "other").mkdir()
 
     def act():
-        leave_mounts()
+        unshare_mounts()
         mount(str(tmp_path / "secret"), path, flags=MS_BIND)
         mount("tmpfs", tmp_path / "other", "tmpfs")
         (tmp_path / "other/x.pid").write_text("77\n")
@@ -300,7 +300,7 @@ def test_file_that_is_a_mount_is_refused_and_a_mounted_directory_is_not(tmp_path
 
     refused, inside = in_child(act)
     reason = "is a mount of its own, which is not followed (mount its directory instead)"
-    assert Reading(*refused) == Reading(reason=reason)
+    assert PidfileContents(*refused) == PidfileContents(reason=reason)
     assert inside == (77, "")
 
 
@@ -309,7 +309,7 @@ def test_without_proc_it_is_told(path):
     path.write_text("123\n")
 
     def act():
-        leave_mounts()
+        unshare_mounts()
         mount("tmpfs", Path("/proc"), "tmpfs")
         return read_pidfile(str(path)).reason
 
@@ -320,7 +320,7 @@ def test_without_proc_it_is_told(path):
 def test_file_that_was_replaced_meanwhile_is_looked_up_again(path, monkeypatch, mode):
     path.parent.chmod(mode)
     path.write_text("1\n")
-    look = _look
+    look = _open_entry
     calls = itertools.count()
 
     def look_late(dir_fd, name):
@@ -330,14 +330,14 @@ def test_file_that_was_replaced_meanwhile_is_looked_up_again(path, monkeypatch, 
             path.with_name("new").replace(path)
         return fd
 
-    monkeypatch.setattr(pidfile, "_look", look_late)
+    monkeypatch.setattr(pidfile, "_open_entry", look_late)
     assert read_pidfile(str(path)).pid == 123
 
 
 @pytest.mark.parametrize("mode", [0o777, 0o755])
 def test_file_that_is_replaced_again_and_again_is_told(path, monkeypatch, mode):
     path.parent.chmod(mode)
-    look = _look
+    look = _open_entry
 
     def look_late(dir_fd, name):
         path.write_text("1\n")
@@ -345,7 +345,7 @@ def test_file_that_is_replaced_again_and_again_is_told(path, monkeypatch, mode):
         path.unlink()
         return fd
 
-    monkeypatch.setattr(pidfile, "_look", look_late)
+    monkeypatch.setattr(pidfile, "_open_entry", look_late)
     assert read_pidfile(str(path)).reason == "is replaced again and again"
 
 
@@ -353,7 +353,7 @@ def test_file_that_is_replaced_again_and_again_is_told(path, monkeypatch, mode):
 def test_hard_link_that_is_removed_when_its_names_are_counted_is_not_read(path, monkeypatch, again):
     """Then the secret has one name: its own. Making the link once more does not help either."""
     secret = make_hard_link(path)
-    look, stat_fd = _look, os.fstat
+    look, stat_fd = _open_entry, os.fstat
 
     def look_early(dir_fd, name):
         path.unlink(missing_ok=True)
@@ -368,7 +368,7 @@ def test_hard_link_that_is_removed_when_its_names_are_counted_is_not_read(path, 
             path.hardlink_to(secret)
         return status
 
-    monkeypatch.setattr(pidfile, "_look", look_early)
+    monkeypatch.setattr(pidfile, "_open_entry", look_early)
     monkeypatch.setattr(pidfile.os, "fstat", count_early)
     with opens(secret) as was_opened:
         assert read_pidfile(str(path)).reason == "is replaced again and again"
@@ -547,5 +547,5 @@ def test_many_links_one_behind_the_other_end(safe):
         safepath.open_trusted(str(safe / "l50"))
     with pytest.raises(OSError, match="Not a directory"):
         safepath.open_trusted(str(safe / "sub/x.pid"))
-    with pytest.raises(safepath.UntrustedError, match=r"others than uid 0 can write to /tmp"):
+    with pytest.raises(safepath.UntrustedPathError, match=r"others than uid 0 can write to /tmp"):
         safepath.open_trusted("/tmp")

@@ -18,37 +18,39 @@ import pytest
 from hostile import (
     NOBODY,
     deadline,
-    leave_mounts,
     mount,
     needs_root,
     other,
-    roots_directory,
+    root_only_directory,
+    unshare_mounts,
 )
 from spawning import in_child
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.identity import ProcessId
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.identity import ProcessId
 from lowsuper.linux import native
 from lowsuper.linux.statedir import default_directory, prepare_for
 from lowsuper.pidfile import records
-from lowsuper.pidfile.judge import Recorded
 from lowsuper.pidfile.records import (
-    BrokenError,
-    HeldError,
+    InvalidRecordError,
+    LockHeldError,
     boot_id,
     make_key,
     open_store,
     parse,
     render,
 )
+from lowsuper.pidfile.verify import DaemonRecord
 
 PIDFILE = "/run/web.pid"
 IN_CLOSE_WRITE = 0x8
 BOOT = "0b6c5a2e-5d0c-4f0e-8f6a-0a4f1f6b7c11"
-LAUNCHED = Recorded(PIDFILE, BOOT, leaf="/sys/fs/cgroup/lowsuper-x/smart/web.1")
+LAUNCHED = DaemonRecord(PIDFILE, BOOT, leaf="/sys/fs/cgroup/lowsuper-x/smart/web.1")
 RUNNING = LAUNCHED.replace(main=ProcessId(123, 4567, 89), exe="/usr/sbin/web")
-KEPT = Recorded(PIDFILE, BOOT, ProcessId(1, 0), "/a\nb\\n\\", "", "shim", ProcessId(4194304, 1, 2))
-ODD = Recorded("/run/\udcff \n\\x", "b", exe="\u00e4\r\t \0end\nend\n", keeper_kind="pidns ")
+KEPT = DaemonRecord(
+    PIDFILE, BOOT, ProcessId(1, 0), "/a\nb\\n\\", "", "shim", ProcessId(4194304, 1, 2)
+)
+ODD = DaemonRecord("/run/\udcff \n\\x", "b", exe="\u00e4\r\t \0end\nend\n", keeper_kind="pidns ")
 
 
 @pytest.fixture(autouse=True)
@@ -66,7 +68,7 @@ def store(tmp_path):
 
 @pytest.fixture
 def safe():
-    with roots_directory() as directory:
+    with root_only_directory() as directory:
         yield directory
 
 
@@ -74,10 +76,10 @@ def record_of(store, pidfile=PIDFILE):
     return Path(store.directory) / f"{make_key(pidfile)}.record"
 
 
-def is_refused(store, why, pidfile=PIDFILE):
+def is_refused(store, reason, pidfile=PIDFILE):
     recorded, problem = store.load(pidfile)
     path = record_of(store, pidfile)
-    expected = f"the record of {pidfile}, {path}, {why}; it counts as none"
+    expected = f"the record of {pidfile}, {path}, {reason}; it counts as none"
     return (recorded, problem) == (None, expected) or pytest.fail(problem)
 
 
@@ -98,12 +100,12 @@ def test_any_text_goes_through_a_record():
     for _ in range(2000):
         texts = ["".join(rng.choices("\\n\n\r end/1\u2028\0", k=rng.randrange(8))) for _ in "1234"]
         numbers = [rng.randrange(1, 1 << 22), rng.randrange(1 << 63), rng.randrange(1 << 63)]
-        recorded = Recorded(texts[0], BOOT, ProcessId(*numbers), *texts[1:])
+        recorded = DaemonRecord(texts[0], BOOT, ProcessId(*numbers), *texts[1:])
         assert parse(render(recorded)) == recorded
 
 
 def test_record_has_every_field():
-    assert Recorded.__match_args__ == records.KEYS
+    assert DaemonRecord.__match_args__ == records.KEYS
 
 
 def test_record_cut_short_anywhere_is_none(store):
@@ -166,7 +168,7 @@ def test_record_that_is_not_ours_in_one_place_is_none(before, after, why):
     text = render(RUNNING)
     assert before in text
     changed = text.replace(before, after)
-    with pytest.raises(BrokenError, match=f"^{why}$"):
+    with pytest.raises(InvalidRecordError, match=f"^{why}$"):
         parse(changed)
 
 
@@ -277,7 +279,7 @@ def test_record_that_does_not_fit_leaves_the_old_one(store, room):
 @needs_root
 def test_full_disk_leaves_the_old_record(tmp_path):
     def act():
-        leave_mounts()
+        unshare_mounts()
         mount("tmpfs", tmp_path, "tmpfs", data="size=8k,mode=755")
         store = open_store(f"{tmp_path}/state")
         store.save(LAUNCHED)
@@ -526,7 +528,7 @@ def hold(store, holder="one", then=signal.pause):
 
 
 def refuse_lock(store):
-    with pytest.raises(HeldError) as caught:
+    with pytest.raises(LockHeldError) as caught:
         store.lock(PIDFILE, "two")
     return caught.value
 
@@ -580,7 +582,7 @@ def test_holder_in_another_pid_namespace_is_told_by_its_words(store):
         assert ctypes.CDLL(None).unshare(0x20000000) == 0
         pid = os.fork()
         if pid == 0:
-            leave_mounts()
+            unshare_mounts()
             mount("proc", Path("/proc"), "proc")
             error = refuse_lock(store)
             os._exit(0 if (error.pid, error.holder) == (0, "outside") else 1)
@@ -620,8 +622,8 @@ def watched(store):
         poll = select.poll()
         poll.register(fd)
 
-        def is_told(patience):
-            if not poll.poll(patience):
+        def is_told(timeout):
+            if not poll.poll(timeout):
                 return False
             return bool(os.read(fd, 4096))
 
@@ -660,7 +662,7 @@ def test_two_processes_never_have_it_both(store, tmp_path):
         while True:
             try:
                 lock = store.lock(PIDFILE, "one")
-            except HeldError:
+            except LockHeldError:
                 continue
             except BaseException as error:
                 failed.write_text(repr(error))
@@ -678,7 +680,7 @@ def test_two_processes_never_have_it_both(store, tmp_path):
         while time.monotonic() < end:
             try:
                 lock = store.lock(PIDFILE, "two")
-            except HeldError:
+            except LockHeldError:
                 refused += 1
                 continue
             os.close(os.open(inside, os.O_CREAT | os.O_EXCL))

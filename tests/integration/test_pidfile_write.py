@@ -9,10 +9,10 @@ import time
 from errno import ENOSPC
 
 import pytest
-from hostile import NOBODY, deadline, leave_mounts, mount, needs_root, other, roots_directory
+from hostile import NOBODY, deadline, mount, needs_root, other, root_only_directory, unshare_mounts
 from spawning import in_child
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.pidfile.file import read_pidfile, remove_pidfile, write_pidfile
 
 
@@ -29,7 +29,7 @@ def path(tmp_path):
 
 @pytest.fixture
 def open_directory():
-    with roots_directory() as directory:
+    with root_only_directory() as directory:
         yield directory
 
 
@@ -127,7 +127,7 @@ def test_file_that_does_not_fit_leaves_the_old_one(path, room):
 @needs_root
 def test_full_disk_leaves_the_old_one(tmp_path):
     def act():
-        leave_mounts()
+        unshare_mounts()
         mount("tmpfs", tmp_path, "tmpfs", data="size=8k")
         path = tmp_path / "some.pid"
         write_pidfile(str(path), 123)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from inits import Console
-from machines import BARE, name_one
+from machines import BARE, unique_instance_name
 from masters import DEADLINE, children_of, needs_root
 
 from lowsuper.process import spawn
@@ -50,7 +50,7 @@ class Appliance:
                 **os.environ,
                 "TEST_INIT": init,
                 "TEST_CONSOLE": self.console.name,
-                "UWSGI_INSTANCE": name_one(),
+                "UWSGI_INSTANCE": unique_instance_name(),
             },
             stdin=subprocess.DEVNULL,
         )

@@ -5,7 +5,7 @@ import re
 import signal
 
 import pytest
-from masters import DAEMONS, RUNGS, rung_options, send, wait_text
+from masters import DAEMONS, DOMAIN_TYPES, domain_type_options, send, wait_text
 from smart_tools import PYTHON
 
 GENTLE = f"{PYTHON} {DAEMONS}/ends_gently.py"
@@ -17,7 +17,7 @@ WAYS = {
     "worker of a worker": f"(({GENTLE} one; true); true); true",
 }
 
-each_rung = pytest.mark.parametrize("rung", RUNGS)
+each_rung = pytest.mark.parametrize("rung", DOMAIN_TYPES)
 
 
 def start(masters, rung, command, *keys):
@@ -25,7 +25,7 @@ def start(masters, rung, command, *keys):
     if rung == "pidns":
         lines.append("ns_pid = true")
     text = "\n".join(("[daemon:web]", f"command = {command}", *lines))
-    master = masters.begin(f"{rung_options(rung)}{text}\n")
+    master = masters.begin(f"{domain_type_options(rung)}{text}\n")
     if not any(key.startswith("log") for key in keys):
         for _ in find_names(command):
             master.wait_output("(one|two) settled")

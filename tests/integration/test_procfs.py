@@ -15,11 +15,11 @@ import pytest
 from masters import DEADLINE, children_of, find_program, needs_root
 from spawning import in_child, wait_for
 
-from lowsuper.cgroup.paths import find_own
-from lowsuper.core.command import parse_command
-from lowsuper.core.identity import NO_SCRIPT, is_same
+from lowsuper.cgroup.paths import parse_proc_cgroup
+from lowsuper.core.spec.command import parse_command
+from lowsuper.core.spec.identity import NO_SCRIPT, is_same_process
 from lowsuper.linux import native, procfs
-from lowsuper.pidfile.judge import runs
+from lowsuper.pidfile.verify import runs_program
 from lowsuper.process.program import look_up_program
 
 NOBODY = 65534
@@ -93,9 +93,9 @@ def test_ordinary_process_shows_who_it_is():
         assert process.argv == (SLEEP, "1000")
         assert (process.uid, process.gid) == (os.geteuid(), os.getegid())
         assert (process.inner_pid, process.is_kernel, process.comm) == (program.pid, False, "sleep")
-        assert before - 2 * TICK <= procfs.born_at(process.id.start) <= after
+        assert before - 2 * TICK <= procfs.monotonic_start_time(process.id.start) <= after
         assert wall - (after - before) - 10**9 <= process.since <= wall + 10**9
-        assert is_same(process.id, look(program.pid).id)
+        assert is_same_process(process.id, look(program.pid).id)
         pidfd = os.pidfd_open(program.pid)
         assert process.id.inode in (0, os.fstat(pidfd).st_ino)
         os.close(pidfd)
@@ -127,18 +127,18 @@ def test_zombie_is_not_running_and_neither_is_what_was_reaped():
     assert procfs.open_process(program.pid) is None
     assert procfs.parent_of(program.pid) == 0
     assert procfs.cgroup_of(program.pid) == ""
-    assert procfs.is_below(program.pid, os.getpid()) is False
-    assert procfs.translate(1, program.pid) == 0
+    assert procfs.is_descendant(program.pid, os.getpid()) is False
+    assert procfs.translate_pid(1, program.pid) == 0
 
 
 def test_zombie_is_told_with_the_parent_that_does_not_reap_it():
     with running(SLEEP, "1000", lines=0) as (program, _):
-        assert procfs.find_negligent(program.pid) == ""
+        assert procfs.describe_zombie_parent(program.pid) == ""
         end(program)
         own_name = Path("/proc/self/comm").read_text().strip()
         expected = f"its parent, pid {os.getpid()} ({own_name})"
-        assert procfs.find_negligent(program.pid) == expected
-    assert procfs.find_negligent(program.pid) == ""
+        assert procfs.describe_zombie_parent(program.pid) == expected
+    assert procfs.describe_zombie_parent(program.pid) == ""
 
 
 LEADER_ENDS = """
@@ -192,7 +192,7 @@ def test_deleted_and_replaced_program_keeps_its_name_and_its_identity(tmp_path):
         shutil.copy(SLEEP, path)
         now = look_up_program(parse_command(f"{path} 1000"), PATH, "/")
         assert now is not None
-        assert not runs(look(program.pid), now)
+        assert not runs_program(look(program.pid), now)
         assert look(program.pid).exe == now.path
 
 
@@ -224,7 +224,7 @@ def test_title_in_place_of_the_command_line_is_what_is_seen(tmp_path):
         process = look(child.pid)
         assert process.argv[0] == "app: idle"
         assert process.exe_id in program.exe_ids
-        assert not runs(process, program)
+        assert not runs_program(process, program)
 
 
 def test_long_command_line_is_cut_between_words():
@@ -263,7 +263,7 @@ def test_effective_user_and_group_are_shown():
 
 REUSE = """
 import os, subprocess
-from lowsuper.core.identity import is_same
+from lowsuper.core.spec.identity import is_same
 from lowsuper.linux import procfs as inspect
 
 def start(number):
@@ -323,10 +323,10 @@ def test_parent_and_ancestors():
         grandchild = int(said[0])
         assert procfs.parent_of(grandchild) == shell.pid
         assert procfs.parent_of(shell.pid) == os.getpid()
-        assert procfs.is_below(grandchild, shell.pid)
-        assert procfs.is_below(grandchild, os.getpid())
-        assert not procfs.is_below(shell.pid, grandchild)
-        assert not procfs.is_below(shell.pid, shell.pid)
+        assert procfs.is_descendant(grandchild, shell.pid)
+        assert procfs.is_descendant(grandchild, os.getpid())
+        assert not procfs.is_descendant(shell.pid, grandchild)
+        assert not procfs.is_descendant(shell.pid, shell.pid)
         shell.communicate(b"\n")  # it ends the other before itself
 
 
@@ -350,7 +350,7 @@ def test_is_below_when_a_parent_ends_between_two_looks_goes_on_with_the_new_one(
             return look_up(pid)
 
         monkeypatch.setattr(procfs, "_open_directory", end_parent)
-        found = procfs.is_below(orphan, os.getpid())
+        found = procfs.is_descendant(orphan, os.getpid())
         is_child = procfs.parent_of(orphan) == os.getpid()
         os.kill(orphan, signal.SIGKILL)
         os.waitpid(orphan, 0)
@@ -360,7 +360,7 @@ def test_is_below_when_a_parent_ends_between_two_looks_goes_on_with_the_new_one(
 
 
 def test_cgroup_of_a_process_is_its_own():
-    own = find_own(Path("/proc/self/cgroup").read_text())
+    own = parse_proc_cgroup(Path("/proc/self/cgroup").read_text())
     assert procfs.cgroup_of(os.getpid()) == (own or "")
     with running(SLEEP, "1000", lines=0) as (program, _):
         assert procfs.cgroup_of(program.pid) == (own or "")
@@ -389,22 +389,22 @@ def test_number_of_an_inner_namespace_is_translated(search, monkeypatch):
         def refuse(*_):
             raise OSError(ENOTTY, "before Linux 6.11")
 
-        monkeypatch.setattr(procfs, "_ask_namespace", refuse)
+        monkeypatch.setattr(procfs, "_translate_by_ioctl", refuse)
     with namespace(INIT, lines=2) as (outer, said):
         inner, thread = map(int, said)
         (keeper,) = children_of(outer.pid)
-        pid = procfs.translate(inner, keeper)
+        pid = procfs.translate_pid(inner, keeper)
         assert pid not in (0, inner)
         process = look(pid)
         assert (process.inner_pid, procfs.parent_of(pid)) == (inner, keeper)
         assert look(keeper).inner_pid == 1
-        assert procfs.translate(1, keeper) == keeper
-        assert procfs.translate(thread, keeper) == 0
-        assert procfs.translate(30_000, keeper) == 0
+        assert procfs.translate_pid(1, keeper) == keeper
+        assert procfs.translate_pid(thread, keeper) == 0
+        assert procfs.translate_pid(30_000, keeper) == 0
         # A number is not taken for one of our own namespace because its keeper keeps nothing.
-        assert procfs.translate(inner, outer.pid) == 0
-        assert procfs.translate(os.getpid(), os.getpid()) == 0
-        assert procfs.translate(inner, pid) == 0
+        assert procfs.translate_pid(inner, outer.pid) == 0
+        assert procfs.translate_pid(os.getpid(), os.getpid()) == 0
+        assert procfs.translate_pid(inner, pid) == 0
 
 
 @needs_root
@@ -413,7 +413,7 @@ def test_many_groups_do_not_hide_the_inner_number_that_comes_after_them():
         assert said == ["ready"]
         (keeper,) = children_of(outer.pid)
         assert look(keeper).inner_pid == 1
-        assert procfs.translate(1, keeper) == keeper
+        assert procfs.translate_pid(1, keeper) == keeper
 
 
 # The configured program.
@@ -474,16 +474,16 @@ def test_process_of_the_configured_command_runs_the_configured_program(place, te
     with running(*command.argv, cwd=place, env=env) as (child, said):
         assert said == ["ready"]
         process = look(child.pid)
-        assert runs(process, program)
+        assert runs_program(process, program)
     # Neither does another script of the same interpreter, nor another program.
     put(place / "other.py", PY_SAYS)
     put(place / "other", f"#!/bin/sh\n{SAYS}")
     for argv in (["py", "other.py", "app.py"], ["sh", "./other", "shell"], [place / "other"]):
         with running(*argv, cwd=place, env=env) as (child, said):
             assert said == ["ready"]
-            assert not runs(look(child.pid), program)
+            assert not runs_program(look(child.pid), program)
     with running(SLEEP, "1000", lines=0) as (child, _):
-        assert not runs(look(child.pid), program)
+        assert not runs_program(look(child.pid), program)
 
 
 def test_script_started_by_its_whole_path_is_the_one_configured_by_a_short_one(place):
@@ -492,7 +492,7 @@ def test_script_started_by_its_whole_path_is_the_one_configured_by_a_short_one(p
     assert (program.path, program.script_path) == (f"{place}/by-env", f"{place}/by-env")
     env = os.environ | {"PATH": f"{place}:{os.environ['PATH']}"}
     with running(place / "by-env", cwd="/", env=env) as (child, _):
-        assert runs(look(child.pid), program)
+        assert runs_program(look(child.pid), program)
 
 
 def test_compiled_program_needs_no_arguments():
@@ -500,7 +500,7 @@ def test_compiled_program_needs_no_arguments():
     assert program is not None
     assert (program.script, program.interpreter) == ("", "")
     with running(SLEEP, "1000", lines=0) as (child, _):
-        assert runs(look(child.pid), program)
+        assert runs_program(look(child.pid), program)
 
 
 @pytest.mark.parametrize(
@@ -518,7 +518,7 @@ def test_interpreter_without_a_certain_script_proves_nothing(place, text):
     assert program is not None
     assert program.script == NO_SCRIPT
     with running(sys.executable, "-c", PY_SAYS) as (child, _):
-        assert not runs(look(child.pid), program)
+        assert not runs_program(look(child.pid), program)
 
 
 @pytest.mark.parametrize(

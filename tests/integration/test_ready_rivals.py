@@ -8,16 +8,16 @@ import struct
 from types import SimpleNamespace
 
 import pytest
-from masters import free_port, has_cgroups, needs_root, rung_options
+from masters import domain_type_options, free_port, has_cgroups, needs_root
 from puppets import Puppet
 from test_ready_ways import begin, expect_ready, expect_unready
 
 from lowsuper.core.events import Ready
 from lowsuper.linux import sockdiag
-from lowsuper.linux.loop import Loop
-from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, Netlink
-from lowsuper.notify.probes import Prober
-from lowsuper.notify.rivals import search_holders
+from lowsuper.linux.loop import EventLoop
+from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
+from lowsuper.notify.address_conflicts import search_holders
+from lowsuper.notify.probes import ProbeRunner
 from lowsuper.notify.sockets import TcpProbe
 
 
@@ -120,7 +120,7 @@ def test_smart_daemon_that_is_found_is_ready(masters, puppet, rung, way):
     place, port = masters.directory, free_port()
     target = str(port) if way == "tcp" else f"{place}/it"
     keys = f"ready={way}:{target},pidfile={place}/pid,daemonize"
-    text = rung_options(rung) + "state-dir = {T}/state\n" + puppet.line(keys)
+    text = domain_type_options(rung) + "state-dir = {T}/state\n" + puppet.line(keys)
     master = masters.begin(text)
     master.wait_output("puppet at work")
     match way:
@@ -217,7 +217,7 @@ def reset_one(server):
 @pytest.mark.parametrize("is_late", [False, True])
 def test_server_that_resets_each_connection_is_there(is_late):
     """Its other end cannot be asked for any more, before or while we look."""
-    loop = Loop()
+    loop = EventLoop()
     events = []
     with serve("127.0.0.1") as server:
         Resets.server = server
@@ -225,19 +225,19 @@ def test_server_that_resets_each_connection_is_there(is_late):
         def open_socket(family, kind):
             return (Resets if is_late else socket.socket)(family, kind | socket.SOCK_NONBLOCK)
 
-        prober = Prober(loop, "web", 1, lambda _, event: events.append(event))
+        prober = ProbeRunner(loop, "web", 1, lambda _, event: events.append(event))
         target = f"127.0.0.1:{server.getsockname()[1]}"
         vantage = SimpleNamespace(open_socket=open_socket)
-        prober.probe = TcpProbe(prober, loop, vantage, target, rivals=None)
+        prober.probe = TcpProbe(prober, loop, vantage, target, conflicts=None)
         if not is_late:
             reset_one(server)
-        loop.run_turn(lambda: None)
+        loop.run_once(lambda: None)
     loop.close()
     assert events == [Ready(1)]
 
 
 def ask(call, *arguments):
-    netlink = Netlink(socket.socket(NETLINK, socket.SOCK_RAW, SOCK_DIAG))
+    netlink = NetlinkClient(socket.socket(NETLINK, socket.SOCK_RAW, SOCK_DIAG))
     try:
         return [bound.inode for bound in call(netlink, *arguments)]
     finally:

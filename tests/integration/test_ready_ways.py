@@ -10,7 +10,15 @@ from pathlib import Path
 
 import pytest
 from jails import make_root
-from masters import find_program, free_port, needs_root, quote, rung_options, status_of, wait_gone
+from masters import (
+    domain_type_options,
+    find_program,
+    free_port,
+    needs_root,
+    quote,
+    status_of,
+    wait_gone,
+)
 from puppets import Puppet
 from test_smart_idle import expect_rest
 
@@ -164,7 +172,7 @@ def test_descriptor(masters, puppet, rung):
     if rung == "pidns" and os.geteuid():
         pytest.skip("needs: root")
     keys = "ready=fd:7" + (",ns_pid" if rung == "pidns" else "")
-    master = begin(masters, puppet, keys, rung_options(rung))
+    master = begin(masters, puppet, keys, domain_type_options(rung))
     before = count_fds(master)
     expect_unready(master)
     puppet.do(master, "line", 7)

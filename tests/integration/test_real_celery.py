@@ -11,7 +11,7 @@ from signal import SIGTERM
 
 import pytest
 from masters import wait_file, wait_text
-from real_programs import go_through_all, run_client
+from real_programs import check_smart_lifecycle, run_client
 
 TASKS = """\
 import os
@@ -99,7 +99,7 @@ def test_celery_runs_tasks_before_and_after_its_master_is_replaced(
         assert pidfile.read_text().strip() in who.groups()
 
     with run_client(sys.executable, "-c", CLIENT, cwd=directory) as put:
-        go_through_all(
+        check_smart_lifecycle(
             masters,
             f"chdir = {directory}\n"
             f"smart-attach-daemon = {pidfile} {celery} -A tasks worker --pidfile={pidfile}"

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from masters import needs_root
-from wires import Wire
+from wires import VirtualNetwork
 
 pytestmark = needs_root
 
@@ -38,7 +38,7 @@ TAKEOVER = 60.0
 
 @pytest.fixture
 def wire():
-    found = Wire(3)
+    found = VirtualNetwork(3)
     yield found
     found.close()
 

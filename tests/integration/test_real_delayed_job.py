@@ -10,7 +10,7 @@ import sqlite3
 
 import pytest
 from masters import find_program, wait_text
-from real_programs import go_through_all, run_client
+from real_programs import check_smart_lifecycle, run_client
 
 SCRIPT = """\
 #!/usr/bin/env ruby
@@ -90,7 +90,7 @@ def test_delayed_job_runs_jobs_before_and_after_its_master_is_replaced(masters, 
 
     environ = {**os.environ, "RAILS_ENV": "production"}
     with run_client("ruby", "-e", CLIENT, cwd=application, env=environ) as put:
-        go_through_all(
+        check_smart_lifecycle(
             masters,
             "env = RAILS_ENV=production\n"
             "rbrequire = bundler/setup\n"

@@ -11,15 +11,15 @@ from pathlib import Path
 
 import pytest
 from masters import (
+    DOMAIN_TYPES,
     IS_ROOT,
     ROOT,
-    RUNGS,
     daemon_line,
+    domain_type_options,
     find_program,
     free_port,
     is_alive,
     needs_root,
-    rung_options,
     send,
     status_of,
     wait_file,
@@ -27,15 +27,15 @@ from masters import (
 )
 from real_programs import (
     QUICK,
-    begin_adopting,
-    begin_smart,
     count_starts,
-    end_and_reap,
-    outlive,
+    kill_and_reap,
     read_pid,
-    reload_without,
+    reload_master_only,
     replace_killed,
-    stop_without,
+    start_adopting,
+    start_smart,
+    stop_master_only,
+    wait_for_uptime,
 )
 
 
@@ -202,26 +202,26 @@ def test_smart_memcached_lives_through_it_all(smart):
     """The second example of uWSGI's documentation."""
     masters, command, pidfile, memory = smart
     text = f"master = true\nsocket = :0\nsmart-attach-daemon = {pidfile} {command}\n"
-    master, pid = begin_smart(masters, text, "memcached")
+    master, pid = start_smart(masters, text, "memcached")
     assert read_pid(pidfile) == pid
     if IS_ROOT:
         assert int(status_of(pid)["Uid"].split()[1]) == pwd.getpwnam("nobody").pw_uid
     memory.work()
-    stop_without(master, "memcached", pid)
+    stop_master_only(master, "memcached", pid)
     memory.work()
 
-    master = begin_adopting(masters, text, "memcached", pid)
-    reload_without(master, "memcached", pid)
+    master = start_adopting(masters, text, "memcached", pid)
+    reload_master_only(master, "memcached", pid)
     memory.work()
 
     master.kill()
     memory.work()
-    master = begin_adopting(masters, text, "memcached", pid)
+    master = start_adopting(masters, text, "memcached", pid)
     memory.work()
 
     # It dies, and another serves; nobody waits for anything before that one is started.
-    outlive(pid, QUICK)
-    end_and_reap(pid)
+    wait_for_uptime(pid, QUICK)
+    kill_and_reap(pid)
     memory.forget()
     memory.work()
     died = rf"memcached: pid {pid} (was killed by SIGKILL \(9\)|ended) after .*starting again"
@@ -231,22 +231,22 @@ def test_smart_memcached_lives_through_it_all(smart):
     memory.work()
 
 
-@pytest.mark.parametrize("rung", RUNGS)
+@pytest.mark.parametrize("rung", DOMAIN_TYPES)
 def test_smart_memcached_in_every_kill_domain(smart, rung):
     """With a pid namespace, the pidfile that it writes holds its number in there."""
     masters, command, pidfile, memory = smart
-    text = rung_options(rung) + daemon_line(rung, command, name="cache", pidfile=pidfile)
-    master, pid = begin_smart(masters, text, "cache")
+    text = domain_type_options(rung) + daemon_line(rung, command, name="cache", pidfile=pidfile)
+    master, pid = start_smart(masters, text, "cache")
     assert (read_pid(pidfile) == pid) == (rung != "pidns")
     memory.work()
-    stop_without(master, "cache", pid)
+    stop_master_only(master, "cache", pid)
     memory.work()
-    master = begin_adopting(masters, text, "cache", pid)
-    reload_without(master, "cache", pid)
+    master = start_adopting(masters, text, "cache", pid)
+    reload_master_only(master, "cache", pid)
     memory.work()
     master.kill()
     memory.work()
-    master = begin_adopting(masters, text, "cache", pid)
+    master = start_adopting(masters, text, "cache", pid)
     memory.work()
     new = replace_killed(master, "cache", pid)
     memory.forget()
@@ -261,17 +261,17 @@ def test_memcached_in_the_foreground_that_lowsuper_daemonizes(open_masters, memc
     pidfile = path / "memcached.pid"
     command = f"{memcached} -s {path}/memcached.sock -a 0777"
     text = f"smart-attach-daemon2 = {pidfile} {command}\n"
-    master, pid = begin_smart(open_masters, text, "memcached")
+    master, pid = start_smart(open_masters, text, "memcached")
     assert pidfile.read_text() == f"{pid}\n"
     assert pidfile.stat().st_mode & 0o777 == 0o644
     assert pidfile.stat().st_uid == pwd.getpwnam("root").pw_uid or not IS_ROOT
     memory.work()
-    stop_without(master, "memcached", pid)
-    master = begin_adopting(open_masters, text, "memcached", pid)
+    stop_master_only(master, "memcached", pid)
+    master = start_adopting(open_masters, text, "memcached", pid)
     master.kill()
     memory.work()
-    master = begin_adopting(open_masters, text, "memcached", pid)
-    reload_without(master, "memcached", pid)
+    master = start_adopting(open_masters, text, "memcached", pid)
+    reload_master_only(master, "memcached", pid)
     memory.work()
     new = replace_killed(master, "memcached", pid)
     assert pidfile.read_text() == f"{new}\n"
@@ -284,11 +284,11 @@ def test_touch_restarts_a_smart_memcached(smart):
     touched = masters.directory / "touch"
     touched.write_text("")
     text = f"attach-daemon2 = cmd={command},pidfile={pidfile},touch={touched},name=cache\n"
-    master, first = begin_smart(masters, text, "cache")
+    master, first = start_smart(masters, text, "cache")
     memory.work()
-    stop_without(master, "cache", first)
+    stop_master_only(master, "cache", first)
     # Also one that it has only found.
-    master = begin_adopting(masters, text, "cache", first)
+    master = start_adopting(masters, text, "cache", first)
     Path(touched).touch()
     second = master.wait_started("cache")
     assert second == read_pid(pidfile) != first
@@ -300,10 +300,10 @@ def test_touch_restarts_a_smart_memcached(smart):
 def test_notified_memcached_ends_with_a_stop_and_not_with_a_killed_master(smart):
     masters, command, pidfile, memory = smart
     text = f"attach-daemon2 = cmd={command},pidfile={pidfile},notifypid,name=cache\n"
-    master, pid = begin_smart(masters, text, "cache")
+    master, pid = start_smart(masters, text, "cache")
     master.kill()
     memory.work()
-    master = begin_adopting(masters, text, "cache", pid)
+    master = start_adopting(masters, text, "cache", pid)
     assert master.stop() == 0
     assert master.has_said(rf"cache: stop: left running, pid {pid}, told by SIGTERM \(15\)")
     wait_gone(pid)
@@ -317,10 +317,10 @@ def test_memcached_of_a_person_is_taken_over(smart):
     memory.work()
     pid = read_pid(pidfile)
     text = f"smart-attach-daemon = {pidfile} {command}\n"
-    master = begin_adopting(masters, text, "memcached", pid)
+    master = start_adopting(masters, text, "memcached", pid)
     memory.work()
     master.kill()
-    master = begin_adopting(masters, text, "memcached", pid)
+    master = start_adopting(masters, text, "memcached", pid)
     memory.work()
     new = replace_killed(master, "memcached", pid)
     assert read_pid(pidfile) == new

@@ -7,12 +7,12 @@ import struct
 import pytest
 from masters import DAEMONS, free_port
 from real_programs import (
-    begin_adopting,
-    begin_smart,
-    go_through_all,
+    check_smart_lifecycle,
     read_pid,
     replace_killed,
-    see_end,
+    start_adopting,
+    start_smart,
+    wait_and_reap,
 )
 from test_real_memcached import connect
 
@@ -85,7 +85,7 @@ def test_server_that_forks_lives_through_it_all(masters, mongod):
     command, port = make_command(mongod, directory, "db")
     log = directory / "mongod.log"
     text = f"smart-attach-daemon = {directory}/db.pid {command} --fork --logpath {log}\n"
-    go_through_all(
+    check_smart_lifecycle(
         masters,
         text,
         name="mongod",
@@ -103,17 +103,17 @@ def test_server_shuts_down_cleanly_when_it_is_told(masters, mongod):
     command, port = make_command(mongod, directory, "db")
     pidfile = directory / "db.pid"
     text = f"attach-daemon2 = cmd={command},pidfile={pidfile},notifypid,name=db\n"
-    master, pid = begin_smart(masters, text, "db")
+    master, pid = start_smart(masters, text, "db")
     ping(port)
     assert master.stop() == 0
-    see_end(pid)
+    wait_and_reap(pid)
     assert (directory / "db" / "mongod.lock").stat().st_size == 0
     assert os.path.exists(pidfile)
 
-    master, new = begin_smart(masters, text, "db")
+    master, new = start_smart(masters, text, "db")
     assert master.has_said(rf"db: the pidfile {pidfile} names {pid}, which does not run")
     ping(port)
     newest = replace_killed(master, "db", new)
     ping(port)
     master.kill()
-    begin_adopting(masters, text, "db", newest)
+    start_adopting(masters, text, "db", newest)

@@ -20,14 +20,14 @@ from masters import (
     wait_gone,
 )
 from real_programs import (
-    begin_adopting,
-    begin_smart,
+    check_smart_lifecycle,
     count_starts,
-    end_and_reap,
-    go_through_all,
+    kill_and_reap,
     read_pid,
-    reload_without,
+    reload_master_only,
     replace_killed,
+    start_adopting,
+    start_smart,
 )
 from test_real_memcached import connect
 
@@ -84,7 +84,7 @@ class Site:
         wait_file(self.pidfile.with_name("nginx.pid.oldbin"))
         wait_file(self.pidfile)
         self.work()
-        end_and_reap(old, signal.SIGQUIT)
+        kill_and_reap(old, signal.SIGQUIT)
         return read_pid(self.pidfile)
 
 
@@ -105,12 +105,14 @@ def site(open_masters):
 @needs_root
 def test_nginx_lives_through_it_all(open_masters, site):
     """Its workers outlive a killed master of theirs, and keep the port: they have to go too."""
-    go_through_all(open_masters, site.text, name="nginx", pidfile=site.pidfile, work=site.work)
+    check_smart_lifecycle(
+        open_masters, site.text, name="nginx", pidfile=site.pidfile, work=site.work
+    )
 
 
 @needs_root
 def test_upgrade_of_nginx_is_followed(open_masters, site):
-    master, old = begin_smart(open_masters, site.text, "nginx")
+    master, old = start_smart(open_masters, site.text, "nginx")
     site.work()
     site.start_successor(old)
     new = master.wait_moved("nginx")
@@ -122,13 +124,13 @@ def test_upgrade_of_nginx_is_followed(open_masters, site):
     send(old, signal.SIGQUIT)
     wait_gone(old)
     site.work()
-    reload_without(master, "nginx", new)
+    reload_master_only(master, "nginx", new)
 
     # No other was started, and the next master knows which one it is.
     assert count_starts(master, "nginx") == 1
     master.kill()
     site.work()
-    master = begin_adopting(open_masters, site.text, "nginx", new)
+    master = start_adopting(open_masters, site.text, "nginx", new)
     newest = replace_killed(master, "nginx", new)
     assert newest == read_pid(site.pidfile)
     site.work()
@@ -136,11 +138,11 @@ def test_upgrade_of_nginx_is_followed(open_masters, site):
 
 @needs_root
 def test_upgrade_of_nginx_without_a_master_is_found_out(open_masters, site):
-    master, old = begin_smart(open_masters, site.text, "nginx")
+    master, old = start_smart(open_masters, site.text, "nginx")
     site.work()
     master.kill()
     new = site.upgrade(old)
-    master = begin_adopting(open_masters, site.text, "nginx", new)
+    master = start_adopting(open_masters, site.text, "nginx", new)
     site.work()
 
     # And one of an nginx that was only found.
@@ -153,7 +155,7 @@ def test_upgrade_of_nginx_without_a_master_is_found_out(open_masters, site):
 @needs_root
 def test_rolled_back_upgrade_of_nginx_is_followed_back(open_masters, site):
     """The new master is told to go, and the old one has the pidfile again."""
-    master, old = begin_smart(open_masters, site.text, "nginx")
+    master, old = start_smart(open_masters, site.text, "nginx")
     site.start_successor(old)
     new = master.wait_moved("nginx")
     wait_workers(new)

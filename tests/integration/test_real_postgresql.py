@@ -11,12 +11,12 @@ import time
 import pytest
 from masters import find_program, is_alive, name_of, needs_root, send, status_of, wait_text
 from real_programs import (
-    begin_adopting,
-    begin_smart,
-    end_and_reap,
-    go_through_all,
+    check_smart_lifecycle,
+    kill_and_reap,
     read_pid,
-    stop_without,
+    start_adopting,
+    start_smart,
+    stop_master_only,
 )
 
 SETTINGS = """
@@ -88,7 +88,7 @@ class Cluster:
         lines = self.pidfile.read_text().splitlines()
         pid = int(lines[0])
         if is_alive(pid) and name_of(pid) == "postgres":
-            end_and_reap(pid, signal.SIGINT)
+            kill_and_reap(pid, signal.SIGINT)
         elif len(lines) > 6:
             _, number = lines[6].split()
             subprocess.run(["ipcrm", "-m", number], check=False, capture_output=True)
@@ -121,7 +121,7 @@ def assert_is_postgres(pid):
 
 
 def test_postgresql_by_the_uid_key_lives_through_it_all(open_masters, cluster):
-    _, pid = go_through_all(
+    _, pid = check_smart_lifecycle(
         open_masters,
         f"attach-daemon2 = cmd={cluster.command},pidfile={cluster.pidfile},uid=postgres,"
         "stopsignal=INT,name=db\n",
@@ -134,7 +134,7 @@ def test_postgresql_by_the_uid_key_lives_through_it_all(open_masters, cluster):
 
 def test_postgresql_by_the_uid_of_the_master_lives_through_it_all(open_masters, cluster):
     """The example of uWSGI's documentation: the master itself becomes postgres."""
-    master, pid = go_through_all(
+    master, pid = check_smart_lifecycle(
         open_masters,
         f"uid = postgres\nsmart-attach-daemon = {cluster.pidfile} {cluster.command}\n",
         name="postgres",
@@ -162,7 +162,7 @@ def test_touch_shuts_postgresql_down_cleanly_and_starts_it_again(open_masters, c
         f"[daemon:db]\ncommand = {cluster.command}\npidfile = {cluster.pidfile}\n"
         f"uid = postgres\nstop-signal = INT\ntouch = {touched}\n"
     )
-    master, first = begin_smart(open_masters, text, "db")
+    master, first = start_smart(open_masters, text, "db")
     cluster.work()
     touched.touch()
     second = master.wait_started("db")
@@ -172,8 +172,8 @@ def test_touch_shuts_postgresql_down_cleanly_and_starts_it_again(open_masters, c
     assert cluster.count_log("database system is shut down") == 1
 
     # The same of one that it has only found.
-    stop_without(master, "db", second)
-    master = begin_adopting(open_masters, text, "db", second)
+    stop_master_only(master, "db", second)
+    master = start_adopting(open_masters, text, "db", second)
     touched.touch()
     third = master.wait_started("db")
     assert third == read_pid(cluster.pidfile) != second
@@ -188,7 +188,7 @@ def test_notified_postgresql_shuts_down_cleanly_with_its_master(open_masters, cl
         f"attach-daemon2 = cmd={cluster.command},pidfile={cluster.pidfile},uid=postgres,"
         "stopsignal=INT,reloadsignal=HUP,notifypid,name=db\n"
     )
-    master, pid = begin_smart(open_masters, text, "db")
+    master, pid = start_smart(open_masters, text, "db")
     cluster.work()
     # At a reload it reads its settings again.
     master.signal(signal.SIGHUP)
@@ -208,7 +208,7 @@ def test_shut_down_postgresql_is_started_again(open_masters, cluster):
     text = (
         f"attach-daemon2 = cmd={cluster.command},pidfile={cluster.pidfile},uid=postgres,name=db\n"
     )
-    master, pid = begin_smart(open_masters, text, "db")
+    master, pid = start_smart(open_masters, text, "db")
     cluster.work()
     send(pid, signal.SIGINT)
     master.wait_line(rf"db: pid {pid} exited with 0 after")

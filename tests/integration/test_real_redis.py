@@ -4,7 +4,7 @@ import signal
 
 import pytest
 from masters import find_program, is_alive, needs_root, send, status_of
-from real_programs import go_through_all
+from real_programs import check_smart_lifecycle
 from test_real_memcached import connect
 
 
@@ -132,7 +132,7 @@ def test_smart_redis_lives_through_it_all(masters, redis):
             numbers.append(before)
 
     numbers = []
-    go_through_all(
+    check_smart_lifecycle(
         masters,
         f"smart-attach-daemon = {pidfile} {redis(directory)} --daemonize yes"
         f" --pidfile {pidfile} --logfile {directory}/redis.log\n",

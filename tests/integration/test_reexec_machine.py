@@ -10,7 +10,7 @@ from machines import Machine
 from masters import RUNTIME, needs_root
 from test_power import CONFIG, Appliance
 
-from lowsuper.core.machine import POWEROFF
+from lowsuper.core.spec.machine import POWEROFF
 from lowsuper.init import channel
 
 pytestmark = needs_root

@@ -251,7 +251,7 @@ def test_deadlines_carry_over(start, tmp_path):
 def test_dry_run_finds_an_error_in_restoring_a_daemon(start, tmp_path):
     with start(STEADY) as client:
         (before,) = client.wait("ready", "steady")
-        fault = "from lowsuper.process.life import Life; Life.resume = None\n"
+        fault = "from lowsuper.process.daemon_run import Life; Life.resume = None\n"
         install(tmp_path, BEGIN + fault + RUN)
         assert "steady" in client.refused("reexec")[1]
         assert client.daemon("steady")["pid"] == before["pid"]
@@ -291,7 +291,7 @@ def test_smart_daemon_without_a_record_survives(start, tmp_path):
 
 def test_additional_seals_are_accepted(monkeypatch):
     """With vm.memfd_noexec, the kernel adds a seal of its own."""
-    state = {"version": state_file.VERSION, "tongue": state_file.lib.LOWSUPER_TONGUE}
+    state = {"version": state_file.VERSION, "tongue": state_file.lib.LOWSUPER_PROTOCOL_VERSION}
     future_write = 0x10
     with monkeypatch.context() as patch:
         patch.setattr(state_file.native, "_SEALS", state_file.native._SEALS | future_write)

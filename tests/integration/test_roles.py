@@ -12,7 +12,7 @@ import pytest
 from role_runs import ANSWERING, DEEP, RoleRun
 from spawn_masters import SpawnMaster
 from spawning import (
-    has_happened,
+    poll_fd,
     read_all,
     wait_for,
 )
@@ -21,7 +21,7 @@ from lowsuper.linux import native
 from lowsuper.linux.pidfd import send_signal
 from lowsuper.process import spawn
 from lowsuper.process.plan import NSINIT, SHIM
-from lowsuper.process.spawn import Closed, MainExited, StepFailed
+from lowsuper.process.spawn import ChannelClosed, MainExited, StepFailed
 
 pytestmark = pytest.mark.usefixtures("root")
 SIGTERM, SIGKILL, SIGQUIT = int(signal.SIGTERM), int(signal.SIGKILL), int(signal.SIGQUIT)
@@ -46,9 +46,9 @@ def test_role_tells_pid_pidfd_and_exit_code(spawner, role):
         assert pid not in (run.child.pid, 0)
         run.expect(b"x")
         assert run.receive() == MainExited(9 << 8, False)
-        assert run.receive() == Closed()
+        assert run.receive() == ChannelClosed()
         assert run.wait() == 9 << 8
-        assert has_happened(run.main_pidfd)
+        assert poll_fd(run.main_pidfd)
 
 
 def test_role_when_daemon_is_killed_tells_the_signal_and_ends_with_128_and_more(spawner, role):
@@ -72,9 +72,9 @@ def test_role_passes_signals_to_the_group_of_the_daemon(spawner, role):
         member, outsider = sorted(children, key=lambda child: os.getpgid(child) != pid)
         pidfds = [os.pidfd_open(child) for child in (member, outsider)]
         assert spawn.send_signal(run.child.channel_fd, SIGTERM)
-        assert run.receive() == MainExited(SIGTERM, True, asked=SIGTERM)
+        assert run.receive() == MainExited(SIGTERM, True, last_signal=SIGTERM)
         wait_for(pidfds[0])
-        assert not has_happened(pidfds[1], timeout_ms=0)
+        assert not poll_fd(pidfds[1], timeout_ms=0)
         for fd in pidfds:
             os.close(fd)
 
@@ -101,10 +101,10 @@ def test_role_stays_with_what_the_daemon_left_until_it_is_killed(spawner, role, 
         assert message == MainExited(3 << 8, True)
         assert spawn.send_signal_all(run.child.channel_fd, SIGTERM)
         assert spawn.send_signal(run.child.channel_fd, SIGKILL)  # for the daemon, which is gone
-        assert not has_happened(run.child.pidfd, timeout_ms=0)
+        assert not poll_fd(run.child.pidfd, timeout_ms=0)
         assert spawn.send_kill(run.child.channel_fd)
         assert read_all(run.pipe) == b""
-        assert run.receive() == Closed()
+        assert run.receive() == ChannelClosed()
         assert run.wait() == message.status
         assert not spawn.send_kill(run.child.channel_fd)
 
@@ -175,7 +175,7 @@ def test_nsinit_when_killed_takes_the_namespace_with_it(spawner):
         send_signal(run.child.pidfd, SIGKILL)
         assert read_all(run.pipe) == b""
         assert run.wait() == SIGKILL
-        assert run.receive() == Closed()
+        assert run.receive() == ChannelClosed()
 
 
 def test_shim_when_killed_takes_the_daemon_with_it(spawner):
@@ -222,7 +222,7 @@ def test_role_when_daemon_survives_the_master_stays_with_it(helper, role):
         master.kill()
         for _ in range(3):
             master.ask()
-        assert not has_happened(child, timeout_ms=0)
+        assert not poll_fd(child, timeout_ms=0)
         master.stop_asking()
         master.expect_end()
         wait_for(child)
@@ -247,7 +247,7 @@ def test_role_when_told_to_survive_outlives_the_master(helper, role):
         master.kill()
         for _ in range(3):
             master.ask()
-        assert not has_happened(child, timeout_ms=0)
+        assert not poll_fd(child, timeout_ms=0)
         master.stop_asking()
         master.expect_end()
         wait_for(child)
@@ -260,7 +260,7 @@ def test_shim_heeds_what_a_master_said_just_before_its_death(helper):
         send_signal(child, signal.SIGCONT)
         for _ in range(3):
             master.ask()
-        assert not has_happened(child, timeout_ms=0)
+        assert not poll_fd(child, timeout_ms=0)
         master.stop_asking()
         master.expect_end()
         wait_for(child)
@@ -296,7 +296,7 @@ def test_role_that_survives_and_is_left_stays_until_its_domain_is_empty(spawner,
         run.orphan()
         (left,) = map(int, children_of(run.child.pid))
         with os.fdopen(os.pidfd_open(left)) as pidfd:
-            assert not has_happened(run.child.pidfd, timeout_ms=50)
+            assert not poll_fd(run.child.pidfd, timeout_ms=50)
             send_signal(pidfd.fileno(), SIGTERM)
             assert run.wait() == 3 << 8
 
@@ -354,7 +354,7 @@ def test_orphaned_shim_kills_what_is_deaf_and_whose_parent_is_gone(spawner):
         run.orphan()
         wait_for(run.main_pidfd)
         assert send_signal(run.child.pidfd, SIGTERM)
-        assert not has_happened(run.child.pidfd, timeout_ms=50)
+        assert not poll_fd(run.child.pidfd, timeout_ms=50)
         assert send_signal(run.child.pidfd, SIGQUIT)
         assert read_all(run.pipe) == b""
         assert run.wait() == 5 << 8
@@ -370,7 +370,7 @@ def test_orphaned_nsinit_forwards_to_the_daemon(spawner):
         assert send_signal(run.child.pidfd, SIGTERM)
         wait_for(run.main_pidfd)
         # Its child has lived on; the daemon is gone, so it is for all now.
-        assert not has_happened(run.child.pidfd, timeout_ms=0)
+        assert not poll_fd(run.child.pidfd, timeout_ms=0)
         assert send_signal(run.child.pidfd, SIGTERM)
         assert read_all(run.pipe) == b""
         assert run.wait() == (128 + SIGTERM) << 8

@@ -11,11 +11,11 @@ from errno import EINVAL, ENOSYS, EPERM
 from pathlib import Path
 
 import pytest
-from jails import find_first, make_root
+from jails import find_jail_init, make_root
 from masters import children_of, needs_root, status_of
 from spawning import NULL, make_plan, run_helper
 
-from lowsuper.core import syscalls
+from lowsuper.core.spec import syscalls
 from lowsuper.process.plan import FdSource
 
 pytestmark = [
@@ -36,7 +36,7 @@ TRIED = ("kexec_load", "clone3", "unshare", "setns", "listns")
 @pytest.fixture
 def answers(masters):
     """Return a function that returns what a daemon with such keys is answered."""
-    numbers = syscalls.read_numbers(syscalls.MACHINES[os.uname().machine][0])
+    numbers = syscalls.syscall_numbers(syscalls.MACHINES[os.uname().machine][0])
     words = " ".join(str(numbers[name]) for name in TRIED)
 
     def ask(keys, top=""):
@@ -156,7 +156,7 @@ def test_daemons_of_a_jail_have_it_and_its_master_has_not(masters, tmp_path, lin
         )
     )
     master = masters.start(text)
-    first = find_first(master)
+    first = find_jail_init(master)
     jailed, free = (status_of(daemon_of(master, first, f"{n}000")) for n in (1, 2))
     assert (jailed["Seccomp"], jailed["NoNewPrivs"]) == expected
     assert status_of(first)["Seccomp"] == free["Seccomp"] == "0"

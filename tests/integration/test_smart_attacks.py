@@ -26,18 +26,18 @@ from hostile import other
 from masters import (
     NOBODY,
     Master,
+    domain_type_options,
     find_program,
     free_port,
     kill_all,
     needs_root,
-    rung_options,
     send,
     wait_text,
 )
 from smart_tools import (
     SOLE,
     Bystanders,
-    Smart,
+    MarkedDaemon,
     cpu_of,
     read_number,
     wait_until,
@@ -53,7 +53,7 @@ AT_ONCE = 0.5
 class Scene:
     """A master with the daemon `web` in a hostile place, and `plain` and `other` beside it."""
 
-    def __init__(self, masters, bystanders: Bystanders, rung: str):
+    def __init__(self, masters, bystanders: Bystanders, domain_type: str):
         self.masters, self.bystanders = masters, bystanders
         self.directory = masters.directory
         self.hole = self.directory / "hole"
@@ -64,10 +64,12 @@ class Scene:
         self.journal = self.hole / "web.journal"
         self.touch = self.directory / "touch"
         self.touch.write_text("")
-        self.web = Smart("web", self.pidfile, str(self.journal))
-        self.other = Smart("other", self.directory / "other.pid", str(self.directory / "other"))
+        self.web = MarkedDaemon("web", self.pidfile, str(self.journal))
+        self.other = MarkedDaemon(
+            "other", self.directory / "other.pid", str(self.directory / "other")
+        )
         self.plain = self.directory / "plain"
-        self.config = rung_options(rung) + (
+        self.config = domain_type_options(domain_type) + (
             f"attach-daemon2 = cmd={SOLE} {self.journal} background end=TERM"
             f" pidfile={self.pidfile},pidfile={self.pidfile},name=web,"
             f"uid={NOBODY},gid={NOBODY},freq=1,start_timeout=1,max_throttle=20ms,"
@@ -210,8 +212,8 @@ def test_number_of_another_process(scene, victim):
     """Neither a restart nor a death, of the daemon or the master, has anybody else hit."""
     if victim == "a-kernel-thread" and Path("/proc/2/exe").exists():
         pytest.skip("needs: kernel threads in sight")
-    number, why = VICTIMS[victim](scene)
-    refused = rf"web: the pidfile \S+ names {number}\b.*(not believed: {why}|does not run)"
+    number, reason = VICTIMS[victim](scene)
+    refused = rf"web: the pidfile \S+ names {number}\b.*(not believed: {reason}|does not run)"
 
     # Named while the daemon runs, and a restart by touch: the daemon gets the signal.
     scene.put(f"{number}\n")

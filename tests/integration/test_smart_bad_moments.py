@@ -5,7 +5,15 @@ from __future__ import annotations
 import signal
 
 import pytest
-from masters import RUNGS, children_of, is_alive, needs_root, rung_options, send, wait_gone
+from masters import (
+    DOMAIN_TYPES,
+    children_of,
+    domain_type_options,
+    is_alive,
+    needs_root,
+    send,
+    wait_gone,
+)
 from smart_tools import wait_until
 
 LEAVES = "for i in {children}; do sleep 1001 & done; echo settled; exec sleep 1000"
@@ -33,12 +41,12 @@ def start(masters, way, children, rung="cgroup", **keywords):
     script = masters.directory / "web.sh"
     script.write_text(command.format(children=children, T=masters.directory))
     text = f"[daemon:web]\ncommand = sh {script}\npidfile = {{T}}/web.pid\n{key}\n"
-    return masters.start(rung_options(rung) + text, **keywords)
+    return masters.start(domain_type_options(rung) + text, **keywords)
 
 
 @pytest.mark.parametrize("children", ["1", "1 2"])
 @pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("rung", RUNGS)
+@pytest.mark.parametrize("rung", DOMAIN_TYPES)
 def test_what_a_dead_daemon_has_left_is_not_taken_for_it(masters, rung, way, children):
     masters.allow_survivors()
     master = start(masters, way, children, rung)
@@ -77,7 +85,8 @@ def test_daemon_that_dies_as_a_reload_comes_is_there_again(masters, adopted, chi
 
 @needs_root
 @pytest.mark.parametrize(
-    ("rung", "before"), [*((rung, "") for rung in RUNGS), ("cgroup", "rm {T}/state/*")]
+    ("rung", "before"),
+    [*((domain_type, "") for domain_type in DOMAIN_TYPES), ("cgroup", "rm {T}/state/*")],
 )
 def test_full_state_directory_keeps_no_daemon_from_being_supervised(masters, rung, before):
     masters.allow_survivors()
@@ -100,6 +109,6 @@ def test_daemon_that_ends_before_its_pidfile_is_written_has_its_pid(masters, run
     masters.allow_survivors()
     keys = "daemonize = true\nbackoff = 1ms\nmax_restarts = 1000/1s\n"
     text = f"[daemon:web]\ncommand = false\npidfile = {{T}}/web.pid\n{keys}"
-    master = masters.start(rung_options(rung) + text)
+    master = masters.start(domain_type_options(rung) + text)
     wait_until(lambda: master.text.count("web: started, pid ") >= 20, "starts", master=master)
     assert "pid 0" not in master.text

@@ -11,33 +11,33 @@ from pathlib import Path
 
 import pytest
 from spawn_fixtures import wait_until_empty
-from spawning import Run, has_happened, in_child, make_plan, read_exactly, wait_for
+from spawning import SpawnedChild, in_child, make_plan, poll_fd, read_exactly, wait_for
 
 from lowsuper.cgroup import paths
-from lowsuper.cgroup.elsewhere import open_leaf
-from lowsuper.cgroup.paths import Place, describe_path, find_place, is_ours
+from lowsuper.cgroup.foreign import open_leaf
+from lowsuper.cgroup.paths import LeafPath, find_owner, is_trusted, parse_path
 from lowsuper.cgroup.tree import open_tree
-from lowsuper.core.errors import KernelError
-from lowsuper.core.model import DaemonSpec, MasterSpec
-from lowsuper.core.values import Command, Origin
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+from lowsuper.core.spec.values import Command, ConfigOrigin
 from lowsuper.linux import native
-from lowsuper.linux.loop import Loop
+from lowsuper.linux.loop import EventLoop
 from lowsuper.linux.pidfd import (
     exit_info,
     exit_status,
-    has_ended,
+    has_exited,
+    may_report_status,
     send_signal,
-    signal_stranger,
-    tells_status,
+    signal_non_child,
 )
 from lowsuper.process import spawn
-from lowsuper.process.killdomain import Domains
+from lowsuper.process.killdomain import KillDomainManager
 from lowsuper.process.signals import signal_members
 from lowsuper.process.spawn import ExecOk
 
 NOBODY = 65534
 SIGTERM, SIGKILL = int(signal.SIGTERM), int(signal.SIGKILL)
-ORIGIN = Origin("test.ini", 1, "", "")
+ORIGIN = ConfigOrigin("test.ini", 1, "", "")
 
 needs_cgroups = pytest.mark.usefixtures("cgroup_root")
 
@@ -48,11 +48,11 @@ needs_cgroups = pytest.mark.usefixtures("cgroup_root")
 @pytest.mark.parametrize(
     ("path", "place"),
     [
-        ("/lowsuper-x/smart/web.1", Place("x", "smart", "web", "1")),
-        ("/a/b/lowsuper-x-1.2/dumb/web.7-3/below/it", Place("x-1.2", "dumb", "web", "7-3")),
-        ("/lowsuper-x/smart/a.b-2.c.15", Place("x", "smart", "a.b-2.c", "15")),
-        ("/lowsuper-x/smart/web.1/lowsuper-y/dumb/db.2", Place("y", "dumb", "db", "2")),
-        ("/lowsuper-x/smart/web.1/lowsuper-y/dumb", Place("x", "smart", "web", "1")),
+        ("/lowsuper-x/smart/web.1", LeafPath("x", "smart", "web", "1")),
+        ("/a/b/lowsuper-x-1.2/dumb/web.7-3/below/it", LeafPath("x-1.2", "dumb", "web", "7-3")),
+        ("/lowsuper-x/smart/a.b-2.c.15", LeafPath("x", "smart", "a.b-2.c", "15")),
+        ("/lowsuper-x/smart/web.1/lowsuper-y/dumb/db.2", LeafPath("y", "dumb", "db", "2")),
+        ("/lowsuper-x/smart/web.1/lowsuper-y/dumb", LeafPath("x", "smart", "web", "1")),
         ("/lowsuper-x/smart/web", None),
         ("/lowsuper-x/smart/.1", None),
         ("/lowsuper-x/smart/web.", None),
@@ -69,7 +69,7 @@ needs_cgroups = pytest.mark.usefixtures("cgroup_root")
     ],
 )
 def test_describe_path(path, place):
-    assert describe_path(path) == place
+    assert parse_path(path) == place
 
 
 @needs_cgroups
@@ -110,7 +110,7 @@ def clear(path: Path) -> None:
     path.rmdir()
 
 
-class Living(Run):
+class Living(SpawnedChild):
     """A process that does not end by itself, in a leaf."""
 
     def __init__(self, spawner: spawn.Spawner, still: str, directory_fd: int) -> None:
@@ -122,7 +122,7 @@ class Living(Run):
         return self
 
     def is_alive(self) -> bool:
-        return not has_happened(self.child.pidfd, timeout_ms=0)
+        return not poll_fd(self.child.pidfd, timeout_ms=0)
 
 
 @pytest.fixture
@@ -141,7 +141,7 @@ def paths_of(leaves) -> list[str]:
 
 
 def test_leaf_tells_its_path_and_id(tree, live):
-    leaf = tree.make("web.1", smart=True)
+    leaf = tree.create_leaf("web.1", smart=True)
     assert leaf.path == f"{tree.path}/smart/web.1"
     run = live(leaf)
     assert leaf.id == Path(leaf.path).stat().st_ino
@@ -154,7 +154,7 @@ def test_leaf_tells_its_path_and_id(tree, live):
 
 def test_released_leaf_stays_while_it_is_populated(tree, live):
     for smart in (True, False):
-        leaf = tree.make("web.1", smart=smart)
+        leaf = tree.create_leaf("web.1", smart=smart)
         run = live(leaf)
         path = Path(leaf.path)
         (path / "made").mkdir()
@@ -165,40 +165,40 @@ def test_released_leaf_stays_while_it_is_populated(tree, live):
 
 def test_released_leaf_goes_with_what_the_daemon_made_in_it(tree):
     for smart in (True, False):
-        leaf = tree.make("web.1", smart=smart)
+        leaf = tree.create_leaf("web.1", smart=smart)
         (Path(leaf.path) / "made" / "by" / "daemon").mkdir(parents=True)
         leaf.release()
         assert not Path(leaf.path).exists()
 
 
 def test_leaf_vanishes_when_nobody_is_in_it(tree, live):
-    leaf = tree.make("web.1")
+    leaf = tree.create_leaf("web.1")
     run = live(leaf)
-    assert not leaf.vanish()
+    assert not leaf.remove_if_empty()
     assert Path(leaf.path).exists()
     leaf.kill()
-    assert has_happened(run.child.pidfd)
+    assert poll_fd(run.child.pidfd)
     wait_until_empty(Path(leaf.path))
-    assert leaf.vanish()
+    assert leaf.remove_if_empty()
     assert not Path(leaf.path).exists()
     assert not leaf.is_populated()
     leaf.release()
 
 
 def test_leaf_does_not_vanish_with_what_may_yet_be_asked_of_it(tree):
-    made = tree.make("web.1")
+    made = tree.create_leaf("web.1")
     (Path(made.path) / "made").mkdir()
     tree.controllers.add("memory")
-    counts = tree.make("web.2")
+    counts = tree.create_leaf("web.2")
     for leaf in (made, counts):
-        assert not leaf.vanish()
+        assert not leaf.remove_if_empty()
         assert Path(leaf.path).exists()
         leaf.release()
         assert not Path(leaf.path).exists()
 
 
 def test_leaf_of_a_name_that_is_taken_gets_another(tree):
-    leaves = [tree.make("web.1", smart=True) for _ in range(3)]
+    leaves = [tree.create_leaf("web.1", smart=True) for _ in range(3)]
     names = ["web.1", "web.1-1", "web.1-2"]
     assert [leaf.path.rpartition("/")[2] for leaf in leaves] == names
     for leaf in leaves:
@@ -206,9 +206,9 @@ def test_leaf_of_a_name_that_is_taken_gets_another(tree):
 
 
 def test_find_smart_returns_populated_leaves_of_that_daemon(tree, live):
-    leaves = [tree.make(name, smart=True) for name in ("web.10", "web.2", "web.2", "web.3")]
-    others = [tree.make(name, smart=True) for name in ("web.x.1", "we.1", "web-2.1")]
-    others.append(tree.make("web.9"))
+    leaves = [tree.create_leaf(name, smart=True) for name in ("web.10", "web.2", "web.2", "web.3")]
+    others = [tree.create_leaf(name, smart=True) for name in ("web.x.1", "we.1", "web-2.1")]
+    others.append(tree.create_leaf("web.9"))
     for leaf in (*leaves[:3], *others):
         live(leaf)
     assert paths_of(tree.find_smart("web")) == ["web.2", "web.2-1", "web.10"]
@@ -219,9 +219,9 @@ def test_find_smart_returns_populated_leaves_of_that_daemon(tree, live):
 
 
 def test_sweep_kills_dumb_and_removes_what_is_empty(tree, live):
-    dumb, smart = tree.make("web.1"), tree.make("db.1", smart=True)
+    dumb, smart = tree.create_leaf("web.1"), tree.create_leaf("db.1", smart=True)
     killed, kept = live(dumb), live(smart)
-    empty = tree.make("old.1", smart=True)
+    empty = tree.create_leaf("old.1", smart=True)
     (Path(empty.path) / "made").mkdir()
     for leaf in (dumb, smart, empty):
         leaf.close()
@@ -234,7 +234,7 @@ def test_sweep_kills_dumb_and_removes_what_is_empty(tree, live):
 
 
 def test_closed_tree_leaves_smart_leaves_to_the_next_master(tree, live, name):
-    leaf = tree.make("web.1", smart=True)
+    leaf = tree.create_leaf("web.1", smart=True)
     run = live(leaf)
     leaf.close()
     tree.close(remove=True)
@@ -253,7 +253,7 @@ def test_closed_tree_leaves_smart_leaves_to_the_next_master(tree, live, name):
 
 
 def test_signal_and_members_reach_what_is_below_a_leaf(tree, plain_spawner, still):
-    leaf = tree.make("web.1", smart=True)
+    leaf = tree.create_leaf("web.1", smart=True)
     below = Path(leaf.path, "made", "by")
     below.mkdir(parents=True)
     below_fd = os.open(below, os.O_RDONLY)
@@ -269,7 +269,7 @@ def test_signal_and_members_reach_what_is_below_a_leaf(tree, plain_spawner, stil
 
 
 def test_leaf_that_somebody_removed_is_not_populated(tree):
-    leaf = tree.make("web.1", smart=True)
+    leaf = tree.create_leaf("web.1", smart=True)
     assert not leaf.is_populated()
     os.rmdir(leaf.path)
     assert not leaf.is_populated()
@@ -282,7 +282,7 @@ def test_leaf_that_somebody_removed_is_not_populated(tree):
 
 
 def test_open_leaf_finds_one_by_its_path(tree, live):
-    leaf = tree.make("web.1", smart=True)
+    leaf = tree.create_leaf("web.1", smart=True)
     run = live(leaf)
     found = open_leaf(leaf.path)
     assert found is not None
@@ -294,7 +294,7 @@ def test_open_leaf_finds_one_by_its_path(tree, live):
 
 @pytest.mark.parametrize("held", [True, False])
 def test_released_leaf_of_another_place_takes_its_empty_directories_along(tree, held):
-    leaf = tree.make("web.1", smart=True)
+    leaf = tree.create_leaf("web.1", smart=True)
     leaf.close()
     found = open_leaf(leaf.path)
     assert found is not None
@@ -307,7 +307,7 @@ def test_released_leaf_of_another_place_takes_its_empty_directories_along(tree, 
 
 
 def test_open_leaf_refuses_what_is_none(tree, tmp_path):
-    smart, dumb = tree.make("web.1", smart=True), tree.make("db.1")
+    smart, dumb = tree.create_leaf("web.1", smart=True), tree.create_leaf("db.1")
     deep = Path(smart.path, "web.2")
     deep.mkdir()
     outside = tmp_path / "lowsuper-x" / "smart" / "web.1"
@@ -335,29 +335,29 @@ def test_open_leaf_refuses_what_is_none(tree, tmp_path):
 @pytest.mark.usefixtures("root")
 @pytest.mark.parametrize("what", ["", "cgroup.procs"])
 def test_leaf_that_another_user_can_fill_is_not_ours(tree, what):
-    leaf = tree.make("web.1", smart=True)
-    assert is_ours(leaf.path)
-    assert is_ours(f"{leaf.path}/below/it")
-    assert find_place(f"{leaf.path}/below") == describe_path(leaf.path)
+    leaf = tree.create_leaf("web.1", smart=True)
+    assert is_trusted(leaf.path)
+    assert is_trusted(f"{leaf.path}/below/it")
+    assert find_owner(f"{leaf.path}/below") == parse_path(leaf.path)
     os.chown(os.path.join(leaf.path, what), NOBODY, -1)
-    assert not is_ours(leaf.path)
+    assert not is_trusted(leaf.path)
     assert open_leaf(leaf.path) is None
-    assert find_place(leaf.path) is None
+    assert find_owner(leaf.path) is None
     os.chown(os.path.join(leaf.path, what), 0, -1)
     os.chmod(os.path.join(leaf.path, what), 0o777)
-    assert not is_ours(leaf.path)
+    assert not is_trusted(leaf.path)
     leaf.release()
 
 
 @pytest.mark.usefixtures("root")
 def test_user_of_a_daemon_cannot_take_it_for_another(tree):
     """What it makes in a part that was delegated to it, inside of its leaf, does not count."""
-    leaf = tree.make("web.1", smart=True)
+    leaf = tree.create_leaf("web.1", smart=True)
     own = Path(leaf.path, "delegated", "lowsuper-x", "smart", "db.1")
     own.mkdir(parents=True)
-    assert find_place(str(own)) == describe_path(str(own)) == Place("x", "smart", "db", "1")
+    assert find_owner(str(own)) == parse_path(str(own)) == LeafPath("x", "smart", "db", "1")
     os.chown(own, NOBODY, -1)
-    place = find_place(str(own))
+    place = find_owner(str(own))
     assert place is not None
     assert place.daemon == "web"
     leaf.release()
@@ -365,10 +365,10 @@ def test_user_of_a_daemon_cannot_take_it_for_another(tree):
 
 def test_is_ours_of_no_cgroup_is_false(tmp_path):
     directory = tmp_path / "lowsuper-x" / "smart" / "web.1"
-    assert not is_ours(str(directory))
+    assert not is_trusted(str(directory))
     directory.mkdir(parents=True)
-    assert not is_ours(str(directory))
-    assert not is_ours(str(tmp_path))
+    assert not is_trusted(str(directory))
+    assert not is_trusted(str(tmp_path))
 
 
 # The domains of a master.
@@ -415,13 +415,15 @@ class DomainMaster:
             return pid
         try:
             spawner = spawn.Spawner()
-            domains = Domains(Loop(), spawner, {}, print)
+            domains = KillDomainManager(EventLoop(), spawner, {}, print)
             domains.prepare(spec)
             pids = []
             for name, smart in leaves.items():
                 leaf = domains.make_leaf(name, smart=smart)
                 plan = make_plan(still, dies_with_master=False)
-                run = Run(spawner, plan, leaf_fd=leaf.directory_fd, self_write=domains.self_write)
+                run = SpawnedChild(
+                    spawner, plan, leaf_fd=leaf.directory_fd, self_write=domains.self_write
+                )
                 assert run.outcome() == ExecOk()
                 pids.append(run.child.pid)
             os.write(writer, " ".join(map(str, pids)).encode() + b"\n")
@@ -452,9 +454,9 @@ def domains(plain_spawner):
     with contextlib.ExitStack() as stack:
 
         def make(spec):
-            loop, lines = Loop(), []
+            loop, lines = EventLoop(), []
             stack.callback(loop.close)
-            made = Domains(loop, plain_spawner, {}, lines.append)
+            made = KillDomainManager(loop, plain_spawner, {}, lines.append)
             stack.callback(made.close)
             made.prepare(spec)
             return made, [line for line in lines if "born in their cgroup" not in line]
@@ -472,7 +474,7 @@ def test_killed_master_leaves_smart_daemons_and_nothing_else(name, still, domain
         first, smart, second = master.pidfds
         wait_for(first)
         wait_for(second)
-        assert not has_happened(smart, timeout_ms=0)
+        assert not poll_fd(smart, timeout_ms=0)
         # The next master waits for the guard, which has removed what was empty.
         made, lines = domains(spec)
         assert lines == []
@@ -512,7 +514,7 @@ def test_smart_daemon_of_an_earlier_configuration_is_told_and_left_alone(name, s
             text.format("smart", base, "smart.1"),
             text.format("smart.2", base, "smart.2.5"),
         ]
-        assert not any(has_happened(pidfd, timeout_ms=0) for pidfd in master.pidfds)
+        assert not any(poll_fd(pidfd, timeout_ms=0) for pidfd in master.pidfds)
         for pidfd in master.pidfds:
             send_signal(pidfd, SIGKILL)
             wait_for(pidfd)
@@ -523,8 +525,8 @@ def test_smart_daemon_of_an_earlier_configuration_is_told_and_left_alone(name, s
 
 @needs_cgroups
 def test_domains_without_cgroups_find_nothing(plain_spawner):
-    loop = Loop()
-    domains = Domains(loop, plain_spawner, {}, print)
+    loop = EventLoop()
+    domains = KillDomainManager(loop, plain_spawner, {}, print)
     assert domains.find_smart("web") == []
     assert domains.instance == ""
     domains.close()
@@ -538,7 +540,7 @@ def test_dropped_master_can_make_and_remove_smart_leaves(tree):
     code = f"""
 import os
 from lowsuper.cgroup.paths import is_ours
-from lowsuper.cgroup.elsewhere import open_leaf
+from lowsuper.cgroup.foreign import open_leaf
 from lowsuper.cgroup.tree import Tree
 tree = Tree({tree.path!r}, os.open({os.path.dirname(tree.path)!r}, os.O_RDONLY),
             os.open({tree.path!r}, os.O_RDONLY))
@@ -557,7 +559,7 @@ tree.make("web.2", smart=True)
     assert result.returncode == 0
     leaf = f"{tree.path}/smart/web.2"
     assert os.stat(leaf).st_uid == NOBODY
-    assert not is_ours(leaf)  # we are root
+    assert not is_trusted(leaf)  # we are root
     os.rmdir(leaf)
 
 
@@ -610,7 +612,7 @@ sys.stdin.readline()
         return self
 
     def __exit__(self, *_) -> None:
-        signal_stranger(self.pidfd, SIGKILL)
+        signal_non_child(self.pidfd, SIGKILL)
         self._process.kill()
         self._process.wait()
         self._process.stdin.close()
@@ -639,7 +641,7 @@ def has_group_flag() -> bool:
 
 
 def test_exit_status_of_a_child_is_told_and_leaves_it_a_zombie(plain_spawner):
-    with Run(plain_spawner, make_plan("/bin/sh", "-c", "exit 7")) as run:
+    with SpawnedChild(plain_spawner, make_plan("/bin/sh", "-c", "exit 7")) as run:
         wait_for(run.child.pidfd)
         for _ in range(2):
             assert exit_status(run.child.pidfd) == 7 << 8
@@ -649,38 +651,38 @@ def test_exit_status_of_a_child_is_told_and_leaves_it_a_zombie(plain_spawner):
 
 
 def test_exit_status_of_a_child_that_lives_is_none(plain_spawner, still):
-    with Run(plain_spawner, make_plan(still)) as run:
+    with SpawnedChild(plain_spawner, make_plan(still)) as run:
         assert run.outcome() == ExecOk()
         assert exit_status(run.child.pidfd) is None
-        assert not has_ended(run.child.pidfd)
+        assert not has_exited(run.child.pidfd)
 
 
 def test_exit_status_of_a_stranger_is_told_when_its_parent_has_reaped_it():
     with Stranger() as stranger:
         assert exit_status(stranger.pidfd) is None
-        assert signal_stranger(stranger.pidfd, SIGTERM)
+        assert signal_non_child(stranger.pidfd, SIGTERM)
         wait_for(stranger.pidfd)
-        assert has_ended(stranger.pidfd)
+        assert has_exited(stranger.pidfd)
         assert exit_status(stranger.pidfd) is None
         # Without EPOLLIN, which would be reported for ever, the reap is what is told.
-        assert not has_happened(stranger.pidfd, 0, timeout_ms=50)
-        told = tells_status(stranger.pidfd)
+        assert not poll_fd(stranger.pidfd, 0, timeout_ms=50)
+        told = may_report_status(stranger.pidfd)
         stranger.reap()
         if told:
             wait_for(stranger.pidfd, 0)
             assert exit_status(stranger.pidfd) in (SIGTERM, None)  # Linux 6.15
         else:
             assert exit_status(stranger.pidfd) is None
-        assert not signal_stranger(stranger.pidfd, SIGTERM)
+        assert not signal_non_child(stranger.pidfd, SIGTERM)
 
 
 def test_signal_to_a_stranger_reaches_its_group():
     with Stranger(leader=True) as stranger:
-        assert signal_stranger(stranger.pidfd, 0)
+        assert signal_non_child(stranger.pidfd, 0)
         if not has_group_flag():
             pytest.skip("needs: Linux 6.9")
         os.kill(stranger.pid, signal.SIGSTOP)  # it has no handler
-        assert signal_stranger(stranger.pidfd, int(signal.SIGUSR1))
+        assert signal_non_child(stranger.pidfd, int(signal.SIGUSR1))
         assert read_exactly(stranger.out, 1) == b"m"
 
 
@@ -692,24 +694,24 @@ def test_signal_to_a_stranger_that_is_reaped_reaches_its_group_and_no_other():
         os.kill(stranger.pid, SIGKILL)
         wait_for(stranger.pidfd)
         stranger.reap()
-        assert signal_stranger(stranger.pidfd, int(signal.SIGUSR1))
+        assert signal_non_child(stranger.pidfd, int(signal.SIGUSR1))
         assert read_exactly(stranger.out, 1) == b"m"
-        assert signal_stranger(stranger.pidfd, SIGKILL)
+        assert signal_non_child(stranger.pidfd, SIGKILL)
 
 
 def test_signal_to_a_stranger_that_leads_no_group_is_for_it_alone():
     with Stranger() as stranger:
         assert os.getpgid(stranger.pid) != stranger.pid
-        assert signal_stranger(stranger.pidfd, SIGTERM)
+        assert signal_non_child(stranger.pidfd, SIGTERM)
         wait_for(stranger.pidfd)
         parent = os.pidfd_open(stranger.parent)
-        assert not has_happened(parent, timeout_ms=0)
+        assert not poll_fd(parent, timeout_ms=0)
         os.close(parent)
 
 
 def test_signal_to_a_stranger_when_there_is_no_such_signal_raises():
     with Stranger() as stranger, pytest.raises(OSError, match="Invalid argument"):
-        signal_stranger(stranger.pidfd, 999)
+        signal_non_child(stranger.pidfd, 999)
 
 
 def test_signal_to_a_stranger_that_is_not_ours_to_signal_raises():
@@ -719,7 +721,7 @@ def test_signal_to_a_stranger_that_is_not_ours_to_signal_raises():
     def act():
         pidfd = os.pidfd_open(os.getppid())
         try:
-            signal_stranger(pidfd, 0)
+            signal_non_child(pidfd, 0)
         except KernelError as error:
             return error.errno
         return 0

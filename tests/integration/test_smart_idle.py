@@ -6,7 +6,7 @@ import select
 import time
 
 import pytest
-from masters import DEADLINE, RUNGS, rung_options, status_of
+from masters import DEADLINE, DOMAIN_TYPES, domain_type_options, status_of
 from smart_tools import SELFD, SOLE
 
 SWITCHES = ("voluntary_ctxt_switches", "nonvoluntary_ctxt_switches")
@@ -35,14 +35,14 @@ def expect_rest(master):
     assert [after[kind] for kind in SWITCHES] == [before[kind] for kind in SWITCHES]
 
 
-@pytest.mark.parametrize("rung", RUNGS)
+@pytest.mark.parametrize("rung", DOMAIN_TYPES)
 def test_master_of_smart_daemons_does_not_wake_up(masters, rung):
     """Launched and adopted, in the foreground and the background; a plain one in it too."""
     masters.allow_survivors()
     place = masters.directory
-    keys = f",{RUNGS[rung]}" if RUNGS[rung] else ""
+    keys = f",{DOMAIN_TYPES[rung]}" if DOMAIN_TYPES[rung] else ""
     text = (
-        rung_options(rung)
+        domain_type_options(rung)
         + "state-dir = {T}/state\n"
         + f"attach-daemon2 = name=self,cmd={SELFD} {place}/self.pid,pidfile={place}/self.pid"
         + f"{keys}\n"

@@ -11,18 +11,18 @@ from pathlib import Path
 
 import pytest
 from masters import (
+    DOMAIN_TYPES,
     NOBODY,
-    RUNGS,
     Master,
+    domain_type_options,
     has_cgroups,
     is_alive,
     kill_all,
     need,
     needs_root,
     own_cgroup,
-    put_file,
     remove_cgroup,
-    rung_options,
+    replace_file,
     send,
     wait_gone,
     wait_text,
@@ -31,12 +31,12 @@ from smart_tools import (
     PYTHON,
     SELFD,
     SOLE,
-    Smart,
-    ask_states,
+    MarkedDaemon,
     cpu_of,
     fds_of,
     find_running,
     pid_up,
+    query_states,
     show,
     wait_until,
 )
@@ -47,13 +47,13 @@ KINDS = ("background", "foreground", "smart2")
 class Case:
     """One smart daemon `web` on one rung."""
 
-    def __init__(self, masters, rung: str = "cgroup", kind: str = "background", **keys):
+    def __init__(self, masters, domain_type: str = "cgroup", kind: str = "background", **keys):
         masters.allow_survivors()
-        self.masters, self.rung, self.kind = masters, rung, kind
+        self.masters, self.rung, self.kind = masters, domain_type, kind
         self.directory = masters.directory
         self.pidfile = self.directory / "web.pid"
         self.journal = self.directory / "journal"
-        self.web = Smart("web", self.pidfile, str(self.journal))
+        self.web = MarkedDaemon("web", self.pidfile, str(self.journal))
         words = "end=TERM end=INT"
         if kind == "smart2":
             keys["daemonize"] = "true"
@@ -67,11 +67,11 @@ class Case:
         """Return its line of the configuration."""
         keys = {"name": name, "pidfile": self.pidfile, **self.keys, **more}
         words = [f"cmd={self.command}", *(f"{key}={value}" for key, value in keys.items() if value)]
-        words += [RUNGS[self.rung]] if RUNGS[self.rung] else []
+        words += [DOMAIN_TYPES[self.rung]] if DOMAIN_TYPES[self.rung] else []
         return f"attach-daemon2 = {','.join(words)}\n"
 
     def config(self, **more) -> str:
-        return rung_options(self.rung) + self.line(**more)
+        return domain_type_options(self.rung) + self.line(**more)
 
     def start(self, text: str | None = None, **keywords) -> Master:
         return self.masters.start(self.config() if text is None else text, **keywords)
@@ -91,13 +91,13 @@ class Case:
         """Wait until the master says that it is up, and there is one; return its pid."""
 
         def look() -> int:
-            pid = pid_up(ask_states(master, ["web"])["web"])
+            pid = pid_up(query_states(master, ["web"])["web"])
             return pid if pid and self.web.running() == {pid} else 0
 
         return wait_until(look, "there is not one daemon", timeout, master)
 
 
-each_rung = pytest.mark.parametrize("rung", RUNGS)
+each_rung = pytest.mark.parametrize("rung", DOMAIN_TYPES)
 each_kind = pytest.mark.parametrize("kind", KINDS)
 
 
@@ -237,7 +237,7 @@ def test_master_is_idle(masters, rung, kind):
     case = Case(masters, rung, kind)
 
     def is_idle(master: Master) -> bool:
-        ask_states(master, ["web"])
+        query_states(master, ["web"])
         before = switches_of(master.pid)
         with contextlib.suppress(AssertionError):
             master.wait_line("never said", timeout=0.3)
@@ -398,7 +398,7 @@ def test_end_that_is_not_told_yet_is_no_doubt_about_the_pidfile(masters):
     master = case.start()
     pid = master.pid_of("web")
     master.signal(signal.SIGSTOP)
-    put_file(case.pidfile, f"{pid}\n")
+    replace_file(case.pidfile, f"{pid}\n")
     kill_all([pid])
     master.signal(signal.SIGCONT)
     master.wait_line(f"web: pid {pid} was killed by SIGKILL")
@@ -426,7 +426,7 @@ def test_daemon_taken_out_of_the_file_runs_on(masters, rung):
     case = Case(masters, rung)
     master = case.start()
     pid = master.pid_of("web")
-    masters.write(rung_options(rung) + "attach-daemon = {D}/say_signals.py TERM\n")
+    masters.write(domain_type_options(rung) + "attach-daemon = {D}/say_signals.py TERM\n")
     master.signal(signal.SIGHUP)
     master.wait_line(rf"web: reload: left running, pid {pid}$")
     master.wait_line("lowsuper: reloaded")

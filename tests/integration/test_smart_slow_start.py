@@ -6,11 +6,11 @@ import os
 import signal
 
 import pytest
-from masters import RUNGS, put_file, rung_options, wait_text
+from masters import DOMAIN_TYPES, domain_type_options, replace_file, wait_text
 from smart_tools import wait_until
 from steering import Client, socket_of
 
-DOMAINS = {name: (name, keys) for name, keys in RUNGS.items()}
+DOMAINS = {name: (name, keys) for name, keys in DOMAIN_TYPES.items()}
 DOMAINS["bare-pidns"] = ("pidns", "ns_pid = true\nns_init = false")
 SCRIPT = """\
 echo start >> starts
@@ -30,9 +30,9 @@ class SlowDaemon:
     def __init__(self, masters, domain, *lines):
         masters.allow_survivors()
         self.masters, self.starts = masters, masters.directory / "starts"
-        put_file(masters.directory / "app.sh", SCRIPT)
-        rung, keys = DOMAINS[domain]
-        self.config = rung_options(rung) + (
+        replace_file(masters.directory / "app.sh", SCRIPT)
+        domain_type, keys = DOMAINS[domain]
+        self.config = domain_type_options(domain_type) + (
             "[daemon:app]\ncommand = /bin/sh app.sh\nchdir = {T}\npidfile = {T}/app.pid\n"
             "max_throttle = 20ms\nstop_timeout = 200ms\n" + "\n".join((keys, *lines, ""))
         )
@@ -51,7 +51,7 @@ class SlowDaemon:
 
     def finish_start(self):
         """Let the pidfile appear, wait until it is accepted, and return the number of starts."""
-        put_file(self.masters.directory / "go", "")
+        replace_file(self.masters.directory / "go", "")
         wait_until(lambda: self.state() == "running", "pidfile not accepted", 20, self.master)
         return self.starts.read_text().count("\n")
 
@@ -75,7 +75,7 @@ def test_overdue_launch_can_exit_and_be_stopped(masters, domain):
     app = SlowDaemon(masters, domain, "freq = 100ms")
     app.master.wait_ready()
     app.request("reload")
-    put_file(masters.directory / "fail", "")
+    replace_file(masters.directory / "fail", "")
     app.wait_starts(2)
     app.request("reload")
     app.request("stop", "app")
@@ -110,7 +110,7 @@ def test_wait_continues_across_a_reexec(masters, domain, freq):
     app = SlowDaemon(masters, domain, f"freq = {freq}")
     wait_until(lambda: os.path.exists(socket_of(masters)), "no control socket")
     app.request("reexec")
-    put_file(masters.directory / "fail", "")
+    replace_file(masters.directory / "fail", "")
     app.wait_starts(2)
     app.request("reexec")
     app.request("restart", "app")

@@ -21,15 +21,15 @@ import pytest
 from effort import times
 from masters import (
     DEADLINE,
-    RUNGS,
+    DOMAIN_TYPES,
     Master,
+    domain_type_options,
     find_program,
     free_port,
     kill_all,
-    rung_options,
     status_of,
 )
-from smart_tools import SOLE, Bystanders, Smart, ask_states, pid_up, show
+from smart_tools import SOLE, Bystanders, MarkedDaemon, pid_up, query_states, show
 
 SEED = os.environ.get("LOWSUPER_SOAK_SEED", "3")
 OPERATIONS = int(os.environ.get("LOWSUPER_SOAK_OPERATIONS", "0")) or times(120)
@@ -42,7 +42,7 @@ CLASH = r"clash|Address already in use|failed to listen"
 class Walk:
     """The walk: two places for a master, the daemons that they share, and what is known."""
 
-    def __init__(self, masters, bystanders: Bystanders, *, seed: int, rung: str):
+    def __init__(self, masters, bystanders: Bystanders, *, seed: int, domain_type: str):
         self.masters, self.bystanders, self.random = masters, bystanders, random.Random(seed)
         self.directory = masters.directory
         port, memcached = free_port(), find_program("memcached")
@@ -50,18 +50,18 @@ class Walk:
         journals = {name: self.directory / f"{name}.journal" for name in ("self", "fore")}
         self.journals = list(journals.values())
         self.daemons = [
-            Smart("cache", pidfiles["cache"], str(pidfiles["cache"])),
-            Smart("self", pidfiles["self"], str(journals["self"])),
-            Smart("fore", pidfiles["fore"], str(journals["fore"])),
+            MarkedDaemon("cache", pidfiles["cache"], str(pidfiles["cache"])),
+            MarkedDaemon("self", pidfiles["self"], str(journals["self"])),
+            MarkedDaemon("fore", pidfiles["fore"], str(journals["fore"])),
         ]
         commands = {
             "cache": f"{memcached} -d -P {pidfiles['cache']} -l 127.0.0.1 -p {port} -U 0 -u root",
             "self": f"{SOLE} {journals['self']} background pidfile={pidfiles['self']}",
             "fore": f"{SOLE} {journals['fore']}",
         }
-        self.is_inner = rung == "pidns"  # what the daemons write into their pidfiles
-        keys = f"{KEYS},{RUNGS[rung]}" if RUNGS[rung] else KEYS
-        text = rung_options(rung)
+        self.is_inner = domain_type == "pidns"  # what the daemons write into their pidfiles
+        keys = f"{KEYS},{DOMAIN_TYPES[domain_type]}" if DOMAIN_TYPES[domain_type] else KEYS
+        text = domain_type_options(domain_type)
         text += "".join(
             f"attach-daemon2 = cmd={command},pidfile={pidfiles[name]},name={name},{keys}"
             f"{',daemonize' if name == 'fore' else ''}\n"
@@ -193,7 +193,7 @@ class Walk:
 
     def find_wrong(self) -> str:
         """Return why this is no quiet point, or ""."""
-        states = [ask_states(master, self.names) for master in self.masters_live()]
+        states = [query_states(master, self.names) for master in self.masters_live()]
         for daemon in self.daemons:
             running = daemon.running()
             if len(running) > 1:
@@ -213,7 +213,7 @@ class Walk:
                 return f"{daemon.name} is {up[0]}, but its pidfile names {daemon.named()}"
         return ""
 
-    def names_right(self, daemon: Smart, pid: int) -> bool:
+    def names_right(self, daemon: MarkedDaemon, pid: int) -> bool:
         """Return whether a pidfile names this process, by its number as its writer sees it."""
         if not pid:
             return False
@@ -280,7 +280,7 @@ def test_soak(masters, bystanders, rung, operations):
     masters.allow_survivors()
     for name in ("one", "two"):
         bystanders.add(name)
-    walk = Walk(masters, bystanders, seed=seed, rung=rung)
+    walk = Walk(masters, bystanders, seed=seed, domain_type=rung)
     try:
         walk.run(operations)
         walk.check_whole()

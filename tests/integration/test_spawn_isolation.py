@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 from masters import need
-from spawning import NULL, Run, in_child, make_plan, outcome_of, read_all
+from spawning import NULL, SpawnedChild, in_child, make_plan, outcome_of, read_all
 
 from lowsuper.process import spawn
-from lowsuper.process.plan import NAMESPACES, NSINIT, SHIM, FdSource, Limit, Mount
+from lowsuper.process.plan import NAMESPACES, NSINIT, SHIM, FdSource, SpawnLimit, SpawnMount
 from lowsuper.process.spawn import ExecOk, StepFailed
 
 pytestmark = pytest.mark.usefixtures("root")
@@ -55,7 +55,7 @@ def output_of(spawner, script, **fields):
     plan = plan.replace(envp=(b"PATH=/bin",))
     if fields.get("root") is None:
         plan = plan.replace(programs=(os.fsencode(shutil.which("busybox")),))
-    with Run(spawner, plan) as run:
+    with SpawnedChild(spawner, plan) as run:
         os.close(writer)
         outcome = run.outcome()
         text = read_all(reader).decode()
@@ -79,7 +79,7 @@ def share_everything():
 @pytest.mark.parametrize("kind", NAMESPACES)
 def test_namespace_is_the_daemons_own_and_no_other(spawner, still, kind):
     plan = make_plan(still, namespaces=NAMESPACES[kind])
-    with Run(spawner, plan) as run:
+    with SpawnedChild(spawner, plan) as run:
         assert run.outcome() == ExecOk()
         for name, file in KINDS.items():
             there = os.readlink(f"/proc/{run.child.pid}/ns/{file}")
@@ -166,7 +166,7 @@ def test_root_is_all_that_is_there_and_the_host_is_as_before(busybox, tmp_path, 
             namespaces=NEWNS,
             root=os.fsencode(root),
             own_proc=role == NSINIT,
-            mounts=() if role == NSINIT else (Mount(b"/proc", b"/proc"),),
+            mounts=() if role == NSINIT else (SpawnMount(b"/proc", b"/proc"),),
         )
         return lines[:4], outcome, own_table() == before
 
@@ -184,10 +184,10 @@ def test_root_leaves_no_descriptor_of_the_host(spawner, still, open_directory, b
         "/bin/still",
         namespaces=NEWNS,
         root=os.fsencode(busybox),
-        mounts=(Mount(b"/proc", b"/proc"),),
+        mounts=(SpawnMount(b"/proc", b"/proc"),),
         dies_with_master=True,
     )
-    with Run(spawner, plan) as run:
+    with SpawnedChild(spawner, plan) as run:
         assert run.outcome() == ExecOk()
         process = Path(f"/proc/{run.child.pid}")
         assert set(os.listdir(process / "fd")) == {"0", "1", "2"}
@@ -204,7 +204,7 @@ def test_root_with_chdir_uid_and_caps_is_entered_before_them(spawner, busybox):
         "pwd; id -u; grep CapEff /proc/self/status",
         namespaces=NEWNS,
         root=os.fsencode(busybox),
-        mounts=(Mount(b"/proc", b"/proc"),),
+        mounts=(SpawnMount(b"/proc", b"/proc"),),
         chdir=os.fsencode("/dir with space é"),
         uid=NOBODY,
         gid=NOBODY,
@@ -240,7 +240,7 @@ def test_mounts_are_recursive_and_the_daemons_alone(places, busybox, read_only):
             own,
             f"cd {target}; cat file sub/deep; echo x > new; echo x > sub/new",
             namespaces=NEWNS,
-            mounts=(Mount(os.fsencode(source), os.fsencode(target), read_only),),
+            mounts=(SpawnMount(os.fsencode(source), os.fsencode(target), read_only),),
         )
         made = sorted(str(path.relative_to(source)) for path in source.rglob("new"))
         return lines, outcome, made, own_table() == before, os.listdir(target)
@@ -258,7 +258,7 @@ def test_mount_of_a_file_on_a_file(spawner, tmp_path):
     source, target = tmp_path / "a", tmp_path / "b"
     source.write_text("a\n")
     target.write_text("b\n")
-    mounts = (Mount(os.fsencode(source), os.fsencode(target)),)
+    mounts = (SpawnMount(os.fsencode(source), os.fsencode(target)),)
     lines, _ = output_of(spawner, f"cat {target}", namespaces=NEWNS, mounts=mounts)
     assert lines == ["a"]
     assert target.read_text() == "b\n"
@@ -273,7 +273,7 @@ def test_link_in_the_root_leads_no_mount_out_of_it(spawner, places, busybox):
         "busybox cat /etc/target/file",
         namespaces=NEWNS,
         root=os.fsencode(busybox),
-        mounts=(Mount(os.fsencode(source), b"/outside"),),
+        mounts=(SpawnMount(os.fsencode(source), b"/outside"),),
     )
     assert (lines, outcome) == (["of the source"], ExecOk())
     assert os.listdir(target) == []
@@ -287,23 +287,23 @@ def test_steps_that_fail_are_named(spawner, places, busybox, tmp_path):
     source, target = (os.fsencode(path) for path in places)
     root, missing = os.fsencode(busybox), os.fsencode(tmp_path / "missing")
     file = os.fsencode(places[0] / "file")
-    proc = Mount(b"/proc", b"/proc")
-    good = Mount(source, target)
+    proc = SpawnMount(b"/proc", b"/proc")
+    good = SpawnMount(source, target)
     assert failure(spawner, root=missing) == StepFailed("root", ENOENT, 0)
     assert failure(spawner, root=file) == StepFailed("root", ENOTDIR, 0)
     assert failure(spawner, root=b"/proc/self/root") == StepFailed("root", ELOOP, 0)
     assert failure(spawner, root=target, own_proc=True) == StepFailed("proc", ENOENT, 0)
     for index, before in ((0, ()), (1, (good,))):
         for bad, errno in (
-            (Mount(missing, target), ENOENT),
-            (Mount(b"/proc/self/cwd", target), ELOOP),
-            (Mount(source, missing), ENOENT),
-            (Mount(source, file), ENOTDIR),
-            (Mount(file, target), EISDIR),
+            (SpawnMount(missing, target), ENOENT),
+            (SpawnMount(b"/proc/self/cwd", target), ELOOP),
+            (SpawnMount(source, missing), ENOENT),
+            (SpawnMount(source, file), ENOTDIR),
+            (SpawnMount(file, target), EISDIR),
         ):
             outcome = failure(spawner, mounts=(*before, bad))
             assert outcome == StepFailed("mounts", errno, index), bad
-    escape = failure(spawner, root=root, mounts=(proc, Mount(source, b"/magic/tmp")))
+    escape = failure(spawner, root=root, mounts=(proc, SpawnMount(source, b"/magic/tmp")))
     assert escape == StepFailed("mounts", ELOOP, 1)
     assert failure(spawner, root=target) == StepFailed("execve", ENOENT, 0)
 
@@ -311,15 +311,15 @@ def test_steps_that_fail_are_named(spawner, places, busybox, tmp_path):
 def test_step_that_fails_leaves_the_host_as_it_was(places, busybox):
     source, target = (os.fsencode(path) for path in places)
     root = os.fsencode(busybox)
-    good = Mount(source, b"/data")
+    good = SpawnMount(source, b"/data")
     plans = (
         {"root": b"/missing"},
         {"root": target, "own_proc": True},
-        {"root": root, "mounts": (good, Mount(source, b"/missing"))},
-        {"root": root, "mounts": (good, Mount(b"/missing", b"/data"))},
+        {"root": root, "mounts": (good, SpawnMount(source, b"/missing"))},
+        {"root": root, "mounts": (good, SpawnMount(b"/missing", b"/data"))},
         {"root": root, "mounts": (good,), "chdir": b"/missing"},
         {"root": root, "mounts": (good,), "caps": 1 << 63},
-        {"root": root, "mounts": (good,), "limits": (Limit(999, 1, 1),)},
+        {"root": root, "mounts": (good,), "limits": (SpawnLimit(999, 1, 1),)},
         {"root": root, "mounts": (good,), "own_proc": True},  # there is no /bin/true
     )
 
@@ -357,7 +357,7 @@ def test_nothing_is_left_after_many(spawner, places, busybox):
             "echo $$",
             namespaces=sum(NAMESPACES.values()),
             root=os.fsencode(busybox),
-            mounts=(Mount(os.fsencode(source), b"/data", True),),
+            mounts=(SpawnMount(os.fsencode(source), b"/data", True),),
             role=NSINIT,
             new_pid_ns=True,
             own_proc=True,

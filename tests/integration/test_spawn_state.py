@@ -18,10 +18,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from spawning import (
     NULL,
-    Run,
-    has_happened,
+    SpawnedChild,
     in_child,
     make_plan,
+    poll_fd,
     read_all,
     read_exactly,
     run_helper,
@@ -29,7 +29,7 @@ from spawning import (
 
 from lowsuper.linux import native, pidfd
 from lowsuper.process import spawn
-from lowsuper.process.plan import FdSource, Limit
+from lowsuper.process.plan import FdSource, SpawnLimit
 from lowsuper.process.spawn import ExecOk
 
 NOBODY = 65534
@@ -71,7 +71,7 @@ def test_fds_are_exactly_the_map(spawner, still, tmp_path, data):
         order = data.draw(st.permutations(list(chosen)))
         fds = tuple(FdSource(target, chosen[target][0], chosen[target][1]) for target in order)
         flags = {fd: os.get_inheritable(fd) for fd in (0, 1, 2, *files)}
-        run = stack.enter_context(Run(spawner, make_plan(still, fds=fds)))
+        run = stack.enter_context(SpawnedChild(spawner, make_plan(still, fds=fds)))
         assert run.outcome() == ExecOk()
         assert files_of(run.child.pid) == {
             target: identity(path if fd < 0 else fd) for target, (fd, path) in chosen.items()
@@ -81,7 +81,7 @@ def test_fds_are_exactly_the_map(spawner, still, tmp_path, data):
 
 def test_fds_when_source_is_used_twice_keeps_it_close_on_exec(plain_spawner, still):
     reader, writer = os.pipe()
-    with Run(
+    with SpawnedChild(
         plain_spawner, make_plan(still, fds=(FdSource(1, writer), FdSource(2, writer)))
     ) as run:
         assert run.outcome() == ExecOk()
@@ -94,7 +94,7 @@ def test_fds_when_source_is_used_twice_keeps_it_close_on_exec(plain_spawner, sti
 def test_fds_when_path_is_made_has_flags_and_mode(plain_spawner, tmp_path):
     path = tmp_path / "out"
     source = FdSource(1, path=os.fsencode(path), flags=os.O_WRONLY | os.O_CREAT, mode=0o640)
-    with Run(plain_spawner, make_plan("/bin/echo", "hello", fds=(NULL, source))) as run:
+    with SpawnedChild(plain_spawner, make_plan("/bin/echo", "hello", fds=(NULL, source))) as run:
         assert run.wait() == 0
     assert path.read_text() == "hello\n"
     assert path.stat().st_mode & 0o777 == 0o640
@@ -107,7 +107,7 @@ def test_signals_are_default_and_unblocked(helper, still):
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGUSR1})
     spawner = spawn.Spawner(helper=helper)
     try:
-        with Run(spawner, make_plan(still)) as run:
+        with SpawnedChild(spawner, make_plan(still)) as run:
             assert run.outcome() == ExecOk()
             status = status_of(run.child.pid)
         assert signal.pthread_sigmask(signal.SIG_BLOCK, ()) == {*mask, signal.SIGUSR1}
@@ -157,7 +157,7 @@ def test_identity_is_changed_for_good_and_pdeathsig_set_after_it(spawner, compil
         dies_with_master=dies,
         fds=(NULL, FdSource(1, writer), FdSource(2, 2)),
     )
-    with Run(spawner, plan) as run:
+    with SpawnedChild(spawner, plan) as run:
         os.close(writer)
         assert run.outcome() == ExecOk()
         text = read_all(reader).decode()
@@ -169,7 +169,7 @@ def test_identity_is_changed_for_good_and_pdeathsig_set_after_it(spawner, compil
 
 @pytest.mark.usefixtures("root")
 def test_identity_when_groups_are_empty_clears_them(plain_spawner, still):
-    with Run(plain_spawner, make_plan(still, uid=NOBODY, gid=NOBODY, groups=())) as run:
+    with SpawnedChild(plain_spawner, make_plan(still, uid=NOBODY, gid=NOBODY, groups=())) as run:
         assert run.outcome() == ExecOk()
         status = status_of(run.child.pid)
     assert status["Groups"] == ""
@@ -186,11 +186,11 @@ def test_environment_directory_umask_and_limits_are_the_plans(spawner, tmp_path)
         "with space",
         chdir=os.fsencode(tmp_path),
         settings=(("umask", 0o27),),
-        limits=(Limit(resource.RLIMIT_NOFILE, 33, 44),),
+        limits=(SpawnLimit(resource.RLIMIT_NOFILE, 33, 44),),
         envp=(b"A=1", b"B=x y"),
         fds=(NULL, FdSource(1, writer), FdSource(2, 2)),
     )
-    with Run(spawner, plan):
+    with SpawnedChild(spawner, plan):
         os.close(writer)
         assert read_all(reader).decode().split("\n") == [
             str(tmp_path),
@@ -205,8 +205,8 @@ def test_environment_directory_umask_and_limits_are_the_plans(spawner, tmp_path)
 
 def test_unlimited_is_what_a_user_may_have(plain_spawner):
     def act():
-        plan = make_plan("/bin/true", limits=(Limit(resource.RLIMIT_NOFILE, -1, -1),))
-        with Run(plain_spawner, plan) as run:
+        plan = make_plan("/bin/true", limits=(SpawnLimit(resource.RLIMIT_NOFILE, -1, -1),))
+        with SpawnedChild(plain_spawner, plan) as run:
             return run.outcome()
 
     assert in_child(act, uid=NOBODY) == ExecOk()
@@ -236,7 +236,7 @@ NET_BIND_SERVICE, KILL = 1 << 10, 1 << 5
 def test_caps_are_what_is_kept_whoever_it_becomes(spawner, still, uid, caps, no_new_privs):
     settings = (("no_new_privs", 1),) if no_new_privs else ()
     plan = make_plan(still, uid=uid, caps=caps, settings=settings)
-    with Run(spawner, plan) as run:
+    with SpawnedChild(spawner, plan) as run:
         assert run.outcome() == ExecOk()
         status = status_of(run.child.pid)
     sets = {name: int(status[name], 16) for name in ("CapInh", "CapPrm", "CapEff", "CapBnd")}
@@ -256,7 +256,7 @@ def test_caps_leave_the_parent_death_signal(spawner, compiled):
         caps=NET_BIND_SERVICE,
         fds=(NULL, FdSource(1, writer), FdSource(2, 2)),
     )
-    with Run(spawner, plan) as run:
+    with SpawnedChild(spawner, plan) as run:
         os.close(writer)
         assert run.outcome() == ExecOk()
         text = read_all(reader).decode()
@@ -271,7 +271,7 @@ def test_nice_oom_score_and_no_new_privs_are_the_plans(spawner, still, uid):
     plan = make_plan(
         still, settings=(("nice", 7), ("oom_score", 321), ("no_new_privs", 1)), uid=uid
     )
-    with Run(spawner, plan) as run:
+    with SpawnedChild(spawner, plan) as run:
         assert run.outcome() == ExecOk()
         process = Path(f"/proc/{run.child.pid}")
         assert os.getpriority(os.PRIO_PROCESS, run.child.pid) == 7
@@ -288,14 +288,14 @@ def test_nice_when_many_start_at_once_is_each_ones(plain_spawner, still):
         spawner = spawn.Spawner()
         with contextlib.ExitStack() as stack:
             plan = make_plan(still, settings=(("nice", 3),))
-            runs = [stack.enter_context(Run(spawner, plan)) for _ in range(4)]
+            runs = [stack.enter_context(SpawnedChild(spawner, plan)) for _ in range(4)]
             return [run.outcome() for run in runs]
 
     assert in_child(act, uid=NOBODY if os.geteuid() == 0 else None) == [ExecOk()] * 4
 
 
 def test_session_is_the_daemons_own(spawner, still):
-    with Run(spawner, make_plan(still)) as run:
+    with SpawnedChild(spawner, make_plan(still)) as run:
         assert run.outcome() == ExecOk()
         assert os.getsid(run.child.pid) == os.getpgid(run.child.pid) == run.child.pid
 
@@ -308,7 +308,7 @@ def test_signal_when_sent_to_group_reaches_children(plain_spawner):
         "sleep 1000 & printf x; wait",
         fds=(NULL, FdSource(1, writer), FdSource(2, 2)),
     )
-    with Run(plain_spawner, plan) as run:
+    with SpawnedChild(plain_spawner, plan) as run:
         os.close(writer)
         assert read_exactly(reader, 1) == b"x"
         assert pidfd.send_signal(run.child.pidfd, signal.SIGTERM, group=True)
@@ -322,7 +322,9 @@ def test_signal_when_sent_to_group_reaches_children(plain_spawner):
 def test_new_pid_namespace_without_init_makes_the_daemon_pid_1(spawner):
     reader, writer = os.pipe()
     fds = (NULL, FdSource(1, writer), FdSource(2, 2))
-    with Run(spawner, make_plan("/bin/sh", "-c", "echo $$", fds=fds, new_pid_ns=True)) as run:
+    with SpawnedChild(
+        spawner, make_plan("/bin/sh", "-c", "echo $$", fds=fds, new_pid_ns=True)
+    ) as run:
         os.close(writer)
         assert run.outcome() == ExecOk()
         assert read_all(reader) == b"1\n"
@@ -336,15 +338,15 @@ def test_cgroup_is_entered_on_every_way(cgroup, still, way, self_write):
     leaf = cgroup / "web.1"
     leaf.mkdir()
     directory = os.open(leaf, os.O_RDONLY | os.O_DIRECTORY)
-    spawner = spawn.Spawner(way=way)
-    with Run(spawner, make_plan(still), leaf_fd=directory, self_write=self_write) as run:
+    spawner = spawn.Spawner(clone_method=way)
+    with SpawnedChild(spawner, make_plan(still), leaf_fd=directory, self_write=self_write) as run:
         assert run.outcome() == ExecOk()
         assert Path(leaf, "cgroup.procs").read_text() == f"{run.child.pid}\n"
         assert files_of(run.child.pid).keys() == {0, 1, 2}
         info = pidfd.exit_info(run.child.pidfd)
         if info is not None:
             assert info.cgroup_id in (0, leaf.stat().st_ino)
-    assert spawner.way == (spawn.CLONE if way == spawn.CLONE else spawn.CLONE3)
+    assert spawner.clone_method == (spawn.CLONE if way == spawn.CLONE else spawn.CLONE3)
     spawner.close()
     os.close(directory)
 
@@ -369,10 +371,10 @@ def test_cgroup_when_clone3_is_refused_is_entered_by_the_helper(cgroup, still, e
         refuse_clone3(errno)
         spawner = spawn.Spawner()
         answer = spawner.probe_into_cgroup(directory)
-        with Run(spawner, make_plan(still), leaf_fd=directory) as run:
+        with SpawnedChild(spawner, make_plan(still), leaf_fd=directory) as run:
             outcome = run.outcome()
             members = Path(cgroup, "cgroup.procs").read_text() == f"{run.child.pid}\n"
-        return answer, outcome, members, spawner.way
+        return answer, outcome, members, spawner.clone_method
 
     directory = os.open(cgroup, os.O_RDONLY | os.O_DIRECTORY)
     assert in_child(act) == (False, ExecOk(), True, spawn.CLONE)
@@ -383,7 +385,7 @@ def test_fds_when_source_is_high_reaches_the_helper(spawner, still):
     # Stage 1 gives the helper no more descriptors than it must.
     reader, writer = os.pipe()
     high = fcntl.fcntl(writer, fcntl.F_DUPFD_CLOEXEC, 700)
-    with Run(spawner, make_plan(still, fds=(FdSource(900, high), FdSource(0, 0)))) as run:
+    with SpawnedChild(spawner, make_plan(still, fds=(FdSource(900, high), FdSource(0, 0)))) as run:
         assert run.outcome() == ExecOk()
         assert files_of(run.child.pid) == {0: identity(0), 900: identity(writer)}
         assert identity(high) == identity(writer)
@@ -395,13 +397,15 @@ def test_probe_says_whether_a_child_can_be_born_in_a_cgroup(cgroup, still):
     leaf = cgroup / "probe"
     leaf.mkdir()
     directory = os.open(leaf, os.O_RDONLY | os.O_DIRECTORY)
-    refused, forced = spawn.Spawner(way=spawn.CLONE), spawn.Spawner()
+    refused, forced = spawn.Spawner(clone_method=spawn.CLONE), spawn.Spawner()
     assert not refused.probe_into_cgroup(directory)
     for kill in (False, True):
         if kill:
             Path(leaf, "cgroup.kill").write_text("1")
         answer = forced.probe_into_cgroup(directory)
-        with Run(forced, make_plan(still), leaf_fd=directory, self_write=not answer) as run:
+        with SpawnedChild(
+            forced, make_plan(still), leaf_fd=directory, self_write=not answer
+        ) as run:
             assert run.outcome() == ExecOk()
     refused.close()
     forced.close()
@@ -412,10 +416,13 @@ def test_error_pipe_has_hung_up_only_once_all_is_known(plain_spawner, tmp_path):
     fifo = tmp_path / "fifo"
     os.mkfifo(fifo)
     plan = make_plan("/bin/true", fds=(FdSource(0, path=os.fsencode(fifo)),))
-    with Run(plain_spawner, plan) as run, Run(plain_spawner, make_plan("/bin/true")) as other:
+    with (
+        SpawnedChild(plain_spawner, plan) as run,
+        SpawnedChild(plain_spawner, make_plan("/bin/true")) as other,
+    ):
         # The second child does not hold the first one's pipe, nor the other way round.
         assert other.outcome() == ExecOk()
-        assert not has_happened(run.child.error_fd, 0, timeout_ms=0)
+        assert not poll_fd(run.child.error_fd, 0, timeout_ms=0)
         with pytest.raises(AssertionError):
             spawn.read_outcome(run.child.error_fd)
         writer = os.open(fifo, os.O_WRONLY)
@@ -424,15 +431,15 @@ def test_error_pipe_has_hung_up_only_once_all_is_known(plain_spawner, tmp_path):
 
 
 def test_reap_when_alive_is_none_and_when_reaped_raises(plain_spawner):
-    with Run(plain_spawner, make_plan("/bin/sh", "-c", "kill -SEGV $$")) as run:
+    with SpawnedChild(plain_spawner, make_plan("/bin/sh", "-c", "kill -SEGV $$")) as run:
         status = run.wait()
         assert os.WTERMSIG(status) == signal.SIGSEGV
         with pytest.raises(OSError, match="No child"):
             pidfd.reap(run.child.pidfd)
-    with Run(plain_spawner, make_plan("/bin/sleep", "1000")) as run:
+    with SpawnedChild(plain_spawner, make_plan("/bin/sleep", "1000")) as run:
         assert pidfd.reap(run.child.pidfd) is None
         assert pidfd.peek_child() == 0
         assert native.pid_of(run.child.pidfd) == run.child.pid
         pidfd.send_signal(run.child.pidfd, signal.SIGKILL)
-        assert has_happened(run.child.pidfd)
+        assert poll_fd(run.child.pidfd)
         assert pidfd.peek_child() == run.child.pid

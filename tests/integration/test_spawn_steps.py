@@ -23,12 +23,12 @@ from errno import (
 from pathlib import Path
 
 import pytest
-from spawning import NULL, Run, in_child, make_plan, outcome_of, run_helper
+from spawning import NULL, SpawnedChild, in_child, make_plan, outcome_of, run_helper
 
-from lowsuper.core.errors import KernelError
+from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import native
 from lowsuper.process import spawn
-from lowsuper.process.plan import NAMESPACES, SHIM, FdSource, Limit, Mount, give_terminal
+from lowsuper.process.plan import NAMESPACES, SHIM, FdSource, SpawnLimit, SpawnMount, add_terminal
 from lowsuper.process.spawn import SETTINGS, ExecOk, StepFailed
 
 NOBODY = 65534
@@ -68,7 +68,7 @@ def fail_fds(spawner, tmp_path):
 
 
 def fail_tty(spawner, tmp_path):
-    plan = give_terminal(make_plan("/bin/true"), "/dev/null", os.O_RDWR | os.O_NONBLOCK)
+    plan = add_terminal(make_plan("/bin/true"), "/dev/null", os.O_RDWR | os.O_NONBLOCK)
     return outcome_of(spawner, plan)
 
 
@@ -132,7 +132,7 @@ def fail_proc_of_host(spawner, tmp_path):
 
 
 def fail_mounts_of_host(spawner, tmp_path):
-    mounts = (Mount(b"/tmp", os.fsencode(tmp_path)),)
+    mounts = (SpawnMount(b"/tmp", os.fsencode(tmp_path)),)
     plan = make_plan("/bin/true", mounts=mounts, namespaces=NAMESPACES["uts"])
     return outcome_of(spawner, plan)
 
@@ -148,13 +148,13 @@ def fail_proc(spawner, tmp_path):
 
 
 def fail_sources(spawner, tmp_path):
-    mounts = (Mount(b"/tmp", b"/tmp"), Mount(b"/missing", b"/tmp"))
+    mounts = (SpawnMount(b"/tmp", b"/tmp"), SpawnMount(b"/missing", b"/tmp"))
     plan = make_plan("/bin/true", namespaces=NAMESPACES["mount"], mounts=mounts)
     return outcome_of(spawner, plan)
 
 
 def fail_mounts(spawner, tmp_path):
-    mounts = (Mount(b"/tmp", b"/tmp"), Mount(b"/tmp", b"/missing"))
+    mounts = (SpawnMount(b"/tmp", b"/tmp"), SpawnMount(b"/tmp", b"/missing"))
     plan = make_plan("/bin/true", namespaces=NAMESPACES["mount"], mounts=mounts)
     return outcome_of(spawner, plan)
 
@@ -194,12 +194,15 @@ def bounding_set() -> int:
 
 def fail_rlimits(spawner, tmp_path):
     most = int(Path("/proc/sys/fs/nr_open").read_text())
-    limits = (Limit(resource.RLIMIT_CORE, 0, 0), Limit(resource.RLIMIT_NOFILE, 16, most + 1))
+    limits = (
+        SpawnLimit(resource.RLIMIT_CORE, 0, 0),
+        SpawnLimit(resource.RLIMIT_NOFILE, 16, most + 1),
+    )
     return outcome_of(spawner, make_plan("/bin/true", limits=limits))
 
 
 def fail_rlimits_as_user(spawner, tmp_path):
-    limits = (Limit(resource.RLIMIT_CORE, 0, 1),)
+    limits = (SpawnLimit(resource.RLIMIT_CORE, 0, 1),)
     return in_child(
         lambda: outcome_of(spawner, make_plan("/bin/true", limits=limits)),
         uid=NOBODY,
@@ -238,7 +241,7 @@ def fail_setresuid_unchanged(spawner, tmp_path):
 
 def fail_pdeathsig(spawner, tmp_path):
     # A spawner of a process that is dead when its helper looks.
-    with Run(spawner, make_plan("/bin/true")) as dead:
+    with SpawnedChild(spawner, make_plan("/bin/true")) as dead:
         dead.wait()
         request = spawner._request
         master, request.master_fd = request.master_fd, dead.child.pidfd
@@ -377,7 +380,7 @@ def test_step_name_when_out_of_range_is_unknown():
 
 
 def test_spawn_when_step_fails_child_ends_with_127(spawner):
-    with Run(spawner, make_plan("/missing")) as run:
+    with SpawnedChild(spawner, make_plan("/missing")) as run:
         assert run.wait() == 127 << 8
         assert run.outcome() == StepFailed("execve", ENOENT, 0)
 
@@ -387,15 +390,15 @@ def test_spawn_when_killed_before_exec_says_died_before(spawner, tmp_path):
     os.mkfifo(fifo)
     # The helper hangs in open(2) and the master does not: it comes back to kill it.
     plan = make_plan("/bin/true", fds=(FdSource(0, path=os.fsencode(fifo)),))
-    with Run(spawner, plan) as run:
+    with SpawnedChild(spawner, plan) as run:
         native.pidfd_send_signal(run.child.pidfd, 9)
         assert run.wait() == 9
-        assert run.outcome() == spawn.DiedBefore()
+        assert run.outcome() == spawn.KilledBeforeExec()
 
 
 def test_spawn_when_programs_are_missing_takes_the_first_that_is_there(spawner):
     programs = (b"/missing/true", b"/dev/null/true", b"/dev/null", b"/bin/true", b"/missing")
-    with Run(spawner, make_plan("true", programs=programs)) as run:
+    with SpawnedChild(spawner, make_plan("true", programs=programs)) as run:
         assert run.outcome() == ExecOk()
         assert run.wait() == 0
 
@@ -423,7 +426,7 @@ def test_spawner_when_helper_is_missing_says_so(tmp_path):
 def test_spawn_when_helper_is_not_executable_raises(way, tmp_path):
     helper = tmp_path / "helper"
     helper.write_text("#!/bin/sh\n")
-    spawner = spawn.Spawner(way=way, helper=str(helper))
+    spawner = spawn.Spawner(clone_method=way, helper=str(helper))
     with pytest.raises(KernelError) as raised:
         spawner.spawn(make_plan("/bin/true"))
     spawner.close()

@@ -548,14 +548,15 @@ from lowsuper.cli import main
 code = main(["status"])
 loaded = {name for name in sys.modules if name.startswith("lowsuper.")}
 loaded -= {"lowsuper.core.options"}
-loaded -= {"lowsuper.ctl", "lowsuper.ctl.main", "lowsuper.ctl.verbs", "lowsuper.ctl.status",
+loaded -= {"lowsuper.ctl", "lowsuper.ctl.main", "lowsuper.ctl.subcommands", "lowsuper.ctl.status",
     "lowsuper.ctl.output", "lowsuper.ctl.table", "lowsuper.ctl.screen",
     "lowsuper.ctl.procs", "lowsuper.cli", "lowsuper.importer", "lowsuper.client",
     "lowsuper.client.daemon",
-    "lowsuper.client.line", "lowsuper.client.master", "lowsuper.client.which",
-    "lowsuper.core", "lowsuper.core.jsonline", "lowsuper.control",
-    "lowsuper.core.errors", "lowsuper.core.record", "lowsuper._record", "lowsuper.core.units",
-    "lowsuper.control.running", "lowsuper.linux", "lowsuper.linux.stdio"}
+    "lowsuper.client.connection", "lowsuper.client.master", "lowsuper.client.discovery",
+    "lowsuper.core", "lowsuper.core.base.jsonline", "lowsuper.control",
+    "lowsuper.core.base.errors", "lowsuper.core.base.record", "lowsuper._record",
+    "lowsuper.core.base", "lowsuper.core.base.units",
+    "lowsuper.control.discovery", "lowsuper.linux", "lowsuper.linux.stdio"}
 assert not loaded, loaded
 heavy = {"json", "typing", "dataclasses", "argparse", "re", "enum", "socket", "logging"}
 assert not heavy & sys.modules.keys(), heavy & sys.modules.keys()

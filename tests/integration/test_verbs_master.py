@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from jails import make_root
-from masters import NOBODY, RUNTIME, Masters, is_alive, needs_root, put_file, wait_gone
+from masters import NOBODY, RUNTIME, Masters, is_alive, needs_root, replace_file, wait_gone
 from shell import DEADLINE, PROGRAM, Shell
 
 import lowsuper
@@ -251,7 +251,9 @@ def test_apply_bears_a_new_name_of_what_others_require(masters, shell):
 
 def test_logs_come_from_the_file(masters, shell, tmp_path):
     script = tmp_path / "talk.sh"
-    put_file(script, "#!/bin/sh\necho one; echo two; read x < $1; echo three; exec sleep 1000\n")
+    replace_file(
+        script, "#!/bin/sh\necho one; echo two; read x < $1; echo three; exec sleep 1000\n"
+    )
     script.chmod(0o755)
     os.mkfifo(tmp_path / "go")
     log = tmp_path / "web.log"
@@ -270,7 +272,7 @@ def test_logs_come_from_the_file(masters, shell, tmp_path):
 
 def test_logs_of_several_are_followed_by_name(masters, shell, tmp_path):
     script = tmp_path / "talk.sh"
-    put_file(script, "#!/bin/sh\necho one; read x < $1; echo two; exec sleep 1000\n")
+    replace_file(script, "#!/bin/sh\necho one; read x < $1; echo two; exec sleep 1000\n")
     script.chmod(0o755)
     names = ("web", "db")
     for name in names:

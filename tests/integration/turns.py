@@ -13,7 +13,7 @@ import time
 from pathlib import Path
 from typing import TextIO
 
-from lowsuper.linux.loop import Loop
+from lowsuper.linux.loop import EventLoop
 
 SCHEDSTAT = Path("/proc/thread-self/schedstat")
 
@@ -23,7 +23,7 @@ def read_waits() -> int:
     return int(SCHEDSTAT.read_text().split()[1])
 
 
-class Watch:
+class TimedEpoll:
     """An epoll wrapper that times each event loop iteration."""
 
     def __init__(self, epoll: object, report: TextIO):
@@ -33,31 +33,33 @@ class Watch:
     def poll(self, *arguments: object) -> object:
         """Record the iteration that just finished, then wait for events."""
         if self._begin is not None:
-            wall, busy, waits = (now - then for now, then in zip(look(), self._begin, strict=True))
+            wall, busy, waits = (
+                now - then for now, then in zip(read_clocks(), self._begin, strict=True)
+            )
             turn = {"busy": busy / 1e6, "slept": max(0, wall - busy - waits) / 1e6}
             self._report.write(f"{json.dumps(turn)}\n")
         events = self._epoll.poll(*arguments)
-        self._begin = look()
+        self._begin = read_clocks()
         return events
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._epoll, name)
 
 
-def look() -> tuple[int, int, int]:
+def read_clocks() -> tuple[int, int, int]:
     return time.monotonic_ns(), time.thread_time_ns(), read_waits()
 
 
 def main() -> int:
     """Run lowsuper."""
     report = Path(sys.argv.pop(1)).open("w", buffering=1)  # noqa: SIM115  # open until exit
-    make = Loop.__init__
+    make = EventLoop.__init__
 
-    def make_watched(loop: Loop, *arguments: object) -> None:
+    def make_watched(loop: EventLoop, *arguments: object) -> None:
         make(loop, *arguments)
-        loop._epoll = Watch(loop._epoll, report)
+        loop._epoll = TimedEpoll(loop._epoll, report)
 
-    Loop.__init__ = make_watched
+    EventLoop.__init__ = make_watched
     from lowsuper.cli import main as lowsuper
 
     return lowsuper()

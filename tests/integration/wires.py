@@ -39,7 +39,7 @@ def open_tun() -> int:
         return os.open(node, flags)
 
 
-class Place(Host):
+class NodeNamespace(Host):
     """The network namespace and TUN device of one node."""
 
     def __init__(self, number: int):
@@ -85,29 +85,31 @@ class Place(Host):
         return fds[0]
 
 
-class Wire:
+class VirtualNetwork:
     """Forward packets between nodes numbered from 1. Settings affect only later packets."""
 
-    def __init__(self, count: int, seed: int = 0, make: Callable[[int], Place] = Place):
+    def __init__(
+        self, count: int, seed: int = 0, make: Callable[[int], NodeNamespace] = NodeNamespace
+    ):
         self._random = random.Random(seed)
         self.delay = (0.0, 0.0)  # minimum and maximum in seconds
         self.loss = 0.0  # probability of dropping a packet
         self.twice = 0.0  # probability of duplicating a packet
         self._cut: set[tuple[int, int]] = set()
-        self._late: list[tuple[float, int, int, bytes]] = []
+        self._delayed: list[tuple[float, int, int, bytes]] = []
         self._counter = 0
         self.carried = 0
-        self.places: dict[int, Place] = {}
+        self.places: dict[int, NodeNamespace] = {}
         self._wake, self._waker = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         try:
             for number in range(1, count + 1):
                 self.places[number] = make(number)
         except BaseException:
-            self._close_places()
+            self._close_namespaces()
             os.close(self._wake)
             os.close(self._waker)
             raise
-        self._ends = False
+        self._stopping = False
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
 
@@ -125,43 +127,43 @@ class Wire:
         self.cut(*((number, other) for other in others), *((other, number) for other in others))
 
     def close(self) -> None:
-        self._ends = True
+        self._stopping = True
         os.write(self._waker, b"x")
         self._thread.join()
-        self._close_places()
+        self._close_namespaces()
         os.close(self._wake)
         os.close(self._waker)
 
-    def _close_places(self) -> None:
-        for place in self.places.values():
-            os.close(place.fd)
-            place.close()
+    def _close_namespaces(self) -> None:
+        for namespace in self.places.values():
+            os.close(namespace.fd)
+            namespace.close()
 
     def _run(self) -> None:
         poll = select.poll()
         poll.register(self._wake, select.POLLIN)
-        by_fd = {place.fd: place for place in self.places.values()}
+        by_fd = {namespace.fd: namespace for namespace in self.places.values()}
         for fd in by_fd:
             poll.register(fd, select.POLLIN)
-        while not self._ends:
+        while not self._stopping:
             wait = None
-            if self._late:
-                wait = max(0.0, self._late[0][0] - time.monotonic()) * 1000
+            if self._delayed:
+                wait = max(0.0, self._delayed[0][0] - time.monotonic()) * 1000
             for fd, _ in poll.poll(wait):
                 if fd in by_fd:
-                    self._take(by_fd[fd])
-            while self._late and self._late[0][0] <= time.monotonic():
-                _, _, target, packet = heapq.heappop(self._late)
-                self._put(target, packet)
+                    self._receive(by_fd[fd])
+            while self._delayed and self._delayed[0][0] <= time.monotonic():
+                _, _, target, packet = heapq.heappop(self._delayed)
+                self._deliver(target, packet)
 
-    def _take(self, source: Place) -> None:
+    def _receive(self, source: NodeNamespace) -> None:
         with contextlib.suppress(BlockingIOError):
             for _ in range(64):
                 packet = os.read(source.fd, 65536)
                 for target in self._targets(source, packet):
                     self._send(source.number, target, packet)
 
-    def _targets(self, source: Place, packet: bytes) -> list[int]:
+    def _targets(self, source: NodeNamespace, packet: bytes) -> list[int]:
         version = packet[0] >> 4
         if version == 4:
             group, last = packet[16] >> 4 == 14, packet[19]
@@ -177,13 +179,13 @@ class Wire:
                 continue
             delay = self._random.uniform(*self.delay)
             if delay <= 0:
-                self._put(target, packet)
+                self._deliver(target, packet)
             else:
                 self._counter += 1
                 late = (time.monotonic() + delay, self._counter, target, packet)
-                heapq.heappush(self._late, late)
+                heapq.heappush(self._delayed, late)
 
-    def _put(self, target: int, packet: bytes) -> None:
+    def _deliver(self, target: int, packet: bytes) -> None:
         self.carried += 1
         with contextlib.suppress(OSError):  # drop the packet if the queue is full
             os.write(self.places[target].fd, packet)

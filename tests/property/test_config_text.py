@@ -6,19 +6,19 @@ from effort import times
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lowsuper.config import keys
-from lowsuper.config.expand import compute_placeholder, find_references, replace_references
-from lowsuper.config.keyval import Item, format_items, parse_items
+from lowsuper.config.advice.diagnostics import format_problem
+from lowsuper.config.daemon import keys
+from lowsuper.config.daemon.pidfiles import SmartDaemonSyntaxError, normalize_path, parse_smart
 from lowsuper.config.load import load
-from lowsuper.config.pidfiles import SmartLineError, normalize_path, parse_smart
-from lowsuper.config.requests import AskFact, FileText, JudgePath, ReadFile, RunCommand
-from lowsuper.config.text import expand_magic, find_magic, parse_lines
+from lowsuper.config.read.expand import compute_placeholder, find_references, replace_references
+from lowsuper.config.read.ini import expand_magic, find_magic, parse_lines
+from lowsuper.config.read.keyval import KeyValueItem, format_items, parse_items
+from lowsuper.config.read.requests import CheckPath, FileText, GetHostInfo, ReadFile, RunCommand
 from lowsuper.config.values import parse_name
-from lowsuper.config.wording import format_problem
-from lowsuper.core.command import find_program_name, parse_command
-from lowsuper.core.errors import ConfigError
-from lowsuper.core.units import SECOND, parse_duration, parse_signal
-from lowsuper.core.values import Origin, Problem
+from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.base.units import SECOND, parse_duration, parse_signal
+from lowsuper.core.spec.command import find_program_name, parse_command
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 ARGUMENT_CHARACTERS = st.sampled_from("ab1 \t'\"\\-_./=:,@%+^]}!#")
 KEY = st.text(st.sampled_from("abcxyz_-09"), min_size=1, max_size=8)
@@ -39,9 +39,9 @@ def answer(request, text, name):
             return FileText(text, f"/{name}", 1)
         case ReadFile() | RunCommand():
             return FileText("", "/other", 1)
-        case AskFact():
+        case GetHostInfo():
             return "fact"
-        case JudgePath():
+        case CheckPath():
             return False
         case _:
             return ()
@@ -91,7 +91,11 @@ def test_command_is_read_or_refused(text):
     find_program_name(text)
 
 
-@given(st.lists(st.builds(Item, KEY, st.none() | VALUE.map(str.strip), st.just(False)), max_size=6))
+@given(
+    st.lists(
+        st.builds(KeyValueItem, KEY, st.none() | VALUE.map(str.strip), st.just(False)), max_size=6
+    )
+)
 def test_keyval_round_trip(items):
     assert parse_items(format_items(items)) == items
 
@@ -100,7 +104,7 @@ def test_keyval_round_trip(items):
 def test_smart_line_is_taken_apart_or_refused(text):
     try:
         line = parse_smart(text)
-    except SmartLineError:
+    except SmartDaemonSyntaxError:
         return
     assert line.pidfile
     assert not set(line.pidfile) & set(" \t,")
@@ -170,7 +174,7 @@ def test_any_text_is_read_or_refused_with_places(text):
 
 @given(st.text(max_size=30), st.text(max_size=200))
 def test_problem_is_one_printable_line(key, value):
-    text = format_problem(Problem(Origin("f", 1, key, value), value or "x", key, value))
+    text = format_problem(ConfigProblem(ConfigOrigin("f", 1, key, value), value or "x", key, value))
     assert text.isprintable()
 
 

@@ -14,74 +14,74 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from lowsuper.core import events
-from lowsuper.core.backoff import LONGEST, count_spawns, pause_before_start
+from lowsuper.core.base.serialize import from_plain, to_plain
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import (
     STATES,
-    Awaiting,
+    AwaitingPidfile,
     Backoff,
-    Broken,
+    CheckingPidfile,
     Down,
-    Looking,
-    Over,
+    Finished,
+    SpawnAborted,
     Starting,
     Stopping,
     Up,
     step,
 )
-from lowsuper.core.daemon.states import AGAIN, CRASHED, DOWN, RELOADED, STUCK, UNREADY
+from lowsuper.core.daemon.backoff import DEFAULT_MAX_DELAY, count_spawns, default_restart_delay
+from lowsuper.core.daemon.states import CRASHED, DOWN, KILL_TIMEOUT, RELOADED, RESTART, UNREADY
 from lowsuper.core.events import (
-    Absent,
+    AwaitDependencies,
     CancelTimer,
-    Check,
-    Checked,
-    Cleared,
-    DaemonConcluded,
+    ControlDaemonExited,
     DaemonDown,
-    DaemonEnded,
-    DaemonSettled,
-    DaemonWaits,
-    Deliver,
-    Emptied,
+    DaemonFinished,
+    DeliverSignal,
+    DependenciesReady,
     ExecOk,
     Exited,
-    Found,
-    Freed,
-    Halt,
-    HeldBy,
+    FindRunning,
+    HealthCheckResult,
+    HealthConfigChanged,
     Kill,
-    KillDomain,
-    Leave,
-    Look,
-    Name,
-    NotNamed,
-    PidfileTouched,
+    KillDomainEmpty,
+    KillProcesses,
+    Log,
+    LookupFailed,
+    NotReady,
+    PidfileChanged,
+    PidfileLocked,
+    PidfileUnlocked,
+    PidfileWriteFailed,
+    ProcessFound,
+    ProcessNotFound,
     Ready,
     Reaped,
-    Rechecked,
+    ReleaseDaemon,
     Reload,
-    Reset,
+    RemoveDaemonPidfile,
+    ResetFailures,
     Restart,
-    Say,
+    ScheduleHealthCheck,
+    SendSignal,
     SetTimer,
-    Signal,
     Spawn,
     SpawnFailed,
     Start,
+    StartOutcome,
     Stop,
-    Timer,
-    Unname,
-    Unready,
-    Unseen,
+    Terminate,
+    TimerExpired,
     WatchdogMissed,
+    WriteDaemonPidfile,
 )
-from lowsuper.core.model import DaemonSpec
-from lowsuper.core.serialize import to_plain, to_value
-from lowsuper.core.units import SECOND
-from lowsuper.core.values import Command, Origin, Readiness
+from lowsuper.core.spec.model import DaemonSpec
+from lowsuper.core.spec.values import Command, ConfigOrigin, ProbeSpec
 
 CLASSES = {each.wire_name: each for each in STATES}
-PATIENCE = 5 * SECOND
-SPEC = DaemonSpec("d", Command("d", ("d",)), Origin("f", 1, "", ""), stop_timeout=PATIENCE)
+TIMEOUT = 5 * SECOND
+SPEC = DaemonSpec("d", Command("d", ("d",)), ConfigOrigin("f", 1, "", ""), stop_timeout=TIMEOUT)
 
 RUNS = st.integers(0, 6)
 TIMES = st.integers(0, 200 * SECOND)
@@ -96,26 +96,26 @@ FAILURES = st.builds(
 )
 EVENTS = st.one_of(
     st.sampled_from([Start(), Stop(), Reload(), Kill(), Restart("touch /t")]),
-    st.sampled_from([Restart(), Halt(), Reset(), Deliver(10, "x")]),
+    st.sampled_from([Restart(), Terminate(), ResetFailures(), DeliverSignal(10, "x")]),
     st.builds(Ready, RUNS),
-    st.builds(Unready, RUNS, st.just("x")),
-    st.builds(Checked, RUNS, st.sampled_from(["", "x"])),
-    st.just(Rechecked()),
+    st.builds(NotReady, RUNS, st.just("x")),
+    st.builds(HealthCheckResult, RUNS, st.sampled_from(["", "x"])),
+    st.just(HealthConfigChanged()),
     st.builds(WatchdogMissed, RUNS, st.just(5)),
-    st.builds(Timer, RUNS),
+    st.builds(TimerExpired, RUNS),
     st.builds(ExecOk, run=RUNS, pid=st.just(7), uid=st.just(0), gid=st.just(0), rung=st.just("x")),
     FAILURES,
     st.builds(Exited, run=RUNS, status=st.integers(0, 65535), left=st.booleans()),
-    st.builds(Emptied, RUNS),
+    st.builds(KillDomainEmpty, RUNS),
 )
 STATUSES = st.sampled_from([0, 256, 9])
 RECENT = st.lists(TIMES, max_size=3).map(lambda times: tuple(sorted(times)))
 SMART_EVENTS = st.one_of(
     EVENTS,
     st.builds(Exited, run=RUNS, status=st.none(), left=st.booleans()),
-    st.just(PidfileTouched()),
+    st.just(PidfileChanged()),
     st.builds(
-        Found,
+        ProcessFound,
         run=RUNS,
         pid=st.sampled_from([7, 8]),
         uid=st.just(0),
@@ -125,23 +125,32 @@ SMART_EVENTS = st.one_of(
         why=st.just("w"),
     ),
     st.builds(
-        Absent, run=RUNS, finding=st.sampled_from("fg"), left=st.booleans(), telling=st.booleans()
+        ProcessNotFound,
+        run=RUNS,
+        finding=st.sampled_from("fg"),
+        left=st.booleans(),
+        telling=st.booleans(),
     ),
-    st.builds(NotNamed, run=RUNS, finding=st.just("f")),
-    st.builds(Unseen, run=RUNS, finding=st.just("f")),
-    st.builds(HeldBy, run=RUNS, holder=st.just("h")),
-    st.builds(Freed, RUNS),
+    st.builds(PidfileWriteFailed, run=RUNS, finding=st.just("f")),
+    st.builds(LookupFailed, run=RUNS, finding=st.just("f")),
+    st.builds(PidfileLocked, run=RUNS, holder=st.just("h")),
+    st.builds(PidfileUnlocked, RUNS),
     st.builds(Reaped, run=RUNS, status=STATUSES),
 )
 ANY_STATE = st.one_of(
     st.builds(Down, RUNS),
     st.builds(Starting, run=RUNS, since=TIMES, spawns=COUNTS, first=st.booleans()),
     st.builds(
-        Broken, run=RUNS, since=TIMES, spawns=COUNTS, failure=FAILURES, main_gone=st.booleans()
+        SpawnAborted,
+        run=RUNS,
+        since=TIMES,
+        spawns=COUNTS,
+        failure=FAILURES,
+        main_gone=st.booleans(),
     ),
-    st.builds(Looking, run=RUNS, spawns=COUNTS, first=st.booleans(), held=st.booleans()),
+    st.builds(CheckingPidfile, run=RUNS, spawns=COUNTS, first=st.booleans(), held=st.booleans()),
     st.builds(
-        Awaiting,
+        AwaitingPidfile,
         run=RUNS,
         since=TIMES,
         deadline=TIMES,
@@ -178,7 +187,7 @@ ANY_STATE = st.one_of(
         born=TIMES,
         spawns=COUNTS,
         pid=COUNTS,
-        then=st.sampled_from([DOWN, RELOADED, AGAIN, CRASHED, UNREADY]),
+        then=st.sampled_from([DOWN, RELOADED, RESTART, CRASHED, UNREADY]),
         main_gone=st.booleans(),
         status=st.none() | st.integers(0, 65535),
         killed=st.booleans(),
@@ -186,7 +195,7 @@ ANY_STATE = st.one_of(
     ),
     st.builds(Backoff, run=RUNS, spawns=COUNTS, until=TIMES, recent=RECENT),
     st.builds(
-        Over,
+        Finished,
         run=RUNS,
         outcome=st.sampled_from(["done", "exited", "failed"]),
         status=st.none() | STATUSES,
@@ -202,10 +211,10 @@ SPECS = st.builds(
     reload_signal=st.none() | st.just(1),
     kind=st.sampled_from(["simple", "simple", "oneshot"]),
     requires=st.sampled_from([(), (), ("db",)]),
-    ready=st.sampled_from([None, None, Readiness("notify"), Readiness("tcp", "127.0.0.1:1")]),
+    ready=st.sampled_from([None, None, ProbeSpec("notify"), ProbeSpec("tcp", "127.0.0.1:1")]),
     start_timeout=st.none() | st.just(SECOND),
     min_uptime=st.none() | st.just(5 * SECOND),
-    health=st.sampled_from([None, Readiness("tcp", "127.0.0.1:1")]),
+    health=st.sampled_from([None, ProbeSpec("tcp", "127.0.0.1:1")]),
     health_fails=st.sampled_from([None, 1, 2]),
     restart=st.sampled_from(["always", "on-failure", "never"]),
     backoff=st.none() | st.just((SECOND, 9 * SECOND)),
@@ -228,27 +237,27 @@ def test_step_is_total_and_deterministic(spec, state, event, now):
 @settings(max_examples=times(600), deadline=None)
 def test_step_that_makes_ready_has_it_checked(spec, state, event, now):
     after, actions = step(spec, state, event, now)
-    checks = [action for action in actions if isinstance(action, Check)]
+    checks = [action for action in actions if isinstance(action, ScheduleHealthCheck)]
     assert all(each.run == after.run and each.at > now for each in checks)
     was, now_is = (isinstance(each, Up) and each.ready for each in (state, after))
     if spec.health is None or not now_is:
         assert checks == []
-    elif not was or isinstance(event, Rechecked | Checked):
+    elif not was or isinstance(event, HealthConfigChanged | HealthCheckResult):
         assert len(checks) == (getattr(event, "run", state.run) == state.run)
 
 
 @given(st.lists(st.booleans(), max_size=30), st.integers(1, 5))
 @settings(max_examples=times(200), deadline=None)
 def test_checks_end_it_when_so_many_in_a_row_have_failed(outcomes, fails):
-    spec = SPEC.replace(health=Readiness("tcp", "127.0.0.1:1"), health_fails=fails)
+    spec = SPEC.replace(health=ProbeSpec("tcp", "127.0.0.1:1"), health_fails=fails)
     state, row = Up(1, 0, 1, 7), 0
     for is_well in outcomes:
-        state, actions = step(spec, state, Checked(1, "" if is_well else "x"), 9 * SECOND)
+        state, actions = step(spec, state, HealthCheckResult(1, "" if is_well else "x"), 9 * SECOND)
         row = 0 if is_well else row + 1
         if row == fails:
             assert isinstance(state, Stopping)
             return
-        assert (state.misses, type(actions[-1])) == (row, Check)
+        assert (state.failed_checks, type(actions[-1])) == (row, ScheduleHealthCheck)
 
 
 @given(SPECS, ANY_STATE, SMART_EVENTS, NOWS)
@@ -268,16 +277,16 @@ def test_step_starts_one_run_at_most_and_counts_it_up(spec, state, event, now):
     assert bool(spawns) == starts
     assert after.run in (state.run, state.run + 1)
     if after.run != state.run:
-        assert spawns or Look(after.run) in actions
-    if spec.pidfile is None and not isinstance(state, Looking | Awaiting):
+        assert spawns or FindRunning(after.run) in actions
+    if spec.pidfile is None and not isinstance(state, CheckingPidfile | AwaitingPidfile):
         assert bool(spawns) == (after.run != state.run)
     for action in actions:
         if isinstance(action, SetTimer):
             assert action.run == after.run
-            assert action.at >= now or isinstance(state, Awaiting)
-        elif isinstance(action, Signal | KillDomain | Unname | Leave):
+            assert action.at >= now or isinstance(state, AwaitingPidfile)
+        elif isinstance(action, SendSignal | KillProcesses | RemoveDaemonPidfile | ReleaseDaemon):
             assert action.run == state.run
-        elif isinstance(action, Look | Name):
+        elif isinstance(action, FindRunning | WriteDaemonPidfile):
             assert action.run == after.run
 
 
@@ -286,15 +295,15 @@ def test_step_starts_one_run_at_most_and_counts_it_up(spec, state, event, now):
 def test_step_that_goes_down_says_so_once_and_lets_go(spec, state, event, now):
     after, actions = step(spec, state, event, now)
     kinds = [type(action) for action in actions]
-    over = isinstance(after, Over) and not isinstance(state, Over)
-    down = isinstance(after, Down) and not isinstance(state, Down | Over)
+    over = isinstance(after, Finished) and not isinstance(state, Finished)
+    down = isinstance(after, Down) and not isinstance(state, Down | Finished)
     smart = spec.pidfile is not None
     assert kinds.count(DaemonDown) == down
-    assert kinds.count(DaemonConcluded) == over
-    assert kinds.count(Leave) == ((down or over) and smart)
+    assert kinds.count(DaemonFinished) == over
+    assert kinds.count(ReleaseDaemon) == ((down or over) and smart)
     if down or over:
-        end = DaemonDown if down else DaemonConcluded
-        last = [CancelTimer, Leave, end] if smart else [CancelTimer, end]
+        end = DaemonDown if down else DaemonFinished
+        last = [CancelTimer, ReleaseDaemon, end] if smart else [CancelTimer, end]
         assert kinds[-len(last) :] == last
 
 
@@ -302,9 +311,11 @@ def test_step_that_goes_down_says_so_once_and_lets_go(spec, state, event, now):
 @settings(max_examples=times(600), deadline=None)
 def test_step_settles_a_first_attempt_once(spec, state, event, now):
     after, actions = step(spec, state, event, now)
-    first = [action for action in actions if isinstance(action, DaemonSettled) and action.first]
+    first = [action for action in actions if isinstance(action, StartOutcome) and action.first]
     assert len(first) <= 1
-    was = getattr(state, "first", False) or (isinstance(state, Down | Over) and event == Start())
+    was = getattr(state, "first", False) or (
+        isinstance(state, Down | Finished) and event == Start()
+    )
     if was and not getattr(after, "first", False):
         assert first, "somebody waits for it for ever"
     if not was:
@@ -313,16 +324,16 @@ def test_step_settles_a_first_attempt_once(spec, state, event, now):
 
 @given(ANY_STATE)
 def test_state_when_stored_comes_back(state):
-    assert to_value(json.loads(json.dumps(to_plain(state))), CLASSES) == state
+    assert from_plain(json.loads(json.dumps(to_plain(state))), CLASSES) == state
 
 
 @given(st.integers(0, 10**6), st.integers(0, 10**12), st.none() | st.integers(0, 10**12))
 def test_pause_has_its_bounds(spawns, age, longest):
-    pause = pause_before_start(spawns, age, longest)
-    most = longest or LONGEST
+    pause = default_restart_delay(spawns, age, longest)
+    most = longest or DEFAULT_MAX_DELAY
     assert pause == 0 or min(SECOND, most) <= pause <= most
     assert (pause == 0) == (age > 3 * SECOND)
-    assert pause_before_start(spawns + 1, age, longest) >= pause
+    assert default_restart_delay(spawns + 1, age, longest) >= pause
     assert count_spawns(spawns, age) in (0, spawns)
 
 
@@ -355,7 +366,7 @@ class DaemonMachine(RuleBasedStateMachine):
         after, actions = step(self.spec, state, event, self.now)
         assert (after, actions) == step(self.spec, state, event, self.now)
         json_state = json.loads(json.dumps(to_plain(after)))
-        self.state = to_value(json_state, CLASSES)  # any moment may be that of a takeover
+        self.state = from_plain(json_state, CLASSES)  # any moment may be that of a takeover
         assert self.state == after
         for action in actions:
             self.perform(action)
@@ -364,21 +375,21 @@ class DaemonMachine(RuleBasedStateMachine):
         match action:
             case Spawn(run=run):
                 self.spawn(run)
-            case KillDomain(run=run):
+            case KillProcesses(run=run):
                 assert run == self.state.run
                 self.killed, self.deadline = True, None
-            case Signal():
+            case SendSignal():
                 assert self.main or self.rest or self.exit
                 assert not self.killed
                 if self.deadline is None:
-                    self.deadline = self.now + PATIENCE
+                    self.deadline = self.now + TIMEOUT
             case SetTimer(run=run, at=at):
                 assert at >= self.now
                 self.timer = (at, run)
             case CancelTimer():
                 self.timer = None
-            case DaemonWaits():
-                assert self.state.waits
+            case AwaitDependencies():
+                assert self.state.awaits_dependencies
             case DaemonDown(abandoned=abandoned):
                 self.told["downs"] += 1
                 assert isinstance(self.state, Down)
@@ -386,11 +397,11 @@ class DaemonMachine(RuleBasedStateMachine):
                 if abandoned:  # what still lives is not this daemon's any more
                     self.main = self.rest = False
                     self.outcome = self.exit = self.emptied = None
-            case DaemonSettled(ok=_, first=first):
+            case StartOutcome(ok=_, first=first):
                 self.told["firsts"] += first
-            case DaemonEnded():
+            case ControlDaemonExited():
                 assert self.spec.control
-            case Say():
+            case Log():
                 pass
 
     @property
@@ -432,7 +443,7 @@ class DaemonMachine(RuleBasedStateMachine):
         self.wanted = False
         self.send(event)
 
-    @precondition(lambda self: not isinstance(self.state, Down | Broken))
+    @precondition(lambda self: not isinstance(self.state, Down | SpawnAborted))
     @rule(really=st.sampled_from([True, False, False]))
     def touch(self, really):
         if not really:
@@ -445,8 +456,8 @@ class DaemonMachine(RuleBasedStateMachine):
     @precondition(lambda self: isinstance(self.state, Backoff))
     @rule()
     def clear(self):
-        self.may_start = self.state.waits
-        self.send(Cleared())
+        self.may_start = self.state.awaits_dependencies
+        self.send(DependenciesReady())
 
     @precondition(lambda self: self.main and self.outcome == "pending")
     @rule()
@@ -460,7 +471,7 @@ class DaemonMachine(RuleBasedStateMachine):
         run = self.state.run
         self.outcome = None
         if how == "fails":
-            self.exit = Exited(run, 127 << 8, left=False)
+            self.exit = Exited(run, 127 << 8, has_processes=False)
             self.main = False
             self.send(SpawnFailed(run, "chdir", 2, "/x", cloned=True))
         else:
@@ -471,7 +482,7 @@ class DaemonMachine(RuleBasedStateMachine):
     @rule(left=st.booleans(), late=st.booleans())
     def die(self, left, late):
         self.main, self.rest = False, left
-        exited = Exited(self.state.run, 256, left=left)
+        exited = Exited(self.state.run, 256, has_processes=left)
         if late:  # its outcome, or a request, is told before
             self.exit = exited
         else:
@@ -501,7 +512,7 @@ class DaemonMachine(RuleBasedStateMachine):
     @rule()
     def empty(self):
         self.rest = False
-        self.send(Emptied(self.state.run))
+        self.send(KillDomainEmpty(self.state.run))
 
     @precondition(lambda self: not isinstance(self.state, Down))
     @rule(time=st.sampled_from([0, 1, SECOND // 2, SECOND, 4 * SECOND, 31 * SECOND]))
@@ -511,7 +522,7 @@ class DaemonMachine(RuleBasedStateMachine):
         if self.timer is not None and self.timer[0] <= self.now:
             at, run = self.timer
             self.timer, self.now = None, max(at, self.now - time)
-            self.send(Timer(run))
+            self.send(TimerExpired(run))
 
     @precondition(lambda self: isinstance(self.state, Stopping | Backoff))
     @rule()
@@ -519,7 +530,7 @@ class DaemonMachine(RuleBasedStateMachine):
         """A timer of the run that had gone off before the machine set another."""
         if self.timer is not None and self.timer[0] > self.now:
             before, trace = self.state, len(self.trace)
-            self.send(Timer(self.state.run))
+            self.send(TimerExpired(self.state.run))
             assert self.state == before
             assert len(self.trace) == trace + 1
 
@@ -541,7 +552,7 @@ class DaemonMachine(RuleBasedStateMachine):
 
     @invariant()
     def up_needs_no_timer(self):
-        assert self.timer is None or not isinstance(self.state, Up | Broken)
+        assert self.timer is None or not isinstance(self.state, Up | SpawnAborted)
 
     @invariant()
     def deadline_is_kept(self):
@@ -556,9 +567,9 @@ class DaemonMachine(RuleBasedStateMachine):
         state = getattr(self, "state", None)
         if isinstance(state, Stopping) and state.then == DOWN:
             assert self.timer is not None
-            assert self.timer[0] <= self.now + max(PATIENCE, STUCK)
+            assert self.timer[0] <= self.now + max(TIMEOUT, KILL_TIMEOUT)
         if isinstance(state, Backoff):
-            assert self.timer == (None if state.waits else (state.until, state.run))
+            assert self.timer == (None if state.awaits_dependencies else (state.until, state.run))
 
     @invariant()
     def every_start_goes_down_once(self):
@@ -588,9 +599,11 @@ TestDaemonMachine = DaemonMachine.TestCase
 @settings(max_examples=times(50), deadline=None)
 def test_min_uptime_counts_from_readiness(spec, min_uptime, now):
     spec, deadline = spec.replace(min_uptime=min_uptime), now + min_uptime
-    state, actions = step(spec, Up(1, 0, 1, 7, ready=False, first=True), events.Ready(1), now)
-    assert {SetTimer(1, deadline), DaemonSettled(spec.name, True, True)} <= set(actions)
-    assert step(spec, state, Timer(1), deadline - 1) == (state, ())
-    state, actions = step(spec, state, Timer(1), deadline)
+    state, actions = step(
+        spec, Up(1, 0, 1, 7, ready=False, first_attempt=True), events.Ready(1), now
+    )
+    assert {SetTimer(1, deadline), StartOutcome(spec.name, True, True)} <= set(actions)
+    assert step(spec, state, TimerExpired(1), deadline - 1) == (state, ())
+    state, actions = step(spec, state, TimerExpired(1), deadline)
     assert not state.confirm_at
-    assert DaemonSettled(spec.name, True, False) in actions
+    assert StartOutcome(spec.name, True, False) in actions

@@ -13,71 +13,71 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+from lowsuper.core.base.serialize import from_plain, to_plain
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import (
     STATES,
-    Awaiting,
+    AwaitingPidfile,
     Backoff,
-    Broken,
+    CheckingPidfile,
     Down,
-    Looking,
+    SpawnAborted,
     Starting,
     Stopping,
     Up,
     step,
 )
-from lowsuper.core.daemon.smart import SUCCESSION, WRITE_AGAIN
-from lowsuper.core.daemon.states import ASKING, DOUBTING, DOWN, UNWRITTEN
+from lowsuper.core.daemon.smart import SUCCESSOR_TIMEOUT, WRITE_RETRY_DELAY
+from lowsuper.core.daemon.states import DOWN, PIDFILE_RECHECK, PIDFILE_SUSPECT, PIDFILE_UNWRITABLE
 from lowsuper.core.events import (
-    Absent,
     CancelTimer,
+    ControlDaemonExited,
     DaemonDown,
-    DaemonEnded,
-    DaemonSettled,
-    Emptied,
     ExecOk,
     Exited,
-    Found,
-    Freed,
-    HeldBy,
+    FindRunning,
     Kill,
-    KillDomain,
-    Leave,
-    Look,
-    Name,
-    NotNamed,
-    PidfileTouched,
+    KillDomainEmpty,
+    KillProcesses,
+    Log,
+    LookupFailed,
+    PidfileChanged,
+    PidfileLocked,
+    PidfileUnlocked,
+    PidfileWriteFailed,
+    ProcessFound,
+    ProcessNotFound,
     Reaped,
+    ReleaseDaemon,
     Reload,
+    RemoveDaemonPidfile,
     Restart,
-    Say,
+    SendSignal,
     SetTimer,
-    Signal,
     Spawn,
     SpawnFailed,
     Start,
+    StartOutcome,
     Stop,
-    Timer,
-    Unname,
-    Unseen,
+    TimerExpired,
+    WriteDaemonPidfile,
 )
-from lowsuper.core.model import DaemonSpec
-from lowsuper.core.serialize import to_plain, to_value
-from lowsuper.core.units import SECOND
-from lowsuper.core.values import Command, Origin
+from lowsuper.core.spec.model import DaemonSpec
+from lowsuper.core.spec.values import Command, ConfigOrigin
 
 CLASSES = {each.wire_name: each for each in STATES}
-PATIENCE = 5 * SECOND
+TIMEOUT = 5 * SECOND
 FREQ = 4 * SECOND
 SPEC = DaemonSpec(
     "d",
     Command("d", ("d",)),
-    Origin("f", 1, "", ""),
-    stop_timeout=PATIENCE,
+    ConfigOrigin("f", 1, "", ""),
+    stop_timeout=TIMEOUT,
     pidfile="/p",
     freq=FREQ,
 )
-TIMELESS = Down | Looking | Broken
-TIMED = (DOUBTING, UNWRITTEN)  # of those that are up
+TIMELESS = Down | CheckingPidfile | SpawnAborted
+TIMED = (PIDFILE_SUSPECT, PIDFILE_UNWRITABLE)  # of those that are up
 
 
 class SmartMachine(RuleBasedStateMachine):
@@ -116,7 +116,7 @@ class SmartMachine(RuleBasedStateMachine):
         self.trace.append((self.now, event))
         before = self.state
         after, actions = step(self.spec, before, event, self.now)
-        self.state = to_value(json.loads(json.dumps(to_plain(after))), CLASSES)
+        self.state = from_plain(json.loads(json.dumps(to_plain(after))), CLASSES)
         assert self.state == after
         assert sum(isinstance(action, Spawn) for action in actions) <= 1
         answers = []
@@ -126,38 +126,50 @@ class SmartMachine(RuleBasedStateMachine):
             self.send(answer)
 
     def perform(self, action, before, event, answers):  # noqa: C901
-        if isinstance(action, Signal | KillDomain | Unname | Leave | Name | Spawn):
-            held = isinstance(action, Leave) and isinstance(before, Looking | Backoff)
+        if isinstance(
+            action,
+            SendSignal
+            | KillProcesses
+            | RemoveDaemonPidfile
+            | ReleaseDaemon
+            | WriteDaemonPidfile
+            | Spawn,
+        ):
+            held = isinstance(action, ReleaseDaemon) and isinstance(
+                before, CheckingPidfile | Backoff
+            )
             assert self.governed or held, "not ours any more, or not yet"
         match action:
-            case Look(run=run):
+            case FindRunning(run=run):
                 assert run == self.state.run
                 answers.append(self.look(run))
-            case Name(run=run):
+            case WriteDaemonPidfile(run=run):
                 answers.append(self.name(run))
             case Spawn(run=run):
                 self.spawn(run)
-            case Unname():
+            case RemoveDaemonPidfile():
                 assert not self.live
                 if self.writable:
                     self.file = 0
-            case Leave():
+            case ReleaseDaemon():
                 self.told["leaves"] += 1
                 self.governed = self.waits_for_lock = False
                 self.deadline = None
-            case Signal():
+            case SendSignal():
                 # A Stop or Reload never signals it, but with notifypid, or to govern it otherwise.
                 if isinstance(event, Stop | Reload) and isinstance(self.state, Down):
                     assert self.spec.notify_pid
                     assert isinstance(before, Up)
                 else:
                     assert not isinstance(event, Stop | Kill)
-                    assert not isinstance(event, Reload) or event.changes
+                    assert not isinstance(event, Reload) or event.pidfile_changed
                     assert not self.killed
-                    self.deadline = self.deadline or self.now + PATIENCE
-            case KillDomain():
+                    self.deadline = self.deadline or self.now + TIMEOUT
+            case KillProcesses():
                 if isinstance(event, Stop | Reload | Kill):
-                    assert isinstance(before, Starting | Broken | Stopping), "left, not killed"
+                    assert isinstance(before, Starting | SpawnAborted | Stopping), (
+                        "left, not killed"
+                    )
                 self.killed, self.deadline = True, None
             case SetTimer(run=run, at=at):
                 assert at >= self.now
@@ -169,22 +181,22 @@ class SmartMachine(RuleBasedStateMachine):
                 self.told["downs"] += 1
                 assert self.told["leaves"] == self.told["downs"]
                 assert not self.governed
-            case DaemonSettled(first=first):
+            case StartOutcome(first=first):
                 self.told["firsts"] += first
-            case DaemonEnded():
+            case ControlDaemonExited():
                 assert self.spec.control
                 assert not self.live
-            case Say():
+            case Log():
                 pass
 
     def look(self, run):
         self.absent = False
         if self.blind:
-            return Unseen(run, "f")
+            return LookupFailed(run, "f")
         if not self.governed:
             if self.holder:
                 self.waits_for_lock = True
-                return HeldBy(run, "h")
+                return PidfileLocked(run, "h")
             self.governed = True
             self.waits_for_lock = False
             self.killed = False
@@ -192,23 +204,25 @@ class SmartMachine(RuleBasedStateMachine):
         pid = 0
         if self.file in self.live:
             pid = self.file
-        elif isinstance(self.state, Looking) and self.watched in self.live:
+        elif isinstance(self.state, CheckingPidfile) and self.watched in self.live:
             pid = self.watched  # as recorded
         if not pid:
             self.absent = True
-            return Absent(run, f"{self.file}", left=bool(self.live), telling=self.file != 0)
-        if pid != self.watched or isinstance(self.state, Looking):
+            return ProcessNotFound(
+                run, f"{self.file}", has_processes=bool(self.live), should_log=self.file != 0
+            )
+        if pid != self.watched or isinstance(self.state, CheckingPidfile):
             self.watched, self.ended = pid, False
-        return Found(run, pid, 0, 0, "x", self.live[pid], "w")
+        return ProcessFound(run, pid, 0, 0, "x", self.live[pid], "w")
 
     def name(self, run):
         pid = self.watched if self.watched in self.live else self.launched
         if not self.writable:
-            return NotNamed(run, "f")
+            return PidfileWriteFailed(run, "f")
         self.file = pid
         if pid in self.live:
             self.watched = pid
-        return Found(run, pid, 0, 0, "x", self.now, "w")
+        return ProcessFound(run, pid, 0, 0, "x", self.now, "w")
 
     def spawn(self, run):
         assert self.absent, "unseen"
@@ -241,7 +255,7 @@ class SmartMachine(RuleBasedStateMachine):
             self.ended = True
             self.send(Exited(run, status, left))
         elif self.ended and not left:
-            self.send(Emptied(run))
+            self.send(KillDomainEmpty(run))
 
     # What happens.
 
@@ -255,19 +269,19 @@ class SmartMachine(RuleBasedStateMachine):
             self.execute()
 
     @precondition(lambda self: not isinstance(self.state, Down))
-    @rule(event=st.sampled_from([Stop(), Reload(), Reload(changes=True), None, None, None]))
+    @rule(event=st.sampled_from([Stop(), Reload(), Reload(pidfile_changed=True), None, None, None]))
     def stop(self, event):
         if event is None:
             return
         before = self.state
         self.send(event)
-        if isinstance(event, Stop) or not event.changes:
+        if isinstance(event, Stop) or not event.pidfile_changed:
             assert isinstance(self.state, Down | Stopping)
-            ends = isinstance(before, Starting | Broken | Stopping)
+            ends = isinstance(before, Starting | SpawnAborted | Stopping)
             assert ends or isinstance(self.state, Down), "left, not waited for"
-        elif isinstance(before, Awaiting) and before.gone and before.empty:
+        elif isinstance(before, AwaitingPidfile) and before.exited and before.empty:
             assert isinstance(self.state, Down), "nothing of it is there"
-        elif not isinstance(before, Looking | Backoff):  # which may not have seen it
+        elif not isinstance(before, CheckingPidfile | Backoff):  # which may not have seen it
             assert isinstance(self.state, Stopping), "left to no next instance"
 
     @precondition(lambda self: not isinstance(self.state, Down))
@@ -278,7 +292,7 @@ class SmartMachine(RuleBasedStateMachine):
             return
         before = self.state
         self.send(Kill())
-        if isinstance(before, Looking | Awaiting | Up):
+        if isinstance(before, CheckingPidfile | AwaitingPidfile | Up):
             assert self.state == before, "what survives the master is not killed"
 
     @precondition(lambda self: not isinstance(self.state, Down))
@@ -316,14 +330,14 @@ class SmartMachine(RuleBasedStateMachine):
         if writes:
             self.file = pid
             if told:
-                self.send(PidfileTouched())
+                self.send(PidfileChanged())
 
     @rule(pid=st.sampled_from([0, 0, 10**6, -1]), told=st.booleans())
     def write_pidfile(self, pid, told):
         """Somebody removes it, garbles it, or writes the right number into it."""
         self.file = max(self.live, default=0) if pid < 0 else pid
         if told:
-            self.send(PidfileTouched())
+            self.send(PidfileChanged())
 
     @precondition(lambda self: self.live)
     @rule(
@@ -361,7 +375,7 @@ class SmartMachine(RuleBasedStateMachine):
     def start_or_stop_another_master(self, holder):
         self.holder = holder
         if not holder and self.waits_for_lock:
-            self.send(Freed(self.state.run))
+            self.send(PidfileUnlocked(self.state.run))
 
     @rule(writable=st.booleans(), blind=st.sampled_from([False, False, True]))
     def remount(self, writable, blind):
@@ -375,7 +389,7 @@ class SmartMachine(RuleBasedStateMachine):
         if self.timer is not None and self.timer[0] <= self.now:
             at, run = self.timer
             self.timer, self.now = None, max(at, self.now - time)
-            self.send(Timer(run))
+            self.send(TimerExpired(run))
 
     @precondition(lambda self: not isinstance(self.state, Down))
     @rule()
@@ -384,13 +398,13 @@ class SmartMachine(RuleBasedStateMachine):
         if self.timer is None or self.timer[0] > self.now:
             before = self.state
             early = isinstance(before, Starting)  # it has one only
-            early |= isinstance(before, Up) and before.doubted in TIMED  # it looks early
+            early |= isinstance(before, Up) and before.pidfile_state in TIMED  # it looks early
             if not early:
-                self.send(Timer(before.run))
+                self.send(TimerExpired(before.run))
                 assert self.state == before
 
     @rule(
-        kind=st.sampled_from([Timer, Freed, Emptied, "x", "f", "a"]),
+        kind=st.sampled_from([TimerExpired, PidfileUnlocked, KillDomainEmpty, "x", "f", "a"]),
         off=st.sampled_from([-1, 1, 2]),
     )
     def stale_event(self, kind, off):
@@ -398,9 +412,9 @@ class SmartMachine(RuleBasedStateMachine):
         if kind == "x":
             event = Exited(run, 9, False)
         elif kind == "f":
-            event = Found(run, 10**6, 0, 0, "x", 0, "w")
+            event = ProcessFound(run, 10**6, 0, 0, "x", 0, "w")
         elif kind == "a":
-            event = Absent(run, "f", False, True)
+            event = ProcessNotFound(run, "f", False, True)
         else:
             event = kind(run)
         self.send(event)
@@ -414,10 +428,10 @@ class SmartMachine(RuleBasedStateMachine):
         if isinstance(state, TIMELESS):
             assert self.timer is None, state
         elif isinstance(state, Up):
-            assert state.doubted != ASKING, "that is answered at once"
-            assert (self.timer is not None) == (state.doubted in TIMED)
-            assert self.timer is None or self.timer[0] <= self.now + WRITE_AGAIN
-        elif isinstance(state, Awaiting):
+            assert state.pidfile_state != PIDFILE_RECHECK, "that is answered at once"
+            assert (self.timer is not None) == (state.pidfile_state in TIMED)
+            assert self.timer is None or self.timer[0] <= self.now + WRITE_RETRY_DELAY
+        elif isinstance(state, AwaitingPidfile):
             assert self.timer == (state.deadline, state.run)
         elif isinstance(state, Backoff):
             assert self.timer == (state.until, state.run)
@@ -427,8 +441,8 @@ class SmartMachine(RuleBasedStateMachine):
     @invariant()
     def a_failure_leaves_a_successor_a_moment_only(self):
         state = getattr(self, "state", None)
-        if isinstance(state, Awaiting) and state.lost and state.status and self.absent:
-            assert state.deadline - self.now <= SUCCESSION
+        if isinstance(state, AwaitingPidfile) and state.main_lost and state.status and self.absent:
+            assert state.deadline - self.now <= SUCCESSOR_TIMEOUT
 
     @invariant()
     def deadline_is_kept(self):

@@ -6,31 +6,31 @@ from effort import times
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lowsuper.core.hook import Mount, Write
-from lowsuper.core.machine import Machine
-from lowsuper.core.values import Command
+from lowsuper.core.spec.hook import Mount, WriteFile
+from lowsuper.core.spec.machine import MachineSpec
+from lowsuper.core.spec.values import Command
 from lowsuper.init.steps import (
     FILE_SYSTEMS,
     REMOUNT,
-    Execute,
-    Facts,
-    Mounted,
-    Refuse,
+    FailStep,
+    MountedFileSystem,
+    RunCommand,
+    SystemState,
     parse_progress,
     plan_machine,
 )
 
-COMMON = [Mounted(mount.target, mount.fstype, mount.source) for mount, _ in FILE_SYSTEMS]
-ROOT = Mounted("/", "ext4", "/dev/root", "8:0", is_writable=False)
+COMMON = [MountedFileSystem(mount.target, mount.fstype, mount.source) for mount, _ in FILE_SYSTEMS]
+ROOT = MountedFileSystem("/", "ext4", "/dev/root", "8:0", is_writable=False)
 DISKS = {"/dev/a": "8:1", "/dev/b": "8:2", "/dev/c": "8:3"}
 PLACES = ("/data", "/srv", "/tmp")  # a tmpfs is at the last one
 
 disks, places = st.sampled_from([*DISKS]), st.sampled_from(PLACES)
 machines = st.builds(
-    lambda checked, mounted, values: Machine(
+    lambda checked, mounted, values: MachineSpec(
         fsck=tuple(Command("", ("fsck", disk)) for disk in checked),
         mounts=tuple(Mount("ext4", disk, place) for disk, place in mounted.items()),
-        sysctl=tuple(Write(f"/proc/sys/{value}", "1") for value in values),
+        sysctl=tuple(WriteFile(f"/proc/sys/{value}", "1") for value in values),
     ),
     st.lists(disks, unique=True),
     st.dictionaries(disks, places).filter(lambda found: len({*found.values()}) == len(found)),
@@ -52,7 +52,7 @@ class World:
         self.mounts, self.record, self.checked = [*COMMON, ROOT], "", []
 
     def plan(self, machine):
-        facts = Facts(tuple(self.mounts), tuple(DISKS.items()), parse_progress(self.record))
+        facts = SystemState(tuple(self.mounts), tuple(DISKS.items()), parse_progress(self.record))
         return plan_machine(machine, facts)
 
     def boot(self, machine, failing=(), last=99):
@@ -60,16 +60,16 @@ class World:
         for place, step in enumerate(self.plan(machine)):
             if place == last:
                 return
-            is_done = place not in failing and self.do(step.deed)
+            is_done = place not in failing and self.do(step.action)
             self.record += f"{'done' if is_done else 'failed'} {step.key}\n"
         self.record += "over \n"
 
-    def do(self, deed):
+    def do(self, action):
         """Do what a step says, and look at what must never be."""
-        match deed:
-            case Refuse():
+        match action:
+            case FailStep():
                 return False
-            case Execute(command=command):
+            case RunCommand(command=command):
                 device = command.argv[-1]
                 assert all(each.source != device for each in self.mounts), "checked while mounted"
                 self.checked.append(device)
@@ -79,7 +79,7 @@ class World:
                 ]
                 assert [each.source for each in there] == [source] * bool(flags & REMOUNT)
                 if not there:
-                    self.mounts.append(Mounted(target, "ext4", source, DISKS[source]))
+                    self.mounts.append(MountedFileSystem(target, "ext4", source, DISKS[source]))
         return True
 
 
@@ -96,6 +96,6 @@ def test_boot_that_goes_on_never_harms_a_disk_and_comes_to_its_end(tries, last):
     world.boot(last)
     assert world.plan(last) == ()
     world.record += "again \n"
-    assert all(isinstance(step.deed, Refuse) for step in world.plan(last))
+    assert all(isinstance(step.action, FailStep) for step in world.plan(last))
     for mount in last.mounts:
         assert any(each.target == mount.target for each in world.mounts)

@@ -20,38 +20,38 @@ sys.path.insert(0, str(Path(__file__).parent.parent / "sim"))
 
 from legion import MS, Plan, World
 
-from lowsuper.core.units import SECOND
+from lowsuper.core.base.units import SECOND
 from lowsuper.legion import messages
-from lowsuper.legion.election import step
-from lowsuper.legion.election_states import (
-    Begin,
-    Heard,
-    Lease,
-    Member,
-    Node,
-    Rules,
-    Send,
-    Sent,
-    Tomb,
-)
-from lowsuper.legion.election_view import view
-from lowsuper.legion.hearing import MOST_MEMBERS, MOST_TOMBS
-from lowsuper.legion.packet import NOBODY, Packet, sum_of
-from lowsuper.legion.speaking import MOST_SENT
 from lowsuper.legion.states import (
     ENDED,
     FOLLOWER,
     LORD,
     RESIGNING,
     SUSPENDED,
-    Busy,
-    End,
+    BusyReported,
     HookFailed,
-    Quit,
+    QuitRequested,
     Resign,
-    WakeAt,
-    Woke,
+    SetTimer,
+    StopDriver,
+    TimerExpired,
 )
+from lowsuper.legion.udp.announce import MAX_SENT
+from lowsuper.legion.udp.election import step
+from lowsuper.legion.udp.packet import NULL_UUID, Packet, node_checksum
+from lowsuper.legion.udp.receive import MAX_MEMBERS, MAX_TOMBSTONES
+from lowsuper.legion.udp.states import (
+    ElectionConfig,
+    ElectionStarted,
+    ExtendLease,
+    Member,
+    NodeState,
+    PacketReceived,
+    SendPacket,
+    SentPacket,
+    Tombstone,
+)
+from lowsuper.legion.udp.status import build_status
 
 ME = "8" * 36
 NAMES = tuple(f"{number:x}" * 36 for number in (1, 5, 9, 15))
@@ -62,16 +62,16 @@ WALL = 1_700_000_000
 BOUNDS = (0, 1, 100 * MS, SECOND, 3 * SECOND, 14 * SECOND, 15 * SECOND, 16 * SECOND, 60 * SECOND)
 PAST = st.sampled_from([NOW - bound for bound in BOUNDS] + [0, -1])
 TIMES = st.sampled_from([NOW + sign * bound for bound in BOUNDS for sign in (-1, 1)] + [0])
-UUIDS = st.sampled_from((*NAMES, ME, NOBODY, "\udcff" * 36))
+UUIDS = st.sampled_from((*NAMES, ME, NULL_UUID, "\udcff" * 36))
 SEQS = st.sampled_from([0, 1, 2, 3, 10, 11, (1 << 64) - 1])
 VALORS = st.sampled_from([0, 1, 2, 65535, (1 << 64) - 1])
 WALLS = st.sampled_from([0, 1, WALL - 61, WALL - 60, WALL, WALL + 10**6, (1 << 64) - 1])
 VOTES = st.tuples(VALORS, UUIDS)
-SUMS = st.sampled_from([0, sum_of(1, ME), sum_of(1, ME) + sum_of(2, NAMES[0])])
+SUMS = st.sampled_from([0, node_checksum(1, ME), node_checksum(1, ME) + node_checksum(2, NAMES[0])])
 ECHOES = st.lists(st.tuples(UUIDS, SEQS), max_size=4).map(tuple)
 
 RULES = st.builds(
-    Rules,
+    ElectionConfig,
     legion=st.just("web"),
     valor=VALORS,
     name=st.just("me"),
@@ -81,7 +81,7 @@ RULES = st.builds(
     freq=st.sampled_from([SECOND, 3 * SECOND]),
     tolerance=st.sampled_from([4 * SECOND, 15 * SECOND]),
     skew=st.sampled_from([0, 60]),
-    patience=st.sampled_from([0, SECOND, 8 * SECOND]),
+    stop_timeout=st.sampled_from([0, SECOND, 8 * SECOND]),
     suspension=st.sampled_from([0, 20 * SECOND]),
     modern=st.booleans(),
 )
@@ -96,18 +96,18 @@ MEMBERS = st.builds(
     checksum=SUMS,
     vote=VOTES,
     seq=SEQS,
-    reached=PAST,
-    counts=st.booleans(),
+    acked_at=PAST,
+    is_confirmed=st.booleans(),
 )
 NODES = st.builds(
-    Node,
+    NodeState,
     state=st.sampled_from([FOLLOWER, LORD, RESIGNING, SUSPENDED, ENDED]),
     since=PAST,
     members=st.lists(MEMBERS, max_size=5, unique_by=lambda member: member.uuid).map(tuple),
-    tombs=st.lists(st.builds(Tomb, uuid=UUIDS, seq=SEQS, unix=WALLS, until=TIMES), max_size=3).map(
-        tuple
-    ),
-    sent=st.lists(st.builds(Sent, seq=SEQS, at=PAST), max_size=4).map(tuple),
+    tombstones=st.lists(
+        st.builds(Tombstone, uuid=UUIDS, seq=SEQS, unix=WALLS, until=TIMES), max_size=3
+    ).map(tuple),
+    sent=st.lists(st.builds(SentPacket, seq=SEQS, at=PAST), max_size=4).map(tuple),
     seq=SEQS,
     lord=WALLS,
     until=TIMES,
@@ -124,8 +124,8 @@ NODES = st.builds(
     quits=st.booleans(),
     out=st.sampled_from(["", "hook", "master"]),
     asked=PAST,
-    warned=PAST,
-    blamed=PAST,
+    quorum_warned_at=PAST,
+    skew_warned_at=PAST,
 )
 PACKETS = st.builds(
     Packet,
@@ -145,12 +145,12 @@ PACKETS = st.builds(
     met=ECHOES,
 )
 EVENTS = st.one_of(
-    st.just(Begin()),
-    st.builds(Heard, PACKETS),
-    st.just(Woke()),
-    st.builds(Busy, busy=st.booleans(), until=TIMES),
+    st.just(ElectionStarted()),
+    st.builds(PacketReceived, PACKETS),
+    st.just(TimerExpired()),
+    st.builds(BusyReported, busy=st.booleans(), until=TIMES),
     st.just(HookFailed()),
-    st.just(Quit()),
+    st.just(QuitRequested()),
 )
 STEPS = st.lists(
     st.tuples(EVENTS, st.sampled_from(BOUNDS), st.sampled_from([0, 0, 0, 100, -100])), max_size=8
@@ -159,28 +159,30 @@ STEPS = st.lists(
 
 def check_step(rules, before, event, node, actions, now):
     """Look at what every step must keep to."""
-    assert len(node.members) <= max(MOST_MEMBERS, len(before.members))
-    assert len(node.tombs) <= max(MOST_TOMBS, len(before.tombs))
-    assert len(node.sent) <= max(MOST_SENT, len(before.sent))
+    assert len(node.members) <= max(MAX_MEMBERS, len(before.members))
+    assert len(node.tombstones) <= max(MAX_TOMBSTONES, len(before.tombstones))
+    assert len(node.sent) <= max(MAX_SENT, len(before.sent))
     if before.state == ENDED:
         assert actions == ()
         return
-    assert isinstance(actions[-1], End if node.state == ENDED else WakeAt)
+    assert isinstance(actions[-1], StopDriver if node.state == ENDED else SetTimer)
     for action in actions:
         match action:
-            case WakeAt():
+            case SetTimer():
                 assert action.at >= now
-            case Lease() if not isinstance(event, Begin):  # which is the first, of no lord
+            case ExtendLease() if not isinstance(
+                event, ElectionStarted
+            ):  # which is the first, of no lord
                 assert node.busy
                 early = min(SECOND, rules.tolerance // 10)  # for clocks, and for kills
                 assert now < action.until <= now + rules.tolerance - early
-            case Send():
+            case SendPacket():
                 assert action.packet.legion == rules.legion
                 assert action.packet.uuid == rules.uuid
     if before.state == LORD and node.state != LORD:
         assert any(isinstance(action, Resign) for action in actions)
     if before.state != LORD and node.state == LORD:
-        assert any(isinstance(action, Lease) for action in actions)
+        assert any(isinstance(action, ExtendLease) for action in actions)
 
 
 @given(RULES, NODES, STEPS)
@@ -193,7 +195,7 @@ def test_step_answers_every_event_in_every_state(rules, node, steps):
         node, actions = step(rules, before, event, now, wall)
         assert step(rules, before, event, now, wall) == (node, actions)
         check_step(rules, before, event, node, actions, now)
-        shown = view(rules, node, now)
+        shown = build_status(rules, node, now)
         assert messages.decode(messages.encode(shown), messages.FROM_AGENT) is not None
 
 
@@ -203,7 +205,7 @@ def test_step_when_woken_when_it_asked_for_it_soon_rests(rules, node):
     """However a node stands, it does not wake up again and again without an end."""
     now = NOW
     for _ in range(60):
-        node, actions = step(rules, node, Woke(), now, WALL)
+        node, actions = step(rules, node, TimerExpired(), now, WALL)
         if node.state == ENDED or actions[-1].at > now + SECOND // 100:
             break
         now = actions[-1].at
@@ -216,46 +218,46 @@ def test_step_when_woken_when_it_asked_for_it_soon_rests(rules, node):
 def test_step_when_nobody_answers_makes_no_lord_with_a_quorum(rules, packets):
     """Packets that echo nothing that was said lately are not enough, whatever they say."""
     rules = rules.replace(quorum=max(2, rules.quorum), modern=True)
-    node, now = Node(), NOW
-    node, _ = step(rules, node, Begin(), now, WALL)
+    node, now = NodeState(), NOW
+    node, _ = step(rules, node, ElectionStarted(), now, WALL)
     for packet in packets:
         now += SECOND
         deaf = packet.replace(heard=(), met=tuple((u, s) for u, s in packet.met if u != ME))
-        node, actions = step(rules, node, Heard(deaf), now, WALL)
+        node, actions = step(rules, node, PacketReceived(deaf), now, WALL)
         assert node.state == FOLLOWER
-        assert not any(isinstance(action, Lease) for action in actions)
+        assert not any(isinstance(action, ExtendLease) for action in actions)
 
 
 def test_state_is_bounded_whoever_talks():
-    rules = Rules("web", 1, "me", 1, ME, 2, SECOND, 15 * SECOND, 60, 0)
+    rules = ElectionConfig("web", 1, "me", 1, ME, 2, SECOND, 15 * SECOND, 60, 0)
     source = random.Random(1)
-    node, _ = step(rules, Node(), Begin(), NOW, WALL)
+    node, _ = step(rules, NodeState(), ElectionStarted(), NOW, WALL)
     for number in range(3000):
         packet = Packet(
             *("web", number % 7, WALL, f"n{number}", 1, f"{source.getrandbits(144):036x}"),
-            *(0, 0, 0, NOBODY, "", number % 3 == 0),
+            *(0, 0, 0, NULL_UUID, "", number % 3 == 0),
             number % 2 * (number + 1),
             met=((ME, node.seq),),
         )
-        node, actions = step(rules, node, Heard(packet), NOW + number, WALL)
+        node, actions = step(rules, node, PacketReceived(packet), NOW + number, WALL)
         for action in actions:
-            assert not isinstance(action, Send) or len(action.packet.heard) <= MOST_MEMBERS
-    assert len(node.members) <= MOST_MEMBERS
-    assert len(node.tombs) <= MOST_TOMBS
-    assert len(node.sent) <= MOST_SENT
+            assert not isinstance(action, SendPacket) or len(action.packet.heard) <= MAX_MEMBERS
+    assert len(node.members) <= MAX_MEMBERS
+    assert len(node.tombstones) <= MAX_TOMBSTONES
+    assert len(node.sent) <= MAX_SENT
 
 
 # What stands against a lord: one fact is changed at a time.
 
 A, B = "1" * 36, "5" * 36
-PLAIN = Rules("web", 9, "me", 1, ME, 2, 3 * SECOND, 15 * SECOND, 60, 2 * SECOND)
-SUM = (sum_of(9, ME) + sum_of(1, A) + sum_of(2, B)) % (1 << 64)
+PLAIN = ElectionConfig("web", 9, "me", 1, ME, 2, 3 * SECOND, 15 * SECOND, 60, 2 * SECOND)
+SUM = (node_checksum(9, ME) + node_checksum(1, A) + node_checksum(2, B)) % (1 << 64)
 KNOWN_A = Member(1, "a", A, NOW, WALL, 0, SUM, (9, ME), "", 10, NOW - SECOND)
 KNOWN_B = Member(2, "b", B, NOW, WALL, 0, SUM, (9, ME), "", 20, NOW - SECOND)
-READY = Node(
+READY = NodeState(
     since=NOW - 100 * SECOND,
     members=(KNOWN_A, KNOWN_B),
-    sent=(Sent(7, NOW - SECOND),),
+    sent=(SentPacket(7, NOW - SECOND),),
     seq=7,
     vote=(9, ME),
     checksum=SUM,
@@ -264,9 +266,9 @@ READY = Node(
 
 
 def become_lord():
-    node, actions = step(PLAIN, READY, Woke(), NOW, WALL)
+    node, actions = step(PLAIN, READY, TimerExpired(), NOW, WALL)
     assert node.state == LORD
-    assert Lease(NOW - SECOND + 14 * SECOND) in actions
+    assert ExtendLease(NOW - SECOND + 14 * SECOND) in actions
     return node
 
 
@@ -283,16 +285,19 @@ def test_node_becomes_lord_when_nothing_stands_against_it():
     [
         (PLAIN, with_b(checksum=1)),
         (PLAIN, with_b(vote=(2, B))),
-        (PLAIN, with_b(vote=(0, NOBODY))),
+        (PLAIN, with_b(vote=(0, NULL_UUID))),
         (PLAIN, with_b(lord=1)),
-        (PLAIN, with_b(reached=NOW - 15 * SECOND)),
-        (PLAIN, with_b(reached=-1)),
+        (PLAIN, with_b(acked_at=NOW - 15 * SECOND)),
+        (PLAIN, with_b(acked_at=-1)),
         (PLAIN.replace(valor=0), READY),
         (PLAIN.replace(quorum=4), READY),
         (PLAIN.replace(quorum=3), READY.replace(since=NOW - SECOND)),
         (PLAIN, READY.replace(quits=True)),
-        (PLAIN, READY.replace(fading=NOW + 1)),
-        (PLAIN, READY.replace(members=(KNOWN_A.replace(reached=-1), KNOWN_B.replace(reached=-1)))),
+        (PLAIN, READY.replace(takeover_at=NOW + 1)),
+        (
+            PLAIN,
+            READY.replace(members=(KNOWN_A.replace(acked_at=-1), KNOWN_B.replace(acked_at=-1))),
+        ),
     ],
     ids=[
         *("knows others", "votes for itself", "votes for nobody", "is the lord"),
@@ -301,54 +306,57 @@ def test_node_becomes_lord_when_nothing_stands_against_it():
     ],
 )
 def test_node_does_not_become_lord_when_one_thing_stands_against_it(rules, node):
-    node, actions = step(rules, node, Woke(), NOW, WALL)
+    node, actions = step(rules, node, TimerExpired(), NOW, WALL)
     assert node.state != LORD
-    assert not any(isinstance(action, Lease) for action in actions)
+    assert not any(isinstance(action, ExtendLease) for action in actions)
 
 
 def test_lord_when_a_master_says_before_it_has_read_the_lease_that_nothing_runs_waits():
     rules, node = PLAIN.replace(suspension=SECOND), become_lord()
     node, _ = step(rules, node, HookFailed(), NOW + 1, WALL)
     assert node.state == RESIGNING
-    for said in (Busy(busy=False, until=0), Busy(busy=False, until=node.leased - 1)):
+    for said in (
+        BusyReported(busy=False, until=0),
+        BusyReported(busy=False, until=node.leased - 1),
+    ):
         node, _ = step(rules, node, said, NOW + 2, WALL)
         assert node.state == RESIGNING
-    node, _ = step(rules, node, Busy(busy=True, until=node.leased), NOW + 3, WALL)
+    node, _ = step(rules, node, BusyReported(busy=True, until=node.leased), NOW + 3, WALL)
     assert node.state == RESIGNING
-    node, actions = step(rules, node, Busy(busy=False, until=node.leased), NOW + 4, WALL)
+    node, actions = step(rules, node, BusyReported(busy=False, until=node.leased), NOW + 4, WALL)
     assert node.state == SUSPENDED
-    assert next(a for a in actions if isinstance(a, Send)).packet.dead
+    assert next(a for a in actions if isinstance(a, SendPacket)).packet.dead
 
 
 def test_lord_whose_next_lease_is_on_its_way_does_not_believe_that_nothing_runs():
     node = become_lord()
-    node, _ = step(PLAIN, node, Busy(busy=False, until=node.leased), NOW + 1, WALL)
-    node = node.replace(sent=(*node.sent, Sent(8, NOW + SECOND)))
+    node, _ = step(PLAIN, node, BusyReported(busy=False, until=node.leased), NOW + 1, WALL)
+    node = node.replace(sent=(*node.sent, SentPacket(8, NOW + SECOND)))
     echo = says(KNOWN_B, 21, heard=((ME, 8),))
-    node, actions = step(PLAIN, node, Heard(echo), NOW + 2 * SECOND, WALL)
-    assert Lease(NOW + SECOND + 14 * SECOND) in actions
-    node, _ = step(PLAIN, node, Quit(), NOW + 2 * SECOND, WALL)
+    node, actions = step(PLAIN, node, PacketReceived(echo), NOW + 2 * SECOND, WALL)
+    assert ExtendLease(NOW + SECOND + 14 * SECOND) in actions
+    node, _ = step(PLAIN, node, QuitRequested(), NOW + 2 * SECOND, WALL)
     assert node.state == RESIGNING
 
 
 def test_lord_that_resigns_gives_up_when_a_kill_has_had_its_moment():
     node = become_lord()
-    node, _ = step(PLAIN, node, Quit(), NOW + 1, WALL)
-    before, _ = step(PLAIN, node, Woke(), node.until, WALL)
+    node, _ = step(PLAIN, node, QuitRequested(), NOW + 1, WALL)
+    before, _ = step(PLAIN, node, TimerExpired(), node.until, WALL)
     assert before.state == RESIGNING
-    before, _ = step(PLAIN, before, Woke(), node.until + SECOND - 1, WALL)
+    before, _ = step(PLAIN, before, TimerExpired(), node.until + SECOND - 1, WALL)
     assert before.state == RESIGNING
-    after, _ = step(PLAIN, before, Woke(), node.until + SECOND, WALL)
+    after, _ = step(PLAIN, before, TimerExpired(), node.until + SECOND, WALL)
     assert after.state == ENDED
 
 
 def test_lord_that_nobody_hears_resigns_in_time_for_its_daemons_to_end():
     node = become_lord()
-    node, _ = step(PLAIN, node, Busy(busy=True, until=node.leased), NOW, WALL)
-    begin = node.until - PLAIN.patience
-    before, _ = step(PLAIN, node, Woke(), begin - 1, WALL)
+    node, _ = step(PLAIN, node, BusyReported(busy=True, until=node.leased), NOW, WALL)
+    begin = node.until - PLAIN.stop_timeout
+    before, _ = step(PLAIN, node, TimerExpired(), begin - 1, WALL)
     assert before.state == LORD
-    after, actions = step(PLAIN, before, Woke(), begin, WALL)
+    after, actions = step(PLAIN, before, TimerExpired(), begin, WALL)
     assert after.state == RESIGNING
     assert actions[0].until == node.until
 
@@ -358,31 +366,31 @@ def test_lord_says_that_it_votes_for_itself_though_another_is_better():
     better = KNOWN_B.replace(valor=99)
     node = node.replace(members=(KNOWN_A, better), due=0)
     for state in (LORD, RESIGNING):
-        _, actions = step(PLAIN, node.replace(state=state), Woke(), NOW + 4 * SECOND, WALL)
-        packet = next(a for a in actions if isinstance(a, Send)).packet
+        _, actions = step(PLAIN, node.replace(state=state), TimerExpired(), NOW + 4 * SECOND, WALL)
+        packet = next(a for a in actions if isinstance(a, SendPacket)).packet
         assert (packet.lord_valor, packet.lord_uuid) == (9, ME)
         assert packet.lord
 
 
 def test_lord_whose_master_answers_after_a_while_stays_in_the_legion():
     node = become_lord().replace(state=RESIGNING, out="master")
-    node, actions = step(PLAIN, node, Busy(busy=False, until=node.leased), NOW + 1, WALL)
+    node, actions = step(PLAIN, node, BusyReported(busy=False, until=node.leased), NOW + 1, WALL)
     assert node.state in (FOLLOWER, LORD)
-    assert not any(isinstance(a, Send) and a.packet.dead for a in actions)
+    assert not any(isinstance(a, SendPacket) and a.packet.dead for a in actions)
 
 
 def test_node_that_comes_back_believes_nothing_from_before_its_goodbye():
     rules = PLAIN.replace(suspension=SECOND)
     node, _ = step(rules, become_lord(), HookFailed(), NOW + 1, WALL)
-    node, _ = step(rules, node, Busy(busy=False, until=node.leased), NOW + 2, WALL)
+    node, _ = step(rules, node, BusyReported(busy=False, until=node.leased), NOW + 2, WALL)
     assert (node.state, node.members) == (SUSPENDED, ())
-    node, _ = step(rules, node, Woke(), NOW + 2 * SECOND, WALL)
+    node, _ = step(rules, node, TimerExpired(), NOW + 2 * SECOND, WALL)
     assert node.state == FOLLOWER
     for known in (KNOWN_A, KNOWN_B):
         old = says(known, known.seq + 1, heard=((ME, 7),))
-        node, _ = step(rules, node, Heard(old), NOW + 2 * SECOND, WALL)
+        node, _ = step(rules, node, PacketReceived(old), NOW + 2 * SECOND, WALL)
     assert node.state == FOLLOWER
-    assert not any(member.counts for member in node.members)
+    assert not any(member.is_confirmed for member in node.members)
 
 
 def says(member, seq, *, heard=((ME, 7),), **changes):
@@ -416,42 +424,47 @@ def says(member, seq, *, heard=((ME, 7),), **changes):
     ],
 )
 def test_member_whose_packet_is_not_to_be_believed_stays_as_it_is(packet):
-    node, _ = step(PLAIN, READY, Heard(packet), NOW + SECOND, WALL)
+    node, _ = step(PLAIN, READY, PacketReceived(packet), NOW + SECOND, WALL)
     assert node.members[1] == KNOWN_B
 
 
 def test_member_whose_packet_is_new_and_echoes_us_is_taken():
-    node, _ = step(PLAIN, READY, Heard(says(KNOWN_B, 21)), NOW + SECOND, WALL)
+    node, _ = step(PLAIN, READY, PacketReceived(says(KNOWN_B, 21)), NOW + SECOND, WALL)
     assert node.members[1].seen == NOW + SECOND
     assert node.members[1].seq == 21
 
 
 def test_member_that_has_said_goodbye_does_not_come_back_by_an_older_packet():
-    node, _ = step(PLAIN, READY, Heard(says(KNOWN_B, 25, dead=True)), NOW, WALL)
+    node, _ = step(PLAIN, READY, PacketReceived(says(KNOWN_B, 25, dead=True)), NOW, WALL)
     assert [member.uuid for member in node.members] == [A]
     for seq in (21, 24, 25):
-        node, _ = step(PLAIN, node, Heard(says(KNOWN_B, seq)), NOW + 1, WALL)
+        node, _ = step(PLAIN, node, PacketReceived(says(KNOWN_B, seq)), NOW + 1, WALL)
         assert [member.uuid for member in node.members] == [A]
-    node, _ = step(PLAIN, node, Heard(says(KNOWN_B, 26)), NOW + 1, WALL)
+    node, _ = step(PLAIN, node, PacketReceived(says(KNOWN_B, 26)), NOW + 1, WALL)
     assert [member.uuid for member in node.members] == [A, B]
 
 
 def test_node_that_is_met_is_no_member_until_it_echoes_us():
     node = READY.replace(members=(KNOWN_A,))
-    node, actions = step(PLAIN, node, Heard(says(KNOWN_B, 1, heard=())), NOW, WALL)
-    assert [(member.uuid, member.counts) for member in node.members] == [(A, True), (B, False)]
-    said = [action.packet for action in actions if isinstance(action, Send)]
+    node, actions = step(PLAIN, node, PacketReceived(says(KNOWN_B, 1, heard=())), NOW, WALL)
+    assert [(member.uuid, member.is_confirmed) for member in node.members] == [
+        (A, True),
+        (B, False),
+    ]
+    said = [action.packet for action in actions if isinstance(action, SendPacket)]
     assert all(packet.heard == ((A, 10),) for packet in said)
-    node, _ = step(PLAIN, node, Heard(says(KNOWN_B, 2, heard=(), met=((ME, 7),))), NOW, WALL)
-    assert node.members[1].counts
-    assert node.members[1].reached == -1, "it has not said that it counts us"
+    node, _ = step(
+        PLAIN, node, PacketReceived(says(KNOWN_B, 2, heard=(), met=((ME, 7),))), NOW, WALL
+    )
+    assert node.members[1].is_confirmed
+    assert node.members[1].acked_at == -1, "it has not said that it counts us"
 
 
 @pytest.mark.parametrize("modern", [False, True])
 def test_uwsgi_is_a_member_unless_the_legion_is_modern(modern):
     node = READY.replace(members=(KNOWN_A,))
     packet = says(KNOWN_B, 0, heard=())
-    node, _ = step(PLAIN.replace(modern=modern), node, Heard(packet), NOW, WALL)
+    node, _ = step(PLAIN.replace(modern=modern), node, PacketReceived(packet), NOW, WALL)
     assert len(node.members) == (1 if modern else 2)
 
 
@@ -485,7 +498,7 @@ def test_replayed_packets_do_not_make_a_lord_of_a_node_that_is_alone(seed, order
     world.run(90 * SECOND, lambda: alone.is_lord)
     assert not alone.is_lord, world.tell()
     assert len(world.starts) == starts
-    assert not any(member.counts for member in alone.node.members), world.tell()
+    assert not any(member.is_confirmed for member in alone.node.members), world.tell()
 
 
 @pytest.mark.parametrize("order", ["random", "same"])
@@ -515,7 +528,7 @@ def test_replayed_packets_do_not_keep_a_dead_lord_alive(seed, graceful):
     for node in world.nodes:
         replay(world, node, 60 * SECOND)
     plan = world.plan
-    bound = (plan.freq if graceful else plan.tolerance + plan.freq) * SECOND + plan.patience
+    bound = (plan.freq if graceful else plan.tolerance + plan.freq) * SECOND + plan.stop_timeout
     assert world.run(bound, lambda: len(world.starts) > starts), world.tell()
     assert lord.number not in world.running
     assert not world.overlaps
@@ -537,22 +550,22 @@ def test_replayed_packets_of_earlier_lives_do_not_disturb_a_legion(seed):
     world.run(90 * SECOND)
     assert world.running == running, world.tell()
     for node in world.nodes:
-        assert len(node.node.members) <= MOST_MEMBERS
+        assert len(node.node.members) <= MAX_MEMBERS
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_lease_never_goes_back_while_a_lord_stays(seed):
     world = make_world(seed)
     world.run(120 * SECOND)
-    untils = [what.until for _, _, what in world.trace if isinstance(what, Lease)]
+    untils = [what.until for _, _, what in world.trace if isinstance(what, ExtendLease)]
     assert len(untils) > 10
     assert all(earlier < later for earlier, later in pairwise(untils))
 
 
 def test_packet_of_a_dead_uwsgi_that_is_sent_again_does_not_keep_it_alive():
-    rules = Rules("l", 1, "a", 1, "0" * 36, 0, SECOND, 5 * SECOND, 60, SECOND)
+    rules = ElectionConfig("l", 1, "a", 1, "0" * 36, 0, SECOND, 5 * SECOND, 60, SECOND)
     packet = Packet("l", 9, 1000, "u", 2, "f" * 36)
-    node, _ = step(rules, Node(), Begin(), 0, 1000)
+    node, _ = step(rules, NodeState(), ElectionStarted(), 0, 1000)
     for second in range(1, 12):
-        node, _ = step(rules, node, Heard(packet), second * SECOND, 1000)
+        node, _ = step(rules, node, PacketReceived(packet), second * SECOND, 1000)
         assert bool(node.members) == (second <= 6), "it is heard for the first time at 1 s"

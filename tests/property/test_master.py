@@ -12,58 +12,67 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from lowsuper.core import events, master
-from lowsuper.core.changes import compare
-from lowsuper.core.daemon import Backoff, Down, Over, Starting, Stopping, Up
+from lowsuper.core.base.serialize import from_plain, to_plain
+from lowsuper.core.daemon import Backoff, Down, Finished, Starting, Stopping, Up
 from lowsuper.core.events import (
-    Announce,
-    Applied,
-    Asked,
+    AnnounceReady,
     Boot,
+    Broadcast,
     CancelLoad,
-    DaemonConcluded,
+    ConfigApplied,
+    ConfigRejected,
+    ConfigReloaded,
+    ControlCommand,
+    ControlDaemonExited,
     DaemonDown,
-    DaemonEnded,
-    DaemonSettled,
+    DaemonFinished,
+    Dispatch,
     DropPrivileges,
-    Expel,
-    FifoByte,
-    Finish,
-    Forget,
-    Halt,
-    HookEnded,
-    HookTouched,
+    ExitMaster,
+    FifoCommand,
+    HookFileTouched,
+    HookFinished,
     Kill,
     KillHook,
     LoadConfig,
-    Loaded,
-    LoadRefused,
+    Log,
     LordChanged,
     Reload,
-    ReloadTouched,
+    ReloadFileTouched,
+    RemoveDaemon,
     Restart,
     RunHook,
-    Say,
-    Signalled,
+    SignalReceived,
     Start,
+    StartOutcome,
     Stop,
-    Tell,
-    TellAll,
+    StopIfRunning,
+    Terminate,
 )
-from lowsuper.core.hook import Exec, Exit, Hook, Print
-from lowsuper.core.master import BOOTING, ENDED, RELOADING, RUNNING, STOPPING, Master, order, step
-from lowsuper.core.model import DaemonSpec, MasterSpec
-from lowsuper.core.notes import MasterStops
-from lowsuper.core.serialize import to_plain, to_value
-from lowsuper.core.succession import find_successions, list_places
-from lowsuper.core.values import Command, Origin, Readiness
+from lowsuper.core.master import (
+    BOOTING,
+    ENDED,
+    RELOADING,
+    RUNNING,
+    STOPPING,
+    MasterState,
+    dependencies,
+    step,
+)
+from lowsuper.core.reload.changes import compare
+from lowsuper.core.reload.succession import exclusive_resources, find_successions
+from lowsuper.core.report.log_events import ShutdownStarted
+from lowsuper.core.spec.hook import Exec, Exit, Hook, Print
+from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+from lowsuper.core.spec.values import Command, ConfigOrigin, ProbeSpec
 
-ORIGIN = Origin("f", 1, "", "")
+ORIGIN = ConfigOrigin("f", 1, "", "")
 NAMES = "abcd"
 SMART = "bd"
 PHASES = ("asap", "as-root", "as-user", "as-user-atexit", "touch")
 COMMAND = Command("h", ("h",))
 SIGNALS = st.sampled_from([1, 1, 1, 10, 12])
-STOPS = st.sampled_from([Signalled(15), Signalled(2), FifoByte("q"), FifoByte("Q")])
+STOPS = st.sampled_from([SignalReceived(15), SignalReceived(2), FifoCommand("q"), FifoCommand("Q")])
 
 
 def build_spec(names, hooks, kinds=("after", "requires"), legion=9, ports="1234", **fields):
@@ -74,7 +83,7 @@ def build_spec(names, hooks, kinds=("after", "requires"), legion=9, ports="1234"
             ORIGIN,
             **({key: tuple(names[:1])} if index > 1 and (key := kinds[index % 2]) else {}),
             pidfile=f"/{name}" if name in SMART else None,
-            ready=Readiness("tcp", ports[index]),
+            ready=ProbeSpec("tcp", ports[index]),
             legion="l" if index >= legion else None,
         )
         for index, name in enumerate(names)
@@ -82,8 +91,8 @@ def build_spec(names, hooks, kinds=("after", "requires"), legion=9, ports="1234"
     return MasterSpec("m", daemons=daemons, hooks=tuple(hooks), **fields)
 
 
-def build_hook(phase, deed, number):
-    return Hook(phase, deed, ORIGIN.replace(line=number), path="/f" if phase == "touch" else "")
+def build_hook(phase, action, number):
+    return Hook(phase, action, ORIGIN.replace(line=number), path="/f" if phase == "touch" else "")
 
 
 DEEDS = st.sampled_from([*[Exec(COMMAND)] * 5, Exec(COMMAND, safe=True), Print("x"), Exit(3)])
@@ -99,17 +108,19 @@ SPECS = st.builds(
     die_on_term=st.booleans(),
     exit_on_reload=st.sampled_from([False, False, False, True]),
 )
-CLASSES = {each.wire_name: each for each in (Master, Hook, Exec, Exit, Print, Command, Origin)}
+CLASSES = {
+    each.wire_name: each for each in (MasterState, Hook, Exec, Exit, Print, Command, ConfigOrigin)
+}
 UP = Up(1, 0, 1, 7)
-UNREADY = Up(1, 0, 1, 77, ready=False, first=True)
+UNREADY = Up(1, 0, 1, 77, ready=False, first_attempt=True)
 VERBS = ("start", "stop", "restart", "try-restart", "reset-failed")
 STATES = st.sampled_from(
-    [Down(), Over(1, "failed", 256), Starting(1, 0, 1), UP, Stopping(1, 0, 0, 0, 1, 7, "down")]
+    [Down(), Finished(1, "failed", 256), Starting(1, 0, 1), UP, Stopping(1, 0, 0, 0, 1, 7, "down")]
 )
 TASKS = st.sampled_from(["pidfiles", "drop", "pidfiles2", "start", "drain", "started", "finish"])
 NAMED = st.lists(st.sampled_from(NAMES)).map(tuple)
 MASTERS = st.builds(
-    Master,
+    MasterState,
     phase=st.sampled_from([BOOTING, RUNNING, RELOADING, STOPPING, ENDED]),
     todo=st.lists(TASKS, max_size=4).map(tuple),
     hook=st.none() | HOOKS,
@@ -128,16 +139,16 @@ MASTERS = st.builds(
     lordships=st.sampled_from([(), ("l",)]),
 )
 EVENTS = st.one_of(
-    st.sampled_from([Boot(), ReloadTouched("/"), Loaded(), LoadRefused()]),
-    st.builds(Signalled, st.integers(1, 64)),
-    st.builds(FifoByte, st.characters(max_codepoint=255)),
-    st.builds(HookEnded, st.sampled_from([0, 9, 256, -1])),
-    st.builds(HookTouched, HOOKS),
-    st.builds(DaemonSettled, st.sampled_from(NAMES), st.booleans(), st.booleans()),
+    st.sampled_from([Boot(), ReloadFileTouched("/"), ConfigReloaded(), ConfigRejected()]),
+    st.builds(SignalReceived, st.integers(1, 64)),
+    st.builds(FifoCommand, st.characters(max_codepoint=255)),
+    st.builds(HookFinished, st.sampled_from([0, 9, 256, -1])),
+    st.builds(HookFileTouched, HOOKS),
+    st.builds(StartOutcome, st.sampled_from(NAMES), st.booleans(), st.booleans()),
     st.builds(DaemonDown, st.sampled_from(NAMES), st.booleans()),
-    st.builds(DaemonEnded, st.sampled_from(NAMES), st.integers(0, 65535)),
-    st.builds(DaemonConcluded, st.sampled_from(NAMES), st.booleans(), st.none() | st.just(256)),
-    st.builds(Asked, st.sampled_from([*VERBS, "reload", "shutdown", "kill"]), NAMED),
+    st.builds(ControlDaemonExited, st.sampled_from(NAMES), st.integers(0, 65535)),
+    st.builds(DaemonFinished, st.sampled_from(NAMES), st.booleans(), st.none() | st.just(256)),
+    st.builds(ControlCommand, st.sampled_from([*VERBS, "reload", "shutdown", "kill"]), NAMED),
     st.builds(LordChanged, st.just("l"), st.booleans(), st.just("why")),
 )
 
@@ -145,18 +156,18 @@ EVENTS = st.one_of(
 @given(SPECS, MASTERS, EVENTS, st.dictionaries(st.sampled_from(NAMES), STATES))
 @settings(max_examples=times(500), deadline=None)
 def test_step_is_total_and_deterministic(spec, state, event, daemons):
-    if isinstance(event, HookEnded) and state.hook is None:
+    if isinstance(event, HookFinished) and state.hook is None:
         return
     first = step(spec, state, event, daemons, 5)
     assert first == step(spec, state, event, daemons, 5)
     after, actions = first
-    assert isinstance(after, Master)
+    assert isinstance(after, MasterState)
     assert all(isinstance(action, get_args(events.MasterAction)) for action in actions)
-    assert to_value(json.loads(json.dumps(to_plain(after))), CLASSES) == after
-    if isinstance(event, Boot) or {"start", "started"} & set(state.todo):
+    assert from_plain(json.loads(json.dumps(to_plain(after))), CLASSES) == after
+    if isinstance(event, Boot) or {"start", "started"} & set(state.tasks):
         return  # none of these comes when it stops
     if state.phase in (STOPPING, ENDED):
-        assert not [a for a in actions if isinstance(a, Tell | LoadConfig)]
+        assert not [a for a in actions if isinstance(a, Dispatch | LoadConfig)]
 
 
 class MasterMachine(RuleBasedStateMachine):
@@ -165,7 +176,7 @@ class MasterMachine(RuleBasedStateMachine):
     @initialize(spec=SPECS)
     def begin(self, spec):
         self.spec, self.next_spec, self.now = spec, spec, 0
-        self.state = Master()
+        self.state = MasterState()
         self.daemons = dict.fromkeys((d.name for d in spec.daemons), Down())
         self.specs = {d.name: d for d in spec.daemons}  # as each was last told to start
         self.runs = {}  # as each was really started
@@ -192,56 +203,58 @@ class MasterMachine(RuleBasedStateMachine):
             name = self.left.pop(0)
             if name in self.first:
                 self.first.discard(name)
-                self.send(DaemonSettled(name, ok=False, first=True))
+                self.send(StartOutcome(name, ok=False, first=True))
             self.send(DaemonDown(name))
 
     def perform(self, action):  # noqa: C901
         assert self.code is None, "after the end"
         match action:
-            case Tell(name=name, event=Start()) if isinstance(self.daemons[name], Down | Over):
+            case Dispatch(name=name, event=Start()) if isinstance(
+                self.daemons[name], Down | Finished
+            ):
                 assert not self.stopped, "started while it stops"
                 assert name not in self.held, "started what somebody has stopped"
                 assert name not in self.find_barred(), "started without the lordship"
                 assert self.hook is None or self.hook.phase == "touch", "started before its hook"
-                self.daemons[name] = Starting(1, 0, 1, first=True)
+                self.daemons[name] = Starting(1, 0, 1, first_attempt=True)
                 self.first.add(name)
                 self.take_place(name)
-            case Tell(name=name, event=Start()):
+            case Dispatch(name=name, event=Start()):
                 assert isinstance(self.daemons[name], Stopping), "started beside itself"
                 assert name not in self.find_barred(), "comes back without the lordship"
                 if self.daemons[name].then == "down":
                     self.again.add(name)
                 self.specs[name] = self.wanted[name]
-            case Tell(name=name, event=Expel()):
+            case Dispatch(name=name, event=StopIfRunning()):
                 assert name in SMART
                 assert name in self.find_barred()
-                assert isinstance(self.daemons[name], Down | Over)
+                assert isinstance(self.daemons[name], Down | Finished)
                 if self.leftover:
                     self.runs[name] = self.wanted[name]
                     self.daemons[name] = Stopping(1, 0, 0, 0, 1, 7, "down")
                 else:
                     self.left.append(name)
                 self.leftover = not self.leftover
-            case TellAll(event=Stop() | Reload() | Kill() as event):
+            case Broadcast(event=Stop() | Reload() | Kill() as event):
                 for name in self.daemons:
                     self.tell_end(name, event)
-            case Tell(name=name, event=Stop() | Reload() | Halt() as event):
+            case Dispatch(name=name, event=Stop() | Reload() | Terminate() as event):
                 later = [
                     each.name
                     for each in self.spec.daemons
                     if name in (*each.requires, *each.after) and self.stopped
                 ]
-                gone = all(isinstance(self.daemons[each], Down | Over) for each in later)
+                gone = all(isinstance(self.daemons[each], Down | Finished) for each in later)
                 assert gone, "ended before those that come after it"
                 self.tell_end(name, event)
-            case Tell(name=name, event=Restart()):
+            case Dispatch(name=name, event=Restart()):
                 assert isinstance(self.daemons[name], Up | Starting | Stopping | Backoff)
                 if isinstance(self.daemons[name], Stopping) and self.daemons[name].then == "down":
                     self.again.add(name)
-            case Forget(name=name):
+            case RemoveDaemon(name=name):
                 del self.specs[name]
                 self.runs.pop(name, None)
-                assert isinstance(self.daemons.pop(name), Down | Over)
+                assert isinstance(self.daemons.pop(name), Down | Finished)
                 assert name not in {daemon.name for daemon in self.spec.daemons}
             case RunHook(hook=hook):
                 assert self.hook is None, "two hooks at once"
@@ -266,18 +279,18 @@ class MasterMachine(RuleBasedStateMachine):
             case DropPrivileges():
                 assert not self.dropped
                 self.dropped = True
-            case Announce():
+            case AnnounceReady():
                 self.announced += 1
-            case Say(note=MasterStops(count=count, smart=smart)):
+            case Log(event=ShutdownStarted(count=count, smart=smart)):
                 self.stopped = True  # what began just before it ends, too
                 assert count >= 0
                 assert smart >= 0
-                alive = [n for n, s in self.daemons.items() if not isinstance(s, Down | Over)]
+                alive = [n for n, s in self.daemons.items() if not isinstance(s, Down | Finished)]
                 assert count + smart == len(alive)
-            case Finish():
+            case ExitMaster():
                 assert self.stopped
                 assert self.hook is None
-                assert all(isinstance(state, Down | Over) for state in self.daemons.values())
+                assert all(isinstance(state, Down | Finished) for state in self.daemons.values())
                 self.code = action.code
             case _:
                 pass
@@ -291,13 +304,13 @@ class MasterMachine(RuleBasedStateMachine):
 
     def take_place(self, name):
         """Start a daemon; who has left a place that it comes to is gone."""
-        had = list_places(self.runs[name]) if name in self.runs else set()
+        had = exclusive_resources(self.runs[name]) if name in self.runs else set()
         self.specs[name] = self.runs[name] = self.wanted[name]
-        new = list_places(self.wanted[name]) - had
+        new = exclusive_resources(self.wanted[name]) - had
         for other, state in self.daemons.items():
-            if other != name and not isinstance(state, Down | Over):
-                stays = list_places(self.wanted[other]) if other in self.wanted else set()
-                left = list_places(self.runs[other]) - stays
+            if other != name and not isinstance(state, Down | Finished):
+                stays = exclusive_resources(self.wanted[other]) if other in self.wanted else set()
+                left = exclusive_resources(self.runs[other]) - stays
                 assert not left & new, "started beside whom it replaces"
 
     def find_barred(self):
@@ -308,10 +321,10 @@ class MasterMachine(RuleBasedStateMachine):
         self.again.discard(name)
         then = "reloaded" if isinstance(event, Reload) else "down"
         stays = name in SMART and name not in self.in_legion
-        if isinstance(state, Up) and stays and not isinstance(event, Halt):
+        if isinstance(state, Up) and stays and not isinstance(event, Terminate):
             self.daemons[name] = Down(1)
             self.left.append(name)
-        elif isinstance(state, Over):
+        elif isinstance(state, Finished):
             self.daemons[name] = Down(1)
         elif not isinstance(state, Down):
             self.daemons[name] = Stopping(1, 0, 0, 0, 1, 7, then)
@@ -326,7 +339,7 @@ class MasterMachine(RuleBasedStateMachine):
     def end_reading(self):
         applies, self.loading = self.loading.applies, None
         if self.next_spec is None:
-            self.send(LoadRefused())
+            self.send(ConfigRejected())
             return
         before = self.spec
         self.spec, self.reloaded = self.next_spec, True
@@ -341,24 +354,24 @@ class MasterMachine(RuleBasedStateMachine):
         self.specs = specs
         if applies:
             differ = compare(before, there, self.spec)
-            self.send(Applied(differ.added, differ.removed, differ.restarted, heirs))
+            self.send(ConfigApplied(differ.added, differ.removed, differ.restarted, heirs))
         else:
-            self.send(Loaded(heirs))
+            self.send(ConfigReloaded(heirs))
 
     @precondition(lambda self: self.code is None)
     @rule(signal=SIGNALS)
     def signal(self, signal):
-        self.send(Signalled(signal))
+        self.send(SignalReceived(signal))
 
     @precondition(lambda self: self.code is None)
     @rule()
     def apply(self):
-        self.send(Asked("apply", ()))
+        self.send(ControlCommand("apply", ()))
 
     @precondition(lambda self: self.code is None)
     @rule(command=st.sampled_from("rRslLpP07x"))
     def fifo(self, command):
-        self.send(FifoByte(command))
+        self.send(FifoCommand(command))
 
     @precondition(lambda self: self.code is None)
     @rule(event=STOPS, really=st.integers(0, 7))
@@ -380,13 +393,13 @@ class MasterMachine(RuleBasedStateMachine):
     @rule(status=st.sampled_from([0, 0, 0, 0, 0, 0, 256, -1]))
     def end_hook(self, status):
         self.hook = None
-        self.send(HookEnded(status))
+        self.send(HookFinished(status))
 
     @rule(data=st.data())
     def touch(self, data):
         hooks = [hook for hook in self.spec.hooks if hook.phase == "touch"]
         if hooks and self.code is None:
-            self.send(HookTouched(data.draw(st.sampled_from(hooks))))
+            self.send(HookFileTouched(data.draw(st.sampled_from(hooks))))
 
     @precondition(lambda self: any(isinstance(s, Starting) for s in self.daemons.values()))
     @rule()
@@ -407,7 +420,7 @@ class MasterMachine(RuleBasedStateMachine):
         first = name in self.first
         self.first.discard(name)
         if ok or first:
-            self.send(DaemonSettled(name, ok, first))
+            self.send(StartOutcome(name, ok, first))
 
     @precondition(lambda self: any(isinstance(s, Stopping) for s in self.daemons.values()))
     @rule()
@@ -419,7 +432,7 @@ class MasterMachine(RuleBasedStateMachine):
     def end(self, name, *, abandoned=False):
         if name in self.first:
             self.first.discard(name)
-            self.send(DaemonSettled(name, ok=False, first=True))
+            self.send(StartOutcome(name, ok=False, first=True))
         if name in self.again:
             self.again.discard(name)
             self.daemons[name] = Starting(2, 0, 1)
@@ -437,11 +450,13 @@ class MasterMachine(RuleBasedStateMachine):
             self.held |= set(named)
         elif verb == "restart":
             self.held -= set(named)
-            there = [n for n in named if not isinstance(self.daemons[n], Down | Over)]
-            self.held -= set(order.with_required(self.spec, [n for n in named if n not in there]))
+            there = [n for n in named if not isinstance(self.daemons[n], Down | Finished)]
+            self.held -= set(
+                dependencies.with_dependencies(self.spec, [n for n in named if n not in there])
+            )
         elif verb == "start":
-            self.held -= set(order.with_required(self.spec, named))
-        self.send(Asked(verb, tuple(names)))
+            self.held -= set(dependencies.with_dependencies(self.spec, named))
+        self.send(ControlCommand(verb, tuple(names)))
 
     @rule(data=st.data(), failed=st.booleans())
     def conclude(self, data, failed):
@@ -451,10 +466,10 @@ class MasterMachine(RuleBasedStateMachine):
             name = data.draw(st.sampled_from(ups))
             first = name in self.first
             self.first.discard(name)
-            self.daemons[name] = Over(1, "failed" if failed else "exited", 256)
+            self.daemons[name] = Finished(1, "failed" if failed else "exited", 256)
             if first:
-                self.send(DaemonSettled(name, not failed, first=True))
-            self.send(DaemonConcluded(name, failed, 256))
+                self.send(StartOutcome(name, not failed, first=True))
+            self.send(DaemonFinished(name, failed, 256))
 
     @rule(data=st.data(), ok=st.booleans())
     def settle(self, data, ok):
@@ -478,14 +493,14 @@ class MasterMachine(RuleBasedStateMachine):
         if up:
             name = data.draw(st.sampled_from(up))
             self.daemons[name] = Down(1)
-            self.send(DaemonEnded(name, status))
+            self.send(ControlDaemonExited(name, status))
             self.send(DaemonDown(name))
 
     @invariant()
     def books_are_right(self):
         if hasattr(self, "state"):
-            alive = sum(not isinstance(state, Down | Over) for state in self.daemons.values())
-            assert self.state.alive == alive
+            alive = sum(not isinstance(state, Down | Finished) for state in self.daemons.values())
+            assert self.state.active_count == alive
             assert self.state.hook == self.hook
             assert self.announced <= 1
 
@@ -501,9 +516,11 @@ class MasterMachine(RuleBasedStateMachine):
             assert Up in kinds, "it waits for nothing"
         elif self.state.phase != ENDED:
             assert self.state.phase == RUNNING, self.state
-            over = {name for name, state in self.daemons.items() if isinstance(state, Over)}
+            over = {name for name, state in self.daemons.items() if isinstance(state, Finished)}
             # What is ended with one that it requires comes back with it.
-            absent = set(order.with_dependents(self.spec, over | self.held | self.find_barred()))
+            absent = set(
+                dependencies.with_dependents(self.spec, over | self.held | self.find_barred())
+            )
             wanted = {daemon.name for daemon in self.spec.daemons} - absent
             up = {name for name, s in self.daemons.items() if isinstance(s, Up)}
             assert wanted <= up
@@ -511,7 +528,7 @@ class MasterMachine(RuleBasedStateMachine):
 
     def teardown(self):
         if hasattr(self, "trace"):
-            state = Master()
+            state = MasterState()
             for spec, event, daemons, now in self.trace:
                 state, _ = master.step(spec, state, event, daemons, now)
             assert state == self.state

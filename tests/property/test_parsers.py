@@ -24,25 +24,37 @@ from effort import times
 from spawning import SOURCES, make_plan
 from test_config_text import read_all
 
-from lowsuper.config.keyval import parse_items
-from lowsuper.config.pidfiles import SmartLineError, parse_smart
-from lowsuper.control.protocol import RequestError, answer, matches, parse_request, refusal
-from lowsuper.core.command import find_program, find_program_name, is_interactive, parse_command
-from lowsuper.core.errors import ConfigError, KernelError
-from lowsuper.core.model import DaemonSpec
-from lowsuper.core.values import Command, Origin
+from lowsuper.config.daemon.pidfiles import SmartDaemonSyntaxError, parse_smart
+from lowsuper.config.read.keyval import parse_items
+from lowsuper.control.protocol import (
+    RequestError,
+    error_response,
+    matches,
+    parse_request,
+    success_response,
+)
+from lowsuper.core.base.errors import ConfigError, KernelError
+from lowsuper.core.spec.command import (
+    find_program,
+    find_program_name,
+    is_interactive,
+    parse_command,
+)
+from lowsuper.core.spec.model import DaemonSpec
+from lowsuper.core.spec.values import Command, ConfigOrigin
 from lowsuper.init.steps import parse_command_line, parse_progress
-from lowsuper.legion import memory, messages, packet
-from lowsuper.linux.passwd import Files
-from lowsuper.notify.peers import Peer
-from lowsuper.notify.receive import Notifications
+from lowsuper.legion import messages
+from lowsuper.legion.udp import packet, promises
+from lowsuper.linux.passwd import UserDatabase
+from lowsuper.notify.peers import NotifyPeer
+from lowsuper.notify.receive import NotifyServer
 from lowsuper.pidfile import records
 from lowsuper.process import envfile, spawn
 
 SEED = int(os.environ.get("SEED", "1"))
 CASES = times(200)  # for each parser
 GROWTHS = times(3)
-PATIENCE = 5.0  # seconds of processor time for a case; most take less than a millisecond
+TIMEOUT = 5.0  # seconds of processor time for a case; most take less than a millisecond
 
 
 class Parser(NamedTuple):
@@ -73,9 +85,9 @@ def read_request(data: bytes) -> None:
     try:
         request = parse_request(data.partition(b"\n")[0])
     except RequestError as error:
-        refusal(error)
+        error_response(error)
         raise
-    answer(names=request.names, name=request.name)
+    success_response(names=request.names, name=request.name)
 
 
 def read_pattern(data: bytes) -> None:
@@ -92,11 +104,11 @@ def read_envfile(data: bytes) -> None:
 
 def read_memory(data: bytes) -> None:
     """Read it as if it had been written whole, in this boot."""
-    store = memory.Store(-1)
+    store = promises.PromiseFile(-1)
     store._boot = "boot"
     line = data.partition(b"\n")[0]
     store._text = b"%08x " % crc32(line) + line
-    store.recall("web")
+    store.load("web")
 
 
 def read_fields(data: bytes) -> None:
@@ -123,12 +135,17 @@ class Quiet:
 
 def read_notification(data: bytes) -> None:
     said: list[str] = []
-    heard = Notifications(
-        Quiet(), path="", instance=str, post=lambda *_: None, say=said.append, changed=said.append
+    heard = NotifyServer(
+        Quiet(),
+        path="",
+        instance=str,
+        post=lambda *_: None,
+        log_line=said.append,
+        on_change=said.append,
     )
-    spec = DaemonSpec("web", Command("true", ("true",)), Origin("f", 1, "k", "v"))
-    peer = Peer(spec, 0, Quiet(), found=False)
-    heard._take(peer, data, is_cut=False)
+    spec = DaemonSpec("web", Command("true", ("true",)), ConfigOrigin("f", 1, "k", "v"))
+    peer = NotifyPeer(spec, 0, Quiet(), adopted=False)
+    heard._apply_message(peer, data, is_truncated=False)
     assert peer.status.isprintable()
     assert all(line.isprintable() for line in said)
 
@@ -139,9 +156,9 @@ PARSERS = {
     "json": Parser(read_config("json"), (ConfigError,)),
     "xml": Parser(read_config("xml"), (ConfigError,)),
     "keyval": Parser(lambda data: parse_items(text_of(data)), (ValueError,)),
-    "smart line": Parser(lambda data: parse_smart(text_of(data)), (SmartLineError,)),
+    "smart line": Parser(lambda data: parse_smart(text_of(data)), (SmartDaemonSyntaxError,)),
     "command": Parser(read_command, (ValueError,), 1 << 14),
-    "envfile": Parser(read_envfile, (KernelError,), envfile.MOST_BYTES),
+    "envfile": Parser(read_envfile, (KernelError,), envfile.MAX_BYTES),
     "request": Parser(read_request, (RequestError,)),
     "pattern": Parser(read_pattern, (), 400),
     "notification": Parser(read_notification, (), 4096),
@@ -149,10 +166,10 @@ PARSERS = {
     "fields of a packet": Parser(read_fields, (ValueError,)),
     "agent": Parser(lambda data: messages.decode(data, messages.FROM_AGENT), (ValueError,)),
     "memory": Parser(read_memory),
-    "record": Parser(lambda data: records.parse(text_of(data)), (records.BrokenError,)),
+    "record": Parser(lambda data: records.parse(text_of(data)), (records.InvalidRecordError,)),
     "kernel": Parser(lambda data: parse_command_line(text_of(data)), (), 4096),
     "progress": Parser(lambda data: parse_progress(text_of(data))),
-    "passwd": Parser(lambda data: Files(text_of(data), text_of(data))),
+    "passwd": Parser(lambda data: UserDatabase(text_of(data), text_of(data))),
 }
 
 HEAD = pack("4iqQ", -1, -1, -1, -1, 0, 0)
@@ -259,7 +276,7 @@ def measure(name: str, data: bytes) -> float:
 
     parser = PARSERS[name]
     before = signal.signal(signal.SIGVTALRM, stop)
-    signal.setitimer(signal.ITIMER_VIRTUAL, PATIENCE)
+    signal.setitimer(signal.ITIMER_VIRTUAL, TIMEOUT)
     begun = time.thread_time()
     try:
         parser.read(data)

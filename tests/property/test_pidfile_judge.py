@@ -5,8 +5,22 @@ from __future__ import annotations
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from lowsuper.core.identity import NO_SCRIPT, Process, ProcessId, Program, is_same
-from lowsuper.pidfile.judge import Claim, Reading, Recorded, decide, judge, matches, runs
+from lowsuper.core.spec.identity import (
+    NO_SCRIPT,
+    ExpectedProgram,
+    ProcessId,
+    ProcessInfo,
+    is_same_process,
+)
+from lowsuper.pidfile.verify import (
+    DaemonRecord,
+    PidfileClaim,
+    PidfileContents,
+    decide,
+    matches,
+    runs_program,
+    verify_process,
+)
 from lowsuper.process.script import find_script, needs_script
 
 SMALL = st.integers(0, 3)
@@ -18,7 +32,7 @@ WORDS = st.sampled_from(
 ARGV = st.lists(WORDS | st.text(max_size=4), max_size=5).map(tuple)
 IDS = st.builds(ProcessId, st.integers(1, 4), SMALL, SMALL)
 PROCESSES = st.builds(
-    Process,
+    ProcessInfo,
     id=IDS,
     uid=UIDS,
     gid=UIDS,
@@ -31,7 +45,7 @@ PROCESSES = st.builds(
     since=st.sampled_from((0, 1, 10**12)),
 )
 PROGRAMS = st.builds(
-    Program,
+    ExpectedProgram,
     st.sampled_from(("/bin/a", "/bin/c")),
     st.tuples(EXE_IDS),
     script=st.sampled_from(("", NO_SCRIPT, "app.py")),
@@ -39,7 +53,7 @@ PROGRAMS = st.builds(
     interpreter=st.sampled_from(("", "python3", "sh", "busybox")),
 )
 READINGS = st.builds(
-    Reading,
+    PidfileContents,
     pid=st.integers(1, 4),
     owner=st.sampled_from((-1, 0, 33, 1000)),
     safe=st.booleans(),
@@ -47,10 +61,10 @@ READINGS = st.builds(
     changed=st.sampled_from((0, 1, 10**12)),
 )
 NOTHING = st.builds(
-    Reading, reason=st.sampled_from(("is empty", "is a FIFO")), missing=st.booleans()
+    PidfileContents, reason=st.sampled_from(("is empty", "is a FIFO")), missing=st.booleans()
 )
 CLAIMS = st.builds(
-    Claim,
+    PidfileClaim,
     reading=READINGS,
     own_pid=st.integers(1, 4),
     in_domain=st.booleans(),
@@ -74,23 +88,23 @@ def may_never_be_believed(process, claim):
 
 @given(PROCESSES, CLAIMS)
 def test_some_processes_are_never_believed(process, claim):
-    verdict = judge(process, claim)
-    assert verdict.why
+    verdict = verify_process(process, claim)
+    assert verdict.reason
     if may_never_be_believed(process, claim):
-        assert not verdict.believed
+        assert not verdict.trusted
 
 
 @given(PROCESSES, CLAIMS)
 def test_a_strangers_file_is_never_believed(process, claim):
     assume(claim.reading.owner not in (0, process.uid, *claim.owners))
-    assert not judge(process, claim).believed
+    assert not verify_process(process, claim).trusted
 
 
 @given(PROCESSES, CLAIMS)
 def test_nobody_is_believed_without_one_of_the_three_proofs(process, claim):
     is_root_word = claim.reading.safe and claim.reading.complete
-    is_program = claim.program is not None and runs(process, claim.program)
-    if judge(process, claim).believed:
+    is_program = claim.program is not None and runs_program(process, claim.program)
+    if verify_process(process, claim).trusted:
         assert claim.in_domain or is_root_word or is_program
 
 
@@ -106,8 +120,8 @@ def test_more_proof_never_takes_belief_away(process, claim, more):
             complete=reading.complete or more.reading.complete,
         ),
     )
-    if judge(process, claim).believed:
-        assert judge(process, stronger).believed
+    if verify_process(process, claim).trusted:
+        assert verify_process(process, stronger).trusted
 
 
 @given(CLAIMS, PROCESSES, PROCESSES)
@@ -118,8 +132,8 @@ def test_while_the_recorded_one_lives_none_outside_of_its_domain_is_followed(
     assert decision.which in ("named", "recorded")
     if decision.which == "named":
         assert claim.in_domain
-        assert judge(named, claim).believed
-        assert not is_same(named.id, recorded.id)
+        assert verify_process(named, claim).trusted
+        assert not is_same_process(named.id, recorded.id)
 
 
 @given(CLAIMS, st.none() | PROCESSES, st.none() | PROCESSES)
@@ -127,45 +141,45 @@ def test_a_decision_is_backed_and_says_what_it_should(claim, named, recorded):
     decision = decide("/x.pid", claim, named, recorded)
     if decision.which == "named":
         assert named is not None
-        assert judge(named, claim).believed
+        assert verify_process(named, claim).trusted
     if decision.which == "recorded":
         assert recorded is not None
     if decision.which == "":
         assert recorded is None
-        assert named is None or not judge(named, claim).believed
-    assert bool(decision.which) == bool(decision.why)
+        assert named is None or not verify_process(named, claim).trusted
+    assert bool(decision.which) == bool(decision.reason)
     assert decision.finding == "" or decision.finding.startswith("the pidfile /x.pid ")
     assert decision.finding or decision.which
-    assert decision.telling == (decision.finding != "" and not claim.reading.missing)
+    assert decision.noteworthy == (decision.finding != "" and not claim.reading.missing)
     assert decision.finding.isprintable()
 
 
 @given(NOTHING, st.none() | PROCESSES)
 def test_a_file_without_a_number_starts_nothing_beside_a_live_daemon(reading, recorded):
-    decision = decide("/x.pid", Claim(reading, 99), None, recorded)
+    decision = decide("/x.pid", PidfileClaim(reading, 99), None, recorded)
     assert decision.which == ("" if recorded is None else "recorded")
     assert decision.finding == f"the pidfile /x.pid {reading.reason}"
 
 
 @given(IDS, IDS)
 def test_same_is_symmetric_and_implies_number_and_time(one, other):
-    assert is_same(one, one)
-    assert is_same(one, other) == is_same(other, one)
-    if is_same(one, other):
+    assert is_same_process(one, one)
+    assert is_same_process(one, other) == is_same_process(other, one)
+    if is_same_process(one, other):
         assert (one.pid, one.start) == (other.pid, other.start)
 
 
 @given(PROCESSES, st.none() | IDS, st.sampled_from(("", "a", "b")), st.sampled_from(("", "a", "b")))
 def test_a_record_matches_in_its_own_boot_only(process, main, boot, now):
-    if matches(Recorded("/x.pid", boot, main), process, now):
+    if matches(DaemonRecord("/x.pid", boot, main), process, now):
         assert boot == now != ""
         assert main is not None
-        assert is_same(main, process.id)
+        assert is_same_process(main, process.id)
 
 
 @given(PROCESSES, PROGRAMS)
 def test_an_interpreter_without_a_known_script_is_no_proof(process, program):
-    assert not runs(process, program.replace(script=NO_SCRIPT))
+    assert not runs_program(process, program.replace(script=NO_SCRIPT))
 
 
 @given(ARGV, st.sampled_from(("python3", "sh", "perl", "java", "busybox", "other", "timeout")))

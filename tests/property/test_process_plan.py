@@ -5,14 +5,14 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lowsuper.core.model import DaemonSpec
-from lowsuper.core.values import Command, EnvChange, Keep, Origin
+from lowsuper.core.spec.model import DaemonSpec
+from lowsuper.core.spec.values import BindMount, Command, ConfigOrigin, EnvChange
 from lowsuper.process.plan import (
+    MASTER_PREFIX,
+    MASTER_VARIABLES,
     NAMESPACES,
-    OWN_PREFIX,
-    OWN_VARIABLES,
     FdSource,
-    Identity,
+    UserIdentity,
     build_environment,
     build_plan,
     describe_step,
@@ -21,7 +21,7 @@ from lowsuper.process.plan import (
 )
 
 NAMES = st.text("ABC_x", min_size=1, max_size=4) | st.sampled_from(
-    sorted(OWN_VARIABLES | {"PATH", "HOME", "USER", OWN_PREFIX + "X"})
+    sorted(MASTER_VARIABLES | {"PATH", "HOME", "USER", MASTER_PREFIX + "X"})
 )
 BYTES = st.binary(max_size=12).filter(lambda value: b"\0" not in value)
 TEXTS = BYTES.map(lambda value: value.decode("utf-8", "surrogateescape"))
@@ -46,7 +46,7 @@ def test_environment_has_the_last_word_of_the_file(inherited, changes):
     for name, value in last.items():
         assert result.get(name) == value
     for name, value in inherited.items():
-        is_own = name in OWN_VARIABLES or name.startswith(OWN_PREFIX)
+        is_own = name in MASTER_VARIABLES or name.startswith(MASTER_PREFIX)
         if name not in last:
             assert result.get(name) == (None if is_own else value)
     assert result.keys() <= inherited.keys() | last.keys()
@@ -55,7 +55,7 @@ def test_environment_has_the_last_word_of_the_file(inherited, changes):
 @given(ENVIRONMENTS, st.lists(TEXTS, min_size=1, max_size=4), FDS, st.booleans(), st.integers(0, 9))
 def test_plan_holds_what_it_was_given(inherited, words, fds, named, arg):
     env = build_environment(inherited, ())
-    identity = Identity(1, 2, (3,), "name" if named else "", "/home")
+    identity = UserIdentity(1, 2, (3,), "name" if named else "", "/home")
     command = Command(" ".join(words), tuple(words))
     plan = build_plan("d", command, env, identity=identity, fds=fds)
     assert plan.argv == tuple(map(encode, words))
@@ -90,7 +90,7 @@ def test_plan_holds_what_it_was_given(inherited, words, fds, named, arg):
         assert isinstance(describe_step(plan, step, arg), str)
 
 
-KEEPS = st.lists(st.builds(Keep, TEXTS, TEXTS, st.booleans()), max_size=4).map(tuple)
+KEEPS = st.lists(st.builds(BindMount, TEXTS, TEXTS, st.booleans()), max_size=4).map(tuple)
 SPECS = st.fixed_dictionaries(
     {},
     optional={
@@ -108,7 +108,7 @@ SPECS = st.fixed_dictionaries(
 @given(SPECS)
 def test_isolated_plan_changes_nothing_of_the_host(fields):
     plain = build_plan("d", Command("x", ("x",)), build_environment({}, ()))
-    spec = DaemonSpec("d", Command("x", ("x",)), Origin("f", 1, "k", "v"), **fields)
+    spec = DaemonSpec("d", Command("x", ("x",)), ConfigOrigin("f", 1, "k", "v"), **fields)
     plan = isolate(plain, spec)
     if plan.root is not None or plan.mounts or plan.own_proc:
         assert plan.namespaces & NAMESPACES["mount"]

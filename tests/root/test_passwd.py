@@ -6,13 +6,13 @@ import os
 
 import pytest
 
-from lowsuper.core.errors import PlanError
-from lowsuper.core.model import MasterSpec
-from lowsuper.core.values import Origin
+from lowsuper.core.base.errors import SpawnPlanError
+from lowsuper.core.spec.model import MasterSpec
+from lowsuper.core.spec.values import ConfigOrigin
 from lowsuper.linux import passwd
 from lowsuper.process.user import resolve_identity, resolve_master
 
-ORIGIN = Origin("jail.ini", 1, "uid", "")
+ORIGIN = ConfigOrigin("jail.ini", 1, "uid", "")
 PASSWD = "root:x:0:0::/:/bin/sh\nweb:x:1234:1235:Web:/srv/web:/bin/sh\n\nbroken:x:y:z::/:\n"
 GROUP = "root:x:0:\nweb:x:1235:\nlogs:x:77:web,root\nbroken\nmail:x:8:web\n"
 
@@ -57,7 +57,7 @@ def test_no_initgroups_leaves_the_groups_of_a_name_out(jail_files):
 )
 def test_user_of_the_host_is_unknown_in_a_jail(jail_files, user, group, reason):
     passwd.use_files(passwd.read_files(str(jail_files)))
-    with pytest.raises(PlanError, match=reason.replace("?", r"\?")):
+    with pytest.raises(SpawnPlanError, match=reason.replace("?", r"\?")):
         resolve_identity(user, group, ORIGIN)
 
 

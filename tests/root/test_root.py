@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 from masters import needs_root
 
-from lowsuper.core.errors import KernelError
-from lowsuper.core.jail import Jail
-from lowsuper.core.values import Keep
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.jail import JailSpec
+from lowsuper.core.spec.values import BindMount
 from lowsuper.jail import root
 from lowsuper.linux import mount, native
 from lowsuper.linux.native import lib
@@ -75,7 +75,7 @@ def read_table():
 
 
 def mount_tmpfs(path):
-    fd = mount.make_filesystem("tmpfs")
+    fd = mount.create_filesystem("tmpfs")
     target = os.open(path, os.O_PATH)
     mount.attach(fd, target, str(path))
     os.close(fd)
@@ -103,7 +103,7 @@ def jail_and_compare(setup, jail, inside):
     mount.unshare(mount.NEWPID)
     pid = os.fork()
     if pid == 0:
-        places: list[root.Place] = []
+        places: list[root.CreatedMountPoint] = []
         try:
             root.enter(jail, places.append, ignore)
             answer = {"inside": inside()}
@@ -123,8 +123,8 @@ def jail_and_compare(setup, jail, inside):
     os.waitpid(pid, 0)
     assert during == before
     assert read_table() == before
-    places = [root.Place(*values) for values in answer["places"]]
-    answer["problems"] = root.remove_places(jail.root, places)
+    places = [root.CreatedMountPoint(*values) for values in answer["places"]]
+    answer["problems"] = root.remove_mount_points(jail.root, places)
     assert read_table() == before
     return answer
 
@@ -156,7 +156,7 @@ def test_enter_shows_only_the_root_and_a_fresh_proc(tree):
     def inside():
         return [names("/"), os.getpid(), [p for p in names("/proc") if p.isdigit()], os.uname()[1]]
 
-    answer = play(Jail(str(tree), "testns"), inside)
+    answer = play(JailSpec(str(tree), "testns"), inside)
     assert answer["inside"] == [["etc", "proc"], 1, ["1"], "testns"]
 
 
@@ -165,7 +165,7 @@ def test_enter_shows_only_the_mounts_of_the_jail(tree):
         return [line.split()[4] for line in Path("/proc/self/mountinfo").read_text().splitlines()]
 
     (tree / "dev").mkdir()
-    jail = Jail(str(tree), keeps=(Keep("/dev", "/dev"),))
+    jail = JailSpec(str(tree), keeps=(BindMount("/dev", "/dev"),))
     mounts = set(play(jail, inside)["inside"])
     assert mounts > {"/", "/proc", "/dev"}
     assert all(path.startswith("/dev/") for path in mounts - {"/", "/proc", "/dev"})
@@ -179,7 +179,7 @@ def test_enter_keeps_a_tree_with_all_that_is_mounted_in_it(tree, tmp_path):
         mount_tmpfs(kept / "sub")
         (kept / "sub" / "deep").write_text("seen")
 
-    jail = Jail(str(tree), keeps=(Keep(str(kept), "/x/y"),))
+    jail = JailSpec(str(tree), keeps=(BindMount(str(kept), "/x/y"),))
     answer = play(jail, lambda: Path("/x/y/sub/deep").read_text(), setup)
     assert answer["inside"] == "seen"
 
@@ -192,22 +192,22 @@ def test_enter_when_the_root_is_a_mount_of_its_own(tmp_path):
         mount_tmpfs(path)
         (path / "here").touch()
 
-    assert play(Jail(str(path)), lambda: names("/"), setup)["inside"] == ["here", "proc"]
+    assert play(JailSpec(str(path)), lambda: names("/"), setup)["inside"] == ["here", "proc"]
 
 
 def test_enter_from_a_working_directory_in_the_root(tree):
     def setup():
         os.chdir(tree)
 
-    assert play(Jail(str(tree)), os.getcwd, setup)["inside"] == "/"
+    assert play(JailSpec(str(tree)), os.getcwd, setup)["inside"] == "/"
 
 
 def test_missing_mount_points_are_made_reported_and_removed(tree, tmp_path):
     file = tmp_path / "file"
     file.write_text("content")
-    keeps = (Keep("/dev", "/new/above/dev"), Keep(str(file), "/etc/kept"))
+    keeps = (BindMount("/dev", "/new/above/dev"), BindMount(str(file), "/etc/kept"))
     answer = play(
-        Jail(str(tree), keeps=keeps),
+        JailSpec(str(tree), keeps=keeps),
         lambda: [os.path.exists("/new/above/dev/null"), Path("/etc/kept").read_text()],
     )
     assert answer["inside"] == [True, "content"]
@@ -221,7 +221,7 @@ def test_missing_mount_points_are_made_reported_and_removed(tree, tmp_path):
 def test_mount_points_that_were_there_are_not_removed(tree):
     (tree / "proc").mkdir()
     (tree / "dev").mkdir()
-    answer = play(Jail(str(tree), keeps=(Keep("/dev", "/dev"),)), lambda: None)
+    answer = play(JailSpec(str(tree), keeps=(BindMount("/dev", "/dev"),)), lambda: None)
     assert answer["places"] == []
     assert names(tree) == ["dev", "etc", "proc"]
 
@@ -230,7 +230,7 @@ def test_link_in_the_jail_leads_no_mount_to_the_host(tree, tmp_path):
     victim = tmp_path / "victim"
     victim.mkdir()
     (tree / "dev").symlink_to(victim)  # absolute: there is nothing at that path in the jail
-    answer = play(Jail(str(tree), keeps=(Keep("/dev", "/dev/pts"),)), lambda: None)
+    answer = play(JailSpec(str(tree), keeps=(BindMount("/dev", "/dev/pts"),)), lambda: None)
     assert "link that leads nowhere" in answer["error"]
     assert names(victim) == []
 
@@ -239,7 +239,8 @@ def test_link_with_dots_in_the_jail_stays_in_the_jail(tree):
     (tree / "inner").mkdir()
     (tree / "dev").symlink_to("../../../inner")
     answer = play(
-        Jail(str(tree), keeps=(Keep("/dev", "/dev"),)), lambda: os.path.exists("/inner/null")
+        JailSpec(str(tree), keeps=(BindMount("/dev", "/dev"),)),
+        lambda: os.path.exists("/inner/null"),
     )
     assert answer["inside"] is True
 
@@ -252,17 +253,21 @@ def test_link_of_another_user_leads_no_mount_anywhere(tree, tmp_path):
     link = tree / "home" / "data"
     link.symlink_to("/etc")
     os.chown(link, 1234, 1234, follow_symlinks=False)
-    answer = play(Jail(str(tree), keeps=(Keep(str(kept), "/home/data"),)), lambda: names("/etc"))
+    answer = play(
+        JailSpec(str(tree), keeps=(BindMount(str(kept), "/home/data"),)), lambda: names("/etc")
+    )
     assert "a link to /etc that belongs to user 1234, and not to root" in answer["error"]
     os.chown(link, 0, 0, follow_symlinks=False)
-    answer = play(Jail(str(tree), keeps=(Keep(str(kept), "/home/data"),)), lambda: names("/etc"))
+    answer = play(
+        JailSpec(str(tree), keeps=(BindMount(str(kept), "/home/data"),)), lambda: names("/etc")
+    )
     assert answer["inside"] == []
 
 
 def test_loop_of_links_is_an_error(tree):
     (tree / "a").symlink_to("b")
     (tree / "b").symlink_to("/a")
-    answer = play(Jail(str(tree), keeps=(Keep("/dev", "/a/x"),)), lambda: None)
+    answer = play(JailSpec(str(tree), keeps=(BindMount("/dev", "/a/x"),)), lambda: None)
     assert "Too many levels of symbolic links" in answer["error"]
 
 
@@ -284,29 +289,29 @@ def test_root_whose_path_is_swapped_meanwhile_is_the_one_that_was_mounted(tree, 
 
         mount.attach = swap
 
-    assert play(Jail(str(link)), lambda: names("/"), setup)["inside"] == ["etc", "proc"]
+    assert play(JailSpec(str(link)), lambda: names("/"), setup)["inside"] == ["etc", "proc"]
 
 
 def test_place_that_another_jail_uses_is_left_and_said(tree):
     status = (tree / "etc").stat()
     (tree / "etc" / "name").unlink()
-    places = [root.Place("/etc", status.st_dev, status.st_ino, True)]
+    places = [root.CreatedMountPoint("/etc", status.st_dev, status.st_ino, True)]
     fd = os.open(tree / "etc", os.O_RDONLY)
     try:
         fcntl.flock(fd, fcntl.LOCK_SH)
         problem = f"{tree}/etc is left behind: another jail uses it"
-        assert root.remove_places(str(tree), places) == [problem]
+        assert root.remove_mount_points(str(tree), places) == [problem]
     finally:
         os.close(fd)
-    assert root.remove_places(str(tree), places) == []
+    assert root.remove_mount_points(str(tree), places) == []
     assert names(tree) == []
 
 
 def test_nothing_is_made_in_what_is_kept(tree, tmp_path):
     kept = tmp_path / "kept"
     kept.mkdir()
-    keeps = (Keep(str(kept), "/kept"), Keep("/dev", "/kept/dev"))
-    answer = play(Jail(str(tree), keeps=keeps), lambda: None)
+    keeps = (BindMount(str(kept), "/kept"), BindMount("/dev", "/kept/dev"))
+    answer = play(JailSpec(str(tree), keeps=keeps), lambda: None)
     assert "/kept/dev: No such file or directory; it is in what another" in answer["error"]
     assert names(kept) == []
 
@@ -322,13 +327,13 @@ def test_read_only_keep_cannot_be_written(tree, tmp_path):
             return error.strerror
         return ""
 
-    jail = Jail(str(tree), keeps=(Keep(str(kept), "/kept", read_only=True),))
+    jail = JailSpec(str(tree), keeps=(BindMount(str(kept), "/kept", read_only=True),))
     assert play(jail, inside)["inside"] == "Read-only file system"
     (kept / "file").touch()
 
 
 def test_keep_that_does_not_exist_is_an_error_that_names_the_way_out(tree):
-    answer = play(Jail(str(tree), keeps=(Keep("/no/such", "/x"),)), lambda: None)
+    answer = play(JailSpec(str(tree), keeps=(BindMount("/no/such", "/x"),)), lambda: None)
     assert answer["error"] == (
         "open_tree /no/such: No such file or directory; "
         "make it, or write optional:/no/such in namespace-keep-mount"
@@ -336,18 +341,18 @@ def test_keep_that_does_not_exist_is_an_error_that_names_the_way_out(tree):
 
 
 def test_optional_keep_that_does_not_exist_is_left_out(tree):
-    jail = Jail(str(tree), keeps=(Keep("/no/such", "/x", optional=True),))
+    jail = JailSpec(str(tree), keeps=(BindMount("/no/such", "/x", optional=True),))
     assert play(jail, lambda: names("/"))["inside"] == ["etc", "proc"]
 
 
 def test_keep_on_a_file_where_a_directory_is_needed_is_an_error(tree):
-    answer = play(Jail(str(tree), keeps=(Keep("/dev", "/etc/name"),)), lambda: None)
+    answer = play(JailSpec(str(tree), keeps=(BindMount("/dev", "/etc/name"),)), lambda: None)
     assert "/etc/name: Not a directory; what is mounted on it is a directory" in answer["error"]
 
 
 def make_read_only(path):
     fd = mount.clone_tree(str(path))
-    mount.restrict(fd, mount.ATTR_RDONLY, str(path))
+    mount.set_attributes(fd, mount.ATTR_RDONLY, str(path))
     target = os.open(path, os.O_PATH)
     mount.attach(fd, target, str(path))
     os.close(fd)
@@ -355,7 +360,7 @@ def make_read_only(path):
 
 
 def test_read_only_root_without_a_mount_point_is_an_error_that_names_the_overlay(tree):
-    answer = play(Jail(str(tree)), lambda: None, lambda: make_read_only(tree))
+    answer = play(JailSpec(str(tree)), lambda: None, lambda: make_read_only(tree))
     assert answer["error"] == (
         "mkdir /proc: Read-only file system; "
         "the root is read-only: make it there, or set namespace-overlay = true"
@@ -368,7 +373,7 @@ def test_overlay_makes_a_read_only_root_writable_in_memory(tree):
         return [names("/"), Path("/etc/name").read_text(), stat.S_IMODE(os.stat("/").st_mode)]
 
     tree.chmod(0o751)
-    jail = Jail(str(tree), keeps=(Keep("/dev", "/new/dev"),), overlay=True)
+    jail = JailSpec(str(tree), keeps=(BindMount("/dev", "/new/dev"),), overlay=True)
     answer = play(jail, inside, lambda: make_read_only(tree))
     assert answer["inside"] == [["etc", "new", "proc"], "other", 0o751]
     assert answer["places"] == []
@@ -380,7 +385,7 @@ def test_network_of_its_own_has_only_a_loopback(tree):
     def inside():
         return [line.split(":")[0].strip() for line in open("/proc/net/dev").readlines()[2:]]
 
-    assert play(Jail(str(tree), net=True), inside)["inside"] == ["lo"]
+    assert play(JailSpec(str(tree), net=True), inside)["inside"] == ["lo"]
 
 
 def fail_at(step, number):
@@ -404,9 +409,9 @@ def test_failure_of_any_step_leaves_the_host_as_it_was(tree, tmp_path, step, num
     kept = tmp_path / "kept"
     kept.mkdir()
     keeps = (
-        Keep("/dev", "/a/dev"),
-        Keep(str(kept), "/kept", read_only=True),
-        Keep(str(kept), "/kept2", read_only=True),
+        BindMount("/dev", "/a/dev"),
+        BindMount(str(kept), "/kept", read_only=True),
+        BindMount(str(kept), "/kept2", read_only=True),
     )
     reached = {"unshare": 1, "make_private": 1, "pivot_here": 1, "restrict": 2, "attach": 3}
     last = reached.get(step, 3)  # how often enter calls it here
@@ -415,7 +420,7 @@ def test_failure_of_any_step_leaves_the_host_as_it_was(tree, tmp_path, step, num
         fail_at(step, number + (step == "unshare"))  # one is the test's own
 
     answer = play(
-        Jail(str(tree), keeps=keeps, overlay=step == "make_filesystem"), lambda: "in", setup
+        JailSpec(str(tree), keeps=keeps, overlay=step == "make_filesystem"), lambda: "in", setup
     )
     if number <= last:
         assert answer["error"] == f"{step} injected: Input/output error"
@@ -432,17 +437,17 @@ def test_places_that_the_jail_replaced_are_left_alone(tree, tmp_path):
     place = (tree / "new").stat()
     (tree / "new").rmdir()
     (tree / "new").symlink_to(outside)
-    places = [root.Place("/new/dev", place.st_dev, place.st_ino, True)]
-    assert len(root.remove_places(str(tree), places)) == 1
-    places = [root.Place("/new", place.st_dev, 0, True)]
-    assert root.remove_places(str(tree), places) == []
+    places = [root.CreatedMountPoint("/new/dev", place.st_dev, place.st_ino, True)]
+    assert len(root.remove_mount_points(str(tree), places)) == 1
+    places = [root.CreatedMountPoint("/new", place.st_dev, 0, True)]
+    assert root.remove_mount_points(str(tree), places) == []
     assert names(outside) == ["dev"]
 
 
 def test_place_that_is_used_is_left_and_said(tree):
     status = (tree / "etc").stat()
-    places = [root.Place("/etc", status.st_dev, status.st_ino, True)]
-    assert root.remove_places(str(tree), places) == [
+    places = [root.CreatedMountPoint("/etc", status.st_dev, status.st_ino, True)]
+    assert root.remove_mount_points(str(tree), places) == [
         f"{tree}/etc is left behind: Directory not empty"
     ]
 
@@ -474,14 +479,17 @@ def make_many(jail, count):
         with os.fdopen(read_fd, "rb") as file:
             rows = json.loads(file.read())
         statuses.append(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
-        assert root.remove_places(jail.root, [root.Place(*row) for row in rows]) == []
+        assert (
+            root.remove_mount_points(jail.root, [root.CreatedMountPoint(*row) for row in rows])
+            == []
+        )
     assert read_table() == before
     assert names(jail.root) == entries
     return statuses, len(names("/proc/self/fd"))
 
 
 def test_two_hundred_jails_leave_nothing(tree):
-    jail = Jail(str(tree), "testns", keeps=(Keep("/dev", "/dev"),), net=False)
+    jail = JailSpec(str(tree), "testns", keeps=(BindMount("/dev", "/dev"),), net=False)
     few = run(make_many, jail, 1)["result"][1]
     statuses, descriptors = run(make_many, jail, 200)["result"]
     assert statuses == [1] * 200

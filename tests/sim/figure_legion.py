@@ -14,7 +14,7 @@ import sys
 
 from legion import FAULTS, Plan, take_over
 
-from lowsuper.core.units import SECOND
+from lowsuper.core.base.units import SECOND
 
 LEGIONS = (
     ("lowsuper only", "lll"),
@@ -28,7 +28,7 @@ ENDS = SECOND // 2
 
 
 def measure(kinds: str, fault: str, schedules: int, freq: int, tolerance: int) -> list:
-    plan = Plan(kinds, freq=freq, tolerance=tolerance, stubborn=0, ends=ENDS, patience=SECOND)
+    plan = Plan(kinds, freq=freq, tolerance=tolerance, stubborn=0, ends=ENDS, stop_timeout=SECOND)
     return [take_over(plan, seed, fault)[0] for seed in range(schedules)]
 
 

@@ -12,27 +12,27 @@ import random
 from dataclasses import dataclass
 from itertools import count
 
-from lowsuper.core.daemon import Down, Over, Stopping
-from lowsuper.core.daemon.states import AGAIN, CRASHED, UNREADY
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon import Down, Finished, Stopping
+from lowsuper.core.daemon.states import CRASHED, RESTART, UNREADY
 from lowsuper.core.events import (
-    Absent,
-    Emptied,
     ExecOk,
     Exited,
-    Found,
-    Freed,
-    HeldBy,
-    NotNamed,
-    PidfileTouched,
+    KillDomainEmpty,
+    LookupFailed,
+    PidfileChanged,
+    PidfileLocked,
+    PidfileUnlocked,
+    PidfileWriteFailed,
+    ProcessFound,
+    ProcessNotFound,
     Reaped,
     SpawnFailed,
-    Unseen,
 )
 from lowsuper.core.master import STOPPING
-from lowsuper.core.units import SECOND
 
 SIGKILL = 9
-STRANGER = 7  # PID of an unrelated process
+UNRELATED_PID = 7  # PID of an unrelated process
 DEAD = 99_999_999
 
 
@@ -73,7 +73,7 @@ class Process:
 
 
 @dataclass(eq=False)
-class Life:
+class SmartRun:
     """A master's state for one run of a smart daemon."""
 
     name: str
@@ -92,7 +92,7 @@ class Life:
 
 
 @dataclass(eq=False)
-class Host:
+class SimulatedHost:
     """State shared by simulated masters. `masters` lists the running ones."""
 
     seed: int = 0
@@ -117,10 +117,10 @@ class Host:
 
     # Time.
 
-    def at(self, delay: int, what, *arguments) -> None:
+    def at(self, delay: int, callback, *arguments) -> None:
         """Schedule a callback after `delay` nanoseconds."""
         heapq.heappush(
-            self._heap, (self.time + delay, next(self._serial), lambda: what(*arguments))
+            self._heap, (self.time + delay, next(self._serial), lambda: callback(*arguments))
         )
 
     def run(self, duration: int = 0, finished=lambda: False) -> None:
@@ -203,7 +203,7 @@ class Host:
         program = process.program
         for _ in range(program.workers):
             self.fork(process.path, process.leaf, "worker", program, ours=process.ours)
-        number = {"right": process.pid, "wrong": STRANGER, "dead": DEAD, "half": 0}
+        number = {"right": process.pid, "wrong": UNRELATED_PID, "dead": DEAD, "half": 0}
         if program.writes in number:
             self.at(program.writes_after, self.write_of, process, number[program.writes])
         if program.writes == "half":
@@ -305,60 +305,60 @@ class Host:
             self.write(path, process.pid)
 
 
-class Governor:
+class SimulatedSmartManager:
     """Simulate one master's system calls for its smart daemons."""
 
-    def __init__(self, world, host: Host) -> None:
+    def __init__(self, world, host: SimulatedHost) -> None:
         self.world, self.host = world, host
-        self.lives: dict[str, Life] = {}
+        self.lives: dict[str, SmartRun] = {}
         self.waiting: dict[str, tuple[str, int]] = {}  # (name, run) waiting for each lock
         self.absent: dict[str, int] = {}  # when a lookup last found no daemon
 
-    def life_of(self, name: str, run: int) -> Life | None:
-        life = self.lives.get(name)
-        return life if life is not None and life.run == run else None
+    def life_of(self, name: str, run: int) -> SmartRun | None:
+        daemon_run = self.lives.get(name)
+        return daemon_run if daemon_run is not None and daemon_run.run == run else None
 
-    def post(self, life: Life, event) -> None:
-        self.world.log(f"{life.name}.{life.run}: {event}")
-        self.world.post(life.name, event)
+    def post(self, daemon_run: SmartRun, event) -> None:
+        self.world.log(f"{daemon_run.name}.{daemon_run.run}: {event}")
+        self.world.post(daemon_run.name, event)
 
-    def left(self, life: Life) -> bool:
-        return any(process.alive for process in self.host.in_leaf(life.leaf))
+    def left(self, daemon_run: SmartRun) -> bool:
+        return any(process.alive for process in self.host.in_leaf(daemon_run.leaf))
 
     # Host events.
 
     def on_write(self, path: str) -> None:
         for spec in self.world.spec_now.daemons:
             if spec.pidfile == path:
-                self.world.post(spec.name, PidfileTouched())
+                self.world.post(spec.name, PidfileChanged())
 
     def on_unlock(self, path: str) -> None:
         name, run = self.waiting.get(path, ("", 0))
         if name:
-            self.world.post(name, Freed(run))
+            self.world.post(name, PidfileUnlocked(run))
 
     def on_end(self, process: Process, status: int) -> None:
-        for life in tuple(self.lives.values()):
-            if not life.told and process.pid == (life.named or life.launched):
-                self._tell_end(life, process, status)
-            elif life.told and not life.over and not self.left(life):
-                life.over = True
-                self.post(life, Emptied(life.run))
+        for daemon_run in tuple(self.lives.values()):
+            if not daemon_run.told and process.pid == (daemon_run.named or daemon_run.launched):
+                self._report_exit(daemon_run, process, status)
+            elif daemon_run.told and not daemon_run.over and not self.left(daemon_run):
+                daemon_run.over = True
+                self.post(daemon_run, KillDomainEmpty(daemon_run.run))
 
-    def _tell_end(self, life: Life, process: Process, status: int) -> None:
-        life.told = True
-        left = self.left(life)
-        life.over = not left
-        if not life.outcome:  # exited before the spawn outcome was reported
-            life.outcome = True
+    def _report_exit(self, daemon_run: SmartRun, process: Process, status: int) -> None:
+        daemon_run.told = True
+        left = self.left(daemon_run)
+        daemon_run.over = not left
+        if not daemon_run.outcome:  # exited before the spawn outcome was reported
+            daemon_run.outcome = True
             if process.role == "helper":
-                failure = SpawnFailed(life.run, "", 0, "", cloned=True)
-                self.host.at(0, self.post, life, failure)
+                failure = SpawnFailed(daemon_run.run, "", 0, "", cloned=True)
+                self.host.at(0, self.post, daemon_run, failure)
         known = process.parent is self.world
-        self.post(life, Exited(life.run, status if known else None, left))
+        self.post(daemon_run, Exited(daemon_run.run, status if known else None, left))
         if not known and self.host.random.random() < 0.7:
             delay = self.host.random.choice([0, SECOND // 10, 2 * SECOND])
-            self.host.at(delay, self.post, life, Reaped(life.run, status))
+            self.host.at(delay, self.post, daemon_run, Reaped(daemon_run.run, status))
 
     # Effects.
 
@@ -375,70 +375,70 @@ class Governor:
         host.launches[path] = host.launches.get(path, 0) + 1
         leaf = next(host._leaves)
         process = host.fork(path, leaf, "helper", program, parent=self.world)
-        life = Life(spec.name, run, path, leaf, spec, launched=process.pid)
-        self.lives[spec.name] = life
+        daemon_run = SmartRun(spec.name, run, path, leaf, spec, launched=process.pid)
+        self.lives[spec.name] = daemon_run
         host.records.pop(path, None)
         if program.fails is not None:
-            host.at(program.exec_after, self._fail, life, process)
+            host.at(program.exec_after, self._fail, daemon_run, process)
         else:
-            host.at(program.exec_after, self._execute, life, process)
+            host.at(program.exec_after, self._execute, daemon_run, process)
         return None
 
-    def _fail(self, life: Life, process: Process) -> None:
+    def _fail(self, daemon_run: SmartRun, process: Process) -> None:
         if process.alive and process.program.fails is not None:
             step, errno = process.program.fails
-            life.outcome = True
-            failure = SpawnFailed(life.run, step, errno, "/x", cloned=True)
-            self.host.at(0, self.post, life, failure)
+            daemon_run.outcome = True
+            failure = SpawnFailed(daemon_run.run, step, errno, "/x", cloned=True)
+            self.host.at(0, self.post, daemon_run, failure)
             self.host.at(0, self.host.die, process, 127 << 8)
 
-    def _execute(self, life: Life, process: Process) -> None:
+    def _execute(self, daemon_run: SmartRun, process: Process) -> None:
         if process.alive:
-            life.outcome = True
-            ok = ExecOk(life.run, process.pid, 0, 0, "cgroup")
-            self.host.at(0, self.post, life, ok)
+            daemon_run.outcome = True
+            ok = ExecOk(daemon_run.run, process.pid, 0, 0, "cgroup")
+            self.host.at(0, self.post, daemon_run, ok)
             self.host.execute(process)
 
-    def look(self, spec, run: int) -> Found | Absent | Unseen | HeldBy:
+    def look(self, spec, run: int) -> ProcessFound | ProcessNotFound | LookupFailed | PidfileLocked:
         host, path = self.host, spec.pidfile
         self.absent.pop(path, None)
         if host.blind and host.random.random() < 0.4:
-            return Unseen(run, f"the pidfile {path} could not be looked at")
+            return LookupFailed(run, f"the pidfile {path} could not be looked at")
         us = (self.world, spec.name)
         if host.locks.get(path, us) != us:
             self.waiting[path] = (spec.name, run)
             waiters = host.waiters.setdefault(path, [])
             if self.world not in waiters:
                 waiters.append(self.world)
-            return HeldBy(run, "another master, or the daemon that had the path before")
-        self._wait_no_more(path, spec.name)
+            return PidfileLocked(run, "another master, or the daemon that had the path before")
+        self._cancel_wait(path, spec.name)
         host.locks[path] = us
-        life = self.life_of(spec.name, run)
+        daemon_run = self.life_of(spec.name, run)
         number = host.files.get(path)
-        chosen, finding = self._decide(path, life, number)
+        chosen, finding = self._decide(path, daemon_run, number)
         leaf = max((process.leaf for process in host.living(path, ours=True)), default=0)
         if chosen is None:
-            if life is None and leaf:
-                life = Life(spec.name, run, path, leaf, spec, told=True, outcome=True)
-                self.lives[spec.name] = life
-            left = life is not None and self.left(life)
+            if daemon_run is None and leaf:
+                daemon_run = SmartRun(spec.name, run, path, leaf, spec, told=True, outcome=True)
+                self.lives[spec.name] = daemon_run
+            left = daemon_run is not None and self.left(daemon_run)
             self.absent[path] = host.time
-            return Absent(run, finding, left, number is not None)
-        if life is not None and life.named == chosen.pid and finding:
-            return Absent(run, finding, left=True, telling=True)
-        if life is None:
-            life = Life(spec.name, run, path, chosen.leaf, spec, outcome=True)
-            life.leaf = chosen.leaf if chosen.ours else leaf
-            self.lives[spec.name] = life
+            return ProcessNotFound(run, finding, left, number is not None)
+        if daemon_run is not None and daemon_run.named == chosen.pid and finding:
+            return ProcessNotFound(run, finding, has_processes=True, should_log=True)
+        if daemon_run is None:
+            daemon_run = SmartRun(spec.name, run, path, chosen.leaf, spec, outcome=True)
+            daemon_run.leaf = chosen.leaf if chosen.ours else leaf
+            self.lives[spec.name] = daemon_run
         if spec.daemonize:
-            life.written = chosen.pid
+            daemon_run.written = chosen.pid
             if finding:
                 host.write(path, chosen.pid)
-        return self._accept(life, chosen, finding or "named")
+        return self._accept(daemon_run, chosen, finding or "named")
 
-    def _decide(self, path, life: Life | None, number) -> tuple[Process | None, str]:
+    def _decide(self, path, daemon_run: SmartRun | None, number) -> tuple[Process | None, str]:
         """Return the daemon's main process and a description of any pidfile problem."""
-        recorded = self._alive(life.named if life else self.host.records.get(path, 0))
+        recorded = self._alive(daemon_run.named if daemon_run else self.host.records.get(path, 0))
         named = self._alive(number or 0)
         if named is not None and named.path != path:
             named = None
@@ -450,37 +450,44 @@ class Governor:
         process = self.host.processes.get(pid)
         return process if process is not None and process.alive else None
 
-    def _accept(self, life: Life, process: Process, why: str) -> Found:
-        if life.named != process.pid:
-            life.named, life.told, life.over = process.pid, False, False
-        self.host.records[life.path] = process.pid
-        return Found(life.run, process.pid, 0, 0, "cgroup", process.born, why)
+    def _accept(self, daemon_run: SmartRun, process: Process, reason: str) -> ProcessFound:
+        if daemon_run.named != process.pid:
+            daemon_run.named, daemon_run.told, daemon_run.over = process.pid, False, False
+        self.host.records[daemon_run.path] = process.pid
+        return ProcessFound(daemon_run.run, process.pid, 0, 0, "cgroup", process.born, reason)
 
-    def name(self, spec, run: int) -> Found | NotNamed:
-        life = self.life_of(spec.name, run)
-        self.world.rule(life is not None, f"pidfile written for unknown run {spec.name}.{run}")
-        process = self._alive(life.named or life.launched)
+    def name(self, spec, run: int) -> ProcessFound | PidfileWriteFailed:
+        daemon_run = self.life_of(spec.name, run)
+        self.world.rule(
+            daemon_run is not None, f"pidfile written for unknown run {spec.name}.{run}"
+        )
+        process = self._alive(daemon_run.named or daemon_run.launched)
         if process is None:
-            return Found(run, life.launched, 0, 0, "cgroup", self.host.time, "")
+            return ProcessFound(run, daemon_run.launched, 0, 0, "cgroup", self.host.time, "")
         if not self.host.writable:
-            return NotNamed(run, f"the pidfile {life.path} cannot be written")
-        self.host.write(life.path, process.pid)
-        life.written = process.pid
-        return self._accept(life, process, "written")
+            return PidfileWriteFailed(run, f"the pidfile {daemon_run.path} cannot be written")
+        self.host.write(daemon_run.path, process.pid)
+        daemon_run.written = process.pid
+        return self._accept(daemon_run, process, "written")
 
     def unname(self, spec, run: int) -> None:
-        life = self.lives.get(spec.name)
+        daemon_run = self.lives.get(spec.name)
         self.world.rule(
-            life is None or not self.left(life), f"{spec.name}: pidfile removed while running"
+            daemon_run is None or not self.left(daemon_run),
+            f"{spec.name}: pidfile removed while running",
         )
-        if life is not None and life.written and self.host.files.get(life.path) == life.written:
-            self.host.write(life.path, None)
+        if (
+            daemon_run is not None
+            and daemon_run.written
+            and self.host.files.get(daemon_run.path) == daemon_run.written
+        ):
+            self.host.write(daemon_run.path, None)
 
     def leave(self, spec, run: int) -> None:
-        life = self.lives.pop(spec.name, None)
-        if life is not None and self.left(life):
+        daemon_run = self.lives.pop(spec.name, None)
+        if daemon_run is not None and self.left(daemon_run):
             self._check_next(spec)
-        self._wait_no_more(spec.pidfile, spec.name)
+        self._cancel_wait(spec.pidfile, spec.name)
         self.host.unlock(spec.pidfile, self.world, spec.name)
 
     def _check_next(self, spec) -> None:
@@ -489,7 +496,7 @@ class Governor:
         left = stops or not self.is_changed(spec.name, spec.pidfile)
         self.world.rule(left, f"{spec.name} was left running under an obsolete pidfile")
 
-    def _wait_no_more(self, path: str, name: str) -> None:
+    def _cancel_wait(self, path: str, name: str) -> None:
         if self.waiting.get(path, ("", 0))[0] != name:
             return
         del self.waiting[path]
@@ -497,30 +504,34 @@ class Governor:
         if self.world in waiters:
             waiters.remove(self.world)
 
-    def signal(self, life: Life, signal: int) -> None:
+    def signal(self, daemon_run: SmartRun, signal: int) -> None:
         """Signal the main process or, if it has exited, the remaining processes."""
-        state = self.world.state(life.name)
-        told = isinstance(state, Down) and life.spec.notify_pid
+        state = self.world.state(daemon_run.name)
+        told = isinstance(state, Down) and daemon_run.spec.notify_pid
         ends = isinstance(state, Stopping) and (
-            state.then in (AGAIN, CRASHED, UNREADY)
-            or life.spec.legion is not None  # it may move to another node
-            or life.name in self.world.supervisor.master.held  # an ordered stop may be delayed
-            or self.is_changed(life.name, life.path)
-            or self.world.ended.get(life.name, -1) >= life_began(self.host, life)
+            state.then in (RESTART, CRASHED, UNREADY)
+            or daemon_run.spec.legion is not None  # it may move to another node
+            or daemon_run.name
+            in self.world.supervisor.master.held  # an ordered stop may be delayed
+            or self.is_changed(daemon_run.name, daemon_run.path)
+            or self.world.ended.get(daemon_run.name, -1) >= run_start_time(self.host, daemon_run)
         )
         self.world.rule(
-            told or ends or life.asked, f"{life.name}.{life.run} is signalled in {state}"
+            told or ends or daemon_run.asked,
+            f"{daemon_run.name}.{daemon_run.run} is signalled in {state}",
         )
-        if isinstance(state, Stopping) and state.then == AGAIN:
-            asked = self.world.requested.get(life.name, -1)
-            self.world.rule(asked >= life_began(self.host, life), "restarted without a request")
-        if ends and not life.asked:
-            life.asked = True
-            self.host.at(life.spec.stop_timeout + 1, self._check_deadline, life)
-        process = self._alive(life.named) or self._alive(life.launched)
-        if life.named and self._alive(life.named) is None:
+        if isinstance(state, Stopping) and state.then == RESTART:
+            asked = self.world.requested.get(daemon_run.name, -1)
+            self.world.rule(
+                asked >= run_start_time(self.host, daemon_run), "restarted without a request"
+            )
+        if ends and not daemon_run.asked:
+            daemon_run.asked = True
+            self.host.at(daemon_run.spec.stop_timeout + 1, self._check_deadline, daemon_run)
+        process = self._alive(daemon_run.named) or self._alive(daemon_run.launched)
+        if daemon_run.named and self._alive(daemon_run.named) is None:
             process = None
-        targets = [process] if process else self.host.in_leaf(life.leaf)
+        targets = [process] if process else self.host.in_leaf(daemon_run.leaf)
         for target in targets:
             if target.alive and target.role != "helper" and not (told and signal == 1):
                 self.host.signal(target, signal)
@@ -531,28 +542,30 @@ class Governor:
         moved = self.world.relocated and not path.startswith("/")
         return name in wanted and (moved or wanted[name] != path)
 
-    def _check_deadline(self, life: Life) -> None:
-        gone = not self.left(life) and self._alive(life.named) is None
-        held = self.lives.get(life.name) is life
-        self.world.rule(gone or life.killed or not held, f"{life.name} was not killed in time")
-
-    def kill(self, life: Life) -> None:
-        state = self.world.state(life.name)
-        self.world.rule(isinstance(state, Stopping), f"{life.name} is killed in {state}")
+    def _check_deadline(self, daemon_run: SmartRun) -> None:
+        gone = not self.left(daemon_run) and self._alive(daemon_run.named) is None
+        held = self.lives.get(daemon_run.name) is daemon_run
         self.world.rule(
-            state.then in (AGAIN, CRASHED, UNREADY) or life.asked or not life.named,
-            f"{life.name} is killed by a stop",
+            gone or daemon_run.killed or not held, f"{daemon_run.name} was not killed in time"
         )
-        life.killed = True
-        self.host.at(0, self._die, life)
 
-    def _die(self, life: Life) -> None:
+    def kill(self, daemon_run: SmartRun) -> None:
+        state = self.world.state(daemon_run.name)
+        self.world.rule(isinstance(state, Stopping), f"{daemon_run.name} is killed in {state}")
+        self.world.rule(
+            state.then in (RESTART, CRASHED, UNREADY) or daemon_run.asked or not daemon_run.named,
+            f"{daemon_run.name} is killed by a stop",
+        )
+        daemon_run.killed = True
+        self.host.at(0, self._die, daemon_run)
+
+    def _die(self, daemon_run: SmartRun) -> None:
         """Kill the main process and all current members of the run's cgroup."""
-        targets = self.host.in_leaf(life.leaf)
+        targets = self.host.in_leaf(daemon_run.leaf)
         self.host.random.shuffle(targets)
         for target in targets:
             self.host.die(target, SIGKILL)
-        process = self._alive(life.named)
+        process = self._alive(daemon_run.named)
         if process is not None:
             self.host.die(process, SIGKILL)
 
@@ -560,7 +573,7 @@ class Governor:
 
     def audit(self) -> None:
         for name, state in self.world.supervisor.states.items():
-            if isinstance(state, Down | Over):
+            if isinstance(state, Down | Finished):
                 self.world.rule(name not in self.lives, f"{name} is down but held")
         held = set(self.host.locked_by(self.world))
         wanted = {
@@ -585,7 +598,7 @@ class Governor:
         self.waiting.clear()
 
 
-def life_began(host: Host, life: Life) -> int:
+def run_start_time(host: SimulatedHost, daemon_run: SmartRun) -> int:
     """Return the start time of a run's main process, or 0 if there is none."""
-    process = host.processes.get(life.named or life.launched)
+    process = host.processes.get(daemon_run.named or daemon_run.launched)
     return process.born if process is not None else 0

@@ -16,22 +16,31 @@ from collections import deque
 from dataclasses import dataclass, field
 from itertools import count
 
-from lowsuper.core.units import SECOND
-from lowsuper.legion import election
-from lowsuper.legion.election_states import (
-    Begin,
-    Heard,
-    Lease,
-    Memory,
-    Node,
-    Occur,
-    Rejoin,
-    Remember,
-    Rules,
-    Send,
+from lowsuper.core.base.units import SECOND
+from lowsuper.legion.states import (
+    BusyReported,
+    HookFailed,
+    LogLine,
+    QuitRequested,
+    Resign,
+    SetTimer,
+    StopDriver,
+    TimerExpired,
 )
-from lowsuper.legion.packet import NOBODY, Packet, sum_of
-from lowsuper.legion.states import Busy, End, HookFailed, Quit, Resign, Tell, WakeAt, Woke
+from lowsuper.legion.udp import election
+from lowsuper.legion.udp.packet import NULL_UUID, Packet, node_checksum
+from lowsuper.legion.udp.states import (
+    ElectionConfig,
+    ElectionStarted,
+    ExtendLease,
+    NodeState,
+    PacketReceived,
+    RejoinGroup,
+    SavedPromises,
+    SavePromises,
+    SendPacket,
+    TriggerHooks,
+)
 
 MS = SECOND // 1000
 EPOCH = 1_700_000_000
@@ -47,7 +56,7 @@ class Plan:
     quorums: tuple[int, ...] = ()  # per-node overrides
     freq: int = 3  # seconds
     tolerance: int = 15  # seconds
-    patience: int = 2 * SECOND
+    stop_timeout: int = 2 * SECOND
     suspension: int = 0
     skew: int = 60  # seconds
     modern: bool = False
@@ -59,7 +68,7 @@ class Plan:
 
 
 @dataclass(frozen=True)
-class Files:
+class NodeConfig:
     """Per-node configuration, which a node reads at startup."""
 
     secret: int = 0
@@ -112,7 +121,7 @@ class Clock:
         return true
 
 
-class World:
+class LegionSimulation:
     """The simulation state: nodes, links, event queue and true time."""
 
     def __init__(self, plan: Plan, seed: int, *, ppm: int = 200) -> None:
@@ -132,7 +141,7 @@ class World:
         size = len(plan.kinds)
         self.links = {(a, b): Link() for a in range(size) for b in range(size) if a != b}
         self.nodes = [
-            (Low if kind == "l" else Uwsgi)(
+            (LowsuperNode if kind == "l" else UwsgiNode)(
                 self,
                 number,
                 Clock(
@@ -246,7 +255,7 @@ class World:
         if self.running.pop(number, None) is not None:
             self.note(number, "daemon over")
 
-    def start_all(self, within: int = 0) -> World:
+    def start_all(self, within: int = 0) -> LegionSimulation:
         for node in self.nodes:
             self.at(self.random.randrange(within + 1), node.start)
         return self
@@ -270,10 +279,10 @@ class Daemon:
 
 
 @dataclass(eq=False)
-class Host:
+class SimulatedNode:
     """Base class of the simulated lowsuper and uWSGI nodes."""
 
-    world: World
+    world: LegionSimulation
     number: int
     clock: Clock
     up: bool = False
@@ -283,8 +292,8 @@ class Host:
     pending: list = field(default_factory=list)  # callbacks deferred by a suspend
     wrong: bool = False  # knowingly runs its daemon without quorum
     deaf: bool = False  # has not rejoined the multicast group after a link change
-    files: Files = Files()  # loaded configuration
-    written: Files = Files()  # configuration on disk
+    files: NodeConfig = NodeConfig()  # loaded configuration
+    written: NodeConfig = NodeConfig()  # configuration on disk
 
     def replace_link(self) -> None:
         self.world.note(self.number, "link replaced")
@@ -333,10 +342,10 @@ class Host:
         return f"{self.world.random.getrandbits(144):036x}"
 
 
-class Low(Host):
+class LowsuperNode(SimulatedNode):
     """A simulated lowsuper node."""
 
-    def __init__(self, world: World, number: int, clock: Clock) -> None:
+    def __init__(self, world: LegionSimulation, number: int, clock: Clock) -> None:
         super().__init__(world, number, clock)
         self.daemon: Daemon | None = None
         self.agent_up = self.agent_stopped = self.master_stopped = False
@@ -344,20 +353,20 @@ class Low(Host):
         self.lease = 0  # expiry of the master's lease
         self.read = 0  # the last lease of this agent that the master has read
         self.quitting = False
-        self.node = Node()
-        self.memory: Memory | None = None
-        self.rules: Rules | None = None
+        self.node = NodeState()
+        self.memory: SavedPromises | None = None
+        self.rules: ElectionConfig | None = None
         self.packets: deque = deque()
         self.words: deque = deque()
         self.inbox: deque = deque()  # the master's work queue
         self.spawn_delay = 20 * MS
         self.lag = min(SECOND, world.plan.tolerance * SECOND // 10) // 2  # maximum kill latency
         self.hook_fails = world.plan.hook_fails
-        self._ring = 0
+        self._timer_id = 0
 
-    def _rules(self) -> Rules:
+    def _rules(self) -> ElectionConfig:
         plan = self.world.plan
-        return Rules(
+        return ElectionConfig(
             "legion",
             self.valor,
             f"low{self.number}",
@@ -367,7 +376,7 @@ class Low(Host):
             plan.freq * SECOND,
             plan.tolerance * SECOND,
             plan.skew,
-            plan.patience,
+            plan.stop_timeout,
             plan.suspension,
             "",
             plan.modern,
@@ -394,25 +403,25 @@ class Low(Host):
         self.agent_up, self.agent_stopped = True, False
         self.agent_life += 1
         self.uuid = self.make_uuid()
-        self.rules, self.node = self._rules(), Node()
+        self.rules, self.node = self._rules(), NodeState()
         self.packets.clear()
         self.words.clear()
-        self._ring += 1
+        self._timer_id += 1
         self.read = 0
         self.deaf = False
-        self._feed(Begin(self.memory))
+        self._feed(ElectionStarted(self.memory))
         if self.daemon is not None:
-            self._say_busy()
+            self._report_busy()
 
     def quit(self) -> None:
         """Stop the master gracefully."""
         if self.up and not self.quitting:
             self.world.note(self.number, "quits")
             self.quitting = True
-            self._say(Quit())
-            self.later(self.world.plan.patience + 2 * SECOND, self._give_up, self.life)
+            self._send_to_agent(QuitRequested())
+            self.later(self.world.plan.stop_timeout + 2 * SECOND, self._give_up, self.life)
             if not self.agent_up:
-                self._ask_master(self.life, self._go)
+                self._queue_for_master(self.life, self._shut_down)
 
     def reload(self) -> None:
         """Restart gracefully if the configuration on disk has changed."""
@@ -426,9 +435,9 @@ class Low(Host):
         else:
             self.start()
 
-    def _give_up(self, life: int) -> None:
+    def _give_up(self, generation: int) -> None:
         """Kill an agent that has not exited in time."""
-        if life == self.life:
+        if generation == self.life:
             self.kill_agent()
 
     def crash(self) -> None:
@@ -450,7 +459,7 @@ class Low(Host):
             self.world.note(self.number, "agent killed")
             self.agent_up = False
             self.agent_life += 1
-            self._ask_master(self.life, self._lose_agent)
+            self._queue_for_master(self.life, self._lose_agent)
 
     def stop_agent(self) -> None:
         self.agent_stopped = True
@@ -461,7 +470,7 @@ class Low(Host):
             self.world.note(self.number, "agent continued")
             self.agent_stopped = False
             self.later(self.world.latency(), self._pump, self.agent_life)
-            self.later(self.world.latency(), self._wake, self._ring)
+            self.later(self.world.latency(), self._wake, self._timer_id)
 
     def stop_master(self) -> None:
         self.master_stopped = True
@@ -478,25 +487,25 @@ class Low(Host):
         if self.daemon is not None and not self.suspended:
             self._die(self.daemon)
 
-    def _ask_master(self, life: int, what, *arguments) -> None:
+    def _queue_for_master(self, generation: int, what, *arguments) -> None:
         """Queue a callback for the master."""
-        if life == self.life:
+        if generation == self.life:
             self.inbox.append((what, arguments))
-            self.later(self.world.latency(), self._work, life)
+            self.later(self.world.latency(), self._work, generation)
 
-    def _work(self, life: int) -> None:
-        while self.inbox and life == self.life and self.up and not self.master_stopped:
+    def _work(self, generation: int) -> None:
+        while self.inbox and generation == self.life and self.up and not self.master_stopped:
             what, arguments = self.inbox.popleft()
             what(*arguments)
 
     def _lapse(self) -> None:
-        if self.lease and self.now >= self.lease - self.world.plan.patience:
+        if self.lease and self.now >= self.lease - self.world.plan.stop_timeout:
             self._lose()
 
     def _run_hook(self) -> None:
         if self.world.random.random() < self.hook_fails:
             self.world.note(self.number, "lord hook fails")
-            self._say(HookFailed())
+            self._send_to_agent(HookFailed())
 
     def _respawn(self) -> None:
         if self.lease and self.daemon is None:
@@ -505,37 +514,37 @@ class Low(Host):
     def _lose_agent(self) -> None:
         self._lose()
         if self.quitting:
-            self._go()
+            self._shut_down()
         else:
             self.later(SECOND // 10, self._replace_agent, self.life)
 
-    def _go(self) -> None:
+    def _shut_down(self) -> None:
         """Shut down the master after its agent has exited."""
         self._lose()
         self.quitting = True
         if self.daemon is None:
             self._finish()
 
-    def _replace_agent(self, life: int) -> None:
-        if life == self.life and self.up and not self.agent_up:
+    def _replace_agent(self, generation: int) -> None:
+        if generation == self.life and self.up and not self.agent_up:
             self._start_agent()
 
     def _take_lease(self, until: int) -> None:
-        patience = self.world.plan.patience
-        if until - patience > self.now and not self.quitting:
+        timeout = self.world.plan.stop_timeout
+        if until - timeout > self.now and not self.quitting:
             self.lease = until
             if self.daemon is None:
                 self._launch()
             else:
                 self.daemon.fence = max(self.daemon.fence, until)
             self.world.at(
-                max(0, self.clock.when(until - patience) - self.world.time),
+                max(0, self.clock.when(until - timeout) - self.world.time),
                 self._fall_due,
-                self._ask_master,
+                self._queue_for_master,
                 (self.life, self._lapse),
             )
         self.read = until
-        self._say_busy()
+        self._report_busy()
 
     def _take_resign(self, until: int) -> None:
         if self.daemon is not None:
@@ -548,10 +557,12 @@ class Low(Host):
         if self.daemon is not None:
             self._stop(self.daemon)
         else:
-            self._say_busy()
+            self._report_busy()
 
-    def _say_busy(self) -> None:
-        self._say(Busy(self.daemon is not None or self.lease > self.now, self.read))
+    def _report_busy(self) -> None:
+        self._send_to_agent(
+            BusyReported(self.daemon is not None or self.lease > self.now, self.read)
+        )
 
     def _launch(self) -> None:
         daemon = self.daemon = Daemon(self.lease, self.world.plan.smart)
@@ -567,10 +578,10 @@ class Low(Host):
         if daemon.stopping or not daemon.alive:
             return
         daemon.stopping = True
-        plan, source = self.world.plan, self.world.random
-        self.later(plan.patience, self._ask_master, self.life, self._die, daemon)
-        if source.random() >= plan.stubborn:
-            takes = source.randrange(plan.patience + 1) if plan.ends is None else plan.ends
+        plan, rng = self.world.plan, self.world.random
+        self.later(plan.stop_timeout, self._queue_for_master, self.life, self._die, daemon)
+        if rng.random() >= plan.stubborn:
+            takes = rng.randrange(plan.stop_timeout + 1) if plan.ends is None else plan.ends
             self.later(takes, self._die, daemon)
 
     def _die(self, daemon: Daemon) -> None:
@@ -580,7 +591,7 @@ class Low(Host):
         if daemon.runs:
             self.world.end(self.number)
         if self.up:
-            self._ask_master(self.life, self._reap, daemon)
+            self._queue_for_master(self.life, self._reap, daemon)
         else:
             self.daemon = None
 
@@ -590,13 +601,16 @@ class Low(Host):
         self.daemon = None
         if self.quitting and not self.agent_up:
             self._finish()
-        elif self.lease and self.lease - self.world.plan.patience > self.now:
+        elif self.lease and self.lease - self.world.plan.stop_timeout > self.now:
             self.later(
-                self.world.random.choice((0, SECOND)), self._ask_master, self.life, self._respawn
+                self.world.random.choice((0, SECOND)),
+                self._queue_for_master,
+                self.life,
+                self._respawn,
             )
         else:
             self.lease = 0
-            self._say_busy()
+            self._report_busy()
 
     def _finish(self) -> None:
         self.world.note(self.number, "has stopped")
@@ -608,9 +622,9 @@ class Low(Host):
 
     def _guard(self, daemon: Daemon) -> None:
         delay = max(0, self.clock.when(daemon.fence) - self.world.time)
-        self.later(delay + self.world.random.randrange(self.lag + 1), self._look, daemon)
+        self.later(delay + self.world.random.randrange(self.lag + 1), self._check_fence, daemon)
 
-    def _look(self, daemon: Daemon) -> None:
+    def _check_fence(self, daemon: Daemon) -> None:
         if daemon.alive and self.now >= daemon.fence:
             self.world.note(self.number, "guard kills")
             self._die(daemon)
@@ -634,21 +648,21 @@ class Low(Host):
             self.packets.append(packet)
             self.later(self.world.latency(), self._pump, self.agent_life)
 
-    def _say(self, event) -> None:
+    def _send_to_agent(self, event) -> None:
         if self.agent_up:
             self.words.append(event)
             self.later(self.world.latency(), self._pump, self.agent_life)
 
-    def _pump(self, life: int) -> None:
-        while (self.packets or self.words) and life == self.agent_life and self._agent_runs():
+    def _pump(self, generation: int) -> None:
+        while (self.packets or self.words) and generation == self.agent_life and self._agent_runs():
             if self.words and (not self.packets or self.world.random.random() < 0.5):
                 self._feed(self.words.popleft())
             else:
-                self._feed(Heard(self.packets.popleft()))
+                self._feed(PacketReceived(self.packets.popleft()))
 
-    def _wake(self, ring: int) -> None:
-        if ring == self._ring and self._agent_runs():
-            self._feed(Woke())
+    def _wake(self, timer_id: int) -> None:
+        if timer_id == self._timer_id and self._agent_runs():
+            self._feed(TimerExpired())
 
     def _agent_runs(self) -> bool:
         return self.up and self.agent_up and not self.agent_stopped
@@ -662,31 +676,31 @@ class Low(Host):
             world.note(self.number, self.node.state)
         for action in actions:
             match action:
-                case Send():
+                case SendPacket():
                     world.send(self.number, action.packet)
-                case Rejoin():
+                case RejoinGroup():
                     self.deaf = False
-                case Remember():
-                    self.memory = action.memory
-                case Lease():
+                case SavePromises():
+                    self.memory = action.promises
+                case ExtendLease():
                     world.note(self.number, action)
-                    self._ask_master(self.life, self._take_lease, action.until)
+                    self._queue_for_master(self.life, self._take_lease, action.until)
                 case Resign():
                     world.note(self.number, action)
-                    self._ask_master(self.life, self._take_resign, action.until)
-                case Occur(event="lord"):
-                    self._ask_master(self.life, self._run_hook)
-                case Tell():
+                    self._queue_for_master(self.life, self._take_resign, action.until)
+                case TriggerHooks(event="lord"):
+                    self._queue_for_master(self.life, self._run_hook)
+                case LogLine():
                     world.note(self.number, action.text)
-                case End():
+                case StopDriver():
                     self.agent_up = False
                     self.agent_life += 1
-                    self._ask_master(self.life, self._go)
-                case WakeAt():
-                    self._ring += 1
+                    self._queue_for_master(self.life, self._shut_down)
+                case SetTimer():
+                    self._timer_id += 1
                     delay = self.clock.when(action.at) - world.time
                     delay = max(0, delay) + world.latency()
-                    self.later(delay, self._wake, self._ring)
+                    self.later(delay, self._wake, self._timer_id)
                 case _:
                     pass
 
@@ -696,7 +710,7 @@ class Low(Host):
 
 
 @dataclass(eq=False)
-class Seen:
+class UwsgiPeer:
     """A uWSGI node's record of a peer."""
 
     valor: int
@@ -704,14 +718,14 @@ class Seen:
     uuid: str
     last_seen: int = 0
     lord_valor: int = 0
-    lord_uuid: str = NOBODY
+    lord_uuid: str = NULL_UUID
     checksum: int = 0
 
 
-class Uwsgi(Host):
+class UwsgiNode(SimulatedNode):
     """A model of uWSGI's legion thread and daemon handling."""
 
-    def __init__(self, world: World, number: int, clock: Clock) -> None:
+    def __init__(self, world: LegionSimulation, number: int, clock: Clock) -> None:
         super().__init__(world, number, clock)
         self.name = f"uwsgi{number}"
         self.hears: deque = deque()
@@ -729,9 +743,9 @@ class Uwsgi(Host):
         self.up, self.dying, self.joined = True, False, False
         self.life += 1
         self.uuid = self.make_uuid()
-        self.seen: list[Seen] = []
+        self.seen: list[UwsgiPeer] = []
         self.i_am_the_lord = 0
-        self.lord_valor, self.lord_uuid, self.checksum = 0, NOBODY, 0
+        self.lord_valor, self.lord_uuid, self.checksum = 0, NULL_UUID, 0
         self.last_warning = 0
         self.wrong = False
         self.first_round = True
@@ -751,12 +765,12 @@ class Uwsgi(Host):
             self.later(3 * SECOND, self._kill_daemon, self.child)
         self._leave(self.life)
 
-    def _leave(self, life: int) -> None:
+    def _leave(self, generation: int) -> None:
         """Wait for the daemon to exit, then announce this node's departure."""
-        if life != self.life:
+        if generation != self.life:
             return
         if self.child:
-            self.later(SECOND, self._leave, life)  # uWSGI polls once a second
+            self.later(SECOND, self._leave, generation)  # uWSGI polls once a second
             return
         self._announce(dead=True)
         self.world.note(self.number, "has stopped")
@@ -770,9 +784,9 @@ class Uwsgi(Host):
             self.life += 1
             self._kill_daemon(self.child)
 
-    def _poll(self, life: int) -> None:
+    def _poll(self, generation: int) -> None:
         """Check the daemon once a second, like uwsgi_daemons_smart_check."""
-        if life != self.life or self.dying:
+        if generation != self.life or self.dying:
             return
         if self.i_am_the_lord:
             if not self.child:
@@ -781,7 +795,7 @@ class Uwsgi(Host):
                 self.later(self.spawn_delay, self._exec, self.child)
         elif self.child:
             self._signal()
-        self.later(SECOND, self._poll, life)
+        self.later(SECOND, self._poll, generation)
 
     def _exec(self, child: int) -> None:
         if child == self.child:
@@ -792,7 +806,9 @@ class Uwsgi(Host):
             self.signalled = True
             plan = self.world.plan
             takes = (
-                self.world.random.randrange(plan.patience + 1) if plan.ends is None else plan.ends
+                self.world.random.randrange(plan.stop_timeout + 1)
+                if plan.ends is None
+                else plan.ends
             )
             self.later(takes, self._kill_daemon, self.child)
 
@@ -885,7 +901,7 @@ class Uwsgi(Host):
                 self.seen.remove(node)
             return False
         if node is None:
-            node = Seen(*key)
+            node = UwsgiPeer(*key)
             self.seen.append(node)
             self.world.note(self.number, f"{node.name} joined")
         node.last_seen = self.wall
@@ -896,9 +912,9 @@ class Uwsgi(Host):
     def _elect(self) -> None:
         """Run an election round, like legions_check_nodes_step2."""
         best, mine = self._find_lord()
-        self.checksum = sum_of(self.valor, self.uuid)
+        self.checksum = node_checksum(self.valor, self.uuid)
         for node in self.seen:
-            self.checksum += sum_of(node.valor, node.uuid)
+            self.checksum += node_checksum(node.valor, node.uuid)
         self.checksum %= 1 << 64
         votes = 1 + len(self.seen)
         for node in self.seen:
@@ -933,7 +949,7 @@ class Uwsgi(Host):
             return best, False
         if self.valor > 0:
             return best, True
-        return (0, NOBODY), False
+        return (0, NULL_UUID), False
 
     @property
     def is_lord(self) -> bool:
@@ -952,15 +968,15 @@ class Takeover:
 FAULTS = ("graceful", "crash", "cut")
 
 
-def take_over(plan: Plan, seed: int, fault: str) -> tuple[Takeover, World]:
+def take_over(plan: Plan, seed: int, fault: str) -> tuple[Takeover, LegionSimulation]:
     """Elect a lord, then stop, kill or isolate it and measure the failover."""
-    source = random.Random(seed)
-    world = World(plan, seed)
+    rng = random.Random(seed)
+    world = LegionSimulation(plan, seed)
     for link in world.links.values():
-        link.delay, link.jitter = source.choice([(0, MS), (MS, MS), (20 * MS, 20 * MS)])
+        link.delay, link.jitter = rng.choice([(0, MS), (MS, MS), (20 * MS, 20 * MS)])
     world.start_all(plan.freq * SECOND)
     calm = (3 * plan.tolerance + 4 * plan.freq) * SECOND
-    world.run(calm + source.randrange(4 * plan.freq * SECOND))
+    world.run(calm + rng.randrange(4 * plan.freq * SECOND))
     (old,) = world.running
     since = world.time
     if fault == "graceful":

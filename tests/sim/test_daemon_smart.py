@@ -19,11 +19,11 @@ import pytest
 sys.path.insert(0, str(Path(__file__).parent))
 
 from effort import times
-from host import DEAD, STRANGER, Host, Program
-from world import Behaviour, World, config, daemon
+from host import DEAD, UNRELATED_PID, Program, SimulatedHost
+from world import Behaviour, SimulatedMaster, config, daemon
 
-from lowsuper.core.daemon import Backoff, Looking, Up
-from lowsuper.core.units import SECOND
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon import Backoff, CheckingPidfile, Up
 
 FRESH = int(os.environ.get("SEED", "0")) or random.SystemRandom().randrange(1 << 32)
 ROUNDS = 100
@@ -93,7 +93,7 @@ class History:
     def __init__(self, seed):
         self.source = source = random.Random(seed)
         self.seed = seed
-        self.host = Host(seed)
+        self.host = SimulatedHost(seed)
         names = NAMES[: source.choice([1, 1, 2, 3])]
         self.spec = config(
             *(
@@ -129,7 +129,7 @@ class History:
     def start_master(self):
         if len(self.masters) < 2:
             self.host.log("a master starts")
-            world = World(self.spec, self.seed, self.scripts, host=self.host)
+            world = SimulatedMaster(self.spec, self.seed, self.scripts, host=self.host)
             self.worlds.append(world)
             world.boot()
 
@@ -155,7 +155,7 @@ class History:
             (self.remount,),
             (self.blind,),
             (self.write, path, None),
-            (self.write, path, source.choice([0, 1, STRANGER, DEAD])),
+            (self.write, path, source.choice([0, 1, UNRELATED_PID, DEAD])),
             (self.write, path, swapped),
             (self.upgrade, path, source.choice([0, 0, SECOND])),
         )
@@ -256,7 +256,7 @@ class History:
             assert state.pid == main.pid, self.tail(f"{name} is {main.pid}, not {state.pid}")
             for world in self.masters:
                 other = world.supervisor.states[name]
-                held = isinstance(other, Looking) and other.held
+                held = isinstance(other, CheckingPidfile) and other.locked
                 assert world is holders[0] or held, self.tail(f"{name} is held")
 
     def leave(self):
@@ -317,10 +317,10 @@ class Changes:
 
     def __init__(self, seed):
         self.source = source = random.Random(seed)
-        self.seed, self.host = seed, Host(seed)
+        self.seed, self.host = seed, SimulatedHost(seed)
         self.daemons = [self.pick(name, path) for name, path in zip("ab", self.PATHS, strict=False)]
         self.scripts = {name: [self.program() for _ in range(source.randrange(9))] for name in "ab"}
-        self.world = World(self.spec(None), seed, self.scripts, host=self.host)
+        self.world = SimulatedMaster(self.spec(None), seed, self.scripts, host=self.host)
 
     def pick(self, name, path):
         source = self.source
@@ -377,7 +377,7 @@ class Changes:
             (host.kill_main, path, 0),
             (host.kill_any, path),
             (host.upgrade, path, source.choice([0, 0, SECOND])),
-            (host.write, path, source.choice([None, None, 0, STRANGER, DEAD])),
+            (host.write, path, source.choice([None, None, 0, UNRELATED_PID, DEAD])),
         )
         what, *arguments = source.choice(operations)
         what(*arguments)

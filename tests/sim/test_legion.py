@@ -18,10 +18,19 @@ import pytest
 sys.path.insert(0, str(Path(__file__).parent))
 
 from effort import times
-from legion import FAULTS, MS, Files, Low, Plan, Uwsgi, World, take_over
+from legion import (
+    FAULTS,
+    MS,
+    LegionSimulation,
+    LowsuperNode,
+    NodeConfig,
+    Plan,
+    UwsgiNode,
+    take_over,
+)
 
-from lowsuper.core.units import SECOND
-from lowsuper.legion.packet import MOST_HEARD, Packet
+from lowsuper.core.base.units import SECOND
+from lowsuper.legion.udp.packet import MAX_ACKS, Packet
 
 _SEED = os.environ.get("SEED", "random")
 FRESH = random.SystemRandom().randrange(1 << 32) if _SEED == "random" else int(_SEED)
@@ -44,7 +53,7 @@ def pick_plan(source):
         quorum=size // 2 + 1 if source.random() < 0.85 else source.randint(size // 2 + 1, size),
         freq=freq,
         tolerance=tolerance,
-        patience=source.choice(fits),
+        stop_timeout=source.choice(fits),
         suspension=source.choice([0, 2, 20]) * SECOND,
         skew=source.choice([60, 60, 5]),
         modern=source.random() < 0.5,
@@ -113,18 +122,18 @@ class Chaos:
 
     def kill_agent(self):
         node = self.pick()
-        if isinstance(node, Low) and not node.suspended:
+        if isinstance(node, LowsuperNode) and not node.suspended:
             node.kill_agent()
 
     def stop_agent(self):
         node = self.pick()
-        if isinstance(node, Low) and not node.suspended:
+        if isinstance(node, LowsuperNode) and not node.suspended:
             node.stop_agent()
             self.world.at(self.spell(), node.continue_agent)
 
     def stop_master(self):
         node = self.pick()
-        if isinstance(node, Low) and not node.suspended:
+        if isinstance(node, LowsuperNode) and not node.suspended:
             node.stop_master()
             self.world.at(self.spell(), node.continue_master)
 
@@ -161,7 +170,7 @@ class Chaos:
     def end_daemon(self):
         for number in list(self.world.running):
             node = self.world.nodes[number]
-            if isinstance(node, Low):
+            if isinstance(node, LowsuperNode):
                 node.end_daemon()
 
     def replay(self):
@@ -214,8 +223,8 @@ class Operator(Chaos):
 def calm(world):
     """End all faults."""
     for node in world.nodes:
-        node.written = Files()
-        if isinstance(node, Low):
+        node.written = NodeConfig()
+        if isinstance(node, LowsuperNode):
             node.reload()
     world.heal()
     for link in world.links.values():
@@ -223,7 +232,7 @@ def calm(world):
     for node in world.nodes:
         node.clock.ahead = 0
         node.resume()
-        if isinstance(node, Low):
+        if isinstance(node, LowsuperNode):
             node.hook_fails = 0
             node.continue_agent()
             node.continue_master()
@@ -234,14 +243,14 @@ def settle(world):
     """Return how long it may take until there is one lord, once nothing goes wrong any more."""
     plan = world.plan
     slack = 4 * plan.freq * SECOND + 2 * SECOND
-    return 2 * plan.tolerance * SECOND + 2 * plan.patience + plan.suspension + slack
+    return 2 * plan.tolerance * SECOND + 2 * plan.stop_timeout + plan.suspension + slack
 
 
 def play(seed, kind=Chaos):
     """Play one history; return the world."""
     source = random.Random(seed)
     plan = pick_plan(source)
-    world = World(plan, seed)
+    world = LegionSimulation(plan, seed)
     pick_links(world, source)
     world.start_all(source.choice([0, SECOND, plan.tolerance * SECOND]))
     tolerance = plan.tolerance * SECOND
@@ -262,9 +271,9 @@ def check_safety(world):
 
 def check_bounds(world):
     for node in world.nodes:
-        if isinstance(node, Low):
-            assert len(node.node.members) <= MOST_HEARD
-            assert len(node.node.tombs) <= MOST_HEARD
+        if isinstance(node, LowsuperNode):
+            assert len(node.node.members) <= MAX_ACKS
+            assert len(node.node.tombstones) <= MAX_ACKS
             assert len(node.node.sent) <= 1024
     # A node that does nothing but wake up would be a busy loop.
     assert world.steps < 100 + len(world.nodes) ** 2 * 40 * (world.time / SECOND), world.tell()
@@ -273,8 +282,8 @@ def check_bounds(world):
 def check_recovers(world):
     calm(world)
     for node in world.nodes:  # what was quitting comes back too
-        world.at(world.plan.patience + 4 * SECOND, node.start)
-    end = world.time + settle(world) + world.plan.patience + 4 * SECOND
+        world.at(world.plan.stop_timeout + 4 * SECOND, node.start)
+    end = world.time + settle(world) + world.plan.stop_timeout + 4 * SECOND
     since = world.time
     world.run(end - since, lambda: world.running)
     world.nobody = world.time - since, end - since
@@ -313,7 +322,7 @@ def test_no_two_daemons_run_while_somebody_changes_the_files(seed):
 
 def test_secret_that_is_changed_node_by_node_leaves_no_gap():
     """Each reload costs what the move of the daemon costs, and nobody is left out."""
-    world = World(Plan(stubborn=0, ends=MS), 1).start_all()
+    world = LegionSimulation(Plan(stubborn=0, ends=MS), 1).start_all()
     world.run(60 * SECOND)
     for changes in ({"takes": frozenset([0, 1])}, {"secret": 1}, {"takes": frozenset([1])}):
         for node in world.nodes:
@@ -326,7 +335,7 @@ def test_secret_that_is_changed_node_by_node_leaves_no_gap():
 
 
 def test_higher_valor_with_nopreempt_comes_when_the_lord_goes():
-    world = World(Plan(nopreempt=True, stubborn=0, ends=MS), 1)
+    world = LegionSimulation(Plan(nopreempt=True, stubborn=0, ends=MS), 1)
     for number in (1, 2):
         world.nodes[number].start()
     expect_lord(world, 20 * SECOND)
@@ -376,7 +385,7 @@ def test_takeover_is_soon_and_not_too_soon(fault, batch):
 
 @pytest.mark.parametrize("seed", range(60))
 def test_lord_that_is_not_heard_any_more_does_not_come_back_on_its_last_promises(seed):
-    world = World(Plan(freq=1, tolerance=5, stubborn=0, ends=MS), seed).start_all()
+    world = LegionSimulation(Plan(freq=1, tolerance=5, stubborn=0, ends=MS), seed).start_all()
     assert world.run(20 * SECOND, lambda: world.running), world.tell()
     world.run(world.random.randrange(20 * SECOND))
     (lord,) = world.running
@@ -400,7 +409,7 @@ def test_stable_majority_has_one_lord_and_the_rest_none(seed):
         quorum=size // 2 + 1,
         hook_fails=0,
     )
-    world = World(plan, seed).start_all(plan.tolerance * SECOND)
+    world = LegionSimulation(plan, seed).start_all(plan.tolerance * SECOND)
     world.run(3 * plan.tolerance * SECOND)
     for _ in range(3):
         side = source.sample(range(size), source.randrange(1, size))
@@ -418,20 +427,20 @@ def test_stable_majority_has_one_lord_and_the_rest_none(seed):
 
 @pytest.mark.parametrize("plan", [Plan(), Plan(valors=(1, 1, 1)), Plan("ll", (0, 1))])
 def test_legion_that_starts_at_once_has_its_lord_soon(plan):
-    world = World(plan, 1).start_all()
+    world = LegionSimulation(plan, 1).start_all()
     complete = len(plan.kinds) == 2 * plan.quorum - 1
     bound = plan.freq if complete else plan.tolerance + plan.freq
     assert world.run(bound * SECOND, lambda: world.running), world.tell()
 
 
 def test_arbiters_alone_have_no_lord():
-    world = World(Plan(valors=(0, 0, 0)), 1).start_all()
+    world = LegionSimulation(Plan(valors=(0, 0, 0)), 1).start_all()
     world.run(60 * SECOND)
     assert not world.starts
 
 
 def test_higher_valor_that_comes_later_takes_over_once_the_daemon_is_gone():
-    world = World(Plan(valors=(1, 2, 9), stubborn=0, ends=SECOND), 1)
+    world = LegionSimulation(Plan(valors=(1, 2, 9), stubborn=0, ends=SECOND), 1)
     for node in world.nodes[:2]:
         node.start()
     world.run(40 * SECOND)
@@ -445,7 +454,7 @@ def test_higher_valor_that_comes_later_takes_over_once_the_daemon_is_gone():
 @pytest.mark.parametrize("seconds", [-4000, -61, 61, 4000])
 def test_lord_whose_clock_jumps_does_not_run_next_to_another(seconds):
     """Packets dated too far back are refused, as by uWSGI; no daemon runs twice for that."""
-    world = World(Plan(), 1).start_all()
+    world = LegionSimulation(Plan(), 1).start_all()
     world.run(60 * SECOND)
     world.nodes[0].clock.ahead += seconds * SECOND
     world.run(60 * SECOND)
@@ -476,7 +485,7 @@ def play_without_quorum(seed, *, parts):
         skew=60,
         hook_fails=0,
     )
-    world = World(plan, seed).start_all(SECOND)
+    world = LegionSimulation(plan, seed).start_all(SECOND)
     chaos = Chaos(world, source)
     chaos.faults = (chaos.crash, chaos.quit, chaos.end_daemon)
     if parts:
@@ -493,14 +502,14 @@ def test_two_daemons_without_a_quorum_only_in_parts_of_the_network(batch):
         assert not play_without_quorum(seed, parts=False).overlaps
         world = play_without_quorum(seed, parts=True)
         plan = world.plan
-        memory = (plan.tolerance + 2 * plan.freq + 1) * SECOND + plan.patience
+        memory = (plan.tolerance + 2 * plan.freq + 1) * SECOND + plan.stop_timeout
         for overlap in world.overlaps:
             since = overlap.at - memory
             assert world.was_cut(overlap.first, overlap.second, since, overlap.at), world.tell()
 
 
 def test_two_daemons_without_a_quorum_do_run_in_parts_of_the_network_and_one_after():
-    world = World(Plan("ll", (2, 1), quorum=0), 1).start_all()
+    world = LegionSimulation(Plan("ll", (2, 1), quorum=0), 1).start_all()
     world.run(30 * SECOND)
     assert list(world.running) == [0]
     world.split([0])
@@ -527,10 +536,10 @@ def play_mixed(seed, faults):
         quorum=size // 2 + 1,
         freq=freq,
         tolerance=tolerance,
-        patience=source.choice([0, SECOND // 4, SECOND]),
+        stop_timeout=source.choice([0, SECOND // 4, SECOND]),
         stubborn=0,
     )
-    world = World(plan, seed)
+    world = LegionSimulation(plan, seed)
     for link in world.links.values():
         link.delay, link.jitter = source.choice([(MS, MS), (20 * MS, 20 * MS)])
     world.start_all(source.choice([0, tolerance * SECOND]))
@@ -587,7 +596,7 @@ def test_lowsuper_lord_that_is_cut_off_is_done_before_a_uwsgi_takes_over(kinds, 
             quorum=size // 2 + 1,
             freq=freq,
             tolerance=tolerance,
-            patience=source.choice([0, SECOND // 4, longest]),
+            stop_timeout=source.choice([0, SECOND // 4, longest]),
             stubborn=source.choice([0, 1]),
         )
         took, world = take_over(plan, seed, "cut")
@@ -603,7 +612,7 @@ def test_mixed_legion_whatever_happens_goes_on(seed):
         source = random.Random(number)
         plan = pick_plan(source)
         kinds = "".join(source.choice("lu") for _ in plan.kinds)
-        world = World(replace(plan, kinds=kinds, modern=False), number)
+        world = LegionSimulation(replace(plan, kinds=kinds, modern=False), number)
         pick_links(world, source)
         world.start_all(SECOND)
         Chaos(world, source).schedule(10, 6 * plan.tolerance * SECOND)
@@ -614,11 +623,11 @@ def test_mixed_legion_whatever_happens_goes_on(seed):
 @pytest.mark.parametrize("seed", range(5))
 def test_uwsgi_among_lowsupers_is_not_silenced_by_their_packets(seed):
     """One that hears something each second says nothing any more: see below."""
-    world = World(Plan("lulll", (1, 4, 3, 2, 1), quorum=3), seed)
+    world = LegionSimulation(Plan("lulll", (1, 4, 3, 2, 1), quorum=3), seed)
     world.start_all()
     world.run(60 * SECOND)
     # Some stand still for a while, so that their next packets are a second apart.
-    for number, node in enumerate(each for each in world.nodes if isinstance(each, Low)):
+    for number, node in enumerate(each for each in world.nodes if isinstance(each, LowsuperNode)):
         node.stop_agent()
         world.at((4 * SECOND + number * 800 * MS), node.continue_agent)
     world.run(10 * SECOND)
@@ -635,14 +644,14 @@ def test_uwsgi_among_lowsupers_is_not_silenced_by_their_packets(seed):
 
 
 def test_uwsgi_that_is_alone_is_the_lord_after_two_rounds():
-    world = World(Plan("u", (9,), quorum=0), 1, ppm=0).start_all()
+    world = LegionSimulation(Plan("u", (9,), quorum=0), 1, ppm=0).start_all()
     assert world.run(10 * SECOND, lambda: world.nodes[0].is_lord)
     assert 6 * SECOND <= world.time < 7 * SECOND
 
 
 @pytest.mark.parametrize(("pause", "silent"), [(900 * MS, True), (3 * SECOND, False)])
 def test_uwsgi_that_hears_something_every_second_falls_silent(pause, silent):
-    world = World(Plan("u", (9,), quorum=0), 1).start_all()
+    world = LegionSimulation(Plan("u", (9,), quorum=0), 1).start_all()
     world.run(5 * SECOND)
     peer = Packet("legion", 5, 0, "peer", 1, "a" * 36)
     for number in range(60):
@@ -656,9 +665,9 @@ def test_uwsgi_that_hears_something_every_second_falls_silent(pause, silent):
 
 
 def test_uwsgi_lord_without_a_quorum_stays_for_up_to_a_minute():
-    world = World(Plan("uuu"), 1).start_all()
+    world = LegionSimulation(Plan("uuu"), 1).start_all()
     world.run(60 * SECOND)
-    assert isinstance(world.nodes[0], Uwsgi)
+    assert isinstance(world.nodes[0], UwsgiNode)
     world.nodes[0].last_warning = world.nodes[0].wall + 17
     world.split([0])
     world.run(60 * SECOND)
@@ -682,7 +691,7 @@ def expect_lord(world, within, *, besides=()):
 def test_file_that_knows_three_of_five_nodes_keeps_nobody_up(fault, seed):
     """It has another quorum, and its node does not send to those that it does not know."""
     plan = Plan("lllll", (5, 4, 3, 2, 1), quorum=3, quorums=(3, 2, 3, 3, 3))
-    world = World(plan, seed)
+    world = LegionSimulation(plan, seed)
     world.cut(1, 3)
     world.cut(1, 4)
     world.start_all(SECOND)
@@ -701,7 +710,7 @@ def test_file_that_knows_three_of_five_nodes_keeps_nobody_up(fault, seed):
 @pytest.mark.parametrize("seed", range(5))
 def test_followers_that_do_not_hear_each_other_have_a_lord(fault, seed):
     plan = Plan()
-    world = World(plan, seed)
+    world = LegionSimulation(plan, seed)
     for way in ((1, 2), (2, 1)):
         world.cut(*way)
     world.start_all(SECOND)
@@ -710,7 +719,7 @@ def test_followers_that_do_not_hear_each_other_have_a_lord(fault, seed):
     (lord,) = world.running
     node = world.nodes[lord]
     getattr(node, fault)()
-    world.run(plan.patience + 3 * SECOND)
+    world.run(plan.stop_timeout + 3 * SECOND)
     node.start()
     expect_lord(world, (plan.tolerance + 2 * plan.freq) * SECOND)
     world.run(60 * SECOND)
@@ -720,7 +729,7 @@ def test_followers_that_do_not_hear_each_other_have_a_lord(fault, seed):
 
 @pytest.mark.parametrize("number", range(3))
 def test_node_whose_link_is_replaced_hears_again_before_its_title_is_over(number):
-    world = World(Plan(stubborn=0, ends=MS), 1).start_all()
+    world = LegionSimulation(Plan(stubborn=0, ends=MS), 1).start_all()
     world.run(60 * SECOND)
     world.nodes[number].replace_link()
     world.run(60 * SECOND)
@@ -729,7 +738,7 @@ def test_node_whose_link_is_replaced_hears_again_before_its_title_is_over(number
 
 
 def test_restart_of_the_lord_with_one_machine_away_takes_as_long_as_the_restart():
-    world = World(Plan(stubborn=0, ends=MS), 1).start_all()
+    world = LegionSimulation(Plan(stubborn=0, ends=MS), 1).start_all()
     world.run(60 * SECOND)
     world.nodes[2].crash()
     world.run(60 * SECOND)
@@ -744,7 +753,7 @@ def test_restart_of_the_lord_with_one_machine_away_takes_as_long_as_the_restart(
 @pytest.mark.parametrize("seconds", [3, 5, 6])
 @pytest.mark.parametrize("seed", range(5))
 def test_short_outage_costs_nothing_with_the_usual_patience(seconds, seed):
-    world = World(Plan(patience=5 * SECOND, stubborn=0, ends=MS), seed).start_all()
+    world = LegionSimulation(Plan(stop_timeout=5 * SECOND, stubborn=0, ends=MS), seed).start_all()
     world.run(30 * SECOND + world.random.randrange(3 * SECOND))
     (lord,) = world.running
     world.split([lord])

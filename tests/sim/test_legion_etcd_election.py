@@ -16,48 +16,48 @@ from itertools import count
 
 import pytest
 
-from lowsuper.core.units import SECOND
-from lowsuper.legion import etcd_election
-from lowsuper.legion.etcd_election import step
-from lowsuper.legion.etcd_states import (
-    Ask,
-    Beat,
-    Begin,
-    Claim,
-    Done,
-    Failed,
-    Grant,
-    Granted,
+from lowsuper.core.base.units import SECOND
+from lowsuper.legion.etcd import election
+from lowsuper.legion.etcd.election import step
+from lowsuper.legion.etcd.states import (
+    ClaimLordKey,
+    ElectionConfig,
+    ElectionStarted,
+    ExtendLease,
+    GrantLease,
     Heartbeat,
-    Holder,
     KeepAlive,
-    Kept,
-    Lease,
-    Look,
-    Lost,
+    KeepAliveResponse,
+    KeysRead,
+    LeaseGranted,
+    LordKeyConflict,
+    LordKeyHolder,
+    LordKeyWritten,
     Member,
-    Node,
-    Occur,
-    Present,
-    Release,
-    Revoke,
-    Rules,
-    Saw,
-    Stirred,
-    Watch,
-    Wrote,
+    NodeState,
+    ReadKeys,
+    RegisterMember,
+    ReleaseLordKey,
+    RenewLordKey,
+    RequestDone,
+    RequestFailed,
+    RevokeLease,
+    SendRequest,
+    TriggerHooks,
+    WatchEnded,
+    WatchKeys,
 )
 from lowsuper.legion.states import (
     ENDED,
     LORD,
-    Busy,
-    End,
+    BusyReported,
     HookFailed,
-    Quit,
+    LogLine,
+    QuitRequested,
     Resign,
-    Tell,
-    WakeAt,
-    Woke,
+    SetTimer,
+    StopDriver,
+    TimerExpired,
 )
 
 MS = SECOND // 1000
@@ -100,19 +100,19 @@ class Etcd:
         self.revision += 1
         watchers, self.watchers = self.watchers, []
         for answer, flight in watchers:
-            answer(Stirred(flight.serial))
+            answer(WatchEnded(flight.serial))
 
     def write(self, low, term, *, again):
         self.revision += 1
-        self.lord = Holder(low.rules.uuid, term, low.rules.ttl, self.revision)
+        self.lord = LordKeyHolder(low.rules.uuid, term, low.rules.ttl, self.revision)
         for answer, flight in self.watchers:
-            answer(Heartbeat(flight.serial, self.lord) if again else Stirred(flight.serial))
+            answer(Heartbeat(flight.serial, self.lord) if again else WatchEnded(flight.serial))
         if not again:
             self.watchers = []
 
     def watch(self, flight, answer):
         if self.revision > flight.request.revision:
-            answer(Stirred(flight.serial))
+            answer(WatchEnded(flight.serial))
         else:
             self.watchers.append((answer, flight))
 
@@ -129,33 +129,33 @@ class Etcd:
         self.expire()
         serial, request = flight.serial, flight.request
         match request:
-            case Grant(ttl=ttl):
+            case GrantLease(ttl=ttl):
                 lease = next(self.serial)
                 self.leases[lease] = (ttl * SECOND, self.live(ttl * SECOND))
-                return Granted(serial, lease)
-            case Claim() | Beat() | Release():
+                return LeaseGranted(serial, lease)
+            case ClaimLordKey() | RenewLordKey() | ReleaseLordKey():
                 return self.serve_title(low, flight)
-            case Look():
-                return Saw(serial, self.revision, self.lord, tuple(self.nodes.values()))
+            case ReadKeys():
+                return KeysRead(serial, self.revision, self.lord, tuple(self.nodes.values()))
             case _:
                 return self.serve_lease(low, serial, request)
 
     def serve_title(self, low, flight):
         request = flight.request
-        if isinstance(request, Claim):
+        if isinstance(request, ClaimLordKey):
             fits = (0 if self.lord is None else self.lord.revision) == request.revision
         else:
             mine = (low.rules.uuid, request.term)
             fits = self.lord is not None and (self.lord.uuid, self.lord.term) == mine
-        if isinstance(request, Release):
+        if isinstance(request, ReleaseLordKey):
             if fits:
                 self.lord = None
                 self.change()
-            return Done(flight.serial)
+            return RequestDone(flight.serial)
         if not fits:
-            return Lost(flight.serial, self.lord)
+            return LordKeyConflict(flight.serial, self.lord)
         self.write(low, request.term, again=self.lord is not None)
-        return Wrote(flight.serial, request.term, flight.sent, self.revision)
+        return LordKeyWritten(flight.serial, request.term, flight.sent, self.revision)
 
     def serve_lease(self, low, serial, request):
         lease = request.lease
@@ -165,17 +165,17 @@ class Etcd:
                 if is_alive:
                     ttl = self.leases[lease][0]
                     self.leases[lease] = (ttl, self.live(ttl))
-                return Kept(serial, is_alive)
-            case Present():
+                return KeepAliveResponse(serial, is_alive)
+            case RegisterMember():
                 if not is_alive:
-                    return Failed(serial, "no lease", lease)
+                    return RequestFailed(serial, "no lease", lease)
                 rules = low.rules
                 self.nodes[rules.uuid] = Member(rules.valor, rules.name, rules.uuid, lease)
                 self.change()
-            case Revoke():
+            case RevokeLease():
                 if is_alive:
                     self.revoke(lease)
-        return Done(serial)
+        return RequestDone(serial)
 
 
 class Sender:
@@ -193,7 +193,7 @@ class Low:
         self.ppm = world.random.randint(-world.plan.ppm, world.plan.ppm)
         self.zero = world.random.randrange(10**6) * SECOND
         self.birth = 0
-        self.node = Node()
+        self.node = NodeState()
         self.alive = False
         self.stopped = self.master_stopped = False
         self.missed, self.unread = [], []
@@ -219,10 +219,10 @@ class Low:
         self.birth += 1
         uuid = f"{self.world.random.getrandbits(64):016x}-{self.index}"
         self.rules = self.rules.replace(uuid=uuid)
-        self.node, self.alive = Node(), True
+        self.node, self.alive = NodeState(), True
         self.missed, self.occurred, self.term = [], [], 0
         self.read = 0
-        self.feed(Begin())
+        self.feed(ElectionStarted())
         self.say_busy()
 
     def crash(self):
@@ -239,20 +239,20 @@ class Low:
         now = self.now()
         self.node, actions = step(self.rules, self.node, event, now)
         self.world.steps += 1
-        assert not actions or isinstance(actions[-1], WakeAt) or self.node.state == ENDED
+        assert not actions or isinstance(actions[-1], SetTimer) or self.node.state == ENDED
         for action in actions:
             self.do(action, now)
 
     def do(self, action, now):
         world = self.world
         match action:
-            case Ask():
+            case SendRequest():
                 world.carry(self, action)
-            case WakeAt(at=at):
+            case SetTimer(at=at):
                 assert at > now, "it does not spin"
                 serial = self.wake_serial = next(self.wakes)
                 world.at_time(self.when(at), self.wake, self.birth, serial)
-            case Lease(until=until, token=token):
+            case ExtendLease(until=until, token=token):
                 if token != self.term:
                     assert token > world.token, "tokens grow"
                     world.token = self.term = token
@@ -260,18 +260,18 @@ class Low:
                 world.at(world.little(), self.hear_agent, self.birth, action)
             case Resign():
                 world.at(world.little(), self.hear_agent, self.birth, action)
-            case Occur(event=event):
+            case TriggerHooks(event=event):
                 self.occurred.append(event)
-            case Tell(text=text):
+            case LogLine(text=text):
                 self.told.append(text)
-            case End():
+            case StopDriver():
                 self.alive = False
             case _:
                 pass
 
     def wake(self, birth, serial):
         if birth == self.birth and serial == self.wake_serial:
-            self.feed(Woke())
+            self.feed(TimerExpired())
 
     # The master.
 
@@ -282,12 +282,12 @@ class Low:
             self.unread.append((birth, action))
             return
         world = self.world
-        if isinstance(action, Lease):
+        if isinstance(action, ExtendLease):
             self.read = action.until
             if self.now() < action.until:
                 self.until = action.until
                 world.at_time(self.when(self.until), self.fence)
-                if self.now() < action.until - self.rules.patience and not self.ending:
+                if self.now() < action.until - self.rules.stop_timeout and not self.ending:
                     if world.random.random() < world.plan.hook_fails and not self.is_lord:
                         world.at(world.little(), self.tell, HookFailed())
                     self.is_lord = True
@@ -305,7 +305,7 @@ class Low:
 
     def say_busy(self):
         self.world.at(
-            self.world.little(), self.hear_master, self.birth, Busy(self.busy(), self.read)
+            self.world.little(), self.hear_master, self.birth, BusyReported(self.busy(), self.read)
         )
 
     def hear_master(self, birth, event):
@@ -325,7 +325,7 @@ class Low:
             self.ending = True
             stubborn = self.world.random.random() < 0.3
             if not stubborn:
-                delay = self.world.random.randint(0, self.rules.patience)
+                delay = self.world.random.randint(0, self.rules.stop_timeout)
                 self.world.at(delay, self.ended)
 
     def ended(self):
@@ -374,7 +374,7 @@ class Plan:
         self.size = source.choice([2, 3, 3, 4])
         self.ttl = source.choice([3, 5, 10, 15, 30]) * SECOND
         most = max(0, self.ttl * 2 // 3 - SECOND)
-        self.patience = source.choice([0, most // 4, most])
+        self.stop_timeout = source.choice([0, most // 4, most])
         self.valors = [source.choice([0, 1, 1, 2, 3]) for _ in range(self.size)]
         self.valors[0] = self.valors[0] or 1
         self.suspension = source.choice([0, 0, 5 * SECOND])
@@ -405,14 +405,14 @@ class World:
             Low(
                 self,
                 index,
-                Rules(
+                ElectionConfig(
                     legion="l",
                     valor=self.plan.valors[index],
                     name=f"n{index}",
                     uuid="",
                     servers=tuple(f"http://e{n}" for n in range(self.plan.servers)),
                     ttl=self.plan.ttl,
-                    patience=self.plan.patience,
+                    stop_timeout=self.plan.stop_timeout,
                     suspension=self.plan.suspension,
                 ),
             )
@@ -450,7 +450,7 @@ class World:
         return source.randint(0, 5 * MS)
 
     def carry(self, low, ask):
-        flight, birth, rules = ask.flight, low.birth, low.rules
+        flight, birth, rules = ask.pending, low.birth, low.rules
 
         def answer(event):
             back = self.way()
@@ -464,14 +464,14 @@ class World:
         def arrive():
             # `low` may have begun anew meanwhile, but not the one that has sent this.
             sender = Sender(rules)
-            if isinstance(flight.request, Watch):
+            if isinstance(flight.request, WatchKeys):
                 self.etcd.watch(flight, answer)
             else:
                 answer(self.etcd.serve(sender, flight))
 
         broken = self.broken.get(flight.server)
         if broken == "refuses":
-            self.at(self.little(), deliver, Failed(flight.serial, "refuses"))
+            self.at(self.little(), deliver, RequestFailed(flight.serial, "refuses"))
         way = self.way()
         if broken is None and way is not None and low.index not in self.cut:
             self.at(way, arrive)
@@ -534,7 +534,7 @@ class Chaos:
         low.is_lord = False
         low.end_daemon()
         low.say_busy()
-        low.feed(Quit())
+        low.feed(QuitRequested())
         self.later(self.revive, low)
 
     def stop_agent(self, low):
@@ -623,13 +623,13 @@ def overlaps(seeds):
 
 
 def test_simulation_sees_a_lease_that_lasts_too_long(monkeypatch):
-    monkeypatch.setattr(etcd_election, "margin", lambda rules: -rules.ttl // 2)
+    monkeypatch.setattr(election, "safety_margin", lambda rules: -rules.ttl // 2)
     assert overlaps(range(100)) > 3
 
 
 def test_simulation_sees_a_key_that_is_deleted_too_early(monkeypatch):
     monkeypatch.setattr(
-        etcd_election._Turn,
+        election._EtcdElectionStep,
         "hear_master",
         lambda turn, event: setattr(turn, "node", turn.node.replace(busy=False)),
     )

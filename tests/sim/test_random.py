@@ -16,20 +16,20 @@ import pytest
 sys.path.insert(0, str(Path(__file__).parent))
 
 from effort import times
-from host import Host, Program
-from world import Behaviour, RuleError, World, config, daemon, hook
+from host import Program, SimulatedHost
+from world import Behaviour, InvariantError, SimulatedMaster, config, daemon, hook
 
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Up
 from lowsuper.core.events import LordChanged
 from lowsuper.core.master import RUNNING, is_ready
-from lowsuper.core.model import is_timed
-from lowsuper.core.units import SECOND
-from lowsuper.core.values import Readiness
+from lowsuper.core.spec.model import is_scheduled
+from lowsuper.core.spec.values import ProbeSpec
 
 FRESH = int(os.environ.get("SEED", "0")) or random.SystemRandom().randrange(1 << 32)
 ROUNDS = 60
 NAMES = "abcdef"
-CHECK = Readiness("tcp", "localhost:1")
+CHECK = ProbeSpec("tcp", "localhost:1")
 LEGIONS = ("one", "two")
 HOOKS = {"ok": (0, 0), "slow": (2 * SECOND, 0), "hang": (None, 0)}
 VERBS = ("start", "stop", "restart", "try-restart", "reset-failed")
@@ -133,7 +133,7 @@ def pick_config(source):
     for name in NAMES:
         if source.random() < 0.7:
             daemons.append(pick_daemon(source, name, lasting))
-            lasting += [] if is_timed(daemons[-1]) else [name]
+            lasting += [] if is_scheduled(daemons[-1]) else [name]
     hooks = [
         hook(phase, source.choice(["ok", "slow", "slow"]))
         for phase in ("asap", "as-root", "as-user", "as-user-atexit")
@@ -165,7 +165,7 @@ def play(seed):
     """Play one random history to its end."""
     source = random.Random(seed)
     scripts = pick_scripts(source, pick_behaviour, pick_behaviour, pick_program)
-    world = World(pick_config(source), seed, scripts, HOOKS)
+    world = SimulatedMaster(pick_config(source), seed, scripts, HOOKS)
     operations = (
         lambda: world.touch(source.choice(NAMES)),
         lambda: world.touch(source.choice(NAMES)),
@@ -217,11 +217,11 @@ def check_recovers(world, scripts):
         return
     hangs = {
         name
-        for name, life in world.live.items()
-        if life.behaviour.exec_after is None and not life.killed and not life.told
+        for name, daemon_run in world.live.items()
+        if daemon_run.behaviour.exec_after is None and not daemon_run.killed and not daemon_run.told
     }
     runs = any(  # that somebody has asked for
-        is_timed(world.supervisor.specs[name]) and isinstance(state, Up)
+        is_scheduled(world.supervisor.specs[name]) and isinstance(state, Up)
         for name, state in world.supervisor.states.items()
     )
     blocked = hangs or any(daemon.after for daemon in world.spec_now.daemons)
@@ -229,11 +229,13 @@ def check_recovers(world, scripts):
         assert runs or world.supervisor.master.phase == RUNNING, tail(world)
         assert not world.supervisor.master.waiting, tail(world)
     if not hangs:
-        aside = {place for _, place in world.supervisor.master.aside}  # runs beside the next ones
+        aside = {
+            place for _, place in world.supervisor.master.old_instances
+        }  # runs beside the next ones
         names = {each.name for each in world.spec_now.daemons}
         assert set(world.supervisor.states) == names | aside
     for name, state in world.supervisor.states.items():
-        if is_timed(world.supervisor.specs[name]):
+        if is_scheduled(world.supervisor.specs[name]):
             continue
         is_up = isinstance(state, Up) or is_ready(state)
         assert is_up or (blocked and hangs), f"{name}\n{tail(world)}"
@@ -264,7 +266,7 @@ def play_masters(seed):
     """Play several masters, one after the other, on one machine; most of them are killed."""
     source = random.Random(seed)
     scripts = pick_scripts(source, pick_behaviour, pick_program, pick_program)
-    host, spec = Host(seed), pick_config(source)
+    host, spec = SimulatedHost(seed), pick_config(source)
 
     def operate(world):
         path = f"/run/{source.choice(NAMES)}.pid"
@@ -282,7 +284,7 @@ def play_masters(seed):
             source.choice(operations)()
 
     for _ in range(source.randrange(2, 5)):
-        world = World(spec, seed, scripts, HOOKS, host=host).boot()
+        world = SimulatedMaster(spec, seed, scripts, HOOKS, host=host).boot()
         for _ in range(source.randrange(12)):
             host.at(pick_time(source, *range(30)), operate, world)
         host.run(source.choice([0, 1, 3, 20]) * SECOND)
@@ -292,7 +294,7 @@ def play_masters(seed):
             finish(world)
         host.run(source.choice([0, 0, 1]) * SECOND)
         spec = source.choice([world.spec_now, pick_config(source)])
-    world = World(spec, seed, scripts, HOOKS, host=host).boot().run(20 * SECOND)
+    world = SimulatedMaster(spec, seed, scripts, HOOKS, host=host).boot().run(20 * SECOND)
     if world.code is None:
         check_recovers(world, scripts)
     if world.code is None:
@@ -330,6 +332,6 @@ def test_random_history_when_played_again_is_the_same(seed):
 
 
 def test_world_when_a_rule_is_broken_names_seed_and_trace():
-    world = World(config(daemon("a")), 4711).boot().run(SECOND)
-    with pytest.raises(RuleError, match=r"(?s)seed 4711.*a\.1: spawn"):
+    world = SimulatedMaster(config(daemon("a")), 4711).boot().run(SECOND)
+    with pytest.raises(InvariantError, match=r"(?s)seed 4711.*a\.1: spawn"):
         world.spawn(world.spec.daemons[0], 2)

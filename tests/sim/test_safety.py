@@ -9,15 +9,15 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from world import Behaviour, World, config, daemon, hook
+from world import Behaviour, SimulatedMaster, config, daemon, hook
 
-from lowsuper.core.backoff import BURST
-from lowsuper.core.daemon import Backoff, Down, Over, Up
-from lowsuper.core.events import Due, HookTouched
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon import Backoff, Down, Finished, Up
+from lowsuper.core.daemon.backoff import BURST
+from lowsuper.core.events import HookFileTouched, StartTriggered
 from lowsuper.core.master import RUNNING, find_waiting
-from lowsuper.core.notes import MasterThrottles
-from lowsuper.core.units import SECOND
-from lowsuper.core.values import Command
+from lowsuper.core.report.log_events import ActionThrottled
+from lowsuper.core.spec.values import Command
 
 GOOD = Behaviour()
 BROKEN = Behaviour(lives=4 * SECOND, status=256)
@@ -44,7 +44,7 @@ def running(world):
 
 
 def deploy_broken(spec):
-    world = World(spec, scripts={"web": [GOOD, BROKEN]}).boot().run(10 * SECOND)
+    world = SimulatedMaster(spec, scripts={"web": [GOOD, BROKEN]}).boot().run(10 * SECOND)
     world.steer("restart", ("web",))
     return world.run(SECOND)
 
@@ -52,7 +52,9 @@ def deploy_broken(spec):
 @pytest.mark.parametrize("start", ["auto", "manual"])
 @pytest.mark.parametrize("how", DEPLOYMENTS)
 def test_old_process_serves_until_a_new_one_reaches_min_uptime(how, start):
-    world = World(config(WEB.replace(start=start)), scripts={"web": [GOOD, BROKEN]}).boot()
+    world = SimulatedMaster(
+        config(WEB.replace(start=start)), scripts={"web": [GOOD, BROKEN]}
+    ).boot()
     world.steer("start", ("web",))
     world.run(10 * SECOND)
     for seconds in (1, 2, 60):
@@ -81,9 +83,11 @@ def test_covering_process_is_stopped_when_its_daemon_is_removed():
     assert running(world.run(SECOND)) == {"other"}
 
 
-@pytest.mark.parametrize("load", [World.apply, World.reload])
+@pytest.mark.parametrize("load", [SimulatedMaster.apply, SimulatedMaster.reload])
 def test_rollback_does_not_wait_for_the_covering_process(load):
-    world = World(config(WEB), scripts={"web": [GOOD, BROKEN, GOOD]}).boot().run(10 * SECOND)
+    world = (
+        SimulatedMaster(config(WEB), scripts={"web": [GOOD, BROKEN, GOOD]}).boot().run(10 * SECOND)
+    )
     load(world, config(WEB.replace(command=Command("new", ("new",)))))
     load(world.run(SECOND), config(WEB))
     assert running(world.run(10 * SECOND)) == {"web"}
@@ -95,7 +99,7 @@ def test_overlap_works_while_another_daemon_is_still_starting():
 
 def test_dependents_run_as_long_as_the_covering_process():
     scripts = {"web": [Behaviour(lives=60 * SECOND), BROKEN]}
-    world = World(config(WEB.replace(restart="never"), PROXY), scripts=scripts).boot()
+    world = SimulatedMaster(config(WEB.replace(restart="never"), PROXY), scripts=scripts).boot()
     assert running(world.run(SECOND)) == {"web", "proxy"}, "min_uptime delays no dependent"
     for _ in range(2):
         world.steer("restart", ("web",))
@@ -107,7 +111,9 @@ def test_dependents_run_as_long_as_the_covering_process():
 
 @pytest.mark.parametrize(("min_uptime", "state"), [(None, Up), (5 * SECOND, Backoff)])
 def test_exit_before_min_uptime_is_followed_by_a_restart_delay(min_uptime, state):
-    world = World(config(daemon("a", min_uptime=min_uptime)), scripts={"a": [BROKEN]}).boot()
+    world = SimulatedMaster(
+        config(daemon("a", min_uptime=min_uptime)), scripts={"a": [BROKEN]}
+    ).boot()
     assert isinstance(world.run(4 * SECOND + 1).state("a"), state)
 
 
@@ -116,13 +122,16 @@ def test_repeated_trigger_is_delayed_but_not_lost(kind):
     touch_hook = hook("touch")
     tool = daemon("tool", start="on-demand", restart="on-failure")
     spec = config(daemon("a"), tool, hooks=(touch_hook,))
-    world = World(spec, scripts={"tool": [Behaviour(lives=1)]}).boot().run(SECOND)
+    world = SimulatedMaster(spec, scripts={"tool": [Behaviour(lives=1)]}).boot().run(SECOND)
     trigger, count = {
-        "connection": (lambda: world.ask(Due(("tool",))), lambda: world.state("tool").run),
+        "connection": (
+            lambda: world.ask(StartTriggered(("tool",))),
+            lambda: world.state("tool").run,
+        ),
         "touch": (lambda: world.touch("a"), lambda: world.state("a").run - 1),
         "reload": (lambda: world.reload(spec), lambda: world.state("a").run - 1),
         "hook": (
-            lambda: world.ask(HookTouched(touch_hook)),
+            lambda: world.ask(HookFileTouched(touch_hook)),
             lambda: world.done.count(("hook", "touch")),
         ),
     }[kind]
@@ -132,26 +141,26 @@ def test_repeated_trigger_is_delayed_but_not_lost(kind):
     assert count() == BURST + 3
     world.run(60 * SECOND)
     assert count() == BURST + 4
-    assert len(world.said(MasterThrottles)) == 4
+    assert len(world.said(ActionThrottled)) == 4
     assert not world.timers
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_job_is_restarted_by_one_reload_and_then_left_to_finish(layout):
     spec = LAYOUTS[layout](daemon("job", kind="oneshot", every=3600 * SECOND, restart="never"))
-    world = World(spec, scripts={"job": [Behaviour(lives=10 * SECOND)]}).boot()
+    world = SimulatedMaster(spec, scripts={"job": [Behaviour(lives=10 * SECOND)]}).boot()
     for runs in (2, 4):
         world.call(("job",))
         for _ in range(4):
             world.run(SECOND).reload(spec)
         assert world.run(SECOND).supervisor.master.phase == RUNNING
-        assert world.run(20 * SECOND).state("job") == Over(runs, "done", 0)
+        assert world.run(20 * SECOND).state("job") == Finished(runs, "done", 0)
 
 
 def test_reload_during_an_endless_start_does_not_wait_for_a_crash_loop():
     spec = config(daemon("endless", kind="oneshot"), daemon("a"))
     scripts = {"a": [Behaviour(exec_after=5 * SECOND, fails=("execve", 2))]}
-    world = World(spec, scripts=scripts).boot().run(7 * SECOND)
+    world = SimulatedMaster(spec, scripts=scripts).boot().run(7 * SECOND)
     world.reload(config(daemon("fixed")))
     assert running(world.run(SECOND)) == {"fixed"}
 
@@ -159,7 +168,7 @@ def test_reload_during_an_endless_start_does_not_wait_for_a_crash_loop():
 def boot_site(restart="always"):
     migrate = daemon("migrate", kind="oneshot", restart=restart)
     spec = config(migrate, daemon("site", requires=("migrate",)))
-    return World(spec, scripts={"migrate": [DONE, BROKEN]}).boot().run(10 * SECOND)
+    return SimulatedMaster(spec, scripts={"migrate": [DONE, BROKEN]}).boot().run(10 * SECOND)
 
 
 def test_start_does_not_rerun_a_finished_oneshot():
@@ -184,7 +193,7 @@ def test_failing_oneshot_leaves_running_dependents_alone(restart):
 def test_failed_daemon_is_no_longer_failed_while_its_start_is_pending():
     spec = config(daemon("db"), daemon("worker", requires=("db",), restart="never"))
     scripts = {"db": [Behaviour(exec_after=2 * SECOND)], "worker": [BROKEN, GOOD]}
-    world = World(spec, scripts=scripts).boot().run(10 * SECOND)
+    world = SimulatedMaster(spec, scripts=scripts).boot().run(10 * SECOND)
     world.steer("stop", ("db",))
     world.run(SECOND).steer("start", ("worker",))
     assert isinstance(world.run(SECOND).state("worker"), Down)
@@ -193,6 +202,6 @@ def test_failed_daemon_is_no_longer_failed_while_its_start_is_pending():
 
 def test_manual_daemon_is_reported_as_waiting_while_the_master_starts():
     spec = config(daemon("slow", kind="oneshot"), daemon("a", start="manual", requires=("slow",)))
-    world = World(spec).boot().run(SECOND)
+    world = SimulatedMaster(spec).boot().run(SECOND)
     world.steer("start", ("a",))
     assert "a" in find_waiting(spec, world.run(SECOND).supervisor.master)

@@ -9,31 +9,31 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from world import Behaviour, World, config, daemon, hook
+from world import Behaviour, SimulatedMaster, config, daemon, hook
 
-from lowsuper.core.daemon import Backoff, Broken, Down, Starting, Stopping, Up
-from lowsuper.core.events import Boot, Signalled
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon import Backoff, Down, SpawnAborted, Starting, Stopping, Up
+from lowsuper.core.events import Boot, SignalReceived
 from lowsuper.core.master import RUNNING, STOPPING
-from lowsuper.core.notes import (
-    AllStarted,
+from lowsuper.core.report.log_events import (
     DaemonDied,
-    DaemonEnding,
-    DaemonGone,
     DaemonKilled,
-    DaemonNotStarted,
-    DaemonSlow,
     DaemonStarted,
+    DaemonStopped,
+    DaemonStopping,
     DaemonStuck,
-    DaemonUnwell,
+    HealthCheckFailed,
     HookFailed,
-    MasterIgnores,
-    MasterKills,
-    MasterReloaded,
-    MasterReloads,
-    MasterStops,
+    ReloadCompleted,
+    ReloadStarted,
+    RequestIgnored,
+    ShutdownForced,
+    ShutdownStarted,
+    SpawnStalled,
+    StartFailed,
+    StartupCompleted,
 )
-from lowsuper.core.units import SECOND
-from lowsuper.core.values import Readiness
+from lowsuper.core.spec.values import ProbeSpec
 
 SEEDS = range(8)
 EAGAIN, ENOENT, SIGTERM = 11, 2, 15
@@ -49,7 +49,7 @@ def seed(request):
 
 
 def start(*daemons, seed=0, scripts=None, hooks=None, duration=SECOND, **fields):
-    world = World(config(*daemons, **fields), seed, scripts or {}, hooks or {})
+    world = SimulatedMaster(config(*daemons, **fields), seed, scripts or {}, hooks or {})
     return world.boot().run(duration)
 
 
@@ -63,14 +63,14 @@ def stop(world, duration=100 * SECOND):
 
 def test_boot_when_all_is_well_announces_once(seed):
     world = start(daemon("a"), daemon("b"), seed=seed)
-    assert world.said(AllStarted) == [AllStarted(2, 0, 0)]
+    assert world.said(StartupCompleted) == [StartupCompleted(2, 0, 0)]
     assert [entry[0] for entry in world.done] == ["pidfiles", "pidfiles", "announce"]
     assert {type(world.state(name)) for name in "ab"} == {Up}
 
 
 def test_boot_without_daemons_is_ready_and_stops(seed):
     world = start(seed=seed)
-    assert world.said(AllStarted) == [AllStarted(0, 0, 0)]
+    assert world.said(StartupCompleted) == [StartupCompleted(0, 0, 0)]
     assert stop(world).code == 0
 
 
@@ -83,7 +83,7 @@ def test_boot_starts_in_file_order(seed):
 
 def test_stop_asks_last_started_first(seed):
     world = stop(start(daemon("a"), daemon("b"), daemon("c"), seed=seed))
-    assert [note.name for note in world.said(DaemonEnding)] == ["c", "b", "a"]
+    assert [note.name for note in world.said(DaemonStopping)] == ["c", "b", "a"]
     assert world.code == 0
 
 
@@ -149,7 +149,7 @@ def test_second_term_kills_at_once(seed):
     begin = world.time
     assert stop(world).code == 0
     assert world.finished_at == begin
-    assert world.said(MasterKills)
+    assert world.said(ShutdownForced)
 
 
 def test_second_term_when_helper_hangs_after_its_failure_ends_it(seed):
@@ -159,7 +159,7 @@ def test_second_term_when_helper_hangs_after_its_failure_ends_it(seed):
 
     world.supervisor.post_daemon("a", SpawnFailed(1, "chdir", ENOENT, "/x", cloned=True))
     world.run()
-    assert isinstance(world.state("a"), Broken)
+    assert isinstance(world.state("a"), SpawnAborted)
     begin = world.time
     assert stop(world).code == 0
     assert world.finished_at == begin
@@ -173,19 +173,21 @@ def test_stop_when_it_hangs_before_exec_kills_at_once(seed):
 
 
 def test_stop_in_the_turn_of_the_boot_ends_cleanly(seed):
-    world = World(config(daemon("a"), daemon("b")), seed, {"a": [Behaviour(clone_errno=EAGAIN)]})
+    world = SimulatedMaster(
+        config(daemon("a"), daemon("b")), seed, {"a": [Behaviour(clone_errno=EAGAIN)]}
+    )
     world.supervisor.post(Boot())
     world.terminate()
     assert world.run(SECOND).code == 0
 
 
 def test_stop_during_the_start_of_many_ends_the_start(seed):
-    world = World(config(*(daemon(f"d{number}") for number in range(100))), seed)
+    world = SimulatedMaster(config(*(daemon(f"d{number}") for number in range(100))), seed)
     spawn = world.spawn
 
     def spawn_and_signal(spec, run):
         if spec.name == "d9":
-            world.supervisor.post(Signalled(SIGTERM))  # between two turns
+            world.supervisor.post(SignalReceived(SIGTERM))  # between two turns
         return spawn(spec, run)
 
     world.spawn = spawn_and_signal
@@ -195,7 +197,7 @@ def test_stop_during_the_start_of_many_ends_the_start(seed):
 
 
 def test_start_that_fails_as_nobody_foresaw_is_that_daemons_trouble(seed):
-    world = World(config(daemon("a"), daemon("b")), seed)
+    world = SimulatedMaster(config(daemon("a"), daemon("b")), seed)
     spawn, told = world.spawn, []
 
     def spawn_or_fail(spec, run):
@@ -204,7 +206,7 @@ def test_start_that_fails_as_nobody_foresaw_is_that_daemons_trouble(seed):
         return spawn(spec, run)
 
     world.spawn = spawn_or_fail
-    world.failed = lambda name, action, error: told.append((name, str(error)))
+    world.on_action_failed = lambda name, action, error: told.append((name, str(error)))
     world.boot().run(5 * SECOND)
     assert told == [("a", "out of luck")]
     assert {name: len(times) for name, times in world.spawned.items()} == {"a": 1, "b": 1}
@@ -271,7 +273,7 @@ def test_crash_after_four_seconds_restarts_at_once(seed):
     )
     times = [(time - world.spawned["a"][0]) // SECOND for time in world.spawned["a"]]
     assert times == [0, 4, 8]
-    assert [note.retry for note in world.said(DaemonDied)] == [0, 0]
+    assert [note.retry_delay for note in world.said(DaemonDied)] == [0, 0]
 
 
 def test_crash_when_children_are_left_ends_them_before_the_next_start(seed):
@@ -291,15 +293,15 @@ def test_spawn_when_clone_fails_a_few_times_recovers(seed):
     script = [Behaviour(clone_errno=EAGAIN)] * 3 + [Behaviour()]
     world = start(daemon("a"), seed=seed, scripts={"a": script}, duration=20 * SECOND)
     assert isinstance(world.state("a"), Up)
-    assert [note.step for note in world.said(DaemonNotStarted)] == ["clone"] * 3
+    assert [note.step for note in world.said(StartFailed)] == ["clone"] * 3
     assert len(world.spawned["a"]) == 4
-    assert world.said(AllStarted) == [AllStarted(1, 1, 0)]
+    assert world.said(StartupCompleted) == [StartupCompleted(1, 1, 0)]
 
 
 def test_spawn_when_a_step_fails_says_it_once_per_attempt(seed):
     script = [Behaviour(fails=("chdir", ENOENT))]
     world = start(daemon("a"), seed=seed, scripts={"a": script}, duration=9 * SECOND)
-    notes = world.said(DaemonNotStarted)
+    notes = world.said(StartFailed)
     assert {(note.step, note.errno, note.subject) for note in notes} == {("chdir", ENOENT, "/x")}
     assert len(notes) == len(world.spawned["a"]) == 4
     assert stop(world).code == 0
@@ -315,8 +317,8 @@ def test_spawn_when_it_hangs_before_exec_does_not_hold_up_the_others(seed):
     )
     assert isinstance(world.state("a"), Starting)
     assert isinstance(world.state("b"), Up)
-    assert world.said(DaemonSlow) == [DaemonSlow("a", 10 * SECOND)]
-    assert world.said(AllStarted) == [AllStarted(2, 1, 10 * SECOND)]
+    assert world.said(SpawnStalled) == [SpawnStalled("a", 10 * SECOND)]
+    assert world.said(StartupCompleted) == [StartupCompleted(2, 1, 10 * SECOND)]
     world.reload(world.spec)
     world.run(SECOND)
     assert len(world.spawned["b"]) == 2
@@ -370,7 +372,7 @@ def test_reload_when_a_daemon_is_slow_restarts_the_others_meanwhile(seed):
     assert isinstance(world.state("a"), Stopping)
     world.run(20 * SECOND)
     assert isinstance(world.state("a"), Up)
-    assert world.said(MasterReloaded) == [MasterReloaded(9 * SECOND)]
+    assert world.said(ReloadCompleted) == [ReloadCompleted(9 * SECOND)]
     assert stop(world).code == 0
 
 
@@ -380,7 +382,7 @@ def test_reload_when_the_file_is_bad_changes_nothing(seed):
     world.reload(None)
     world.run(SECOND)
     assert world.state("a") == before
-    assert not world.said(DaemonEnding)
+    assert not world.said(DaemonStopping)
     world.reload(world.spec)
     world.run(SECOND)
     assert len(world.spawned["a"]) == 2
@@ -389,7 +391,7 @@ def test_reload_when_the_file_is_bad_changes_nothing(seed):
 def test_reload_with_added_removed_and_changed_daemons_follows_the_file(seed):
     old = config(daemon("kept"), daemon("gone"), daemon("changed", stop_signal=2))
     new = config(daemon("added"), daemon("kept"), daemon("changed", stop_signal=3))
-    world = World(old, seed).boot().run(SECOND)
+    world = SimulatedMaster(old, seed).boot().run(SECOND)
     world.reload(new)
     world.run(SECOND)
     assert list(world.supervisor.states) == ["added", "kept", "changed"]
@@ -400,9 +402,9 @@ def test_reload_with_added_removed_and_changed_daemons_follows_the_file(seed):
         "added": 1,
     }
     # It is ended as it was when it was started, and started as it is now.
-    assert [note.signal for note in world.said(DaemonEnding) if note.name == "changed"] == [2]
+    assert [note.signal for note in world.said(DaemonStopping) if note.name == "changed"] == [2]
     stop(world)
-    assert [note.signal for note in world.said(DaemonEnding) if note.name == "changed"] == [2, 3]
+    assert [note.signal for note in world.said(DaemonStopping) if note.name == "changed"] == [2, 3]
     assert world.code == 0
 
 
@@ -411,7 +413,7 @@ def test_reload_signal_is_used_for_reload_only(seed):
     world.reload(world.spec)
     world.run(SECOND)
     stop(world)
-    assert [note.signal for note in world.said(DaemonEnding)] == [12, 3]
+    assert [note.signal for note in world.said(DaemonStopping)] == [12, 3]
 
 
 def test_reload_when_the_old_one_never_dies_does_not_start_another(seed):
@@ -443,19 +445,21 @@ def test_reload_while_reloading_happens_afterwards(seed):
     world.reload(world.spec)
     world.run(20 * SECOND)
     assert len(world.spawned["a"]) == 3
-    assert len(world.said(MasterReloads)) == 2
+    assert len(world.said(ReloadStarted)) == 2
 
 
 def test_reload_when_touched_meanwhile_starts_the_new_configuration(seed):
     old, new = config(daemon("a", stop_signal=2)), config(daemon("a", stop_signal=3))
-    world = World(old, seed, {"a": [Behaviour(stops_after=2 * SECOND)]}).boot().run(SECOND)
+    world = (
+        SimulatedMaster(old, seed, {"a": [Behaviour(stops_after=2 * SECOND)]}).boot().run(SECOND)
+    )
     world.reload(new)
     world.run(SECOND)
     world.touch("a")
     world.run(10 * SECOND)
     assert world.supervisor.master.phase == RUNNING
     stop(world)
-    assert [note.signal for note in world.said(DaemonEnding)] == [2, 3]
+    assert [note.signal for note in world.said(DaemonStopping)] == [2, 3]
 
 
 def test_reload_with_hooks_runs_them_between_all_ends_and_all_starts(seed):
@@ -476,7 +480,9 @@ def test_reload_with_hooks_runs_them_between_all_ends_and_all_starts(seed):
 
 def test_reload_brings_back_what_was_removed_while_it_still_stops(seed):
     both, one = config(daemon("a"), daemon("b")), config(daemon("b"))
-    world = World(both, seed, {"a": [Behaviour(stops_after=3 * SECOND)]}).boot().run(SECOND)
+    world = (
+        SimulatedMaster(both, seed, {"a": [Behaviour(stops_after=3 * SECOND)]}).boot().run(SECOND)
+    )
     world.reload(one)
     world.run(3 * SECOND - 1)
     assert world.supervisor.master.phase == RUNNING
@@ -529,7 +535,7 @@ def test_control_when_it_ends_so_does_the_master_with_its_code(seed, status, cod
         duration=10 * SECOND,
     )
     assert world.code == code
-    assert world.said(MasterStops) == [MasterStops("c has ended", 1)]
+    assert world.said(ShutdownStarted) == [ShutdownStarted("c has ended", 1)]
 
 
 def test_control_when_it_leaves_a_child_ends_that_first(seed):
@@ -586,7 +592,7 @@ def test_control_when_stopped_by_the_operator_ends_with_0(seed):
 
 def test_hook_when_it_fails_nothing_is_started(seed):
     world = start(daemon("a"), seed=seed, hooks={"bad": (SECOND, 2 << 8)}, duration=0)
-    world = World(
+    world = SimulatedMaster(
         config(
             daemon("a"),
             hooks=(hook("as-root", "bad"), hook("as-user-atexit", "clean")),
@@ -604,13 +610,17 @@ def test_hook_when_it_fails_nothing_is_started(seed):
 
 
 def test_hook_when_it_cannot_be_started_is_fatal(seed):
-    world = World(config(daemon("a"), hooks=(hook("asap", "bad"),)), seed, {}, {"bad": (0, -1)})
+    world = SimulatedMaster(
+        config(daemon("a"), hooks=(hook("asap", "bad"),)), seed, {}, {"bad": (0, -1)}
+    )
     assert world.boot().run(SECOND).code == 1
 
 
 @pytest.mark.parametrize("phase", ["asap", "as-root", "as-user"])
 def test_stop_when_a_hook_hangs_kills_the_hook(seed, phase):
-    world = World(config(daemon("a"), hooks=(hook(phase, "h"),)), seed, {}, {"h": (None, 0)})
+    world = SimulatedMaster(
+        config(daemon("a"), hooks=(hook(phase, "h"),)), seed, {}, {"h": (None, 0)}
+    )
     world.boot().run(5 * SECOND)
     assert stop(world).code == 0
     assert world.spawned == {}
@@ -618,7 +628,9 @@ def test_stop_when_a_hook_hangs_kills_the_hook(seed, phase):
 
 def test_stop_when_two_exit_hooks_hang_ends_each_with_one_more_term(seed):
     hooks = (hook("as-user-atexit", "h"), hook("as-user-atexit", "i"))
-    world = World(config(daemon("a"), hooks=hooks), seed, {}, {"h": (None, 0), "i": (None, 0)})
+    world = SimulatedMaster(
+        config(daemon("a"), hooks=hooks), seed, {}, {"h": (None, 0), "i": (None, 0)}
+    )
     world.boot().run(5 * SECOND)
     for _ in range(3):
         assert world.code is None
@@ -658,7 +670,7 @@ def test_hup_when_stopping_is_ignored_aloud(seed):
     world.reload(world.spec)
     world.run(SECOND)
     assert world.supervisor.master.phase == STOPPING
-    assert [note.reason for note in world.said(MasterIgnores)] == ["it is stopping"]
+    assert [note.reason for note in world.said(RequestIgnored)] == ["it is stopping"]
 
 
 def test_fifo_force_quit_kills_without_patience(seed):
@@ -696,7 +708,7 @@ def test_thousand_daemons_of_all_kinds_stop_within_the_longest_patience():
     assert stop(world).code == 0
     assert world.finished_at - begin <= 3 * SECOND
     assert all(isinstance(state, Down) for state in world.supervisor.states.values())
-    assert len(world.said(DaemonGone)) >= 500
+    assert len(world.said(DaemonStopped)) >= 500
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -726,13 +738,13 @@ def test_client_that_ends_with_its_database_waits_for_it(seed):
 
 def test_sick_daemon_is_restarted_until_it_is_well(seed):
     script = {"a": [Behaviour(sick_after=30 * SECOND), Behaviour()]}
-    spec = daemon("a", health=Readiness("tcp", "localhost:1"), health_every=5 * SECOND)
+    spec = daemon("a", health=ProbeSpec("tcp", "localhost:1"), health_every=5 * SECOND)
     world = start(spec, daemon("b", after=("a",)), seed=seed, scripts=script, duration=39 * SECOND)
-    assert (world.state("a").misses, world.state("a").finding) == (2, "sick")
+    assert (world.state("a").failed_checks, world.state("a").detail) == (2, "sick")
     world.run(300 * SECOND)
-    (note,) = world.said(DaemonUnwell)
-    assert (note.count, note.finding) == (3, "sick")
-    assert (world.state("a").run, world.state("a").misses, world.state("b").run) == (2, 0, 1)
+    (note,) = world.said(HealthCheckFailed)
+    assert (note.count, note.detail) == (3, "sick")
+    assert (world.state("a").run, world.state("a").failed_checks, world.state("b").run) == (2, 0, 1)
     assert stop(world).code == 0
 
 
@@ -740,13 +752,13 @@ def test_checks_change_while_the_daemon_runs(seed):
     """Nothing is restarted for them, and those that are new begin at once."""
     script = {"a": [Behaviour(sick_after=0), Behaviour()]}
     world = start(daemon("a"), seed=seed, scripts=script, duration=60 * SECOND)
-    spec = config(daemon("a", health=Readiness("tcp", "localhost:1"), health_fails=2))
+    spec = config(daemon("a", health=ProbeSpec("tcp", "localhost:1"), health_fails=2))
     world.apply(spec)
     world.run(15 * SECOND)
-    assert (world.state("a").run, world.state("a").misses) == (1, 1)
+    assert (world.state("a").run, world.state("a").failed_checks) == (1, 1)
     world.apply(config(daemon("a")))
     world.run(60 * SECOND)
-    assert (world.state("a").run, world.state("a").misses, world.checks) == (1, 0, {})
+    assert (world.state("a").run, world.state("a").failed_checks, world.checks) == (1, 0, {})
     world.apply(spec)
     world.run(60 * SECOND)
     assert world.state("a").run == 2

@@ -9,28 +9,28 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from host import DEAD, Host, Program
-from world import Behaviour, World, config, daemon
+from host import DEAD, Program, SimulatedHost
+from world import Behaviour, SimulatedMaster, config, daemon
 
-from lowsuper.core.daemon import Awaiting, Down, Looking, Starting, Up
-from lowsuper.core.notes import (
-    AllStarted,
-    DaemonAwaited,
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon import AwaitingPidfile, CheckingPidfile, Down, Starting, Up
+from lowsuper.core.report.log_events import (
+    DaemonAdopted,
     DaemonDied,
-    DaemonDoubted,
-    DaemonEnding,
-    DaemonFound,
-    DaemonHeld,
     DaemonInBackground,
     DaemonKilled,
-    DaemonLeft,
-    DaemonMoved,
-    DaemonNotReady,
+    DaemonLeftRunning,
     DaemonStarted,
-    MasterReloaded,
-    MasterStops,
+    DaemonStopping,
+    MainPidChanged,
+    PidfileInUse,
+    PidfileMismatch,
+    PidfileWaitFailed,
+    ReloadCompleted,
+    ShutdownStarted,
+    StartupCompleted,
+    WaitingForPidfile,
 )
-from lowsuper.core.units import SECOND
 
 PATH = "/d.pid"
 FREQ = 4 * SECOND
@@ -43,14 +43,14 @@ def smart(name="d", **fields):
 
 @pytest.fixture(params=range(6))
 def host(request):
-    return Host(request.param)
+    return SimulatedHost(request.param)
 
 
 def master(host, *daemons, program=None, duration=10 * SECOND, **fields):
     """Start a master for one smart daemon, or for those given."""
     daemons = daemons or (smart(),)
     scripts = {spec.name: [program or Program()] for spec in daemons if spec.pidfile is not None}
-    world = World(config(*daemons, **fields), host.seed, scripts, host=host).boot()
+    world = SimulatedMaster(config(*daemons, **fields), host.seed, scripts, host=host).boot()
     host.run(duration)
     return world
 
@@ -71,7 +71,7 @@ def test_boot_is_ready_once_the_pidfile_names_it(host, program):
     (note,) = world.said(DaemonStarted)
     # The news of a changed file may take a moment.
     assert 0 <= note.pidfile_after - 2 * SECOND <= SECOND // 20
-    assert world.said(AllStarted)[0].took == note.pidfile_after
+    assert world.said(StartupCompleted)[0].elapsed == note.pidfile_after
 
 
 def test_boot_when_a_plain_one_comes_after_it_waits_for_the_pidfile(host):
@@ -88,7 +88,7 @@ def test_master_killed_and_the_next_finds_it(host, program):
     first.kill_master()
     host.run(5 * SECOND)
     second = master(host, program=program)
-    (note,) = second.said(DaemonFound)
+    (note,) = second.said(DaemonAdopted)
     assert note.pid == pid == second.state("d").pid
     assert host.launches == {PATH: 1}
 
@@ -107,8 +107,8 @@ def test_master_killed_while_it_waits_for_the_pidfile_and_the_next_goes_on_waiti
     first = master(host, program=FORKS, duration=SECOND + SECOND // 2)
     first.kill_master()
     second = master(host, program=FORKS)
-    assert second.said(DaemonAwaited)
-    assert [note.pid for note in second.said(DaemonFound)] == [pid_of(host)]
+    assert second.said(WaitingForPidfile)
+    assert [note.pid for note in second.said(DaemonAdopted)] == [pid_of(host)]
     assert host.launches == {PATH: 1}
 
 
@@ -126,9 +126,9 @@ def test_stop_leaves_it_and_ends_the_plain_ones(host):
     world.terminate()
     host.run(SECOND)
     assert world.code == 0
-    assert world.said(MasterStops) == [MasterStops("SIGTERM", 1, 1)]
-    assert world.said(DaemonLeft) == [DaemonLeft("d", pid, "stop", None)]
-    assert [note.name for note in world.said(DaemonEnding)] == ["p"]
+    assert world.said(ShutdownStarted) == [ShutdownStarted("SIGTERM", 1, 1)]
+    assert world.said(DaemonLeftRunning) == [DaemonLeftRunning("d", pid, "stop", None)]
+    assert [note.name for note in world.said(DaemonStopping)] == ["p"]
     assert pid_of(host) == pid
 
 
@@ -146,7 +146,7 @@ def test_reload_leaves_it_and_finds_it_again(host):
     pid = pid_of(host)
     world.reload(world.spec)
     host.run(SECOND)
-    assert world.said(MasterReloaded) == [MasterReloaded(0)]
+    assert world.said(ReloadCompleted) == [ReloadCompleted(0)]
     assert (world.state("d").pid, pid_of(host)) == (pid, pid)
     assert host.launches == {PATH: 1}
 
@@ -166,7 +166,9 @@ def test_brutal_reload_leaves_it_and_finds_it_again(host, notified):
     pid = pid_of(host)
     world.fifo("R")
     host.run(SECOND)
-    assert world.said(DaemonLeft) == [DaemonLeft("d", pid, "reload", 1 if notified else None)]
+    assert world.said(DaemonLeftRunning) == [
+        DaemonLeftRunning("d", pid, "reload", 1 if notified else None)
+    ]
     assert [note.name for note in world.said(DaemonKilled)] == ["p"]
     assert (world.state("d").pid, pid_of(host)) == (pid, pid)
     assert host.launches == {PATH: 1}
@@ -185,26 +187,26 @@ def test_reload_with_another_pidfile_ends_it_before_the_next(host, program, brut
     else:
         world.reload(config(new))
     host.run(10 * SECOND)
-    (note,) = world.said(DaemonEnding)
-    assert (note.pid, note.why) == (old.pid, "reload")
+    (note,) = world.said(DaemonStopping)
+    assert (note.pid, note.reason) == (old.pid, "reload")
     assert bool(world.said(DaemonKilled)) == (program.stops_after is None)
     assert not host.living(PATH)
     assert world.state("d").pid == pid_of(host, "/new.pid")
     assert host.launches == {PATH: 1, "/new.pid": 1}
     assert host.processes[world.state("d").pid].born >= old.born + 10 * SECOND
     assert list(host.locks) == ["/new.pid"]
-    assert len(world.said(MasterReloaded)) == 1
+    assert len(world.said(ReloadCompleted)) == 1
 
 
 def test_reload_with_another_pidfile_ends_what_waits_for_it(host):
     world = master(host, program=FORKS, duration=SECOND + SECOND // 2)
     host.run()
-    assert isinstance(world.state("d"), Awaiting)
+    assert isinstance(world.state("d"), AwaitingPidfile)
     world.reload(config(smart().replace(pidfile="/new.pid")))
     host.run(10 * SECOND)
     assert not host.living(PATH)
     assert world.state("d").pid == pid_of(host, "/new.pid")
-    assert not world.said(DaemonLeft)
+    assert not world.said(DaemonLeftRunning)
 
 
 @pytest.mark.parametrize("slow", [0, SECOND])
@@ -220,7 +222,7 @@ def test_reload_makes_a_smart_one_plain_and_back(host, slow):
     host.run(3 * SECOND)
     assert world.live["d"].empty
     assert is_up(world)
-    assert not world.said(DaemonLeft)
+    assert not world.said(DaemonLeftRunning)
     assert host.launches == {PATH: 2}
 
 
@@ -254,10 +256,10 @@ def test_reload_with_another_directory_ends_one_with_a_relative_pidfile(host, pa
     world.reload(config(spec, chdir="/elsewhere"))
     host.run(SECOND)
     relative = path == "d.pid"
-    assert [note.pid for note in world.said(DaemonEnding)] == [old] * relative
+    assert [note.pid for note in world.said(DaemonStopping)] == [old] * relative
     world.reload(config(spec, chdir="/elsewhere"))
     host.run(SECOND)
-    assert len(world.said(DaemonLeft)) == 2 - relative
+    assert len(world.said(DaemonLeftRunning)) == 2 - relative
     assert host.launches == {path: 1 + relative}
     assert world.state("d").pid == pid_of(host, path)
 
@@ -286,7 +288,7 @@ def test_death_is_followed_by_a_start_at_once(host, found):
     host.run(SECOND)
     assert is_up(world)
     (note,) = world.said(DaemonDied)
-    assert (note.pid, note.retry) == (old, 0)
+    assert (note.pid, note.retry_delay) == (old, 0)
     assert world.notes[-1][0] - before <= SECOND // 20
 
 
@@ -307,7 +309,9 @@ def test_upgrade_in_place_is_followed(host, late):
     host.upgrade(PATH, late)
     host.run(3 * SECOND)
     assert is_up(world)
-    assert [(note.old, note.new) for note in world.said(DaemonMoved)] == [(old, pid_of(host))]
+    assert [(note.old_pid, note.new_pid) for note in world.said(MainPidChanged)] == [
+        (old, pid_of(host))
+    ]
     assert host.launches == {PATH: 1}
 
 
@@ -326,7 +330,7 @@ def test_upgrade_that_fails_is_followed_back(host, told):
     host.write(PATH, old.pid)
     host.run(10 * SECOND)
     assert world.state("d").pid == old.pid
-    moved = [(note.old, note.new) for note in world.said(DaemonMoved)]
+    moved = [(note.old_pid, note.new_pid) for note in world.said(MainPidChanged)]
     assert moved == [(old.pid, new.pid), (new.pid, old.pid)]
     assert host.launches == {PATH: 1}
     assert old.alive
@@ -344,7 +348,7 @@ def test_pidfile_that_is_wrong_for_a_moment_is_not_mentioned(host, ends):
         host.write(PATH, pid)
     host.run(5 * SECOND)
     assert is_up(world)
-    assert not world.said(DaemonDoubted)
+    assert not world.said(PidfileMismatch)
     assert host.launches == {PATH: 1 + ends}
 
 
@@ -355,7 +359,7 @@ def test_pidfile_spoilt_under_a_live_daemon_starts_nothing(host, number):
         host.write(PATH, number)
         host.run(SECOND)
     assert is_up(world)
-    assert len(world.said(DaemonDoubted)) == 1
+    assert len(world.said(PidfileMismatch)) == 1
     assert host.launches == {PATH: 1}
 
 
@@ -367,7 +371,7 @@ def test_pidfile_of_smart2_is_written_again(host, number):
         host.write(PATH, number)
         host.run(SECOND)
         assert host.files[PATH] == pid
-    assert len(world.said(DaemonDoubted)) == 1
+    assert len(world.said(PidfileMismatch)) == 1
 
 
 def test_pidfile_of_smart2_goes_with_the_daemon(host):
@@ -385,7 +389,7 @@ def test_pidfile_of_smart2_goes_with_the_daemon(host):
 def test_pidfile_that_never_comes_is_tried_again_but_never_beside(host, launcher):
     program = Program(writes="never", forks_after=launcher, launcher_status=0)
     world = master(host, program=program, duration=30 * SECOND)
-    notes = world.said(DaemonNotReady)
+    notes = world.said(PidfileWaitFailed)
     assert len(notes) > 2
     assert {note.left for note in notes} == {True}
     assert host.launches[PATH] - len(notes) in (0, 1)
@@ -394,8 +398,8 @@ def test_pidfile_that_never_comes_is_tried_again_but_never_beside(host, launcher
 def test_launcher_that_fails_is_tried_again_under_the_throttle(host):
     program = Program(lives=0, status=256, forks_after=SECOND)
     world = master(host, program=program, duration=7 * SECOND - 1)
-    notes = world.said(DaemonNotReady)
-    assert [note.retry for note in notes] == [SECOND, 2 * SECOND, 3 * SECOND, 4 * SECOND][
+    notes = world.said(PidfileWaitFailed)
+    assert [note.retry_delay for note in notes] == [SECOND, 2 * SECOND, 3 * SECOND, 4 * SECOND][
         : len(notes)
     ]
     assert host.launches[PATH] == 4
@@ -404,8 +408,8 @@ def test_launcher_that_fails_is_tried_again_under_the_throttle(host):
 def test_second_master_waits_and_takes_over(host):
     first, second = master(host), master(host)
     pid = pid_of(host)
-    assert second.said(DaemonHeld)
-    assert isinstance(second.state("d"), Looking)
+    assert second.said(PidfileInUse)
+    assert isinstance(second.state("d"), CheckingPidfile)
     first.kill_master()
     host.run(SECOND)
     assert (second.state("d").pid, pid_of(host)) == (pid, pid)
@@ -452,7 +456,7 @@ def test_stop_while_it_is_restarted_waits_until_it_is_gone(host):
 
 def test_plain_one_in_the_background_lets_others_start_and_is_watched(host):
     plain = Behaviour(lives=0, status=0, leaves=1)
-    world = World(
+    world = SimulatedMaster(
         config(daemon("p"), daemon("q", after=("p",))), host.seed, {"p": [plain]}, host=host
     )
     world.boot()

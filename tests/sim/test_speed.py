@@ -11,16 +11,16 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from world import World, config, daemon
+from world import SimulatedMaster, config, daemon
 
-from lowsuper.core.units import SECOND
+from lowsuper.core.base.units import SECOND
 
 
 def measure(count, *, reload):
     """Return the least processor time of a boot, a reload if wanted, and a stop."""
     best = 1e9
     for seed in range(3):
-        world = World(config(*(daemon(f"d{number}") for number in range(count))), seed)
+        world = SimulatedMaster(config(*(daemon(f"d{number}") for number in range(count))), seed)
         world.audited = False
         gc.collect()
         gc.disable()  # the trace grows, and what it costs to look through it is not meant

@@ -11,20 +11,20 @@ from hypothesis import strategies as st
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from world import Behaviour, World, config, daemon
+from world import Behaviour, SimulatedMaster, config, daemon
 
-from lowsuper.core.daemon import Down, Over, Up
-from lowsuper.core.events import Asked
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon import Down, Finished, Up
+from lowsuper.core.events import ControlCommand
 from lowsuper.core.master import RUNNING
-from lowsuper.core.notes import DaemonGivenUp, MasterApplies
-from lowsuper.core.units import SECOND
+from lowsuper.core.report.log_events import ApplyStarted, DaemonFailed
 
 NAMES = "abcde"
 
 
 def apply(world, spec, duration=30 * SECOND):
     world.next_spec = spec
-    world.ask(Asked("apply"))
+    world.ask(ControlCommand("apply"))
     return world.run(duration)
 
 
@@ -56,7 +56,7 @@ def configurations(draw):
 @given(configurations(), configurations(), st.integers(0, 99))
 @settings(max_examples=100, deadline=None)
 def test_apply_ends_where_a_reload_ends_and_touches_only_what_differs(old, new, seed):
-    one, other = (World(old, seed).boot().run(SECOND) for _ in range(2))
+    one, other = (SimulatedMaster(old, seed).boot().run(SECOND) for _ in range(2))
     before = {name: state.run for name, state in one.supervisor.states.items()}
     specs = dict(one.supervisor.specs)
     apply(one, new)
@@ -66,7 +66,7 @@ def test_apply_ends_where_a_reload_ends_and_touches_only_what_differs(old, new, 
     assert up(one) == up(other)
     assert up(one).keys() == {each.name for each in new.daemons}
     assert list(one.supervisor.states) == list(other.supervisor.states)
-    assert one.supervisor.master.alive == len(new.daemons)
+    assert one.supervisor.master.active_count == len(new.daemons)
     for each in new.daemons:
         same = each.name in specs and specs[each.name] == each
         if same:
@@ -82,8 +82,8 @@ def test_apply_ends_where_a_reload_ends_and_touches_only_what_differs(old, new, 
 def test_apply_says_what_differs():
     old = config(daemon("kept"), daemon("gone"), daemon("changed", stop_signal=2))
     new = config(daemon("added"), daemon("kept"), daemon("changed", stop_signal=3))
-    world = apply(World(old).boot().run(SECOND), new)
-    assert world.said(MasterApplies) == [MasterApplies(("added",), ("gone",), ("changed",))]
+    world = apply(SimulatedMaster(old).boot().run(SECOND), new)
+    assert world.said(ApplyStarted) == [ApplyStarted(("added",), ("gone",), ("changed",))]
     assert {name: len(times) for name, times in world.spawned.items()} == {
         "kept": 1,
         "gone": 1,
@@ -96,8 +96,8 @@ def test_apply_says_what_differs():
 def test_stopped_stays_stopped_over_a_change(way):
     old = config(daemon("a"), daemon("b"))
     new = config(daemon("a", stop_signal=3), daemon("b", stop_signal=3))
-    world = World(old).boot().run(SECOND)
-    world.ask(Asked("stop", ("a",)))
+    world = SimulatedMaster(old).boot().run(SECOND)
+    world.ask(ControlCommand("stop", ("a",)))
     world.run(SECOND)
     if way == "apply":
         apply(world, new)
@@ -107,20 +107,20 @@ def test_stopped_stays_stopped_over_a_change(way):
     assert isinstance(world.supervisor.states["a"], Down)
     assert up(world).keys() == {"b"}
     assert world.supervisor.specs["a"] == new.daemons[0], "else it differs for ever"
-    world.ask(Asked("start", ("a",)))
+    world.ask(ControlCommand("start", ("a",)))
     world.run(SECOND)
     assert up(world) == {each.name: each for each in new.daemons}
 
 
 def test_given_up_comes_back_when_somebody_asks():
-    world = World(
+    world = SimulatedMaster(
         config(daemon("a", max_restarts=(1, 60 * SECOND))),
         scripts={"a": [Behaviour(lives=0), Behaviour(lives=0), Behaviour()]},
     )
     world.boot().run(10 * SECOND)
-    assert isinstance(world.supervisor.states["a"], Over)
-    assert len(world.said(DaemonGivenUp)) == 1
-    world.ask(Asked("start", ("a",)))
+    assert isinstance(world.supervisor.states["a"], Finished)
+    assert len(world.said(DaemonFailed)) == 1
+    world.ask(ControlCommand("start", ("a",)))
     world.run(SECOND)
     assert up(world).keys() == {"a"}
     world.terminate()
@@ -132,13 +132,13 @@ def test_files_are_read_when_all_is_done_that_came_before():
     """A stop ends the reload, and begins the next one, while the master has yet to hear of it."""
     old, new = config(daemon("a"), daemon("b")), config(daemon("c"))
     crashes = [Behaviour(lives=0, status=256)]
-    world = World(old, scripts={"a": [Behaviour(stops_after=None)], "b": crashes}).boot()
+    world = SimulatedMaster(old, scripts={"a": [Behaviour(stops_after=None)], "b": crashes}).boot()
     world.run(SECOND // 2)
     world.reload(old)
     world.run(SECOND // 2)
     world.reload(new)
     world.run(SECOND // 2)
-    assert world.supervisor.master.again
+    assert world.supervisor.master.reload_pending
     world.steer("stop", ("a", "b"))
     world.run(60 * SECOND)
     assert up(world).keys() == {"c"}
@@ -148,7 +148,7 @@ def test_files_are_read_when_all_is_done_that_came_before():
 def test_reloads_that_come_one_upon_the_other_come_to_an_end():
     """One that is never ready is no reason to wait, so the second follows the first at once."""
     spec = config(daemon("a"), daemon("b"), daemon("endless", kind="oneshot"))
-    world = World(spec).boot().run(20 * SECOND)
+    world = SimulatedMaster(spec).boot().run(20 * SECOND)
     world.reload(spec)
     world.reload(spec)
     world.run(30 * SECOND)
@@ -160,7 +160,7 @@ def test_reloads_that_come_one_upon_the_other_come_to_an_end():
 
 def test_restart_of_what_is_ending_takes_the_new_configuration():
     script = {"a": [Behaviour(stops_after=SECOND), Behaviour()]}
-    world = World(config(daemon("a"), daemon("b")), scripts=script).boot().run(SECOND)
+    world = SimulatedMaster(config(daemon("a"), daemon("b")), scripts=script).boot().run(SECOND)
     world.apply(config(daemon("a", kind="oneshot", every=60 * SECOND), daemon("b")))
     world.run(SECOND // 2)
     world.steer("restart", ("a",))
@@ -170,7 +170,7 @@ def test_restart_of_what_is_ending_takes_the_new_configuration():
 
 def test_second_stop_leaves_what_outlives_the_master_though_others_come_first():
     daemons = (daemon("db", pidfile="/db.pid"), daemon("web", requires=("db",)))
-    world = World(config(*daemons), scripts={"web": [Behaviour(stops_after=None)]})
+    world = SimulatedMaster(config(*daemons), scripts={"web": [Behaviour(stops_after=None)]})
     world.boot().run(SECOND)
     world.terminate(2)
     world.run(SECOND)

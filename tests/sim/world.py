@@ -13,41 +13,46 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from host import Governor, Host, Program
+from host import Program, SimulatedHost, SimulatedSmartManager
 
-from lowsuper.core.daemon import Down, Over, Starting, Up
-from lowsuper.core.daemon.states import ASKING, DOUBTING, UNWRITTEN
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon import Down, Finished, Starting, Up
+from lowsuper.core.daemon.states import PIDFILE_RECHECK, PIDFILE_SUSPECT, PIDFILE_UNWRITABLE
 from lowsuper.core.events import (
-    Asked,
     Boot,
-    Checked,
-    Due,
-    Emptied,
+    ControlCommand,
+    DaemonFileTouched,
     ExecOk,
     Exited,
-    FifoByte,
-    HookEnded,
-    ReloadTouched,
-    Signalled,
+    FifoCommand,
+    HealthCheckResult,
+    HookFinished,
+    KillDomainEmpty,
+    ReloadFileTouched,
+    SignalReceived,
     SpawnFailed,
-    Timer,
-    Touched,
+    StartTriggered,
+    TimerExpired,
 )
-from lowsuper.core.hook import Exec, Hook
 from lowsuper.core.master import ENDED, is_ready
-from lowsuper.core.master.legion import find_counted
-from lowsuper.core.master.order import with_dependents
+from lowsuper.core.master.dependencies import with_dependents
+from lowsuper.core.master.legion import find_reloading
 from lowsuper.core.master.states import START, STOPPING
-from lowsuper.core.model import DaemonSpec, MasterSpec, fill_in, is_timed
-from lowsuper.core.names import keep_names
-from lowsuper.core.notes import DaemonNeeds, DaemonStuck, MasterApplies, MasterReloads
-from lowsuper.core.supervisor import MASTER, Supervisor
-from lowsuper.core.units import SECOND
-from lowsuper.core.values import Command, Origin
+from lowsuper.core.reload.names import keep_names
+from lowsuper.core.report.log_events import (
+    ApplyStarted,
+    DaemonStuck,
+    DependencyUnavailable,
+    ReloadStarted,
+)
+from lowsuper.core.spec.hook import Exec, Hook
+from lowsuper.core.spec.model import DaemonSpec, MasterSpec, apply_defaults, is_scheduled
+from lowsuper.core.spec.values import Command, ConfigOrigin
+from lowsuper.core.supervisor import MASTER_TIMER, Supervisor
 
 SIGKILL = 9
 FOREVER = None
-ORIGIN = Origin("sim.ini", 1, "attach-daemon", "")
+ORIGIN = ConfigOrigin("sim.ini", 1, "attach-daemon", "")
 
 
 @dataclass(frozen=True)
@@ -67,12 +72,12 @@ class Behaviour:
     storms: bool = False  # forks a process that ignores signals at each signal
 
 
-class RuleError(AssertionError):
+class InvariantError(AssertionError):
     """A simulation invariant was violated."""
 
 
 @dataclass
-class Run:
+class SimulatedRun:
     """One run of a simulated plain daemon."""
 
     name: str
@@ -99,16 +104,16 @@ def daemon(name: str, **fields) -> DaemonSpec:
 
 
 def hook(phase: str, text: str = "true") -> Hook:
-    deed = Exec(Command(text, (text,)))
-    return Hook(phase, deed, Origin("sim.ini", 1, f"exec-{phase}", text))
+    action = Exec(Command(text, (text,)))
+    return Hook(phase, action, ConfigOrigin("sim.ini", 1, f"exec-{phase}", text))
 
 
 def config(*daemons: DaemonSpec, touch_settle: int = 0, **fields) -> MasterSpec:
-    return fill_in(MasterSpec("sim", daemons=daemons, touch_settle=touch_settle, **fields))
+    return apply_defaults(MasterSpec("sim", daemons=daemons, touch_settle=touch_settle, **fields))
 
 
 @dataclass(eq=False)
-class World:
+class SimulatedMaster:
     """A simulated master. `scripts` maps each daemon name to one behavior per run."""
 
     spec: MasterSpec
@@ -116,21 +121,21 @@ class World:
     scripts: dict[str, list[Behaviour]] = field(default_factory=dict)
     hooks: dict[str, tuple[int | None, int]] = field(default_factory=dict)  # text: time, status
     audited: bool = True
-    host: Host | None = None
+    host: SimulatedHost | None = None
 
     def __post_init__(self) -> None:
         if self.host is None:
-            self.host = Host(self.seed)
+            self.host = SimulatedHost(self.seed)
         self.host.masters.append(self)
-        self.governor = Governor(self, self.host)
+        self.governor = SimulatedSmartManager(self, self.host)
         self.random = self.host.random
         self.notes: list[tuple[int, object]] = []
         self.done: list[object] = []  # actions on the master process itself
         self.code: int | None = None
         self.finished_at = 0
         self.next_spec: MasterSpec | None = self.spec
-        self.live: dict[str, Run] = {}
-        self.abandoned: list[Run] = []
+        self.live: dict[str, SimulatedRun] = {}
+        self.abandoned: list[SimulatedRun] = []
         self.spawned: dict[str, list[int]] = {}
         self.requested: dict[str, int] = {}
         self.ended: dict[str, int] = {}  # time of each daemon's last stop request
@@ -144,7 +149,7 @@ class World:
 
     # Test actions.
 
-    def boot(self) -> World:
+    def boot(self) -> SimulatedMaster:
         self.supervisor.post(Boot())
         self.host.settle()
         return self
@@ -157,9 +162,9 @@ class World:
     def trace(self) -> list[str]:
         return self.host.trace
 
-    def at(self, delay: int, what, *arguments) -> None:
+    def at(self, delay: int, callback, *arguments) -> None:
         """Schedule a callback after `delay` nanoseconds."""
-        self.host.at(delay, what, *arguments)
+        self.host.at(delay, callback, *arguments)
 
     def kill_master(self) -> None:
         """Kill the master. Plain daemons die with it; smart daemons survive."""
@@ -169,19 +174,19 @@ class World:
         self.dead = True
         self.host.masters.remove(self)
         self.timers.clear()
-        for life in self.live.values():
-            life.main, life.children = False, 0
+        for daemon_run in self.live.values():
+            daemon_run.main, daemon_run.children = False, 0
         self.governor.drop()
 
     def terminate(self, signal: int = 15) -> None:
         self.log(f"signal {signal} to the master")
-        self.ask(Signalled(signal))
+        self.ask(SignalReceived(signal))
 
     def reload(self, spec: MasterSpec | None) -> None:
         """Change the configuration and send SIGHUP. None simulates an invalid file."""
         self.log("SIGHUP")
         self.next_spec = spec
-        self.ask(Signalled(1))
+        self.ask(SignalReceived(1))
 
     def apply(self, spec: MasterSpec | None) -> None:
         """Change the configuration and request `apply`."""
@@ -189,7 +194,7 @@ class World:
         self._request_all()
         self.ended = dict.fromkeys(self.supervisor.states, self.time)
         self.next_spec = spec
-        self.ask(Asked("apply"))
+        self.ask(ControlCommand("apply"))
 
     def steer(self, verb: str, names: tuple[str, ...]) -> None:
         """Simulate a control request for the named daemons."""
@@ -197,29 +202,29 @@ class World:
         self._request_all()
         if verb in ("stop", "restart", "try-restart"):
             self.ended |= dict.fromkeys(with_dependents(self.spec_now, names), self.time)
-        self.ask(Asked(verb, names))
+        self.ask(ControlCommand(verb, names))
 
     def touch_reload(self, path: str) -> None:
-        self.ask(ReloadTouched(path))
+        self.ask(ReloadFileTouched(path))
 
     def touch(self, name: str) -> None:
         self.log(f"touch {name}")
         self.requested[name] = self.time
-        self.ask(Touched(f"/{name}"))
+        self.ask(DaemonFileTouched(f"/{name}"))
 
     def call(self, names: tuple[str, ...]) -> None:
         """Trigger the schedule of each named daemon that has one."""
-        timed = tuple(each.name for each in self.spec_now.daemons if is_timed(each))
+        timed = tuple(each.name for each in self.spec_now.daemons if is_scheduled(each))
         due = tuple(name for name in names if name in timed)
         self.log(f"time of {' '.join(due)}")
         if due:
-            self.ask(Due(due))
+            self.ask(StartTriggered(due))
 
     def fifo(self, command: str) -> None:
         self.log(f"fifo {command}")
-        self.ask(FifoByte(command))
+        self.ask(FifoCommand(command))
 
-    def run(self, duration: int = 0) -> World:
+    def run(self, duration: int = 0) -> SimulatedMaster:
         """Advance the clock by `duration`, or until the master exits."""
         self.host.run(duration, lambda: self.code is not None)
         return self
@@ -238,9 +243,9 @@ class World:
 
     def settle(self) -> None:
         try:
-            self.supervisor.settle()
+            self.supervisor.process_events()
         except AssertionError as error:
-            if isinstance(error, RuleError):
+            if isinstance(error, InvariantError):
                 raise
             raise self._broken(f"assertion: {error}") from error
         if self.audited:
@@ -249,7 +254,7 @@ class World:
     def _audit(self) -> None:
         states = self.supervisor.states
         for name, state in states.items():
-            if isinstance(state, Down | Over):
+            if isinstance(state, Down | Finished):
                 self.rule(name not in self.timers, f"{name} is down but has a timer")
                 run = self.live.get(name)
                 self.rule(run is None or run.empty, f"{name} is down but not empty")
@@ -259,38 +264,41 @@ class World:
             elif is_ready and self.supervisor.specs[name].health is not None:
                 self.rule(False, f"{name} has no pending health check")
             if isinstance(state, Up):
-                doubting = state.doubted in (DOUBTING, UNWRITTEN)
+                doubting = state.pidfile_state in (PIDFILE_SUSPECT, PIDFILE_UNWRITABLE)
                 limited = self.supervisor.specs[name].start_timeout is not None
                 awaits = doubting or bool(state.confirm_at) or (limited and not state.ready)
                 self.rule(
                     (name in self.timers) == awaits,
                     f"{name} is up with a missing or unexpected timer",
                 )
-                self.rule(state.doubted != ASKING, f"{name} has an unanswered pidfile lookup")
+                self.rule(
+                    state.pidfile_state != PIDFILE_RECHECK,
+                    f"{name} has an unanswered pidfile lookup",
+                )
         self.governor.audit()
-        alive = sum(not isinstance(state, Down | Over) for state in states.values())
-        self.rule(self.supervisor.master.alive == alive, f"alive should be {alive}")
+        alive = sum(not isinstance(state, Down | Finished) for state in states.values())
+        self.rule(self.supervisor.master.active_count == alive, f"alive should be {alive}")
         self._audit_starts()
 
     def _audit_starts(self) -> None:
         """Check that the master counts exactly the pending starts that can complete."""
         master = self.supervisor.master
-        if master.phase in (STOPPING, ENDED) or START in master.todo:
+        if master.phase in (STOPPING, ENDED) or START in master.tasks:
             return
         first = sum(getattr(state, "first", False) for state in self.supervisor.states.values())
         waiting = set(master.waiting) - set(master.blocked)
-        counted = find_counted(self.spec_now, master, self.supervisor.states)
+        counted = find_reloading(self.spec_now, master, self.supervisor.states)
         expected = first + len(waiting) + len(counted)
-        self.rule(master.unsettled == expected, f"unsettled should be {expected}")
+        self.rule(master.pending_starts == expected, f"unsettled should be {expected}")
 
     def rule(self, holds: bool, text: str) -> None:
         if not holds:
             raise self._broken(text)
 
-    def _broken(self, text: str) -> RuleError:
+    def _broken(self, text: str) -> InvariantError:
         tail = "\n".join(self.trace[-80:])
         state = f"{self.supervisor.master}\n{dict(list(self.supervisor.states.items())[:10])}"
-        return RuleError(f"seed {self.seed}: {text}\n{tail}\n{state}")
+        return InvariantError(f"seed {self.seed}: {text}\n{tail}\n{state}")
 
     def log(self, text: str) -> None:
         self.host.log(text)
@@ -317,7 +325,7 @@ class World:
         self.rule(before is None or before.empty, f"{name}.{run} was started beside another")
         states = self.supervisor.states
         missing = [other for other in spec.requires if not is_ready(states.get(other, Down()))]
-        aside = self.supervisor.master.aside
+        aside = self.supervisor.master.old_instances
         covered = {owner for owner, place in aside if is_ready(states[place])}
         missing = [other for other in missing if other not in covered]
         if missing:  # dependency changes take effect immediately
@@ -334,11 +342,11 @@ class World:
             return self.governor.spawn(spec, run, behaviour)
         if behaviour.clone_errno:
             return SpawnFailed(run, "clone", behaviour.clone_errno, "", cloned=False)
-        life = self.live[name] = Run(name, run, behaviour, spec, self.time)
+        daemon_run = self.live[name] = SimulatedRun(name, run, behaviour, spec, self.time)
         if behaviour.fails is not None:
-            self.at(behaviour.exec_after or 0, self._fail, life)
+            self.at(behaviour.exec_after or 0, self._fail, daemon_run)
         elif behaviour.exec_after is not None:
-            self.at(behaviour.exec_after, self._execute, life)
+            self.at(behaviour.exec_after, self._execute, daemon_run)
         return None
 
     def _next_behaviour(self, name: str, kind: type):
@@ -359,101 +367,118 @@ class World:
         if not self.dead:
             self.supervisor.post_daemon(name, event)
 
-    def _post(self, life: Run, event) -> None:
-        self.log(f"{life.name}.{life.run}: {event}")
-        self.post(life.name, event)
+    def _post(self, daemon_run: SimulatedRun, event) -> None:
+        self.log(f"{daemon_run.name}.{daemon_run.run}: {event}")
+        self.post(daemon_run.name, event)
 
-    def _fail(self, life: Run) -> None:
+    def _fail(self, daemon_run: SimulatedRun) -> None:
         """Fail a spawn step. The error report and the exit may arrive in either order."""
-        if life.main:
-            step, errno = life.behaviour.fails or ("", 0)
-            failure = SpawnFailed(life.run, step, errno, "/x", cloned=True)
-            life.told = True
-            if life.spec.control:  # its exit status matters, so the real runner preserves the order
-                self._post(life, failure)
+        if daemon_run.main:
+            step, errno = daemon_run.behaviour.fails or ("", 0)
+            failure = SpawnFailed(daemon_run.run, step, errno, "/x", cloned=True)
+            daemon_run.told = True
+            if (
+                daemon_run.spec.control
+            ):  # its exit status matters, so the real runner preserves the order
+                self._post(daemon_run, failure)
             else:
-                self.at(0, self._post, life, failure)
-            self.at(0, self._end_main, life, 127 << 8)
+                self.at(0, self._post, daemon_run, failure)
+            self.at(0, self._end_main, daemon_run, 127 << 8)
 
-    def _execute(self, life: Run) -> None:
-        if life.main:
-            life.ran = life.told = True
-            life.executed = self.time
-            self.at(0, self._post, life, ExecOk(life.run, 100 + life.run, 0, 0, "cgroup"))
-            if life.behaviour.lives is not None:
-                self.at(life.behaviour.lives, self._end_main, life, life.behaviour.status)
+    def _execute(self, daemon_run: SimulatedRun) -> None:
+        if daemon_run.main:
+            daemon_run.ran = daemon_run.told = True
+            daemon_run.executed = self.time
+            self.at(
+                0,
+                self._post,
+                daemon_run,
+                ExecOk(daemon_run.run, 100 + daemon_run.run, 0, 0, "cgroup"),
+            )
+            if daemon_run.behaviour.lives is not None:
+                self.at(
+                    daemon_run.behaviour.lives,
+                    self._end_main,
+                    daemon_run,
+                    daemon_run.behaviour.status,
+                )
 
-    def _end_main(self, life: Run, status: int) -> None:
-        if not life.main:
+    def _end_main(self, daemon_run: SimulatedRun, status: int) -> None:
+        if not daemon_run.main:
             return
-        life.main = False
-        if life.ran and not life.killed:
-            life.children += life.behaviour.leaves
-        if not life.told:
-            self.at(0, self._post, life, SpawnFailed(life.run, "", 0, "", cloned=True))
-        self._post(life, Exited(life.run, status, left=life.children > 0))
+        daemon_run.main = False
+        if daemon_run.ran and not daemon_run.killed:
+            daemon_run.children += daemon_run.behaviour.leaves
+        if not daemon_run.told:
+            self.at(0, self._post, daemon_run, SpawnFailed(daemon_run.run, "", 0, "", cloned=True))
+        self._post(
+            daemon_run, Exited(daemon_run.run, status, has_processes=daemon_run.children > 0)
+        )
 
-    def _end_children(self, life: Run) -> None:
-        if life.children:
-            life.children = 0
-            if not life.main:
-                self._post(life, Emptied(life.run))
+    def _end_children(self, daemon_run: SimulatedRun) -> None:
+        if daemon_run.children:
+            daemon_run.children = 0
+            if not daemon_run.main:
+                self._post(daemon_run, KillDomainEmpty(daemon_run.run))
 
-    def check(self, spec: DaemonSpec, run: int, at: int) -> None:
+    def schedule_health_check(self, spec: DaemonSpec, run: int, at: int) -> None:
         self.rule(at >= self.time, f"{spec.name}.{run}: a check in the past")
         check = self.checks[spec.name] = (at, run)
-        self.at(at - self.time, self._look, spec.name, check)
+        self.at(at - self.time, self._run_check, spec.name, check)
 
-    def _look(self, name: str, check: tuple[int, int]) -> None:
+    def _run_check(self, name: str, check: tuple[int, int]) -> None:
         if self.checks.get(name) is check:
             del self.checks[name]
-            life = self.live.get(name)
-            sick = None if life is None else life.behaviour.sick_after
-            is_sick = sick is not None and self.time >= life.executed + sick
+            daemon_run = self.live.get(name)
+            sick = None if daemon_run is None else daemon_run.behaviour.sick_after
+            is_sick = sick is not None and self.time >= daemon_run.executed + sick
             self.log(f"{name}.{check[1]}: check: {'sick' if is_sick else 'well'}")
-            self.post(name, Checked(check[1], "sick" if is_sick else ""))
+            self.post(name, HealthCheckResult(check[1], "sick" if is_sick else ""))
 
-    def moved(self, name: str, state) -> None:
+    def on_state_changed(self, name: str, state) -> None:
         if not (isinstance(state, Up) and state.ready):
             self.checks.pop(name, None)
-        if isinstance(state, Starting) and state.first:
+        if isinstance(state, Starting) and state.first_attempt:
             self.requested[name] = self.time  # a start by the master, also after a reload
 
-    def forgot(self, name: str) -> None:
+    def on_daemon_removed(self, name: str) -> None:
         self.log(f"{name}: forgotten")
 
     def rename(self, name: str, new: str) -> None:
         self.log(f"{name}: is {new} now")
-        life = self.live[new] = self.live.pop(name)
-        self.rule(life.run == int(new.rpartition("~")[2]), f"{new} is another run")
-        life.name = new
+        daemon_run = self.live[new] = self.live.pop(name)
+        self.rule(daemon_run.run == int(new.rpartition("~")[2]), f"{new} is another run")
+        daemon_run.name = new
         if name in self.timers:
             at, run = self.timers.pop(name)
             self.set_timer(new, run, at)
 
     def signal(
-        self, name: str, run: int, signal: int, *, group: bool = True, wakes: bool = False
+        self, name: str, run: int, signal: int, *, group: bool = True, send_cont: bool = False
     ) -> None:
         self.log(f"{name}.{run}: signal {signal}")
         smart = self.governor.life_of(name, run)
         if smart is not None:
             self.governor.signal(smart, signal)
             return
-        life = self.live[name]
-        self.rule(life.run == run, f"signal to {name}.{run}, but {life.run} lives")
-        life.asked += 1
-        self.rule(life.asked <= 2, f"{name}.{run}: more than two stop signals")
-        if life.asked == 1:
-            self.at(life.spec.stop_timeout + 1, self._check_deadline, life)
-        if life.behaviour.storms:
-            life.children += 1
-        if life.main and life.ran and life.behaviour.stops_after is not None:
-            self.at(life.behaviour.stops_after, self._end_main, life, signal)
-        if not life.main and life.behaviour.leaves_stop_after is not None:
-            self.at(life.behaviour.leaves_stop_after, self._end_children, life)
+        daemon_run = self.live[name]
+        self.rule(daemon_run.run == run, f"signal to {name}.{run}, but {daemon_run.run} lives")
+        daemon_run.asked += 1
+        self.rule(daemon_run.asked <= 2, f"{name}.{run}: more than two stop signals")
+        if daemon_run.asked == 1:
+            self.at(daemon_run.spec.stop_timeout + 1, self._check_deadline, daemon_run)
+        if daemon_run.behaviour.storms:
+            daemon_run.children += 1
+        if daemon_run.main and daemon_run.ran and daemon_run.behaviour.stops_after is not None:
+            self.at(daemon_run.behaviour.stops_after, self._end_main, daemon_run, signal)
+        if not daemon_run.main and daemon_run.behaviour.leaves_stop_after is not None:
+            self.at(daemon_run.behaviour.leaves_stop_after, self._end_children, daemon_run)
 
-    def _check_deadline(self, life: Run) -> None:
-        self.rule(life.empty or life.killed, f"{life.name}.{life.run} was not killed in time")
+    def _check_deadline(self, daemon_run: SimulatedRun) -> None:
+        self.rule(
+            daemon_run.empty or daemon_run.killed,
+            f"{daemon_run.name}.{daemon_run.run} was not killed in time",
+        )
 
     def kill(self, name: str, run: int) -> None:
         self.log(f"{name}.{run}: SIGKILL")
@@ -461,36 +486,36 @@ class World:
         if smart is not None:
             self.governor.kill(smart)
             return
-        life = self.live.get(name)
-        if life is None or life.run != run or life.empty or life.killed:
+        daemon_run = self.live.get(name)
+        if daemon_run is None or daemon_run.run != run or daemon_run.empty or daemon_run.killed:
             return
-        life.killed = True
-        if life.behaviour.dies_after is not None:
-            self.at(life.behaviour.dies_after, self._die, life)
+        daemon_run.killed = True
+        if daemon_run.behaviour.dies_after is not None:
+            self.at(daemon_run.behaviour.dies_after, self._die, daemon_run)
 
-    def _die(self, life: Run) -> None:
-        if life.main and life.children:
+    def _die(self, daemon_run: SimulatedRun) -> None:
+        if daemon_run.main and daemon_run.children:
             # The main process may or may not reap its children before it dies.
-            life.children = life.children if self.random.random() < 0.5 else 0
-        if life.main:
-            self._end_main(life, SIGKILL)
-        self.at(0, self._end_children, life)
+            daemon_run.children = daemon_run.children if self.random.random() < 0.5 else 0
+        if daemon_run.main:
+            self._end_main(daemon_run, SIGKILL)
+        self.at(0, self._end_children, daemon_run)
 
-    def look(self, spec: DaemonSpec, run: int):
+    def find_running(self, spec: DaemonSpec, run: int):
         answer = self.governor.look(spec, run)
         self.log(f"{spec.name}.{run}: look: {answer}")
         return answer
 
-    def name(self, spec: DaemonSpec, run: int):
+    def write_pidfile(self, spec: DaemonSpec, run: int):
         answer = self.governor.name(spec, run)
         self.log(f"{spec.name}.{run}: name: {answer}")
         return answer
 
-    def unname(self, spec: DaemonSpec, run: int) -> None:
+    def remove_pidfile(self, spec: DaemonSpec, run: int) -> None:
         self.log(f"{spec.name}.{run}: unname")
         self.governor.unname(spec, run)
 
-    def leave(self, spec: DaemonSpec, run: int) -> None:
+    def release_daemon(self, spec: DaemonSpec, run: int) -> None:
         self.log(f"{spec.name}.{run}: leave")
         self.governor.leave(spec, run)
 
@@ -502,10 +527,10 @@ class World:
             if self.timers.get(name) is timer:
                 del self.timers[name]
                 self.log(f"{name}.{run}: timer")
-                if name == MASTER:  # a deferred reaction to file changes
+                if name == MASTER_TIMER:  # a deferred reaction to file changes
                     self._request_all()
                     self.ended = dict.fromkeys(self.supervisor.states, self.time)
-                self.post(name, Timer(run))
+                self.post(name, TimerExpired(run))
 
         self.at(at - self.time, go_off)
 
@@ -514,23 +539,23 @@ class World:
 
     # Effects: master.
 
-    def say(self, note) -> None:
-        self.log(f"  {note}")
-        self.notes.append((self.time, note))
-        if isinstance(note, MasterApplies):  # the apply may have been deferred
+    def log_event(self, event) -> None:
+        self.log(f"  {event}")
+        self.notes.append((self.time, event))
+        if isinstance(event, ApplyStarted):  # the apply may have been deferred
             self._request_all()
             self.ended = dict.fromkeys(self.supervisor.states, self.time)
-        if isinstance(note, DaemonNeeds) and note.started:
-            self.ended[note.name] = self.time
-        if isinstance(note, MasterReloads):
+        if isinstance(event, DependencyUnavailable) and event.started:
+            self.ended[event.name] = self.time
+        if isinstance(event, ReloadStarted):
             self._request_all()
-        if isinstance(note, DaemonStuck) and note.abandoned:
-            self.abandoned.append(self.live.pop(note.name))
+        if isinstance(event, DaemonStuck) and event.abandoned:
+            self.abandoned.append(self.live.pop(event.name))
 
-    def failed(self, name, action, error) -> None:
+    def on_action_failed(self, name, action, error) -> None:
         raise error
 
-    def say_stats(self, states) -> None:
+    def log_stats(self, states) -> None:
         self.done.append(("stats", dict(states)))
 
     def run_hook(self, hook: Hook) -> None:
@@ -540,7 +565,7 @@ class World:
         self.done.append(("hook", hook.phase))
         time, status = self.hooks.get(hook.origin.value, (0, 0))
         if status < 0:
-            self.ask(HookEnded(status))
+            self.ask(HookFinished(status))
             return
         self.hook = hook
         if time is not None:
@@ -549,28 +574,28 @@ class World:
     def _end_hook(self, hook: Hook, status: int) -> None:
         if self.hook is hook:
             self.hook = None
-            self.ask(HookEnded(status))
+            self.ask(HookFinished(status))
 
     def kill_hook(self) -> None:
         self.log("kill the hook")
         if self.hook is not None:
             self.at(0, self._end_hook, self.hook, SIGKILL)
 
-    def load(self, *, applies: bool) -> None:
+    def load_config(self, *, incremental: bool) -> None:
         self.done.append(("load", self.next_spec is not None))
         self.reading = object()
-        self.at(0, self._end_load, self.reading, self.next_spec, applies)
+        self.at(0, self._end_load, self.reading, self.next_spec, incremental)
 
     def _end_load(self, reading: object, spec: MasterSpec | None, applies: bool) -> None:
         if reading is self.reading and not self.dead:
             if spec is not None:
                 spec = keep_names(self.supervisor.spec, self.supervisor.specs, spec)
-            self.supervisor.take(spec, applies=applies)
+            self.supervisor.post_config(spec, incremental=applies)
 
     def cancel_load(self) -> None:
         self.reading = None
 
-    def use(self, spec: MasterSpec, _differs) -> Iterator[None]:
+    def activate_config(self, spec: MasterSpec, _differs) -> Iterator[None]:
         self.relocated = spec.chdir != self.spec_now.chdir
         self.done.append(("use", spec))
         yield
@@ -587,15 +612,15 @@ class World:
     def select_fifo(self, slot: int) -> None:
         self.done.append(("fifo", slot))
 
-    def announce(self) -> None:
+    def announce_ready(self) -> None:
         self.done.append(("announce", self.time))
 
     def finish(self, code: int) -> None:
         self.log(f"finish {code}")
         self.rule(self.code is None, "finished twice")
         self.rule(self.supervisor.master.phase == ENDED, "finished but not ended")
-        for life in self.live.values():
-            self.rule(life.empty, f"{life.name}.{life.run} survives the master")
+        for daemon_run in self.live.values():
+            self.rule(daemon_run.empty, f"{daemon_run.name}.{daemon_run.run} survives the master")
         self.code, self.finished_at = code, self.time
         held = self.host.locked_by(self)
         self.rule(not held, f"locks still held after exit: {held}")

@@ -5,29 +5,29 @@ from __future__ import annotations
 import fnmatch
 import posixpath
 
-from lowsuper.config.arguments import parse_arguments, parse_environment
-from lowsuper.config.dialect import Reader
 from lowsuper.config.load import load
-from lowsuper.config.requests import (
+from lowsuper.config.read.arguments import parse_arguments, parse_environment
+from lowsuper.config.read.reader import ConfigReader
+from lowsuper.config.read.requests import (
     UNKNOWN,
-    AskFact,
-    Failure,
+    CheckPath,
     FileText,
     FindPort,
-    JudgePath,
+    GetHostInfo,
     ListGlob,
     ReadDirectory,
     ReadFile,
+    RequestFailure,
     RunCommand,
 )
-from lowsuper.core.errors import ConfigError
+from lowsuper.core.base.errors import ConfigError
 
 CWD = "/srv/app/conf"
 MAIN = f"{CWD}/main.ini"
 FACTS = {"cwd": CWD, "hostname": "box", "cpus": "2", "uid": "0", "user": "root", "reload": "0"}
 
 
-class World:
+class FakeEnvironment:
     """Fake files, commands and host facts. A dict in `files` represents an envdir."""
 
     def __init__(self, files, environ=None, commands=None, facts=None):
@@ -46,14 +46,14 @@ class World:
                 found = self.files.get(full)
                 if isinstance(found, str):
                     return FileText(found, full, 7)
-                return Failure("No such file or directory")
+                return RequestFailure("No such file or directory")
             case RunCommand(text):
                 return FileText(self.commands.get(text, UNKNOWN))
             case ListGlob(pattern):
                 full = posixpath.join(CWD, pattern)
                 names = sorted(name for name in self.files if fnmatch.fnmatch(name, full))
                 return tuple(name.removeprefix(CWD + "/") for name in names) or (pattern,)
-            case JudgePath(path, kind):
+            case CheckPath(path, kind):
                 full = posixpath.join(CWD, path)
                 is_dir = any(name.startswith(full + "/") for name in self.files)
                 is_file = full in self.files
@@ -62,12 +62,12 @@ class World:
                 found = self.files.get(posixpath.join(CWD, path))
                 if isinstance(found, dict):
                     return tuple(found.items())
-                return Failure("No such file or directory")
-            case AskFact(name):
+                return RequestFailure("No such file or directory")
+            case GetHostInfo(name):
                 return self.facts[name]
             case FindPort(key, host):
                 if host == "192.0.2.1":
-                    return Failure("Cannot assign requested address")
+                    return RequestFailure("Cannot assign requested address")
                 return str(40000 + self.ports.setdefault((key, host), len(self.ports)))
 
     def drive(self, generator):
@@ -81,7 +81,7 @@ class World:
     def read(self, *arguments):
         """Return the reader's result for a command line."""
         given = (*parse_environment(self.environ), *parse_arguments(arguments))
-        return self.drive(Reader(self.environ).read(given))
+        return self.drive(ConfigReader(self.environ).read(given))
 
     def load(self, *arguments):
         """Return the MasterSpec of a command line; raises ConfigError."""
@@ -90,12 +90,14 @@ class World:
 
 def read(text, files=None, **world):
     """Return the reader's result for one [uwsgi] section."""
-    return World({MAIN: "[uwsgi]\n" + text} | (files or {}), **world).read("--ini", "main.ini")
+    return FakeEnvironment({MAIN: "[uwsgi]\n" + text} | (files or {}), **world).read(
+        "--ini", "main.ini"
+    )
 
 
 def load_text(text, files=None, **world):
     """Return the MasterSpec of a file; raises ConfigError."""
-    return World({MAIN: text} | (files or {}), **world).load("main.ini")
+    return FakeEnvironment({MAIN: text} | (files or {}), **world).load("main.ini")
 
 
 def load_lines(*lines, **world):

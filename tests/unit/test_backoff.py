@@ -4,8 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from lowsuper.core.backoff import LONGEST, QUICK, STABLE, count_spawns, pause_before_start
-from lowsuper.core.units import SECOND
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon.backoff import (
+    DEFAULT_MAX_DELAY,
+    QUICK_EXIT,
+    STABLE_UPTIME,
+    count_spawns,
+    default_restart_delay,
+)
 
 
 @pytest.mark.parametrize(
@@ -26,7 +32,7 @@ from lowsuper.core.units import SECOND
     ],
 )
 def test_pause_counts_spawns_less_the_age(spawns, age, pause):
-    assert pause_before_start(spawns, age, None) == pause * SECOND
+    assert default_restart_delay(spawns, age, None) == pause * SECOND
 
 
 @pytest.mark.parametrize(
@@ -34,17 +40,19 @@ def test_pause_counts_spawns_less_the_age(spawns, age, pause):
     [(None, 300), (0, 300), (SECOND, 1), (7 * SECOND, 7), (900 * SECOND, 900)],
 )
 def test_pause_when_max_throttle_is_set_is_no_longer(longest, pause):
-    assert pause_before_start(1000, 0, longest) == pause * SECOND
+    assert default_restart_delay(1000, 0, longest) == pause * SECOND
 
 
 def test_pause_when_max_throttle_is_below_a_second_is_that():
-    assert pause_before_start(1, 0, SECOND // 2) == SECOND // 2
+    assert default_restart_delay(1, 0, SECOND // 2) == SECOND // 2
 
 
-@pytest.mark.parametrize(("age", "count"), [(0, 5), (STABLE - 1, 5), (STABLE, 0), (STABLE * 9, 0)])
+@pytest.mark.parametrize(
+    ("age", "count"), [(0, 5), (STABLE_UPTIME - 1, 5), (STABLE_UPTIME, 0), (STABLE_UPTIME * 9, 0)]
+)
 def test_count_when_it_ran_stably_begins_anew(age, count):
     assert count_spawns(5, age) == count
 
 
 def test_limits_are_those_of_the_manual():
-    assert (QUICK, STABLE, LONGEST) == (3 * SECOND, 30 * SECOND, 300 * SECOND)
+    assert (QUICK_EXIT, STABLE_UPTIME, DEFAULT_MAX_DELAY) == (3 * SECOND, 30 * SECOND, 300 * SECOND)

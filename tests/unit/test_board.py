@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from lowsuper.ctl.board import HELP, PAGE_HELP, Board, Order, split_keys
+from lowsuper.ctl.dashboard import HELP, PAGE_HELP, DaemonRequest, DashboardState, split_keys
 
 ROWS = ["/run/a.sock/web", "/run/a.sock/db", "/run/b.sock/web"]
 
 
 @pytest.fixture
 def board():
-    made = Board()
-    made.keep_rows(list(ROWS))
+    made = DashboardState()
+    made.set_rows(list(ROWS))
     return made
 
 
@@ -27,25 +27,25 @@ def test_keys_are_told_apart_however_they_come():
 
 def test_what_ends_a_daemon_is_asked_back(board):
     assert press(board, "\x1b[Bs") == []
-    assert board.describe("")[0] == "stop db?"
+    assert board.footer("")[0] == "stop db?"
     assert press(board, "n") == []
-    assert press(board, "ry") == [Order("restart", ROWS[1])]
-    assert press(board, "a") == [Order("start", ROWS[1])]
+    assert press(board, "ry") == [DaemonRequest("restart", ROWS[1])]
+    assert press(board, "a") == [DaemonRequest("start", ROWS[1])]
 
 
 def test_question_is_about_the_one_that_was_chosen_then(board):
     press(board, "jjr")
-    board.keep_rows(["/run/a.sock/new", *ROWS[:2]])
-    assert press(board, "y") == [Order("restart", ROWS[2])]
+    board.set_rows(["/run/a.sock/new", *ROWS[:2]])
+    assert press(board, "y") == [DaemonRequest("restart", ROWS[2])]
 
 
 def test_chosen_one_stays_chosen_when_others_come_and_go(board):
     press(board, "j")
-    board.keep_rows(["/run/a.sock/new", *ROWS])
-    assert board.rows[board.chosen] == ROWS[1]
-    board.keep_rows([])
+    board.set_rows(["/run/a.sock/new", *ROWS])
+    assert board.rows[board.selected] == ROWS[1]
+    board.set_rows([])
     assert press(board, "jkrwlay ") == []
-    assert board.describe("none") == ["none", HELP]
+    assert board.footer("none") == ["none", HELP]
 
 
 def test_chosen_one_is_among_the_lines_that_fit(board):
@@ -55,7 +55,7 @@ def test_chosen_one_is_among_the_lines_that_fit(board):
     assert board.show_table(lines, 2) == ["db", "\x1b[7mweb\x1b[m"]
     press(board, "k")
     assert board.show_table(lines, 2) == ["\x1b[7mdb\x1b[m", "web"]
-    assert board.show_table(lines, 4, is_marked=False) == [line for line, _ in lines]
+    assert board.show_table(lines, 4, highlight=False) == [line for line, _ in lines]
 
 
 def test_page_is_wrapped_and_scrolled_and_left(board):
@@ -63,10 +63,10 @@ def test_page_is_wrapped_and_scrolled_and_left(board):
     assert board.show_page(["abcde", "", "f"], 3, 3) == ["abc", "de", ""]
     press(board, "jjj")
     assert board.show_page(["abcde", "", "f"], 3, 3) == ["de", "", "f"]
-    assert board.describe("all")[1] == PAGE_HELP
+    assert board.footer("all")[1] == PAGE_HELP
     press(board, "\x1bl")
     assert board.show_page(["1", "2", "3"], 2, 9) == ["2", "3"]
     press(board, "\x1b")
     assert board.page == ""
     press(board, "q")
-    assert board.is_over
+    assert board.should_quit

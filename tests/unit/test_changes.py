@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from config_world import CWD, MAIN, World
+from config_world import CWD, MAIN, FakeEnvironment
 
-from lowsuper.core.changes import require_text
-from lowsuper.core.errors import ConfigError
+from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.reload.changes import reject_emptied_files
 
 BEFORE = {
     MAIN: "[uwsgi]\nini = more.ini\nini = spare.ini\nattach-daemon = one\n",
@@ -18,7 +18,9 @@ BEFORE = {
 def again(**texts):
     """Read the files, and once more with other texts."""
     changed = BEFORE | {f"{CWD}/{name}.ini": text for name, text in texts.items()}
-    return require_text(World(BEFORE).load("main.ini"), World(changed).load("main.ini"))
+    return reject_emptied_files(
+        FakeEnvironment(BEFORE).load("main.ini"), FakeEnvironment(changed).load("main.ini")
+    )
 
 
 @pytest.mark.parametrize("name", ["main", "more"])

@@ -5,16 +5,16 @@ from __future__ import annotations
 import pytest
 from config_world import load_text
 
-from lowsuper.check.powers import Powers, find_denied
+from lowsuper.check.privileges import Privileges, privilege_warnings
 
-POWERS = Powers(1000, frozenset(("net_raw",)), 0, 0, {"nofile": 1024, "core": -1}, 1024)
+POWERS = Privileges(1000, frozenset(("net_raw",)), 0, 0, {"nofile": 1024, "core": -1}, 1024)
 
 
 def find(text, powers=POWERS):
     spec = load_text(text)
     return [
         (each.daemon, each.origin.key, each.reason.rpartition("CAP_")[2].lower(), each.is_error)
-        for each in find_denied(spec, powers, lambda path: "no" * path.startswith("/var/"))
+        for each in privilege_warnings(spec, powers, lambda path: "no" * path.startswith("/var/"))
     ]
 
 

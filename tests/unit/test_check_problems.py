@@ -5,10 +5,10 @@ from config_world import load_text
 
 from lowsuper.check.command import sort_problems
 from lowsuper.check.problems import find_problems, join_path
-from lowsuper.config.wording import format_json, format_problem
-from lowsuper.core.errors import ConfigError, PlanError
-from lowsuper.core.values import Origin, Problem
-from lowsuper.process.plan import Identity
+from lowsuper.config.advice.diagnostics import format_json, format_problem
+from lowsuper.core.base.errors import ConfigError, SpawnPlanError
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+from lowsuper.process.plan import UserIdentity
 
 
 class World:
@@ -28,20 +28,20 @@ class World:
             return None
         number = {"www": 33, "db": 34}.get(user)
         if number:
-            return Identity(number, number, (number,), user, "/srv")
+            return UserIdentity(number, number, (number,), user, "/srv")
         origin = origin.replace(key="uid", value=user)
-        raise PlanError(Problem(origin, "there is no user of that name", daemon, "www?"))
+        raise SpawnPlanError(ConfigProblem(origin, "there is no user of that name", daemon, "www?"))
 
     def is_directory(self, path):
         return (path.rstrip("/") or "/") in self.directories
 
-    def is_there(self, path):
+    def exists(self, path):
         return self.is_directory(path) or path in self.programs or path == "/bin/sh"
 
     def read_envfile(self, path, identity):
         return self.envfiles[path]
 
-    def name_further_groups(self, number):
+    def supplementary_groups(self, number):
         return "4, 33" if number == "33" else ""
 
     def find_program(self, program, directory, path=""):
@@ -49,36 +49,36 @@ class World:
         path = join_path(directory, program) if "/" in program else f"/bin/{program}"
         return path.replace("/./", "/") if path.replace("/./", "/") in self.programs else ""
 
-    def judge_program(self, path, identity, *, by_shell):
+    def check_program(self, path, identity, *, by_shell):
         self.judged.append((path, identity and identity.uid, by_shell))
         return "is not executable" if path == "/srv/bad" else ""
 
     def is_program(self, path):
         return path in self.programs
 
-    def judge_pidfile(self, path):
+    def check_pidfile(self, path):
         return "is a symbolic link" if path in self.links else ""
 
-    def judge_writing(self, path, identity):
+    def check_writable(self, path, identity):
         mine = path.startswith("/srv/run") or identity is None
         return "" if mine else f"user {identity.name} may not write to {path}"
 
     def find_state_directory(self, path, identity):
         return path or f"/run/state-{identity.uid if identity else 0}"
 
-    def judge_state_directory(self, path, identity):
+    def check_state_directory(self, path, identity):
         return "can be written to by others" if path in ("/srv/open", "/run/state-33") else ""
 
-    def judge_timezone(self, name):
+    def check_timezone(self, name):
         return "" if name == "Europe/Berlin" else "there is none"
 
-    def judge_cgroup(self, path):
+    def check_cgroup(self, path):
         return "" if path.startswith("/sys/fs/cgroup/") else "it is not in a cgroup hierarchy"
 
-    def judge_controller(self, controller):
+    def check_controller(self, controller):
         return "there is no controller io" if controller == "io" else ""
 
-    def name_writers(self, directory, identity):
+    def describe_untrusted_writers(self, directory, identity):
         return "everybody can write to" if directory == "/srv/open" else ""
 
 
@@ -323,7 +323,7 @@ def test_daemon_runs_as_its_own_user_else_as_the_masters():
 
 def test_problems_are_sorted_by_file_and_line():
     places = [("b", 2), ("a", 3), ("b", 1), ("a", 1)]
-    problems = [Problem(Origin(file, line, "", ""), "x") for file, line in places]
+    problems = [ConfigProblem(ConfigOrigin(file, line, "", ""), "x") for file, line in places]
     found = [(each.origin.file, each.origin.line) for each in sort_problems(problems)]
     assert found == [("b", 1), ("b", 2), ("a", 1), ("a", 3)]
 
@@ -331,15 +331,16 @@ def test_problems_are_sorted_by_file_and_line():
 @pytest.mark.parametrize(
     ("problem", "line"),
     [
-        (Problem(Origin("a.ini", 3, "uid", "x"), "is bad", "web", "do so"),
+        (ConfigProblem(ConfigOrigin("a.ini", 3, "uid", "x"), "is bad", "web", "do so"),
          "a.ini:3: error: web: uid=x: is bad; do so"),
-        (Problem(Origin("a.ini", 3, "x", ""), "is bad", is_error=False),
+        (ConfigProblem(ConfigOrigin("a.ini", 3, "x", ""), "is bad", is_error=False),
          "a.ini:3: warning: x: is bad"),
-        (Problem(Origin("command line", 0, "", "a.ini"), "is bad"),
+        (ConfigProblem(ConfigOrigin("command line", 0, "", "a.ini"), "is bad"),
          "command line: error: a.ini: is bad"),
-        (Problem(Origin("a\n", 1, "k", "\033[1m\udcff"), "is\nbad"),
+        (ConfigProblem(ConfigOrigin("a\n", 1, "k", "\033[1m\udcff"), "is\nbad"),
          "a\\n:1: error: k=\\x1b[1m\\udcff: is\\nbad"),
-        (Problem(Origin("a", 1, "k", "x" * 500), "r"), "a:1: error: k=" + "x" * 158 + "...: r"),
+        (ConfigProblem(ConfigOrigin("a", 1, "k", "x" * 500), "r"),
+         "a:1: error: k=" + "x" * 158 + "...: r"),
     ],
 )  # fmt: skip
 def test_wording(problem, line):
@@ -348,7 +349,7 @@ def test_wording(problem, line):
 
 def test_json():
     spec = load_text("[uwsgi]\nattach-daemon = a 'b c'\n")
-    report = json.loads(format_json([Problem(Origin("f", 1, "k", "v"), "r")], spec))
+    report = json.loads(format_json([ConfigProblem(ConfigOrigin("f", 1, "k", "v"), "r")], spec))
     assert report == {
         "schema": 1,
         "problems": [

@@ -7,7 +7,7 @@ from config_world import load_lines
 
 from lowsuper.check.libraries import etcd3gw_warnings
 from lowsuper.check.timing import timing_warnings
-from lowsuper.core.values import Origin
+from lowsuper.core.spec.values import ConfigOrigin
 
 
 @pytest.mark.parametrize(
@@ -36,5 +36,5 @@ def test_old_etcd3gw(monkeypatch, tmp_path, version, count):
     info.mkdir()
     (info / "METADATA").write_text(f"Name: etcd3gw\nVersion: {version}\n")
     monkeypatch.syspath_prepend(tmp_path)
-    found = etcd3gw_warnings(Origin("f", 1, "legion-etcd", ""))
+    found = etcd3gw_warnings(ConfigOrigin("f", 1, "legion-etcd", ""))
     assert [each.is_error for each in found] == [False] * count

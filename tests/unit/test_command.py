@@ -1,6 +1,6 @@
 import pytest
 
-from lowsuper.core.command import find_program, find_program_name, find_words, parse_command
+from lowsuper.core.spec.command import find_program, find_program_name, parse_command, static_argv
 
 
 @pytest.mark.parametrize(
@@ -181,4 +181,4 @@ def test_program_that_surely_runs_first(text, program):
     ],
 )
 def test_words_that_surely_run(text, words):
-    assert find_words(parse_command(text)) == words
+    assert static_argv(parse_command(text)) == words

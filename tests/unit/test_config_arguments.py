@@ -1,7 +1,7 @@
 import pytest
 
-from lowsuper.config.arguments import parse_arguments, parse_environment
-from lowsuper.core.errors import ConfigError
+from lowsuper.config.read.arguments import parse_arguments, parse_environment
+from lowsuper.core.base.errors import ConfigError
 
 
 def parse(*words):

@@ -3,13 +3,13 @@ import sys
 import pytest
 from config_world import CWD, errors_of, load_lines, load_text, problems_of, warnings_of
 
-from lowsuper.config import options
+from lowsuper.config.advice.uwsgi_options import APPLICATION, CRON, LOGS, UNSUPPORTED
 from lowsuper.config.handlers import DEFAULT_LOG_DATE
-from lowsuper.config.known import APPLICATION, CRON, LOGS, REFUSED
-from lowsuper.core.jail import Jail
-from lowsuper.core.model import PHASES, MasterSpec
-from lowsuper.core.units import SECOND
-from lowsuper.core.values import EnvChange
+from lowsuper.config.instance import options
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.spec.jail import JailSpec
+from lowsuper.core.spec.model import HOOK_PHASES, MasterSpec
+from lowsuper.core.spec.values import EnvChange
 
 
 @pytest.mark.parametrize(
@@ -59,18 +59,18 @@ def test_option_sets_its_field(line, field, value):
 
 
 def test_every_row_goes_somewhere():
-    fields = {*MasterSpec.__match_args__, *Jail.__match_args__, *PHASES, "", "control"}
+    fields = {*MasterSpec.__match_args__, *JailSpec.__match_args__, *HOOK_PHASES, "", "control"}
     fields |= {"namespace", "chroot", "pivot-root", "unshare", "unshare2", "setns"}
     for row in options.OPTIONS:
-        if row.kind == options.DEED:
-            assert row.field.partition(" ")[0] in PHASES
-        elif row.kind not in (*options.INHERITED_KINDS, options.CRON):
+        if row.kind == options.HOOK_SHORTHAND:
+            assert row.field.partition(" ")[0] in HOOK_PHASES
+        elif row.kind not in (*options.COMPAT_KINDS, options.CRON):
             assert row.field in fields
 
 
 def test_names_are_known_in_one_way_only():
     applied, reader = set(options.NAMES), set(options.READER_OPTIONS)
-    groups = [applied, reader, APPLICATION, CRON, LOGS, set(REFUSED)]
+    groups = [applied, reader, APPLICATION, CRON, LOGS, set(UNSUPPORTED)]
     assert sum(map(len, groups)) == len(set().union(*groups))
     assert len(APPLICATION) > 900
 
@@ -106,12 +106,12 @@ def test_environment_changes_keep_their_order_and_envdir_comes_last():
     )
 
 
-STARTS = tuple(phase for phase in PHASES if phase != "touch")
+STARTS = tuple(phase for phase in HOOK_PHASES if phase != "touch")
 
 
 def test_hooks_keep_phase_and_order():
     spec = load_lines(*(f"exec-{phase} = cmd {phase}" for phase in STARTS))
-    assert [(hook.phase, hook.deed.command.argv[1]) for hook in spec.hooks] == [
+    assert [(hook.phase, hook.action.command.argv[1]) for hook in spec.hooks] == [
         (phase, phase) for phase in STARTS
     ]
 
@@ -149,7 +149,7 @@ def test_shell_substitution_in_a_hook_is_no_environment_variable():
     (hook,) = load_lines(
         "basedir = /srv", "exec-as-user-atexit = kill -HUP $(cat %(basedir)/celery.pid)"
     ).hooks
-    assert hook.deed.command.argv[2] == "kill -HUP $(cat /srv/celery.pid)"
+    assert hook.action.command.argv[2] == "kill -HUP $(cat /srv/celery.pid)"
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ import re
 import pytest
 from config_world import errors_of, load_lines, problems_of, warnings_of
 
-from lowsuper.config import cgroups, keys
-from lowsuper.core.values import CgroupSetting
+from lowsuper.config.daemon import cgroups, keys
+from lowsuper.core.spec.values import CgroupSetting
 
 
 def key(file):

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from config_world import load_lines
 
-from lowsuper.config.keys import parse_credential
-from lowsuper.core.errors import ConfigError
-from lowsuper.core.values import Credential
+from lowsuper.config.daemon.keys import parse_credential
+from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.spec.values import Credential
 
 
 def test_credential_is_a_name_and_a_file():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from config_world import load_lines, load_text, problems_of
 
-from lowsuper.core.units import SECOND
+from lowsuper.core.base.units import SECOND
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ import pytest
 from config_world import (
     CWD,
     MAIN,
-    World,
+    FakeEnvironment,
     errors_of,
     load_lines,
     load_text,
@@ -13,11 +13,11 @@ from config_world import (
 )
 
 from lowsuper.config.handlers import DEFAULT_LOG_DATE
-from lowsuper.config.stats import parse_endpoint
-from lowsuper.core.hook import ChangeDirectory, Write
-from lowsuper.core.model import fill_in
-from lowsuper.core.units import SECOND
-from lowsuper.core.values import EnvChange, ResourceLimit
+from lowsuper.config.instance.stats import parse_endpoint
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.spec.hook import ChangeDirectory, WriteFile
+from lowsuper.core.spec.model import apply_defaults
+from lowsuper.core.spec.values import EnvChange, ResourceLimit
 
 
 @pytest.mark.parametrize("key", ["freq=3", "daemonize", "daemon=1", "notify-pid"])
@@ -95,7 +95,7 @@ def test_limits_of_the_master_reach_its_daemons_whose_own_win():
         "[uwsgi]\nmax-fd = 5000\nlimit-nproc = 4321\nlimit-as = 2048\nprio = 5\nattach-daemon = a\n"
         "attach-daemon2 = cmd=b,rlimit_nofile=10:20,nice=1\n"
     )
-    a, b = fill_in(spec).daemons
+    a, b = apply_defaults(spec).daemons
     assert [(each.resource, each.soft, each.hard) for each in a.limits] == [
         ("nofile", 5000, 5000),
         ("nproc", 4321, 4321),
@@ -128,9 +128,9 @@ def test_limit_that_cannot_be_read_limits_nothing_as_in_uwsgi(line):
 def test_mode_of_the_log_file_is_changed_by_its_descriptor():
     lines = ("logfile-chmod = 644", "logfile-chown", "uid = www-data")
     chmod, chown = load_lines("logto = /l", *lines).hooks
-    assert chmod.deed.command.argv == ("chmod", "644", "/proc/self/fd/2")
-    assert chown.deed.command.argv == ("chown", "www-data:0", "/proc/self/fd/2")
-    assert (chmod.phase, chmod.deed.safe) == ("asap", True)
+    assert chmod.action.command.argv == ("chmod", "644", "/proc/self/fd/2")
+    assert chown.action.command.argv == ("chown", "www-data:0", "/proc/self/fd/2")
+    assert (chmod.phase, chmod.action.safe) == ("asap", True)
     assert load_lines("logto2 = /l", *lines).hooks[0].phase == "as-user"
     assert load_lines(*lines).hooks == ()
     rotated = load_lines("logto = /l", "log-maxsize = 1M", "logfile-chmod = 644")
@@ -159,9 +159,9 @@ def test_options_that_are_hooks_by_another_name():
     assert [each.origin.key for each in spec.hooks if each.phase == "as-user"] == [
         *("exec-as-user", "hook-master-start", "chdir2"),
     ]
-    assert spec.hooks[0].deed.command.argv[-2:] == ("/e", "5")
-    deeds = {hook.origin.key: hook.deed for hook in spec.hooks}
-    assert deeds["file-write"] == Write("/f", "c\n")
+    assert spec.hooks[0].action.command.argv[-2:] == ("/e", "5")
+    deeds = {hook.origin.key: hook.action for hook in spec.hooks}
+    assert deeds["file-write"] == WriteFile("/f", "c\n")
     assert deeds["chdir2"] == ChangeDirectory("/b")
 
 
@@ -169,7 +169,7 @@ def test_jailed_runs_the_post_jail_hooks_without_a_jail():
     lines = ("hook-in-jail = print:b", "hook-post-jail = print:a")
     assert "does nothing without a jail" in str(warnings_of(*lines))
     spec = load_lines("jailed", *lines)
-    assert [(hook.phase, hook.deed.text) for hook in spec.hooks] == [
+    assert [(hook.phase, hook.action.text) for hook in spec.hooks] == [
         ("in-jail", "a"),
         ("in-jail", "b"),
     ]
@@ -182,7 +182,7 @@ def test_binsh_is_the_shell_of_commands_that_need_one():
     spec = load_text(text + "attach-daemon = c\nexec-asap = d; e\n", files)
     assert spec.daemons[0].command.argv == ("/bin/bash", "-c", "a && b")
     assert spec.daemons[1].command.argv == ("c",)
-    assert spec.hooks[0].deed.command.argv[0] == "/bin/bash"
+    assert spec.hooks[0].action.command.argv[0] == "/bin/bash"
 
 
 @pytest.mark.parametrize(
@@ -222,7 +222,7 @@ def test_daemon_in_a_section_that_was_not_asked_for_is_pointed_out():
     (warning,) = problems_of(text)
     assert warning.reason == "there is no daemon in it, but in [celery]"
     assert warning.advice == "name the section: main.ini:celery"
-    assert World({MAIN: text}).load("main.ini:celery").notices == ()
+    assert FakeEnvironment({MAIN: text}).load("main.ini:celery").notices == ()
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@ import pytest
 from config_world import (
     CWD,
     MAIN,
-    World,
+    FakeEnvironment,
     errors_of,
     load_lines,
     load_text,
@@ -11,10 +11,10 @@ from config_world import (
     warnings_of,
 )
 
-from lowsuper.config.dialect import split_section
-from lowsuper.config.requests import ReadFile
-from lowsuper.config.text import hash_path
-from lowsuper.core.errors import ConfigError
+from lowsuper.config.read.ini import hash_path
+from lowsuper.config.read.reader import split_section
+from lowsuper.config.read.requests import ReadFile
+from lowsuper.core.base.errors import ConfigError
 
 
 def values(reading, name):
@@ -62,7 +62,9 @@ def test_include_loop_names_the_chain():
 
 def test_files_that_each_load_the_next_one_twice_are_refused_early():
     files = {f"{CWD}/{n}.ini": "[uwsgi]\n" + f"ini = {n + 1}.ini\n" * 2 for n in range(40)}
-    world = World({MAIN: "[uwsgi]\nini = 0.ini\n", f"{CWD}/40.ini": "[uwsgi]\nx = 1\n"} | files)
+    world = FakeEnvironment(
+        {MAIN: "[uwsgi]\nini = 0.ini\n", f"{CWD}/40.ini": "[uwsgi]\nx = 1\n"} | files
+    )
     (fault,) = faults(world.read("main.ini"))
     assert "do they load each other?" in fault[2]
     assert len(world.requests) < 4000
@@ -178,29 +180,29 @@ def test_else(environ, expected):
 
 
 def test_sections_uwsgi_and_lowsuper_are_alike():
-    reading = World({MAIN: "[lowsuper]\na = 1\n[uwsgi]\nb = 2\n"}).read("main.ini")
+    reading = FakeEnvironment({MAIN: "[lowsuper]\na = 1\n[uwsgi]\nb = 2\n"}).read("main.ini")
     assert values(reading, "a") + values(reading, "b") == ["1", "2"]
 
 
 def test_comment_behind_a_section_name_is_no_part_of_it():
-    reading = World({MAIN: "[uwsgi]    ; memcached, 'dumb'\na = 1\n"}).read("main.ini")
+    reading = FakeEnvironment({MAIN: "[uwsgi]    ; memcached, 'dumb'\na = 1\n"}).read("main.ini")
     assert values(reading, "a") == ["1"]
     assert not reading.problems
 
 
 def test_byte_order_mark_is_passed_over():
-    assert values(World({MAIN: "\ufeff[uwsgi]\na = 1"}).read("main.ini"), "a") == ["1"]
+    assert values(FakeEnvironment({MAIN: "\ufeff[uwsgi]\na = 1"}).read("main.ini"), "a") == ["1"]
 
 
 def test_section_of_the_command_line():
-    reading = World({MAIN: "[a]\nx = %x %X\n[uwsgi]\ny = 1"}).read("main.ini:a")
+    reading = FakeEnvironment({MAIN: "[a]\nx = %x %X\n[uwsgi]\ny = 1"}).read("main.ini:a")
     assert values(reading, "x") == ["a a"]
     assert values(reading, "y") == []
 
 
 def test_first_file_of_the_command_line_is_that_of_the_upper_case_magic():
     files = {MAIN: "[uwsgi]\ninclude = b.ini", f"{CWD}/b.ini": "[uwsgi]\nx = %S %n %N"}
-    assert values(World(files).read("main.ini"), "x") == ["main.ini b main"]
+    assert values(FakeEnvironment(files).read("main.ini"), "x") == ["main.ini b main"]
 
 
 def test_magic_facts():
@@ -215,7 +217,7 @@ def test_magic_hash_and_inode():
 
 
 def test_facts_that_no_one_wants_are_not_asked_for():
-    world = World({MAIN: "[uwsgi]\na = %n"})
+    world = FakeEnvironment({MAIN: "[uwsgi]\na = %n"})
     world.read("main.ini")
     assert world.requests == [ReadFile("main.ini")]
 
@@ -249,7 +251,7 @@ def test_declare_option_stands_for_several():
 
 
 def test_options_come_from_environment_then_command_line_then_files():
-    world = World({MAIN: "[uwsgi]\na = 3\nb = %(a)"}, environ={"UWSGI_A": "1"})
+    world = FakeEnvironment({MAIN: "[uwsgi]\na = 3\nb = %(a)"}, environ={"UWSGI_A": "1"})
     reading = world.read("main.ini", "--set", "a=2")
     assert values(reading, "a") == ["1", "2", "3"]
     assert values(reading, "b") == ["1"]

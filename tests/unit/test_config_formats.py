@@ -1,10 +1,10 @@
 """Configurations in YAML, JSON and XML: the same options, with their lines."""
 
 import pytest
-from config_world import CWD, World, problems_of
+from config_world import CWD, FakeEnvironment, problems_of
 
-from lowsuper.config import text
-from lowsuper.core.errors import ConfigError
+from lowsuper.config.read import ini as text
+from lowsuper.core.base.errors import ConfigError
 
 YAML = """\
 uwsgi:
@@ -58,7 +58,7 @@ XML = """\
 
 
 def load(text, name, *arguments):
-    return World({f"{CWD}/{name}": text}).load(*(arguments or (name,)))
+    return FakeEnvironment({f"{CWD}/{name}": text}).load(*(arguments or (name,)))
 
 
 @pytest.fixture(autouse=True)
@@ -193,7 +193,9 @@ def test_yaml_without_pyyaml_is_one_clear_line(monkeypatch):
 def test_compose_file_is_named():
     pytest.importorskip("yaml")
     text = "services:\n  web:\n    image: x\n    command: run\n"
-    found = str(World({f"{CWD}/docker-compose.yml": text}).load("docker-compose.yml").notices)
+    found = str(
+        FakeEnvironment({f"{CWD}/docker-compose.yml": text}).load("docker-compose.yml").notices
+    )
     assert "it looks like a file of docker compose" in found
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from lowsuper.config import isolation, keys
-from lowsuper.core.values import Keep, ResourceLimit
+from lowsuper.config.daemon import isolation, keys
+from lowsuper.core.spec.values import BindMount, ResourceLimit
 
 
 @pytest.mark.parametrize(
@@ -122,9 +122,9 @@ def test_namespaces_that_are_none_are_refused(text, reason):
 @pytest.mark.parametrize(
     ("text", "mounts"),
     [
-        ("/a:/b", (Keep("/a", "/b"),)),
-        ("/a:/b:ro; /c:/d", (Keep("/a", "/b", True), Keep("/c", "/d"))),
-        ("'/a;x:/b';/with space:/é", (Keep("/a;x", "/b"), Keep("/with space", "/é"))),
+        ("/a:/b", (BindMount("/a", "/b"),)),
+        ("/a:/b:ro; /c:/d", (BindMount("/a", "/b", True), BindMount("/c", "/d"))),
+        ("'/a;x:/b';/with space:/é", (BindMount("/a;x", "/b"), BindMount("/with space", "/é"))),
     ],
 )
 def test_mounts(text, mounts):

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from config_world import load_lines
 
-from lowsuper.config.jail import NAMESPACES
-from lowsuper.core.errors import ConfigError
-from lowsuper.core.jail import CHROOT, PIVOT, UNSHARE, Jail
-from lowsuper.core.values import Keep
+from lowsuper.config.instance.jail import NAMESPACES
+from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.spec.jail import CHROOT, PIVOT, UNSHARE, JailSpec
+from lowsuper.core.spec.values import BindMount
 
 
 def test_without_namespace_there_is_no_jail():
@@ -18,10 +18,10 @@ def test_without_namespace_there_is_no_jail():
 @pytest.mark.parametrize(
     ("line", "jail"),
     [
-        ("namespace = /ns/001/:testns", Jail("/ns/001", "testns")),
-        ("ns = /ns/001:a.b-c", Jail("/ns/001", "a.b-c")),
-        ("namespace = //a b/./ü/", Jail("/a b/ü", None)),
-        ("namespace = /x:", Jail("/x", None)),
+        ("namespace = /ns/001/:testns", JailSpec("/ns/001", "testns")),
+        ("ns = /ns/001:a.b-c", JailSpec("/ns/001", "a.b-c")),
+        ("namespace = //a b/./ü/", JailSpec("/a b/ü", None)),
+        ("namespace = /x:", JailSpec("/x", None)),
     ],
 )
 def test_namespace_has_a_root_and_a_host_name(line, jail):
@@ -48,13 +48,13 @@ def test_bad_namespace_is_an_error(value, reason):
 @pytest.mark.parametrize(
     ("value", "keep"),
     [
-        ("/dev/pts", Keep("/dev/pts", "/dev/pts")),
-        ("/ns/001/data/", Keep("/ns/001/data", "/data")),
-        ("/ns/0010", Keep("/ns/0010", "/ns/0010")),
-        ("/srv/a b:/x/y", Keep("/srv/a b", "/x/y")),
-        ("ro:/etc/ssl", Keep("/etc/ssl", "/etc/ssl", read_only=True)),
-        ("optional:ro:/a:/b", Keep("/a", "/b", read_only=True, optional=True)),
-        ("mapped:/a:/b", Keep("/a", "/b", mapped=True)),
+        ("/dev/pts", BindMount("/dev/pts", "/dev/pts")),
+        ("/ns/001/data/", BindMount("/ns/001/data", "/data")),
+        ("/ns/0010", BindMount("/ns/0010", "/ns/0010")),
+        ("/srv/a b:/x/y", BindMount("/srv/a b", "/x/y")),
+        ("ro:/etc/ssl", BindMount("/etc/ssl", "/etc/ssl", read_only=True)),
+        ("optional:ro:/a:/b", BindMount("/a", "/b", read_only=True, optional=True)),
+        ("mapped:/a:/b", BindMount("/a", "/b", mapped=True)),
     ],
 )
 def test_keep_mount_has_a_source_and_a_target(value, keep):
@@ -106,7 +106,7 @@ def test_options_of_a_jail_without_one_are_noticed():
 
 
 def test_last_namespace_counts():
-    assert load_lines("namespace = /a:x", "namespace = /b").jail == Jail("/b")
+    assert load_lines("namespace = /a:x", "namespace = /b").jail == JailSpec("/b")
 
 
 def test_cgroups_cannot_be_asked_for_in_a_jail():
@@ -121,7 +121,7 @@ def test_cgroups_cannot_be_asked_for_in_a_jail():
 
 
 def bare(way, root=None, **more):
-    return Jail(root, way=way, namespaces=(), post_jail="").replace(**more)
+    return JailSpec(root, way=way, namespaces=(), post_jail="").replace(**more)
 
 
 @pytest.mark.parametrize(
@@ -141,13 +141,13 @@ def bare(way, root=None, **more):
             ("chroot = /x", "unshare = pid"),
             bare(CHROOT, "/x", namespaces=("pid",), post_jail="inside"),
         ),
-        (("namespace = /x", "unshare = net,pid"), Jail("/x", net=True)),
+        (("namespace = /x", "unshare = net,pid"), JailSpec("/x", net=True)),
         (
             ("namespace = /x", "unshare = cgroup"),
-            Jail("/x", namespaces=("pid", "mount", "uts", "ipc", "cgroup")),
+            JailSpec("/x", namespaces=("pid", "mount", "uts", "ipc", "cgroup")),
         ),
         (("setns = /run/s",), bare(UNSHARE, joins="/run/s")),
-        (("namespace = /x", "setns = /run/s"), Jail("/x", joins="/run/s")),
+        (("namespace = /x", "setns = /run/s"), JailSpec("/x", joins="/run/s")),
     ],
 )
 def test_ways_into_a_jail(lines, jail):

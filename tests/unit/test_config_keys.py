@@ -1,7 +1,8 @@
 import pytest
 
-from lowsuper.config import keys, values
-from lowsuper.core.model import DaemonSpec
+from lowsuper.config import values
+from lowsuper.config.daemon import keys
+from lowsuper.core.spec.model import DaemonSpec
 
 
 def test_every_key_has_a_field():
@@ -40,7 +41,7 @@ def test_name_that_is_no_directory_is_refused(name):
 
 def test_cleaned_names_are_names():
     for text in ("a b", "../x", "é", "x" * 100, ".hidden", "a/b/c", "---"):
-        cleaned = keys.clean_name(text)
+        cleaned = keys.sanitize_name(text)
         assert cleaned == "" or values.parse_name(cleaned) == cleaned
 
 
@@ -68,10 +69,10 @@ def test_pidfile_stays_as_written():
 
 
 def test_patience_is_more_than_nothing():
-    assert keys.parse_patience("1ms") == 1_000_000
+    assert keys.parse_timeout("1ms") == 1_000_000
     for text in ("0", "0s", "0.0"):
         with pytest.raises(ValueError, match="not more than 0"):
-            keys.parse_patience(text)
+            keys.parse_timeout(text)
 
 
 def test_touch_without_a_file_is_refused():

@@ -1,6 +1,6 @@
 import pytest
 
-from lowsuper.config.keyval import Item, parse_items, unquote
+from lowsuper.config.read.keyval import KeyValueItem, parse_items, unquote
 
 
 def pairs(text):
@@ -31,9 +31,9 @@ def test_items(text, expected):
 
 def test_blank_before_a_key_is_told():
     assert parse_items("cmd=a, uid=1,gid=2") == [
-        Item("cmd", "a", False),
-        Item("uid", "1", True),
-        Item("gid", "2", False),
+        KeyValueItem("cmd", "a", False),
+        KeyValueItem("uid", "1", True),
+        KeyValueItem("gid", "2", False),
     ]
 
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from config_world import errors_of, load_lines, problems_of, warnings_of
 
-from lowsuper.config.arguments import parse_arguments
-from lowsuper.config.legion import longest_patience, redact, usual_patience
-from lowsuper.config.wording import describe_problem, explain, format_problem
-from lowsuper.core.errors import ConfigError
-from lowsuper.core.legion import Etcd
-from lowsuper.core.units import SECOND
+from lowsuper.config.advice.diagnostics import describe_problem, format_error_lines, format_problem
+from lowsuper.config.instance.legion import default_stop_timeout, max_stop_timeout, redact
+from lowsuper.config.read.arguments import parse_arguments
+from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.spec.legion import EtcdSpec
 
 SECRET = "a-secret-of-some-length"
 CIPHER = f"aes-256-gcm:{SECRET}"
@@ -51,7 +51,7 @@ def test_etcd_has_servers_a_preference_and_a_way_in():
         "legion-etcd-user = l beat:of-beat",
     )
     assert found.valor == 7
-    assert found.etcd == Etcd(
+    assert found.etcd == EtcdSpec(
         ("https://a:2379", "https://b:2379"),
         9 * SECOND,
         ca="/ca",
@@ -220,7 +220,7 @@ def test_secret_is_not_told_wherever_its_line_stands(text):
 def test_secret_of_a_misspelt_option_is_not_told():
     with pytest.raises(ConfigError) as caught:
         parse_arguments([f"--legionn=l 10.0.0.1:9191 5 {CIPHER}"])
-    (line,) = explain(caught.value)
+    (line,) = format_error_lines(caught.value)
     assert "--legionn=l 10.0.0.1:9191 5 aes-256-gcm:***: there is no such option" in line
 
 
@@ -245,9 +245,9 @@ def test_what_may_be_a_secret_is_not_shown(name, value, shown):
 
 def test_daemon_without_a_time_to_stop_gets_one_that_fits():
     spec = load_lines(*THREE, "legion-attach-daemon = l sleep 9", "reload-mercy = 60")
-    assert spec.daemons[0].stop_timeout == longest_patience(spec.legions[0]) == 8 * SECOND
+    assert spec.daemons[0].stop_timeout == max_stop_timeout(spec.legions[0]) == 8 * SECOND
     spec = load_lines(*THREE, "legion-attach-daemon = l sleep 9")
-    assert spec.daemons[0].stop_timeout == usual_patience(spec.legions[0]) == 5 * SECOND
+    assert spec.daemons[0].stop_timeout == default_stop_timeout(spec.legions[0]) == 5 * SECOND
 
 
 @pytest.mark.parametrize("own", ["10.0.0.1:9191", ":9191"])

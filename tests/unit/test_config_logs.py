@@ -5,24 +5,24 @@ from __future__ import annotations
 import pytest
 from config_world import load_lines, warnings_of
 
-from lowsuper.config import keys, logs
-from lowsuper.core.values import Output
+from lowsuper.config.daemon import keys, logs
+from lowsuper.core.spec.values import OutputTarget
 
 
 @pytest.mark.parametrize(
     ("text", "output"),
     [
-        ("stdout", Output("stdout")),
-        ("stderr", Output("stderr")),
-        ("null", Output("null")),
-        ("/dev/stdout", Output("stdout")),
-        ("/proc/self/fd/2", Output("stderr")),
-        ("/dev/null", Output("null")),
-        ("/var/log/web.log", Output("file", path="/var/log/web.log")),
-        ("./web", Output("file", path="./web")),
-        ("ring", Output("ring", size=256 << 10)),
-        ("ring:64k", Output("ring", size=64 << 10)),
-        ("/dev/console", Output("file", path="/dev/console")),
+        ("stdout", OutputTarget("stdout")),
+        ("stderr", OutputTarget("stderr")),
+        ("null", OutputTarget("null")),
+        ("/dev/stdout", OutputTarget("stdout")),
+        ("/proc/self/fd/2", OutputTarget("stderr")),
+        ("/dev/null", OutputTarget("null")),
+        ("/var/log/web.log", OutputTarget("file", path="/var/log/web.log")),
+        ("./web", OutputTarget("file", path="./web")),
+        ("ring", OutputTarget("ring", size=256 << 10)),
+        ("ring:64k", OutputTarget("ring", size=64 << 10)),
+        ("/dev/console", OutputTarget("file", path="/dev/console")),
     ],
 )
 def test_output(text, output):
@@ -56,7 +56,7 @@ def test_option_log_is_for_all_that_say_nothing():
         "attach-daemon2 = name=login,cmd=c,tty=/dev/tty1",
     )
     found = [daemon.log for daemon in spec.daemons]
-    assert found == [Output("ring", size=64 << 10), Output("stderr"), None]
+    assert found == [OutputTarget("ring", size=64 << 10), OutputTarget("stderr"), None]
 
 
 def test_log_that_is_a_placeholder_stays_one():

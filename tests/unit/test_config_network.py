@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from lowsuper.check.jail import find_network_problems
-from lowsuper.config.network import format_link, parse_link
-from lowsuper.core.errors import ConfigError
-from lowsuper.core.values import Link
+from lowsuper.config.instance.network import format_link, parse_link
+from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.spec.values import NetworkLink
 
 BASE = ("namespace = /ns/001", "namespace-net = true")
 
@@ -24,22 +24,24 @@ def reasons_of(*lines):
 @pytest.mark.parametrize(
     ("text", "link"),
     [
-        ("veth:eth0", Link("veth", "eth0")),
+        ("veth:eth0", NetworkLink("veth", "eth0")),
         (
             "veth:eth0,address=10.9.0.2/24,gateway=10.9.0.1,bridge=br0",
-            Link("veth", "eth0", ("10.9.0.2/24",), ("10.9.0.1",), bridge="br0"),
+            NetworkLink("veth", "eth0", ("10.9.0.2/24",), ("10.9.0.1",), bridge="br0"),
         ),
         (
             " veth : eth0 , address = FD00::2/64 , gateway=fe80::1, mtu=1400, host_name=web",
-            Link("veth", "eth0", ("fd00::2/64",), ("fe80::1",), mtu=1400, host_name="web"),
+            NetworkLink("veth", "eth0", ("fd00::2/64",), ("fe80::1",), mtu=1400, host_name="web"),
         ),
         (
             "veth:a,address=10.0.0.2/31,peer-address=10.0.0.3/31,gateway=10.0.0.3",
-            Link("veth", "a", ("10.0.0.2/31",), ("10.0.0.3",), peer_addresses=("10.0.0.3/31",)),
+            NetworkLink(
+                "veth", "a", ("10.0.0.2/31",), ("10.0.0.3",), peer_addresses=("10.0.0.3/31",)
+            ),
         ),
         (
             "macvlan:lan0,link=eth1,address=10.1.0.9/16,address=fd01::9/64,mac=02:00:00:00:00:AA",
-            Link(
+            NetworkLink(
                 "macvlan",
                 "lan0",
                 ("10.1.0.9/16", "fd01::9/64"),
@@ -238,7 +240,7 @@ V4 = st.tuples(st.integers(1, 223), st.integers(1, 254), st.integers(8, 24)).map
 )
 V6 = st.integers(1, 0xFFFF).map(lambda number: f"fd00::{number:x}/64")
 LINKS = st.builds(
-    Link,
+    NetworkLink,
     st.just("veth"),
     NAMES.filter(lambda name: name not in ("all", "default", "lo")),
     st.lists(V4 | V6, max_size=3, unique=True).map(tuple),

@@ -4,46 +4,46 @@ from __future__ import annotations
 
 import pytest
 
-from lowsuper.config import policy
-from lowsuper.config.keys import find_key
-from lowsuper.core.daemon import Backoff, Down, Over, Starting, Stopping, Up, step
+from lowsuper.config.daemon import restart as policy
+from lowsuper.config.daemon.keys import find_key
+from lowsuper.core.base.units import SECOND, Ns
+from lowsuper.core.daemon import Backoff, Down, Finished, Starting, Stopping, Up, step
 from lowsuper.core.events import (
     AwaitReady,
-    DaemonConcluded,
-    DaemonSettled,
-    Deliver,
-    Emptied,
+    DaemonFinished,
+    DeliverSignal,
     ExecOk,
     Exited,
-    Halt,
+    KillDomainEmpty,
+    Log,
+    NotReady,
     Ready,
-    Reset,
+    ResetFailures,
     Restart,
-    Say,
-    Signal,
+    SendSignal,
     Spawn,
     SpawnFailed,
     Start,
+    StartOutcome,
     Stop,
-    Timer,
-    Unready,
+    Terminate,
+    TimerExpired,
     WatchdogMissed,
 )
-from lowsuper.core.model import DaemonSpec
-from lowsuper.core.notes import (
+from lowsuper.core.report.log_events import (
+    DaemonCompleted,
     DaemonDied,
-    DaemonDone,
-    DaemonGivenUp,
-    DaemonLate,
-    DaemonNotStarted,
+    DaemonFailed,
     DaemonReady,
     DaemonSignalled,
-    DaemonSilent,
+    StartFailed,
+    StartTimedOut,
+    WatchdogExpired,
 )
-from lowsuper.core.units import SECOND, Ns
-from lowsuper.core.values import Command, Origin, Readiness
+from lowsuper.core.spec.model import DaemonSpec
+from lowsuper.core.spec.values import Command, ConfigOrigin, ProbeSpec
 
-ORIGIN = Origin("f.ini", 1, "", "")
+ORIGIN = ConfigOrigin("f.ini", 1, "", "")
 SPEC = DaemonSpec("d", Command("d", ("d",)), ORIGIN, stop_timeout=Ns(8 * SECOND))
 FAILED, OK, ASKED = 1 << 8, 0, 15
 
@@ -75,11 +75,11 @@ class Play:
     def again(self):
         """Let the pause pass."""
         assert isinstance(self.state, Backoff)
-        self(Timer(self.state.run), after=self.state.until - self.now)
+        self(TimerExpired(self.state.run), after=self.state.until - self.now)
         return self.up()
 
     def said(self, kind):
-        return [a.note for a in self.done if isinstance(a, Say) and isinstance(a.note, kind)]
+        return [a.event for a in self.done if isinstance(a, Log) and isinstance(a.event, kind)]
 
     def took(self, kind):
         return [action for action in self.done if isinstance(action, kind)]
@@ -127,7 +127,7 @@ def test_key_when_bad_says_why(key, text, reason):
 
 
 def test_words_are_what_the_documentation_has():
-    assert (policy.RESTARTS, policy.ENDINGS) == (
+    assert (policy.RESTART_POLICIES, policy.GIVE_UP_ACTIONS) == (
         ("always", "on-failure", "never"),
         ("stop", "exit"),
     )
@@ -155,18 +155,18 @@ def test_end_of_a_daemon_is_judged_by_its_policy(restart, status, outcome):
     play.die(status, after=SECOND)
     if outcome is None:
         assert isinstance(play.state, Backoff)
-        assert play.took(DaemonConcluded) == []
+        assert play.took(DaemonFinished) == []
         return
-    assert play.state == Over(1, outcome, status)
-    assert play.took(DaemonConcluded) == [DaemonConcluded("d", outcome == "failed", status)]
-    assert bool(play.said(DaemonGivenUp)) == (outcome == "failed")
-    assert bool(play.said(DaemonDone)) == (outcome == "exited")
+    assert play.state == Finished(1, outcome, status)
+    assert play.took(DaemonFinished) == [DaemonFinished("d", outcome == "failed", status)]
+    assert bool(play.said(DaemonFailed)) == (outcome == "failed")
+    assert bool(play.said(DaemonCompleted)) == (outcome == "exited")
 
 
 def test_success_codes_are_a_success():
     play = Play(restart="on-failure", success_codes=(0, 3)).start()
     play.die(3 << 8)
-    assert play.state == Over(1, "exited", 3 << 8)
+    assert play.state == Finished(1, "exited", 3 << 8)
 
 
 def test_max_restarts_counts_within_its_window_only():
@@ -178,11 +178,11 @@ def test_max_restarts_counts_within_its_window_only():
     play.die(FAILED, after=20 * SECOND)  # the first two are long ago
     play.again().die(FAILED)
     play.again().die(FAILED)
-    assert isinstance(play.state, Over)
-    assert [note.reason for note in play.said(DaemonGivenUp)] == [
+    assert isinstance(play.state, Finished)
+    assert [note.reason for note in play.said(DaemonFailed)] == [
         "it was restarted 2 times within 10 s"
     ]
-    assert play.said(DaemonDied)[-1].retry is None
+    assert play.said(DaemonDied)[-1].retry_delay is None
 
 
 def test_backoff_doubles_up_to_its_longest():
@@ -199,30 +199,30 @@ def test_start_that_fails_counts_too():
     play = Play(max_restarts=(1, 60 * SECOND))
     play(Start())
     play(SpawnFailed(1, "clone", 11, "", cloned=False))
-    play(Timer(1), after=play.state.until - play.now)
+    play(TimerExpired(1), after=play.state.until - play.now)
     play(SpawnFailed(2, "clone", 11, "", cloned=False))
-    assert play.state == Over(2, "failed", None)
-    assert [note.retry for note in play.said(DaemonNotStarted)] == [SECOND, None]
+    assert play.state == Finished(2, "failed", None)
+    assert [note.retry_delay for note in play.said(StartFailed)] == [SECOND, None]
 
 
 def test_what_it_left_is_ended_before_it_is_given_up():
     play = Play(restart="never").start()
     play.die(FAILED, left=True)
     assert isinstance(play.state, Stopping)
-    play(Emptied(1))
-    assert play.state == Over(1, "failed", FAILED)
-    assert play.took(DaemonConcluded) == [DaemonConcluded("d", True, FAILED)]
+    play(KillDomainEmpty(1))
+    assert play.state == Finished(1, "failed", FAILED)
+    assert play.took(DaemonFinished) == [DaemonFinished("d", True, FAILED)]
 
 
 def test_given_up_starts_again_when_somebody_asks_with_a_clean_record():
     play = Play(max_restarts=(0, 60 * SECOND)).start()
     play.die(FAILED)
-    assert isinstance(play.state, Over)
+    assert isinstance(play.state, Finished)
     play.start()
     assert play.state == Up(2, play.now, 1, 7)
 
 
-@pytest.mark.parametrize("event", [Stop(), Halt(), Reset()])
+@pytest.mark.parametrize("event", [Stop(), Terminate(), ResetFailures()])
 def test_given_up_when_stopped_or_forgiven_is_down_and_tells_nobody(event):
     play = Play(restart="never").start()
     play.die(FAILED)
@@ -232,7 +232,7 @@ def test_given_up_when_stopped_or_forgiven_is_down_and_tells_nobody(event):
 def test_reset_forgives_what_counts():
     play = Play(max_restarts=(1, 60 * SECOND), backoff=(SECOND, 9 * SECOND)).start()
     play.die(FAILED)
-    play.again()(Reset())
+    play.again()(ResetFailures())
     play.die(FAILED)
     assert isinstance(play.state, Backoff)
     assert play.state.until - play.now == SECOND
@@ -243,80 +243,82 @@ def test_reset_forgives_what_counts():
 
 def test_oneshot_is_ready_when_it_has_ended_well():
     play = Play(kind="oneshot").start()
-    assert (play.state.ready, play.took(DaemonSettled)) == (False, [])
+    assert (play.state.ready, play.took(StartOutcome)) == (False, [])
     play.die(OK, after=SECOND)
-    assert play.state == Over(1, "done", OK)
-    assert play.took(DaemonSettled) == [DaemonSettled("d", True, True)]
-    assert play.said(DaemonDone)[0].oneshot
+    assert play.state == Finished(1, "done", OK)
+    assert play.took(StartOutcome) == [StartOutcome("d", True, True)]
+    assert play.said(DaemonCompleted)[0].oneshot
 
 
 def test_oneshot_that_fails_is_tried_again_or_given_up():
     play = Play(kind="oneshot").start()
     play.die(FAILED)
     assert isinstance(play.state, Backoff)
-    assert play.took(DaemonSettled) == [DaemonSettled("d", False, True)]
+    assert play.took(StartOutcome) == [StartOutcome("d", False, True)]
     play = Play(kind="oneshot", restart="never").start()
     play.die(FAILED)
-    assert play.state == Over(1, "failed", FAILED)
-    assert play.took(DaemonSettled) == [DaemonSettled("d", False, True)]
+    assert play.state == Finished(1, "failed", FAILED)
+    assert play.took(StartOutcome) == [StartOutcome("d", False, True)]
 
 
 def test_oneshot_that_leaves_something_behind_is_done_when_that_has_gone():
     play = Play(kind="oneshot").start()
     play.die(OK, left=True)
     assert isinstance(play.state, Stopping)
-    play(Emptied(1))
-    assert play.state == Over(1, "done", OK)
+    play(KillDomainEmpty(1))
+    assert play.state == Finished(1, "done", OK)
 
 
 # Readiness.
 
 
-NOTIFY = Readiness("notify")
+NOTIFY = ProbeSpec("notify")
 
 
 def test_daemon_is_ready_when_it_says_so_and_settles_once():
     play = Play(ready=NOTIFY).start()
     assert (play.state.ready, play.took(AwaitReady)) == (False, [AwaitReady(1)])
-    assert play.took(DaemonSettled) == []
-    play(Unready(1, "nobody listens"))
-    assert play.state.finding == "nobody listens"
+    assert play.took(StartOutcome) == []
+    play(NotReady(1, "nobody listens"))
+    assert play.state.detail == "nobody listens"
     play(Ready(1), after=SECOND)
     play(Ready(1))
     assert play.state == Up(1, 100 * SECOND, 1, 7)
-    assert play.took(DaemonSettled) == [DaemonSettled("d", True, True)]
+    assert play.took(StartOutcome) == [StartOutcome("d", True, True)]
     assert play.said(DaemonReady) == [DaemonReady("d", 7, SECOND)]
 
 
 def test_daemon_that_is_not_ready_in_time_is_ended_and_tried_again():
     play = Play(ready=NOTIFY, start_timeout=Ns(5 * SECOND)).start()
-    play(Unready(1, "nobody listens"))
-    play(Timer(1), after=5 * SECOND)
-    assert play.said(DaemonLate) == [DaemonLate("d", 7, Ns(5 * SECOND), "nobody listens")]
-    assert play.took(DaemonSettled) == [DaemonSettled("d", False, True)]
+    play(NotReady(1, "nobody listens"))
+    play(TimerExpired(1), after=5 * SECOND)
+    assert play.said(StartTimedOut) == [StartTimedOut("d", 7, Ns(5 * SECOND), "nobody listens")]
+    assert play.took(StartOutcome) == [StartOutcome("d", False, True)]
     assert isinstance(play.state, Stopping)
     play.die(ASKED)
     assert isinstance(play.state, Backoff)  # whatever it ended with
     play.again()
     play(Ready(2))
-    assert play.took(DaemonSettled) == [
-        DaemonSettled("d", False, True),
-        DaemonSettled("d", True, False),
+    assert play.took(StartOutcome) == [
+        StartOutcome("d", False, True),
+        StartOutcome("d", True, False),
     ]
 
 
 def test_daemon_that_ends_well_but_late_has_failed():
     play = Play(ready=NOTIFY, start_timeout=Ns(SECOND), restart="on-failure").start()
-    play(Timer(1), after=SECOND)
+    play(TimerExpired(1), after=SECOND)
     play.die(OK)
     assert isinstance(play.state, Backoff)
 
 
-@pytest.mark.parametrize("event", [Stop(), Halt(), Restart(), Exited(1, FAILED, left=False)])
+@pytest.mark.parametrize(
+    "event", [Stop(), Terminate(), Restart(), Exited(1, FAILED, has_processes=False)]
+)
 def test_daemon_that_is_not_ready_yet_settles_as_failed_whatever_ends_it(event):
     play = Play(ready=NOTIFY).start()
     play(event)
-    assert play.took(DaemonSettled) == [DaemonSettled("d", False, True)]
+    assert play.took(StartOutcome) == [StartOutcome("d", False, True)]
 
 
 def test_ready_of_an_earlier_run_changes_nothing():
@@ -329,10 +331,10 @@ def test_ready_of_an_earlier_run_changes_nothing():
 def test_watchdog_ends_it_by_abort_and_counts_as_a_failure():
     play = Play(max_restarts=(0, SECOND)).start()
     play(WatchdogMissed(1, Ns(SECOND)))
-    assert play.took(Signal) == [Signal(1, 6, wakes=True)]
-    assert play.said(DaemonSilent)
+    assert play.took(SendSignal) == [SendSignal(1, 6, send_cont=True)]
+    assert play.said(WatchdogExpired)
     play.die(6)
-    assert play.state == Over(1, "failed", 6)
+    assert play.state == Finished(1, "failed", 6)
 
 
 def test_watchdog_counts_as_a_failure_even_if_the_daemon_exits_with_zero():
@@ -351,34 +353,34 @@ def test_restart_and_halt_are_no_crash():
     play.die(ASKED)
     assert isinstance(play.state, Starting)
     play.up()
-    play(Halt())
+    play(Terminate())
     play.die(ASKED)
     assert isinstance(play.state, Down)
-    assert play.took(DaemonConcluded) == []
+    assert play.took(DaemonFinished) == []
 
 
 def test_deliver_sends_to_the_process_alone():
     play = Play().start()
-    play(Deliver(10, "signal"))
-    assert play.took(Signal) == [Signal(1, 10, group=False)]
+    play(DeliverSignal(10, "signal"))
+    assert play.took(SendSignal) == [SendSignal(1, 10, group=False)]
     assert play.said(DaemonSignalled) == [DaemonSignalled("d", 7, 10, "signal")]
     play(Stop())
-    assert play(Deliver(10, "signal")) == ()
+    assert play(DeliverSignal(10, "signal")) == ()
 
 
 def test_halt_ends_a_smart_daemon():
-    from lowsuper.core.events import Absent, Found, Unname
+    from lowsuper.core.events import ProcessFound, ProcessNotFound, RemoveDaemonPidfile
 
     play = Play(pidfile="/p", daemonize=True)
     play(Start())
-    play(Absent(1, "none", left=False, telling=False))
+    play(ProcessNotFound(1, "none", has_processes=False, should_log=False))
     play.up()
-    play(Found(1, 7, 0, 0, "cgroup", play.now, "ours"))
+    play(ProcessFound(1, 7, 0, 0, "cgroup", play.now, "ours"))
     assert isinstance(play.state, Up)
-    play(Halt())
-    assert play.took(Signal) == [Signal(1, 15, wakes=True)]
+    play(Terminate())
+    assert play.took(SendSignal) == [SendSignal(1, 15, send_cont=True)]
     play.die(ASKED)
-    assert play.took(Unname) == [Unname(1)]
+    assert play.took(RemoveDaemonPidfile) == [RemoveDaemonPidfile(1)]
     assert isinstance(play.state, Down)
 
 

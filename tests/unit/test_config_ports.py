@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from config_world import MAIN, World, load_text, problems_of
+from config_world import MAIN, FakeEnvironment, load_text, problems_of
 
 WEB = "[daemon:web]\ncommand = web --at %(port:web)\n"
 
@@ -28,7 +28,7 @@ def test_port_0_is_a_free_one_that_others_know():
 
 
 def test_port_is_the_same_for_a_reload_whatever_else_is_new():
-    world = World({MAIN: WEB + "listen = 127.0.0.1:0\n"})
+    world = FakeEnvironment({MAIN: WEB + "listen = 127.0.0.1:0\n"})
     before = listens_of(world.load("main.ini"))
     world.files[MAIN] = "[daemon:new]\ncommand = new\nlisten = :0\n" + world.files[MAIN]
     spec = world.load("main.ini")
@@ -59,7 +59,7 @@ def test_port_0_elsewhere_is_refused_with_the_way_out():
 def test_run_has_an_address_and_a_directory_also_without_one():
     text = "[daemon:web]\ncommand = web %(run-address) %(run-dir)\n"
     assert load_text(text).daemons[0].command.text == "web 127.0.0.1 /tmp"
-    world = World({MAIN: text})
+    world = FakeEnvironment({MAIN: text})
     options = ("--set-placeholder=default:run-address=127.1.2.3", "main.ini")
     assert world.load(*options).daemons[0].command.text == "web 127.1.2.3 /tmp"
     world.files[MAIN] = "[uwsgi]\nrun-address = mine\n" + text

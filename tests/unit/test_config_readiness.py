@@ -1,10 +1,10 @@
 import pytest
 from config_world import load_lines
 
-from lowsuper.config import readiness
-from lowsuper.core.errors import ConfigError
-from lowsuper.core.units import SECOND
-from lowsuper.core.values import Readiness
+from lowsuper.config.daemon import readiness
+from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.spec.values import ProbeSpec
 
 
 def load_daemons(*lines):
@@ -44,7 +44,7 @@ def problems_of(*lines):
     ],
 )
 def test_ready(text, kind, target):
-    assert readiness.parse_ready(text) == Readiness(kind, target)
+    assert readiness.parse_ready(text) == ProbeSpec(kind, target)
 
 
 @pytest.mark.parametrize(
@@ -184,9 +184,9 @@ def test_keys_of_a_section_and_of_a_line():
         "attach-daemon2 = name=two,cmd=x,ready='exec:a, b',requires='one, db',after=one",
         "attach-daemon2 = name=db,cmd=x,type=oneshot",
     )
-    assert section.ready == Readiness("tcp", "localhost:80")
+    assert section.ready == ProbeSpec("tcp", "localhost:80")
     assert (section.start_timeout, section.groups) == (60 * SECOND, ("web",))
-    assert line.ready == Readiness("exec", "a, b")
+    assert line.ready == ProbeSpec("exec", "a, b")
     assert (line.requires, line.after) == (("one", "db"), ("one",))
 
 
@@ -271,7 +271,7 @@ def test_shell_that_stays_cannot_notify_for_its_program():
 
 def test_pidfile_of_a_smart_daemon_is_a_way_to_be_ready():
     (daemon,) = load_daemons("attach-daemon2 = name=web,cmd=x,ready=pidfile,pidfile=/run/x")
-    assert daemon.ready == Readiness("pidfile")
+    assert daemon.ready == ProbeSpec("pidfile")
 
 
 def test_types_and_access():

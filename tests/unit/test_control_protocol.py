@@ -9,9 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from lowsuper.config.control import READ, VERBS, parse_owner, parse_rule, parse_socket
+from lowsuper.config.instance.control import (
+    ALL_REQUESTS,
+    READ_REQUESTS,
+    parse_owner,
+    parse_rule,
+    parse_socket,
+)
 from lowsuper.control import describe, protocol
-from lowsuper.control.describe import Place, has_come
+from lowsuper.control.describe import DaemonRuntimeInfo, has_reached
 from lowsuper.control.protocol import (
     EXITED,
     READY,
@@ -22,14 +28,23 @@ from lowsuper.control.protocol import (
     parse_request,
     resolve_names,
 )
-from lowsuper.core.daemon import Awaiting, Backoff, Down, Looking, Over, Starting, Stopping, Up
-from lowsuper.core.history import Chronicle
-from lowsuper.core.model import ControlRule, DaemonSpec
-from lowsuper.core.notes import DaemonDied, DaemonStarted
-from lowsuper.core.values import Command, Origin, Readiness
+from lowsuper.core.daemon import (
+    AwaitingPidfile,
+    Backoff,
+    CheckingPidfile,
+    Down,
+    Finished,
+    Starting,
+    Stopping,
+    Up,
+)
+from lowsuper.core.history import DaemonHistory
+from lowsuper.core.report.log_events import DaemonDied, DaemonStarted
+from lowsuper.core.spec.model import ControlRule, DaemonSpec
+from lowsuper.core.spec.values import Command, ConfigOrigin, ProbeSpec
 
 ROOT = Path(__file__).resolve().parents[2]
-ORIGIN = Origin("test.ini", 1, "attach-daemon", "web")
+ORIGIN = ConfigOrigin("test.ini", 1, "attach-daemon", "web")
 SPEC = DaemonSpec("web", Command("sleep 9", ("sleep", "9")), ORIGIN)
 
 
@@ -47,21 +62,21 @@ def refusal_of(line: bytes) -> str:
 def test_schema_has_the_verbs_the_errors_and_the_fields():
     schema = json.loads((ROOT / "lowsuper" / "schema" / "control-1.json").read_text())["$defs"]
     request_ = schema["request"]["properties"]
-    assert request_["do"]["enum"] == list(protocol.VERBS)
+    assert request_["do"]["enum"] == list(protocol.COMMANDS)
     assert request_["for"]["enum"] == list(protocol.GOALS)
-    made = describe.describe_daemon(SPEC, Up(1, 0, 1, 5), None, Place())
+    made = describe.describe_daemon(SPEC, Up(1, 0, 1, 5), None, DaemonRuntimeInfo())
     assert list(made) == list(schema["daemon"]["properties"])
     # Older masters do not send this field.
     assert set(made) ^ set(schema["daemon"]["required"]) == {"min_uptime_until"}
-    codes = [protocol.BAD_REQUEST, protocol.UNKNOWN_VERB, protocol.UNKNOWN_NAME,
+    codes = [protocol.BAD_REQUEST, protocol.UNKNOWN_COMMAND, protocol.UNKNOWN_NAME,
              protocol.NOT_PERMITTED, protocol.NOT_POSSIBLE, protocol.FAILED,
              protocol.TIMEOUT, protocol.TOO_MANY]  # fmt: skip
     assert schema["error"]["properties"]["error"]["enum"] == codes
 
 
 def test_configuration_knows_the_verbs_of_the_protocol():
-    assert set(VERBS) == set(protocol.VERBS)
-    assert set(READ) <= set(VERBS)
+    assert set(ALL_REQUESTS) == set(protocol.COMMANDS)
+    assert set(READ_REQUESTS) <= set(ALL_REQUESTS)
 
 
 @pytest.mark.parametrize(
@@ -123,7 +138,7 @@ def test_unknown_verb_says_so():
 
 def test_request_takes_what_is_asked_and_ignores_what_it_does_not_know():
     found = request(do="wait", names=["a", "b*"], timeout=1.5, past={"a": 3}, colour="red")
-    assert found.verb == "wait"
+    assert found.command == "wait"
     assert found.names == ("a", "b*")
     assert found.goal == READY
     assert found.timeout == 1_500_000_000
@@ -133,7 +148,9 @@ def test_request_takes_what_is_asked_and_ignores_what_it_does_not_know():
     assert request(do="signal", names=["web"], signal="hup").signal == 1
     assert request(do="signal", names=["web"], signal=9).signal == 9
     assert request(do="status", names=None, timeout=None).timeout is None
-    assert parse_request(b'{"do":"status","do":"hello"}\n').verb == "hello"  # the last one counts
+    assert (
+        parse_request(b'{"do":"status","do":"hello"}\n').command == "hello"
+    )  # the last one counts
 
 
 def test_name_that_is_no_utf_8_comes_as_surrogates():
@@ -184,26 +201,26 @@ def test_names_are_daemons_groups_or_patterns_and_come_once():
 SECOND = 1_000_000_000
 STATES = [
     (Down(), "stopped", False, None),
-    (Looking(1, 0), "looking", False, None),
-    (Looking(1, 0, held=True), "held", False, None),
+    (CheckingPidfile(1, 0), "looking", False, None),
+    (CheckingPidfile(1, 0, locked=True), "held", False, None),
     (Starting(1, SECOND, 1), "starting", False, None),
-    (Awaiting(1, SECOND, 9, 0, 1, 5), "starting", False, 5),
+    (AwaitingPidfile(1, SECOND, 9, 0, 1, 5), "starting", False, 5),
     (Up(1, SECOND, 1, 5), "running", True, 5),
     (Up(1, SECOND, 1, 5, ready=False), "running", False, 5),
     (Stopping(1, SECOND, 9, 0, 1, 5, "down"), "stopping", False, 5),
     (Backoff(1, 1, 9 * SECOND), "backoff", False, None),
-    (Over(1, "done", 0), "done", True, None),
-    (Over(1, "exited", 256), "stopped", False, None),
-    (Over(1, "failed", 256), "failed", False, None),
+    (Finished(1, "done", 0), "done", True, None),
+    (Finished(1, "exited", 256), "stopped", False, None),
+    (Finished(1, "failed", 256), "failed", False, None),
 ]
 
 
 @pytest.mark.parametrize(("state", "word", "ready", "pid"), STATES)
 def test_daemon_in_each_state(state, word, ready, pid):
-    chronicle = Chronicle()
-    chronicle.record(DaemonStarted("web", 4, 33, 34, "cgroup"), SECOND)
-    chronicle.record(DaemonDied("web", 4, 9 | 0x80, SECOND, False, 0, False), 2 * SECOND)
-    found = describe.describe_daemon(SPEC, state, chronicle, Place())
+    history = DaemonHistory()
+    history.record(DaemonStarted("web", 4, 33, 34, "cgroup"), SECOND)
+    history.record(DaemonDied("web", 4, 9 | 0x80, SECOND, False, 0, False), 2 * SECOND)
+    found = describe.describe_daemon(SPEC, state, history, DaemonRuntimeInfo())
     json.dumps(found)
     assert (found["state"], found["ready"], found["pid"]) == (word, ready, pid)
     assert found["run"] == (0 if word in ("looking", "held") else state.run)
@@ -214,14 +231,14 @@ def test_daemon_in_each_state(state, word, ready, pid):
     assert (last["code"], last["signal"], last["core"]) == (None, "SIGKILL", True)
     assert (last["after"], last["monotonic"]) == (1.0, 2.0)
     assert found["words"]
-    assert describe.decide(SPEC, state, SECOND, waiting=False, held=False)
+    assert describe.explain_next_action(SPEC, state, SECOND, waiting=False, held=False)
 
 
 def test_daemon_that_is_told_when_it_is_ready_is_ready_and_not_only_running():
-    spec = SPEC.replace(ready=Readiness("notify"))
-    assert describe.state_word(spec, Up(1, 0, 1, 5)) == "ready"
-    assert describe.state_word(spec, Up(1, 0, 1, 5, ready=False)) == "running"
-    assert describe.state_word(SPEC, Down(), waiting=True) == "waiting"
+    spec = SPEC.replace(ready=ProbeSpec("notify"))
+    assert describe.state_name(spec, Up(1, 0, 1, 5)) == "ready"
+    assert describe.state_name(spec, Up(1, 0, 1, 5, ready=False)) == "running"
+    assert describe.state_name(SPEC, Down(), waiting=True) == "waiting"
 
 
 UP, READYING = Up(3, 0, 1, 5), Up(3, 0, 1, 5, ready=False)
@@ -238,10 +255,10 @@ REST, NEW = Backoff(3, 1, 9), Up(1, 0, 1, 5)
         (RUNNING, REST, None, 3, False),
         (READY, READYING, None, 3, False),
         (READY, UP, None, 3, True),
-        (READY, Over(3, "done", 0), None, 3, True),
-        (READY, Over(3, "failed", 0), None, 3, False),
+        (READY, Finished(3, "done", 0), None, 3, True),
+        (READY, Finished(3, "failed", 0), None, 3, False),
         (STOPPED, Down(3), None, 3, True),
-        (STOPPED, Over(3, "failed", 1), None, 3, True),
+        (STOPPED, Finished(3, "failed", 1), None, 3, True),
         (STOPPED, REST, None, 3, False),
         (EXITED, UP, None, 3, False),
         (EXITED, UP, None, 2, True),
@@ -251,7 +268,7 @@ REST, NEW = Backoff(3, 1, 9), Up(1, 0, 1, 5)
         (EXITED, UP, 2, 2, False),
         (EXITED, Down(3), 2, 2, True),
         (EXITED, Stopping(3, 0, 9, 0, 1, 5, "down"), None, 3, False),
-        (EXITED, Stopping(3, 0, 9, 0, 1, 5, "down", main_gone=True), None, 3, True),
+        (EXITED, Stopping(3, 0, 9, 0, 1, 5, "down", main_exited=True), None, 3, True),
         # Taken out and put back, before the waiting began or since.
         (RUNNING, NEW, 3, 1, True),
         (RUNNING, NEW, 3, 3, True),
@@ -260,13 +277,13 @@ REST, NEW = Backoff(3, 1, 9), Up(1, 0, 1, 5)
     ],
 )
 def test_whether_a_daemon_has_come_to_where_it_is_waited_for(goal, state, past, begun, come):
-    assert has_come(goal, state, past, begun) is come
+    assert has_reached(goal, state, past, begun) is come
 
 
 def test_who_may_do_what_is_read():
     assert parse_rule("alice status,why") == ControlRule("alice", ("status", "why"))
-    assert parse_rule("@adm read, restart") == ControlRule("@adm", (*READ, "restart"))
-    assert parse_rule("33 all").verbs == VERBS
+    assert parse_rule("@adm read, restart") == ControlRule("@adm", (*READ_REQUESTS, "restart"))
+    assert parse_rule("33 all").verbs == ALL_REQUESTS
     for wrong in ("", "alice", "@ read", "alice dance", "  "):
         with pytest.raises(ValueError, match=r"is not|holds"):
             parse_rule(wrong)

@@ -10,20 +10,12 @@ from effort import times
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from lowsuper.convert import (
-    command,
-    compose,
-    procfile,
-    supervisord,
-    systemd,
-    uwsgi,
-    yamltext,
-)
-from lowsuper.convert import times as timers
-from lowsuper.convert.form import ConvertError, Form
-from lowsuper.convert.words import join
+from lowsuper.convert import command, compose, procfile, supervisord, systemd, uwsgi, yaml_loader
+from lowsuper.convert import systemd_timer as timers
+from lowsuper.convert.model import ConvertedConfig, ConvertError
+from lowsuper.convert.quoting import join
 from lowsuper.convert.writer import write
-from lowsuper.core.crontab import parse_fields
+from lowsuper.core.spec.crontab import parse_schedule
 
 HERE = "/srv/app"
 
@@ -62,9 +54,9 @@ def test_any_words_and_variables_come_through(words, value):
     # What a shell puts in for $(...) ends before the line feeds at its end.
     words = [word.rstrip("\n") for word in words]
     value = value.rstrip("\n")
-    form = Form()
+    form = ConvertedConfig()
     form.set("uid", "root")
-    daemon = form.add("x")
+    daemon = form.add_daemon("x")
     daemon.set("command", join([*PRINT, *words, "end"]))
     daemon.set("env", f"VALUE={value}")
     spec, text = read_back(form, environ={"HOME": "/root", "a": "b"})
@@ -349,7 +341,7 @@ def make_bomb():
         ("services: " + "[" * 5000, "nested too deeply"),
         ("services: &a {b: *a}", "nested too deeply|found undefined alias"),
         ("a: 1\na: 2\n", "the key a is there twice"),
-        ("x" * (yamltext.MOST_BYTES + 1), "larger than 256 KiB"),
+        ("x" * (yaml_loader.MAX_BYTES + 1), "larger than 256 KiB"),
         ("services: {a: {command: 'x $'}}", r"is written \$\$"),
         ("services: {a: {command: 'x ${b'}}", "has no end"),
         ("services: {a: {extends: b}, b: {extends: a}}", "no service a that it can extend"),
@@ -502,7 +494,7 @@ def test_times_of_a_calendar(text, fields):
             timers.convert_calendar(text)
     else:
         assert timers.convert_calendar(text) == (fields, "", "")
-        parse_fields(fields)
+        parse_schedule(fields)
 
 
 UWSGI = r"""
@@ -534,7 +526,7 @@ def test_file_of_uwsgi_says_the_same_in_sections():
     def show(spec):
         fields = ("command", "user", "stop_signal", "pidfile", "freq", "daemonize")
         found = [tuple(getattr(daemon, field) for field in fields) for daemon in spec.daemons]
-        return sorted(found, key=str), [hook.deed for hook in spec.hooks], spec.chdir
+        return sorted(found, key=str), [hook.action for hook in spec.hooks], spec.chdir
 
     assert show(new) == show(old)
     assert "; a cache\ncommand = memcached -p %(port), 50%%\n" in text
@@ -625,7 +617,7 @@ def test_uwsgi_file_without_an_ini_equivalent_is_refused(text):
     ],
 )
 def test_format_is_known_by_name_or_content(name, text, kind):
-    assert command.find_format(name, text) == kind
+    assert command.detect_format(name, text) == kind
 
 
 def test_file_of_windows_is_read_like_any_other(tmp_path, capfdbinary):

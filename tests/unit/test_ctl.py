@@ -8,9 +8,9 @@ import pytest
 
 from lowsuper import cli, client
 from lowsuper.client import Daemon, Exit, Reasons
-from lowsuper.ctl import act, main, output, screen, show, table, verbs, waiting
-from lowsuper.ctl.main import explain_verb, find_verb, parse
-from lowsuper.ctl.verbs import UsageError
+from lowsuper.ctl import act, main, output, progress, screen, show, subcommands, table
+from lowsuper.ctl.main import find_subcommand, format_help, parse
+from lowsuper.ctl.subcommands import UsageError
 
 
 def typed(line):
@@ -43,7 +43,7 @@ def typed(line):
     ],
 )
 def test_find_verb_finds_requests_only(line, place):
-    assert find_verb(line.split()) == place
+    assert find_subcommand(line.split()) == place
 
 
 def test_options_stand_before_or_after_names():
@@ -122,31 +122,37 @@ def test_signal_that_a_daemon_is_named_like_comes_first():
 # Help.
 
 
-@pytest.mark.parametrize("name", verbs.VERBS)
+@pytest.mark.parametrize("name", subcommands.SUBCOMMANDS)
 def test_every_verb_has_a_help_and_a_place_in_the_usage(name):
-    text = explain_verb(name)
+    text = format_help(name)
     assert text.startswith(f"usage: lowsuper {name}")
-    assert verbs.VERBS[name].text in text
+    assert subcommands.SUBCOMMANDS[name].description in text
     assert f" {name}" in cli.USAGE.split("VERB --help")[1].split("Every option")[0]
 
 
-@pytest.mark.parametrize("name", verbs.VERBS)
+@pytest.mark.parametrize("name", subcommands.SUBCOMMANDS)
 def test_every_verb_has_a_function(name):
-    assert callable(main.find_function(name))
+    assert callable(main.load_handler(name))
 
 
 def test_help_shows_letters_that_work():
-    assert "-n, --lines" in explain_verb("logs")
-    assert "-n, --instance" not in explain_verb("logs")
-    assert "-n, --instance" in explain_verb("stop")
+    assert "-n, --lines" in format_help("logs")
+    assert "-n, --instance" not in format_help("logs")
+    assert "-n, --instance" in format_help("stop")
 
 
 def test_word_that_is_nearly_a_verb_gets_a_hint():
     assert "did you mean status?" in main.explain_unknown("statsu")
     assert "did you mean doctor?" in main.explain_unknown("docter")
     assert "did you mean signal?" in main.explain_unknown("kill")
-    assert set(verbs.ELSEWHERE.values()) <= {*verbs.VERBS, *verbs.OTHER_VERBS}
-    assert not verbs.ELSEWHERE.keys() & {*verbs.VERBS, *verbs.OTHER_VERBS}
+    assert set(subcommands.FOREIGN_SUBCOMMANDS.values()) <= {
+        *subcommands.SUBCOMMANDS,
+        *subcommands.LOCAL_SUBCOMMANDS,
+    }
+    assert not subcommands.FOREIGN_SUBCOMMANDS.keys() & {
+        *subcommands.SUBCOMMANDS,
+        *subcommands.LOCAL_SUBCOMMANDS,
+    }
     assert main.explain_unknown("/etc/x") == main.explain_unknown("x.ini") == ""
 
 
@@ -189,7 +195,7 @@ def test_word_that_is_a_file_gets_none(tmp_path, monkeypatch):
     ],
 )
 def test_error_has_the_exit_code_of_init_scripts(line, code, status):
-    assert verbs.exit_code(typed(line), client.ClientError(code, "")) == status
+    assert subcommands.exit_code(typed(line), client.ClientError(code, "")) == status
 
 
 def test_status_of_names_is_that_of_the_first_that_does_not_run(tmp_path):
@@ -199,11 +205,11 @@ def test_status_of_names_is_that_of_the_first_that_does_not_run(tmp_path):
     done = Daemon({"name": "done", "state": "done"})
     starting = Daemon({"name": "starting", "state": "starting"})
     dead = Daemon({"name": "dead", "state": "failed", "pidfile": str(pidfile)})
-    assert output.judge([up, ready, done]) == 0
-    assert output.judge([up, starting]) == 3
-    assert output.judge([dead]) == 3
+    assert output.status_exit_code([up, ready, done]) == 0
+    assert output.status_exit_code([up, starting]) == 3
+    assert output.status_exit_code([dead]) == 3
     pidfile.touch()
-    assert output.judge([dead, starting]) == 1
+    assert output.status_exit_code([dead, starting]) == 1
 
 
 # The table.
@@ -318,7 +324,7 @@ def test_note_that_is_too_long_goes_on_below():
     words = "up, not ready: 127.0.0.1:5432: nobody listens"
     name = "a-daemon-with-a-long-name"
     late = {"name": name, "state": "running", "ready": False, "pid": 1234, "words": words}
-    text = table.format_table(rows_of(Daemon(late)), width=74, folds=True, color=True)
+    text = table.format_table(rows_of(Daemon(late)), width=74, wrap=True, color=True)
     lines = re.sub("\033\\[[0-9;]*m", "", text).splitlines()
     assert max(map(len, lines)) <= 74
     assert " ".join(line[lines[0].index("NOTE") :] for line in lines[1:]) == words[15:]
@@ -334,7 +340,7 @@ def test_what_is_not_well_is_seen_while_it_lives():
     ]
     assert table.summarize([Daemon(late), Daemon(often)]) == "2 daemons: 1 not ready, 1 ready"
     once = {**late, "type": "oneshot"}
-    assert table.find_state(Daemon(once)) == "running"
+    assert table.display_state(Daemon(once)) == "running"
 
 
 @pytest.mark.parametrize(
@@ -365,7 +371,7 @@ def test_name_that_would_steer_the_terminal_does_not():
     [("plain é", "plain é"), ("a\tb\n", r"a\tb\n"), ("\udcff", r"\udcff"), ("\u202e", r"\u202e")],
 )
 def test_clean_escapes_what_cannot_be_printed(text, clean):
-    assert screen.clean(text) == clean
+    assert screen.escape(text) == clean
 
 
 def test_color_follows_the_usual_rules(monkeypatch):
@@ -454,7 +460,7 @@ def test_changes_show_old_and_new_value():
 def test_shutdown_names_what_it_waits_for():
     fields = {"name": "db", "pid": None, "seconds": 3.2, "process_state": "T"}
     assert (
-        waiting.describe_waiting(fields, is_seen=True)
+        progress.describe_waiting(fields, pids_visible=True)
         == "waiting for db, for 3.2 s: it is stopped by a signal"
     )
 
@@ -464,4 +470,4 @@ def test_shutdown_names_what_it_waits_for():
 )
 def test_why_detects_restart_loops_regardless_of_status_text(restarts, status_text, healthy):
     fields = {"state": "ready", "restarts": restarts, "status_text": status_text}
-    assert show._is_well(Reasons(fields)) is healthy
+    assert show._is_healthy(Reasons(fields)) is healthy

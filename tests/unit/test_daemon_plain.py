@@ -11,77 +11,85 @@ from typing import get_args
 import pytest
 
 from lowsuper.core import daemon, events
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import (
-    Awaiting,
+    AwaitingPidfile,
     Backoff,
-    Broken,
+    CheckingPidfile,
     Down,
-    Looking,
-    Over,
+    Finished,
+    SpawnAborted,
     Starting,
     Stopping,
     Up,
     step,
 )
-from lowsuper.core.daemon.plain import TO_BACKGROUND
-from lowsuper.core.daemon.states import AGAIN, CRASHED, DOWN, RELOADED, SLOW_START, STUCK, UNREADY
+from lowsuper.core.daemon.plain import DAEMONIZE_WINDOW
+from lowsuper.core.daemon.states import (
+    CRASHED,
+    DOWN,
+    KILL_TIMEOUT,
+    RELOADED,
+    RESTART,
+    SLOW_SPAWN_TIMEOUT,
+    UNREADY,
+)
 from lowsuper.core.events import (
+    AwaitDependencies,
     CancelTimer,
-    Checked,
-    Cleared,
+    ControlDaemonExited,
     DaemonDown,
-    DaemonEnded,
-    DaemonSettled,
-    DaemonWaits,
-    Deliver,
-    Emptied,
+    DeliverSignal,
+    DependenciesReady,
     ExecOk,
     Exited,
-    Found,
-    Halt,
+    HealthCheckResult,
+    HealthConfigChanged,
     Kill,
-    KillDomain,
-    PidfileTouched,
+    KillDomainEmpty,
+    KillProcesses,
+    Log,
+    NotReady,
+    PidfileChanged,
+    ProcessFound,
     Ready,
-    Rechecked,
     Reload,
-    Reset,
+    ResetFailures,
     Restart,
-    Say,
+    SendSignal,
     SetTimer,
-    Signal,
     Spawn,
     SpawnFailed,
     Start,
+    StartOutcome,
     Stop,
-    Timer,
-    Unready,
+    Terminate,
+    TimerExpired,
     WatchdogMissed,
 )
-from lowsuper.core.model import DaemonSpec
-from lowsuper.core.notes import (
+from lowsuper.core.report.log_events import (
     DaemonDied,
-    DaemonEnding,
-    DaemonGone,
     DaemonInBackground,
     DaemonKilled,
-    DaemonNotStarted,
-    DaemonSlow,
     DaemonStarted,
+    DaemonStopped,
+    DaemonStopping,
     DaemonStuck,
+    SpawnStalled,
+    StartFailed,
 )
-from lowsuper.core.units import SECOND
-from lowsuper.core.values import Command, Origin
+from lowsuper.core.spec.model import DaemonSpec
+from lowsuper.core.spec.values import Command, ConfigOrigin
 
 RUN = 3
 BORN = 100 * SECOND
 NOW = 104 * SECOND  # four seconds later: no pause before the next start
-PATIENCE = 8 * SECOND
+TIMEOUT = 8 * SECOND
 SPEC = DaemonSpec(
     "web",
     Command("web", ("web",)),
-    Origin("f.ini", 1, "attach-daemon", "web"),
-    stop_timeout=PATIENCE,
+    ConfigOrigin("f.ini", 1, "attach-daemon", "web"),
+    stop_timeout=TIMEOUT,
     stop_signal=2,
     reload_signal=1,
 )
@@ -93,12 +101,12 @@ EXEC_OK = ExecOk(RUN, 77, 33, 33, "cgroup")
 
 STATES = {
     "Down": Down(RUN),
-    "Starting": Starting(RUN, BORN, 1, first=True),
-    "Broken": Broken(RUN, BORN, 1, FAILURE),
+    "Starting": Starting(RUN, BORN, 1, first_attempt=True),
+    "Broken": SpawnAborted(RUN, BORN, 1, FAILURE),
     "Up": Up(RUN, BORN, 1, 77),
     "Stopping": Stopping(RUN, BORN, NOW, BORN, 1, 77, DOWN),
     "Backoff": Backoff(RUN, 2, NOW),
-    "Over": Over(RUN, "failed", 256),
+    "Over": Finished(RUN, "failed", 256),
 }
 EVENTS = {
     "Start": Start(),
@@ -106,22 +114,22 @@ EVENTS = {
     "Reload": Reload(),
     "Kill": Kill(),
     "Restart": Restart(),
-    "Cleared": Cleared(),
-    "Halt": Halt(),
-    "Reset": Reset(),
-    "Deliver": Deliver(10, "signal"),
+    "Cleared": DependenciesReady(),
+    "Halt": Terminate(),
+    "Reset": ResetFailures(),
+    "Deliver": DeliverSignal(10, "signal"),
     "Ready": Ready(RUN),
-    "Unready": Unready(RUN, "nobody listens"),
-    "Checked": Checked(RUN, "nobody listens"),
-    "Rechecked": Rechecked(),
+    "Unready": NotReady(RUN, "nobody listens"),
+    "Checked": HealthCheckResult(RUN, "nobody listens"),
+    "Rechecked": HealthConfigChanged(),
     "WatchdogMissed": WatchdogMissed(RUN, SECOND),
-    "Timer": Timer(RUN),
+    "Timer": TimerExpired(RUN),
     "ExecOk": EXEC_OK,
     "SpawnFailed": FAILURE,
     "not cloned": NOT_CLONED,
-    "Exited": Exited(RUN, 256, left=False),
-    "left": Exited(RUN, 256, left=True),
-    "Emptied": Emptied(RUN),
+    "Exited": Exited(RUN, 256, has_processes=False),
+    "left": Exited(RUN, 256, has_processes=True),
+    "Emptied": KillDomainEmpty(RUN),
 }
 RUN_EVENTS = [name for name, event in EVENTS.items() if hasattr(event, "run")]
 
@@ -241,11 +249,11 @@ TABLE = {
 
 
 def name_of(action):
-    return type(action.note if isinstance(action, Say) else action).__name__
+    return type(action.event if isinstance(action, Log) else action).__name__
 
 
 def notes(actions):
-    return [action.note for action in actions if isinstance(action, Say)]
+    return [action.event for action in actions if isinstance(action, Log)]
 
 
 def only(actions, kind):
@@ -267,7 +275,7 @@ def test_step_when_event_meets_state_follows_the_table(state, event):
 
 
 def test_table_has_every_state_and_event():
-    smart = {Looking, Awaiting}
+    smart = {CheckingPidfile, AwaitingPidfile}
     assert {type(state) for state in STATES.values()} == set(get_args(daemon.State)) - smart
     assert {type(event) for event in EVENTS.values()} == set(get_args(events.PlainEvent))
     assert all(row.keys() == EVENTS.keys() for row in TABLE.values())
@@ -282,7 +290,9 @@ def test_step_when_event_is_of_another_run_changes_nothing(state, event, other):
 
 
 @pytest.mark.parametrize("state", STATES)
-@pytest.mark.parametrize("event", [PidfileTouched(), Found(RUN, 7, 0, 0, "cgroup", BORN, "x")])
+@pytest.mark.parametrize(
+    "event", [PidfileChanged(), ProcessFound(RUN, 7, 0, 0, "cgroup", BORN, "x")]
+)
 def test_step_when_the_daemon_is_plain_knows_no_pidfile(state, event):
     assert step(SPEC, STATES[state], event, NOW) == (STATES[state], ())
 
@@ -296,33 +306,46 @@ def test_states_lists_every_class_that_a_state_can_hold():
 
 def test_start_when_down_counts_the_run_up():
     after, actions = step(SPEC, Down(RUN), Start(), NOW)
-    assert after == Starting(RUN + 1, NOW, 1, first=True)
-    assert actions == (Spawn(RUN + 1), SetTimer(RUN + 1, NOW + SLOW_START))
+    assert after == Starting(RUN + 1, NOW, 1, first_attempt=True)
+    assert actions == (Spawn(RUN + 1), SetTimer(RUN + 1, NOW + SLOW_SPAWN_TIMEOUT))
 
 
 @pytest.mark.parametrize("first", [True, False])
 def test_exec_ok_when_starting_tells_pid_identity_and_whether_it_was_the_first(first):
-    after, actions = step(SPEC, Starting(RUN, BORN, 4, first=first), EXEC_OK, NOW)
+    after, actions = step(SPEC, Starting(RUN, BORN, 4, first_attempt=first), EXEC_OK, NOW)
     assert after == Up(RUN, BORN, 4, 77)
     assert notes(actions) == [DaemonStarted("web", 77, 33, 33, "cgroup")]
-    assert only(actions, DaemonSettled) == DaemonSettled("web", ok=True, first=first)
+    assert only(actions, StartOutcome) == StartOutcome("web", ok=True, first=first)
 
 
 @pytest.mark.parametrize(
     "event",
-    [FAILURE, NOT_CLONED, Exited(RUN, 9, False), Stop(), Kill(), Restart("touch /t"), Timer(RUN)],
+    [
+        FAILURE,
+        NOT_CLONED,
+        Exited(RUN, 9, False),
+        Stop(),
+        Kill(),
+        Restart("touch /t"),
+        TimerExpired(RUN),
+    ],
 )
 def test_starting_when_not_the_first_settles_nothing(event):
     _, actions = step(SPEC, Starting(RUN, BORN, 4), event, NOW)
-    assert not [action for action in actions if isinstance(action, DaemonSettled)]
+    assert not [action for action in actions if isinstance(action, StartOutcome)]
 
 
 def test_timer_when_starting_settles_the_first_attempt_once():
-    after, actions = step(SPEC, Starting(RUN, BORN, 1, first=True), Timer(RUN), BORN + SLOW_START)
+    after, actions = step(
+        SPEC,
+        Starting(RUN, BORN, 1, first_attempt=True),
+        TimerExpired(RUN),
+        BORN + SLOW_SPAWN_TIMEOUT,
+    )
     assert after == Starting(RUN, BORN, 1)
     assert actions == (
-        Say(DaemonSlow("web", SLOW_START)),
-        DaemonSettled("web", ok=False, first=True),
+        Log(SpawnStalled("web", SLOW_SPAWN_TIMEOUT)),
+        StartOutcome("web", ok=False, first=True),
     )
 
 
@@ -332,7 +355,7 @@ def test_timer_when_starting_settles_the_first_attempt_once():
         ("Starting", Stop(), DOWN),
         ("Starting", Kill(), DOWN),
         ("Starting", Reload(), RELOADED),
-        ("Starting", Restart("touch /t"), AGAIN),
+        ("Starting", Restart("touch /t"), RESTART),
         ("Broken", Stop(), DOWN),
         ("Broken", Kill(), DOWN),
         ("Broken", Reload(), RELOADED),
@@ -340,13 +363,13 @@ def test_timer_when_starting_settles_the_first_attempt_once():
 )
 def test_stop_when_nothing_runs_yet_kills_at_once_and_then(state, event, then):
     after, actions = step(SPEC, STATES[state], event, NOW)
-    assert after == Stopping(RUN, NOW, NOW + STUCK, BORN, 1, 0, then, killed=True)
-    assert actions[:2] == (KillDomain(RUN), SetTimer(RUN, NOW + STUCK))
+    assert after == Stopping(RUN, NOW, NOW + KILL_TIMEOUT, BORN, 1, 0, then, killed=True)
+    assert actions[:2] == (KillProcesses(RUN), SetTimer(RUN, NOW + KILL_TIMEOUT))
 
 
 @pytest.mark.parametrize("failed_first", [True, False])
 def test_failure_and_exit_in_either_order_come_to_the_same_pause(failed_first):
-    exited = Exited(RUN, 127 << 8, left=False)
+    exited = Exited(RUN, 127 << 8, has_processes=False)
     order = (FAILURE, exited) if failed_first else (exited, FAILURE)
     state, now = Starting(RUN, NOW, 2), NOW
     said = []
@@ -354,12 +377,12 @@ def test_failure_and_exit_in_either_order_come_to_the_same_pause(failed_first):
         state, actions = step(SPEC, state, event, now)
         said += notes(actions)
     assert state == Backoff(RUN, 2, NOW + 2 * SECOND)
-    assert DaemonNotStarted("web", "chdir", 2, "/srv", 2 * SECOND) in said
+    assert StartFailed("web", "chdir", 2, "/srv", 2 * SECOND) in said
 
 
 @pytest.mark.parametrize("ok_first", [True, False])
 def test_exec_ok_and_exit_in_either_order_come_to_the_same_pause(ok_first):
-    exited = Exited(RUN, 0, left=False)
+    exited = Exited(RUN, 0, has_processes=False)
     state = Starting(RUN, NOW, 2)
     for event in (EXEC_OK, exited) if ok_first else (exited, EXEC_OK):
         state, _ = step(SPEC, state, event, NOW)
@@ -367,17 +390,17 @@ def test_exec_ok_and_exit_in_either_order_come_to_the_same_pause(ok_first):
 
 
 def test_broken_when_something_is_left_waits_until_it_is_gone():
-    state, actions = step(SPEC, STATES["Broken"], Exited(RUN, 9, left=True), NOW)
-    assert actions == (KillDomain(RUN),)
-    state, actions = step(SPEC, state, Emptied(RUN), BORN + SECOND)
+    state, actions = step(SPEC, STATES["Broken"], Exited(RUN, 9, has_processes=True), NOW)
+    assert actions == (KillProcesses(RUN),)
+    state, actions = step(SPEC, state, KillDomainEmpty(RUN), BORN + SECOND)
     assert state == Backoff(RUN, 1, BORN + 2 * SECOND)
 
 
 def test_broken_when_stopped_after_its_helper_is_gone_waits_for_the_rest_only():
-    state, _ = step(SPEC, STATES["Broken"], Exited(RUN, 9, left=True), NOW)
+    state, _ = step(SPEC, STATES["Broken"], Exited(RUN, 9, has_processes=True), NOW)
     state, actions = step(SPEC, state, Stop(), NOW)
-    assert notes(actions) == [DaemonNotStarted("web", "chdir", 2, "/srv", None)]
-    state, actions = step(SPEC, state, Emptied(RUN), NOW)
+    assert notes(actions) == [StartFailed("web", "chdir", 2, "/srv", None)]
+    state, actions = step(SPEC, state, KillDomainEmpty(RUN), NOW)
     assert state == Down(RUN)
 
 
@@ -389,33 +412,33 @@ def test_broken_when_stopped_after_its_helper_is_gone_waits_for_the_rest_only():
     [
         (Stop(), 2, "stop", DOWN),
         (Reload(), 1, "reload", RELOADED),
-        (Restart("touch /t"), 2, "touch /t", AGAIN),
+        (Restart("touch /t"), 2, "touch /t", RESTART),
     ],
 )
 def test_up_when_asked_to_end_gets_its_signal_and_its_patience(event, signal, why, then):
     after, actions = step(SPEC, STATES["Up"], event, NOW)
-    assert after == Stopping(RUN, NOW, NOW + PATIENCE, BORN, 0, 77, then)
+    assert after == Stopping(RUN, NOW, NOW + TIMEOUT, BORN, 0, 77, then)
     assert actions == (
-        Signal(RUN, signal, wakes=True),
-        SetTimer(RUN, NOW + PATIENCE),
-        Say(DaemonEnding("web", 77, signal, PATIENCE, why)),
+        SendSignal(RUN, signal, send_cont=True),
+        SetTimer(RUN, NOW + TIMEOUT),
+        Log(DaemonStopping("web", 77, signal, TIMEOUT, why)),
     )
 
 
 def test_only_the_daemon_itself_is_asked_when_its_group_is_its_own_affair():
     _, actions = step(SPEC.replace(stop_group=False), STATES["Up"], Stop(), NOW)
-    assert only(actions, Signal) == Signal(RUN, 2, group=False, wakes=True)
+    assert only(actions, SendSignal) == SendSignal(RUN, 2, group=False, send_cont=True)
 
 
 def test_reload_when_there_is_no_reload_signal_uses_the_stop_signal():
     _, actions = step(SPEC.replace(reload_signal=None), STATES["Up"], Reload(), NOW)
-    assert only(actions, Signal) == Signal(RUN, 2, wakes=True)
+    assert only(actions, SendSignal) == SendSignal(RUN, 2, send_cont=True)
 
 
 def test_kill_when_up_gives_no_patience():
     after, actions = step(SPEC, STATES["Up"], Kill(), NOW)
-    assert after == Stopping(RUN, NOW, NOW + STUCK, BORN, 1, 77, DOWN, killed=True)
-    assert actions[0] == KillDomain(RUN)
+    assert after == Stopping(RUN, NOW, NOW + KILL_TIMEOUT, BORN, 1, 77, DOWN, killed=True)
+    assert actions[0] == KillProcesses(RUN)
     assert notes(actions) == [DaemonKilled("web", 77, 0)]
 
 
@@ -431,7 +454,7 @@ def test_kill_when_up_gives_no_patience():
 )
 def test_exited_when_up_waits_as_the_throttle_says(age, spawns, expected):
     state = Up(RUN, NOW - age, spawns, 77)
-    after, actions = step(SPEC, state, Exited(RUN, 9, left=False), NOW)
+    after, actions = step(SPEC, state, Exited(RUN, 9, has_processes=False), NOW)
     assert after == expected
     pause = expected.until - NOW if isinstance(expected, Backoff) else 0
     assert notes(actions) == [DaemonDied("web", 77, 9, age, False, pause, False)]
@@ -440,7 +463,9 @@ def test_exited_when_up_waits_as_the_throttle_says(age, spawns, expected):
 
 
 def test_exited_for_lack_of_memory_says_of_which():
-    _, actions = step(SPEC, STATES["Up"], Exited(RUN, 9, left=False, oom="memory.max 1M"), NOW)
+    _, actions = step(
+        SPEC, STATES["Up"], Exited(RUN, 9, has_processes=False, oom="memory.max 1M"), NOW
+    )
     (died,) = notes(actions)
     assert died.oom == "memory.max 1M"
 
@@ -453,22 +478,22 @@ def test_start_that_failed_gives_the_advice_of_who_knows_better():
 
 
 def test_exited_when_something_is_left_ends_that_gracefully_first():
-    after, actions = step(SPEC, STATES["Up"], Exited(RUN, 9, left=True), NOW)
+    after, actions = step(SPEC, STATES["Up"], Exited(RUN, 9, has_processes=True), NOW)
     assert after == Stopping(
-        RUN, NOW, NOW + PATIENCE, BORN, 1, 77, CRASHED, main_gone=True, status=9
+        RUN, NOW, NOW + TIMEOUT, BORN, 1, 77, CRASHED, main_exited=True, status=9
     )
-    assert only(actions, Signal) == Signal(RUN, 2)
-    assert only(actions, SetTimer) == SetTimer(RUN, NOW + PATIENCE)
+    assert only(actions, SendSignal) == SendSignal(RUN, 2)
+    assert only(actions, SetTimer) == SetTimer(RUN, NOW + TIMEOUT)
 
 
 @pytest.mark.parametrize("left", [False, True])
 def test_exited_when_control_tells_the_master_once_nothing_is_left(left):
-    state, actions = step(CONTROL, STATES["Up"], Exited(RUN, 256, left=left), NOW)
+    state, actions = step(CONTROL, STATES["Up"], Exited(RUN, 256, has_processes=left), NOW)
     if left:
-        assert not [action for action in actions if isinstance(action, DaemonEnded)]
-        state, actions = step(CONTROL, state, Emptied(RUN), NOW)
+        assert not [action for action in actions if isinstance(action, ControlDaemonExited)]
+        state, actions = step(CONTROL, state, KillDomainEmpty(RUN), NOW)
     assert state == Down(RUN)
-    assert only(actions, DaemonEnded) == DaemonEnded("web", 256)
+    assert only(actions, ControlDaemonExited) == ControlDaemonExited("web", 256)
     assert only(actions, DaemonDown) == DaemonDown("web")
     assert only(actions, CancelTimer) == CancelTimer()
 
@@ -481,20 +506,20 @@ BACKGROUND = Up(RUN, BORN, 1, 77, background=True)
 
 def test_exited_with_0_soon_when_something_is_left_is_a_way_into_the_background():
     up = Up(RUN, BORN, 1, 77)
-    age = TO_BACKGROUND - 1
-    after, actions = step(SPEC, up, Exited(RUN, 0, left=True), BORN + age)
+    age = DAEMONIZE_WINDOW - 1
+    after, actions = step(SPEC, up, Exited(RUN, 0, has_processes=True), BORN + age)
     assert after == BACKGROUND
-    assert actions == (Say(DaemonInBackground("web", 77, age)),)
+    assert actions == (Log(DaemonInBackground("web", 77, age)),)
 
 
 @pytest.mark.parametrize(
     ("spec", "event", "now"),
     [
-        (SPEC, Exited(RUN, 0, left=True), BORN + TO_BACKGROUND),
-        (SPEC, Exited(RUN, 256, left=True), BORN),
-        (SPEC, Exited(RUN, 9, left=True), BORN),
-        (SPEC, Exited(RUN, 0, left=False), BORN),
-        (CONTROL, Exited(RUN, 0, left=True), BORN),
+        (SPEC, Exited(RUN, 0, has_processes=True), BORN + DAEMONIZE_WINDOW),
+        (SPEC, Exited(RUN, 256, has_processes=True), BORN),
+        (SPEC, Exited(RUN, 9, has_processes=True), BORN),
+        (SPEC, Exited(RUN, 0, has_processes=False), BORN),
+        (CONTROL, Exited(RUN, 0, has_processes=True), BORN),
     ],
 )
 def test_exited_otherwise_is_an_end(spec, event, now):
@@ -504,42 +529,45 @@ def test_exited_otherwise_is_an_end(spec, event, now):
 
 @pytest.mark.parametrize("first", [True, False])
 def test_exited_into_the_background_before_exec_ok_is_ready_without_a_timer(first):
-    starting = Starting(RUN, BORN, 1, first=first)
-    after, actions = step(SPEC, starting, Exited(RUN, 0, left=True), BORN)
+    starting = Starting(RUN, BORN, 1, first_attempt=first)
+    after, actions = step(SPEC, starting, Exited(RUN, 0, has_processes=True), BORN)
     assert after == Up(RUN, BORN, 1, 0, background=True)
     assert actions[0] == CancelTimer()
-    assert actions[-1] == DaemonSettled("web", ok=True, first=first)
+    assert actions[-1] == StartOutcome("web", ok=True, first=first)
     assert step(SPEC, after, EXEC_OK, BORN)[0] == after
 
 
 @pytest.mark.parametrize(
     ("event", "then"),
-    [(Stop(), DOWN), (Reload(), RELOADED), (Restart("touch /t"), AGAIN), (Kill(), DOWN)],
+    [(Stop(), DOWN), (Reload(), RELOADED), (Restart("touch /t"), RESTART), (Kill(), DOWN)],
 )
 def test_background_when_asked_to_end_waits_for_what_it_left(event, then):
     after, actions = step(SPEC, BACKGROUND, event, NOW)
-    assert (after.then, after.main_gone) == (then, True)
-    assert [type(action) for action in actions][:2] in ([Signal, SetTimer], [KillDomain, SetTimer])
-    after, actions = step(SPEC, after, Emptied(RUN), NOW)
-    assert isinstance(after, Starting if then == AGAIN else Down)
+    assert (after.then, after.main_exited) == (then, True)
+    assert [type(action) for action in actions][:2] in (
+        [SendSignal, SetTimer],
+        [KillProcesses, SetTimer],
+    )
+    after, actions = step(SPEC, after, KillDomainEmpty(RUN), NOW)
+    assert isinstance(after, Starting if then == RESTART else Down)
 
 
 def test_background_when_empty_starts_again():
-    after, actions = step(SPEC, BACKGROUND, Emptied(RUN), NOW)
+    after, actions = step(SPEC, BACKGROUND, KillDomainEmpty(RUN), NOW)
     assert after == Starting(RUN + 1, NOW, 2)
     assert notes(actions) == [DaemonDied("web", 77, None, NOW - BORN, False, 0, False)]
 
 
 def test_background_when_something_exits_again_changes_nothing():
-    event = Exited(RUN, 0, left=False)
+    event = Exited(RUN, 0, has_processes=False)
     assert step(SPEC, BACKGROUND, event, NOW) == (BACKGROUND, ())
 
 
 @pytest.mark.parametrize("event", [Stop(), Restart("touch /t")])
 def test_exited_when_control_was_asked_to_end_does_not_end_the_master(event):
     state, _ = step(CONTROL, STATES["Up"], event, NOW)
-    _, actions = step(CONTROL, state, Exited(RUN, 0, left=False), NOW)
-    assert not [action for action in actions if isinstance(action, DaemonEnded)]
+    _, actions = step(CONTROL, state, Exited(RUN, 0, has_processes=False), NOW)
+    assert not [action for action in actions if isinstance(action, ControlDaemonExited)]
 
 
 # What follows a Stopping.
@@ -551,14 +579,14 @@ def stopping(then, **changes):
 
 @pytest.mark.parametrize("then", [DOWN, RELOADED])
 def test_gone_when_nothing_follows_is_down_without_a_timer(then):
-    after, actions = step(SPEC, stopping(then), Exited(RUN, 0, left=False), NOW)
+    after, actions = step(SPEC, stopping(then), Exited(RUN, 0, has_processes=False), NOW)
     assert after == Down(RUN)
-    note = DaemonGone("web", 77, 0, NOW - BORN)
-    assert actions == (Say(note), CancelTimer(), DaemonDown("web"))
+    note = DaemonStopped("web", 77, 0, NOW - BORN)
+    assert actions == (Log(note), CancelTimer(), DaemonDown("web"))
 
 
 def test_gone_when_restarted_starts_at_once_with_a_new_count():
-    after, actions = step(SPEC, stopping(AGAIN), Exited(RUN, 0, left=False), NOW)
+    after, actions = step(SPEC, stopping(RESTART), Exited(RUN, 0, has_processes=False), NOW)
     assert after == Starting(RUN + 1, NOW, 1)
     assert only(actions, Spawn) == Spawn(RUN + 1)
     assert only(actions, SetTimer).run == RUN + 1
@@ -574,27 +602,27 @@ def test_gone_when_restarted_starts_at_once_with_a_new_count():
 @pytest.mark.parametrize("then", [CRASHED, UNREADY])
 def test_gone_when_crashed_is_throttled_by_the_age_at_the_crash(age, expected, then):
     state = stopping(then, main_gone=True, born=BORN - age, status=9)
-    after, _ = step(SPEC, state, Emptied(RUN), NOW)
+    after, _ = step(SPEC, state, KillDomainEmpty(RUN), NOW)
     assert after == expected
 
 
 def test_gone_when_control_was_not_ready_does_not_end_the_master():
     state = stopping(UNREADY, main_gone=True, status=0)
-    after, actions = step(CONTROL, state, Emptied(RUN), NOW)
+    after, actions = step(CONTROL, state, KillDomainEmpty(RUN), NOW)
     assert isinstance(after, Backoff)
-    assert not [action for action in actions if isinstance(action, DaemonEnded)]
+    assert not [action for action in actions if isinstance(action, ControlDaemonExited)]
 
 
 def test_emptied_before_the_exit_is_not_believed():
-    assert step(SPEC, stopping(DOWN), Emptied(RUN), NOW) == (stopping(DOWN), ())
+    assert step(SPEC, stopping(DOWN), KillDomainEmpty(RUN), NOW) == (stopping(DOWN), ())
 
 
 def test_left_when_already_killed_is_not_asked_again():
-    _, actions = step(SPEC, stopping(DOWN, killed=True), Exited(RUN, 9, left=True), NOW)
+    _, actions = step(SPEC, stopping(DOWN, killed=True), Exited(RUN, 9, has_processes=True), NOW)
     assert actions == ()
 
 
-@pytest.mark.parametrize("then", [DOWN, RELOADED, AGAIN, CRASHED, UNREADY])
+@pytest.mark.parametrize("then", [DOWN, RELOADED, RESTART, CRASHED, UNREADY])
 @pytest.mark.parametrize(
     ("event", "sequel"), [(Stop(), DOWN), (Kill(), DOWN), (Reload(), RELOADED)]
 )
@@ -604,14 +632,15 @@ def test_stopping_when_asked_again_obeys_the_last_word(then, event, sequel):
 
 
 @pytest.mark.parametrize(
-    ("then", "sequel"), [(DOWN, AGAIN), (RELOADED, RELOADED), (AGAIN, AGAIN), (CRASHED, CRASHED)]
+    ("then", "sequel"),
+    [(DOWN, RESTART), (RELOADED, RELOADED), (RESTART, RESTART), (CRASHED, CRASHED)],
 )
 def test_start_when_stopping_for_good_comes_back(then, sequel):
     assert step(SPEC, stopping(then), Start(), NOW) == (stopping(sequel), ())
 
 
 def test_stop_when_stopping_keeps_the_first_deadline():
-    before = stopping(AGAIN)
+    before = stopping(RESTART)
     after, actions = step(SPEC, before, Stop(), NOW - 1)
     assert (after.deadline, actions) == (before.deadline, ())
 
@@ -620,45 +649,45 @@ def test_stop_when_stopping_keeps_the_first_deadline():
 
 
 def test_timer_at_the_deadline_kills_the_domain():
-    after, actions = step(SPEC, stopping(DOWN), Timer(RUN), NOW)
-    assert after == stopping(DOWN, killed=True, deadline=NOW + STUCK)
+    after, actions = step(SPEC, stopping(DOWN), TimerExpired(RUN), NOW)
+    assert after == stopping(DOWN, killed=True, deadline=NOW + KILL_TIMEOUT)
     assert actions == (
-        KillDomain(RUN),
-        SetTimer(RUN, NOW + STUCK),
-        Say(DaemonKilled("web", 77, NOW - BORN)),
+        KillProcesses(RUN),
+        SetTimer(RUN, NOW + KILL_TIMEOUT),
+        Log(DaemonKilled("web", 77, NOW - BORN)),
     )
 
 
 @pytest.mark.parametrize("state", [stopping(DOWN), Backoff(RUN, 2, NOW)])
 def test_timer_of_an_earlier_state_of_the_run_changes_nothing(state):
-    assert step(SPEC, state, Timer(RUN), NOW - 1) == (state, ())
+    assert step(SPEC, state, TimerExpired(RUN), NOW - 1) == (state, ())
 
 
 def test_timer_long_after_kill_says_stuck_then_abandons():
-    state, actions = step(SPEC, stopping(DOWN, killed=True), Timer(RUN), NOW)
+    state, actions = step(SPEC, stopping(DOWN, killed=True), TimerExpired(RUN), NOW)
     assert notes(actions) == [DaemonStuck("web", 77, NOW - BORN, abandoned=False)]
-    assert only(actions, SetTimer) == SetTimer(RUN, NOW + STUCK)
-    state, actions = step(SPEC, state, Timer(RUN), NOW + STUCK)
+    assert only(actions, SetTimer) == SetTimer(RUN, NOW + KILL_TIMEOUT)
+    state, actions = step(SPEC, state, TimerExpired(RUN), NOW + KILL_TIMEOUT)
     assert state == Down(RUN)
-    assert notes(actions) == [DaemonStuck("web", 77, NOW + STUCK - BORN, abandoned=True)]
+    assert notes(actions) == [DaemonStuck("web", 77, NOW + KILL_TIMEOUT - BORN, abandoned=True)]
     assert actions[-1] == DaemonDown("web", abandoned=True)
 
 
-@pytest.mark.parametrize("then", [RELOADED, AGAIN, CRASHED, UNREADY])
+@pytest.mark.parametrize("then", [RELOADED, RESTART, CRASHED, UNREADY])
 def test_timer_long_after_kill_when_something_follows_says_stuck_and_waits(then):
-    state, actions = step(SPEC, stopping(then, killed=True), Timer(RUN), NOW)
+    state, actions = step(SPEC, stopping(then, killed=True), TimerExpired(RUN), NOW)
     assert [name_of(action) for action in actions] == ["DaemonStuck"]
     assert state.then == then
-    assert state.said_stuck
+    assert state.stuck_logged
 
 
-@pytest.mark.parametrize("then", [RELOADED, AGAIN, CRASHED, UNREADY])
+@pytest.mark.parametrize("then", [RELOADED, RESTART, CRASHED, UNREADY])
 @pytest.mark.parametrize("event", [Stop(), Kill()])
 def test_stop_when_stuck_without_a_timer_sets_one(then, event):
     state = stopping(then, killed=True, said_stuck=True)
     after, actions = step(SPEC, state, event, NOW + SECOND)
-    assert actions == (SetTimer(RUN, NOW + SECOND + STUCK),)
-    assert (after.then, after.deadline) == (DOWN, NOW + SECOND + STUCK)
+    assert actions == (SetTimer(RUN, NOW + SECOND + KILL_TIMEOUT),)
+    assert (after.then, after.deadline) == (DOWN, NOW + SECOND + KILL_TIMEOUT)
 
 
 def test_exec_ok_when_stopping_brings_the_pid():
@@ -670,7 +699,7 @@ def test_exec_ok_when_stopping_brings_the_pid():
 
 
 def test_backoff_when_its_time_has_come_counts_on():
-    after, _ = step(SPEC, Backoff(RUN, 4, NOW), Timer(RUN), NOW)
+    after, _ = step(SPEC, Backoff(RUN, 4, NOW), TimerExpired(RUN), NOW)
     assert after == Starting(RUN + 1, NOW, 5)
 
 
@@ -682,7 +711,7 @@ def test_backoff_when_started_by_hand_counts_anew(event):
 
 def test_backoff_when_the_failure_is_told_late_says_it():
     _, actions = step(SPEC, Backoff(RUN, 4, NOW + SECOND), FAILURE, NOW)
-    assert notes(actions) == [DaemonNotStarted("web", "chdir", 2, "/srv", SECOND)]
+    assert notes(actions) == [StartFailed("web", "chdir", 2, "/srv", SECOND)]
 
 
 # Others that it needs.
@@ -694,27 +723,29 @@ def test_start_by_itself_waits_for_those_that_it_needs(needs):
     first, actions = step(spec, Down(RUN), Start(), NOW)
     assert isinstance(first, Starting), "the master has seen to them"
     up = Up(RUN, NOW - 60 * SECOND, 1, 77)
-    waiting, actions = step(spec, up, Exited(RUN, 256, left=False), NOW)
-    assert waiting == Backoff(RUN, 0, NOW, waits=True)
-    assert {type(action) for action in actions} == {CancelTimer, DaemonWaits, Say}
-    assert step(spec, waiting, Timer(RUN), NOW) == (waiting, ()), "one that was set before"
-    after, actions = step(spec, waiting, Cleared(), NOW + 9 * SECOND)
+    waiting, actions = step(spec, up, Exited(RUN, 256, has_processes=False), NOW)
+    assert waiting == Backoff(RUN, 0, NOW, awaits_dependencies=True)
+    assert {type(action) for action in actions} == {CancelTimer, AwaitDependencies, Log}
+    assert step(spec, waiting, TimerExpired(RUN), NOW) == (waiting, ()), "one that was set before"
+    after, actions = step(spec, waiting, DependenciesReady(), NOW + 9 * SECOND)
     assert after == Starting(RUN + 1, NOW + 9 * SECOND, 1)
     assert actions[0] == Spawn(RUN + 1)
 
 
 def test_pause_after_a_quick_end_comes_before_the_wait_for_others():
     spec = SPEC.replace(requires=("db",), max_restarts=(3, 60 * SECOND))
-    after, _ = step(spec, Up(RUN, NOW - 1, 4, 77, recent=(NOW - 5,)), Exited(RUN, 256, False), NOW)
+    after, _ = step(
+        spec, Up(RUN, NOW - 1, 4, 77, restart_times=(NOW - 5,)), Exited(RUN, 256, False), NOW
+    )
     assert after == Backoff(RUN, 4, NOW + 4 * SECOND, (NOW - 5, NOW))
-    assert step(spec, after, Cleared(), NOW) == (after, ())
+    assert step(spec, after, DependenciesReady(), NOW) == (after, ())
     later = after.until
-    waiting, _ = step(spec, after, Timer(RUN), later)
-    assert waiting == Backoff(RUN, 4, later, (NOW - 5, NOW), waits=True)
+    waiting, _ = step(spec, after, TimerExpired(RUN), later)
+    assert waiting == Backoff(RUN, 4, later, (NOW - 5, NOW), awaits_dependencies=True)
 
 
-@pytest.mark.parametrize("event", [Start(), Restart(), Reset()])
+@pytest.mark.parametrize("event", [Start(), Restart(), ResetFailures()])
 def test_asking_for_one_that_waits_lets_it_wait_without_its_failures(event):
     spec = SPEC.replace(requires=("db",))
-    after, _ = step(spec, Backoff(RUN, 4, NOW, (1,), waits=True), event, NOW + 1)
-    assert (after.spawns, after.recent, after.waits) == (0, (), True)
+    after, _ = step(spec, Backoff(RUN, 4, NOW, (1,), awaits_dependencies=True), event, NOW + 1)
+    assert (after.spawns, after.restart_times, after.awaits_dependencies) == (0, (), True)

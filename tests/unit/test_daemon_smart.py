@@ -8,105 +8,105 @@ from typing import get_args
 import pytest
 
 from lowsuper.core import daemon, events
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import (
-    Awaiting,
+    AwaitingPidfile,
     Backoff,
-    Broken,
+    CheckingPidfile,
     Down,
-    Looking,
-    Over,
+    Finished,
+    SpawnAborted,
     Starting,
     Stopping,
     Up,
     step,
 )
-from lowsuper.core.daemon.smart import DOUBT, SUCCESSION, WRITE_AGAIN
+from lowsuper.core.daemon.smart import MISMATCH_GRACE_PERIOD, SUCCESSOR_TIMEOUT, WRITE_RETRY_DELAY
 from lowsuper.core.daemon.states import (
-    AGAIN,
-    ASKING,
     CRASHED,
-    DOUBTED,
-    DOUBTING,
     DOWN,
+    KILL_TIMEOUT,
+    PIDFILE_MISMATCH,
+    PIDFILE_OK,
+    PIDFILE_RECHECK,
+    PIDFILE_SUSPECT,
+    PIDFILE_UNREADABLE,
+    PIDFILE_UNWRITABLE,
     RELOADED,
-    SLOW_START,
-    STUCK,
-    SURE,
-    UNNAMED,
+    RESTART,
+    SLOW_SPAWN_TIMEOUT,
     UNREADY,
-    UNWRITTEN,
 )
 from lowsuper.core.events import (
-    Absent,
     CancelTimer,
-    Checked,
-    Cleared,
+    ControlDaemonExited,
     DaemonDown,
-    DaemonEnded,
-    DaemonSettled,
-    Deliver,
-    Emptied,
+    DeliverSignal,
+    DependenciesReady,
     ExecOk,
     Exited,
-    Expel,
-    Found,
-    Freed,
-    Halt,
-    HeldBy,
+    FindRunning,
+    HealthCheckResult,
+    HealthConfigChanged,
     Kill,
-    KillDomain,
-    Leave,
-    Look,
-    Name,
-    NotNamed,
-    PidfileTouched,
+    KillDomainEmpty,
+    KillProcesses,
+    Log,
+    LookupFailed,
+    NotReady,
+    PidfileChanged,
+    PidfileLocked,
+    PidfileUnlocked,
+    PidfileWriteFailed,
+    ProcessFound,
+    ProcessNotFound,
     Ready,
     Reaped,
-    Rechecked,
+    ReleaseDaemon,
     Reload,
-    Reset,
+    RemoveDaemonPidfile,
+    ResetFailures,
     Restart,
-    Say,
+    SendSignal,
     SetTimer,
-    Signal,
     Spawn,
     SpawnFailed,
     Start,
+    StartOutcome,
     Stop,
-    Timer,
-    Unname,
-    Unready,
-    Unseen,
+    StopIfRunning,
+    Terminate,
+    TimerExpired,
     WatchdogMissed,
+    WriteDaemonPidfile,
 )
-from lowsuper.core.model import DaemonSpec
-from lowsuper.core.notes import (
-    DaemonAwaited,
+from lowsuper.core.report.log_events import (
+    DaemonAdopted,
     DaemonDied,
-    DaemonDoubted,
-    DaemonEnding,
-    DaemonFinding,
-    DaemonFound,
-    DaemonGone,
-    DaemonHeld,
-    DaemonLeft,
-    DaemonMoved,
-    DaemonNotReady,
+    DaemonLeftRunning,
     DaemonStarted,
+    DaemonStopped,
+    DaemonStopping,
+    MainPidChanged,
+    PidfileInUse,
+    PidfileMismatch,
+    PidfileProblem,
+    PidfileWaitFailed,
+    WaitingForPidfile,
 )
-from lowsuper.core.units import SECOND
-from lowsuper.core.values import Command, Origin
+from lowsuper.core.spec.model import DaemonSpec
+from lowsuper.core.spec.values import Command, ConfigOrigin
 
 RUN = 3
 BORN = 100 * SECOND
 NOW = 104 * SECOND
-PATIENCE = 8 * SECOND
+TIMEOUT = 8 * SECOND
 FREQ = 10 * SECOND
 SPEC = DaemonSpec(
     "db",
     Command("db", ("db",)),
-    Origin("f.ini", 1, "smart-attach-daemon", "db"),
-    stop_timeout=PATIENCE,
+    ConfigOrigin("f.ini", 1, "smart-attach-daemon", "db"),
+    stop_timeout=TIMEOUT,
     stop_signal=2,
     pidfile="/p",
     start_timeout=10 * SECOND,
@@ -121,57 +121,61 @@ OTHER_BORN = 50 * SECOND
 
 STATES = {
     "Down": Down(RUN),
-    "Looking": Looking(RUN, 1, first=True),
-    "held": Looking(RUN, 1, held=True),
-    "expelling": Looking(RUN, 0, expel="no lord"),
-    "Starting": Starting(RUN, BORN, 1, first=True),
-    "Broken": Broken(RUN, BORN, 1, SpawnFailed(RUN, "chdir", 2, "/srv", cloned=True)),
-    "Awaiting": Awaiting(RUN, BORN, NOW, BORN, 1, 77, first=True),
-    "gone": Awaiting(RUN, BORN, NOW, BORN, 1, 77, gone=True, status=0),
-    "lost": Awaiting(RUN, BORN, NOW, BORN - FREQ, 1, 77, lost=True, gone=True, status=0, told=True),
-    "failed": Awaiting(RUN, BORN, NOW, BORN, 1, 77, lost=True, gone=True, status=256, last=True),
+    "Looking": CheckingPidfile(RUN, 1, first_attempt=True),
+    "held": CheckingPidfile(RUN, 1, locked=True),
+    "expelling": CheckingPidfile(RUN, 0, stop_reason="no lord"),
+    "Starting": Starting(RUN, BORN, 1, first_attempt=True),
+    "Broken": SpawnAborted(RUN, BORN, 1, SpawnFailed(RUN, "chdir", 2, "/srv", cloned=True)),
+    "Awaiting": AwaitingPidfile(RUN, BORN, NOW, BORN, 1, 77, first_attempt=True),
+    "gone": AwaitingPidfile(RUN, BORN, NOW, BORN, 1, 77, exited=True, status=0),
+    "lost": AwaitingPidfile(
+        RUN, BORN, NOW, BORN - FREQ, 1, 77, main_lost=True, exited=True, status=0, logged=True
+    ),
+    "failed": AwaitingPidfile(
+        RUN, BORN, NOW, BORN, 1, 77, main_lost=True, exited=True, status=256, expired=True
+    ),
     "Up": Up(RUN, BORN, 1, 77),
-    "doubting": Up(RUN, BORN, 1, 77, doubted=DOUBTING),
-    "asking": Up(RUN, BORN, 1, 77, doubted=ASKING),
-    "doubted": Up(RUN, BORN, 1, 77, doubted=DOUBTED),
-    "unnamed": Up(RUN, BORN, 1, 77, doubted=UNNAMED),
-    "unwritten": Up(RUN, BORN, 1, 77, doubted=UNWRITTEN),
-    "Stopping": Stopping(RUN, BORN, NOW, BORN, 1, 77, AGAIN, main_gone=True),
+    "doubting": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_SUSPECT),
+    "asking": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_RECHECK),
+    "doubted": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_MISMATCH),
+    "unnamed": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_UNREADABLE),
+    "unwritten": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_UNWRITABLE),
+    "Stopping": Stopping(RUN, BORN, NOW, BORN, 1, 77, RESTART, main_exited=True),
     "Backoff": Backoff(RUN, 2, NOW),
-    "Over": Over(RUN, "failed", 256),
+    "Over": Finished(RUN, "failed", 256),
 }
 EVENTS = {
     "Start": Start(),
     "Stop": Stop(),
     "Reload": Reload(),
-    "changes": Reload(changes=True),
+    "changes": Reload(pidfile_changed=True),
     "Kill": Kill(),
     "Restart": Restart(),
-    "Cleared": Cleared(),
-    "Halt": Halt(),
-    "Expel": Expel("no lord"),
-    "Reset": Reset(),
-    "Deliver": Deliver(10, "signal"),
+    "Cleared": DependenciesReady(),
+    "Halt": Terminate(),
+    "Expel": StopIfRunning("no lord"),
+    "Reset": ResetFailures(),
+    "Deliver": DeliverSignal(10, "signal"),
     "Ready": Ready(RUN),
-    "Unready": Unready(RUN, "nobody listens"),
-    "Checked": Checked(RUN, "nobody listens"),
-    "Rechecked": Rechecked(),
+    "Unready": NotReady(RUN, "nobody listens"),
+    "Checked": HealthCheckResult(RUN, "nobody listens"),
+    "Rechecked": HealthConfigChanged(),
     "WatchdogMissed": WatchdogMissed(RUN, SECOND),
-    "Timer": Timer(RUN),
+    "Timer": TimerExpired(RUN),
     "ExecOk": ExecOk(RUN, 77, 33, 33, "cgroup"),
     "SpawnFailed": SpawnFailed(RUN, "clone", 11, "", cloned=False),
-    "Exited": Exited(RUN, 256, left=False),
-    "left": Exited(RUN, 256, left=True),
-    "Emptied": Emptied(RUN),
-    "PidfileTouched": PidfileTouched(),
-    "Found": Found(RUN, 78, 33, 34, "cgroup", OTHER_BORN, WHY),
-    "found same": Found(RUN, 77, 33, 34, "cgroup", OTHER_BORN, WHY),
-    "Absent": Absent(RUN, FINDING, left=False, telling=True),
-    "absent left": Absent(RUN, FINDING, left=True, telling=True),
-    "Unseen": Unseen(RUN, FINDING),
-    "NotNamed": NotNamed(RUN, FINDING),
-    "HeldBy": HeldBy(RUN, "main, pid 12"),
-    "Freed": Freed(RUN),
+    "Exited": Exited(RUN, 256, has_processes=False),
+    "left": Exited(RUN, 256, has_processes=True),
+    "Emptied": KillDomainEmpty(RUN),
+    "PidfileTouched": PidfileChanged(),
+    "Found": ProcessFound(RUN, 78, 33, 34, "cgroup", OTHER_BORN, WHY),
+    "found same": ProcessFound(RUN, 77, 33, 34, "cgroup", OTHER_BORN, WHY),
+    "Absent": ProcessNotFound(RUN, FINDING, has_processes=False, should_log=True),
+    "absent left": ProcessNotFound(RUN, FINDING, has_processes=True, should_log=True),
+    "Unseen": LookupFailed(RUN, FINDING),
+    "NotNamed": PidfileWriteFailed(RUN, FINDING),
+    "HeldBy": PidfileLocked(RUN, "main, pid 12"),
+    "Freed": PidfileUnlocked(RUN),
     "Reaped": Reaped(RUN, 256),
 }
 RUN_EVENTS = [name for name, event in EVENTS.items() if hasattr(event, "run")]
@@ -420,7 +424,7 @@ TABLE = {
 
 
 def name_of(action):
-    return type(action.note if isinstance(action, Say) else action).__name__
+    return type(action.event if isinstance(action, Log) else action).__name__
 
 
 def names(actions):
@@ -428,7 +432,7 @@ def names(actions):
 
 
 def notes(actions):
-    return [action.note for action in actions if isinstance(action, Say)]
+    return [action.event for action in actions if isinstance(action, Log)]
 
 
 def of_kind(actions, *kinds):
@@ -465,11 +469,11 @@ class Play:
     def count(self, *kinds):
         return len(of_kind(self.all, *kinds))
 
-    def found(self, pid=77, why=WHY):
-        return self(Found(self.run, pid, 33, 34, "cgroup", self.now, why))
+    def found(self, pid=77, reason=WHY):
+        return self(ProcessFound(self.run, pid, 33, 34, "cgroup", self.now, reason))
 
     def absent(self, finding=FINDING, *, left=False, telling=False):
-        return self(Absent(self.run, finding, left, telling))
+        return self(ProcessNotFound(self.run, finding, left, telling))
 
     def launch(self, pid=77):
         """Start, and have the program launched."""
@@ -504,8 +508,8 @@ def test_daemon_of_a_legion_is_never_left_running(state, event, then):
     after, done = step(SPEC.replace(legion="l"), STATES[state], event, NOW)
     assert isinstance(after, Stopping)
     assert after.then == then
-    assert only(done, Signal).signal == SPEC.stop_signal
-    assert not of_kind(done, DaemonLeft)
+    assert only(done, SendSignal).signal == SPEC.stop_signal
+    assert not of_kind(done, DaemonLeftRunning)
 
 
 def test_table_has_every_state_and_event():
@@ -528,20 +532,20 @@ def test_step_when_event_is_of_another_run_changes_nothing(spec, state, event, o
 
 def test_start_looks_before_anything_else():
     play = Play()(Start())
-    assert play.state == Looking(RUN, 0, first=True)
-    assert play.done == (CancelTimer(), Look(RUN))
+    assert play.state == CheckingPidfile(RUN, 0, first_attempt=True)
+    assert play.done == (CancelTimer(), FindRunning(RUN))
 
 
 def test_found_is_adopted_and_nothing_is_started():
-    play = Play()(Start())(Found(RUN, 77, 33, 34, "cgroup", OTHER_BORN, WHY))
+    play = Play()(Start())(ProcessFound(RUN, 77, 33, 34, "cgroup", OTHER_BORN, WHY))
     assert play.state == Up(RUN, OTHER_BORN, 0, 77)
-    assert notes(play.done) == [DaemonFound("db", 77, 33, 34, "cgroup", NOW - OTHER_BORN, WHY)]
-    assert only(play.done, DaemonSettled) == DaemonSettled("db", ok=True, first=True)
+    assert notes(play.done) == [DaemonAdopted("db", 77, 33, 34, "cgroup", NOW - OTHER_BORN, WHY)]
+    assert only(play.done, StartOutcome) == StartOutcome("db", ok=True, first=True)
     assert not play.count(Spawn)
 
 
 def test_found_that_began_later_than_now_has_no_negative_age():
-    play = Play()(Start())(Found(RUN, 77, 33, 34, "cgroup", NOW + 1, WHY))
+    play = Play()(Start())(ProcessFound(RUN, 77, 33, 34, "cgroup", NOW + 1, WHY))
     assert play.state.since == NOW
     assert notes(play.done)[0].age == 0
 
@@ -549,75 +553,77 @@ def test_found_that_began_later_than_now_has_no_negative_age():
 @pytest.mark.parametrize("telling", [True, False])
 def test_absent_starts_it_and_says_what_is_worth_it(telling):
     play = Play()(Start()).absent(telling=telling)
-    assert play.state == Starting(RUN, NOW, 1, first=True)
-    said = [DaemonFinding("db", FINDING)] if telling else []
+    assert play.state == Starting(RUN, NOW, 1, first_attempt=True)
+    said = [PidfileProblem("db", FINDING)] if telling else []
     assert notes(play.done) == said
-    assert play.done[-2:] == (Spawn(RUN), SetTimer(RUN, NOW + SLOW_START))
+    assert play.done[-2:] == (Spawn(RUN), SetTimer(RUN, NOW + SLOW_SPAWN_TIMEOUT))
 
 
 def test_absent_when_an_earlier_master_left_something_waits_for_the_pidfile():
     play = Play()(Start()).absent(left=True)
-    assert isinstance(play.state, Awaiting)
+    assert isinstance(play.state, AwaitingPidfile)
     assert play.done == (
         SetTimer(RUN, NOW + FREQ),
-        Say(DaemonAwaited("db", 0, None, FINDING, FREQ)),
+        Log(WaitingForPidfile("db", 0, None, FINDING, FREQ)),
     )
-    assert not play.count(Spawn, DaemonSettled)
+    assert not play.count(Spawn, StartOutcome)
 
 
 def test_left_by_a_daemon_that_has_ended_is_ended_at_once_and_it_starts():
-    play = Play()(Start())(Absent(RUN, FINDING, left=True, telling=True, ended=True))
+    play = Play()(Start())(
+        ProcessNotFound(RUN, FINDING, has_processes=True, should_log=True, main_exited=True)
+    )
     assert isinstance(play.state, Stopping)
-    assert only(play.done, Signal) == Signal(RUN, 2)
-    play(Emptied(RUN))
-    assert isinstance(play.state, Looking)
-    play(Absent(RUN + 1, FINDING, left=False, telling=False))
+    assert only(play.done, SendSignal) == SendSignal(RUN, 2)
+    play(KillDomainEmpty(RUN))
+    assert isinstance(play.state, CheckingPidfile)
+    play(ProcessNotFound(RUN + 1, FINDING, has_processes=False, should_log=False))
     assert only(play.done, Spawn) == Spawn(RUN + 1)
 
 
 def test_daemon_that_lowsuper_names_has_no_successor():
     """What it has left is ended at once, however it has ended."""
-    play = up(SMART2)(Exited(RUN, None, left=True)).absent(left=True)
+    play = up(SMART2)(Exited(RUN, None, has_processes=True)).absent(left=True)
     assert isinstance(play.state, Stopping)
-    assert only(play.done, Signal) == Signal(RUN, 2)
+    assert only(play.done, SendSignal) == SendSignal(RUN, 2)
 
 
 def test_left_by_an_earlier_master_and_named_is_found_not_started():
     play = Play()(Start()).absent(left=True)
-    play(PidfileTouched(), after=SECOND)
-    assert play.done == (Look(RUN),)
-    play(Found(RUN, 78, 33, 34, "cgroup", OTHER_BORN, WHY))
+    play(PidfileChanged(), after=SECOND)
+    assert play.done == (FindRunning(RUN),)
+    play(ProcessFound(RUN, 78, 33, 34, "cgroup", OTHER_BORN, WHY))
     assert play.state == Up(RUN, OTHER_BORN, 0, 78)
-    assert [type(note) for note in notes(play.done)] == [DaemonFound]
-    assert only(play.done, DaemonSettled) == DaemonSettled("db", ok=True, first=True)
+    assert [type(note) for note in notes(play.done)] == [DaemonAdopted]
+    assert only(play.done, StartOutcome) == StartOutcome("db", ok=True, first=True)
     assert of_kind(play.done, CancelTimer)
 
 
 def test_left_by_an_earlier_master_and_never_named_is_ended_before_the_next():
     play = Play()(Start()).absent(left=True)
-    play(Timer(RUN), after=FREQ).absent(left=True)
+    play(TimerExpired(RUN), after=FREQ).absent(left=True)
     assert isinstance(play.state, Stopping)
-    assert only(play.done, Signal) == Signal(RUN, 2)
-    assert only(play.all, DaemonSettled) == DaemonSettled("db", ok=False, first=True)
+    assert only(play.done, SendSignal) == SendSignal(RUN, 2)
+    assert only(play.all, StartOutcome) == StartOutcome("db", ok=False, first=True)
     assert not play.count(Spawn)
-    play(Emptied(RUN))
+    play(KillDomainEmpty(RUN))
     assert isinstance(play.state, Backoff)
     assert not play.count(Spawn)
 
 
 def test_left_by_an_earlier_master_when_it_ends_is_started_under_the_throttle():
-    play = Play()(Start()).absent(left=True)(Emptied(RUN))
-    assert play.done == (Look(RUN),)
+    play = Play()(Start()).absent(left=True)(KillDomainEmpty(RUN))
+    assert play.done == (FindRunning(RUN),)
     play.absent()
     assert play.state == Backoff(RUN, 1, NOW + SECOND)
-    assert notes(play.done)[0].launcher is None
-    play(Timer(RUN), after=SECOND)
-    assert play.state == Looking(RUN + 1, 1)
+    assert notes(play.done)[0].launcher_status is None
+    play(TimerExpired(RUN), after=SECOND)
+    assert play.state == CheckingPidfile(RUN + 1, 1)
 
 
 def test_backoff_when_its_time_has_come_looks_again():
-    play = Play(state=Backoff(RUN, 4, NOW))(Timer(RUN))
-    assert play.state == Looking(RUN + 1, 4)
+    play = Play(state=Backoff(RUN, 4, NOW))(TimerExpired(RUN))
+    assert play.state == CheckingPidfile(RUN + 1, 4)
     play.found()
     assert (play.kind, play.state.spawns, play.count(Spawn)) == (Up, 4, 0)
 
@@ -625,81 +631,85 @@ def test_backoff_when_its_time_has_come_looks_again():
 @pytest.mark.parametrize("event", [Start(), Restart("touch /t")])
 def test_backoff_when_started_by_hand_drops_its_timer_and_counts_anew(event):
     play = Play(state=Backoff(RUN, 4, NOW + SECOND))(event)
-    assert play.state == Looking(RUN + 1, 0)
-    assert play.done == (CancelTimer(), Look(RUN + 1))
+    assert play.state == CheckingPidfile(RUN + 1, 0)
+    assert play.done == (CancelTimer(), FindRunning(RUN + 1))
 
 
 def test_held_waits_until_the_other_lets_go():
-    play = Play()(Start(), HeldBy(RUN, "main, pid 12"))
-    assert play.state == Looking(RUN, 0, held=True)
+    play = Play()(Start(), PidfileLocked(RUN, "main, pid 12"))
+    assert play.state == CheckingPidfile(RUN, 0, locked=True)
     assert play.done == (
-        Say(DaemonHeld("db", "/p", "main, pid 12")),
-        DaemonSettled("db", False, True),
+        Log(PidfileInUse("db", "/p", "main, pid 12")),
+        StartOutcome("db", False, True),
     )
-    play(PidfileTouched(), Restart("touch /t"), Timer(RUN), Start())
+    play(PidfileChanged(), Restart("touch /t"), TimerExpired(RUN), Start())
     assert not play.done
-    play(Freed(RUN))
-    assert play.done == (Look(RUN),)
-    play(HeldBy(RUN, "third, pid 13"))
-    assert play.done == (Say(DaemonHeld("db", "/p", "third, pid 13")),)
-    play(Freed(RUN)).absent()
+    play(PidfileUnlocked(RUN))
+    assert play.done == (FindRunning(RUN),)
+    play(PidfileLocked(RUN, "third, pid 13"))
+    assert play.done == (Log(PidfileInUse("db", "/p", "third, pid 13")),)
+    play(PidfileUnlocked(RUN)).absent()
     assert play.kind == Starting
     play(ExecOk(RUN, 77, 0, 0, "cgroup")).found()
-    assert of_kind(play.all, DaemonSettled) == [
-        DaemonSettled("db", False, True),
-        DaemonSettled("db", True, False),
+    assert of_kind(play.all, StartOutcome) == [
+        StartOutcome("db", False, True),
+        StartOutcome("db", True, False),
     ]
 
 
-@pytest.mark.parametrize("event", [Stop(), Reload(), Reload(changes=True)])
+@pytest.mark.parametrize("event", [Stop(), Reload(), Reload(pidfile_changed=True)])
 def test_held_when_told_to_end_lets_go(event):
-    play = Play()(Start(), HeldBy(RUN, "main, pid 12"), event)
+    play = Play()(Start(), PidfileLocked(RUN, "main, pid 12"), event)
     assert play.state == Down(RUN)
-    assert (play.count(Leave), play.count(DaemonDown), play.count(DaemonSettled)) == (1, 1, 1)
-    assert not play.count(Signal, KillDomain)
+    assert (play.count(ReleaseDaemon), play.count(DaemonDown), play.count(StartOutcome)) == (
+        1,
+        1,
+        1,
+    )
+    assert not play.count(SendSignal, KillProcesses)
 
 
 # The first start.
 
 
-@pytest.mark.parametrize(("spec", "ask"), [(SPEC, Look), (SMART2, Name)])
+@pytest.mark.parametrize(("spec", "ask"), [(SPEC, FindRunning), (SMART2, WriteDaemonPidfile)])
 def test_launched_waits_for_its_pidfile_or_writes_it(spec, ask):
     play = Play(spec).launch()
     assert play.done == (SetTimer(RUN, NOW + FREQ), ask(RUN))
-    assert not play.count(DaemonSettled)
-    play(after=SECOND // 2).found(78 if ask is Look else 77)
+    assert not play.count(StartOutcome)
+    play(after=SECOND // 2).found(78 if ask is FindRunning else 77)
     assert play.kind == Up
     (note,) = notes(play.done)
     assert note == DaemonStarted("db", play.state.pid, 33, 34, "cgroup", SECOND // 2)
-    assert only(play.all, DaemonSettled) == DaemonSettled("db", ok=True, first=True)
+    assert only(play.all, StartOutcome) == StartOutcome("db", ok=True, first=True)
     assert of_kind(play.done, CancelTimer)
 
 
 @pytest.mark.parametrize("status", [0, 256, 9])
 def test_launcher_exits_and_then_its_pidfile_comes(status):
     play = Play().launch().exited(status, left=True)
-    assert play.done == (Look(RUN),)
+    assert play.done == (FindRunning(RUN),)
     play.absent("the pidfile /p is not there")
-    assert (play.kind, play.done) == (Awaiting, ())
-    play(PidfileTouched(), after=SECOND).found(78)
+    assert (play.kind, play.done) == (AwaitingPidfile, ())
+    play(PidfileChanged(), after=SECOND).found(78)
     assert (play.kind, play.state.pid) == (Up, 78)
-    assert not play.count(Signal, KillDomain)
+    assert not play.count(SendSignal, KillProcesses)
 
 
 @pytest.mark.parametrize("status", [0, 256])
 def test_launcher_exits_after_the_pidfile_came(status):
     """Its end may have been on its way when the pidfile was read."""
-    play = Play().launch()(PidfileTouched()).found(78).exited(status, left=True)
-    assert play.done == (Look(RUN),)
+    play = Play().launch()(PidfileChanged()).found(78).exited(status, left=True)
+    assert play.done == (FindRunning(RUN),)
     play.found(78)
     assert (play.kind, play.state.pid, play.state.since) == (Up, 78, NOW)
     assert not notes(play.done)
-    assert not play.count(Signal)
+    assert not play.count(SendSignal)
 
 
 def test_launcher_exits_before_exec_is_told():
     play = Play()(Start()).absent().exited(left=True)
-    assert play.done == (SetTimer(RUN, NOW + FREQ), Look(RUN))
+    assert play.done == (SetTimer(RUN, NOW + FREQ), FindRunning(RUN))
     play.absent()(ExecOk(RUN, 77, 0, 0, "cgroup")).found(78)
     assert (play.kind, play.state.pid) == (Up, 78)
     assert [type(note) for note in notes(play.done)] == [DaemonStarted]
@@ -712,28 +722,29 @@ def ask_elsewhere(spec=SPEC):
 
 def test_launcher_that_ends_well_gives_the_pidfile_its_time():
     play = ask_elsewhere()
-    assert notes(play.done) == [DaemonAwaited("db", 77, 0, FINDING, FREQ, left=False)]
-    play(PidfileTouched(), after=SECOND).absent()
+    assert notes(play.done) == [WaitingForPidfile("db", 77, 0, FINDING, FREQ, has_processes=False)]
+    play(PidfileChanged(), after=SECOND).absent()
     assert not play.done, "said once"
-    play(PidfileTouched(), after=SECOND).found(99)
+    play(PidfileChanged(), after=SECOND).found(99)
     assert (play.kind, play.state.pid) == (Up, 99)
     assert [type(note) for note in notes(play.done)] == [DaemonStarted]
 
 
 def test_launcher_that_ends_well_and_in_vain_is_tried_again():
-    play = ask_elsewhere()(Timer(RUN), after=FREQ).absent()
-    assert notes(play.done) == [DaemonNotReady("db", FINDING, 0, FREQ, False, SECOND)]
+    play = ask_elsewhere()(TimerExpired(RUN), after=FREQ).absent()
+    assert notes(play.done) == [PidfileWaitFailed("db", FINDING, 0, FREQ, False, SECOND)]
     assert play.state == Backoff(RUN, 1, NOW + FREQ + SECOND)
 
 
 @pytest.mark.parametrize(
-    ("event", "kind"), [(Halt(), Down), (Reload(), Down), (Restart(), Looking), (Stop(), Down)]
+    ("event", "kind"),
+    [(Terminate(), Down), (Reload(), Down), (Restart(), CheckingPidfile), (Stop(), Down)],
 )
 def test_end_of_what_was_asked_for_elsewhere_waits_for_nothing(event, kind):
     play = ask_elsewhere()(event)
     assert play.kind == kind
-    assert not play.count(Signal)
-    assert only(play.all, DaemonSettled) == DaemonSettled("db", ok=False, first=True)
+    assert not play.count(SendSignal)
+    assert only(play.all, StartOutcome) == StartOutcome("db", ok=False, first=True)
 
 
 def test_control_daemon_that_ends_well_before_its_pidfile_ends_the_master():
@@ -747,15 +758,15 @@ def test_launcher_exits_with_nothing_left_is_not_ready_at_once(status, early):
         play(ExecOk(RUN, 77, 0, 0, "cgroup")).absent()
     play.exited(status).absent()
     assert play.state == Backoff(RUN, 1, NOW + SECOND)
-    assert notes(play.done) == [DaemonNotReady("db", FINDING, status, 0, False, SECOND)]
-    assert only(play.all, DaemonSettled) == DaemonSettled("db", ok=False, first=True)
+    assert notes(play.done) == [PidfileWaitFailed("db", FINDING, status, 0, False, SECOND)]
+    assert only(play.all, StartOutcome) == StartOutcome("db", ok=False, first=True)
     assert only(play.done, SetTimer) == SetTimer(RUN, NOW + SECOND)
 
 
 def test_launcher_leaves_something_that_ends_is_not_ready():
-    play = Play().launch().exited(left=True).absent()(Emptied(RUN), after=SECOND).absent()
+    play = Play().launch().exited(left=True).absent()(KillDomainEmpty(RUN), after=SECOND).absent()
     assert play.kind == Backoff
-    assert notes(play.done) == [DaemonNotReady("db", FINDING, 0, SECOND, False, SECOND)]
+    assert notes(play.done) == [PidfileWaitFailed("db", FINDING, 0, SECOND, False, SECOND)]
 
 
 @pytest.mark.parametrize("launcher", [None, 0, 768])
@@ -763,28 +774,28 @@ def test_deadline_ends_what_is_there_and_never_starts_beside_it(launcher):
     play = Play().launch()
     if launcher is not None:
         play.exited(launcher, left=True).absent(left=True)
-    play(Timer(RUN), after=FREQ)
-    assert play.done == (Look(RUN),)
+    play(TimerExpired(RUN), after=FREQ)
+    assert play.done == (FindRunning(RUN),)
     play.absent(left=True)
-    assert notes(play.done) == [DaemonNotReady("db", FINDING, launcher, FREQ, True, None)]
+    assert notes(play.done) == [PidfileWaitFailed("db", FINDING, launcher, FREQ, True, None)]
     assert play.state.then == UNREADY
-    assert only(play.done, Signal) == Signal(RUN, 2)
-    assert only(play.done, SetTimer) == SetTimer(RUN, play.now + PATIENCE)
-    play(Found(RUN, 78, 0, 0, "cgroup", NOW, WHY), PidfileTouched(), Reaped(RUN, 9))
+    assert only(play.done, SendSignal) == SendSignal(RUN, 2)
+    assert only(play.done, SetTimer) == SetTimer(RUN, play.now + TIMEOUT)
+    play(ProcessFound(RUN, 78, 0, 0, "cgroup", NOW, WHY), PidfileChanged(), Reaped(RUN, 9))
     assert not play.done  # it is ended, whatever comes of it now
-    play(Timer(RUN), after=PATIENCE)
-    assert only(play.done, KillDomain) == KillDomain(RUN)
+    play(TimerExpired(RUN), after=TIMEOUT)
+    assert only(play.done, KillProcesses) == KillProcesses(RUN)
     assert play.count(Spawn) == 1
     if launcher is None:
         play.exited(9)
     else:
-        play(Emptied(RUN))
+        play(KillDomainEmpty(RUN))
     assert play.state == Backoff(RUN, 1, play.now + SECOND)
     assert play.count(Spawn) == 1
 
 
 def test_deadline_when_the_pidfile_names_it_after_all_is_ready():
-    play = Play().launch()(Timer(RUN), after=FREQ).found(78)
+    play = Play().launch()(TimerExpired(RUN), after=FREQ).found(78)
     assert (play.kind, play.state.pid) == (Up, 78)
     assert of_kind(play.done, CancelTimer)
 
@@ -792,16 +803,16 @@ def test_deadline_when_the_pidfile_names_it_after_all_is_ready():
 def test_timer_that_crosses_the_naming_changes_nothing():
     play = Play().launch()(after=FREQ).found(78)
     before = play.state
-    assert play(Timer(RUN)).state == before
+    assert play(TimerExpired(RUN)).state == before
     assert not play.done
 
 
 def test_timer_of_the_start_does_not_end_the_waiting():
     unlimited = SPEC.replace(start_timeout=None)
-    play = Play(unlimited, state=Starting(RUN, NOW - SLOW_START, 1))(
-        ExecOk(RUN, 77, 0, 0, "x"), Timer(RUN)
+    play = Play(unlimited, state=Starting(RUN, NOW - SLOW_SPAWN_TIMEOUT, 1))(
+        ExecOk(RUN, 77, 0, 0, "x"), TimerExpired(RUN)
     )
-    assert (play.kind, play.done) == (Awaiting, ())
+    assert (play.kind, play.done) == (AwaitingPidfile, ())
 
 
 def test_attempts_that_are_not_ready_wait_longer_and_longer():
@@ -809,20 +820,20 @@ def test_attempts_that_are_not_ready_wait_longer_and_longer():
     for _ in range(4):
         play.exited(256).absent()
         pauses.append(play.state.until - play.now)
-        play(Timer(play.run), after=pauses[-1]).absent()
+        play(TimerExpired(play.run), after=pauses[-1]).absent()
         play(ExecOk(play.run, 77, 0, 0, "x"))
     assert pauses == [SECOND, 2 * SECOND, 3 * SECOND, 4 * SECOND]
 
 
 def test_not_named_ends_the_program_whose_pidfile_cannot_be_written():
     finding = "the pidfile /p cannot be written: read-only"
-    play = Play(SMART2).launch()(NotNamed(RUN, finding))
+    play = Play(SMART2).launch()(PidfileWriteFailed(RUN, finding))
     assert play.state.then == UNREADY
-    assert notes(play.done) == [DaemonNotReady("db", finding, None, 0, True, None)]
-    assert only(play.all, DaemonSettled) == DaemonSettled("db", ok=False, first=True)
+    assert notes(play.done) == [PidfileWaitFailed("db", finding, None, 0, True, None)]
+    assert only(play.all, StartOutcome) == StartOutcome("db", ok=False, first=True)
     play.exited(2)
     assert play.state == Backoff(RUN, 1, NOW + SECOND)
-    assert only(play.done, Unname) == Unname(RUN)
+    assert only(play.done, RemoveDaemonPidfile) == RemoveDaemonPidfile(RUN)
 
 
 @pytest.mark.parametrize("event", [Stop(), Reload()])
@@ -835,8 +846,8 @@ def test_awaiting_when_told_to_end_is_left(spec, event, gone):
     play(event)
     assert play.state == Down(RUN)
     assert notes(play.done)[0].pid == (0 if gone else 77)
-    assert not play.count(Signal, KillDomain)
-    assert play.done[-3:] == (CancelTimer(), Leave(RUN), DaemonDown("db"))
+    assert not play.count(SendSignal, KillProcesses)
+    assert play.done[-3:] == (CancelTimer(), ReleaseDaemon(RUN), DaemonDown("db"))
 
 
 @pytest.mark.parametrize("gone", [False, True])
@@ -845,16 +856,16 @@ def test_awaiting_when_touched_is_ended_and_looked_for_again(gone):
     if gone:
         play.exited(0, left=True).absent()
     play(Restart("touch /t"))
-    assert (play.state.then, play.state.main_gone) == (AGAIN, gone)
-    assert of_kind(play.done, Signal, DaemonSettled) == [
-        DaemonSettled("db", False, True),
-        Signal(RUN, 2, wakes=True),
+    assert (play.state.then, play.state.main_exited) == (RESTART, gone)
+    assert of_kind(play.done, SendSignal, StartOutcome) == [
+        StartOutcome("db", False, True),
+        SendSignal(RUN, 2, send_cont=True),
     ]
     if gone:
-        play(Emptied(RUN))
+        play(KillDomainEmpty(RUN))
     else:
         play.exited()
-    assert play.state == Looking(RUN + 1, 0)
+    assert play.state == CheckingPidfile(RUN + 1, 0)
 
 
 # Its end.
@@ -862,7 +873,7 @@ def test_awaiting_when_touched_is_ended_and_looked_for_again(gone):
 
 def test_end_for_lack_of_memory_says_so_when_nobody_took_its_place():
     play = up()
-    play(Exited(RUN, 9, left=False, oom="memory.max 1M")).absent(telling=True)
+    play(Exited(RUN, 9, has_processes=False, oom="memory.max 1M")).absent(telling=True)
     (died,) = notes(play.done)
     assert (died.status, died.oom) == (9, "memory.max 1M")
 
@@ -871,45 +882,47 @@ def test_end_for_lack_of_memory_says_so_when_nobody_took_its_place():
 @pytest.mark.parametrize("spec", [SPEC, SMART2])
 def test_end_with_nothing_left_is_looked_at_and_starts_again_at_once(spec, status):
     play = up(spec).exited(status)
-    assert play.done == (Look(RUN),)
+    assert play.done == (FindRunning(RUN),)
     play.absent(telling=True)
     assert play.state == Starting(RUN + 1, play.now, 1)
     assert notes(play.done) == [DaemonDied("db", 77, status, 60 * SECOND, False, 0, False)]
-    assert play.count(Look) == (3 if spec == SPEC else 2)
-    unnamed = [Unname(RUN)] if spec == SMART2 else []
-    assert of_kind(play.done, Unname) == unnamed
+    assert play.count(FindRunning) == (3 if spec == SPEC else 2)
+    unnamed = [RemoveDaemonPidfile(RUN)] if spec == SMART2 else []
+    assert of_kind(play.done, RemoveDaemonPidfile) == unnamed
 
 
 def test_end_after_a_short_life_waits_and_then_looks():
     play = Play().launch().found()(after=2 * SECOND).exited(9).absent()
     assert play.state == Backoff(RUN, 1, play.now + SECOND)
-    play(Timer(RUN), after=SECOND)
-    assert play.state == Looking(RUN + 1, 1)
+    play(TimerExpired(RUN), after=SECOND)
+    assert play.state == CheckingPidfile(RUN + 1, 1)
 
 
 def test_end_with_0_and_others_left_waits_for_a_successor():
     play = up().exited(0, left=True).absent(left=True)
-    assert notes(play.done) == [DaemonAwaited("db", 77, 0, FINDING, FREQ)]
+    assert notes(play.done) == [WaitingForPidfile("db", 77, 0, FINDING, FREQ)]
     assert of_kind(play.done, SetTimer) == [SetTimer(RUN, play.now + FREQ)]
-    play(PidfileTouched(), after=SECOND).absent(left=True)
+    play(PidfileChanged(), after=SECOND).absent(left=True)
     assert play.done == ()  # said once
-    play(PidfileTouched()).found(78, "in the domain")
-    assert notes(play.done) == [DaemonMoved("db", 77, 78, "in the domain")]
+    play(PidfileChanged()).found(78, "in the domain")
+    assert notes(play.done) == [MainPidChanged("db", 77, 78, "in the domain")]
     assert (play.kind, play.state.pid) == (Up, 78)
     assert of_kind(play.done, CancelTimer)
-    assert not play.count(Signal, KillDomain)
+    assert not play.count(SendSignal, KillProcesses)
 
 
 def test_end_with_0_and_no_successor_in_time_ends_the_rest():
-    play = up().exited(0, left=True).absent(left=True)(Timer(RUN), after=FREQ).absent(left=True)
+    play = (
+        up().exited(0, left=True).absent(left=True)(TimerExpired(RUN), after=FREQ).absent(left=True)
+    )
     assert (play.kind, play.state.then) == (Stopping, CRASHED)
-    assert of_kind(play.done, Signal) == [Signal(RUN, 2)]
-    play(Emptied(RUN))
-    assert play.state == Looking(RUN + 1, 1)  # it had run long enough
+    assert of_kind(play.done, SendSignal) == [SendSignal(RUN, 2)]
+    play(KillDomainEmpty(RUN))
+    assert play.state == CheckingPidfile(RUN + 1, 1)  # it had run long enough
 
 
 def test_end_with_0_whose_rest_ends_too_is_over():
-    play = up().exited(0, left=True).absent(left=True)(Emptied(RUN), after=SECOND).absent()
+    play = up().exited(0, left=True).absent(left=True)(KillDomainEmpty(RUN), after=SECOND).absent()
     assert play.kind == Starting
     assert notes(play.done) == [DaemonDied("db", 77, 0, 61 * SECOND, False, 0, False)]
 
@@ -917,86 +930,90 @@ def test_end_with_0_whose_rest_ends_too_is_over():
 @pytest.mark.parametrize("status", [256, 9])
 def test_end_with_a_failure_gives_a_successor_a_moment_and_ends_the_rest(status):
     play = up().exited(status, left=True).absent(left=True)
-    assert notes(play.done) == [DaemonAwaited("db", 77, status, FINDING, SUCCESSION)]
-    assert of_kind(play.done, SetTimer) == [SetTimer(RUN, play.now + SUCCESSION)]
-    play(PidfileTouched(), after=SUCCESSION // 2).absent(left=True)
+    assert notes(play.done) == [WaitingForPidfile("db", 77, status, FINDING, SUCCESSOR_TIMEOUT)]
+    assert of_kind(play.done, SetTimer) == [SetTimer(RUN, play.now + SUCCESSOR_TIMEOUT)]
+    play(PidfileChanged(), after=SUCCESSOR_TIMEOUT // 2).absent(left=True)
     assert play.done == ()  # it waits no longer for that
-    play(Timer(RUN), after=SUCCESSION // 2)
-    assert play.done == (Look(RUN),)
-    assert not play.count(Signal)
+    play(TimerExpired(RUN), after=SUCCESSOR_TIMEOUT // 2)
+    assert play.done == (FindRunning(RUN),)
+    assert not play.count(SendSignal)
     play.absent(left=True)
     assert notes(play.done) == [DaemonDied("db", 77, status, 61 * SECOND, True, 0, False)]
-    assert (play.kind, play.state.then, play.state.main_gone) == (Stopping, CRASHED, True)
-    assert of_kind(play.done, Signal, SetTimer) == [
-        Signal(RUN, 2),
-        SetTimer(RUN, play.now + PATIENCE),
+    assert (play.kind, play.state.then, play.state.main_exited) == (Stopping, CRASHED, True)
+    assert of_kind(play.done, SendSignal, SetTimer) == [
+        SendSignal(RUN, 2),
+        SetTimer(RUN, play.now + TIMEOUT),
     ]
-    play(Emptied(RUN))
-    assert play.state == Looking(RUN + 1, 0)
+    play(KillDomainEmpty(RUN))
+    assert play.state == CheckingPidfile(RUN + 1, 0)
     assert play.count(Spawn) == 1
 
 
 @pytest.mark.parametrize("last", [False, True])
 def test_end_with_a_failure_whose_successor_is_named_in_time_follows_it(last):
     """The old process of an upgrade takes its place again when the new one fails."""
-    play = up()(PidfileTouched()).found(78, "in the domain")
+    play = up()(PidfileChanged()).found(78, "in the domain")
     play.exited(256, left=True).absent(left=True)
     if last:
-        play(Timer(RUN), after=SUCCESSION)
+        play(TimerExpired(RUN), after=SUCCESSOR_TIMEOUT)
     else:
-        play(PidfileTouched(), after=SUCCESSION // 2)
+        play(PidfileChanged(), after=SUCCESSOR_TIMEOUT // 2)
     play.found(77, "in the domain")
-    assert notes(play.done) == [DaemonMoved("db", 78, 77, "in the domain")]
+    assert notes(play.done) == [MainPidChanged("db", 78, 77, "in the domain")]
     assert (play.kind, play.state.pid) == (Up, 77)
     assert of_kind(play.done, CancelTimer)
-    assert not play.count(Signal, KillDomain)
+    assert not play.count(SendSignal, KillProcesses)
 
 
 def test_end_with_a_failure_whose_rest_ends_meanwhile_is_over_at_once():
-    play = up().exited(256, left=True).absent(left=True)(Emptied(RUN), after=SUCCESSION // 2)
-    assert play.done == (Look(RUN),)
+    play = (
+        up()
+        .exited(256, left=True)
+        .absent(left=True)(KillDomainEmpty(RUN), after=SUCCESSOR_TIMEOUT // 2)
+    )
+    assert play.done == (FindRunning(RUN),)
     play.absent()
     assert play.state == Starting(RUN + 1, play.now, 1)
     assert [type(note) for note in notes(play.done)] == [DaemonDied]
 
 
 def test_end_with_a_failure_when_freq_is_less_than_that_moment_waits_no_longer():
-    spec = SPEC.replace(freq=SUCCESSION // 4)
+    spec = SPEC.replace(freq=SUCCESSOR_TIMEOUT // 4)
     play = up(spec).exited(256, left=True).absent(left=True)
-    assert notes(play.done) == [DaemonAwaited("db", 77, 256, FINDING, SUCCESSION // 4)]
-    assert of_kind(play.done, SetTimer) == [SetTimer(RUN, play.now + SUCCESSION // 4)]
+    assert notes(play.done) == [WaitingForPidfile("db", 77, 256, FINDING, SUCCESSOR_TIMEOUT // 4)]
+    assert of_kind(play.done, SetTimer) == [SetTimer(RUN, play.now + SUCCESSOR_TIMEOUT // 4)]
 
 
 @pytest.mark.parametrize("status", [256, 9])
 def test_end_whose_failure_is_told_late_shortens_the_wait_and_ends_the_rest(status):
     play = up().exited(None, left=True).absent(left=True)
-    assert notes(play.done) == [DaemonAwaited("db", 77, None, FINDING, FREQ)]
+    assert notes(play.done) == [WaitingForPidfile("db", 77, None, FINDING, FREQ)]
     play(Reaped(RUN, status), after=SECOND)
-    assert play.done == (Look(RUN),)
+    assert play.done == (FindRunning(RUN),)
     play.absent(left=True)
-    assert play.done == (SetTimer(RUN, play.now + SUCCESSION),)  # said already
-    play(Timer(RUN), after=SUCCESSION).absent(left=True)
+    assert play.done == (SetTimer(RUN, play.now + SUCCESSOR_TIMEOUT),)  # said already
+    play(TimerExpired(RUN), after=SUCCESSOR_TIMEOUT).absent(left=True)
     assert notes(play.done) == [DaemonDied("db", 77, status, 62 * SECOND, True, 0, False)]
-    assert only(play.done, Signal) == Signal(RUN, 2)
+    assert only(play.done, SendSignal) == SendSignal(RUN, 2)
 
 
 def test_end_whose_failure_is_told_shortly_before_the_deadline_does_not_move_it():
     play = up().exited(None, left=True).absent(left=True)
-    play(Reaped(RUN, 256), after=FREQ - SUCCESSION // 2).absent(left=True)
+    play(Reaped(RUN, 256), after=FREQ - SUCCESSOR_TIMEOUT // 2).absent(left=True)
     assert play.done == ()
-    play(Timer(RUN), after=SUCCESSION // 2).absent(left=True)
+    play(TimerExpired(RUN), after=SUCCESSOR_TIMEOUT // 2).absent(left=True)
     assert (play.kind, play.state.then) == (Stopping, CRASHED)
 
 
 def test_end_whose_success_is_told_late_goes_on_waiting():
     play = up().exited(None, left=True).absent(left=True)(Reaped(RUN, 0)).absent(left=True)
-    assert (play.kind, play.state.status, play.done) == (Awaiting, 0, ())
+    assert (play.kind, play.state.status, play.done) == (AwaitingPidfile, 0, ())
 
 
 def test_end_whose_failure_is_told_late_when_a_successor_is_there_follows_it():
     play = up().exited(None, left=True).absent(left=True)(Reaped(RUN, 256)).found(78)
     assert (play.kind, play.state.pid) == (Up, 78)
-    assert not play.count(Signal)
+    assert not play.count(SendSignal)
 
 
 def test_reaped_after_the_restart_changes_nothing():
@@ -1011,126 +1028,126 @@ def test_lost_when_told_to_end_leaves_what_is_there(spec, event):
     play = up(spec).exited(0, left=True).absent(left=True)(event)
     assert play.state == Down(RUN)
     assert notes(play.done)[0].pid == 0
-    assert not play.count(Signal, KillDomain)
+    assert not play.count(SendSignal, KillProcesses)
 
 
 @pytest.mark.parametrize("left", [False, True])
 def test_end_when_control_ends_the_master_once_nothing_is_left(left):
     play = up(CONTROL).exited(768, left=left).absent(left=left)
     if left:
-        play(Timer(RUN), after=SUCCESSION).absent(left=True)
-        assert not play.count(DaemonEnded)
-        play(Emptied(RUN))
+        play(TimerExpired(RUN), after=SUCCESSOR_TIMEOUT).absent(left=True)
+        assert not play.count(ControlDaemonExited)
+        play(KillDomainEmpty(RUN))
     assert play.state == Down(RUN)
-    assert only(play.all, DaemonEnded) == DaemonEnded("db", 768)
-    assert of_kind(play.done, Leave, DaemonDown) == [Leave(RUN), DaemonDown("db")]
+    assert only(play.all, ControlDaemonExited) == ControlDaemonExited("db", 768)
+    assert of_kind(play.done, ReleaseDaemon, DaemonDown) == [ReleaseDaemon(RUN), DaemonDown("db")]
 
 
 def test_end_when_control_and_nobody_knows_how_is_no_success():
     play = Play(CONTROL)(Start()).found()(after=SECOND).exited(None).absent()
-    assert only(play.done, DaemonEnded) == DaemonEnded("db", 256)
+    assert only(play.done, ControlDaemonExited) == ControlDaemonExited("db", 256)
 
 
 def test_control_when_it_ends_before_it_was_named_ends_the_master():
     play = Play(CONTROL).launch().exited(768).absent()
     assert play.state == Down(RUN)
-    assert only(play.done, DaemonEnded) == DaemonEnded("db", 768)
-    assert notes(play.done) == [DaemonNotReady("db", FINDING, 768, 0, False, None)]
-    assert of_kind(play.done, Leave, DaemonDown, DaemonSettled) == [
-        DaemonSettled("db", False, True),
-        Leave(RUN),
+    assert only(play.done, ControlDaemonExited) == ControlDaemonExited("db", 768)
+    assert notes(play.done) == [PidfileWaitFailed("db", FINDING, 768, 0, False, None)]
+    assert of_kind(play.done, ReleaseDaemon, DaemonDown, StartOutcome) == [
+        StartOutcome("db", False, True),
+        ReleaseDaemon(RUN),
         DaemonDown("db"),
     ]
 
 
 def test_control_when_it_was_not_named_in_time_is_tried_again():
     play = Play(CONTROL).launch().exited(0, left=True).absent(left=True)
-    play(Timer(RUN), after=FREQ).absent(left=True)(Emptied(RUN))
+    play(TimerExpired(RUN), after=FREQ).absent(left=True)(KillDomainEmpty(RUN))
     assert play.kind == Backoff
-    assert not play.count(DaemonEnded)
+    assert not play.count(ControlDaemonExited)
 
 
 def test_control_when_an_earlier_master_launched_it_is_tried_again():
-    play = Play(CONTROL)(Start()).absent(left=True)(Emptied(RUN)).absent()
+    play = Play(CONTROL)(Start()).absent(left=True)(KillDomainEmpty(RUN)).absent()
     assert play.kind == Backoff
-    assert not play.count(DaemonEnded)
+    assert not play.count(ControlDaemonExited)
 
 
 def test_control_when_left_does_not_end_the_master():
     play = up(CONTROL)(Stop())
-    assert not play.count(DaemonEnded)
+    assert not play.count(ControlDaemonExited)
 
 
 # Running.
 
 
 def test_upgrade_in_place_is_followed():
-    play = up()(PidfileTouched())
-    assert play.done == (Look(RUN),)
+    play = up()(PidfileChanged())
+    assert play.done == (FindRunning(RUN),)
     play.found(78, "in the domain")
     assert play.state == Up(RUN, play.now, 1, 78)
-    assert play.done == (Say(DaemonMoved("db", 77, 78, "in the domain")),)
-    play(PidfileTouched()).found(77, "in the domain")  # and back
+    assert play.done == (Log(MainPidChanged("db", 77, 78, "in the domain")),)
+    play(PidfileChanged()).found(77, "in the domain")  # and back
     assert play.state.pid == 77
 
 
 @pytest.mark.parametrize("status", [0, 9])
 def test_upgrade_whose_new_process_ends_after_the_end_of_the_old_one_came_late_is_over(status):
     play = up().found(78).exited(0, left=True)  # of the one before
-    play(Unseen(RUN, FINDING))(after=SECOND).exited(status)
-    assert play.done == (Look(RUN),)
+    play(LookupFailed(RUN, FINDING))(after=SECOND).exited(status)
+    assert play.done == (FindRunning(RUN),)
     play.absent()
     assert notes(play.done) == [DaemonDied("db", 78, status, SECOND, False, SECOND, False)]
     assert play.kind == Backoff
 
 
 def test_upgrade_that_is_stopped_after_the_end_of_the_old_one_came_late_is_over():
-    play = up().found(78).exited(0, left=True)(Unseen(RUN, FINDING))(Halt()).exited(2)
+    play = up().found(78).exited(0, left=True)(LookupFailed(RUN, FINDING))(Terminate()).exited(2)
     assert play.state == Down(RUN)
 
 
 def test_pidfile_removed_from_a_live_daemon_is_said_once_and_starts_nothing():
-    play = up()(PidfileTouched()).absent(telling=True, left=True)
-    assert play.state.doubted == DOUBTING
-    assert play.done == (SetTimer(RUN, play.now + DOUBT),)
-    play(PidfileTouched(), after=DOUBT // 2).absent(left=True)
+    play = up()(PidfileChanged()).absent(telling=True, left=True)
+    assert play.state.pidfile_state == PIDFILE_SUSPECT
+    assert play.done == (SetTimer(RUN, play.now + MISMATCH_GRACE_PERIOD),)
+    play(PidfileChanged(), after=MISMATCH_GRACE_PERIOD // 2).absent(left=True)
     assert play.done == ()  # no doubt lasts longer for that
-    play(Timer(RUN), after=DOUBT // 2)
-    assert play.state.doubted == ASKING
-    assert play.done == (Look(RUN),)
+    play(TimerExpired(RUN), after=MISMATCH_GRACE_PERIOD // 2)
+    assert play.state.pidfile_state == PIDFILE_RECHECK
+    assert play.done == (FindRunning(RUN),)
     play.absent("the pidfile /p is not there", left=True)
-    assert play.state.doubted == DOUBTED
-    assert play.done == (Say(DaemonDoubted("db", 77, "the pidfile /p is not there", False)),)
+    assert play.state.pidfile_state == PIDFILE_MISMATCH
+    assert play.done == (Log(PidfileMismatch("db", 77, "the pidfile /p is not there", False)),)
     before = play.state
     for _ in range(2):
-        play(PidfileTouched()).absent(left=True)
+        play(PidfileChanged()).absent(left=True)
         assert play.done == ()
         play.found(77)  # and there it is again
         assert (play.state, play.done) == (before, ())
     assert play.count(Spawn) == 1
-    assert not play.count(Signal, Name)
+    assert not play.count(SendSignal, WriteDaemonPidfile)
 
 
 @pytest.mark.parametrize("asked", [False, True])
 def test_pidfile_that_names_it_again_in_time_is_not_mentioned(asked):
     """Whoever truncates and then writes it is seen in between."""
-    play = up()(PidfileTouched()).absent(left=True)
+    play = up()(PidfileChanged()).absent(left=True)
     if asked:
-        play(Timer(RUN), after=DOUBT)
+        play(TimerExpired(RUN), after=MISMATCH_GRACE_PERIOD)
     play.found(77)
-    assert play.state.doubted == SURE
+    assert play.state.pidfile_state == PIDFILE_OK
     assert play.done == (() if asked else (CancelTimer(),))
-    play(PidfileTouched()).absent(left=True)  # the next doubt is a new one
-    assert play.done == (SetTimer(RUN, play.now + DOUBT),)
-    assert not play.count(Signal)
-    assert DaemonDoubted not in map(type, notes(play.all))
+    play(PidfileChanged()).absent(left=True)  # the next doubt is a new one
+    assert play.done == (SetTimer(RUN, play.now + MISMATCH_GRACE_PERIOD),)
+    assert not play.count(SendSignal)
+    assert PidfileMismatch not in map(type, notes(play.all))
 
 
 @pytest.mark.parametrize("asked", [False, True])
 def test_pidfile_that_names_another_in_time_is_followed_without_a_doubt(asked):
-    play = up()(PidfileTouched()).absent(left=True)
+    play = up()(PidfileChanged()).absent(left=True)
     if asked:
-        play(Timer(RUN), after=DOUBT)
+        play(TimerExpired(RUN), after=MISMATCH_GRACE_PERIOD)
     play.found(78, "in the domain")
     assert play.state == Up(RUN, play.now, 1, 78)
     assert names(play.done) == ("DaemonMoved" if asked else "CancelTimer DaemonMoved")
@@ -1138,31 +1155,35 @@ def test_pidfile_that_names_another_in_time_is_followed_without_a_doubt(asked):
 
 @pytest.mark.parametrize("left", [False, True])
 def test_pidfile_removed_by_a_daemon_that_ends_is_not_mentioned(left):
-    play = up()(PidfileTouched()).absent(left=True).exited(0, left=left)
-    assert play.done == (CancelTimer(), Look(RUN))
+    play = up()(PidfileChanged()).absent(left=True).exited(0, left=left)
+    assert play.done == (CancelTimer(), FindRunning(RUN))
     play.absent(left=left)
-    assert DaemonDoubted not in map(type, notes(play.all))
-    assert play.kind == (Awaiting if left else Starting)
+    assert PidfileMismatch not in map(type, notes(play.all))
+    assert play.kind == (AwaitingPidfile if left else Starting)
 
 
-@pytest.mark.parametrize("event", [Stop(), Reload(), Reload(changes=True), Restart("touch /t")])
+@pytest.mark.parametrize(
+    "event", [Stop(), Reload(), Reload(pidfile_changed=True), Restart("touch /t")]
+)
 def test_doubt_ends_with_the_run(event):
-    play = up()(PidfileTouched()).absent(left=True)(event)
+    play = up()(PidfileChanged()).absent(left=True)(event)
     if play.kind == Down:
         assert of_kind(play.done, CancelTimer)
     else:
-        assert only(play.done, SetTimer) == SetTimer(RUN, play.now + PATIENCE)
+        assert only(play.done, SetTimer) == SetTimer(RUN, play.now + TIMEOUT)
         before = play.state
-        assert play(Timer(RUN), after=DOUBT).state == before  # of the doubt, and late
+        assert (
+            play(TimerExpired(RUN), after=MISMATCH_GRACE_PERIOD).state == before
+        )  # of the doubt, and late
 
 
 def test_pidfile_that_cannot_be_looked_at_under_a_live_daemon_is_said_once():
-    play = up()(PidfileTouched()).absent(left=True)
-    play(PidfileTouched(), Unseen(RUN, "the pidfile /p could not be looked at: EMFILE"))
-    assert play.state.doubted == UNNAMED
+    play = up()(PidfileChanged()).absent(left=True)
+    play(PidfileChanged(), LookupFailed(RUN, "the pidfile /p could not be looked at: EMFILE"))
+    assert play.state.pidfile_state == PIDFILE_UNREADABLE
     assert names(play.done) == "CancelTimer DaemonDoubted"
     for _ in range(2):
-        play(PidfileTouched(), Unseen(RUN, "x"))
+        play(PidfileChanged(), LookupFailed(RUN, "x"))
         assert play.done == ()
         play.absent(left=True)
         assert play.done == ()
@@ -1172,8 +1193,8 @@ def test_pidfile_that_cannot_be_looked_at_under_a_live_daemon_is_said_once():
 def test_pidfile_of_smart2_is_written_again_each_time_and_said_once():
     play = up(SMART2)
     for number in range(3):
-        play(PidfileTouched()).absent(left=True)
-        assert only(play.done, Name) == Name(RUN)
+        play(PidfileChanged()).absent(left=True)
+        assert only(play.done, WriteDaemonPidfile) == WriteDaemonPidfile(RUN)
         assert len(notes(play.done)) == (number == 0)
         before = play.state
         assert play.found(77).state == before
@@ -1181,15 +1202,17 @@ def test_pidfile_of_smart2_is_written_again_each_time_and_said_once():
 
 
 def test_pidfile_of_smart2_that_cannot_be_written_is_said_once_and_tried_again():
-    play = up(SMART2)(PidfileTouched()).absent(left=True)(NotNamed(RUN, "the pidfile /p is full"))
-    assert notes(play.done) == [DaemonDoubted("db", 77, "the pidfile /p is full", False)]
+    play = up(SMART2)(PidfileChanged()).absent(left=True)(
+        PidfileWriteFailed(RUN, "the pidfile /p is full")
+    )
+    assert notes(play.done) == [PidfileMismatch("db", 77, "the pidfile /p is full", False)]
     for _ in range(2):
-        assert only(play.done, SetTimer) == SetTimer(RUN, play.now + WRITE_AGAIN)
-        assert play(Timer(RUN), after=WRITE_AGAIN).done == (Name(RUN),)
-        play(NotNamed(RUN, "the pidfile /p is full"))
+        assert only(play.done, SetTimer) == SetTimer(RUN, play.now + WRITE_RETRY_DELAY)
+        assert play(TimerExpired(RUN), after=WRITE_RETRY_DELAY).done == (WriteDaemonPidfile(RUN),)
+        play(PidfileWriteFailed(RUN, "the pidfile /p is full"))
         assert not notes(play.done)
-    play(Timer(RUN), after=WRITE_AGAIN).found(77)
-    assert play.state.doubted == DOUBTED
+    play(TimerExpired(RUN), after=WRITE_RETRY_DELAY).found(77)
+    assert play.state.pidfile_state == PIDFILE_MISMATCH
     assert play.kind == Up
 
 
@@ -1201,39 +1224,39 @@ def test_pidfile_of_smart2_that_cannot_be_written_is_said_once_and_tried_again()
 def test_up_when_told_to_end_is_left_and_at_most_told(event, why, signal, notified):
     play = up(NOTIFIED if notified else SPEC)(event)
     told = signal if notified else None
-    tell = () if told is None else (Signal(RUN, told),)
+    tell = () if told is None else (SendSignal(RUN, told),)
     assert play.state == Down(RUN)
     assert play.done == (
         *tell,
-        Say(DaemonLeft("db", 77, why, told)),
+        Log(DaemonLeftRunning("db", 77, why, told)),
         CancelTimer(),
-        Leave(RUN),
+        ReleaseDaemon(RUN),
         DaemonDown("db"),
     )
 
 
 def test_reload_when_notified_and_it_has_a_reload_signal_uses_that():
     play = up(NOTIFIED.replace(reload_signal=12))(Reload())
-    assert only(play.done, Signal) == Signal(RUN, 12)
+    assert only(play.done, SendSignal) == SendSignal(RUN, 12)
 
 
 @pytest.mark.parametrize("signal", [None, 12])
 @pytest.mark.parametrize("spec", [SPEC, SMART2, NOTIFIED])
 def test_reload_that_governs_it_otherwise_ends_it(spec, signal):
     """Its next instance would not find it, and run beside it."""
-    play = up(spec.replace(reload_signal=signal))(Reload(changes=True))
+    play = up(spec.replace(reload_signal=signal))(Reload(pidfile_changed=True))
     asked = 2 if signal is None else signal
     assert (play.kind, play.state.then) == (Stopping, RELOADED)
     assert play.done == (
-        Signal(RUN, asked, wakes=True),
-        SetTimer(RUN, play.now + PATIENCE),
-        Say(DaemonEnding("db", 77, asked, PATIENCE, "reload")),
+        SendSignal(RUN, asked, send_cont=True),
+        SetTimer(RUN, play.now + TIMEOUT),
+        Log(DaemonStopping("db", 77, asked, TIMEOUT, "reload")),
     )
-    play(Timer(RUN), after=PATIENCE)
-    assert only(play.done, KillDomain) == KillDomain(RUN)
+    play(TimerExpired(RUN), after=TIMEOUT)
+    assert only(play.done, KillProcesses) == KillProcesses(RUN)
     play.exited(9, left=True)
-    assert not play.count(Leave, DaemonDown)
-    play(Emptied(RUN))
+    assert not play.count(ReleaseDaemon, DaemonDown)
+    play(KillDomainEmpty(RUN))
     assert play.state == Down(RUN)
     unnamed = ["Unname"] if spec == SMART2 else []
     assert names(play.done).split() == [
@@ -1244,7 +1267,7 @@ def test_reload_that_governs_it_otherwise_ends_it(spec, signal):
         "DaemonDown",
     ]
     play(Start())
-    assert play.state == Looking(RUN + 1, 0, first=True)
+    assert play.state == CheckingPidfile(RUN + 1, 0, first_attempt=True)
 
 
 @pytest.mark.parametrize("case", ["launched", "gone", "earlier", "lost"])
@@ -1258,17 +1281,17 @@ def test_reload_that_governs_it_otherwise_ends_what_waits_for_its_pidfile(case):
         play.absent()(ExecOk(RUN, 77, 33, 34, "cgroup")).absent(left=True)
         if case == "gone":
             play.exited(0, left=True).absent(left=True)
-    play(Reload(changes=True))
+    play(Reload(pidfile_changed=True))
     assert play.state.then == RELOADED
-    assert play.state.main_gone == (case != "launched")
-    assert only(play.done, Signal) == Signal(RUN, 2, wakes=True)
-    assert len(of_kind(play.all, DaemonSettled)) == 1
+    assert play.state.main_exited == (case != "launched")
+    assert only(play.done, SendSignal) == SendSignal(RUN, 2, send_cont=True)
+    assert len(of_kind(play.all, StartOutcome)) == 1
     if case == "launched":
         play.exited(2)
     else:
-        play(Emptied(RUN))
+        play(KillDomainEmpty(RUN))
     assert play.state == Down(RUN)
-    assert (play.count(Leave), play.count(DaemonDown), play.count(Spawn)) == (
+    assert (play.count(ReleaseDaemon), play.count(DaemonDown), play.count(Spawn)) == (
         1,
         1,
         case != "earlier",
@@ -1276,10 +1299,10 @@ def test_reload_that_governs_it_otherwise_ends_what_waits_for_its_pidfile(case):
 
 
 def test_reload_that_governs_it_otherwise_and_then_a_stop_goes_down():
-    play = up()(Reload(changes=True), Stop())
+    play = up()(Reload(pidfile_changed=True), Stop())
     assert (play.kind, play.state.then) == (Stopping, DOWN)
     play(Kill())
-    assert only(play.done, KillDomain) == KillDomain(RUN)
+    assert only(play.done, KillProcesses) == KillProcesses(RUN)
 
 
 @pytest.mark.parametrize("notified", [False, True])
@@ -1289,21 +1312,21 @@ def test_brutal_reload_tells_it_and_lets_go(notified):
     play(Reload())
     tell = "Signal " if notified else ""
     assert names(play.done) == f"{tell}DaemonLeft CancelTimer Leave DaemonDown"
-    assert notes(play.done)[0].why == "reload"
+    assert notes(play.done)[0].reason == "reload"
 
 
 @pytest.mark.parametrize("spec", [SPEC, SMART2, NOTIFIED])
 def test_touch_restarts_it(spec):
     play = up(spec)(Restart("touch /t"))
-    assert notes(play.done) == [DaemonEnding("db", 77, 2, PATIENCE, "touch /t")]
-    assert only(play.done, Signal) == Signal(RUN, 2, wakes=True)
-    assert play.state.then == AGAIN
-    play(PidfileTouched())  # it removes it
+    assert notes(play.done) == [DaemonStopping("db", 77, 2, TIMEOUT, "touch /t")]
+    assert only(play.done, SendSignal) == SendSignal(RUN, 2, send_cont=True)
+    assert play.state.then == RESTART
+    play(PidfileChanged())  # it removes it
     assert play.done == ()
-    play(Timer(RUN), after=PATIENCE)
-    assert only(play.done, KillDomain) == KillDomain(RUN)
-    play.exited(9, left=True)(Emptied(RUN))
-    assert play.state == Looking(RUN + 1, 0)
+    play(TimerExpired(RUN), after=TIMEOUT)
+    assert only(play.done, KillProcesses) == KillProcesses(RUN)
+    play.exited(9, left=True)(KillDomainEmpty(RUN))
+    assert play.state == CheckingPidfile(RUN + 1, 0)
     kinds = names(play.done)
     unname = " Unname" if spec == SMART2 else ""
     assert kinds == f"DaemonGone{unname} CancelTimer Look"
@@ -1318,53 +1341,59 @@ def test_touch_restarts_it(spec):
 def test_stopping_when_told_to_end_goes_down_once_it_is_gone(event, then, after):
     play = up()(Restart("touch /t"), event)
     assert play.state.then == then
-    assert not play.count(Leave)
+    assert not play.count(ReleaseDaemon)
     play.exited()
     assert play.kind == after
-    assert (play.count(Leave), play.count(DaemonDown)) == (1, 1)
+    assert (play.count(ReleaseDaemon), play.count(DaemonDown)) == (1, 1)
 
 
 def test_stopping_when_nothing_kills_it_is_abandoned_and_left():
     play = up()(Restart("touch /t"), Stop())
-    play(Timer(RUN), after=PATIENCE)(Timer(RUN), after=STUCK)(Timer(RUN), after=STUCK)
+    play(TimerExpired(RUN), after=TIMEOUT)(TimerExpired(RUN), after=KILL_TIMEOUT)(
+        TimerExpired(RUN), after=KILL_TIMEOUT
+    )
     assert play.state == Down(RUN)
-    assert play.done[-3:] == (CancelTimer(), Leave(RUN), DaemonDown("db", abandoned=True))
+    assert play.done[-3:] == (CancelTimer(), ReleaseDaemon(RUN), DaemonDown("db", abandoned=True))
 
 
 @pytest.mark.parametrize(
     ("event", "then"),
-    [(Stop(), DOWN), (Kill(), DOWN), (Reload(), RELOADED), (Restart("touch /t"), AGAIN)],
+    [(Stop(), DOWN), (Kill(), DOWN), (Reload(), RELOADED), (Restart("touch /t"), RESTART)],
 )
 def test_starting_when_told_to_end_is_ended(event, then):
     """Nothing of it runs that could be left."""
     play = Play()(Start()).absent()(event)
     assert (play.kind, play.state.then, play.state.killed) == (Stopping, then, True)
-    assert only(play.done, KillDomain) == KillDomain(RUN)
+    assert only(play.done, KillProcesses) == KillProcesses(RUN)
     play(ExecOk(RUN, 77, 0, 0, "x")).exited(9)
-    assert play.kind == (Looking if then == AGAIN else Down)
-    assert play.count(Leave) == (then != AGAIN)
+    assert play.kind == (CheckingPidfile if then == RESTART else Down)
+    assert play.count(ReleaseDaemon) == (then != RESTART)
 
 
 def test_broken_when_stopped_goes_down_and_lets_go():
     play = Play()(Start()).absent()(SpawnFailed(RUN, "chdir", 2, "/x", cloned=True), Stop())
     play.exited(127 << 8)
     assert play.state == Down(RUN)
-    assert (play.count(Leave), play.count(DaemonDown), play.count(DaemonSettled)) == (1, 1, 1)
+    assert (play.count(ReleaseDaemon), play.count(DaemonDown), play.count(StartOutcome)) == (
+        1,
+        1,
+        1,
+    )
 
 
 @pytest.mark.parametrize("event", [Stop(), Kill(), Reload()])
 def test_backoff_when_told_to_end_lets_go(event):
     play = Play().launch().exited(256).absent()(event)
     assert play.state == Down(RUN)
-    assert play.done == (CancelTimer(), Leave(RUN), DaemonDown("db"))
+    assert play.done == (CancelTimer(), ReleaseDaemon(RUN), DaemonDown("db"))
 
 
 def test_crashed_when_its_rest_is_gone_looks_before_it_starts():
     """Somebody may have started it while its rest was ended."""
-    play = up().exited(9, left=True).absent(left=True)(Timer(RUN), after=SUCCESSION)
-    play.absent(left=True)(Emptied(RUN), after=SECOND)
-    assert play.state == Looking(RUN + 1, 0)
-    assert notes(play.done) == [DaemonGone("db", 77, 9, SECOND, 0)]
+    play = up().exited(9, left=True).absent(left=True)(TimerExpired(RUN), after=SUCCESSOR_TIMEOUT)
+    play.absent(left=True)(KillDomainEmpty(RUN), after=SECOND)
+    assert play.state == CheckingPidfile(RUN + 1, 0)
+    assert notes(play.done) == [DaemonStopped("db", 77, 9, SECOND, 0)]
     play.found(78)
     assert (play.kind, play.count(Spawn)) == (Up, 1)
 
@@ -1372,12 +1401,12 @@ def test_crashed_when_its_rest_is_gone_looks_before_it_starts():
 def test_start_that_failed_after_a_long_time_looks_and_has_no_timer():
     failure = SpawnFailed(RUN, "clone", 11, "", cloned=False)
     play = Play(state=Starting(RUN, NOW - FREQ, 1))(failure)
-    assert play.state == Looking(RUN + 1, 1)
-    assert play.done[-2:] == (CancelTimer(), Look(RUN + 1))
+    assert play.state == CheckingPidfile(RUN + 1, 1)
+    assert play.done[-2:] == (CancelTimer(), FindRunning(RUN + 1))
 
 
 def test_emptied_before_the_end_is_not_believed():
-    play = up()(Emptied(RUN))
+    play = up()(KillDomainEmpty(RUN))
     assert (play.kind, play.done) == (Up, ())
 
 
@@ -1387,44 +1416,44 @@ def test_down_hears_of_nothing():
     late = [event for name, event in EVENTS.items() if name not in ("Start", "Expel")]
     play(*late)
     assert play.state == before
-    assert play.count(Leave) == 1
+    assert play.count(ReleaseDaemon) == 1
 
 
 def test_end_when_it_cannot_be_looked_at_waits_and_looks_again():
     """Another may have taken its place."""
-    play = up().exited(9)(Unseen(RUN, FINDING))
+    play = up().exited(9)(LookupFailed(RUN, FINDING))
     assert play.state == Backoff(RUN, 0, play.now + SECOND)
     assert notes(play.done) == [DaemonDied("db", 77, 9, 60 * SECOND, False, SECOND, False)]
-    play(Timer(RUN), after=SECOND)
-    assert play.state == Looking(RUN + 1, 0)
+    play(TimerExpired(RUN), after=SECOND)
+    assert play.state == CheckingPidfile(RUN + 1, 0)
 
 
 @pytest.mark.parametrize("status", [0, 9, None])
 def test_end_when_it_cannot_be_looked_at_keeps_the_rest_until_it_can(status):
     """The rest may be what took its place."""
-    play = up().exited(status, left=True)(Unseen(RUN, FINDING))
-    assert notes(play.done) == [DaemonAwaited("db", 77, status, FINDING, FREQ)]
-    assert not play.count(Signal)
-    play(PidfileTouched()).found(78)
+    play = up().exited(status, left=True)(LookupFailed(RUN, FINDING))
+    assert notes(play.done) == [WaitingForPidfile("db", 77, status, FINDING, FREQ)]
+    assert not play.count(SendSignal)
+    play(PidfileChanged()).found(78)
     assert (play.kind, play.state.pid) == (Up, 78)
 
 
 def test_end_when_it_cannot_be_looked_at_until_the_deadline_ends_the_rest():
-    play = up().exited(9, left=True)(Unseen(RUN, FINDING))(Timer(RUN), after=FREQ)
-    play(Unseen(RUN, FINDING))
-    assert only(play.done, Signal) == Signal(RUN, 2)
+    play = up().exited(9, left=True)(LookupFailed(RUN, FINDING))(TimerExpired(RUN), after=FREQ)
+    play(LookupFailed(RUN, FINDING))
+    assert only(play.done, SendSignal) == SendSignal(RUN, 2)
     assert play.kind == Stopping
 
 
 def test_what_cannot_be_looked_at_is_not_started():
     """It may well run: a second one would be started."""
-    play = Play()(Start())(Unseen(RUN, "the pidfile /p could not be looked at: EMFILE"))
+    play = Play()(Start())(LookupFailed(RUN, "the pidfile /p could not be looked at: EMFILE"))
     assert play.kind is Backoff
     assert notes(play.done) == [
-        DaemonFinding("db", "the pidfile /p could not be looked at: EMFILE", SECOND)
+        PidfileProblem("db", "the pidfile /p could not be looked at: EMFILE", SECOND)
     ]
     assert not play.count(Spawn)
-    play(Timer(RUN), after=SECOND)
-    assert play.kind is Looking
-    play(Unseen(play.run, "f"))
+    play(TimerExpired(RUN), after=SECOND)
+    assert play.kind is CheckingPidfile
+    play(LookupFailed(play.run, "f"))
     assert only(play.done, SetTimer).at == play.now + 2 * SECOND

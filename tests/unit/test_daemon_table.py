@@ -8,79 +8,79 @@ from typing import get_args
 import pytest
 
 from lowsuper.core import daemon, events
+from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import (
-    Awaiting,
+    AwaitingPidfile,
     Backoff,
-    Broken,
+    CheckingPidfile,
     Down,
-    Looking,
-    Over,
+    Finished,
+    SpawnAborted,
     Starting,
     Stopping,
     Up,
     step,
 )
-from lowsuper.core.daemon.states import AGAIN, ASKING, DOUBTING, DOWN
-from lowsuper.core.daemon.table import HEEDED
-from lowsuper.core.model import DaemonSpec
-from lowsuper.core.units import SECOND
-from lowsuper.core.values import Command, Origin, Readiness
+from lowsuper.core.daemon.event_table import STATES_BY_EVENT
+from lowsuper.core.daemon.states import DOWN, PIDFILE_RECHECK, PIDFILE_SUSPECT, RESTART
+from lowsuper.core.spec.model import DaemonSpec
+from lowsuper.core.spec.values import Command, ConfigOrigin, ProbeSpec
 
 RUN, NOW = 3, 100 * SECOND
-PLAIN = DaemonSpec("d", Command("d", ("d",)), Origin("f", 1, "", ""), stop_timeout=SECOND)
-SPECS = (PLAIN, PLAIN.replace(pidfile="/p"), PLAIN.replace(health=Readiness("tcp", "localhost:1")))
+PLAIN = DaemonSpec("d", Command("d", ("d",)), ConfigOrigin("f", 1, "", ""), stop_timeout=SECOND)
+SPECS = (PLAIN, PLAIN.replace(pidfile="/p"), PLAIN.replace(health=ProbeSpec("tcp", "localhost:1")))
 FAILED = events.SpawnFailed(RUN, "chdir", 2, "/srv", cloned=True)
 
 STATES = (
     Down(RUN),
-    Looking(RUN, 1),
-    Looking(RUN, 1, held=True),
-    Looking(RUN, 0, expel="no lord"),
+    CheckingPidfile(RUN, 1),
+    CheckingPidfile(RUN, 1, locked=True),
+    CheckingPidfile(RUN, 0, stop_reason="no lord"),
     Starting(RUN, NOW, 2),
-    Broken(RUN, NOW, 2, FAILED),
-    Broken(RUN, NOW, 1, FAILED, main_gone=True),
-    Awaiting(RUN, NOW, NOW, NOW, 1, 7),
-    Awaiting(RUN, NOW, NOW, NOW, 1, 7, lost=True, gone=True),
+    SpawnAborted(RUN, NOW, 2, FAILED),
+    SpawnAborted(RUN, NOW, 1, FAILED, main_exited=True),
+    AwaitingPidfile(RUN, NOW, NOW, NOW, 1, 7),
+    AwaitingPidfile(RUN, NOW, NOW, NOW, 1, 7, main_lost=True, exited=True),
     Up(RUN, NOW, 1, 7),
     Up(RUN, NOW, 1, 7, ready=False),
     Up(RUN, NOW, 1, 7, background=True),
-    Up(RUN, NOW, 1, 7, doubted=DOUBTING),
-    Up(RUN, NOW, 1, 7, doubted=ASKING),
-    Stopping(RUN, NOW, NOW, NOW, 1, 7, AGAIN),
-    Stopping(RUN, NOW, NOW, NOW, 1, 7, DOWN, main_gone=True),
+    Up(RUN, NOW, 1, 7, pidfile_state=PIDFILE_SUSPECT),
+    Up(RUN, NOW, 1, 7, pidfile_state=PIDFILE_RECHECK),
+    Stopping(RUN, NOW, NOW, NOW, 1, 7, RESTART),
+    Stopping(RUN, NOW, NOW, NOW, 1, 7, DOWN, main_exited=True),
     Backoff(RUN, 1, NOW),
-    Backoff(RUN, 1, NOW, waits=True),
-    Over(RUN, "failed", 256),
+    Backoff(RUN, 1, NOW, awaits_dependencies=True),
+    Finished(RUN, "failed", 256),
 )
 EVENTS = (
     events.Start(),
     events.Stop(),
     events.Reload(),
     events.Kill(),
-    events.Cleared(),
+    events.DependenciesReady(),
     events.Restart(),
-    events.Halt(),
-    events.Expel("no lord"),
-    events.Reset(),
-    events.Deliver(10, "signal"),
+    events.Terminate(),
+    events.StopIfRunning("no lord"),
+    events.ResetFailures(),
+    events.DeliverSignal(10, "signal"),
     events.Ready(RUN),
-    events.Unready(RUN, "nobody listens"),
-    events.Checked(RUN, "nobody listens"),
-    events.Rechecked(),
+    events.NotReady(RUN, "nobody listens"),
+    events.HealthCheckResult(RUN, "nobody listens"),
+    events.HealthConfigChanged(),
     events.WatchdogMissed(RUN, SECOND),
-    events.Timer(RUN),
+    events.TimerExpired(RUN),
     events.ExecOk(RUN, 8, 0, 0, "cgroup"),
     FAILED,
     FAILED.replace(cloned=False),
-    events.Exited(RUN, 256, left=False),
-    events.Emptied(RUN),
-    events.PidfileTouched(),
-    events.Found(RUN, 8, 0, 0, "cgroup", NOW, "why"),
-    events.Absent(RUN, "no pidfile", left=False, telling=False),
-    events.Unseen(RUN, "no such device"),
-    events.NotNamed(RUN, "read-only"),
-    events.HeldBy(RUN, "another"),
-    events.Freed(RUN),
+    events.Exited(RUN, 256, has_processes=False),
+    events.KillDomainEmpty(RUN),
+    events.PidfileChanged(),
+    events.ProcessFound(RUN, 8, 0, 0, "cgroup", NOW, "why"),
+    events.ProcessNotFound(RUN, "no pidfile", has_processes=False, should_log=False),
+    events.LookupFailed(RUN, "no such device"),
+    events.PidfileWriteFailed(RUN, "read-only"),
+    events.PidfileLocked(RUN, "another"),
+    events.PidfileUnlocked(RUN),
     events.Reaped(RUN, 256),
 )
 
@@ -100,18 +100,20 @@ def test_every_state_and_event_is_tried():
 
 
 def test_table_has_a_row_for_every_event():
-    assert HEEDED.keys() == set(get_args(events.DaemonEvent))
-    assert all(HEEDED.values()), "an event that no state heeds"
+    assert STATES_BY_EVENT.keys() == set(get_args(events.DaemonEvent))
+    assert all(STATES_BY_EVENT.values()), "an event that no state heeds"
 
 
 def test_table_has_just_the_pairs_that_do_something():
-    assert find_acting() == {(state, event) for event, row in HEEDED.items() for state in row}
+    assert find_acting() == {
+        (state, event) for event, row in STATES_BY_EVENT.items() for state in row
+    }
 
 
 def test_table_rules_out_nothing_that_is_written_down(monkeypatch):
     acting = find_acting()
-    for event in HEEDED:
-        monkeypatch.setitem(HEEDED, event, get_args(daemon.State))
+    for event in STATES_BY_EVENT:
+        monkeypatch.setitem(STATES_BY_EVENT, event, get_args(daemon.State))
     assert find_acting() == acting
 
 

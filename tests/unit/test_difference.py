@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 from config_world import load_text
 
-from lowsuper.config import keys
+from lowsuper.config.daemon import keys
 from lowsuper.config.values import TIME
 from lowsuper.control.difference import describe_changes
-from lowsuper.core.changes import Changes, Value, compare
-from lowsuper.core.units import SECOND
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.reload.changes import ConfigDiff, FieldChange, compare
 from lowsuper.ctl.act import format_changes
 
 BEFORE = "[daemon:web]\ncommand = ./web --port 80\n"
@@ -46,8 +46,8 @@ def test_value_is_told_as_it_is_written(line, key, new):
 
 @pytest.mark.parametrize("field", [key.field for key in keys.KEYS if key.value_type == TIME])
 def test_every_duration_is_printed_with_a_unit(field):
-    value = Value("web", field, 5 * SECOND, 900 * SECOND)
-    changes = describe_changes(Changes(changed=(("web", (field,)),), values=(value,)))
+    value = FieldChange("web", field, 5 * SECOND, 900 * SECOND)
+    changes = describe_changes(ConfigDiff(changed=(("web", (field,)),), values=(value,)))
     assert f"{field}: 5 s -> 15 min" in format_changes(changes, color=False)
 
 
@@ -66,7 +66,7 @@ def test_every_duration_is_printed_with_a_unit(field):
     ],
 )
 def test_json_values_keep_their_released_format(daemon, field, value, expected):
-    changes = describe_changes(Changes(values=(Value(daemon, field, None, value),)))
+    changes = describe_changes(ConfigDiff(values=(FieldChange(daemon, field, None, value),)))
     assert changes["values"][0]["new"] == expected
 
 

@@ -7,18 +7,18 @@ import json
 import pytest
 from config_world import load_text
 
-from lowsuper.check.doctor import find_needs, format_json, format_table, is_well
-from lowsuper.check.trials import Row
+from lowsuper.check.doctor import all_ok, format_json, format_table, required_features
+from lowsuper.check.probes import ReportRow
 
 ROWS = (
-    Row("clone3", "degraded", "refused", "clone is used", "a newer kernel"),
-    Row("pidfd_open", "ok", "works"),
-    Row("pivot_root", "missing", "EINVAL", "no jails", "a newer kernel"),
+    ReportRow("clone3", "degraded", "refused", "clone is used", "a newer kernel"),
+    ReportRow("pidfd_open", "ok", "works"),
+    ReportRow("pivot_root", "missing", "EINVAL", "no jails", "a newer kernel"),
 )
 
 
 def needs_of(text):
-    return find_needs(load_text(f"[uwsgi]\n{text}"))
+    return required_features(load_text(f"[uwsgi]\n{text}"))
 
 
 PLAIN = needs_of("attach-daemon = true")
@@ -56,7 +56,7 @@ def test_option_needs_its_row(text, wanted):
 
 
 def test_table_says_what_follows_and_the_way_out():
-    assert format_table(ROWS, (), colour=False) == (
+    assert format_table(ROWS, (), color=False) == (
         "  degraded  clone3      refused\n"
         "                        clone is used\n"
         "                        way out: a newer kernel\n"
@@ -68,7 +68,7 @@ def test_table_says_what_follows_and_the_way_out():
 
 
 def test_table_marks_what_is_needed():
-    lines = format_table(ROWS, {"pivot_root"}, colour=False).splitlines()
+    lines = format_table(ROWS, {"pivot_root"}, color=False).splitlines()
     assert [line for line in lines if line.startswith("*")] == [
         "* missing   pivot_root  EINVAL",
         "* the configuration needs it",
@@ -76,16 +76,16 @@ def test_table_marks_what_is_needed():
 
 
 def test_table_has_colours_only_where_they_are_wanted():
-    assert "\033" not in format_table(ROWS, (), colour=False)
-    assert "\033[31mmissing \033[0m" in format_table(ROWS, (), colour=True)
+    assert "\033" not in format_table(ROWS, (), color=False)
+    assert "\033[31mmissing \033[0m" in format_table(ROWS, (), color=True)
 
 
 def test_table_is_broken_to_the_columns_of_the_terminal():
-    rows = (Row("name", "missing", "words " * 20, "words " * 20, "words " * 20),)
-    lines = format_table(rows, (), colour=False, columns=50).splitlines()
+    rows = (ReportRow("name", "missing", "words " * 20, "words " * 20, "words " * 20),)
+    lines = format_table(rows, (), color=False, columns=50).splitlines()
     assert max(map(len, lines)) <= 50
     assert " ".join(lines).count("words") == 60
-    assert len(format_table(rows, (), colour=False, columns=10).splitlines()) == 3
+    assert len(format_table(rows, (), color=False, columns=10).splitlines()) == 3
 
 
 def test_json_has_every_field():
@@ -103,7 +103,7 @@ def test_json_has_every_field():
 
 
 def test_configuration_looks_only_at_what_it_needs():
-    assert not is_well(ROWS, None)
-    assert is_well(ROWS, {"pidfd_open"})
-    assert not is_well(ROWS, {"pidfd_open", "clone3"})
-    assert is_well(ROWS[1:2], None)
+    assert not all_ok(ROWS, None)
+    assert all_ok(ROWS, {"pidfd_open"})
+    assert not all_ok(ROWS, {"pidfd_open", "clone3"})
+    assert all_ok(ROWS[1:2], None)

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from lowsuper.core.history import KEPT, Chronicle, Exit
-from lowsuper.core.notes import (
+from lowsuper.core.history import MAX_RECENT_EVENTS, DaemonHistory, LastExit
+from lowsuper.core.report.log_events import (
+    DaemonAdopted,
     DaemonDied,
-    DaemonFound,
-    DaemonGone,
-    DaemonMoved,
-    DaemonNotStarted,
     DaemonReaped,
     DaemonStarted,
+    DaemonStopped,
+    MainPidChanged,
+    StartFailed,
 )
 
 STARTED = DaemonStarted("d", 7, 33, 34, "cgroup")
@@ -18,44 +18,44 @@ DIED = DaemonDied("d", 7, 256, 50, False, 10, False)
 
 
 def fold(*notes):
-    chronicle = Chronicle()
+    history = DaemonHistory()
     for at, note in enumerate(notes):
-        chronicle.record(note, at)
-    return chronicle
+        history.record(note, at)
+    return history
 
 
 def test_started_and_found_tell_who_it_is():
-    chronicle = fold(STARTED)
-    assert (chronicle.pid, chronicle.uid, chronicle.gid, chronicle.rung) == (7, 33, 34, "cgroup")
-    found = fold(DaemonFound("d", 9, 1, 2, "shim", 5, "x"), DaemonMoved("d", 9, 10, "y"))
+    history = fold(STARTED)
+    assert (history.pid, history.uid, history.gid, history.rung) == (7, 33, 34, "cgroup")
+    found = fold(DaemonAdopted("d", 9, 1, 2, "shim", 5, "x"), MainPidChanged("d", 9, 10, "y"))
     assert (found.pid, found.uid, found.rung) == (10, 1, "shim")
 
 
 def test_restarts_are_those_that_nobody_asked_for():
     assert fold(STARTED, DIED, STARTED, DIED).restarts == 2
-    assert fold(STARTED, DIED.replace(retry=None)).restarts == 0
-    asked = DaemonGone("d", 7, 15, 5, retry=0)
+    assert fold(STARTED, DIED.replace(retry_delay=None)).restarts == 0
+    asked = DaemonStopped("d", 7, 15, 5, retry_delay=0)
     assert fold(STARTED, asked, STARTED).restarts == 0
 
 
 def test_exit_tells_of_the_last_end():
-    assert fold(STARTED, DIED).exit == Exit(256, 7, 50, 1)
-    died = DIED.replace(left=True, retry=None)
-    crashed = fold(STARTED, died, DaemonGone("d", 7, 256, 5, retry=10))
-    assert (crashed.exit, crashed.restarts) == (Exit(256, 7, 50, 1), 1)
-    assert fold(STARTED, DaemonGone("d", 7, 15, 5)).exit == Exit(15, 7, None, 1)
+    assert fold(STARTED, DIED).exit == LastExit(256, 7, 50, 1)
+    died = DIED.replace(has_processes=True, retry_delay=None)
+    crashed = fold(STARTED, died, DaemonStopped("d", 7, 256, 5, retry_delay=10))
+    assert (crashed.exit, crashed.restarts) == (LastExit(256, 7, 50, 1), 1)
+    assert fold(STARTED, DaemonStopped("d", 7, 15, 5)).exit == LastExit(15, 7, None, 1)
     unknown = fold(STARTED, DIED.replace(status=None), DaemonReaped("d", 7, 9))
-    assert unknown.exit == Exit(9, 7, 50, 1)
+    assert unknown.exit == LastExit(9, 7, 50, 1)
 
 
 def test_failure_is_forgotten_when_it_runs():
-    failed = DaemonNotStarted("d", "chdir", 2, "/x", 10)
+    failed = StartFailed("d", "chdir", 2, "/x", 10)
     assert fold(failed).failure == failed
     assert fold(failed).restarts == 1
     assert fold(failed, STARTED).failure is None
 
 
 def test_notes_are_the_last_ones():
-    chronicle = fold(*[STARTED] * (KEPT + 5), DIED)
-    assert len(chronicle.notes) == KEPT
-    assert chronicle.notes[-1] == (KEPT + 5, DIED)
+    history = fold(*[STARTED] * (MAX_RECENT_EVENTS + 5), DIED)
+    assert len(history.events) == MAX_RECENT_EVENTS
+    assert history.events[-1] == (MAX_RECENT_EVENTS + 5, DIED)

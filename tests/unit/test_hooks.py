@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from config_world import errors_of, load_lines, warnings_of
 
-from lowsuper.config.hooks import HANDLERS, take_word
-from lowsuper.core.hook import (
+from lowsuper.config.instance.hooks import HANDLERS, split_first_word
+from lowsuper.core.spec.hook import (
     ChangeDirectory,
     ChangeMode,
     ChangeOwner,
@@ -17,10 +17,10 @@ from lowsuper.core.hook import (
     SetVariable,
     Unlink,
     Unmount,
-    Write,
     WriteFifo,
+    WriteFile,
 )
-from lowsuper.core.values import EnvChange
+from lowsuper.core.spec.values import EnvChange
 
 BIND, RO, REC, PRIVATE = 0x1000, 1, 0x4000, 1 << 18
 
@@ -35,16 +35,16 @@ GOOD = [
     ("exit:", Exit(0)),
     ("exit:5", Exit(5)),
     ("exit:42", Exit(42)),
-    ("write:/f a  b", Write("/f", "a  b")),
-    ('write:"/my f" a', Write("/my f", "a")),
-    ("writen:/f a", Write("/f", "a\n")),
-    ("append:/f a", Write("/f", "a", append=True)),
-    ("appendn:/f a", Write("/f", "a\n", append=True)),
-    ("appendn:/f", Write("/f", "\n", append=True)),
-    ("create:/f", Write("/f", "")),
-    ("creat:/f", Write("/f", "")),
+    ("write:/f a  b", WriteFile("/f", "a  b")),
+    ('write:"/my f" a', WriteFile("/my f", "a")),
+    ("writen:/f a", WriteFile("/f", "a\n")),
+    ("append:/f a", WriteFile("/f", "a", append=True)),
+    ("appendn:/f a", WriteFile("/f", "a\n", append=True)),
+    ("appendn:/f", WriteFile("/f", "\n", append=True)),
+    ("create:/f", WriteFile("/f", "")),
+    ("creat:/f", WriteFile("/f", "")),
     ("writefifo:/f a", WriteFifo("/f", "a")),
-    ("hostname:web-1", Write("/proc/sys/kernel/hostname", "web-1")),
+    ("hostname:web-1", WriteFile("/proc/sys/kernel/hostname", "web-1")),
     ("unlink:/f", Unlink("/f")),
     ("mkdir:/d", MakeDirectory("/d")),
     ("chmod:/f 640", ChangeMode("/f", 0o640)),
@@ -69,7 +69,7 @@ GOOD = [
 @pytest.mark.parametrize(("text", "deed"), GOOD)
 def test_handler_reads_its_arguments(text, deed):
     (hook,) = load_lines(f"hook-as-root = {text}").hooks
-    assert hook.deed == deed
+    assert hook.action == deed
     assert (hook.phase, hook.private, hook.path) == ("as-root", False, "")
     assert (hook.origin.key, hook.origin.value) == ("hook-as-root", text)
 
@@ -84,12 +84,12 @@ def test_handler_with_a_command_is_as_the_option_with_one(name, safe):
     hook, like = load_lines(
         f"hook-asap = {name}:echo $HOME a:b", "exec-asap = echo $HOME a:b"
     ).hooks
-    assert hook.deed == like.deed.replace(safe=safe)
+    assert hook.action == like.action.replace(safe=safe)
 
 
 def test_private_handler_is_marked():
     (hook,) = load_lines("hook-asap = !write:/f secret").hooks
-    assert (hook.deed, hook.private) == (Write("/f", "secret"), True)
+    assert (hook.action, hook.private) == (WriteFile("/f", "secret"), True)
 
 
 @pytest.mark.parametrize(
@@ -146,9 +146,9 @@ def test_touch_forms_name_their_file():
         "touch-exec = /srv/a cmd b c", "hook-touch = '/my f' !append:/log x"
     ).hooks
     assert (hook.phase, hook.path, hook.private) == ("touch", "/my f", True)
-    assert hook.deed == Write("/log", "x", append=True)
+    assert hook.action == WriteFile("/log", "x", append=True)
     assert (command.phase, command.path) == ("touch", "/srv/a")
-    assert command.deed.command.argv == ("cmd", "b", "c")
+    assert command.action.command.argv == ("cmd", "b", "c")
 
 
 @pytest.mark.parametrize("line", ["hook-touch = /f", "touch-exec = /f", "hook-touch = /f print"])
@@ -171,10 +171,10 @@ def test_post_jail_hook_without_a_jail_is_mentioned():
     ],
 )
 def test_word_ends_at_a_blank_or_its_quote(text, word, rest):
-    assert take_word(text) == (word, rest)
+    assert split_first_word(text) == (word, rest)
 
 
 @pytest.mark.parametrize("text", ["'a", "'a'b", '"a b'])
 def test_word_whose_quote_has_no_end_is_refused(text):
     with pytest.raises(ValueError, match="without an end"):
-        take_word(text)
+        split_first_word(text)

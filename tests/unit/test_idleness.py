@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from lowsuper.core import idleness
+from lowsuper.core.daemon import idleness
 
 TIMEOUT = 80
 
 
 def play(arrivals=(), connected=(), checks=(), *, checks_connect=True):
     """Return when a daemon that started at 0 is stopped, and when it was checked."""
-    state, last, checked = idleness.begin(0, TIMEOUT), 0, []
+    state, last, checked = idleness.initial_state(0, TIMEOUT), 0, []
     for now in range(1, 2000):
         if now < state.at and now not in checks and not state.is_checking:
             continue

@@ -11,7 +11,7 @@ from importlib.util import cache_from_source, module_from_spec
 
 import pytest
 
-from lowsuper.importer import Finder
+from lowsuper.importer import BytecodeFinder
 
 ENDING = f".{sys.implementation.cache_tag}.pyc"
 
@@ -28,7 +28,7 @@ def package(tmp_path):
 
 
 def find(package, name):
-    return Finder("__pycache__", ENDING).find_spec(f"lowsuper.{name}", [str(package)])
+    return BytecodeFinder("__pycache__", ENDING).find_spec(f"lowsuper.{name}", [str(package)])
 
 
 @pytest.mark.parametrize("name", ["one", "inner"])
@@ -91,8 +91,8 @@ def test_what_is_not_as_expected_is_left_to_python(package, accident):
 
 
 def test_other_packages_are_left_to_python(package):
-    assert Finder("__pycache__", ENDING).find_spec("json.one", [str(package)]) is None
-    assert Finder("__pycache__", ENDING).find_spec("lowsuper") is None
+    assert BytecodeFinder("__pycache__", ENDING).find_spec("json.one", [str(package)]) is None
+    assert BytecodeFinder("__pycache__", ENDING).find_spec("lowsuper") is None
 
 
 def test_compiled_files_kept_elsewhere_are_respected(tmp_path):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from lowsuper.core.errors import LowsuperError
+from lowsuper.core.base.errors import LowsuperError
 from lowsuper.init.devices import KEY_POWER, has_key
 from lowsuper.init.kmod import find_files, load
 

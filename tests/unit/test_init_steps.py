@@ -6,31 +6,31 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lowsuper.config import machine
+from lowsuper.config.instance import machine
 from lowsuper.config.load import load
-from lowsuper.config.requests import FileText, ReadFile
-from lowsuper.core import model
-from lowsuper.core.errors import ConfigError
-from lowsuper.core.hook import Mount, Write
-from lowsuper.core.machine import LEASE, Machine
-from lowsuper.core.values import Command, Link, Readiness
+from lowsuper.config.read.requests import FileText, ReadFile
+from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.spec import model
+from lowsuper.core.spec.hook import Mount, WriteFile
+from lowsuper.core.spec.machine import LEASE_SCRIPT, MachineSpec
+from lowsuper.core.spec.values import Command, NetworkLink, ProbeSpec
 from lowsuper.init import steps as boot
 from lowsuper.init.steps import (
     FILE_SYSTEMS,
     REMOUNT,
-    Execute,
-    Facts,
+    FailStep,
+    KernelOptions,
     LoadSeed,
-    Mounted,
-    Refuse,
+    MountedFileSystem,
+    RunCommand,
     SetClock,
-    Wishes,
-    name_sysctl,
+    SystemState,
     parse_command_line,
     parse_progress,
     parse_root_options,
-    plan_foundation,
+    plan_base_system,
     plan_machine,
+    sysctl_name,
 )
 
 TARGETS = [mount.target for mount, _ in FILE_SYSTEMS]
@@ -60,16 +60,16 @@ def fail(text):
 
 def test_command_line_of_the_kernel_names_configuration_and_wishes():
     line = "root=/dev/vda ro lowsuper.config=/a.ini quiet lowsuper.debug lowsuper.config=/b.ini\n"
-    assert parse_command_line(line) == Wishes("/b.ini", is_single=False, is_debug=True)
-    assert parse_command_line("lowsuper.single=0 xlowsuper.debug") == Wishes()
+    assert parse_command_line(line) == KernelOptions("/b.ini", is_single=False, is_debug=True)
+    assert parse_command_line("lowsuper.single=0 xlowsuper.debug") == KernelOptions()
     assert parse_command_line("lowsuper.single").is_single
 
 
 @given(st.sets(st.sampled_from(TARGETS)))
 def test_foundation_mounts_what_is_missing_parents_first(there):
-    facts = Facts(tuple(Mounted(target, "tmpfs") for target in there))
-    deeds = [step.deed for step in plan_foundation(facts)]
-    mounted = [deed.target for deed in deeds if isinstance(deed, Mount)]
+    facts = SystemState(tuple(MountedFileSystem(target, "tmpfs") for target in there))
+    deeds = [step.action for step in plan_base_system(facts)]
+    mounted = [action.target for action in deeds if isinstance(action, Mount)]
     assert {*mounted} == {*TARGETS} - there
     for place, target in enumerate(mounted):
         assert not any(
@@ -77,46 +77,48 @@ def test_foundation_mounts_what_is_missing_parents_first(there):
         )
 
 
-COMMON = tuple(Mounted(mount.target, mount.fstype, mount.source) for mount, _ in FILE_SYSTEMS)
-ROOT = Mounted("/", "ext4", "/dev/root", "254:1", is_writable=False)
-DATA = Mounted("/data", "ext4", "/dev/vda2", "254:2")
+COMMON = tuple(
+    MountedFileSystem(mount.target, mount.fstype, mount.source) for mount, _ in FILE_SYSTEMS
+)
+ROOT = MountedFileSystem("/", "ext4", "/dev/root", "254:1", is_writable=False)
+DATA = MountedFileSystem("/data", "ext4", "/dev/vda2", "254:2")
 DEVICES = (("/dev/vda1", "254:1"), ("/dev/vda2", "254:2"))
 
 
 def go_on(wanted, lines, *mounts):
     """Return the deeds that are left of a machine, after what the record of its boot says."""
     record = "".join(f"{line}\n" for line in lines)
-    facts = Facts((*COMMON, *mounts), DEVICES, parse_progress(record))
-    return [step.deed for step in plan_machine(wanted, facts)]
+    facts = SystemState((*COMMON, *mounts), DEVICES, parse_progress(record))
+    return [step.action for step in plan_machine(wanted, facts)]
 
 
 def keys(wanted, *mounts):
     """Return the keys of all steps of a machine."""
-    return [step.key for step in plan_machine(wanted, Facts((*COMMON, *mounts), DEVICES))]
+    return [step.key for step in plan_machine(wanted, SystemState((*COMMON, *mounts), DEVICES))]
 
 
 def test_a_machine_that_has_booted_is_not_made_again():
-    wanted = Machine("box", sysctl=(Write("/proc/sys/a", "1\n"),))
+    wanted = MachineSpec("box", sysctl=(WriteFile("/proc/sys/a", "1\n"),))
     over = parse_progress("over \n")
-    assert plan_foundation(Facts(COMMON, progress=over)) == ()
+    assert plan_base_system(SystemState(COMMON, progress=over)) == ()
     assert go_on(wanted, ["over "]) == []
     assert go_on(wanted, []) != []
 
 
 def test_boot_goes_on_where_a_master_died_and_after_a_shell_also_with_what_failed():
-    good, bad, late = (Write(f"/proc/sys/{name}", "1\n") for name in "abc")
-    wanted = Machine("box", sysctl=(good, bad, late))
+    good, bad, late = (WriteFile(f"/proc/sys/{name}", "1\n") for name in "abc")
+    wanted = MachineSpec("box", sysctl=(good, bad, late))
     name, first, second, *_ = keys(wanted)
     said = [f"done {name}", f"done {first}", f"failed {second}"]
-    assert go_on(wanted, said) == [late, SetClock(reads_rtc=True, witness=None)]
+    assert go_on(wanted, said) == [late, SetClock(reads_rtc=True, timestamp_file=None)]
     assert go_on(wanted, [*said, "over "]) == []
     assert go_on(wanted, [*said, "over ", "again "])[:2] == [bad, late]
-    other = Write("/proc/sys/a", "2\n")
+    other = WriteFile("/proc/sys/a", "2\n")
     assert go_on(wanted.replace(sysctl=(other,)), [*said, "over ", "again "])[0] == other
 
 
 def test_mounts_are_not_stacked_when_a_boot_goes_on():
-    wanted = Machine(mounts=(Mount("ext4", "/dev/vda2", "/data"),))
+    wanted = MachineSpec(mounts=(Mount("ext4", "/dev/vda2", "/data"),))
     (mount,) = wanted.mounts
     done = [f"done {key}" for key in keys(wanted)]
     again = [*done, "over ", "again "]
@@ -128,7 +130,7 @@ def test_mounts_are_not_stacked_when_a_boot_goes_on():
     by_hand = DATA.replace(fstype="ext3")
     assert go_on(wanted, ["again "], by_hand)[1] == mount.replace(flags=REMOUNT)
     changed = wanted.replace(mounts=(mount.replace(source="/dev/vda3"),))
-    assert go_on(changed, again, DATA) == [Refuse("/dev/vda2 is mounted there")]
+    assert go_on(changed, again, DATA) == [FailStep("/dev/vda2 is mounted there")]
     # What every machine has there is no earlier try.
     over_tmp = wanted.replace(mounts=(mount.replace(target="/tmp"),))
     assert go_on(over_tmp, again) == [*over_tmp.mounts]
@@ -140,9 +142,10 @@ def test_root_is_mounted_anew_as_fstab_has_it():
 
     def plan(options):
         deeds = [
-            each.deed for each in plan_machine(Machine(fstab=True), Facts(root_options=options))
+            each.action
+            for each in plan_machine(MachineSpec(fstab=True), SystemState(root_options=options))
         ]
-        return [deed.command.text for deed in deeds if isinstance(deed, Execute)]
+        return [action.command.text for action in deeds if isinstance(action, RunCommand)]
 
     rest = ["mount -a", "swapon -a"]
     assert plan(parse_root_options(text)) == ["mount -o remount,rw,noatime /", *rest]
@@ -154,13 +157,13 @@ def test_check_does_not_touch_what_is_mounted_but_a_read_only_root():
         Command(text, tuple(text.split()))
         for text in ("fsck -p /dev/vda1", "fsck -p /dev/vda2", "fsck -A")
     )
-    wanted = Machine(fsck=(one, two, every))
+    wanted = MachineSpec(fsck=(one, two, every))
     root = ROOT.replace(is_writable=True)
 
     def check(lines, *mounts):
         deeds = go_on(wanted, lines, *mounts)[1:4]
-        assert all(isinstance(deed, (Execute, Refuse)) for deed in deeds)
-        return [deed.command.argv[-1] for deed in deeds if isinstance(deed, Execute)]
+        assert all(isinstance(action, (RunCommand, FailStep)) for action in deeds)
+        return [action.command.argv[-1] for action in deeds if isinstance(action, RunCommand)]
 
     assert check([], ROOT) == ["/dev/vda1", "/dev/vda2", "-A"]
     assert check([], root) == ["/dev/vda2", "-A"]
@@ -175,9 +178,9 @@ def test_mount_of_what_is_there_changes_its_options():
     (root,) = machine.parse_mount("/dev/vda1:/:ext4:rw,noatime,data=journal")
     (data,) = machine.parse_mount("/dev/vda2:/data:ext4")
     (same,) = machine.parse_mount("/dev/root:/:auto:ro")
-    facts = Facts((ROOT,))
-    deeds = [step.deed for step in plan_machine(Machine(mounts=(root, data, same)), facts)]
-    assert [deed for deed in deeds if isinstance(deed, Mount)] == [
+    facts = SystemState((ROOT,))
+    deeds = [step.action for step in plan_machine(MachineSpec(mounts=(root, data, same)), facts)]
+    assert [action for action in deeds if isinstance(action, Mount)] == [
         Mount("ext4", "/dev/vda1", "/", 0x400 | boot.REMOUNT, "data=journal"),
         Mount("ext4", "/dev/vda2", "/data", 0, ""),
         Mount("auto", "/dev/root", "/", 1 | boot.REMOUNT, ""),
@@ -189,10 +192,10 @@ def test_section_machine_is_read_with_placeholders_and_blocks():
         "[uwsgi]\nplace = /data\n[machine]\nhostname = box\nfor = a b\n"
         "mount = /dev/%(_):%(place)/%(_):ext4:ro\nendfor =\nsysctl = net.ipv4.ip_forward = 1\n"
     )
-    assert spec.machine == Machine(
+    assert spec.machine == MachineSpec(
         hostname="box",
         mounts=(Mount("ext4", "/dev/a", "/data/a", 1), Mount("ext4", "/dev/b", "/data/b", 1)),
-        sysctl=(Write("/proc/sys/net/ipv4/ip_forward", "1\n"),),
+        sysctl=(WriteFile("/proc/sys/net/ipv4/ip_forward", "1\n"),),
     )
     assert spec.notices == ()
     assert spec.daemons == ()
@@ -230,8 +233,8 @@ def test_mount_that_makes_no_sense_is_refused(text):
 
 def test_sysctl_names_are_those_of_sysctl_conf():
     (write,) = machine.parse_sysctl("net.ipv4.conf.eth0/1.rp_filter=2")
-    assert write == Write("/proc/sys/net/ipv4/conf/eth0.1/rp_filter", "2\n")
-    assert name_sysctl(write.path) == "net.ipv4.conf.eth0/1.rp_filter"
+    assert write == WriteFile("/proc/sys/net/ipv4/conf/eth0.1/rp_filter", "2\n")
+    assert sysctl_name(write.path) == "net.ipv4.conf.eth0/1.rp_filter"
     (write,) = machine.parse_sysctl("kernel/panic=10")
     assert write.path == "/proc/sys/kernel/panic"
     for text in ("x", "=1", "a..b=1", "a.=1", "../../etc/passwd=x"):
@@ -241,7 +244,7 @@ def test_sysctl_names_are_those_of_sysctl_conf():
 
 def test_interface_is_read():
     (found,) = machine.parse_interface("eth0, address=10.0.0.2/24, gateway=10.0.0.1, mtu=1400")
-    assert found.link == Link(
+    assert found.link == NetworkLink(
         "plain", "eth0", addresses=("10.0.0.2/24",), gateways=("10.0.0.1",), mtu=1400
     )
     assert not found.dhcp
@@ -271,14 +274,14 @@ def test_interface_with_dhcp_brings_a_daemon_that_others_can_wait_for():
     client, web = read(text).daemons
     assert (client.name, client.origin.line) == ("dhcp-eth0", 2)
     assert client.command.argv[:2] == ("busybox", "udhcpc")
-    assert client.ready == Readiness("file", f"{LEASE}.eth0")
+    assert client.ready == ProbeSpec("file", f"{LEASE_SCRIPT}.eth0")
     assert web.requires == ("dhcp-eth0",)
     own = read(f"{text}[daemon:dhcp-eth0]\ncommand = dhclient\n").daemons
     assert [daemon.command.text for daemon in own] == ["web", "dhclient"]
 
 
 def test_machine_without_its_master_leaves_its_daemons_out():
-    spec = model.drop_machine(
+    spec = model.without_machine_section(
         read(
             "[machine]\nlink = eth0,dhcp\n"
             "[daemon:web]\ncommand = web\nrequires = dhcp-eth0,db\n[daemon:db]\ncommand = db\n"
@@ -293,9 +296,9 @@ def test_machine_without_its_master_leaves_its_daemons_out():
 
 
 def test_clock_comes_before_the_seed_whose_time_it_may_need():
-    steps = plan_machine(Machine(random_seed="/data/seed"), Facts())
-    assert [step.deed for step in steps[-2:]] == [
-        SetClock(reads_rtc=True, witness="/data/seed"),
+    steps = plan_machine(MachineSpec(random_seed="/data/seed"), SystemState())
+    assert [step.action for step in steps[-2:]] == [
+        SetClock(reads_rtc=True, timestamp_file="/data/seed"),
         LoadSeed("/data/seed"),
     ]
 
@@ -313,7 +316,7 @@ def test_clock_comes_before_the_seed_whose_time_it_may_need():
     ],
 )
 def test_values_of_a_machine_are_checked(key, good, bad):
-    assert read(f"[machine]\n{key} = {good}\n").machine != Machine()
+    assert read(f"[machine]\n{key} = {good}\n").machine != MachineSpec()
     for text in bad:
         ((line, name, _),) = fail(f"[machine]\n{key} = {text}\n")
         assert (line, name) == (2, key)
@@ -321,7 +324,7 @@ def test_values_of_a_machine_are_checked(key, good, bad):
 
 def test_boot_record_keys_match_those_of_earlier_releases():
     fsck = Command("fsck", ("fsck",))
-    wanted = Machine("box", fsck=(fsck,), rtc=True, random_seed="/seed", nameservers=("::1",))
+    wanted = MachineSpec("box", fsck=(fsck,), rtc=True, random_seed="/seed", nameservers=("::1",))
     assert keys(wanted) == [
         "SetHostname(name='box')",
         (

@@ -23,35 +23,35 @@ ROOMS = (
     *("client", "ctl"),  # speak to a running master
     *("importer", "cli", "__main__", "pytest_plugin"),
 )
-READS_FILES = "config.files"  # the one module of `config` that does
+READS_FILES = "config.read.files"  # the one module of `config` that does
 EXTENSIONS = {"_native", "_record"}  # made of csrc/
 OWN_PROGRAMS = {"network.link_helper": "pyroute2", "linux.native": "lowsuper._native"}
 """Who alone imports what is dear, or dangerous."""
 
 PURE = {
     *("core", "config"),
-    *("control.protocol", "control.describe", "jail.decide", "init.steps", "run.decide"),
-    *("pidfile.judge", "process.plan", "process.script", "stats.pages", "timers.decide"),
+    *("control.protocol", "control.describe", "jail.lifecycle", "init.steps", "run.state_machine"),
+    *("pidfile.verify", "process.plan", "process.script", "stats.pages", "timers.decide"),
     *(
-        "legion.turn",
-        "legion.hearing",
-        "legion.speaking",
-        "legion.election",
-        "legion.election_states",
+        "legion.step",
+        "legion.udp.receive",
+        "legion.udp.announce",
+        "legion.udp.election",
+        "legion.udp.states",
         "legion.states",
     ),
-    *("legion.election_view", "legion.etcd_answers", "legion.etcd_election"),
-    *("legion.etcd_states", "legion.etcd_view"),
+    *("legion.udp.status", "legion.etcd.responses", "legion.etcd.election"),
+    *("legion.etcd.states", "legion.etcd.status"),
 }
 STDLIB_OF_PURE = {"_collections", "_signal", "collections"}
 STDLIB_OF_PURE_BY_MODULE = {
-    "core.bpf": {"struct"},
-    "config.formats": {"sys", "xml", "yaml"},
-    "config.logic": {"re"},
-    "config.network": {"ipaddress"},
-    "config.readiness": {"re"},
-    "core.crontab": {"cronsim", "datetime"},
-    "core.jsonline": {"_json"},
+    "core.base.bpf": {"struct"},
+    "config.read.formats": {"sys", "xml", "yaml"},
+    "config.read.blocks": {"re"},
+    "config.instance.network": {"ipaddress"},
+    "config.daemon.readiness": {"re"},
+    "core.spec.crontab": {"cronsim", "datetime"},
+    "core.base.jsonline": {"_json"},
 }
 STDLIB_OF_PURE_WHEN_CALLED = {"difflib", "json", "os.strerror"}  # where something is wrong already
 

@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-from lowsuper.core.units import SECOND
-from lowsuper.legion.absence import Absence
-from lowsuper.legion.messages import View
+from lowsuper.core.base.units import SECOND
+from lowsuper.legion.messages import LegionStatus
+from lowsuper.legion.no_lord_warning import NoLordWarning
 
 
 def view(note="an election is going on", *, lord="", state="follower"):
-    return View("l", state, lord, 0, 2, 0, (), note=note)
+    return LegionStatus("l", state, lord, 0, 2, 0, (), note=note)
 
 
 def test_reason_is_told_after_a_while_and_again_each_minute():
-    absence = Absence(18 * SECOND, "no quorum", 0)
-    told = [now for now in range(200) if absence.look(view(), now * SECOND)]
+    absence = NoLordWarning(18 * SECOND, "no quorum", 0)
+    told = [now for now in range(200) if absence.check(view(), now * SECOND)]
     assert told == [18, 78, 138, 198]
-    assert absence.look(view(), 258 * SECOND).endswith("for 18 s: an election is going on")
+    assert absence.check(view(), 258 * SECOND).endswith("for 18 s: an election is going on")
 
 
 def test_lord_and_what_is_told_already_begin_it_anew():
     for shown in (view(lord="u"), view("no quorum: 1 node, 2 needed"), view(state="waiting")):
-        absence = Absence(18 * SECOND, "no quorum", 0)
-        assert not absence.look(shown, 100 * SECOND)
-        assert not absence.look(view(), 117 * SECOND)
-        assert absence.look(view(), 118 * SECOND)
+        absence = NoLordWarning(18 * SECOND, "no quorum", 0)
+        assert not absence.check(shown, 100 * SECOND)
+        assert not absence.check(view(), 117 * SECOND)
+        assert absence.check(view(), 118 * SECOND)

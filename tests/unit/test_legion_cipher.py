@@ -12,12 +12,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lowsuper.config.ciphers import SUITES
-from lowsuper.core.legion import Legion
-from lowsuper.core.values import Origin, Secret
-from lowsuper.legion import cipher as module
-from lowsuper.legion.cipher import MAGIC, NO_LEGACY, make_seal, spare_legacy
-from lowsuper.legion.packet import PACKET_MAX, Packet, decode
+from lowsuper.config.instance.ciphers import SUITES
+from lowsuper.core.spec.legion import LegionSpec
+from lowsuper.core.spec.values import ConfigOrigin, Secret
+from lowsuper.legion.udp import cipher as module
+from lowsuper.legion.udp.cipher import (
+    MAGIC,
+    NO_LEGACY,
+    create_cipher,
+    disable_unused_legacy_provider,
+)
+from lowsuper.legion.udp.packet import PACKET_MAX, Packet, decode
 
 TEXT = b"some packet of a legion"
 MODERN = [name for name, suite in SUITES.items() if suite.modern]
@@ -25,10 +30,12 @@ COMPATIBLE = [name for name, suite in SUITES.items() if not suite.modern]
 
 
 def legion(cipher, secret="a secret", *, iv=None, name="web"):
-    return Legion(name, Origin("", 0, "", ""), cipher=cipher, secret=Secret(secret), iv=iv)
+    return LegionSpec(
+        name, ConfigOrigin("", 0, "", ""), cipher=cipher, secret=Secret(secret), iv=iv
+    )
 
 
-SEALS = {name: make_seal(legion(name)) for name in SUITES}
+SEALS = {name: create_cipher(legion(name)) for name in SUITES}
 
 # What uWSGI 2.0.31 sent, with a secret that is too long or too short, and the same of the IV.
 OF_UWSGI = [
@@ -88,16 +95,16 @@ OF_OPENSSL = {
 @pytest.mark.parametrize(("node", "datagram", "wanted"), OF_UWSGI)
 def test_datagram_of_uwsgi_is_opened_and_closed_alike(node, datagram, wanted):
     data = bytes.fromhex(datagram)
-    seal = make_seal(node)
-    plain = seal.open(data)
+    seal = create_cipher(node)
+    plain = seal.decrypt(data)
     unix, pid, uuid = wanted
     assert decode(plain) == Packet("web", 98, unix, "vm", pid, uuid, scroll="hello")
-    assert seal.close(plain) == data
+    assert seal.encrypt(plain) == data
 
 
 @pytest.mark.parametrize("name", OF_OPENSSL)
 def test_ciphertext_is_that_of_openssl(name):
-    data = SEALS[name].close(TEXT)
+    data = SEALS[name].encrypt(TEXT)
     assert data[:4] == bytes([109, len(TEXT), 0, 0])
     assert data[4:].hex() == OF_OPENSSL[name]
 
@@ -109,14 +116,14 @@ def test_every_cipher_opens_what_it_has_closed(name):
         data = bytes(size)
         # An empty packet is none; but in blocks it has a length.
         if size or not name.endswith(("cfb", "ofb", "ctr", "rc4")):
-            assert seal.open(seal.close(data)) == data
+            assert seal.decrypt(seal.encrypt(data)) == data
 
 
 @pytest.mark.parametrize("name", ["aes-256-cbc", "bf-cbc", "aes-128-ecb", "rc4", *MODERN])
 @given(data=st.binary(max_size=200), start=st.sampled_from(["", "6d", MAGIC.hex(), "d44c530101"]))
 def test_anything_is_opened_or_refused_with_a_phrase(name, data, start):
     try:
-        SEALS[name].open(bytes.fromhex(start) + data)
+        SEALS[name].decrypt(bytes.fromhex(start) + data)
     except ValueError as error:
         assert str(error).split()[0] in ("is", "does")  # noqa: PT017  # nothing else may come
     else:
@@ -126,11 +133,11 @@ def test_anything_is_opened_or_refused_with_a_phrase(name, data, start):
 @pytest.mark.parametrize("name", ["aes-256-cbc", "bf-cbc", "aes-128-ctr", *MODERN])
 @given(at=st.integers(0, 1 << 16), bit=st.integers(0, 7), size=st.integers(0, 300))
 def test_changed_datagram_is_refused_or_read_as_something_else(name, at, bit, size):
-    data = bytearray(SEALS[name].close(TEXT))
+    data = bytearray(SEALS[name].encrypt(TEXT))
     data[at % len(data)] ^= 1 << bit
     for changed in (bytes(data), bytes(data[:size])):
         try:
-            plain = SEALS[name].open(changed)
+            plain = SEALS[name].decrypt(changed)
         except ValueError:
             continue
         assert name not in MODERN
@@ -139,20 +146,20 @@ def test_changed_datagram_is_refused_or_read_as_something_else(name, at, bit, si
 
 @pytest.mark.parametrize("name", MODERN)
 def test_every_bit_of_a_modern_datagram_counts(name):
-    data = SEALS[name].close(TEXT)
+    data = SEALS[name].encrypt(TEXT)
     for at in range(8 * len(data)):
         changed = bytearray(data)
         changed[at // 8] ^= 1 << at % 8
         with pytest.raises(ValueError, match=r"^is "):
-            SEALS[name].open(bytes(changed))
+            SEALS[name].decrypt(bytes(changed))
     for changed in (data + b"\0", data[:-1], data[1:], data[:33], b""):
         with pytest.raises(ValueError, match=r"^is "):
-            SEALS[name].open(changed)
+            SEALS[name].decrypt(changed)
 
 
 @pytest.mark.parametrize("name", MODERN)
 def test_modern_datagrams_of_one_packet_have_nothing_in_common_but_the_start(name):
-    first, second = SEALS[name].close(TEXT), SEALS[name].close(TEXT)
+    first, second = SEALS[name].encrypt(TEXT), SEALS[name].encrypt(TEXT)
     assert first[:5] == second[:5]
     assert first[5:17] != second[5:17]
     assert first[17:] != second[17:]
@@ -163,19 +170,19 @@ def test_modern_datagrams_of_one_packet_have_nothing_in_common_but_the_start(nam
     ("secret", "legion_name"), [("another", "web"), ("a secret", "mail"), ("", "web")]
 )
 def test_modern_datagram_of_another_secret_or_legion_is_refused(name, secret, legion_name):
-    other = make_seal(legion(name, secret, name=legion_name))
+    other = create_cipher(legion(name, secret, name=legion_name))
     with pytest.raises(ValueError, match=r"^is not authentic: the secret is another one$"):
-        other.open(SEALS[name].close(TEXT))
+        other.decrypt(SEALS[name].encrypt(TEXT))
 
 
 def test_suites_have_keys_of_their_own_though_the_secret_is_one():
     first, second = MODERN
-    data = SEALS[first].close(TEXT)
+    data = SEALS[first].encrypt(TEXT)
     # As if somebody had changed the suite: even without authentication it would be of no use.
     with pytest.raises(ValueError, match=r"^is in another cipher"):
-        SEALS[second].open(data)
+        SEALS[second].decrypt(data)
     with pytest.raises(ValueError, match=r"^is not authentic"):
-        SEALS[second].open(data[:4] + SEALS[second].close(TEXT)[4:5] + data[5:])
+        SEALS[second].decrypt(data[:4] + SEALS[second].encrypt(TEXT)[4:5] + data[5:])
 
 
 @pytest.mark.parametrize(
@@ -188,12 +195,12 @@ def test_suites_have_keys_of_their_own_though_the_secret_is_one():
         ("aes-256-cbc", b"GET / HTTP/1.0", "is no packet of a legion"),
         (
             "aes-256-cbc",
-            SEALS[MODERN[0]].close(TEXT),
+            SEALS[MODERN[0]].encrypt(TEXT),
             "is an authenticated packet of lowsuper's, and this legion has aes-256-cbc",
         ),
         (
             "aes-256-gcm",
-            SEALS["aes-256-cbc"].close(bytes(100)),
+            SEALS["aes-256-cbc"].encrypt(bytes(100)),
             "is a packet of uWSGI's kind, and this legion has aes-256-gcm",
         ),
         ("aes-256-gcm", bytes(100), "is no packet of a legion"),
@@ -203,10 +210,10 @@ def test_suites_have_keys_of_their_own_though_the_secret_is_one():
             MAGIC + b"\x02\x01" + bytes(50),
             "is of version 2, and this lowsuper knows 1",
         ),
-        ("aes-256-gcm", SEALS[MODERN[1]].close(TEXT), "is in another cipher than aes-256-gcm"),
+        ("aes-256-gcm", SEALS[MODERN[1]].encrypt(TEXT), "is in another cipher than aes-256-gcm"),
         (
             "aes-256-cbc",
-            make_seal(legion("aes-256-cbc", "another")).close(TEXT),
+            create_cipher(legion("aes-256-cbc", "another")).encrypt(TEXT),
             "does not decrypt: the secret, the cipher or the IV is another one",
         ),
     ],
@@ -215,18 +222,18 @@ def test_suites_have_keys_of_their_own_though_the_secret_is_one():
 )
 def test_what_is_wrong_with_a_datagram_is_said(cipher, data, reason):
     with pytest.raises(ValueError, match=f"^{re.escape(reason)}$"):
-        SEALS[cipher].open(data)
+        SEALS[cipher].decrypt(data)
 
 
 @pytest.mark.parametrize("name", COMPATIBLE)
 def test_secret_is_in_no_text_of_a_seal(name):
-    seal = make_seal(legion(name, "xyzzy-plugh"))
+    seal = create_cipher(legion(name, "xyzzy-plugh"))
     assert "xyzzy" not in repr(seal) + repr(legion(name, "xyzzy-plugh"))
 
 
 def test_secret_may_hold_any_bytes():
-    seal = make_seal(legion("aes-256-cbc", "\udcff\udc80é"))
-    assert seal.open(seal.close(TEXT)) == TEXT
+    seal = create_cipher(legion("aes-256-cbc", "\udcff\udc80é"))
+    assert seal.decrypt(seal.encrypt(TEXT)) == TEXT
 
 
 @pytest.mark.parametrize(
@@ -241,16 +248,16 @@ def test_secret_may_hold_any_bytes():
 def test_legacy_provider_is_loaded_only_for_who_needs_it(monkeypatch, ciphers, wanted):
     environment = {}
     monkeypatch.setattr(module.os, "environ", environment)
-    spare_legacy(ciphers)
+    disable_unused_legacy_provider(ciphers)
     assert environment.get(NO_LEGACY) == wanted
 
 
 PROGRAM = """
 import sys
-from lowsuper.core.errors import UnsupportedError
-from lowsuper.legion.cipher import make_seal
-from lowsuper.core.model import Legion
-from lowsuper.core.values import Origin, Secret
+from lowsuper.core.base.errors import UnsupportedError
+from lowsuper.legion.udp.cipher import make_seal
+from lowsuper.core.spec.model import Legion
+from lowsuper.core.spec.values import Origin, Secret
 {}
 for name in ("bf-cbc", "aes-256-cbc", "aes-256-gcm", "no-such"):
     legion = Legion("web", Origin("", 0, "", ""), cipher=name, secret=Secret("s"))

@@ -7,8 +7,8 @@ from zlib import crc32
 
 import pytest
 
-from lowsuper.legion.election_states import Member, Memory
-from lowsuper.legion.memory import Store
+from lowsuper.legion.udp.promises import PromiseFile
+from lowsuper.legion.udp.states import Member, SavedPromises
 
 UUID = "1" * 36
 CHOSEN = Member(7, "b", UUID, 50, 1_700_000_000, vote=(7, UUID), seq=9, wish=UUID)
@@ -21,44 +21,44 @@ def fd():
     os.close(found)
 
 
-@pytest.mark.parametrize("memory", [Memory(100), Memory(100, 30, CHOSEN)])
+@pytest.mark.parametrize("memory", [SavedPromises(100), SavedPromises(100, 30, CHOSEN)])
 def test_next_life_knows_what_was_kept_last(fd, memory):
-    store = Store(fd)
-    assert store.recall("l") is None
-    store.keep("l", Memory(90, 20, CHOSEN.replace(name="a much longer name")))
-    store.keep("other", Memory(95))
-    store.keep("l", memory)
-    assert Store(fd).recall("l") == memory
-    assert Store(fd).recall("other") == Memory(95)
-    store.keep("l", None)
-    assert Store(fd).recall("l") is None
+    store = PromiseFile(fd)
+    assert store.load("l") is None
+    store.save("l", SavedPromises(90, 20, CHOSEN.replace(name="a much longer name")))
+    store.save("other", SavedPromises(95))
+    store.save("l", memory)
+    assert PromiseFile(fd).load("l") == memory
+    assert PromiseFile(fd).load("other") == SavedPromises(95)
+    store.save("l", None)
+    assert PromiseFile(fd).load("l") is None
 
 
 def test_life_that_promises_what_it_cannot_tell_leaves_nothing_of_the_one_before(fd):
-    Store(fd).keep("l", Memory(100))
-    Store(fd).keep("l", None)
-    assert Store(fd).recall("l") is None
+    PromiseFile(fd).save("l", SavedPromises(100))
+    PromiseFile(fd).save("l", None)
+    assert PromiseFile(fd).load("l") is None
 
 
 def test_half_a_line_and_one_of_another_boot_are_nothing(fd):
-    Store(fd).keep("l", Memory(100, 30, CHOSEN))
+    PromiseFile(fd).save("l", SavedPromises(100, 30, CHOSEN))
     whole = os.pread(fd, 4096, 0)
     os.pwrite(fd, b"x", len(whole) - 20)
-    assert Store(fd).recall("l") is None
+    assert PromiseFile(fd).load("l") is None
     line = whole.split(b" ", 1)[1].strip()
     boot = line.index(b'"boot"') + 10
     line = line[:boot] + b"?" + line[boot + 1 :]
     os.pwrite(fd, b"%08x %s\n" % (crc32(line), line), 0)
-    assert Store(fd).recall("l") is None
+    assert PromiseFile(fd).load("l") is None
 
 
 @pytest.mark.parametrize("text", ["7", "{}", "[[", '{"boot": 1, "legions": []}', "[" * 30000])
 def test_what_no_agent_has_written_is_nothing(fd, text):
     os.pwrite(fd, b"%08x %s\n" % (crc32(text.encode()), text.encode()), 0)
-    assert Store(fd).recall("l") is None
+    assert PromiseFile(fd).load("l") is None
 
 
 def test_without_a_file_nothing_is_kept():
-    store = Store(-1)
-    store.keep("l", Memory(100))
-    assert store.recall("l") is None
+    store = PromiseFile(-1)
+    store.save("l", SavedPromises(100))
+    assert store.load("l") is None

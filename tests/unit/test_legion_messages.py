@@ -12,34 +12,36 @@ from lowsuper.legion.messages import (
     FROM_AGENT,
     FROM_MASTER,
     MESSAGE_MAX,
-    Busy,
-    Gone,
+    AgentExiting,
+    BusyReport,
     HookFailed,
     Lease,
-    Node,
-    Occurred,
+    LegionEvent,
+    LegionStatus,
+    LogMessage,
+    NodeInfo,
     Quit,
     Resign,
-    Told,
-    View,
     decode,
     encode,
 )
 
-NODE = Node("h1", 98, "u" * 36, lord=True, seen=5, vote="v" * 36, scroll="hello", peer="uwsgi")
-VIEW = View("web", "follower", "u" * 36, 2, 2, 10**18, (NODE, NODE.replace(name="h2")), note="n")
+NODE = NodeInfo("h1", 98, "u" * 36, lord=True, seen=5, vote="v" * 36, scroll="hello", peer="uwsgi")
+VIEW = LegionStatus(
+    "web", "follower", "u" * 36, 2, 2, 10**18, (NODE, NODE.replace(name="h2")), note="n"
+)
 SAID = (
     Lease("web", 10**18),
     Lease("web", 10**18, "7"),
     Resign("web", 10**18, "no quorum"),
-    Occurred("web", "node-joined", NODE),
-    Told("web", "text"),
+    LegionEvent("web", "node-joined", NODE),
+    LogMessage("web", "text"),
     VIEW,
-    Gone(),
+    AgentExiting(),
 )
 ANSWERED = (
-    Busy("web", busy=True, until=10**18),
-    Busy("web", busy=False, until=0),
+    BusyReport("web", busy=True, until=10**18),
+    BusyReport("web", busy=False, until=0),
     HookFailed("web"),
     Quit("the master stops"),
 )
@@ -50,7 +52,7 @@ TEXTS = st.text(st.characters(codec="utf-8"), max_size=20) | st.binary(max_size=
 )
 NUMBERS = st.integers(-(1 << 64), 1 << 64)
 NODES = st.builds(
-    Node,
+    NodeInfo,
     name=TEXTS,
     valor=NUMBERS,
     uuid=TEXTS,
@@ -63,14 +65,14 @@ NODES = st.builds(
 MESSAGES = st.one_of(
     st.builds(Lease, legion=TEXTS, until=NUMBERS, token=TEXTS),
     st.builds(Resign, legion=TEXTS, until=NUMBERS, why=TEXTS),
-    st.builds(Occurred, legion=TEXTS, event=TEXTS, node=NODES),
-    st.builds(Told, legion=TEXTS, text=TEXTS),
+    st.builds(LegionEvent, legion=TEXTS, event=TEXTS, node=NODES),
+    st.builds(LogMessage, legion=TEXTS, text=TEXTS),
     st.builds(
-        View,
+        LegionStatus,
         *(TEXTS, TEXTS, TEXTS, NUMBERS, NUMBERS, NUMBERS, st.lists(NODES, max_size=4).map(tuple)),
         *(NUMBERS, TEXTS),
     ),
-    st.builds(Busy, legion=TEXTS, busy=st.booleans(), until=NUMBERS),
+    st.builds(BusyReport, legion=TEXTS, busy=st.booleans(), until=NUMBERS),
     st.builds(HookFailed, legion=TEXTS),
 )
 
@@ -157,7 +159,7 @@ def test_decode_when_a_field_has_another_type_says_which(message):
                 decode(json.dumps({**said, name: wrong}).encode(), ALL)
 
 
-@pytest.mark.parametrize("name", Node.__match_args__)
+@pytest.mark.parametrize("name", NodeInfo.__match_args__)
 def test_decode_when_a_node_is_wrong_says_so(name):
     for message, path in ((SAID[3], ("node",)), (VIEW, ("nodes", 1))):
         said = fields_of(message)
@@ -190,7 +192,8 @@ def test_view_when_nodes_fit_leaves_none_out():
 
 
 @pytest.mark.parametrize(
-    "message", [Told("web", "x" * MESSAGE_MAX), VIEW.replace(nodes=(), note="x" * MESSAGE_MAX)]
+    "message",
+    [LogMessage("web", "x" * MESSAGE_MAX), VIEW.replace(nodes=(), note="x" * MESSAGE_MAX)],
 )
 def test_message_that_cannot_be_made_shorter_says_so(message):
     with pytest.raises(ValueError, match="is too long"):

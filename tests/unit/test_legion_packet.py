@@ -6,15 +6,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lowsuper.legion.packet import (
-    MOST_HEARD,
-    NOBODY,
+from lowsuper.legion.udp.packet import (
+    MAX_ACKS,
+    NULL_UUID,
     PACKET_MAX,
     UUID_SIZE,
     Packet,
     decode,
     encode,
-    sum_of,
+    node_checksum,
 )
 
 UUID = "ab0437a6-ae41-4cdd-abb8-4c2907905d12"
@@ -40,7 +40,7 @@ TEXTS = st.text(st.characters(codec="utf-8"), max_size=40)
 BYTES = st.binary(max_size=40).map(lambda data: data.decode("utf-8", "surrogateescape"))
 OURS = st.text("0123456789abcdef-", min_size=36, max_size=36)
 UUIDS = OURS | st.text(st.characters(codec="ascii"), min_size=36, max_size=36)
-ECHOES = st.lists(st.tuples(OURS, NUMBERS), max_size=MOST_HEARD).map(tuple)
+ECHOES = st.lists(st.tuples(OURS, NUMBERS), max_size=MAX_ACKS).map(tuple)
 FIELDS_OF_ALL = {
     "legion": TEXTS | BYTES,
     "valor": NUMBERS,
@@ -50,7 +50,7 @@ FIELDS_OF_ALL = {
     "lord": NUMBERS,
     "checksum": NUMBERS,
     "lord_valor": NUMBERS,
-    "lord_uuid": UUIDS | st.just(NOBODY),
+    "lord_uuid": UUIDS | st.just(NULL_UUID),
     "scroll": TEXTS | BYTES,
     "dead": st.booleans(),
 }
@@ -86,7 +86,7 @@ def test_packet_of_uwsgi_is_read_and_would_be_written_byte_for_byte(data, packet
 
 
 def test_checksum_of_one_node_is_what_uwsgi_says():
-    assert sum_of(98, UUID) == decode(AS_LORD).checksum == 2547
+    assert node_checksum(98, UUID) == decode(AS_LORD).checksum == 2547
 
 
 @given(PACKETS)
@@ -95,7 +95,7 @@ def test_packet_there_and_back_is_the_same(packet):
 
 
 def test_packet_when_everything_is_said_fits():
-    echo = tuple((f"{number:036}", (1 << 64) - 1) for number in range(MOST_HEARD))
+    echo = tuple((f"{number:036}", (1 << 64) - 1) for number in range(MAX_ACKS))
     most = (1 << 64) - 1
     packet = Packet(
         *("l" * 255, most, most, "n" * 64, most, UUID, most, most, most, UUID),
@@ -105,15 +105,15 @@ def test_packet_when_everything_is_said_fits():
 
 
 def test_packet_when_more_is_heard_than_fits_says_the_first():
-    echo = tuple((f"{number:036}", number) for number in range(MOST_HEARD + 10))
+    echo = tuple((f"{number:036}", number) for number in range(MAX_ACKS + 10))
     packet = Packet("web", 1, 2, "h", 3, UUID, seq=1, heard=echo, met=echo)
     back = decode(encode(packet))
-    assert back.heard == back.met == echo[:MOST_HEARD]
+    assert back.heard == back.met == echo[:MAX_ACKS]
 
 
 def test_decode_when_more_is_heard_than_is_kept_keeps_the_first():
     echo = ",".join(f"{number:036}:{number}" for number in range(1000))
-    assert len(decode(join({**FIELDS, "ls_heard": echo})).heard) == MOST_HEARD
+    assert len(decode(join({**FIELDS, "ls_heard": echo})).heard) == MAX_ACKS
 
 
 def join(fields):
@@ -135,7 +135,7 @@ FIELDS = {
     "uuid": UUID,
     "checksum": "0",
     "lord_valor": "0",
-    "lord_uuid": NOBODY,
+    "lord_uuid": NULL_UUID,
 }
 
 
@@ -205,7 +205,7 @@ def test_decode_when_the_name_is_empty_says_so():
         decode(join({**FIELDS, "name": ""}))
 
 
-@pytest.mark.parametrize("uuid", ["," * 36, UUID[1:] + ":", UUID.upper(), "\u00e9" * 18, NOBODY])
+@pytest.mark.parametrize("uuid", ["," * 36, UUID[1:] + ":", UUID.upper(), "\u00e9" * 18, NULL_UUID])
 def test_decode_when_nobody_could_echo_a_uuid_refuses_it_unless_it_is_of_a_uwsgi(uuid):
     assert decode(join({**FIELDS, "uuid": uuid})).uuid == uuid
     with pytest.raises(ValueError, match="has a uuid that is none"):
@@ -278,10 +278,12 @@ def test_decode_when_bits_are_flipped_refuses_or_makes_sense(bits):
 def test_checksum_does_not_depend_on_the_order(nodes, source):
     mixed = list(nodes)
     source.shuffle(mixed)
-    assert sum(sum_of(*node) for node in nodes) == sum(sum_of(*node) for node in mixed)
+    assert sum(node_checksum(*node) for node in nodes) == sum(
+        node_checksum(*node) for node in mixed
+    )
 
 
 def test_checksum_takes_bytes_as_signed_as_uwsgi_does():
     uuid = b"\xff".decode("utf-8", "surrogateescape") + "\0" * 35
-    assert sum_of(5, uuid) == 4
-    assert sum_of(0, uuid) == (1 << 64) - 1
+    assert node_checksum(5, uuid) == 4
+    assert node_checksum(0, uuid) == (1 << 64) - 1

@@ -7,14 +7,14 @@ from errno import ENOSYS, EPERM
 
 import pytest
 
-from lowsuper.core.syscalls import read_numbers
+from lowsuper.core.spec.syscalls import syscall_numbers
 from lowsuper.legion import sandbox
-from lowsuper.legion.sandbox import make_filter
+from lowsuper.legion.sandbox import build_filter
 
 X86, ARM = "x86_64", "aarch64"
 ALLOW, FAIL = 0x7FFF0000, 0x00050000
 ARCH = {X86: 0xC000003E, ARM: 0xC00000B7}
-NUMBERS = {machine: read_numbers(arch) for machine, arch in ARCH.items()}
+NUMBERS = {machine: syscall_numbers(arch) for machine, arch in ARCH.items()}
 
 
 def run(code: bytes, arch: int, number: int, *arguments: int) -> int:
@@ -37,7 +37,7 @@ def run(code: bytes, arch: int, number: int, *arguments: int) -> int:
 
 
 def ask(machine, name, *arguments, threads=False):
-    code = make_filter(machine, threads=threads)
+    code = build_filter(machine, threads=threads)
     number = NUMBERS[machine][name]
     return run(code, ARCH[machine], number, *arguments)
 
@@ -45,9 +45,9 @@ def ask(machine, name, *arguments, threads=False):
 @pytest.mark.parametrize("machine", [X86, ARM])
 @pytest.mark.parametrize("threads", [False, True])
 def test_what_is_on_the_list_is_allowed_and_all_else_fails(machine, threads):
-    code = make_filter(machine, threads=threads)
+    code = build_filter(machine, threads=threads)
     numbers = NUMBERS[machine]
-    names = (sandbox._CALLS + (sandbox._CALLS_OF_CLIENTS if threads else "")).split()
+    names = (sandbox._CALLS + (sandbox._CLIENT_CALLS if threads else "")).split()
     allowed = {numbers[name] for name in names if name in numbers}
     partly = {
         *(numbers[name] for name in ("mmap", "mprotect")),
@@ -79,8 +79,8 @@ def test_calls_that_depend_on_an_argument(machine):
 
 
 def test_other_machine_has_no_list():
-    assert make_filter("riscv64", threads=False) is None
+    assert build_filter("riscv64", threads=False) is None
 
 
 def test_every_listed_call_exists():
-    assert {*(sandbox._CALLS + sandbox._CALLS_OF_CLIENTS).split()} <= NUMBERS[X86].keys()
+    assert {*(sandbox._CALLS + sandbox._CLIENT_CALLS).split()} <= NUMBERS[X86].keys()

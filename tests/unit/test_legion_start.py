@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from lowsuper.core.legion import Etcd, Legion, LegionHook
-from lowsuper.core.values import Command, Endpoint, Origin, Secret
-from lowsuper.legion.start import decode_orders, encode_orders
+from lowsuper.core.spec.legion import EtcdSpec, LegionHook, LegionSpec
+from lowsuper.core.spec.values import Command, ConfigOrigin, Endpoint, Secret
+from lowsuper.legion.agent_config import decode_config, encode_config
 
 TEXTS = st.text(max_size=20) | st.binary(max_size=20).map(
     lambda data: data.decode("utf-8", "surrogateescape")
@@ -21,7 +21,7 @@ ENDPOINTS = st.builds(
 NODES = st.lists(ENDPOINTS, max_size=3).map(tuple)
 MAYBE = st.none() | TEXTS
 ETCDS = st.builds(
-    Etcd,
+    EtcdSpec,
     st.lists(TEXTS, max_size=3).map(tuple),
     NUMBERS,
     ca=MAYBE,
@@ -30,9 +30,9 @@ ETCDS = st.builds(
     user=MAYBE,
     password=st.none() | SECRETS,
 )
-NOWHERE = Origin("", 0, "", "")
+NOWHERE = ConfigOrigin("", 0, "", "")
 LEGIONS = st.builds(
-    Legion,
+    LegionSpec,
     TEXTS,
     st.just(NOWHERE),
     valor=NUMBERS,
@@ -65,23 +65,23 @@ LEGIONS = st.builds(
 )
 def test_orders_arrive_as_they_were_given(pairs, name, number):
     legions = tuple(legion for legion, _ in pairs)
-    patience = {legion.name: wait for legion, wait in pairs}
-    data = encode_orders(legions, patience, name=name, pid=number, uid=1, gid=2)
-    orders = decode_orders(data)
+    timeout = {legion.name: wait for legion, wait in pairs}
+    data = encode_config(legions, timeout, name=name, pid=number, uid=1, gid=2)
+    orders = decode_config(data)
     assert orders.legions == legions
-    assert orders.patience == tuple(patience.values())
+    assert orders.patience == tuple(timeout.values())
     assert (orders.name, orders.pid, orders.uid, orders.gid) == (name, number, 1, 2)
 
 
 def test_what_hooks_run_is_not_told():
     command = Command("mail boss", ("mail", "boss"))
-    origin = Origin("/etc/web.ini", 7, "legion-lord", "web cmd:mail boss")
+    origin = ConfigOrigin("/etc/web.ini", 7, "legion-lord", "web cmd:mail boss")
     hook = LegionHook("lord", origin, command)
-    legion = Legion("web", origin, hooks=(hook,))
-    data = encode_orders((legion,), {"web": 0}, name="n", pid=1, uid=1, gid=1)
+    legion = LegionSpec("web", origin, hooks=(hook,))
+    data = encode_config((legion,), {"web": 0}, name="n", pid=1, uid=1, gid=1)
     assert b"boss" not in data
     assert b"/etc/web.ini" not in data
-    assert decode_orders(data).legions == (legion.replace(hooks=(), origin=NOWHERE),)
+    assert decode_config(data).legions == (legion.replace(hooks=(), origin=NOWHERE),)
 
 
 @pytest.mark.parametrize(
@@ -101,4 +101,4 @@ def test_what_hooks_run_is_not_told():
 )
 def test_what_is_no_orders_is_refused_without_being_repeated(data):
     with pytest.raises(ValueError, match=r"^are no orders \(\w+\)$"):
-        decode_orders(data)
+        decode_config(data)

@@ -17,6 +17,6 @@ def test_messages_of_the_agent_have_a_number():
         for kind, fields in messages._TYPES.items()
     }
     digest = sha256(repr(sorted(forms.items())).encode()).hexdigest()[:12]
-    assert KNOWN.get(messages.TONGUE) == digest, (
+    assert KNOWN.get(messages.PROTOCOL_VERSION) == digest, (
         "the messages are others: raise messages.TONGUE, then note the new digest here"
     )

@@ -14,10 +14,10 @@ import pytest
 from config_world import load_text
 from docutils.core import publish_doctree
 
-from lowsuper.config import keys, options
-from lowsuper.core import backoff
-from lowsuper.core.daemon import common
-from lowsuper.core.model import fill_in
+from lowsuper.config.daemon import keys
+from lowsuper.config.instance import options
+from lowsuper.core.daemon import backoff, transitions
+from lowsuper.core.spec.model import apply_defaults
 from lowsuper.log import streams
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -38,10 +38,10 @@ SETTINGS = [entry for entry in ENTRIES if entry.scope in GENERATOR.TABLES]
 
 # Defaults that the code applies at run time to a field that is None.
 RUNTIME_DEFAULTS = {
-    "max_throttle": backoff.LONGEST,
-    "health_every": common.HEALTH_EVERY,
-    "health_fails": common.HEALTH_FAILS,
-    "log_backups": streams.BACKUPS,
+    "max_throttle": backoff.DEFAULT_MAX_DELAY,
+    "health_every": transitions.DEFAULT_HEALTH_INTERVAL,
+    "health_fails": transitions.DEFAULT_HEALTH_FAILS,
+    "log_backups": streams.DEFAULT_BACKUPS,
 }
 
 
@@ -69,7 +69,7 @@ def effective_config(entry, line):
     elif entry.page == "lowsuper-cluster":
         sections["option"] += "legion-mcast = jobs 225.1.1.1:9191 1 aes-256-gcm:secret\n"
     sections[entry.scope] += line
-    return fill_in(load_text("\n".join(sections.values()))).replace(origins=(), notices=())
+    return apply_defaults(load_text("\n".join(sections.values()))).replace(origins=(), notices=())
 
 
 def test_generated_files_are_up_to_date():

@@ -7,75 +7,83 @@ from typing import get_args
 import pytest
 
 from lowsuper.core import events, master
-from lowsuper.core.daemon import Backoff, Down, Looking, Over, Starting, Stopping, Up
+from lowsuper.core.base.units import SECOND, exit_code
+from lowsuper.core.daemon import Backoff, CheckingPidfile, Down, Finished, Starting, Stopping, Up
 from lowsuper.core.events import (
-    Announce,
-    Applied,
-    Asked,
+    AnnounceReady,
+    AwaitDependencies,
     Boot,
+    Broadcast,
     CancelLoad,
-    Cleared,
-    DaemonConcluded,
+    ConfigApplied,
+    ConfigRejected,
+    ConfigReloaded,
+    ControlCommand,
+    ControlDaemonExited,
     DaemonDown,
-    DaemonEnded,
-    DaemonMoved,
-    DaemonSettled,
-    DaemonWaits,
+    DaemonFileTouched,
+    DaemonFinished,
+    DaemonStateChanged,
+    DependenciesReady,
+    Dispatch,
     DropPrivileges,
-    Due,
-    FifoByte,
-    Finish,
-    Forget,
-    Halt,
-    HookEnded,
-    HookTouched,
+    ExitMaster,
+    FifoCommand,
+    HookFileTouched,
+    HookFinished,
     Kill,
     KillHook,
     LoadConfig,
-    Loaded,
-    LoadRefused,
+    Log,
+    LogStats,
     LordChanged,
     Reload,
-    ReloadTouched,
+    ReloadFileTouched,
+    RemoveDaemon,
+    RenameOldInstance,
     ReopenLogs,
-    Reset,
+    ResetFailures,
     Restart,
     RunHook,
-    Say,
-    SayStats,
     SelectFifo,
-    SetAside,
     SetTimer,
-    Signalled,
+    SignalReceived,
     Start,
+    StartOutcome,
+    StartTriggered,
     Stop,
-    Tell,
-    TellAll,
-    Timer,
-    Touched,
+    Terminate,
+    TimerExpired,
     WritePidfiles,
 )
-from lowsuper.core.hook import Exec, Exit, Hook, MakeDirectory, Print
-from lowsuper.core.master import BOOTING, ENDED, RELOADING, RUNNING, STOPPING, Master, find_waiting
-from lowsuper.core.model import DaemonSpec, MasterSpec
-from lowsuper.core.notes import (
-    AllStarted,
-    DaemonBusy,
-    DaemonNeeds,
-    HookFailed,
-    HookPrints,
-    HookRuns,
-    MasterEnds,
-    MasterIgnores,
-    MasterKills,
-    MasterReloaded,
-    MasterReloads,
-    MasterStops,
+from lowsuper.core.master import (
+    BOOTING,
+    ENDED,
+    RELOADING,
+    RUNNING,
+    STOPPING,
+    MasterState,
+    find_waiting,
 )
-from lowsuper.core.units import SECOND, exit_code
-from lowsuper.core.values import Command, Origin
+from lowsuper.core.report.log_events import (
+    DependencyUnavailable,
+    HookFailed,
+    HookOutput,
+    HookStarted,
+    ReloadCompleted,
+    ReloadStarted,
+    RequestIgnored,
+    ScheduledRunSkipped,
+    ShutdownCompleted,
+    ShutdownForced,
+    ShutdownStarted,
+    StartupCompleted,
+)
+from lowsuper.core.spec.hook import Exec, Exit, Hook, MakeDirectory, Print
+from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+from lowsuper.core.spec.values import Command, ConfigOrigin
 
-ORIGIN = Origin("f.ini", 1, "", "")
+ORIGIN = ConfigOrigin("f.ini", 1, "", "")
 HUP, INT, QUIT, USR1, TERM = 1, 2, 3, 10, 15
 UP = Up(1, 0, 1, 77)
 
@@ -84,9 +92,9 @@ def daemon(name, **fields):
     return DaemonSpec(name, Command(name, (name,)), ORIGIN, **fields)
 
 
-def hook(phase, text="true", deed=None, **fields):
-    deed = deed or Exec(Command(text, (text,)))
-    return Hook(phase, deed, Origin("f.ini", 1, f"exec-{phase}", text), **fields)
+def hook(phase, text="true", action=None, **fields):
+    action = action or Exec(Command(text, (text,)))
+    return Hook(phase, action, ConfigOrigin("f.ini", 1, f"exec-{phase}", text), **fields)
 
 
 def config(*daemons, **fields):
@@ -97,7 +105,7 @@ class Play:
     """A master machine and the states of its daemons, as a test sets them."""
 
     def __init__(self, spec, **states):
-        self.spec, self.now, self.state = spec, 0, Master()
+        self.spec, self.now, self.state = spec, 0, MasterState()
         self.daemons = {each.name: Down() for each in spec.daemons} | states
 
     def step(self, event):
@@ -115,7 +123,7 @@ class Play:
         done = []
         for name in names:
             self.daemons[name] = UP if ok else Backoff(1, 1, 9)
-            done += self.step(DaemonSettled(name, ok, first=True))
+            done += self.step(StartOutcome(name, ok, first=True))
         return done
 
     def down(self, *names, **fields):
@@ -131,7 +139,7 @@ class Play:
         self.daemons = {each.name: self.daemons.get(each.name, Down()) for each in spec.daemons} | {
             name: state for name, state in self.daemons.items() if state != Down()
         }
-        return self.step(Loaded())
+        return self.step(ConfigReloaded())
 
 
 def going(then="down"):
@@ -140,12 +148,12 @@ def going(then="down"):
 
 
 def notes(actions):
-    return [action.note for action in actions if isinstance(action, Say)]
+    return [action.event for action in actions if isinstance(action, Log)]
 
 
 def acts(actions):
     """The actions without the words."""
-    return [action for action in actions if not isinstance(action, Say)]
+    return [action for action in actions if not isinstance(action, Log)]
 
 
 # Boot.
@@ -160,7 +168,7 @@ def test_boot_runs_everything_in_order():
     done = acts(play.step(Boot()))
     for index in (5, 4, 3, 2, 1):
         assert done[-1] == RunHook(play.spec.hooks[index])
-        done += acts(play.step(HookEnded(0)))
+        done += acts(play.step(HookFinished(0)))
     done += acts(play.settle("a", "b"))
     assert done == [
         RunHook(play.spec.hooks[5]),
@@ -171,21 +179,21 @@ def test_boot_runs_everything_in_order():
         DropPrivileges(),
         WritePidfiles(dropped=True),
         RunHook(play.spec.hooks[1]),
-        Tell("a", Start()),
-        Tell("b", Start()),
-        Announce(),
+        Dispatch("a", Start()),
+        Dispatch("b", Start()),
+        AnnounceReady(),
     ]
 
 
 def test_apply_that_takes_out_what_is_to_be_restarted_does_not_wait_for_it():
     play = Play(config(daemon("a"), daemon("b", requires=("a",)))).boot()
-    play.step(Asked("restart", ("a",), "uid 0"))
-    assert set(play.state.returning) == {"a", "b"}
+    play.step(ControlCommand("restart", ("a",), "uid 0"))
+    assert set(play.state.restarting) == {"a", "b"}
     play.spec = config(daemon("a"))
-    play.step(Applied((), ("b",), ()))
+    play.step(ConfigApplied((), ("b",), ()))
     play.down("b", "a")
     play.settle("a")
-    assert (play.state.returning, play.state.unsettled, play.state.alive) == ((), 0, 1)
+    assert (play.state.restarting, play.state.pending_starts, play.state.active_count) == ((), 0, 1)
 
 
 @pytest.mark.parametrize("applies", [False, True])
@@ -194,13 +202,15 @@ def test_whoever_takes_a_place_starts_when_it_is_left(applies):
     play.spec = config(daemon("new"), daemon("c"), daemon("other"))
     play.daemons = {"new": Down(), "other": Down()} | play.daemons
     heirs = ((("old",), ("new",)),)
-    event = Applied(("new", "other"), ("old",), (), heirs) if applies else Loaded(heirs)
+    event = (
+        ConfigApplied(("new", "other"), ("old",), (), heirs) if applies else ConfigReloaded(heirs)
+    )
     done = play.step(event)
-    assert Tell("other", Start()) in done
-    assert Tell("new", Start()) not in done
+    assert Dispatch("other", Start()) in done
+    assert Dispatch("new", Start()) not in done
     play.settle("other")
     assert find_waiting(play.spec, play.state) >= {"new"}
-    assert Tell("new", Start()) in play.down("old")
+    assert Dispatch("new", Start()) in play.down("old")
     play.settle("new")
     assert (play.state.successions, play.state.waiting) == ((), ())
 
@@ -208,69 +218,75 @@ def test_whoever_takes_a_place_starts_when_it_is_left(applies):
 def test_two_that_change_places_start_when_both_have_left():
     play = Play(config(daemon("a"), daemon("b"))).boot()
     heirs = ((("a",), ("b",)), (("b",), ("a",)))
-    assert acts(play.step(Applied((), (), ("a", "b"), heirs))) == [
-        Tell("b", Halt()),
-        Tell("a", Halt()),
+    assert acts(play.step(ConfigApplied((), (), ("a", "b"), heirs))) == [
+        Dispatch("b", Terminate()),
+        Dispatch("a", Terminate()),
     ]
     assert acts(play.down("a")) == []
-    assert acts(play.down("b")) == [Tell("b", Start()), Tell("a", Start())]
+    assert acts(play.down("b")) == [Dispatch("b", Start()), Dispatch("a", Start())]
 
 
 def test_apply_that_wants_back_what_is_ending_starts_it_when_it_is_gone():
     play = Play(config(daemon("a"), daemon("b"))).boot()
     play.spec = config(daemon("a"))
-    play.step(Applied((), ("b",), ()))
+    play.step(ConfigApplied((), ("b",), ()))
     play.daemons["b"] = going()
     play.spec = config(daemon("a"), daemon("b"))
-    assert Tell("b", Start()) not in play.step(Applied(("b",), (), ()))
-    assert Tell("b", Start()) in play.down("b")
+    assert Dispatch("b", Start()) not in play.step(ConfigApplied(("b",), (), ()))
+    assert Dispatch("b", Start()) in play.down("b")
     play.settle("b")
-    assert (play.state.returning, play.state.unsettled, play.state.alive) == ((), 0, 2)
+    assert (play.state.restarting, play.state.pending_starts, play.state.active_count) == ((), 0, 2)
 
 
 def test_apply_of_what_is_new_and_required_by_another_starts_it_once():
     play = Play(config(daemon("b"))).boot()
-    play.daemons["b"] = Over(1, "done", 0)
-    play.step(DaemonConcluded("b", failed=False, status=0))
+    play.daemons["b"] = Finished(1, "done", 0)
+    play.step(DaemonFinished("b", failed=False, status=0))
     play.spec = config(daemon("a"), daemon("b", requires=("a",)))
-    done = play.step(Applied(("a",), (), ("b",)))
-    assert acts(done) == [Tell("a", Start()), Tell("b", Reset())]
-    assert (play.state.alive, play.state.unsettled, play.state.waiting) == (1, 2, ("b",))
+    done = play.step(ConfigApplied(("a",), (), ("b",)))
+    assert acts(done) == [Dispatch("a", Start()), Dispatch("b", ResetFailures())]
+    assert (play.state.active_count, play.state.pending_starts, play.state.waiting) == (
+        1,
+        2,
+        ("b",),
+    )
 
 
 def test_apply_keeps_down_what_is_stopped_though_a_change_requires_it():
     play = Play(config(daemon("a"), daemon("b"))).boot()
-    play.step(Asked("stop", ("a",), "uid 0"))
+    play.step(ControlCommand("stop", ("a",), "uid 0"))
     play.down("a")
-    play.daemons["b"] = Over(1, "done", 0)
-    play.step(DaemonConcluded("b", failed=False, status=0))
+    play.daemons["b"] = Finished(1, "done", 0)
+    play.step(DaemonFinished("b", failed=False, status=0))
     play.spec = config(daemon("a"), daemon("b", requires=("a",)))
-    done = play.step(Applied((), (), ("b",)))
-    assert notes(done)[1:] == [DaemonNeeds("b", "a", started=False)]
-    assert (acts(done), play.state.held) == ([Tell("b", Reset())], ("a",))
+    done = play.step(ConfigApplied((), (), ("b",)))
+    assert notes(done)[1:] == [DependencyUnavailable("b", "a", started=False)]
+    assert (acts(done), play.state.held) == ([Dispatch("b", ResetFailures())], ("a",))
 
 
 def test_reload_forgets_what_is_down_and_not_wanted_any_more():
     play = Play(config(daemon("a"), daemon("b"))).boot()
-    play.step(Asked("stop", ("b",), "uid 0"))
+    play.step(ControlCommand("stop", ("b",), "uid 0"))
     play.down("b")
-    play.step(Signalled(HUP))
-    assert Forget("b") in play.load(config(daemon("a")))
+    play.step(SignalReceived(HUP))
+    assert RemoveDaemon("b") in play.load(config(daemon("a")))
 
 
 def test_start_of_one_that_waits_for_its_next_try_is_that_try():
     play = Play(config(daemon("a"), daemon("b"))).boot()
     play.daemons["a"] = Backoff(1, 1, 9)
-    assert acts(play.step(Asked("start", ("a", "b"), "uid 0"))) == [Tell("a", Restart())]
+    assert acts(play.step(ControlCommand("start", ("a", "b"), "uid 0"))) == [
+        Dispatch("a", Restart())
+    ]
 
 
 def test_what_is_to_be_started_waits_for_it_from_the_beginning():
     play = Play(config(daemon("a"), daemon("b"), daemon("c"), hooks=(hook("as-root"),)))
     play.step(Boot())
     assert find_waiting(play.spec, play.state) == {"a", "b", "c"}
-    play.step(Asked("stop", ("b",), "uid 0"))
+    play.step(ControlCommand("stop", ("b",), "uid 0"))
     assert find_waiting(play.spec, play.state) == {"a", "c"}
-    play.step(HookEnded(0))
+    play.step(HookFinished(0))
     play.settle("a", "c")
     assert play.state.phase == RUNNING
     assert find_waiting(play.spec, play.state) == frozenset()
@@ -278,8 +294,8 @@ def test_what_is_to_be_started_waits_for_it_from_the_beginning():
 
 def test_boot_when_two_hooks_of_a_phase_runs_them_in_file_order():
     play = Play(config(hooks=(hook("asap", "x"), hook("asap", "y"))))
-    assert notes(play.step(Boot())) == [HookRuns("exec-asap", "x")]
-    assert notes(play.step(HookEnded(0)))[0] == HookRuns("exec-asap", "y")
+    assert notes(play.step(Boot())) == [HookStarted("exec-asap", "x")]
+    assert notes(play.step(HookFinished(0)))[0] == HookStarted("exec-asap", "y")
 
 
 @pytest.mark.parametrize(
@@ -302,14 +318,14 @@ def test_boot_says_how_many_could_not_be_started():
     play.step(Boot())
     play.now = 5
     assert play.settle("a", ok=False) == []
-    assert notes(play.settle("b")) == [AllStarted(2, 1, 5)]
+    assert notes(play.settle("b")) == [StartupCompleted(2, 1, 5)]
 
 
 def test_settled_when_not_the_first_does_not_count():
     play = Play(config(daemon("a"), daemon("b")))
     play.step(Boot())
-    play.step(DaemonSettled("a", ok=True, first=True))
-    assert play.step(DaemonSettled("a", ok=True, first=False)) == []
+    play.step(StartOutcome("a", ok=True, first=True))
+    assert play.step(StartOutcome("a", ok=True, first=False)) == []
     assert play.state.phase == BOOTING
 
 
@@ -321,30 +337,30 @@ def test_settled_when_not_the_first_does_not_count():
 def test_hook_when_it_fails_ends_with_1(phase, status):
     play = Play(config(daemon("a"), hooks=(hook(phase, "bad"),)))
     play.step(Boot())
-    done = play.step(HookEnded(status))
+    done = play.step(HookFinished(status))
     assert notes(done)[0] == HookFailed(f"exec-{phase}", "bad", status, fatal=True)
-    assert done[-1] == Finish(1)
-    assert Tell("a", Start()) not in done
+    assert done[-1] == ExitMaster(1)
+    assert Dispatch("a", Start()) not in done
 
 
 def test_exit_hook_when_it_fails_is_only_said():
     play = Play(config(hooks=(hook("as-user-atexit", "bad"),))).boot()
-    play.step(Signalled(TERM))
-    done = play.step(HookEnded(256))
+    play.step(SignalReceived(TERM))
+    done = play.step(HookFinished(256))
     assert notes(done) == [
         HookFailed("exec-as-user-atexit", "bad", 256, fatal=False),
-        MasterEnds(0),
+        ShutdownCompleted(0),
     ]
-    assert done[-1] == Finish(0)
+    assert done[-1] == ExitMaster(0)
 
 
 def test_stop_during_a_hook_kills_it_and_starts_nothing():
     play = Play(config(daemon("a"), hooks=(hook("as-root"), hook("as-user"))))
     play.step(Boot())
-    done = play.step(Signalled(TERM))
+    done = play.step(SignalReceived(TERM))
     assert KillHook() in done
-    assert Finish(0) not in done
-    assert acts(play.step(HookEnded(9))) == [Finish(0)]
+    assert ExitMaster(0) not in done
+    assert acts(play.step(HookFinished(9))) == [ExitMaster(0)]
 
 
 @pytest.mark.parametrize(("phase", "cleans"), [("as-root", False), ("as-user", True)])
@@ -352,17 +368,17 @@ def test_stop_before_the_drop_runs_no_exit_hook(phase, cleans):
     """What is for the unprivileged user must not run as root."""
     play = Play(config(hooks=(hook(phase), hook("as-user-atexit")), user="www"))
     play.step(Boot())
-    play.step(Signalled(TERM))
-    done = play.step(HookEnded(9))
+    play.step(SignalReceived(TERM))
+    done = play.step(HookFinished(9))
     assert (RunHook(play.spec.hooks[1]) in done) == cleans
-    assert (Finish(0) in done) == (not cleans)
+    assert (ExitMaster(0) in done) == (not cleans)
 
 
 def test_advance_when_a_hook_runs_does_not_start_the_next():
     play = Play(config(daemon("a"), hooks=(hook("as-user-atexit"), hook("as-user-atexit")))).boot()
-    play.step(Signalled(TERM))
+    play.step(SignalReceived(TERM))
     assert RunHook(play.spec.hooks[0]) in play.down("a")
-    assert play.step(DaemonSettled("a", ok=False, first=True)) == []
+    assert play.step(StartOutcome("a", ok=False, first=True)) == []
 
 
 @pytest.mark.parametrize(
@@ -371,22 +387,22 @@ def test_advance_when_a_hook_runs_does_not_start_the_next():
 def test_hook_that_fails_where_no_privileges_are_dropped_is_followed_by_exit_hooks(fields, cleans):
     play = Play(config(hooks=(hook("asap"), hook("as-user-atexit", "clean")), **fields))
     play.step(Boot())
-    assert (RunHook(play.spec.hooks[1]) in play.step(HookEnded(256))) == cleans
+    assert (RunHook(play.spec.hooks[1]) in play.step(HookFinished(256))) == cleans
 
 
 def test_hook_when_safe_and_it_fails_is_only_said():
     safe = Exec(Command("x", ("x",)), safe=True)
     play = Play(config(hooks=(hook("asap", "x", safe), hook("asap", "y"))))
     play.step(Boot())
-    done = play.step(HookEnded(256))
+    done = play.step(HookFinished(256))
     assert notes(done)[0] == HookFailed("exec-asap", "x", 256, fatal=False)
     assert acts(done) == [RunHook(play.spec.hooks[1])]
 
 
 def test_hook_when_private_keeps_its_text_out_of_the_notes():
     play = Play(config(hooks=(hook("asap", "secret", MakeDirectory("/secret"), private=True),)))
-    assert notes(play.step(Boot())) == [HookRuns("exec-asap", "(private)")]
-    failed = notes(play.step(HookEnded(256, "mkdir /x: refused")))[0]
+    assert notes(play.step(Boot())) == [HookStarted("exec-asap", "(private)")]
+    failed = notes(play.step(HookFinished(256, "mkdir /x: refused")))[0]
     assert failed == HookFailed("exec-asap", "(private)", 256, True, "mkdir /x: refused")
 
 
@@ -394,9 +410,9 @@ def test_hook_that_prints_is_said_and_waits_for_nothing():
     play = Play(config(hooks=(hook("asap", "p", Print("hello")), hook("asap", "x"))))
     done = play.step(Boot())
     assert notes(done) == [
-        HookRuns("exec-asap", "p"),
-        HookPrints("hello"),
-        HookRuns("exec-asap", "x"),
+        HookStarted("exec-asap", "p"),
+        HookOutput("hello"),
+        HookStarted("exec-asap", "x"),
     ]
     assert acts(done) == [RunHook(play.spec.hooks[1])]
 
@@ -405,16 +421,16 @@ def test_hook_that_prints_is_said_and_waits_for_nothing():
 def test_exit_hook_at_the_start_ends_with_its_code(phase):
     play = Play(config(daemon("a"), hooks=(hook(phase, "e", Exit(5)), hook("as-user", "x"))))
     done = play.step(Boot())
-    assert done[-1] == Finish(5)
-    assert Tell("a", Start()) not in done
+    assert done[-1] == ExitMaster(5)
+    assert Dispatch("a", Start()) not in done
     assert not [action for action in done if isinstance(action, RunHook)]
 
 
 def test_exit_hook_at_the_end_leaves_out_those_after_it():
     hooks = (hook("as-user-atexit", "e", Exit(42)), hook("as-user-atexit", "x"))
     play = Play(config(daemon("a"), hooks=hooks)).boot()
-    play.step(Signalled(TERM))
-    assert acts(play.down("a")) == [Finish(42)]
+    play.step(SignalReceived(TERM))
+    assert acts(play.down("a")) == [ExitMaster(42)]
 
 
 def test_hook_of_post_jail_is_not_the_masters_business():
@@ -428,55 +444,55 @@ def test_hook_of_post_jail_is_not_the_masters_business():
 def test_touch_hook_runs_when_its_file_changes():
     play = Play(config(daemon("a"), hooks=(hook("touch", "t"),))).boot()
     touch = play.spec.hooks[0]
-    assert acts(play.step(HookTouched(touch))) == [RunHook(touch)]
-    assert play.step(HookEnded(0)) == []
+    assert acts(play.step(HookFileTouched(touch))) == [RunHook(touch)]
+    assert play.step(HookFinished(0)) == []
     assert play.state.phase == RUNNING
 
 
 def test_touch_hook_when_it_fails_is_only_said():
     play = Play(config(daemon("a"), hooks=(hook("touch", "t"),))).boot()
-    play.step(HookTouched(play.spec.hooks[0]))
-    assert notes(play.step(HookEnded(256))) == [HookFailed("exec-touch", "t", 256, fatal=False)]
+    play.step(HookFileTouched(play.spec.hooks[0]))
+    assert notes(play.step(HookFinished(256))) == [HookFailed("exec-touch", "t", 256, fatal=False)]
     assert play.state.phase == RUNNING
 
 
 def test_touch_hook_when_touched_while_it_runs_runs_once_more():
     play = Play(config(daemon("a"), hooks=(hook("touch", "t"), hook("touch", "u")))).boot()
     first, second = play.spec.hooks
-    play.step(HookTouched(first))
-    for event in (HookTouched(second), HookTouched(first), HookTouched(first)):
+    play.step(HookFileTouched(first))
+    for event in (HookFileTouched(second), HookFileTouched(first), HookFileTouched(first)):
         assert play.step(event) == []
-    assert acts(play.step(HookEnded(0))) == [RunHook(second)]
-    assert acts(play.step(HookEnded(0))) == [RunHook(first)]
-    assert play.step(HookEnded(0)) == []
+    assert acts(play.step(HookFinished(0))) == [RunHook(second)]
+    assert acts(play.step(HookFinished(0))) == [RunHook(first)]
+    assert play.step(HookFinished(0)) == []
 
 
 def test_touch_hook_before_everything_runs_is_left_out():
     play = Play(config(daemon("a"), hooks=(hook("touch", "t"),)))
     play.step(Boot())
-    assert play.step(HookTouched(play.spec.hooks[0])) == []
-    assert AllStarted(1, 0, 0) in notes(play.settle("a"))
+    assert play.step(HookFileTouched(play.spec.hooks[0])) == []
+    assert StartupCompleted(1, 0, 0) in notes(play.settle("a"))
     assert play.state.hook is None
 
 
 def test_touch_hook_that_runs_does_not_hold_up_a_reload_but_its_start():
     play = Play(config(daemon("a"), hooks=(hook("touch", "t"),))).boot()
-    play.step(HookTouched(play.spec.hooks[0]))
-    play.step(Signalled(HUP))
-    assert acts(play.load(config(daemon("a")))) == [TellAll(Reload())]
+    play.step(HookFileTouched(play.spec.hooks[0]))
+    play.step(SignalReceived(HUP))
+    assert acts(play.load(config(daemon("a")))) == [Broadcast(Reload())]
     play.down("a")
     play.settle("a")
-    assert notes(play.step(HookEnded(0))) == [MasterReloaded(0)]
+    assert notes(play.step(HookFinished(0))) == [ReloadCompleted(0)]
     assert play.state.phase == RUNNING
 
 
 def test_stop_during_a_touch_hook_kills_it_and_forgets_the_others():
     play = Play(config(daemon("a"), hooks=(hook("touch", "t"), hook("touch", "u")))).boot()
-    play.step(HookTouched(play.spec.hooks[0]))
-    play.step(HookTouched(play.spec.hooks[1]))
-    assert KillHook() in play.step(Signalled(TERM))
+    play.step(HookFileTouched(play.spec.hooks[0]))
+    play.step(HookFileTouched(play.spec.hooks[1]))
+    assert KillHook() in play.step(SignalReceived(TERM))
     play.down("a")
-    assert acts(play.step(HookEnded(9))) == [Finish(0)]
+    assert acts(play.step(HookFinished(9))) == [ExitMaster(0)]
 
 
 # Reload.
@@ -485,126 +501,126 @@ def test_stop_during_a_touch_hook_kills_it_and_forgets_the_others():
 @pytest.mark.parametrize(
     ("event", "why"),
     [
-        (Signalled(HUP), "SIGHUP"),
-        (FifoByte("r"), "master-fifo r"),
+        (SignalReceived(HUP), "SIGHUP"),
+        (FifoCommand("r"), "master-fifo r"),
     ],
 )
 def test_reload_reads_the_files_before_anything_else(event, why):
     play = Play(config(daemon("a"))).boot()
-    assert play.step(event) == [Say(MasterReloads(why, brutal=False)), LoadConfig()]
+    assert play.step(event) == [Log(ReloadStarted(why, brutal=False)), LoadConfig()]
     assert play.state.phase == RUNNING
 
 
 def test_reload_when_refused_changes_nothing():
     play = Play(config(daemon("a"))).boot()
     before = play.state
-    play.step(Signalled(HUP))
-    assert play.step(LoadRefused()) == []
+    play.step(SignalReceived(HUP))
+    assert play.step(ConfigRejected()) == []
     assert play.state.replace(buckets=()) == before
 
 
 def test_reload_starts_each_daemon_when_its_old_one_is_gone():
     play = Play(config(daemon("a"), daemon("b"))).boot()
-    play.step(Signalled(HUP))
-    assert acts(play.load(play.spec)) == [TellAll(Reload())]
+    play.step(SignalReceived(HUP))
+    assert acts(play.load(play.spec)) == [Broadcast(Reload())]
     assert play.state.phase == RELOADING
-    assert play.down("b") == [Tell("b", Start())]
+    assert play.down("b") == [Dispatch("b", Start())]
     assert play.settle("b") == []
-    assert play.down("a") == [Tell("a", Start())]
+    assert play.down("a") == [Dispatch("a", Start())]
     play.now = 7
-    assert play.settle("a") == [Say(MasterReloaded(7))]
+    assert play.settle("a") == [Log(ReloadCompleted(7))]
     assert play.state.phase == RUNNING
-    assert play.state.alive == 2
+    assert play.state.active_count == 2
 
 
 def test_reload_when_daemons_are_added_and_removed_starts_and_forgets_them():
     play = Play(config(daemon("a"), daemon("old"))).boot()
-    play.step(Signalled(HUP))
+    play.step(SignalReceived(HUP))
     assert acts(play.load(config(daemon("new"), daemon("a")))) == [
-        TellAll(Reload()),
-        Tell("new", Start()),
+        Broadcast(Reload()),
+        Dispatch("new", Start()),
     ]
-    assert play.down("old") == [Forget("old")]
-    assert play.state.alive == 2
+    assert play.down("old") == [RemoveDaemon("old")]
+    assert play.state.active_count == 2
     play.down("a")
     play.settle("new")
-    assert notes(play.settle("a")) == [MasterReloaded(0)]
+    assert notes(play.settle("a")) == [ReloadCompleted(0)]
 
 
 def test_reload_does_not_wait_for_removed_daemons():
     play = Play(config(daemon("a"), daemon("old"))).boot()
-    play.step(Signalled(HUP))
+    play.step(SignalReceived(HUP))
     play.load(config(daemon("a")))
     play.down("a")
     play.settle("a")
     assert play.state.phase == RUNNING
-    assert play.down("old") == [Forget("old")]
+    assert play.down("old") == [RemoveDaemon("old")]
 
 
 def test_reload_when_nothing_is_left_to_run_is_done_at_once():
     play = Play(config(daemon("a"))).boot()
-    play.step(Signalled(HUP))
-    assert notes(play.load(config())) == [MasterReloaded(0)]
-    assert play.down("a") == [Forget("a")]
-    assert play.step(Signalled(TERM))[-1] == Finish(0)
+    play.step(SignalReceived(HUP))
+    assert notes(play.load(config())) == [ReloadCompleted(0)]
+    assert play.down("a") == [RemoveDaemon("a")]
+    assert play.step(SignalReceived(TERM))[-1] == ExitMaster(0)
 
 
 def test_reload_when_brutal_kills_but_is_followed_by_the_next():
     play = Play(config(daemon("a"))).boot()
-    assert MasterReloads("master-fifo R", brutal=True) in notes(play.step(FifoByte("R")))
-    assert acts(play.load(play.spec)) == [TellAll(Kill()), TellAll(Reload())]
+    assert ReloadStarted("master-fifo R", brutal=True) in notes(play.step(FifoCommand("R")))
+    assert acts(play.load(play.spec)) == [Broadcast(Kill()), Broadcast(Reload())]
     play.down("a")
     play.settle("a")
-    play.step(FifoByte("r"))
-    assert acts(play.load(play.spec)) == [TellAll(Reload())]
+    play.step(FifoCommand("r"))
+    assert acts(play.load(play.spec)) == [Broadcast(Reload())]
 
 
 @pytest.mark.parametrize(("user", "hooks"), [(None, [1, 2]), ("www", [2])])
 def test_reload_with_hooks_runs_them_between_the_last_end_and_the_first_start(user, hooks):
     phases = ("asap", "as-root", "as-user", "as-user-atexit")
     play = Play(config(daemon("a"), daemon("b"), user=user)).boot()
-    play.step(Signalled(HUP))
+    play.step(SignalReceived(HUP))
     new = config(daemon("a"), daemon("b"), user=user, hooks=tuple(map(hook, phases)))
-    assert acts(play.load(new)) == [TellAll(Reload())]
+    assert acts(play.load(new)) == [Broadcast(Reload())]
     assert play.down("a") == []
     done = acts(play.down("b"))
     for index in hooks:
         assert done == [RunHook(play.spec.hooks[index])]
-        done = acts(play.step(HookEnded(0)))
-    assert done == [Tell("a", Start()), Tell("b", Start())]
-    assert notes(play.settle("a", "b")) == [MasterReloaded(0)]
+        done = acts(play.step(HookFinished(0)))
+    assert done == [Dispatch("a", Start()), Dispatch("b", Start())]
+    assert notes(play.settle("a", "b")) == [ReloadCompleted(0)]
 
 
 def test_reload_when_a_hook_fails_stops_with_1():
     play = Play(config()).boot()
-    play.step(Signalled(HUP))
+    play.step(SignalReceived(HUP))
     play.load(config(hooks=(hook("as-user"),)))
-    assert play.step(HookEnded(256))[-1] == Finish(1)
+    assert play.step(HookFinished(256))[-1] == ExitMaster(1)
 
 
 def test_reload_when_booting_is_remembered():
     play = Play(config(daemon("a")))
     play.step(Boot())
-    assert play.step(Signalled(HUP)) == []
+    assert play.step(SignalReceived(HUP)) == []
     assert play.settle("a")[-2:] == [
-        Say(MasterReloads("asked for meanwhile", brutal=False)),
+        Log(ReloadStarted("asked for meanwhile", brutal=False)),
         LoadConfig(),
     ]
-    assert not play.state.again
+    assert not play.state.reload_pending
 
 
 def test_reload_when_a_daemon_runs_and_is_never_ready_does_not_wait_for_it():
     play = Play(config(daemon("a"), daemon("b")))
     play.step(Boot())
     play.settle("a")
-    play.daemons["b"] = UP.replace(ready=False, first=True)
-    assert LoadConfig() in play.step(Signalled(HUP))
-    assert acts(play.load(play.spec)) == [TellAll(Reload())]
+    play.daemons["b"] = UP.replace(ready=False, first_attempt=True)
+    assert LoadConfig() in play.step(SignalReceived(HUP))
+    assert acts(play.load(play.spec)) == [Broadcast(Reload())]
     play.settle("b", ok=False)
     play.down("a")
     play.down("b")
     assert play.settle("a") == []
-    assert play.settle("b") == [Announce(), Say(MasterReloaded(0))]
+    assert play.settle("b") == [AnnounceReady(), Log(ReloadCompleted(0))]
 
 
 @pytest.mark.parametrize("mends", [True, False])
@@ -612,97 +628,101 @@ def test_apply_when_a_daemon_is_never_ready_brings_in_what_mends_it(mends):
     play = Play(config(daemon("a"), daemon("b")))
     play.step(Boot())
     play.settle("a")
-    assert play.step(Asked("apply")) == [], "b may come up yet"
-    play.daemons["b"] = UP.replace(ready=False, first=True)
-    assert play.step(DaemonMoved()) == [LoadConfig(applies=True)]
-    assert play.step(Asked("apply")) == [], "once is enough"
+    assert play.step(ControlCommand("apply")) == [], "b may come up yet"
+    play.daemons["b"] = UP.replace(ready=False, first_attempt=True)
+    assert play.step(DaemonStateChanged()) == [LoadConfig(incremental=True)]
+    assert play.step(ControlCommand("apply")) == [], "once is enough"
     if not mends:
-        assert acts(play.step(Applied((), (), ()))) == [LoadConfig(applies=True)]
+        assert acts(play.step(ConfigApplied((), (), ()))) == [LoadConfig(incremental=True)]
         return
-    assert acts(play.step(Applied((), (), ("b",)))) == [Tell("b", Halt())], "first it is told that"
-    assert play.step(DaemonMoved()) == [LoadConfig(applies=True)]
-    play.step(DaemonSettled("b", ok=False, first=True))
+    assert acts(play.step(ConfigApplied((), (), ("b",)))) == [Dispatch("b", Terminate())], (
+        "first it is told that"
+    )
+    assert play.step(DaemonStateChanged()) == [LoadConfig(incremental=True)]
+    play.step(StartOutcome("b", ok=False, first=True))
     assert play.state.phase == BOOTING
-    assert play.down("b") == [Tell("b", Start())]
-    assert play.settle("b") == [Announce(), Say(AllStarted(2, 0, 0))]
+    assert play.down("b") == [Dispatch("b", Start())]
+    assert play.settle("b") == [AnnounceReady(), Log(StartupCompleted(2, 0, 0))]
 
 
 def test_files_that_change_together_cause_one_restart():
     touched = daemon("a", touch=("/x", "/y")), daemon("b", touch=("/y",)), daemon("c")
     play = Play(config(*touched)).boot()
-    assert play.step(Touched("/y")) == [SetTimer(0, SECOND)]
+    assert play.step(DaemonFileTouched("/y")) == [SetTimer(0, SECOND)]
     play.now = SECOND - 1
-    assert play.step(Touched("/x")) == [SetTimer(0, 2 * SECOND - 1)]
+    assert play.step(DaemonFileTouched("/x")) == [SetTimer(0, 2 * SECOND - 1)]
     play.now = SECOND
-    assert play.step(Timer(0)) == [SetTimer(0, play.state.calm)], "an earlier timer expired"
+    assert play.step(TimerExpired(0)) == [SetTimer(0, play.state.debounce_deadline)], (
+        "an earlier timer expired"
+    )
     play.now = 2 * SECOND - 1
-    restarts = [Tell("a", Restart("touch /y")), Tell("b", Restart("touch /y"))]
-    assert play.step(Timer(0)) == restarts
-    assert play.step(Timer(0)) == []
+    restarts = [Dispatch("a", Restart("touch /y")), Dispatch("b", Restart("touch /y"))]
+    assert play.step(TimerExpired(0)) == restarts
+    assert play.step(TimerExpired(0)) == []
 
 
 def test_file_that_changes_all_the_time_is_heeded_all_the_same():
     play = Play(config(daemon("a", touch=("/x",)))).boot()
     for play.now in range(0, 10 * SECOND, SECOND // 2):
-        (timer,) = play.step(Touched("/x"))
+        (timer,) = play.step(DaemonFileTouched("/x"))
     assert timer == SetTimer(0, 10 * SECOND)
     play.now = timer.at
-    assert play.step(Timer(0)) == [Tell("a", Restart("touch /x"))]
+    assert play.step(TimerExpired(0)) == [Dispatch("a", Restart("touch /x"))]
 
 
 def test_files_of_daemons_that_change_with_one_of_the_master_are_in_its_reload():
     smart = daemon("s", touch=("/x",), pidfile="/s")
     play = Play(config(daemon("a", touch=("/x",)), smart)).boot()
-    play.step(Touched("/x"))
-    play.step(ReloadTouched("/r"))
-    play.step(ReloadTouched("/q"))
+    play.step(DaemonFileTouched("/x"))
+    play.step(ReloadFileTouched("/r"))
+    play.step(ReloadFileTouched("/q"))
     play.now = SECOND
-    note = Say(MasterReloads("touch-reload /r", brutal=False))
-    assert play.step(Timer(0)) == [Tell("s", Restart("touch /x")), note, LoadConfig()]
+    note = Log(ReloadStarted("touch-reload /r", brutal=False))
+    assert play.step(TimerExpired(0)) == [Dispatch("s", Restart("touch /x")), note, LoadConfig()]
 
 
 def test_touch_follows_the_rules_of_restart():
     play = Play(config(daemon("a", touch=("/x",)), daemon("b", requires=("a",)))).boot()
-    play.step(Touched("/x"))
+    play.step(DaemonFileTouched("/x"))
     play.now = SECOND
-    assert play.step(Timer(0)) == [Tell("b", Halt("touch /x"))]
-    assert play.down("b") == [Tell("a", Halt("touch /x"))]
-    assert play.down("a") == [Tell("a", Start())]
-    assert play.settle("a") == [Tell("b", Start())]
+    assert play.step(TimerExpired(0)) == [Dispatch("b", Terminate("touch /x"))]
+    assert play.down("b") == [Dispatch("a", Terminate("touch /x"))]
+    assert play.down("a") == [Dispatch("a", Start())]
+    assert play.settle("a") == [Dispatch("b", Start())]
     ask(play, "stop", "a")
     play.down("a", "b")
-    play.step(Touched("/x"))
+    play.step(DaemonFileTouched("/x"))
     play.now *= 2
-    assert play.step(Timer(0)) == [], "what was stopped stays so"
+    assert play.step(TimerExpired(0)) == [], "what was stopped stays so"
 
 
 def test_daemon_that_has_ended_waits_for_what_it_needs():
     needs = daemon("c", requires=("a",), wants=("b",))
     play = Play(config(daemon("a"), daemon("b"), needs)).boot()
-    waits = Backoff(1, 0, 0, waits=True)
+    waits = Backoff(1, 0, 0, awaits_dependencies=True)
     play.daemons |= {"a": Backoff(1, 1, 9), "c": waits}
-    assert play.step(DaemonWaits("c")) == []
+    assert play.step(AwaitDependencies("c")) == []
     play.daemons |= {"a": UP, "b": UP.replace(ready=False)}
-    assert play.step(DaemonMoved()) == []
+    assert play.step(DaemonStateChanged()) == []
     play.daemons["b"] = Backoff(1, 1, 9)  # an attempt has failed: that was its chance
-    assert play.step(DaemonMoved()) == [Tell("c", Cleared())]
-    assert play.step(DaemonMoved()) == []
+    assert play.step(DaemonStateChanged()) == [Dispatch("c", DependenciesReady())]
+    assert play.step(DaemonStateChanged()) == []
 
 
 def test_reload_brutal_when_booting_is_remembered_as_brutal():
     play = Play(config(daemon("a")))
     play.step(Boot())
-    assert play.step(FifoByte("R")) == play.step(Signalled(HUP)) == []
-    note = MasterReloads("asked for meanwhile", brutal=True)
-    assert play.settle("a")[-2:] == [Say(note), LoadConfig()]
-    assert play.load(play.spec)[:1] == [TellAll(Kill())]
+    assert play.step(FifoCommand("R")) == play.step(SignalReceived(HUP)) == []
+    note = ReloadStarted("asked for meanwhile", brutal=True)
+    assert play.settle("a")[-2:] == [Log(note), LoadConfig()]
+    assert play.load(play.spec)[:1] == [Broadcast(Kill())]
 
 
 def test_reload_when_reloading_is_remembered_once():
     play = Play(config(daemon("a"))).boot()
-    play.step(Signalled(HUP))
+    play.step(SignalReceived(HUP))
     play.load(play.spec)
-    assert play.step(Signalled(HUP)) == play.step(FifoByte("r")) == []
+    assert play.step(SignalReceived(HUP)) == play.step(FifoCommand("r")) == []
     play.down("a")
     assert LoadConfig() in play.settle("a")
     play.load(play.spec)
@@ -713,45 +733,51 @@ def test_reload_when_reloading_is_remembered_once():
 def test_reload_when_the_files_are_being_read_has_them_read_again():
     """Who asks for it has just mended what is wrong with them."""
     play = Play(config(daemon("a"))).boot()
-    play.step(Signalled(HUP))
-    assert play.step(Signalled(HUP)) == play.step(FifoByte("r")) == []
-    note = MasterReloads("asked for meanwhile", brutal=False)
-    assert play.step(LoadRefused()) == [Say(note), LoadConfig()]
-    assert play.step(LoadRefused()) == []
+    play.step(SignalReceived(HUP))
+    assert play.step(SignalReceived(HUP)) == play.step(FifoCommand("r")) == []
+    note = ReloadStarted("asked for meanwhile", brutal=False)
+    assert play.step(ConfigRejected()) == [Log(note), LoadConfig()]
+    assert play.step(ConfigRejected()) == []
 
 
 def test_apply_when_the_files_are_being_read_has_them_read_again():
     play = Play(config(daemon("a"))).boot()
-    play.step(Asked("apply"))
-    assert play.step(Asked("apply")) == []
-    assert play.step(LoadRefused()) == [LoadConfig(applies=True)]
-    assert play.step(LoadRefused()) == []
+    play.step(ControlCommand("apply"))
+    assert play.step(ControlCommand("apply")) == []
+    assert play.step(ConfigRejected()) == [LoadConfig(incremental=True)]
+    assert play.step(ConfigRejected()) == []
 
 
-@pytest.mark.parametrize("event", [Signalled(TERM), FifoByte("Q"), Asked("shutdown")])
+@pytest.mark.parametrize(
+    "event", [SignalReceived(TERM), FifoCommand("Q"), ControlCommand("shutdown")]
+)
 def test_stop_when_the_files_are_being_read_does_not_wait(event):
     play = Play(config(daemon("a"))).boot()
-    play.step(Signalled(HUP))
+    play.step(SignalReceived(HUP))
     assert CancelLoad() in play.step(event)
     assert not play.state.loading
 
 
-@pytest.mark.parametrize("event", [Signalled(HUP), FifoByte("r"), FifoByte("R"), Asked("reload")])
+@pytest.mark.parametrize(
+    "event", [SignalReceived(HUP), FifoCommand("r"), FifoCommand("R"), ControlCommand("reload")]
+)
 def test_reload_when_exit_on_reload_stops(event):
     play = Play(config(exit_on_reload=True)).boot()
-    assert play.step(event)[-1] == Finish(0)
+    assert play.step(event)[-1] == ExitMaster(0)
 
 
 def test_reload_when_stopping_is_ignored_aloud():
     play = Play(config(daemon("a"))).boot()
-    play.step(Signalled(TERM))
-    assert play.step(Signalled(HUP)) == [Say(MasterIgnores("reload (SIGHUP)", "it is stopping"))]
+    play.step(SignalReceived(TERM))
+    assert play.step(SignalReceived(HUP)) == [
+        Log(RequestIgnored("reload (SIGHUP)", "it is stopping"))
+    ]
 
 
 def test_loaded_when_stopping_starts_nothing():
     play = Play(config(daemon("a"))).boot()
-    play.step(Signalled(HUP))
-    play.step(Signalled(TERM))
+    play.step(SignalReceived(HUP))
+    play.step(SignalReceived(TERM))
     assert play.load(config(daemon("a"), daemon("new"))) == []
 
 
@@ -761,11 +787,11 @@ def test_loaded_when_stopping_starts_nothing():
 @pytest.mark.parametrize("key", ["after", "requires"])
 def test_dependent_when_the_other_is_ready_is_started(key):
     play = Play(config(daemon("b", **{key: ("a",)}), daemon("a"), daemon("c", after=("b",))))
-    assert [action.name for action in play.step(Boot()) if isinstance(action, Tell)] == ["a"]
-    assert play.settle("a") == [Tell("b", Start())]
-    assert play.settle("b") == [Tell("c", Start())]
-    assert notes(play.settle("c")) == [AllStarted(3, 0, 0)]
-    assert play.state.alive == 3
+    assert [action.name for action in play.step(Boot()) if isinstance(action, Dispatch)] == ["a"]
+    assert play.settle("a") == [Dispatch("b", Start())]
+    assert play.settle("b") == [Dispatch("c", Start())]
+    assert notes(play.settle("c")) == [StartupCompleted(3, 0, 0)]
+    assert play.state.active_count == 3
 
 
 def test_dependent_when_the_other_fails_waits_until_it_is_up_later():
@@ -773,23 +799,23 @@ def test_dependent_when_the_other_fails_waits_until_it_is_up_later():
     play.step(Boot())
     assert notes(play.settle("a", ok=False)) == []  # c has to wait for the outcome of b
     play.daemons["a"] = UP
-    assert play.step(DaemonSettled("a", ok=True, first=False)) == [Tell("b", Start())]
+    assert play.step(StartOutcome("a", ok=True, first=False)) == [Dispatch("b", Start())]
 
 
 def test_ready_does_not_wait_for_what_requires_a_daemon_that_failed():
     play = Play(config(daemon("a"), daemon("b", requires=("a",))))
     play.step(Boot())
-    assert notes(play.settle("a", ok=False)) == [AllStarted(2, 2, 0)]
+    assert notes(play.settle("a", ok=False)) == [StartupCompleted(2, 2, 0)]
     play.daemons["a"] = UP
-    assert play.step(DaemonSettled("a", ok=True, first=False)) == [Tell("b", Start())]
-    assert (play.state.unsettled, play.state.blocked) == (1, ())
+    assert play.step(StartOutcome("a", ok=True, first=False)) == [Dispatch("b", Start())]
+    assert (play.state.pending_starts, play.state.blocked) == (1, ())
 
 
 @pytest.mark.parametrize("key", ["after", "wants"])
 def test_dependent_when_the_other_fails_and_is_not_required_is_started(key):
     play = Play(config(daemon("a"), daemon("b", **{key: ("a",)})))
     play.step(Boot())
-    assert play.settle("a", ok=False) == [Tell("b", Start())]
+    assert play.settle("a", ok=False) == [Dispatch("b", Start())]
 
 
 @pytest.mark.parametrize("state", [UP.replace(ready=False), Starting(1, 0, 1), Down(1)])
@@ -802,48 +828,51 @@ def test_dependent_when_one_of_two_is_not_ready_waits(state):
 
 def test_reload_of_daemons_with_an_order_ends_them_in_reverse_and_starts_them_again():
     play = Play(config(daemon("a"), daemon("b", after=("a",)))).boot()
-    play.step(Signalled(HUP))
-    assert play.load(play.spec) == [Tell("b", Reload())]
-    assert play.down("b") == [Tell("a", Reload())]
-    assert play.down("a") == [Tell("a", Start())]
-    assert play.settle("a") == [Tell("b", Start())]
-    assert play.state.alive == 2
+    play.step(SignalReceived(HUP))
+    assert play.load(play.spec) == [Dispatch("b", Reload())]
+    assert play.down("b") == [Dispatch("a", Reload())]
+    assert play.down("a") == [Dispatch("a", Start())]
+    assert play.settle("a") == [Dispatch("b", Start())]
+    assert play.state.active_count == 2
 
 
 def test_stop_of_daemons_with_an_order_ends_them_in_reverse():
     chain = (daemon("a"), daemon("b", requires=("a",)), daemon("x"), daemon("c", wants=("b",)))
     play = Play(config(*chain)).boot()
-    assert acts(play.step(Signalled(TERM))) == [Tell("c", Stop()), Tell("x", Stop())]
+    assert acts(play.step(SignalReceived(TERM))) == [Dispatch("c", Stop()), Dispatch("x", Stop())]
     assert play.down("x") == []
-    assert play.down("c") == [Tell("b", Stop())]
-    assert play.down("b") == [Tell("a", Stop())]
-    assert play.down("a")[-1] == Finish(0)
+    assert play.down("c") == [Dispatch("b", Stop())]
+    assert play.down("b") == [Dispatch("a", Stop())]
+    assert play.down("a")[-1] == ExitMaster(0)
 
 
 def test_second_stop_of_daemons_with_an_order_kills_them_all_at_once():
     play = Play(config(daemon("a"), daemon("b", after=("a",)))).boot()
-    play.step(Signalled(TERM))
-    assert acts(play.step(Signalled(TERM))) == [TellAll(Stop()), TellAll(Kill())]
+    play.step(SignalReceived(TERM))
+    assert acts(play.step(SignalReceived(TERM))) == [Broadcast(Stop()), Broadcast(Kill())]
     assert play.down("b") == []
-    assert play.down("a")[-1] == Finish(0)
+    assert play.down("a")[-1] == ExitMaster(0)
 
 
 def test_dependents_of_a_daemon_that_is_given_up_are_ended_or_not_started():
     chain = (daemon("a"), daemon("b", requires=("a",)), daemon("c", requires=("b",)))
     play = Play(config(*chain)).boot()
-    play.daemons["a"] = Over(1, "failed", 256)
-    done = play.step(DaemonConcluded("a", failed=True, status=256))
-    assert notes(done) == [DaemonNeeds("b", "a", True), DaemonNeeds("c", "a", True)]
-    assert acts(done) == [Tell("c", Halt())]
-    assert play.down("c") == [Tell("b", Halt())]
-    wait = [DaemonNeeds("b", "a", False), DaemonNeeds("c", "b", False)]
-    assert play.down("b") == [Say(note) for note in wait]
-    assert play.state.alive == 0
+    play.daemons["a"] = Finished(1, "failed", 256)
+    done = play.step(DaemonFinished("a", failed=True, status=256))
+    assert notes(done) == [
+        DependencyUnavailable("b", "a", True),
+        DependencyUnavailable("c", "a", True),
+    ]
+    assert acts(done) == [Dispatch("c", Terminate())]
+    assert play.down("c") == [Dispatch("b", Terminate())]
+    wait = [DependencyUnavailable("b", "a", False), DependencyUnavailable("c", "b", False)]
+    assert play.down("b") == [Log(note) for note in wait]
+    assert play.state.active_count == 0
     assert play.state.phase == RUNNING
     # They come back with it.
-    assert ask(play, "start", "a") == [Tell("a", Start())]
-    assert play.settle("a") == [Tell("b", Start())]
-    assert play.settle("b") == [Tell("c", Start())]
+    assert ask(play, "start", "a") == [Dispatch("a", Start())]
+    assert play.settle("a") == [Dispatch("b", Start())]
+    assert play.settle("b") == [Dispatch("c", Start())]
     assert play.settle("c") == []
     assert play.state == Play(play.spec).boot().state
 
@@ -851,51 +880,51 @@ def test_dependents_of_a_daemon_that_is_given_up_are_ended_or_not_started():
 def test_given_up_before_it_was_ready_lets_its_dependents_not_start():
     play = Play(config(daemon("a"), daemon("b", requires=("a",))))
     play.step(Boot())
-    assert notes(play.settle("a", ok=False)) == [AllStarted(2, 2, 0)]
-    play.daemons["a"] = Over(1, "failed", None)
-    done = play.step(DaemonConcluded("a", failed=True, status=None))
-    assert notes(done) == [DaemonNeeds("b", "a", False)]
-    assert (play.state.waiting, play.state.alive) == (("b",), 0)
-    assert ask(play, "start", "a") == [Tell("a", Start())]
-    assert play.settle("a") == [Tell("b", Start())]
+    assert notes(play.settle("a", ok=False)) == [StartupCompleted(2, 2, 0)]
+    play.daemons["a"] = Finished(1, "failed", None)
+    done = play.step(DaemonFinished("a", failed=True, status=None))
+    assert notes(done) == [DependencyUnavailable("b", "a", False)]
+    assert (play.state.waiting, play.state.active_count) == (("b",), 0)
+    assert ask(play, "start", "a") == [Dispatch("a", Start())]
+    assert play.settle("a") == [Dispatch("b", Start())]
 
 
 @pytest.mark.parametrize(("status", "code"), [(3 << 8, 3), (9, 137), (None, 1), (0, 1)])
 def test_given_up_with_on_give_up_exit_ends_the_master_with_its_code(status, code):
     play = Play(config(daemon("a", on_give_up="exit"), daemon("b"))).boot()
-    play.daemons["a"] = Over(1, "failed", status)
-    done = play.step(DaemonConcluded("a", failed=True, status=status))
-    assert TellAll(Stop()) in done
-    assert play.down("b")[-1] == Finish(code)
+    play.daemons["a"] = Finished(1, "failed", status)
+    done = play.step(DaemonFinished("a", failed=True, status=status))
+    assert Broadcast(Stop()) in done
+    assert play.down("b")[-1] == ExitMaster(code)
 
 
 def test_oneshot_that_is_done_lets_those_that_require_it_start():
     play = Play(config(daemon("a", kind="oneshot"), daemon("b", requires=("a",))))
     play.step(Boot())
-    play.daemons["a"] = Over(1, "done", 0)
-    assert play.step(DaemonSettled("a", ok=True, first=True)) == [Tell("b", Start())]
-    assert play.step(DaemonConcluded("a", failed=False, status=0)) == []
-    assert play.state.alive == 1
+    play.daemons["a"] = Finished(1, "done", 0)
+    assert play.step(StartOutcome("a", ok=True, first=True)) == [Dispatch("b", Start())]
+    assert play.step(DaemonFinished("a", failed=False, status=0)) == []
+    assert play.state.active_count == 1
 
 
 # What people ask of single daemons.
 
 
 def ask(play, verb, *names):
-    return acts(play.step(Asked(verb, names)))
+    return acts(play.step(ControlCommand(verb, names)))
 
 
 def test_asked_to_stop_one_holds_it_over_a_reload_until_it_is_started():
     play = Play(config(daemon("a"), daemon("b"))).boot()
-    assert ask(play, "stop", "a") == [Tell("a", Halt())]
+    assert ask(play, "stop", "a") == [Dispatch("a", Terminate())]
     assert play.down("a") == []
-    play.step(Signalled(HUP))
-    assert play.load(play.spec) == [TellAll(Reload())]
-    assert play.down("b") == [Tell("b", Start())]
-    assert notes(play.settle("b")) == [MasterReloaded(0)]
-    assert ask(play, "start", "a") == [Tell("a", Start())]
+    play.step(SignalReceived(HUP))
+    assert play.load(play.spec) == [Broadcast(Reload())]
+    assert play.down("b") == [Dispatch("b", Start())]
+    assert notes(play.settle("b")) == [ReloadCompleted(0)]
+    assert ask(play, "start", "a") == [Dispatch("a", Start())]
     assert play.settle("a") == []
-    assert (play.state.alive, play.state.held) == (2, ())
+    assert (play.state.active_count, play.state.held) == (2, ())
 
 
 def test_asked_to_start_what_runs_changes_nothing():
@@ -910,8 +939,8 @@ def test_asked_to_start_what_is_stopping_brings_it_back():
     ask(play, "stop", "a")
     play.daemons["a"] = going()
     assert ask(play, "start", "a") == []
-    assert play.down("a") == [Tell("a", Start())]
-    assert play.state.alive == 1
+    assert play.down("a") == [Dispatch("a", Start())]
+    assert play.state.active_count == 1
 
 
 def test_asked_to_start_what_came_back_holds_nothing_up():
@@ -919,42 +948,42 @@ def test_asked_to_start_what_came_back_holds_nothing_up():
     ask(play, "stop", "b")
     play.daemons["b"] = going()
     assert ask(play, "start", "b") == []
-    assert play.down("b") == [Tell("b", Start())]
+    assert play.down("b") == [Dispatch("b", Start())]
     play.settle("b")
-    assert ask(play, "stop", "a") == [Tell("a", Halt())]
+    assert ask(play, "stop", "a") == [Dispatch("a", Terminate())]
 
 
 def test_asked_to_start_what_is_to_stop_in_its_turn_keeps_it():
     play = Play(config(daemon("a"), daemon("b", after=("a",)))).boot()
-    assert ask(play, "stop", "a", "b") == [Tell("b", Halt())]
+    assert ask(play, "stop", "a", "b") == [Dispatch("b", Terminate())]
     assert ask(play, "start", "a") == []
     assert play.down("b") == []
 
 
 def test_asked_to_restart_what_is_to_stop_in_its_turn_brings_it_back():
     play = Play(config(daemon("a"), daemon("b", after=("a",)))).boot()
-    assert ask(play, "stop", "a", "b") == [Tell("b", Halt())]
+    assert ask(play, "stop", "a", "b") == [Dispatch("b", Terminate())]
     assert ask(play, "restart", "a") == []
-    assert play.down("b") == [Tell("a", Halt())]
-    assert play.down("a") == [Tell("a", Start())]
+    assert play.down("b") == [Dispatch("a", Terminate())]
+    assert play.down("a") == [Dispatch("a", Start())]
 
 
 def test_asked_to_restart_one_and_what_requires_it_and_is_stopped_starts_them_in_order():
     play = Play(config(daemon("a"), daemon("b", requires=("a",)))).boot()
     ask(play, "stop", "b")
     play.down("b")
-    assert ask(play, "restart", "a", "b") == [Tell("a", Halt("restart"))]
-    assert play.down("a") == [Tell("a", Start())]
-    assert play.settle("a") == [Tell("b", Start())]
+    assert ask(play, "restart", "a", "b") == [Dispatch("a", Terminate("restart"))]
+    assert play.down("a") == [Dispatch("a", Start())]
+    assert play.settle("a") == [Dispatch("b", Start())]
 
 
 def test_asked_to_restart_what_is_stopping_before_it_came_up_brings_it_back():
     play = Play(config(daemon("a"), daemon("b", after=("a",))))
     play.step(Boot())
-    assert ask(play, "stop", "a") == [Tell("a", Halt())]
+    assert ask(play, "stop", "a") == [Dispatch("a", Terminate())]
     play.daemons["a"] = going()
     assert ask(play, "restart", "a") == []
-    assert play.down("a") == [Tell("a", Start())]
+    assert play.down("a") == [Dispatch("a", Start())]
 
 
 def test_asked_to_restart_does_not_wait_for_what_somebody_stopped():
@@ -962,10 +991,10 @@ def test_asked_to_restart_does_not_wait_for_what_somebody_stopped():
     ask(play, "stop", "b")
     play.daemons["b"] = going()
     ask(play, "restart", "a")
-    assert play.down("b") == [Tell("a", Halt("restart"))]
-    assert play.down("a") == [Tell("a", Start())]
+    assert play.down("b") == [Dispatch("a", Terminate("restart"))]
+    assert play.down("a") == [Dispatch("a", Start())]
     assert play.settle("a") == []
-    assert play.state.unsettled == 0
+    assert play.state.pending_starts == 0
 
 
 @pytest.mark.parametrize("verb", ["start", "restart"])
@@ -974,19 +1003,19 @@ def test_asked_to_start_what_a_reload_ends_and_does_not_start_brings_it_back(ver
     play = Play(config(daemon("a"), daemon("b"))).boot()
     ask(play, "stop", "a")
     play.daemons["a"] = going()
-    play.step(Signalled(HUP))
+    play.step(SignalReceived(HUP))
     play.load(play.spec)
     play.daemons |= {"a": going("reloaded"), "b": going("reloaded")}
-    assert play.down("b") == [Tell("b", Start())]
+    assert play.down("b") == [Dispatch("b", Start())]
     if over:
         play.settle("b")
     assert ask(play, verb, "a") == []
-    assert play.down("a") == [Tell("a", Start())]
+    assert play.down("a") == [Dispatch("a", Start())]
     play.settle("a")
     if not over:
         assert play.state.phase == RELOADING
         play.settle("b")
-    assert (play.state.phase, play.state.unsettled) == (RUNNING, 0)
+    assert (play.state.phase, play.state.pending_starts) == (RUNNING, 0)
 
 
 def test_lord_when_a_reload_ends_a_daemon_of_the_legion_starts_the_next_one():
@@ -994,88 +1023,88 @@ def test_lord_when_a_reload_ends_a_daemon_of_the_legion_starts_the_next_one():
     play.step(Boot())
     play.settle("b")
     play.daemons["a"] = going("reloaded")
-    play.state = play.state.replace(alive=2)
+    play.state = play.state.replace(active_count=2)
     assert play.step(LordChanged("l", lord=True)) == []
-    assert play.down("a") == [Tell("a", Start())]
+    assert play.down("a") == [Dispatch("a", Start())]
     play.settle("a")
-    assert play.state.unsettled == 0
+    assert play.state.pending_starts == 0
 
 
 def test_asked_to_start_starts_what_it_requires_first():
     play = Play(config(daemon("a"), daemon("b", requires=("a",)))).boot()
     ask(play, "stop", "a")
-    assert play.down("b") == [Tell("a", Halt())]
+    assert play.down("b") == [Dispatch("a", Terminate())]
     play.down("a")
-    assert ask(play, "start", "b") == [Tell("a", Start())]
-    assert play.settle("a") == [Tell("b", Start())]
+    assert ask(play, "start", "b") == [Dispatch("a", Start())]
+    assert play.settle("a") == [Dispatch("b", Start())]
     assert play.settle("b") == []
-    assert play.state.alive == 2
+    assert play.state.active_count == 2
 
 
 def test_asked_to_restart_restarts_what_requires_it_in_order():
     play = Play(config(daemon("a"), daemon("b", requires=("a",)), daemon("c"))).boot()
-    assert ask(play, "restart", "a") == [Tell("b", Halt("restart"))]
-    assert play.down("b") == [Tell("a", Halt("restart"))]
-    assert play.down("a") == [Tell("a", Start())]
-    assert play.settle("a") == [Tell("b", Start())]
+    assert ask(play, "restart", "a") == [Dispatch("b", Terminate("restart"))]
+    assert play.down("b") == [Dispatch("a", Terminate("restart"))]
+    assert play.down("a") == [Dispatch("a", Start())]
+    assert play.settle("a") == [Dispatch("b", Start())]
     assert play.settle("b") == []
     assert play.state == Play(play.spec).boot().state
 
 
 def test_asked_to_restart_one_alone_or_what_is_down():
     play = Play(config(daemon("a"), daemon("b"))).boot()
-    assert ask(play, "restart", "a") == [Tell("a", Restart())]
+    assert ask(play, "restart", "a") == [Dispatch("a", Restart())]
     ask(play, "stop", "b")
     play.down("b")
     assert ask(play, "try-restart", "b") == []
-    assert ask(play, "restart", "b") == [Tell("b", Start())]
+    assert ask(play, "restart", "b") == [Dispatch("b", Start())]
     assert play.state.held == ()
 
 
 def test_asked_to_start_what_was_given_up_or_is_done_starts_it():
     play = Play(config(daemon("a"))).boot()
-    play.daemons["a"] = Over(1, "failed", 256)
-    play.step(DaemonConcluded("a", failed=True, status=256))
-    assert play.state.alive == 0
-    assert ask(play, "reset-failed", "a") == [Tell("a", Reset())]
-    assert ask(play, "start", "a") == [Tell("a", Start())]
-    assert play.state.alive == 1
+    play.daemons["a"] = Finished(1, "failed", 256)
+    play.step(DaemonFinished("a", failed=True, status=256))
+    assert play.state.active_count == 0
+    assert ask(play, "reset-failed", "a") == [Dispatch("a", ResetFailures())]
+    assert ask(play, "start", "a") == [Dispatch("a", Start())]
+    assert play.state.active_count == 1
 
 
 def test_asked_to_stop_one_that_waits_starts_it_no_more():
     play = Play(config(daemon("a"), daemon("b", requires=("a",))))
     play.step(Boot())
     assert ask(play, "stop", "b") == []
-    assert notes(play.settle("a")) == [AllStarted(1, 0, 0)]
+    assert notes(play.settle("a")) == [StartupCompleted(1, 0, 0)]
 
 
 @pytest.mark.parametrize("verb", ["start", "stop", "restart", "reset-failed"])
 def test_asked_while_it_stops_is_ignored_aloud(verb):
     play = Play(config(daemon("a"))).boot()
-    play.step(Signalled(TERM))
-    done = play.step(Asked(verb, ("a",)))
-    assert notes(done) == [MasterIgnores(f"{verb} a (control)", "it is stopping")]
+    play.step(SignalReceived(TERM))
+    done = play.step(ControlCommand(verb, ("a",)))
+    assert notes(done) == [RequestIgnored(f"{verb} a (control)", "it is stopping")]
     assert acts(done) == []
 
 
 def test_asked_for_the_master_is_as_its_signals():
     play = Play(config(daemon("a"))).boot()
-    assert play.step(Asked("reload")) == [
-        Say(MasterReloads("reload (control)", False)),
+    assert play.step(ControlCommand("reload")) == [
+        Log(ReloadStarted("reload (control)", False)),
         LoadConfig(),
     ]
-    play.step(LoadRefused())
-    assert play.step(Asked("shutdown"))[-1] == TellAll(Stop())
-    assert play.step(Asked("kill"))[-1] == TellAll(Kill())
+    play.step(ConfigRejected())
+    assert play.step(ControlCommand("shutdown"))[-1] == Broadcast(Stop())
+    assert play.step(ControlCommand("kill"))[-1] == Broadcast(Kill())
 
 
 def test_stop_when_one_still_waits_starts_it_no_more():
     play = Play(config(daemon("a"), daemon("b", after=("a",))))
     play.step(Boot())
-    play.step(Signalled(TERM))
+    play.step(SignalReceived(TERM))
     play.daemons["a"] = UP
-    assert play.step(DaemonSettled("a", ok=True, first=True)) == []
-    assert play.down("a")[-1] == Finish(0)
+    assert play.step(StartOutcome("a", ok=True, first=True)) == []
+    assert play.down("a")[-1] == ExitMaster(0)
 
 
 # Smart daemons.
@@ -1087,41 +1116,41 @@ SMART = daemon("s", pidfile="/s")
 def test_stop_counts_smart_daemons_as_left_running():
     play = Play(config(daemon("a"), SMART, daemon("t", pidfile="/t"))).boot()
     play.daemons |= {"a": UP, "s": UP, "t": UP}
-    done = play.step(Signalled(TERM))
-    assert done == [Say(MasterStops("SIGTERM", 1, 2)), TellAll(Stop())]
+    done = play.step(SignalReceived(TERM))
+    assert done == [Log(ShutdownStarted("SIGTERM", 1, 2)), Broadcast(Stop())]
     assert acts(play.down("s", "t")) == []  # at once
-    assert acts(play.down("a")) == [Finish(0)]
+    assert acts(play.down("a")) == [ExitMaster(0)]
 
 
 def test_stop_with_smart_daemons_only_ends_once_they_are_let_go():
     play = Play(config(SMART), s=UP).boot()
-    assert notes(play.step(Signalled(TERM))) == [MasterStops("SIGTERM", 0, 1)]
-    assert acts(play.down("s")) == [Finish(0)]
+    assert notes(play.step(SignalReceived(TERM))) == [ShutdownStarted("SIGTERM", 0, 1)]
+    assert acts(play.down("s")) == [ExitMaster(0)]
 
 
 @pytest.mark.parametrize(("state", "alive"), [(Backoff(1, 1, 9), 1), (Down(1), 0)])
 def test_stop_when_a_smart_daemon_does_not_run_does_not_call_it_left_running(state, alive):
     play = Play(config(daemon("a"), SMART, daemon("t", pidfile="/t"))).boot()
     play.daemons |= {"a": UP, "s": UP, "t": state}
-    play.state = play.state.replace(alive=2 + alive)
-    assert notes(play.step(Signalled(TERM))) == [MasterStops("SIGTERM", 1 + alive, 1)]
+    play.state = play.state.replace(active_count=2 + alive)
+    assert notes(play.step(SignalReceived(TERM))) == [ShutdownStarted("SIGTERM", 1 + alive, 1)]
 
 
 def test_reload_when_a_smart_daemon_is_let_go_at_once_looks_for_it_again():
     play = Play(config(daemon("a"), SMART)).boot()
-    assert acts(play.step(Signalled(HUP))) == [LoadConfig()]
-    assert acts(play.load(play.spec)) == [TellAll(Reload())]
-    assert play.down("s") == [Tell("s", Start())]
+    assert acts(play.step(SignalReceived(HUP))) == [LoadConfig()]
+    assert acts(play.load(play.spec)) == [Broadcast(Reload())]
+    assert play.down("s") == [Dispatch("s", Start())]
     assert play.settle("s") == []
-    assert play.down("a") == [Tell("a", Start())]
-    assert [type(note) for note in notes(play.settle("a"))] == [MasterReloaded]
+    assert play.down("a") == [Dispatch("a", Start())]
+    assert [type(note) for note in notes(play.settle("a"))] == [ReloadCompleted]
 
 
 def test_reload_without_a_smart_daemon_forgets_it():
     play = Play(config(daemon("a"), SMART)).boot()
-    play.step(Signalled(HUP))
+    play.step(SignalReceived(HUP))
     play.load(config(daemon("a")))
-    assert Forget("s") in play.down("s")
+    assert RemoveDaemon("s") in play.down("s")
 
 
 def test_ready_waits_for_the_pidfile_of_a_smart_daemon():
@@ -1129,16 +1158,16 @@ def test_ready_waits_for_the_pidfile_of_a_smart_daemon():
     play.step(Boot())
     assert acts(play.settle("a")) == []
     assert play.state.phase == BOOTING
-    assert acts(play.settle("s")) == [Tell("b", Start())]
-    assert Announce() in play.settle("b")
+    assert acts(play.settle("s")) == [Dispatch("b", Start())]
+    assert AnnounceReady() in play.settle("b")
 
 
 def test_ready_when_another_master_holds_a_smart_daemon_does_not_wait_for_it():
     play = Play(config(SMART))
     play.step(Boot())
-    play.daemons["s"] = Looking(1, 0, held=True)
-    done = play.step(DaemonSettled("s", ok=False, first=True))
-    assert notes(done) == [AllStarted(1, 1, 0)]
+    play.daemons["s"] = CheckingPidfile(1, 0, locked=True)
+    done = play.step(StartOutcome("s", ok=False, first=True))
+    assert notes(done) == [StartupCompleted(1, 1, 0)]
 
 
 # Stop and exit code.
@@ -1147,39 +1176,39 @@ def test_ready_when_another_master_holds_a_smart_daemon_does_not_wait_for_it():
 @pytest.mark.parametrize("number", [TERM, INT, QUIT])
 def test_stop_waits_for_all_and_ends_with_0(number):
     play = Play(config(daemon("a"), daemon("b"), hooks=(hook("as-user-atexit"),))).boot()
-    done = play.step(Signalled(number))
-    assert done == [Say(MasterStops(master.NAMES[number], 2)), TellAll(Stop())]
+    done = play.step(SignalReceived(number))
+    assert done == [Log(ShutdownStarted(master.SIGNAL_NAMES[number], 2)), Broadcast(Stop())]
     assert play.state.phase == STOPPING
     assert play.down("b") == []
     assert acts(play.down("a")) == [RunHook(play.spec.hooks[0])]
-    assert play.step(HookEnded(0)) == [Say(MasterEnds(0)), Finish(0)]
+    assert play.step(HookFinished(0)) == [Log(ShutdownCompleted(0)), ExitMaster(0)]
     assert play.state.phase == ENDED
 
 
 def test_second_stop_kills_and_third_says_nothing():
     play = Play(config(daemon("a"))).boot()
-    play.step(Signalled(TERM))
-    assert play.step(Signalled(INT)) == [Say(MasterKills("SIGINT")), TellAll(Kill())]
-    assert play.step(Signalled(INT)) == []
-    assert play.down("a")[-1] == Finish(0)
+    play.step(SignalReceived(TERM))
+    assert play.step(SignalReceived(INT)) == [Log(ShutdownForced("SIGINT")), Broadcast(Kill())]
+    assert play.step(SignalReceived(INT)) == []
+    assert play.down("a")[-1] == ExitMaster(0)
 
 
 def test_further_stops_kill_each_hook_that_hangs():
     play = Play(config(hooks=(hook("as-user-atexit"), hook("as-user-atexit")))).boot()
-    play.step(Signalled(TERM))
-    assert KillHook() in play.step(Signalled(TERM))
-    assert acts(play.step(HookEnded(9))) == [RunHook(play.spec.hooks[1])]
-    assert play.step(Signalled(TERM)) == [KillHook()]
-    assert play.step(HookEnded(9))[-1] == Finish(0)
+    play.step(SignalReceived(TERM))
+    assert KillHook() in play.step(SignalReceived(TERM))
+    assert acts(play.step(HookFinished(9))) == [RunHook(play.spec.hooks[1])]
+    assert play.step(SignalReceived(TERM)) == [KillHook()]
+    assert play.step(HookFinished(9))[-1] == ExitMaster(0)
 
 
 def test_term_when_die_on_term_is_false_reloads_brutally_and_does_not_kill_a_stop():
     play = Play(config(daemon("a"), die_on_term=False)).boot()
-    assert LoadConfig() in play.step(Signalled(TERM))
+    assert LoadConfig() in play.step(SignalReceived(TERM))
     assert play.state.brutal
-    play.step(LoadRefused())
-    play.step(Signalled(INT))
-    assert TellAll(Kill()) in play.step(Signalled(TERM))
+    play.step(ConfigRejected())
+    play.step(SignalReceived(INT))
+    assert Broadcast(Kill()) in play.step(SignalReceived(TERM))
 
 
 @pytest.mark.parametrize(
@@ -1188,59 +1217,63 @@ def test_term_when_die_on_term_is_false_reloads_brutally_and_does_not_kill_a_sto
 def test_control_when_it_ends_gives_the_exit_code(status, code):
     assert exit_code(status) == code
     play = Play(config(daemon("c", control=True), daemon("a"))).boot()
-    done = play.step(DaemonEnded("c", status))
-    assert done == [Say(MasterStops("c has ended", 1)), TellAll(Stop())]
+    done = play.step(ControlDaemonExited("c", status))
+    assert done == [Log(ShutdownStarted("c has ended", 1)), Broadcast(Stop())]
     play.down("c")
-    assert play.down("a")[-1] == Finish(code)
+    assert play.down("a")[-1] == ExitMaster(code)
 
 
 def test_control_that_ends_well_does_not_hide_what_could_not_be_ended():
     play = Play(config(daemon("c", control=True), daemon("a"))).boot()
     play.step(DaemonDown("a", abandoned=True))
-    play.step(DaemonEnded("c", 0))
-    assert play.down("c")[-1] == Finish(125)
+    play.step(ControlDaemonExited("c", 0))
+    assert play.down("c")[-1] == ExitMaster(125)
 
 
 def test_control_when_two_end_gives_the_first_code_and_kills_nothing():
     play = Play(config(daemon("c"), daemon("d"), daemon("a"))).boot()
-    play.step(DaemonEnded("c", 256))
+    play.step(ControlDaemonExited("c", 256))
     play.down("c")
-    assert play.step(DaemonEnded("d", 512)) == []
+    assert play.step(ControlDaemonExited("d", 512)) == []
     play.down("d")
-    assert play.down("a")[-1] == Finish(1)
+    assert play.down("a")[-1] == ExitMaster(1)
 
 
 def test_control_when_a_stop_was_asked_for_does_not_change_the_code():
     play = Play(config(daemon("c"))).boot()
-    play.step(Signalled(TERM))
-    assert play.step(DaemonEnded("c", 256)) == []
-    assert play.down("c")[-1] == Finish(0)
+    play.step(SignalReceived(TERM))
+    assert play.step(ControlDaemonExited("c", 256)) == []
+    assert play.down("c")[-1] == ExitMaster(0)
 
 
 def test_first_request_when_a_control_daemon_has_ended_gives_patience():
     play = Play(config(daemon("c"), daemon("a"))).boot()
-    play.step(DaemonEnded("c", 0))
-    assert notes(play.step(Signalled(TERM))) == [MasterIgnores("SIGTERM", "it is stopping already")]
-    assert TellAll(Kill()) in play.step(Signalled(TERM))
+    play.step(ControlDaemonExited("c", 0))
+    assert notes(play.step(SignalReceived(TERM))) == [
+        RequestIgnored("SIGTERM", "it is stopping already")
+    ]
+    assert Broadcast(Kill()) in play.step(SignalReceived(TERM))
 
 
 def test_abandoned_daemon_makes_it_125():
     play = Play(config(daemon("a"))).boot()
-    play.step(Signalled(TERM))
-    assert play.down("a", abandoned=True)[-1] == Finish(125)
+    play.step(SignalReceived(TERM))
+    assert play.down("a", abandoned=True)[-1] == ExitMaster(125)
 
 
 def test_abandoned_daemon_does_not_hide_the_code_of_a_control_daemon():
     play = Play(config(daemon("c"), daemon("a"))).boot()
-    play.step(DaemonEnded("c", 3 << 8))
+    play.step(ControlDaemonExited("c", 3 << 8))
     play.down("c")
-    assert play.down("a", abandoned=True)[-1] == Finish(3)
+    assert play.down("a", abandoned=True)[-1] == ExitMaster(3)
 
 
-@pytest.mark.parametrize("event", [Signalled(TERM), DaemonEnded("a", 256), FifoByte("Q")])
+@pytest.mark.parametrize(
+    "event", [SignalReceived(TERM), ControlDaemonExited("a", 256), FifoCommand("Q")]
+)
 def test_ended_when_asked_again_does_nothing(event):
     play = Play(config(daemon("a"))).boot()
-    play.step(Signalled(TERM))
+    play.step(SignalReceived(TERM))
     play.down("a")
     before = play.state
     assert play.step(event) == []
@@ -1253,10 +1286,10 @@ def test_ended_when_asked_again_does_nothing(event):
 @pytest.mark.parametrize(
     ("command", "actions"),
     [
-        ("s", [SayStats()]),
+        ("s", [LogStats()]),
         ("l", [ReopenLogs(rotate=False)]),
         ("L", [ReopenLogs(rotate=True)]),
-        ("p", [Say(MasterIgnores("master-fifo p", "there are no workers to pause"))]),
+        ("p", [Log(RequestIgnored("master-fifo p", "there are no workers to pause"))]),
         *((str(slot), [SelectFifo(slot)]) for slot in range(10)),
         *((byte, []) for byte in "xzAC \n\0é²"),
     ],
@@ -1264,37 +1297,37 @@ def test_ended_when_asked_again_does_nothing(event):
 def test_fifo_byte_does_what_uwsgi_does(command, actions):
     play = Play(config(daemon("a"))).boot()
     before = play.state
-    assert play.step(FifoByte(command)) == actions
+    assert play.step(FifoCommand(command)) == actions
     assert play.state == before
 
 
 @pytest.mark.parametrize("user", [None, "www"])
 def test_fifo_pidfile_writes_those_that_can_be_written_now(user):
     play = Play(config(user=user)).boot()
-    assert play.step(FifoByte("P")) == [WritePidfiles(dropped=user is not None)]
+    assert play.step(FifoCommand("P")) == [WritePidfiles(dropped=user is not None)]
 
 
 def test_fifo_quit_stops_and_force_quit_kills():
     play = Play(config(daemon("a"))).boot()
-    assert acts(play.step(FifoByte("q"))) == [TellAll(Stop())]
-    assert acts(play.step(FifoByte("Q"))) == [TellAll(Kill())]
+    assert acts(play.step(FifoCommand("q"))) == [Broadcast(Stop())]
+    assert acts(play.step(FifoCommand("Q"))) == [Broadcast(Kill())]
     play = Play(config(daemon("a"))).boot()
-    assert acts(play.step(FifoByte("Q"))) == [TellAll(Stop()), TellAll(Kill())]
+    assert acts(play.step(FifoCommand("Q"))) == [Broadcast(Stop()), Broadcast(Kill())]
     play = Play(config()).boot()
-    assert acts(play.step(FifoByte("Q")))[-1] == Finish(0)
+    assert acts(play.step(FifoCommand("Q")))[-1] == ExitMaster(0)
 
 
 def test_fifo_force_quit_when_a_control_daemon_has_ended_kills():
     play = Play(config(daemon("c"), daemon("a"))).boot()
-    play.step(DaemonEnded("c", 0))
-    assert TellAll(Kill()) in play.step(FifoByte("Q"))
+    play.step(ControlDaemonExited("c", 0))
+    assert Broadcast(Kill()) in play.step(FifoCommand("Q"))
 
 
-@pytest.mark.parametrize(("number", "actions"), [(USR1, [SayStats()]), (12, []), (64, [])])
+@pytest.mark.parametrize(("number", "actions"), [(USR1, [LogStats()]), (12, []), (64, [])])
 def test_signal_when_it_changes_nothing(number, actions):
     play = Play(config(daemon("a"))).boot()
     before = play.state
-    assert play.step(Signalled(number)) == actions
+    assert play.step(SignalReceived(number)) == actions
     assert play.state == before
 
 
@@ -1314,11 +1347,11 @@ def begin(*daemons):
 def test_timed_daemon_is_started_at_its_time_only():
     play = Play(config(daemon("web"), BACKUP))
     actions = play.step(Boot())
-    assert [each for each in actions if isinstance(each, Tell)] == [Tell("web", Start())]
+    assert [each for each in actions if isinstance(each, Dispatch)] == [Dispatch("web", Start())]
     assert find_waiting(play.spec, play.state) == {"web"}
-    assert play.step(Due(("backup",))) == []  # the others come first
-    actions = play.step(DaemonSettled("web", True, True))
-    assert Tell("backup", Start()) in actions
+    assert play.step(StartTriggered(("backup",))) == []  # the others come first
+    actions = play.step(StartOutcome("web", True, True))
+    assert Dispatch("backup", Start()) in actions
     assert play.state.phase == RUNNING
 
 
@@ -1326,66 +1359,71 @@ def test_timed_daemon_waits_for_no_daemon_that_is_never_ready():
     play = Play(config(daemon("web"), BACKUP))
     play.step(Boot())
     play.daemons["web"] = UP.replace(ready=False)
-    assert play.step(Due(("backup",))) == [Tell("backup", Start())]
+    assert play.step(StartTriggered(("backup",))) == [Dispatch("backup", Start())]
 
 
 def test_timed_daemon_whose_last_run_goes_on_is_left_out():
     play = begin(BACKUP)
-    play.step(Due(("backup",)))
+    play.step(StartTriggered(("backup",)))
     play.daemons["backup"] = UP.replace(ready=False)
-    assert play.step(Due(("backup",))) == [Say(DaemonBusy("backup"))]
+    assert play.step(StartTriggered(("backup",))) == [Log(ScheduledRunSkipped("backup"))]
 
 
 def test_timed_daemon_with_overlap_runs_beside_its_last_run():
     play = begin(BACKUP.replace(overlap=True))
-    assert play.step(Due(("backup",))) == [Tell("backup", Start())]
+    assert play.step(StartTriggered(("backup",))) == [Dispatch("backup", Start())]
     play.daemons["backup"] = run = UP.replace(ready=False)
     aside = f"backup~{run.run}"
-    assert play.step(Due(("backup",))) == [SetAside("backup", aside), Tell("backup", Start())]
+    assert play.step(StartTriggered(("backup",))) == [
+        RenameOldInstance("backup", aside),
+        Dispatch("backup", Start()),
+    ]
     play.daemons |= {aside: run, "backup": run.replace(run=run.run + 1)}
-    assert play.step(DaemonSettled("backup", True, True)) == []  # its end is not that of the other
-    assert play.step(DaemonConcluded(aside, False, 0)) == [Forget(aside)]
-    assert play.state.alive == 1
-    play.state = play.state.replace(aside=tuple(("backup", f"backup~{n}") for n in range(99)))
-    assert play.step(Due(("backup",))) == [Say(DaemonBusy("backup"))]
+    assert play.step(StartOutcome("backup", True, True)) == []  # its end is not that of the other
+    assert play.step(DaemonFinished(aside, False, 0)) == [RemoveDaemon(aside)]
+    assert play.state.active_count == 1
+    play.state = play.state.replace(
+        old_instances=tuple(("backup", f"backup~{n}") for n in range(99))
+    )
+    assert play.step(StartTriggered(("backup",))) == [Log(ScheduledRunSkipped("backup"))]
 
 
 def test_timed_daemon_that_somebody_has_stopped_is_not_run_until_it_is_allowed():
     play = begin(BACKUP)
-    play.step(Asked("stop", ("backup",)))
-    assert play.step(Due(("backup",))) == []
-    assert play.step(Asked("allow", ("backup",))) == []
-    assert play.step(Due(("backup",))) == [Tell("backup", Start())]
+    play.step(ControlCommand("stop", ("backup",)))
+    assert play.step(StartTriggered(("backup",))) == []
+    assert play.step(ControlCommand("allow", ("backup",))) == []
+    assert play.step(StartTriggered(("backup",))) == [Dispatch("backup", Start())]
 
 
 def test_timed_daemon_of_a_legion_runs_on_the_lord_only():
     play = begin(BACKUP.replace(legion="l"))
-    assert play.step(Due(("backup",))) == []
+    assert play.step(StartTriggered(("backup",))) == []
     assert play.step(LordChanged("l", True)) == []
-    assert play.step(Due(("backup",))) == [Tell("backup", Start())]
+    assert play.step(StartTriggered(("backup",))) == [Dispatch("backup", Start())]
 
 
 def test_reload_starts_again_what_it_has_cut_short_once_all_others_are_up():
     play = Play(config(daemon("web"), BACKUP), web=UP, backup=UP.replace(ready=False)).boot()
-    assert Tell("backup", Start()) not in play.step(Loaded())
+    assert Dispatch("backup", Start()) not in play.step(ConfigReloaded())
     play.daemons["backup"] = Down()
     assert play.step(DaemonDown("backup")) == []
-    assert play.step(DaemonDown("web")) == [Tell("web", Start())]
-    assert Tell("backup", Start()) in play.step(DaemonSettled("web", True, True))
+    assert play.step(DaemonDown("web")) == [Dispatch("web", Start())]
+    assert Dispatch("backup", Start()) in play.step(StartOutcome("web", True, True))
 
 
 def test_reload_does_not_start_what_waits_for_its_time():
     play = begin(BACKUP)
-    actions = play.step(Loaded())
+    actions = play.step(ConfigReloaded())
     assert play.state.phase == RUNNING
-    assert Tell("backup", Start()) not in actions
+    assert Dispatch("backup", Start()) not in actions
 
 
 def test_service_that_becomes_a_timed_daemon_ends_and_waits_for_its_time():
     play = Play(config(BACKUP), backup=UP)
-    play.state = Master(phase=RUNNING, alive=1)
-    actions = play.step(Applied((), (), ("backup",)))
-    assert Tell("backup", Halt()) in actions
+    play.state = MasterState(phase=RUNNING, active_count=1)
+    actions = play.step(ConfigApplied((), (), ("backup",)))
+    assert Dispatch("backup", Terminate()) in actions
     play.daemons["backup"] = Down()
     assert play.step(DaemonDown("backup")) == []
 
@@ -1395,9 +1433,9 @@ def test_master_with_a_timed_daemon_is_never_done():
     for daemons, phase in (((finished,), STOPPING), ((finished, BACKUP), RUNNING)):
         play = Play(config(*daemons, exit_when_done=True))
         play.step(Boot())
-        play.daemons["once"] = Over(1, "done", 0)
-        play.step(DaemonSettled("once", True, True))
-        play.step(DaemonConcluded("once", False, 0))
+        play.daemons["once"] = Finished(1, "done", 0)
+        play.step(StartOutcome("once", True, True))
+        play.step(DaemonFinished("once", False, 0))
         assert play.state.phase in (phase, ENDED if phase == STOPPING else phase)
 
 
@@ -1405,40 +1443,40 @@ def test_master_with_a_timed_daemon_is_never_done():
 
 EVENTS = (
     Boot(),
-    Signalled(TERM),
-    Signalled(HUP),
-    FifoByte("Q"),
-    ReloadTouched("/"),
-    Touched("/"),
-    Timer(0),
-    DaemonMoved(),
-    DaemonWaits("a"),
-    Due(("a",)),
-    Loaded(),
-    LoadRefused(),
-    HookEnded(0),
-    HookEnded(9),
-    HookTouched(hook("touch")),
-    DaemonSettled("a", ok=True, first=True),
+    SignalReceived(TERM),
+    SignalReceived(HUP),
+    FifoCommand("Q"),
+    ReloadFileTouched("/"),
+    DaemonFileTouched("/"),
+    TimerExpired(0),
+    DaemonStateChanged(),
+    AwaitDependencies("a"),
+    StartTriggered(("a",)),
+    ConfigReloaded(),
+    ConfigRejected(),
+    HookFinished(0),
+    HookFinished(9),
+    HookFileTouched(hook("touch")),
+    StartOutcome("a", ok=True, first=True),
     DaemonDown("a"),
     DaemonDown("a", abandoned=True),
-    DaemonEnded("a", 256),
-    DaemonConcluded("a", failed=True, status=256),
-    DaemonConcluded("a", failed=False, status=0),
+    ControlDaemonExited("a", 256),
+    DaemonFinished("a", failed=True, status=256),
+    DaemonFinished("a", failed=False, status=0),
     LordChanged("l", lord=True),
-    LordChanged("l", lord=False, why="why"),
-    Asked("start", ("a", "gone")),
-    Asked("stop", ("a",)),
-    Asked("restart", ("a",)),
-    Asked("try-restart", ("a",)),
-    Asked("reset-failed", ("a",)),
-    Asked("reload"),
-    Asked("shutdown"),
-    Asked("kill"),
-    Asked("apply"),
-    Applied(("a",), (), ()),
-    Applied((), ("a", "gone"), ()),
-    Applied((), (), ("a",)),
+    LordChanged("l", lord=False, reason="why"),
+    ControlCommand("start", ("a", "gone")),
+    ControlCommand("stop", ("a",)),
+    ControlCommand("restart", ("a",)),
+    ControlCommand("try-restart", ("a",)),
+    ControlCommand("reset-failed", ("a",)),
+    ControlCommand("reload"),
+    ControlCommand("shutdown"),
+    ControlCommand("kill"),
+    ControlCommand("apply"),
+    ConfigApplied(("a",), (), ()),
+    ConfigApplied((), ("a", "gone"), ()),
+    ConfigApplied((), (), ("a",)),
 )
 
 
@@ -1450,8 +1488,8 @@ def test_events_has_every_class():
 @pytest.mark.parametrize("event", EVENTS, ids=repr)
 def test_step_when_any_event_meets_any_phase_answers(phase, event):
     play = Play(config(daemon("a"), hooks=(hook("as-user"),)), a=UP)
-    running = hook("as-user") if isinstance(event, HookEnded) else None
-    play.state = Master(phase=phase, alive=1, unsettled=1, hook=running)
+    running = hook("as-user") if isinstance(event, HookFinished) else None
+    play.state = MasterState(phase=phase, active_count=1, pending_starts=1, hook=running)
     for action in play.step(event):
         assert isinstance(action, get_args(events.MasterAction))
 
@@ -1460,14 +1498,14 @@ def test_reload_does_the_hooks_of_the_old_end_before_the_next_start():
     old, new = hook("as-user-atexit", "old"), hook("as-user-atexit", "new")
     smart = daemon("s", pidfile="/s")
     play = Play(config(smart, daemon("a"), hooks=(old,))).boot()
-    play.step(Signalled(HUP))
-    assert acts(play.load(config(smart, daemon("a"), hooks=(new,)))) == [TellAll(Reload())]
+    play.step(SignalReceived(HUP))
+    assert acts(play.load(config(smart, daemon("a"), hooks=(new,)))) == [Broadcast(Reload())]
     play.down("s")
     assert acts(play.down("a")) == [RunHook(old)]
-    assert acts(play.step(HookEnded(256))) == [Tell("s", Start()), Tell("a", Start())]
+    assert acts(play.step(HookFinished(256))) == [Dispatch("s", Start()), Dispatch("a", Start())]
     play.settle("s", "a")
     assert play.state.phase == RUNNING
-    play.step(Signalled(TERM))
+    play.step(SignalReceived(TERM))
     play.down("s")
     assert acts(play.down("a")) == [RunHook(new)]
 
@@ -1480,16 +1518,16 @@ CHORE = daemon("chore", start="manual")
 
 def test_daemon_that_is_called_is_started_once_and_that_is_not_said():
     play = begin(TOOL, CHORE)
-    assert play.step(Due(("tool",))) == [Tell("tool", Start())]
+    assert play.step(StartTriggered(("tool",))) == [Dispatch("tool", Start())]
     play.daemons["tool"] = UP
-    assert play.step(Due(("tool",))) == []
+    assert play.step(StartTriggered(("tool",))) == []
 
 
 def test_daemon_that_waits_to_be_called_is_not_waited_for():
     play = Play(config(daemon("web"), TOOL, CHORE))
     actions = play.step(Boot())
-    assert [each for each in actions if isinstance(each, Tell)] == [Tell("web", Start())]
-    play.step(DaemonSettled("web", True, True))
+    assert [each for each in actions if isinstance(each, Dispatch)] == [Dispatch("web", Start())]
+    play.step(StartOutcome("web", True, True))
     assert play.state.phase == RUNNING
     assert find_waiting(play.spec, play.state) == set()
 
@@ -1497,31 +1535,31 @@ def test_daemon_that_waits_to_be_called_is_not_waited_for():
 @pytest.mark.parametrize("called", [TOOL, CHORE])
 def test_daemon_that_was_called_and_is_changed_comes_back(called):
     play = Play(config(called), **{called.name: UP})
-    play.state = Master(phase=RUNNING, alive=1)
-    assert Tell(called.name, Halt()) in play.step(Applied((), (), (called.name,)))
+    play.state = MasterState(phase=RUNNING, active_count=1)
+    assert Dispatch(called.name, Terminate()) in play.step(ConfigApplied((), (), (called.name,)))
     play.daemons[called.name] = Down()
-    assert Tell(called.name, Start()) in play.step(DaemonDown(called.name))
+    assert Dispatch(called.name, Start()) in play.step(DaemonDown(called.name))
 
 
 @pytest.mark.parametrize("called", [TOOL, CHORE])
 def test_daemon_that_was_called_comes_back_after_a_reload(called):
     play = Play(config(called), **{called.name: UP})
-    play.state = Master(phase=RUNNING, alive=1)
-    play.step(Loaded())
+    play.state = MasterState(phase=RUNNING, active_count=1)
+    play.step(ConfigReloaded())
     play.daemons[called.name] = Down()
-    assert Tell(called.name, Start()) in play.step(DaemonDown(called.name))
+    assert Dispatch(called.name, Start()) in play.step(DaemonDown(called.name))
 
 
 def test_master_is_done_when_only_those_are_left_that_nobody_asked_for():
     play = Play(config(daemon("job"), CHORE, exit_when_done=True), job=UP).boot()
-    play.daemons["job"] = Over(1, "done", 0)
-    assert play.step(DaemonConcluded("job", False, 0))[-1] == Finish(0)
+    play.daemons["job"] = Finished(1, "done", 0)
+    assert play.step(DaemonFinished("job", False, 0))[-1] == ExitMaster(0)
 
 
 def test_master_with_a_daemon_that_can_be_called_is_never_done():
     play = Play(config(daemon("job"), TOOL, exit_when_done=True), job=UP).boot()
-    play.daemons["job"] = Over(1, "done", 0)
-    play.step(DaemonConcluded("job", False, 0))
+    play.daemons["job"] = Finished(1, "done", 0)
+    play.step(DaemonFinished("job", False, 0))
     assert play.state.phase == RUNNING
 
 
@@ -1533,7 +1571,7 @@ WEB = daemon("web", overlap=True)
 def serve(*others, **fields):
     """Return a master with a daemon that serves, as its second life."""
     play = Play(config(WEB, *others, **fields), web=UP.replace(run=2))
-    play.state = Master(phase=RUNNING, alive=1)
+    play.state = MasterState(phase=RUNNING, active_count=1)
     return play
 
 
@@ -1542,54 +1580,60 @@ def set_aside(play):
     play.daemons["web~2"], play.daemons["web"] = play.daemons["web"], Down(2)
 
 
-RESTART = Asked("restart", ("web",))
+RESTART = ControlCommand("restart", ("web",))
 
 
-@pytest.mark.parametrize("event", [RESTART, Applied((), (), ("web",)), Loaded()])
+@pytest.mark.parametrize("event", [RESTART, ConfigApplied((), (), ("web",)), ConfigReloaded()])
 def test_next_instance_is_started_first_and_the_last_one_ends_when_it_is_ready(event):
     play = serve()
     actions = play.step(event)
-    assert [each for each in actions if not isinstance(each, Say)] == [
-        SetAside("web", "web~2"),
-        Tell("web", Start()),
+    assert [each for each in actions if not isinstance(each, Log)] == [
+        RenameOldInstance("web", "web~2"),
+        Dispatch("web", Start()),
     ]
     set_aside(play)
-    assert not any(isinstance(each, Tell) for each in play.step(DaemonSettled("web", False, True)))
+    assert not any(
+        isinstance(each, Dispatch) for each in play.step(StartOutcome("web", False, True))
+    )
     play.daemons["web"] = UP.replace(confirm_at=5)  # a later attempt
-    assert play.step(DaemonSettled("web", True, False)) == []
+    assert play.step(StartOutcome("web", True, False)) == []
     play.daemons["web"] = UP
-    actions = play.step(DaemonSettled("web", True, False))
-    assert Tell("web~2", Halt("the next one is ready")) in actions
+    actions = play.step(StartOutcome("web", True, False))
+    assert Dispatch("web~2", Terminate("the next one is ready")) in actions
     play.daemons["web~2"] = Down(2)
-    assert play.step(DaemonDown("web~2")) == [Forget("web~2")]
-    assert (play.state.aside, play.state.alive) == ((), 1)
+    assert play.step(DaemonDown("web~2")) == [RemoveDaemon("web~2")]
+    assert (play.state.old_instances, play.state.active_count) == ((), 1)
 
 
 def test_stop_ends_what_was_set_aside_too():
     play = serve()
     play.step(RESTART)
     set_aside(play)
-    play.daemons["web"] = Starting(3, 0, 1, first=True)
-    told = {each.name for each in play.step(Asked("stop", ("web",))) if isinstance(each, Tell)}
+    play.daemons["web"] = Starting(3, 0, 1, first_attempt=True)
+    told = {
+        each.name
+        for each in play.step(ControlCommand("stop", ("web",)))
+        if isinstance(each, Dispatch)
+    }
     assert told == {"web", "web~2"}
 
 
 def test_reload_with_an_order_ends_all_before_it_starts_any():
     play = serve(daemon("other", after=("web",)))
-    assert not any(isinstance(each, SetAside) for each in play.step(Loaded()))
+    assert not any(isinstance(each, RenameOldInstance) for each in play.step(ConfigReloaded()))
 
 
 def test_daemon_that_does_not_serve_is_restarted_as_any_other():
     play = serve()
     play.daemons["web"] = UP.replace(ready=False)
-    assert play.step(RESTART) == [Tell("web", Restart("restart"))]
+    assert play.step(RESTART) == [Dispatch("web", Restart("restart"))]
 
 
 def test_apply_that_takes_a_daemon_out_ends_what_was_set_aside_too():
     play = serve()
     play.step(RESTART)
     set_aside(play)
-    play.daemons["web"] = Starting(3, 0, 1, first=True)
+    play.daemons["web"] = Starting(3, 0, 1, first_attempt=True)
     play.spec = config()
-    actions = play.step(Applied((), ("web",), ()))
-    assert {each.name for each in actions if isinstance(each, Tell)} == {"web", "web~2"}
+    actions = play.step(ConfigApplied((), ("web",), ()))
+    assert {each.name for each in actions if isinstance(each, Dispatch)} == {"web", "web~2"}

@@ -6,66 +6,72 @@ from typing import get_args
 
 import pytest
 
-from lowsuper.core import daemon, notes
+from lowsuper.core import daemon
+from lowsuper.core.base.units import SECOND, format_duration
 from lowsuper.core.daemon import (
-    Awaiting,
+    AwaitingPidfile,
     Backoff,
-    Broken,
+    CheckingPidfile,
     Down,
-    Looking,
-    Over,
+    Finished,
+    SpawnAborted,
     Starting,
     Stopping,
     Up,
 )
 from lowsuper.core.events import SpawnFailed
-from lowsuper.core.messages import describe_state, format_note, format_signal, format_status
-from lowsuper.core.notes import (
-    AllStarted,
-    DaemonAwaited,
-    DaemonBarred,
-    DaemonBusy,
+from lowsuper.core.report import log_events
+from lowsuper.core.report.log_events import (
+    ActionThrottled,
+    ApplyStarted,
+    DaemonAdopted,
+    DaemonCompleted,
     DaemonDied,
-    DaemonDone,
-    DaemonDoubted,
-    DaemonEnding,
-    DaemonFinding,
-    DaemonFound,
-    DaemonGivenUp,
-    DaemonGone,
-    DaemonHeld,
+    DaemonFailed,
     DaemonInBackground,
     DaemonKilled,
-    DaemonLate,
-    DaemonLeft,
-    DaemonMoved,
-    DaemonNeeds,
-    DaemonNotReady,
-    DaemonNotStarted,
-    DaemonPidfileOverdue,
+    DaemonLeftRunning,
     DaemonReady,
     DaemonReaped,
     DaemonSignalled,
-    DaemonSilent,
-    DaemonSlow,
     DaemonStarted,
+    DaemonStopped,
+    DaemonStopping,
     DaemonStuck,
-    DaemonUnwell,
+    DependencyUnavailable,
+    HealthCheckFailed,
     HookFailed,
-    HookPrints,
-    HookRuns,
-    LegionLost,
-    LegionSays,
-    MasterApplies,
-    MasterEnds,
-    MasterIgnores,
-    MasterKills,
-    MasterReloaded,
-    MasterReloads,
-    MasterStops,
-    MasterThrottles,
+    HookOutput,
+    HookStarted,
+    LeadershipLost,
+    LegionLogLine,
+    MainPidChanged,
+    PidfileInUse,
+    PidfileMismatch,
+    PidfileOverdue,
+    PidfileProblem,
+    PidfileWaitFailed,
+    ReloadCompleted,
+    ReloadStarted,
+    RequestIgnored,
+    ScheduledRunSkipped,
+    ShutdownCompleted,
+    ShutdownForced,
+    ShutdownStarted,
+    SpawnStalled,
+    StartFailed,
+    StartRefusedNotLord,
+    StartTimedOut,
+    StartupCompleted,
+    WaitingForPidfile,
+    WatchdogExpired,
 )
-from lowsuper.core.units import SECOND, format_duration
+from lowsuper.core.report.messages import (
+    describe_state,
+    format_log_event,
+    format_signal,
+    format_status,
+)
 
 MS = SECOND // 1000
 CORE = 11 | 0x80
@@ -82,29 +88,29 @@ LINES = [
         "web: started, pid 77, uid 33, gid 34; its pidfile came after 12 ms",
     ),
     (
-        DaemonNotStarted("web", "chdir", 2, "/srv", 4 * SECOND),
+        StartFailed("web", "chdir", 2, "/srv", 4 * SECOND),
         "web: chdir /srv: No such file or directory; next try in 4 s",
     ),
     (
-        DaemonNotStarted("web", "chdir", 2, "/srv", 0),
+        StartFailed("web", "chdir", 2, "/srv", 0),
         "web: chdir /srv: No such file or directory; starting again",
     ),
     (
-        DaemonNotStarted("web", "clone", 11, "", None),
+        StartFailed("web", "clone", 11, "", None),
         (
             "web: clone: Resource temporarily unavailable (the limit of processes is reached "
             "(ulimit -u, pids.max, kernel.pid_max)); not tried again"
         ),
     ),
     (
-        DaemonNotStarted("web", "execve", 2, "/x", SECOND),
+        StartFailed("web", "execve", 2, "/x", SECOND),
         (
             "web: execve /x: No such file or directory (there is no such program, or the "
             "interpreter in its first line is missing); next try in 1 s"
         ),
     ),
     (
-        DaemonNotStarted("web", "", 0, "", SECOND),
+        StartFailed("web", "", 0, "", SECOND),
         "web: killed before its program could run; next try in 1 s",
     ),
     (
@@ -142,22 +148,22 @@ LINES = [
         "web: pid 77 exited with 0 after 0 ms; it is a control daemon, so the master ends with it",
     ),
     (
-        DaemonEnding("web", 77, 15, 8 * SECOND, "touch /x"),
+        DaemonStopping("web", 77, 15, 8 * SECOND, "touch /x"),
         "web: touch /x: SIGTERM (15) to pid 77, SIGKILL in 8 s",
     ),
     (
-        DaemonEnding("web", 0, 15, 8 * SECOND, "touch /x"),
+        DaemonStopping("web", 0, 15, 8 * SECOND, "touch /x"),
         "web: touch /x: SIGTERM (15) to all of it, SIGKILL in 8 s",
     ),
     (DaemonKilled("web", 77, 0), "web: SIGKILL to all of it"),
     (DaemonKilled("web", 77, 8 * SECOND), "web: still there after 8 s: SIGKILL to all of it"),
     (
-        DaemonGone("web", 77, 15, 340 * MS),
+        DaemonStopped("web", 77, 15, 340 * MS),
         "web: pid 77 was killed by SIGTERM (15), nothing left after 340 ms",
     ),
-    (DaemonGone("web", 0, None, 0), "web: ended, nothing left after 0 ms"),
+    (DaemonStopped("web", 0, None, 0), "web: ended, nothing left after 0 ms"),
     (
-        DaemonGone("web", 7, 9, 0, 2000 * MS),
+        DaemonStopped("web", 7, 9, 0, 2000 * MS),
         "web: pid 7 was killed by SIGKILL (9), nothing left after 0 ms; next try in 2 s",
     ),
     (
@@ -175,7 +181,7 @@ LINES = [
         ),
     ),
     (
-        DaemonSlow("web", 10 * SECOND),
+        SpawnStalled("web", 10 * SECOND),
         (
             "web: has been starting for 10 s without reaching its program "
             "(a dead network file system?)"
@@ -183,51 +189,51 @@ LINES = [
     ),
     (DaemonReady("web", 77, SECOND), "web: pid 77 is ready after 1 s"),
     (
-        DaemonLate("web", 77, 5 * SECOND, "nobody listens"),
+        StartTimedOut("web", 77, 5 * SECOND, "nobody listens"),
         "web: not ready after 5 s: nobody listens; ending it",
     ),
     (
-        DaemonUnwell("web", 77, 1, "sh: exited with 1"),
+        HealthCheckFailed("web", 77, 1, "sh: exited with 1"),
         "web: pid 77 failed a check: sh: exited with 1; ending it",
     ),
     (
-        DaemonUnwell("web", 77, 3, "http://127.0.0.1:80/: 503 Service Unavailable"),
+        HealthCheckFailed("web", 77, 3, "http://127.0.0.1:80/: 503 Service Unavailable"),
         (
             "web: pid 77 failed 3 checks in a row: http://127.0.0.1:80/: 503 Service Unavailable; "
             "ending it"
         ),
     ),
     (
-        DaemonSilent("web", 77, 5 * SECOND),
+        WatchdogExpired("web", 77, 5 * SECOND),
         "web: pid 77 did not feed its watchdog for 5 s; ending it",
     ),
     (DaemonSignalled("web", 77, 10, "signal"), "web: signal: SIGUSR1 (10) to pid 77"),
     (
-        DaemonDone("web", 77, 0, 5 * SECOND, oneshot=True),
+        DaemonCompleted("web", 77, 0, 5 * SECOND, oneshot=True),
         "web: pid 77 exited with 0 after 5 s; done",
     ),
     (
-        DaemonDone("web", 77, 768, 5 * SECOND, oneshot=False),
+        DaemonCompleted("web", 77, 768, 5 * SECOND, oneshot=False),
         "web: pid 77 exited with 3 after 5 s; not started again, as configured",
     ),
     (
-        DaemonGivenUp("web", "restart = never"),
+        DaemonFailed("web", "restart = never"),
         "web: given up: restart = never; `lowsuper start web` starts it",
     ),
     (
-        DaemonNeeds("web", "db", started=True),
+        DependencyUnavailable("web", "db", started=True),
         "web: ending it until db, which it requires, is ready",
     ),
     (
-        DaemonNeeds("web", "db", started=False),
+        DependencyUnavailable("web", "db", started=False),
         "web: not started until db, which it requires, is ready",
     ),
     (
-        DaemonBarred("web", "l"),
+        StartRefusedNotLord("web", "l"),
         "web: not started, since this node is not the lord of the legion l",
     ),
     (
-        DaemonBusy("backup"),
+        ScheduledRunSkipped("backup"),
         "backup: its time has come, but its last run is not over: this one is left out",
     ),
     (
@@ -247,94 +253,96 @@ LINES = [
         ),
     ),
     (
-        DaemonFound("web", 77, 33, 34, "cgroup", 182 * SECOND, "recorded by lowsuper"),
+        DaemonAdopted("web", 77, 33, 34, "cgroup", 182 * SECOND, "recorded by lowsuper"),
         "web: found running for 3 min 2 s, pid 77, uid 33, gid 34: recorded by lowsuper",
     ),
     (
-        DaemonFinding("web", "the pidfile /x.pid names 123, which does not run"),
+        PidfileProblem("web", "the pidfile /x.pid names 123, which does not run"),
         "web: the pidfile /x.pid names 123, which does not run; starting",
     ),
     (
-        DaemonHeld("web", "/x.pid", "main, pid 12"),
+        PidfileInUse("web", "/x.pid", "main, pid 12"),
         "web: the pidfile /x.pid is governed by main, pid 12; left to it until it lets go",
     ),
     (
-        DaemonAwaited("web", 77, 0, "the pidfile /x.pid is empty", 10 * SECOND),
+        WaitingForPidfile("web", 77, 0, "the pidfile /x.pid is empty", 10 * SECOND),
         (
             "web: pid 77 exited with 0 and left processes behind; the pidfile /x.pid is empty; "
             "waiting up to 10 s for the pidfile to name one of them"
         ),
     ),
     (
-        DaemonAwaited("web", 77, 0, "the pidfile /x.pid is empty", 10 * SECOND, left=False),
+        WaitingForPidfile(
+            "web", 77, 0, "the pidfile /x.pid is empty", 10 * SECOND, has_processes=False
+        ),
         (
             "web: pid 77 exited with 0; the pidfile /x.pid is empty; waiting up to 10 s for "
             "whatever it has asked to start the daemon"
         ),
     ),
     (
-        DaemonAwaited("web", 77, None, "the pidfile /x.pid is empty", 10 * SECOND),
+        WaitingForPidfile("web", 77, None, "the pidfile /x.pid is empty", 10 * SECOND),
         (
             "web: pid 77 ended and left processes behind; the pidfile /x.pid is empty; "
             "waiting up to 10 s for the pidfile to name one of them"
         ),
     ),
     (
-        DaemonAwaited("web", 0, None, "the pidfile /x.pid is not there", 10 * SECOND),
+        WaitingForPidfile("web", 0, None, "the pidfile /x.pid is not there", 10 * SECOND),
         (
             "web: an earlier start left processes behind; the pidfile /x.pid is not there; "
             "waiting for the pidfile"
         ),
     ),
     (
-        DaemonPidfileOverdue("web", "the pidfile /x.pid is empty", 10 * SECOND),
+        PidfileOverdue("web", "the pidfile /x.pid is empty", 10 * SECOND),
         (
             "web: warning: not ready after 10 s: the pidfile /x.pid is empty; still waiting "
             "(set daemonize = true if the program does not write a pidfile)"
         ),
     ),
     (
-        DaemonNotReady("web", "the pidfile /x.pid is empty", 768, 10 * SECOND, False, SECOND),
+        PidfileWaitFailed("web", "the pidfile /x.pid is empty", 768, 10 * SECOND, False, SECOND),
         (
             "web: not ready after 10 s: the pidfile /x.pid is empty; what was launched exited "
             "with 3; next try in 1 s"
         ),
     ),
     (
-        DaemonNotReady("web", "the pidfile /x.pid is empty", None, 10 * SECOND, True, None),
+        PidfileWaitFailed("web", "the pidfile /x.pid is empty", None, 10 * SECOND, True, None),
         (
             "web: not ready after 10 s: the pidfile /x.pid is empty; what was launched still "
             "runs; ending what is there first"
         ),
     ),
     (
-        DaemonNotReady("web", "the pidfile /x.pid is empty", None, SECOND, False, SECOND),
+        PidfileWaitFailed("web", "the pidfile /x.pid is empty", None, SECOND, False, SECOND),
         (
             "web: not ready after 1 s: the pidfile /x.pid is empty; nothing of it runs; "
             "next try in 1 s"
         ),
     ),
     (
-        DaemonMoved("web", 77, 78, "it is in the daemon's kill domain"),
+        MainPidChanged("web", 77, 78, "it is in the daemon's kill domain"),
         "web: is pid 78 now, no longer 77: it is in the daemon's kill domain",
     ),
     (
-        DaemonDoubted("web", 77, "the pidfile /x.pid is empty", False),
+        PidfileMismatch("web", 77, "the pidfile /x.pid is empty", False),
         "web: the pidfile /x.pid is empty, but pid 77 runs and stays watched",
     ),
     (
-        DaemonDoubted("web", 77, "the pidfile /x.pid is empty", True),
+        PidfileMismatch("web", 77, "the pidfile /x.pid is empty", True),
         "web: the pidfile /x.pid is empty, but pid 77 runs and stays watched; written again",
     ),
-    (DaemonLeft("web", 77, "stop", None), "web: stop: left running, pid 77"),
-    (DaemonLeft("web", 0, "stop", None), "web: stop: left running"),
+    (DaemonLeftRunning("web", 77, "stop", None), "web: stop: left running, pid 77"),
+    (DaemonLeftRunning("web", 0, "stop", None), "web: stop: left running"),
     (
-        DaemonLeft("web", 77, "reload", 1),
+        DaemonLeftRunning("web", 77, "reload", 1),
         "web: reload: left running, pid 77, told by SIGHUP (1)",
     ),
     (DaemonReaped("web", 77, 768), "web: pid 77 exited with 3, says its parent now"),
-    (HookRuns("exec-as-root", "mount -a"), "exec-as-root: mount -a"),
-    (HookPrints("hello"), "hello"),
+    (HookStarted("exec-as-root", "mount -a"), "exec-as-root: mount -a"),
+    (HookOutput("hello"), "hello"),
     (
         HookFailed("hook-asap", "cd:/x", 256, True, "chdir /x: No such file or directory"),
         "hook-asap: cd:/x: chdir /x: No such file or directory; giving up",
@@ -345,48 +353,48 @@ LINES = [
         HookFailed("exec-as-user-atexit", "x", 9, False),
         "exec-as-user-atexit: x: was killed by SIGKILL (9)",
     ),
-    (AllStarted(1, 0, 20 * MS), "ready: 1 daemon up after 20 ms"),
+    (StartupCompleted(1, 0, 20 * MS), "ready: 1 daemon up after 20 ms"),
     (
-        AllStarted(3, 1, 2 * SECOND),
+        StartupCompleted(3, 1, 2 * SECOND),
         "ready: 2 daemons up after 2 s, 1 could not be started yet",
     ),
-    (MasterStops("SIGTERM", 1), "SIGTERM: stopping 1 daemon"),
-    (MasterStops("c has ended", 0), "c has ended: stopping 0 daemons"),
+    (ShutdownStarted("SIGTERM", 1), "SIGTERM: stopping 1 daemon"),
+    (ShutdownStarted("c has ended", 0), "c has ended: stopping 0 daemons"),
     (
-        MasterStops("SIGTERM", 1, 2),
+        ShutdownStarted("SIGTERM", 1, 2),
         "SIGTERM: stopping 1 daemon, leaving 2 daemons running",
     ),
-    (MasterKills("SIGINT"), "SIGINT again: SIGKILL to everything"),
-    (MasterReloads("SIGHUP", False), "SIGHUP: reloading; all plain daemons restart"),
+    (ShutdownForced("SIGINT"), "SIGINT again: SIGKILL to everything"),
+    (ReloadStarted("SIGHUP", False), "SIGHUP: reloading; all plain daemons restart"),
     (
-        MasterReloads("master-fifo R", True),
+        ReloadStarted("master-fifo R", True),
         "master-fifo R: reloading without waiting for anybody; all plain daemons restart",
     ),
     (
-        MasterApplies(("a", "b"), ("c",), ("d",)),
+        ApplyStarted(("a", "b"), ("c",), ("d",)),
         "apply: added a, b; removed c; changed d",
     ),
-    (MasterApplies((), (), ()), "apply: no daemon differs"),
-    (MasterReloaded(3 * SECOND), "reloaded in 3 s"),
-    (LegionLost("l", "no quorum", 1), "legion l: no quorum: ending 1 daemon"),
-    (LegionSays("l", "n2 (valor 9) joined"), "legion l: n2 (valor 9) joined"),
+    (ApplyStarted((), (), ()), "apply: no daemon differs"),
+    (ReloadCompleted(3 * SECOND), "reloaded in 3 s"),
+    (LeadershipLost("l", "no quorum", 1), "legion l: no quorum: ending 1 daemon"),
+    (LegionLogLine("l", "n2 (valor 9) joined"), "legion l: n2 (valor 9) joined"),
     (
-        MasterIgnores("reload (SIGHUP)", "it is stopping"),
+        RequestIgnored("reload (SIGHUP)", "it is stopping"),
         "reload (SIGHUP): ignored, it is stopping",
     ),
-    (MasterThrottles("reload", SECOND), "reload: triggered too often; delayed by 1 s"),
-    (MasterEnds(3), "everything has ended; exit status 3"),
+    (ActionThrottled("reload", SECOND), "reload: triggered too often; delayed by 1 s"),
+    (ShutdownCompleted(3), "everything has ended; exit status 3"),
 ]
 
 
 @pytest.mark.parametrize(("note", "line"), LINES, ids=lambda value: type(value).__name__)
 def test_note_reads_as_one_line(note, line):
-    assert format_note(note) == line
+    assert format_log_event(note) == line
     assert "\n" not in line
 
 
 def test_lines_has_every_note():
-    assert {type(note) for note, _ in LINES} == set(get_args(notes.Note))
+    assert {type(note) for note, _ in LINES} == set(get_args(log_events.LogEvent))
 
 
 @pytest.mark.parametrize(
@@ -444,22 +452,22 @@ def test_status_reads_as_words(status, text):
 
 STATES = [
     (Down(3), "down"),
-    (Looking(1, 0), "looking whether it runs"),
-    (Looking(1, 0, held=True), "another master governs its pidfile"),
+    (CheckingPidfile(1, 0), "looking whether it runs"),
+    (CheckingPidfile(1, 0, locked=True), "another master governs its pidfile"),
     (Starting(1, 0, 1), "starting for 5 s"),
-    (Awaiting(1, SECOND, 0, 0, 1, 77), "waiting for its pidfile, pid 77 for 4 s"),
-    (Awaiting(1, SECOND, 0, 0, 1, 0), "waiting for its pidfile, for 4 s"),
-    (Broken(1, 0, 1, SpawnFailed(1, "x", 2, "", True)), "start failed"),
+    (AwaitingPidfile(1, SECOND, 0, 0, 1, 77), "waiting for its pidfile, pid 77 for 4 s"),
+    (AwaitingPidfile(1, SECOND, 0, 0, 1, 0), "waiting for its pidfile, for 4 s"),
+    (SpawnAborted(1, 0, 1, SpawnFailed(1, "x", 2, "", True)), "start failed"),
     (Up(1, 0, 1, 77), "up, pid 77, for 5 s"),
     (Stopping(1, SECOND, 0, 0, 1, 77, "down"), "stopping, pid 77 for 4 s"),
     (Stopping(1, SECOND, 0, 0, 1, 0, "down"), "stopping, for 4 s"),
     (Backoff(1, 1, 7 * SECOND), "waiting, next try in 2 s"),
     (Backoff(1, 1, SECOND), "waiting, next try in 0 ms"),
     (Up(1, 0, 1, 77, ready=False), "up, pid 77, not ready for 5 s"),
-    (Up(1, 0, 1, 77, ready=False, finding="x"), "up, pid 77, not ready for 5 s: x"),
-    (Over(1, "failed", 256), "given up, exited with 1"),
-    (Over(1, "failed", None), "given up, never ran"),
-    (Over(1, "done", 0), "done, exited with 0"),
+    (Up(1, 0, 1, 77, ready=False, detail="x"), "up, pid 77, not ready for 5 s: x"),
+    (Finished(1, "failed", 256), "given up, exited with 1"),
+    (Finished(1, "failed", None), "given up, never ran"),
+    (Finished(1, "done", 0), "done, exited with 0"),
 ]
 
 

@@ -6,11 +6,11 @@ import time
 
 import pytest
 
-from lowsuper.core.changes import compare
-from lowsuper.core.command import parse_command
-from lowsuper.core.model import DaemonSpec, MasterSpec
-from lowsuper.core.names import keep_names
-from lowsuper.core.values import Origin
+from lowsuper.core.reload.changes import compare
+from lowsuper.core.reload.names import keep_names
+from lowsuper.core.spec.command import parse_command
+from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+from lowsuper.core.spec.values import ConfigOrigin
 
 
 def read(*lines, **fields):
@@ -26,14 +26,16 @@ def read(*lines, **fields):
         free = (f"{stem}-{count}" if count > 1 else stem for count in range(1, 99))
         name = next(name for name in free if name not in taken)
         taken.add(name)
-        origin = Origin("x.ini", number, "attach-daemon", line)
+        origin = ConfigOrigin("x.ini", number, "attach-daemon", line)
         command = parse_command(text)
         daemons.append(DaemonSpec(name, command, origin, stem=stem, pidfile=pidfile or None))
     return MasterSpec("x", daemons=tuple(daemons), **fields)
 
 
 def named(name, text, **fields):
-    return DaemonSpec(name, parse_command(text), Origin("x.ini", 9, "command", text), **fields)
+    return DaemonSpec(
+        name, parse_command(text), ConfigOrigin("x.ini", 9, "command", text), **fields
+    )
 
 
 def names(before, after):
@@ -112,7 +114,7 @@ def test_many_daemons_take_no_longer_than_they_are_many():
     def measure(count):
         before = read(*(named(f"n{each}", "x") for each in range(count)))
         specs = [f"/{each}:p {each}" for each in range(3)]
-        origin = Origin("x.ini", 1, "attach-daemon", "p")
+        origin = ConfigOrigin("x.ini", 1, "attach-daemon", "p")
         same = tuple(
             DaemonSpec(f"p-{each}", parse_command("p"), origin, stem="p") for each in range(count)
         )

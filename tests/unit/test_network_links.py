@@ -6,49 +6,52 @@ import os
 
 import pytest
 
-from lowsuper.config.network import parse_link_name, parse_mac
-from lowsuper.core.values import Link
+from lowsuper.config.instance.network import parse_link_name, parse_mac
+from lowsuper.core.spec.values import NetworkLink
 from lowsuper.network import link_helper
-from lowsuper.network.links import complete, name_owner, open_netns
+from lowsuper.network.links import open_netns, ownership_alias, with_defaults
 
 
 @pytest.mark.parametrize("instance", ["web-0123abcd", "x" * 70, "-.@:+", "a", "cmdline-17"])
 def test_names_are_valid_the_same_at_every_start_and_no_others(instance):
     seen = set()
     for name in ("eth0", "eth1", "x" * 15):
-        link = complete(Link("veth", name), instance)
-        assert link == complete(Link("veth", name), instance)
+        link = with_defaults(NetworkLink("veth", name), instance)
+        assert link == with_defaults(NetworkLink("veth", name), instance)
         assert parse_link_name(link.host_name) == link.host_name
         assert parse_mac(link.mac) == link.mac
         assert link_helper.host_mac(link.mac) != link.mac
-        other = complete(Link("veth", name), f"{instance}2")
+        other = with_defaults(NetworkLink("veth", name), f"{instance}2")
         seen |= {link.host_name, link.mac, other.host_name, other.mac}
     assert len(seen) == 12
 
 
 def test_what_was_given_is_kept():
-    link = Link("veth", "eth0", mac="02:00:00:00:00:01", host_name="web")
-    assert complete(link, "x") == link
-    assert complete(Link("macvlan", "eth0", parent="x"), "x").host_name is None
+    link = NetworkLink("veth", "eth0", mac="02:00:00:00:00:01", host_name="web")
+    assert with_defaults(link, "x") == link
+    assert with_defaults(NetworkLink("macvlan", "eth0", parent="x"), "x").host_name is None
 
 
 def test_alias_tells_whose_a_link_is():
-    own = name_owner("web-1")
+    own = ownership_alias("web-1")
     rest = own.rpartition(":")[2]
     pid, start, namespace = rest.split(".")
-    assert link_helper.judge_alias(own, own) == ""
+    assert link_helper.ownership_conflict(own, own) == ""
     assert (
-        link_helper.judge_alias(f"lowsuper:web-1:{pid}.1.{namespace}", own) == ""
+        link_helper.ownership_conflict(f"lowsuper:web-1:{pid}.1.{namespace}", own) == ""
     )  # the number's last
-    assert "not ours" in link_helper.judge_alias("somebody", own)
-    assert link_helper.judge_alias(f"lowsuper:other:{rest}", own) == "it belongs to lowsuper:other"
-    assert "another pid namespace" in link_helper.judge_alias(
+    assert "not ours" in link_helper.ownership_conflict("somebody", own)
+    assert (
+        link_helper.ownership_conflict(f"lowsuper:other:{rest}", own)
+        == "it belongs to lowsuper:other"
+    )
+    assert "another pid namespace" in link_helper.ownership_conflict(
         f"lowsuper:web-1:{pid}.{start}.1", own
     )
     with open(f"/proc/{os.getppid()}/stat", "rb") as file:
         parent = file.read().rpartition(b")")[2].split()[19].decode()
     alias = f"lowsuper:web-1:{os.getppid()}.{parent}.{namespace}"
-    assert "which runs" in link_helper.judge_alias(alias, own)
+    assert "which runs" in link_helper.ownership_conflict(alias, own)
 
 
 def test_process_that_has_ended_has_no_network():

@@ -7,21 +7,21 @@ import time
 import pytest
 from test_master import Play, config, daemon
 
-from lowsuper.core.events import Boot, Signalled, Start, Tell
+from lowsuper.core.events import Boot, Dispatch, SignalReceived, Start
 from lowsuper.core.master import ENDED, RUNNING
 
 COUNT = 400
 MOST = 2.0  # seconds of processor time for all that happens to a group; it takes a tenth of that
 
 
-def run(deed, names):
+def run(action, names):
     """Do it for one daemon after the other; return whom the last one has told something."""
     began = time.process_time()
     for name in names:
-        done = deed(name)
+        done = action(name)
         # Not at the end: what is more than linear takes minutes.
         assert time.process_time() - began < MOST, f"too slow, at {name}"
-    return [action for action in done if isinstance(action, Tell)]
+    return [action for action in done if isinstance(action, Dispatch)]
 
 
 @pytest.mark.parametrize("key", ["wants", "requires", "after"])
@@ -30,12 +30,12 @@ def test_group_that_waits_for_a_group_takes_no_time(key):
     second = [f"b{number}" for number in range(COUNT)]
     waiting = [daemon(name, **{key: tuple(first)}) for name in second]
     play = Play(config(*waiting, *map(daemon, first)))
-    assert run(play.step, [Boot()]) == [Tell(name, Start()) for name in first]
-    assert run(play.settle, first) == [Tell(name, Start()) for name in second]
+    assert run(play.step, [Boot()]) == [Dispatch(name, Start()) for name in first]
+    assert run(play.settle, first) == [Dispatch(name, Start()) for name in second]
     run(play.settle, second)
     assert play.state.phase == RUNNING
     # They end the other way round.
-    assert len(run(play.step, [Signalled(15)])) == COUNT
+    assert len(run(play.step, [SignalReceived(15)])) == COUNT
     assert len(run(play.down, second)) == COUNT
     run(play.down, first)
     assert play.state.phase == ENDED

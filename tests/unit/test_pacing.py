@@ -2,32 +2,32 @@
 
 import pytest
 
-from lowsuper.core.pacing import RECOVERY, SLICE, Pacer
+from lowsuper.core.pacing import RECOVERY, SLICE, EventPacer
 
 
 def play(pacer, turns, settled=lambda _: False):
     """Run turns that use their whole slice and receive 10 events each; return the time."""
     for turn in range(1, turns + 1):
         pacer.deadline((turn - 1) * SLICE)
-        pacer.end_turn(turn * SLICE, is_settled=settled(turn), posted=10 * turn, daemons=100)
+        pacer.end_iteration(turn * SLICE, is_drained=settled(turn), posted=10 * turn, daemons=100)
     return turns * SLICE
 
 
 def test_one_restart_of_every_daemon_is_handled_in_slices():
-    pacer = Pacer()
+    pacer = EventPacer()
     now = play(pacer, 40)
     assert pacer.deadline(now) == pacer.deadline(now + 1) == now + SLICE
 
 
 def test_master_that_keeps_up_is_not_overloaded():
-    pacer = Pacer()
+    pacer = EventPacer()
     assert pacer.deadline(play(pacer, 1000, lambda _: True)) is not None
 
 
 @pytest.mark.parametrize("settled", [lambda _: False, lambda turn: turn % 2 == 0])
 def test_lasting_backlog_is_drained_until_the_load_subsides(settled):
-    pacer = Pacer()
+    pacer = EventPacer()
     now = play(pacer, 50, settled)
     assert pacer.deadline(now) is None
-    pacer.end_turn(now, is_settled=True, posted=500, daemons=100)
+    pacer.end_iteration(now, is_drained=True, posted=500, daemons=100)
     assert pacer.deadline(now + RECOVERY) is not None

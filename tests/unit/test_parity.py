@@ -10,7 +10,7 @@ from __future__ import annotations
 import pytest
 from config_world import CWD, errors_of, load_lines, read
 
-from lowsuper.core.units import SECOND
+from lowsuper.core.base.units import SECOND
 
 FILES = {
     f"{CWD}/deep.ini": "[uwsgi]\nk = %s %S %e %c\n",
@@ -25,8 +25,8 @@ SAME = object()
 
 
 class Case:
-    def __init__(self, name, text, uwsgi, *, ours=SAME, why=""):
-        self.name, self.text, self.why = name, text, why
+    def __init__(self, name, text, uwsgi, *, ours=SAME, reason=""):
+        self.name, self.text, self.reason = name, text, reason
         self.expected = uwsgi if ours is SAME else ours
 
 
@@ -88,7 +88,7 @@ CASES = (
         ("a = 50%\nb = 2"),
         "a = 50b = 2",
         ours=("a = 50\nb = 2"),
-        why="a line's end is kept, for the next line is not meant",
+        reason="a line's end is kept, for the next line is not meant",
     ),
     Case(
         "include",
@@ -155,7 +155,7 @@ CASES = (
         ("a = %(b)\nb = %(c)\nc = 1"),
         ("a = %(c)\nb = 1\nc = 1"),
         ours=("a = 1\nb = 1\nc = 1"),
-        why="uWSGI does not look at the first character again",
+        reason="uWSGI does not look at the first character again",
     ),
     Case(
         "math",
@@ -312,7 +312,7 @@ CASES = (
         ("if-not-opt = q\nq = 1\nr = 2\nendif"),
         ("if-not-opt = q\nq = 1\nendif = "),
         ours=("if-not-opt = q\nq = 1\nr = 2\nendif = "),
-        why="a condition is judged once",
+        reason="a condition is judged once",
     ),
     Case(
         "if-exists",
@@ -398,14 +398,14 @@ CASES = (
         ("endif =\na = 1"),
         ("endif = \na = 1"),
         ours=None,
-        why="an error: something is missing",
+        reason="an error: something is missing",
     ),
     Case(
         "a block without an end",
         ("if-env = FOO\na = 1"),
         ("if-env = FOO\na = 1"),
         ours=None,
-        why="an error: the rest of all files would belong to it",
+        reason="an error: the rest of all files would belong to it",
     ),
     Case(
         "strict below",
@@ -457,7 +457,7 @@ CASES = (
         ("foo_bar = 1\na = %(foo-bar)"),
         ("foo_bar = 1\na = %(foo-bar)"),
         ours=("foo_bar = 1\na = 1"),
-        why="hyphen and underscore are alike",
+        reason="hyphen and underscore are alike",
     ),
     Case(
         "smart daemons",
@@ -493,8 +493,8 @@ def test_file_is_read_as_uwsgi_reads_it(case):
 class Smart:
     """One daemon: (pidfile, freq in seconds, daemonize, command), None for a refusal."""
 
-    def __init__(self, line, uwsgi, *, ours=SAME, why=""):
-        self.line, self.uwsgi, self.why = line, uwsgi, why
+    def __init__(self, line, uwsgi, *, ours=SAME, reason=""):
+        self.line, self.uwsgi, self.reason = line, uwsgi, reason
         self.expected = uwsgi if ours is SAME else ours
 
 
@@ -513,61 +513,61 @@ SMART = (
         "smart-attach-daemon = /a.pid  x",
         ("/a.pid", 10, False, " x"),
         ours=("/a.pid", 10, False, "x"),
-        why="blanks before a command are not meant",
+        reason="blanks before a command are not meant",
     ),
     Smart(
         "smart-attach-daemon = /a.pid\tx y",
         ("/a.pid\tx", 10, False, "y"),
         ours=("/a.pid", 10, False, "x y"),
-        why="a tab is a blank",
+        reason="a tab is a blank",
     ),
     Smart(
         "smart-attach-daemon = /a.pid,soon x",
         ("/a.pid", 0, False, "x"),
         ours=REFUSED,
-        why="the daemon would be given no time at all",
+        reason="the daemon would be given no time at all",
     ),
     Smart(
         "smart-attach-daemon = /a.pid,0 x",
         ("/a.pid", 0, False, "x"),
         ours=REFUSED,
-        why="the daemon would be given no time at all",
+        reason="the daemon would be given no time at all",
     ),
     Smart(
         "smart-attach-daemon2 = /a.pid,3,4 x",
         ("/a.pid", 3, True, "x"),
         ours=REFUSED,
-        why="one of the commas belongs to the pidfile, or to nothing",
+        reason="one of the commas belongs to the pidfile, or to nothing",
     ),
     Smart(
         "smart-attach-daemon = ,5 x",
         ("", 5, False, "x"),
         ours=REFUSED,
-        why="a file without a name cannot be opened",
+        reason="a file without a name cannot be opened",
     ),
     Smart(
         "smart-attach-daemon = /a.pid ,5 x",
         ("/a.pid", 10, False, ",5 x"),
         ours=REFUSED,
-        why="no program begins with a comma",
+        reason="no program begins with a comma",
     ),
     Smart(
         'smart-attach-daemon = "/a b.pid" x',
         ('"/a', 10, False, 'b.pid" x'),
         ours=REFUSED,
-        why="it is meant otherwise",
+        reason="it is meant otherwise",
     ),
     Smart(
         "smart-attach-daemon = celery flower --port=5555",
         ("celery", 10, False, "flower --port=5555"),
         ours=REFUSED,
-        why="the pidfile was forgotten",
+        reason="the pidfile was forgotten",
     ),
     Smart(
         "attach-daemon2 = cmd=x,daemonize=0,pidfile=/a",
         ("/a", 10, True, "x"),
         ours=("/a", 10, False, "x"),
-        why="booleans are parsed",
+        reason="booleans are parsed",
     ),
     Smart("attach-daemon2 = cmd=x,daemonize", (None, 10, False, "x")),
     Smart("attach-daemon2 = cmd=x,freq=3", (None, 10, False, "x")),
@@ -577,7 +577,7 @@ SMART = (
 
 @pytest.mark.parametrize("row", SMART, ids=lambda row: row.line)
 def test_smart_daemon_is_read_as_uwsgi_reads_it(row):
-    assert bool(row.why) == (row.expected != row.uwsgi)
+    assert bool(row.reason) == (row.expected != row.uwsgi)
     if row.expected is REFUSED:
         assert len(errors_of(row.line)) == 1
         return

@@ -4,101 +4,127 @@ from __future__ import annotations
 
 import pytest
 
-from lowsuper.core.identity import NO_SCRIPT, Process, ProcessId, Program, is_same
-from lowsuper.pidfile.judge import (
-    Claim,
-    Decision,
-    Reading,
-    Recorded,
-    Verdict,
+from lowsuper.core.spec.identity import (
+    NO_SCRIPT,
+    ExpectedProgram,
+    ProcessId,
+    ProcessInfo,
+    is_same_process,
+)
+from lowsuper.pidfile.verify import (
+    AdoptionDecision,
+    DaemonRecord,
+    PidfileClaim,
+    PidfileContents,
+    VerificationResult,
     decide,
-    describe_named,
-    judge,
+    describe_process,
     matches,
-    runs,
+    runs_program,
+    verify_process,
 )
 
 SECOND = 1_000_000_000
 PATH = "/tmp/web.pid"
 MASTER, HELPER, SLEEP, MEMCACHED, PYTHON = 50, (1, 10), (1, 20), (1, 30), (1, 40)
-NAMED = Process(
+NAMED = ProcessInfo(
     ProcessId(123, 777, 9), 1000, 1000, "/bin/sleep", SLEEP, ("sleep", "9"), since=SECOND
 )
 OTHER = NAMED.replace(id=ProcessId(456, 888, 10))
 DAEMON = NAMED.replace(exe="/usr/bin/memcached", exe_id=MEMCACHED, argv=("memcached",))
 SHELL = NAMED.replace(exe="/usr/bin/dash", exe_id=(1, 50), argv=("/bin/sh", "-c", "web  -p 1"))
-PROGRAM = Program("/usr/bin/memcached", (MEMCACHED,))
-APP = Program(
+PROGRAM = ExpectedProgram("/usr/bin/memcached", (MEMCACHED,))
+APP = ExpectedProgram(
     "/srv/app.py", (PYTHON,), script="./app.py", script_path="/srv/app.py", interpreter="python3"
 )
-READING = Reading(123, owner=1000, complete=True, changed=2 * SECOND)
-CLAIM = Claim(READING, MASTER, program=PROGRAM)
+READING = PidfileContents(123, owner=1000, complete=True, changed=2 * SECOND)
+CLAIM = PidfileClaim(READING, MASTER, program=PROGRAM)
 SAFE = CLAIM.replace(reading=READING.replace(owner=0, safe=True))
 BELIEVED = "it is in the daemon's kill domain"
 
 
-def script(*argv: str) -> Process:
+def script(*argv: str) -> ProcessInfo:
     return NAMED.replace(exe="/usr/bin/python3.11", exe_id=PYTHON, argv=argv)
 
 
 @pytest.mark.parametrize(
     ("process", "changes", "verdict"),
     [
-        (NAMED, {"in_domain": True}, Verdict(True, BELIEVED)),
-        (NAMED, {"reading": SAFE.reading}, Verdict(True, "only root can write the pidfile")),
+        (NAMED, {"in_domain": True}, VerificationResult(True, BELIEVED)),
+        (
+            NAMED,
+            {"reading": SAFE.reading},
+            VerificationResult(True, "only root can write the pidfile"),
+        ),
         (
             NAMED,
             {"reading": READING.replace(safe=True)},
-            Verdict(True, "only root and uid 1000 can write the pidfile"),
+            VerificationResult(True, "only root and uid 1000 can write the pidfile"),
         ),
-        (DAEMON, {}, Verdict(True, "it runs /usr/bin/memcached")),
-        (DAEMON.replace(uid=1), {"owners": (1000,)}, Verdict(True, "it runs /usr/bin/memcached")),
-        (script("python3", "./app.py"), {"program": APP}, Verdict(True, "it runs /srv/app.py")),
-        (NAMED, {}, Verdict(False, "it runs /bin/sleep, not /usr/bin/memcached")),
+        (DAEMON, {}, VerificationResult(True, "it runs /usr/bin/memcached")),
+        (
+            DAEMON.replace(uid=1),
+            {"owners": (1000,)},
+            VerificationResult(True, "it runs /usr/bin/memcached"),
+        ),
+        (
+            script("python3", "./app.py"),
+            {"program": APP},
+            VerificationResult(True, "it runs /srv/app.py"),
+        ),
+        (NAMED, {}, VerificationResult(False, "it runs /bin/sleep, not /usr/bin/memcached")),
         (
             NAMED,
             {"reading": SAFE.reading.replace(complete=False)},
-            Verdict(False, "it runs /bin/sleep, not /usr/bin/memcached"),
+            VerificationResult(False, "it runs /bin/sleep, not /usr/bin/memcached"),
         ),
         (
             DAEMON.replace(exe_id=SLEEP),
             {},
-            Verdict(False, "it runs another /usr/bin/memcached than is there now"),
+            VerificationResult(False, "it runs another /usr/bin/memcached than is there now"),
         ),
-        (NAMED.replace(exe="", exe_id=None), {}, Verdict(False, "what it runs cannot be seen")),
+        (
+            NAMED.replace(exe="", exe_id=None),
+            {},
+            VerificationResult(False, "what it runs cannot be seen"),
+        ),
         (
             NAMED,
             {"program": None},
-            Verdict(
+            VerificationResult(
                 False, "it runs /bin/sleep, and the configured program is not known for certain"
             ),
         ),
         (
             script("python3", "other.py"),
             {"program": APP},
-            Verdict(False, "it runs /usr/bin/python3.11, but not /srv/app.py"),
+            VerificationResult(False, "it runs /usr/bin/python3.11, but not /srv/app.py"),
         ),
         (
             script("python3", "other.py"),
             {"program": APP.replace(script=NO_SCRIPT, script_path="")},
-            Verdict(False, "it runs /usr/bin/python3.11, and so do others"),
+            VerificationResult(False, "it runs /usr/bin/python3.11, and so do others"),
         ),
-        (NAMED, {"program": APP}, Verdict(False, "it runs /bin/sleep, not /srv/app.py")),
+        (NAMED, {"program": APP}, VerificationResult(False, "it runs /bin/sleep, not /srv/app.py")),
         (
             SHELL,
             {"text": "web  -p 1"},
-            Verdict(True, "it is uWSGI's shell for the configured command"),
+            VerificationResult(True, "it is uWSGI's shell for the configured command"),
         ),
-        (SHELL, {"text": "web"}, Verdict(False, "it runs /usr/bin/dash, not /usr/bin/memcached")),
+        (
+            SHELL,
+            {"text": "web"},
+            VerificationResult(False, "it runs /usr/bin/dash, not /usr/bin/memcached"),
+        ),
         (
             SHELL.replace(exe="/bin/sleep"),
             {"text": "web  -p 1"},
-            Verdict(False, "it runs /bin/sleep, not /usr/bin/memcached"),
+            VerificationResult(False, "it runs /bin/sleep, not /usr/bin/memcached"),
         ),
     ],
 )
 def test_judge(process, changes, verdict):
-    assert judge(process, CLAIM.replace(**changes)) == verdict
+    assert verify_process(process, CLAIM.replace(**changes)) == verdict
 
 
 @pytest.mark.parametrize(
@@ -120,21 +146,27 @@ def test_judge(process, changes, verdict):
 )
 def test_judge_when_never_to_be_believed_no_proof_helps(process, changes, why):
     for proof in ({}, {"in_domain": True}, {"reading": READING.replace(safe=True)}):
-        assert judge(process, CLAIM.replace(**changes, **proof)) == Verdict(False, why)
+        assert verify_process(process, CLAIM.replace(**changes, **proof)) == VerificationResult(
+            False, why
+        )
 
 
 def test_judge_when_inner_pid_1_is_the_daemon_itself_believes():
-    assert judge(DAEMON.replace(inner_pid=1), CLAIM).believed
+    assert verify_process(DAEMON.replace(inner_pid=1), CLAIM).trusted
 
 
 def test_judge_when_file_is_older_than_process_takes_the_number_for_another_process():
     young = DAEMON.replace(since=READING.changed + 6 * SECOND)
-    stale = Verdict(False, "the file is older than the process")
-    assert judge(young, CLAIM) == stale
-    assert judge(young, SAFE) == stale
-    assert judge(young, SAFE.replace(in_domain=True)).believed
-    assert judge(DAEMON.replace(since=READING.changed + 4 * SECOND), SAFE).believed  # a clock set
-    assert judge(young, SAFE.replace(reading=SAFE.reading.replace(changed=0))).believed  # unknown
+    stale = VerificationResult(False, "the file is older than the process")
+    assert verify_process(young, CLAIM) == stale
+    assert verify_process(young, SAFE) == stale
+    assert verify_process(young, SAFE.replace(in_domain=True)).trusted
+    assert verify_process(
+        DAEMON.replace(since=READING.changed + 4 * SECOND), SAFE
+    ).trusted  # a clock set
+    assert verify_process(
+        young, SAFE.replace(reading=SAFE.reading.replace(changed=0))
+    ).trusted  # unknown
 
 
 @pytest.mark.parametrize(
@@ -152,13 +184,13 @@ def test_judge_when_file_is_older_than_process_takes_the_number_for_another_proc
     ],
 )
 def test_runs_of_an_interpreter_looks_at_the_script(argv, holds):
-    assert runs(script(*argv), APP) is holds
+    assert runs_program(script(*argv), APP) is holds
 
 
 def test_runs_when_no_script_is_known_holds_for_nothing():
     program = APP.replace(script=NO_SCRIPT, script_path="")
     for word in ("", NO_SCRIPT, "x"):
-        assert not runs(script("python3", word), program)
+        assert not runs_program(script("python3", word), program)
 
 
 MAIN = ProcessId(123, 777, 9)
@@ -177,11 +209,11 @@ MAIN = ProcessId(123, 777, 9)
     ],
 )
 def test_is_same(one, other, same):
-    assert is_same(one, other) is same
-    assert is_same(other, one) is same
+    assert is_same_process(one, other) is same
+    assert is_same_process(other, one) is same
 
 
-RECORD = Recorded(PATH, "boot", MAIN, exe="/bin/sleep")
+RECORD = DaemonRecord(PATH, "boot", MAIN, exe="/bin/sleep")
 NO_INODE = NAMED.replace(id=MAIN.replace(inode=0))
 
 
@@ -208,8 +240,8 @@ def test_matches_when_boot_id_is_unknown_is_false():
     assert not matches(RECORD.replace(boot_id=""), NAMED, "")
 
 
-GONE = Reading(reason="is not there", missing=True)
-EMPTY = Reading(reason="is empty", owner=0)
+GONE = PidfileContents(reason="is not there", missing=True)
+EMPTY = PidfileContents(reason="is empty", owner=0)
 KEPT = "recorded by lowsuper"
 
 
@@ -217,15 +249,15 @@ KEPT = "recorded by lowsuper"
     ("claim", "named", "recorded", "decision"),
     [
         # It is the recorded one.
-        (CLAIM, NAMED, NAMED, Decision("recorded", KEPT)),
-        (CLAIM.replace(other="db"), NAMED, NAMED, Decision("recorded", KEPT)),
+        (CLAIM, NAMED, NAMED, AdoptionDecision("recorded", KEPT)),
+        (CLAIM.replace(other="db"), NAMED, NAMED, AdoptionDecision("recorded", KEPT)),
         # The recorded one lives, and the file says something else.
-        (CLAIM.replace(in_domain=True), NAMED, OTHER, Decision("named", BELIEVED)),
+        (CLAIM.replace(in_domain=True), NAMED, OTHER, AdoptionDecision("named", BELIEVED)),
         (
             SAFE,
             NAMED,
             OTHER,
-            Decision(
+            AdoptionDecision(
                 "recorded",
                 KEPT,
                 "the pidfile /tmp/web.pid names 123 (sleep of uid 1000), which is not believed:"
@@ -237,7 +269,7 @@ KEPT = "recorded by lowsuper"
             CLAIM.replace(in_domain=True, reading=READING.replace(owner=33)),
             NAMED,
             OTHER,
-            Decision(
+            AdoptionDecision(
                 "recorded",
                 KEPT,
                 "the pidfile /tmp/web.pid names 123 (sleep of uid 1000), which is not believed:"
@@ -249,7 +281,7 @@ KEPT = "recorded by lowsuper"
             CLAIM,
             None,
             OTHER,
-            Decision(
+            AdoptionDecision(
                 "recorded", KEPT, "the pidfile /tmp/web.pid names 123, which does not run", True
             ),
         ),
@@ -257,21 +289,21 @@ KEPT = "recorded by lowsuper"
             CLAIM.replace(reading=GONE),
             None,
             OTHER,
-            Decision("recorded", KEPT, "the pidfile /tmp/web.pid is not there", False),
+            AdoptionDecision("recorded", KEPT, "the pidfile /tmp/web.pid is not there", False),
         ),
         (
             CLAIM.replace(reading=EMPTY),
             None,
             OTHER,
-            Decision("recorded", KEPT, "the pidfile /tmp/web.pid is empty", True),
+            AdoptionDecision("recorded", KEPT, "the pidfile /tmp/web.pid is empty", True),
         ),
         # There is no recorded one.
-        (CLAIM, DAEMON, None, Decision("named", "it runs /usr/bin/memcached")),
+        (CLAIM, DAEMON, None, AdoptionDecision("named", "it runs /usr/bin/memcached")),
         (
             CLAIM,
             NAMED,
             None,
-            Decision(
+            AdoptionDecision(
                 "",
                 "",
                 "the pidfile /tmp/web.pid names 123 (sleep of uid 1000), which is not believed:"
@@ -283,13 +315,15 @@ KEPT = "recorded by lowsuper"
             CLAIM,
             None,
             None,
-            Decision("", "", "the pidfile /tmp/web.pid names 123, which does not run", True),
+            AdoptionDecision(
+                "", "", "the pidfile /tmp/web.pid names 123, which does not run", True
+            ),
         ),
         (
-            CLAIM.replace(negligent="its parent, pid 1 (sleep)"),
+            CLAIM.replace(zombie_parent="its parent, pid 1 (sleep)"),
             None,
             None,
-            Decision(
+            AdoptionDecision(
                 "",
                 "",
                 "the pidfile /tmp/web.pid names 123, which has ended and was not reaped by"
@@ -301,7 +335,7 @@ KEPT = "recorded by lowsuper"
             CLAIM.replace(reading=GONE),
             None,
             None,
-            Decision("", "", "the pidfile /tmp/web.pid is not there", False),
+            AdoptionDecision("", "", "the pidfile /tmp/web.pid is not there", False),
         ),
     ],
 )
@@ -310,10 +344,10 @@ def test_decide(claim, named, recorded, decision):
 
 
 def test_named_process_is_shown_with_its_number_here_and_without_tricks():
-    assert describe_named(2, NAMED) == "2 (sleep of uid 1000, here 123)"
+    assert describe_process(2, NAMED) == "2 (sleep of uid 1000, here 123)"
     kernel = NAMED.replace(exe="", comm="kthreadd")
-    assert describe_named(123, kernel) == "123 (kthreadd of uid 1000)"
+    assert describe_process(123, kernel) == "123 (kthreadd of uid 1000)"
     hostile = NAMED.replace(exe="/tmp/a\nb\x1b[2J\udcff")
-    assert describe_named(123, hostile) == "123 (a?b?[2J? of uid 1000)"
-    assert len(describe_named(123, NAMED.replace(exe="/" + "x" * 5000))) < 300
-    assert "\n" not in judge(hostile, CLAIM).why
+    assert describe_process(123, hostile) == "123 (a?b?[2J? of uid 1000)"
+    assert len(describe_process(123, NAMED.replace(exe="/" + "x" * 5000))) < 300
+    assert "\n" not in verify_process(hostile, CLAIM).reason

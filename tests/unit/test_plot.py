@@ -27,13 +27,13 @@ def test_start_is_that_of_daemons_that_began_together():
     starts, others = plot.arrange(FOUND)
     assert [each.name for each in starts] == ["db", "cache", "bad", "web"]
     assert others == ["late", "off"]
-    assert starts[-1] == plot.Start("web", 3.0, 4.0, "db", 3.0)
-    assert plot.find_chain(starts) == ["web", "db"]
+    assert starts[-1] == plot.StartTiming("web", 3.0, 4.0, "db", 3.0)
+    assert plot.critical_path(starts) == ["web", "db"]
 
 
 def test_chain_ends_where_daemons_wait_for_each_other():
-    starts = [plot.Start("a", 0.0, 1.0, "b"), plot.Start("b", 0.0, 2.0, "a")]
-    assert plot.find_chain(starts) == ["b", "a"]
+    starts = [plot.StartTiming("a", 0.0, 1.0, "b"), plot.StartTiming("b", 0.0, 2.0, "a")]
+    assert plot.critical_path(starts) == ["b", "a"]
 
 
 def test_chart_is_a_picture_of_its_own_that_fits():

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from lowsuper.core.model import DaemonSpec
-from lowsuper.core.values import Command, EnvChange, Keep, Origin
+from lowsuper.core.spec.model import DaemonSpec
+from lowsuper.core.spec.values import BindMount, Command, ConfigOrigin, EnvChange
 from lowsuper.process.plan import (
     DEFAULT_PATH,
+    MASTER_VARIABLES,
     NSINIT,
-    OWN_VARIABLES,
     FdSource,
-    Identity,
-    Limit,
-    Mount,
+    SpawnLimit,
+    SpawnMount,
+    UserIdentity,
     build_environment,
     build_plan,
     describe_step,
@@ -23,10 +23,10 @@ from lowsuper.process.plan import (
 )
 
 COMMAND = Command("web -p 80", ("web", "-p", "80"))
-ORIGIN = Origin("test.ini", 1, "attach-daemon", "web -p 80")
-MOUNTS = (Mount(b"/a", b"/b"), Mount(b"/c", b"/d", True))
-WWW = Identity(33, 34, (34, 50), "www", "/var/www")
-NUMBER = Identity(4711, 4712, ())
+ORIGIN = ConfigOrigin("test.ini", 1, "attach-daemon", "web -p 80")
+MOUNTS = (SpawnMount(b"/a", b"/b"), SpawnMount(b"/c", b"/d", True))
+WWW = UserIdentity(33, 34, (34, 50), "www", "/var/www")
+NUMBER = UserIdentity(4711, 4712, ())
 
 
 def plan_of(command=COMMAND, inherited=None, **fields):
@@ -34,7 +34,7 @@ def plan_of(command=COMMAND, inherited=None, **fields):
 
 
 def test_environment_leaves_out_what_is_the_masters_own():
-    inherited = dict.fromkeys((*OWN_VARIABLES, "LOWSUPER_X", "LOWSUPER"), "x")
+    inherited = dict.fromkeys((*MASTER_VARIABLES, "LOWSUPER_X", "LOWSUPER"), "x")
     assert build_environment(inherited, ()).variables == {"LOWSUPER": "x"}
 
 
@@ -99,7 +99,7 @@ def test_plan_for_one_daemon_does_not_change_the_environment_of_the_next():
 
 
 def test_plan_passes_on_what_it_is_given():
-    fds, limits = (FdSource(0, 5), FdSource(1, 1)), (Limit(7, 1024, 4096),)
+    fds, limits = (FdSource(0, 5), FdSource(1, 1)), (SpawnLimit(7, 1024, 4096),)
     plan = plan_of(role=NSINIT, new_pid_ns=True, chdir="/srv", fds=fds, limits=limits)
     assert (plan.name, plan.role, plan.new_pid_ns, plan.chdir) == ("web", NSINIT, True, b"/srv")
     assert (plan.fds, plan.limits) == (fds, limits)
@@ -135,7 +135,7 @@ NEWNS, NEWUTS, NEWNET = 0x20000, 0x4000000, 0x40000000
         ({"namespaces": ("pid", "mount"), "ns_pid": True}, NEWNS, True),
         ({"root": "/x"}, NEWNS, False),
         ({"root": "/x", "ns_pid": True}, NEWNS, True),
-        ({"mounts": (Keep("/a", "/b"),)}, NEWNS, False),
+        ({"mounts": (BindMount("/a", "/b"),)}, NEWNS, False),
         ({"hostname": "x"}, NEWUTS, False),
     ],
 )
@@ -145,11 +145,14 @@ def test_plan_has_the_namespaces_that_keep_the_host_as_it_is(fields, namespaces,
 
 
 def test_plan_takes_places_from_the_keys_of_a_daemon():
-    keeps = (Keep("/a é", "/b"), Keep("/c", "/d", read_only=True))
+    keeps = (BindMount("/a é", "/b"), BindMount("/c", "/d", read_only=True))
     spec = DaemonSpec("web", COMMAND, ORIGIN, root="/r", hostname="h", mounts=keeps)
     plan = isolate(plan_of(), spec)
     assert (plan.root, plan.hostname) == (b"/r", b"h")
-    assert plan.mounts == (Mount("/a é".encode(), b"/b"), Mount(b"/c", b"/d", read_only=True))
+    assert plan.mounts == (
+        SpawnMount("/a é".encode(), b"/b"),
+        SpawnMount(b"/c", b"/d", read_only=True),
+    )
 
 
 def test_encode_keeps_bytes_that_are_not_utf8():
@@ -196,7 +199,7 @@ def test_step_is_described_by_what_it_was_about(step, arg, text):
         identity=WWW,
         chdir="/srv\udce9",
         fds=(FdSource(0, 5), FdSource(1, path=b"/log")),
-        limits=(Limit(7, 1024, 4096), Limit(4, 0, -1, "core")),
+        limits=(SpawnLimit(7, 1024, 4096), SpawnLimit(4, 0, -1, "core")),
     ).replace(settings=SETTINGS, hostname=b"jail", root=b"/ns/1", mounts=MOUNTS)
     assert describe_step(plan, step, arg) == text
 

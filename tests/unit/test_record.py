@@ -10,9 +10,10 @@ import weakref
 
 import pytest
 
-import lowsuper.core.record
-from lowsuper.core import daemon, events, master, model
-from lowsuper.core.record import Record
+import lowsuper.core.base.record
+from lowsuper.core import daemon, events, master
+from lowsuper.core.base.record import Record
+from lowsuper.core.spec import model
 from lowsuper.process import plan
 
 SOURCE = """
@@ -45,11 +46,11 @@ class Empty(Record):
 @pytest.fixture(scope="module", params=["c", "python"])
 def made(request):
     """The three classes, and the `Record` that they were made with."""
-    module = lowsuper.core.record
+    module = lowsuper.core.base.record
     if request.param == "c":
         assert module.make_class is not None, "csrc/extension/record.c does not know this Python"
     else:
-        spec = importlib.util.find_spec("lowsuper.core.record")
+        spec = importlib.util.find_spec("lowsuper.core.base.record")
         module = importlib.util.module_from_spec(spec)
         compiled = sys.modules.pop("lowsuper._record", None)
         sys.modules["lowsuper._record"] = None

@@ -11,11 +11,11 @@ from struct import unpack
 import pytest
 from config_world import load_text, problems_of
 
-from lowsuper.core import syscalls
-from lowsuper.core.jail import CALLS_OF_JAILS
-from lowsuper.core.model import fill_in
-from lowsuper.core.seccomp import ALWAYS, build_filter, list_names
-from lowsuper.core.units import CAPABILITIES
+from lowsuper.core.base.units import CAPABILITIES
+from lowsuper.core.spec import syscalls
+from lowsuper.core.spec.jail import SECCOMP_IF_SUPPORTED
+from lowsuper.core.spec.model import apply_defaults
+from lowsuper.core.spec.seccomp import ALWAYS_ALLOWED, build_filter, syscall_names
 
 ALLOWED = 0
 DEFAULT = ("default",)
@@ -56,7 +56,7 @@ def caps_of(*names):
 def answers_of(seccomp, caps, architecture, argument=0):
     """Return what is answered to each call, by name."""
     code = build_filter(seccomp, caps, ARCHITECTURES[architecture][0])
-    numbers = syscalls.read_numbers(architecture)
+    numbers = syscalls.syscall_numbers(architecture)
     return {name: run(code, architecture, each, argument) for name, each in numbers.items()}
 
 
@@ -87,7 +87,7 @@ def test_default_follows_the_capabilities(architecture):
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 def test_unknown_numbers_are_not_there(architecture):
     code = build_filter(DEFAULT, None, ARCHITECTURES[architecture][0])
-    known = syscalls.read_numbers(architecture).values()
+    known = syscalls.syscall_numbers(architecture).values()
     shared = max(number for number in known if number < 0xF0000)
     for number in (shared + 1, shared + 1000, 0x40000000, 0xFFFFFFFF):
         assert run(code, architecture, number) == ENOSYS
@@ -99,7 +99,7 @@ def test_unknown_numbers_are_not_there(architecture):
 def test_file_allows_what_it_names_and_what_a_program_needs_to_begin():
     answers = answers_of(("/f", "read", "clone", "clone3"), None, syscalls.X86_64)
     allowed = {name for name, answer in answers.items() if answer == ALLOWED}
-    assert allowed == {"read", "clone", *ALWAYS} - {"sigreturn"}
+    assert allowed == {"read", "clone", *ALWAYS_ALLOWED} - {"sigreturn"}
     assert answers["clone3"] == ENOSYS  # which could make namespaces
 
 
@@ -122,7 +122,7 @@ def test_numbers_are_those_of_the_kernels_headers(architecture):
     place = next((each for each in places if os.path.exists(f"{each}/{header}")), None)
     if place is None:
         pytest.skip(f"needs: the kernel's headers for {triplet}")
-    numbers = syscalls.read_numbers(architecture)
+    numbers = syscalls.syscall_numbers(architecture)
     text = f"#include <{header}>\n" + "".join(f"{each} __NR_{each}\n" for each in numbers)
     command = ("gcc", "-E", "-P", "-nostdinc", "-D__ARM_EABI__")
     done = subprocess.run(
@@ -142,7 +142,7 @@ def test_numbers_are_those_of_the_kernels_headers(architecture):
 
 def seccomp_of(text, files=None):
     """Return what the first daemon gets."""
-    return fill_in(load_text(text, files)).daemons[0].seccomp
+    return apply_defaults(load_text(text, files)).daemons[0].seccomp
 
 
 @pytest.mark.parametrize(
@@ -150,8 +150,8 @@ def seccomp_of(text, files=None):
     [
         ("", "", None),
         ("", "seccomp = default", DEFAULT),
-        ("namespace = /ns", "", (CALLS_OF_JAILS,)),
-        ("chroot = /ns", "", (CALLS_OF_JAILS,)),
+        ("namespace = /ns", "", (SECCOMP_IF_SUPPORTED,)),
+        ("chroot = /ns", "", (SECCOMP_IF_SUPPORTED,)),
         ("unshare = net", "", None),
         ("unshare = net\nnamespace-seccomp = default", "", DEFAULT),
         ("namespace = /ns", "seccomp = off", ("off",)),
@@ -204,4 +204,4 @@ def test_file_that_is_missing_or_empty_or_no_list_is_told():
 
 
 def test_every_name_is_a_word():
-    assert all(re.fullmatch(r"\w+", name) for name in list_names())
+    assert all(re.fullmatch(r"\w+", name) for name in syscall_names())

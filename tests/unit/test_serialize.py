@@ -7,40 +7,47 @@ import json
 import pytest
 
 from lowsuper.core import daemon, master
+from lowsuper.core.base.serialize import IncompatibleStateError, from_plain, to_plain
 from lowsuper.core.daemon import (
-    Awaiting,
+    AwaitingPidfile,
     Backoff,
-    Broken,
+    CheckingPidfile,
     Down,
-    Looking,
-    Over,
+    Finished,
+    SpawnAborted,
     Starting,
     Stopping,
     Up,
 )
 from lowsuper.core.events import SpawnFailed
-from lowsuper.core.hook import Exec, Hook
-from lowsuper.core.master import Master
+from lowsuper.core.master import MasterState
 from lowsuper.core.master.states import DRAIN, FINISH
-from lowsuper.core.serialize import ForeignError, to_plain, to_value
-from lowsuper.core.values import Command, Origin
+from lowsuper.core.spec.hook import Exec, Hook
+from lowsuper.core.spec.values import Command, ConfigOrigin
 
 PARTS = {"SpawnFailed", "Hook", "Exec", "Command", "Origin"}
-CLASSES = {each.wire_name: each for each in (*daemon.STATES, Master, Hook, Exec, Command, Origin)}
-HOOK = Hook("touch", Exec(Command("x", ("x",))), Origin("f", 1, "touch-exec", "/f x"), path="/f")
+CLASSES = {
+    each.wire_name: each
+    for each in (*daemon.STATES, MasterState, Hook, Exec, Command, ConfigOrigin)
+}
+HOOK = Hook(
+    "touch", Exec(Command("x", ("x",))), ConfigOrigin("f", 1, "touch-exec", "/f x"), path="/f"
+)
 FAILURE = SpawnFailed(3, "chdir", 2, "/srv\udce9", cloned=True)
 VALUES = [
     Down(),
-    Looking(1, 2, first=True, held=True),
-    Starting(1, 2, 3, first=True),
-    Awaiting(1, 2, 3, 4, 5, 6, lost=True, status=9, finding="the pidfile /x\udce9 is empty"),
-    Broken(1, 2, 3, FAILURE),
+    CheckingPidfile(1, 2, first_attempt=True, locked=True),
+    Starting(1, 2, 3, first_attempt=True),
+    AwaitingPidfile(
+        1, 2, 3, 4, 5, 6, main_lost=True, status=9, detail="the pidfile /x\udce9 is empty"
+    ),
+    SpawnAborted(1, 2, 3, FAILURE),
     Up(1, 2, 3, 4, ready=False),
-    Stopping(1, 2, 3, 4, 5, 6, "again", main_gone=True, status=None),
+    Stopping(1, 2, 3, 4, 5, 6, "again", main_exited=True, status=None),
     Backoff(1, 2, 1 << 62),
-    Over(3, "failed", 256),
-    Master(phase=master.STOPPING, todo=(DRAIN, HOOK, FINISH), waiting=("a", "class")),
-    (Master(), (("a", Down(1)), ("class", Up(1, 2, 3, 4)))),
+    Finished(3, "failed", 256),
+    MasterState(phase=master.STOPPING, tasks=(DRAIN, HOOK, FINISH), waiting=("a", "class")),
+    (MasterState(), (("a", Down(1)), ("class", Up(1, 2, 3, 4)))),
     (),
     None,
 ]
@@ -48,7 +55,7 @@ VALUES = [
 
 @pytest.mark.parametrize("value", VALUES, ids=lambda value: type(value).__name__)
 def test_value_comes_back_by_way_of_json(value):
-    again = to_value(json.loads(json.dumps(to_plain(value))), CLASSES)
+    again = from_plain(json.loads(json.dumps(to_plain(value))), CLASSES)
     assert again == value
     assert repr(again) == repr(value)
 
@@ -59,7 +66,7 @@ def test_values_has_every_state_class():
 
 def test_later_release_with_more_fields_takes_what_an_earlier_one_wrote():
     assert "ready" not in to_plain(Up(1, 2, 3, 4))
-    assert to_value({"class": "Up", "run": 1, "since": 2, "spawns": 3, "pid": 4}, CLASSES).ready
+    assert from_plain({"class": "Up", "run": 1, "since": 2, "spawns": 3, "pid": 4}, CLASSES).ready
 
 
 @pytest.mark.parametrize(
@@ -74,8 +81,8 @@ def test_later_release_with_more_fields_takes_what_an_earlier_one_wrote():
     ],
 )
 def test_what_a_release_does_not_know_is_refused(plain, reason):
-    with pytest.raises(ForeignError, match=reason):
-        to_value(plain, CLASSES)
+    with pytest.raises(IncompatibleStateError, match=reason):
+        from_plain(plain, CLASSES)
 
 
 @pytest.mark.parametrize("value", [1.5, b"x", [1], {"a": 1}, {1}])

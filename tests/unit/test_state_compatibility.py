@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from lowsuper.core.errors import LowsuperError
+from lowsuper.core.base.errors import LowsuperError
 from lowsuper.linux.native import lib
 from lowsuper.master import state_file
 
@@ -21,6 +21,6 @@ def round_trip(protocol):
 
 @pytest.mark.parametrize("difference", [-1, 1])
 def test_only_the_same_protocol_version_is_accepted(difference):
-    assert round_trip(lib.LOWSUPER_TONGUE)["tongue"] == lib.LOWSUPER_TONGUE
+    assert round_trip(lib.LOWSUPER_PROTOCOL_VERSION)["tongue"] == lib.LOWSUPER_PROTOCOL_VERSION
     with pytest.raises(LowsuperError):
-        round_trip(lib.LOWSUPER_TONGUE + difference)
+        round_trip(lib.LOWSUPER_PROTOCOL_VERSION + difference)

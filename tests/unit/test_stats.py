@@ -7,23 +7,30 @@ import json
 import pytest
 from config_world import errors_of, load_lines, warnings_of
 
-from lowsuper.config.stats import parse_endpoint, parse_socket_mode
-from lowsuper.control.describe import Place
+from lowsuper.config.instance.stats import parse_endpoint, parse_socket_mode
+from lowsuper.control.describe import DaemonRuntimeInfo
 from lowsuper.core.daemon import Backoff, Down, Up
-from lowsuper.core.history import Chronicle
-from lowsuper.core.model import DaemonSpec
-from lowsuper.core.notes import DaemonDied
-from lowsuper.core.values import Command, Endpoint, Origin
+from lowsuper.core.history import DaemonHistory
+from lowsuper.core.report.log_events import DaemonDied
+from lowsuper.core.spec.model import DaemonSpec
+from lowsuper.core.spec.values import Command, ConfigOrigin, Endpoint
 from lowsuper.legion import messages
-from lowsuper.stats.pages import Instance, JsonPage, MetricsPage, View, describe_legion, quote_label
+from lowsuper.stats.pages import (
+    DaemonSnapshot,
+    JsonPage,
+    MasterSnapshot,
+    MetricsPage,
+    describe_legion,
+    escape_label,
+)
 
-ORIGIN = Origin("test.ini", 1, "attach-daemon", "web")
-INSTANCE = Instance("a", 1, 2, 3, "/", ("/f.ini",), "running", 10**9, 2 * 10**9, 10**18)
+ORIGIN = ConfigOrigin("test.ini", 1, "attach-daemon", "web")
+INSTANCE = MasterSnapshot("a", 1, 2, 3, "/", ("/f.ini",), "running", 10**9, 2 * 10**9, 10**18)
 
 
-def view(name="web", state=None, chronicle=None):
+def view(name="web", state=None, history=None):
     spec = DaemonSpec(name, Command(f'run "{name}"', ("run", name)), ORIGIN)
-    return View(spec, state or Down(0), chronicle, Place())
+    return DaemonSnapshot(spec, state or Down(0), history, DaemonRuntimeInfo())
 
 
 def render(page, *views):
@@ -108,44 +115,44 @@ def test_page_is_json_whatever_the_names(minified):
 
 @pytest.mark.parametrize("make", [lambda: JsonPage(minified=True), MetricsPage])
 def test_kept_parts_are_made_again_when_something_changes(make):
-    page, chronicle = make(), Chronicle()
-    views = [view("a", Up(1, 5, 1, 77), chronicle), view("b")]
+    page, history = make(), DaemonHistory()
+    views = [view("a", Up(1, 5, 1, 77), history), view("b")]
     first = render(page, *views)
     assert render(page, *views) == first == render(make(), *views)
-    chronicle.record(DaemonDied("a", 77, 3 << 8, 5, False, 7, False), 9)
+    history.record(DaemonDied("a", 77, 3 << 8, 5, False, 7, False), 9)
     assert render(page, *views) == render(make(), *views) != first
-    views[0] = view("a", Up(2, 5, 2, 78), chronicle)
+    views[0] = view("a", Up(2, 5, 2, 78), history)
     assert render(page, *views) == render(make(), *views)
 
 
 def test_a_restart_counts_when_it_has_happened():
-    chronicle = Chronicle()
-    chronicle.record(DaemonDied("web", 77, 9, 5, False, 7, False), 9)
-    told = json.loads(render(JsonPage(minified=True), view("web", Backoff(1, 1, 10), chronicle)))
+    history = DaemonHistory()
+    history.record(DaemonDied("web", 77, 9, 5, False, 7, False), 9)
+    told = json.loads(render(JsonPage(minified=True), view("web", Backoff(1, 1, 10), history)))
     assert told["daemons"][0]["respawns"] == 0
-    told = json.loads(render(JsonPage(minified=True), view("web", Up(2, 5, 2, 78), chronicle)))
+    told = json.loads(render(JsonPage(minified=True), view("web", Up(2, 5, 2, 78), history)))
     assert told["daemons"][0]["respawns"] == 1
 
 
 def test_metrics():
-    chronicle = Chronicle()
-    chronicle.record(DaemonDied("web", 77, 9, 5, False, 7, False), 9)
-    text = render(MetricsPage(), view("web", Up(2, 10**9, 2, 78), chronicle), view("b"))
+    history = DaemonHistory()
+    history.record(DaemonDied("web", 77, 9, 5, False, 7, False), 9)
+    text = render(MetricsPage(), view("web", Up(2, 10**9, 2, 78), history), view("b"))
     lines = text.splitlines()
     assert 'lowsuper_daemon_up{daemon="b"} 0' in lines
     assert 'lowsuper_daemon_last_exit_code{daemon="web"} 137' in lines
     assert 'lowsuper_daemon_start_time_seconds{daemon="web"} 999999999.000' in lines
-    assert quote_label('a"\\\n') == 'a\\"\\\\\\n'
+    assert escape_label('a"\\\n') == 'a\\"\\\\\\n'
 
 
 def test_legion_is_in_uwsgis_form():
     lines = ["legion = l 10.0.0.1:1 3 aes-256-gcm:0123456789abcdef", "legion-node = l 10.0.0.2:1"]
     (legion,) = load_lines(*lines, "legion-quorum = l 2").legions
     nodes = (
-        messages.Node("a", 3, "uuid-a"),
-        messages.Node("b", 4, "uuid-b", lord=True, seen=5 * 10**9, scroll="of b"),
+        messages.NodeInfo("a", 3, "uuid-a"),
+        messages.NodeInfo("b", 4, "uuid-b", lord=True, seen=5 * 10**9, scroll="of b"),
     )
-    seen = messages.View("l", "follower", "uuid-b", 2, 2, 0, nodes)
+    seen = messages.LegionStatus("l", "follower", "uuid-b", 2, 2, 0, nodes)
     told = describe_legion(legion, seen, 6 * 10**9, 100 * 10**9)
     assert told["members"] == [
         {"name": "b", "uuid": "uuid-b", "valor": 4, "last_seen": 99, "scroll": "of b"}

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from lowsuper.core.model import DaemonSpec, MasterSpec
-from lowsuper.core.succession import find_successions
-from lowsuper.core.values import Command, Endpoint, Listen, Origin, Readiness
+from lowsuper.core.reload.succession import find_successions
+from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+from lowsuper.core.spec.values import Command, ConfigOrigin, Endpoint, ListenSocket, ProbeSpec
 
-ORIGIN = Origin("f.ini", 1, "", "")
-PORT = (Listen(Endpoint("127.0.0.1:80", "tcp", "127.0.0.1", 80)),)
-SAME_PORT = (Listen(Endpoint(" 127.0.0.1:80", "tcp", "127.0.0.1", 80), "web"),)
-READY = Readiness("tcp", "127.0.0.1:80")
+ORIGIN = ConfigOrigin("f.ini", 1, "", "")
+PORT = (ListenSocket(Endpoint("127.0.0.1:80", "tcp", "127.0.0.1", 80)),)
+SAME_PORT = (ListenSocket(Endpoint(" 127.0.0.1:80", "tcp", "127.0.0.1", 80), "web"),)
+READY = ProbeSpec("tcp", "127.0.0.1:80")
 
 
 def daemon(name, command="", **fields):
@@ -41,8 +41,8 @@ def test_whoever_comes_to_a_place_waits_for_whom_leaves_it(old, new):
 
 
 def test_whoever_shares_nothing_waits_for_nobody():
-    before = [daemon("a", listen=PORT), daemon("b", ready=Readiness("exec", "true"))]
-    assert find(before, [daemon("c", ready=Readiness("exec", "true"))]) == ()
+    before = [daemon("a", listen=PORT), daemon("b", ready=ProbeSpec("exec", "true"))]
+    assert find(before, [daemon("c", ready=ProbeSpec("exec", "true"))]) == ()
 
 
 def test_whoever_shares_a_place_with_one_that_stays_does_not_wait():

@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
-from lowsuper.core.crontab import find_next, parse_fields
-from lowsuper.core.events import Due
-from lowsuper.core.model import DaemonSpec, MasterSpec
-from lowsuper.core.units import SECOND
-from lowsuper.core.values import Command, EnvChange, Origin
-from lowsuper.timers import timetable, zones
-from lowsuper.timers.decide import Moment
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.events import StartTriggered
+from lowsuper.core.spec.crontab import find_next, parse_schedule
+from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+from lowsuper.core.spec.values import Command, ConfigOrigin, EnvChange
+from lowsuper.timers import scheduler, zones
+from lowsuper.timers.decide import ClockReading
 from lowsuper.timers.zones import find_zone
 
 MINUTE, HOUR, DAY = 60 * SECOND, 3600 * SECOND, 86400 * SECOND
@@ -47,7 +47,7 @@ def test_next_time_of_day(fields, after, found):
 
 def test_time_that_never_comes_is_none():
     with pytest.raises(ValueError, match="day-of-month"):
-        parse_fields("0 0 31 2 *")
+        parse_schedule("0 0 31 2 *")
 
 
 @pytest.mark.parametrize(
@@ -66,11 +66,11 @@ def test_unknown_zone_is_an_error(name):
 
 
 def test_file_of_somebody_else_is_no_zone_and_holds_nobody_up(monkeypatch, tmp_path):
-    monkeypatch.setattr(zones, "LOCAL", str(tmp_path / "localtime"))
-    os.mkfifo(zones.LOCAL)
+    monkeypatch.setattr(zones, "LOCALTIME_PATH", str(tmp_path / "localtime"))
+    os.mkfifo(zones.LOCALTIME_PATH)
     assert find_zone(None).utcoffset(datetime(2026, 7, 1)) == timedelta(0)
-    os.unlink(zones.LOCAL)
-    Path(zones.LOCAL).write_bytes(b"TZif2" + b"\xff" * 100)
+    os.unlink(zones.LOCALTIME_PATH)
+    Path(zones.LOCALTIME_PATH).write_bytes(b"TZif2" + b"\xff" * 100)
     assert find_zone(None).utcoffset(datetime(2026, 7, 1)) == timedelta(0)
 
 
@@ -79,7 +79,7 @@ class Clock:
 
     def __init__(self, _loop, on_alarm):
         self.time, self.alarm, self.on_alarm = (
-            Moment(at("2026-12-23 12:00:30"), 5 * SECOND),
+            ClockReading(at("2026-12-23 12:00:30"), 5 * SECOND),
             0,
             on_alarm,
         )
@@ -91,7 +91,7 @@ class Clock:
         self.alarm = when
 
     def pass_time(self, length):
-        self.time = Moment(self.time.wall + length, self.time.boot + length)
+        self.time = ClockReading(self.time.wall + length, self.time.boot + length)
         if self.alarm and self.time.wall >= self.alarm:
             self.on_alarm()
 
@@ -99,7 +99,7 @@ class Clock:
         self.pass_time(self.alarm - self.time.wall)
 
     def be_set(self, step):
-        self.time = Moment(self.time.wall + step, self.time.boot)
+        self.time = ClockReading(self.time.wall + step, self.time.boot)
         self.on_alarm()
 
 
@@ -110,15 +110,17 @@ class Owner:
         self.due, self.lines = [], []
 
     def post_master(self, event):
-        assert isinstance(event, Due)
+        assert isinstance(event, StartTriggered)
         self.due += event.names
 
-    def say_line(self, line):
+    def log_line(self, line):
         self.lines.append(line)
 
 
 def daemon(name="a", **fields):
-    return DaemonSpec(name, Command("x", ("x",)), Origin("f", 1, "", ""), kind="oneshot", **fields)
+    return DaemonSpec(
+        name, Command("x", ("x",)), ConfigOrigin("f", 1, "", ""), kind="oneshot", **fields
+    )
 
 
 @pytest.fixture
@@ -126,10 +128,10 @@ def begin(monkeypatch):
     """Return a function that begins with daemons; it returns timetable, clock and owner."""
 
     def start(*daemons, zone="UTC0"):
-        monkeypatch.setattr(timetable, "Clock", Clock)
+        monkeypatch.setattr(scheduler, "AlarmClock", Clock)
         owner = Owner()
-        table = timetable.Timetable(None, owner)
-        table.use(MasterSpec("m", daemons=daemons, env=(EnvChange("TZ", zone),)))
+        table = scheduler.DaemonScheduler(None, owner)
+        table.configure(MasterSpec("m", daemons=daemons, env=(EnvChange("TZ", zone),)))
         return table, table._clock, owner
 
     return start
@@ -206,7 +208,7 @@ def test_clock_that_is_set_back_a_little_keeps_up_only_what_has_its_hour(begin):
 def test_many_with_the_same_time_are_looked_for_once(begin, monkeypatch):
     asked = []
     monkeypatch.setattr(
-        timetable, "find_next", lambda *given: asked.append(given) or find_next(*given)
+        scheduler, "find_next", lambda *given: asked.append(given) or find_next(*given)
     )
     _, clock, owner = begin(*(daemon(f"a{number}", at=("0 * * * *",)) for number in range(50)))
     clock.sleep_until_alarm()
@@ -244,7 +246,7 @@ def test_new_configuration_keeps_the_turn_of_what_is_the_same(begin):
     clock.pass_time(MINUTE)
     before = table.next_run("a")
     env = (EnvChange("TZ", "UTC0"),)
-    table.use(MasterSpec("m", daemons=(daemon(every=HOUR), daemon("c", every=HOUR)), env=env))
+    table.configure(MasterSpec("m", daemons=(daemon(every=HOUR), daemon("c", every=HOUR)), env=env))
     assert table.next_run("a") == before
     assert table.next_run("b") is None
     clock.sleep_until_alarm()

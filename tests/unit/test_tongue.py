@@ -23,8 +23,8 @@ def test_what_is_said_to_the_roles_has_a_number():
     text = re.sub(r"/\*.*?\*/", "", text, flags=re.DOTALL)
     spoken = [re.search(rf"{each} {{.*?}};", text, re.DOTALL)[0] for each in SPOKEN]
     digest = sha256(" ".join("".join(spoken).split()).encode()).hexdigest()[:12]
-    tongue = int(re.search(r"LOWSUPER_TONGUE = (\d+)", text)[1])
+    tongue = int(re.search(r"LOWSUPER_PROTOCOL_VERSION = (\d+)", text)[1])
     assert KNOWN.get(tongue) == digest, (
         "the messages of the roles are others: if older roles would not understand them, raise "
-        "LOWSUPER_TONGUE; then note the new digest here"
+        "LOWSUPER_PROTOCOL_VERSION; then note the new digest here"
     )

@@ -2,7 +2,7 @@ import signal
 
 import pytest
 
-from lowsuper.core.units import (
+from lowsuper.core.base.units import (
     SECOND,
     nearest_name,
     parse_bool,
@@ -130,10 +130,10 @@ def test_parse_size():
 
 
 def test_parse_int_keeps_its_bounds():
-    assert parse_int("42", most=42) == 42
+    assert parse_int("42", maximum=42) == 42
     for text in ("43", "-1"):
         with pytest.raises(ValueError, match="between 0 and 42"):
-            parse_int(text, most=42)
+            parse_int(text, maximum=42)
     with pytest.raises(ValueError, match="not a number"):
         parse_int("4_2")
 

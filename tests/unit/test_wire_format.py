@@ -11,15 +11,20 @@ from pathlib import Path
 
 import pytest
 
-from lowsuper.core import history, notes
-from lowsuper.core.record import Record
-from lowsuper.core.serialize import field_names, find_classes, to_plain, to_value
-from lowsuper.legion import messages, standing
+from lowsuper.core import history
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.serialize import field_names, find_classes, from_plain, to_plain
+from lowsuper.core.report import log_events
+from lowsuper.legion import messages, reexec_state
 from lowsuper.master import resume
 
 SNAPSHOT = Path(__file__).with_name("wire_format.json")
 REQUIRED = "(required)"
-FORMATS = {"state": resume.MODULES, "events": (history, notes), "legion": (messages, standing)}
+FORMATS = {
+    "state": resume.MODULES,
+    "events": (history, log_events),
+    "legion": (messages, reexec_state),
+}
 RECORDS = {
     f"{group}.{name}": record
     for group, modules in FORMATS.items()
@@ -41,7 +46,7 @@ def test_record_matches_the_snapshot(name):
 
 
 def test_every_log_event_has_a_distinct_wire_name():
-    events = notes.Note.__args__
+    events = log_events.LogEvent.__args__
     assert len({event.wire_name for event in events}) == len(events)
 
 
@@ -66,7 +71,7 @@ def test_python_names_do_not_reach_the_wire():
 
     plain = {"class": "Original", "old": 1}
     assert to_plain(Renamed(1)) == plain
-    assert to_value(plain, {"Original": Renamed}) == Renamed(1)
+    assert from_plain(plain, {"Original": Renamed}) == Renamed(1)
 
 
 def extend_snapshot():

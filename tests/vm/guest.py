@@ -49,13 +49,13 @@ Content = str | bytes | Path
 
 # The root file system.
 
-_WORDS_LEFT_OUT = """
+_EXCLUDED_NAMES = """
 test tests idlelib tkinter lib2to3 pydoc_data ensurepip turtledemo turtle.py distutils sqlite3 dbm
 curses wsgiref xmlrpc venv site-packages __pycache__ pydoc.py doctest.py LICENSE.txt Makefile
 """
 LARGE = 1 << 20  # larger binaries are stripped, since every boot unpacks them
-_LEFT_OUT = frozenset(_WORDS_LEFT_OUT.split())
-_LEFT_OUT_BEGINNINGS = (
+_EXCLUDED = frozenset(_EXCLUDED_NAMES.split())
+_EXCLUDED_PREFIXES = (
     "config-",
     "_test",
     "xx",
@@ -105,7 +105,7 @@ def list_base() -> dict[str, Path]:
 def list_python(directory: Path) -> Iterable[Path]:
     """Yield the files of a package or library to include in guests."""
     for entry in sorted(directory.iterdir()):
-        if entry.name in _LEFT_OUT or entry.name.startswith(_LEFT_OUT_BEGINNINGS):
+        if entry.name in _EXCLUDED or entry.name.startswith(_EXCLUDED_PREFIXES):
             continue
         if entry.is_dir():
             yield from list_python(entry)

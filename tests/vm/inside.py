@@ -69,13 +69,13 @@ class Master:
 
     def wait_line(self, pattern: str, timeout: float = DEADLINE) -> re.Match:
         """Wait for a line that matches `pattern`, consuming earlier lines."""
-        ends = time.monotonic() + timeout
+        deadline = time.monotonic() + timeout
         while True:
             while self._seen < len(self.lines):
                 self._seen += 1
                 if match := re.search(pattern, self.lines[self._seen - 1]):
                     return match
-            if not self._read(ends - time.monotonic()):
+            if not self._read(deadline - time.monotonic()):
                 raise AssertionError(f"no line with {pattern!r} in:\n" + "\n".join(self.lines))
 
     def wait_said(self, pattern: str) -> re.Match:
@@ -134,9 +134,9 @@ class Master:
 
 def wait_until(condition, what: str, timeout: float = DEADLINE) -> None:
     """Poll until the condition holds."""
-    ends = time.monotonic() + timeout
+    deadline = time.monotonic() + timeout
     while not condition():
-        assert time.monotonic() < ends, f"timed out waiting for {what}"
+        assert time.monotonic() < deadline, f"timed out waiting for {what}"
         select.select([], [], [], 0.02)
 
 

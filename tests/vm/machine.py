@@ -28,14 +28,14 @@ on_demand = pytest.mark.skipif(
 )
 """Marker for tests that take minutes and are skipped by default."""
 
-PATIENCE = 120.0
+TIMEOUT = 120.0
 """Default timeout in seconds, sized for an emulated VM on a busy host."""
 
 
 DEBIANS_PYTHON = (3, 11)
 UNAVAILABLE = 69  # disk.sh: there is no mirror
 
-LIFE = 3600.0
+MAX_UPTIME = 3600.0
 """Maximum VM uptime in seconds."""
 
 
@@ -97,12 +97,20 @@ class Host:
         self._command = ("ssh", "-q", "-F", str(config), "-S", str(self._socket), name)
         self._master: subprocess.Popen | None = None
 
-    def connect(self, timeout: float = 3 * PATIENCE) -> None:
+    def connect(self, timeout: float = 3 * TIMEOUT) -> None:
         """Connect over SSH, retrying while the host boots."""
-        ends = time.monotonic() + timeout
+        deadline = time.monotonic() + timeout
         # LocalCommand prints a line only after a successful login.
-        says = ("-o", "PermitLocalCommand=yes", "-o", "LocalCommand=echo in")
-        command = [*self._command[:-1], "-M", "-N", "-o", "ConnectTimeout=20", *says, self.name]
+        login_options = ("-o", "PermitLocalCommand=yes", "-o", "LocalCommand=echo in")
+        command = [
+            *self._command[:-1],
+            "-M",
+            "-N",
+            "-o",
+            "ConnectTimeout=20",
+            *login_options,
+            self.name,
+        ]
         while True:
             self.disconnect()
             self._master = subprocess.Popen(
@@ -111,10 +119,10 @@ class Host:
                 stdout=subprocess.PIPE,
             )
             out = self._master.stdout
-            ready, _, _ = select.select([out], [], [], max(0.0, ends - time.monotonic()))
+            ready, _, _ = select.select([out], [], [], max(0.0, deadline - time.monotonic()))
             if ready and out.readline():
                 return
-            assert time.monotonic() < ends, f"{self.name}: no login\n{self.text}"
+            assert time.monotonic() < deadline, f"{self.name}: no login\n{self.text}"
             time.sleep(0.2)  # poll until sshd is listening
 
     def disconnect(self) -> None:
@@ -131,7 +139,7 @@ class Host:
         """Diagnostic output for failure messages."""
         return ""
 
-    def run(self, script: str, *, check: bool = True, timeout: float = PATIENCE) -> str:
+    def run(self, script: str, *, check: bool = True, timeout: float = TIMEOUT) -> str:
         """Run a shell script as root and return its combined output.
 
         Raises:
@@ -153,7 +161,7 @@ class Host:
         """Write a file."""
         self.run(f"printf %s {shlex.quote(text)} >{shlex.quote(path)}")
 
-    def wait(self, script: str, timeout: float = PATIENCE) -> str:
+    def wait(self, script: str, timeout: float = TIMEOUT) -> str:
         """Retry a script until it succeeds and return its output."""
         tries = f"n=0; until out=$({script}); do n=$((n + 1)); [ $n -lt {timeout * 4:.0f} ] || "
         return self.run(f'{tries}{{ echo "never: $out"; exit 1; }}; sleep 0.25; done; echo "$out"')
@@ -167,8 +175,8 @@ class Host:
     def reboot(self) -> None:
         """Reboot gracefully and reconnect."""
         assert self._master is not None
-        subprocess.run([*self._command, "sudo systemctl reboot"], check=False, timeout=PATIENCE)
-        self._master.wait(PATIENCE)
+        subprocess.run([*self._command, "sudo systemctl reboot"], check=False, timeout=TIMEOUT)
+        self._master.wait(TIMEOUT)
         self.connect()
 
 
@@ -208,7 +216,7 @@ class Machine(Host):
         changes = directory / "changes.qcow2"
         command = ["qemu-img", "create", "-q", "-f", "qcow2", "-F", "raw", "-b"]
         subprocess.run([*command, str(disk.path), str(changes)], check=True)
-        self._words = [
+        self._qemu_args = [
             *("-m", str(memory), "-kernel", str(disk.kernel), "-append", command_line),
             *("-drive", f"file={changes},format=qcow2,if=none,id=disk,cache=unsafe"),
             *("-device", "nvme,drive=disk,serial=disk"),
@@ -223,7 +231,7 @@ class Machine(Host):
 
     def _switch_on(self) -> None:
         fds = self._pass_fds
-        self.qemu = Qemu(self._directory, self._words, pass_fds=fds, deadline=LIFE)
+        self.qemu = Qemu(self._directory, self._qemu_args, pass_fds=fds, deadline=MAX_UPTIME)
         (self._directory / "ssh-config").write_text(
             f"Host {self.name}\n  HostName 127.0.0.1\n  Port {self._find_port()}\n  User root\n"
             f"  IdentityFile {self._disk.key}\n  IdentitiesOnly yes\n  StrictHostKeyChecking no\n"
@@ -232,7 +240,7 @@ class Machine(Host):
 
     def reboot(self) -> None:
         """Reboot gracefully and reconnect."""
-        subprocess.run([*self._command, "systemctl reboot"], check=False, timeout=PATIENCE)
+        subprocess.run([*self._command, "systemctl reboot"], check=False, timeout=TIMEOUT)
         self.qemu.wait_off()
         self.qemu.close()
         self._switch_on()
@@ -278,11 +286,11 @@ def open_hosts(names: Iterable[str], directory: Path):
     LOWSUPER_MACHINES names a file with the output of `vagrant ssh-config`.
     """
     config = os.environ["LOWSUPER_MACHINES"]
-    there = Path(config).read_text()
+    config_text = Path(config).read_text()
     with contextlib.ExitStack() as stack:
         hosts = []
         for name in names:
-            if f"Host {name}\n" not in there:
+            if f"Host {name}\n" not in config_text:
                 pytest.skip(f"the machine {name} is not up")
             hosts.append(Host(name, config, directory))
             stack.callback(hosts[-1].disconnect)

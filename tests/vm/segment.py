@@ -9,7 +9,7 @@ import socket
 import threading
 
 FRAME = 65536
-ROOM = 1 << 20  # bytes of queued frames per VM
+BUFFER_SIZE = 1 << 20  # bytes of queued frames per VM
 
 
 class Segment:
@@ -32,7 +32,7 @@ class Segment:
         assert self._thread is None, "plug() must be called before start()"
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
         for end in (ours, theirs):
-            end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, ROOM)
+            end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BUFFER_SIZE)
         ours.setblocking(False)
         self._ours.append(ours)
         self._theirs.append(theirs)
@@ -45,10 +45,10 @@ class Segment:
 
     def start(self) -> None:
         """Start forwarding frames."""
-        self._thread = threading.Thread(target=self._carry, name="wire")
+        self._thread = threading.Thread(target=self._forward, name="wire")
         self._thread.start()
 
-    def _carry(self) -> None:
+    def _forward(self) -> None:
         poll = select.poll()
         ends = {end.fileno(): end for end in self._ours}
         for fd in (self._end, *ends):

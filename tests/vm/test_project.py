@@ -6,7 +6,7 @@ import shutil
 import subprocess
 
 import pytest
-from machine import PATIENCE, ROOT, on_demand
+from machine import ROOT, TIMEOUT, on_demand
 
 pytestmark = [pytest.mark.xdist_group("machine"), on_demand]
 
@@ -57,7 +57,7 @@ def test_tests_of_a_project_find_its_daemons(machine, tmp_path):
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=PATIENCE,
+            timeout=TIMEOUT,
             check=False,
         )
         assert done.stdout == "+PONG\n", done.stderr

@@ -26,7 +26,7 @@ type = oneshot
 env = UPDATE_TIMEOUT=3s
 env = UPDATE_SETTLE=1
 """
-PATIENCE = 400.0
+TIMEOUT = 400.0
 """Seconds that two boots may take, and what they wait for."""
 
 UPDATES = {
@@ -90,7 +90,7 @@ def test_update_is_tried_once_and_stays_only_if_it_is_well(built, tmp_path, upda
         subprocess.Popen(run, stdin=subprocess.DEVNULL, stdout=console, stderr=console) as process,
     ):
         try:
-            ends = time.monotonic() + PATIENCE
+            ends = time.monotonic() + TIMEOUT
             while expected not in (said := ask(directory, "update-root status")):
                 assert time.monotonic() < ends, said + (tmp_path / "console").read_text()
                 time.sleep(1)  # nothing tells when it is there

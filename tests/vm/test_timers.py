@@ -4,10 +4,10 @@ from __future__ import annotations
 
 SCRIPT = """import time
 import inside
-from lowsuper.core.model import DaemonSpec, MasterSpec
-from lowsuper.core.values import Command, Origin
+from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+from lowsuper.core.spec.values import Command, Origin
 from lowsuper.linux.loop import Loop
-from lowsuper.timers.timetable import Timetable
+from lowsuper.timers.scheduler import Timetable
 
 class Owner:
     def __init__(self):

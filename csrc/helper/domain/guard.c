@@ -134,7 +134,7 @@ static int64_t adopted_until(int kill_fd)
  */
 static int is_adopted(const struct guard *guard, struct domain *domain, int64_t now)
 {
-	const int use_xattr = guard->master.fd < 0 && domain->flags & LOWSUPER_GUARD_NOTED;
+	const int use_xattr = guard->master.fd < 0 && domain->flags & LOWSUPER_GUARD_HAS_XATTR;
 	const int64_t until = use_xattr ? adopted_until(domain->kill_fd) : -1;
 
 	if (until > now)
@@ -193,7 +193,7 @@ static void add_domain(struct guard *guard, const struct lowsuper_guard_msg *mes
 		.kill_fd = kill_fd,
 	};
 	update_timer(guard);
-	if (message->flags & LOWSUPER_GUARD_ASKS)
+	if (message->flags & LOWSUPER_GUARD_WANTS_ACK)
 		notify_master(guard, LOWSUPER_GUARD_GUARDED, message->id);
 }
 

@@ -268,7 +268,7 @@ static void handle_message(struct logger *logger, const struct lowsuper_log_msg 
 		break;
 	case LOWSUPER_LOG_FOLLOW:
 		if (stream && stream->ring && stream->ring->total != message->value)
-			stream_notify(logger, LOWSUPER_LOG_NEWS, stream, 0, stream->ring->total);
+			stream_notify(logger, LOWSUPER_LOG_NEW_DATA, stream, 0, stream->ring->total);
 		else if (stream && stream->ring)
 			stream->is_followed = 1;
 		break;

@@ -102,7 +102,7 @@ int stream_open(struct stream *stream)
 		close(stream->file_fd);
 	fd = stream->file_fd =
 		lowsuper_log_file(stream->dir_fd, stream->config.file, (int)stream->config.shared,
-				  stream->config.uid, LOWSUPER_LOG_BOTH, &reason);
+				  stream->config.uid, LOWSUPER_LOG_RDWR, &reason);
 	if (fd < 0 || fstat(fd, &status))
 		return fd < 0 ? -fd : errno;
 	stream->size = (uint64_t)status.st_size;
@@ -418,7 +418,7 @@ static ssize_t copy_to_ring(const struct logger *logger, struct stream *stream)
 	if (nread <= 0)
 		return nread ? -errno : 0;
 	if (stream->is_followed)
-		stream_notify(logger, LOWSUPER_LOG_NEWS, stream, 0, ring->total);
+		stream_notify(logger, LOWSUPER_LOG_NEW_DATA, stream, 0, ring->total);
 	stream->is_followed = 0;
 	return nread;
 }

@@ -41,17 +41,17 @@ static void handle_message(const struct lowsuper_tee_msg *message, int fd)
 		break;
 	case LOWSUPER_TEE_FOLLOW:
 		if (source->is_used && source->ring->total != message->value)
-			notify_master(LOWSUPER_TEE_NEWS, message->place, source->ring->total);
+			notify_master(LOWSUPER_TEE_NEW_DATA, message->place, source->ring->total);
 		else
 			source->is_followed = 1;
 		break;
 	case LOWSUPER_TEE_RELABEL:
 		set_label(message);
 		break;
-	case LOWSUPER_TEE_ENDED:
+	case LOWSUPER_TEE_EXITED:
 		source->exit_sync_id = message->value;
 		break;
-	case LOWSUPER_TEE_ASK:
+	case LOWSUPER_TEE_SYNC:
 		self.sync_pending = 1;
 		self.rounds = self.used / EVENTS + 1;
 		self.sync_id = message->value;
@@ -95,7 +95,7 @@ static void finish_sync(void)
 	terminate_lines();
 	self.sync_pending = self.partial_reported = 0;
 	self.synced_id = self.sync_id;
-	notify_master(LOWSUPER_TEE_ANSWER, 0, self.sync_id);
+	notify_master(LOWSUPER_TEE_SYNCED, 0, self.sync_id);
 }
 
 /* Setup and main loop. */

@@ -109,7 +109,7 @@ void read_source(int slot, int stream, int64_t now)
 	if (nread >= source->pipe_bytes[stream] && source->pipe_bytes[stream])
 		grow_pipe(source, stream);
 	if (source->is_followed)
-		notify_master(LOWSUPER_TEE_NEWS, slot, ring->total);
+		notify_master(LOWSUPER_TEE_NEW_DATA, slot, ring->total);
 	source->is_followed = 0;
 	if (!source->is_active) {
 		source->is_active = 1;
@@ -126,7 +126,7 @@ int send_all(int64_t now)
 		send_to(i, now);
 		if (self.outputs[i].partial_slot && !self.partial_reported) {
 			self.partial_reported = 1;
-			notify_master(LOWSUPER_TEE_OPEN, 0, 0);
+			notify_master(LOWSUPER_TEE_PARTIAL, 0, 0);
 		}
 	}
 	for (int i = 0; i < self.active_count; i++) {

@@ -10,12 +10,12 @@ from __future__ import annotations
 from lowsuper.core.daemon.plain import step
 from lowsuper.core.daemon.states import (
     STATES,
-    Awaiting,
+    AwaitingPidfile,
     Backoff,
-    Broken,
+    CheckingPidfile,
     Down,
-    Looking,
-    Over,
+    Finished,
+    SpawnAborted,
     Starting,
     State,
     Stopping,
@@ -24,12 +24,12 @@ from lowsuper.core.daemon.states import (
 
 __all__ = [
     "STATES",
-    "Awaiting",
+    "AwaitingPidfile",
     "Backoff",
-    "Broken",
+    "CheckingPidfile",
     "Down",
-    "Looking",
-    "Over",
+    "Finished",
+    "SpawnAborted",
     "Starting",
     "State",
     "Stopping",

@@ -2,49 +2,49 @@
 
 from __future__ import annotations
 
-from lowsuper.core.daemon.common import (
-    HEALTH_EVERY,
-    HEALTH_FAILS,
-    become_ready,
-    begin_checks,
-    end,
+from lowsuper.core.base.units import SIGABRT
+from lowsuper.core.daemon.states import CRASHED, DOWN, RESTART, UNREADY, AwaitingPidfile, Up
+from lowsuper.core.daemon.transitions import (
+    DEFAULT_HEALTH_FAILS,
+    DEFAULT_HEALTH_INTERVAL,
     is_smart,
+    mark_ready,
+    start_health_checks,
+    stop_run,
 )
-from lowsuper.core.daemon.states import AGAIN, CRASHED, DOWN, UNREADY, Awaiting, Up
 from lowsuper.core.events import (
-    Absent,
     CancelTimer,
-    Check,
-    Checked,
-    DaemonSettled,
-    Deliver,
-    Halt,
-    Look,
+    DeliverSignal,
+    FindRunning,
+    HealthCheckResult,
+    HealthConfigChanged,
+    Log,
+    NotReady,
+    ProcessNotFound,
     Ready,
-    Rechecked,
-    Reset,
+    ResetFailures,
     Restart,
-    Say,
-    Signal,
-    Timer,
-    Unready,
+    ScheduleHealthCheck,
+    SendSignal,
+    StartOutcome,
+    Terminate,
+    TimerExpired,
     WatchdogMissed,
 )
-from lowsuper.core.notes import (
-    DaemonLate,
+from lowsuper.core.report.log_events import (
     DaemonReady,
     DaemonSignalled,
-    DaemonSilent,
-    DaemonUnwell,
+    HealthCheckFailed,
+    StartTimedOut,
+    WatchdogExpired,
 )
-from lowsuper.core.units import SIGABRT
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.daemon.common import Result
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.daemon.transitions import Result
     from lowsuper.core.events import DaemonEvent
-    from lowsuper.core.model import DaemonSpec
-    from lowsuper.core.units import Ns
+    from lowsuper.core.spec.model import DaemonSpec
 
 
 def step(  # noqa: PLR0911  # one case per event
@@ -53,101 +53,113 @@ def step(  # noqa: PLR0911  # one case per event
     """Handle an event in the Up state; return None if `plain` or `smart` must handle it."""
     match event:
         case Ready() if not state.ready:
-            up = state.replace(ready=True, first=False, finding="")
-            said = Say(DaemonReady(spec.name, state.pid, max(0, now - state.since)))
-            up, actions = become_ready(spec, up, first=state.first, since=now, now=now)
-            return up, (CancelTimer(), said, *actions)
-        case Timer() if state.confirm_at:
-            return _confirm(spec, state, now)
-        case Absent() if state.confirm_at:
+            up = state.replace(ready=True, first_attempt=False, detail="")
+            log = Log(DaemonReady(spec.name, state.pid, max(0, now - state.since)))
+            up, actions = mark_ready(
+                spec, up, first_attempt=state.first_attempt, since=now, now=now
+            )
+            return up, (CancelTimer(), log, *actions)
+        case TimerExpired() if state.confirm_at:
+            return _confirm_start(spec, state, now)
+        case ProcessNotFound() if state.confirm_at:
             return state, ()  # the timer is in use; `_confirm_start` checks the pidfile again
-        case Unready() if not state.ready:
-            return state.replace(finding=event.finding), ()
-        case Timer() if not state.ready:
-            return _late(spec, state, now)
-        case Checked() | Rechecked():
-            return _mind_health(spec, state, event, now)
+        case NotReady() if not state.ready:
+            return state.replace(detail=event.detail), ()
+        case TimerExpired() if not state.ready:
+            return _on_start_timeout(spec, state, now)
+        case HealthCheckResult() | HealthConfigChanged():
+            return _on_health_event(spec, state, event, now)
         case WatchdogMissed():
-            note = DaemonSilent(spec.name, state.pid, event.silence)
+            log_event = WatchdogExpired(spec.name, state.pid, event.silence)
             then = CRASHED if spec.control else UNREADY  # a failure even if it exits with 0
-            return _fail(spec, state, SIGABRT, then, note, why="watchdog", now=now)
-        case Ready() | Unready():
+            return _stop_faulty(spec, state, SIGABRT, then, log_event, reason="watchdog", now=now)
+        case Ready() | NotReady():
             return state, ()
         case _:
-            return ask(spec, state, event, now)
+            return handle_command(spec, state, event, now)
 
 
-def _confirm(spec: DaemonSpec, state: Up, now: Ns) -> Result:
+def _confirm_start(spec: DaemonSpec, state: Up, now: Ns) -> Result:
     """Report a successful start once the process has stayed up for `min_uptime`."""
     if now < state.confirm_at:
         return state, ()  # `start_timeout` expired just as the daemon became ready
-    look = (Look(state.run),) if is_smart(spec) else ()
-    return state.replace(confirm_at=0), (DaemonSettled(spec.name, True, False), *look)
+    recheck = (FindRunning(state.run),) if is_smart(spec) else ()
+    return state.replace(confirm_at=0), (StartOutcome(spec.name, True, False), *recheck)
 
 
-def ask(spec: DaemonSpec, state: Up | Awaiting, event: DaemonEvent, now: Ns) -> Result | None:
+def handle_command(
+    spec: DaemonSpec, state: Up | AwaitingPidfile, event: DaemonEvent, now: Ns
+) -> Result | None:
     """Handle an operator command; return None for any other event."""
     match event:
-        case Halt(why=why):
-            return end(spec, state, why, DOWN, now)
-        case Restart(why=why):
-            return end(spec, state, why, AGAIN, now)
-        case Reset():
-            return state.replace(spawns=0, recent=()), ()
-        case Deliver(signal=signal, why=why):
-            if not state.pid or (isinstance(state, Awaiting) and state.gone):
+        case Terminate(reason=reason):
+            return stop_run(spec, state, reason, DOWN, now)
+        case Restart(reason=reason):
+            return stop_run(spec, state, reason, RESTART, now)
+        case ResetFailures():
+            return state.replace(spawns=0, restart_times=()), ()
+        case DeliverSignal(signal=signal, reason=reason):
+            if not state.pid or (isinstance(state, AwaitingPidfile) and state.exited):
                 return state, ()
-            note = DaemonSignalled(spec.name, state.pid, signal, why)
-            return state, (Signal(state.run, signal, group=False), Say(note))
+            log_event = DaemonSignalled(spec.name, state.pid, signal, reason)
+            return state, (SendSignal(state.run, signal, group=False), Log(log_event))
         case _:
             return None
 
 
-def _mind_health(spec: DaemonSpec, state: Up, event: Checked | Rechecked, now: Ns) -> Result:
+def _on_health_event(
+    spec: DaemonSpec, state: Up, event: HealthCheckResult | HealthConfigChanged, now: Ns
+) -> Result:
     """Count consecutive failed health checks, and stop the daemon at the limit."""
     if not state.ready:
         return state, ()
-    if spec.health is None or isinstance(event, Rechecked):
-        return _forget_misses(state), begin_checks(spec, state.run, now)
-    finding = event.finding
-    again = Check(state.run, now + (spec.health_every or HEALTH_EVERY))
-    if not finding:
-        return _forget_misses(state), (again,)
-    misses = state.misses + 1
-    if misses < (spec.health_fails or HEALTH_FAILS):
-        return state.replace(misses=misses, finding=finding), (again,)
-    note = DaemonUnwell(spec.name, state.pid, misses, finding)
+    if spec.health is None or isinstance(event, HealthConfigChanged):
+        return _reset_failed_checks(state), start_health_checks(spec, state.run, now)
+    detail = event.detail
+    next_check = ScheduleHealthCheck(
+        state.run, now + (spec.health_every or DEFAULT_HEALTH_INTERVAL)
+    )
+    if not detail:
+        return _reset_failed_checks(state), (next_check,)
+    failed_checks = state.failed_checks + 1
+    if failed_checks < (spec.health_fails or DEFAULT_HEALTH_FAILS):
+        return state.replace(failed_checks=failed_checks, detail=detail), (next_check,)
+    log_event = HealthCheckFailed(spec.name, state.pid, failed_checks, detail)
     # UNREADY counts the run as a failure even if the daemon then exits with 0.
-    return _fail(spec, state, spec.stop_signal, UNREADY, note, why="health", now=now)
+    return _stop_faulty(spec, state, spec.stop_signal, UNREADY, log_event, reason="health", now=now)
 
 
-def _forget_misses(state: Up) -> Up:
-    return state.replace(misses=0, finding="") if state.misses else state
+def _reset_failed_checks(state: Up) -> Up:
+    return state.replace(failed_checks=0, detail="") if state.failed_checks else state
 
 
-def _late(spec: DaemonSpec, state: Up, now: Ns) -> Result:
-    silent = (
+def _on_start_timeout(spec: DaemonSpec, state: Up, now: Ns) -> Result:
+    fallback = (
         "the command is still running" if spec.kind == "oneshot" else "readiness was not reported"
     )
-    finding = state.finding or silent
-    note = DaemonLate(spec.name, state.pid, max(0, now - state.since), finding)
-    why = "not ready in time"
-    return _fail(spec, state, spec.stop_signal, UNREADY, note, why=why, now=now)
+    detail = state.detail or fallback
+    log_event = StartTimedOut(spec.name, state.pid, max(0, now - state.since), detail)
+    reason = "not ready in time"
+    return _stop_faulty(spec, state, spec.stop_signal, UNREADY, log_event, reason=reason, now=now)
 
 
-def _fail(
+def _stop_faulty(
     spec: DaemonSpec,
     state: Up,
     signal: int,
     then: str,
-    note: DaemonLate | DaemonSilent | DaemonUnwell,
+    log_event: StartTimedOut | WatchdogExpired | HealthCheckFailed,
     *,
-    why: str,
+    reason: str,
     now: Ns,
 ) -> Result:
     """Stop a faulty daemon without resetting its failure counters."""
-    after, actions = end(spec, state, why, then, now, signal=signal)
+    new_state, actions = stop_run(spec, state, reason, then, now, signal=signal)
     # A run that never started successfully counts as zero uptime for the restart delay.
-    born = now if isinstance(note, DaemonLate) or state.confirm_at else after.born
-    after = after.replace(spawns=state.spawns, recent=state.recent, born=born)
-    return after, (Say(note), *actions)
+    started_at = (
+        now if isinstance(log_event, StartTimedOut) or state.confirm_at else new_state.started_at
+    )
+    new_state = new_state.replace(
+        spawns=state.spawns, restart_times=state.restart_times, started_at=started_at
+    )
+    return new_state, (Log(log_event), *actions)

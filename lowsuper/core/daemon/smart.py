@@ -12,261 +12,290 @@ only `start_timeout` stops them.
 
 from __future__ import annotations
 
-from lowsuper.core.backoff import choose_pause, count_spawns
+from lowsuper.core.base.errors import assert_never
+from lowsuper.core.base.units import SECOND, SIGHUP, Ns
 from lowsuper.core.daemon import running
-from lowsuper.core.daemon.common import (
-    begin,
-    come_up,
-    die,
-    end,
-    end_for_next,
-    end_rest,
-    follow,
-    go_down,
-    judge_end,
-    spawn,
-    unname_after,
-    unsettle,
-)
+from lowsuper.core.daemon.backoff import count_spawns, restart_delay
 from lowsuper.core.daemon.states import (
-    AGAIN,
-    ASKING,
     CRASHED,
-    DOUBTED,
-    DOUBTING,
     DOWN,
-    SURE,
-    UNNAMED,
+    PIDFILE_MISMATCH,
+    PIDFILE_OK,
+    PIDFILE_RECHECK,
+    PIDFILE_SUSPECT,
+    PIDFILE_UNREADABLE,
+    PIDFILE_UNWRITABLE,
+    RESTART,
     UNREADY,
-    UNWRITTEN,
-    Awaiting,
+    AwaitingPidfile,
     Backoff,
-    Looking,
+    CheckingPidfile,
     Starting,
     Up,
 )
-from lowsuper.core.errors import assert_never
+from lowsuper.core.daemon.transitions import (
+    apply_decision,
+    decide_restart,
+    enter_down,
+    enter_up,
+    handle_exit,
+    remove_own_pidfile,
+    report_failed_start,
+    spawn,
+    start_run,
+    stop_for_reload,
+    stop_remaining,
+    stop_run,
+)
 from lowsuper.core.events import (
-    Absent,
     CancelTimer,
-    DaemonEnded,
-    Emptied,
+    ControlDaemonExited,
     Exited,
-    Found,
-    Freed,
-    Halt,
-    HeldBy,
-    Look,
-    Name,
-    NotNamed,
-    PidfileTouched,
+    FindRunning,
+    KillDomainEmpty,
+    Log,
+    LookupFailed,
+    PidfileChanged,
+    PidfileLocked,
+    PidfileUnlocked,
+    PidfileWriteFailed,
+    ProcessFound,
+    ProcessNotFound,
     Reaped,
     Reload,
     Restart,
-    Say,
+    SendSignal,
     SetTimer,
-    Signal,
     Start,
     Stop,
-    Timer,
-    Unseen,
+    Terminate,
+    TimerExpired,
+    WriteDaemonPidfile,
 )
-from lowsuper.core.notes import (
-    DaemonAwaited,
-    DaemonDoubted,
-    DaemonFinding,
-    DaemonFound,
-    DaemonHeld,
-    DaemonLeft,
-    DaemonMoved,
-    DaemonNotReady,
-    DaemonPidfileOverdue,
+from lowsuper.core.report.log_events import (
+    DaemonAdopted,
+    DaemonLeftRunning,
     DaemonStarted,
+    MainPidChanged,
+    PidfileInUse,
+    PidfileMismatch,
+    PidfileOverdue,
+    PidfileProblem,
+    PidfileWaitFailed,
+    WaitingForPidfile,
 )
-from lowsuper.core.units import SECOND, SIGHUP, Ns
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.daemon.common import Result
+    from lowsuper.core.base.units import RunId
+    from lowsuper.core.daemon.transitions import Result
     from lowsuper.core.events import DaemonAction, DaemonEvent
-    from lowsuper.core.model import DaemonSpec
-    from lowsuper.core.units import RunId
+    from lowsuper.core.spec.model import DaemonSpec
 
 
-DOUBT = 2 * SECOND
+MISMATCH_GRACE_PERIOD = 2 * SECOND
 """The delay before a running daemon's invalid pidfile is logged.
 
 Many programs remove their pidfile shortly before they exit.
 """
 
-WRITE_AGAIN = 10 * SECOND
+WRITE_RETRY_DELAY = 10 * SECOND
 """The delay before a failed pidfile write is retried, for example on a full disk."""
 
-SUCCESSION = SECOND
+SUCCESSOR_TIMEOUT = SECOND
 """How long to wait for a new pid in the pidfile after the main process has failed.
 
 After a failed in-place upgrade, the old process restores its pid.
 """
 
 
-def step(spec: DaemonSpec, state: Looking | Awaiting | Up, event: DaemonEvent, now: Ns) -> Result:
+def step(
+    spec: DaemonSpec, state: CheckingPidfile | AwaitingPidfile | Up, event: DaemonEvent, now: Ns
+) -> Result:
     """Handle an event for a smart daemon; return the new state and the ordered actions."""
     if spec.legion is not None or not spec.survives:
         # These daemons must not be left running. A legion daemon could end up on two nodes, and a
         # daemon in the master's pid namespace would be killed without its stop signal.
         match event:
             case Stop():
-                event = Halt()
+                event = Terminate()
             case Reload():
-                event = Reload(changes=True)
+                event = Reload(pidfile_changed=True)
     match state:
-        case Looking() if state.expel:
-            return _expelling(spec, state, event, now)
-        case Looking():
-            return _looking(spec, state, event, now)
-        case Awaiting():
-            return _awaiting(spec, state, event, now)
+        case CheckingPidfile() if state.stop_reason:
+            return _step_checking_to_stop(spec, state, event, now)
+        case CheckingPidfile():
+            return _step_checking(spec, state, event, now)
+        case AwaitingPidfile():
+            return _step_awaiting(spec, state, event, now)
         case Up():
-            return _up(spec, state, event, now)
+            return _step_up(spec, state, event, now)
         case _:
             assert_never(state)
 
 
-def _looking(spec: DaemonSpec, state: Looking, event: DaemonEvent, now: Ns) -> Result:
+def _step_checking(spec: DaemonSpec, state: CheckingPidfile, event: DaemonEvent, now: Ns) -> Result:
     """Handle an event while checking whether the daemon is already running."""
     match event:
-        case Found():
-            return _found(spec, state, event, now)
-        case Absent():
-            return _absent(spec, state, event, now)
-        case Unseen():
+        case ProcessFound():
+            return _adopt(spec, state, event, now)
+        case ProcessNotFound():
+            return _on_not_running(spec, state, event, now)
+        case LookupFailed():
             # Starting the daemon now could create a second instance.
             spawns = state.spawns + 1
-            pause = choose_pause(spec, spawns, 0)
-            wait = Backoff(state.run, spawns, now + pause, state.recent)
-            unseen = DaemonFinding(spec.name, event.finding, pause)
-            return wait, (
-                SetTimer(state.run, wait.until),
-                Say(unseen),
-                *unsettle(spec, state.first),
+            delay = restart_delay(spec, spawns, 0)
+            backoff = Backoff(state.run, spawns, now + delay, state.restart_times)
+            problem = PidfileProblem(spec.name, event.detail, delay)
+            return backoff, (
+                SetTimer(state.run, backoff.until),
+                Log(problem),
+                *report_failed_start(spec, state.first_attempt),
             )
-        case HeldBy():
+        case PidfileLocked():
             # This event can repeat if yet another master acquires the lock first.
-            note = DaemonHeld(spec.name, spec.pidfile or "", event.holder)
-            held = state.replace(first=False, held=True)
-            return held, (Say(note), *unsettle(spec, state.first))
-        case Freed() if state.held:
-            return state, (Look(state.run),)
-        case Stop() | Halt() | Reload():
-            down, actions = go_down(spec, state.run)
-            return down, (*unsettle(spec, state.first), *actions)
+            log_event = PidfileInUse(spec.name, spec.pidfile or "", event.holder)
+            locked = state.replace(first_attempt=False, locked=True)
+            return locked, (Log(log_event), *report_failed_start(spec, state.first_attempt))
+        case PidfileUnlocked() if state.locked:
+            return state, (FindRunning(state.run),)
+        case Stop() | Terminate() | Reload():
+            down, actions = enter_down(spec, state.run)
+            return down, (*report_failed_start(spec, state.first_attempt), *actions)
         case _:
             return state, ()
 
 
-def expel(run: RunId, why: str) -> Result:
+def stop_if_running(run: RunId, reason: str) -> Result:
     """Look for a running instance of the daemon in order to stop it."""
-    return Looking(run + 1, 0, expel=why), (CancelTimer(), Look(run + 1))
+    return CheckingPidfile(run + 1, 0, stop_reason=reason), (CancelTimer(), FindRunning(run + 1))
 
 
-def _expelling(spec: DaemonSpec, state: Looking, event: DaemonEvent, now: Ns) -> Result:
+def _step_checking_to_stop(
+    spec: DaemonSpec, state: CheckingPidfile, event: DaemonEvent, now: Ns
+) -> Result:
     """Handle an event while looking for a daemon that must not run on this node."""
     match event:
-        case Found():
-            up, actions = _found(spec, state, event, now)
+        case ProcessFound():
+            up, actions = _adopt(spec, state, event, now)
             assert isinstance(up, Up)
-            said = tuple(action for action in actions if isinstance(action, Say))
-            after, more = end(spec, up, state.expel, DOWN, now)
-            return after, (*said, *more)
-        case Absent(left=True):
-            note = DaemonFinding(spec.name, f"{event.finding}; {state.expel}")
-            rest, more = end_rest(
-                spec, state.run, 0, born=now, spawns=0, status=None, gone=True, then=DOWN, now=now
+            logs = tuple(action for action in actions if isinstance(action, Log))
+            new_state, more = stop_run(spec, up, state.stop_reason, DOWN, now)
+            return new_state, (*logs, *more)
+        case ProcessNotFound(has_processes=True):
+            log_event = PidfileProblem(spec.name, f"{event.detail}; {state.stop_reason}")
+            stopping, more = stop_remaining(
+                spec,
+                state.run,
+                0,
+                started_at=now,
+                spawns=0,
+                status=None,
+                main_exited=True,
+                then=DOWN,
+                now=now,
             )
-            return rest, (Say(note), *more)
-        case Unseen():
-            down, actions = go_down(spec, state.run)
-            return down, (Say(DaemonFinding(spec.name, event.finding)), *actions)
-        case Absent() | HeldBy():
-            return go_down(spec, state.run)  # a locked pidfile is left to the other master
-        case Stop() | Halt() | Reload():
-            return go_down(spec, state.run)
+            return stopping, (Log(log_event), *more)
+        case LookupFailed():
+            down, actions = enter_down(spec, state.run)
+            return down, (Log(PidfileProblem(spec.name, event.detail)), *actions)
+        case ProcessNotFound() | PidfileLocked():
+            return enter_down(spec, state.run)  # a locked pidfile is left to the other master
+        case Stop() | Terminate() | Reload():
+            return enter_down(spec, state.run)
         case Start():
-            return state.replace(expel="", first=True), ()
+            return state.replace(stop_reason="", first_attempt=True), ()
         case _:
             return state, ()
 
 
-def _found(spec: DaemonSpec, state: Looking | Awaiting, event: Found, now: Ns) -> Result:
+def _adopt(
+    spec: DaemonSpec, state: CheckingPidfile | AwaitingPidfile, event: ProcessFound, now: Ns
+) -> Result:
     """Adopt a running daemon that this master did not start."""
-    born = min(event.born, now)
-    note = DaemonFound(
-        spec.name, event.pid, event.uid, event.gid, event.rung, now - born, event.why
+    started_at = min(event.started_at, now)
+    log_event = DaemonAdopted(
+        spec.name, event.pid, event.uid, event.gid, event.rung, now - started_at, event.reason
     )
-    up = Up(state.run, born, state.spawns, event.pid, recent=state.recent)
-    up, actions = come_up(spec, up, first=state.first, found=True, now=now)
-    return up, (Say(note), *actions)
+    up = Up(state.run, started_at, state.spawns, event.pid, restart_times=state.restart_times)
+    up, actions = enter_up(spec, up, first_attempt=state.first_attempt, adopted=True, now=now)
+    return up, (Log(log_event), *actions)
 
 
-def _absent(spec: DaemonSpec, state: Looking, event: Absent, now: Ns) -> Result:
+def _on_not_running(
+    spec: DaemonSpec, state: CheckingPidfile, event: ProcessNotFound, now: Ns
+) -> Result:
     """Start the daemon, unless processes from an earlier start still exist."""
-    if event.left and event.ended:
+    if event.has_processes and event.main_exited:
         # The leftover processes will never write a pidfile, and may hold the daemon's port.
-        found = DaemonFinding(spec.name, f"{event.finding}; stopping leftover processes first")
-        rest, actions = end_rest(
+        problem = PidfileProblem(spec.name, f"{event.detail}; stopping leftover processes first")
+        stopping, actions = stop_remaining(
             spec,
             state.run,
             0,
-            born=now,
+            started_at=now,
             spawns=state.spawns,
             status=None,
-            gone=True,
-            then=AGAIN,
+            main_exited=True,
+            then=RESTART,
             now=now,
-            recent=state.recent,
+            restart_times=state.restart_times,
         )
-        return rest, (Say(found), *actions, *unsettle(spec, state.first))
-    if event.left:
+        return stopping, (Log(problem), *actions, *report_failed_start(spec, state.first_attempt))
+    if event.has_processes:
         deadline = _next_check(spec, now, now + spec.freq)
-        waiting = Awaiting(
+        waiting = AwaitingPidfile(
             state.run,
             now,
             deadline,
             now,
             state.spawns,
             0,
-            first=state.first,
-            gone=True,
-            told=True,
-            finding=event.finding,
-            recent=state.recent,
+            first_attempt=state.first_attempt,
+            exited=True,
+            logged=True,
+            detail=event.detail,
+            restart_times=state.restart_times,
         )
-        note = DaemonAwaited(spec.name, 0, None, event.finding, spec.freq)
-        return waiting, (SetTimer(state.run, deadline), Say(note))
-    say = (Say(DaemonFinding(spec.name, event.finding)),) if event.telling else ()
-    starting, actions = spawn(state.run, state.spawns, now, first=state.first, recent=state.recent)
-    return starting, (*say, *actions)
+        log_event = WaitingForPidfile(spec.name, 0, None, event.detail, spec.freq)
+        return waiting, (SetTimer(state.run, deadline), Log(log_event))
+    log = (Log(PidfileProblem(spec.name, event.detail)),) if event.should_log else ()
+    starting, actions = spawn(
+        state.run,
+        state.spawns,
+        now,
+        first_attempt=state.first_attempt,
+        restart_times=state.restart_times,
+    )
+    return starting, (*log, *actions)
 
 
-def launched(spec: DaemonSpec, state: Starting, pid: int, now: Ns) -> Result:
+def on_exec_ok(spec: DaemonSpec, state: Starting, pid: int, now: Ns) -> Result:
     """Wait for the pidfile, or write it, after the start command was executed."""
-    waiting = _await(spec, state, pid, now)
-    ask = Name(state.run) if spec.daemonize else Look(state.run)
-    return waiting, (SetTimer(state.run, waiting.deadline), ask)
+    waiting = _awaiting_state(spec, state, pid, now)
+    action = WriteDaemonPidfile(state.run) if spec.daemonize else FindRunning(state.run)
+    return waiting, (SetTimer(state.run, waiting.deadline), action)
 
 
-def launched_and_gone(spec: DaemonSpec, state: Starting, event: Exited, now: Ns) -> Result:
+def on_early_exit(spec: DaemonSpec, state: Starting, event: Exited, now: Ns) -> Result:
     """Handle an exit of the start command that arrives before ExecOk."""
-    waiting = _await(spec, state, 0, now)
-    after, actions = _awaiting(spec, waiting, event, now)
-    return after, (SetTimer(state.run, waiting.deadline), *actions)
+    waiting = _awaiting_state(spec, state, 0, now)
+    new_state, actions = _step_awaiting(spec, waiting, event, now)
+    return new_state, (SetTimer(state.run, waiting.deadline), *actions)
 
 
-def _await(spec: DaemonSpec, state: Starting, pid: int, now: Ns) -> Awaiting:
-    born = state.since
-    deadline = max(now, _next_check(spec, born, now + spec.freq))
-    return Awaiting(
-        state.run, born, deadline, born, state.spawns, pid, first=state.first, recent=state.recent
+def _awaiting_state(spec: DaemonSpec, state: Starting, pid: int, now: Ns) -> AwaitingPidfile:
+    started_at = state.since
+    deadline = max(now, _next_check(spec, started_at, now + spec.freq))
+    return AwaitingPidfile(
+        state.run,
+        started_at,
+        deadline,
+        started_at,
+        state.spawns,
+        pid,
+        first_attempt=state.first_attempt,
+        restart_times=state.restart_times,
     )
 
 
@@ -286,297 +315,345 @@ def _next_check(spec: DaemonSpec, since: Ns, wanted: Ns) -> Ns:
     return wanted if deadline is None else min(wanted, deadline)
 
 
-def _awaiting(  # noqa: C901, PLR0912
-    spec: DaemonSpec, state: Awaiting, event: DaemonEvent, now: Ns
+def _step_awaiting(  # noqa: C901, PLR0912
+    spec: DaemonSpec, state: AwaitingPidfile, event: DaemonEvent, now: Ns
 ) -> Result:
     """Handle an event while waiting for a valid pidfile."""
-    if state.gone and state.empty and isinstance(event, Halt | Restart | Reload):
-        return _end_nothing(spec, state, event, now)
-    asked = running.ask(spec, state, event, now)
-    if asked is not None:
-        return asked
+    if state.exited and state.empty and isinstance(event, Terminate | Restart | Reload):
+        return _cancel_wait(spec, state, event, now)
+    result = running.handle_command(spec, state, event, now)
+    if result is not None:
+        return result
     match event:
-        case Found():
-            return _named(spec, state, event, now)
-        case Absent() | Unseen():
-            seen = isinstance(event, Absent)
-            return _unnamed(spec, state.replace(finding=event.finding), now, seen=seen)
-        case NotNamed():
-            return _give_up(spec, state.replace(finding=event.finding), now)
+        case ProcessFound():
+            return _on_valid_pidfile(spec, state, event, now)
+        case ProcessNotFound() | LookupFailed():
+            lookup_ok = isinstance(event, ProcessNotFound)
+            return _on_invalid_pidfile(
+                spec, state.replace(detail=event.detail), now, lookup_ok=lookup_ok
+            )
+        case PidfileWriteFailed():
+            return _fail_run(spec, state.replace(detail=event.detail), now)
         case Exited():
             # Race: a new main process, found while the exit event of its predecessor was still
             # queued, may have exited too.
-            gone = state.replace(
-                gone=True, status=event.status, oom=event.oom, empty=not event.left
+            exited = state.replace(
+                exited=True, status=event.status, oom=event.oom, empty=not event.has_processes
             )
-            is_early = not (state.lost or state.overdue)
-            if event.status == 0 and is_early and not (event.left or spec.control):
-                gone = gone.replace(elsewhere=True)
-            return gone, (Look(state.run),)
-        case Emptied() if state.gone:
-            return state.replace(empty=True), (Look(state.run),)
-        case Reaped() if state.lost and state.gone:
-            return state.replace(status=event.status), (Look(state.run),)
-        case PidfileTouched():
-            return state, (Look(state.run),)
-        case Timer() if now >= state.deadline:
+            is_early = not (state.main_lost or state.overdue)
+            if event.status == 0 and is_early and not (event.has_processes or spec.control):
+                exited = exited.replace(delegated=True)
+            return exited, (FindRunning(state.run),)
+        case KillDomainEmpty() if state.exited:
+            return state.replace(empty=True), (FindRunning(state.run),)
+        case Reaped() if state.main_lost and state.exited:
+            return state.replace(status=event.status), (FindRunning(state.run),)
+        case PidfileChanged():
+            return state, (FindRunning(state.run),)
+        case TimerExpired() if now >= state.deadline:
             # inotify may miss the change, for example on a network file system.
-            return state.replace(last=True), (Look(state.run),)
+            return state.replace(expired=True), (FindRunning(state.run),)
         case Stop():
-            return _leave(spec, state, "stop", None)
-        case Reload(changes=True):
-            return end_for_next(spec, state, now)  # the next run would check a different pidfile
+            return _release(spec, state, "stop", None)
+        case Reload(pidfile_changed=True):
+            return stop_for_reload(spec, state, now)  # the next run would check a different pidfile
         case Reload():
-            return _leave(spec, state, "reload", None)
+            return _release(spec, state, "reload", None)
         case _:
             return state, ()
 
 
-def _end_nothing(
-    spec: DaemonSpec, state: Awaiting, event: Halt | Restart | Reload, now: Ns
+def _cancel_wait(
+    spec: DaemonSpec, state: AwaitingPidfile, event: Terminate | Restart | Reload, now: Ns
 ) -> Result:
     """Stop waiting for the pidfile of a daemon that has no processes left."""
     if isinstance(event, Restart):
-        after, actions = begin(spec, state.run, 0, now)
-        return after, (CancelTimer(), *unsettle(spec, state.first), *actions)
-    down, actions = go_down(spec, state.run)
-    return down, (*unsettle(spec, state.first), *actions)
+        new_state, actions = start_run(spec, state.run, 0, now)
+        return new_state, (CancelTimer(), *report_failed_start(spec, state.first_attempt), *actions)
+    down, actions = enter_down(spec, state.run)
+    return down, (*report_failed_start(spec, state.first_attempt), *actions)
 
 
-def _named(spec: DaemonSpec, state: Awaiting, event: Found, now: Ns) -> Result:
+def _on_valid_pidfile(
+    spec: DaemonSpec, state: AwaitingPidfile, event: ProcessFound, now: Ns
+) -> Result:
     """Enter the Up state now that the pidfile identifies a verified process."""
-    first, recent = state.first, state.recent
-    if state.lost and event.pid == state.pid:
+    first_attempt, restart_times = state.first_attempt, state.restart_times
+    if state.main_lost and event.pid == state.pid:
         # Race: the main process was found while the start command's exit event was still queued.
-        up = Up(state.run, state.born, state.spawns, event.pid, recent=recent)
-        up, actions = come_up(spec, up, first=first, found=False, now=now)
+        up = Up(state.run, state.started_at, state.spawns, event.pid, restart_times=restart_times)
+        up, actions = enter_up(spec, up, first_attempt=first_attempt, adopted=False, now=now)
         return up, (CancelTimer(), *actions)
-    if state.lost:
-        up = Up(state.run, min(event.born, now), state.spawns, event.pid, recent=recent)
-        up, actions = come_up(spec, up, first=first, found=False, now=now)
-        moved = DaemonMoved(spec.name, state.pid, event.pid, event.why)
-        return up, (CancelTimer(), Say(moved), *actions)
-    if state.told and not state.pid:  # started by an earlier master
-        after, actions = _found(spec, state, event, now)
-        return after, (CancelTimer(), *actions)
-    up = Up(state.run, state.born, state.spawns, event.pid, recent=recent)
-    up, actions = come_up(spec, up, first=first, found=False, now=now)
+    if state.main_lost:
+        up = Up(
+            state.run,
+            min(event.started_at, now),
+            state.spawns,
+            event.pid,
+            restart_times=restart_times,
+        )
+        up, actions = enter_up(spec, up, first_attempt=first_attempt, adopted=False, now=now)
+        pid_changed = MainPidChanged(spec.name, state.pid, event.pid, event.reason)
+        return up, (CancelTimer(), Log(pid_changed), *actions)
+    if state.logged and not state.pid:  # started by an earlier master
+        new_state, actions = _adopt(spec, state, event, now)
+        return new_state, (CancelTimer(), *actions)
+    up = Up(state.run, state.started_at, state.spawns, event.pid, restart_times=restart_times)
+    up, actions = enter_up(spec, up, first_attempt=first_attempt, adopted=False, now=now)
     started = DaemonStarted(
         spec.name, event.pid, event.uid, event.gid, event.rung, max(0, now - state.since)
     )
-    return up, (CancelTimer(), Say(started), *actions)
+    return up, (CancelTimer(), Log(started), *actions)
 
 
-def _unnamed(spec: DaemonSpec, state: Awaiting, now: Ns, *, seen: bool) -> Result:
+def _on_invalid_pidfile(
+    spec: DaemonSpec, state: AwaitingPidfile, now: Ns, *, lookup_ok: bool
+) -> Result:
     """Keep waiting, or fail the run, after a pidfile check found no valid process."""
-    has_failed = state.lost and bool(state.status) and seen
-    is_named_by_us = spec.daemonize and seen  # lowsuper writes the pidfile: no successor
-    if state.lost and (state.empty or is_named_by_us or (has_failed and state.last)):
-        return _lost_for_good(spec, state, now, seen=seen)
-    if not state.lost and not state.empty:
-        return _still_starting(spec, state, now, seen=seen)
-    if state.last or (state.empty and not state.elsewhere):
-        return _give_up(spec, state, now)
-    deadline = min(state.deadline, now + SUCCESSION) if has_failed else state.deadline
-    if state.told and deadline == state.deadline:
+    has_failed = state.main_lost and bool(state.status) and lookup_ok
+    owns_pidfile = spec.daemonize and lookup_ok  # lowsuper writes the pidfile: no successor
+    if state.main_lost and (state.empty or owns_pidfile or (has_failed and state.expired)):
+        return _on_no_successor(spec, state, now, lookup_ok=lookup_ok)
+    if not state.main_lost and not state.empty:
+        return _still_starting(spec, state, now, lookup_ok=lookup_ok)
+    if state.expired or (state.empty and not state.delegated):
+        return _fail_run(spec, state, now)
+    deadline = min(state.deadline, now + SUCCESSOR_TIMEOUT) if has_failed else state.deadline
+    if state.logged and deadline == state.deadline:
         return state, ()
-    patience = max(0, deadline - now)
-    note = DaemonAwaited(
-        spec.name, state.pid, state.status, state.finding, patience, left=not state.elsewhere
+    timeout = max(0, deadline - now)
+    log_event = WaitingForPidfile(
+        spec.name, state.pid, state.status, state.detail, timeout, has_processes=not state.delegated
     )
-    say = () if state.told else (Say(note),)
-    waiting = state.replace(told=True, deadline=deadline)
-    return waiting, (SetTimer(state.run, deadline), *say)
+    log = () if state.logged else (Log(log_event),)
+    waiting = state.replace(logged=True, deadline=deadline)
+    return waiting, (SetTimer(state.run, deadline), *log)
 
 
-def _still_starting(spec: DaemonSpec, state: Awaiting, now: Ns, *, seen: bool) -> Result:
+def _still_starting(
+    spec: DaemonSpec, state: AwaitingPidfile, now: Ns, *, lookup_ok: bool
+) -> Result:
     """Keep waiting for the pidfile of a launch that has live processes."""
-    if not state.last and (seen or not state.overdue):
+    if not state.expired and (lookup_ok or not state.overdue):
         return state, ()
     deadline = _start_deadline(spec, state.since)
-    if deadline is not None and now >= deadline and seen:
-        return _give_up(spec, state, now)
+    if deadline is not None and now >= deadline and lookup_ok:
+        return _fail_run(spec, state, now)
     waited = now - state.since
     # inotify normally reports the file, so the fallback checks back off. A failed lookup may have
     # used up that report, and is no evidence against the daemon: retry it after `freq`.
-    at = _next_check(spec, state.since, now + max(spec.freq, waited)) if seen else now + spec.freq
-    note = DaemonPidfileOverdue(spec.name, state.finding, waited)
-    warn = () if state.overdue else (Say(note),)
+    at = (
+        _next_check(spec, state.since, now + max(spec.freq, waited))
+        if lookup_ok
+        else now + spec.freq
+    )
+    log_event = PidfileOverdue(spec.name, state.detail, waited)
+    warn = () if state.overdue else (Log(log_event),)
     # An unlimited wait must not hold up the master's own start.
-    settles = state.first and deadline is None
-    after = state.replace(deadline=at, last=False, overdue=True, first=state.first and not settles)
-    return after, (SetTimer(state.run, at), *warn, *unsettle(spec, settles))
+    report_outcome = state.first_attempt and deadline is None
+    new_state = state.replace(
+        deadline=at,
+        expired=False,
+        overdue=True,
+        first_attempt=state.first_attempt and not report_outcome,
+    )
+    return new_state, (SetTimer(state.run, at), *warn, *report_failed_start(spec, report_outcome))
 
 
-def _lost_for_good(spec: DaemonSpec, state: Awaiting, now: Ns, *, seen: bool) -> Result:
-    after, actions = die(
+def _on_no_successor(
+    spec: DaemonSpec, state: AwaitingPidfile, now: Ns, *, lookup_ok: bool
+) -> Result:
+    new_state, actions = handle_exit(
         spec,
         state.run,
         state.pid,
-        born=state.born,
+        started_at=state.started_at,
         spawns=state.spawns,
         status=state.status,
-        left=not state.empty,
+        has_processes=not state.empty,
         now=now,
-        seen=seen,
-        first=state.first,
-        recent=state.recent,
+        lookup_ok=lookup_ok,
+        first_attempt=state.first_attempt,
+        restart_times=state.restart_times,
         oom=state.oom,
     )
     # No CancelTimer is needed: every following state sets or cancels the timer itself.
-    return after, actions
+    return new_state, actions
 
 
-def _give_up(spec: DaemonSpec, state: Awaiting, now: Ns) -> Result:
+def _fail_run(spec: DaemonSpec, state: AwaitingPidfile, now: Ns) -> Result:
     """Fail a run that timed out or exited without a valid pidfile.
 
     The restart delay is that of an immediate crash, unless the daemon had a main process. In that
     case the delay depends on the uptime of that process.
     """
-    born = state.born if state.lost else now
-    spawns = max(count_spawns(state.spawns, now - born), 1)
+    started_at = state.started_at if state.main_lost else now
+    spawns = max(count_spawns(state.spawns, now - started_at), 1)
     waited = max(0, now - state.since)
-    launcher = state.status if state.gone else None
+    launcher = state.status if state.exited else None
     if not state.empty:
-        note = DaemonNotReady(spec.name, state.finding, launcher, waited, True, None)
-        after, actions = end_rest(
+        log_event = PidfileWaitFailed(spec.name, state.detail, launcher, waited, True, None)
+        new_state, actions = stop_remaining(
             spec,
             state.run,
             state.pid,
-            born=born,
+            started_at=started_at,
             spawns=spawns,
             status=state.status,
-            gone=state.gone,
-            then=CRASHED if state.lost else UNREADY,
+            main_exited=state.exited,
+            then=CRASHED if state.main_lost else UNREADY,
             now=now,
-            recent=state.recent,
+            restart_times=state.restart_times,
         )
-        return after, (Say(note), *actions, *unsettle(spec, state.first))
+        return new_state, (
+            Log(log_event),
+            *actions,
+            *report_failed_start(spec, state.first_attempt),
+        )
     if spec.control and launcher is not None:
         # The control daemon has exited completely, so the master exits with its status.
-        note = DaemonNotReady(spec.name, state.finding, launcher, waited, False, None)
-        down, actions = go_down(spec, state.run)
-        rest = (
-            *unname_after(spec, state.run),
-            *unsettle(spec, state.first),
-            DaemonEnded(spec.name, launcher),
+        log_event = PidfileWaitFailed(spec.name, state.detail, launcher, waited, False, None)
+        down, actions = enter_down(spec, state.run)
+        cleanup = (
+            *remove_own_pidfile(spec, state.run),
+            *report_failed_start(spec, state.first_attempt),
+            ControlDaemonExited(spec.name, launcher),
         )
-        return down, (Say(note), *rest, *actions)
-    verdict = judge_end(spec, None, spawns=spawns, recent=state.recent, age=Ns(0), now=now)
-    note = DaemonNotReady(spec.name, state.finding, launcher, waited, False, verdict.pause)
-    after, actions = follow(
-        spec, state.run, spawns, verdict, now, status=launcher, first=state.first
+        return down, (Log(log_event), *cleanup, *actions)
+    decision = decide_restart(
+        spec, None, spawns=spawns, restart_times=state.restart_times, age=Ns(0), now=now
     )
-    return after, (Say(note), *unname_after(spec, state.run), *actions)
+    log_event = PidfileWaitFailed(spec.name, state.detail, launcher, waited, False, decision.delay)
+    new_state, actions = apply_decision(
+        spec, state.run, spawns, decision, now, status=launcher, first_attempt=state.first_attempt
+    )
+    return new_state, (Log(log_event), *remove_own_pidfile(spec, state.run), *actions)
 
 
-def _up(  # noqa: C901
+def _step_up(  # noqa: C901
     spec: DaemonSpec, state: Up, event: DaemonEvent, now: Ns
 ) -> Result:
     """Handle an event for a running smart daemon."""
-    common = running.step(spec, state, event, now)
-    if common is not None:
-        return common
+    result = running.step(spec, state, event, now)
+    if result is not None:
+        return result
     match event:
         case Exited():
-            return _lost(spec, state, event, now)
-        case Found() if event.pid != state.pid:
-            moved = DaemonMoved(spec.name, state.pid, event.pid, event.why)
-            after, actions = _trust(state)
-            since = min(event.born, now)
-            return after.replace(pid=event.pid, since=since), (*actions, Say(moved))
-        case Found():
-            return _trust(state)
-        case PidfileTouched():
-            return state, (Look(state.run),)
-        case Absent():
-            return _doubt(spec, state, event.finding, now)
-        case Timer() if state.doubted in (DOUBTING, UNWRITTEN):
-            return _look_again(state)
-        case NotNamed() | Unseen():
-            return _stay_unnamed(spec, state, event, now)
+            return _on_main_exit(spec, state, event, now)
+        case ProcessFound() if event.pid != state.pid:
+            pid_changed = MainPidChanged(spec.name, state.pid, event.pid, event.reason)
+            new_state, actions = _clear_mismatch(state)
+            since = min(event.started_at, now)
+            return new_state.replace(pid=event.pid, since=since), (*actions, Log(pid_changed))
+        case ProcessFound():
+            return _clear_mismatch(state)
+        case PidfileChanged():
+            return state, (FindRunning(state.run),)
+        case ProcessNotFound():
+            return _on_mismatch(spec, state, event.detail, now)
+        case TimerExpired() if state.pidfile_state in (PIDFILE_SUSPECT, PIDFILE_UNWRITABLE):
+            return _retry_pidfile(state)
+        case PidfileWriteFailed() | LookupFailed():
+            return _on_pidfile_error(spec, state, event, now)
         case Stop():
             signal = spec.stop_signal if spec.notify_pid else None
-            return _leave(spec, state, "stop", signal)
-        case Reload(changes=True):
-            return end_for_next(spec, state, now)  # the next run would check a different pidfile
+            return _release(spec, state, "stop", signal)
+        case Reload(pidfile_changed=True):
+            return stop_for_reload(spec, state, now)  # the next run would check a different pidfile
         case Reload():
-            told = SIGHUP if spec.reload_signal is None else spec.reload_signal
-            return _leave(spec, state, "reload", told if spec.notify_pid else None)
+            reload_signal = SIGHUP if spec.reload_signal is None else spec.reload_signal
+            return _release(spec, state, "reload", reload_signal if spec.notify_pid else None)
         case _:
             return state, ()
 
 
-def _lost(spec: DaemonSpec, state: Up, event: Exited, now: Ns) -> Result:
+def _on_main_exit(spec: DaemonSpec, state: Up, event: Exited, now: Ns) -> Result:
     """Check the pidfile for a successor after the main process has exited."""
-    waiting = Awaiting(
+    waiting = AwaitingPidfile(
         state.run,
         now,
         now + spec.freq,
         state.since,
         state.spawns,
         state.pid,
-        lost=True,
-        gone=True,
+        main_lost=True,
+        exited=True,
         status=event.status,
         oom=event.oom,
-        empty=not event.left,
-        first=state.first,
-        recent=state.recent,
+        empty=not event.has_processes,
+        first_attempt=state.first_attempt,
+        restart_times=state.restart_times,
     )
-    _, actions = _trust(state)
-    return waiting, (*actions, Look(state.run))
+    _, actions = _clear_mismatch(state)
+    return waiting, (*actions, FindRunning(state.run))
 
 
-def _doubt(spec: DaemonSpec, state: Up, finding: str, now: Ns) -> Result:
+def _on_mismatch(spec: DaemonSpec, state: Up, detail: str, now: Ns) -> Result:
     """Handle a pidfile that no longer matches the running daemon; log this once per run."""
-    note = DaemonDoubted(spec.name, state.pid, finding, renamed=spec.daemonize)
+    log_event = PidfileMismatch(spec.name, state.pid, detail, rewritten=spec.daemonize)
     if not state.ready:
         return state, ()  # the timer is in use for `start_timeout`
     if spec.daemonize:
         # lowsuper owns this pidfile, so it restores the file immediately.
-        say = (Say(note),) if state.doubted == SURE else ()
-        return state.replace(doubted=max(state.doubted, DOUBTED)), (*say, Name(state.run))
-    if state.doubted == SURE:
-        return state.replace(doubted=DOUBTING), (SetTimer(state.run, now + DOUBT),)
-    if state.doubted == ASKING:
-        return state.replace(doubted=DOUBTED), (Say(note),)
+        log = (Log(log_event),) if state.pidfile_state == PIDFILE_OK else ()
+        return state.replace(pidfile_state=max(state.pidfile_state, PIDFILE_MISMATCH)), (
+            *log,
+            WriteDaemonPidfile(state.run),
+        )
+    if state.pidfile_state == PIDFILE_OK:
+        return state.replace(pidfile_state=PIDFILE_SUSPECT), (
+            SetTimer(state.run, now + MISMATCH_GRACE_PERIOD),
+        )
+    if state.pidfile_state == PIDFILE_RECHECK:
+        return state.replace(pidfile_state=PIDFILE_MISMATCH), (Log(log_event),)
     return state, ()
 
 
-def _look_again(state: Up) -> Result:
+def _retry_pidfile(state: Up) -> Result:
     """Repeat the pidfile check or the failed write after its delay has expired."""
-    if state.doubted == UNWRITTEN:
-        return state, (Name(state.run),)
-    return state.replace(doubted=ASKING), (Look(state.run),)
+    if state.pidfile_state == PIDFILE_UNWRITABLE:
+        return state, (WriteDaemonPidfile(state.run),)
+    return state.replace(pidfile_state=PIDFILE_RECHECK), (FindRunning(state.run),)
 
 
-def _stay_unnamed(spec: DaemonSpec, state: Up, event: NotNamed | Unseen, now: Ns) -> Result:
+def _on_pidfile_error(
+    spec: DaemonSpec, state: Up, event: PidfileWriteFailed | LookupFailed, now: Ns
+) -> Result:
     """Handle a failure to read or write a running daemon's pidfile; log it once per run."""
-    if isinstance(event, Unseen) and state.doubted >= UNNAMED:
+    if isinstance(event, LookupFailed) and state.pidfile_state >= PIDFILE_UNREADABLE:
         return state, ()
-    note = DaemonDoubted(spec.name, state.pid, event.finding, False)
-    say = () if state.doubted >= UNNAMED else (Say(note),)
-    if isinstance(event, NotNamed):
-        return state.replace(doubted=UNWRITTEN), (SetTimer(state.run, now + WRITE_AGAIN), *say)
-    after, actions = _trust(state)
-    return after.replace(doubted=UNNAMED), (*actions, *say)
+    log_event = PidfileMismatch(spec.name, state.pid, event.detail, False)
+    log = () if state.pidfile_state >= PIDFILE_UNREADABLE else (Log(log_event),)
+    if isinstance(event, PidfileWriteFailed):
+        return state.replace(pidfile_state=PIDFILE_UNWRITABLE), (
+            SetTimer(state.run, now + WRITE_RETRY_DELAY),
+            *log,
+        )
+    new_state, actions = _clear_mismatch(state)
+    return new_state.replace(pidfile_state=PIDFILE_UNREADABLE), (*actions, *log)
 
 
-def _trust(state: Up) -> tuple[Up, tuple[DaemonAction, ...]]:
+def _clear_mismatch(state: Up) -> tuple[Up, tuple[DaemonAction, ...]]:
     """Cancel a pending mismatch warning or pidfile rewrite."""
-    if state.doubted == UNWRITTEN:
-        return state.replace(doubted=DOUBTED), (CancelTimer(),)
-    if state.doubted not in (DOUBTING, ASKING):
+    if state.pidfile_state == PIDFILE_UNWRITABLE:
+        return state.replace(pidfile_state=PIDFILE_MISMATCH), (CancelTimer(),)
+    if state.pidfile_state not in (PIDFILE_SUSPECT, PIDFILE_RECHECK):
         return state, ()
-    cancel = (CancelTimer(),) if state.doubted == DOUBTING else ()
-    return state.replace(doubted=SURE), cancel
+    cancel = (CancelTimer(),) if state.pidfile_state == PIDFILE_SUSPECT else ()
+    return state.replace(pidfile_state=PIDFILE_OK), cancel
 
 
-def _leave(spec: DaemonSpec, state: Up | Awaiting, why: str, signal: int | None) -> Result:
+def _release(
+    spec: DaemonSpec, state: Up | AwaitingPidfile, reason: str, signal: int | None
+) -> Result:
     """Stop supervising the daemon, and send it `signal`, if given, without waiting."""
-    tell = () if signal is None else (Signal(state.run, signal, group=spec.stop_group),)
-    pid = 0 if isinstance(state, Awaiting) and state.gone else state.pid
-    note = DaemonLeft(spec.name, pid, why, signal)
-    down, actions = go_down(spec, state.run)
-    return down, (*tell, Say(note), *unsettle(spec, state.first), *actions)
+    notify = () if signal is None else (SendSignal(state.run, signal, group=spec.stop_group),)
+    pid = 0 if isinstance(state, AwaitingPidfile) and state.exited else state.pid
+    log_event = DaemonLeftRunning(spec.name, pid, reason, signal)
+    down, actions = enter_down(spec, state.run)
+    return down, (
+        *notify,
+        Log(log_event),
+        *report_failed_start(spec, state.first_attempt),
+        *actions,
+    )

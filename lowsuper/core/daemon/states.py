@@ -30,14 +30,16 @@ A smart daemon has a pidfile check before each start and waits for its pidfile a
 
 from __future__ import annotations
 
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SECOND, Ns, RunId
 from lowsuper.core.events import SpawnFailed
-from lowsuper.core.record import Record
-from lowsuper.core.units import SECOND, Ns, RunId
 
-SLOW_START = 10 * SECOND  # warn if the spawn helper has not reached execve by then
-STUCK = 10 * SECOND  # warn about, and later abandon, processes that survive SIGKILL this long
+SLOW_SPAWN_TIMEOUT = 10 * SECOND  # warn if the spawn helper has not reached execve by then
+KILL_TIMEOUT = (
+    10 * SECOND
+)  # warn about, and later abandon, processes that survive SIGKILL this long
 
-DOWN, RELOADED, AGAIN, CRASHED, UNREADY = "down", "reloaded", "again", "crashed", "unready"
+DOWN, RELOADED, RESTART, CRASHED, UNREADY = "down", "reloaded", "again", "crashed", "unready"
 """The values of `Stopping.then`, which selects the next step after a stop.
 
 - DOWN: stay stopped. Only in this case are unkillable processes eventually abandoned.
@@ -55,7 +57,14 @@ DONE, EXITED, FAILED = "done", "exited", "failed"
 - FAILED: the daemon failed and its policy allows no further restart.
 """
 
-SURE, DOUBTING, ASKING, DOUBTED, UNNAMED, UNWRITTEN = range(6)
+(
+    PIDFILE_OK,
+    PIDFILE_SUSPECT,
+    PIDFILE_RECHECK,
+    PIDFILE_MISMATCH,
+    PIDFILE_UNREADABLE,
+    PIDFILE_UNWRITABLE,
+) = range(6)
 """The values of `Up.pidfile_state`, for a running smart daemon.
 
 - PIDFILE_OK: the pidfile contains the daemon's pid.
@@ -75,48 +84,58 @@ class Down(Record):
     run: RunId = 0  # the most recent run
 
 
-class Looking(Record):
+class CheckingPidfile(Record):
     """The master is checking whether a smart daemon is already running.
 
     With `locked`, it is waiting for another master to release the pidfile.
     """
 
     wire_name = "Looking"
+    wire_fields = (
+        ("first_attempt", "first"),
+        ("locked", "held"),
+        ("restart_times", "recent"),
+        ("stop_reason", "expel"),
+    )
 
     run: RunId  # the upcoming run
     spawns: int  # starts since the last stable run
-    first: bool = False  # as in Starting
-    held: bool = False
-    recent: tuple[Ns, ...] = ()  # within the `max_restarts` window
-    expel: str = ""  # if set, stop the daemon if it is running, and do not start it
+    first_attempt: bool = False  # as in Starting
+    locked: bool = False
+    restart_times: tuple[Ns, ...] = ()  # within the `max_restarts` window
+    stop_reason: str = ""  # if set, stop the daemon if it is running, and do not start it
 
 
 class Starting(Record):
     """The process has been created, but the result of execve is not known yet."""
 
     wire_name = "Starting"
+    wire_fields = (("first_attempt", "first"), ("restart_times", "recent"))
 
     run: RunId
     since: Ns
     spawns: int  # starts since the last stable run, including this one
-    first: bool = False  # the outcome of the first attempt after Start is reported to the master
-    recent: tuple[Ns, ...] = ()
+    first_attempt: bool = (
+        False  # the outcome of the first attempt after Start is reported to the master
+    )
+    restart_times: tuple[Ns, ...] = ()
 
 
-class Broken(Record):
+class SpawnAborted(Record):
     """A setup step failed, and the master is waiting for the spawn helper to exit."""
 
     wire_name = "Broken"
+    wire_fields = (("main_exited", "main_gone"), ("restart_times", "recent"))
 
     run: RunId
     since: Ns
     spawns: int
     failure: SpawnFailed
-    main_gone: bool = False  # the helper has exited, but other processes remain
-    recent: tuple[Ns, ...] = ()
+    main_exited: bool = False  # the helper has exited, but other processes remain
+    restart_times: tuple[Ns, ...] = ()
 
 
-class Awaiting(Record):
+class AwaitingPidfile(Record):
     """The master is waiting for a smart daemon to write a valid pidfile.
 
     This state follows a start, or the exit of the main process. `pid` is the start command or, with
@@ -124,25 +143,36 @@ class Awaiting(Record):
     """
 
     wire_name = "Awaiting"
+    wire_fields = (
+        ("started_at", "born"),
+        ("first_attempt", "first"),
+        ("main_lost", "lost"),
+        ("exited", "gone"),
+        ("delegated", "elsewhere"),
+        ("logged", "told"),
+        ("expired", "last"),
+        ("detail", "finding"),
+        ("restart_times", "recent"),
+    )
 
     run: RunId
     since: Ns  # when the wait began
     deadline: Ns
-    born: Ns  # of the process `pid`
+    started_at: Ns  # of the process `pid`
     spawns: int
     pid: int  # 0: started by an earlier master
-    first: bool = False  # as in Starting
-    lost: bool = False
-    gone: bool = False  # the process `pid` has exited
+    first_attempt: bool = False  # as in Starting
+    main_lost: bool = False
+    exited: bool = False  # the process `pid` has exited
     status: int | None = None  # its wait status, if known
     oom: str = ""  # as in Exited
     empty: bool = False  # no other process of the daemon remains
     # the command quickly exited with 0; another service may start the daemon
-    elsewhere: bool = False
-    told: bool = False  # the wait has been logged
-    last: bool = False  # the deadline has passed, so the next pidfile check is decisive
-    finding: str = ""  # why the last pidfile check failed
-    recent: tuple[Ns, ...] = ()
+    delegated: bool = False
+    logged: bool = False  # the wait has been logged
+    expired: bool = False  # the deadline has passed, so the next pidfile check is decisive
+    detail: str = ""  # why the last pidfile check failed
+    restart_times: tuple[Ns, ...] = ()
     overdue: bool = False  # `freq` has passed, and the warning was logged
 
 
@@ -150,6 +180,13 @@ class Up(Record):
     """The daemon is running, but not necessarily ready."""
 
     wire_name = "Up"
+    wire_fields = (
+        ("pidfile_state", "doubted"),
+        ("first_attempt", "first"),
+        ("detail", "finding"),
+        ("restart_times", "recent"),
+        ("failed_checks", "misses"),
+    )
 
     run: RunId
     since: Ns
@@ -157,11 +194,11 @@ class Up(Record):
     pid: int
     ready: bool = True
     background: bool = False  # the main process has exited and its descendants are supervised
-    doubted: int = 0  # one of the PIDFILE_* constants
-    first: bool = False  # as in Starting; cleared when the daemon is ready
-    finding: str = ""  # why the last readiness probe or health check failed
-    recent: tuple[Ns, ...] = ()
-    misses: int = 0  # consecutive failed health checks
+    pidfile_state: int = 0  # one of the PIDFILE_* constants
+    first_attempt: bool = False  # as in Starting; cleared when the daemon is ready
+    detail: str = ""  # why the last readiness probe or health check failed
+    restart_times: tuple[Ns, ...] = ()
+    failed_checks: int = 0  # consecutive failed health checks
     confirm_at: Ns = 0  # when a ready process reaches `min_uptime`; 0: no such deadline is pending
 
 
@@ -169,34 +206,41 @@ class Stopping(Record):
     """The daemon's processes have been signalled, and the master is waiting for their exit."""
 
     wire_name = "Stopping"
+    wire_fields = (
+        ("started_at", "born"),
+        ("main_exited", "main_gone"),
+        ("stuck_logged", "said_stuck"),
+        ("restart_times", "recent"),
+    )
 
     run: RunId
     since: Ns  # when the stop began
     deadline: Ns  # when to send SIGKILL or, after that, to report stuck processes
-    born: Ns
+    started_at: Ns
     spawns: int
     pid: int  # 0: the program was never executed
     then: str  # DOWN, RELOADED, RESTART, CRASHED or UNREADY
-    main_gone: bool = False
+    main_exited: bool = False
     status: int | None = None  # wait status of the main process, once it has exited
     killed: bool = False
-    said_stuck: bool = False
-    recent: tuple[Ns, ...] = ()
+    stuck_logged: bool = False
+    restart_times: tuple[Ns, ...] = ()
 
 
 class Backoff(Record):
     """The daemon is not running and restarts at `until` or once its dependencies are ready."""
 
     wire_name = "Backoff"
+    wire_fields = (("restart_times", "recent"), ("awaits_dependencies", "waits"))
 
     run: RunId
     spawns: int
     until: Ns
-    recent: tuple[Ns, ...] = ()
-    waits: bool = False  # until the master sends DependenciesReady
+    restart_times: tuple[Ns, ...] = ()
+    awaits_dependencies: bool = False  # until the master sends DependenciesReady
 
 
-class Over(Record):
+class Finished(Record):
     """The daemon has completed or failed and is not restarted automatically."""
 
     wire_name = "Over"
@@ -206,7 +250,18 @@ class Over(Record):
     status: int | None  # the last wait status; None: unknown, or the program never ran
 
 
-State = Down | Looking | Starting | Broken | Awaiting | Up | Stopping | Backoff | Over
+State = (
+    Down
+    | CheckingPidfile
+    | Starting
+    | SpawnAborted
+    | AwaitingPidfile
+    | Up
+    | Stopping
+    | Backoff
+    | Finished
+)
 STATES: tuple[type[Record], ...] = (
-    Down, Looking, Starting, Broken, Awaiting, Up, Stopping, Backoff, Over, SpawnFailed,
+    Down, CheckingPidfile, Starting, SpawnAborted, AwaitingPidfile, Up, Stopping, Backoff,
+    Finished, SpawnFailed,
 )  # fmt: skip

@@ -7,25 +7,31 @@ defined in `phases`. `states` defines the state, `dependencies` orders starts an
 
 from __future__ import annotations
 
-from lowsuper.core.master.order import find_missing, find_waiting, has_finished, is_idle, is_ready
-from lowsuper.core.master.phases import NAMES, awaits_moves, has_told, step
-from lowsuper.core.master.replacing import is_replacing
-from lowsuper.core.master.states import BOOTING, ENDED, RELOADING, RUNNING, STOPPING, Master
+from lowsuper.core.master.dependencies import (
+    find_unmet_dependencies,
+    find_waiting,
+    has_finished,
+    is_inactive,
+    is_ready,
+)
+from lowsuper.core.master.phases import SIGNAL_NAMES, awaits_state_changes, has_dispatch, step
+from lowsuper.core.master.reconfigure import is_replacing
+from lowsuper.core.master.states import BOOTING, ENDED, RELOADING, RUNNING, STOPPING, MasterState
 
 __all__ = [
     "BOOTING",
     "ENDED",
-    "NAMES",
     "RELOADING",
     "RUNNING",
+    "SIGNAL_NAMES",
     "STOPPING",
-    "Master",
-    "awaits_moves",
-    "find_missing",
+    "MasterState",
+    "awaits_state_changes",
+    "find_unmet_dependencies",
     "find_waiting",
+    "has_dispatch",
     "has_finished",
-    "has_told",
-    "is_idle",
+    "is_inactive",
     "is_ready",
     "is_replacing",
     "step",

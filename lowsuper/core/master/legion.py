@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from lowsuper.core.daemon import Down, Stopping
 from lowsuper.core.daemon.states import DOWN, RELOADED
-from lowsuper.core.events import Expel, Say, Tell
-from lowsuper.core.master import order
-from lowsuper.core.master.states import RELOADING, START, Master
-from lowsuper.core.model import starts_with_master
-from lowsuper.core.notes import DaemonBarred, LegionLost
+from lowsuper.core.events import Dispatch, Log, StopIfRunning
+from lowsuper.core.master import dependencies
+from lowsuper.core.master.states import RELOADING, START, MasterState
+from lowsuper.core.report.log_events import LeadershipLost, StartRefusedNotLord
+from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -21,47 +21,53 @@ if TYPE_CHECKING:
     from lowsuper.core.daemon import State
     from lowsuper.core.events import LordChanged
     from lowsuper.core.master.states import Actions, Daemons, Names, Result
-    from lowsuper.core.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
 
-def is_barred(state: Master, daemon: DaemonSpec) -> bool:
+def is_disallowed(state: MasterState, daemon: DaemonSpec) -> bool:
     """Return whether a daemon belongs to a legion of which this node is not the lord."""
-    return daemon.legion is not None and daemon.legion not in state.lordships
+    return daemon.legion is not None and daemon.legion not in state.lord_of
 
 
-def choose(state: Master, daemons: Iterable[DaemonSpec]) -> list[DaemonSpec]:
+def select_enabled(state: MasterState, daemons: Iterable[DaemonSpec]) -> list[DaemonSpec]:
     """Return the daemons that may run on this node and were not stopped manually."""
-    held, mine = frozenset(state.held), (None, *state.lordships)
-    return [each for each in daemons if each.name not in held and each.legion in mine]
+    manually_stopped, allowed_legions = frozenset(state.manually_stopped), (None, *state.lord_of)
+    return [
+        each
+        for each in daemons
+        if each.name not in manually_stopped and each.legion in allowed_legions
+    ]
 
 
-def choose_lasting(state: Master, daemons: Iterable[DaemonSpec]) -> list[DaemonSpec]:
+def select_autostart(state: MasterState, daemons: Iterable[DaemonSpec]) -> list[DaemonSpec]:
     """Return the enabled daemons that start together with the master."""
-    return [each for each in choose(state, daemons) if starts_with_master(each)]
+    return [each for each in select_enabled(state, daemons) if starts_with_master(each)]
 
 
-def find_counted(spec: MasterSpec, state: Master, daemons: Daemons) -> Names:
+def find_reloading(spec: MasterSpec, state: MasterState, daemons: Daemons) -> Names:
     """Return the daemons that the current reload is stopping and expects to start again."""
-    if state.phase != RELOADING or START in state.todo:
+    if state.phase != RELOADING or START in state.tasks:
         return ()
     return tuple(
         each.name
-        for each in choose_lasting(state, spec.daemons)
-        if each.name not in state.returning and is_reloaded(daemons.get(each.name))
+        for each in select_autostart(state, spec.daemons)
+        if each.name not in state.restarting and is_stopping_for_reload(daemons.get(each.name))
     )
 
 
-def is_reloaded(daemon: State | None) -> bool:
+def is_stopping_for_reload(daemon: State | None) -> bool:
     """Return whether a daemon is being stopped for a reload."""
     return isinstance(daemon, Stopping) and daemon.then == RELOADED
 
 
-def is_leaving(daemon: State | None) -> bool:
+def is_going_down(daemon: State | None) -> bool:
     """Return whether a daemon is stopping and its own state machine will not restart it."""
     return isinstance(daemon, Stopping) and daemon.then in (RELOADED, DOWN)
 
 
-def bring_back(state: Master, names: Iterable[str], counted: Names, daemons: Daemons) -> Master:
+def restart_when_down(
+    state: MasterState, names: Iterable[str], reloading: Names, daemons: Daemons
+) -> MasterState:
     """Arrange for daemons that are currently stopping to start again once they are down.
 
     This is a regular start, because their configuration may have changed.
@@ -71,79 +77,88 @@ def bring_back(state: Master, names: Iterable[str], counted: Names, daemons: Dae
         reloading: The result of `find_reloading` from before the daemons were enabled.
     """
     # A reload that has completed, or that skipped these daemons, does not start them again.
-    going = (name for name in names if is_leaving(daemons.get(name)) and name not in counted)
-    return state.replace(returning=(*state.returning, *going))
+    stopping = (
+        name for name in names if is_going_down(daemons.get(name)) and name not in reloading
+    )
+    return state.replace(restarting=(*state.restarting, *stopping))
 
 
-def expel(state: Master, wanted: Iterable[DaemonSpec], daemons: Daemons) -> Result:
+def stop_disallowed(state: MasterState, specs: Iterable[DaemonSpec], daemons: Daemons) -> Result:
     """Stop any running instances of smart daemons that are not allowed on this node."""
     actions: Actions = ()
-    for daemon in wanted:
+    for daemon in specs:
         # A plain daemon cannot have outlived an earlier master.
-        if not is_barred(state, daemon) or daemon.pidfile is None:
+        if not is_disallowed(state, daemon) or daemon.pidfile is None:
             continue
-        if order.is_idle(daemons.get(daemon.name, Down())):
-            why = f"this node is not the lord of legion {daemon.legion}"
-            actions = (*actions, Tell(daemon.name, Expel(why)))
-    return state.replace(alive=state.alive + len(actions)), actions
+        if dependencies.is_inactive(daemons.get(daemon.name, Down())):
+            reason = f"this node is not the lord of legion {daemon.legion}"
+            actions = (*actions, Dispatch(daemon.name, StopIfRunning(reason)))
+    return state.replace(active_count=state.active_count + len(actions)), actions
 
 
-def say_barred(state: Master, wanted: Sequence[DaemonSpec]) -> Actions:
+def log_refused_starts(state: MasterState, specs: Sequence[DaemonSpec]) -> Actions:
     """Log each requested start that is refused because this node is not the lord."""
     return tuple(
-        Say(DaemonBarred(daemon.name, daemon.legion))
-        for daemon in wanted
-        if daemon.legion is not None and is_barred(state, daemon)
+        Log(StartRefusedNotLord(daemon.name, daemon.legion))
+        for daemon in specs
+        if daemon.legion is not None and is_disallowed(state, daemon)
     )
 
 
-def change(spec: MasterSpec, state: Master, event: LordChanged, daemons: Daemons) -> Result:
+def on_lord_changed(
+    spec: MasterSpec, state: MasterState, event: LordChanged, daemons: Daemons
+) -> Result:
     """Start or stop a legion's daemons after this node gained or lost leadership."""
-    if event.lord == (event.legion in state.lordships):
+    if event.lord == (event.legion in state.lord_of):
         return state, ()
     if event.lord:
-        state = state.replace(lordships=(*state.lordships, event.legion))
-        return _gain(spec, state, event.legion, daemons)
-    return _lose(spec, state, event, daemons)
+        state = state.replace(lord_of=(*state.lord_of, event.legion))
+        return _on_leadership_gained(spec, state, event.legion, daemons)
+    return _on_leadership_lost(spec, state, event, daemons)
 
 
-def _gain(spec: MasterSpec, state: Master, legion: str, daemons: Daemons) -> Result:
-    if START in state.todo:
+def _on_leadership_gained(
+    spec: MasterSpec, state: MasterState, legion: str, daemons: Daemons
+) -> Result:
+    if START in state.tasks:
         return state, ()  # the pending START task starts them
-    wanted = [
+    specs = [
         daemon
         for daemon in spec.daemons
         if daemon.legion == legion
         and starts_with_master(daemon)
-        and daemon.name not in (*state.held, *state.waiting, *state.returning)
+        and daemon.name not in (*state.manually_stopped, *state.waiting, *state.restarting)
     ]
-    idle = [
+    inactive = [
         each
-        for each in wanted
-        if order.is_idle(daemons.get(each.name, Down())) and each.name not in state.coming
+        for each in specs
+        if dependencies.is_inactive(daemons.get(each.name, Down()))
+        and each.name not in state.starting
     ]
-    state = state.replace(unsettled=state.unsettled + len(idle))
-    names = tuple(each.name for each in wanted)
+    state = state.replace(pending_starts=state.pending_starts + len(inactive))
+    names = tuple(each.name for each in specs)
     # A reload in progress does not restart these daemons: they were disallowed when it began.
-    state = bring_back(state, names, (), daemons)
-    state, actions = order.start(state, idle)
-    state, ends = order.stay(spec, state, names)
-    state, more = order.start_waiting(spec, state, daemons)
-    return state, (*actions, *ends, *more)
+    state = restart_when_down(state, names, (), daemons)
+    state, actions = dependencies.start(state, inactive)
+    state, stop_actions = dependencies.cancel_stop(spec, state, names)
+    state, more = dependencies.start_waiting(spec, state, daemons)
+    return state, (*actions, *stop_actions, *more)
 
 
-def _lose(spec: MasterSpec, before: Master, event: LordChanged, daemons: Daemons) -> Result:
-    lordships = tuple(legion for legion in before.lordships if legion != event.legion)
-    state = before.replace(lordships=lordships)
+def _on_leadership_lost(
+    spec: MasterSpec, before: MasterState, event: LordChanged, daemons: Daemons
+) -> Result:
+    lord_of = tuple(legion for legion in before.lord_of if legion != event.legion)
+    state = before.replace(lord_of=lord_of)
     names = tuple(daemon.name for daemon in spec.daemons if daemon.legion == event.legion)
     # A reload in progress must no longer wait for these daemons to start again.
-    lost = sum(name in names for name in find_counted(spec, before, daemons))
+    cancelled = sum(name in names for name in find_reloading(spec, before, daemons))
     state = state.replace(
-        unsettled=max(0, state.unsettled - lost),
-        returning=tuple(name for name in state.returning if name not in names),
+        pending_starts=max(0, state.pending_starts - cancelled),
+        restarting=tuple(name for name in state.restarting if name not in names),
     )
-    ended = order.with_dependents(spec, names)
-    count = sum(not order.is_idle(daemons.get(name, Down())) for name in ended)
-    say = Say(LegionLost(event.legion, event.why, count))
-    state, actions = order.end_with_dependents(spec, state, names, event.why, daemons)
-    return state, (say, *actions)
+    to_stop = dependencies.with_dependents(spec, names)
+    count = sum(not dependencies.is_inactive(daemons.get(name, Down())) for name in to_stop)
+    log = Log(LeadershipLost(event.legion, event.reason, count))
+    state, actions = dependencies.stop_with_dependents(spec, state, names, event.reason, daemons)
+    return state, (log, *actions)

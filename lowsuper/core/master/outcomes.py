@@ -2,144 +2,159 @@
 
 from __future__ import annotations
 
-from lowsuper.core.daemon import Down, Over
+from lowsuper.core.base.errors import assert_never
+from lowsuper.core.daemon import Down, Finished
 from lowsuper.core.daemon.states import FAILED
-from lowsuper.core.errors import assert_never
 from lowsuper.core.events import (
-    DaemonConcluded,
+    AwaitDependencies,
     DaemonDown,
-    DaemonMoved,
-    DaemonSettled,
-    DaemonWaits,
-    Forget,
-    Say,
+    DaemonFinished,
+    DaemonStateChanged,
+    Log,
+    RemoveDaemon,
+    StartOutcome,
 )
-from lowsuper.core.master import legion, order
-from lowsuper.core.master.states import DRAIN, ENDED, HALT, RELOADING, STOPPING, Master
-from lowsuper.core.model import starts_with_master
-from lowsuper.core.notes import DaemonNeeds
+from lowsuper.core.master import dependencies, legion
+from lowsuper.core.master.states import DRAIN, ENDED, RELOADING, STOPPING, TERMINATE, MasterState
+from lowsuper.core.report.log_events import DependencyUnavailable
+from lowsuper.core.spec.model import starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.master.states import Actions, Daemons, Result
-    from lowsuper.core.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 
-    Outcome = DaemonSettled | DaemonDown | DaemonConcluded | DaemonWaits | DaemonMoved
+    Outcome = StartOutcome | DaemonDown | DaemonFinished | AwaitDependencies | DaemonStateChanged
 
 EXIT_ABANDONED = 125
 
 
-def hear(spec: MasterSpec, state: Master, event: Outcome, daemons: Daemons) -> Result:
+def handle_notification(
+    spec: MasterSpec, state: MasterState, event: Outcome, daemons: Daemons
+) -> Result:
     """Handle a daemon's notification, starting or stopping the daemons that it affects."""
     match event:
-        case DaemonSettled():
-            state = _settle(spec, state, event)
+        case StartOutcome():
+            state = _on_start_outcome(spec, state, event)
             actions: Actions = ()
-            if event.ok and state.aside:
+            if event.ok and state.old_instances:
                 from lowsuper.core.master import overlap
 
-                state, actions = overlap.end(spec, state, event.name, daemons)
+                state, actions = overlap.stop_old_instances(spec, state, event.name, daemons)
         case DaemonDown():
             code = state.code or (EXIT_ABANDONED if event.abandoned else 0)
-            state, actions = _go_down(spec, state.replace(code=code), event.name)
-        case DaemonConcluded():
-            state, actions = _conclude(spec, state, event, daemons)
-        case DaemonWaits():
-            state = state.replace(resting=(*state.resting, event.name))
-            return order.resume(spec, state, daemons)
-        case DaemonMoved():
-            return order.resume(spec, state, daemons)
+            state, actions = _on_down(spec, state.replace(code=code), event.name)
+        case DaemonFinished():
+            state, actions = _on_finished(spec, state, event, daemons)
+        case AwaitDependencies():
+            state = state.replace(restart_waiting=(*state.restart_waiting, event.name))
+            return dependencies.resume_restarts(spec, state, daemons)
+        case DaemonStateChanged():
+            return dependencies.resume_restarts(spec, state, daemons)
         case _:
             assert_never(event)
     if not state.waiting:
         return state, actions
     # A stop can also unblock a queued daemon whose dependencies were already ready.
-    state, more = order.start_waiting(spec, state, daemons)
+    state, more = dependencies.start_waiting(spec, state, daemons)
     return state, (*actions, *more)
 
 
-def is_fatal(spec: MasterSpec, state: Master, event: DaemonConcluded) -> bool:
+def is_fatal(spec: MasterSpec, state: MasterState, event: DaemonFinished) -> bool:
     """Return whether this daemon's failure shuts the master down (`on_give_up = exit`)."""
-    daemon = _find(spec, event.name)
+    daemon = _find_spec(spec, event.name)
     return (
         daemon is not None
         and event.failed
         and daemon.on_give_up == "exit"
         and state.phase != STOPPING
-        and event.name not in state.returning
+        and event.name not in state.restarting
     )
 
 
-def _find(spec: MasterSpec, name: str) -> DaemonSpec | None:
+def _find_spec(spec: MasterSpec, name: str) -> DaemonSpec | None:
     return next((daemon for daemon in spec.daemons if daemon.name == name), None)
 
 
-def _settle(spec: MasterSpec, state: Master, event: DaemonSettled) -> Master:
+def _on_start_outcome(spec: MasterSpec, state: MasterState, event: StartOutcome) -> MasterState:
     if not event.first:
         return state
-    state = order.note_settled(state, event.name)
-    begun = tuple(name for name in state.begun if name != event.name)
-    state = state.replace(unsettled=max(0, state.unsettled - 1), begun=begun)
-    return state if event.ok or not state.waiting else order.block(spec, state, event.name)
+    state = dependencies.mark_start_outcome(state, event.name)
+    background_starts = tuple(name for name in state.background_starts if name != event.name)
+    state = state.replace(
+        pending_starts=max(0, state.pending_starts - 1), background_starts=background_starts
+    )
+    return (
+        state
+        if event.ok or not state.waiting
+        else dependencies.block_dependents(spec, state, event.name)
+    )
 
 
-def _go_down(spec: MasterSpec, state: Master, name: str, *, ended: bool = True) -> Result:
+def _on_down(
+    spec: MasterSpec, state: MasterState, name: str, *, was_stopped: bool = True
+) -> Result:
     """Handle a stopped daemon: discard it if unconfigured, or restart it if required."""
-    state, actions = order.note_down(spec, state.replace(alive=state.alive - 1), name)
+    state, actions = dependencies.mark_down(
+        spec, state.replace(active_count=state.active_count - 1), name
+    )
     if state.phase == STOPPING:
         return state, actions
-    daemon = _find(spec, name)
+    daemon = _find_spec(spec, name)
     if daemon is None:
-        aside = tuple(pair for pair in state.aside if pair[1] != name)
-        return state.replace(aside=aside), (*actions, Forget(name))
-    returns, state = order.take_returning(state, name)
+        old_instances = tuple(pair for pair in state.old_instances if pair[1] != name)
+        return state.replace(old_instances=old_instances), (*actions, RemoveDaemon(name))
+    restart_pending, state = dependencies.pop_restart(state, name)
     if name in state.repeated:
         state = state.replace(repeated=tuple(each for each in state.repeated if each != name))
-    if name in state.cut_short:
-        rest = tuple(each for each in state.cut_short if each != name)
-        due = tuple(dict.fromkeys((*state.due, name))) if ended else state.due
-        repeated = (*state.repeated, name) if ended else state.repeated
-        state = state.replace(cut_short=rest, due=due, repeated=repeated)
-    is_next = ended and state.phase == RELOADING and DRAIN not in state.todo
-    again = returns or (is_next and starts_with_master(daemon))
-    if again and legion.choose(state, (daemon,)):
+    if name in state.interrupted:
+        rest = tuple(each for each in state.interrupted if each != name)
+        due = tuple(dict.fromkeys((*state.due, name))) if was_stopped else state.due
+        repeated = (*state.repeated, name) if was_stopped else state.repeated
+        state = state.replace(interrupted=rest, due=due, repeated=repeated)
+    is_reloading = was_stopped and state.phase == RELOADING and DRAIN not in state.tasks
+    should_start = restart_pending or (is_reloading and starts_with_master(daemon))
+    if should_start and legion.select_enabled(state, (daemon,)):
         # A start that is part of a reload has already been counted.
-        state = state.replace(unsettled=state.unsettled + returns)
-        state, more = order.start(state, (daemon,))
+        state = state.replace(pending_starts=state.pending_starts + restart_pending)
+        state, more = dependencies.start(state, (daemon,))
         actions = (*actions, *more)
     return state, actions
 
 
-def _find_let_down(spec: MasterSpec, state: Master, name: str) -> list[DaemonSpec]:
+def _find_blocked_dependents(spec: MasterSpec, state: MasterState, name: str) -> list[DaemonSpec]:
     """Return the blocked daemons that directly require the named daemon."""
     return [each for each in spec.daemons if each.name in state.blocked and name in each.requires]
 
 
-def _conclude(spec: MasterSpec, state: Master, event: DaemonConcluded, daemons: Daemons) -> Result:
+def _on_finished(
+    spec: MasterSpec, state: MasterState, event: DaemonFinished, daemons: Daemons
+) -> Result:
     """Handle a finished daemon; if it failed, stop the daemons that require it."""
-    name, returns = event.name, event.name in state.returning
-    covered = next((owner for owner, place in state.aside if place == name), None)
+    name, restart_pending = event.name, event.name in state.restarting
+    covered = next((owner for owner, alias in state.old_instances if alias == name), None)
     # A daemon with a pending restart may have finished before it received the stop event.
-    state, actions = _go_down(spec, state, name, ended=False)
-    is_ending = state.phase in (STOPPING, ENDED)
+    state, actions = _on_down(spec, state, name, was_stopped=False)
+    is_shutting_down = state.phase in (STOPPING, ENDED)
     failed = event.failed
     if covered is not None:  # a failure of the new process affects dependents only now
         name, new = covered, daemons.get(covered)
-        failed = isinstance(new, Over) and new.outcome == FAILED and name not in state.coming
-    if returns or not failed or is_ending or is_fatal(spec, state, event):
+        failed = isinstance(new, Finished) and new.outcome == FAILED and name not in state.starting
+    if restart_pending or not failed or is_shutting_down or is_fatal(spec, state, event):
         return state, actions
-    lost = () if name in order.spares_dependents(spec, state, daemons) else (name,)
-    there = tuple(
+    unavailable = () if name in dependencies.find_non_propagating(spec, state, daemons) else (name,)
+    dependents = tuple(
         other
-        for other in order.with_dependents(spec, lost)
-        if other not in (name, *state.waiting) and not order.is_idle(daemons.get(other, Down()))
+        for other in dependencies.with_dependents(spec, unavailable)
+        if other not in (name, *state.waiting)
+        and not dependencies.is_inactive(daemons.get(other, Down()))
     )
-    says = (
-        *(Say(DaemonNeeds(other, name, started=True)) for other in there),
+    logs = (
+        *(Log(DependencyUnavailable(other, name, started=True)) for other in dependents),
         *(
-            Say(DaemonNeeds(each.name, name, started=False))
-            for each in _find_let_down(spec, state, name)
+            Log(DependencyUnavailable(each.name, name, started=False))
+            for each in _find_blocked_dependents(spec, state, name)
         ),
     )
-    state, more = order.end_with_dependents(spec, state, lost, HALT, daemons)
-    return state, (*actions, *says, *more)
+    state, more = dependencies.stop_with_dependents(spec, state, unavailable, TERMINATE, daemons)
+    return state, (*actions, *logs, *more)

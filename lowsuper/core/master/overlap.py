@@ -11,107 +11,113 @@ to finish.
 from __future__ import annotations
 
 from lowsuper.core.daemon import Down, Up
-from lowsuper.core.events import SetAside
-from lowsuper.core.master import order
-from lowsuper.core.master.states import START, Master
-from lowsuper.core.model import is_timed
+from lowsuper.core.events import RenameOldInstance
+from lowsuper.core.master import dependencies
+from lowsuper.core.master.states import START, MasterState
+from lowsuper.core.spec.model import is_scheduled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.master.states import Actions, Daemons, Names, Result
-    from lowsuper.core.model import MasterSpec
+    from lowsuper.core.spec.model import MasterSpec
 
-READY = "the next one is ready"
-MOST_RUNS = 100  # per daemon, so that a job that never exits cannot exhaust the host
+STOP_REASON = "the next one is ready"
+MAX_CONCURRENT_RUNS = 100  # per daemon, so that a job that never exits cannot exhaust the host
 
 
-def find(spec: MasterSpec, state: Master, names: Names, daemons: Daemons) -> Names:
+def find_replaceable(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) -> Names:
     """Return the named `overlap` daemons that are ready and not starting or stopping."""
-    wanted = [each.name for each in spec.daemons if each.overlap and each.name in names]
-    if not wanted or START in state.todo:
+    candidates = [each.name for each in spec.daemons if each.overlap and each.name in names]
+    if not candidates or START in state.tasks:
         return ()
     busy = {
-        *(name for name, _ in state.ending),
-        *state.leaving,
-        *state.coming,
-        *state.returning,
-        *order.find_leavers(state),
-        *order.find_covers(state, daemons),  # the current process has not reached min_uptime
+        *(name for name, _ in state.stop_queue),
+        *state.stopping,
+        *state.starting,
+        *state.restarting,
+        *dependencies.find_predecessors(state),
+        *dependencies.find_serving_old_instances(
+            state, daemons
+        ),  # the current process has not reached min_uptime
     }
     return tuple(
-        name for name in wanted if name not in busy and order.is_serving(daemons.get(name))
+        name
+        for name in candidates
+        if name not in busy and dependencies.is_serving(daemons.get(name))
     )
 
 
-def set_aside(state: Master, names: Names, daemons: Daemons) -> Result:
+def rename_old_instances(state: MasterState, names: Names, daemons: Daemons) -> Result:
     """Rename the running instances to NAME~RUN. The caller must start the new instances."""
     pairs = tuple((name, f"{name}~{daemons[name].run}") for name in names)
-    places = dict(pairs)
-    begun = tuple(places.get(name, name) for name in state.begun)
-    state = state.replace(aside=(*state.aside, *pairs), begun=begun)
-    return state, tuple(SetAside(name, place) for name, place in pairs)
+    aliases = dict(pairs)
+    background_starts = tuple(aliases.get(name, name) for name in state.background_starts)
+    state = state.replace(
+        old_instances=(*state.old_instances, *pairs), background_starts=background_starts
+    )
+    return state, tuple(RenameOldInstance(name, alias) for name, alias in pairs)
 
 
 def replace(
-    spec: MasterSpec, state: Master, names: Names, daemons: Daemons
-) -> tuple[Master, Actions, Names, Daemons]:
+    spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons
+) -> tuple[MasterState, Actions, Names, Daemons]:
     """Start an overlapping restart for each named daemon that allows one.
 
     Returns:
         The new state, the actions (empty if no daemon qualifies), the remaining daemons, which need
         a normal restart, and the updated daemon states.
     """
-    there = find(spec, state, names, daemons)
-    if not there:
+    replaceable = find_replaceable(spec, state, names, daemons)
+    if not replaceable:
         return state, (), names, daemons
-    state, actions, seen = begin_next(spec, state, there, daemons)
-    rest = tuple(name for name in names if name not in there)
-    return state, actions, rest, seen
+    state, actions, updated = start_new_instances(spec, state, replaceable, daemons)
+    rest = tuple(name for name in names if name not in replaceable)
+    return state, actions, rest, updated
 
 
-def begin_next(
-    spec: MasterSpec, state: Master, there: Names, daemons: Daemons
-) -> tuple[Master, Actions, Daemons]:
+def start_new_instances(
+    spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons
+) -> tuple[MasterState, Actions, Daemons]:
     """Rename the running instances of these daemons and start new ones.
 
     Returns:
         The new state, the actions and the updated daemon states.
     """
-    state, actions = set_aside(state, there, daemons)
-    fresh = [each for each in spec.daemons if each.name in there]
-    state = state.replace(unsettled=state.unsettled + len(fresh))
-    state, starts = order.start(state, fresh)
+    state, actions = rename_old_instances(state, names, daemons)
+    specs = [each for each in spec.daemons if each.name in names]
+    state = state.replace(pending_starts=state.pending_starts + len(specs))
+    state, starts = dependencies.start(state, specs)
     # Later code in the same step must see these daemons as starting.
-    told = (name for name in there if name not in (*state.coming, *state.waiting))
-    state = state.replace(coming=(*state.coming, *told))
-    seen = {**daemons, **{name: Down(daemons[name].run) for name in there}}
-    return state, (*actions, *starts), seen
+    starting = (name for name in names if name not in (*state.starting, *state.waiting))
+    state = state.replace(starting=(*state.starting, *starting))
+    updated = {**daemons, **{name: Down(daemons[name].run) for name in names}}
+    return state, (*actions, *starts), updated
 
 
-def find_runs(state: Master, names: Names, daemons: Daemons) -> Names:
+def find_overlapping_jobs(state: MasterState, names: Names, daemons: Daemons) -> Names:
     """Return the running scheduled daemons that may start an additional concurrent run."""
-    busy = {*(name for name, _ in state.ending), *state.leaving, *state.returning}
-    others = [name for name, _ in state.aside]
+    busy = {*(name for name, _ in state.stop_queue), *state.stopping, *state.restarting}
+    owners = [name for name, _ in state.old_instances]
     return tuple(
         name
         for name in names
         if name not in busy
         and isinstance(daemons.get(name), Up)
-        and others.count(name) < MOST_RUNS - 1
+        and owners.count(name) < MAX_CONCURRENT_RUNS - 1
     )
 
 
-def find_aside(state: Master, names: Names) -> Names:
+def find_old_instances(state: MasterState, names: Names) -> Names:
     """Return the aliases of the remaining old instances of these daemons."""
-    return tuple(place for name, place in state.aside if name in names)
+    return tuple(alias for name, alias in state.old_instances if name in names)
 
 
-def end(spec: MasterSpec, state: Master, name: str, daemons: Daemons) -> Result:
+def stop_old_instances(spec: MasterSpec, state: MasterState, name: str, daemons: Daemons) -> Result:
     """Stop the old process if the new one has started successfully; scheduled runs continue."""
     new = daemons.get(name, Down())
-    if not order.is_ready(new) or (isinstance(new, Up) and new.confirm_at):
+    if not dependencies.is_ready(new) or (isinstance(new, Up) and new.confirm_at):
         return state, ()
-    if any(each.name == name and is_timed(each) for each in spec.daemons):
+    if any(each.name == name and is_scheduled(each) for each in spec.daemons):
         return state, ()
-    there = find_aside(state, (name,))
-    return order.end(spec, state, there, READY, daemons) if there else (state, ())
+    aliases = find_old_instances(state, (name,))
+    return dependencies.stop(spec, state, aliases, STOP_REASON, daemons) if aliases else (state, ())

@@ -6,28 +6,28 @@ a crash, and resets the failure counters.
 
 from __future__ import annotations
 
-from lowsuper.core.daemon import Backoff, Down, Over
-from lowsuper.core.events import Halt, Reset, Restart, Say, Tell
-from lowsuper.core.master import legion, order, throttle
-from lowsuper.core.master.states import HALT, START, Master
-from lowsuper.core.model import ON_DEMAND, is_timed
-from lowsuper.core.notes import DaemonBusy
+from lowsuper.core.daemon import Backoff, Down, Finished
+from lowsuper.core.events import Dispatch, Log, ResetFailures, Restart, Terminate
+from lowsuper.core.master import dependencies, legion, throttle
+from lowsuper.core.master.states import START, TERMINATE, MasterState
+from lowsuper.core.report.log_events import ScheduledRunSkipped
+from lowsuper.core.spec.model import ON_DEMAND, is_scheduled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from lowsuper.core.base.units import Ns
     from lowsuper.core.master.states import Actions, Daemons, Names, Result
-    from lowsuper.core.model import MasterSpec
-    from lowsuper.core.units import Ns
+    from lowsuper.core.spec.model import MasterSpec
 
 
-def ask(
+def handle_command(
     spec: MasterSpec,
-    state: Master,
-    verb: str,
+    state: MasterState,
+    command: str,
     names: Names,
     daemons: Daemons,
     *,
-    why: str = "restart",
+    reason: str = "restart",
 ) -> Result:
     """Apply a command to the named daemons; return the new state and the actions.
 
@@ -38,37 +38,41 @@ def ask(
         names: Daemons that exist in `spec`.
         reason: The reason for a restart, for the log.
     """
-    restarts = verb in ("restart", "try-restart") and START not in state.todo
+    restarts = command in ("restart", "try-restart") and START not in state.tasks
     if not restarts or not has_overlap(spec):
-        return _ask(spec, state, verb, names, daemons, why)
+        return _dispatch_command(spec, state, command, names, daemons, reason)
     from lowsuper.core.master import overlap
 
     state, actions, names, daemons = overlap.replace(spec, state, names, daemons)
-    state, more = _ask(spec, state, verb, names, daemons, why)
+    state, more = _dispatch_command(spec, state, command, names, daemons, reason)
     if not actions:
         return state, more
-    state, starts = order.start_waiting(spec, state, daemons)
+    state, starts = dependencies.start_waiting(spec, state, daemons)
     return state, (*actions, *more, *starts)
 
 
-def _ask(  # noqa: PLR0917
-    spec: MasterSpec, state: Master, verb: str, names: Names, daemons: Daemons, why: str
+def _dispatch_command(  # noqa: PLR0917
+    spec: MasterSpec, state: MasterState, command: str, names: Names, daemons: Daemons, reason: str
 ) -> Result:
-    if verb == "stop":
+    if command == "stop":
         return _stop(spec, state, names, daemons)
-    if verb == "allow":
-        return state.replace(held=tuple(name for name in state.held if name not in names)), ()
-    if verb == "reset-failed":
-        return state, tuple(Tell(name, Reset()) for name in names)
-    if verb == "try-restart":
+    if command == "allow":
+        return state.replace(
+            manually_stopped=tuple(name for name in state.manually_stopped if name not in names)
+        ), ()
+    if command == "reset-failed":
+        return state, tuple(Dispatch(name, ResetFailures()) for name in names)
+    if command == "try-restart":
         names = tuple(
-            name for name in names if name not in state.held and not is_absent(state, name, daemons)
+            name
+            for name in names
+            if name not in state.manually_stopped and not is_stopped(state, name, daemons)
         )
-        return _restart(spec, state, names, daemons, why)
-    if verb == "restart":
-        there = tuple(name for name in names if not is_absent(state, name, daemons))
-        rest = tuple(name for name in names if name not in there)
-        state, actions = _restart(spec, state, there, daemons, why, rest)
+        return _restart(spec, state, names, daemons, reason)
+    if command == "restart":
+        active = tuple(name for name in names if not is_stopped(state, name, daemons))
+        rest = tuple(name for name in names if name not in active)
+        state, actions = _restart(spec, state, active, daemons, reason, rest)
         state, more = _start(spec, state, rest, daemons)
         return state, (*actions, *more)
     return _start(spec, state, names, daemons)
@@ -79,41 +83,47 @@ def has_overlap(spec: MasterSpec) -> bool:
     return any(each.overlap for each in spec.daemons)
 
 
-def is_absent(state: Master, name: str, daemons: Daemons) -> bool:
+def is_stopped(state: MasterState, name: str, daemons: Daemons) -> bool:
     """Return whether a daemon is inactive and has not been sent a Start event."""
-    return order.is_idle(daemons.get(name, Down())) and name not in state.coming
+    return dependencies.is_inactive(daemons.get(name, Down())) and name not in state.starting
 
 
-def _start(spec: MasterSpec, state: Master, names: Names, daemons: Daemons) -> Result:
+def _start(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) -> Result:
     named = frozenset(names)
-    names = order.with_required(spec, names)
-    counted = legion.find_counted(spec, state, daemons)
-    state = state.replace(held=tuple(name for name in state.held if name not in names))
-    if START in state.todo:
+    names = dependencies.with_dependencies(spec, names)
+    reloading = legion.find_reloading(spec, state, daemons)
+    state = state.replace(
+        manually_stopped=tuple(name for name in state.manually_stopped if name not in names)
+    )
+    if START in state.tasks:
         return state, ()  # the pending START task starts them
-    asked = [
+    requested = [
         daemon
         for daemon in spec.daemons
         if daemon.name in names
         and daemon.name not in state.waiting
-        and daemon.name not in state.returning
-        and (daemon.name in named or not order.has_finished(daemons.get(daemon.name)))
+        and daemon.name not in state.restarting
+        and (daemon.name in named or not dependencies.has_finished(daemons.get(daemon.name)))
     ]
-    barred = legion.say_barred(state, asked)
-    wanted = legion.choose(state, asked)
-    idle = [each for each in wanted if is_absent(state, each.name, daemons)]
-    state = state.replace(unsettled=state.unsettled + len(idle))
-    state, actions = order.start(state, idle)
-    known = tuple(each.name for each in wanted)
-    state = legion.bring_back(state, known, counted, daemons)
-    state, ends = order.stay(spec, state, known)
-    state, more = order.start_waiting(spec, state, daemons)
+    refusals = legion.log_refused_starts(state, requested)
+    selected = legion.select_enabled(state, requested)
+    inactive = [each for each in selected if is_stopped(state, each.name, daemons)]
+    state = state.replace(pending_starts=state.pending_starts + len(inactive))
+    state, actions = dependencies.start(state, inactive)
+    enabled_names = tuple(each.name for each in selected)
+    state = legion.restart_when_down(state, enabled_names, reloading, daemons)
+    state, stop_actions = dependencies.cancel_stop(spec, state, enabled_names)
+    state, more = dependencies.start_waiting(spec, state, daemons)
     # An explicit start skips the rest of the restart delay.
-    now = tuple(Tell(name, Restart()) for name in known if isinstance(daemons.get(name), Backoff))
-    return state, (*barred, *actions, *ends, *now, *more)
+    restarts = tuple(
+        Dispatch(name, Restart())
+        for name in enabled_names
+        if isinstance(daemons.get(name), Backoff)
+    )
+    return state, (*refusals, *actions, *stop_actions, *restarts, *more)
 
 
-def begin_due(spec: MasterSpec, state: Master, daemons: Daemons, now: Ns) -> Result:
+def start_triggered(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) -> Result:
     """Start the daemons that are due; on-demand daemons over the rate limit remain due."""
     actions: Actions = ()
     delayed = []
@@ -128,111 +138,129 @@ def begin_due(spec: MasterSpec, state: Master, daemons: Daemons, now: Ns) -> Res
     return state, (*actions, *more)
 
 
-def _start_due(spec: MasterSpec, state: Master, due: frozenset[str], daemons: Daemons) -> Result:
+def _start_due(
+    spec: MasterSpec, state: MasterState, due: frozenset[str], daemons: Daemons
+) -> Result:
     """Start the triggered daemons, except those that were stopped manually."""
-    wanted = legion.choose(state, (each for each in spec.daemons if each.name in due))
-    idle = [
+    selected = legion.select_enabled(state, (each for each in spec.daemons if each.name in due))
+    inactive = [
         each
-        for each in wanted
-        if is_absent(state, each.name, daemons) and each.name not in state.waiting
+        for each in selected
+        if is_stopped(state, each.name, daemons) and each.name not in state.waiting
     ]
-    begun = (*state.begun, *(each.name for each in idle))
-    state = state.replace(begun=begun, unsettled=state.unsettled + len(idle))
-    state, actions = order.start(state, idle)
-    busy = [each for each in wanted if each not in idle and is_timed(each)]
-    doubled: Names = ()
+    background_starts = (*state.background_starts, *(each.name for each in inactive))
+    state = state.replace(
+        background_starts=background_starts, pending_starts=state.pending_starts + len(inactive)
+    )
+    state, actions = dependencies.start(state, inactive)
+    busy = [each for each in selected if each not in inactive and is_scheduled(each)]
+    overlapping: Names = ()
     if any(each.overlap for each in busy):
         from lowsuper.core.master import overlap
 
         names = tuple(each.name for each in busy if each.overlap)
-        doubled = overlap.find_runs(state, names, daemons)
-        state, more, daemons = overlap.begin_next(spec, state, doubled, daemons)
-        state = state.replace(begun=(*state.begun, *doubled))
+        overlapping = overlap.find_overlapping_jobs(state, names, daemons)
+        state, more, daemons = overlap.start_new_instances(spec, state, overlapping, daemons)
+        state = state.replace(background_starts=(*state.background_starts, *overlapping))
         actions = (*actions, *more)
-    says = tuple(Say(DaemonBusy(each.name)) for each in busy if each.name not in doubled)
-    state, more = order.start_waiting(spec, state, daemons)
-    return state, (*says, *actions, *more)
+    logs = tuple(
+        Log(ScheduledRunSkipped(each.name)) for each in busy if each.name not in overlapping
+    )
+    state, more = dependencies.start_waiting(spec, state, daemons)
+    return state, (*logs, *actions, *more)
 
 
-def _stop(spec: MasterSpec, state: Master, names: Names, daemons: Daemons) -> Result:
-    held = tuple(name for name in names if name not in state.held)
-    if state.aside:
+def _stop(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) -> Result:
+    newly_stopped = tuple(name for name in names if name not in state.manually_stopped)
+    if state.old_instances:
         from lowsuper.core.master import overlap
 
-        names = (*names, *overlap.find_aside(state, names))
+        names = (*names, *overlap.find_old_instances(state, names))
     # A reload in progress must no longer wait for these daemons to start again.
-    lost = sum(name in held for name in legion.find_counted(spec, state, daemons))
+    cancelled = sum(name in newly_stopped for name in legion.find_reloading(spec, state, daemons))
     state = state.replace(
-        unsettled=max(0, state.unsettled - lost),
-        held=(*state.held, *held),
-        returning=tuple(name for name in state.returning if name not in names),
+        pending_starts=max(0, state.pending_starts - cancelled),
+        manually_stopped=(*state.manually_stopped, *newly_stopped),
+        restarting=tuple(name for name in state.restarting if name not in names),
     )
-    forgiven = tuple(Tell(name, Halt()) for name in names if isinstance(daemons.get(name), Over))
-    state, actions = order.end_with_dependents(spec, state, names, HALT, daemons)
-    return state, (*forgiven, *actions)
+    resets = tuple(
+        Dispatch(name, Terminate()) for name in names if isinstance(daemons.get(name), Finished)
+    )
+    state, actions = dependencies.stop_with_dependents(spec, state, names, TERMINATE, daemons)
+    return state, (*resets, *actions)
 
 
-def replace(spec: MasterSpec, state: Master, names: Names, daemons: Daemons) -> Result:
+def replace(spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons) -> Result:
     """Stop these active daemons and start them again with the current configuration."""
-    missing = {*names}.difference(state.returning)
-    wanted = (each for each in spec.daemons if each.name in missing and not is_timed(each))
-    back = legion.choose(state, wanted)
-    state = state.replace(returning=(*state.returning, *(each.name for each in back)))
-    return order.end(spec, state, names, HALT, daemons)
+    missing = {*names}.difference(state.restarting)
+    selected = (each for each in spec.daemons if each.name in missing and not is_scheduled(each))
+    to_restart = legion.select_enabled(state, selected)
+    state = state.replace(restarting=(*state.restarting, *(each.name for each in to_restart)))
+    return dependencies.stop(spec, state, names, TERMINATE, daemons)
 
 
 def _restart(  # noqa: PLR0917
     spec: MasterSpec,
-    state: Master,
+    state: MasterState,
     names: Names,
     daemons: Daemons,
-    why: str,
+    reason: str,
     others: Names = (),
 ) -> Result:
     """Restart the named daemons. `others` are started next and may have to wait for them."""
-    counted = legion.find_counted(spec, state, daemons)
-    state = state.replace(held=tuple(name for name in state.held if name not in names))
-    if START in state.todo:
-        return state, ()
-    asked = [daemon for daemon in spec.daemons if daemon.name in names]
-    barred = legion.say_barred(state, asked)
-    names = tuple(daemon.name for daemon in legion.choose(state, asked))
-    state = legion.bring_back(
-        state, (name for name in names if name not in state.returning), counted, daemons
+    reloading = legion.find_reloading(spec, state, daemons)
+    state = state.replace(
+        manually_stopped=tuple(name for name in state.manually_stopped if name not in names)
     )
-    state, actions = _restart_chosen(spec, state, names, daemons, why, others)
-    return state, (*barred, *actions)
+    if START in state.tasks:
+        return state, ()
+    requested = [daemon for daemon in spec.daemons if daemon.name in names]
+    refusals = legion.log_refused_starts(state, requested)
+    names = tuple(daemon.name for daemon in legion.select_enabled(state, requested))
+    state = legion.restart_when_down(
+        state, (name for name in names if name not in state.restarting), reloading, daemons
+    )
+    state, actions = _restart_enabled(spec, state, names, daemons, reason, others)
+    return state, (*refusals, *actions)
 
 
-def _restart_chosen(  # noqa: PLR0917
-    spec: MasterSpec, state: Master, names: Names, daemons: Daemons, why: str, others: Names
+def _restart_enabled(  # noqa: PLR0917
+    spec: MasterSpec, state: MasterState, names: Names, daemons: Daemons, reason: str, others: Names
 ) -> Result:
-    needed = set(names) - order.spares_dependents(spec, state, daemons)
-    affected = {*names, *order.with_dependents(spec, needed)}
-    ended = tuple(
+    needed = set(names) - dependencies.find_non_propagating(spec, state, daemons)
+    affected = {*names, *dependencies.with_dependents(spec, needed)}
+    to_stop = tuple(
         name
         for name in (daemon.name for daemon in spec.daemons)
-        if name in affected and not is_absent(state, name, daemons) and name not in state.returning
+        if name in affected
+        and not is_stopped(state, name, daemons)
+        and name not in state.restarting
     )
-    concerned = {*ended, *others, *state.waiting}  # any of these may depend on a restarted daemon
-    if set(ended) <= set(names) and not any(
-        order.is_ordered(daemon) for daemon in spec.daemons if daemon.name in concerned
+    concerned = {*to_stop, *others, *state.waiting}  # any of these may depend on a restarted daemon
+    if set(to_stop) <= set(names) and not any(
+        dependencies.is_ordered(daemon) for daemon in spec.daemons if daemon.name in concerned
     ):
         # A Restart event produces no DaemonDown. Daemons in the stop queue, and predecessors that
         # no reload is replacing, therefore complete their stop and are then started again.
-        heard = {n for n in order.find_leavers(state) if not legion.is_reloaded(daemons.get(n))}
-        heard.update(name for name, _ in state.ending)
-        later = tuple(name for name in ended if name in heard)
-        alone = tuple(
+        must_stop = {
+            n
+            for n in dependencies.find_predecessors(state)
+            if not legion.is_stopping_for_reload(daemons.get(n))
+        }
+        must_stop.update(name for name, _ in state.stop_queue)
+        deferred = tuple(name for name in to_stop if name in must_stop)
+        immediate = tuple(
             name
             for name in names
-            if name in ended
-            and name not in later
-            and not (name in state.coming and order.is_idle(daemons.get(name, Down())))
+            if name in to_stop
+            and name not in deferred
+            and not (name in state.starting and dependencies.is_inactive(daemons.get(name, Down())))
         )
-        state, ends = order.stay(spec, state, alone)
-        state = state.replace(returning=(*state.returning, *later))
-        return state, (*(Tell(name, Restart(why)) for name in alone), *ends)
-    back = legion.choose(state, (daemon for daemon in spec.daemons if daemon.name in ended))
-    state = state.replace(returning=(*state.returning, *(daemon.name for daemon in back)))
-    return order.end(spec, state, ended, why, daemons)
+        state, stop_actions = dependencies.cancel_stop(spec, state, immediate)
+        state = state.replace(restarting=(*state.restarting, *deferred))
+        return state, (*(Dispatch(name, Restart(reason)) for name in immediate), *stop_actions)
+    to_restart = legion.select_enabled(
+        state, (daemon for daemon in spec.daemons if daemon.name in to_stop)
+    )
+    state = state.replace(restarting=(*state.restarting, *(daemon.name for daemon in to_restart)))
+    return dependencies.stop(spec, state, to_stop, reason, daemons)

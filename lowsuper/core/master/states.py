@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from lowsuper.core.hook import Hook
-from lowsuper.core.record import Record
+from lowsuper.core.base.record import Record
+from lowsuper.core.spec.hook import Hook
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
+    from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon import State
     from lowsuper.core.events import MasterAction
-    from lowsuper.core.succession import Successions
-    from lowsuper.core.units import Ns
+    from lowsuper.core.reload.succession import Successions
 
     Daemons = Mapping[str, State]
     Actions = tuple[MasterAction, ...]
@@ -27,7 +27,7 @@ BOOTING, RUNNING, RELOADING, STOPPING, ENDED = (
 )
 
 # The entries of `MasterState.tasks` other than hooks.
-PIDFILES, DROP, PIDFILES2, START, DRAIN, STARTED, FINISH = (
+PIDFILES, DROP_PRIVILEGES, PIDFILES2, START, DRAIN, STARTED, FINISH = (
     "pidfiles",
     "drop",
     "pidfiles2",
@@ -37,61 +37,90 @@ PIDFILES, DROP, PIDFILES2, START, DRAIN, STARTED, FINISH = (
     "finish",
 )
 
-STOP, RELOAD, HALT = "stop", "reload", "halt"
+STOP, RELOAD, TERMINATE = "stop", "reload", "halt"
 """Stop modes: for a shutdown, for a reload, or at a request to stop this daemon."""
 
 
-class Master(Record):
+class MasterState(Record):
     """The state of the master state machine."""
 
     wire_name = "Master"
+    wire_fields = (
+        ("tasks", "todo"),
+        ("touch_hooks", "touched"),
+        ("active_count", "alive"),
+        ("pending_starts", "unsettled"),
+        ("forced_reload", "brutal"),
+        ("old_exit_hooks", "parting"),
+        ("reload_pending", "again"),
+        ("pending_forced", "again_brutal"),
+        ("stop_requested", "asked"),
+        ("forced_stop", "impatient"),
+        ("manually_stopped", "held"),
+        ("restarting", "returning"),
+        ("background_starts", "begun"),
+        ("old_instances", "aside"),
+        ("interrupted", "cut_short"),
+        ("lord_of", "lordships"),
+        ("apply_pending", "applies"),
+        ("changed_files", "changed"),
+        ("reload_file", "reloads"),
+        ("first_change_at", "stirred"),
+        ("debounce_deadline", "calm"),
+        ("restart_waiting", "resting"),
+        ("starting", "coming"),
+        ("stop_queue", "ending"),
+        ("stopping", "leaving"),
+    )
 
     phase: str = BOOTING
-    todo: tuple[str | Hook, ...] = ()
+    tasks: tuple[str | Hook, ...] = ()
     hook: Hook | None = None  # the running hook
-    touched: tuple[Hook, ...] = ()  # run when no task is pending
-    alive: int = 0  # daemons that were sent Start and are not down yet
+    touch_hooks: tuple[Hook, ...] = ()  # run when no task is pending
+    active_count: int = 0  # daemons that were sent Start and are not down yet
     waiting: tuple[str, ...] = ()  # daemons whose start is waiting for other daemons
-    unsettled: int = 0  # daemons whose first start attempt has no outcome yet
+    pending_starts: int = 0  # daemons whose first start attempt has no outcome yet
     since: Ns = 0  # when the phase began
     booted: bool = False  # startup has completed and was announced
     dropped: bool = False  # the master has dropped its privileges permanently
     loading: bool = False  # the configuration is being read for a reload or apply
-    brutal: bool = False  # the current reload kills daemons without a graceful stop
-    parting: tuple[Hook, ...] = ()  # atexit hooks of the configuration being replaced
-    again: bool = False  # a reload was requested and had to be deferred
-    again_brutal: bool = False  # the deferred reload is a forced one
-    asked: bool = False  # False if the master initiated the shutdown itself
-    impatient: bool = False  # a second shutdown request has arrived
+    forced_reload: bool = False  # the current reload kills daemons without a graceful stop
+    old_exit_hooks: tuple[Hook, ...] = ()  # atexit hooks of the configuration being replaced
+    reload_pending: bool = False  # a reload was requested and had to be deferred
+    pending_forced: bool = False  # the deferred reload is a forced one
+    stop_requested: bool = False  # False if the master initiated the shutdown itself
+    forced_stop: bool = False  # a second shutdown request has arrived
     code: int = 0  # the master's exit code
-    held: tuple[str, ...] = ()  # stopped by an operator, until explicitly started
-    returning: tuple[str, ...] = ()  # daemons to start again as soon as they are down
+    manually_stopped: tuple[str, ...] = ()  # stopped by an operator, until explicitly started
+    restarting: tuple[str, ...] = ()  # daemons to start again as soon as they are down
     successions: Successions = ()  # see `core.reload.succession`
     # triggered daemons, to be started after the current startup or reload
     due: tuple[str, ...] = ()
-    begun: tuple[str, ...] = ()  # pending starts that startup and reload do not wait for
-    aside: tuple[tuple[str, str], ...] = ()  # (daemon, alias); see `overlap`
+    background_starts: tuple[
+        str, ...
+    ] = ()  # pending starts that startup and reload do not wait for
+    old_instances: tuple[tuple[str, str], ...] = ()  # (daemon, alias); see `overlap`
     # manual, on-demand and scheduled daemons that a reload is stopping
-    cut_short: tuple[str, ...] = ()
+    interrupted: tuple[str, ...] = ()
     repeated: tuple[str, ...] = ()  # daemons whose current run repeats one that a reload stopped
     survivors: tuple[str, ...] = ()  # processes that the last reload left running
-    lordships: tuple[str, ...] = ()  # legions of which this node is the lord
-    applies: bool = False  # an apply was requested and had to be deferred
+    lord_of: tuple[str, ...] = ()  # legions of which this node is the lord
+    apply_pending: bool = False  # an apply was requested and had to be deferred
     # Rate limits, by action: see `throttle`.
     buckets: tuple[tuple[str, Ns], ...] = ()  # when a full burst is allowed again
     delayed: tuple[tuple[str, Ns], ...] = ()  # when a delayed action may run
     # Changes to watched files, collected until the files stop changing.
-    changed: tuple[str, ...] = ()  # files in the `touch` lists of daemons
-    reloads: str = ""  # a changed touch-reload file, or ""
-    stirred: Ns = 0  # when the first file changed
-    calm: Ns = 0  # when to act, unless another file changes first
+    changed_files: tuple[str, ...] = ()  # files in the `touch` lists of daemons
+    reload_file: str = ""  # a changed touch-reload file, or ""
+    first_change_at: Ns = 0  # when the first file changed
+    debounce_deadline: Ns = 0  # when to act, unless another file changes first
     # Dependency ordering.
-    resting: tuple[str, ...] = ()  # daemons that restart once their dependencies are ready
-    coming: tuple[str, ...] = ()  # sent Start; the first attempt has no outcome yet
-    ending: tuple[tuple[str, str], ...] = ()  # (daemon, stop mode); dependents must stop first
-    leaving: tuple[str, ...] = ()  # sent a stop event, and not down yet
+    restart_waiting: tuple[str, ...] = ()  # daemons that restart once their dependencies are ready
+    starting: tuple[str, ...] = ()  # sent Start; the first attempt has no outcome yet
+    stop_queue: tuple[tuple[str, str], ...] = ()  # (daemon, stop mode); dependents must stop first
+    stopping: tuple[str, ...] = ()  # sent a stop event, and not down yet
     blocked: tuple[str, ...] = ()  # waiting daemons with an unavailable required dependency
 
 
 if TYPE_CHECKING:
-    Result = tuple[Master, Actions]
+    Result = tuple[MasterState, Actions]

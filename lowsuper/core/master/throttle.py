@@ -2,22 +2,22 @@
 
 An on-demand daemon may exit without accepting the connection that started it. A daemon or hook may
 modify a file that is watched for it, or reload the master. Each such action passes through `admit`.
-An action over the limit is delayed, never dropped. `core.backoff` defines the limit.
+An action over the limit is delayed, never dropped. `core.daemon.backoff` defines the limit.
 """
 
 from __future__ import annotations
 
-from lowsuper.core.backoff import take_token
-from lowsuper.core.events import Say, SetTimer
-from lowsuper.core.notes import MasterThrottles
+from lowsuper.core.daemon.backoff import take_token
+from lowsuper.core.events import Log, SetTimer
+from lowsuper.core.report.log_events import ActionThrottled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from lowsuper.core.master.states import Actions, Master, Result
-    from lowsuper.core.units import Ns
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.master.states import Actions, MasterState, Result
 
 
-def admit(state: Master, action: str, now: Ns) -> tuple[bool, Master, Actions]:
+def admit(state: MasterState, action: str, now: Ns) -> tuple[bool, MasterState, Actions]:
     """Return whether an action may run now; if not, set the master's timer for the next attempt.
 
     Args:
@@ -33,13 +33,13 @@ def admit(state: Master, action: str, now: Ns) -> tuple[bool, Master, Actions]:
     if (action, allowed) in state.delayed:
         return False, state, ()
     state, timer = set_timer(state.replace(delayed=(*state.delayed, (action, allowed))), now)
-    return False, state, (Say(MasterThrottles(action, delay)), *timer)
+    return False, state, (Log(ActionThrottled(action, delay)), *timer)
 
 
-def set_timer(state: Master, now: Ns, *deadlines: Ns) -> Result:
+def set_timer(state: MasterState, now: Ns, *deadlines: Ns) -> Result:
     """Set the master's only timer for the next delayed action, file change or given deadline."""
     delayed = tuple(pair for pair in state.delayed if pair[1] > now)
     times = [*deadlines, *(at for _, at in delayed)]
-    if state.calm > now:
-        times.append(state.calm)
+    if state.debounce_deadline > now:
+        times.append(state.debounce_deadline)
     return state.replace(delayed=delayed), ((SetTimer(0, min(times)),) if times else ())

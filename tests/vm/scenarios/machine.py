@@ -57,7 +57,7 @@ inside.tell(restarts=time.monotonic() - uptime)
 witness = "/run/seed"
 Path(witness).touch()
 os.utime(witness, (1_900_000_000, 1_900_000_000))
-said = clock.set_clock(reads_rtc=False, witness=witness)
+said = clock.set_clock(reads_rtc=False, timestamp_file=witness)
 inside.tell(said=said, now=time.time(), rtc=clock.read_rtc("/dev/rtc0"), by_kernel=clock.find_rtc())
 
 # Kill the master. The smart daemon survives, and its exit status is still reported later.

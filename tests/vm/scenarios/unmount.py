@@ -44,8 +44,8 @@ def state_of(pid):
 
 
 def main():
-    for kind, place in (("proc", "/proc"), ("devtmpfs", "/dev"), ("tmpfs", "/run")):
-        mount(kind, kind, place)
+    for kind, mount_point in (("proc", "/proc"), ("devtmpfs", "/dev"), ("tmpfs", "/run")):
+        mount(kind, kind, mount_point)
     load_modules()
     for disk in ("vda", "vdb"):
         mount("ext4", f"/dev/{disk}", f"/mnt/{disk}")

@@ -1,0 +1,402 @@
+"""Read-only `doctor` checks of the host: capabilities, limits, directories and modules.
+
+Checks that exercise a kernel feature are in `check.probes`.
+"""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.check.facts import HostFacts
+from lowsuper.check.probes import DEGRADED, MISSING, OK, ReportRow, read_number
+from lowsuper.control.discovery import find_directory
+from lowsuper.core.spec.syscalls import MACHINES
+from lowsuper.linux import proc
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+MIN_OPEN_FILES = 1024
+MIN_PROCESSES = 256
+TIMEOUT = 5.0
+
+CAPABILITIES = {
+    "chown": 0,
+    "dac_override": 1,
+    "fowner": 3,
+    "kill": 5,
+    "setgid": 6,
+    "setuid": 7,
+    "setpcap": 8,
+    "net_admin": 12,
+    "sys_chroot": 18,
+    "sys_ptrace": 19,
+    "sys_admin": 21,
+    "sys_nice": 23,
+    "sys_resource": 24,
+}
+"""The capabilities that a master uses, with their numbers from linux/capability.h."""
+_CAPABILITY_USES = {
+    "chown": "chown in hooks",
+    "dac_override": "accessing files of other users",
+    "fowner": "changing the mode of other users' files",
+    "kill": "signaling daemons of other users",
+    "setgid": "the gid setting",
+    "setuid": "the uid setting",
+    "setpcap": "the caps setting",
+    "net_admin": "jail networking",
+    "sys_chroot": "jails and lowsuper enter",
+    "sys_ptrace": "identifying smart daemons of other users, and lowsuper enter",
+    "sys_admin": "namespaces, mounts, jails and lowsuper enter",
+    "sys_nice": "negative nice values",
+    "sys_resource": "raising hard limits and lowering oom_score",
+}
+INITIAL_NAMESPACES = {"pid": 0xEFFFFFFC, "user": 0xEFFFFFFD}
+"""Inode numbers of the initial namespaces; see linux/proc_ns.h."""
+_MODULES = {
+    "prctl": (
+        MISSING,
+        "lowsuper enter, caps and process titles are unavailable",
+        "pip install python-prctl",
+    ),
+    "pyroute2": (DEGRADED, "jail networking is unavailable", "pip install pyroute2"),
+    "cryptography": (DEGRADED, "legions are unavailable", "pip install 'lowsuper[legion]'"),
+}
+
+
+def check_host() -> Iterator[ReportRow]:
+    """Run all read-only host checks and yield their results."""
+    yield _check_kernel()
+    yield _check_container()
+    status = _read_status()
+    yield from _check_capabilities(status)
+    yield from _check_restrictions(status)
+    yield _check_seccomp(status)
+    yield from _check_limits()
+    yield _check_proc()
+    yield _check_tiocsti()
+    yield _check_runtime_directory()
+    yield _check_state_directory()
+    yield _check_systemd_unit()
+    yield from _check_modules()
+
+
+def _read_text(path: str) -> str:
+    try:
+        with open(path, encoding="utf-8", errors="replace") as file:
+            return file.read()
+    except OSError:
+        return ""
+
+
+def _read_status() -> dict[str, str]:
+    try:
+        return proc.status()
+    except OSError:
+        return {}
+
+
+def _read_mounts() -> list[proc.MountInfo]:
+    try:
+        return list(proc.mounts())
+    except OSError:
+        return []
+
+
+def _check_kernel() -> ReportRow:
+    name = os.uname()
+    return ReportRow("kernel", OK, f"{name.sysname} {name.release} {name.machine}")
+
+
+def _check_container() -> ReportRow:
+    """Report signs of running in a container. The result is informational only."""
+    hints = [path for path in ("/.dockerenv", "/run/.containerenv") if os.path.exists(path)]
+    # lowercase by convention
+    kind = _read_text("/run/systemd/container").strip() or os.environ.get("container", "")  # noqa: SIM112
+    if not kind:
+        for variable in _read_text("/proc/1/environ").split("\0"):
+            if variable.startswith("container="):
+                kind = variable.partition("=")[2]
+    if kind:
+        hints.append(f"container={kind}")
+    for namespace, inode in INITIAL_NAMESPACES.items():
+        try:
+            if os.stat(f"/proc/self/ns/{namespace}").st_ino != inode:
+                hints.append(f"private {namespace} namespace")
+        except OSError:
+            hints.append(f"no /proc/self/ns/{namespace}")
+    return ReportRow("container", OK, ", ".join(hints) or "none detected")
+
+
+def _check_capabilities(status: dict[str, str]) -> Iterator[ReportRow]:
+    """Yield a summary of the capabilities and, for root, a result for each missing one."""
+    name = "capabilities"
+    effective_caps = int(status.get("CapEff", "0"), 16)
+    missing = [each for each, number in CAPABILITIES.items() if not effective_caps >> number & 1]
+    if missing and os.geteuid():
+        effect = "daemons run as the current user; features that require root are unavailable"
+        observed = f"uid {os.geteuid()} lacks {len(missing)} of {len(CAPABILITIES)}"
+        yield ReportRow(name, DEGRADED, observed, effect, "run lowsuper as root")
+        return
+    yield ReportRow(
+        name,
+        OK,
+        "all required capabilities are present"
+        if not missing
+        else "all present except the following",
+    )
+    for each in missing:
+        effect = f"required for {_CAPABILITY_USES[each]}"
+        advice = (
+            f"in Docker, use --cap-add {each.upper()}; in a systemd unit, check "
+            "CapabilityBoundingSet="
+        )
+        yield ReportRow(f"capability {each}", DEGRADED, "lacking", effect, advice)
+
+
+def _check_restrictions(status: dict[str, str]) -> Iterator[ReportRow]:
+    """Check for restrictions that daemons inherit: securebits, no_new_privs and seccomp."""
+    import prctl
+
+    bits = prctl.get_securebits()
+    if bits:
+        effect = "daemons inherit the securebits and may lack capabilities even as root"
+        yield ReportRow(
+            "securebits", DEGRADED, f"{bits:#x}", effect, "start lowsuper without securebits"
+        )
+    else:
+        yield ReportRow("securebits", OK, "none")
+    restrictions = []
+    if status.get("NoNewPrivs", "0") != "0":
+        restrictions.append("no_new_privs")
+    if status.get("Seccomp", "0") != "0":
+        restrictions.append(f"{status.get('Seccomp_filters', 'a')} seccomp filter(s)")
+    if not restrictions:
+        yield ReportRow("seccomp, no_new_privs", OK, "neither")
+        return
+    effect = "daemons inherit these restrictions; no_new_privs disables set-user-ID programs"
+    advice = (
+        "under systemd, set NoNewPrivileges=no; in Docker, use --security-opt seccomp=unconfined"
+    )
+    yield ReportRow("seccomp, no_new_privs", DEGRADED, " and ".join(restrictions), effect, advice)
+
+
+def _check_seccomp(status: dict[str, str]) -> ReportRow:
+    """Check whether seccomp filters can be installed for daemons. See seccomp(2)."""
+    name, machine = "seccomp filters", os.uname().machine
+    actions = _read_text("/proc/sys/kernel/seccomp/actions_avail")
+    effect = "daemons that set seccomp cannot start; jailed daemons get no default filter"
+    if machine not in MACHINES:
+        return ReportRow(name, MISSING, f"unsupported on {machine}", effect, "set seccomp = off")
+    if "errno" not in actions.split():
+        advice = "use a kernel with CONFIG_SECCOMP_FILTER, or set seccomp = off"
+        return ReportRow(name, MISSING, "unsupported by the kernel", effect, advice)
+    if int(status.get("CapEff", "0"), 16) >> CAPABILITIES["sys_admin"] & 1:
+        return ReportRow(name, OK, f"supported on {machine}")
+    effect = "daemons that set seccomp also get no_new_privs; jailed daemons get no default filter"
+    return ReportRow(
+        name,
+        DEGRADED,
+        "CAP_SYS_ADMIN is missing",
+        effect,
+        "run lowsuper as root with CAP_SYS_ADMIN",
+    )
+
+
+def _check_limits() -> Iterator[ReportRow]:
+    """Check the limits on open files and processes."""
+    import resource
+
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    observed = f"{_format_limit(soft)} soft, {_format_limit(hard)} hard"
+    effect = "the master needs up to 5 file descriptors per daemon and may run out"
+    if 0 <= hard < MIN_OPEN_FILES:
+        advice = "raise LimitNOFILE= in the systemd unit, or ulimit -Hn"
+        yield ReportRow("open files", DEGRADED, observed, effect, advice)
+    else:
+        yield ReportRow("open files", OK, observed)
+    limits = dict(_find_process_limits())
+    observed = ", ".join(f"{name} {_format_limit(limit)}" for name, limit in limits.items())
+    if any(0 <= limit < MIN_PROCESSES for limit in limits.values()):
+        effect = "at the process limit, daemon starts fail and are retried with increasing delays"
+        advice = (
+            "raise TasksMax= in the systemd unit, or the cgroup's pids.max (Docker: --pids-limit)"
+        )
+        yield ReportRow("processes", DEGRADED, observed, effect, advice)
+    else:
+        yield ReportRow("processes", OK, observed)
+
+
+def _format_limit(number: int) -> str:
+    return "no limit" if number < 0 else str(number)
+
+
+def _find_process_limits() -> Iterator[tuple[str, int]]:
+    """Yield the name and value of each process limit; -1 means unlimited."""
+    import resource
+
+    yield "RLIMIT_NPROC", resource.getrlimit(resource.RLIMIT_NPROC)[0]
+    yield "kernel.threads-max", read_number("/proc/sys/kernel/threads-max")
+    mounts = {}
+    for mount in _read_mounts():
+        if mount.fstype == "cgroup2":
+            mounts[""] = mount.mount_point
+        elif mount.fstype == "cgroup" and "pids" in mount.super_options.split(","):
+            mounts["pids"] = mount.mount_point
+    for line in _read_text("/proc/self/cgroup").splitlines():
+        _, controllers, path = line.split(":", 2)
+        for controller in {"", "pids"} & set(controllers.split(",")) & mounts.keys():
+            # Limits of ancestor cgroups also apply. Report only the nearest one.
+            while path.startswith("/"):
+                limit = read_number(f"{mounts[controller]}{path}/pids.max")
+                if limit >= 0:
+                    yield f"pids.max of {path}", limit
+                    break
+                path = path.rstrip("/").rpartition("/")[0]
+
+
+def _check_proc() -> ReportRow:
+    name = "/proc"
+    options = _find_mount_options("/proc")
+    if options is None:
+        return ReportRow(
+            name, MISSING, "not mounted", "lowsuper cannot run", "mount -t proc proc /proc"
+        )
+    hidden = [each for each in options.split(",") if each.startswith("hidepid=")]
+    if not hidden or hidden[0] in ("hidepid=0", "hidepid=off"):
+        return ReportRow(name, OK, "shows all processes")
+    if os.geteuid() == 0:
+        return ReportRow(name, OK, f"{hidden[0]}, which does not affect root")
+    effect = "daemons of other users are hidden and cannot be adopted"
+    return ReportRow(name, DEGRADED, hidden[0], effect, "mount -o remount,hidepid=0 /proc")
+
+
+def _find_mount_options(mount_point: str) -> str | None:
+    """Return the options of the topmost mount at a path, or None if nothing is mounted."""
+    return {mount.mount_point: mount.super_options for mount in _read_mounts()}.get(mount_point)
+
+
+def _check_tiocsti() -> ReportRow:
+    """Check whether TIOCSTI can inject terminal input. See ioctl_tty(2)."""
+    name = "terminals"
+    legacy_tiocsti = read_number("/proc/sys/dev/tty/legacy_tiocsti")  # since Linux 6.2
+    if legacy_tiocsti == 0:
+        return ReportRow(name, OK, "TIOCSTI requires CAP_SYS_ADMIN")
+    observed = "TIOCSTI is allowed" + (
+        "" if legacy_tiocsti == 1 else " (cannot be disabled before Linux 6.2)"
+    )
+    effect = "a program run with lowsuper enter can inject input into your terminal"
+    advice = "enter only jails that you trust"
+    if legacy_tiocsti == 1:
+        advice = "sysctl dev.tty.legacy_tiocsti=0"
+    return ReportRow(name, DEGRADED, observed, effect, advice)
+
+
+def _check_runtime_directory() -> ReportRow:
+    name = "runtime directory"
+    path = find_directory(os.environ)
+    if not path:
+        effect = "no control socket: subcommands such as status cannot reach the master"
+        advice = "set XDG_RUNTIME_DIR, LOWSUPER_RUNTIME_DIR or the runtime-dir option"
+        return ReportRow(name, DEGRADED, "none for this user", effect, advice)
+    reason = _check_directory(path)
+    if reason:
+        effect = "no control socket: subcommands such as status cannot reach the master"
+        return ReportRow(
+            name, DEGRADED, f"{path}: {reason}", effect, "set runtime-dir to another directory"
+        )
+    kind = "on a tmpfs" if _is_on_tmpfs(path) else "not on a tmpfs: stale files survive a reboot"
+    return ReportRow(name, OK, f"{path}, {kind}")
+
+
+def _check_state_directory() -> ReportRow:
+    name = "state directory"
+    path = HostFacts(os.environ).find_state_directory(None, None)
+    reason = _check_directory(path)
+    if not reason:
+        return ReportRow(name, OK, path)
+    effect = "a master with smart daemons cannot start"
+    advice = "set state-dir to a directory that only root and the master's user can modify"
+    return ReportRow(name, DEGRADED, f"{path}: {reason}", effect, advice)
+
+
+def _check_directory(path: str) -> str:
+    reason = HostFacts(os.environ).check_state_directory(path, None)
+    if reason or os.access(_find_existing(path), os.W_OK):
+        return reason
+    return "not writable"  # read-only mount
+
+
+def _find_existing(path: str) -> str:
+    while not os.path.isdir(path):
+        path = os.path.dirname(path)
+    return path
+
+
+def _is_on_tmpfs(path: str) -> bool:
+    """Look up the file system type in the mount table, as Python lacks statfs(2)."""
+    real_path = os.path.realpath(_find_existing(path))
+    try:
+        mount = proc.mount_containing(real_path)
+    except OSError:
+        return False
+    return mount is not None and mount.fstype in ("tmpfs", "ramfs", "rootfs")
+
+
+def _check_systemd_unit() -> ReportRow:
+    """Check KillMode= and Delegate= of the systemd unit that contains this process."""
+    name = "systemd unit"
+    path = next(
+        (
+            line.split(":", 2)[2]
+            for line in _read_text("/proc/self/cgroup").splitlines()
+            if line.startswith(("0::", "1:name=systemd:"))
+        ),
+        "",
+    )
+    unit = next((part for part in reversed(path.split("/")) if part.endswith(".service")), "")
+    if not os.path.isdir("/run/systemd/system"):
+        return ReportRow(name, OK, "systemd is not running")
+    if not unit:
+        return ReportRow(name, OK, "not running in a service; the master's unit was not checked")
+    settings = _read_unit_settings(unit)
+    if not settings:
+        return ReportRow(name, OK, f"{unit}; cannot read its settings with systemctl")
+    mode, delegate = settings.get("KillMode", ""), settings.get("Delegate", "")
+    observed = f"{unit}: KillMode={mode}, Delegate={delegate}"
+    effects, advice = [], []
+    if mode not in ("process", "none"):
+        effects.append("smart daemons are killed when the unit stops or restarts")
+        advice.append("KillMode=process")
+    if delegate != "yes":
+        effects.append("systemd may move processes out of lowsuper's cgroups")
+        advice.append("Delegate=yes")
+    if not effects:
+        return ReportRow(name, OK, observed)
+    return ReportRow(
+        name, DEGRADED, observed, "; ".join(effects), f"set {', '.join(advice)} in the unit"
+    )
+
+
+def _read_unit_settings(unit: str) -> dict[str, str]:
+    import subprocess
+
+    argv = ["systemctl", "show", "--property=KillMode,Delegate", "--", unit]
+    try:
+        result = subprocess.run(
+            argv, capture_output=True, text=True, check=True, timeout=TIMEOUT, stdin=-3
+        )
+    except (OSError, subprocess.SubprocessError):
+        return {}
+    return dict(line.split("=", 1) for line in result.stdout.splitlines() if "=" in line)
+
+
+def _check_modules() -> Iterator[ReportRow]:
+    from importlib.util import find_spec
+
+    for name, (state, effect, advice) in _MODULES.items():
+        if find_spec(name) is None:
+            yield ReportRow(f"module {name}", state, "not installed", effect, advice)
+        else:
+            yield ReportRow(f"module {name}", OK, "installed")

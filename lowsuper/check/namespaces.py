@@ -1,0 +1,157 @@
+"""Probe which namespaces and mount operations are available.
+
+Each probe runs in a child process with private namespaces; see `check.probes`.
+"""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.check.probes import (
+    DEGRADED,
+    MISSING,
+    OK,
+    WORKS,
+    ReportRow,
+    advice_for_errno,
+    outcome_to_row,
+    run_probe,
+)
+from lowsuper.check.users import check_idmapped_mount
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.jail import AUTO_ID_RANGE
+from lowsuper.jail.enter import CLONE_FLAGS
+from lowsuper.linux import mount
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+
+def probe_namespaces() -> Iterator[ReportRow]:
+    """Try to create each type of namespace and yield the results."""
+    effects = {
+        "pid": "jails, and daemons with ns_pid or namespaces = pid, cannot start",
+        "mnt": "jails, and daemons with root, mounts or namespaces = mount, cannot start",
+        "user": "jails with namespace-user cannot start",
+        "time": "none: lowsuper does not use time namespaces",
+    }
+    for name, flag in CLONE_FLAGS:
+        if name == "time":
+            continue
+        outcome = run_probe(lambda flag=flag: mount.unshare(flag))  # type: ignore[misc]
+        effect = effects.get(name, f"jails and daemons that need {name} namespaces cannot start")
+        advice = advice_for_errno(outcome.errno, f"use a kernel with CONFIG_{name.upper()}_NS")
+        observed = WORKS
+        if outcome.errno and os.geteuid() and os.path.exists(f"/proc/self/ns/{name}"):
+            outcome = outcome.replace(
+                call=f"supported, but requires root; unshare as uid {os.getuid()}"
+            )
+        yield outcome_to_row(
+            f"namespace {'mount' if name == 'mnt' else name}",
+            outcome,
+            state=MISSING,
+            effect=effect,
+            advice=advice,
+            observed=observed,
+        )
+
+
+def probe_idmapped_mounts(root: str) -> ReportRow:
+    """Probe whether the file system of a directory supports idmapped mounts."""
+    error = check_idmapped_mount(root, (AUTO_ID_RANGE, 1))
+    if not error:
+        return ReportRow("idmapped mounts", OK, f"{WORKS} for {root}")
+    reason, _, advice = error.partition("; ")
+    effect = "jails with namespace-user cannot start on this file system"
+    return ReportRow("idmapped mounts", MISSING, reason, effect, advice)
+
+
+def probe_mounts(rows: list[ReportRow]) -> Iterator[ReportRow]:
+    """Probe the mount operations that jails use, given the results of `probe_namespaces`."""
+    base = next(row for row in rows if row.name == "namespace mount")
+    no_jails = "jails, and daemons with root or mounts, cannot start"
+    for name, action, effect, missing in (
+        ("private mounts", _unshare_mounts, no_jails, "use a kernel with mount namespaces"),
+        ("open_tree, move_mount", _try_move_mount, no_jails, "use Linux 5.2 or later"),
+        (
+            "mount_setattr",
+            _try_setattr,
+            "read-only mounts are unavailable for jails and daemons",
+            "use Linux 5.12 or later",
+        ),
+        ("fsopen", _try_filesystem, no_jails, "use Linux 5.2 or later"),
+        (
+            "overlay",
+            _try_overlay,
+            "namespace-overlay is unavailable",
+            "use a kernel with CONFIG_OVERLAY_FS",
+        ),
+        (
+            "pivot_root",
+            _try_pivot,
+            no_jails,
+            "boot with a root file system other than the initramfs (switch_root)",
+        ),
+        ("proc of a jail", _try_proc, no_jails, "run the container without masked paths in /proc"),
+    ):
+        if base.state != OK:
+            yield ReportRow(name, MISSING, "not tested", effect, f"see {base.name}")
+            continue
+        outcome = run_probe(action)
+        state = DEGRADED if name == "mount_setattr" else MISSING
+        advice = advice_for_errno(outcome.errno, missing)
+        yield outcome_to_row(name, outcome, state=state, effect=effect, advice=advice)
+
+
+def _unshare_mounts() -> None:
+    mount.unshare(mount.NEWNS)
+    mount.make_private("/")
+
+
+def _try_move_mount() -> None:
+    _unshare_mounts()
+    tree_fd = mount.clone_tree("/")
+    target_fd = os.open("/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    mount.attach(tree_fd, target_fd, "/")
+
+
+def _try_setattr() -> None:
+    _unshare_mounts()
+    mount.set_attributes(mount.clone_tree("/"), mount.ATTR_RDONLY, "test mount")
+
+
+def _try_filesystem() -> None:
+    mount.unshare(mount.NEWNS)
+    mount.create_filesystem("tmpfs")
+
+
+def _try_overlay() -> None:
+    """Mount an overlay of two empty directories. A real jail adds an upper layer on tmpfs."""
+    _unshare_mounts()
+    tree_fd = mount.create_filesystem("tmpfs")
+    target_fd = os.open("/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    mount.attach(tree_fd, target_fd, "/")  # layers must be attached before Linux 6.15
+    layers = []
+    for name in ("one", "two"):
+        os.mkdir(name, dir_fd=tree_fd)
+        fd = os.open(name, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=tree_fd)
+        layers.append(f"/proc/self/fd/{fd}")
+    mount.create_filesystem("overlay", options=(("lowerdir", ":".join(layers)),))
+
+
+def _try_pivot() -> None:
+    _unshare_mounts()
+    tree_fd = mount.clone_tree("/")
+    target_fd = os.open("/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    mount.attach(tree_fd, target_fd, "/")
+    os.fchdir(tree_fd)
+    mount.pivot_to_cwd()
+
+
+def _try_proc() -> None:
+    _unshare_mounts()
+    mount.unshare(mount.NEWPID)
+    outcome = run_probe(lambda: os.close(mount.create_filesystem("proc")))
+    if outcome.errno:
+        raise KernelError(outcome.call, outcome.errno)

@@ -1,0 +1,111 @@
+"""Find settings that need privileges the master lacks. Performs no I/O.
+
+A daemon with such a setting would fail at every start and be retried repeatedly.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import CAPABILITIES
+from lowsuper.core.spec.values import ConfigProblem
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping
+
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import ConfigOrigin
+
+AS_ROOT = "run lowsuper as root, or remove this setting"
+
+
+class Privileges(Record):
+    """The capabilities and limits with which the master would start."""
+
+    uid: int
+    caps: frozenset[str]  # effective capabilities, as in capabilities(7) without CAP_
+    min_nice: int  # lowest nice value that can be set
+    oom_score: int  # current oom_score_adj, which is also the lowest that can be set
+    hard_limits: Mapping[str, int]  # hard limit of each resource; -1 means unlimited
+    first_port: int  # lowest unprivileged port
+
+
+def privilege_warnings(
+    spec: MasterSpec, privileges: Privileges, check_writable: Callable[[str], str]
+) -> Iterator[ConfigProblem]:
+    """Yield a warning for each setting that would fail for lack of privileges.
+
+    Args:
+        privileges: Those of the current process, assumed to match the master's.
+        check_writable: Returns an error message if a path is not writable, else "".
+    """
+    if spec.jail is not None and "sys_admin" not in privileges.caps:
+        origin = next((each for each in spec.origins if each.key.startswith("namespace")), None)
+        if origin is not None:
+            yield _warning(origin, _describe_missing(privileges, "sys_admin"), advice=AS_ROOT)
+    paths = {"logto": spec.logto, "logto2": spec.logto2, "daemonize": spec.daemonize}
+    paths |= {"pidfile": spec.pidfile, "pidfile2": spec.pidfile2, "safe-pidfile": spec.safe_pidfile}
+    for origin in spec.origins:
+        if paths.get(origin.key) and (reason := check_writable(paths[origin.key] or "")):
+            yield _warning(origin, reason)
+    for daemon in spec.daemons:
+        for key, value, cap in _required_capabilities(daemon, privileges):
+            if cap not in privileges.caps:
+                origin = daemon.origin.replace(key=key, value=value)
+                yield _warning(origin, _describe_missing(privileges, cap), daemon.name, AS_ROOT)
+        path = daemon.log.path if daemon.log is not None and daemon.log.kind == "file" else ""
+        if path and (reason := check_writable(path)):
+            yield _warning(daemon.origin.replace(key="log", value=path), reason, daemon.name)
+
+
+def user_namespace_warnings(spec: MasterSpec, privileges: Privileges) -> Iterator[ConfigProblem]:
+    """Yield warnings for settings that fail in a jail with a user namespace, even for root."""
+    for daemon in spec.daemons:
+        for key, value, cap in _required_capabilities(daemon, privileges):
+            # The kernel checks these capabilities in the initial user namespace.
+            if cap in ("sys_nice", "sys_resource") and key != "caps":
+                reason = f"requires CAP_{cap.upper()} on the host, which the jail's root user lacks"
+                origin = daemon.origin.replace(key=key, value=value)
+                yield _warning(origin, reason, daemon.name, "remove this setting")
+
+
+def _warning(
+    origin: ConfigOrigin, reason: str, daemon: str = "", advice: str = ""
+) -> ConfigProblem:
+    """Create a warning rather than an error, since another user may run the master."""
+    return ConfigProblem(origin, reason, daemon, advice, is_error=False)
+
+
+def _describe_missing(privileges: Privileges, cap: str) -> str:
+    return f"requires CAP_{cap.upper()}, which uid {privileges.uid} lacks"
+
+
+def _required_capabilities(  # noqa: C901  # one branch per setting
+    daemon: DaemonSpec, privileges: Privileges
+) -> Iterator[tuple[str, str, str]]:
+    """Yield (key, value, capability) for each setting that requires a capability."""
+    if daemon.ns_pid:
+        yield "ns_pid", "true", "sys_admin"
+    for credential in daemon.credentials:
+        yield "credential", f"{credential.name}:{credential.path}", "sys_admin"
+    for key, value in (
+        ("namespaces", " ".join(daemon.namespaces)),
+        ("netns", daemon.netns),
+        ("root", daemon.root),
+        ("mounts", " ".join(f"{each.source}:{each.target}" for each in daemon.mounts)),
+    ):
+        if value:
+            yield key, value, "sys_admin"
+    if daemon.nice is not None and daemon.nice < privileges.min_nice:
+        yield "nice", str(daemon.nice), "sys_nice"
+    if daemon.oom_score is not None and daemon.oom_score < privileges.oom_score:
+        yield "oom_score", str(daemon.oom_score), "sys_resource"
+    for limit in daemon.limits:
+        maximum = privileges.hard_limits.get(limit.resource, -1)
+        if maximum >= 0 and not 0 <= limit.hard <= maximum:
+            yield f"rlimit_{limit.resource}", f"{limit.soft}:{limit.hard}", "sys_resource"
+    for endpoint in (each.endpoint for each in daemon.listen):
+        if 0 < endpoint.port < privileges.first_port:  # the port is 0 for Unix sockets
+            yield "listen", endpoint.text, "net_bind_service"
+    for number in daemon.caps or ():
+        yield "caps", CAPABILITIES[number], CAPABILITIES[number]

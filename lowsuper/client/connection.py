@@ -1,0 +1,244 @@
+"""The line-based connection to a master's control socket, and the client's exceptions."""
+
+from __future__ import annotations
+
+from errno import EACCES, ECONNREFUSED, ECONNRESET, ENOENT, EPERM, EPIPE
+from time import monotonic
+
+from lowsuper.core.base import jsonline
+from lowsuper.core.base.errors import LowsuperError
+from lowsuper.linux import unix
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    import _socket
+    from collections.abc import Callable, Iterator
+
+    from lowsuper.client.daemon import Fields
+
+_RECV_SIZE = 1 << 18
+PROGRESS_INTERVAL = 1.0
+"""Seconds between progress callbacks while waiting for a response."""
+_DISCONNECT_ERRNOS = (ECONNRESET, EPIPE)
+
+
+class ClientError(LowsuperError):
+    """A request to the master failed.
+
+    Attributes:
+        code: An error code from lowsuper-control(7), or one of `no-master` (not running or
+            unreachable), `several-masters`, `gone` (the master exited during the request), `silent`
+            (no response) and `bad-answer` (malformed response).
+        message: Human-readable description.
+        answer: The master's response, or an empty dictionary if there was none.
+    """
+
+    exit_code = 1
+
+    def __init__(self, code: str, message: str, answer: Fields | None = None) -> None:
+        """Store the error code, the message and the response."""
+        super().__init__(message)
+        self.code, self.message, self.answer = code, message, answer or {}
+
+
+class NoMasterError(ClientError):
+    """No unique running master was found (code `no-master` or `several-masters`)."""
+
+
+class UnknownNameError(ClientError):
+    """The master has no daemon with the given name (code `unknown-name`)."""
+
+
+class NotPermittedError(ClientError):
+    """The user is not permitted to make this request (code `not-permitted`)."""
+
+
+class WaitTimeoutError(ClientError, TimeoutError):
+    """The timeout expired before the operation completed (code `timeout`)."""
+
+
+_ERRORS: dict[str, type[ClientError]] = {
+    "unknown-name": UnknownNameError,
+    "not-permitted": NotPermittedError,
+    "timeout": WaitTimeoutError,
+}
+
+
+class ControlConnection:
+    """Sends and receives JSON lines on a master's control socket."""
+
+    def __init__(self, path: str, name: str, deadline: float | None) -> None:
+        """Connect to the socket. See `Client` for the arguments and exceptions."""
+        from lowsuper.control import discovery
+
+        self._buffer = b""
+        self._is_last = False  # true once no further request may be sent
+        self._timeout: float | None = None
+        self._deadline = deadline
+        try:
+            self.socket: _socket.socket = discovery.connect(path)
+        except OSError as error:
+            raise _connect_error(error, path, name) from None
+        self.pid = unix.peer_credentials(self.socket)[0]
+        self._peer_label = f"master {name}" + (f" (pid {self.pid})" if self.pid else "")
+
+    def send(
+        self, do: str, fields: Fields, timeout: float | None, *, is_last: bool = False
+    ) -> None:
+        """Send a request.
+
+        Args:
+            do: The request type.
+            fields: The other request fields. None values are omitted.
+            timeout: Seconds allowed for sending and for each read, or None for no limit.
+            is_last: The response is a stream, so no further request can follow.
+        """
+        assert not self._is_last, "cannot reuse a connection after a stream or a timeout"
+        self._is_last = is_last
+        payload = {name: value for name, value in fields.items() if value is not None}
+        data = jsonline.encode({"do": do, **payload}).encode() + b"\n"
+        if self._deadline is not None:
+            remaining = max(0.001, self._deadline - monotonic())
+            timeout = remaining if timeout is None else min(remaining, timeout)
+        self._timeout = timeout
+        self.socket.settimeout(timeout)
+        try:
+            self.socket.sendall(data)
+        except TimeoutError:
+            raise self._timeout_error() from None
+        except OSError as error:
+            if error.errno not in _DISCONNECT_ERRNOS:
+                raise
+            # The master may have sent an error (too-many, not-permitted) before closing.
+
+    def read(self) -> str | None:
+        """Return the next line without its newline, or None at end of file."""
+        parts = [self._buffer]
+        while b"\n" not in parts[-1]:
+            try:
+                data = self._receive()
+            except TimeoutError:
+                self._is_last = True  # a late response would be matched with the next request
+                raise self._timeout_error() from None
+            if not data:
+                return None
+            parts.append(data)
+        last, _, self._buffer = parts.pop().partition(b"\n")
+        return b"".join((*parts, last)).decode("utf-8", "surrogateescape")
+
+    def read_response(self, on_tick: Callable[[], None] | None = None) -> str:
+        """Return the next line, calling `on_tick` every second until it arrives.
+
+        Raises:
+            ClientError: The connection was closed or timed out.
+        """
+        if on_tick is not None and not self._buffer:
+            deadline = None if self._timeout is None else monotonic() + self._timeout
+            while not self.wait_readable(PROGRESS_INTERVAL):
+                if deadline is not None and monotonic() >= deadline:
+                    raise self._timeout_error()
+                on_tick()
+        line = self.read()
+        if line is None:
+            text = f"{self._peer_label} closed the connection without responding"
+            raise ClientError("gone", text)
+        return line
+
+    def wait_readable(self, timeout: float) -> bool:
+        """Return whether the socket becomes readable within `timeout` seconds."""
+        from select import POLLIN, poll
+
+        poller = poll()
+        poller.register(self.socket, POLLIN)
+        return bool(poller.poll(max(0.0, timeout) * 1000))
+
+    def read_until(self, deadline: float | None) -> Iterator[str]:
+        """Yield lines until the master closes the connection.
+
+        Raises:
+            WaitTimeoutError: The deadline, a `time.monotonic` value, has passed.
+        """
+        while True:
+            self.socket.settimeout(None if deadline is None else max(0.001, deadline - monotonic()))
+            try:
+                line = self.read()
+            except ClientError:
+                if deadline is None or monotonic() < deadline:
+                    raise
+                raise WaitTimeoutError("timeout", "timed out") from None
+            if line is None:
+                return
+            yield line
+
+    def read_available(self) -> list[str] | None:
+        """Return the available lines without blocking, or None at end of file."""
+        self.socket.settimeout(0)
+        try:
+            data = self._receive()
+        except BlockingIOError:
+            return []
+        *lines, self._buffer = (self._buffer + data).split(b"\n")
+        return [line.decode("utf-8", "surrogateescape") for line in lines] if data else None
+
+    def drain(self) -> tuple[bool, bool]:
+        """Discard pending data; return (data was pending, connection is still open)."""
+        self.socket.settimeout(0)
+        had_data = bool(self._buffer)
+        self._buffer = b""
+        while True:
+            try:
+                data = self._receive()
+            except BlockingIOError:
+                return had_data, True
+            if not data:
+                return had_data, False
+            had_data = True
+
+    def _receive(self) -> bytes:
+        """Read from the socket, treating a connection reset as end of file."""
+        try:
+            return self.socket.recv(_RECV_SIZE)
+        except OSError as error:
+            if error.errno not in _DISCONNECT_ERRNOS:
+                raise
+            return b""
+
+    def parse(self, line: str) -> Fields:
+        """Decode a response line.
+
+        Raises:
+            ClientError: The response is malformed or reports an error.
+        """
+        try:
+            response = jsonline.decode(line)
+        except (ValueError, RecursionError) as error:
+            raise ClientError(
+                "bad-answer", f"invalid response from {self._peer_label}: {error}"
+            ) from None
+        if not isinstance(response, dict):
+            raise ClientError(
+                "bad-answer", f"invalid response from {self._peer_label}: expected a JSON object"
+            )
+        if response.get("ok", True) is not True:
+            code, message = str(response.get("error")), str(response.get("message"))
+            if code == "unknown-verb":
+                message += f"; if lowsuper was upgraded, restart {self._peer_label}"
+            raise _ERRORS.get(code, ClientError)(code, message, response)
+        return response
+
+    def _timeout_error(self) -> ClientError:
+        text = f"{self._peer_label} did not respond within {self._timeout or 0:.3g} s"
+        if self._deadline is not None and monotonic() >= self._deadline:
+            return WaitTimeoutError("timeout", text)
+        return ClientError("silent", text)
+
+
+def _connect_error(error: OSError, path: str, name: str) -> ClientError:
+    if error.errno in (ENOENT, ECONNREFUSED):
+        return NoMasterError(
+            "no-master", f"master {name} is not running: no process is listening on {path}"
+        )
+    if error.errno in (EACCES, EPERM):
+        text = f"{path}: {error.strerror}; run as root or as the master's user (see control-allow)"
+        return NotPermittedError("not-permitted", text)
+    return NoMasterError("no-master", f"{path}: {error.strerror}")

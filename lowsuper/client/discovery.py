@@ -1,0 +1,216 @@
+"""Find running masters and select the one to connect to."""
+
+from __future__ import annotations
+
+import os
+from time import CLOCK_BOOTTIME, clock_gettime, monotonic, sleep
+
+from lowsuper.client.connection import ClientError, NoMasterError, UnknownNameError
+from lowsuper.client.master import Client
+from lowsuper.linux import proc
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from lowsuper.control.discovery import RunningMaster
+
+STARTUP_GRACE = 3.0  # seconds during which a new master may not have a control socket yet
+RETRY_INTERVAL = 0.03  # seconds between connection attempts
+
+
+def connect(
+    target: str | None = None,
+    names: Sequence[str] = (),
+    *,
+    patience: float = 0.0,
+    end: float | None = None,
+) -> Client:
+    """Connect to a running master. Close the client, or use it as a context manager.
+
+    Args:
+        target: An instance name, a configuration file (containing a slash or ending in .ini) or the
+            path of a control socket. Defaults to LOWSUPER_SOCKET, then LOWSUPER_INSTANCE, then the
+            only running master. Among several masters, the one that has all of `names` is chosen,
+            and then the one whose configuration file is in the working directory.
+        names: Daemon names, used to choose among several masters.
+        patience: Seconds to wait for the master to start.
+        end: Deadline for all requests, as a `time.monotonic` value. If None, only per-request
+            timeouts apply.
+
+    Raises:
+        NoMasterError: No master or more than one matches. The message lists the candidates.
+        UnknownNameError: Several masters are running, but none has all of `names`.
+        NotPermittedError: The user lacks permission to use the control socket.
+    """
+    retry_until = monotonic() + patience
+    while True:
+        try:
+            found = find_masters(target)
+            instance = found[0] if len(found) == 1 else _choose(found, names, target, end)
+            return connect_instance(instance, end)
+        except NoMasterError as error:
+            if error.code != "no-master" or monotonic() >= retry_until:
+                raise
+        sleep(RETRY_INTERVAL)  # poll, because the runtime directory may not exist yet
+
+
+def find_masters(target: str | None = None) -> list[RunningMaster]:
+    """Return the running masters that match `target` (see `connect`).
+
+    Raises:
+        NoMasterError: No master matches.
+    """
+    if target is None:
+        path, target = os.environ.get("LOWSUPER_SOCKET"), os.environ.get("LOWSUPER_INSTANCE")
+        if path:
+            return [_at_socket(path)]
+    if target and ("/" in target or target.endswith(".ini")):
+        return _find_by_path(target)
+    found = list_instances()
+    if not target:
+        if not found:
+            raise NoMasterError("no-master", "no master is running")
+        return found
+    named = [each for each in found if each.name == target]
+    if not named:
+        raise NoMasterError("no-master", f"master {target} is not running{_alternatives(target)}")
+    return named[:1]
+
+
+def list_instances() -> list[RunningMaster]:
+    """Return the running masters, each with `name`, `pid`, `file` and `socket` attributes.
+
+    The current user's masters come first, followed by root's masters that the user can access.
+    """
+    from lowsuper.control import discovery
+
+    found = discovery.find_instances()
+    for directory in discovery.find_other_directories(os.environ):
+        found += discovery.find_instances(directory)
+    if os.geteuid() and not os.environ.get(discovery.RUNTIME_DIR_VARIABLE):
+        roots = discovery.find_instances(discovery.ROOT_RUNTIME_DIR)
+        found += [each for each in roots if each.socket and os.access(each.socket, os.W_OK)]
+    return found
+
+
+def _at_socket(path: str) -> RunningMaster:
+    from lowsuper.control.discovery import RunningMaster
+
+    return RunningMaster("", 0, "", path)
+
+
+def _find_by_path(path: str) -> list[RunningMaster]:
+    from stat import S_ISSOCK
+
+    from lowsuper.control import discovery
+
+    try:
+        if S_ISSOCK(os.stat(path).st_mode):
+            return [_at_socket(path)]
+    except OSError:
+        pass  # a master may still be running a file that was deleted
+    found = discovery.select(list_instances(), path)
+    if not found:
+        raise NoMasterError("no-master", f"no master is running {path}{_alternatives('')}")
+    return found
+
+
+def _choose(
+    candidates: list[RunningMaster],
+    names: Sequence[str],
+    target: str | None,
+    deadline: float | None,
+) -> RunningMaster:
+    """Select one of several masters by daemon names, then by working directory."""
+    # Additional runs of the same file are named NAME-PID. Skip them: their commands find them
+    # through LOWSUPER_SOCKET.
+    candidates = [
+        each for each in candidates if not each.name.endswith(f"-{each.pid}")
+    ] or candidates
+    if len(candidates) > 1 and names and "*" not in names:
+        candidates = _find_owners(candidates, names, deadline)
+    if len(candidates) > 1:
+        cwd = os.getcwd()
+        candidates = [
+            each for each in candidates if os.path.dirname(each.file) == cwd
+        ] or candidates
+    if len(candidates) > 1:
+        predicate = f"run {target}" if target else f"have {', '.join(names)}" if names else "run"
+        message = (
+            f"several masters {predicate}; choose one with -n "
+            f"NAME:\n{_format_instances(candidates)}"
+        )
+        raise NoMasterError("several-masters", message)
+    return candidates[0]
+
+
+def _find_owners(
+    candidates: list[RunningMaster], names: Sequence[str], deadline: float | None
+) -> list[RunningMaster]:
+    """Return the masters that have all the named daemons.
+
+    Raises:
+        ClientError: No such master exists.
+    """
+    owners: list[RunningMaster] = []
+    problem: ClientError | None = None
+    for each in candidates:
+        try:
+            with connect_instance(each, deadline) as master:
+                master.request("status", names=list(names))
+            owners.append(each)
+        except UnknownNameError:
+            problem = UnknownNameError("unknown-name", f"no master has {' and '.join(names)}")
+        except ClientError as error:
+            problem = problem or error
+    if not owners and problem is not None:
+        raise problem
+    return owners
+
+
+def connect_instance(instance: RunningMaster, deadline: float | None = None) -> Client:
+    """Connect to a discovered master. See `connect` for the deadline and exceptions."""
+    retry_until = monotonic() + STARTUP_GRACE
+    while monotonic() < retry_until and _is_new(instance.pid):
+        # A new master takes its lock and starts daemons before it listens. Until then the socket
+        # file may be missing, not yet listening, or left over from an earlier master.
+        if instance.socket:
+            try:
+                return Client(instance.socket, instance.name, end=deadline)
+            except NoMasterError:
+                pass
+        sleep(0.01)
+        instance = next((each for each in list_instances() if each.pid == instance.pid), instance)
+    if not instance.socket:
+        label = f"master {instance.name} (pid {instance.pid})"
+        text = f"cannot find the control socket of {label}; set LOWSUPER_SOCKET to its path"
+        raise NoMasterError("no-master", text)
+    return Client(instance.socket, instance.name, end=deadline)
+
+
+def _is_new(pid: int) -> bool:
+    """Return whether a process started less than STARTUP_GRACE seconds ago."""
+    try:
+        ticks = proc.stat(pid).starttime
+    except OSError:
+        return False
+    return clock_gettime(CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK") < STARTUP_GRACE
+
+
+def _alternatives(target: str) -> str:
+    found = list_instances()
+    if not found:
+        return "; no other master was found"
+    from lowsuper.core.base.units import nearest_name
+
+    nearest = nearest_name(target, [each.name for each in found])
+    hint = f"; did you mean {nearest}?" if nearest else "; running masters:"
+    return f"{hint}\n{_format_instances(found)}"
+
+
+def _format_instances(instances: list[RunningMaster]) -> str:
+    width = max(len(each.name) for each in instances)
+    return "\n".join(
+        f"  {each.name:<{width}}  pid {each.pid or '?'}  {each.file}".rstrip() for each in instances
+    )

@@ -1,0 +1,275 @@
+"""Wait for started daemons to become ready or fail."""
+
+from __future__ import annotations
+
+from time import monotonic
+
+from lowsuper.client.connection import PROGRESS_INTERVAL, ClientError, WaitTimeoutError
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Sequence
+    from contextlib import AbstractContextManager
+    from typing import Any, Protocol, Self
+
+    from lowsuper.client.daemon import Daemon, Reasons
+
+    ProgressCallback = Callable[[list[Daemon]], None]
+
+    class MasterClient(AbstractContextManager["MasterClient"], Protocol):
+        """The part of `client.master.Client` that this module uses."""
+
+        name: str
+
+        def status(self, names: Sequence[str] = ()) -> dict[str, Daemon]:
+            """Return the status of the daemons, keyed by name."""
+
+        def why(self, name: str) -> Reasons:
+            """Return a daemon's status and recent history."""
+
+        def open_another(self) -> MasterClient:
+            """Return a second connection to the same master."""
+
+        def close(self) -> None:
+            """Close the connection."""
+
+        def hello(self) -> dict[str, Any]:
+            """Return the description of the master."""
+
+        def listen(self, *, end: float | None = None) -> Iterator[str]:
+            """Subscribe to the master's events."""
+
+        def fileno(self) -> int:
+            """Return the socket's file descriptor."""
+
+        def drain(self) -> tuple[bool, bool]:
+            """Discard pending stream data; return (data was pending, stream is still open)."""
+
+        def request(self, do: str, *, names: Sequence[str]) -> dict[str, Any]:
+            """Send a request and return the response."""
+
+
+_INACTIVE_STATES = frozenset(("stopped", "failed", "done", "scheduled", "listening"))
+_TRANSIENT_STATES = frozenset(("starting", "stopping", "looking", "waiting"))
+_MAX_NAMES = 500  # stays well below the protocol's limit of 1,000 names per request
+
+
+def start_and_wait(
+    master: MasterClient,
+    do: str,
+    names: list[str],
+    timeout: float | None,
+    on_progress: ProgressCallback | None = None,
+) -> None:
+    """Start or restart daemons and wait until all of them are ready.
+
+    Args:
+        do: "start", "restart" or "try-restart".
+        names: Daemon names or patterns.
+        timeout: Maximum wait in seconds, or None for no limit.
+        on_progress: Called every second with the daemons that are not ready yet.
+
+    Raises:
+        ClientError: A daemon failed to start (code `failed`).
+        WaitTimeoutError: The timeout expired.
+    """
+    end = None if timeout is None else monotonic() + timeout
+    skipped: set[str] = set()
+    if do == "try-restart":
+        before = master.status(names).values()
+        skipped = {each.name for each in before if each.state in _INACTIVE_STATES}
+    # Subscribe first, so that no event after the request is missed.
+    with _EventWaiter(master, end, on_progress, f"after {timeout or 0:g} s") as waiter:
+        response = master.request(do, names=names)
+        runs: dict[str, int] = response.get("runs", {})
+        pending = [name for name in response["names"] if name not in skipped]
+        watched: dict[str, int] = {}
+        while pending := _find_pending(master, pending, runs, watched, needs_new_run=do != "start"):
+            waiter.wait(pending)
+
+
+def await_up(
+    master: MasterClient,
+    runs: dict[str, int],
+    end: float | None,
+    on_progress: ProgressCallback | None,
+) -> None:
+    """Wait until daemons that are already starting become ready.
+
+    Args:
+        runs: Each daemon's run number before the start. Only a later run counts.
+        end: Deadline as a `time.monotonic` value, or None for no limit.
+        on_progress: Called every second with the daemons that are not ready yet.
+
+    Raises:
+        ClientError: A daemon failed to start (code `failed`).
+        WaitTimeoutError: The deadline passed.
+    """
+    if not runs:
+        return
+    with _EventWaiter(master, end, on_progress, "in time") as waiter:
+        pending = list(runs)
+        watched: dict[str, int] = {}
+        while pending := _find_pending(master, pending, runs, watched, needs_new_run=True):
+            waiter.wait(pending)
+
+
+def report_pending(
+    master: MasterClient, names: Sequence[str], target_state: str, on_progress: ProgressCallback
+) -> None:
+    """Pass the daemons that have not reached a state to a callback; ignore query errors."""
+    try:
+        with master.open_another() as connection:
+            daemons = connection.status(names).values()
+    except ClientError:
+        return
+    on_progress([each for each in daemons if not _has_reached(each, target_state)])
+
+
+def _has_reached(daemon: Daemon, target_state: str) -> bool:
+    if target_state == "stopped":
+        return daemon.state in _INACTIVE_STATES
+    if target_state == "settled":
+        return daemon.state not in _TRANSIENT_STATES
+    return daemon.is_active and (
+        target_state == "running" or (target_state == "ready" and daemon.ready)
+    )
+
+
+class _EventWaiter:
+    """Blocks until the master sends an event, and reports progress every second."""
+
+    def __init__(
+        self,
+        master: MasterClient,
+        end: float | None,
+        on_progress: ProgressCallback | None,
+        deadline_text: str,
+    ) -> None:
+        """Subscribe to events. `deadline_text` describes the deadline in the timeout error."""
+        self._master, self._deadline, self._deadline_text = master, end, deadline_text
+        self._on_progress, self._next_report = on_progress, monotonic() + PROGRESS_INTERVAL
+        self._subscribe()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._events.close()
+
+    def _subscribe(self) -> None:
+        """Open a second connection for the events."""
+        from select import POLLIN, poll
+
+        self._events = self._master.open_another()
+        try:
+            self._events.listen()
+        except BaseException:
+            self._events.close()
+            raise
+        self._poller = poll()
+        self._poller.register(self._events, POLLIN)
+
+    def wait(self, pending: list[str]) -> None:
+        """Wait for the next event. `pending` names the daemons to list in progress reports."""
+        while True:
+            has_events, is_open = self._events.drain()
+            if not is_open:
+                self._reconnect()
+                return
+            if has_events:
+                return
+            now = monotonic()
+            if self._deadline is not None and now >= self._deadline:
+                description = "; ".join(
+                    f"{each.name}: {each.words}" for each in self._query(pending)
+                )
+                raise WaitTimeoutError("timeout", f"not ready {self._deadline_text}: {description}")
+            if self._on_progress is not None and now >= self._next_report:
+                self._on_progress(self._query(pending))
+                self._next_report = now + PROGRESS_INTERVAL
+            deadlines = [
+                x
+                for x in (self._deadline, self._next_report if self._on_progress else None)
+                if x is not None
+            ]
+            self._poller.poll(max(0.0, min(deadlines) - now) * 1000 + 1 if deadlines else None)
+
+    def _reconnect(self) -> None:
+        """Subscribe again: older masters close event streams when they re-execute."""
+        self._events.close()
+        try:
+            self._master.hello()  # this connection survives a re-exec, but not an exit
+            self._subscribe()
+        except ClientError:
+            text = f"master {self._master.name} exited while the daemons were starting"
+            raise ClientError("gone", text) from None
+
+    def _query(self, pending: list[str]) -> list[Daemon]:
+        return _query_daemons(self._master, pending)
+
+
+def _find_pending(
+    master: MasterClient,
+    names: list[str],
+    runs: dict[str, int],
+    watched: dict[str, int],
+    *,
+    needs_new_run: bool,
+) -> list[str]:
+    """Return the names of the daemons that are still starting; raise if one has failed.
+
+    `watched` records the runs seen waiting for `min_uptime`. A later run means that the start
+    failed, even if the restart delay was too short to observe.
+    """
+    pending: list[str] = []
+    waiting: list[Daemon] = []
+    for daemon in _query_daemons(master, names):
+        has_run = daemon.run > runs.get(daemon.name, 0)
+        was_replaced = daemon.run > watched.get(daemon.name, daemon.run)
+        has_run = has_run or daemon.name in watched
+        if (
+            was_replaced
+            or daemon.state == "failed"
+            or (has_run and daemon.state in ("backoff", "stopped", "stopping"))
+        ):
+            raise ClientError("failed", _describe_failure(master, daemon), vars(daemon))
+        is_up = daemon.state == "done" or (daemon.ready and daemon.is_active)
+        if daemon.min_uptime_until is not None and (has_run or not needs_new_run):
+            watched[daemon.name] = daemon.run
+            is_up = False
+        if not is_up or (needs_new_run and not has_run and runs.get(daemon.name, 0)):
+            pending.append(daemon.name)
+            waiting += [daemon] if daemon.state == "waiting" else []
+    _check_dependencies(master, waiting)
+    return pending
+
+
+def _check_dependencies(master: MasterClient, waiting: list[Daemon]) -> None:
+    """Raise ClientError if a required dependency has failed or is in backoff."""
+    dependents = {name: daemon for daemon in waiting for name in daemon.requires}
+    for each in _query_daemons(master, list(dependents)):
+        if each.state in ("failed", "backoff"):
+            description = f"{dependents[each.name].name} is waiting for {each.name}"
+            error = f"{description}; {_describe_failure(master, each)}"
+            raise ClientError("failed", error, vars(dependents[each.name]))
+
+
+def _query_daemons(master: MasterClient, names: list[str]) -> list[Daemon]:
+    """Return the status of any number of daemons, given their exact names."""
+    if not names:
+        return []
+    wanted = set(names)
+    daemons = master.status(names if len(names) <= _MAX_NAMES else ())
+    return [daemon for daemon in daemons.values() if daemon.name in wanted]
+
+
+def _describe_failure(master: MasterClient, daemon: Daemon) -> str:
+    failure = master.why(daemon.name).failure
+    if failure:
+        description = str(failure).removeprefix(f"{daemon.name}: ")
+    elif daemon.exit is not None and daemon.exit.status:
+        description = f"{daemon.exit.status}; {daemon.words}"
+    else:
+        description = daemon.words
+    return f"{daemon.name} failed to start: {description}"

@@ -1,0 +1,1 @@
+"""Diagnostics and hints for configuration mistakes."""

@@ -1,0 +1,115 @@
+"""Format configuration errors and warnings as text or JSON."""
+
+from __future__ import annotations
+
+from lowsuper.core.base.errors import ConfigError, SpawnPlanError
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+
+SCHEMA = 1
+"""Version of the JSON output; incremented when a field is removed or changes meaning."""
+
+_MAX_VALUE_LENGTH = 160
+
+
+def escape_and_truncate(text: str) -> str:
+    """Escape unprintable characters and truncate long text for display."""
+    shown = "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
+    return shown if len(shown) <= _MAX_VALUE_LENGTH else shown[:_MAX_VALUE_LENGTH] + "..."
+
+
+def format_location(origin: ConfigOrigin) -> str:
+    """Format a source location as `file:line`, or `file` if there is no line number."""
+    return f"{origin.file}:{origin.line}" if origin.line else origin.file
+
+
+def redacted_value(origin: ConfigOrigin) -> str:
+    """Return an option's value for display, with any legion secret redacted."""
+    # The key may come from a file, the command line or the environment.
+    name = origin.key.lstrip("-").lower().replace("_", "-").removeprefix("uwsgi-")
+    if not name.startswith("legion"):
+        return origin.value
+    from lowsuper.config.instance.legion import redact
+    from lowsuper.config.instance.options import find_row
+
+    row = find_row(name)
+    # An unknown name may be a misspelled option that contains a secret.
+    return redact("legion" if row is None else row.names[0], origin.value)
+
+
+def format_error_lines(error: Exception) -> list[str]:
+    """Return one line per configuration problem in an exception, or else its message."""
+    problems = error.problems if isinstance(error, ConfigError | SpawnPlanError) else ()
+    return [format_problem(problem) for problem in problems] or [str(error)]
+
+
+def format_problem(problem: ConfigProblem) -> str:
+    """Format a problem as `file:line: error: daemon: key=value: reason; advice`."""
+    origin = problem.origin
+    parts = [
+        escape_unprintable(format_location(origin)),
+        "error" if problem.is_error else "warning",
+    ]
+    if problem.daemon:
+        parts.append(escape_and_truncate(problem.daemon))
+    if origin.key or origin.value:
+        equals = "=" if origin.key and origin.value else ""
+        parts.append(escape_and_truncate(origin.key + equals + redacted_value(origin)))
+    reason = f"{problem.reason}; {problem.advice}" if problem.advice else problem.reason
+    return ": ".join([*parts, escape_unprintable(reason)])
+
+
+def escape_unprintable(text: str) -> str:
+    """Escape newlines and other unprintable characters."""
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)
+
+
+def describe_problem(problem: ConfigProblem) -> dict[str, object]:
+    """Return a problem as a JSON object."""
+    origin = problem.origin
+    return {
+        "severity": "error" if problem.is_error else "warning",
+        "file": escape_unprintable(origin.file),
+        "line": origin.line,
+        "daemon": escape_unprintable(problem.daemon),
+        "key": escape_unprintable(origin.key),
+        "value": escape_unprintable(redacted_value(origin)),
+        "reason": escape_unprintable(problem.reason),
+        "advice": escape_unprintable(problem.advice),
+    }
+
+
+def describe_daemon(daemon: DaemonSpec) -> dict[str, object]:
+    """Return a daemon as a JSON object."""
+    return {
+        "name": daemon.name,
+        "file": escape_unprintable(daemon.origin.file),
+        "line": daemon.origin.line,
+        "command": escape_unprintable(daemon.command.text),
+        "argv": [escape_unprintable(word) for word in daemon.command.argv],
+        "shell": daemon.command.shell,
+        "compound": daemon.command.compound,
+        "user": daemon.user,
+        "group": daemon.group,
+        "control": daemon.control,
+        "pidfile": None if daemon.pidfile is None else escape_unprintable(daemon.pidfile),
+        "daemonize": daemon.daemonize,
+    }
+
+
+def format_json(problems: Iterable[ConfigProblem], spec: MasterSpec | None) -> str:
+    """Format the result of `lowsuper check` as JSON; `spec` is None if loading failed."""
+    import json  # lazy for fast startup
+
+    daemons = () if spec is None else spec.daemons
+    report = {
+        "schema": SCHEMA,
+        "problems": [describe_problem(problem) for problem in problems],
+        "daemons": [describe_daemon(daemon) for daemon in daemons],
+    }
+    return json.dumps(report)

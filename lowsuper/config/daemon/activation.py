@@ -1,0 +1,124 @@
+"""Parse and validate the keys that control when a daemon is started and replaced."""
+
+from __future__ import annotations
+
+from lowsuper.config.values import parse_choice
+from lowsuper.core.base.units import format_duration
+from lowsuper.core.early_start import unsupported_fields
+from lowsuper.core.spec.model import (
+    EARLY,
+    MANUAL,
+    ON_DEMAND,
+    WITH_MASTER,
+    is_scheduled,
+    min_uptime_of,
+)
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from lowsuper.config.daemon.readiness import Finding
+    from lowsuper.core.spec.model import DaemonSpec
+
+START_MODES = (WITH_MASTER, EARLY, ON_DEMAND, MANUAL)
+_ALIASES = {
+    "on_demand": ON_DEMAND,
+    "ondemand": ON_DEMAND,
+    "demand": ON_DEMAND,
+    "true": WITH_MASTER,
+    "yes": WITH_MASTER,
+    "false": MANUAL,
+    "no": MANUAL,
+}
+_ON_DEMAND_CONFLICTS = ("pidfile", "legion", "stdin", "tty", "control")
+_OVERLAP_CONFLICTS = (
+    ("pidfile", "which can identify only one process"),
+    ("legion", "which allows only one running instance"),
+    ("control", "which stops the master when the daemon exits"),
+    ("tty", "which two processes cannot share"),
+    ("stdin", "which only one process can read"),
+)
+"""The keys that conflict with `overlap`, each with the reason."""
+
+
+def parse_start(text: str) -> str:
+    """Parse the start mode: auto, early, on-demand or manual."""
+    return parse_choice(text, START_MODES, _ALIASES)
+
+
+def find_problems(daemons: Iterable[DaemonSpec]) -> Iterator[Finding]:
+    """Yield (daemon, key, reason, advice, is_error) for each invalid start setting."""
+    for daemon in daemons:
+        if daemon.start != WITH_MASTER and is_scheduled(daemon):
+            reason = "conflicts with `at` and `every`, which schedule the daemon's starts"
+            yield daemon.name, "start", reason, "remove one of them", True
+        elif daemon.start == MANUAL and daemon.control:
+            reason = "conflicts with control, which requires the daemon to be running"
+            yield daemon.name, "start", reason, "remove one of them", True
+        elif daemon.start == MANUAL and daemon.pidfile is not None:
+            reason = (
+                "conflicts with pidfile: a new master would not adopt a manually started daemon"
+            )
+            yield daemon.name, "start", reason, "remove one of them", True
+        elif daemon.start == ON_DEMAND:
+            yield from _check_on_demand(daemon)
+        elif daemon.start == EARLY:
+            for need in unsupported_fields(daemon):
+                reason = f"conflicts with {need}, which is unavailable during early boot"
+                yield daemon.name, "start", reason, "remove one of them", True
+        if daemon.overlap:
+            yield from _check_overlap(daemon)
+        yield from _find_ineffective(daemon)
+
+
+def _find_ineffective(daemon: DaemonSpec) -> Iterator[Finding]:
+    """Yield the keys that have no effect on this kind of daemon."""
+    if daemon.min_uptime and (daemon.kind != "simple" or is_scheduled(daemon)):
+        reason = "ignored for a oneshot or scheduled daemon, which succeeds by exiting"
+        yield daemon.name, "min_uptime", reason, "remove it", False
+    if daemon.idle_stop is not None and daemon.start != ON_DEMAND:
+        reason = "requires on-demand start, or the daemon would never be started again"
+        yield daemon.name, "idle_stop", reason, "add start = on-demand", True
+
+
+def _check_overlap(daemon: DaemonSpec) -> Iterator[Finding]:
+    """Yield the errors and warnings for a daemon that uses `overlap`."""
+    for key, explanation in _OVERLAP_CONFLICTS:
+        if getattr(daemon, key):
+            yield (
+                daemon.name,
+                "overlap",
+                f"conflicts with {key}, {explanation}",
+                "remove one of them",
+                True,
+            )
+    if is_scheduled(daemon):
+        return
+    if daemon.kind != "simple":
+        reason = "conflicts with type = oneshot, which runs once and exits"
+        yield daemon.name, "overlap", reason, "remove one of them", True
+    elif daemon.ready is None:
+        reason = "stops the old process once the new one has run for min_uptime, ready or not"
+        yield daemon.name, "overlap", reason, "add ready = ...", False
+    elif daemon.listen and daemon.ready.kind in ("tcp", "unix", "http"):
+        reason = (
+            "a probe of a shared socket cannot tell the old process from the new one, so with "
+            f"overlap only min_uptime ({format_duration(min_uptime_of(daemon))}) detects a "
+            "broken release"
+        )
+        yield daemon.name, "ready", reason, "use ready = notify, fd:N or log:REGEX", False
+
+
+def _check_on_demand(daemon: DaemonSpec) -> Iterator[Finding]:
+    """Yield the errors that prevent socket activation of a daemon."""
+    if not daemon.listen:
+        reason = "on-demand start requires a listening socket"
+        yield daemon.name, "start", reason, "add listen = ADDRESS", True
+    if daemon.kind != "simple":
+        reason = "conflicts with type = oneshot, which does not serve connections"
+        yield daemon.name, "start", reason, "remove one of them", True
+    for key in _ON_DEMAND_CONFLICTS:
+        if getattr(daemon, key):
+            reason = f"conflicts with {key}, which requires a continuously running daemon"
+            yield daemon.name, "start", reason, "remove one of them", True

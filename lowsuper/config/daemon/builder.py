@@ -1,0 +1,353 @@
+"""Build daemon specifications from `attach-*` options and [daemon:NAME] sections."""
+
+from __future__ import annotations
+
+from lowsuper.config import values
+from lowsuper.config.daemon import keys
+from lowsuper.config.daemon.pidfiles import SmartDaemonSyntaxError, parse_smart
+from lowsuper.config.read.expand import EXEC_ADVICE, has_unknown, suggest
+from lowsuper.config.read.keyval import parse_items, unquote
+from lowsuper.core.spec.command import find_program_name, parse_command
+from lowsuper.core.spec.model import ON_DEMAND, DaemonSpec
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any
+
+    from lowsuper.config.daemon.cron import CronJob
+    from lowsuper.config.daemon.keys import KeyDefinition
+    from lowsuper.config.read.keyval import KeyValueItem
+    from lowsuper.config.read.option import Option
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.spec.values import Command
+
+NEED_PIDFILE = ("freq", "daemonize", "notify_pid")
+"""Keys that have no effect without a pidfile."""
+_LONG_RUNNING_KEYS = ("pidfile", "ready", "watchdog", "health", "control")
+_SCHEDULE_CONFLICTS = {
+    "at": ("every", *_LONG_RUNNING_KEYS),
+    "every": ("timezone", *_LONG_RUNNING_KEYS),
+}
+"""The keys that conflict with each scheduling key."""
+_MAX_SUGGESTIONS = 20
+"""Maximum number of unknown keys that get a spelling suggestion, which is slow."""
+_COMMA_ADVICE = "if the comma is part of the command, quote it or escape it with \\"
+
+
+class _DaemonDraft:
+    """The settings collected so far for one daemon."""
+
+    def __init__(self, origin: ConfigOrigin, name: str = "") -> None:
+        self.origin = origin
+        self.name = name  # "" until assigned
+        self.fields: dict[str, object] = {}
+        self.origins: dict[str, ConfigOrigin] = {}  # by field, including invalid values
+        self.broken = False  # an error has been reported
+        self.unknown = False  # a value depends on a command that was not run
+
+
+class DaemonBuilder:
+    """Collects daemon definitions in configuration order."""
+
+    def __init__(self, problems: list[ConfigProblem]) -> None:
+        self._problems = problems
+        self._drafts: list[_DaemonDraft] = []
+        self._sections: dict[str, _DaemonDraft] = {}
+        self._suggestions: dict[str, str] = {}  # cached suggestions for unknown keys
+        self._by_name: dict[str, _DaemonDraft] = {}  # filled by `finish`
+        self._unlimited: list[_DaemonDraft] = []  # cron jobs without an explicit timeout
+
+    def add_command(self, option: Option, *, control: bool, legion: str | None = None) -> None:
+        """Add the daemon defined by `attach-daemon` or its control or legion variant.
+
+        Raises:
+            ValueError: The command is invalid.
+        """
+        draft = _DaemonDraft(option.origin)
+        draft.fields["command"] = parse_command(option.value)
+        draft.origins["command"] = option.origin
+        draft.fields |= {"control": control, "legion": legion}
+        self._drafts.append(draft)
+
+    def add_smart(self, option: Option, *, daemonize: bool, legion: str | None = None) -> None:
+        """Add the daemon defined by `smart-attach-daemon` or one of its variants.
+
+        Raises:
+            ValueError: The command is invalid.
+        """
+        draft = _DaemonDraft(option.origin)
+        try:
+            line = parse_smart(option.value)
+        except SmartDaemonSyntaxError as error:
+            self._error(draft, option.origin, error.reason, error.advice)
+            return
+        draft.fields |= {"pidfile": line.pidfile, "daemonize": daemonize}
+        draft.fields["command"] = parse_command(line.command)
+        if line.freq is not None:
+            draft.fields["freq"] = line.freq
+        draft.origins = dict.fromkeys(draft.fields, option.origin)
+        draft.fields["legion"] = legion
+        self._drafts.append(draft)
+
+    def add_cron(self, option: Option, cron: CronJob) -> None:
+        """Add a scheduled daemon for a uWSGI cron job.
+
+        Raises:
+            ValueError: The command is invalid.
+        """
+        draft = _DaemonDraft(option.origin)
+        draft.fields |= {"command": parse_command(cron.command), "at": (cron.at,)}
+        draft.origins = dict.fromkeys(draft.fields, option.origin)
+        draft.fields |= {"legion": cron.legion, "starts_late": True}
+        draft.fields["overlap"] = not cron.unique and cron.legion is None
+        if cron.harakiri is None:
+            self._unlimited.append(draft)
+        elif cron.harakiri:
+            draft.fields["start_timeout"] = cron.harakiri
+        self._drafts.append(draft)
+
+    def set_cron_timeout(self, timeout: Ns) -> None:
+        """Apply the default timeout to cron jobs without an explicit timeout."""
+        for draft in self._unlimited:
+            draft.fields["start_timeout"] = timeout
+
+    def add_keyval(self, option: Option) -> None:
+        """Add the daemon defined by an `attach-daemon2` option.
+
+        Raises:
+            ValueError: The key-value list is malformed.
+        """
+        draft = _DaemonDraft(option.origin)
+        in_command = False
+        blank: list[str] = []
+        for item in parse_items(option.value):
+            if item.blank and keys.find_key(item.key) is not None:
+                blank.append(item.key)
+            in_command = self._add_item(draft, item, in_command=in_command)
+        if blank:
+            origin = draft.origin.replace(key=", ".join(blank), value="")
+            reason = "uWSGI would ignore this key because of the leading space"
+            self._problems.append(ConfigProblem(origin, reason, _label(draft), is_error=False))
+        self._drafts.append(draft)
+
+    def add_key(self, option: Option) -> None:
+        """Add a line of a [daemon:NAME] section; an unnamed option is the section header."""
+        draft = self._sections.get(option.daemon)
+        if draft is None:
+            draft = _DaemonDraft(option.origin, option.daemon)
+            self._sections[option.daemon] = draft
+            self._drafts.append(draft)
+            self._name_section(draft, option)
+        if not option.name:
+            return
+        if has_unknown(option.value):
+            draft.unknown = True
+            reason = "not checked because the value comes from a command"
+            self._problems.append(
+                ConfigProblem(option.origin, reason, draft.name, EXEC_ADVICE, is_error=False)
+            )
+            return
+        key = keys.find_key(option.name)
+        if key is None:
+            self._report_unknown_key(draft, option.origin, option.name, "")
+        elif option.bare and not key.is_flag:
+            draft.origins[key.field] = option.origin
+            self._error(draft, option.origin, "missing value")
+        elif key.field == "name" and option.value != draft.name:
+            self._error(draft, option.origin, "conflicts with the name in the section header")
+        else:
+            self._set(draft, key, option.value, option.origin)
+
+    def find_origin(self, name: str, key: str) -> ConfigOrigin:
+        """Return the source location of a daemon's key, or of the daemon if the key is unset.
+
+        Call this only after `finish`.
+        """
+        draft = self._by_name[name]
+        row = keys.find_key(key)
+        return draft.origins.get(row.field if row else "", draft.origin)
+
+    def list_names(self) -> list[str]:
+        """Return the names of all daemons, including those with invalid definitions."""
+        return [draft.name for draft in self._drafts if draft.name]
+
+    def finish(self) -> tuple[DaemonSpec, ...]:
+        """Assign names to the daemons and return their specifications.
+
+        Invalid daemons are included so that `check` can validate their remaining settings. A
+        configuration with errors is never run.
+        """
+        for draft in self._drafts:
+            if "command" not in draft.fields and not draft.broken and not draft.unknown:
+                self._error(draft, draft.origin, "missing command", "add command = ...")
+            self._merge_namespaces(draft)
+            self._check_terminal(draft)
+            self._check_schedule(draft)
+        complete = [
+            draft for draft in self._drafts if "command" in draft.fields and not draft.unknown
+        ]
+        self._name_all(complete)
+        for draft in self._drafts:
+            self._by_name.setdefault(draft.name, draft)
+        return tuple(_build_daemon(draft) for draft in complete)
+
+    def _merge_namespaces(self, draft: _DaemonDraft) -> None:
+        """Set `ns_pid` if `namespaces` includes pid, and reject conflicting namespace keys."""
+        if "netns" in draft.fields and "net" in _as_tuple(draft.fields.get("namespaces", ())):
+            origin = draft.origins["netns"]
+            reason = "conflicts with namespaces = net, which creates a new network namespace"
+            self._error(draft, origin, reason, "remove one of them")
+        if "pid" not in _as_tuple(draft.fields.get("namespaces", ())):
+            return
+        if draft.fields.get("ns_pid") is False:
+            origin = draft.origins["ns_pid"]
+            self._error(draft, origin, "conflicts with namespaces = pid", "remove one of them")
+        draft.fields["ns_pid"] = True
+
+    def _check_terminal(self, draft: _DaemonDraft) -> None:
+        """Reject `stdin` and `log` for a daemon that runs on a terminal."""
+        for field in ("stdin", "log") if "tty" in draft.fields else ():
+            if draft.fields.get(field):
+                reason = "conflicts with tty, which sets standard input, output and error"
+                self._error(draft, draft.origins[field], reason, "remove one of them")
+
+    def _check_schedule(self, draft: _DaemonDraft) -> None:
+        """Apply the defaults of scheduled and on-demand daemons, and reject conflicting keys."""
+        fields = draft.fields
+        if fields.get("start") == ON_DEMAND:
+            fields.setdefault("restart", "on-failure")  # after success, wait for a connection
+        for key, others in _SCHEDULE_CONFLICTS.items():
+            if key not in fields:
+                continue
+            conflicts = [each for each in others if fields.get(each)]
+            for field in conflicts:
+                reason = f"conflicts with `{key}`, which makes the daemon a scheduled job"
+                self._error(draft, draft.origins[field], reason, "remove one of them")
+            if not conflicts:
+                fields["kind"] = "oneshot"
+                fields.setdefault("restart", "never")
+            return
+        for field in ("timezone", "jitter"):
+            if field in fields:
+                reason = "has no effect without `at` or `every`"
+                self._error(draft, draft.origins[field], reason, "add a schedule")
+
+    # Names.
+
+    def _name_section(self, draft: _DaemonDraft, option: Option) -> None:
+        try:
+            values.parse_name("" if not option.name and not option.value else draft.name)
+        except ValueError as error:
+            self._error(draft, option.origin, f"invalid name: {error}")
+
+    def _name_all(self, drafts: list[_DaemonDraft]) -> None:
+        """Reject duplicate names, and name each unnamed daemon after its program."""
+        by_name: dict[str, _DaemonDraft] = {}
+        for draft in drafts:
+            draft.name = draft.name or str(draft.fields.get("name", ""))
+            if draft.name in by_name:
+                first_origin = by_name[draft.name].origin
+                self._error(
+                    draft,
+                    draft.origins.get("name", draft.origin),
+                    (
+                        "duplicate daemon name; first defined at "
+                        f"{first_origin.file}:{first_origin.line}"
+                    ),
+                )
+            elif draft.name:
+                by_name[draft.name] = draft
+        counts: dict[str, int] = {}
+        # Long-running daemons are named before cron jobs, so they get the unsuffixed names.
+        for draft in sorted(drafts, key=_is_cron):
+            if not draft.name:
+                base = name = _program_of(draft) or ("cron" if _is_cron(draft) else "daemon")
+                while name in by_name:
+                    counts[base] = counts.get(base, 1) + 1
+                    name = f"{base}-{counts[base]}"
+                draft.name = name
+                draft.fields["stem"] = base
+                by_name[name] = draft
+
+    # Keys.
+
+    def _add_item(self, draft: _DaemonDraft, item: KeyValueItem, *, in_command: bool) -> bool:
+        """Apply an `attach-daemon2` item; return whether the next may belong to the command."""
+        origin = ConfigOrigin(draft.origin.file, draft.origin.line, item.key, item.value or "")
+        key = keys.find_key(item.key)
+        if key is None:
+            advice = _COMMA_ADVICE if in_command else ""
+            self._report_unknown_key(draft, origin, item.key, advice)
+            return in_command
+        if item.value is None and not key.is_flag:
+            draft.origins[key.field] = origin
+            self._error(draft, origin, "missing value", _COMMA_ADVICE if in_command else "")
+        elif key.field == "command":
+            self._set(draft, key, item.value or "", origin)
+        else:
+            value = item.value or ""
+            keeps_quotes = key.field in ("touch", "mounts")
+            self._set(draft, key, value if keeps_quotes else unquote(value), origin)
+        return key.field == "command"
+
+    def _set(
+        self, draft: _DaemonDraft, key: KeyDefinition, value: str, origin: ConfigOrigin
+    ) -> None:
+        draft.origins[key.field] = origin
+        try:
+            parsed = key.parse(value)
+        except ValueError as error:
+            self._error(draft, origin, str(error))
+            return
+        if key.adds or (key.field == "touch" and draft.name):
+            parsed = (*_as_tuple(draft.fields.get(key.field, ())), *_as_tuple(parsed))
+        draft.fields[key.field] = parsed
+
+    def _report_unknown_key(
+        self, draft: _DaemonDraft, origin: ConfigOrigin, name: str, advice: str
+    ) -> None:
+        """Report an unknown daemon key, with a spelling suggestion if available."""
+        suggestion = self._suggestions.get(name, "")
+        if name not in self._suggestions:
+            cutoff = 0.6 if len(self._suggestions) < _MAX_SUGGESTIONS else 1
+            suggestion = suggest(keys.normalize(name), keys.list_names(), cutoff)
+            self._suggestions[name] = suggestion
+        full_advice = "; or ".join(text for text in (suggestion, advice) if text)
+        self._error(draft, origin, "unknown daemon key", full_advice)
+
+    def _error(
+        self, draft: _DaemonDraft, origin: ConfigOrigin, reason: str, advice: str = ""
+    ) -> None:
+        draft.broken = True
+        self._problems.append(ConfigProblem(origin, reason, _label(draft), advice))
+
+
+def _build_daemon(draft: _DaemonDraft) -> DaemonSpec:
+    fields: dict[str, Any] = draft.fields | {"name": draft.name}
+    return DaemonSpec(origin=draft.origin, **fields)
+
+
+def _is_cron(draft: _DaemonDraft) -> bool:
+    return "starts_late" in draft.fields
+
+
+def _command_of(draft: _DaemonDraft) -> Command:
+    command: Command = draft.fields["command"]  # type: ignore[assignment]
+    return command
+
+
+def _as_tuple(value: object) -> tuple[object, ...]:
+    return value if isinstance(value, tuple) else ()
+
+
+def _label(draft: _DaemonDraft) -> str:
+    """Return the daemon name to use in messages before names are assigned."""
+    return draft.name or str(draft.fields.get("name", "")) or _program_of(draft)
+
+
+def _program_of(draft: _DaemonDraft) -> str:
+    """Derive a daemon name from the command, or return ""."""
+    if "command" not in draft.fields:
+        return ""
+    return keys.sanitize_name(find_program_name(_command_of(draft).text))

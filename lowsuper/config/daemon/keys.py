@@ -1,0 +1,489 @@
+"""The table of daemon keys, shared by `attach-daemon2` and `[daemon:NAME]` sections.
+
+A new key needs a row here, a field in `core.spec.model.DaemonSpec` and a manual entry; see
+docs/generate.py.
+"""
+
+from __future__ import annotations
+
+from lowsuper.config import values
+from lowsuper.config.values import MAX_NAME_LENGTH, NAME_PUNCTUATION, parse_name
+from lowsuper.core.base import units
+from lowsuper.core.base.record import Record
+from lowsuper.core.spec.command import parse_command
+from lowsuper.core.spec.values import Credential, Endpoint, EnvChange, ListenSocket
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+
+SOCKET = "socket"
+"""The `listen` value that refers to the addresses of the master's `socket` options."""
+
+
+class KeyDefinition(Record):
+    """The declaration of a daemon key or machine key."""
+
+    names: tuple[str, ...]  # the canonical name, then its aliases
+    parse: Callable[[str], object]  # raises ValueError for an invalid value
+    field: str  # the field of DaemonSpec or Machine that stores the value
+    value_type: str  # see `config.values`
+    adds: bool = False  # the field is a tuple, and each occurrence appends to it
+
+    @property
+    def is_flag(self) -> bool:
+        """Whether the key can be written without a value."""
+        return self.value_type == values.BOOLEAN
+
+
+def _parse_text(text: str) -> str:
+    if not text:
+        raise ValueError("must not be empty")
+    if "\0" in text:
+        raise ValueError("must not contain a NUL byte")
+    return text
+
+
+def sanitize_name(text: str) -> str:
+    """Convert text to a valid daemon name; return "" if no valid characters remain."""
+    kept = (
+        char if char.isascii() and (char.isalnum() or char in NAME_PUNCTUATION) else "-"
+        for char in text
+    )
+    return "".join(kept).strip("-").lstrip(".-")[: MAX_NAME_LENGTH - 8]
+
+
+def parse_touch(text: str) -> tuple[str, ...]:
+    """Parse a path list such as `a;b;"c;d"`; quotes and backslashes escape semicolons."""
+    files: list[str] = []
+    current: list[str] = []
+    quote = ""
+    escaped = False
+    for char in text:
+        if escaped:
+            current.append(char)
+            escaped = False
+        elif char == "\\":
+            escaped = True
+        elif quote:
+            if char == quote:
+                quote = ""
+            else:
+                current.append(char)
+        elif char in "\"'":
+            quote = char
+        elif char == ";":
+            files.append("".join(current).strip())
+            current.clear()
+        else:
+            current.append(char)
+    if quote:
+        raise ValueError(f"missing closing {quote}")
+    files.append("".join(current).strip())
+    paths = tuple(name for name in files if name)
+    if not paths:
+        raise ValueError("must not be empty")
+    return paths
+
+
+def parse_pidfile(text: str) -> str:
+    """Validate a pidfile path and return it unchanged."""
+    path = _parse_text(text)
+    if path.rpartition("/")[2] in ("", ".", ".."):
+        raise ValueError("must be a file, not a directory")
+    return path
+
+
+def parse_tty(text: str) -> str:
+    """Parse a terminal path; a bare name such as ttyS0 is relative to /dev."""
+    path = text if text.startswith("/") else f"/dev/{text}"
+    if not text or path.endswith("/") or "\0" in text:
+        raise ValueError("expected a terminal device such as /dev/ttyS0")
+    return path
+
+
+def parse_env(text: str) -> tuple[EnvChange, ...]:
+    """Parse an environment assignment of the form `NAME=value`."""
+    name, equals, value = text.partition("=")
+    name = name.strip()
+    if not equals or not is_variable_name(name) or "\0" in value:
+        raise ValueError("expected NAME=value")
+    return (EnvChange(name, value),)
+
+
+def is_variable_name(name: str) -> bool:
+    """Return whether a string is a valid environment variable name."""
+    return bool(name) and not any(char in "=\0" or char.isspace() for char in name)
+
+
+def parse_envfile(text: str) -> tuple[str, ...]:
+    """Validate an environment file path, keeping the `-` prefix that makes it optional."""
+    _parse_text(text.removeprefix("-"))
+    return (text,)
+
+
+def parse_credential(text: str) -> tuple[Credential, ...]:
+    """Parse a credential of the form `NAME:FILE`."""
+    name, colon, path = text.partition(":")
+    name, path = name.strip(), path.strip()
+    if not colon or not path or "\0" in path:
+        raise ValueError("expected NAME:FILE")
+    if name in ("", ".", "..") or "/" in name or not name.isprintable() or len(name) > 200:
+        raise ValueError(f"invalid credential name {name!r}; must be a valid file name")
+    return (Credential(name, path),)
+
+
+def parse_listen(text: str) -> tuple[ListenSocket, ...]:
+    """Parse `ADDRESS [NAME]`; the address `socket` refers to the `socket` options."""
+    from lowsuper.config.instance.stats import parse_endpoint
+
+    address, _, name = text.strip().partition(" ")
+    name = name.strip()
+    if name and (":" in name or not name.isascii() or not name.isprintable() or " " in name):
+        raise ValueError(
+            f"invalid socket name {name!r}; must be printable ASCII without spaces or colons"
+        )
+    if address == SOCKET:
+        return (ListenSocket(Endpoint(address, SOCKET, ""), name),)
+    if address.endswith(":0") and address[0] not in "/@":
+        raise ValueError(
+            "port 0 (automatic allocation) is supported only in a [daemon:NAME] section"
+        )
+    return (ListenSocket(parse_endpoint(address), name),)
+
+
+def parse_timeout(text: str) -> units.Ns:
+    """Parse a duration that must be greater than 0."""
+    timeout = units.parse_duration(text)
+    if not timeout:
+        raise ValueError("must be greater than 0")
+    return timeout
+
+
+def parse_maxsize(text: str) -> int:
+    """Parse the size at which a log file is rotated."""
+    from lowsuper.config.daemon import logs
+
+    return logs.parse_maxsize(text)
+
+
+def parse_backups(text: str) -> int:
+    """Parse the number of rotated log files to keep."""
+    from lowsuper.config.daemon import logs
+
+    return logs.parse_backups(text)
+
+
+def parse_umask(text: str) -> int:
+    """Parse an octal umask."""
+    mask = units.parse_mode(text)
+    if mask > 0o777:
+        raise ValueError("must be at most 777")
+    return mask
+
+
+def parse_nice(text: str) -> int:
+    """Parse a nice value from -20 to 19."""
+    return units.parse_int(text, -20, 19)
+
+
+def parse_oom_score(text: str) -> int:
+    """Parse an oom_score_adj value from -1000 to 1000."""
+    return units.parse_int(text, -1000, 1000)
+
+
+def parse_caps(text: str) -> tuple[int, ...]:
+    """Parse a list of capability names."""
+    from lowsuper.config.daemon import isolation
+
+    return isolation.parse_caps(text)
+
+
+def parse_seccomp(text: str) -> tuple[str, ...]:
+    """Parse a seccomp policy name: `off`, `default` or a file that is read later."""
+    return (_parse_text(text),)
+
+
+def parse_namespaces(text: str) -> tuple[str, ...]:
+    """Parse a list of namespace types."""
+    from lowsuper.config.daemon import isolation
+
+    return isolation.parse_namespaces(text)
+
+
+def parse_hostname(text: str) -> str:
+    """Validate and return a hostname."""
+    from lowsuper.config.daemon import isolation
+
+    return isolation.parse_hostname(text)
+
+
+def parse_legion(text: str) -> str:
+    """Validate and return a legion name."""
+    if not text or " " in text:
+        raise ValueError("invalid legion name")
+    return text
+
+
+def parse_netns(text: str) -> str:
+    """Parse a network namespace name or path."""
+    from lowsuper.config.daemon import isolation
+
+    return isolation.parse_netns(text)
+
+
+def parse_root(text: str) -> str:
+    """Parse the absolute path of a daemon's root directory."""
+    from lowsuper.config.daemon import isolation
+
+    return isolation.parse_absolute_path(text)
+
+
+def parse_mounts(text: str) -> object:
+    """Parse a semicolon-separated list of bind mounts."""
+    from lowsuper.config.daemon import isolation
+
+    return isolation.parse_mounts(parse_touch(text))
+
+
+def parse_ready(text: str) -> object:
+    """Parse a readiness probe."""
+    from lowsuper.config.daemon import readiness
+
+    return readiness.parse_ready(text)
+
+
+def parse_health(text: str) -> object:
+    """Parse a health check probe."""
+    from lowsuper.config.daemon import readiness
+
+    return readiness.parse_health(text)
+
+
+def parse_count(text: str) -> int:
+    """Parse a positive count."""
+    return units.parse_int(text, 1, 1_000_000)
+
+
+def restart_parser(name: str) -> Callable[[str], object]:
+    """Return a lazily importing wrapper for `config.daemon.restart.parse_<name>`."""
+
+    def parse(text: str) -> object:
+        from lowsuper.config.daemon import restart
+
+        return getattr(restart, f"parse_{name}")(text)
+
+    return parse
+
+
+def parse_type(text: str) -> str:
+    """Parse the daemon type: simple or oneshot."""
+    from lowsuper.config.daemon import readiness
+
+    return readiness.parse_type(text)
+
+
+def parse_start(text: str) -> str:
+    """Parse the start mode: auto, early, on-demand or manual."""
+    from lowsuper.config.daemon import activation
+
+    return activation.parse_start(text)
+
+
+def parse_access(text: str) -> str:
+    """Parse `notify_access`: main or all."""
+    from lowsuper.config.daemon import readiness
+
+    return readiness.parse_access(text)
+
+
+def schedule_parser(name: str) -> Callable[[str], object]:
+    """Return a lazily importing wrapper for `config.daemon.cron.parse_<name>`."""
+
+    def parse(text: str) -> object:
+        from lowsuper.config.daemon import cron
+
+        return getattr(cron, f"parse_{name}")(text)
+
+    return parse
+
+
+def parse_names(text: str) -> tuple[str, ...]:
+    """Parse a list of daemon or group names."""
+    from lowsuper.config.daemon import readiness
+
+    return readiness.parse_names(text)
+
+
+def parse_output(text: str) -> object:
+    """Parse a daemon's log destination."""
+    from lowsuper.config.daemon import logs
+
+    return logs.parse_output(text)
+
+
+def _limit(resource: str, value_type: str) -> KeyDefinition:
+    """Declare the `rlimit_*` key for a resource."""
+
+    def parse_limit(text: str) -> object:
+        from lowsuper.config.daemon import isolation
+
+        return isolation.parse_limit(resource, text)
+
+    return KeyDefinition((f"rlimit_{resource}",), parse_limit, "limits", value_type, adds=True)
+
+
+def _cgroup(file: str, value_type: str) -> KeyDefinition:
+    """Declare the `cgroup_*` key for a cgroup interface file."""
+
+    def parse_setting(text: str) -> object:
+        from lowsuper.config.daemon import cgroups
+
+        return cgroups.parse_setting(file, text)
+
+    name = f"cgroup_{file.replace('.', '_')}"
+    return KeyDefinition((name,), parse_setting, "cgroup", value_type, adds=True)
+
+
+KEYS = (
+    KeyDefinition(("command", "cmd", "exec"), parse_command, "command", values.COMMAND),
+    KeyDefinition(("name",), parse_name, "name", values.NAME),
+    KeyDefinition(("control",), units.parse_bool, "control", values.BOOLEAN),
+    KeyDefinition(("touch",), parse_touch, "touch", "PATH[;PATH...]"),
+    KeyDefinition(("stopsignal", "stop_signal"), units.parse_signal, "stop_signal", values.SIGNAL),
+    KeyDefinition(
+        ("reloadsignal", "reload_signal"), units.parse_signal, "reload_signal", values.SIGNAL
+    ),
+    KeyDefinition(("stop_group",), units.parse_bool, "stop_group", values.BOOLEAN),
+    KeyDefinition(("stdin",), units.parse_bool, "stdin", values.BOOLEAN),
+    KeyDefinition(("tty",), parse_tty, "tty", "DEVICE"),
+    KeyDefinition(("uid", "user"), _parse_text, "user", values.USER),
+    KeyDefinition(("gid", "group"), _parse_text, "group", values.GROUP),
+    KeyDefinition(("ns_pid",), units.parse_bool, "ns_pid", values.BOOLEAN),
+    KeyDefinition(("ns_init",), units.parse_bool, "ns_init", values.BOOLEAN),
+    KeyDefinition(("chdir",), _parse_text, "chdir", values.DIRECTORY),
+    KeyDefinition(("max_throttle",), units.parse_duration, "max_throttle", values.TIME),
+    KeyDefinition(("stop_timeout",), units.parse_duration, "stop_timeout", values.TIME),
+    KeyDefinition(("pidfile",), parse_pidfile, "pidfile", values.PATH),
+    KeyDefinition(("freq",), parse_timeout, "freq", values.TIME),
+    KeyDefinition(("daemonize", "daemon"), units.parse_bool, "daemonize", values.BOOLEAN),
+    KeyDefinition(("notifypid", "notify_pid"), units.parse_bool, "notify_pid", values.BOOLEAN),
+    KeyDefinition(("env",), parse_env, "env", "NAME=VALUE", adds=True),
+    KeyDefinition(("envfile",), parse_envfile, "envfile", "[-]PATH", adds=True),
+    KeyDefinition(("credential",), parse_credential, "credentials", "NAME:PATH", adds=True),
+    KeyDefinition(("clean_env",), units.parse_bool, "clean_env", values.BOOLEAN),
+    KeyDefinition(("listen",), parse_listen, "listen", "ADDRESS [NAME]", adds=True),
+    KeyDefinition(("type",), parse_type, "kind", "simple|oneshot"),
+    KeyDefinition(("groups",), parse_names, "groups", values.NAMES, adds=True),
+    KeyDefinition(("ready",), parse_ready, "ready", "PROBE"),
+    KeyDefinition(("health",), parse_health, "health", "PROBE"),
+    KeyDefinition(("health_every",), parse_timeout, "health_every", values.TIME),
+    KeyDefinition(("health_fails",), parse_count, "health_fails", values.INTEGER),
+    KeyDefinition(("health_grace",), units.parse_duration, "health_grace", values.TIME),
+    KeyDefinition(("restart",), restart_parser("restart"), "restart", "always|on-failure|never"),
+    KeyDefinition(("backoff",), restart_parser("backoff"), "backoff", values.TIME_RANGE),
+    KeyDefinition(
+        ("max_restarts",), restart_parser("max_restarts"), "max_restarts", "COUNT[/TIME]"
+    ),
+    KeyDefinition(("on_give_up",), restart_parser("give_up"), "on_give_up", "stop|exit"),
+    KeyDefinition(("success_codes",), restart_parser("codes"), "success_codes", "CODE,..."),
+    KeyDefinition(("quick_restart",), units.parse_bool, "quick_restart", values.BOOLEAN),
+    KeyDefinition(("start_timeout",), parse_timeout, "start_timeout", values.TIME),
+    KeyDefinition(("min_uptime",), units.parse_duration, "min_uptime", values.TIME),
+    KeyDefinition(("watchdog",), parse_timeout, "watchdog", values.TIME),
+    KeyDefinition(("notify_access",), parse_access, "notify_access", "main|all"),
+    KeyDefinition(("requires",), parse_names, "requires", values.NAMES, adds=True),
+    KeyDefinition(("wants",), parse_names, "wants", values.NAMES, adds=True),
+    KeyDefinition(("after",), parse_names, "after", values.NAMES, adds=True),
+    KeyDefinition(("at",), schedule_parser("at"), "at", "MINUTE HOUR DAY MONTH WEEKDAY", adds=True),
+    KeyDefinition(("every",), schedule_parser("every"), "every", values.TIME),
+    KeyDefinition(("timezone",), _parse_text, "timezone", "ZONE"),
+    KeyDefinition(("jitter",), parse_timeout, "jitter", values.TIME),
+    KeyDefinition(("start",), parse_start, "start", "auto|early|on-demand|manual"),
+    KeyDefinition(("overlap",), units.parse_bool, "overlap", values.BOOLEAN),
+    KeyDefinition(("idle_stop",), parse_timeout, "idle_stop", values.TIME),
+    KeyDefinition(("legion",), parse_legion, "legion", "LEGION"),
+    KeyDefinition(("namespaces",), parse_namespaces, "namespaces", "NAMESPACE,...", adds=True),
+    KeyDefinition(("hostname",), parse_hostname, "hostname", "HOSTNAME"),
+    KeyDefinition(("netns",), parse_netns, "netns", "NAME|PATH"),
+    KeyDefinition(("root",), parse_root, "root", values.DIRECTORY),
+    KeyDefinition(("mounts",), parse_mounts, "mounts", "SOURCE:TARGET[:ro][;...]", adds=True),
+    KeyDefinition(("log",), parse_output, "log", "PATH|stdout|stderr|null|ring[:SIZE]"),
+    KeyDefinition(("log_maxsize",), parse_maxsize, "log_maxsize", values.SIZE),
+    KeyDefinition(("log_max_age",), parse_timeout, "log_max_age", values.TIME),
+    KeyDefinition(("log_backups",), parse_backups, "log_backups", values.INTEGER),
+    KeyDefinition(("umask",), parse_umask, "umask", values.MODE),
+    KeyDefinition(("nice",), parse_nice, "nice", values.INTEGER),
+    KeyDefinition(("oom_score", "oom_score_adj"), parse_oom_score, "oom_score", values.INTEGER),
+    KeyDefinition(("no_new_privs",), units.parse_bool, "no_new_privs", values.BOOLEAN),
+    KeyDefinition(("caps",), parse_caps, "caps", "CAPABILITY,...|none", adds=True),
+    KeyDefinition(("seccomp",), parse_seccomp, "seccomp", "off|default|PATH"),
+    _limit("as", "SIZE[:SIZE]"),
+    _limit("core", "SIZE[:SIZE]"),
+    _limit("cpu", "TIME[:TIME]"),
+    _limit("data", "SIZE[:SIZE]"),
+    _limit("fsize", "SIZE[:SIZE]"),
+    _limit("memlock", "SIZE[:SIZE]"),
+    _limit("msgqueue", "SIZE[:SIZE]"),
+    _limit("nice", "NICE[:NICE]"),
+    _limit("nofile", "COUNT[:COUNT]"),
+    _limit("nproc", "COUNT[:COUNT]"),
+    _limit("rtprio", "PRIORITY[:PRIORITY]"),
+    _limit("rttime", "TIME[:TIME]"),
+    _limit("sigpending", "COUNT[:COUNT]"),
+    _limit("stack", "SIZE[:SIZE]"),
+    _cgroup("memory.max", "SIZE|max"),
+    _cgroup("memory.high", "SIZE|max"),
+    _cgroup("memory.low", "SIZE|max"),
+    _cgroup("memory.min", "SIZE|max"),
+    _cgroup("memory.swap.max", "SIZE|max"),
+    _cgroup("memory.oom.group", values.BOOLEAN),
+    _cgroup("pids.max", "COUNT|max"),
+    _cgroup("cpu.max", "PERCENT%%|QUOTA PERIOD|max"),
+    _cgroup("cpu.weight", values.INTEGER),
+    _cgroup("cpu.idle", values.BOOLEAN),
+    _cgroup("io.weight", values.INTEGER),
+    _cgroup("io.max", "MAJOR:MINOR LIMIT=N..."),
+    _cgroup("cpuset.cpus", "RANGE,..."),
+    _cgroup("cpuset.mems", "RANGE,..."),
+)
+"""Every daemon key."""
+
+_TEXT_PARSERS = (_parse_text, parse_pidfile, parse_env, parse_envfile, parse_output)
+
+NAMES = {name: key for key in KEYS for name in key.names}
+"""Daemon keys by name, including aliases."""
+
+
+def normalize(name: str) -> str:
+    """Normalize a key name by replacing hyphens with underscores."""
+    return name.strip().replace("-", "_")
+
+
+def find_key(name: str) -> KeyDefinition | None:
+    """Look up a daemon key, treating hyphens and underscores as equivalent."""
+    return NAMES.get(normalize(name))
+
+
+def takes_text(key: KeyDefinition) -> bool:
+    """Return whether a key accepts free-form text, such as a path or a user name."""
+    return key.parse in _TEXT_PARSERS
+
+
+def is_valid_item(text: str) -> bool:
+    """Return whether text is a valid `attach-daemon2` item other than the command."""
+    name, equals, value = text.partition("=")
+    key = find_key(name)
+    if key is None or key.field == "command" or not (equals or key.is_flag):
+        return False
+    try:
+        key.parse(value.strip())
+    except ValueError:
+        return False
+    return True
+
+
+def list_names() -> list[str]:
+    """Return all daemon key names, for spelling suggestions."""
+    return list(NAMES)

@@ -1,0 +1,162 @@
+"""Parsers and checks for log destinations and log rotation."""
+
+from __future__ import annotations
+
+from lowsuper.core.base.units import parse_duration, parse_int, parse_size
+from lowsuper.core.spec.values import ConfigProblem, OutputTarget
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Container, Iterable, Iterator
+
+    from lowsuper.config.read.option import Option
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+FORMATS = ("text", "json")
+
+MAX_BACKUPS = 999
+RING_BYTES = 256 * 1024
+MIN_RING_BYTES, MAX_RING_BYTES = 4096, 64 << 20
+MIN_FILE_BYTES = 4096
+_STREAM_NAMES = ("stdout", "stderr", "null")
+_ALIASES = {
+    "/dev/stdout": "stdout",
+    "/dev/fd/1": "stdout",
+    "/proc/self/fd/1": "stdout",
+    "/dev/stderr": "stderr",
+    "/dev/fd/2": "stderr",
+    "/proc/self/fd/2": "stderr",
+    "/dev/null": "null",
+}
+
+
+def parse_output(text: str) -> OutputTarget:
+    """Parse a log destination: `stdout`, `stderr`, `null`, `ring[:SIZE]` or a path."""
+    word = _ALIASES.get(text, text)
+    if word in _STREAM_NAMES:
+        return OutputTarget(word)
+    kind, colon, size = text.partition(":")
+    if kind == "ring":
+        return OutputTarget("ring", size=_parse_ring(size) if colon else RING_BYTES)
+    if not text:
+        raise ValueError("must not be empty")
+    if "\0" in text:
+        raise ValueError("must not contain a NUL byte")
+    if "/" not in text:
+        raise ValueError(
+            f"expected {', '.join(_STREAM_NAMES)}, ring, ring:SIZE or a path containing a slash"
+        )
+    if text.rpartition("/")[2] in ("", ".", ".."):
+        raise ValueError("must be a file, not a directory")
+    return OutputTarget("file", path=text)
+
+
+def _parse_ring(text: str) -> int:
+    size = parse_size(text)
+    if not MIN_RING_BYTES <= size <= MAX_RING_BYTES:
+        raise ValueError("ring size must be between 4k and 64M")
+    return size
+
+
+def parse_maxsize(text: str) -> int:
+    """Parse the rotation size in bytes; a minimum of 4k prevents constant rotation."""
+    size = parse_size(text)
+    if size < MIN_FILE_BYTES:
+        raise ValueError("must be at least 4k")
+    if size >= 1 << 62:
+        raise ValueError("exceeds the maximum file size")
+    return size
+
+
+def parse_backups(text: str) -> int:
+    """Parse the number of rotated log files to keep, from 0 to 999."""
+    return parse_int(text, 0, MAX_BACKUPS)
+
+
+def parse_max_age(text: str) -> Ns:
+    """Parse the age at which a log file is rotated."""
+    age = parse_duration(text)
+    if not age:
+        raise ValueError("must be greater than 0")
+    return age
+
+
+def _parse_path(text: str) -> str:
+    if text.rpartition("/")[2] in ("", ".", ".."):
+        raise ValueError("must be a file, not a directory")
+    return text
+
+
+_OPTIONS: dict[str, Callable[[str], object]] = {
+    "log_maxsize": parse_maxsize,
+    "log_max_age": parse_max_age,
+    "log_backups": parse_backups,
+    "log_backupname": _parse_path,
+    "log_format": str,
+}
+
+
+def parse_option(field: str, text: str) -> object:
+    """Parse the value of the master log option that sets `field` in `MasterSpec`."""
+    return _OPTIONS[field](text)
+
+
+def apply_default(
+    spec: MasterSpec, option: Option, used: Container[str], problems: list[ConfigProblem]
+) -> MasterSpec:
+    """Apply the master's `log` option to every daemon that has no log destination.
+
+    Older files may use `log` as a placeholder. The option is therefore ignored if it is among the
+    `used` placeholders, and an invalid value is only a warning.
+    """
+    if option.name in used:
+        return spec
+    try:
+        output = parse_output(option.value)
+    except ValueError as error:
+        problems.append(ConfigProblem(option.origin, f"{error}; option ignored", is_error=False))
+        return spec
+    return spec.replace(
+        daemons=tuple(
+            daemon.replace(log=output) if daemon.log is None and daemon.tty is None else daemon
+            for daemon in spec.daemons
+        )
+    )
+
+
+def find_problems(
+    spec: MasterSpec, fields: Iterable[str], daemons: Iterable[DaemonSpec]
+) -> Iterator[tuple[str, str, str, str, bool]]:
+    """Yield (daemon or "", key, reason, advice, is_error) for each unusable log setting.
+
+    `fields` lists the master's rotation settings that are set. `daemons` lists the daemons that use
+    rotation or a ring buffer.
+    """
+    has_log = spec.logto or spec.logto2 or spec.daemonize or spec.daemonize2
+    jailed = "not supported in a jail, because the logger process would have to run outside it"
+    for field in fields:
+        key = field.replace("_", "-")
+        if spec.jail is not None:
+            yield "", key, jailed, "rotate the file from outside, and use touch-logreopen", True
+        elif not has_log:
+            # Only a warning, because uWSGI accepts this.
+            yield "", key, "has no effect without a log file", "add logto = FILE", False
+    if spec.log_backups is not None and spec.log_backupname is not None:
+        yield (
+            "",
+            "log-backupname",
+            "conflicts with log-backups, which numbers rotated files",
+            "",
+            True,
+        )
+    for daemon in daemons:
+        key = next((key for key in _KEYS if getattr(daemon, key) is not None), "log")
+        if spec.jail is not None:
+            advice = "write to a file, and rotate it from outside with copytruncate"
+            yield daemon.name, key, jailed, advice, True
+        elif key != "log" and (daemon.log is None or daemon.log.kind != "file"):
+            yield daemon.name, key, "has no effect without a log file", "add log = FILE", True
+
+
+_KEYS = ("log_maxsize", "log_max_age", "log_backups")

@@ -1,0 +1,342 @@
+"""Parse and validate readiness probes, health checks and dependencies."""
+
+from __future__ import annotations
+
+from lowsuper.config.values import parse_choice, parse_name
+from lowsuper.core.base.units import nearest_name
+from lowsuper.core.spec.model import MANUAL, ON_DEMAND, is_scheduled, starts_with_master
+from lowsuper.core.spec.values import ProbeSpec
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+    from lowsuper.core.spec.model import DaemonSpec
+
+    Finding = tuple[str, str, str, str, bool]  # daemon, key, reason, advice, is_error
+
+KINDS = ("exec", "tcp", "unix", "http", "file", "log", "pidfile", "notify", "fd")
+HEALTH_KINDS = ("exec", "tcp", "unix", "http")  # repeatable probes, usable as health checks
+TYPES = ("simple", "oneshot")
+ACCESS = ("main", "all")
+_KINDS_WITHOUT_TARGET = ("pidfile", "notify")  # kinds without a target
+_READY_SYNTAX = (
+    "exec:COMMAND, tcp:HOST:PORT, unix:PATH, http://HOST:PORT/PATH, file:PATH, log:REGEX, pidfile,"
+    " notify or fd:N"
+)
+_HEALTH_SYNTAX = "exec:COMMAND, tcp:HOST:PORT, unix:PATH or http://HOST:PORT/PATH"
+_MAX_SOCKET_PATH = 107  # bytes of sun_path, less the NUL: see unix(7)
+_MAX_REGEX_LENGTH = 1000
+_FDS = range(3, 1024)
+_MAX_SUGGESTIONS = 20  # suggestions are slow with many daemons
+
+
+def parse_type(text: str) -> str:
+    """Parse the daemon type: simple or oneshot."""
+    return parse_choice(text, TYPES)
+
+
+def parse_access(text: str) -> str:
+    """Parse `notify_access`: main or all."""
+    return parse_choice(text, ACCESS)
+
+
+def parse_names(text: str) -> tuple[str, ...]:
+    """Parse names separated by commas, semicolons or whitespace, removing duplicates."""
+    words = text.replace(",", " ").replace(";", " ").split()
+    if not words:
+        raise ValueError("must not be empty")
+    for word in words:
+        if any(char in word for char in "*?["):
+            raise ValueError(f"wildcards are not supported in {word}; list each name")
+        try:
+            parse_name(word)
+        except ValueError as error:
+            raise ValueError(f"invalid name {word}: {error}") from None
+    return tuple(dict.fromkeys(words))
+
+
+def parse_ready(text: str) -> ProbeSpec:
+    """Parse a readiness probe of the form `KIND[:TARGET]`."""
+    kind, colon, target = text.strip().partition(":")
+    kind, target = kind.strip().lower(), target.strip()
+    if kind not in KINDS:
+        suggestion = nearest_name(kind, KINDS)
+        hint = f"; did you mean {suggestion}?" if suggestion else f"; expected {_READY_SYNTAX}"
+        raise ValueError(f"unknown readiness probe {kind or text!r}{hint}")
+    if kind in _KINDS_WITHOUT_TARGET:
+        if colon:
+            raise ValueError(f"{kind} takes no argument")
+        return ProbeSpec(kind)
+    if not target:
+        raise ValueError(f"missing argument after {kind}:")
+    if "\0" in target:
+        raise ValueError("must not contain a NUL byte")
+    parse = _TARGETS.get(kind)
+    return ProbeSpec(kind, target if parse is None else parse(target))
+
+
+def parse_health(text: str) -> ProbeSpec:
+    """Parse a health check probe: exec, tcp, unix or http."""
+    kind = text.partition(":")[0].strip().lower()
+    if kind in KINDS and kind not in HEALTH_KINDS:
+        raise ValueError(f"{kind} cannot be used as a health check; expected {_HEALTH_SYNTAX}")
+    if kind not in KINDS:
+        raise ValueError(f"unknown health check; expected {_HEALTH_SYNTAX}")
+    return parse_ready(text)
+
+
+def _parse_http(target: str) -> str:
+    """Normalize an HTTP probe target to //HOST:PORT/PATH."""
+    address, _, path = target.removeprefix("//").partition("/")
+    if not target.startswith("//") or not address:
+        raise ValueError("expected http://HOST:PORT/PATH")
+    if not (path.isascii() and path.isprintable()) or " " in path or "#" in path:
+        raise ValueError(
+            "invalid URL path; percent-encode spaces (%20), # and non-ASCII characters"
+        )
+    if ":" not in address.rpartition("]")[2]:
+        address += ":80"
+    if address.startswith(":"):
+        raise ValueError("missing host before the port")
+    return f"//{_parse_tcp(address)}/{path}"
+
+
+def _parse_expression(text: str) -> str:
+    import re
+
+    if len(text) > _MAX_REGEX_LENGTH:
+        raise ValueError(f"regular expression must be at most {_MAX_REGEX_LENGTH} characters long")
+    try:
+        re.compile(text)
+    except (re.error, OverflowError, RecursionError) as error:
+        raise ValueError(f"invalid Python regular expression: {error}") from None
+    return text
+
+
+def _parse_path(target: str) -> str:
+    if target.endswith("/"):
+        raise ValueError("must be a file, not a directory")
+    return target
+
+
+def _parse_unix(target: str) -> str:
+    if len(target.encode("utf-8", "surrogateescape")) > _MAX_SOCKET_PATH:
+        raise ValueError(f"socket path must be at most {_MAX_SOCKET_PATH} bytes long")
+    if target == "@":
+        raise ValueError("missing socket name after @")
+    return _parse_path(target)
+
+
+def _parse_fd(target: str) -> str:
+    if not (target.isascii() and target.isdigit()) or int(target) not in _FDS:
+        raise ValueError(f"file descriptor must be between {_FDS[0]} and {_FDS[-1]}")
+    return str(int(target))
+
+
+def _parse_tcp(target: str) -> str:
+    """Normalize `[HOST:]PORT`; HOST must be an IP address or localhost (the default)."""
+    host, colon, port = target.rpartition(":")
+    if not (port.isascii() and port.isdigit() and 1 <= int(port[:6]) <= 65535):
+        raise ValueError("expected HOST:PORT with a port from 1 to 65535")
+    if not colon or host in ("", "*", "localhost"):
+        return f"localhost:{int(port)}"
+    if host.startswith("[") and host.endswith("]"):
+        if not is_ipv6(host[1:-1]):
+            raise ValueError(f"invalid IPv6 address {host}")
+    elif ":" in host:
+        raise ValueError(f"an IPv6 address must be in brackets: [{host}]:{port}")
+    elif not is_ipv4(host):
+        # A DNS lookup could block, and would let the DNS server choose the probe's target.
+        raise ValueError(f"cannot use hostname {host}; specify an IP address or localhost")
+    return f"{host}:{int(port)}"
+
+
+_TARGETS = {
+    "tcp": _parse_tcp,
+    "unix": _parse_unix,
+    "http": _parse_http,
+    "file": _parse_path,
+    "log": _parse_expression,
+    "fd": _parse_fd,
+}
+"""The target parser for each probe kind; exec commands are kept unchanged."""
+
+
+def is_ipv4(text: str) -> bool:
+    """Return whether text is a dotted-decimal IPv4 address; see inet_pton(3)."""
+    parts = text.split(".")
+    return len(parts) == 4 and all(_is_byte(part) for part in parts)
+
+
+def _is_byte(text: str) -> bool:
+    is_number = text.isascii() and text.isdigit() and len(text) <= 3
+    return is_number and int(text) <= 255 and str(int(text)) == text
+
+
+def is_ipv6(text: str) -> bool:
+    """Return whether text is an IPv6 address without a zone ID; see inet_pton(3)."""
+    head, double, tail = text.partition("::")
+    groups = [group for side in (head, tail) if side for group in side.split(":")]
+    count = len(groups)
+    if groups and is_ipv4(groups[-1]) and (tail or not double):
+        groups.pop()
+        count += 1
+    if not all(1 <= len(group) <= 4 and not group.strip(_HEX) for group in groups):
+        return False
+    return count < 8 if double else count == 8
+
+
+_HEX = "0123456789abcdefABCDEF"
+
+
+# Consistency checks.
+
+
+def find_problems(daemons: Sequence[DaemonSpec], names: Iterable[str] = ()) -> Iterator[Finding]:
+    """Yield (daemon, key, reason, advice, is_error) for each probe or dependency problem.
+
+    `names` lists further valid dependency targets: daemons that could not be parsed.
+    """
+    for daemon in daemons:
+        yield from _check_type(daemon)
+        yield from _check_health(daemon)
+        if daemon.ready is not None:
+            yield from _check_probe(daemon, daemon.ready)
+    yield from _check_dependencies(daemons, {*names, *(daemon.name for daemon in daemons)})
+
+
+def _check_type(daemon: DaemonSpec) -> Iterator[Finding]:
+    if daemon.kind == "oneshot":
+        for key, value in (
+            ("ready", daemon.ready),
+            ("watchdog", daemon.watchdog),
+            ("health", daemon.health),
+            ("pidfile", daemon.pidfile),
+        ):
+            if value is not None:
+                reason = "conflicts with type = oneshot, which is ready when it exits successfully"
+                yield daemon.name, key, reason, "remove one of them", True
+    elif daemon.start_timeout is not None and daemon.ready is None and daemon.pidfile is None:
+        reason = "has no effect without a readiness probe"
+        yield daemon.name, "start_timeout", reason, f"add ready = {_READY_SYNTAX}", True
+
+
+def _check_health(daemon: DaemonSpec) -> Iterator[Finding]:
+    for key in ("health_every", "health_fails", "health_grace"):
+        if daemon.health is None and getattr(daemon, key) is not None:
+            yield (
+                daemon.name,
+                key,
+                "has no effect without a health check",
+                f"add health = {_HEALTH_SYNTAX}",
+                True,
+            )
+
+
+def _check_probe(daemon: DaemonSpec, ready: ProbeSpec) -> Iterator[Finding]:
+    if ready.kind == "pidfile" and daemon.pidfile is None:
+        yield daemon.name, "ready", "no pidfile is configured", "add pidfile = FILE", True
+    if ready.kind == "log":
+        yield from _check_log_probe(daemon)
+    if ready.kind == "notify" and daemon.root is not None and "net" in daemon.namespaces:
+        reason = (
+            "the notify socket is unreachable with both a separate root and a private "
+            "network namespace"
+        )
+        yield daemon.name, "ready", reason, "use fd:N, or remove one of those settings", True
+    if ready.kind == "notify" and daemon.command.compound and daemon.notify_access != "all":
+        reason = "only the main process may notify, and this command's main process is a shell"
+        yield daemon.name, "ready", reason, "add notify_access = all", False
+
+
+def _check_log_probe(daemon: DaemonSpec) -> Iterator[Finding]:
+    """Yield an error if `ready = log:` is used but the daemon's output is not captured."""
+    if daemon.tty is not None:
+        reason = "output sent to a terminal is not captured"
+        yield daemon.name, "ready", reason, "remove either ready or tty", True
+    elif daemon.log is None and (daemon.pidfile is not None or daemon.stdin):
+        key = "stdin" if daemon.stdin else "a pidfile"
+        reason = f"the output of a daemon with {key} is not captured by default"
+        yield daemon.name, "ready", reason, "add log = ring, or log = FILE", True
+    elif daemon.log is not None and daemon.log.kind in ("null", "stdout", "stderr"):
+        reason = f"output is not captured with log = {daemon.log.kind}"
+        yield daemon.name, "ready", reason, "use log = ring, or log = FILE", True
+
+
+def _check_dependencies(daemons: Sequence[DaemonSpec], names: set[str]) -> Iterator[Finding]:
+    edges: dict[str, tuple[str, ...]] = {}
+    not_autostarted = {each.name: each for each in daemons if not starts_with_master(each)}
+    suggestions: dict[str, str] = {}
+    for daemon in daemons:
+        for key in ("requires", "wants", "after"):
+            for other in getattr(daemon, key):
+                if other == daemon.name:
+                    yield (
+                        daemon.name,
+                        key,
+                        f"{other} cannot depend on itself",
+                        "remove the dependency",
+                        True,
+                    )
+                elif other not in names:
+                    if other not in suggestions and len(suggestions) < _MAX_SUGGESTIONS:
+                        suggestions[other] = nearest_name(other, names)
+                    advice = f"did you mean {suggestions[other]}?" if suggestions.get(other) else ""
+                    yield daemon.name, key, f"unknown daemon {other}", advice, True
+                elif other in not_autostarted and (key, not_autostarted[other].start) != (
+                    "after",
+                    MANUAL,
+                ):
+                    yield (
+                        daemon.name,
+                        key,
+                        _explain_invalid_dependency(not_autostarted[other]),
+                        "remove the dependency",
+                        True,
+                    )
+        others = (*daemon.requires, *daemon.wants, *daemon.after)
+        edges[daemon.name] = tuple(other for other in dict.fromkeys(others) if other != daemon.name)
+    for cycle in find_cycles(edges):
+        first = next(daemon for daemon in daemons if daemon.name == cycle[0])
+        key = next(key for key in ("requires", "wants", "after") if cycle[1] in getattr(first, key))
+        reason = f"dependency cycle: {' -> '.join(cycle)}"
+        yield first.name, key, reason, "remove one dependency", True
+
+
+def _explain_invalid_dependency(daemon: DaemonSpec) -> str:
+    """Return the error for depending on a scheduled, on-demand or manual daemon."""
+    if is_scheduled(daemon):
+        return f"cannot depend on scheduled daemon {daemon.name}"
+    if daemon.start == ON_DEMAND:
+        return (
+            f"cannot depend on on-demand daemon {daemon.name}, whose sockets are already open "
+            "at startup"
+        )
+    return f"cannot depend on {daemon.name}, which has start = manual"
+
+
+def find_cycles(edges: dict[str, tuple[str, ...]]) -> Iterator[tuple[str, ...]]:
+    """Yield dependency cycles, each as a path that starts and ends with the same name.
+
+    `edges` maps each name to its dependencies, excluding itself. A dependency need not be a key.
+    """
+    done: set[str] = set()
+    for start in edges:
+        path: list[str] = []
+        indexes: dict[str, int] = {}
+        stack = [iter((start,))]
+        while stack:
+            name = next(stack[-1], None)
+            if name is None:
+                stack.pop()
+                if path:
+                    finished = path.pop()
+                    del indexes[finished]
+                    done.add(finished)
+            elif name in indexes:
+                yield (*path[indexes[name] :], name)
+            elif name not in done:
+                indexes[name] = len(path)
+                path.append(name)
+                stack.append(iter(edges.get(name, ())))

@@ -1,0 +1,51 @@
+"""Parsers for a daemon's restart policy keys."""
+
+from __future__ import annotations
+
+from lowsuper.config.values import parse_choice
+from lowsuper.core.base.units import SECOND, Ns, parse_duration, parse_int
+
+RESTART_POLICIES = ("always", "on-failure", "never")
+GIVE_UP_ACTIONS = ("stop", "exit")
+_ALIASES = {"on_failure": "on-failure", "no": "never", "yes": "always"}
+
+
+def parse_restart(text: str) -> str:
+    """Parse the restart policy: always, on-failure or never."""
+    return parse_choice(text, RESTART_POLICIES, _ALIASES)
+
+
+def parse_give_up(text: str) -> str:
+    """Parse the action taken when a daemon exceeds its restart limit: stop or exit."""
+    return parse_choice(text, GIVE_UP_ACTIONS, _ALIASES)
+
+
+def parse_backoff(text: str) -> tuple[Ns, Ns]:
+    """Parse `MIN[..MAX]` into the initial and maximum restart delay."""
+    first_text, dots, longest_text = text.partition("..")
+    first = parse_duration(first_text)
+    longest = parse_duration(longest_text) if dots else first
+    if first <= 0:
+        raise ValueError("the initial delay must be greater than 0")
+    if longest < first:
+        raise ValueError("the maximum delay must not be less than the initial delay")
+    return first, longest
+
+
+def parse_max_restarts(text: str) -> tuple[int, Ns]:
+    """Parse a restart limit of the form `COUNT[/INTERVAL]`; the interval defaults to 60s."""
+    count, slash, window = text.partition("/")
+    if not count.strip().isdecimal():
+        raise ValueError("expected COUNT/INTERVAL, such as 5/60s")
+    time = parse_duration(window) if slash else Ns(60 * SECOND)
+    if time <= 0:
+        raise ValueError("the interval must be greater than 0, as in 5/60s")
+    return parse_int(count, 0, 1000), time
+
+
+def parse_codes(text: str) -> tuple[int, ...]:
+    """Parse the list of successful exit codes; 0 is always included."""
+    words = text.replace(",", " ").replace(";", " ").split()
+    if not words:
+        raise ValueError("must not be empty")
+    return tuple(sorted({0, *(parse_int(word, 0, 255) for word in words)}))

@@ -1,0 +1,1 @@
+"""Parsing and validation of options that apply to a whole master."""

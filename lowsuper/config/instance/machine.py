@@ -1,0 +1,244 @@
+"""Parse the [machine] section, which `lowsuper boot` applies before starting daemons.
+
+A new key needs a row here, a field in the machine specification and a step in `init.steps`.
+"""
+
+from __future__ import annotations
+
+from lowsuper.config import values
+from lowsuper.config.daemon.isolation import parse_absolute_path, parse_hostname
+from lowsuper.config.daemon.keys import KeyDefinition, normalize
+from lowsuper.config.instance.hooks import MOUNT_FLAGS
+from lowsuper.config.read.blocks import is_block_line
+from lowsuper.config.read.expand import EXEC_ADVICE, has_unknown, suggest
+from lowsuper.core.base import units
+from lowsuper.core.spec.command import parse_command
+from lowsuper.core.spec.hook import Mount, WriteFile
+from lowsuper.core.spec.machine import (
+    LEASE_SCRIPT,
+    ON_CRASH,
+    SHUTDOWN_MODES,
+    HostInterface,
+    MachineSpec,
+    dhcp_daemon_name,
+)
+from lowsuper.core.spec.model import DaemonSpec
+from lowsuper.core.spec.values import Command, ConfigProblem, ProbeSpec
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from lowsuper.config.read.option import Option
+    from lowsuper.core.spec.values import ConfigOrigin, NetworkLink
+
+SYSCTLS = "/proc/sys/"
+NONE = "none"
+_TAGS = ("UUID", "LABEL", "PARTUUID", "PARTLABEL")
+DHCP = "dhcp"
+
+
+def parse_modules(text: str) -> tuple[str, ...]:
+    """Parse a non-empty list of kernel module names."""
+    names = text.replace(",", " ").split()
+    if not names:
+        raise ValueError("must not be empty")
+    for name in names:
+        if not name.replace("-", "_").isidentifier() and not name.replace("-", "").isalnum():
+            raise ValueError(f"invalid module name {name}; expected a name such as virtio_net")
+    return tuple(names)
+
+
+def parse_sysctl(text: str) -> tuple[WriteFile, ...]:
+    """Convert `NAME=VALUE` to a write to a file under /proc/sys.
+
+    In a dotted name, a slash stands for a literal dot, as in sysctl.conf(5).
+    """
+    name, equals, value = (part.strip() for part in text.partition("="))
+    if not equals or not name or not value:
+        raise ValueError("expected NAME=VALUE, such as net.ipv4.ip_forward=1")
+    parts = name.split(".") if "." in name else name.split("/")
+    words = [part.replace("/", ".") for part in parts]
+    if any(word in ("", ".", "..") or "\0" in word for word in words):
+        raise ValueError(f"invalid kernel parameter name {name}")
+    return (WriteFile(SYSCTLS + "/".join(words), f"{value}\n"),)
+
+
+def parse_mount(text: str) -> tuple[Mount, ...]:
+    """Parse a mount of the form `SOURCE:TARGET:TYPE[:OPTIONS]`; SOURCE may contain colons."""
+    parts = text.split(":")
+    for index in range(1, len(parts) - 1):
+        target, fstype = parts[index], parts[index + 1]
+        if target.startswith("/") and fstype and "/" not in fstype:
+            source, options = ":".join(parts[:index]), ":".join(parts[index + 2 :])
+            break
+    else:
+        raise ValueError(
+            "expected SOURCE:TARGET:TYPE[:OPTIONS], such as /dev/vda2:/data:ext4:noatime"
+        )
+    tag = source.partition("=")[0]
+    if tag in _TAGS:
+        raise ValueError(
+            f"mounting by {tag} is not supported; specify the device, or use fstab = true"
+        )
+    if not source:
+        raise ValueError("missing source; specify a device, or any name for a virtual filesystem")
+    flags, data = 0, []
+    for option in filter(None, options.split(",")):
+        if option in MOUNT_FLAGS:
+            flags |= MOUNT_FLAGS[option]
+        else:
+            data.append(option)
+    target = target.rstrip("/") or "/"
+    return (Mount(fstype, source, target, flags, ",".join(data)),)
+
+
+def parse_interface(text: str) -> tuple[HostInterface, ...]:
+    """Parse a network interface: `NAME,dhcp` or `NAME,address=...,gateway=...`."""
+    from lowsuper.config.instance.network import PLAIN, build_link  # lazy for fast startup
+
+    name, *items = (part.strip() for part in text.split(","))
+    static_items = [item for item in items if item != DHCP]
+    link, reasons = build_link(PLAIN, name, static_items)
+    is_dynamic = len(static_items) < len(items)
+    if is_dynamic and link is not None and (link.addresses or link.gateways):
+        reasons = ["dhcp conflicts with a static address or gateway; remove one of them"]
+    if link is None or reasons:
+        raise ValueError("; ".join(reasons))
+    return (HostInterface(link, dhcp=is_dynamic),)
+
+
+def parse_nameservers(text: str) -> tuple[str, ...]:
+    """Parse a non-empty list of DNS server addresses."""
+    from lowsuper.config.instance.network import parse_server
+
+    servers = tuple(map(parse_server, text.replace(",", " ").split()))
+    if not servers:
+        raise ValueError("must not be empty")
+    return servers
+
+
+def parse_button(text: str) -> str:
+    """Parse the power button action."""
+    return _choose(text, (*SHUTDOWN_MODES, NONE))
+
+
+def parse_on_crash(text: str) -> str:
+    """Parse the action that lowsuper-init takes when the master keeps crashing."""
+    return _choose(text, ON_CRASH)
+
+
+def _choose(text: str, choices: Sequence[str]) -> str:
+    if text not in choices:
+        raise ValueError(f"must be one of {', '.join(choices)}")
+    return text
+
+
+def parse_watchdog(text: str) -> units.Ns:
+    """Parse the hardware watchdog timeout: a whole number of seconds, at least 2."""
+    time = units.parse_duration(text)
+    if time < 2 * units.SECOND or time % units.SECOND:
+        raise ValueError("must be a whole number of seconds, at least 2")
+    return time
+
+
+def parse_shutdown_timeout(text: str) -> units.Ns:
+    """Parse the system shutdown timeout."""
+    time = units.parse_duration(text)
+    if not units.SECOND <= time <= 86_400 * units.SECOND:
+        raise ValueError("must be between 1 second and 1 day")
+    return time
+
+
+def parse_fsck(text: str) -> tuple[Command, ...]:
+    """Parse a filesystem check command."""
+    return (parse_command(text),)
+
+
+MACHINE_KEYS = (
+    KeyDefinition(("hostname",), parse_hostname, "hostname", "HOSTNAME"),
+    KeyDefinition(("modules",), parse_modules, "modules", values.NAMES, adds=True),
+    KeyDefinition(("sysctl",), parse_sysctl, "sysctl", "NAME=VALUE", adds=True),
+    KeyDefinition(("fsck",), parse_fsck, "fsck", values.COMMAND, adds=True),
+    KeyDefinition(("fstab",), units.parse_bool, "fstab", values.BOOLEAN),
+    KeyDefinition(("mount",), parse_mount, "mounts", "SOURCE:TARGET:TYPE[:OPTIONS]", adds=True),
+    KeyDefinition(("rtc",), units.parse_bool, "rtc", values.BOOLEAN),
+    KeyDefinition(("random_seed",), parse_absolute_path, "random_seed", values.PATH),
+    KeyDefinition(("link",), parse_interface, "links", "INTERFACE[,PARAMETER...]", adds=True),
+    KeyDefinition(("nameserver",), parse_nameservers, "nameservers", "IP,...", adds=True),
+    KeyDefinition(("watchdog",), parse_watchdog, "watchdog", values.TIME),
+    KeyDefinition(
+        ("power_button",), parse_button, "power_button", "poweroff|reboot|halt|kexec|none"
+    ),
+    KeyDefinition(("on_crash",), parse_on_crash, "on_crash", "shell|reboot|hold"),
+    KeyDefinition(("shutdown_timeout",), parse_shutdown_timeout, "shutdown_timeout", values.TIME),
+)
+"""Every key of [machine]."""
+
+NAMES = {name: key for key in MACHINE_KEYS for name in key.names}
+
+
+def read_machine(
+    options: Sequence[Option],
+) -> tuple[MachineSpec, tuple[DaemonSpec, ...], list[ConfigProblem]]:
+    """Parse the [machine] section into its settings, DHCP client daemons and problems."""
+    fields: dict[str, object] = {}
+    problems: list[ConfigProblem] = []
+    origins: list[ConfigOrigin] = []  # one per network interface
+    for option in options:
+        if is_block_line(option.name):
+            continue
+        key = NAMES.get(normalize(option.name))
+        if key is None:
+            reason, suggestion = "unknown [machine] key", suggest(option.name, list(NAMES))
+            problems.append(ConfigProblem(option.origin, reason, advice=suggestion))
+        elif has_unknown(option.value):
+            reason = "not checked because the value comes from a command"
+            problems.append(
+                ConfigProblem(option.origin, reason, advice=EXEC_ADVICE, is_error=False)
+            )
+        elif option.bare and not key.is_flag:
+            problems.append(ConfigProblem(option.origin, "missing value"))
+        elif "\0" in option.value:
+            problems.append(ConfigProblem(option.origin, "must not contain a NUL byte"))
+        else:
+            try:
+                _add(key, option.value, fields)
+            except ValueError as error:
+                problems.append(ConfigProblem(option.origin, str(error)))
+            else:
+                origins += [option.origin] * (key.field == "links")
+    machine = MachineSpec().replace(**fields)
+    clients = (
+        create_dhcp_client(each.link, origin.replace(key="link"))
+        for each, origin in zip(machine.links, origins, strict=True)
+        if each.dhcp
+    )
+    return machine, tuple(clients), problems
+
+
+def create_dhcp_client(link: NetworkLink, origin: ConfigOrigin) -> DaemonSpec:
+    """Create the DHCP client daemon for an interface; it is ready once it has a lease.
+
+    It has a pidfile so that the lease survives a master restart. It sends no client ID (-C), so the
+    server assigns the same address as it did to the firmware or another init.
+    """
+    text = f"busybox udhcpc -C -f -R -t 5 -T 2 -A 10 -i {link.name} -s {LEASE_SCRIPT}"
+    return DaemonSpec(
+        name=dhcp_daemon_name(link),
+        command=Command(text, tuple(text.split())),
+        origin=origin,
+        ready=ProbeSpec("file", f"{LEASE_SCRIPT}.{link.name}"),
+        pidfile=f"{LEASE_SCRIPT}.{link.name}.pid",
+        daemonize=True,
+    )
+
+
+def _add(key: KeyDefinition, text: str, fields: dict[str, object]) -> None:
+    value = key.parse(text)
+    if key.adds:
+        previous = fields.get(key.field, ())
+        assert isinstance(previous, tuple)
+        assert isinstance(value, tuple)
+        value = (*previous, *value)
+    fields[key.field] = value

@@ -1,0 +1,1 @@
+"""Readers that turn files, arguments and the environment into options."""

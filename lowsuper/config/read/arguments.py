@@ -1,0 +1,171 @@
+"""Parse options from the command line and the environment, using uWSGI's syntax.
+
+Accepted forms are `--key value`, `--key=value`, `--flag` and short options such as `-M` and `-d
+FILE`. The remaining arguments are configuration files, which are read after all options.
+"""
+
+from __future__ import annotations
+
+from lowsuper.config.instance import options
+from lowsuper.config.read.expand import suggest
+from lowsuper.config.read.option import Option
+from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+COMMAND_LINE = "command line"
+ENVIRONMENT = "environment"
+
+_MAX_CANDIDATES = 6
+"""Maximum number of candidates listed for an ambiguous option prefix."""
+_PREFIXES = ("UWSGI_", "LOWSUPER_")
+_INTERNAL = frozenset(
+    (
+        "UWSGI_RELOADS",
+        "UWSGI_VASSALS_DIR",
+        "UWSGI_EMPEROR_FD",
+        "UWSGI_BROODLORD_NUM",
+        "UWSGI_EMPEROR_FD_CONFIG",
+        "UWSGI_EMPEROR_PROXY",
+        "UWSGI_JAIL_PID",
+        "UWSGI_ORIGINAL_PROC_NAME",
+        "LOWSUPER_SOCKET",
+    )
+)
+
+
+_COMMANDS = {
+    "reload": "lowsuper reload",
+    "stop": "lowsuper shutdown",
+    **dict.fromkeys(("pause", "suspend", "resume"), "lowsuper stop and lowsuper start"),
+}
+"""The lowsuper equivalents of the `uwsgi --NAME PIDFILE` control commands."""
+
+
+class _ArgumentParser:
+    """Splits command-line arguments into options and configuration files."""
+
+    def __init__(self, arguments: Sequence[str]) -> None:
+        self._arguments = list(arguments)
+        self._index = 0
+        self._declared: dict[str, bool] = {}
+        self.options: list[Option] = []
+        self.files: list[str] = []
+        self.problems: list[ConfigProblem] = []
+
+    def parse(self) -> None:
+        """Parse all arguments into `options`, `files` and `problems`."""
+        while self._index < len(self._arguments):
+            argument = self._arguments[self._index]
+            self._index += 1
+            if argument == "--":
+                self.files.extend(self._arguments[self._index :])
+                return
+            if argument.startswith("--"):
+                self._parse_long(argument)
+            elif argument.startswith("-") and argument != "-":
+                self._parse_short(argument)
+            else:
+                self.files.append(argument)
+
+    def _parse_long(self, argument: str) -> None:
+        name, equals, value = argument[2:].partition("=")
+        is_known = name in self._declared or options.is_option(name)
+        if not is_known and (full := self._complete(name, argument)):
+            name, is_known = full, True
+        if name in _COMMANDS:
+            reason = "unsupported uWSGI control command"
+            self._error(argument, reason, f"use {_COMMANDS[name]}")
+        elif not is_known:
+            found = options.find_by_prefix(name) if name else []
+            advice = (
+                f"possible matches: {', '.join(found)}" if 1 < len(found) <= _MAX_CANDIDATES else ""
+            )
+            advice = advice or suggest(name, options.list_names(), 0.7)
+            if not advice:
+                advice = f"to define a placeholder, use --set-ph {name}=VALUE"
+            self._error(argument, "unknown option", advice)
+        elif equals:
+            self._add(name, value)
+        elif self._declared.get(name, options.takes_argument(name)):
+            self._add_with_next(name, argument)
+        else:
+            self._add(name, "")
+
+    def _complete(self, prefix: str, argument: str) -> str:
+        """Expand an unambiguous option prefix like getopt_long(3), or return ""."""
+        found = options.find_by_prefix(prefix) if prefix else []
+        rows = {id(row) for name in found if (row := options.find_row(name)) is not None}
+        if len(found) == 1 or (len(rows) == 1 and all(map(options.find_row, found))):
+            return found[0]
+        return ""
+
+    def _parse_short(self, argument: str) -> None:
+        for index, letter in enumerate(argument[1:], 2):
+            name = options.find_short(letter)
+            if not name:
+                self._error(argument, f"unknown option -{letter}")
+                return
+            if argument[index:] and options.may_take_argument(name):
+                self._add(name, argument[index:])
+                return
+            if not options.takes_argument(name):
+                self._add(name, "")
+            elif argument[index:]:
+                self._add(name, argument[index:])
+                return
+            else:
+                self._add_with_next(name, argument)
+
+    def _add_with_next(self, name: str, argument: str) -> None:
+        if self._index >= len(self._arguments):
+            self._error(argument, "missing value")
+            return
+        self._add(name, self._arguments[self._index])
+        self._index += 1
+
+    def _add(self, name: str, value: str) -> None:
+        if name in ("declare-option", "declare-option2"):
+            declared, _, template = value.partition("=")
+            self._declared[declared] = any(f"${digit}" in template for digit in (1, 2, 3))
+        self.options.append(Option(name, value, ConfigOrigin(COMMAND_LINE, 0, "--" + name, value)))
+
+    def _error(self, argument: str, reason: str, advice: str = "") -> None:
+        name, _, value = argument.partition("=")
+        self.problems.append(
+            ConfigProblem(ConfigOrigin(COMMAND_LINE, 0, name, value), reason, advice=advice)
+        )
+
+
+def parse_arguments(arguments: Sequence[str]) -> tuple[Option, ...]:
+    """Parse a command line into options; each file argument becomes an `ini` option.
+
+    The arguments exclude the program name and any options handled by the subcommand.
+
+    Raises:
+        ConfigError: An option is unknown or its value is missing.
+    """
+    parser = _ArgumentParser(arguments)
+    parser.parse()
+    if parser.problems:
+        raise ConfigError(parser.problems)
+    files = [Option("ini", name, ConfigOrigin(COMMAND_LINE, 0, "", name)) for name in parser.files]
+    return (*parser.options, *files)
+
+
+def parse_environment(environ: Mapping[str, str]) -> tuple[Option, ...]:
+    """Return the options set by `UWSGI_*` and `LOWSUPER_*` environment variables.
+
+    `UWSGI_TOUCH_RELOAD=/x` means `touch-reload = /x`. Unknown names become placeholders.
+    """
+    result: list[Option] = []
+    for variable, value in environ.items():
+        if variable.startswith(_PREFIXES) and variable not in _INTERNAL:
+            name = variable.partition("_")[2].lower().replace("_", "-")
+            origin = ConfigOrigin(ENVIRONMENT, 0, variable, value)
+            is_option = options.is_reserved(name)
+            result.append(Option(name, value, origin, placeholder=not is_option))
+    return tuple(result)

@@ -1,0 +1,133 @@
+"""Loop and conditional blocks, such as `for` ... `endfor` and `if-env` ... `endif`.
+
+As in uWSGI, a loop repeats each line individually and blocks do not nest. Unlike in uWSGI, a
+condition is evaluated only once, at the opening line.
+"""
+
+from __future__ import annotations
+
+from lowsuper.config.instance.options import find_reader_option
+from lowsuper.config.read.expand import read_source
+from lowsuper.config.read.requests import CheckPath, GetHostInfo, ListGlob, RequestFailure
+from lowsuper.core.base.record import Record
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from lowsuper.config.read.requests import RequestGenerator
+
+LOOP_OPENERS = frozenset(("for", "for-glob", "for-times", "for-readline"))
+END_MARKERS = frozenset(("end", "endfor", "end-for", "endif", "end-if"))
+
+_ALIASES = {
+    "ifenv": "if-env",
+    "ifexists": "if-exists",
+    "ifplugin": "if-plugin",
+    "ifdir": "if-dir",
+    "if-directory": "if-dir",
+}
+_PATH_KINDS = {"exists": "exists", "file": "file", "dir": "dir"}
+_MAX_ITEMS = 100_000
+
+
+class ControlBlock(Record):
+    """An evaluated loop or conditional block.
+
+    Each line is repeated once per item, with the item substituted for `%(_)`. An item of None
+    leaves `%(_)` unchanged.
+    """
+
+    items: tuple[str | None, ...]
+    is_loop: bool
+
+
+def is_opener(name: str) -> bool:
+    """Return whether a normalized directive name opens a block."""
+    return name in LOOP_OPENERS or name.startswith("if")
+
+
+def is_block_line(name: str) -> bool:
+    """Return whether a name is a block directive; these are also valid in daemon sections."""
+    name = find_reader_option(name)
+    return bool(name) and (is_opener(name) or name in END_MARKERS or name == "else")
+
+
+def switch_to_else(block: ControlBlock) -> ControlBlock:
+    """Return the `else` branch of a conditional block."""
+    return ControlBlock(() if block.items else (None,), is_loop=False)
+
+
+def open_block(
+    name: str, value: str, environ: Mapping[str, str], find_option: Callable[[str], str | None]
+) -> RequestGenerator[ControlBlock | RequestFailure]:
+    """Evaluate the opening line of a loop or conditional block.
+
+    `name` must be normalized. `find_option` returns the first value of an option read so far, or
+    None.
+    """
+    if name in LOOP_OPENERS:
+        return (yield from _open_loop(name, value))
+    word = _ALIASES.get(name, name).removeprefix("if-")
+    positive = word.removeprefix("not-")
+    wanted = positive == word
+    if positive in ("env", "opt"):
+        return _compare(value, environ.get if positive == "env" else find_option, wanted=wanted)
+    response = yield from _evaluate(positive, value)
+    if isinstance(response, RequestFailure):
+        return response
+    item = None if positive == "reload" else value
+    return ControlBlock((item,) if response is wanted else (), is_loop=False)
+
+
+def _open_loop(name: str, value: str) -> RequestGenerator[ControlBlock | RequestFailure]:
+    if name == "for":
+        return ControlBlock(tuple(item for item in value.split(" ") if item), is_loop=True)
+    if name == "for-times":
+        count = int(value) if value.isascii() and value.isdigit() and len(value) < 9 else -1
+        if not 0 <= count <= _MAX_ITEMS:
+            return RequestFailure(f"must be an integer between 0 and {_MAX_ITEMS}")
+        return ControlBlock(tuple(str(number) for number in range(1, count + 1)), is_loop=True)
+    if name == "for-glob":
+        paths = yield ListGlob(value)
+        assert isinstance(paths, tuple)
+        return ControlBlock(tuple(str(path) for path in paths), is_loop=True)
+    response = yield from read_source(value)
+    if isinstance(response, RequestFailure):
+        return response
+    lines = response.text.split("\n")
+    if lines[-1] == "":
+        lines.pop()
+    return ControlBlock(tuple(line.rstrip("\r") for line in lines), is_loop=True)
+
+
+def _compare(value: str, look_up: Callable[[str], str | None], *, wanted: bool) -> ControlBlock:
+    """Evaluate an `if-env` or `if-opt` condition: `NAME` or `NAME=value`."""
+    name, equals, expected = value.partition("=")
+    found = look_up(name)
+    holds = found is not None and (not equals or found == expected)
+    return ControlBlock((found,) if holds is wanted else (), is_loop=False)
+
+
+def _evaluate(kind: str, value: str) -> RequestGenerator[bool | RequestFailure]:
+    """Evaluate a path, reload, plugin or hostname condition."""
+    if kind in _PATH_KINDS:
+        response = yield CheckPath(value, _PATH_KINDS[kind])
+        assert isinstance(response, bool)
+        return response
+    if kind == "reload":
+        return (yield GetHostInfo("reload")) == "1"
+    if kind == "plugin":
+        return False  # lowsuper has no plugins
+    hostname = yield GetHostInfo("hostname")
+    assert isinstance(hostname, str)
+    return hostname == value if kind == "hostname" else _matches(value, hostname)
+
+
+def _matches(pattern: str, text: str) -> bool | RequestFailure:
+    import re  # lazy for fast startup
+
+    try:
+        return re.search(pattern, text) is not None
+    except re.error as error:
+        return RequestFailure(f"invalid regular expression: {error}")

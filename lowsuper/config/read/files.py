@@ -1,0 +1,415 @@
+"""Perform I/O for the configuration reader: files, globs, commands and host information.
+
+A configured path may be a device or a FIFO, so opening never blocks and reads have size and time
+limits.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import select
+import stat
+import time
+
+from lowsuper.config.load import load
+from lowsuper.config.read.requests import (
+    UNKNOWN,
+    CheckPath,
+    FileText,
+    FindPort,
+    GetHostInfo,
+    ListGlob,
+    ReadDirectory,
+    ReadFile,
+    RequestFailure,
+    RunCommand,
+)
+from lowsuper.core.base.units import CAPABILITIES
+from lowsuper.core.spec.values import ConfigProblem, ResourceLimit
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from lowsuper.config.read.requests import Request, Response
+    from lowsuper.core.spec.model import MasterSpec
+
+MAX_BYTES = 4 << 20
+"""Maximum file size in bytes."""
+MAX_LINE_LENGTH = 1 << 20
+"""Maximum line length in bytes."""
+TIMEOUT = 10.0
+"""Timeout in seconds for reading a FIFO or the output of a command."""
+
+_CHUNK = 1 << 16
+_KEYS = {"nofile": "max-fd", "nproc": "limit-nproc", "as": "limit-as"}
+_ROOT_USERS = (None, "0", "root")
+
+
+class _UnreadableError(Exception):
+    """A file or command output cannot be read; the message is shown to the user."""
+
+
+class RequestExecutor:
+    """Executes the configuration reader's I/O requests on the real system."""
+
+    def __init__(
+        self, environ: Mapping[str, str], *, runs_commands: bool = True, is_reload: bool = False
+    ) -> None:
+        self._environ = dict(environ)
+        self._runs_commands = runs_commands
+        self._is_reload = is_reload
+
+    def execute(self, request: Request) -> Response:
+        """Execute a request. System errors are returned as a `RequestFailure`, not raised."""
+        response: Response
+        match request:
+            case ReadFile(path):
+                response = _try_read(lambda: _read_text(path))
+            case RunCommand(text):
+                response = FileText(UNKNOWN)
+                if self._runs_commands:
+                    response = _try_read(lambda: FileText(_run(text, self._environ)))
+            case ListGlob(pattern):
+                response = _list_glob(pattern)
+            case CheckPath(path, kind):
+                response = _test_path(path, kind)
+            case ReadDirectory(path):
+                response = _read_directory(path)
+            case GetHostInfo(name):
+                response = "01"[self._is_reload] if name == "reload" else _FACTS[name]()
+            case FindPort(key, host):
+                response = _find_port(key, host)
+        return response
+
+
+def load_config(
+    arguments: Sequence[str],
+    environ: Mapping[str, str],
+    *,
+    runs_commands: bool = True,
+    is_reload: bool = False,
+) -> MasterSpec:
+    """Load the configuration specified by command-line arguments and the environment.
+
+    If `runs_commands` is false, options that use `@(exec://...)` are skipped. `is_reload` is the
+    value of the `if-reload` condition.
+
+    Raises:
+        ConfigError: The configuration is invalid; the exception lists all problems.
+    """
+    source = RequestExecutor(environ, runs_commands=runs_commands, is_reload=is_reload)
+    reader = load(arguments, environ)
+    try:
+        request = next(reader)
+        while True:
+            request = reader.send(source.execute(request))
+    except StopIteration as stop:
+        spec: MasterSpec = stop.value
+    if spec.limits or (spec.nice or 0) < 0:
+        spec = _clamp_limits(spec)
+    return _follow_links(spec)
+
+
+def _follow_links(spec: MasterSpec) -> MasterSpec:
+    """Make daemons resolve symlinks in the master's `chdir` path again at every start.
+
+    If the path has no symlinks, daemons inherit the working directory, because the master may no
+    longer have permission to enter it. So do daemons with a relative pidfile, which the master
+    resolves against its own working directory.
+    """
+    if spec.chdir is None or spec.jail is not None:
+        return spec
+    path = os.path.abspath(spec.chdir)
+    if path == os.path.realpath(path) or not os.path.isdir(path):
+        return spec
+    return spec.replace(
+        daemons=tuple(
+            each
+            if each.chdir is not None or each.root is not None or (each.pidfile or "/")[0] != "/"
+            else each.replace(chdir=path)
+            for each in spec.daemons
+        )
+    )
+
+
+def _clamp_limits(spec: MasterSpec) -> MasterSpec:
+    """Clamp the global resource limits and nice value to the permitted range, with warnings.
+
+    uWSGI also starts when it cannot raise a limit. The result is the same before and after the
+    master drops privileges.
+    """
+    import resource  # lazy for fast startup
+
+    limits: list[ResourceLimit] = []
+    notices: list[ConfigProblem] = []
+    may_raise = _will_have_capability(spec, "sys_resource")
+    for limit in spec.limits:
+        _, hard_limit = resource.getrlimit(getattr(resource, f"RLIMIT_{limit.resource.upper()}"))
+        if may_raise or hard_limit == resource.RLIM_INFINITY or limit.hard <= hard_limit:
+            limits.append(limit)
+            continue
+        limits.append(ResourceLimit(limit.resource, hard_limit, hard_limit))
+        notices.append(
+            _warning(
+                spec, _KEYS[limit.resource], f"reduced to the current hard limit of {hard_limit}"
+            )
+        )
+    nice = spec.nice
+    if nice is not None and nice < 0 and not _will_have_capability(spec, "sys_nice"):
+        nice = None
+        notices.append(
+            _warning(spec, "prio", "ignored because a negative value requires CAP_SYS_NICE")
+        )
+    return spec.replace(limits=tuple(limits), nice=nice, notices=(*spec.notices, *notices))
+
+
+def _will_have_capability(spec: MasterSpec, name: str) -> bool:
+    """Return whether the master will have a capability when it starts daemons."""
+    from lowsuper.linux.capabilities import read_sets
+
+    number = CAPABILITIES.index(name)
+    if spec.caps is not None and not spec.master_as_root:
+        return number in spec.caps
+    if spec.user not in _ROOT_USERS and not spec.master_as_root:
+        return False
+    return bool(read_sets()["CapEff"] >> number & 1)
+
+
+def _warning(spec: MasterSpec, key: str, reason: str) -> ConfigProblem:
+    origin = next(each for each in reversed(spec.origins) if each.key == key)
+    return ConfigProblem(origin, reason, is_error=False)
+
+
+def _try_read(read: Callable[[], FileText]) -> FileText | RequestFailure:
+    try:
+        return read()
+    except _UnreadableError as error:
+        return RequestFailure(str(error))
+    except OSError as error:
+        return RequestFailure(_describe_error(error))
+
+
+def _describe_error(error: OSError) -> str:
+    return os.strerror(error.errno) if error.errno else str(error)
+
+
+# Files.
+
+
+def _read_text(path: str) -> FileText:
+    """Return a file's text, absolute path and inode number.
+
+    Raises:
+        OSError: The file cannot be opened or read.
+        _UnreadableError: The file is not usable as a configuration file.
+    """
+    if path == "-":
+        return FileText(_decode(_read_all(0)), "")
+    if not path:
+        raise _UnreadableError("missing path")
+    if "\0" in path:
+        raise _UnreadableError("path must not contain a NUL byte")
+    file_fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY)
+    try:
+        mode = os.fstat(file_fd).st_mode
+        if stat.S_ISDIR(mode):
+            raise _UnreadableError("must be a file, not a directory")
+        text = _decode(_read_all(file_fd))
+    finally:
+        os.close(file_fd)
+    full_path = os.path.abspath(path) if os.path.islink(path) else os.path.realpath(path)
+    return FileText(text, full_path, os.lstat(full_path).st_ino)
+
+
+def _read_all(file_fd: int) -> bytes:
+    """Read a file descriptor until EOF.
+
+    Raises:
+        _UnreadableError: `TIMEOUT` or `MAX_BYTES` is exceeded.
+    """
+    chunks: list[bytes] = []
+    size = 0
+    deadline = time.monotonic() + TIMEOUT
+    poll = select.poll()
+    poll.register(file_fd, select.POLLIN)
+    while True:
+        if time.monotonic() > deadline or not poll.poll(max(0, deadline - time.monotonic()) * 1000):
+            raise _UnreadableError(f"read timed out after {TIMEOUT:.0f} s")
+        try:
+            chunk = os.read(file_fd, _CHUNK)
+        except BlockingIOError:
+            continue
+        if not chunk:
+            return b"".join(chunks)
+        chunks.append(chunk)
+        size += len(chunk)
+        if size > MAX_BYTES:
+            raise _UnreadableError(f"file is larger than {MAX_BYTES >> 20} MiB")
+
+
+def _decode(data: bytes) -> str:
+    """Decode UTF-8, preserving invalid bytes as surrogates.
+
+    Raises:
+        _UnreadableError: The data is binary, is UTF-16 or has an overlong line.
+    """
+    if data.startswith((b"\xff\xfe", b"\xfe\xff")):
+        raise _UnreadableError("unsupported encoding UTF-16; save the file as UTF-8")
+    offset = data.find(b"\0")
+    if offset >= 0:
+        line = data.count(b"\n", 0, offset) + 1
+        raise _UnreadableError(f"not a text file: NUL byte in line {line}")
+    if len(data) > MAX_LINE_LENGTH:
+        for number, line_bytes in enumerate(data.split(b"\n"), 1):
+            if len(line_bytes) > MAX_LINE_LENGTH:
+                raise _UnreadableError(f"line {number} is longer than {MAX_LINE_LENGTH >> 20} MiB")
+    return data.decode("utf-8", "surrogateescape")
+
+
+def _read_directory(path: str) -> tuple[tuple[str, str], ...] | RequestFailure:
+    """Read the variables of a daemontools envdir; an empty value unsets its variable."""
+    variables: list[tuple[str, str]] = []
+    try:
+        names = sorted(os.listdir(path))
+    except OSError as error:
+        return RequestFailure(_describe_error(error))
+    for name in names:
+        full_path = os.path.join(path, name)
+        if name.startswith(".") or not os.path.isfile(full_path):
+            continue
+        if "=" in name:
+            return RequestFailure(f"invalid variable name {name}")
+        response = _try_read(lambda full_path=full_path: _read_variable(full_path))  # type: ignore[misc]
+        if isinstance(response, RequestFailure):
+            return RequestFailure(f"{name}: {response.reason}", response.advice)
+        variables.append((name, response.text))
+    return tuple(variables)
+
+
+def _read_variable(path: str) -> FileText:
+    """Read an envdir file, stripping trailing whitespace and converting NULs to newlines."""
+    file_fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+    try:
+        data = _read_all(file_fd)
+    finally:
+        os.close(file_fd)
+    data = data.rstrip(b" \t\r\n").replace(b"\0", b"\n")
+    return FileText(data.decode("utf-8", "surrogateescape"))
+
+
+def _test_path(path: str, kind: str) -> bool:
+    if "\0" in path:
+        return False
+    if kind == "exists":
+        return os.access(path, os.R_OK)
+    return os.path.isdir(path) if kind == "dir" else os.path.isfile(path)
+
+
+def _list_glob(pattern: str) -> tuple[str, ...]:
+    """Expand a glob, adding a slash to directories; return the pattern if nothing matches."""
+    import glob
+
+    paths = sorted(glob.glob(pattern))
+    marked = (path + "/" if os.path.isdir(path) and path[-1:] != "/" else path for path in paths)
+    return tuple(marked) or (pattern,)
+
+
+def _find_port(key: str, host: str) -> str | RequestFailure:
+    """Reserve a free port for the lifetime of this process."""
+    from lowsuper.linux.ports import reserve_port
+
+    try:
+        return str(reserve_port(key, host))
+    except OSError as error:
+        return RequestFailure(_describe_error(error), "use a local address, such as 127.0.0.1:0")
+
+
+# Commands.
+
+
+def _run(text: str, environ: Mapping[str, str]) -> str:
+    """Run a shell command and return its standard output.
+
+    Raises:
+        _UnreadableError: The command fails or times out.
+    """
+    import subprocess
+
+    with subprocess.Popen(
+        ["/bin/sh", "-c", text],
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        env=dict(environ),
+        start_new_session=True,
+    ) as process:
+        assert process.stdout is not None
+        try:
+            os.set_blocking(process.stdout.fileno(), False)
+            output = _read_all(process.stdout.fileno())
+            status = process.wait(TIMEOUT)
+        except (_UnreadableError, subprocess.TimeoutExpired):
+            _kill_group(process.pid)
+            raise _UnreadableError(f"command timed out after {TIMEOUT:.0f} s") from None
+    if status:
+        raise _UnreadableError(f"command exited with status {status}")
+    return _decode(output)
+
+
+def _kill_group(pid: int) -> None:
+    """Kill the process group of a child that has not been reaped yet."""
+    try:
+        os.killpg(pid, 9)
+    except OSError as error:
+        # The command may have exited since the timeout.
+        if error.errno != errno.ESRCH:
+            raise
+
+
+# Host information.
+
+
+def _find_user() -> str:
+    import pwd
+
+    try:
+        return pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:
+        return str(os.getuid())
+
+
+def _find_group() -> str:
+    import grp
+
+    try:
+        return grp.getgrgid(os.getgid()).gr_name
+    except KeyError:
+        return str(os.getgid())
+
+
+def _find_version() -> str:
+    import lowsuper
+
+    return lowsuper.__version__
+
+
+def _find_binary() -> str:
+    import sys
+
+    return os.path.abspath(sys.argv[0])
+
+
+_FACTS: dict[str, Callable[[], str]] = {
+    "cwd": os.getcwd,
+    "hostname": lambda: os.uname().nodename,
+    "cpus": lambda: str(os.cpu_count() or 1),
+    "uid": lambda: str(os.getuid()),
+    "user": _find_user,
+    "gid": lambda: str(os.getgid()),
+    "group": _find_group,
+    "time": lambda: str(int(time.time())),
+    "micros": lambda: str(time.time_ns() // 1000),
+    "version": _find_version,
+    "binary": _find_binary,
+}

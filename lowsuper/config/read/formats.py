@@ -1,0 +1,345 @@
+"""Convert YAML, JSON and XML configurations to the equivalent INI lines.
+
+As in uWSGI, magic variables are expanded in the raw text first, and a list repeats its key for each
+item. Values stay strings (`022` does not become 18). YAML merges and custom XML entities are not
+supported.
+"""
+
+from __future__ import annotations
+
+import sys
+
+from lowsuper.config.read.blocks import END_MARKERS
+from lowsuper.config.read.ini import (
+    JSON,
+    XML,
+    YAML,
+    ConfigLine,
+    ParsedFile,
+    SyntaxIssue,
+    expand_all_magic,
+    is_daemon_or_machine,
+)
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from typing import Any, TypeAlias
+
+    Entry: TypeAlias = tuple[int, str, str, bool]
+    """A tuple of line number, key, raw value and whether the value is missing."""
+    Section: TypeAlias = tuple[int, str, Iterator[Entry]]
+
+_CONSTANTS = {"true": "1", "false": "0", "null": "0"}
+_SECTIONS = ("uwsgi", "lowsuper")
+
+
+class FormatError(ValueError):
+    """A YAML, JSON or XML file cannot be parsed."""
+
+    def __init__(self, line: int, reason: str, advice: str = "") -> None:
+        super().__init__(reason)
+        self.line, self.reason, self.advice = line, reason, advice
+
+
+class _YamlSyntaxError(FormatError):
+    """A YAML syntax error, which uWSGI's more lenient parser may accept."""
+
+
+def parse_text(text: str, magic: dict[str, str], kind: str, selected: str = "") -> ParsedFile:
+    """Parse a YAML, JSON or XML configuration file.
+
+    `magic` maps each magic variable's character to its value. `selected` is the requested section
+    (in XML, the `id` attribute), or "".
+
+    Raises:
+        FormatError: The file is malformed.
+    """
+    text, issues = expand_all_magic(text.removeprefix("\ufeff"), magic)
+    if kind == XML:
+        return _parse_xml(text, selected, issues)
+    lines: list[ConfigLine] = []
+    headers: list[tuple[int, str]] = []
+    for position, section, entries in _PARSERS[kind](text):
+        headers.append((position, section))
+        try:
+            for number, key, value, is_empty in entries:
+                if is_empty and not is_daemon_or_machine(section) and key not in END_MARKERS:
+                    reason = "ignored because the value is missing, as in uWSGI"
+                    issues.append(SyntaxIssue(number, key, reason, "set it to true or remove it"))
+                else:
+                    lines.append(ConfigLine(number, section, key, value, is_empty))
+        except FormatError:
+            # Ignore errors in sections that belong to other tools.
+            if section == selected or section in _SECTIONS or is_daemon_or_machine(section):
+                raise
+    return ParsedFile(tuple(lines), tuple(headers), tuple(issues))
+
+
+# YAML.
+
+
+def compose_yaml(text: str) -> Any:  # noqa: ANN401  # PyYAML has no types
+    """Return the root node of a YAML document, or None if the document is empty.
+
+    Unlike loaded values, nodes keep their line numbers and the original text of scalars.
+
+    Raises:
+        FormatError: PyYAML is not installed, or the text is not valid YAML.
+    """
+    try:
+        import yaml  # optional dependency
+    except ImportError:
+        advice = "apt install python3-yaml"
+        if sys.prefix != sys.base_prefix:  # a virtual environment does not see Debian's package
+            advice = f"{sys.prefix}/bin/python -m pip install PyYAML"
+        raise FormatError(0, "YAML needs PyYAML, which is not installed", advice) from None
+    try:
+        text.encode()
+        return yaml.compose(text, Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader))
+    except UnicodeEncodeError as error:
+        line = text.count("\n", 0, error.start) + 1
+        raise FormatError(line, "invalid UTF-8 in YAML file", "save it as UTF-8") from None
+    except yaml.MarkedYAMLError as error:
+        mark = error.problem_mark or error.context_mark
+        raise _YamlSyntaxError(
+            mark.line + 1 if mark else 0, f"invalid YAML: {error.problem}"
+        ) from None
+    except (yaml.YAMLError, ValueError) as error:
+        raise FormatError(0, f"invalid YAML: {error}") from None
+    except RecursionError:
+        raise FormatError(0, "nesting is too deep") from None
+
+
+def _parse_yaml(text: str) -> Iterator[Section]:
+    """Yield the line number, name and entries of each top-level mapping."""
+    try:
+        top = compose_yaml(text)
+    except _YamlSyntaxError as error:
+        try:
+            top = compose_yaml(_normalize_yaml(text))
+        except FormatError:
+            raise error from None
+    if top is None or top.id != "mapping":
+        return
+    for name, node in top.value:
+        section, number = str(name.value), name.start_mark.line + 1
+        if node.id == "mapping":
+            yield number, section, (each for pair in node.value for each in _read_yaml(*pair))
+        else:
+            yield number, section, iter(())
+
+
+def _normalize_yaml(text: str) -> str:
+    """Convert uWSGI's lenient YAML dialect to standard YAML, preserving line numbers.
+
+    uWSGI allows unquoted values that start with `%` or `@`, and extra indentation in blocks.
+    """
+    lines, indent = text.split("\n"), ""
+    for position, line in enumerate(lines):
+        bare = line.strip()
+        blanks = line[: line.find(bare)].expandtabs()
+        start, separator, value = bare.partition("- " if bare.startswith("- ") else ": ")
+        if not separator and not bare.endswith(":"):
+            continue
+        if not blanks:
+            indent = ""
+        elif start:
+            indent = blanks = indent or blanks
+        value = value.strip()
+        if value[:1] in ("|", ">"):  # the lines of a block scalar could be mistaken for keys
+            return text
+        if value[:1] not in ("", "#", "'", '"', "[", "{", "&", "*", "!"):
+            value = "'" + value.partition(" #")[0].rstrip().replace("'", "''") + "'"
+        lines[position] = blanks + start + separator + value
+    return "\n".join(lines)
+
+
+def _read_yaml(name: Any, node: Any) -> Iterator[Entry]:  # noqa: ANN401  # PyYAML has no types
+    key, items = str(name.value), node.value if node.id == "sequence" else [node]
+    for item in items:
+        number = item.start_mark.line + 1
+        if item.id != "scalar" or name.id != "scalar":
+            raise FormatError(number, f"{key} must be a string or a list of strings")
+        is_empty = item.tag.endswith(":null") and not item.value
+        yield number, key, item.value, is_empty
+
+
+# JSON.
+
+
+class _JsonScanner:
+    """Scans the top two levels of a JSON document, tracking line numbers."""
+
+    def __init__(self, text: str) -> None:
+        from json import JSONDecoder  # lazy for fast startup
+
+        self._text = text
+        self._decoder = JSONDecoder()
+        self._counted, self._line = 0, 1
+
+    def find_line(self, offset: int) -> int:
+        """Return the line number of an offset. Offsets must not decrease between calls."""
+        self._line += self._text.count("\n", self._counted, offset)
+        self._counted = offset
+        return self._line
+
+    def skip(self, offset: int) -> int:
+        """Return the offset of the next non-whitespace character."""
+        while self._text[offset : offset + 1] in (" ", "\t", "\r", "\n"):
+            offset += 1
+        return offset
+
+    def read(self, offset: int) -> tuple[object, int]:
+        """Decode the JSON value at an offset; return the value and its end offset."""
+        try:
+            return self._decoder.raw_decode(self._text, offset)
+        except RecursionError:
+            raise FormatError(self.find_line(offset), "nesting is too deep") from None
+        except ValueError as error:
+            position = getattr(error, "pos", offset)
+            line = self._text.count("\n", 0, position) + 1
+            raise FormatError(line, f"invalid JSON: {getattr(error, 'msg', error)}") from None
+
+    def expect(self, offset: int, expected: str) -> int:
+        """Consume one of the expected characters and return the next offset.
+
+        Raises:
+            FormatError: A different character was found.
+        """
+        if self._text[offset : offset + 1] not in tuple(expected):
+            line = self._text.count("\n", 0, offset) + 1
+            raise FormatError(line, f"invalid JSON: expected {' or '.join(expected)}")
+        return offset + 1
+
+    def walk(self, offset: int, end: str) -> Iterator[tuple[str, int]]:
+        """Yield (key, offset) for each member of an object or array; array keys are ""."""
+        offset = self.skip(offset + 1)
+        while self._text[offset : offset + 1] != end:
+            key: object = ""
+            if end == "}":
+                self.expect(offset, '"')
+                key, offset = self.read(offset)
+                offset = self.skip(self.expect(self.skip(offset), ":"))
+            yield str(key), offset
+            _, offset = self.read(offset)
+            offset = self.skip(offset)
+            if self._text[offset : offset + 1] != end:
+                offset = self.skip(self.expect(offset, "," + end))
+                if self._text[offset : offset + 1] == end:
+                    self.expect(offset, '"')
+
+    def read_entries(self, position: int) -> Iterator[Entry]:
+        """Yield the configuration entries of the JSON object at an offset."""
+        for key, offset in self.walk(position, "}"):
+            is_list = self._text[offset] == "["
+            for item in [each for _, each in self.walk(offset, "]")] if is_list else [offset]:
+                number = self.find_line(item)
+                value, end = self.read(item)
+                if isinstance(value, list | dict):
+                    raise FormatError(number, f"{key} must be a string or a list of strings")
+                raw = self._text[item:end]
+                text = value if isinstance(value, str) else _CONSTANTS.get(raw, raw)
+                yield number, key, text, False
+
+
+def _parse_json(text: str) -> Iterator[Section]:
+    """Yield the line number, name and entries of each top-level JSON member."""
+    scanner = _JsonScanner(text)
+    start = scanner.skip(0)
+    value, end = scanner.read(start)
+    if scanner.skip(end) != len(text):
+        raise FormatError(
+            text.count("\n", 0, end) + 1, "invalid JSON: extra data after the document"
+        )
+    if not isinstance(value, dict):
+        return
+    for section, offset in scanner.walk(start, "}"):
+        number = scanner.find_line(offset)
+        yield number, section, scanner.read_entries(offset) if text[offset] == "{" else iter(())
+
+
+_PARSERS: dict[str, Callable[[str], Iterator[Section]]] = {
+    YAML: _parse_yaml,
+    JSON: _parse_json,
+}
+
+
+# XML.
+
+
+class _XmlReader:
+    """Collects the options of the first matching XML section from expat events."""
+
+    def __init__(self, selected: str) -> None:
+        from xml.parsers import expat  # lazy for fast startup
+
+        self._selected = selected
+        self._path: list[str] = []  # stack of open elements
+        self._depth = 0  # depth of the option elements; 0 outside the section
+        self._is_done = False
+        self._texts: list[str] = []
+        self._number = 0
+        self._key = ""
+        self.lines: list[ConfigLine] = []
+        self.headers: list[tuple[int, str]] = []
+        self.error = expat.ExpatError
+        self._parser = parser = expat.ParserCreate()
+        parser.buffer_text = True
+        parser.StartElementHandler = self._open
+        parser.EndElementHandler = self._close
+        parser.CharacterDataHandler = self._texts.append
+        parser.EntityDeclHandler = self._reject_entity
+
+    def read(self, text: str) -> None:
+        """Parse an XML document into `lines` and `headers`.
+
+        Raises:
+            FormatError: The document declares entities, or an option has child elements.
+            ExpatError: The XML is malformed.
+        """
+        # Restore the original bytes so that expat can apply the declared encoding.
+        self._parser.Parse(text.encode("utf-8", "surrogateescape"), True)
+
+    def _reject_entity(self, name: str, *_: object) -> None:
+        line, reason = self._parser.CurrentLineNumber, f"unsupported XML entity declaration {name}"
+        raise FormatError(line, reason, "replace the entity with its text")
+
+    def _open(self, name: str, attributes: dict[str, str]) -> None:
+        self._path.append(name)
+        depth, number = len(self._path), self._parser.CurrentLineNumber
+        if self._depth and depth == self._depth:
+            self._key, self._number = name, number
+        elif self._depth and self._key != "app":
+            raise FormatError(
+                number, f"{self._key} must contain only text, but contains the element {name}"
+            )
+        elif not self._depth and depth < 3 and name in _SECTIONS:
+            section_id = attributes.get("id", self._selected)
+            is_selected = not self._is_done and (not self._selected or section_id == self._selected)
+            self.headers.append(
+                (number, self._selected or name if is_selected else f"{name}:{section_id}")
+            )
+            self._depth = depth + 1 if is_selected else 0
+        self._texts.clear()
+
+    def _close(self, _name: str) -> None:
+        depth = len(self._path)
+        self._path.pop()
+        if self._depth and depth == self._depth:
+            value = "".join(self._texts).strip()
+            # <app> is the only nested element in uWSGI; it mounts an application.
+            key = "mount" if self._key == "app" else self._key
+            self.lines.append(ConfigLine(self._number, self.headers[-1][1], key, value, not value))
+        elif self._depth and depth == self._depth - 1:
+            self._depth, self._is_done = 0, True
+        self._texts.clear()
+
+
+def _parse_xml(text: str, selected: str, issues: list[SyntaxIssue]) -> ParsedFile:
+    reader = _XmlReader(selected)
+    try:
+        reader.read(text)
+    except reader.error as error:
+        raise FormatError(getattr(error, "lineno", 0), f"invalid XML: {error}") from None
+    return ParsedFile(tuple(reader.lines), tuple(reader.headers), tuple(issues))

@@ -1,0 +1,30 @@
+"""The records passed from the configuration reader to the specification builder."""
+
+from __future__ import annotations
+
+from lowsuper.core.base.record import Record
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+
+
+class Option(Record):
+    """A configuration option with its value and source location."""
+
+    name: str
+    value: str
+    origin: ConfigOrigin
+    daemon: str = ""  # the NAME of its [daemon:NAME] section, or MACHINE, or ""
+    bare: bool = False  # written without "="
+    fixed: bool = False  # the value is exempt from expansion
+    placeholder: bool = False  # declared as a placeholder, or an unknown environment option
+
+
+class RawConfig(Record):
+    """The expanded options of a configuration and the problems found while reading it."""
+
+    options: tuple[Option, ...]
+    problems: tuple[ConfigProblem, ...]
+    files: tuple[str, ...]  # absolute paths, in read order
+    empty: tuple[str, ...]  # the files that are empty
+    used: frozenset[str]  # names referenced by %(name) or if-opt
+    unread_sections: tuple[str, ...] = ()  # unselected FILE:SECTIONs that define daemons
+    foreign_format: str = ""  # description of another tool's file format, if detected

@@ -1,0 +1,600 @@
+"""Read files, arguments and environment variables into a flat list of options.
+
+The reader performs no I/O; it yields the requests defined in `requests`. It collects all errors and
+keeps the source location of every value.
+
+The processing order matches uWSGI: magic variables in the raw text; options in line order, with
+directives (`include`, `for`, `set`, `strict`, ...) executed immediately; `$(...)`, `@(...)` and
+`%(...)` in all values; and finally `inherit`.
+"""
+
+from __future__ import annotations
+
+from lowsuper.config.instance import options
+from lowsuper.config.read import blocks, expand
+from lowsuper.config.read.ini import (
+    DAEMON_PREFIX,
+    FACT_MAGIC,
+    FIRST_MAGIC,
+    FORMATS,
+    INI,
+    MACHINE,
+    MACHINE_SECTION,
+    build_magic,
+    find_format,
+    find_magic,
+    is_daemon_or_machine,
+    parse_lines,
+)
+from lowsuper.config.read.option import Option, RawConfig
+from lowsuper.config.read.requests import UNKNOWN, GetHostInfo, ReadDirectory, RequestFailure
+from lowsuper.core.base.units import parse_bool, strip_comment
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping, Sequence
+
+    from lowsuper.config.read.custom import CustomOptions
+    from lowsuper.config.read.ini import ConfigLine, ParsedFile
+    from lowsuper.config.read.requests import FileText, RequestGenerator
+
+_SECTIONS = ("uwsgi", "lowsuper")
+_MAX_OPTIONS = 100_000
+_MAX_REPEATS = 2_000
+"""Maximum number of repeated file reads; nested includes can grow exponentially."""
+_MAX_SUGGESTIONS = 20
+"""Maximum number of spelling suggestions; each takes milliseconds to compute."""
+
+
+def split_section(reference: str) -> tuple[str, str]:
+    """Split `file:section` into path and section; the section is "" if omitted."""
+    scheme, _ = expand.split_scheme(reference)
+    head, slash, tail = reference.rpartition("/") if scheme else ("", "", reference)
+    path, colon, section = tail.rpartition(":")
+    return (head + slash + path, section) if colon else (reference, "")
+
+
+class ConfigReader:
+    """Resolves includes, blocks and references in a configuration. Single use."""
+
+    def __init__(self, environ: Mapping[str, str]) -> None:
+        self._environ = dict(environ)
+        self._options: list[Option] = []
+        self._first: dict[str, Option] = {}  # by original and normalized name
+        self._problems: list[ConfigProblem] = []
+        self._files: dict[str, bool] = {}  # in read order; True if not empty
+        self._used: set[str] = set()
+        self._unset: set[str] = set()  # unset environment variables already reported
+        self._custom: CustomOptions | None = None  # created by the first `declare-option`
+        self._facts: dict[str, str] = {}
+        self._first_magic: dict[str, str] = {}
+        self._last_file = ""  # path as written
+        self._chain: list[tuple[str, str]] = []  # include stack of (file, section)
+        self._inner_chain: tuple[tuple[str, str], ...] = ()  # stack of the last completed file
+        self._daemon_files: set[str] = set()
+        self._strict = False
+        self._unread_sections: list[str] = []
+        self._foreign_format = ""
+        self._reads = 0  # number of file reads
+        self._is_full = False  # the option limit or read limit was reached
+        self._suggestion_count = 0
+        self._opener: Option | None = None
+        self._block = blocks.ControlBlock((), is_loop=False)
+        self._nested: ConfigOrigin | None = None  # the last nested block reported
+        self._unopened_ends = 0  # end markers of rejected blocks to skip
+
+    def read(self, arguments: Sequence[Option]) -> RequestGenerator[RawConfig]:
+        """Return the expanded options of `arguments` and of all files that they include.
+
+        `arguments` holds the environment options followed by the command-line options.
+        """
+        for argument in arguments:
+            yield from self._add(argument)
+        if self._opener is not None:
+            origin = self._opener.origin
+            self._error(origin, "unterminated block", "close it with endif or endfor")
+            self._opener = None
+        yield from self._expand_all()
+        yield from self._inherit_all()
+        if self._strict:
+            self._require_known()
+        if self._custom is not None:
+            expanded = map(self._custom.expand, self._options)
+            self._options = [each for options_ in expanded for each in options_]
+            self._used |= self._custom.used
+        return RawConfig(
+            tuple(self._options),
+            tuple(self._problems),
+            tuple(self._files),
+            tuple(path for path, has_text in self._files.items() if not has_text),
+            frozenset(self._used),
+            tuple(dict.fromkeys(self._unread_sections)),
+            self._foreign_format,
+        )
+
+    # Error reporting and lookups.
+
+    def _error(self, origin: ConfigOrigin, reason: str, advice: str = "") -> None:
+        self._problems.append(ConfigProblem(origin, reason, advice=advice))
+
+    def _warn(self, origin: ConfigOrigin, reason: str, advice: str = "") -> None:
+        self._problems.append(ConfigProblem(origin, reason, advice=advice, is_error=False))
+
+    def _get_fact(self, name: str) -> RequestGenerator[str]:
+        if name not in self._facts:
+            response = yield GetHostInfo(name)
+            assert isinstance(response, str)
+            self._facts[name] = response
+        return self._facts[name]
+
+    def _find_first(self, name: str) -> str | None:
+        """Return the first value of an option and mark the option as used."""
+        option = self._first.get(name) or self._first.get(options.normalize(name))
+        if option is None:
+            return None
+        self._used.add(option.name)
+        return option.value
+
+    def _suggest(self, name: str, candidates: Collection[str]) -> str:
+        """Suggest a replacement for an unknown name, limiting the number of fuzzy searches."""
+        self._suggestion_count += 1
+        return expand.suggest(
+            name, candidates, 0.6 if self._suggestion_count <= _MAX_SUGGESTIONS else 1
+        )
+
+    # Option processing.
+
+    def _add(self, option: Option, *, in_block: bool = False) -> RequestGenerator[None]:
+        """Add an option and execute it if it is a directive, like uWSGI's add_exported_option."""
+        keyword = "" if option.placeholder else options.find_reader_option(option.name)
+        if option.daemon and not blocks.is_block_line(option.name):
+            keyword = ""
+        if not in_block:
+            if keyword in blocks.END_MARKERS:
+                self._end_block(option)
+            elif keyword == "else":
+                self._else_block(option)
+            elif self._opener is not None:
+                yield from self._repeat(option)
+                return
+        if not self._has_capacity(option, 1):
+            return
+        if keyword:
+            option = option.replace(fixed=True)
+        self._options.append(option)
+        if not option.daemon:
+            self._first.setdefault(option.name, option)
+            self._first.setdefault(options.normalize(option.name), option)
+        if keyword:
+            yield from self._run_directive(keyword, option, in_block=in_block)
+
+    def _has_capacity(self, option: Option, count: int) -> bool:
+        """Return whether `count` more options fit the limit; report an overflow once."""
+        if self._is_full:
+            return False
+        if len(self._options) + count > _MAX_OPTIONS:
+            self._is_full = True
+            self._error(option.origin, f"too many options (limit: {_MAX_OPTIONS})")
+        return not self._is_full
+
+    def _require_known(self) -> None:
+        """Reject undeclared placeholders in the whole configuration, for `strict` mode."""
+        declared = self._custom or ()
+        candidates: dict[str, None] = {}
+        for option in self._options:
+            is_undeclared = not (option.daemon or option.placeholder or option.name in declared)
+            if is_undeclared and not options.is_option(option.name):
+                candidates = candidates or dict.fromkeys(options.list_names())
+                advice = (
+                    self._suggest(option.name, candidates) or "define a placeholder with set-ph"
+                )
+                self._error(option.origin, "unknown option in strict mode", advice)
+
+    def _repeat(self, option: Option) -> RequestGenerator[None]:
+        if not self._has_capacity(option, len(self._block.items)):
+            return
+        for item in self._block.items:
+            value = option.value if item is None else option.value.replace("%(_)", item)
+            origin = option.origin.replace(value=value)
+            yield from self._add(option.replace(value=value, origin=origin), in_block=True)
+
+    def _end_block(self, option: Option) -> None:
+        if self._opener is None and not self._unopened_ends:
+            self._error(option.origin, "no open block to close")
+        elif self._opener is None:
+            self._unopened_ends -= 1
+        self._opener = None
+
+    def _else_block(self, option: Option) -> None:
+        if self._opener is None or self._block.is_loop:
+            self._error(option.origin, "no matching if block")
+        else:
+            self._block = blocks.switch_to_else(self._block)
+
+    def _run_directive(
+        self, keyword: str, option: Option, *, in_block: bool
+    ) -> RequestGenerator[None]:
+        """Execute a directive such as `include`, `set` or `for`."""
+        if blocks.is_opener(keyword):
+            yield from self._open_block(keyword, option, in_block=in_block)
+        elif keyword in FORMATS and keyword != "inherit":
+            yield from self._load(option, is_template=keyword == "include")
+        elif keyword in ("set", "set-ph", "set-placeholder"):
+            yield from self._set(option, only_placeholder=keyword != "set", in_block=in_block)
+        elif keyword == "strict":
+            self._set_strict(option)
+        elif keyword in ("declare-option", "declare-option2"):
+            if self._custom is None:
+                from lowsuper.config.read.custom import CustomOptions  # lazy for fast startup
+
+                self._custom = CustomOptions(self._problems)
+            self._custom.declare(option)
+        elif keyword == "early-envdir":
+            yield from self._load_environment(option)
+
+    def _open_block(
+        self, keyword: str, option: Option, *, in_block: bool
+    ) -> RequestGenerator[None]:
+        if in_block:
+            # Skip the nested block's end marker, and report it only once inside a loop.
+            self._unopened_ends = 1
+            if self._nested != option.origin:
+                self._error(option.origin, "blocks cannot be nested, as in uWSGI")
+            self._nested = option.origin
+            return
+        block = yield from blocks.open_block(keyword, option.value, self._environ, self._find_first)
+        if isinstance(block, RequestFailure):
+            if keyword == "for-readline":
+                advice = block.advice or expand.advise_on_path(option.value, option.origin.file)
+                reason = f"{block.reason}; treated as an empty file, as in uWSGI"
+                self._warn(option.origin, reason, advice)
+            else:
+                self._error(option.origin, block.reason, block.advice)
+            block = blocks.ControlBlock((), is_loop=keyword in blocks.LOOP_OPENERS)
+        self._block, self._opener = block, option
+
+    def _set_strict(self, option: Option) -> None:
+        try:
+            self._strict = parse_bool(strip_comment(option.value))
+        except ValueError as error:
+            self._strict = True
+            self._warn(option.origin, f"{error}; treated as true, as in uWSGI")
+
+    def _set(
+        self, option: Option, *, only_placeholder: bool, in_block: bool
+    ) -> RequestGenerator[None]:
+        name, equals, value = option.value.partition("=")
+        if not equals:
+            self._error(option.origin, "expected NAME=value")
+            return
+        if only_placeholder and options.is_reserved(name):
+            self._error(option.origin, f"{name} is an option and cannot be a placeholder")
+            return
+        new = Option(
+            name,
+            value,
+            option.origin.replace(key=name, value=value),
+            fixed=only_placeholder,
+            placeholder=only_placeholder or not options.is_option(name),
+        )
+        yield from self._add(new, in_block=in_block)
+
+    def _load_environment(self, option: Option) -> RequestGenerator[None]:
+        response = yield ReadDirectory(option.value)
+        if isinstance(response, RequestFailure):
+            self._error(option.origin, response.reason, response.advice)
+            return
+        assert isinstance(response, tuple)
+        for name, text in (pair for pair in response if isinstance(pair, tuple)):
+            if text:
+                self._environ[name] = text
+            else:
+                self._environ.pop(name, None)
+
+    # Files.
+
+    def _load(
+        self, option: Option, *, is_template: bool, inherited: bool = False
+    ) -> RequestGenerator[None]:
+        """Read the file named by an option and insert its options at the current position."""
+        reference, section = split_section(option.value)
+        path = reference or self._last_file
+        if not path:
+            self._error(option.origin, "missing file name, and no previous file to use")
+            return
+        if not self._may_read(option):
+            return
+        source = yield from expand.read_source(path)
+        if isinstance(source, RequestFailure):
+            advice = source.advice or expand.advise_on_path(path, option.origin.file)
+            self._error(option.origin, source.reason, advice)
+            return
+        if source.text == UNKNOWN:
+            self._warn(option.origin, "command not run, so its output was not checked")
+            return
+        self._last_file = path
+        file_section = (source.path or path, section)
+        if file_section in self._chain:
+            chain = " -> ".join(
+                ":".join(filter(None, each)) for each in [*self._chain, file_section]
+            )
+            self._error(option.origin, f"include cycle: {chain}")
+            return
+        if source.path:
+            self._files[source.path] = bool(source.text.strip())
+        self._chain.append(file_section)
+        magic = yield from self._build_magic(path, section, source, is_template=is_template)
+        kind = FORMATS.get(options.normalize(option.name)) or find_format(path)
+        parsed = self._parse(kind, source.text, magic, section)
+        if parsed is not None:
+            yield from self._add_file(option, file_section, parsed, fixed=inherited)
+        self._inner_chain = tuple(self._chain)
+        self._chain.pop()
+
+    def _may_read(self, option: Option) -> bool:
+        """Count a file read and return whether it is within the limit on repeated reads."""
+        self._reads += 1
+        if self._reads - len(self._files) > _MAX_REPEATS and not self._is_full:
+            self._is_full = True
+            reason = (
+                f"more than {_MAX_REPEATS} repeated includes; check for files that include "
+                "each other"
+            )
+            self._error(option.origin, reason)
+        return not self._is_full
+
+    def _parse(
+        self, kind: str, text: str, magic: dict[str, str], section: str
+    ) -> ParsedFile | None:
+        """Parse a file in the given format; on failure, record the error and return None."""
+        if kind == INI:
+            return parse_lines(text, magic)
+        from lowsuper.config.read import formats  # lazy for fast startup
+
+        try:
+            return formats.parse_text(text, magic, kind, section)
+        except formats.FormatError as error:
+            origin = ConfigOrigin(self._last_file, error.line, "", "")
+            self._error(origin, error.reason, error.advice)
+            return None
+
+    def _add_file(
+        self, option: Option, file_section: tuple[str, str], parsed: ParsedFile, *, fixed: bool
+    ) -> RequestGenerator[None]:
+        path, section = self._last_file, file_section[1]
+        for issue in parsed.issues:
+            origin = ConfigOrigin(path, issue.number, issue.text, "")
+            (self._error if issue.is_error else self._warn)(origin, issue.reason, issue.advice)
+        wanted = (section,) if section else _SECTIONS
+        self._check_sections(option, path, parsed, wanted)
+        with_daemons = not section or len(self._chain) == 1
+        with_daemons = with_daemons and file_section[0] not in self._daemon_files
+        if with_daemons:
+            self._daemon_files.add(file_section[0])
+        # An included file may open blocks even if the include is inside a block.
+        outer, self._opener = self._opener, None
+        outer_block = self._block
+        yield from self._add_lines(path, parsed, wanted, with_daemons=with_daemons, fixed=fixed)
+        if outer is not None:
+            if self._opener is not None:
+                self._error(self._opener.origin, "unterminated block at end of file")
+            self._opener, self._block = outer, outer_block
+
+    def _build_magic(
+        self, path: str, section: str, source: FileText, *, is_template: bool
+    ) -> RequestGenerator[dict[str, str]]:
+        magic = build_magic(path, source.path or path, source.inode, section)
+        if not self._first_magic and not is_template:
+            self._first_magic = {key: magic[key.lower()] for key in FIRST_MAGIC}
+        magic.update(self._first_magic)
+        for char in find_magic(source.text) & FACT_MAGIC.keys():
+            magic[char] = yield from self._get_fact(FACT_MAGIC[char])
+        return magic
+
+    def _check_sections(
+        self, option: Option, path: str, parsed: ParsedFile, wanted: tuple[str, ...]
+    ) -> None:
+        """Warn if a file has no section that lowsuper reads."""
+        names = [name for _, name in parsed.headers]
+        self._unread_sections += (
+            f"{path}:{line.section}"
+            for line in parsed.lines
+            if line.section not in wanted and options.is_daemon(line.key)
+        )
+        if any(name in wanted or is_daemon_or_machine(name) for name in names):
+            return
+        from lowsuper.config.advice import hints  # lazy for fast startup
+
+        foreign = hints.detect_file_type(parsed)
+        self._foreign_format = self._foreign_format or foreign
+        suggestion = f"this looks like {foreign}" if foreign else self._suggest(wanted[0], names)
+        text = " or ".join(f"[{name}]" for name in wanted)
+        self._warn(option.origin.replace(value=path), f"missing section {text}", suggestion)
+
+    def _add_lines(
+        self,
+        path: str,
+        parsed: ParsedFile,
+        wanted: tuple[str, ...],
+        *,
+        with_daemons: bool,
+        fixed: bool,
+    ) -> RequestGenerator[None]:
+        entries: list[tuple[int, ConfigLine | str]] = [(line.number, line) for line in parsed.lines]
+        if with_daemons:
+            headers = (each for each in parsed.headers if is_daemon_or_machine(each[1]))
+            entries = sorted(entries + list(headers), key=lambda entry: entry[0])
+        section_lines: dict[str, list[ConfigLine]] = {}
+        for line in parsed.lines if with_daemons else ():
+            if is_daemon_or_machine(line.section):
+                section_lines.setdefault(line.section, []).append(line)
+        done: set[str] = set()
+        for number, entry in entries:
+            if not isinstance(entry, str):
+                if entry.section in wanted:
+                    yield from self._add(_option_of(path, entry, "", fixed=fixed))
+            elif entry not in done:
+                done.add(entry)
+                if entry != MACHINE_SECTION:
+                    name = entry.removeprefix(DAEMON_PREFIX).strip()
+                    origin = ConfigOrigin(path, number, f"[{entry}]", "")
+                    self._options.append(Option("", name, origin, daemon=name or entry, fixed=True))
+                yield from self._add_section(path, entry, section_lines.get(entry, ()), fixed=fixed)
+        self._warn_outside_section(path, parsed)
+
+    def _warn_outside_section(self, path: str, parsed: ParsedFile) -> None:
+        for line in parsed.lines:
+            if not line.section:
+                origin = ConfigOrigin(path, line.number, line.key, line.value)
+                self._warn(origin, "option outside a section is ignored", "put it in [uwsgi]")
+                return
+
+    def _add_section(
+        self, path: str, section: str, lines: Sequence[ConfigLine], *, fixed: bool
+    ) -> RequestGenerator[None]:
+        """Add the lines of a [daemon:NAME] or [machine] section; blocks are local to it."""
+        outer, outer_block, self._opener = self._opener, self._block, None
+        daemon = section.removeprefix(DAEMON_PREFIX).strip() or section
+        if section == MACHINE_SECTION:
+            daemon = MACHINE
+        for line in lines:
+            yield from self._add(_option_of(path, line, daemon, fixed=fixed))
+        if self._opener is not None:
+            self._error(self._opener.origin, "unterminated block at end of section")
+        self._opener, self._block = outer, outer_block
+
+    # Expansion, after all files have been read.
+
+    def _expand_all(self) -> RequestGenerator[None]:
+        """Expand `$(...)`, `@(...)` and `%(...)` in all values, in that order."""
+        for index, option in enumerate(self._options):
+            self._replace(index, self._expand_references(option, "$", self._environ.get))
+        for index, option in enumerate(self._options):
+            if not option.fixed and "@(" in option.value:
+                try:
+                    self._replace(index, (yield from expand.replace_files(option.value)))
+                except expand.ExpandError as error:
+                    self._error(option.origin, error.reason, error.advice)
+        indexes = self._index_names()
+        port_by_name: dict[str, str] = {}
+
+        def look_up(name: str) -> str | None:
+            position = indexes.get(name, indexes.get(options.normalize(name)))
+            if position is None:
+                from lowsuper.config.daemon import ports  # lazy for fast startup
+
+                position = indexes.get(ports.DEFAULT + name)
+            if position is None:
+                return ports.look_up(name, port_by_name)
+            self._used.add(self._options[position].name)
+            return self._options[position].value
+
+        yield from self._find_ports(port_by_name, look_up)
+        for index, option in enumerate(self._options):
+            self._replace(index, self._expand_placeholders(option, look_up, indexes))
+
+    def _find_ports(
+        self, port_by_name: dict[str, str], look_up: expand.LookUp
+    ) -> RequestGenerator[None]:
+        """Index `listen` ports by daemon and socket name, allocating a free port for port 0."""
+        counts: dict[str, int] = {}
+        for index, option in enumerate(self._options):
+            if option.name != "listen" or not option.daemon:
+                continue
+            from lowsuper.config.daemon import ports
+
+            number = counts[option.daemon] = counts.get(option.daemon, 0) + 1
+            value = self._expand_references(option, "%", look_up)
+            port = yield from ports.find_port(option.daemon, number, value)
+            if port.failure is not None:
+                self._error(option.origin, port.failure.reason, port.failure.advice)
+            if port.port:
+                self._replace(index, port.value)
+                port_by_name.setdefault(option.daemon, port.port)
+                port_by_name.setdefault(port.value.partition(" ")[2].strip(), port.port)
+
+    def _expand_placeholders(
+        self, option: Option, look_up: expand.LookUp, indexes: Collection[str]
+    ) -> str:
+        """Expand the placeholders in a value and warn about the first undefined placeholder."""
+        unknown: list[str] = []
+
+        def find(key: str) -> str | None:
+            value = expand.compute_placeholder(key, look_up)
+            if value is None:
+                unknown.append(key)
+            return value
+
+        value = self._expand_references(option, "%", find)
+        row = options.find_row(option.name)
+        # uWSGI's request log format uses %(...) for its own variables.
+        if option.daemon or (row is not None and row.kind != options.LOG):
+            if unknown:
+                reason = f"undefined placeholder %({unknown[0]}) is left unexpanded"
+                self._warn(option.origin, reason, self._suggest(unknown[0], indexes))
+            if "$(" in value and not option.fixed:
+                self._warn_unset(option, value)
+        return value
+
+    def _warn_unset(self, option: Option, value: str) -> None:
+        """Warn once about each unset environment variable that a value references."""
+        for begin, end in expand.find_references(value, "$"):
+            name = value[begin + 2 : end - 1]
+            # A name that is not uppercase is probably a shell command, as in `$(date)`.
+            if name.isidentifier() and name.isupper() and name not in self._unset:
+                self._unset.add(name)
+                reason = f"environment variable {name} is not set, so $({name}) is left unexpanded"
+                advice = (
+                    f"set it before starting lowsuper, or use ${name} in a command for a "
+                    "variable set by env"
+                )
+                self._warn(option.origin, reason, advice)
+
+    def _index_names(self) -> dict[str, int]:
+        """Map each option name to its first index; exact spellings take precedence."""
+        indexes: dict[str, int] = {}
+        for index, option in enumerate(self._options):
+            if not option.daemon:
+                indexes.setdefault(option.name, index)
+        for name, index in list(indexes.items()):
+            indexes.setdefault(options.normalize(name), index)
+        return indexes
+
+    def _expand_references(self, option: Option, symbol: str, look_up: expand.LookUp) -> str:
+        if option.fixed or symbol + "(" not in option.value:
+            return option.value
+        try:
+            return expand.replace_references(option.value, symbol, look_up)
+        except expand.ExpandError as error:
+            self._error(option.origin, error.reason, error.advice)
+            return option.value
+
+    def _replace(self, index: int, value: str) -> None:
+        option = self._options[index]
+        if value != option.value:
+            # Messages show an unresolved value as it was written.
+            shown = option.origin.value if expand.has_unknown(value) else value
+            origin = option.origin.replace(value=shown)
+            self._options[index] = option.replace(value=value, origin=origin)
+
+    def _inherit_all(self) -> RequestGenerator[None]:
+        """Load the `inherit` files last, without expanding their values."""
+        # Track each option's include stack to detect cycles; existing options have none.
+        chains: list[tuple[tuple[str, str], ...]] = [()] * len(self._options)
+        index = 0
+        while index < len(self._options):
+            option = self._options[index]
+            if options.find_reader_option(option.name) == "inherit" and not option.placeholder:
+                self._chain = list(chains[index])
+                self._inner_chain = chains[index]
+                yield from self._load(option, is_template=True, inherited=True)
+                chain = self._inner_chain
+                chains += [chain] * (len(self._options) - len(chains))
+            index += 1
+        self._chain = []
+
+
+def _option_of(path: str, line: ConfigLine, daemon: str, *, fixed: bool) -> Option:
+    origin = ConfigOrigin(path, line.number, line.key, line.value)
+    return Option(line.key, line.value, origin, daemon=daemon, bare=line.bare, fixed=fixed)

@@ -1,0 +1,94 @@
+"""The I/O requests of the configuration reader, and their responses.
+
+The reader is a generator that yields requests and receives responses. `config.read.files` executes
+them on the real system; tests use dictionaries.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.base.record import Record
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Generator
+    from typing import TypeAlias, TypeVar
+
+UNKNOWN = "\ufdd0"
+"""A Unicode noncharacter that marks the output of a command that was not run."""
+
+
+class ReadFile(Record):
+    """Request to read a file. The response is `FileText` or `RequestFailure`."""
+
+    path: str  # relative to the working directory; "-" is the standard input
+
+
+class RunCommand(Record):
+    """Request to run an `exec://` command. The response is `FileText` or `RequestFailure`.
+
+    The response has no path. Its text is `UNKNOWN` if running commands is disabled.
+    """
+
+    text: str
+
+
+class ListGlob(Record):
+    """Request to expand a glob pattern. The response is a sorted tuple of paths."""
+
+    pattern: str
+
+
+class CheckPath(Record):
+    """Request to test if a path is readable (`exists`), a `file` or a `dir`; returns a bool."""
+
+    path: str
+    kind: str
+
+
+class ReadDirectory(Record):
+    """Request to read an envdir. The response is (name, text) pairs or `RequestFailure`."""
+
+    path: str
+
+
+class GetHostInfo(Record):
+    """Request for a named piece of host information. The response is a string.
+
+    Names: cwd, hostname, cpus, uid, user, gid, group, time, micros, version, binary, reload.
+    """
+
+    name: str
+
+
+class FindPort(Record):
+    """Request for a free TCP port. The response is a decimal string or `RequestFailure`."""
+
+    key: str  # requests with the same key get the same port
+    host: str  # a local address, or "" for all addresses
+
+
+class FileText(Record):
+    """A file's contents, with the metadata needed for magic variables."""
+
+    text: str
+    path: str = ""  # absolute; a symbolic link is not followed
+    inode: int = 0
+
+
+class RequestFailure(Record):
+    """The error response to an I/O request."""
+
+    reason: str
+    advice: str = ""
+
+
+if TYPE_CHECKING:
+    Request: TypeAlias = (
+        ReadFile | RunCommand | ListGlob | CheckPath | ReadDirectory | GetHostInfo | FindPort
+    )
+    Response: TypeAlias = (
+        FileText | RequestFailure | bool | str | tuple[str, ...] | tuple[tuple[str, str], ...]
+    )
+    T = TypeVar("T")
+    RequestGenerator: TypeAlias = Generator[Request, Response, T]
+    """A generator that yields I/O requests, receives responses and returns a T."""

@@ -1,0 +1,233 @@
+"""Consistency checks across the settings of a configuration."""
+
+from __future__ import annotations
+
+from lowsuper.config.daemon.pidfiles import find_conflicts
+from lowsuper.core.spec.values import ConfigProblem
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.config.daemon.builder import DaemonBuilder
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import ConfigOrigin
+
+_ROOT_NAMES = ("0", "root")
+
+
+class SpecValidator:
+    """Checks a `MasterSpec` for conflicting settings."""
+
+    def __init__(
+        self,
+        spec: MasterSpec,
+        daemons: DaemonBuilder,
+        on_ignored: Callable[[str, ConfigOrigin], None],
+        problems: list[ConfigProblem],
+    ) -> None:
+        self._spec, self._daemons, self._on_ignored, self._problems = (
+            spec,
+            daemons,
+            on_ignored,
+            problems,
+        )
+
+    def validate(self) -> None:
+        """Run all checks and append the results to the problem list."""
+        self._check_listen()
+        self._check_output()
+        self._check_credentials()
+        if self._spec.caps is not None and not self._spec.master_as_root:
+            self._require_caps()
+        self._check_logs()
+        self._require_cgroups()
+        self._check_pidfiles()
+        self._check_dependencies()
+        self._check_activation()
+        self._check_jail_hooks()
+        self._check_stats()
+
+    def _check_listen(self) -> None:
+        """Reject a readiness descriptor that collides with a listening socket."""
+        for daemon in self._spec.daemons:
+            ready = daemon.ready
+            if not daemon.listen or ready is None or ready.kind != "fd":
+                continue
+            last = 2 + len(daemon.listen)
+            if int(ready.target) <= last:
+                origin = self._daemons.find_origin(daemon.name, "ready")
+                reason = f"file descriptors 3 to {last} are used by the listen sockets"
+                self._problems.append(
+                    ConfigProblem(origin, reason, daemon.name, f"use fd:{last + 1}")
+                )
+
+    def _check_output(self) -> None:
+        """Reject `ready = log:` when the daemon's output is not captured."""
+        if self._spec.jail is not None:
+            context = "in a jail"
+        elif self._spec.daemons_honour_stdin:
+            context = "with daemons-honour-stdin"
+        else:
+            return
+        for daemon in self._spec.daemons:
+            if daemon.ready is not None and daemon.ready.kind == "log" and daemon.log is None:
+                origin = self._daemons.find_origin(daemon.name, "ready")
+                reason = f"daemon output is not captured {context}"
+                self._problems.append(ConfigProblem(origin, reason, daemon.name, "add log = FILE"))
+
+    def _check_credentials(self) -> None:
+        """Reject credentials that have duplicate names or cannot be mounted."""
+        drops_privileges = self._spec.user not in (None, *_ROOT_NAMES) or self._spec.group not in (
+            None,
+            *_ROOT_NAMES,
+        )
+        for daemon in self._spec.daemons:
+            if not daemon.credentials:
+                continue
+            reason, advice = "", "use envfile"
+            names = [each.name for each in daemon.credentials]
+            if len(set(names)) < len(names):
+                reason, advice = (
+                    "duplicate credential name",
+                    "use a unique name for each credential",
+                )
+            elif self._spec.jail is not None:
+                reason = "credentials are not supported in a jail"
+            elif daemon.root is not None:
+                reason = "credentials are not supported for a daemon with a separate root directory"
+            elif drops_privileges and not self._spec.master_as_root:
+                reason = "cannot mount credentials after the master drops privileges"
+                advice = "set master-as-root = true"
+            if reason:
+                origin = self._daemons.find_origin(daemon.name, "credential")
+                self._problems.append(ConfigProblem(origin, reason, daemon.name, advice))
+
+    def _require_cgroups(self) -> None:
+        """Reject cgroup limits when daemons do not run in separate cgroups."""
+        if self._spec.jail is not None and not self._spec.jail.has_cgroups:
+            reason, advice = (
+                "per-daemon cgroups are unavailable in a jail",
+                "use cgroup and cgroup-opt",
+            )
+        elif self._spec.kill_domain == "shim":
+            reason, advice = (
+                "cgroup limits are unavailable with kill-domain = shim",
+                "use kill-domain = auto",
+            )
+        else:
+            return
+        for daemon in self._spec.daemons:
+            if daemon.cgroup:
+                origin = self._daemons.find_origin(daemon.name, "cgroup_memory_max")
+                self._problems.append(ConfigProblem(origin, reason, daemon.name, advice))
+
+    def _require_caps(self) -> None:
+        """Reject daemon settings that require capabilities the master drops."""
+        from lowsuper.config.daemon.isolation import find_missing_caps
+
+        drops_privileges = self._spec.user not in (None, *_ROOT_NAMES)
+        for daemon in self._spec.daemons:
+            for key, names in find_missing_caps(daemon, self._spec.caps or ()):
+                if drops_privileges and key in ("uid", "gid"):
+                    continue  # the daemon runs as the master's user
+                origin = self._daemons.find_origin(daemon.name, key)
+                reason = f"requires capabilities that the master drops: {', '.join(names)}"
+                advice = "add them to cap, or set master-as-root = true"
+                self._problems.append(ConfigProblem(origin, reason, daemon.name, advice))
+
+    def _check_logs(self) -> None:
+        """Check the log rotation and ring buffer settings."""
+        rotation_fields = ("log_maxsize", "log_max_age", "log_backups", "log_backupname")
+        fields = [field for field in rotation_fields if getattr(self._spec, field) is not None]
+        rotated = [
+            daemon
+            for daemon in self._spec.daemons
+            if (daemon.log is not None and daemon.log.kind == "ring")
+            or (daemon.log_maxsize, daemon.log_max_age, daemon.log_backups) != (None, None, None)
+        ]
+        if not fields and not rotated:
+            return
+        from lowsuper.config.daemon import logs
+
+        for daemon, key, reason, advice, is_error in logs.find_problems(
+            self._spec, fields, rotated
+        ):
+            if daemon:
+                origin = self._daemons.find_origin(daemon, key)
+            else:
+                origin = next(each for each in reversed(self._spec.origins) if each.key == key)
+            self._problems.append(ConfigProblem(origin, reason, daemon, advice, is_error=is_error))
+
+    def _check_jail_hooks(self) -> None:
+        for hook in self._spec.hooks:
+            if hook.phase == "post-jail" and (
+                self._spec.jail is None or not self._spec.jail.post_jail
+            ):
+                reason = "has no effect without a jail"
+                if self._spec.jail is not None:
+                    reason = (
+                        f"has no effect with {self._spec.jail.way}; requires namespace or unshare"
+                    )
+                self._problems.append(ConfigProblem(hook.origin, reason, is_error=False))
+
+    def _check_stats(self) -> None:
+        """Check the stats and metrics addresses, and flag an unused `chmod-socket`."""
+        served = {"stats": self._spec.stats, "metrics": self._spec.metrics}
+        for origin in self._spec.origins:
+            if origin.key == "chmod-socket":
+                if not any(served.values()):
+                    self._on_ignored(origin.key, origin)
+            elif origin.key not in served:
+                continue
+            elif self._spec.jail is not None:
+                reason = "not supported in a jail"
+                advice = "remove it and use lowsuper status --json"
+                self._problems.append(ConfigProblem(origin, reason, advice=advice))
+            elif self._spec.stats is not None and self._spec.stats == self._spec.metrics:
+                reason = "stats and metrics cannot share an address"
+                self._problems.append(ConfigProblem(origin, reason, advice="use two addresses"))
+
+    def _check_pidfiles(self) -> None:
+        """Reject a pidfile that is shared with another daemon or with the master."""
+        for name, reason in find_conflicts(self._spec):
+            origin = self._daemons.find_origin(name, "pidfile")
+            advice = "use a separate pidfile for each daemon"
+            self._problems.append(ConfigProblem(origin, reason, name, advice))
+
+    def _check_dependencies(self) -> None:
+        """Check the dependency, readiness and health check settings."""
+        if not any(map(has_readiness_settings, self._spec.daemons)):
+            return
+        from lowsuper.config.daemon.readiness import find_problems  # lazy for fast startup
+
+        findings = find_problems(self._spec.daemons, self._daemons.list_names())
+        for name, key, reason, advice, is_error in findings:
+            origin = self._daemons.find_origin(name, key)
+            self._problems.append(ConfigProblem(origin, reason, name, advice, is_error=is_error))
+
+    def _check_activation(self) -> None:
+        """Check the `start`, `idle_stop`, `overlap` and `min_uptime` settings."""
+        defaults = ("auto", None, False, None)
+        if all(
+            (each.start, each.idle_stop, each.overlap, each.min_uptime) == defaults
+            for each in self._spec.daemons
+        ):
+            return
+        from lowsuper.config.daemon.activation import find_problems  # lazy for fast startup
+
+        for name, key, reason, advice, is_error in find_problems(self._spec.daemons):
+            origin = self._daemons.find_origin(name, key)
+            self._problems.append(ConfigProblem(origin, reason, name, advice, is_error=is_error))
+
+
+def has_readiness_settings(daemon: DaemonSpec) -> bool:
+    """Return whether a daemon has dependency, readiness or health check settings."""
+    return (
+        daemon.ready is not None
+        or daemon.kind != "simple"
+        or daemon.start_timeout is not None
+        or (daemon.health, daemon.health_every, daemon.health_fails, daemon.health_grace)
+        != (None,) * 4
+        or bool(daemon.requires or daemon.wants or daemon.after)
+    )

@@ -1,0 +1,220 @@
+"""Reread the configuration in a worker process and pass the result to the master.
+
+Reading files, running commands and parsing thousands of daemons must not block the event loop. The
+worker is a fork (see `control.worker`), so it has the active configuration and sends only the name
+of each unchanged daemon. The master deserializes the result in batches between other events.
+"""
+
+from __future__ import annotations
+
+import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
+import os
+from _io import BytesIO
+from _pickle import Unpickler, UnpicklingError, dumps
+
+from lowsuper.control.worker import WorkerProcess, timeout_message
+from lowsuper.core.base.errors import KernelError, LowsuperError
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.reload.names import keep_names
+from lowsuper.linux import passwd, ports
+from lowsuper.linux.fork import CHANNEL_FD
+from lowsuper.linux.loop import format_traceback
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Generator, Iterator, Mapping
+    from typing import Any
+
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.linux.loop import EventLoop
+
+    ReadConfig = Callable[[], MasterSpec]
+    ResultCallback = Callable[[MasterSpec | None, list[str]], None]
+
+TIMEOUT: Ns = 60 * SECOND  # total; each file and command also has its own timeout
+MAX_WORKERS = 8  # includes killed workers that have not exited yet
+BATCH_SIZE = 100  # daemons per batch
+TIMER_KEY = "reading\0"  # the NUL prevents a clash with a daemon name
+
+
+def dump(value: object) -> bytes:
+    """Serialize a value for `load`."""
+    return dumps(value)
+
+
+def pack(spec: MasterSpec, current: Mapping[str, DaemonSpec]) -> Iterator[bytes]:
+    """Serialize a configuration in batches. Daemons unchanged from `current` are sent by name."""
+    daemons = spec.daemons
+    yield dump(spec.replace(daemons=()))
+    for start in range(0, len(daemons), BATCH_SIZE):
+        batch = daemons[start : start + BATCH_SIZE]
+        yield dump([each.name if current.get(each.name) == each else each for each in batch])
+    yield dump(None)
+
+
+def load(file: BytesIO) -> Any:  # noqa: ANN401  # any pickled value
+    """Unpickle the next value. The data must come from a fork of this process.
+
+    Raises:
+        EOFError, UnpicklingError: The data is truncated.
+    """
+    return Unpickler(file).load()
+
+
+def unpack(file: BytesIO, current: Mapping[str, DaemonSpec]) -> Generator[bytes, None, MasterSpec]:
+    """Deserialize the output of `pack`, yielding to the event loop between batches.
+
+    `current` must be the mapping that was passed to `pack`. Errors from `load` propagate.
+    """
+    spec: MasterSpec = load(file)
+    daemons: list[DaemonSpec] = []
+    while (batch := load(file)) is not None:
+        daemons += [current[each] if isinstance(each, str) else each for each in batch]
+        yield b""
+    return spec.replace(daemons=tuple(daemons))
+
+
+class ConfigReader:
+    """Reads the configuration in a worker process, one read at a time."""
+
+    def __init__(self, loop: EventLoop, read: ReadConfig, on_result: ResultCallback) -> None:
+        """Register the callbacks.
+
+        Args:
+            read: Parses the configuration without side effects. It runs in the worker.
+            on_result: Receives the configuration and its warnings, or None and the errors.
+        """
+        self._loop, self._read, self._on_result = loop, read, on_result
+        self._worker: WorkerProcess | None = None
+        self._worker_count = 0  # workers that have not exited
+        self._parts: list[bytes] = []
+        self._current: dict[str, DaemonSpec] = {}
+
+    def start(self, active: MasterSpec, started: Mapping[str, DaemonSpec]) -> None:
+        """Start reading the configuration, cancelling any read in progress.
+
+        Args:
+            active: The active configuration.
+            started: The specification with which each daemon was last started.
+        """
+        self.close()
+        self._current = {each.name: each for each in active.daemons}
+        self._parts = []
+
+        def work(_: EventLoop) -> Iterator[bytes]:
+            return _run_worker(self._read, active, started, self._current)
+
+        if self._worker_count >= MAX_WORKERS:
+            self._on_result(
+                None,
+                [f"cannot read the configuration: {MAX_WORKERS} earlier reads are still blocked"],
+            )
+            return
+        try:
+            self._worker = WorkerProcess(self._loop, work, self._on_output, self._on_worker_exit)
+        except KernelError:
+            # The new configuration may fix the cause of the fork failure, so read it in this
+            # process even though that blocks the event loop.
+            self._finish(*_read_config(self._read, active, started))
+            return
+        self._worker_count += 1
+        self._loop.set_timer(TIMER_KEY, self._loop.now() + TIMEOUT, self._on_timeout)
+
+    def close(self) -> None:
+        """Cancel the read in progress without calling `on_result`."""
+        self._loop.cancel_timer(TIMER_KEY)
+        if self._worker is not None:
+            self._worker.close()
+            self._worker = None
+
+    def _finish(self, spec: MasterSpec | None, lines: list[str]) -> None:
+        self.close()
+        self._current = {}
+        self._on_result(spec, lines)
+
+    def _on_timeout(self) -> None:
+        self._finish(None, [f"cannot read the configuration: {timeout_message(TIMEOUT)}"])
+
+    def _on_worker_exit(self) -> None:
+        self._worker_count -= 1
+
+    def _on_output(self) -> None:
+        worker = self._worker
+        assert worker is not None, "the worker is already closed"
+        try:
+            while data := worker.read():
+                self._parts.append(data)
+        except OSError as error:
+            self._finish(None, [f"cannot receive the configuration from the worker: {error}"])
+            return
+        if data is None:
+            self._process_batch(self._unpack(BytesIO(b"".join(self._parts))))
+            self._parts = []
+
+    def _process_batch(self, steps: Iterator[bytes]) -> None:
+        """Deserialize one batch, and schedule the next for the following loop iteration."""
+        try:
+            next(steps)
+        except StopIteration:
+            return
+        except (EOFError, UnpicklingError):
+            self._finish(None, ["cannot read the configuration: the worker exited unexpectedly"])
+            return
+        self._loop.set_timer(TIMER_KEY, self._loop.now(), lambda: self._process_batch(steps))
+
+    def _unpack(self, file: BytesIO) -> Iterator[bytes]:
+        lines, reserved_ports = load(file)
+        if reserved_ports is None:
+            self._finish(None, lines)
+            return
+        passwd.load_cache(load(file))
+        spec = yield from unpack(file, self._current)
+        try:
+            for each in reserved_ports:
+                ports.reserve_port(*each)
+        except KernelError as error:
+            self._finish(None, [str(error)])
+        else:
+            self._finish(spec, lines)
+
+
+def _read_config(
+    read: ReadConfig, active: MasterSpec, started: Mapping[str, DaemonSpec]
+) -> tuple[MasterSpec | None, list[str]]:
+    """Return the configuration and its new warnings, or None and the errors."""
+    from lowsuper.config.advice.diagnostics import format_error_lines, format_problem
+    from lowsuper.core.reload.changes import find_new_warnings, reject_emptied_files
+
+    try:
+        spec = reject_emptied_files(active, read())
+        lines = list(map(format_problem, find_new_warnings(active, spec)))
+        return keep_names(active, started, spec), lines
+    except (LowsuperError, OSError, ImportError) as error:
+        return None, format_error_lines(error)
+
+
+def _run_worker(
+    read: ReadConfig,
+    active: MasterSpec,
+    started: Mapping[str, DaemonSpec],
+    current: Mapping[str, DaemonSpec],
+) -> Iterator[bytes]:
+    """Read and serialize the configuration. This runs in the worker process."""
+    old_ports, users = ports.list_ports(), passwd.start_caching()
+    try:
+        spec, lines = _read_config(read, active, started)
+    except Exception as error:  # the worker has no log, so send the traceback to the master
+        yield dump(([f"cannot read the configuration: {format_traceback(error)}"], None))
+        return
+    if spec is None:
+        yield dump((lines, None))
+        return
+    new_ports = ports.list_ports()
+    yield dump((lines, new_ports))
+    yield dump(users)
+    yield from pack(spec, current)
+    if new_ports != old_ports:
+        # Keep the new ports reserved. The master kills this worker after it has bound them.
+        os.close(CHANNEL_FD)
+        _signal.pause()

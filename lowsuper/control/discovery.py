@@ -1,0 +1,246 @@
+"""Find running masters and connect to their control sockets.
+
+This module reads the files that `control.instance` writes. It imports none of the master's code.
+"""
+
+from __future__ import annotations
+
+import _socket
+import fcntl
+import os
+import stat
+from struct import Struct
+from time import monotonic, sleep
+
+from lowsuper.core.base.errors import KernelError, LowsuperError
+from lowsuper.core.base.record import Record
+from lowsuper.linux import proc, unix
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping
+
+RUNTIME_DIR_VARIABLE = "LOWSUPER_RUNTIME_DIR"
+ROOT_RUNTIME_DIR = "/run/lowsuper"
+
+MAX_SOCKET_PATH = 107  # see unix(7)
+LOCK_TIMEOUT = 2.0  # seconds to wait for an exiting master to release its lock
+POLL_INTERVAL = 0.01
+MAX_LOCK_BYTES = 8192
+
+READ_FLAGS = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
+
+FLOCK = Struct("hhqqi4x")  # struct flock: type, whence, start, length, pid
+
+
+# The runtime directory.
+
+
+def find_directory(environ: Mapping[str, str], configured: str | None = None) -> str:
+    """Return the runtime directory: `configured`, LOWSUPER_RUNTIME_DIR, the default, or ""."""
+    if configured is not None:
+        return configured
+    if environ.get(RUNTIME_DIR_VARIABLE):
+        return environ[RUNTIME_DIR_VARIABLE]
+    if os.geteuid() == 0:
+        return ROOT_RUNTIME_DIR
+    from lowsuper.linux.statedir import user_directories
+
+    return next(iter(user_directories(environ)), "")
+
+
+def find_other_directories(environ: Mapping[str, str], configured: str | None = None) -> list[str]:
+    """Return the other runtime directories in which a non-root user may have masters."""
+    if configured is not None or environ.get(RUNTIME_DIR_VARIABLE) or os.geteuid() == 0:
+        return []
+    from lowsuper.linux.statedir import user_directories
+
+    return user_directories(environ)[1:]
+
+
+# Locks.
+
+
+class LockHolder(Record):
+    """The master that is recorded in a lock file."""
+
+    pid: int  # 0 if the master has exited or is in another pid namespace
+    file: str = ""  # the configuration file, or "" if there is none
+    name: str = ""  # the instance name
+    unresolved_path: str = ""  # the configuration path before symlink resolution
+
+
+def read_holder(name: str, dir_fd: int) -> LockHolder:
+    """Read a lock file. The returned pid is 0 unless the recorded process is running."""
+    try:
+        fd = os.open(name, READ_FLAGS, dir_fd=dir_fd)
+    except FileNotFoundError:
+        return LockHolder(0)
+    try:
+        return _parse_holder(os.read(fd, MAX_LOCK_BYTES))
+    finally:
+        os.close(fd)
+
+
+def _parse_holder(data: bytes) -> LockHolder:
+    lines = data.decode("utf-8", "surrogateescape").split("\n")
+    first, _, start = lines[0].partition(" ")
+    if len(lines) < 4 or not (first.isascii() and first.isdigit()) or len(first) > 10:
+        return LockHolder(0)
+    pid = int(first) if start and proc.start_time(int(first)) == start else 0
+    return LockHolder(pid, _unescape(lines[1]), lines[2], _unescape(lines[3]))
+
+
+def escape(text: str) -> str:
+    """Escape backslashes and newlines so that a path fits on one line of a lock file."""
+    return text.replace("\\", "\\\\").replace("\n", "\\n")
+
+
+def _unescape(text: str) -> str:
+    return "\\".join(part.replace("\\n", "\n") for part in text.split("\\\\"))
+
+
+# Masters.
+
+
+class RunningMaster(Record):
+    """A running master found in the runtime directory."""
+
+    name: str
+    pid: int  # 0 if the master is in another pid namespace or otherwise hidden
+    file: str  # the configuration file, or "" if there is none
+    socket: str  # the control socket path, or "" if it is not in the runtime directory
+    typed: str = ""  # `file` before symlink resolution, or "" if identical
+
+
+def normalize_config_path(path: str) -> str:
+    """Normalize a configuration path in the same way as the master does."""
+    return os.path.abspath(path) if os.path.islink(path) else os.path.realpath(path)
+
+
+def find_instances(directory: str | None = None) -> list[RunningMaster]:
+    """Return the running masters in a runtime directory, sorted by name.
+
+    If a lock file is not readable, only the socket path and the listener's pid are reported. None
+    selects the default directory.
+
+    Raises:
+        KernelError: The directory exists but cannot be read.
+    """
+    directory = find_directory(os.environ) if directory is None else directory
+    if not directory:
+        return []
+    try:
+        dir_fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    except FileNotFoundError:
+        return []
+    except OSError as error:
+        raise KernelError("open", error.errno or 0, directory) from None
+    try:
+        names = sorted(os.listdir(dir_fd))
+        found = [
+            _find_instance(name.removesuffix(".lock"), directory, dir_fd)
+            for name in names
+            if name.endswith(".lock") and not name.startswith(".")
+        ]
+    finally:
+        os.close(dir_fd)
+    return [instance for instance in found if instance is not None]
+
+
+def _find_instance(name: str, directory: str, dir_fd: int) -> RunningMaster | None:
+    path = f"{directory.rstrip('/')}/{name}.sock"
+    try:
+        is_socket = stat.S_ISSOCK(os.stat(f"{name}.sock", dir_fd=dir_fd).st_mode)
+    except FileNotFoundError:
+        is_socket = False
+    socket = path if is_socket else ""
+    try:
+        fd = os.open(f"{name}.lock", READ_FLAGS, dir_fd=dir_fd)
+    except FileNotFoundError:
+        return None
+    except PermissionError:
+        return _probe_socket(name, socket) if socket else None
+    try:
+        deadline = monotonic() + LOCK_TIMEOUT
+        while is_locked(fd):
+            holder = _parse_holder(os.pread(fd, MAX_LOCK_BYTES, 0))
+            # Race: the master writes its pid only after acquiring the lock.
+            if holder.pid or (holder.name and monotonic() >= deadline):
+                return RunningMaster(name, holder.pid, holder.file, socket, holder.unresolved_path)
+            if monotonic() >= deadline:
+                return _probe_socket(name, socket) if socket else None
+            sleep(POLL_INTERVAL)
+    finally:
+        os.close(fd)
+    return None
+
+
+def _probe_socket(name: str, path: str) -> RunningMaster | None:
+    """Identify a master by connecting to its socket; return None if nothing is listening."""
+    try:
+        connected = connect(path)
+    except PermissionError:
+        return RunningMaster(name, 0, "", path)  # assume that it is running
+    except OSError:
+        return None
+    try:
+        return RunningMaster(name, unix.peer_credentials(connected)[0], "", path)
+    finally:
+        connected.close()
+
+
+def is_locked(fd: int) -> bool:
+    """Return whether another process holds a lock on the file, without acquiring it."""
+    result = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, FLOCK.pack(fcntl.F_WRLCK, 0, 0, 0, 0))
+    kind: int = FLOCK.unpack(result)[0]
+    return kind != fcntl.F_UNLCK
+
+
+def select(found: Iterable[RunningMaster], path: str) -> list[RunningMaster]:
+    """Select the masters that use a configuration file, by resolved or else unresolved path."""
+    found = list(found)
+    file, unresolved_path = normalize_config_path(path), os.path.abspath(path)
+    return [each for each in found if each.file == file] or [
+        each for each in found if each.typed == unresolved_path
+    ]
+
+
+def find_pid(file: str, directory: str | None = None) -> int:
+    """Return the pid of the master that uses a configuration file, or 0 if there is none.
+
+    For a jailed master, this is the process outside the jail. Pids can be reused, so open a pidfd
+    and repeat the lookup before sending a signal. None selects the default runtime directory.
+
+    Raises:
+        LowsuperError: Several masters use the file under different instance names.
+        KernelError: The runtime directory cannot be read.
+    """
+    found = select((each for each in find_instances(directory) if each.pid), file)
+    if len(found) > 1:
+        names = ", ".join(f"{each.name} (pid {each.pid})" for each in found)
+        raise LowsuperError(f"{file} is used by several masters: {names}")
+    return found[0].pid if found else 0
+
+
+def connect(path: str) -> _socket.socket:
+    """Connect to a control socket, even if its path exceeds the sun_path limit.
+
+    Raises:
+        OSError: The socket is missing (ENOENT), stale (ECONNREFUSED) or inaccessible (EACCES).
+    """
+    sock = _socket.socket(_socket.AF_UNIX, _socket.SOCK_STREAM | _socket.SOCK_CLOEXEC)
+    dir_fd = -1
+    try:
+        if len(os.fsencode(path)) > MAX_SOCKET_PATH:
+            directory, _, name = path.rpartition("/")
+            dir_fd = os.open(directory or "/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+            path = f"/proc/self/fd/{dir_fd}/{name}"
+        sock.connect(path)
+    except OSError:
+        sock.close()
+        raise
+    finally:
+        if dir_fd >= 0:
+            os.close(dir_fd)
+    return sock

@@ -1,0 +1,120 @@
+"""Dispatch control requests to the query, command and reload handlers.
+
+Each handler returns a job: a generator that yields the response in chunks and never blocks. A job
+that must wait yields `PARK` and is woken later. The job owns all resources of its request, so they
+are released when the client disconnects.
+"""
+
+from __future__ import annotations
+
+from lowsuper.control.commands import CommandHandler
+from lowsuper.control.context import RequestContext
+from lowsuper.control.follow import EventStream
+from lowsuper.control.protocol import (
+    DAEMON_COMMANDS,
+    ControlRequest,
+)
+from lowsuper.control.queries import QueryHandler
+from lowsuper.control.reload import ReloadHandler
+from lowsuper.control.waiting import WaitingClients
+from lowsuper.control.worker import WorkerPool
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.control.context import MasterControl
+    from lowsuper.control.server import ClientConnection, ResponseJob
+    from lowsuper.core.daemon import State
+    from lowsuper.core.reload import changes
+    from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.supervisor import Supervisor
+    from lowsuper.linux.loop import EventLoop
+
+
+class RequestHandler:
+    """Dispatches control requests, and forwards the master's state changes to clients."""
+
+    def __init__(
+        self,
+        loop: EventLoop,
+        supervisor: Supervisor,
+        master: MasterControl,
+        *,
+        name: str,
+        front_pid: int = 0,
+    ) -> None:
+        """Create the handlers. `front_pid` is the process outside the master's jail, or 0."""
+        self._supervisor = supervisor
+        context, workers = RequestContext(supervisor, master, front_pid), WorkerPool(loop)
+        self._events, self._waiters = EventStream(), WaitingClients(loop, supervisor)
+        self._queries = QueryHandler(context, name, workers, self._events, self._waiters)
+        self._commands = CommandHandler(context, self._waiters)
+        self._reloads = ReloadHandler(context, workers)
+        self._handlers: dict[str, Callable[[ControlRequest, ClientConnection], ResponseJob]] = {
+            "hello": self._queries.hello,
+            "status": self._queries.status,
+            "starts": self._queries.starts,
+            "events": self._queries.follow_events,
+            "logs": self._queries.logs,
+            "wait": self._queries.wait,
+            "why": self._queries.explain,
+            "legion": self._queries.legion,
+            "signal": self._commands.signal,
+            "adopt": self._commands.adopt,
+            "shutdown": self._commands.shutdown,
+            "reexec": self._commands.reexec,
+            "diff": self._reloads.diff,
+            "apply": self._reloads.apply,
+            "reload": self._reload,
+            **dict.fromkeys(DAEMON_COMMANDS, self._commands.change_state),
+        }
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the supervisor has processed all queued events."""
+        return self._supervisor.is_drained
+
+    def dispatch(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
+        """Return the job that generates the response to a request."""
+        return self._handlers[request.command](request, connection)
+
+    def _reload(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
+        if request.names:
+            return self._commands.reload_daemons(request)
+        return self._reloads.reload(connection)
+
+    def forward_connection(self, connection: object, peer: object, data: bytes) -> None:
+        """Raise AssertionError, because a master handles every request itself."""
+        raise AssertionError("a master never forwards connections")
+
+    def on_state_change(self, name: str, state: State) -> None:
+        """Invalidate a daemon's cached status and notify clients of its new state."""
+        self._queries.invalidate(name)
+        self._waiters.on_state_change(name)
+        if self._events.has_subscribers:
+            self._events.publish(name, None, self._queries.render_state(name, state))
+
+    def on_daemon_removed(self, name: str) -> None:
+        """Discard a removed daemon's cached status and wake the clients waiting for it."""
+        self._queries.invalidate(name)
+        self._waiters.on_state_change(name)
+
+    def on_log_event(self, name: str | None, event: LogEvent) -> None:
+        """Publish a log event to subscribers. `name` is None for master events."""
+        if name is not None:
+            self._queries.invalidate(name)
+        if self._events.has_subscribers:
+            self._events.publish(name, event)
+
+    def on_loading(self) -> None:
+        """Record that the master has started to reread the configuration."""
+        self._reloads.on_loading()
+
+    def on_loaded(
+        self, spec: MasterSpec | None, differences: changes.ConfigDiff | None, lines: list[str]
+    ) -> None:
+        """Clear the status cache and report a reload's result; see `ReloadHandler.on_loaded`."""
+        self._queries.invalidate_all()
+        self._reloads.on_loaded(spec, differences, lines)

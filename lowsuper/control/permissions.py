@@ -1,0 +1,119 @@
+"""Identify control socket clients and determine which commands they may run.
+
+Root, the master's user (before and after dropping privileges) and `control-owner` may run every
+command. Other users may run those that `control-allow` grants to them or their groups. Credentials
+come from the kernel; see SO_PEERCRED and SO_PEERGROUPS in unix(7).
+"""
+
+from __future__ import annotations
+
+import os
+from struct import Struct
+
+from lowsuper.core.base.errors import SpawnPlanError
+from lowsuper.core.base.record import Record
+from lowsuper.core.spec.values import ConfigOrigin
+from lowsuper.linux import unix
+from lowsuper.linux.native import read_peer_groups
+from lowsuper.process.user import resolve_gid, resolve_uid
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from _socket import socket
+
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.process.plan import UserIdentity
+
+_GID = Struct("I")
+
+
+class ClientIdentity(Record):
+    """The credentials and permitted commands of a connected client."""
+
+    pid: int  # 0 if the client is in another pid namespace
+    uid: int
+    commands: frozenset[str] | None  # None permits every command
+
+    def permits(self, command: str) -> bool:
+        """Return whether the client may run a command."""
+        return self.commands is None or command in self.commands
+
+
+class ControlPermissions(Record):
+    """The control commands that each user and group may run."""
+
+    owners: frozenset[int]  # uids that may run every command
+    users: tuple[tuple[int, tuple[str, ...]], ...] = ()
+    groups: tuple[tuple[int, tuple[str, ...]], ...] = ()
+
+    def allowed_commands(self, uid: int, groups: frozenset[int]) -> frozenset[str] | None:
+        """Return the commands that a user may run, or None if all are permitted."""
+        if uid in self.owners:
+            return None
+        commands: list[str] = []
+        for number, allowed in self.users:
+            commands += allowed if number == uid else ()
+        for number, allowed in self.groups:
+            commands += allowed if number in groups else ()
+        return frozenset(commands)
+
+
+def resolve_permissions(
+    spec: MasterSpec, identity: UserIdentity | None = None
+) -> ControlPermissions:
+    """Build the access rules from `control-owner` and `control-allow`.
+
+    `identity` is the user that the master will switch to, if any.
+
+    Raises:
+        PlanError: A user or group is unknown.
+    """
+    owners = {0, os.geteuid()}
+    if identity is not None:
+        owners.add(identity.uid)
+    if spec.control_owner is not None:
+        owners.add(_resolve(spec, "control-owner", spec.control_owner[0]))
+    users: list[tuple[int, tuple[str, ...]]] = []
+    groups: list[tuple[int, tuple[str, ...]]] = []
+    for rule in spec.control_allow:
+        number = _resolve(spec, "control-allow", rule.who)
+        (groups if rule.who.startswith("@") else users).append((number, rule.verbs))
+    return ControlPermissions(frozenset(owners), tuple(users), tuple(groups))
+
+
+def resolve_owner(spec: MasterSpec, identity: UserIdentity | None) -> tuple[int, int]:
+    """Return the uid and gid for the socket file; -1 leaves an ID unchanged.
+
+    Raises:
+        PlanError: A user or group is unknown.
+    """
+    if spec.control_owner is None:
+        return (-1, -1) if identity is None else (identity.uid, identity.gid)
+    user, group = spec.control_owner
+    uid = _resolve(spec, "control-owner", user)
+    return uid, -1 if group is None else _resolve(spec, "control-owner", f"@{group}")
+
+
+def _resolve(spec: MasterSpec, key: str, principal: str) -> int:
+    """Resolve a user name to its uid, or `@group` to its gid."""
+    try:
+        return resolve_gid(principal[1:]) if principal.startswith("@") else resolve_uid(principal)
+    except SpawnPlanError as error:
+        fallback = ConfigOrigin(spec.files[0] if spec.files else "command line", 0, key, principal)
+        name = principal.removeprefix("@")
+        origin = next((o for o in spec.origins if o.key == key and name in o.value), fallback)
+        raise SpawnPlanError(error.problem.replace(origin=origin)) from None
+
+
+def identify(connected: socket, permissions: ControlPermissions) -> ClientIdentity:
+    """Return the credentials and permitted commands of a socket's peer.
+
+    Raises:
+        OSError: The client has disconnected.
+    """
+    pid, uid, gid = unix.peer_credentials(connected)
+    groups = {gid}
+    if uid not in permissions.owners:
+        data = read_peer_groups(connected.fileno())
+        groups.update(each[0] for each in _GID.iter_unpack(data))
+    return ClientIdentity(pid, uid, permissions.allowed_commands(uid, frozenset(groups)))

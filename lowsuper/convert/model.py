@@ -1,0 +1,129 @@
+r"""The intermediate representation that the converters build and the writer formats.
+
+Values are stored unescaped. A variable that is expanded later is enclosed in NUL bytes, which
+cannot occur in the input. Its first character selects the output syntax. `\0$NAME\0` becomes
+`$(NAME)`, which lowsuper expands when it loads the configuration. `\0{NAME:-text\0` becomes
+`"${NAME:-text}"` and `\0~NAME\0` becomes `$NAME`; the command's shell expands these two.
+"""
+
+from __future__ import annotations
+
+import re
+
+from lowsuper.config.daemon.keys import sanitize_name
+from lowsuper.core.base.record import Record
+
+MAX_DAEMONS = 1_000
+"""Maximum number of daemons in a converted file."""
+_MAX_OUTPUT_SIZE = 1 << 22
+
+REFERENCE = re.compile("\0([$~{])([^\0]*)\0")
+
+
+class ConvertError(ValueError):
+    """A file cannot be converted; the message is shown to the user."""
+
+
+class Setting(Record):
+    """A `key = value` line of the generated configuration."""
+
+    key: str
+    value: str
+    raw: bool = False  # already in lowsuper syntax, so not escaped
+
+
+class Comment(Record):
+    """A comment in the generated configuration, usually about an unsupported setting."""
+
+    text: str
+
+
+class DaemonSection:
+    """A `[daemon:NAME]` section of the generated configuration."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.lines: list[Setting | Comment] = []
+        self.disabled_reason = ""  # if not empty, the whole section is commented out
+
+    def set(self, key: str, value: str, *, raw: bool = False) -> None:
+        """Append a `key = value` line to the section."""
+        self.lines.append(Setting(key, value, raw))
+
+    def comment_on(self, key: str, value: str | None, reason: str) -> None:
+        """Append a comment that explains why a setting was dropped or changed."""
+        self.lines.append(setting_comment(key, value, reason))
+
+    @property
+    def starts_automatically(self) -> bool:
+        """Whether the daemon starts automatically, so that other daemons can depend on it."""
+        return not self.disabled_reason and all(
+            getattr(line, "key", "") != "start" for line in self.lines
+        )
+
+
+class ConvertedConfig:
+    """The generated configuration: master options and daemon sections."""
+
+    def __init__(self) -> None:
+        self.master: list[Setting | Comment] = []
+        self.daemons: list[DaemonSection] = []
+        self.verbatim_lines: list[str] = []  # copied to the output unchanged
+        self.used_names: set[str] = set()  # daemon names already in use
+        self._size = 0
+
+    def add_daemon(self, preferred_name: str, size: int = 0) -> DaemonSection:
+        """Add a daemon section, making its name valid and unique.
+
+        Args:
+            preferred_name: The name in the input file.
+            size: The length of the source text. It counts towards the output limit, because one
+                definition can expand to many daemons.
+
+        Raises:
+            ConvertError: There are too many daemons, or the output is too large.
+        """
+        self._size += size
+        if self._size > _MAX_OUTPUT_SIZE:
+            raise ConvertError(f"output would be larger than {_MAX_OUTPUT_SIZE >> 20} MiB")
+        if len(self.daemons) >= MAX_DAEMONS:
+            raise ConvertError(f"too many daemons; the limit is {MAX_DAEMONS}")
+        base = name = sanitize_name(REFERENCE.sub(r"\2", preferred_name)) or "daemon"
+        count = 1
+        while name in self.used_names:
+            count += 1
+            name = f"{base}-{count}"
+        self.used_names.add(name)
+        self.daemons.append(DaemonSection(name))
+        return self.daemons[-1]
+
+    def add_comment(self, text: str) -> None:
+        """Append a comment to the `[lowsuper]` section."""
+        self.master.append(Comment(text))
+
+    def set(self, key: str, value: str, *, raw: bool = False) -> None:
+        """Append an option to the `[lowsuper]` section."""
+        self.master.append(Setting(key, value, raw))
+
+    def comment_on(self, key: str, value: str | None, reason: str) -> None:
+        """Append a comment that explains why a global option was dropped or changed."""
+        self.master.append(setting_comment(key, value, reason))
+
+
+_SECRET = re.compile(r"pass|secret|token|credential", re.IGNORECASE)
+
+
+def setting_comment(key: str, value: str | None, reason: str) -> Comment:
+    """Return a comment about a setting, hiding the value if it may be a secret."""
+    value_suffix = "" if value is None else " = " + ("..." if _SECRET.search(key) else value)
+    return Comment(f"{key}{value_suffix}: {reason}")
+
+
+def variable_marker(kind: str, name: str) -> str:
+    """Return the NUL-delimited marker for a variable; `kind` is `$`, `{` or `~`."""
+    return f"\0{kind}{name}\0"
+
+
+def display_text(text: str) -> str:
+    """Replace variable markers with `${NAME}` for use in comments and messages."""
+    return REFERENCE.sub(r"${\2}", text)

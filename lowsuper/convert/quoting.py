@@ -1,0 +1,114 @@
+"""Shell quoting for the commands in a generated configuration.
+
+`parse_command` splits a command as a shell does, so every special character is quoted. Sequences
+that the configuration parser would expand (`$(...)`, `@(...)` and `%(...)`) are broken up with
+quotes.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+
+from lowsuper.config.read.expand import find_references
+from lowsuper.convert.model import REFERENCE
+from lowsuper.core.spec.command import parse_command
+
+_SAFE = re.compile(r"[\w@%+=:,./-]+", re.ASCII)
+_SHELL_VARIABLE = re.compile("\0([~{])([^\0]*)\0")
+_SPECIAL_CHARS = re.compile('["$`\\\\!\0]')  # special inside double quotes
+_PLACEHOLDER_PREFIXES = "$@%"
+_NAME = re.compile(r"\w+\)")
+
+
+def quote(word: str) -> str:
+    """Quote one argument for the shell, leaving its variable references expandable."""
+    pieces = _SHELL_VARIABLE.split(word)
+    has_newline = "\n" in word or "\r" in word
+    quoted: list[str] = []
+    for index in range(0, len(pieces), 3):
+        text, kind, name = (*pieces[index : index + 3], "", "")[:3]
+        if text or len(pieces) == 1:
+            quoted.append(_quote_text(_escape(text) if has_newline else text))
+        if kind:
+            quoted.append(f"${name}" if kind == "~" else f'"${{{name}}}"')
+    if has_newline:
+        # A configuration value cannot contain a newline, so generate it with printf(1).
+        formats = "".join("%s" if piece.startswith('"${') else "%b" for piece in quoted)
+        return f'"$(printf {formats} {" ".join(quoted)})"'
+    return "".join(quoted)
+
+
+def _quote_text(text: str) -> str:
+    if _SAFE.fullmatch(REFERENCE.sub("x", text)):
+        return text
+    if "'" in text and not _SPECIAL_CHARS.search(text):
+        return f'"{text}"'
+    return "'" + text.replace("'", "'\\''") + "'"
+
+
+def _escape(text: str) -> str:
+    return text.replace("\\", "\\\\").replace("\n", "\\n").replace("\r", "\\r")
+
+
+def join(words: list[str]) -> str:
+    """Quote the arguments and join them into a command line."""
+    return " ".join(map(quote, words))
+
+
+def keep_or_join(text: str, words: list[str]) -> str:
+    """Return `text` if lowsuper splits it into `words`; otherwise quote and join `words`."""
+    if _SHELL_VARIABLE.search(text):
+        return join(words)
+    plain = [REFERENCE.sub("x", word) for word in words]
+    try:
+        command = parse_command(REFERENCE.sub("x", text))
+    except ValueError:
+        return join(words)
+    same = not command.shell and list(command.argv) == plain and "\n" not in text
+    return text if same else join(words)
+
+
+def split(text: str) -> list[str]:
+    """Split a command into arguments with shlex, as supervisord and Compose do.
+
+    Raises:
+        ValueError: A quote is unterminated.
+    """
+    return shlex.split(text)
+
+
+def escape_placeholders(text: str) -> str:
+    """Protect a shell command from placeholder expansion without changing its meaning.
+
+    Empty quotes are inserted between the `%` and `(` of `'%(name)s'`. The command substitution
+    `$(name)` becomes `$( name)`.
+    """
+    if not any(find_references(text, symbol) for symbol in _PLACEHOLDER_PREFIXES):
+        return text
+    parts: list[str] = []
+    outer: list[str] = []  # the quote character enclosing each open $(
+    quoted = ""
+    position = 0
+    while position < len(text):
+        char, next_char = text[position], text[position + 1 : position + 2]
+        position += 1
+        parts.append(char)
+        if char == "\\" and quoted != "'":
+            parts.append(next_char)
+            position += 1
+        elif char in "\"'" and quoted in ("", char):
+            quoted = "" if quoted else char
+        elif char in _PLACEHOLDER_PREFIXES and next_char == "(":
+            if char == "$" and quoted != "'":
+                outer.append(quoted)
+                quoted = ""
+                parts.append("( " if _NAME.match(text, position + 1) else "(")
+                position += 1
+            elif quoted:
+                parts.append(quoted * 2)
+        elif char == "(" and outer and not quoted:
+            outer.append("")
+        elif char == ")" and outer and not quoted:
+            quoted = outer.pop()
+    return "".join(parts)

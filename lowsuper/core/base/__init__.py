@@ -1,0 +1,1 @@
+"""Records, errors, units and serialization used by every package."""

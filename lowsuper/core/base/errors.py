@@ -1,0 +1,98 @@
+"""The exception classes of lowsuper, and `assert_never`.
+
+These exceptions carry messages for operators; a bug raises AssertionError instead. `exit_code` is
+the program's exit status if the error is fatal.
+"""
+
+from __future__ import annotations
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from typing import Never
+
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.values import ConfigProblem
+
+EXIT_INTERNAL_ERROR = 125
+EXIT_CONFIG = 78
+
+
+class LowsuperError(Exception):
+    """The base class of all lowsuper errors; never raised directly."""
+
+    exit_code = EXIT_INTERNAL_ERROR
+
+
+class ConfigError(LowsuperError):
+    """The configuration is invalid.
+
+    Args:
+        problems: All problems found, in file order; at least one.
+        spec: The partially parsed configuration, for `lowsuper check`. It must not be run.
+    """
+
+    exit_code = EXIT_CONFIG
+
+    def __init__(self, problems: Sequence[ConfigProblem], spec: MasterSpec | None = None) -> None:
+        super().__init__(f"{len(problems)} problem(s) in the configuration")
+        self.problems = tuple(problems)
+        self.spec = spec
+
+
+class SpawnPlanError(LowsuperError):
+    """A resource that a daemon needs, such as a user or group, does not exist on this host.
+
+    Args:
+        problem: The first problem, which provides the error message.
+        more: Further problems of the same daemon.
+    """
+
+    exit_code = EXIT_CONFIG
+
+    def __init__(self, problem: ConfigProblem, *more: ConfigProblem) -> None:
+        super().__init__("; ".join(text for text in (problem.reason, problem.advice) if text))
+        self.problem = problem
+        self.problems = (problem, *more)
+
+
+class KernelError(LowsuperError, OSError):
+    """A system call failed.
+
+    Args:
+        call: The name of the system call, such as `clone3`.
+        subject: Its operand, such as a path or a daemon name, or "".
+        advice: A remedy for the operator, or "".
+    """
+
+    def __init__(self, call: str, errno_: int, subject: str = "", advice: str = "") -> None:
+        from os import strerror
+
+        OSError.__init__(self, errno_, strerror(errno_))
+        self.call, self.subject, self.advice = call, subject, advice
+
+    def __str__(self) -> str:
+        """Format the error as `call subject: strerror; advice`."""
+        text = f"{self.call} {self.subject}".rstrip() + f": {self.strerror}"
+        return f"{text}; {self.advice}" if self.advice else text
+
+
+class UnsupportedError(LowsuperError):
+    """The kernel or sandbox lacks a feature that lowsuper requires."""
+
+
+class AdoptionError(LowsuperError):
+    """A request to adopt a process was refused.
+
+    Args:
+        is_forbidden: The client lacks permission; the request is otherwise valid.
+    """
+
+    def __init__(self, reason: str, *, is_forbidden: bool = False) -> None:
+        super().__init__(reason)
+        self.is_forbidden = is_forbidden
+
+
+def assert_never(value: Never) -> Never:
+    """Mark code as unreachable for mypy, and raise AssertionError if it is reached."""
+    raise AssertionError(f"not handled: {value!r}")

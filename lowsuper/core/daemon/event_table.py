@@ -1,0 +1,63 @@
+"""The table of which daemon states handle which events.
+
+Every event type needs a row. `step` ignores an event in any state that its row does not list, and
+also ignores events that belong to a different run.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core import events
+from lowsuper.core.daemon.states import (
+    AwaitingPidfile,
+    Backoff,
+    CheckingPidfile,
+    Down,
+    Finished,
+    SpawnAborted,
+    Starting,
+    Stopping,
+    Up,
+)
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.daemon.states import State
+    from lowsuper.core.events import DaemonEvent
+
+_ACTIVE = (Starting, SpawnAborted, AwaitingPidfile, Up, Stopping)
+"""The states in which the daemon may have processes."""
+
+STATES_BY_EVENT: dict[type[DaemonEvent], tuple[type[State], ...]] = {
+    # Commands.
+    events.Start: (Down, CheckingPidfile, Stopping, Backoff, Finished),
+    events.Stop: (CheckingPidfile, *_ACTIVE, Backoff, Finished),
+    events.Reload: (CheckingPidfile, *_ACTIVE, Backoff, Finished),
+    events.Kill: (Starting, SpawnAborted, Up, Stopping, Backoff, Finished),
+    events.Restart: (*_ACTIVE, Backoff),
+    events.DependenciesReady: (Backoff,),
+    events.Terminate: (CheckingPidfile, *_ACTIVE, Backoff, Finished),
+    events.StopIfRunning: (Down, Finished),
+    events.ResetFailures: (*_ACTIVE, Backoff, Finished),
+    events.DeliverSignal: (AwaitingPidfile, Up),
+    # Readiness, health and timeouts.
+    events.Ready: (Up,),
+    events.NotReady: (Up,),
+    events.HealthCheckResult: (Up,),
+    events.HealthConfigChanged: (Up,),
+    events.WatchdogMissed: (Up,),
+    events.TimerExpired: (Starting, AwaitingPidfile, Up, Stopping, Backoff),
+    # Process events.
+    events.ExecOk: (Starting, Stopping),
+    events.SpawnFailed: (Starting, Stopping, Backoff),
+    events.Exited: _ACTIVE,
+    events.KillDomainEmpty: (SpawnAborted, AwaitingPidfile, Up, Stopping),
+    # Pidfile events of smart daemons.
+    events.PidfileChanged: (AwaitingPidfile, Up),
+    events.ProcessFound: (CheckingPidfile, AwaitingPidfile, Up),
+    events.ProcessNotFound: (CheckingPidfile, AwaitingPidfile, Up),
+    events.LookupFailed: (CheckingPidfile, AwaitingPidfile, Up),
+    events.PidfileWriteFailed: (AwaitingPidfile, Up),
+    events.PidfileLocked: (CheckingPidfile,),
+    events.PidfileUnlocked: (CheckingPidfile,),
+    events.Reaped: (AwaitingPidfile,),
+}

@@ -1,0 +1,51 @@
+"""Rules for which daemons can start at boot before the master.
+
+lowsuper-init starts these daemons, and can do no more than spawn a program. See EARLY DAEMONS in
+lowsuper-init(8).
+"""
+
+from __future__ import annotations
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+SUPPORTED_FIELDS = frozenset(
+    (
+        *("name", "command", "origin", "stem", "groups", "start", "kind", "control", "notify_pid"),
+        *("stop_signal", "reload_signal", "stop_group", "stop_timeout", "touch"),
+        *("restart", "backoff", "max_throttle", "max_restarts", "on_give_up", "success_codes"),
+        *("quick_restart", "user", "group", "chdir", "env", "clean_env", "tty", "ns_init", "freq"),
+        *("limits", "nice", "oom_score", "umask", "no_new_privs", "caps", "seccomp"),
+    )
+)
+"""The fields that an early daemon may set.
+
+They are either part of the spawn plan or only matter after the start. Any other field requires the
+master or another program to be running first.
+"""
+
+
+def unsupported_fields(daemon: DaemonSpec) -> Iterator[str]:
+    """Yield the configured fields of a daemon that prevent an early start."""
+    defaults = type(daemon)._defaults  # type: ignore[attr-defined]  # set by RecordMeta
+    for name in daemon.__match_args__:
+        if name not in SUPPORTED_FIELDS and getattr(daemon, name) != defaults[name]:
+            yield name
+
+
+def refusal_reason(spec: MasterSpec) -> str:
+    """Return why the daemons of a configuration cannot be started early, or ""."""
+    if any(hook.phase not in ("as-user-atexit", "touch") for hook in spec.hooks):
+        return "startup hooks must run before any daemon"
+    if (spec.user, spec.group) != (None, None) and not spec.master_as_root:
+        return "the master switches users before starting daemons"
+    for name in ("chdir", "umask", "cgroup", "caps", "daemons_honour_stdin"):
+        value = getattr(spec, name)
+        if value is not None and value is not False:  # 0 is a valid umask
+            return f"daemons must inherit the {name.replace('_', '-')} setting from the master"
+    if spec.kill_domain == "shim":
+        return "early daemons need a cgroup, but kill-domain = shim is set"
+    return ""

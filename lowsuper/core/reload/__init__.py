@@ -1,0 +1,1 @@
+"""Comparison of an old and a new configuration."""

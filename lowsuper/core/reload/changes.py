@@ -1,0 +1,157 @@
+"""Comparison of two configurations, for `diff`, `apply` and reload."""
+
+from __future__ import annotations
+
+from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.base.record import Record
+from lowsuper.core.spec.model import differs_only_in_health, is_scheduled
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+_INHERITED_FIELDS = (
+    "env",
+    "chdir",
+    "umask",
+    "user",
+    "group",
+    "add_groups",
+    "master_as_root",
+    "daemons_honour_stdin",
+    "kill_domain",
+    "jail",
+)
+"""Master settings that daemons inherit; changing one of them affects every daemon."""
+
+_IGNORED_FIELDS = ("name", "files", "empty", "daemons", "notices", "origins")
+
+
+def reject_emptied_files(before: MasterSpec, after: MasterSpec) -> MasterSpec:
+    """Return the new configuration, unless one of its files has become empty.
+
+    A file is briefly empty while cp(1) or an editor writes it, and stays empty on a full disk.
+    Loading it would stop all daemons that it defined.
+
+    Raises:
+        ConfigError: The main file or a previously loaded file is newly empty.
+    """
+    previous = {*before.files, *after.files[:1]} - {*before.empty}
+    emptied = [path for path in after.empty if path in previous]
+    if emptied:
+        reason = "empty file: loading it would stop the daemons it defined"
+        advice = "restore the file, or add a comment line if this is intended"
+        raise ConfigError(
+            [
+                ConfigProblem(ConfigOrigin(path, 0, "", ""), reason, advice=advice)
+                for path in emptied
+            ]
+        )
+    return after
+
+
+def find_new_warnings(before: MasterSpec, after: MasterSpec) -> list[ConfigProblem]:
+    """Return the warnings that only the new configuration has, ignoring line numbers."""
+    previous = {each.replace(origin=each.origin.replace(line=0)) for each in before.notices}
+    return [
+        each
+        for each in after.notices
+        if each.replace(origin=each.origin.replace(line=0)) not in previous
+    ]
+
+
+class FieldChange(Record):
+    """The old and new value of a changed field."""
+
+    daemon: str  # "": a master setting
+    field: str
+    old: object
+    new: object
+
+
+class ConfigDiff(Record):
+    """The differences between two configurations, by daemon name and field name."""
+
+    added: tuple[str, ...] = ()
+    removed: tuple[str, ...] = ()
+    changed: tuple[tuple[str, tuple[str, ...]], ...] = ()  # (daemon, changed fields)
+    master: tuple[str, ...] = ()  # changed fields of the master
+    affects_all: bool = False  # a master setting that all daemons inherit has changed
+    values: tuple[FieldChange, ...] = ()  # one entry per changed field
+    updated_in_place: tuple[str, ...] = ()  # changed daemons that need no restart
+
+    def __bool__(self) -> bool:
+        """Whether anything differs."""
+        return bool(self.added or self.removed or self.changed or self.master)
+
+    @property
+    def restarted(self) -> tuple[str, ...]:
+        """The changed daemons that must be restarted."""
+        return tuple(name for name, _ in self.changed if name not in self.updated_in_place)
+
+
+def compare(before: MasterSpec, started: Mapping[str, DaemonSpec], after: MasterSpec) -> ConfigDiff:
+    """Compare a new configuration with the one that is running.
+
+    Args:
+        before: The active configuration.
+        started: The specification that each daemon was last started with, by name.
+        after: The new configuration, with daemon names assigned by `keep_names`.
+    """
+    master = tuple(
+        field
+        for field in before.__match_args__
+        if field not in _IGNORED_FIELDS
+        and _comparable_value(before, field) != _comparable_value(after, field)
+    )
+    affects_all = any(field in _INHERITED_FIELDS for field in master)
+    configured = {daemon.name: daemon for daemon in after.daemons}
+    previous = {daemon.name for daemon in before.daemons}
+    changed, updated_in_place = [], []
+    values = [
+        FieldChange("", each, _comparable_value(before, each), _comparable_value(after, each))
+        for each in master
+    ]
+    for name, daemon in configured.items():
+        if name not in previous:
+            continue
+        old = started.get(name, daemon)
+        fields = _changed_fields(old, daemon)
+        values += [
+            FieldChange(name, each, getattr(old, each), getattr(daemon, each)) for each in fields
+        ]
+        if fields or affects_all:
+            changed.append((name, fields))
+            stays_scheduled = is_scheduled(old) and is_scheduled(daemon)
+            if stays_scheduled or (not affects_all and differs_only_in_health(old, daemon)):
+                updated_in_place.append(name)
+    return ConfigDiff(
+        tuple(name for name in configured if name not in previous),
+        tuple(daemon.name for daemon in before.daemons if daemon.name not in configured),
+        tuple(changed),
+        master,
+        affects_all,
+        tuple(values),
+        tuple(updated_in_place),
+    )
+
+
+def _comparable_value(spec: MasterSpec, field: str) -> object:
+    """Return a field's value for comparison, ignoring the line numbers of hooks."""
+    if field != "hooks":
+        return getattr(spec, field)
+    return tuple(hook.replace(origin=hook.origin.replace(line=0)) for hook in spec.hooks)
+
+
+def _changed_fields(before: DaemonSpec, after: DaemonSpec) -> tuple[str, ...]:
+    """Return the names of the fields that differ, ignoring `origin` and `stem`."""
+    if before is after or before.replace(origin=after.origin, stem=after.stem) == after:
+        return ()  # fast path: most daemons are unchanged
+    return tuple(
+        field
+        for field in before.__match_args__
+        if field not in ("origin", "stem") and getattr(before, field) != getattr(after, field)
+    )

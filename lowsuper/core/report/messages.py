@@ -1,0 +1,378 @@
+# ruff: noqa: PLR0911, RET503  # exhaustive match statements that end in assert_never
+"""The text of the master's log messages and status summaries.
+
+Each log event becomes one line of the form `DAEMON: EVENT[: CAUSE][; NEXT ACTION]`.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.base.errors import assert_never
+from lowsuper.core.base.units import SIGKILL, Ns, format_duration, signal_name
+from lowsuper.core.daemon import (
+    AwaitingPidfile,
+    Backoff,
+    CheckingPidfile,
+    Down,
+    Finished,
+    SpawnAborted,
+    Starting,
+    Stopping,
+    Up,
+)
+from lowsuper.core.report import log_events
+from lowsuper.core.report.log_events import PidfileLogEvent, PolicyLogEvent, ProcessLogEvent
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.daemon import State
+    from lowsuper.core.report.log_events import LogEvent, MasterLogEvent
+
+ENOENT, ENOEXEC, EACCES, EAGAIN, EPERM = 2, 8, 13, 11, 1
+
+ERRNO_HINTS = {
+    ("execve", ENOENT): "the program or its interpreter does not exist",
+    ("execve", ENOEXEC): "expected a binary for this architecture or a script with a #! line",
+    ("execve", EACCES): "the user lacks execute permission, or the file system is mounted noexec",
+    ("clone", EAGAIN): "process limit reached; check ulimit -u, pids.max and kernel.pid_max",
+    ("clone", EPERM): "namespaces require root or CAP_SYS_ADMIN",
+    ("setresuid", EPERM): "only root can switch users",
+    ("setgroups", EPERM): "only root can switch users",
+    ("namespaces", EPERM): "namespaces require root or CAP_SYS_ADMIN",
+    (
+        "caps",
+        EPERM,
+    ): "lowsuper needs the requested capabilities, and CAP_SETPCAP to drop the others",
+}
+
+
+def format_signal(number: int) -> str:
+    """Return a signal's name with its number: `SIGKILL (9)`."""
+    name = signal_name(number)
+    return f"{name} ({number})" if name else f"signal {number}"
+
+
+def format_status(status: int | None) -> str:
+    """Format a wait status: `exited with 3`, `was killed by SIGKILL (9)`."""
+    if status is None:
+        return "ended"
+    signal = status & 0x7F
+    if signal:
+        core = " (core dumped)" if status & 0x80 else ""
+        return f"was killed by {format_signal(signal)}{core}"
+    return f"exited with {(status >> 8) & 0xFF}"
+
+
+def _format_retry(delay: Ns | None) -> str:
+    if delay is None:
+        return "not restarting"
+    return "restarting" if delay == 0 else f"retrying in {format_duration(delay)}"
+
+
+def _pid_prefix(pid: int) -> str:
+    return f"pid {pid} " if pid else ""
+
+
+def format_log_event(event: LogEvent) -> str:
+    """Format a log event as one line, without the `lowsuper:` prefix."""
+    if isinstance(event, ProcessLogEvent):
+        return f"{event.name}: {_format_process_event(event)}"
+    if isinstance(event, PolicyLogEvent):
+        return f"{event.name}: {_format_policy_event(event)}"
+    if isinstance(event, PidfileLogEvent):
+        return f"{event.name}: {_format_pidfile_event(event)}"
+    return _format_master_event(event)
+
+
+def _format_process_event(event: ProcessLogEvent) -> str:  # noqa: C901
+    match event:
+        case log_events.DaemonStarted(pidfile_after=after):
+            suffix = "" if after is None else f"; pidfile appeared after {format_duration(after)}"
+            return f"started, {_format_process(event)}{suffix}"
+        case log_events.StartFailed():
+            return _format_start_failure(event)
+        case log_events.DaemonDied():
+            return _format_exit(event)
+        case log_events.DaemonStopping(pid=pid, signal=signal, timeout=timeout, reason=reason):
+            target = f"pid {pid}" if pid else "all its processes"
+            return (
+                f"{reason}: sending {format_signal(signal)} to {target}, SIGKILL in "
+                f"{format_duration(timeout)}"
+            )
+        case log_events.DaemonKilled(waited=0):
+            return "sending SIGKILL to all its processes"
+        case log_events.DaemonKilled(waited=waited):
+            return (
+                f"still running after {format_duration(waited)}; sending SIGKILL to its "
+                "remaining processes"
+            )
+        case log_events.DaemonStopped(pid=pid, status=status, elapsed=elapsed, retry_delay=retry):
+            summary = (
+                f"{_pid_prefix(pid)}{format_status(status)}, stop completed "
+                f"in {format_duration(elapsed)}"
+            )
+            return summary if retry is None else f"{summary}; {_format_retry(retry)}"
+        case log_events.DaemonStuck(pid=pid, waited=waited, abandoned=abandoned):
+            outcome = "; no longer waiting" if abandoned else ""
+            return (
+                f"{_pid_prefix(pid)}is still running {format_duration(waited)} after the stop "
+                "request, despite SIGKILL (unresponsive disk or network file "
+                f"system?){outcome}"
+            )
+        case log_events.SpawnStalled(waited=waited):
+            return (
+                f"start has been blocked for {format_duration(waited)} before execve "
+                "(unresponsive network file system?)"
+            )
+        case log_events.DaemonInBackground(pid=pid, age=age):
+            return (
+                f"{_pid_prefix(pid)}exited with 0 after {format_duration(age)} and appears to "
+                "have forked into the background; supervising its remaining processes "
+                "(run the program in the foreground, or use smart-attach-daemon with its "
+                "pidfile)"
+            )
+        case _:
+            assert_never(event)
+
+
+def _format_process(event: log_events.DaemonStarted | log_events.DaemonAdopted) -> str:
+    """Format the pid, followed by the user and kill domain if they are not the defaults."""
+    user = f", uid {event.uid}, gid {event.gid}" if event.uid or event.gid else ""
+    domain_type = f", kill domain {event.rung}" if event.rung != "cgroup" else ""
+    return f"pid {event.pid}{user}{domain_type}"
+
+
+def _format_policy_event(event: PolicyLogEvent) -> str:  # noqa: C901  # one case per event
+    match event:
+        case log_events.DaemonReady(pid=pid, elapsed=elapsed):
+            return f"{_pid_prefix(pid)}is ready after {format_duration(elapsed)}"
+        case log_events.StartTimedOut(waited=waited, detail=detail):
+            return f"not ready after {format_duration(waited)}: {detail}; stopping"
+        case log_events.WatchdogExpired(pid=pid, silence=silence):
+            return (
+                f"{_pid_prefix(pid)}sent no watchdog ping for {format_duration(silence)}; stopping"
+            )
+        case log_events.HealthCheckFailed(pid=pid, count=count, detail=detail):
+            checks = "a health check" if count == 1 else f"{count} health checks in a row"
+            return f"{_pid_prefix(pid)}failed {checks}: {detail}; stopping"
+        case log_events.DaemonSignalled(pid=pid, signal=signal, reason=why):
+            return f"{why}: sending {format_signal(signal)} to pid {pid}"
+        case log_events.DaemonCompleted(pid=pid, status=status, age=age, oneshot=oneshot):
+            summary = f"{_pid_prefix(pid)}{format_status(status)} after {format_duration(age)}"
+            return f"{summary}; done" if oneshot else f"{summary}; not restarting, as configured"
+        case log_events.DaemonFailed(reason=reason):
+            return f"marked as failed: {reason}; run `lowsuper start {event.name}` to retry"
+        case log_events.DependencyUnavailable(dependency=other, started=started):
+            verb = "stopping" if started else "not starting"
+            return f"{verb} until required daemon {other} is ready"
+        case log_events.StartRefusedNotLord(legion=legion):
+            return f"not started: this node is not the lord of legion {legion}"
+        case log_events.ScheduledRunSkipped():
+            return "scheduled run skipped: previous run is still active"
+        case _:
+            assert_never(event)
+
+
+def _format_pidfile_event(event: PidfileLogEvent) -> str:  # noqa: C901, PLR0912  # one case per event
+    match event:
+        case log_events.DaemonAdopted(age=age, reason=reason):
+            return (
+                f"adopted, running for {format_duration(age)}, {_format_process(event)}: {reason}"
+            )
+        case log_events.PidfileProblem(detail=detail, retry_delay=retry):
+            return f"{detail}; {_format_retry(retry) if retry else 'starting'}"
+        case log_events.PidfileInUse(pidfile=pidfile, holder=holder):
+            return f"pidfile {pidfile} is managed by {holder}; waiting until it is released"
+        case log_events.WaitingForPidfile(has_processes=False) as event:
+            return (
+                f"{_pid_prefix(event.pid)}{format_status(event.status)}; {event.detail}; waiting "
+                f"up to {format_duration(event.timeout)} in case another service starts "
+                "the daemon"
+            )
+        case log_events.WaitingForPidfile(pid=0, detail=detail):
+            return f"an earlier start left processes behind; {detail}; waiting for the pidfile"
+        case log_events.WaitingForPidfile(pid=pid, status=status, detail=detail, timeout=timeout):
+            summary = f"{_pid_prefix(pid)}{format_status(status)} and left"
+            return (
+                f"{summary} processes behind; {detail}; waiting up to "
+                f"{format_duration(timeout)} for a valid pidfile"
+            )
+        case log_events.PidfileOverdue(detail=detail, waited=waited):
+            return (
+                f"warning: not ready after {format_duration(waited)}: {detail}; still waiting "
+                "(set daemonize = true if the program does not write a pidfile)"
+            )
+        case log_events.PidfileWaitFailed():
+            return _format_pidfile_failure(event)
+        case log_events.MainPidChanged(old_pid=old, new_pid=new, reason=reason):
+            return f"main pid changed from {old} to {new}: {reason}"
+        case log_events.PidfileMismatch(pid=pid, detail=detail, rewritten=renamed):
+            suffix = "; rewriting the pidfile" if renamed else ""
+            return f"{detail}, but pid {pid} is still running and supervised{suffix}"
+        case log_events.DaemonLeftRunning(pid=pid, reason=reason, signal=signal):
+            pid_text = f", pid {pid}" if pid else ""
+            signal_text = "" if signal is None else f", notified with {format_signal(signal)}"
+            return f"{reason}: left running{pid_text}{signal_text}"
+        case log_events.DaemonReaped(pid=pid, status=status):
+            return f"exit status received late: pid {pid} {format_status(status)}"
+        case _:
+            assert_never(event)
+
+
+def _format_pidfile_failure(event: log_events.PidfileWaitFailed) -> str:
+    if event.launcher_status is not None:
+        launcher = f"the start command {format_status(event.launcher_status)}"
+    elif event.has_processes:
+        launcher = "the start command is still running"
+        if event.detail.endswith(log_events.PIDFILE_MISSING):
+            launcher += " (set daemonize = true to let lowsuper write the pidfile)"
+    else:
+        launcher = "no process is running"
+    after = (
+        "stopping its remaining processes"
+        if event.has_processes
+        else _format_retry(event.retry_delay)
+    )
+    return f"not ready after {format_duration(event.waited)}: {event.detail}; {launcher}; {after}"
+
+
+def _format_start_failure(event: log_events.StartFailed) -> str:
+    if not event.step:
+        return f"killed before its program could run; {_format_retry(event.retry_delay)}"
+    from os import strerror
+
+    summary = f"{event.step} {event.subject}".rstrip()
+    advice = event.advice or ERRNO_HINTS.get((event.step, event.errno))
+    reason = strerror(event.errno) + (f" ({advice})" if advice else "")
+    return f"{summary}: {reason}; {_format_retry(event.retry_delay)}"
+
+
+def _format_exit(event: log_events.DaemonDied) -> str:
+    summary = (
+        f"{_pid_prefix(event.pid)}{format_status(event.status)} after {format_duration(event.age)}"
+    )
+    if event.oom:
+        main_killed = event.status is None or event.status & 0x7F == SIGKILL
+        part = "" if main_killed else "; one of its other processes was killed"
+        summary = f"{summary}{part}: out of memory ({event.oom})"
+    if event.has_processes:
+        return f"{summary} and left processes behind; stopping them"
+    if event.control:
+        return f"{summary}; shutting down because this is a control daemon"
+    return f"{summary}; {_format_retry(event.retry_delay)}"
+
+
+def _format_master_event(event: MasterLogEvent) -> str:  # noqa: C901, PLR0912
+    match event:
+        case log_events.HookStarted(option=option, text=text):
+            return f"{option}: {text}"
+        case log_events.HookOutput(text=text):
+            return text
+        case log_events.HookFailed():
+            return _format_hook_failure(event)
+        case log_events.StartupCompleted(count=count, failed=failed, elapsed=elapsed):
+            failures = f", {failed} could not be started yet" if failed else ""
+            return (
+                f"ready: {_format_daemon_count(count - failed)} up after "
+                f"{format_duration(elapsed)}{failures}"
+            )
+        case log_events.ShutdownStarted(reason=why, count=count, smart=smart):
+            left_running = f", leaving {_format_daemon_count(smart)} running" if smart else ""
+            return f"{why}: stopping {_format_daemon_count(count)}{left_running}"
+        case log_events.ShutdownForced(reason=why):
+            return f"{why} again: sending SIGKILL to all stopping daemons"
+        case log_events.ReloadStarted(reason=why, brutal=brutal):
+            description = " without a graceful stop" if brutal else ""
+            return f"{why}: reloading{description}; restarting all plain daemons"
+        case log_events.ApplyStarted():
+            return _format_applied(event)
+        case log_events.ReloadCompleted(elapsed=elapsed):
+            return f"reloaded in {format_duration(elapsed)}"
+        case log_events.LegionLogLine(legion=legion, text=text):
+            return f"legion {legion}: {text}"
+        case log_events.LeadershipLost(legion=legion, reason=why, count=count):
+            return f"legion {legion}: {why}: stopping {_format_daemon_count(count)}"
+        case log_events.ActionThrottled(action=action, delay=delay):
+            return f"{action}: triggered too often; delayed by {format_duration(delay)}"
+        case log_events.RequestIgnored(request=summary, reason=reason):
+            return f"{summary}: ignored, {reason}"
+        case log_events.ShutdownCompleted(code=code):
+            return f"shutdown complete; exit status {code}"
+        case _:
+            assert_never(event)
+
+
+def _format_applied(event: log_events.ApplyStarted) -> str:
+    parts = [
+        f"{summary} {', '.join(names)}"
+        for summary, names in (
+            ("added", event.added),
+            ("removed", event.removed),
+            ("changed", event.changed),
+        )
+        if names
+    ]
+    return f"apply: {'; '.join(parts) or 'no daemons changed'}"
+
+
+def _format_hook_failure(event: log_events.HookFailed) -> str:
+    if event.problem:
+        description = event.problem
+    else:
+        description = "could not be started" if event.status < 0 else format_status(event.status)
+    return f"{event.option}: {event.text}: {description}{'; giving up' if event.fatal else ''}"
+
+
+def _format_daemon_count(count: int) -> str:
+    return f"{count} daemon{'' if count == 1 else 's'}"
+
+
+def describe_state(state: State, now: Ns) -> str:  # noqa: C901  # one case per state
+    """Summarize a daemon's state for the statistics output."""
+    match state:
+        case Down():
+            return "down"
+        case CheckingPidfile(locked=held):
+            return "pidfile managed by another master" if held else "checking for a running process"
+        case AwaitingPidfile(since=since, pid=pid):
+            waited = format_duration(now - since)
+            return f"waiting for its pidfile, {_pid_prefix(pid)}for {waited}"
+        case Starting(since=since):
+            return f"starting for {format_duration(now - since)}"
+        case SpawnAborted():
+            return "start failed"
+        case Up(ready=False, pid=pid, since=since, detail=detail):
+            reason = f": {detail}" if detail else ""
+            return f"up, pid {pid}, not ready for {format_duration(now - since)}{reason}"
+        case Up(pid=pid, since=since, failed_checks=failed_checks, detail=detail):
+            health = f"; {describe_failed_checks(failed_checks)}: {detail}" if failed_checks else ""
+            return f"up, pid {pid}, for {format_duration(now - since)}{health}"
+        case Stopping(pid=pid, since=since):
+            return f"stopping, {_pid_prefix(pid)}for {format_duration(now - since)}"
+        case Backoff(until=until):
+            return f"waiting, retrying in {format_duration(max(0, until - now))}"
+        case Finished(outcome=outcome, status=status):
+            description = "never ran" if status is None else format_status(status)
+            return f"{outcome}, {description}"
+        case _:
+            assert_never(state)
+
+
+def describe_failed_checks(count: int) -> str:
+    """Describe the number of consecutive failed health checks."""
+    return "last health check failed" if count == 1 else f"last {count} health checks failed"
+
+
+def describe_history(restarts: int, status: int | None, ago: Ns | None, oom: str) -> str:
+    """Summarize a daemon's restarts and last exit for the statistics output.
+
+    Args:
+        restarts: The number of automatic restarts.
+        status: The last wait status, or None if unknown.
+        ago: The time since the last exit, or None if no process has exited.
+        oom: The memory limit that caused an OOM kill, or "".
+    """
+    count = "no restarts" if not restarts else f"{restarts} restart{'s' if restarts > 1 else ''}"
+    if ago is None:
+        return count
+    reason = f", out of memory ({oom})" if oom else ""
+    return f"{count}; last exit {format_duration(ago)} ago: {format_status(status)}{reason}"

@@ -1,0 +1,255 @@
+"""The format of the state that a master passes to the next program at `lowsuper reexec`.
+
+The state is JSON, so a tuple comes back as a list. Keys are permanent: later releases read what
+earlier ones wrote. `master.state_file` adds the keys that an earlier format lacks.
+
+This module contains only types. Import it under TYPE_CHECKING.
+"""
+
+from __future__ import annotations
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from typing import NotRequired, TypedDict
+
+    from lowsuper.core.base.serialize import Plain
+    from lowsuper.core.base.units import Ns, RunId
+
+    Fd = int
+    """A descriptor, written as `InheritedFd` so that it stays open; -1 if there is none."""
+
+    SavedVariable = tuple[str, str | None]
+    SavedListener = tuple[Fd, Fd, int, int]  # socket, directory, device and inode of the file
+    SavedWatch = tuple[int, str, Sequence[int] | None, bool]  # kind, path, file status, is due
+    SavedFifo = tuple[str | None, Fd, list[str]]  # selected path, descriptor, created paths
+    SavedPipe = tuple[RunId, Fd, bool]  # of `ready = fd:N`; the flag: a line has arrived
+    SavedPort = tuple[str, str, str, int, int | None]  # the fields of an Endpoint, the file mode
+    SavedFence = tuple[int, str, int, Ns, int, Fd]  # see `process.deadlines.CgroupFence`
+    SavedPeer = tuple[tuple[int, int], Ns, bool, str, str]  # see `notify.peers.Peer`
+
+    class SavedLog(TypedDict):
+        """The master's own log."""
+
+        path: str | None
+        left: str  # unwritten bytes, as Latin-1
+        lost: NotRequired[tuple[int, str]]  # lines not yet reported, and the last error
+
+    class SavedInstance(TypedDict):
+        """The instance locks."""
+
+        name: str
+        file: str
+        fixed: bool
+        typed: NotRequired[str]
+        directory: str
+        directory_fd: Fd
+        fds: dict[str, Fd]
+
+    class SavedProgress(TypedDict, total=False):
+        """The progress of a client's current request."""
+
+        subscribed: bool  # `events` has been acknowledged
+        pending: dict[str, RunId]  # the daemons that `wait` still waits for
+        unsent: str  # output, as Latin-1
+
+    SavedClient = tuple[Fd, str, SavedProgress]  # the text: unanswered input, as Latin-1
+
+    class SavedAccess(TypedDict):
+        """The master's pidfiles, FIFO and control socket."""
+
+        pidfiles: list[str]
+        fifo: SavedFifo | None
+        clients: list[SavedClient]
+        control_socket: NotRequired[str | None]  # the option's value when the socket was bound
+
+    class SavedEnvironment(TypedDict):
+        """Changes that hooks and the privilege drop made to the environment."""
+
+        variables: list[SavedVariable]
+        user: list[SavedVariable]
+        umask: int  # the master's initial umask
+        return_directory: str | None  # the working directory before a hook changed it
+
+    class SavedFences(TypedDict):
+        """The deadlines that the guard enforces."""
+
+        last: int
+        fences: list[tuple[int, *SavedFence]]
+
+    class SavedDomains(TypedDict):
+        """The cgroup tree and the guard."""
+
+        tried: bool
+        controlled: bool
+        delegated: bool
+        self_write: bool
+        origin: str | None
+        tree: tuple[str, Fd, Fd] | None  # path, parent directory, own directory
+        guard: tuple[int, Fd, Fd] | None  # pid, pidfd, channel
+        fences: SavedFences | None
+
+    class SavedRun(TypedDict):
+        """A child process and its kill domain."""
+
+        child: tuple[int, Fd, Fd, Fd]  # pid, pidfd, error pipe, channel
+        leaf: tuple[str, Fd, bool] | None  # path, directory, has limits
+        rung: str
+        main_pid: int
+        main_pidfd: Fd
+        child_gone: bool
+        main_gone: bool
+        main_status: int | None
+        is_ending: bool
+        killed: bool
+        ran: bool
+
+    class SavedNotifications(TypedDict):
+        """The sd_notify sockets and what daemons have sent to them."""
+
+        private: str
+        sockets: dict[str, Fd]
+        peers: dict[str, SavedPeer]
+        deadlines: dict[str, tuple[Ns, Ns]]  # last watchdog ping or 0, extended start timeout
+
+    class SavedRelay(TypedDict):
+        """An output pipe of a daemon with `ready = log:`. Bytes are hexadecimal."""
+
+        name: str
+        fds: tuple[Fd, Fd]  # source and destination
+        captured: bool
+        pending: str
+        partial_line: str
+
+    class SavedRelays(TypedDict):
+        """The output relays and captured lines of daemons with `ready = log:`."""
+
+        captures: dict[str, tuple[int, str]]  # the run and its unmatched lines
+        relays: list[SavedRelay]
+
+    class SavedReadiness(SavedNotifications):
+        """The sd_notify state together with the state of readiness probes."""
+
+        marks: dict[str, Sequence[int]]
+        pipes: dict[str, SavedPipe]
+        output: NotRequired[SavedRelays | None]
+
+    class SavedPidfile(TypedDict):
+        """The pidfile of a smart daemon."""
+
+        path: str
+        lock: tuple[Fd, Fd] | None
+        record: str | None  # see `pidfile.records.render`
+        is_saved: bool
+
+    class SavedSmart(TypedDict):
+        """The state directory and the pidfiles of all smart daemons."""
+
+        store: tuple[str, str, Fd] | None  # configured path, resolved path, directory
+        pidfiles: dict[str, SavedPidfile]
+
+    class SavedRuns(TypedDict):
+        """The processes of all daemons."""
+
+        told: SavedReadiness | None
+        lives: dict[str, SavedRun]  # of plain daemons
+        smart: SavedSmart | None
+        environments: NotRequired[dict[str, list[str]]]  # for probes; decoded as Latin-1
+        checks: dict[str, Ns]  # when the next health check is due
+
+    class SavedHistory(TypedDict):
+        """The history of a daemon: see `core.history`."""
+
+        restarts: int
+        uid: int
+        gid: int
+        rung: str
+        pid: int
+        began: Ns
+        came: Ns
+        failures: NotRequired[int]
+        origin: NotRequired[str]
+        exit: Plain
+        failure: Plain
+        notes: list[tuple[Ns, Plain]]
+
+    class SavedTimetable(TypedDict):
+        """The next runs of scheduled daemons."""
+
+        seen: Ns
+        turns: dict[str, tuple[Ns, Ns, Ns]]  # planned time, interval, jitter
+
+    class SavedAgent(TypedDict):
+        """The legion agent."""
+
+        life: SavedRun
+        channel: Fd
+
+    class SavedLegions(TypedDict):
+        """The legion agent and what it has reported."""
+
+        agent: SavedAgent | None
+        standing: Plain
+
+    class SavedInit(TypedDict):
+        """The channel to lowsuper-init."""
+
+        fd: Fd
+        machine: Plain
+        is_up: bool
+        watchdog: Ns
+        reaped: list[tuple[int, int]]  # pid, wait status
+
+    SavedOutputs = list[tuple[int, Fd]]  # by output of the master
+
+    class SavedTeeFiles(TypedDict):
+        """The tee process and the pipes that it reads."""
+
+        memory: Fd
+        queue: list[tuple[int, int, int, int, str, int]]  # unsent messages
+        process: Sequence[Fd] | None  # pidfd, channel
+        ends: dict[str, tuple[int, tuple[int, int], SavedOutputs, SavedOutputs]]
+
+    class SavedTee(SavedTeeFiles):
+        """The tee process, its pipes and the allocation of ring buffers."""
+
+        free: list[int]
+        leaving: list[int]
+
+    class SavedSubsystems(TypedDict):
+        """The state of the optional subsystems."""
+
+        timetable: SavedTimetable | None
+        legions: SavedLegions | None
+        stats: dict[str, SavedPort]  # by option
+        idle: dict[str, tuple[Ns, Ns, bool]]  # see `core.daemon.idleness`
+
+    class SavedState(SavedSubsystems):
+        """The complete state that a master passes on at a re-exec."""
+
+        version: int
+        release: str
+        tongue: int  # the protocol version of the auxiliary processes
+        rescues: list[Ns]  # when the master re-executed itself after an internal error
+        fds: list[Fd]
+        arguments: list[str]
+        start: str  # the initial working directory
+        users: Plain
+        spec: Plain
+        master: Plain
+        daemons: list[tuple[Plain, Plain]]  # specification, state
+        timers: dict[str, Ns]
+        limits: list[tuple[int, int, int]]  # resource, soft, hard
+        dropped: bool
+        announce: Fd  # the pipe on which the caller of a `daemonize2` master still waits
+        log: SavedLog
+        claim: SavedInstance
+        listeners: dict[str, SavedListener]
+        access: SavedAccess
+        surroundings: SavedEnvironment
+        files: list[SavedWatch]
+        domains: SavedDomains
+        tee: SavedTee | None
+        runs: SavedRuns
+        chronicles: dict[str, SavedHistory]
+        partner: SavedInit | None

@@ -1,0 +1,1 @@
+"""The specification records that a configuration is parsed into."""

@@ -1,0 +1,145 @@
+"""Hook specifications, with one record class for each uWSGI hook action."""
+
+from __future__ import annotations
+
+from lowsuper.core.base.record import Record
+from lowsuper.core.spec.values import Command, ConfigOrigin, EnvChange
+
+
+class Exec(Record):
+    """Run a command and wait for it to exit."""
+
+    wire_name = "Exec"
+
+    command: Command
+    safe: bool = False  # a failure is logged but is not fatal
+
+
+class Mount(Record):
+    """Mount a file system in the master's mount namespace; see mount(2)."""
+
+    wire_name = "Mount"
+
+    fstype: str
+    source: str
+    target: str
+    flags: int = 0  # MS_*
+    data: str = ""
+
+
+class Unmount(Record):
+    """Unmount a file system; see umount2(2)."""
+
+    wire_name = "Unmount"
+
+    target: str
+    flags: int = 0  # MNT_*
+    recursive: bool = False  # unmount submounts first
+
+
+class WriteFile(Record):
+    """Write text to a file, creating the file if necessary."""
+
+    wire_name = "Write"
+
+    path: str
+    text: str
+    append: bool = False
+
+
+class WriteFifo(Record):
+    """Write text to a FIFO if it has a reader."""
+
+    wire_name = "WriteFifo"
+
+    path: str
+    text: str
+
+
+class Unlink(Record):
+    """Remove a file."""
+
+    wire_name = "Unlink"
+
+    path: str
+
+
+class MakeDirectory(Record):
+    """Create a directory."""
+
+    wire_name = "MakeDirectory"
+
+    path: str
+
+
+class ChangeMode(Record):
+    """Change the mode of a file."""
+
+    wire_name = "ChangeMode"
+
+    path: str
+    mode: int
+    add: bool = False  # add the bits to the current mode
+
+
+class ChangeOwner(Record):
+    """Change the owner and group of a file, given as names or numeric ids."""
+
+    wire_name = "ChangeOwner"
+
+    path: str
+    user: str
+    group: str
+
+
+class ChangeDirectory(Record):
+    """Change the working directory of the master and of the processes it starts later."""
+
+    wire_name = "ChangeDirectory"
+
+    path: str
+
+
+class SetVariable(Record):
+    """Set or unset an environment variable for the processes started later."""
+
+    wire_name = "SetVariable"
+
+    change: EnvChange
+
+
+class Print(Record):
+    """Write a line to the log."""
+
+    wire_name = "Print"
+
+    text: str
+
+
+class Exit(Record):
+    """Stop the master."""
+
+    wire_name = "Exit"
+
+    code: int
+
+
+FileAction = (
+    Mount | Unmount | WriteFile | WriteFifo | Unlink | MakeDirectory | ChangeMode | ChangeOwner
+)
+"""Hook actions that may block and therefore run in a worker process."""
+
+HookAction = Exec | FileAction | ChangeDirectory | SetVariable | Print | Exit
+
+
+class Hook(Record):
+    """An action to run in a given phase. Hooks of one phase run in configuration order."""
+
+    wire_name = "Hook"
+    wire_fields = (("action", "deed"),)
+
+    phase: str  # one of HOOK_PHASES
+    action: HookAction
+    origin: ConfigOrigin  # its key and value identify the hook in the log
+    private: bool = False  # keep the value out of the log
+    path: str = ""  # the file that is watched, for `touch`

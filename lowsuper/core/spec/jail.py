@@ -1,0 +1,57 @@
+"""The configuration of the jail that contains the master and its daemons."""
+
+from __future__ import annotations
+
+from lowsuper.core.base.record import Record
+from lowsuper.core.spec.values import BindMount, NetworkLink
+
+NAMESPACE, CHROOT, PIVOT, UNSHARE = "namespace", "chroot", "pivot-root", "unshare"
+"""The options that can create a jail. `unshare` does not change the root directory."""
+
+SECCOMP_OFF, SECCOMP_DEFAULT, SECCOMP_IF_SUPPORTED = "off", "default", "default, if possible"
+"""The built-in seccomp policies. The last is internal: the implicit default in a jail."""
+
+
+AUTO_ID_RANGE = 0
+"""A first id in `JailSpec.users` that means: allocate a range when creating the jail."""
+
+
+class JailSpec(Record):
+    """The root file system and namespaces shared by the master and its daemons."""
+
+    wire_name = "Jail"
+
+    root: str | None  # absolute path; None: keep the root of the host or of the joined master
+    hostname: str | None = None  # None: the host's
+    keeps: tuple[BindMount, ...] = ()  # mounted in this order
+    net: bool = False  # create a private network namespace
+    overlay: bool = False  # keep writes to the root in memory, and discard them with the jail
+    way: str = NAMESPACE
+    namespaces: tuple[str, ...] = ("pid", "mount", "uts", "ipc")  # to create, besides `net`
+    old_root: str | None = None  # for pivot-root: the mount point of the old root
+    joins: str | None = None  # socket of a master that provides the remaining namespaces
+    post_jail: str = "outside"  # where post-jail hooks run: "outside", "inside", or "" to skip them
+    netns: str | None = None  # path of a network namespace to join, instead of `net`
+    links: tuple[NetworkLink, ...] = ()  # network interfaces other than loopback
+    hides_mounts: bool = False  # hide the host's mounts below the root directory
+    seccomp: tuple[str, ...] | None = None  # the default policy for daemons
+    users: tuple[int, int] | None = None  # first host id and number of ids; None: no user namespace
+
+    @property
+    def has_separate_root(self) -> bool:
+        """Whether paths inside the jail refer to different files than on the host."""
+        return self.root is not None or self.joins is not None
+
+    @property
+    def default_seccomp(self) -> tuple[str, ...] | None:
+        """The seccomp policy for daemons that do not set `seccomp`."""
+        return (
+            (SECCOMP_IF_SUPPORTED,)
+            if self.seccomp is None and self.has_separate_root
+            else self.seccomp
+        )
+
+    @property
+    def has_cgroups(self) -> bool:
+        """Whether the jailed master can use cgroups and its guard process can outlive it."""
+        return not (self.has_separate_root or {"pid", "cgroup"} & {*self.namespaces})

@@ -1,0 +1,60 @@
+"""The `[machine]` section: host settings for a system that lowsuper boots."""
+
+from __future__ import annotations
+
+from lowsuper.core.base.record import Record
+from lowsuper.core.spec.hook import Mount, WriteFile
+from lowsuper.core.spec.values import Command
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.spec.values import NetworkLink
+
+
+RUNTIME_DIR = "/run/lowsuper"
+LEASE_SCRIPT = f"{RUNTIME_DIR}/lease"
+"""The event script for DHCP clients. This path plus `.NAME` exists while a lease is held."""
+
+HALT, POWEROFF, REBOOT, KEXEC = 1, 2, 3, 4
+SHUTDOWN_MODES = {"halt": HALT, "poweroff": POWEROFF, "reboot": REBOOT, "kexec": KEXEC}
+"""The shutdown modes; the values match the C enum of lowsuper-init."""
+
+
+ON_CRASH = ("shell", "reboot", "hold")
+"""The actions of lowsuper-init when the master keeps crashing, in C enum order."""
+
+
+class HostInterface(Record):
+    """The configuration of an existing network interface of the host."""
+
+    wire_name = "Interface"
+
+    link: NetworkLink
+    dhcp: bool = False  # obtain addresses through DHCP
+
+
+class MachineSpec(Record):
+    """The host settings from the `[machine]` section."""
+
+    wire_name = "Machine"
+
+    hostname: str | None = None  # None: read /etc/hostname
+    modules: tuple[str, ...] = ()  # kernel modules, loaded with their dependencies
+    sysctl: tuple[WriteFile, ...] = ()  # writes to /proc/sys
+    fsck: tuple[Command, ...] = ()  # run before any file system is mounted
+    mounts: tuple[Mount, ...] = ()
+    fstab: bool = False
+    random_seed: str | None = None
+    rtc: bool = True  # set the system clock from the hardware clock, unless the kernel has done so
+    links: tuple[HostInterface, ...] = ()
+    nameservers: tuple[str, ...] = ()
+    watchdog: Ns | None = None  # reset the host if the master hangs for this long
+    power_button: str = "poweroff"  # one of SHUTDOWN_MODES, or "none"
+    on_crash: str | None = None  # one of ON_CRASH; None: keep the setting of lowsuper-init
+    shutdown_timeout: Ns | None = None  # None: keep the setting of lowsuper-init
+
+
+def dhcp_daemon_name(link: NetworkLink) -> str:
+    """Return the name of the DHCP client daemon for an interface."""
+    return f"dhcp-{link.name}"

@@ -1,0 +1,320 @@
+"""The parsed configuration as immutable records: the result of `config.load`.
+
+User names, group names and paths are stored as written; the `process` package resolves them on the
+running system. Durations are in nanoseconds (`Ns`).
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SECOND, Ns
+from lowsuper.core.spec.hook import Hook
+from lowsuper.core.spec.legion import LegionSpec
+from lowsuper.core.spec.machine import dhcp_daemon_name
+from lowsuper.core.spec.values import (
+    BindMount,
+    CgroupSetting,
+    Command,
+    ConfigOrigin,
+    ConfigProblem,
+    Credential,
+    Endpoint,
+    EnvChange,
+    ListenSocket,
+    OutputTarget,
+    ProbeSpec,
+    ResourceLimit,
+)
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.spec.jail import JailSpec
+    from lowsuper.core.spec.machine import MachineSpec
+
+
+WITH_MASTER, EARLY, ON_DEMAND, MANUAL = "auto", "early", "on-demand", "manual"
+"""Start modes: with the master, at boot before it, on first connection, or on request."""
+
+OVERLAP_MIN_UPTIME = Ns(5 * SECOND)
+
+HOOK_PHASES = (
+    "asap",
+    "pre-jail",
+    "post-jail",
+    "in-jail",
+    "as-root",
+    "as-user",
+    "as-user-atexit",
+    "touch",
+)
+"""The hook phases in execution order; `touch` hooks run whenever their file changes."""
+
+
+class DaemonSpec(Record):
+    """The configuration of one daemon, identified by a unique name."""
+
+    wire_name = "DaemonSpec"
+
+    name: str
+    command: Command
+    origin: ConfigOrigin  # the defining line or section header
+    stem: str = ""  # the program name that `name` was derived from; "": named explicitly
+    control: bool = False  # when the daemon exits, the master exits with the same code
+    touch: tuple[str, ...] = ()  # a change to any of these files restarts the daemon
+    stop_signal: int = 15
+    reload_signal: int | None = None  # None: stop_signal
+    stop_group: bool = True  # also send these signals to the process group
+    stdin: bool = False  # inherit the master's standard input instead of /dev/null
+    user: str | None = None  # name or number; None: the master's
+    group: str | None = None
+    ns_pid: bool = False  # run in a private pid namespace
+    ns_init: bool = True  # run lowsuper's minimal init as pid 1 of that namespace
+    chdir: str | None = None
+    max_throttle: Ns | None = None  # maximum restart delay; None: 300 s
+    stop_timeout: Ns | None = None  # from the stop signal to SIGKILL; None: MasterSpec.reload_mercy
+    pidfile: str | None = None  # makes this a smart daemon, which outlives the master
+    freq: Ns = Ns(10 * SECOND)  # how soon a valid pidfile is expected
+    daemonize: bool = False  # lowsuper writes the pidfile, not the daemon
+    notify_pid: bool = False  # signal the smart daemon when the master stops or reloads
+    kind: str = "simple"  # "oneshot": runs to completion, and is ready after a successful exit
+    groups: tuple[str, ...] = ()  # names for addressing several daemons in one command
+    ready: ProbeSpec | None = None  # None: ready as soon as the program is executed
+    start_timeout: Ns | None = None  # maximum time to become ready; None: no limit
+    min_uptime: Ns | None = None  # from readiness to a successful start; see `min_uptime_of`
+    health: ProbeSpec | None = None  # None: no health checks
+    health_every: Ns | None = None  # interval between health checks; None: 10 s
+    health_fails: int | None = None  # consecutive failures that cause a restart; None: 3
+    health_grace: Ns | None = None  # from readiness to the first check; None: health_every
+    watchdog: Ns | None = None  # maximum interval between watchdog pings
+    notify_access: str = ""  # allowed sd_notify senders, "main" or "all"; "": main, if needed
+    requires: tuple[str, ...] = ()  # must be ready first; this daemon stops when they do
+    wants: tuple[str, ...] = ()  # started along with this daemon, but allowed to fail
+    after: tuple[str, ...] = ()  # ordering only: wait until their start succeeds or fails
+    restart: str = "always"  # "on-failure", "never"
+    backoff: tuple[Ns, Ns] | None = None  # initial and maximum restart delay; None: as in uWSGI
+    max_restarts: tuple[int, Ns] | None = None  # restart limit as (count, interval)
+    on_give_up: str = "stop"  # "exit": a permanent failure shuts the master down
+    success_codes: tuple[int, ...] = (0,)
+    quick_restart: bool | None = None  # keep a spare process; None: see `core.spare_policy`
+    log: OutputTarget | None = None  # None: the master's standard output and standard error
+    log_maxsize: int | None = None  # rotate the log file at this size in bytes
+    log_max_age: Ns | None = None  # rotate the log file when its oldest line reaches this age
+    log_backups: int | None = None  # number of rotated files to keep; None: 5
+    limits: tuple[ResourceLimit, ...] = ()  # the last entry for a resource wins
+    namespaces: tuple[str, ...] = ()  # private namespaces: mount, net, uts, ipc, cgroup
+    hostname: str | None = None  # set in a private UTS namespace
+    netns: str | None = None  # path of a network namespace to join
+    root: str | None = None  # root directory, set in a private mount namespace
+    mounts: tuple[BindMount, ...] = ()  # mounted in a private mount namespace
+    nice: int | None = None  # None: the master's
+    oom_score: int | None = None  # oom_score_adj of proc(5); None: the master's
+    umask: int | None = None  # None: the master's
+    no_new_privs: bool = False  # set PR_SET_NO_NEW_PRIVS; see prctl(2)
+    caps: tuple[int, ...] | None = None  # capabilities to keep; None: the user's default
+    seccomp: tuple[str, ...] | None = None  # see `core.spec.seccomp`; None: the jail's policy
+    cgroup: tuple[CgroupSetting, ...] = ()  # for the daemon's cgroup; the last entry per file wins
+    env: tuple[EnvChange, ...] = ()  # applied after all other environment changes
+    envfile: tuple[str, ...] = ()  # read at each start; a leading - marks an optional file
+    credentials: tuple[Credential, ...] = ()  # files that only this daemon can read
+    clean_env: bool = False  # do not inherit the master's environment
+    tty: str | None = None  # controlling terminal, also used for the standard streams
+    listen: tuple[ListenSocket, ...] = ()  # opened by the master and kept across restarts
+    legion: str | None = None  # run only while this node is the lord of the named legion
+    at: tuple[str, ...] = ()  # cron schedules; see `core.spec.crontab`
+    every: Ns | None = None  # interval between scheduled runs
+    timezone: str | None = None  # time zone for `at`; None: the host's
+    jitter: Ns | None = None  # maximum random delay of a scheduled run
+    starts_late: bool = False  # also run if the master starts during a minute that matches `at`
+    start: str = WITH_MASTER  # or EARLY, ON_DEMAND, MANUAL
+    overlap: bool = False  # on restart, start the new instance before stopping the old one
+    idle_stop: Ns | None = None  # stop after this long without connections; None: never
+    survives: bool = True  # a smart daemon can outlive the master; False in a jail's pid namespace
+
+
+class ControlRule(Record):
+    """The control commands that an additional user or group is allowed to send."""
+
+    wire_name = "ControlRule"
+
+    who: str  # user, or @group; names or numbers
+    verbs: tuple[str, ...]
+
+
+class MasterSpec(Record):
+    """A whole configuration: the master's own options and its daemons in file order."""
+
+    wire_name = "MasterSpec"
+
+    name: str  # the instance: `instance`, else the first file's base name without .ini
+    files: tuple[str, ...] = ()  # every file read, absolute, in the order of reading
+    daemons: tuple[DaemonSpec, ...] = ()
+    hooks: tuple[Hook, ...] = ()
+    env: tuple[EnvChange, ...] = ()
+    chdir: str | None = None
+    umask: int | None = None
+    user: str | None = None  # the master switches to this user after the as-root hooks
+    group: str | None = None
+    add_groups: tuple[str, ...] = ()  # supplementary groups besides the user's own
+    no_initgroups: bool = False  # omit the supplementary groups from the group database
+    caps: tuple[int, ...] | None = None  # kept after switching users; None: the user's default
+    master_as_root: bool = False  # user and group are the daemons' default, the master stays root
+    reload_mercy: Ns = Ns(8 * SECOND)  # the default stop_timeout
+    die_on_term: bool = True  # False: SIGTERM forces a reload, as in uWSGI 2.0
+    exit_on_reload: bool = False
+    exit_when_done: bool = False  # exit when no daemon is running or due to start
+    pidfile: str | None = None  # written before privileges are dropped
+    pidfile2: str | None = None  # written after privileges are dropped
+    safe_pidfile: str | None = None  # as pidfile, but removed only if it still holds our pid
+    daemonize: str | None = None  # log file; go to the background before the first hook
+    daemonize2: str | None = None  # log file; the caller waits until the daemons were started
+    logto: str | None = None
+    logto2: str | None = None  # opened after privileges are dropped
+    log_date: str | None = None  # strftime format; None: lines carry no date
+    log_format: str = "text"  # format of the master's log: text or json
+    log_prefix: bool | None = None  # prefix daemon output with its name; None: on a terminal
+    log_maxsize: int | None = None  # bytes at which the log file is rotated
+    log_max_age: Ns | None = None  # rotate the log file when its oldest line reaches this age
+    log_backups: int | None = None  # rotated files to keep, PATH.1 first; None: see log_backupname
+    log_backupname: str | None = None  # name of the rotated file; None: PATH.UNIXTIME
+    touch_logrotate: tuple[str, ...] = ()  # a change to any of these files rotates all logs
+    touch_logreopen: tuple[str, ...] = ()  # a change to any of these files reopens all logs
+    touch_reload: tuple[str, ...] = ()
+    touch_settle: Ns = SECOND  # debounce time for watched files
+    procname_master: str | None = None  # process title of the master
+    auto_procname: bool = False
+    procname_prefix: str = ""
+    procname_append: str = ""
+    daemons_honour_stdin: bool = False
+    limits: tuple[ResourceLimit, ...] = ()  # applied to the daemons, never to the master
+    nice: int | None = None  # the default for daemons
+    vacuum: bool = False  # on exit, remove the pidfiles and FIFOs that the master created
+    master_fifo: tuple[str, ...] = ()  # slot 0, 1, ...
+    state_dir: str | None = None  # holds the records of smart daemons; None: under /run/lowsuper
+    kill_domain: str = "auto"  # auto, cgroup or shim; for daemons without ns_pid
+    cgroup: str | None = None  # the cgroup directory that the master joins; created if missing
+    cgroup_settings: tuple[CgroupSetting, ...] = ()  # written to that cgroup in order
+    cgroup_mode: int | None = None  # mode of that directory; None: 0755, or unchanged if it exists
+    jail: JailSpec | None = None  # None: no jail
+    runtime_dir: str | None = (
+        None  # for the lock and control socket; None: /run/lowsuper or per user
+    )
+    control_socket: str | None = None  # absolute, or "none"; None: in the runtime directory
+    control_mode: int | None = None  # None: 0660, or 0666 if other users are granted access
+    control_owner: tuple[str, str | None] | None = None  # user and group; None: the master's
+    control_allow: tuple[ControlRule, ...] = ()
+    setns_socket: str | None = None  # socket through which other masters join our namespaces
+    setns_skip: tuple[str, ...] = ()  # namespaces not to share, named as in /proc/PID/ns
+    stats: Endpoint | None = None  # address of the uWSGI-compatible statistics server
+    stats_http: bool = False  # serve statistics over HTTP
+    stats_minified: bool = False  # omit whitespace from the statistics
+    metrics: Endpoint | None = None  # address of the OpenMetrics server
+    legions: tuple[LegionSpec, ...] = ()
+    legion_user: str | None = None  # user of the legion agent; None: an unused uid
+    machine: MachineSpec | None = None  # host setup for `lowsuper boot`
+    socket_mode: int | None = None  # for stats, metrics and `listen` sockets; None: by umask
+    exports: tuple[str, ...] = ()  # NAME=value, for the command of `run`
+    empty: tuple[str, ...] = ()  # the entries of `files` that are empty
+    notices: tuple[ConfigProblem, ...] = ()  # warnings, to be shown by check and at start
+    origins: tuple[ConfigOrigin, ...] = ()  # locations of the master's options, in file order
+
+
+def apply_defaults(spec: MasterSpec) -> MasterSpec:
+    """Return the configuration with the master's defaults applied to each daemon."""
+    defaults: dict[str, object] = {"stop_timeout": spec.reload_mercy, "nice": spec.nice}
+    if spec.master_as_root and spec.caps is not None:
+        defaults["caps"] = spec.caps
+    if spec.jail is not None:
+        defaults["seccomp"] = spec.jail.default_seccomp
+    survives = spec.jail is None or "pid" not in spec.jail.namespaces
+    return spec.replace(
+        daemons=tuple(
+            daemon.replace(
+                limits=(*spec.limits, *daemon.limits),
+                survives=survives,
+                **{key: value for key, value in defaults.items() if getattr(daemon, key) is None},
+            )
+            for daemon in spec.daemons
+        )
+    )
+
+
+def without_machine_section(spec: MasterSpec) -> MasterSpec:
+    """Return the configuration without `[machine]` and its DHCP daemons, adding a warning."""
+    assert spec.machine is not None
+    names = {dhcp_daemon_name(each.link) for each in spec.machine.links if each.dhcp}
+    dhcp_daemons = {
+        each.name for each in spec.daemons if each.name in names and each.origin.key == "link"
+    }
+
+    def without_dhcp(daemons: tuple[str, ...]) -> tuple[str, ...]:
+        return tuple(name for name in daemons if name not in dhcp_daemons)
+
+    origin = ConfigOrigin(spec.files[0], 0, "[machine]", "")
+    reason = "section ignored; only lowsuper boot uses it"
+    return spec.replace(
+        machine=None,
+        notices=(*spec.notices, ConfigProblem(origin, reason, is_error=False)),
+        daemons=tuple(
+            each.replace(
+                requires=without_dhcp(each.requires),
+                wants=without_dhcp(each.wants),
+                after=without_dhcp(each.after),
+            )
+            for each in spec.daemons
+            if each.name not in dhcp_daemons
+        ),
+    )
+
+
+def has_smart_daemons(spec: MasterSpec) -> bool:
+    """Return whether a configuration has any smart daemon."""
+    return any(daemon.pidfile is not None for daemon in spec.daemons)
+
+
+def is_scheduled(spec: DaemonSpec) -> bool:
+    """Return whether a daemon runs on a schedule (`at` or `every`)."""
+    return bool(spec.at) or spec.every is not None
+
+
+def min_uptime_of(spec: DaemonSpec) -> Ns:
+    """Return how long a ready process must stay up before its start counts as successful.
+
+    The default is not stored in the specification, so it also applies to one saved by a release
+    without this key, and does not appear as a configuration change.
+    """
+    if spec.min_uptime is not None:
+        return spec.min_uptime
+    return OVERLAP_MIN_UPTIME if spec.overlap and not is_scheduled(spec) else Ns(0)
+
+
+def starts_with_master(spec: DaemonSpec) -> bool:
+    """Return whether a daemon starts automatically with the master.
+
+    Other daemons are started by a schedule, a connection or an operator.
+    """
+    return spec.start in (WITH_MASTER, EARLY) and not is_scheduled(spec)
+
+
+def differs_only_in_health(before: DaemonSpec, after: DaemonSpec) -> bool:
+    """Return whether only the health check settings differ, which needs no restart."""
+    if _health_settings(before) == _health_settings(after):
+        return False
+    normalized = after.replace(
+        origin=before.origin,
+        stem=before.stem,
+        health=before.health,
+        health_every=before.health_every,
+        health_fails=before.health_fails,
+        health_grace=before.health_grace,
+    )
+    return normalized == before
+
+
+def _health_settings(spec: DaemonSpec) -> tuple[object, ...]:
+    return spec.health, spec.health_every, spec.health_fails, spec.health_grace
+
+
+def needs_monitoring(spec: DaemonSpec) -> bool:
+    """Return whether a daemon uses readiness, health checks, a watchdog or sd_notify."""
+    notifies = spec.ready is not None or spec.watchdog is not None or bool(spec.notify_access)
+    return notifies or spec.health is not None

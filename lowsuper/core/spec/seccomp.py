@@ -1,0 +1,154 @@
+"""Compilation of system call policies into seccomp(2) BPF filters.
+
+A policy is a tuple whose first element is `off`, `default` or a file path. A path is followed by
+the entries of that file: NAME, -NAME or @default.
+
+The default policy resembles that of container engines. It denies a few host administration calls,
+and allows some others only with the corresponding capability.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.base import bpf
+from lowsuper.core.base.units import CAPABILITIES
+from lowsuper.core.spec.jail import SECCOMP_DEFAULT, SECCOMP_IF_SUPPORTED
+from lowsuper.core.spec.syscalls import MACHINES, syscall_numbers
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from lowsuper.core.base.bpf import Code
+
+INCLUDE_DEFAULT = "@default"
+"""The policy file entry that includes all system calls allowed by the default policy."""
+
+_DENIED_BY_DEFAULT = (
+    "kexec_load kexec_file_load swapon swapoff nfsservctl sysfs _sysctl uselib ustat vm86 vm86old"
+)
+_ADMIN = """
+add_key fanotify_init fsconfig fsmount fsopen fspick keyctl listns lookup_dcookie mount
+mount_setattr move_mount open_tree open_tree_attr pivot_root quotactl quotactl_fd request_key
+setdomainname sethostname setns umount umount2 unshare
+"""
+_BY_CAPABILITY = (
+    ("sys_admin", _ADMIN),
+    ("sys_admin bpf", "bpf"),
+    ("sys_admin perfmon", "perf_event_open"),
+    ("sys_admin syslog", "syslog"),
+    ("dac_read_search", "open_by_handle_at"),
+    ("sys_boot", "reboot"),
+    ("sys_chroot", "chroot"),
+    ("sys_module", "delete_module finit_module init_module"),
+    ("sys_pacct", "acct"),
+    ("sys_ptrace", "kcmp pidfd_getfd process_madvise userfaultfd"),
+    ("sys_rawio", "ioperm iopl"),
+    ("sys_time", "clock_settime clock_settime64 settimeofday stime"),
+    ("sys_tty_config", "vhangup"),
+)
+"""System calls that the default policy allows only with one of the listed capabilities."""
+
+_ALWAYS = "execve exit exit_group restart_syscall rt_sigreturn sigreturn write"
+ALWAYS_ALLOWED = frozenset(_ALWAYS.split())
+"""System calls that every program needs in order to start and exit."""
+
+_NAMESPACES = 0x7E020000  # the CLONE_NEW* flags of clone(2)
+_MAX_JUMP = 255  # the largest offset of a conditional jump
+
+
+_NO_NAMESPACES = (
+    (bpf.LOAD, 0, 0, bpf.FIRST_ARGUMENT),
+    (bpf.MASKED, 0, 1, _NAMESPACES),
+    *bpf.EPERM,
+    *bpf.ALLOW,
+)
+
+
+def syscall_names() -> frozenset[str]:
+    """Return the names of all system calls on all supported architectures."""
+    architectures = (each for pair in MACHINES.values() for each in pair)
+    return frozenset(name for each in architectures for name in syscall_numbers(each))
+
+
+def denied_by_default(caps: Collection[int] | None) -> frozenset[str]:
+    """Return the system calls that the default policy denies, given `caps` (None: all)."""
+    denied = {*_DENIED_BY_DEFAULT.split()}
+    for capability_names, calls in _BY_CAPABILITY:
+        if caps is not None and not any(
+            CAPABILITIES.index(name) in caps for name in capability_names.split()
+        ):
+            denied.update(calls.split())
+    return frozenset(denied)
+
+
+def build_filter(seccomp: tuple[str, ...], caps: Collection[int] | None, machine: str) -> bytes:
+    """Compile a policy into an array of struct sock_filter for seccomp(2).
+
+    Denied calls fail with EPERM. ENOSYS is used where libc then falls back to another call: for
+    clone3, whose flags a filter cannot inspect, and for calls newer than our tables.
+
+    Args:
+        seccomp: The policy; must not be `off`.
+        caps: The capabilities that the daemon keeps, or None for the user's default.
+        machine: The machine name from uname(2).
+
+    Raises:
+        ValueError: The architecture is unsupported.
+    """
+    if machine not in MACHINES:
+        raise ValueError(f"seccomp filters are unsupported on {machine}; supported: {_MACHINES}")
+    code: list[bpf.Instruction] = [(bpf.LOAD, 0, 0, bpf.ARCHITECTURE)]
+    for architecture in MACHINES[machine]:
+        numbers = syscall_numbers(architecture)
+        part = (
+            (bpf.LOAD, 0, 0, bpf.NUMBER),
+            *_binary_search(_list_ranges(numbers, _find_allowed(seccomp, caps, numbers))),
+        )
+        code += ((bpf.EQUAL, 1, 0, architecture), (bpf.JUMP, 0, 0, len(part)), *part)
+    code += bpf.ENOSYS
+    return bpf.assemble(code)
+
+
+_MACHINES = " and ".join(MACHINES)
+
+
+def _find_allowed(
+    seccomp: tuple[str, ...], caps: Collection[int] | None, syscalls: Collection[str]
+) -> set[str]:
+    default = set(syscalls) - denied_by_default(caps)
+    if seccomp[0] in (SECCOMP_DEFAULT, SECCOMP_IF_SUPPORTED):
+        return default
+    entries = set(seccomp[1:])
+    allowed = (entries & set(syscalls)) | (default if INCLUDE_DEFAULT in entries else set())
+    return allowed - {entry[1:] for entry in entries if entry.startswith("-")} | ALWAYS_ALLOWED
+
+
+def _list_ranges(numbers: dict[str, int], allowed: set[str]) -> list[tuple[int, Code]]:
+    """Group system call numbers into sorted ranges of (first number, filter action)."""
+    with_namespaces = "unshare" in allowed
+    ranges: list[tuple[int, Code]] = [(0, bpf.ENOSYS)]
+    next_number = 0  # the previous system call number plus 1
+    for number, name in sorted((number, name) for name, number in numbers.items()):
+        action = bpf.ALLOW if name in allowed else bpf.EPERM
+        if name == "clone3" and not (with_namespaces and name in allowed):
+            action = bpf.ENOSYS
+        elif name == "clone" and name in allowed and not with_namespaces:
+            action = _NO_NAMESPACES
+        if number > next_number and ranges[-1][1] is not bpf.ENOSYS:
+            ranges.append((next_number, bpf.ENOSYS))
+        if action is not ranges[-1][1]:
+            ranges.append((number, action))
+        next_number = number + 1
+    return [*ranges, (next_number, bpf.ENOSYS)]
+
+
+def _binary_search(ranges: list[tuple[int, Code]]) -> Code:
+    """Generate a BPF binary search that selects the action for a system call number."""
+    if len(ranges) == 1:
+        return ranges[0][1]
+    middle = len(ranges) // 2
+    below, above = _binary_search(ranges[:middle]), _binary_search(ranges[middle:])
+    start = ranges[middle][0]
+    if len(below) <= _MAX_JUMP:
+        return ((bpf.AT_LEAST, len(below), 0, start), *below, *above)
+    return ((bpf.AT_LEAST, 0, 1, start), (bpf.JUMP, 0, 0, len(below)), *below, *above)

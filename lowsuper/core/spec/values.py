@@ -1,0 +1,170 @@
+"""Small value types used in specifications, such as commands, limits and endpoints."""
+
+from __future__ import annotations
+
+from lowsuper.core.base.record import Record
+
+
+class ConfigOrigin(Record):
+    """The location and text of a configuration setting."""
+
+    wire_name = "Origin"
+
+    file: str  # path as given, or "command line" / "environment"
+    line: int  # 1-based; 0 if the source has no lines
+    key: str
+    value: str
+
+
+class ConfigProblem(Record):
+    """An error or warning about the configuration."""
+
+    wire_name = "Problem"
+
+    origin: ConfigOrigin
+    reason: str  # a phrase without a final period: "unknown user"
+    daemon: str = ""  # the affected daemon, or ""
+    advice: str = ""  # a suggested fix: "did you mean pidfile?"
+    is_error: bool = True  # False: a warning
+
+
+class Command(Record):
+    """The parsed command line of a daemon or hook.
+
+    `argv` is never empty. If `shell` is true, `argv` is `("/bin/sh", "-c", text)`, and `compound`
+    indicates that the shell remains as the parent of the commands it runs.
+    """
+
+    wire_name = "Command"
+
+    text: str  # as the user wrote it
+    argv: tuple[str, ...]
+    shell: bool = False
+    compound: bool = False
+
+
+class ResourceLimit(Record):
+    """A setrlimit(2) limit for a daemon; -1 means unlimited."""
+
+    wire_name = "ResourceLimit"
+
+    resource: str  # in lower case, without the RLIMIT_ prefix
+    soft: int  # in the unit of the system call
+    hard: int
+
+
+class CgroupSetting(Record):
+    """A value to write to a cgroup control file; see cgroups(7)."""
+
+    wire_name = "CgroupSetting"
+
+    file: str  # a file name such as "memory.max"
+    value: str  # in the format that the kernel expects
+
+
+class BindMount(Record):
+    """A host file or directory to bind-mount into a jail or a daemon's mount namespace."""
+
+    wire_name = "Keep"
+
+    source: str  # absolute path on the host
+    target: str  # absolute path inside the new root
+    read_only: bool = False
+    optional: bool = False  # a missing source is not an error
+    mapped: bool = False  # map file owners into the jail's user namespace, if there is one
+
+
+class NetworkLink(Record):
+    """A network interface and its settings. Addresses include their prefix length."""
+
+    wire_name = "Link"
+
+    kind: str  # "veth" (with a peer on the host) or "macvlan" (on a host interface)
+    name: str  # the interface name inside the jail
+    addresses: tuple[str, ...] = ()
+    gateways: tuple[str, ...] = ()  # default gateways: at most one each for IPv4 and IPv6
+    mtu: int | None = None  # None: the kernel's default
+    mac: str | None = None  # None: derived from the instance and interface names
+    bridge: str | None = None  # the host bridge to attach the veth peer to
+    peer_addresses: tuple[str, ...] = ()  # addresses of the veth peer
+    host_name: str | None = None  # name of the veth peer; None: derived like `mac`
+    parent: str | None = None  # the host interface of a macvlan
+
+
+class ProbeSpec(Record):
+    """The method and target of a readiness probe or health check."""
+
+    wire_name = "Readiness"
+
+    kind: str  # exec, tcp, unix, http, file, log, pidfile, notify or fd
+    target: str = ""  # command, HOST:PORT, //HOST:PORT/PATH, path, expression or descriptor
+
+
+class OutputTarget(Record):
+    """The destination of a daemon's standard output and standard error."""
+
+    wire_name = "Output"
+
+    kind: str  # stdout, stderr (the master's), null, file or ring; internally also open
+    path: str = ""  # for "file": as configured, relative to the master's working directory
+    size: int = 0  # for "ring": the buffer size in bytes
+    fd: int = -1  # for "open": a file whose path the spawning process cannot access
+
+
+class Credential(Record):
+    """A secret file that is made available to one daemon only."""
+
+    wire_name = "Credential"
+
+    name: str  # the file name that the daemon sees
+    path: str  # as configured, relative to the master's working directory
+
+
+class EnvChange(Record):
+    """An environment variable to set or unset. Changes are applied in file order."""
+
+    wire_name = "EnvChange"
+
+    name: str
+    value: str | None  # None: unset the variable
+
+
+class ListenSocket(Record):
+    """A socket that the master opens and passes to a daemon (socket activation)."""
+
+    wire_name = "Listen"
+
+    endpoint: Endpoint
+    name: str = ""  # the socket's name in LISTEN_FDNAMES; "": the daemon's name
+
+
+class Endpoint(Record):
+    """A parsed socket address."""
+
+    wire_name = "Endpoint"
+
+    text: str  # as configured
+    kind: str  # tcp, tcp6, udp, udp6, unix or abstract
+    host: str  # an IP address, a socket path, or an abstract name without the @
+    port: int = 0
+
+
+class Secret:
+    """A string wrapper that keeps its value out of repr() and log messages."""
+
+    __slots__ = ("text",)
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+
+    def __repr__(self) -> str:
+        """Return a placeholder that hides the value."""
+        return "Secret(...)"
+
+    def __eq__(self, other: object) -> bool:
+        """Compare two secrets by value."""
+        return isinstance(other, Secret) and other.text == self.text
+
+    def __hash__(self) -> int:
+        """Return the hash of the text."""
+        return hash(self.text)

@@ -1,0 +1,558 @@
+"""The state machine that decides when a jail is created, stopped and recreated.
+
+The jailed master supervises the daemons. The outer process stays on the host with the
+configuration, log, FIFO and pidfile. As in `core.daemon` and `core.master`, `step` is a pure
+function from a state and an event to a new state and actions.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import (
+    SECOND,
+    SIGHUP,
+    SIGINT,
+    SIGQUIT,
+    SIGTERM,
+    SIGUSR1,
+    Ns,
+    exit_code,
+    format_duration,
+)
+from lowsuper.core.daemon.backoff import count_spawns, default_restart_delay, take_token
+from lowsuper.core.events import (
+    AnnounceReady,
+    Boot,
+    ConfigRejected,
+    ConfigReloaded,
+    ExitMaster,
+    FifoCommand,
+    HookFinished,
+    KillHook,
+    LoadConfig,
+    ReloadFileTouched,
+    ReopenLogs,
+    RunHook,
+    SelectFifo,
+    SignalReceived,
+    WritePidfiles,
+)
+from lowsuper.core.report.log_events import ActionThrottled
+from lowsuper.core.report.messages import format_log_event, format_status
+from lowsuper.core.spec.hook import Exec, Exit, Hook, Print
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.spec.model import MasterSpec
+
+SIGNAL_NAMES = {SIGHUP: "SIGHUP", SIGINT: "SIGINT", SIGQUIT: "SIGQUIT", SIGTERM: "SIGTERM"}
+
+EXIT_HOOK, EXIT_FAILED = 1, 125
+KILL_DELAY = Ns(10 * SECOND)  # from the second request to stop until the whole jail is killed
+
+PRE_JAIL_PHASES = ("asap", "pre-jail")
+POST_JAIL_PHASES = ("post-jail",)
+OUTER_PHASES = (*PRE_JAIL_PHASES, *POST_JAIL_PHASES)
+
+PREPARING, ALIVE, WAITING, ENDED = "preparing", "alive", "waiting", "ended"
+RUN, RELOAD, STOP = "run", "reload", "stop"
+CREATING, CREATED, REMOVING = "making", "made", "removing"
+
+
+# Events.
+
+
+class JailEntered(Record):
+    """The jail's mounts are set up, and its master is waiting for permission to start."""
+
+
+class JailReady(Record):
+    """The jailed master has started every daemon once."""
+
+
+class JailReloadRequested(Record):
+    """A process inside the jail requested a reload."""
+
+
+class JailExited(Record):
+    """All processes in the jail have exited."""
+
+    status: int  # raw wait status
+    code: int | None = None  # exit code reported by the jailed master; None if it crashed
+    failure: str = ""  # error message if jail setup failed
+    shared: bool = False  # the jail had joined another jail's PID namespace
+
+
+class JailTimerExpired(Record):
+    """The timer set by `SetJailTimer` has expired."""
+
+
+class NetworkCreated(Record):
+    """Creation of the jail's network links has finished; `problem` describes any failure."""
+
+    problem: str = ""
+
+
+class NetworkRemoved(Record):
+    """Removal of the jail's network links has finished; `problem` describes any failure."""
+
+    problem: str = ""
+
+
+# Actions.
+
+
+class CreateJail(Record):
+    """Create the jail. The result is a `JailEntered` or `JailExited` event."""
+
+
+class StartJailedMaster(Record):
+    """Allow the jailed master to start."""
+
+
+class SignalJail(Record):
+    """Send a signal to the jailed master."""
+
+    signal: int
+
+
+class KillJail(Record):
+    """Send SIGKILL to every process in the jail."""
+
+
+class SetJailTimer(Record):
+    """Set the state machine's single timer, or cancel it if `at` is None."""
+
+    at: Ns | None
+
+
+class LogLine(Record):
+    """Write a line to the log."""
+
+    text: str
+
+
+class CreateNetwork(Record):
+    """Create the jail's network links. The result is a `NetworkCreated` event."""
+
+
+class AbortNetworkSetup(Record):
+    """Abort the creation of network links. A `NetworkCreated` event still follows."""
+
+
+class RemoveNetwork(Record):
+    """Remove an exited jail's network links. The result is a `NetworkRemoved` event."""
+
+
+class JailState(Record):
+    """The state of a jail, as tracked by the outer process."""
+
+    phase: str = PREPARING
+    goal: str = RUN
+    pending_hooks: tuple[Hook, ...] = ()
+    hook: Hook | None = None  # currently running
+    master_started: bool = False  # the jailed master was allowed to start
+    ready: bool = False  # the jailed master has started every daemon
+    announced: bool = False
+    stops: int = 0  # number of stop requests
+    spawns: int = 0  # starts that count towards the restart delay
+    creations: int = 0
+    created_at: Ns = Ns(0)  # when the jail was last created
+    deferred_reload: str = ""  # reason for a deferred reload
+    bucket: Ns = Ns(0)  # rate limit on reloads: see `take_token`
+    brutal: bool = False  # reload by killing the daemons instead of stopping them
+    code: int | None = None  # overrides the jail's exit code
+    network: str = ""  # CREATING, CREATED or REMOVING; "" if the jail has no links
+    failure: str = ""  # error message if the links could not be created
+    deferred_exit: JailExited | None = None  # exit event, deferred until the links are removed
+
+
+if TYPE_CHECKING:
+    from lowsuper.core.events import MasterAction, MasterEvent
+
+    JailEvent = JailEntered | JailReady | JailReloadRequested | JailExited | JailTimerExpired
+    Event = MasterEvent | JailEvent | NetworkCreated | NetworkRemoved
+    JailAction = CreateJail | StartJailedMaster | SignalJail | KillJail | SetJailTimer | LogLine
+    Action = MasterAction | JailAction | CreateNetwork | AbortNetworkSetup | RemoveNetwork
+    Result = tuple[JailState, tuple[Action, ...]]
+
+
+def build_inner_spec(spec: MasterSpec) -> MasterSpec:
+    """Return the jailed master's configuration, minus options the outer process handles."""
+    assert spec.jail is not None
+    chdir, kill_domain = spec.chdir, spec.kill_domain
+    if chdir is not None and spec.jail.has_separate_root:
+        chdir = "/" + chdir.lstrip("/")
+    if not spec.jail.has_cgroups:
+        kill_domain = "shim"
+    return spec.replace(
+        hooks=tuple(hook for hook in spec.hooks if hook.phase not in OUTER_PHASES),
+        chdir=chdir,
+        die_on_term=True,
+        exit_on_reload=False,
+        pidfile=None,
+        pidfile2=None,
+        safe_pidfile=None,
+        daemonize=None,
+        daemonize2=None,
+        logto=None,
+        logto2=None,
+        touch_reload=(),
+        cgroup=None,  # inherited from the outer process
+        cgroup_settings=(),
+        master_fifo=(),
+        kill_domain=kill_domain,
+        setns_socket=None,
+    )
+
+
+def step(spec: MasterSpec, state: JailState, event: Event, now: Ns) -> Result:  # noqa: C901, PLR0911, PLR0912
+    """Handle one event; return the new state and the actions to perform in order.
+
+    For a configuration-loaded event, `spec` is already the new configuration. `now` is
+    CLOCK_MONOTONIC in nanoseconds.
+    """
+    match event:
+        case Boot():
+            state, actions = _prepare(spec, state, now)
+            return state, (WritePidfiles(dropped=False), *actions)
+        case SignalReceived(signal=signal):
+            return _signalled(spec, state, signal, now)
+        case FifoCommand(command=command):
+            return _fifo(spec, state, command, now)
+        case ReloadFileTouched(path=path):
+            return _reload(spec, state, f"touch-reload {path}", False, now)
+        case JailReloadRequested():
+            return _reload(spec, state, "SIGHUP in the jail", False, now)
+        case ConfigReloaded():
+            return _loaded(spec, state, now)
+        case ConfigRejected():
+            return state, ()
+        case NetworkCreated(problem=problem):
+            return _network_created(spec, state, problem, now)
+        case NetworkRemoved(problem=problem):
+            return _network_removed(spec, state, problem, now)
+        case JailEntered() if spec.jail is not None and spec.jail.links and not state.network:
+            return state.replace(network=CREATING), (CreateNetwork(),)
+        case JailExited() if state.network:
+            return _defer_exit(state, event)
+        case JailTimerExpired() if state.deferred_exit is not None:
+            return state, ()
+        case HookFinished(status=status, problem=problem):
+            return _hook_finished(spec, state, status, problem, now)
+        case JailEntered():
+            runs_outside = spec.jail is not None and spec.jail.post_jail == "outside"
+            todo = _hooks(spec, POST_JAIL_PHASES) if runs_outside else ()
+            return _advance(spec, state.replace(pending_hooks=todo), now)
+        case JailReady():
+            return _ready(spec, state, now)
+        case JailExited():
+            return _jail_exited(spec, state, event, now)
+        case JailTimerExpired() if state.phase == WAITING and state.hook is None:
+            return _prepare(spec, state, now)
+        case JailTimerExpired() if state.phase == WAITING:
+            return state, (SetJailTimer(Ns(now + SECOND)),)  # a killed hook has not exited yet
+        case JailTimerExpired() if (
+            state.phase == ALIVE and state.goal == RUN and state.deferred_reload
+        ):
+            return _reload(spec, state, state.deferred_reload, state.brutal, now)
+        case JailTimerExpired() if state.phase == ALIVE and state.stops > 1:
+            return state, (
+                LogLine("timed out waiting for the jail to stop; killing it"),
+                KillJail(),
+            )
+        case _:
+            return state, ()
+
+
+def describe_phase(state: JailState) -> str:
+    """Return the jail's lifecycle phase, using the same names as an unjailed master."""
+    if state.phase == ENDED:
+        return "ended"
+    if state.goal == STOP:
+        return "stopping"
+    if state.goal == RELOAD:
+        return "reloading"
+    return "running" if state.ready else "booting"
+
+
+def _hooks(spec: MasterSpec, phases: tuple[str, ...]) -> tuple[Hook, ...]:
+    return tuple(hook for phase in phases for hook in spec.hooks if hook.phase == phase)
+
+
+def _prepare(spec: MasterSpec, state: JailState, now: Ns) -> Result:
+    state = state.replace(
+        phase=PREPARING, pending_hooks=_hooks(spec, PRE_JAIL_PHASES), master_started=False
+    )
+    return _advance(spec, state, now)
+
+
+def _advance(spec: MasterSpec, state: JailState, now: Ns) -> Result:
+    """Run the next hook; after the last one, create the jail or start its master."""
+    queued: list[Action] = []
+    while state.pending_hooks:
+        hook, state = state.pending_hooks[0], state.replace(pending_hooks=state.pending_hooks[1:])
+        match hook.action:
+            case Print(text=text):
+                queued.append(LogLine(text))
+            case Exit(code=code):
+                queued.append(LogLine(f"{hook.origin.key}: exit"))
+                state, actions = _abort(state, code)
+                return state, (*queued, *actions)
+            case _:
+                text = "" if hook.private else f": {hook.origin.value}"
+                log_line = LogLine(f"running {hook.origin.key}{text}")
+                return state.replace(hook=hook), (*queued, log_line, RunHook(hook))
+    if state.phase == ALIVE:
+        return state.replace(master_started=True), (*queued, StartJailedMaster())
+    state = state.replace(
+        phase=ALIVE,
+        ready=False,
+        created_at=now,
+        spawns=state.spawns + 1,
+        creations=state.creations + 1,
+    )
+    return state, (*queued, CreateJail())
+
+
+def _abort(state: JailState, code: int) -> Result:
+    """Kill the jail, if any, and exit with `code` once cleanup is complete."""
+    state = state.replace(goal=STOP, code=code, pending_hooks=())
+    if state.deferred_exit is not None:
+        return state, ()  # exit after the network links are removed
+    if state.phase == ALIVE:
+        return state, (KillJail(),)
+    return state.replace(phase=ENDED), (SetJailTimer(None), ExitMaster(code))
+
+
+def _hook_finished(
+    spec: MasterSpec, state: JailState, status: int, problem: str, now: Ns
+) -> Result:
+    hook = state.hook
+    assert hook is not None
+    state = state.replace(hook=None)
+    if state.goal == STOP:
+        return _abort(state, 0 if state.code is None else state.code)
+    if state.phase == WAITING:
+        return state, ()  # the hook was killed because the jail exited
+    if status == 0:
+        return _advance(spec, state, now)
+    reason = problem or format_status(status)
+    text = "" if hook.private else f": {hook.origin.value}"
+    safe = isinstance(hook.action, Exec) and hook.action.safe
+    consequence = "continuing" if safe else "stopping"
+    log_line = LogLine(f"{hook.origin.key}{text}: {reason}; {consequence}")
+    state, actions = _advance(spec, state, now) if safe else _abort(state, EXIT_HOOK)
+    return state, (log_line, *actions)
+
+
+def _signalled(spec: MasterSpec, state: JailState, signal: int, now: Ns) -> Result:
+    name = SIGNAL_NAMES.get(signal, f"signal {signal}")
+    if signal == SIGHUP:
+        return _reload(spec, state, name, False, now)
+    if signal == SIGTERM and not spec.die_on_term and state.goal != STOP:
+        return _reload(spec, state, f"{name} with die-on-term = false", True, now)
+    if signal in (SIGTERM, SIGINT, SIGQUIT):
+        return _stop(state, signal, name, now)
+    if signal == SIGUSR1:
+        return state, _log_state(state, now)
+    return state, ()
+
+
+def _log_state(state: JailState, now: Ns) -> tuple[Action, ...]:
+    if state.phase != ALIVE:
+        return (LogLine(f"jail: {state.phase}"),)
+    line = LogLine(f"jail: up for {format_duration(Ns(now - state.created_at))}")
+    return (line, SignalJail(SIGUSR1)) if state.master_started else (line,)
+
+
+def _fifo(  # noqa: PLR0911  # one return per command
+    spec: MasterSpec, state: JailState, command: str, now: Ns
+) -> Result:
+    reason = f"master-fifo {command}"
+    match command:
+        case "q":
+            return _stop(state, SIGTERM, reason, now)
+        case "Q":
+            state, first = _stop(state, SIGTERM, reason, now)
+            if state.stops > 1:
+                return state, first
+            state, second = _stop(state, SIGTERM, reason, now)
+            return state, (*first, *second)
+        case "r" | "R":
+            return _reload(spec, state, reason, command == "R", now)
+        case "s":
+            return state, _log_state(state, now)
+        case "l" | "L":
+            return state, (ReopenLogs(rotate=command == "L"),)
+        case "P":
+            return state, (WritePidfiles(dropped=False),)
+        case _ if command in "0123456789":
+            return state, (SelectFifo(int(command)),)
+        case _:
+            return state, ()
+
+
+def _stop(  # noqa: PLR0911
+    state: JailState, signal: int, reason: str, now: Ns
+) -> Result:
+    """Handle a stop request, escalating on each repetition.
+
+    The first request stops the master gracefully, the second makes it kill its daemons, and the
+    third kills the whole jail.
+    """
+    if state.phase == ENDED:
+        return state, ()
+    previous_goal = state.goal
+    state = state.replace(goal=STOP, stops=state.stops + 1)
+    if state.phase == ALIVE and not state.master_started and state.code is None:
+        state = state.replace(code=0)  # no daemon has run, so none has failed
+    if state.hook is not None:
+        kill: tuple[Action, ...] = (KillJail(),) if state.phase == ALIVE else ()
+        return state, (LogLine(f"{reason}: stopping"), KillHook(), *kill)
+    if state.phase != ALIVE:
+        state, actions = _abort(state, 0)
+        return state, (LogLine(f"{reason}: stopping"), *actions)
+    if not state.master_started or state.stops > 2:
+        return state, (LogLine(f"{reason}: killing the jail"), KillJail())
+    if previous_goal == RELOAD and state.stops == 1:
+        return state, (LogLine(f"{reason}: stopping"),)  # the reload already signalled it
+    if state.stops == 2:
+        # Use a different signal, because identical pending signals are merged.
+        other = SIGTERM if signal == SIGINT else SIGINT
+        return state, (SignalJail(other), SetJailTimer(Ns(now + KILL_DELAY)))
+    return state, (SignalJail(signal),)
+
+
+def _reload(spec: MasterSpec, state: JailState, reason: str, brutal: bool, now: Ns) -> Result:
+    if state.goal == STOP or state.phase == ENDED:
+        return state, (LogLine(f"reload ({reason}) ignored during shutdown"),)
+    if spec.exit_on_reload:
+        return _stop(state, SIGTERM, f"{reason} with exit-on-reload", now)
+    busy = state.goal == RELOAD or state.phase == PREPARING or state.deferred_exit is not None
+    if busy or (state.phase == ALIVE and not state.ready):
+        return state.replace(deferred_reload=reason, brutal=state.brutal or brutal), ()
+    bucket, delay = take_token(state.bucket, now)
+    if delay and state.phase == ALIVE:  # in other phases the timer is taken and no daemon runs
+        log_line = LogLine(format_log_event(ActionThrottled("reload", delay)))
+        brutal = brutal or (state.brutal and bool(state.deferred_reload))
+        return state.replace(deferred_reload=reason, brutal=brutal), (
+            log_line,
+            SetJailTimer(Ns(now + delay)),
+        )
+    state = state.replace(brutal=brutal, deferred_reload="", bucket=bucket)
+    return state, (LogLine(f"{reason}: reloading"), LoadConfig())
+
+
+def _loaded(spec: MasterSpec, state: JailState, now: Ns) -> Result:
+    """Apply a reloaded configuration by stopping the jail so that it is recreated."""
+    if state.deferred_exit is not None:
+        return state.replace(goal=RELOAD if state.goal == RUN else state.goal), ()
+    if state.phase == WAITING:
+        state, actions = _prepare(spec, state.replace(spawns=0), now)
+        return state, (SetJailTimer(None), *actions)
+    if state.phase != ALIVE or state.goal != RUN:
+        return state, ()
+    state = state.replace(goal=RELOAD)
+    log_line = LogLine("stopping the jail to recreate it")
+    return state, (log_line, KillJail() if state.brutal else SignalJail(SIGTERM))
+
+
+def _ready(spec: MasterSpec, state: JailState, now: Ns) -> Result:
+    actions: tuple[Action, ...] = () if state.announced else (AnnounceReady(),)
+    state = state.replace(ready=True, announced=True)
+    if not state.deferred_reload or state.goal != RUN:
+        return state, actions
+    state, more = _reload(spec, state, state.deferred_reload, state.brutal, now)
+    return state, (*actions, *more)
+
+
+def _network_created(spec: MasterSpec, state: JailState, problem: str, now: Ns) -> Result:
+    """Continue startup after network setup, or kill the jail if the setup failed."""
+    if state.deferred_exit is not None:  # the jail exited during network setup
+        return state.replace(network=REMOVING), (RemoveNetwork(),)
+    state = state.replace(network=CREATED)
+    if state.goal == STOP:
+        return state, ()  # the jail is already being killed
+    if problem:
+        return state.replace(failure=f"jail: {problem}"), (KillJail(),)
+    return step(spec, state, JailEntered(), now)
+
+
+def _defer_exit(state: JailState, event: JailExited) -> Result:
+    """Defer a jail's exit event until its network links are removed.
+
+    The kernel removes them only asynchronously, so they could conflict with those of a new jail.
+    """
+    queued: list[Action] = [SetJailTimer(None)]
+    if state.hook is not None:
+        queued.append(KillHook())
+    if state.failure:
+        event = event.replace(code=EXIT_FAILED, failure=state.failure)
+    state = state.replace(
+        phase=WAITING, master_started=False, pending_hooks=(), deferred_exit=event
+    )
+    if state.network == CREATING:
+        return state, (*queued, AbortNetworkSetup())
+    return state.replace(network=REMOVING), (*queued, RemoveNetwork())
+
+
+def _network_removed(spec: MasterSpec, state: JailState, problem: str, now: Ns) -> Result:
+    event = state.deferred_exit
+    assert event is not None
+    log_line: list[Action] = [LogLine(problem)] if problem else []
+    state = state.replace(network="", failure="", deferred_exit=None)
+    return _prepend_actions(log_line, _jail_exited(spec, state, event, now))
+
+
+def _jail_exited(spec: MasterSpec, state: JailState, event: JailExited, now: Ns) -> Result:
+    """Handle the jail's exit by either exiting or recreating the jail."""
+    queued: list[Action] = [SetJailTimer(None)]
+    if state.hook is not None:  # a post-jail hook is still running
+        queued.append(KillHook())
+    if event.failure:
+        queued.append(LogLine(event.failure))
+    state = state.replace(phase=WAITING, master_started=False, pending_hooks=())
+    code = exit_code(event.status) if event.code is None else event.code
+    if state.goal == STOP:
+        if state.code is not None:
+            code = state.code
+        elif event.code is None and not state.stops:
+            code = EXIT_FAILED
+        return _finish(state, code, queued)
+    if state.goal == RELOAD:
+        return _prepend_actions(queued, _prepare(spec, state.replace(goal=RUN, spawns=0), now))
+    if _is_final(spec, state, event):
+        return _finish(state, code, queued)
+    age = Ns(now - state.created_at)
+    spawns = count_spawns(state.spawns, age)
+    delay = default_restart_delay(spawns, age, None)
+    state = state.replace(spawns=spawns)
+    outcome = "setup failed" if event.failure else f"died ({format_status(event.status)})"
+    if event.code == 0:
+        outcome = "exited with its shared PID namespace"
+    after = f"in {format_duration(delay)}" if delay else "now"
+    queued.append(LogLine(f"jail {outcome} after {format_duration(age)}; recreating it {after}"))
+    if state.hook is None and not delay:
+        return _prepend_actions(queued, _prepare(spec, state, now))
+    return state, (*queued, SetJailTimer(Ns(now + max(delay, 1))))
+
+
+def _is_final(spec: MasterSpec, state: JailState, event: JailExited) -> bool:
+    """Return whether a jail that exited on its own should stay stopped."""
+    if event.code is None or (event.failure and state.creations > 1):
+        return False
+    # A jail that shuts down sends SIGTERM to its whole PID namespace, including joined jails.
+    control = any(daemon.control for daemon in spec.daemons)
+    return event.code != 0 or control or not event.shared
+
+
+def _finish(state: JailState, code: int, queued: list[Action]) -> Result:
+    if state.hook is not None:
+        return state.replace(goal=STOP, code=code), tuple(queued)
+    return state.replace(phase=ENDED), (*queued, ExitMaster(code))
+
+
+def _prepend_actions(queued: list[Action], result: Result) -> Result:
+    state, actions = result
+    return state, (*queued, *actions)

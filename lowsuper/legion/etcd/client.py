@@ -1,0 +1,531 @@
+"""Blocking client for etcd's JSON gateway, used by the election's worker threads.
+
+Only the generic `post` method of etcd3gw is used, because its higher-level API cannot limit the
+duration of a watch. The URL paths require etcd 3.4 or later; see "gRPC gateway" in the etcd
+documentation.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from base64 import b64decode, b64encode
+from errno import EINVAL
+from urllib.parse import quote_from_bytes, urlsplit
+
+import requests
+from etcd3gw import Etcd3Client
+from etcd3gw.exceptions import ConnectionFailedError, ConnectionTimeoutError, Etcd3Exception
+from requests.adapters import HTTPAdapter
+
+from lowsuper.core.base import jsonline
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.units import SECOND, Ns, format_duration
+from lowsuper.legion.etcd.responses import request_timeout
+from lowsuper.legion.etcd.states import (
+    ClaimLordKey,
+    GrantLease,
+    Heartbeat,
+    KeepAlive,
+    KeepAliveResponse,
+    KeysRead,
+    LeaseGranted,
+    LordKeyConflict,
+    LordKeyHolder,
+    LordKeyWritten,
+    Member,
+    ReadKeys,
+    RegisterMember,
+    ReleaseLordKey,
+    RenewLordKey,
+    RequestDone,
+    RequestFailed,
+    RevokeLease,
+    WatchEnded,
+    WatchKeys,
+)
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Mapping
+    from typing import Any
+
+    from lowsuper.core.spec.legion import EtcdSpec
+    from lowsuper.legion.etcd.states import ElectionConfig, PendingRequest, Response
+
+MAX_MEMBERS = 1024
+MAX_TTL = Ns(600 * SECOND)
+MAX_NAME = 256
+MAX_ERROR_TEXT = 200  # characters quoted from an etcd error message
+
+_LEASE_GONE = "requested lease not found"
+_NO_AUTH = "authentication is not enabled"
+_COMMON_NAME_ERROR = "CommonName of client"
+_TLS_REQUIRED_ERROR = "HTTP request to an HTTPS server"
+_SET_CA = "; set legion-etcd-ca to the CA that signed the server's certificate"
+_VERIFY_ADVICE = {
+    **dict.fromkeys((9, 10), "; check the clocks or renew the server's certificate"),
+    **dict.fromkeys((62, 64), "; use a host name or address listed in the server's certificate"),
+}
+"""Hints by OpenSSL X509_V_ERR code: not yet valid, expired; host name or IP mismatch."""
+_SET_CERT = "set legion-etcd-cert and legion-etcd-key to credentials that the server accepts"
+_TLS_ADVICE = (
+    ("WRONG", "; use an http:// URL if the server does not use TLS"),
+    ("ALERT", f"; {_SET_CERT}"),
+    # The server's TLS alert can be lost.
+    ("EOF OCCURRED", f"; if a client certificate is required, {_SET_CERT}"),
+)
+_TOKEN_ERRORS = ("invalid auth token", "revision of auth store is old", "user name is empty")
+"""etcd errors for a missing or stale token, as when authentication has just been enabled."""
+
+
+class ResponseError(Exception):
+    """An etcd response was invalid or reported an error."""
+
+
+class _TlsAdapter(HTTPAdapter):
+    """HTTP adapter that verifies certificates with the given SSL context only.
+
+    By default, requests adds its own CA bundle and reads it for every connection.
+    """
+
+    def __init__(self, context: ssl.SSLContext | None) -> None:
+        self._context = context
+        super().__init__(max_retries=0)
+
+    def init_poolmanager(self, *args: Any, **kwargs: Any) -> None:  # noqa: ANN401
+        if self._context is not None:
+            kwargs["ssl_context"] = self._context
+        super().init_poolmanager(*args, **kwargs)  # type: ignore[no-untyped-call, unused-ignore]
+
+    def build_connection_pool_key_attributes(
+        self,
+        request: requests.PreparedRequest,
+        verify: Any,  # noqa: ANN401
+        cert: Any = None,  # noqa: ANN401
+    ) -> Any:  # noqa: ANN401
+        host, _ = super().build_connection_pool_key_attributes(request, verify, cert)
+        return host, {}
+
+    def cert_verify(self, conn: object, url: object, verify: object, cert: object) -> None:
+        """Do nothing; the SSL context verifies certificates."""
+
+
+class SharedClientState:
+    """TLS context, authentication tokens and cluster ID shared by a legion's threads."""
+
+    def __init__(self, etcd: EtcdSpec) -> None:
+        """Load the certificates.
+
+        Raises:
+            KernelError: A certificate or key file is unreadable or invalid.
+        """
+        self.etcd = etcd
+        self.context = create_tls_context(etcd)
+        self.tokens: dict[int, str] = {}  # authentication token by server index
+        self.cluster = ""  # ID of the cluster that granted the last lease
+
+
+def create_tls_context(etcd: EtcdSpec) -> ssl.SSLContext | None:
+    """Create the TLS context, or return None if no server uses HTTPS.
+
+    Raises:
+        KernelError: A certificate or key file is unreadable or invalid.
+    """
+    if not any(server.startswith("https:") for server in etcd.servers):
+        return None
+    path = etcd.ca or "the system's certificates"
+    try:
+        context = ssl.create_default_context(cafile=etcd.ca)
+        if etcd.certificate is not None:
+            path = etcd.certificate
+            context.load_cert_chain(etcd.certificate, etcd.key, password="")
+    except ssl.SSLError as error:
+        advice = f"{error.reason or error}: expected a certificate and its key in PEM format"
+        raise KernelError("load", EINVAL, path, advice) from None
+    except OSError as error:
+        raise KernelError("open", error.errno or EINVAL, f"{path} or its key") from None
+    return context
+
+
+def key_prefix(legion: str) -> bytes:
+    """Return the prefix of a legion's etcd keys."""
+    name = quote_from_bytes(legion.encode("utf-8", "surrogateescape"), safe="")
+    return f"/lowsuper/legion/{name}/".encode()
+
+
+class EtcdClient:
+    """Executes election requests against etcd. Each thread needs its own instance."""
+
+    def __init__(
+        self,
+        shared: SharedClientState,
+        config: ElectionConfig,
+        max_scroll: int,
+        emit: Callable[[Response], None],
+    ) -> None:
+        """Initialize the client; connections are opened on demand.
+
+        Args:
+            shared: State shared with the other threads.
+            config: Election settings.
+            max_scroll: Size in bytes above which another node's scroll is ignored.
+            emit: Receives the heartbeats observed during a watch.
+        """
+        self._shared, self._config, self._max_scroll = shared, config, max_scroll
+        self._emit = emit
+        self._prefix = key_prefix(config.legion)
+        self._clients: dict[int, Etcd3Client] = {}
+
+    def execute(self, pending: PendingRequest) -> Response:
+        """Send a request and wait for the response; errors are returned as `RequestFailed`."""
+        try:
+            return self._send_authenticated(pending)
+        except (Etcd3Exception, requests.RequestException, OSError) as error:
+            text = server_message(error)
+            lease = getattr(pending.request, "lease", 0)
+            if _LEASE_GONE in text and lease:
+                if isinstance(pending.request, RevokeLease):
+                    return RequestDone(pending.serial)
+                return RequestFailed(pending.serial, "lease not found", lease)
+            return RequestFailed(pending.serial, describe_error(error, pending.timeout))
+        except ResponseError as error:
+            return RequestFailed(pending.serial, str(error))
+        except (LookupError, ValueError, TypeError, AttributeError, RecursionError):
+            return RequestFailed(pending.serial, "invalid etcd response")
+
+    def close(self) -> None:
+        """Close the connections."""
+        for client in self._clients.values():
+            client.session.close()
+
+    def _send_authenticated(self, pending: PendingRequest) -> Response:
+        client = self._client(pending.server)
+        client.timeout = request_timeout(self._config) / SECOND
+        try:
+            self._authenticate(client, pending.server)
+            return self._send(client, pending)
+        except (Etcd3Exception, ResponseError) as error:
+            if not any(item in server_message(error) for item in _TOKEN_ERRORS):
+                raise
+        self._shared.tokens.pop(pending.server, None)
+        self._authenticate(client, pending.server)
+        return self._send(client, pending)
+
+    def _client(self, server: int) -> Etcd3Client:
+        client = self._clients.get(server)
+        if client is None:
+            session = requests.Session()
+            session.trust_env = False  # ignore proxy variables and .netrc
+            session.max_redirects = 0
+            adapter = _TlsAdapter(self._shared.context)
+            session.mount("https://", adapter)
+            session.mount("http://", adapter)
+            url = urlsplit(self._shared.etcd.servers[server])
+            client = self._clients[server] = Etcd3Client(
+                host=url.hostname or "",
+                port=url.port or 2379,
+                protocol=url.scheme,
+                api_path="/v3/",
+                session=session,
+            )
+        return client
+
+    def _authenticate(self, client: Etcd3Client, server: int) -> None:
+        etcd, tokens = self._shared.etcd, self._shared.tokens
+        if etcd.user is None:
+            return
+        if server not in tokens:
+            client.session.headers.pop("Authorization", None)
+            password = "" if etcd.password is None else etcd.password.text
+            body = {"name": etcd.user, "password": password}
+            try:
+                token = self._post(client, "auth/authenticate", body)["token"]
+            except Etcd3Exception as error:
+                if _NO_AUTH not in server_message(error):
+                    raise
+                token = ""
+            tokens[server] = token
+        if tokens[server]:
+            client.session.headers["Authorization"] = tokens[server]
+
+    @staticmethod
+    def _post(client: Etcd3Client, path: str, body: Mapping[str, object]) -> dict[str, Any]:
+        response = client.post(client.get_url(path), json=body)
+        if not isinstance(response, dict):
+            raise TypeError
+        return response
+
+    def _check_cluster(self, header: dict[str, Any]) -> None:
+        """Reject a response from a cluster other than the one that granted the lease."""
+        if header["cluster_id"] != self._shared.cluster:
+            raise ResponseError("server is not in the cluster that granted the lease")
+
+    def _send(self, client: Etcd3Client, pending: PendingRequest) -> Response:
+        serial, request = pending.serial, pending.request
+        match request:
+            case GrantLease(ttl=ttl):
+                response = self._post(client, "lease/grant", {"TTL": ttl, "ID": 0})
+                self._shared.cluster = response["header"]["cluster_id"]
+                return LeaseGranted(serial, int(response["ID"]))
+            case KeepAlive(lease=lease):
+                return self._keep_alive(client, serial, lease)
+            case ClaimLordKey() | RenewLordKey():
+                return self._write(client, pending, request)
+            case ReadKeys():
+                return self._read_keys(client, serial)
+            case WatchKeys(revision=revision):
+                return self._watch(client, pending, revision)
+            case _:
+                self._change(client, request)
+                return RequestDone(serial)
+
+    def _keep_alive(self, client: Etcd3Client, serial: int, lease: int) -> Response:
+        response = self._post(client, "lease/keepalive", {"ID": lease})
+        if "result" not in response:
+            raise ResponseError(f"server error: {sanitize(str(response['error']['message']))}")
+        result = response["result"]
+        self._check_cluster(result["header"])
+        return KeepAliveResponse(serial, int(result.get("TTL", 0)) > 0)
+
+    def _change(
+        self, client: Etcd3Client, request: RegisterMember | ReleaseLordKey | RevokeLease
+    ) -> None:
+        config = self._config
+        match request:
+            case RegisterMember(lease=lease):
+                value = {"name": config.name, "valor": config.valor, "scroll": config.scroll}
+                key = encode64(self._prefix + b"nodes/" + config.uuid.encode())
+                body = {
+                    "key": key,
+                    "value": encode64(jsonline.encode(value).encode()),
+                    "lease": lease,
+                }
+                response = self._post(client, "kv/put", body)
+            case ReleaseLordKey(term=term):
+                delete = {"request_delete_range": {"key": self._lord_key}}
+                body = {
+                    "compare": [self._compare_value(term)],
+                    "success": [delete],
+                    "failure": [],
+                }
+                response = self._post(client, "kv/txn", body)
+            case RevokeLease(lease=lease):
+                response = self._post(client, "lease/revoke", {"ID": lease})
+        self._check_cluster(response["header"])
+
+    @property
+    def _lord_key(self) -> str:
+        return encode64(self._prefix + b"lord")
+
+    def _lord_value(self, term: int) -> str:
+        """Return the value of the lord key, which is unique to a term and constant within it."""
+        config = self._config
+        value = {
+            "uuid": config.uuid,
+            "term": term,
+            "ttl": config.ttl,
+            "name": config.name,
+            "valor": config.valor,
+        }
+        return encode64(jsonline.encode(value).encode())
+
+    def _compare_value(self, term: int) -> dict[str, object]:
+        """Return a transaction condition: this node holds the lord key in `term`."""
+        value = self._lord_value(term)
+        return {"key": self._lord_key, "result": "EQUAL", "target": "VALUE", "value": value}
+
+    def _write(
+        self, client: Etcd3Client, pending: PendingRequest, request: ClaimLordKey | RenewLordKey
+    ) -> Response:
+        key, term = self._lord_key, request.term
+        compare = self._compare_value(term)
+        if isinstance(request, ClaimLordKey):
+            # A missing key has mod_revision 0.
+            compare = {"key": key, "result": "EQUAL", "target": "MOD"}
+            compare["mod_revision"] = request.revision
+        body = {
+            "compare": [compare],
+            "success": [{"request_put": {"key": key, "value": self._lord_value(term)}}],
+            "failure": [{"request_range": {"key": key}}],
+        }
+        response = self._post(client, "kv/txn", body)
+        self._check_cluster(response["header"])
+        if response.get("succeeded"):
+            revision = int(response["header"]["revision"])
+            return LordKeyWritten(pending.serial, term, pending.sent, revision)
+        pairs = response["responses"][0]["response_range"].get("kvs", ())
+        return LordKeyConflict(pending.serial, read_holder(pairs[0]) if pairs else None)
+
+    def _read_keys(self, client: Etcd3Client, serial: int) -> Response:
+        end = self._prefix[:-1] + b"0"  # "0" follows "/"
+        body = {"key": encode64(self._prefix), "range_end": encode64(end)}
+        response = self._post(client, "kv/range", body)
+        self._check_cluster(response["header"])
+        holder, members = None, list[Member]()
+        for pair in response.get("kvs", ()):
+            key = b64decode(pair["key"])[len(self._prefix) :]
+            if key == b"lord":
+                holder = read_holder(pair)
+            elif key.startswith(b"nodes/") and len(members) < MAX_MEMBERS:
+                member = read_member(key[len(b"nodes/") :], pair, self._max_scroll)
+                members += [] if member is None else [member]
+        return KeysRead(serial, int(response["header"]["revision"]), holder, tuple(members))
+
+    def _watch(self, client: Etcd3Client, pending: PendingRequest, revision: int) -> Response:
+        end = self._prefix[:-1] + b"0"
+        create: dict[str, Any] = {
+            "key": encode64(self._prefix),
+            "range_end": encode64(end),
+            "start_revision": revision + 1,
+        }
+        timeouts = (request_timeout(self._config) / SECOND, pending.timeout / SECOND)
+        try:
+            with client.session.post(
+                client.get_url("watch"),
+                json={"create_request": create},
+                stream=True,
+                timeout=timeouts,
+            ) as response:
+                return self._read_watch_stream(pending, response)
+        except requests.Timeout:
+            return WatchEnded(pending.serial)
+
+    def _read_watch_stream(self, pending: PendingRequest, response: requests.Response) -> Response:
+        if response.status_code != requests.codes["ok"]:
+            raise Etcd3Exception(response.text, response.reason)
+        for line in response.iter_lines():
+            document = jsonline.decode(line.decode()) if line else {}
+            result = document.get("result", {})
+            if result.get("canceled") or "error" in document:
+                return WatchEnded(pending.serial)
+            for event in result.get("events", ()):
+                if not self._is_heartbeat(event):
+                    return WatchEnded(pending.serial)
+                self._emit(Heartbeat(pending.serial, read_holder(event["kv"])))
+        raise ResponseError("connection closed by the server")
+
+    def _is_heartbeat(self, event: dict[str, Any]) -> bool:
+        """Return whether a watch event is an update of an existing lord key."""
+        pair = event["kv"]
+        is_put = event.get("type", "PUT") == "PUT"
+        return is_put and pair["key"] == self._lord_key and int(pair.get("version", 1)) > 1
+
+
+def encode64(data: bytes) -> str:
+    """Encode bytes as base64 text."""
+    return b64encode(data).decode()
+
+
+def read_holder(pair: dict[str, Any]) -> LordKeyHolder:
+    """Parse the lord key; an invalid value counts as an unknown lord with the maximum TTL."""
+    revision = int(pair["mod_revision"])
+    try:
+        document = jsonline.decode(b64decode(pair.get("value", "")).decode())
+        uuid, term, ttl = document["uuid"], document["term"], document["ttl"]
+    except (LookupError, ValueError, TypeError, RecursionError):
+        return LordKeyHolder("", 0, MAX_TTL, revision)
+    is_valid = isinstance(uuid, str) and type(term) is int and type(ttl) is int
+    if not is_valid or len(uuid) > MAX_NAME or not 0 <= ttl <= MAX_TTL:
+        return LordKeyHolder("", 0, MAX_TTL, revision)
+    return LordKeyHolder(uuid, term, ttl, revision)
+
+
+def read_member(uuid: bytes, pair: dict[str, Any], max_scroll: int) -> Member | None:
+    """Parse a member key; return None if its value is invalid."""
+    try:
+        document = jsonline.decode(b64decode(pair.get("value", "")).decode())
+        name, valor, scroll = document["name"], document["valor"], document["scroll"]
+        text = uuid.decode("ascii")
+    except (LookupError, ValueError, TypeError, RecursionError):
+        return None
+    if (
+        not (isinstance(name, str) and isinstance(scroll, str) and type(valor) is int)
+        or not 0 <= valor <= 65535
+        or max(len(name), len(text)) > MAX_NAME
+    ):
+        return None
+    if len(scroll.encode("utf-8", "surrogatepass")) > max_scroll:
+        scroll = ""
+    return Member(valor, name, text, int(pair.get("lease", 0)), scroll)
+
+
+# Error messages.
+
+
+def server_message(error: BaseException) -> str:
+    """Extract etcd's error message from an exception, or return an empty string."""
+    detail = getattr(error, "detail_text", None)
+    if not isinstance(detail, str):
+        return str(error) if isinstance(error, ResponseError) else ""
+    try:
+        document = jsonline.decode(detail)
+        # etcd 3.6 sends `error` only in streamed responses, where it is an object.
+        document = document.get("error", document)
+        return str(document["message"] if isinstance(document, dict) else document)
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        return detail
+
+
+def sanitize(text: str) -> str:
+    """Reduce untrusted text to one short, printable line."""
+    printable = "".join(char if char.isprintable() else " " for char in text[:MAX_ERROR_TEXT])
+    return " ".join(printable.split())
+
+
+def describe_error(error: BaseException, timeout: Ns) -> str:
+    """Describe a failed request; `timeout` is the time limit that applied to it.
+
+    The same cause always yields the same text, so that repeated errors can be suppressed.
+    """
+    causes = list(iter_causes(error))
+    if any(isinstance(item, ConnectionTimeoutError | requests.Timeout) for item in causes):
+        return f"request timed out after {format_duration(timeout)}"
+    text = next(filter(None, map(_explain_cause, causes)), "")
+    detail = sanitize(server_message(error))
+    if _COMMON_NAME_ERROR in detail:
+        # See etcd's security advisory GHSA-h8g9-6gvh-5mrc.
+        return (
+            "client certificates with a common name are rejected when etcd authentication is "
+            "enabled; use a certificate without one"
+        )
+    if _TLS_REQUIRED_ERROR in detail:
+        return "server requires TLS; use an https:// URL"
+    if text or detail:
+        return text or f"server error: {detail}"
+    if isinstance(error, ConnectionFailedError | requests.ConnectionError):
+        return "connection closed by the server"
+    return "invalid etcd response"
+
+
+def _explain_cause(cause: BaseException) -> str:
+    match cause:
+        case ssl.SSLCertVerificationError():
+            reason = sanitize(cause.verify_message)
+            return (
+                "certificate verification failed: "
+                f"{reason}{_VERIFY_ADVICE.get(cause.verify_code, _SET_CA)}"
+            )
+        case ssl.SSLError():
+            reason = sanitize(cause.reason or str(cause))
+            advice = next((text for word, text in _TLS_ADVICE if word in reason.upper()), "")
+            return f"TLS error: {reason}{advice}"
+        case socket.gaierror():
+            return f"cannot resolve host name: {cause.strerror}"
+        case OSError() if cause.errno and cause.strerror:
+            return f"cannot connect: {cause.strerror}"
+        case _:
+            return ""
+
+
+def iter_causes(error: BaseException) -> Iterable[BaseException]:
+    """Yield an exception and each of its direct and indirect causes once."""
+    seen: set[int] = set()
+    stack: list[object] = [error]
+    while stack:
+        item = stack.pop()
+        if not isinstance(item, BaseException) or id(item) in seen:
+            continue
+        seen.add(id(item))
+        yield item
+        stack += [item.__context__, item.__cause__, getattr(item, "reason", None), *item.args]

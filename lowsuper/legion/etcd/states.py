@@ -1,0 +1,319 @@
+"""State, requests, events and actions of the etcd election.
+
+Definitions shared with the UDP election are in `legion.states`. All times are CLOCK_BOOTTIME in
+nanoseconds.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.base.record import Record
+from lowsuper.legion.states import (
+    FOLLOWER,
+    BusyReported,
+    HookFailed,
+    LogLine,
+    QuitRequested,
+    ReportStatus,
+    Resign,
+    SetTimer,
+    StopDriver,
+    TimerExpired,
+)
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.base.units import Ns
+
+RENEWAL_LANE, LEASE_LANE, KEY_LANE, WATCH_LANE = LANES = ("title", "life", "work", "watch")
+"""Request lanes: lord key renewal, the etcd lease, other key operations, and the watch.
+
+Each lane has at most one request in flight, stored in the `NodeState` field of the same name.
+"""
+
+
+class ElectionConfig(Record):
+    """Election settings and the identity of this node."""
+
+    legion: str
+    valor: int
+    name: str  # node name
+    uuid: str
+    servers: tuple[str, ...]  # server URLs
+    ttl: Ns
+    stop_timeout: Ns  # longest stop timeout of the legion's daemons
+    suspension: Ns = 0  # time to leave the legion after a lord hook fails; 0 ignores failures
+    scroll: str = ""
+    nopreempt: bool = False  # the lord does not step down for a higher valor
+
+
+class Member(Record):
+    """A node that has registered its member key in etcd."""
+
+    valor: int
+    name: str
+    uuid: str
+    lease: int  # etcd lease that the member key is attached to
+    scroll: str = ""
+    since: Ns = 0  # when it was first seen
+
+
+class LordKeyHolder(Record):
+    """The node that holds the lord key in etcd."""
+
+    uuid: str  # empty if the key's value is invalid
+    term: int  # identifies the holder's claim
+    ttl: Ns  # validity of the key after each write
+    revision: int  # etcd revision of the last write
+
+
+# Requests.
+
+
+class GrantLease(Record):
+    """Request: create an etcd lease that lasts `ttl` seconds."""
+
+    ttl: int
+
+
+class KeepAlive(Record):
+    """Request: renew an etcd lease."""
+
+    lease: int
+
+
+class RegisterMember(Record):
+    """Request: create or overwrite this node's member key."""
+
+    lease: int
+
+
+class ClaimLordKey(Record):
+    """Request: write the lord key if it is still at `revision` (0 means absent)."""
+
+    term: int
+    revision: int
+
+
+class RenewLordKey(Record):
+    """Request: rewrite the lord key if this node still holds it in `term`."""
+
+    term: int
+
+
+class ReleaseLordKey(Record):
+    """Request: delete the lord key if this node still holds it in `term`."""
+
+    term: int
+
+
+class ReadKeys(Record):
+    """Request: read all keys of the legion with a linearizable read."""
+
+
+class RevokeLease(Record):
+    """Request: revoke an etcd lease, which deletes the attached member key."""
+
+    lease: int
+
+
+class WatchKeys(Record):
+    """Request: wait for a change to the legion's keys after `revision`."""
+
+    revision: int
+
+
+Request = (
+    GrantLease
+    | KeepAlive
+    | RegisterMember
+    | ClaimLordKey
+    | RenewLordKey
+    | ReleaseLordKey
+    | ReadKeys
+    | RevokeLease
+    | WatchKeys
+)
+
+
+class PendingRequest(Record):
+    """An etcd request that is waiting for its response."""
+
+    serial: int
+    server: int
+    sent: Ns
+    timeout: Ns
+    request: Request
+
+
+class ServerFailure(Record):
+    """The last error of an etcd server and the time at which an error was last logged."""
+
+    text: str
+    logged_at: Ns
+
+
+class NodeState(Record):
+    """This node's state in the etcd election of one legion."""
+
+    state: str = FOLLOWER
+    serial: int = 0  # serial number of the last request
+    server: int = 0  # index of the current server
+    fails: int = 0  # consecutive failed requests
+    retry_at: Ns = 0  # no request is sent before this time
+    title: PendingRequest | None = None
+    life: PendingRequest | None = None
+    work: PendingRequest | None = None
+    watch: PendingRequest | None = None
+    watch_at: Ns = 0  # earliest time for the next watch
+    server_errors: tuple[ServerFailure | None, ...] = ()  # indexed by server
+    lease: int = 0  # etcd lease ID, or 0
+    alive: Ns = 0  # send time of the latest request that confirmed the etcd lease
+    renew: Ns = 0  # time of the next keep-alive
+    is_present: bool = False  # this node's member key is attached to the lease
+    revoke: int = 0  # etcd lease to revoke
+    leave_by: Ns = 0  # deadline for removing this node's keys at shutdown
+    next_read: Ns = 0  # time of the next read of all keys
+    last_read: Ns = -1  # send time of the last successful read, or -1
+    revision: int = 0  # latest known etcd revision
+    holder: LordKeyHolder | None = None
+    changed: Ns = 0  # when the last change of the lord key was observed
+    members: tuple[Member, ...] = ()  # excludes this node
+    ignored: frozenset[str] = frozenset()  # candidates that failed to claim the lord key
+    ignored_until: Ns = 0
+    term: int = 0  # term in which this node holds the lord key, or 0
+    token: int = 0  # fencing token of that term
+    lapsed: int = 0  # latest term that this node has abandoned
+    dropped: int = 0  # term whose lord key must be deleted
+    last_write: Ns = -1  # send time of the latest successful write of the lord key, or -1
+    next_write: Ns = 0  # time of the next write of the lord key
+    until: Ns = 0  # deadline for the daemons to exit; at most `leased`
+    leased: Ns = 0  # expiry of the last lease sent to the master
+    busy: bool = False  # daemons may be running
+    asked: Ns = 0  # send time of the oldest lease that the master has not acknowledged, or 0
+    joined: bool = False
+    suspended: Ns = 0  # end of the suspension; 0 means until the master responds
+    quits: bool = False
+    reason: str = ""  # reason for resigning
+    out: str = ""  # cause of the suspension that follows resigning: "hook" or "master"
+
+
+# Events. In a response, `serial` identifies the request.
+
+
+class ElectionStarted(Record):
+    """Event: the election starts."""
+
+
+class LeaseGranted(Record):
+    """Response: etcd granted a lease."""
+
+    serial: int
+    lease: int
+
+
+class KeepAliveResponse(Record):
+    """Response to a keep-alive request for an etcd lease."""
+
+    serial: int
+    is_alive: bool  # false if the lease has expired
+
+
+class RequestDone(Record):
+    """Response: a `RegisterMember`, `ReleaseLordKey` or `RevokeLease` request succeeded."""
+
+    serial: int
+
+
+class LordKeyWritten(Record):
+    """Response: the lord key was written for `term` by a request sent at time `sent`."""
+
+    serial: int
+    term: int
+    sent: Ns
+    revision: int
+
+
+class LordKeyConflict(Record):
+    """Response: the lord key had changed and was not written; `holder` is its current owner."""
+
+    serial: int
+    holder: LordKeyHolder | None
+
+
+class KeysRead(Record):
+    """Response: the current lord and members of the legion."""
+
+    serial: int
+    revision: int
+    holder: LordKeyHolder | None
+    members: tuple[Member, ...]  # includes this node
+
+
+class Heartbeat(Record):
+    """Watch event: the lord key was renewed. The watch continues."""
+
+    serial: int
+    holder: LordKeyHolder
+
+
+class WatchEnded(Record):
+    """Response: the watch ended because a key changed or the watch timed out."""
+
+    serial: int
+
+
+class RequestFailed(Record):
+    """Response: the request failed, although etcd may still have executed it."""
+
+    serial: int
+    reason: str
+    lease: int = 0  # ID of a lease that etcd no longer knows, or 0
+
+
+Response = (
+    LeaseGranted
+    | KeepAliveResponse
+    | RequestDone
+    | LordKeyWritten
+    | LordKeyConflict
+    | KeysRead
+    | Heartbeat
+    | WatchEnded
+    | RequestFailed
+)
+Event = ElectionStarted | TimerExpired | BusyReported | HookFailed | QuitRequested | Response
+
+# Actions.
+
+
+class SendRequest(Record):
+    """Action: send a request to etcd, abandoning any pending request in the same lane."""
+
+    lane: str
+    pending: PendingRequest
+
+
+class ExtendLease(Record):
+    """Action: allow the master to run the legion's daemons until the given time."""
+
+    until: Ns
+    token: int  # fencing token; increases with each new lord
+
+
+class TriggerHooks(Record):
+    """Action: report a legion event to the master, which runs the matching hooks."""
+
+    event: str  # one of model.LEGION_EVENTS
+    member: Member | None = None  # None means this node
+
+
+Action = (
+    SendRequest
+    | ExtendLease
+    | Resign
+    | TriggerHooks
+    | LogLine
+    | ReportStatus
+    | SetTimer
+    | StopDriver
+)

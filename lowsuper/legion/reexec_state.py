@@ -1,0 +1,58 @@
+"""Legion state that the master preserves across `lowsuper reexec`."""
+
+from __future__ import annotations
+
+import sys
+
+from lowsuper.core.base import serialize
+from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.base.record import Record
+from lowsuper.legion import messages
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.base.units import Ns
+
+
+class LegionSnapshot(Record):
+    """Saved state of a `LegionManager`, without the configuration and the agent process."""
+
+    wire_name = "Standing"
+
+    tongue: int  # the agent's `messages.PROTOCOL_VERSION`
+    leases: tuple[messages.Lease, ...] = ()
+    lord: tuple[str, ...] = ()
+    read: tuple[tuple[str, Ns], ...] = ()
+    refused: tuple[str, ...] = ()
+    busy: tuple[tuple[str, bool], ...] = ()
+    views: tuple[messages.LegionStatus, ...] = ()
+    titles: tuple[tuple[str, messages.NodeInfo], ...] = ()
+    owed: tuple[str, ...] = ()
+    started: Ns = 0  # CLOCK_MONOTONIC
+    pause: Ns = 0
+    retry: Ns = 0  # CLOCK_MONOTONIC time of the next agent restart, or 0
+
+
+def load_snapshot(plain: serialize.Plain) -> LegionSnapshot:
+    """Deserialize a `LegionSnapshot`.
+
+    Raises:
+        LowsuperError: The saved state is incompatible with this release.
+    """
+    classes = serialize.find_classes((messages, sys.modules[__name__]))
+    try:
+        snapshot: LegionSnapshot = serialize.from_plain(plain, classes)
+    except serialize.IncompatibleStateError as error:
+        raise LowsuperError(f"incompatible legion state: {error}; restart the master") from None
+    return snapshot
+
+
+def refusal_reason(snapshot: LegionSnapshot) -> str:
+    """Return the reason why this release cannot resume from a snapshot, or "" if it can."""
+    if snapshot.tongue == messages.PROTOCOL_VERSION or not snapshot.leases:
+        return ""
+    names = ", ".join(lease.legion for lease in snapshot.leases)
+    return (
+        "cannot replace the incompatible legion agent while this node is the lord of "
+        f"{names}; restart the master, and another node will take over"
+    )

@@ -1,0 +1,166 @@
+"""Resignation and suspension logic shared by the UDP and etcd elections.
+
+A resigning lord keeps its role until the master reports that the daemons have exited, or until the
+lease expires. If it resigned because a lord hook failed or the master did not respond, it then
+leaves the legion temporarily.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.base.units import SECOND, format_duration
+from lowsuper.legion.states import (
+    LORD,
+    RESIGNING,
+    SUSPENDED,
+    BusyReported,
+    HookFailed,
+    LogLine,
+    QuitRequested,
+    ReportStatus,
+    Resign,
+)
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from typing import Any, Protocol, Self
+
+    from lowsuper.core.base.record import Record
+    from lowsuper.core.base.units import Ns
+
+    class CommonConfig(Protocol):
+        """The settings that both elections have in common."""
+
+        @property
+        def stop_timeout(self) -> Ns:
+            """The longest stop timeout of the legion's daemons."""
+
+        @property
+        def suspension(self) -> Ns:
+            """How long the node is suspended after a lord hook fails; 0 ignores failures."""
+
+    class CommonNodeState(Protocol):
+        """The node state that both elections have in common."""
+
+        @property
+        def state(self) -> str:
+            """The node's role, such as `FOLLOWER` or `LORD`."""
+
+        @property
+        def until(self) -> Ns:
+            """The deadline by which the legion's daemons must have exited."""
+
+        @property
+        def leased(self) -> Ns:
+            """The expiry time of the last lease sent to the master."""
+
+        @property
+        def busy(self) -> bool:
+            """Whether daemons may be running."""
+
+        @property
+        def asked(self) -> Ns:
+            """The send time of the oldest lease that the master has not acknowledged."""
+
+        @property
+        def suspended(self) -> Ns:
+            """The time at which the node's suspension ends."""
+
+        @property
+        def quits(self) -> bool:
+            """Whether the master has requested that the node leave the legion."""
+
+        @property
+        def out(self) -> str:
+            """The cause of a pending suspension: "hook", "master" or empty."""
+
+        def replace(self, **changes: Any) -> Self:  # noqa: ANN401  # as in Record
+            """Return a copy with some fields changed."""
+
+
+class ElectionStep:
+    """Accumulates the state changes and actions that result from one election event."""
+
+    config: CommonConfig
+    node: CommonNodeState
+
+    def __init__(self, now: Ns) -> None:
+        """Start with no actions; `now` is CLOCK_BOOTTIME."""
+        self.now = now
+        self.actions: list[Any] = []
+
+    def emit(self, *actions: Record) -> None:
+        """Append actions to the result of this step."""
+        self.actions += actions
+
+    def leave(self) -> None:
+        """Notify the other nodes that this node is leaving temporarily."""
+        raise NotImplementedError
+
+    def check_lease(self, timeout: Ns, expiry_reason: str) -> None:
+        """Resign if the lease is expiring or the master has not acknowledged it.
+
+        Call this before handling an event, so that a late event cannot revive the lease.
+
+        Args:
+            timeout: Time allowed for the master to respond.
+            expiry_reason: Reason to report if the lease was not renewed.
+        """
+        node = self.node
+        if node.state == LORD and self.now >= node.until - self.config.stop_timeout:
+            self.resign(expiry_reason)
+        elif node.state == LORD and node.asked and self.now >= node.asked + timeout:
+            # An unresponsive master cannot run the daemons, so let another node take over.
+            self.resign("the master is not responding")
+            self.node = self.node.replace(out="master")
+
+    def resign(self, reason: str, until: Ns | None = None) -> None:
+        """Start resigning as lord; `until` can shorten the deadline for stopping the daemons."""
+        node = self.node
+        if node.state == RESIGNING and until is not None and until < node.until:
+            self.node = node.replace(until=until)
+            self.emit(Resign(until, reason))
+        if node.state != LORD:
+            return
+        until = node.until if until is None else min(until, node.until)
+        self.node = node.replace(state=RESIGNING, until=until, reason=reason)
+        self.emit(Resign(until, reason), ReportStatus())
+
+    def on_master_event(self, event: BusyReported | HookFailed | QuitRequested) -> None:
+        """Handle an event from the master."""
+        match event:
+            case BusyReported():
+                self._on_busy(event)
+            case HookFailed():
+                if self.config.suspension and self.node.state == LORD:
+                    self.resign("a lord hook failed")
+                    self.node = self.node.replace(out="hook")
+            case QuitRequested():
+                self.node = self.node.replace(quits=True)
+                self.resign(event.reason)
+
+    def _on_busy(self, event: BusyReported) -> None:
+        node = self.node
+        has_read = event.until >= node.leased
+        asked = 0 if has_read else node.asked
+        self.node = node.replace(busy=event.busy or not has_read, asked=asked)
+        if has_read and node.out == "master":
+            self.node = self.node.replace(out="")
+        if self.node.state == SUSPENDED and self.node.suspended == 0:
+            self.node = self.node.replace(suspended=self.now)
+
+    def resign_deadline(self, margin: Ns) -> Ns:
+        """Return the time by which the daemons are certainly dead, allowing for SIGKILL latency."""
+        return self.node.until + min(SECOND, margin)
+
+    def suspend_if_needed(self) -> None:
+        """Suspend the node if it resigned over a failed hook or an unresponsive master."""
+        node = self.node
+        if not node.out or node.quits:
+            return
+        wait, suspended = "until the master responds", 0
+        if node.out == "hook":
+            wait = f"for {format_duration(self.config.suspension)}"
+            suspended = self.now + self.config.suspension
+        self.leave()
+        self.node = self.node.replace(state=SUSPENDED, out="", suspended=suspended)
+        self.emit(LogLine(f"this node is suspended from the legion {wait}"))

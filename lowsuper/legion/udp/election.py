@@ -1,0 +1,530 @@
+"""State machine that elects the lord (leader) of a legion over UDP.
+
+Among lowsuper nodes, votes are binding. A node promises not to change its vote until `tolerance`
+after the last packet from its candidate, or until the candidate votes for another node. It
+acknowledges the candidate's latest packet, so the candidate knows when the promise expires. A node
+with a quorum of votes, including its own, becomes lord; its lease expires a safety margin before
+the promises do. Any two majorities share a node, which has only one vote, so no network partition
+can produce two lords. Nodes need not agree on the membership.
+
+If a member runs uWSGI or an early lowsuper release, uWSGI's rules apply: the highest valor
+(priority) wins, then the highest UUID, and all members must agree on the membership checksum and
+the vote. lowsuper nodes then acknowledge the packets of all members. An acknowledgment proves that
+the peer counts this node as a member until `tolerance` after the packet was sent, and so accepts no
+lord that excludes this node. Switching between the two modes takes one `tolerance`, during which
+old promises expire.
+
+In both modes:
+
+- A lord votes for itself until all its daemons have exited. No node becomes lord while another
+  member claims that role.
+- A newly started node may have forgotten earlier promises. For `tolerance` it votes only for an
+  existing lord, unless enough nodes agree to rule out an unknown one.
+
+Timeouts use CLOCK_BOOTTIME. Only uWSGI's packet age check compares the clocks of two nodes.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.base.units import SECOND, format_duration
+from lowsuper.legion.states import (
+    ENDED,
+    FOLLOWER,
+    LORD,
+    RESIGNING,
+    SUSPENDED,
+    BusyReported,
+    HookFailed,
+    LogLine,
+    QuitRequested,
+    ReportStatus,
+    SetTimer,
+    StopDriver,
+)
+from lowsuper.legion.udp.announce import AnnounceStep
+from lowsuper.legion.udp.packet import NULL_UUID, node_checksum
+from lowsuper.legion.udp.receive import WARNING_INTERVAL, format_count
+from lowsuper.legion.udp.states import (
+    ElectionStarted,
+    ExtendLease,
+    Member,
+    NodeState,
+    PacketReceived,
+    SavedPromises,
+    SavePromises,
+    SendPacket,
+    Tombstone,
+    TriggerHooks,
+)
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.base.units import Ns
+    from lowsuper.legion.udp.states import Action, ElectionConfig, Event
+
+    Result = tuple[NodeState, tuple[Action, ...]]
+    Vote = tuple[int, str]  # valor and uuid
+
+
+def safety_margin(config: ElectionConfig) -> Ns:
+    """Return the margin subtracted from a lease to allow for clock drift and kill latency."""
+    return min(SECOND, config.tolerance // 10)
+
+
+def step(config: ElectionConfig, node: NodeState, event: Event, now: Ns, wall: int) -> Result:
+    """Process one event and return the new state and the actions to execute, in order.
+
+    The last action is a `SetTimer`, unless the node has left the legion. `now` is CLOCK_BOOTTIME in
+    nanoseconds and must not decrease. `wall` is Unix time in seconds and may jump.
+    """
+    if node.state == ENDED:
+        return node, ()
+    transition = _UdpElectionStep(config, node, now, wall)
+    transition.check_lease(config.tolerance, "too few nodes are reachable")
+    match event:
+        case ElectionStarted():
+            transition.start(event.promises)
+        case PacketReceived():
+            transition.on_packet(event.packet)
+        case BusyReported() | HookFailed() | QuitRequested():
+            transition.on_master_event(event)
+        case _:
+            pass  # timers are handled below
+    transition.decide()
+    return transition.finish()
+
+
+def startup_delay(config: ElectionConfig) -> Ns:
+    """Return how long a newly started node waits before it helps to elect a new lord."""
+    return config.tolerance if config.quorum > 1 else 2 * config.freq
+
+
+def is_waiting(config: ElectionConfig, node: NodeState, now: Ns) -> bool:
+    """Return whether the node is still waiting for its previous run's promises to expire."""
+    return not node.settled and now < node.since + startup_delay(config)
+
+
+def uses_binding_votes(config: ElectionConfig, members: list[Member]) -> bool:
+    """Return whether binding votes apply: all members support them and the quorum is above 1."""
+    return config.quorum > 1 and all(m.wish for m in members)
+
+
+def last_confirmed_time(members: list[Member], count: int) -> Ns:
+    """Return the latest time at which `count` members were provably alive, or -1.
+
+    A restarted node has a new UUID and temporarily appears as two members. To count it once,
+    require that each member was already known at that time and acknowledged a packet sent then or
+    later.
+    """
+    for at in sorted({m.acked_at for m in members}, reverse=True):
+        if sum(m.since <= at <= m.acked_at for m in members) >= count:
+            return at
+    return -1
+
+
+def _knows_all_nodes(config: ElectionConfig, members: list[Member], checksum: int) -> bool:
+    """Return whether enough members are known to rule out an unknown current or past lord.
+
+    The quorum is assumed to be a majority, which bounds the size of the legion. Once that many
+    nodes agree on the membership, all outstanding promises are known.
+    """
+    return (
+        config.quorum > 1
+        and len(members) + 1 >= 2 * config.quorum - 1
+        and all(m.checksum == checksum for m in members)
+        # All were seen after the newest joined, so no two are runs of the same node.
+        and min(m.seen for m in members) >= max(m.since for m in members)
+    )
+
+
+def _checksum(config: ElectionConfig, node: NodeState) -> int:
+    total = node_checksum(config.valor, config.uuid)
+    for m in node.members:
+        if m.is_confirmed:
+            total += node_checksum(m.valor, m.uuid)
+    return total % (1 << 64)
+
+
+class _UdpElectionStep(AnnounceStep):
+    """Computes the new state and the actions for one event of the UDP election."""
+
+    def start(self, promises: SavedPromises | None) -> None:
+        """Start the election, restoring the promises saved by the previous agent."""
+        now = self.now
+        self.node = self.node.replace(since=now, due=now, last_received=now, rejoined=now)
+        self.emit(TriggerHooks("setup"))
+        # An old record may be outdated: a later agent may have run without saving its promises.
+        if promises is None or not now - self.config.tolerance <= promises.at <= now:
+            return
+        self.node = self.node.replace(settled=True, shared_promise_at=promises.shared_promise_at)
+        chosen = promises.chosen
+        if chosen is not None:
+            vote = chosen.valor, chosen.uuid
+            self.node = self.node.replace(members=(chosen,), vote=vote, is_vote_binding=True)
+
+    def finish(self) -> Result:
+        """Return the new state and the accumulated actions."""
+        actions = tuple(self.actions)
+        if any(isinstance(action, SendPacket | ExtendLease) for action in actions):
+            actions = (SavePromises(self._promises_to_save()), *actions)
+        if self.node.state == ENDED:
+            return self.node, actions
+        return self.node, (*actions, SetTimer(max(self.now, self._next_wake())))
+
+    def _promises_to_save(self) -> SavedPromises | None:
+        """Return the promises to save, or None if a restarted agent must wait them out."""
+        node, config = self.node, self.config
+        if node.state in (LORD, RESIGNING, SUSPENDED) or is_waiting(config, node, self.now):
+            return None
+        if not node.is_vote_binding or config.quorum <= 1:
+            return None
+        chosen = next((m for m in node.members if m.uuid == node.vote[1]), None)
+        if chosen is not None:
+            # The vote stays binding until the candidate withdraws or times out.
+            chosen = chosen.replace(vote=node.vote, acked_at=-1, scroll="")
+        return SavedPromises(self.now, node.shared_promise_at, chosen)
+
+    def decide(self) -> None:
+        """Apply pending state transitions, run the election and send a packet if one is due."""
+        self._expire()
+        if self.node.state == RESIGNING and (
+            not self.node.busy or self.now >= self.resign_deadline(safety_margin(self.config))
+        ):
+            self._finish_resigning()
+        if self.node.quits and self.node.state in (FOLLOWER, SUSPENDED):
+            self._shut_down()
+            return
+        if self.node.state == SUSPENDED:
+            if self.now < self.node.suspended or self.node.suspended == 0:
+                return
+            # Promises made before the suspension may still be valid, as after a restart.
+            self.node = self.node.replace(
+                state=FOLLOWER, since=self.now, settled=False, due=self.now
+            )
+            self.emit(LogLine("this node rejoined the legion"), ReportStatus())
+        self._elect()
+        self.announce()
+
+    def _expire(self) -> None:
+        """Remove expired members, tombstones and records of sent packets."""
+        tolerance = self.config.tolerance
+        for member in self.node.members:
+            if self.now - member.seen > tolerance:
+                if not member.seq:
+                    # Its packets can be replayed until they fail the age check.
+                    until = self.now + self.config.skew * SECOND
+                    self.add_tombstone(Tombstone(member.uuid, 0, member.unix, until))
+                if member.lord and not member.seq:
+                    # A partitioned uWSGI lord notices the partition later than this node.
+                    self.delay_takeover(self.now + self.config.freq)
+                self.remove(member, f"no packet received for {format_duration(tolerance)}")
+        node = self.node
+        if any(tombstone.until < self.now for tombstone in node.tombstones):
+            self.node = node.replace(
+                tombstones=tuple(t for t in node.tombstones if t.until >= self.now)
+            )
+        if node.sent and node.sent[0].at < self.now - tolerance:
+            sent = tuple(s for s in node.sent if s.at >= self.now - tolerance)
+            self.node = self.node.replace(sent=sent)
+
+    def _finish_resigning(self) -> None:
+        """Become a follower after the daemons have exited or the guard has killed them."""
+        node = self.node
+        self.emit(
+            LogLine(f"this node is no longer the lord: {node.reason}"),
+            TriggerHooks("unlord"),
+            ReportStatus(),
+        )
+        self.node = node.replace(state=FOLLOWER, lord=0, until=0, due=self.now, vote=(0, NULL_UUID))
+        self.suspend_if_needed()
+
+    def leave(self) -> None:
+        """Notify the other nodes that this node is leaving temporarily."""
+        self.send(dead=True)
+
+    def _shut_down(self) -> None:
+        if self.node.state == FOLLOWER:
+            self.send(dead=True)
+        self.emit(TriggerHooks("death"))
+        self.node = self.node.replace(state=ENDED)
+        self.emit(ReportStatus(), StopDriver())
+
+    # Choosing the lord.
+
+    def _elect(self) -> None:
+        config, node = self.config, self.node
+        members = [m for m in node.members if m.is_confirmed]
+        binding = uses_binding_votes(config, members)
+        me = (config.valor, config.uuid)
+        best = self._find_best(members, binding=binding)
+        checksum = _checksum(config, node)
+        if _knows_all_nodes(config, members, checksum):
+            node = self.node = node.replace(settled=True)
+        if binding:
+            self._vote(members, best, checksum, binding=True)
+            vote = self.node.vote
+            votes = 1 + sum(m.vote == vote for m in members) if vote[0] else 0
+        else:
+            agree = all(m.checksum == checksum and m.vote == best for m in members)
+            votes = 1 + len(members) if best[0] and agree else 0
+        if (best, checksum, votes) != (node.best, node.checksum, node.votes):
+            self.emit(ReportStatus())
+        due = self.now if binding and best != node.best else self.node.due
+        node = self.node = self.node.replace(best=best, votes=votes, due=due)
+        if votes and votes >= config.quorum and not node.joined and node.state != RESIGNING:
+            self.node = node.replace(joined=True)
+            self.emit(TriggerHooks("join"))
+        if self.node.state == LORD:
+            self._renew_or_resign(members, best, checksum, binding=binding)
+        if self.node.state == FOLLOWER and best == me:
+            self._try_become_lord(members, binding=binding)
+        if self.node.state == FOLLOWER:
+            self._warn_no_quorum()
+        self._vote(members, best, checksum, binding=binding)
+
+    def _find_best(self, members: list[Member], *, binding: bool) -> Vote:
+        """Return the valor and UUID of the highest-ranking candidate."""
+        config, node = self.config, self.node
+        # A node is not a candidate if it lacks a quorum, recently lost an election, or has
+        # `nopreempt` set while another node is lord.
+        is_candidate = (
+            not binding
+            or node.state == LORD
+            or (
+                self.now >= node.withdrawn_until
+                and len(members) + 1 >= config.quorum
+                and not (config.nopreempt and any(m.lord for m in members))
+            )
+        )
+        candidates = [(config.valor, config.uuid)] if config.valor and is_candidate else []
+        candidates += [
+            (m.valor, m.uuid)
+            for m in members
+            if m.valor and (not binding or m.lord or m.wish == m.uuid)
+        ]
+        return max(candidates, key=_rank, default=(0, NULL_UUID))
+
+    def _renew_or_resign(
+        self, members: list[Member], best: Vote, checksum: int, *, binding: bool
+    ) -> None:
+        """Renew the lord's lease, or resign if outranked or without a quorum."""
+        config = self.config
+        me = (config.valor, config.uuid)
+        if best != me and self._would_be_elected(members, best, checksum, binding=binding):
+            name = next(m.name for m in members if m.uuid == best[1])
+            self.resign(f"{name} has a higher {'valor' if best[0] > me[0] else 'uuid'}")
+            return
+        if len(members) + 1 < config.quorum:
+            node_count = format_count(len(members) + 1, "node")
+            self.resign(f"no quorum: {node_count}, {config.quorum} needed")
+            return
+        # uWSGI makes no promises: once its checksum excludes this node, it may elect another.
+        without = (checksum - node_checksum(*me)) % (1 << 64)
+        lost = sum(not m.seq and m.checksum == without and m.vote != me for m in members)
+        if len(members) - lost + 1 < config.quorum:
+            self.resign("the other nodes are not receiving this node's packets", self.now)
+            return
+        until = self._lease_expiry(members, binding=binding)
+        if self._extends_lease(until):
+            asked = self.node.asked or self.now
+            self.node = self.node.replace(until=until, leased=until, busy=True, asked=asked)
+            self.emit(ExtendLease(until), ReportStatus())
+
+    def _would_be_elected(
+        self, members: list[Member], best: Vote, checksum: int, *, binding: bool
+    ) -> bool:
+        """Return whether a better node would be elected if this one stepped down."""
+        if best[1] == NULL_UUID:
+            return False
+        supports = [m.wish == best[1] if m.wish else m.vote == best for m in members]
+        if binding:
+            return 1 + sum(supports) >= self.config.quorum
+        agree = all(supports) and all(m.checksum == checksum for m in members)
+        return agree and 1 + len(members) >= max(1, self.config.quorum)
+
+    def _extends_lease(self, until: Ns) -> bool:
+        """Return whether `until` extends the previous lease enough to justify a new one.
+
+        This also applies to a new lord's first lease: the time remaining from the previous lease is
+        too short to run a daemon.
+        """
+        return until >= self.node.leased + self.config.freq // 4
+
+    def _lease_expiry(self, members: list[Member], *, binding: bool) -> Ns:
+        """Return the lease expiry that a quorum's promises allow, or -1 without a quorum."""
+        config = self.config
+        needed, confirmed_at = config.quorum, self.now
+        if binding:
+            members = self._list_voters(members)
+            needed = self._find_quorum(members)
+            members = [m for m in members if m.quorum <= needed]
+        if needed > 1:
+            confirmed_at = last_confirmed_time(members, needed - 1)
+        return (
+            confirmed_at + config.tolerance - safety_margin(config)
+            if confirmed_at >= 0 and needed >= config.quorum
+            else -1
+        )
+
+    def _try_become_lord(self, members: list[Member], *, binding: bool) -> None:
+        """Become lord if this node has won the election and no other lord can be active."""
+        config, node = self.config, self.node
+        if (
+            not (self._has_votes(members) if binding else self._has_agreement(members))
+            or node.quits
+            or is_waiting(config, node, self.now)
+            or any(m.lord for m in node.members if m.is_confirmed)
+            or self.now < node.takeover_at
+        ):
+            return
+        until = self._lease_expiry(members, binding=binding)
+        if until - config.stop_timeout <= self.now or not self._extends_lease(until):
+            return  # wait for the next packet to be acknowledged
+        self.node = node.replace(
+            state=LORD,
+            lord=max(1, self.wall),
+            until=until,
+            leased=until,
+            busy=True,
+            asked=self.now,
+            due=self.now,
+            quorum_warned_at=0,
+        )
+        self.emit(
+            LogLine(f"this node is now the lord, with {format_count(node.votes, 'vote')}"),
+            TriggerHooks("lord"),
+            ExtendLease(until),
+            ReportStatus(),
+        )
+
+    def _list_voters(self, members: list[Member]) -> list[Member]:
+        """Return the members that have voted for this node during its current candidacy.
+
+        Votes for an earlier candidacy were released when this node withdrew.
+        """
+        node = self.node
+        if node.vote[1] != self.config.uuid:
+            return []
+        return [m for m in members if m.vote == node.vote and m.acked_at >= node.candidate_since]
+
+    def _find_quorum(self, voters: list[Member]) -> int:
+        """Return the smallest quorum that the votes reach, or 0 if they reach none.
+
+        A vote counts only towards a quorum at least as large as the voter's configured quorum.
+        """
+        for needed in range(self.config.quorum, len(voters) + 2):
+            if 1 + sum(m.quorum <= needed for m in voters) >= needed:
+                return needed
+        return 0
+
+    def _has_votes(self, members: list[Member]) -> bool:
+        """Return whether a quorum has promised to vote only for this node."""
+        is_free = self.node.is_vote_binding and self.shared_promises_expired()
+        voters = [m for m in self._list_voters(members) if m.is_firm]
+        return is_free and self._find_quorum(voters) > 0
+
+    def _has_agreement(self, members: list[Member]) -> bool:
+        """Return whether all members vote for this node, as uWSGI's election rules require."""
+        config, node = self.config, self.node
+        return (
+            node.votes >= max(1, config.quorum)
+            and not self._is_bound(members)
+            # An expired vote may predate the election of another lord.
+            and not any(
+                m.seq and m.acked_at < self.now - config.tolerance + safety_margin(config)
+                for m in members
+            )
+        )
+
+    def _warn_no_quorum(self) -> None:
+        config, node = self.config, self.node
+        node_count = 1 + sum(m.is_confirmed for m in node.members)
+        if node_count >= config.quorum or is_waiting(config, node, self.now):
+            return
+        if node.quorum_warned_at and self.now < node.quorum_warned_at + WARNING_INTERVAL:
+            return
+        self.node = node.replace(quorum_warned_at=self.now)
+        silence = self.now - node.last_received
+        since = ""
+        if silence > 2 * config.freq:
+            since = f"; no packet received for {format_duration(silence)}"
+        self.emit(
+            LogLine(f"no quorum: {format_count(node_count, 'node')}, {config.quorum} needed{since}")
+        )
+
+    # Votes.
+
+    def _is_bound(self, members: list[Member]) -> bool:
+        """Return whether another node may still rely on this node's vote."""
+        node = self.node
+        if not node.is_vote_binding or node.vote[1] == self.config.uuid:
+            return False
+        chosen = next((m for m in members if m.uuid == node.vote[1]), None)
+        return chosen is not None and (chosen.lord != 0 or chosen.vote[1] == chosen.uuid)
+
+    def _choose(self, members: list[Member], best: Vote, *, binding: bool) -> Vote:
+        """Return the candidate to vote for."""
+        config, node = self.config, self.node
+        if node.state in (LORD, RESIGNING):
+            return (config.valor, config.uuid)
+        if self._is_bound(members):
+            return node.vote
+        lords = [(m.valor, m.uuid) for m in members if m.lord]
+        if binding and lords:
+            return max(lords, key=_rank)
+        if is_waiting(config, node, self.now) and best not in lords:
+            return (0, NULL_UUID)
+        return best
+
+    def _vote(self, members: list[Member], best: Vote, checksum: int, *, binding: bool) -> None:
+        """Update the vote, and schedule a packet if the vote or the membership has changed."""
+        config, node = self.config, self.node
+        vote = self._choose(members, best, binding=binding)
+        stays_binding = node.is_vote_binding and (
+            self._is_bound(members) or node.state in (LORD, RESIGNING)
+        )
+        if vote != node.vote and vote[1] == config.uuid:
+            node = node.replace(candidate_since=self.now)
+        if (vote, checksum) != (node.vote, node.checksum):
+            node = node.replace(vote=vote, checksum=checksum, due=self.now)
+        self.node = node.replace(is_vote_binding=binding or stays_binding)
+        if binding and node.state == FOLLOWER and vote[1] == config.uuid:
+            self._withdraw_if_defeated(members)
+
+    def _withdraw_if_defeated(self, members: list[Member]) -> None:
+        """Withdraw as a candidate after losing an election, so that another node can win."""
+        config, node = self.config, self.node
+        if any(m.vote == (0, NULL_UUID) for m in members) or self._has_votes(members):
+            return
+        # Some votes may still be bound to a dead lord.
+        is_unanimous = all(m.vote == node.vote for m in members)
+        if self.now >= node.candidate_since + (
+            2 * config.freq if is_unanimous else config.tolerance + config.freq
+        ):
+            self.node = node.replace(
+                vote=(0, NULL_UUID), withdrawn_until=self.now + config.tolerance, due=self.now
+            )
+
+    def _next_wake(self) -> Ns:
+        config, node = self.config, self.node
+        times = [m.seen + config.tolerance + 1 for m in node.members]
+        times += [at for at in (node.takeover_at, node.withdrawn_until) if at > self.now]
+        if node.state == SUSPENDED:
+            times.append(node.suspended or self.now + config.tolerance)
+        else:
+            times.append(self.next_send(node))
+        if node.state == LORD:
+            times.append(node.until - config.stop_timeout)
+            if node.asked:
+                times.append(node.asked + config.tolerance)
+        elif node.state == RESIGNING:
+            times.append(self.resign_deadline(safety_margin(config)))
+        elif self.now < node.since + startup_delay(config):
+            times.append(node.since + startup_delay(config))
+        return min(times)
+
+
+def _rank(candidate: Vote) -> tuple[int, bytes]:
+    """Return a candidate's sort key: valor, then UUID bytes, as in uWSGI."""
+    valor, uuid = candidate
+    return valor, uuid.encode("utf-8", "surrogateescape")

@@ -1,0 +1,276 @@
+"""Loads the master's configuration at startup and on each reload."""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.core.base.errors import ConfigError, LowsuperError, UnsupportedError
+from lowsuper.linux import passwd
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+    from typing import Protocol
+
+    from lowsuper.control.config_reader import ConfigReader
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.jail.channel import InnerChannel
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.log.master import MasterLog
+    from lowsuper.master.interfaces import MasterInterfaces
+
+    class ConfigAdapter(Protocol):
+        """Adjusts the configuration for a controlling process: see `master.start`."""
+
+        @property
+        def is_machine(self) -> bool:
+            """Whether the master runs under lowsuper-init."""
+
+        def adapt(self, spec: MasterSpec) -> MasterSpec:
+            """Return the configuration with the controlling process's overrides applied."""
+
+
+class ConfigLoader:
+    """Reads the configuration relative to the directory in which the master was started."""
+
+    _log: MasterLog
+
+    def __init__(
+        self, arguments: list[str], start_directory: str, controller: ConfigAdapter | None
+    ) -> None:
+        """Store the command line, the initial directory and a copy of the environment."""
+        self.arguments, self.start_directory, self._controller = (
+            arguments,
+            start_directory,
+            controller,
+        )
+        self.environ = dict(os.environ)
+        self._log_path: str | None = None
+        self._is_jailed = False
+
+    @property
+    def has_controller(self) -> bool:
+        """Whether `lowsuper run` or lowsuper-init controls this master."""
+        return self._controller is not None
+
+    def load(self) -> MasterSpec:
+        """Return the initial configuration.
+
+        Raises:
+            LowsuperError: The configuration is invalid or unreadable.
+        """
+        users = passwd.start_caching()
+        spec = self.read(is_reload=False)
+        passwd.load_cache(users)
+        return self._adapt(spec)
+
+    def set_active(self, spec: MasterSpec, log: MasterLog, path: str | None) -> None:
+        """Record the active configuration and the master's log, for later reloads.
+
+        `path`, if given, overrides the log file of every later configuration.
+        """
+        self._is_jailed, self._log, self._log_path = spec.jail is not None, log, path
+
+    def preview(self) -> MasterSpec:
+        """Return the configuration that a reload would load. For a short-lived worker.
+
+        Raises:
+            LowsuperError: The configuration is invalid or unreadable.
+        """
+        return self._adapt(self.read())
+
+    def accept(self, spec: MasterSpec) -> MasterSpec:
+        """Return a reloaded configuration with overrides, and apply its log settings.
+
+        Raises:
+            LowsuperError: The running master cannot switch to this configuration.
+        """
+        spec = self._adapt(spec)
+        if (spec.jail is not None) != self._is_jailed:
+            raise LowsuperError("cannot add or remove a jail during a reload; restart the master")
+        path = self._log_path or spec.logto2 or spec.logto
+        self._log.configure(
+            path and os.path.join(self.start_directory, path), spec.log_date, spec.log_format
+        )
+        return spec
+
+    def _adapt(self, spec: MasterSpec) -> MasterSpec:
+        return spec if self._controller is None else self._controller.adapt(spec)
+
+    def read(self, *, is_reload: bool = True) -> MasterSpec:
+        """Read and validate the configuration without applying it.
+
+        Raises:
+            LowsuperError: The configuration is invalid or unreadable.
+        """
+        from lowsuper.config.read.files import load_config
+        from lowsuper.core.spec.model import apply_defaults
+        from lowsuper.process.user import resolve, resolve_master
+
+        try:
+            cwd_fd = os.open(".", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+        except PermissionError:
+            cwd_fd = -1  # the working directory became inaccessible when privileges were dropped
+        try:
+            if cwd_fd >= 0:
+                _chdir_or_root(self.start_directory)
+            spec = apply_defaults(load_config(self.arguments, self.environ, is_reload=is_reload))
+            if spec.machine is not None and not (self._controller and self._controller.is_machine):
+                from lowsuper.core.spec.model import without_machine_section
+
+                spec = without_machine_section(spec)
+            if spec.jail is not None and spec.jail.has_separate_root:
+                from lowsuper.check.jail import validate_jail_root
+
+                validate_jail_root(spec)
+                return spec
+            resolve(spec)
+            identity = resolve_master(spec)
+            if spec.control_allow or spec.control_owner:
+                from lowsuper.control.permissions import resolve_permissions
+
+                resolve_permissions(spec, identity)
+            if spec.legions:
+                from lowsuper.legion.process import find_agent_user
+
+                find_agent_user(spec)
+            return spec.replace(chdir=_resolve_chdir(spec, self.start_directory))
+        finally:
+            if cwd_fd >= 0:
+                os.fchdir(cwd_fd)
+                os.close(cwd_fd)
+
+
+def _chdir_or_root(start_directory: str) -> None:
+    """Change to the initial directory, or to / if it is no longer accessible."""
+    try:
+        os.chdir(start_directory)
+    except OSError:
+        os.chdir("/")
+
+
+def _resolve_chdir(spec: MasterSpec, start_directory: str) -> str | None:
+    """Change to the `chdir` directory and return its absolute path, or None if unset.
+
+    Raises:
+        ConfigError: The directory is inaccessible.
+    """
+    if spec.chdir is None:
+        return None
+    path = os.path.join(start_directory, spec.chdir)
+    try:
+        os.chdir(path)
+    except OSError as error:
+        from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+
+        fallback = ConfigOrigin(
+            spec.files[0] if spec.files else "command line", 0, "chdir", spec.chdir
+        )
+        origin = next((each for each in spec.origins if each.key == "chdir"), fallback)
+        reason = f"cannot change directory to {path}: {error.strerror}"
+        raise ConfigError(
+            [ConfigProblem(origin, reason, advice="create the directory first")]
+        ) from None
+    return path
+
+
+class ConfigReloader:
+    """Reloads the configuration in a worker process, without blocking the event loop."""
+
+    _reader: ConfigReader | None = None  # created on first use
+
+    def __init__(
+        self,
+        loop: EventLoop,
+        log: MasterLog,
+        interfaces: MasterInterfaces,
+        source: ConfigLoader | InnerChannel,
+        *,
+        prepare: Callable[[MasterSpec], None],
+        on_loaded: Callable[[MasterSpec | None, bool], None],
+    ) -> None:
+        """Set the configuration source and the callbacks.
+
+        Args:
+            source: The loader or, inside a jail, the channel to the outer process.
+            prepare: Acquires the resources of a new configuration. Raises LowsuperError or OSError
+                to reject the configuration.
+            on_loaded: Receives the new configuration (None on failure) and whether the request was
+                `apply` rather than `reload`.
+        """
+        self._loop, self._log, self._interfaces, self._source = loop, log, interfaces, source
+        self._prepare, self._on_loaded = prepare, on_loaded
+        self._applies = False  # the pending request is `apply` rather than `reload`
+        self.messages: list[str] = []
+        """The lines logged while the configuration was last loaded."""
+
+    def preview(self) -> MasterSpec:
+        """Return the configuration that a reload would load. For a short-lived worker.
+
+        Raises:
+            ConfigError, PlanError: The configuration is invalid.
+            UnsupportedError: The master runs inside a jail.
+        """
+        if isinstance(self._source, ConfigLoader):
+            return self._source.preview()
+        raise UnsupportedError("cannot read the configuration from inside the jail")
+
+    def start(
+        self, current: MasterSpec, started: Mapping[str, DaemonSpec], *, applies: bool = False
+    ) -> None:
+        """Start reading the configuration, cancelling any read in progress.
+
+        Args:
+            current: The active configuration.
+            started: The specification that each daemon was last started with, by name.
+            applies: Apply only the differences instead of reloading everything.
+        """
+        self._applies = applies
+        self._interfaces.notify_reloading()
+        if isinstance(self._source, ConfigLoader):
+            if self._reader is None:
+                from lowsuper.control.config_reader import ConfigReader
+
+                self._reader = ConfigReader(self._loop, self._source.read, self._on_read)
+            self._reader.start(current, started)
+        elif applies:
+            from lowsuper.jail.handover import take_daemons
+
+            self._on_read(take_daemons(self._source, current, self._log.put), [])
+        else:
+            self._source.send("reload")  # the outer process replaces the whole jail
+            self._on_loaded(None, False)
+
+    def cancel(self) -> None:
+        """Cancel a pending reload because the master is stopping."""
+        if self._reader is not None:
+            self._reader.close()
+        if self._interfaces.request_handler is not None:
+            self._interfaces.request_handler.on_loaded(None, None, ["the master is stopping"])
+
+    def _on_read(self, spec: MasterSpec | None, lines: list[str]) -> None:
+        """Log the reader's messages and deliver its result. `spec` is None on failure."""
+        self._log.tap = self.messages = []
+        for line in lines:
+            self._log.put(line)
+        try:
+            spec = spec and self._finalize(spec)
+        except (LowsuperError, OSError) as error:
+            from lowsuper.config.advice.diagnostics import format_error_lines
+
+            spec = None
+            for line in format_error_lines(error):
+                self._log.put(line)
+        if spec is None:
+            self._log.put("invalid configuration; keeping the current one")
+        self._log.tap = None
+        if spec is None and self._interfaces.request_handler is not None:
+            self._interfaces.request_handler.on_loaded(None, None, self.messages)
+        self._on_loaded(spec, self._applies)
+
+    def _finalize(self, spec: MasterSpec) -> MasterSpec:
+        """Apply overrides to a new configuration and acquire its resources."""
+        if isinstance(self._source, ConfigLoader):
+            spec = self._source.accept(spec)
+        self._prepare(spec)
+        return spec

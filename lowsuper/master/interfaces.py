@@ -1,0 +1,338 @@
+"""The master's external interfaces.
+
+These are the master FIFO, the control socket, the namespace socket, pidfiles, watched files and
+notifications to the service manager. With a jail, they belong to the process outside the jail.
+"""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.events import (
+    DaemonFileTouched,
+    FifoCommand,
+    HookFileTouched,
+    PidfileChanged,
+    ReloadFileTouched,
+)
+from lowsuper.process.user import resolve_master
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+    from typing import Protocol
+
+    from lowsuper.control import server
+    from lowsuper.control.fifo import MasterFifo
+    from lowsuper.control.instance import InstanceLock
+    from lowsuper.control.permissions import ControlPermissions
+    from lowsuper.control.server import ControlServer
+    from lowsuper.core.events import DaemonEvent, MasterEvent
+    from lowsuper.core.reload.changes import ConfigDiff
+    from lowsuper.core.saved_state import SavedAccess
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.jail.setns import NamespaceServer
+    from lowsuper.linux.inotify import FileWatcher
+    from lowsuper.linux.listener import ConnectionAcceptor
+    from lowsuper.log.master import MasterLog
+    from lowsuper.master.runtime import ProcessRuntime
+    from lowsuper.notify.send import NotifyClient
+    from lowsuper.process.plan import UserIdentity
+
+    class ReloadAwareHandler(server.RequestDispatcher, Protocol):
+        """A handler of control requests that is also notified of reloads."""
+
+        def on_loading(self) -> None:
+            """Record that a configuration reload has started."""
+
+        def on_loaded(
+            self, spec: MasterSpec | None, differences: ConfigDiff | None, lines: list[str]
+        ) -> None:
+            """Report a reload's changes and log lines. `spec` is None if the reload failed."""
+
+    class InterfaceOwner(Protocol):
+        """The process that owns the interfaces: a master or a jail supervisor."""
+
+        @property
+        def spec(self) -> MasterSpec:
+            """The current configuration."""
+
+        def post_master(self, event: MasterEvent) -> None:
+            """Queue an event for the master state machine."""
+
+        def create_request_handler(self) -> ReloadAwareHandler:
+            """Create the request handler. Called once, when the first client connects."""
+
+
+class MasterInterfaces:
+    """Owns the master's FIFO, sockets, pidfiles and service manager connection."""
+
+    # Created on first use.
+    request_handler: ReloadAwareHandler | None = None
+    _fifo: MasterFifo | None = None
+    _namespace_server: NamespaceServer | None = None
+    _server: ControlServer | None = None
+    _permissions: ControlPermissions | None = None
+    _acceptor: ConnectionAcceptor | None = None
+    _service_manager: NotifyClient | None = None
+    _control_path: str | None = None  # a reload does not move the socket
+    _is_open = _removes_fifo = False
+
+    def __init__(
+        self,
+        runtime: ProcessRuntime,
+        log: MasterLog,
+        master: InterfaceOwner,
+        instance_lock: InstanceLock | None,
+        spec: MasterSpec,
+        *,
+        find_jail: Callable[[], int] | None = None,
+    ) -> None:
+        """Connect to the service manager if NOTIFY_SOCKET is set.
+
+        Args:
+            instance_lock: Released by `close`. None inside a jail, where clients connect through
+                the outer process.
+            find_jail: Given only in the process outside a jail. Returns the PID of a process in the
+                jail, or 0 while there is none.
+        """
+        self._find_jail = find_jail
+        self._runtime, self._log, self._master, self._instance_lock = (
+            runtime,
+            log,
+            master,
+            instance_lock,
+        )
+        self._pidfiles: set[str] = set()
+        if instance_lock is not None and "NOTIFY_SOCKET" in os.environ:
+            from lowsuper.notify.send import open_notify_client
+
+            background = bool(spec.daemonize or spec.daemonize2)
+            self._service_manager = open_notify_client(
+                os.environ, runtime.loop, log.put, in_background=background
+            )
+
+    def open(self, spec: MasterSpec) -> None:
+        """Open the master FIFO and the namespace socket of the initial configuration.
+
+        Raises:
+            KernelError: The FIFO or the socket cannot be opened.
+        """
+        self._configure_fifo(spec)
+        self._share_namespaces(spec)
+
+    def configure(self, spec: MasterSpec) -> None:
+        """Apply a new configuration, logging any interface that cannot be opened."""
+        self._permissions = None
+        for configure in (self._configure_fifo, self._share_namespaces):
+            try:
+                configure(spec)
+            except KernelError as error:
+                self._log.put(str(error))
+
+    def _configure_fifo(self, spec: MasterSpec) -> None:
+        self._removes_fifo = spec.vacuum
+        if spec.master_fifo or self._fifo is not None:
+            self._get_fifo().configure(spec.master_fifo)
+
+    def _get_fifo(self) -> MasterFifo:
+        """Return the master FIFO, creating the object on first use."""
+        if self._fifo is None:
+            from lowsuper.control.fifo import MasterFifo
+
+            self._fifo = MasterFifo(
+                self._runtime.loop,
+                lambda byte: self._master.post_master(FifoCommand(byte)),
+                self._log.put,
+            )
+        return self._fifo
+
+    def select_fifo(self, slot: int) -> None:
+        """Switch to the master FIFO in the given slot."""
+        if self._fifo is not None:
+            self._fifo.select_slot(slot)
+
+    def _share_namespaces(self, spec: MasterSpec) -> None:
+        """Open, update or close the socket configured by `setns-socket`."""
+        if spec.setns_socket is None and self._namespace_server is None:
+            return
+        from lowsuper.jail.setns import update_server
+
+        previous, self._namespace_server = self._namespace_server, None
+        runtime = self._runtime
+        self._namespace_server = update_server(
+            previous,
+            spec,
+            loop=runtime.loop,
+            watcher=runtime.watcher,
+            get_pid=self._find_jail or os.getpid,
+            log_line=self._log.put,
+        )
+
+    # Re-exec: see `master.reexec`.
+
+    def save_state(self, *, force: bool) -> SavedAccess | None:
+        """Return the re-exec state, or None if a client is busy and the caller must retry."""
+        clients = [] if self._server is None else self._server.save_state(force=force)
+        if clients is None:
+            return None
+        saved: SavedAccess = {
+            "pidfiles": [*self._pidfiles],
+            "fifo": None if self._fifo is None else self._fifo.save_state(),
+            "clients": clients,
+        }
+        if self._acceptor is not None:
+            saved["control_socket"] = self._control_path
+        return saved
+
+    def prepare_exec(self) -> None:
+        """Disconnect the clients that the next program cannot serve."""
+        if self._server is not None:
+            self._server.prepare_exec()
+
+    def resume(self, saved: SavedAccess) -> None:
+        """Take over the pidfiles, the FIFO and the control socket. Call `configure` next."""
+        self._pidfiles = {*saved["pidfiles"]}
+        if saved["fifo"] is not None:
+            self._get_fifo().resume(*saved["fifo"])
+        if "control_socket" in saved:
+            self._listen(self._master.spec.replace(control_socket=saved["control_socket"]))
+
+    def write_pidfiles(self, paths: Iterable[str | None]) -> None:
+        """Write this process's PID to each path, skipping None."""
+        configured = [path for path in paths if path is not None]
+        if configured:
+            from lowsuper.pidfile.file import write_own_pidfiles
+
+            self._pidfiles |= write_own_pidfiles(configured, self._log.put)
+
+    # The control socket.
+
+    def open_control_socket(self) -> None:
+        """Open the control socket once. This is deferred so that daemons start sooner."""
+        if not self._is_open:
+            self._listen(self._master.spec)
+
+    def _listen(self, spec: MasterSpec) -> None:
+        if self._instance_lock is None:
+            return
+        self._is_open, self._control_path = True, spec.control_socket
+        from lowsuper.control.socket import open_control_socket
+
+        self._acceptor = open_control_socket(
+            spec,
+            self._instance_lock,
+            self._runtime.loop,
+            self._runtime.watcher,
+            log_line=self._log.put,
+            server=self.get_server,
+            identity=self._find_identity(),
+        )
+
+    @property
+    def has_control_socket(self) -> bool:
+        """Whether the control socket is open."""
+        return self._acceptor is not None
+
+    def get_server(self) -> ControlServer:
+        """Return the control server, creating it on first use."""
+        if self._server is None:
+            from lowsuper.control.server import ControlServer
+
+            self.request_handler = self._master.create_request_handler()
+            self._server = ControlServer(
+                self._runtime.loop, self.request_handler, self._get_permissions
+            )
+        return self._server
+
+    def _get_permissions(self) -> ControlPermissions:
+        """Return the cached access rules of the control socket."""
+        if self._permissions is None:
+            from lowsuper.control.permissions import resolve_permissions
+
+            self._permissions = resolve_permissions(self._master.spec, self._find_identity())
+        return self._permissions
+
+    def _find_identity(self) -> UserIdentity | None:
+        """Return the user that this process switches to. A jail supervisor never switches."""
+        return None if self._find_jail is not None else resolve_master(self._master.spec)
+
+    # Status notifications and shutdown.
+
+    def notify_reloading(self) -> None:
+        """Notify the service manager and waiting clients that a reload has started."""
+        if self._service_manager is not None:
+            self._service_manager.report_phase("reloading", lambda: "reading the configuration")
+        if self.request_handler is not None:
+            self.request_handler.on_loading()
+
+    def notify_status(self, phase: str, suffix: str = "") -> None:
+        """Send the master's phase and daemon count to the service manager."""
+        if self._service_manager is not None:
+            count = len(self._master.spec.daemons)
+            text = f"{phase}: {count} daemon{'' if count == 1 else 's'}{suffix}"
+            self._service_manager.report_phase(phase, lambda: text)
+
+    def remove_files(self) -> None:
+        """Close the master FIFO and the namespace socket, and remove the pidfiles."""
+        if self._fifo is not None:
+            self._runtime.attempt(self._close_fifo)
+        if self._namespace_server is not None:
+            self._runtime.attempt(self._namespace_server.close)
+        if self._pidfiles:
+            from lowsuper.pidfile.file import remove_own_pidfiles
+
+            self._runtime.attempt(lambda: remove_own_pidfiles(self._pidfiles, self._log.put))
+
+    def _close_fifo(self) -> None:
+        assert self._fifo is not None
+        self._fifo.close(remove=self._removes_fifo)
+
+    def close(self, code: int) -> None:
+        """Close the control socket, release the instance lock and disconnect the clients.
+
+        In this order, a client can start a new master as soon as it is disconnected. The exit code
+        is sent to the service manager.
+        """
+        for resource in (self._acceptor, self._instance_lock, self._server):
+            if resource is not None:
+                self._runtime.attempt(resource.close)
+        if self._service_manager is not None:
+            service_manager = self._service_manager
+            self._runtime.attempt(lambda: service_manager.close(code))
+
+
+def watch_files(
+    watcher: FileWatcher,
+    spec: MasterSpec,
+    post: Callable[[MasterEvent], None],
+    post_daemon: Callable[[str, DaemonEvent], None],
+    locate: Callable[[str], str] = os.path.abspath,
+) -> list[str]:
+    """Replace all file watches with those of a configuration; return any error messages.
+
+    A file change posts an event to the master or a daemon. `locate` makes a path absolute.
+    """
+
+    def daemon_callback(name: str, event: DaemonEvent) -> Callable[[], None]:
+        return lambda: post_daemon(name, event)
+
+    def master_callback(event: MasterEvent) -> Callable[[], None]:
+        return lambda: post(event)
+
+    files = (path for each in spec.daemons for path in each.touch)
+    touched: list[tuple[str, MasterEvent]] = [
+        *((path, DaemonFileTouched(path)) for path in dict.fromkeys(files)),
+        *((path, ReloadFileTouched(path)) for path in spec.touch_reload),
+        *((hook.path, HookFileTouched(hook)) for hook in spec.hooks if hook.path),
+        *((path, FifoCommand("L")) for path in spec.touch_logrotate),
+        *((path, FifoCommand("l")) for path in spec.touch_logreopen),
+    ]
+    watched = [(locate(path), master_callback(event)) for path, event in touched]
+    pidfiles = [
+        (locate(daemon.pidfile), daemon_callback(daemon.name, PidfileChanged()))
+        for daemon in spec.daemons
+        if daemon.pidfile is not None
+    ]
+    return watcher.replace(watched, pidfiles)

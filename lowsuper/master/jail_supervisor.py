@@ -1,0 +1,565 @@
+"""The process outside a jail, which performs the actions of the jail's state machine.
+
+This process must be single-threaded to fork into a PID namespace. Its child sets up the jail and
+runs the master inside it. `jail.channel` describes the messages between the two.
+"""
+
+from __future__ import annotations
+
+import os
+from errno import ECONNRESET, EPIPE
+
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.units import SECOND, SIGKILL, Ns
+from lowsuper.core.events import (
+    AnnounceReady,
+    Boot,
+    ConfigRejected,
+    ConfigReloaded,
+    ExitMaster,
+    HookFinished,
+    KillHook,
+    LoadConfig,
+    ReloadFileTouched,
+    ReopenLogs,
+    RunHook,
+    SelectFifo,
+    SignalReceived,
+    WritePidfiles,
+)
+from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
+from lowsuper.core.spec.values import EnvChange
+from lowsuper.jail import lifecycle
+from lowsuper.jail.channel import EXIT_FAILED, InnerChannel, receive, send
+from lowsuper.jail.inside import run_jail
+from lowsuper.jail.process import JailProcess
+from lowsuper.jail.root import CreatedMountPoint
+from lowsuper.linux import pidfd
+from lowsuper.linux.loop import READ, format_traceback
+from lowsuper.master.config_loader import ConfigReloader
+from lowsuper.master.interfaces import MasterInterfaces
+from lowsuper.master.runtime import ProcessRuntime
+from lowsuper.process.killdomain import (
+    enter_master_cgroup,
+    leave_master_cgroup,
+    update_master_cgroup,
+)
+from lowsuper.process.plan import change_environment
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    import _socket
+    from collections.abc import Callable
+    from typing import Never
+
+    from lowsuper.control.instance import InstanceLock
+    from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.core.spec.hook import Hook
+    from lowsuper.core.spec.jail import JailSpec
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.jail.chroot import NamespaceFd
+    from lowsuper.jail.control import OuterRequestHandler
+    from lowsuper.jail.inside import MasterRunner
+    from lowsuper.jail.lifecycle import Action, Event
+    from lowsuper.jail.setns import NamespaceClient
+    from lowsuper.log.master import MasterLog
+    from lowsuper.master.config_loader import ConfigLoader
+    from lowsuper.network.links import LinkManager
+    from lowsuper.process.daemon_run import DaemonRun
+
+TIMER, CLEANUP_TIMER, PROCEED_TIMER = "jail", "rest", "go"
+CLEANUP_TIMEOUT = 2 * SECOND  # for the remaining processes of a dead master to exit
+
+
+class JailSupervisor:
+    """Creates and monitors a jail, and forwards requests to the master inside it."""
+
+    # Created on first use.
+    _jail_process: JailProcess | None = None
+    # the master has exited, but other processes remain
+    _pending_exit: tuple[JailProcess, lifecycle.JailExited] | None = None
+    _joiner: NamespaceClient | None = None
+    offered: MasterSpec | None = None  # sent to the jailed master for `apply`, not yet confirmed
+    _links: LinkManager | None = None
+    relay: Callable[[list[str]], None] | None = None  # forwards messages to `lowsuper run`
+
+    def __init__(
+        self,
+        spec: MasterSpec,
+        log: MasterLog,
+        loader: ConfigLoader,
+        on_started: Callable[[], None],
+        supervise: MasterRunner,
+        *,
+        instance_lock: InstanceLock,
+    ) -> None:
+        """Set up the event loop, external interfaces and cgroup of the outer process.
+
+        Args:
+            on_started: Called once, after all daemons have been started.
+            supervise: Runs the master inside the jail.
+
+        Raises:
+            KernelError: A required kernel feature or resource is unavailable.
+        """
+        self._spec, self._log, self._instance_lock, self.preview = (
+            spec,
+            log,
+            instance_lock,
+            loader.preview,
+        )
+        self._on_started, self._supervise = on_started, supervise
+        self._state = lifecycle.JailState()
+        self._queue: list[Event] = []
+        self._exit_code: int | None = None
+        self._finished_runs: list[DaemonRun] = []  # finished hook runs that await release
+        self._runtime = ProcessRuntime(
+            log, self, lambda signal: self.post_master(SignalReceived(signal))
+        )
+        self._loop = self._runtime.loop
+        self._interfaces = MasterInterfaces(
+            self._runtime, log, self, instance_lock, spec, find_jail=self._find_jail
+        )
+        self._reloader = ConfigReloader(
+            self._loop,
+            log,
+            self._interfaces,
+            loader,
+            prepare=self._prepare_reload,
+            on_loaded=self._on_config_loaded,
+        )
+        self._configure(spec)
+        self._interfaces.open(spec)
+        self._cgroup = enter_master_cgroup(spec)
+
+    def run(self) -> int:
+        """Supervise the jail until its final exit, and return the exit code."""
+        self._queue.append(Boot())
+        self._process_events()
+        self._interfaces.open_control_socket()
+        self._log.flush()
+        while self._exit_code is None:
+            self._runtime.run_iteration(self._process_events)
+            finished, self._finished_runs = self._finished_runs, []
+            self._runtime.attempt(*(daemon_run.release for daemon_run in finished))
+            self._log.flush()
+        code = self._exit_code or (EXIT_FAILED if self._runtime.failures else 0)
+        self._close(code)
+        return code
+
+    def _close(self, code: int) -> None:
+        self._interfaces.remove_files()
+        cgroup = self._cgroup
+        if cgroup is not None:
+            self._runtime.attempt(lambda: leave_master_cgroup(cgroup, self.log_line))
+        self._interfaces.close(code)
+        self._runtime.close()
+
+    # Events.
+
+    def _process_events(self) -> None:
+        if self._pending_exit is not None and _is_childless():
+            self._clean_up_jail()
+        while self._queue:
+            event = self._queue.pop(0)
+            now = self._loop.now()
+            self._state, actions = lifecycle.step(self._spec, self._state, event, now)
+            for action in actions:
+                try:
+                    self._perform(action)
+                except Exception as error:  # keep supervising the jail
+                    self._on_action_error(action, error)
+        if self._state.goal == lifecycle.STOP:
+            self._interfaces.notify_status("stopping", " in a jail")
+        elif self._state.ready and self._state.goal == lifecycle.RUN:
+            self._interfaces.notify_status("ready", " in a jail")
+
+    def _on_action_error(self, action: Action, error: Exception) -> None:
+        """Log an action's unexpected error, then retry the action or post its failure event."""
+        action_name = type(action).__name__
+        self.log_line(f"internal error in {action_name}; continuing: {format_traceback(error)}")
+        match action:
+            case lifecycle.CreateJail():
+                self._fail_start(str(error))
+            case lifecycle.StartJailedMaster():
+                self._loop.set_timer(
+                    PROCEED_TIMER, Ns(self._loop.now() + SECOND), self._send_proceed
+                )
+            case RunHook():
+                self.hook_ended(HookFinished(-1, str(error)))
+            case lifecycle.CreateNetwork():
+                self._queue.append(lifecycle.NetworkCreated(str(error)))
+            case lifecycle.RemoveNetwork():
+                self._queue.append(lifecycle.NetworkRemoved(str(error)))
+            case LoadConfig():
+                self._queue.append(ConfigRejected())
+            case _:
+                return
+
+    def _on_packets(self) -> None:
+        """Read pending messages from the jail. Its exit is detected by pidfd, not by EOF."""
+        jail_process = self._jail_process
+        while jail_process is not None:
+            try:
+                fields, fds = receive(jail_process.channel)
+            except BlockingIOError:
+                return
+            except ConnectionResetError:
+                continue
+            if not fields:
+                self._loop.unwatch(jail_process.channel.fileno())
+                return
+            jail_process.lock_fds += fds
+            self._handle_message(jail_process, fields)
+
+    def _handle_message(self, jail_process: JailProcess, fields: list[str]) -> None:
+        match fields:
+            case ["place", path, device, inode, kind]:
+                jail_process.mount_points.append(
+                    CreatedMountPoint(path, int(device), int(inode), kind == "directory")
+                )
+            case ["hold"]:
+                pass  # the caller has stored the attached descriptor
+            case ["entered"]:
+                jail_process.is_entered = True
+                self._queue.append(lifecycle.JailEntered())
+            case ["ready"]:
+                self._queue.append(lifecycle.JailReady())
+            case ["reload"]:
+                self._queue.append(lifecycle.JailReloadRequested())
+            case ["applied"]:  # a restarted jail must use the applied configuration too
+                self._spec, self.offered = self.offered or self._spec, None
+            case ["failed", code, text]:
+                jail_process.failure, jail_process.code = text, int(code)
+            case ["finished", code]:
+                jail_process.code = int(code)
+            case ["front", *rest] if self.relay is not None:
+                self.relay(rest)
+            case _:
+                raise AssertionError(f"unexpected message from the jail: {fields[0]}")
+
+    def _on_jail_exit(self) -> None:
+        jail_process = self._jail_process
+        if jail_process is None or pidfd.peek_status(jail_process.pidfd) is None:
+            return
+        self._on_packets()
+        self._jail_process = None
+        self._loop.cancel_timer(PROCEED_TIMER)
+        self._runtime.children.pop(jail_process.pid, None)
+        self._loop.unwatch(jail_process.pidfd)
+        self._loop.unwatch(jail_process.channel.fileno())
+        exit_event = jail_process.reap()
+        self._pending_exit = jail_process, exit_event
+        if "pid" in jail_process.jail.namespaces or exit_event.code is not None or _is_childless():
+            self._clean_up_jail()
+        else:
+            # Without a PID namespace, the master's shims and guard kill the remaining processes.
+            # They are now our children, so wait for them. The wait needs a timeout because smart
+            # daemons may also be our children, and they keep running.
+            at = Ns(self._loop.now() + CLEANUP_TIMEOUT)
+            self._loop.set_timer(CLEANUP_TIMER, at, self._clean_up_jail)
+
+    def _clean_up_jail(self) -> None:
+        """Report the jail's exit and release its resources."""
+        assert self._pending_exit is not None
+        jail_process, exit_event = self._pending_exit
+        self._pending_exit = None
+        self._loop.cancel_timer(CLEANUP_TIMER)
+        self._post_exit(exit_event)
+        for problem in jail_process.clear():
+            self.log_line(problem)
+
+    def _post_exit(self, exit_event: lifecycle.JailExited) -> None:
+        """Queue the jail's exit event, and undo the environment changes made by hooks."""
+        self._runtime.exec_context.restore(self._spec.env)
+        self._queue.append(exit_event)
+
+    # Actions.
+
+    def _perform(self, action: Action) -> None:  # noqa: C901, PLR0912  # one case per action
+        match action:
+            case lifecycle.LogLine(text=text):
+                self.log_line(text)
+            case lifecycle.CreateJail():
+                self._start_jail()
+            case lifecycle.StartJailedMaster():
+                self._send_proceed()
+            case lifecycle.SignalJail(signal=signal):
+                self._signal(signal)
+            case lifecycle.KillJail() if self._joiner is not None:
+                self._joiner.close()
+                self._joiner = None
+                self._post_exit(lifecycle.JailExited(0, 0))
+            case lifecycle.KillJail():
+                self._signal(SIGKILL)
+            case lifecycle.SetJailTimer(at=None):
+                self._loop.cancel_timer(TIMER)
+            case lifecycle.SetJailTimer(at=at) if at is not None:
+                self._loop.set_timer(
+                    TIMER, at, lambda: self._queue.append(lifecycle.JailTimerExpired())
+                )
+            case RunHook(hook=hook):
+                self._run_hook(hook)
+            case KillHook():
+                self._runtime.hooks.kill()
+            case lifecycle.CreateNetwork():
+                self._create_network()
+            case lifecycle.AbortNetworkSetup():
+                self._link_manager.kill()
+            case lifecycle.RemoveNetwork():
+                self._link_manager.remove(
+                    lambda problem: self._queue.append(lifecycle.NetworkRemoved(problem))
+                )
+            case LoadConfig():
+                self._reloader.start(self._spec, {each.name: each for each in self._spec.daemons})
+            case AnnounceReady():
+                from lowsuper.master.release import finish_startup
+
+                finish_startup()
+                self._log.flush()
+                self._on_started()
+            case WritePidfiles():
+                spec = self._spec
+                self._interfaces.write_pidfiles((spec.pidfile, spec.pidfile2, spec.safe_pidfile))
+            case ReopenLogs(rotate=rotate):
+                self._log.reopen(rotate)
+                self._send_log_fd()
+            case SelectFifo(slot=slot):
+                self._interfaces.select_fifo(slot)
+            case ExitMaster(code=code):
+                self._exit_code = code
+            case _:
+                raise AssertionError(action)
+
+    def _start_jail(self) -> None:
+        """Create the jail, first waiting for any namespaces that it joins."""
+        jail_spec = self._spec.jail
+        assert jail_spec is not None, "a reload cannot remove the jail"
+        if jail_spec.joins is None:
+            self._fork_jail(jail_spec, [])
+            return
+        from lowsuper.jail.setns import NamespaceClient
+
+        def on_joined(joined: list[NamespaceFd]) -> None:
+            self._joiner = None
+            self._fork_jail(jail_spec, joined)
+
+        self._joiner = NamespaceClient(
+            self._loop,
+            jail_spec,
+            on_received=on_joined,
+            on_error=self._fail_start,
+            log_line=self.log_line,
+        )
+
+    def _fail_start(self, failure: str) -> None:
+        """Report that the jail could not be created."""
+        self._joiner = None
+        self._post_exit(
+            lifecycle.JailExited(
+                EXIT_FAILED << 8, EXIT_FAILED, f"cannot create the jail: {failure}"
+            )
+        )
+
+    def _fork_jail(self, jail_spec: JailSpec, joined: list[NamespaceFd]) -> None:
+        outer_pid = os.getpid()
+        ids_fd = -1
+
+        def run_master(channel: _socket.socket, outer_pidfd: int) -> Never:
+            self._runtime.exec_context.export_hook_variables()
+            inner = InnerChannel(channel, self._instance_lock.name, outer_pid)
+            run_jail(
+                self._spec.replace(jail=jail_spec), inner, outer_pidfd, self._supervise, joined
+            )
+
+        try:
+            if jail_spec.users is not None:
+                from lowsuper.jail.ids import describe_ids, prepare
+
+                jail_spec, users, ids_fd = prepare(jail_spec, self._instance_lock.name)
+                self.log_line(describe_ids(jail_spec))
+                joined = [*joined, users]
+            self._log.flush()  # otherwise the child would write the buffered lines again
+            self._jail_process = jail_process = JailProcess(jail_spec, joined, run_master)
+        except OSError as error:
+            self._fail_start(str(error))
+        else:
+            if ids_fd >= 0:
+                jail_process.lock_fds.append(ids_fd)
+                ids_fd = -1
+            self._runtime.children[jail_process.pid] = self._on_jail_exit
+            self._loop.watch(jail_process.pidfd, READ, self._on_jail_exit)
+            self._loop.watch(jail_process.channel.fileno(), READ, self._on_packets)
+        finally:
+            for each in joined:
+                os.close(each.fd)
+            if ids_fd >= 0:
+                os.close(ids_fd)
+
+    def _send_proceed(self) -> None:
+        self._log.flush()  # our log lines must precede those of the jailed master
+        try:
+            self.send(["go"])
+        except OSError as error:
+            if error.errno not in (EPIPE, ECONNRESET):
+                raise
+            return  # Race: the jail has exited; its pidfd reports that next.
+
+    def _signal(self, signal: int) -> None:
+        self._log.flush()  # our log lines must precede those of the jailed master
+        if self._jail_process is not None:
+            pidfd.send_signal(self._jail_process.pidfd, signal)
+
+    def _send_log_fd(self) -> None:
+        """Send the newly opened log file to the master in the jail."""
+        if self._jail_process is not None:
+            try:
+                self.send(["log"], (2,))
+            except OSError as error:
+                self.log_line(
+                    f"cannot send the new log file to the jail: {error.strerror}; the jail "
+                    "keeps using the old file"
+                )
+
+    def _prepare_reload(self, spec: MasterSpec) -> None:
+        """Update the jail's cgroup before a new configuration takes effect."""
+        update_master_cgroup(self._cgroup, spec)
+
+    def _on_config_loaded(self, spec: MasterSpec | None, _: bool) -> None:
+        """Apply a reloaded configuration, or report a failed reload if `spec` is None."""
+        if spec is None:
+            self._queue.append(ConfigRejected())
+            return
+        if self._interfaces.request_handler is not None:
+            self._interfaces.request_handler.on_loaded(spec, None, [])
+        self._configure(spec)
+        self._interfaces.configure(spec)
+        self._send_log_fd()
+        self._queue.append(ConfigReloaded())
+
+    def _configure(self, spec: MasterSpec) -> None:
+        self._spec = spec
+        self._runtime.exec_context.restore(spec.env)
+        watched = [(path, self._touch_callback(path)) for path in spec.touch_reload]
+        for problem in self._runtime.watcher.replace(watched, []):
+            self.log_line(problem)
+
+    def _touch_callback(self, path: str) -> Callable[[], None]:
+        return lambda: self._queue.append(ReloadFileTouched(path))
+
+    def _find_jail(self) -> int:
+        """Return the jailed master's PID, or 0 while the jail is being created or stopped."""
+        jail_process = self._jail_process
+        is_running = (
+            jail_process is not None
+            and jail_process.is_entered
+            and self._state.goal == lifecycle.RUN
+        )
+        return jail_process.pid if jail_process is not None and is_running else 0
+
+    # Network links.
+
+    @property
+    def _link_manager(self) -> LinkManager:
+        """The manager of the jail's network links, created on first use."""
+        if self._links is None:
+            from lowsuper.network.links import LinkManager
+            from lowsuper.process.killdomain import instance_id
+
+            self._links = LinkManager(
+                self._loop,
+                self._runtime.spawner,
+                self._runtime.children,
+                self,
+                instance=instance_id(self._spec),
+                null_fd=self._runtime.null_fd,
+            )
+        return self._links
+
+    def _create_network(self) -> None:
+        def on_done(problem: str) -> None:
+            self._queue.append(lifecycle.NetworkCreated(problem))
+
+        jail_process = self._jail_process
+        if jail_process is None:
+            on_done("namespace-net-link: the jail has exited")  # the exit event follows
+        else:
+            self._link_manager.create(
+                jail_process.jail.links, jail_process.pid, jail_process.pidfd, on_done
+            )
+
+    # Hooks.
+
+    def _run_hook(self, hook: Hook) -> None:
+        if isinstance(hook.action, ChangeDirectory | SetVariable):
+            self.hook_ended(self._runtime.exec_context.apply_hook(hook.action))
+            return
+        environment = self._runtime.exec_context.environment
+        if self._jail_process is not None:  # as in uWSGI, for post-jail
+            pid = EnvChange("UWSGI_JAIL_PID", str(self._jail_process.pid))
+            environment = change_environment(environment, (pid,))
+        self._runtime.hooks.run(hook, environment)
+
+    def log_event(self, event: LogEvent) -> None:
+        """Write an event to the log."""
+        from lowsuper.core.report.messages import format_log_event
+
+        self.log_line(format_log_event(event))
+
+    def log_line(self, line: str) -> None:
+        """Write a line to the log."""
+        self._log.put(line)
+
+    def hook_ended(self, event: HookFinished) -> None:
+        """Queue the result of a finished hook."""
+        self._queue.append(event)
+
+    def defer_release(self, daemon_run: DaemonRun) -> None:
+        """Release a run's resources after this event loop iteration."""
+        self._finished_runs.append(daemon_run)
+
+    # Clients of the control socket.
+
+    def create_request_handler(self) -> OuterRequestHandler:
+        """Create the handler for control requests that are served outside the jail."""
+        from lowsuper.jail.control import OuterRequestHandler
+
+        return OuterRequestHandler(self._loop, self, self._instance_lock.name)
+
+    @property
+    def spec(self) -> MasterSpec:
+        """The current configuration."""
+        return self._spec
+
+    @property
+    def phase(self) -> str:
+        """The jail's state, expressed as the name of a master phase."""
+        return lifecycle.describe_phase(self._state)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the master in the jail can accept requests."""
+        return self._jail_process is not None and self._state.master_started
+
+    def post_master(self, event: Event) -> None:
+        """Queue an event for the jail's state machine."""
+        self._queue.append(event)
+
+    def send(self, fields: list[str], fds: tuple[int, ...] = ()) -> None:
+        """Send a message to the master in the jail.
+
+        Raises:
+            OSError: The jail is not running or cannot accept the message now.
+        """
+        if self._jail_process is None:
+            raise KernelError("send", EPIPE)
+        send(self._jail_process.channel, *fields, fds=fds)
+
+
+def _is_childless() -> bool:
+    """Return whether this process has no children."""
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return True
+    return False

@@ -1,0 +1,143 @@
+"""Manual adoption (`lowsuper adopt`) of a process whose pidfile is not trusted."""
+
+from __future__ import annotations
+
+import os
+from errno import EPERM
+
+from lowsuper.core.base.errors import AdoptionError, KernelError
+from lowsuper.linux import procfs
+from lowsuper.linux.pidfd import send_signal
+from lowsuper.pidfile import records
+from lowsuper.pidfile.verify import PidfileClaim, PidfileContents, matches, refusal_reason
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Generator, Iterator
+
+    from lowsuper.core.spec.identity import ProcessInfo
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.pidfile.domain import KillDomainFinder
+    from lowsuper.pidfile.registry import PidfileRegistry
+
+
+class ManualAdoptions:
+    """The pending `lowsuper adopt` requests, by daemon name."""
+
+    def __init__(
+        self,
+        registry: PidfileRegistry,
+        domain_finder: KillDomainFinder,
+        children: Collection[int],
+        helper: tuple[int, int],
+        find_other: Callable[[DaemonSpec, ProcessInfo], str],
+    ) -> None:
+        """Create an empty set of requests.
+
+        `children` holds the pids of the master's children. `helper` is the device and inode of the
+        helper program. `find_other` returns the other daemon that a process belongs to, or "".
+        """
+        self._registry, self._domain_finder, self._children = registry, domain_finder, children
+        self._helper, self._find_other = helper, find_other
+        self._requests: dict[str, tuple[int, ProcessInfo, str]] = {}
+
+    def find(self, name: str) -> tuple[int, ProcessInfo, str] | None:
+        """Return a pending request as (borrowed pidfd, process, reason), or None."""
+        return self._requests.get(name)
+
+    def close(self) -> None:
+        """Cancel all requests."""
+        for name in tuple(self._requests):
+            self.cancel_adoption(name)
+
+    def request_adoption(self, spec: DaemonSpec, pid: int, uid: int) -> Iterator[None]:
+        """Validate and register a process for adoption, yielding to the event loop.
+
+        The next pidfile check adopts the process, unless it exits or the request is cancelled.
+
+        Args:
+            spec: A smart daemon that is not running.
+            pid: The process, in the master's pid namespace.
+            uid: The requesting user. Only root may specify another user's process.
+
+        Raises:
+            AdoptionError: The process does not exist or cannot be adopted.
+        """
+        opened = procfs.open_process(pid)
+        if opened is None:
+            zombie_parent = procfs.describe_zombie_parent(pid)
+            detail = f"; it is a zombie not yet reaped by {zombie_parent}" if zombie_parent else ""
+            raise AdoptionError(f"process {pid} is not running{detail}")
+        pidfd, process = opened
+        try:
+            refusal = yield from self._refusal_reason(spec, process)
+            if refusal:
+                raise AdoptionError(f"cannot adopt process {pid} as {spec.name}: {refusal}")
+            if uid not in (0, process.uid):
+                reason = (
+                    f"process {pid} belongs to uid {process.uid}; only root may adopt another "
+                    "user's process"
+                )
+                raise AdoptionError(reason, is_forbidden=True)
+            try:
+                is_alive = send_signal(pidfd, 0)
+            except KernelError as error:
+                if error.errno != EPERM:
+                    raise
+                raise AdoptionError(f"lowsuper has no permission to signal process {pid}") from None
+            if not is_alive:
+                raise AdoptionError(f"process {pid} has just exited")
+            self.cancel_adoption(spec.name)
+            self._requests[spec.name] = os.dup(pidfd), process, f"adoption requested by uid {uid}"
+        finally:
+            os.close(pidfd)
+
+    def cancel_adoption(self, name: str) -> None:
+        """Cancel a daemon's pending adoption request."""
+        request = self._requests.pop(name, None)
+        if request is not None:
+            os.close(request[0])
+
+    def _refusal_reason(self, spec: DaemonSpec, process: ProcessInfo) -> Generator[None, None, str]:
+        """Return why a process cannot be adopted as this daemon, even by root, or ""."""
+        master_pid, path = os.getpid(), os.path.abspath(spec.pidfile or "")
+        in_domain, other = self._domain_finder.classify(
+            spec.name, self._registry.store.load(path)[0], process
+        )
+        claim = PidfileClaim(
+            PidfileContents(process.id.pid, owner=0),
+            master_pid,
+            in_domain,
+            other,
+            helpers=(self._helper,),
+        )
+        refusal = refusal_reason(process, claim.replace(has_init=spec.ns_pid and spec.ns_init))
+        if refusal or in_domain:
+            return refusal
+        if procfs.is_descendant(master_pid, process.id.pid):
+            return "it is an ancestor of the master"
+        if process.id.pid in self._children:
+            return "it is already managed by this master"
+        other = self._find_other(spec, process) or self._find_keeper_of(process)
+        if other:
+            return f"it belongs to {other}"
+        for recorded in self._registry.store.load_all():
+            if matches(recorded, process, records.boot_id()):
+                yield
+                if os.path.abspath(recorded.pidfile) != path:
+                    return f"it is the daemon with pidfile {recorded.pidfile}"
+            yield
+        return ""
+
+    def _find_keeper_of(self, process: ProcessInfo) -> str:
+        """Describe the helper of any master that is an ancestor of the process, or return ""."""
+        ancestor = procfs.parent_of(process.id.pid)
+        while ancestor > 1:
+            opened = procfs.open_process(ancestor)
+            if opened is None:
+                return ""
+            os.close(opened[0])
+            if opened[1].exe_id == self._helper:
+                return f"the daemon under lowsuper helper process {ancestor}"
+            ancestor = procfs.parent_of(ancestor)
+        return ""

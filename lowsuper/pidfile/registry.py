@@ -1,0 +1,269 @@
+"""The pidfile locks and records that a master holds for its smart daemons."""
+
+from __future__ import annotations
+
+import os
+from errno import ESRCH
+
+from lowsuper.core.base.errors import KernelError, LowsuperError
+from lowsuper.core.events import PidfileLocked, PidfileUnlocked
+from lowsuper.linux import statedir
+from lowsuper.linux.inotify import IN_CLOSE_WRITE
+from lowsuper.linux.loop import READ
+from lowsuper.linux.pidfd import open_pidfd
+from lowsuper.pidfile import records
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.core.base.units import RunId
+    from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.saved_state import SavedPidfile
+    from lowsuper.core.spec.identity import ExpectedProgram
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.linux.inotify import FileWatcher
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.pidfile.records import PidfileLock, RecordStore
+    from lowsuper.pidfile.smart_run import SmartDaemonRun
+    from lowsuper.pidfile.verify import DaemonRecord
+
+
+class SmartDaemonEntry:
+    """The lock, record and current run of one managed smart daemon."""
+
+    __slots__ = (
+        "daemon_run",
+        "is_saved",
+        "last_error",
+        "lock",
+        "lock_waiter",
+        "path",
+        "program",
+        "record",
+        "run",
+        "spec",
+        "survives",
+        "written_pid",
+    )
+
+    def __init__(self, spec: DaemonSpec, path: str = "") -> None:
+        """Create an entry. `path` is the absolute pidfile path, resolved from `spec` by default."""
+        self.spec, self.path = spec, path or os.path.abspath(spec.pidfile or "")
+        self.run: RunId = 0
+        self.daemon_run: SmartDaemonRun | None = None
+        self.lock: PidfileLock | None = None
+        self.lock_waiter: LockWaiter | None = None  # set while another master holds the lock
+        self.record: DaemonRecord | None = None
+        self.is_saved = False  # `record` matches the file on disk
+        self.last_error = ""  # the last logged state directory error
+        self.program: ExpectedProgram | bool | None = False  # False: not looked up yet
+        self.written_pid = 0  # the pid that this or an earlier master wrote to the pidfile
+        self.survives = False  # the keeper, if any, will outlive the master
+
+    def save_state(self) -> SavedPidfile:
+        """Return the state for `resume` after a re-exec."""
+        return {
+            "path": self.path,
+            "lock": None if self.lock is None else self.lock.save_state(),
+            "record": None if self.record is None else records.render(self.record),
+            "is_saved": self.is_saved,
+        }
+
+    @classmethod
+    def resume(cls, spec: DaemonSpec, saved: SavedPidfile) -> SmartDaemonEntry:
+        """Restore an entry after a re-exec, without reading any file."""
+        entry = cls(spec, saved["path"])
+        entry.is_saved = saved["is_saved"]
+        if saved["lock"] is not None:
+            entry.lock = records.PidfileLock(*saved["lock"])
+        if saved["record"] is not None:
+            entry.record = records.parse(saved["record"])
+        return entry
+
+    def release_lock(self) -> None:
+        """Release the lock, or stop waiting for it."""
+        if self.lock_waiter is not None:
+            self.lock_waiter.close()
+            self.lock_waiter = None
+        if self.lock is not None:
+            self.lock.release()
+            self.lock = None
+
+
+class LockWaiter:
+    """Waits for the master that holds a pidfile lock to exit or close the lock file."""
+
+    __slots__ = ("_loop", "_pidfd", "_watch_id", "_watcher")
+
+    def __init__(
+        self,
+        loop: EventLoop,
+        watcher: FileWatcher,
+        path: str,
+        pid: int,
+        on_change: Callable[[], None],
+    ) -> None:
+        """Watch the master `pid` (0: unknown) and the lock file at `path`."""
+        self._loop, self._watcher, self._pidfd = loop, watcher, _try_open_pidfd(pid)
+        self._watch_id = watcher.add(path, on_change, IN_CLOSE_WRITE)
+        if self._pidfd >= 0:
+            loop.watch(self._pidfd, READ, on_change)
+
+    def close(self) -> None:
+        """Stop waiting for the lock."""
+        self._watcher.remove(self._watch_id)
+        if self._pidfd >= 0:
+            self._loop.unwatch(self._pidfd)
+            os.close(self._pidfd)
+            self._pidfd = -1
+
+
+class PidfileRegistry:
+    """The locks and records of one master, in its state directory."""
+
+    instance = ""  # the instance name, shown to other masters
+
+    def __init__(
+        self,
+        loop: EventLoop,
+        watcher: FileWatcher,
+        post: Callable[[str, DaemonEvent], None],
+        log_line: Callable[[str], None],
+    ) -> None:
+        """Create an empty registry. Call `open` before using it."""
+        self._loop, self._watcher, self._post, self._log_line = loop, watcher, post, log_line
+        self._store: RecordStore | None = None
+        self._configured_dir = ""  # the configured directory path
+        self._owners: dict[str, str] | None = None  # pidfiles by cgroup, loaded on first use
+
+    @property
+    def store(self) -> RecordStore:
+        """The open record store."""
+        assert self._store is not None, "the state directory must be open"
+        return self._store
+
+    def open(self, spec: MasterSpec) -> None:
+        """Open the state directory.
+
+        Raises:
+            KernelError: The directory is unavailable or untrusted.
+        """
+        directory = spec.state_dir or statedir.default_directory(os.geteuid())
+        if self._store is not None and directory == self._configured_dir:
+            return
+        store = records.open_store(directory)
+        self.close()
+        self._store, self._configured_dir = store, directory
+
+    def close(self) -> None:
+        """Close the state directory without releasing any locks."""
+        if self._store is not None:
+            self._store.close()
+            self._store = None
+
+    def save_state(self) -> tuple[str, str, int] | None:
+        """Return the arguments of `resume`; None if the directory is not open."""
+        return None if self._store is None else (self._configured_dir, *self._store.save_state())
+
+    def resume(self, configured: str, directory: str, fd: int) -> None:
+        """Take ownership of the state directory descriptor inherited across a re-exec."""
+        self._store, self._configured_dir = records.RecordStore(directory, fd), configured
+
+    def owner_of(self, leaf: str) -> str:
+        """Return the pidfile whose record refers to a cgroup, or ""."""
+        if self._owners is None:
+            boot = records.boot_id()
+            current = (each for each in self.store.load_all() if each.boot_id == boot)
+            self._owners = {each.leaf: each.pidfile for each in current if each.leaf}
+        return self._owners.get(leaf, "")
+
+    def take_lock(self, entry: SmartDaemonEntry) -> PidfileLocked | None:
+        """Lock a pidfile and load its record; return an event if another master holds the lock."""
+        text = f"lowsuper with pid {os.getpid()} ({self.instance})"
+        held: records.LockHeldError | None = None
+        # Race: the holder may unlock between a failed attempt and the start of the watch.
+        for _ in range(2):
+            try:
+                entry.lock = self.store.lock(entry.path, text)
+                break
+            except records.LockHeldError as error:
+                held = error
+                self._watch_holder(entry, error.pid)
+            except KernelError as error:
+                if error.errno not in records.UNWRITABLE_ERRNOS:
+                    raise
+                # The lock file cannot be created. Every pidfile check tries again.
+                self._log_once(entry, f"{error}; continuing without a lock against other masters")
+                break
+        if entry.lock is None and held is not None:
+            return PidfileLocked(entry.run, held.holder)
+        self._forget_holder(entry)
+        if entry.record is None:
+            entry.record, problem = self.store.load(entry.path)
+            entry.is_saved = entry.record is not None
+            if problem:
+                self._log_line(f"{entry.spec.name}: {problem}")
+        return None
+
+    def _watch_holder(self, entry: SmartDaemonEntry, pid: int) -> None:
+        self._forget_holder(entry)
+        path, on_change = self.store.lock_path(entry.path), self._unlock_callback(entry)
+        entry.lock_waiter = LockWaiter(self._loop, self._watcher, path, pid, on_change)
+
+    def _forget_holder(self, entry: SmartDaemonEntry) -> None:
+        if entry.lock_waiter is not None:
+            entry.lock_waiter.close()
+            entry.lock_waiter = None
+
+    def _unlock_callback(self, entry: SmartDaemonEntry) -> Callable[[], None]:
+        name, run = entry.spec.name, entry.run
+
+        def on_change() -> None:
+            if entry.run == run:
+                self._post(name, PidfileUnlocked(run))
+
+        return on_change
+
+    def save(self, entry: SmartDaemonEntry, record: DaemonRecord) -> None:
+        """Save a daemon's record, then allow its keeper process to outlive the master.
+
+        If the write fails, the daemon is still supervised.
+        """
+        entry.record, entry.is_saved = record, False
+        if self._owners is not None and record.leaf:
+            self._owners[record.leaf] = entry.path
+        try:
+            self.store.save(record)
+        except (LowsuperError, OSError) as error:
+            self._log_once(entry, f"{error}; the next master will have to rely on the pidfile")
+            return
+        entry.is_saved, entry.last_error = True, ""
+        if not entry.survives and entry.daemon_run is not None:
+            entry.survives = entry.daemon_run.let_survive()
+
+    def detach(self, entry: SmartDaemonEntry) -> None:
+        """Ensure that a daemon outlives the master, and retry saving its record if necessary."""
+        if entry.record is not None and not entry.is_saved:
+            self.save(entry, entry.record)
+        if not entry.survives and entry.daemon_run is not None:
+            # On a deliberate release the pidfile must suffice. Only a crash requires a record.
+            entry.survives = entry.daemon_run.let_survive()
+
+    def _log_once(self, entry: SmartDaemonEntry, message: str) -> None:
+        """Log a state directory error, unless it repeats the previous one."""
+        if message != entry.last_error:
+            entry.last_error = message
+            self._log_line(f"{entry.spec.name}: {message}")
+
+
+def _try_open_pidfd(pid: int) -> int:
+    """Return a pidfd, or -1 if the process is unknown or has exited."""
+    if pid <= 0:
+        return -1
+    try:
+        return open_pidfd(pid)
+    except KernelError as error:
+        if error.errno != ESRCH:
+            raise
+        return -1

@@ -1,0 +1,487 @@
+"""Track one run of a smart daemon: its kill domain and the process in its pidfile.
+
+A run starts either with a launch, tracked by `DaemonRun`, or with the adoption of a process whose
+kill domain an earlier master created. The main process need not be the master's child, and can
+change during the run (`watch_main`).
+"""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.core.base.units import SECOND, SIGCONT, SIGKILL
+from lowsuper.core.events import Exited, KillDomainEmpty, Reaped
+from lowsuper.core.spec.identity import ProcessId
+from lowsuper.linux.loop import HANGUP, READ
+from lowsuper.linux.pidfd import exit_status, has_exited, may_report_status, signal_non_child
+from lowsuper.pidfile.domain import CgroupKillDomain, KeeperKillDomain
+from lowsuper.process import spawn
+from lowsuper.process.daemon_run import discard_event
+from lowsuper.process.signals import leads_group, record_recipients
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Protocol
+
+    from lowsuper.cgroup.leaf import LeafCgroup
+    from lowsuper.core.base.units import Ns, RunId
+    from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.process.daemon_run import DaemonRun
+    from lowsuper.process.signals import SignalRecipients
+
+    class ExitStatusSource(Protocol):
+        """Reports exit statuses of processes that init reaps; see `init.channel`."""
+
+        def await_status(
+            self, pid: int, timeout: Ns, on_status: Callable[[int | None], None]
+        ) -> None:
+            """Report an exited process's raw wait status to the callback, or None on timeout."""
+
+        def forget(self, pid: int) -> None:
+            """Discard any status stored for an earlier process with this pid."""
+
+    class AdoptedKillDomain(Protocol):
+        """A kill domain that was created by an earlier master."""
+
+        rung: str
+
+        def is_empty(self) -> bool:
+            """Return whether the domain contains no process."""
+
+        def members(self) -> list[int]:
+            """Return the pids of the domain's processes."""
+
+        def signal(self, signal: int, recipients: SignalRecipients | None) -> None:
+            """Signal every process in the domain, except the earlier `recipients`."""
+
+        def kill(self) -> None:
+            """Send SIGKILL to every process in the domain."""
+
+        def release(self) -> None:
+            """Stop watching the domain and close its descriptors."""
+
+
+NO_PROCESS = ProcessId(0, 0)
+REAP_TIMEOUT: Ns = 2 * SECOND  # for another parent to reap the daemon
+SHORT_REAP_TIMEOUT: Ns = SECOND // 10  # how long that wait may delay a restart
+KEEPER_TIMEOUT: Ns = SECOND // 10  # for a keeper to exit once its domain is empty
+
+
+def reap_timeout(spec: DaemonSpec) -> Ns:
+    """Return how long a daemon's exit event may wait for its parent to reap it.
+
+    The wait is long if the status determines the master's exit code. Otherwise it is short: some
+    programs (celery, PostgreSQL) refuse to start while their pidfile refers to a zombie, and init
+    normally reaps promptly. No wait is needed if lowsuper writes the pidfile, since the daemon does
+    not read it.
+    """
+    if spec.control:
+        return REAP_TIMEOUT
+    return 0 if spec.daemonize else SHORT_REAP_TIMEOUT
+
+
+class SmartDaemonRun:
+    """One run of a smart daemon. Owns its kill domain and the main process's pidfd.
+
+    It posts the spawn result, the exit of the main process, its delayed exit status, and an event
+    when the domain is empty. The launched process is the main process until the pidfile identifies
+    another.
+    """
+
+    __slots__ = (
+        "_domain",
+        "_exit_posted",
+        "_exited",
+        "_launch",
+        "_loop",
+        "_pidfd",
+        "_post",
+        "_reaping",
+        "_recipients",
+        "_released",
+        "_status_pending",
+        "_status_source",
+        "_timeout",
+        "identity",
+        "name",
+        "over",
+        "reaped_pid",
+        "run",
+    )
+
+    def __init__(
+        self,
+        loop: EventLoop,
+        name: str,
+        run: RunId,
+        *,
+        post: Callable[[DaemonEvent], None],
+        timeout: Ns,
+        status_source: ExitStatusSource | None = None,
+    ) -> None:
+        """Create an empty run, to be filled by `set_launch`, `adopt` and `watch_main`.
+
+        `timeout` is the result of `reap_timeout`. `status_source` supplies exit statuses that the
+        kernel does not report.
+        """
+        self._status_source = status_source
+        self._loop, self.name, self.run, self._post, self._timeout = (
+            loop,
+            name,
+            run,
+            post,
+            timeout,
+        )
+        self._launch: DaemonRun | None = None
+        self._domain: AdoptedKillDomain | None = None
+        self.identity = NO_PROCESS  # of the main process
+        self._recipients: SignalRecipients | None = None  # of the last stop signal
+        self._pidfd = -1  # of the main process; -1 if `_launch` watches it
+        self._exited = False  # the main process has exited
+        self._exit_posted = False  # its exit event has been posted
+        self._reaping = False  # waiting for its parent to reap it
+        self._status_pending = False  # Reaped may follow, even after `release`
+        self._released = False
+        self.reaped_pid = 0  # the subject of the `Reaped` event
+        self.over = False  # no process of the run remains
+
+    @property
+    def pids(self) -> tuple[int, ...]:
+        """The pids that this run may have in the master's table of exit callbacks."""
+        return (self.pid, *(self._launch.pids if self._launch is not None else ()))
+
+    def owns(self, callback: Callable[[], None]) -> bool:
+        """Return whether an exit callback belongs to this run."""
+        if callback == self.on_main_exit:
+            return True
+        return self._launch is not None and self._launch.owns(callback)
+
+    # Setup.
+
+    def set_launch(self, launch: DaemonRun) -> None:
+        """Take ownership of the launched run, which must post its events to `on_launch`."""
+        self._launch = launch
+
+    def adopt(self, domain: AdoptedKillDomain) -> None:
+        """Take ownership of an existing kill domain, whose callback must be `on_domain`."""
+        self._domain = domain
+
+    def watch_main(self, identity: ProcessId, pidfd: int) -> None:
+        """Make a process the daemon's main process, taking ownership of `pidfd`."""
+        if identity == self.identity and not self._exited:
+            os.close(pidfd)
+            return
+        self._unwatch_main()
+        if self._status_source is not None:
+            self._status_source.forget(identity.pid)
+        self.identity = identity
+        self._exited = self._exit_posted = self._reaping = self.over = False
+        if self.launched_pid == identity.pid:
+            os.close(pidfd)
+            return
+        self._pidfd = pidfd
+        self._loop.watch(pidfd, READ, self.on_main_exit)
+
+    @property
+    def pid(self) -> int:
+        """The pid of the main process, or 0 if the pidfile has not identified one yet."""
+        return self.identity.pid
+
+    @property
+    def has_exited(self) -> bool:
+        """Whether the main process has exited."""
+        return self._exited
+
+    def is_watching(self, identity: ProcessId) -> bool:
+        """Return whether `identity` is the main process and has not exited."""
+        return not self._exited and identity == self.identity
+
+    def let_survive(self) -> bool:
+        """Allow the keeper process to outlive the master; return False if it is gone."""
+        return self._launch is None or spawn.send_survive(self._launch.channel_fd)
+
+    @property
+    def launched_pid(self) -> int:
+        """The pid of the launched program while it runs; 0 if there is none."""
+        return self._launch.main_pid if self._launch is not None else 0
+
+    @property
+    def known_pid(self) -> int:
+        """The pid from the pidfile if known, otherwise that of the launched process, or 0."""
+        if self.pid or self._launch is None:
+            return self.pid
+        return self._launch.known_pid
+
+    @property
+    def known_pidfd(self) -> int:
+        """The pidfd for `known_pid`, or -1. The run keeps ownership."""
+        if self._pidfd >= 0 or self._launch is None:
+            return self._pidfd
+        return self._launch.known_pidfd
+
+    @property
+    def keeper_pid(self) -> int:
+        """The pid of the shim or namespace init that this master launched, or 0."""
+        return 0 if self._launch is None else self._launch.keeper_pid
+
+    @property
+    def leaf(self) -> LeafCgroup | None:
+        """The daemon's leaf cgroup, if any. The run keeps ownership."""
+        if self._launch is not None:
+            return self._launch.leaf
+        return self._domain.leaf if isinstance(self._domain, CgroupKillDomain) else None
+
+    @property
+    def rung(self) -> str:
+        """The kill domain type, or "process" if there is no domain."""
+        if self._launch is not None:
+            return self._launch.rung
+        return self._domain.rung if self._domain is not None else "process"
+
+    # Event handlers.
+
+    def on_launch(self, event: DaemonEvent) -> None:
+        """Handle an event from the launched process."""
+        match event:
+            case Exited(has_processes=has_remaining) if self._exit_posted:
+                # The main process exited earlier; this is the launcher's exit.
+                if not has_remaining:
+                    self._post_empty()
+            case Exited() if self._pidfd >= 0:
+                pass  # only the launcher exited; the pidfd reports the daemon's exit
+            case Exited(has_processes=has_remaining):
+                self._exited = self._exit_posted = True
+                self.over = not has_remaining
+                self._post(event)
+            case KillDomainEmpty():
+                self._on_empty()
+            case _:
+                self._post(event)
+
+    def _on_empty(self) -> None:
+        if self._exit_posted:
+            self._post_empty()
+        elif self._exited and not self._reaping:
+            self._post_exit(exit_status(self._pidfd))
+        # Otherwise the exit of the main process is reported next.
+
+    def _post_empty(self) -> None:
+        if not self.over:
+            self.over = True
+            self._post(KillDomainEmpty(self.run))
+
+    def on_domain(self) -> None:
+        """Check whether the adopted kill domain has become empty."""
+        if self._domain is None or self.over or not self._domain.is_empty():
+            return
+        if self._pidfd < 0:
+            self._exit_posted = True
+        self._on_empty()
+
+    def on_main_exit(self) -> None:
+        """Handle the exit of the main process, if its pidfd confirms it."""
+        if self._pidfd < 0 or self._exited or not has_exited(self._pidfd):
+            return
+        status = exit_status(self._pidfd)  # if this raises, the loop retries
+        self._exited = True
+        self._loop.unwatch(self._pidfd)
+        if self._is_keeper_busy():
+            # If this was the last process, the keeper exits right after reaping it.
+            at = self._loop.now() + KEEPER_TIMEOUT
+            self._loop.set_timer(f"{self.name} keeper", at, self._on_keeper_timeout)
+        elif status is None and self._timeout and self._can_get_status_later():
+            self._reaping = True
+            exited = self.identity
+            self._await_status(self._timeout, lambda status: self._on_reaped(exited, status))
+        else:
+            self._post_exit(status)
+
+    def _on_reaped(self, exited: ProcessId, status: int | None) -> None:
+        if self._reaping and exited == self.identity:
+            self._reaping = False
+            self._post_exit(status)
+
+    def _is_keeper_busy(self) -> bool:
+        if self._launch is not None:
+            return self._launch.channel_fd >= 0 and not self._launch.over
+        return isinstance(self._domain, KeeperKillDomain) and not self._domain.is_empty()
+
+    def _on_keeper_timeout(self) -> None:
+        if not self._exit_posted:
+            self._post_exit(exit_status(self._pidfd))
+
+    def _post_exit(self, status: int | None) -> None:
+        """Post the exit event of the main process, at most once."""
+        if self._exit_posted:
+            return
+        self._exit_posted = True
+        has_remaining = self._has_remaining()
+        self.over = not has_remaining
+        self._post(Exited(self.run, status, has_remaining, self._find_oom()))
+        is_late = status is None and self._timeout < REAP_TIMEOUT
+        if is_late and self._can_get_status_later():
+            pid, self._status_pending = self.pid, True
+            self._await_status(REAP_TIMEOUT, lambda status: self._post_status(pid, status))
+
+    def _post_status(self, pid: int, status: int | None) -> None:
+        if status is not None:
+            self.reaped_pid = pid
+            self._post(Reaped(self.run, status))
+        self._status_pending = False
+        self._drop_callback()
+
+    def _can_get_status_later(self) -> bool:
+        """Return whether the exit status can become available after the process is reaped."""
+        return self._status_source is not None or may_report_status(self._pidfd)
+
+    def _await_status(self, timeout: Ns, on_status: Callable[[int | None], None]) -> None:
+        """Wait asynchronously for the exit status, even beyond the release of this run."""
+        status_source, pid = self._status_source, self.pid
+
+        def finish(status: int | None) -> None:
+            if status is None and status_source is not None:
+                status_source.await_status(pid, SHORT_REAP_TIMEOUT, on_status)
+            else:
+                on_status(status)
+
+        try:
+            pidfd = os.dup(self._pidfd)
+        except OSError:  # out of descriptors
+            on_status(None)
+            return
+        wait_for_reaping(self._loop, pidfd, f"{self.name}.{self.run}", timeout, finish)
+
+    def _find_oom(self) -> str:
+        """Return which memory limit caused an OOM kill in this run, or ""."""
+        if self._launch is not None and self._launch.leaf is not None:
+            return self._launch.leaf.find_oom()
+        return self._domain.find_oom() if isinstance(self._domain, CgroupKillDomain) else ""
+
+    def _has_remaining(self) -> bool:
+        """Return whether processes remain in the kill domain after the main process exited."""
+        try:
+            if self._launch is not None:
+                return self._launch.has_remaining_processes()
+            return self._domain is not None and not self._domain.is_empty()
+        except OSError:
+            return True  # the domain is watched and will report when it is empty
+
+    # Actions.
+
+    def signal(self, signal: int, *, group: bool = True) -> None:
+        """Signal the main process and optionally its group or, after its exit, the remainder."""
+        if self._pidfd >= 0 and not self._exited:
+            if group:
+                self._recipients = self._group_recipients(signal)
+            signal_non_child(self._pidfd, signal, group=group)
+        elif self._launch is not None:
+            self._launch.signal(signal, group=group, recipients=self._recipients)
+        elif self._domain is not None and not self.over:
+            self._domain.signal(signal, self._recipients if group else None)
+
+    def wake(self) -> None:
+        """Send SIGCONT to the main process and its process group."""
+        if self._pidfd >= 0 and not self._exited:
+            signal_non_child(self._pidfd, SIGCONT)
+        elif self._launch is not None:
+            self._launch.wake()
+
+    def _group_recipients(self, signal: int) -> SignalRecipients | None:
+        """Return the recipients of a signal to the main process's group, or None if unknown."""
+        domain = self._launch or self._domain
+        if domain is None or not leads_group(self._pidfd):
+            return None
+        try:
+            return record_recipients(signal, self.pid, domain.members())
+        except OSError:
+            return None  # signalling twice is better than not at all
+
+    def kill(self) -> None:
+        """Send SIGKILL to the main process and the whole kill domain."""
+        if self._launch is not None:
+            self._launch.kill()
+        if self._domain is not None and not self.over:
+            self._domain.kill()
+        if self._pidfd >= 0 and not self._exited:
+            signal_non_child(self._pidfd, SIGKILL)
+
+    def fence(self, until: Ns) -> bool:
+        """Schedule SIGKILL for the whole kill domain; see `DaemonRun.fence`.
+
+        This also returns False if the keeper belongs to an earlier master, or if the main process
+        is outside the domain.
+        """
+        if self.over:
+            return True
+        main_pid = self.pid if self._pidfd >= 0 and not self._exited else 0
+        if self._launch is not None:
+            is_enforced = self._launch.fence(until) and (not main_pid or self._is_inside(main_pid))
+        else:
+            is_enforced = isinstance(self._domain, CgroupKillDomain) and self._domain.fence(
+                until, main_pid
+            )
+        # A process that has just exited is no longer in any domain.
+        return is_enforced or (
+            bool(main_pid) and has_exited(self._pidfd) and not self._has_remaining()
+        )
+
+    def _is_inside(self, pid: int) -> bool:
+        """Return whether a process is in the kill domain that this master created for the run."""
+        assert self._launch is not None
+        if self._launch.over:
+            return False
+        if not self._launch.keeper_pid:
+            return self._launch.leaf is not None and self._launch.leaf.contains(pid)
+        from lowsuper.linux import procfs
+
+        return procfs.is_descendant(pid, self._launch.keeper_pid)
+
+    def take_leaf(self) -> None:
+        """Return None: the cgroup of a smart daemon is never reused."""
+
+    def release(self) -> None:
+        """Close all descriptors and leave any remaining processes running."""
+        self._unwatch_main()
+        self._reaping = False
+        self._loop.cancel_timer(f"{self.name} keeper")
+        if self._launch is not None:
+            self._launch.release()
+        if self._domain is not None:
+            self._domain.release()
+        self._released = True
+        self._drop_callback()
+
+    def _drop_callback(self) -> None:
+        if self._released and not self._status_pending:
+            self._post = discard_event  # break the reference cycle through the callback
+
+    def _unwatch_main(self) -> None:
+        if self._pidfd >= 0:
+            self._loop.unwatch(self._pidfd)
+            os.close(self._pidfd)
+            self._pidfd = -1
+
+
+def wait_for_reaping(
+    loop: EventLoop, pidfd: int, key: str, timeout: Ns, on_status: Callable[[int | None], None]
+) -> None:
+    """Wait asynchronously, up to `timeout`, for a zombie's parent to reap it.
+
+    The pidfd then hangs up and PIDFD_GET_INFO returns the status (Linux 6.15). `on_status` receives
+    the raw wait status or None, and `pidfd` is closed. `key` is the timer key prefix.
+    """
+    timer = f"{key} reaped {pidfd}"
+
+    def finish() -> None:
+        loop.unwatch(pidfd)
+        loop.cancel_timer(timer)
+        status = exit_status(pidfd)
+        os.close(pidfd)
+        on_status(status)
+
+    # The pidfd is already readable, so wait only for the hangup.
+    loop.watch(pidfd, HANGUP, finish)
+    loop.set_timer(timer, loop.now() + timeout, finish)

@@ -1,0 +1,271 @@
+"""Verify that the process in a pidfile really is the daemon.
+
+A pidfile is only as trustworthy as the users who can write it. It is checked against the kernel's
+view of the process, lowsuper's own record and the configured program. This module is pure;
+`linux.procfs`, `pidfile.file` and `pidfile.records` do the I/O.
+"""
+
+from __future__ import annotations
+
+from lowsuper.core.base.record import Record
+from lowsuper.core.spec.identity import (
+    NO_SCRIPT,
+    ExpectedProgram,
+    ProcessId,
+    ProcessInfo,
+    is_same_process,
+)
+
+
+class DaemonRecord(Record):
+    """A smart daemon's process and kill domain, stored for the next master."""
+
+    pidfile: str  # absolute path
+    boot_id: str
+    main: ProcessId | None = None  # None: launched, but not in the pidfile yet
+    exe: str = ""
+    leaf: str = ""  # directory of its cgroup, or ""
+    keeper_kind: str = ""  # "pidns" or "shim" if the kill domain has a keeper process
+    keeper: ProcessId | None = None
+
+
+class PidfileContents(Record):
+    """The result of reading a pidfile; see `pidfile.file`."""
+
+    pid: int = 0  # 0 if there is no valid pid; see `reason`
+    reason: str = ""  # completes "the pidfile ...", such as "is empty"
+    missing: bool = False  # there is no such file
+    owner: int = -1  # uid of the file; -1: unknown
+    safe: bool = False  # only root or the master's user can write the file and its ancestors
+    complete: bool = False  # its first line ends in a newline
+    changed: int = 0  # st_ctime_ns; 0: unknown
+
+
+def matches(recorded: DaemonRecord, process: ProcessInfo, boot_id: str) -> bool:
+    """Return whether a live process is the recorded main process.
+
+    `boot_id` identifies the current boot. A record from another boot never matches.
+    """
+    main = recorded.main
+    if main is None or not boot_id or recorded.boot_id != boot_id:
+        return False
+    if not is_same_process(main, process.id):
+        return False
+    if main.inode and process.id.inode:
+        return True
+    # Without pidfd inodes, a pid reused within one clock tick (10 ms) would look identical.
+    return not (recorded.exe and process.exe) or recorded.exe == process.exe
+
+
+# Verifying a process.
+
+
+class PidfileClaim(Record):
+    """A pidfile's contents and the context needed to verify the process in it.
+
+    `reading` comes from `pidfile.file`. `program` comes from `process.program.look_up_program`,
+    once per configuration.
+    """
+
+    reading: PidfileContents
+    own_pid: int  # the master's pid
+    in_domain: bool = False  # the process is in this daemon's own kill domain
+    other: str = ""  # the other daemon whose kill domain contains the process, if any
+    program: ExpectedProgram | None = None  # the configured program; None: not known for certain
+    text: str = ""  # the configured command as written
+    owners: tuple[int, ...] = ()  # trusted pidfile owners: the master's and daemon's uids
+    helpers: tuple[tuple[int, int], ...] = ()  # device and inode of lowsuper's own helper
+    has_init: bool = False  # inner pid 1 of the process's namespace is lowsuper's init
+    zombie_parent: str = ""  # if the pid is a zombie: "its parent, pid 1 (sleep)"
+
+
+class VerificationResult(Record):
+    """Whether a process is accepted as the daemon, and why."""
+
+    trusted: bool
+    reason: str  # such as "it runs /usr/bin/memcached"
+
+
+IN_DOMAIN = "it is in the daemon's kill domain"
+RECORDED = "recorded by lowsuper"
+_CLOCK_SLACK = 5_000_000_000
+"""Nanoseconds by which a process may be newer than its pidfile, to allow for clock changes."""
+
+
+def verify_process(process: ProcessInfo, claim: PidfileClaim) -> VerificationResult:
+    """Decide whether the process in a pidfile is accepted as the daemon.
+
+    Always rejected: pid 1, the master, kernel threads, lowsuper's helpers, processes of other
+    daemons, and pidfiles whose owner is not root, the process's user or in `claim.owners`. The
+    owner rule also applies inside the daemon's kill domain. Otherwise any user who can create the
+    file first could force restarts by selecting a short-lived process. A daemon that switches user
+    by itself is unaffected, because it writes the file either as root or as its new user.
+
+    Any other process is accepted if it is in the daemon's kill domain; if the line is complete and
+    only root or the master's user can write the file; or if it runs the configured program or
+    uWSGI's shell for it, as any user.
+
+    The last two rules do not apply if the file is older than the process, because pidfiles survive
+    reboots and pids are reused. A large clock step (no RTC, or a restored snapshot) can make a file
+    look too old; a daemon without a record is then not adopted.
+
+    The caller must hold a pidfd for `process` and poll it before acting on the result.
+    """
+    refusal = refusal_reason(process, claim)
+    if refusal:
+        return VerificationResult(False, refusal)
+    if claim.in_domain:
+        return VerificationResult(True, IN_DOMAIN)
+    reading = claim.reading
+    if reading.changed and process.since > reading.changed + _CLOCK_SLACK:
+        return VerificationResult(False, "the file is older than the process")
+    if reading.safe and reading.complete:
+        other_writer = f" and uid {reading.owner}" if reading.owner > 0 else ""
+        return VerificationResult(True, f"only root{other_writer} can write the pidfile")
+    if _is_uwsgi_shell(process, claim.text):
+        return VerificationResult(True, "it is uWSGI's shell for the configured command")
+    mismatch = _find_mismatch(process, claim.program)
+    return VerificationResult(not mismatch, mismatch or f"it runs {_name_of(claim.program)}")
+
+
+def refusal_reason(process: ProcessInfo, claim: PidfileClaim) -> str:
+    """Return why a process can never be adopted, even manually, or ""."""
+    owner, is_init = claim.reading.owner, claim.has_init and process.inner_pid == 1
+    owner_mismatch = f"the file belongs to uid {owner}, the process to uid {process.uid}"
+    rules = (
+        (process.id.pid == 1, "it is pid 1"),
+        (process.id.pid == claim.own_pid, "it is lowsuper itself"),
+        (process.is_kernel, "it is a kernel thread"),
+        (is_init, "it is the init of the daemon's pid namespace"),
+        (process.exe_id in claim.helpers, "it is a lowsuper helper process"),
+        (bool(claim.other), f"it belongs to {claim.other}"),
+        (owner not in (0, process.uid, *claim.owners), owner_mismatch),
+    )
+    return next((reason for applies, reason in rules if applies), "")
+
+
+def runs_program(process: ProcessInfo, program: ExpectedProgram) -> bool:
+    """Return whether a process runs a program, including the script for an interpreter."""
+    return not _find_mismatch(process, program)
+
+
+def _is_uwsgi_shell(process: ProcessInfo, text: str) -> bool:
+    """Return whether a process is the shell that uWSGI starts for `smart-attach-daemon2`.
+
+    If /bin/sh is dash, the shell waits for the program and its pid is in the pidfile.
+    """
+    is_shell = process.exe.rpartition("/")[2] in ("sh", "dash", "bash", "busybox")
+    return is_shell and bool(text) and process.argv == ("/bin/sh", "-c", text)
+
+
+def _find_mismatch(process: ProcessInfo, program: ExpectedProgram | None) -> str:
+    """Return why a process does not match the configured program, or ""."""
+    if process.exe_id is None:
+        return "its executable cannot be determined"
+    exe = _sanitize(process.exe) or "an unnamed executable"
+    if program is None:
+        return f"it runs {exe}, and the configured program cannot be determined"
+    if process.exe_id not in program.exe_ids:
+        if process.exe == program.path:
+            return f"its executable {exe} has been replaced"
+        return f"it runs {exe}, not {_name_of(program)}"
+    if program.script == NO_SCRIPT:
+        return f"it runs {exe}, which is too generic to identify the daemon"
+    is_right = not program.script or _runs_script(process, program)
+    return "" if is_right else f"it runs {exe}, but not {_name_of(program)}"
+
+
+def _runs_script(process: ProcessInfo, program: ExpectedProgram) -> bool:
+    from lowsuper.process.script import find_script  # imported late: rarely needed
+
+    script = find_script(process.argv, program.interpreter)
+    return bool(script) and script in (program.script, program.script_path)
+
+
+def _name_of(program: ExpectedProgram | None) -> str:
+    """Return a program's script or executable path for use in messages."""
+    if program is None:
+        return ""
+    has_script = program.script not in ("", NO_SCRIPT)
+    return _sanitize(program.script_path or program.script if has_script else program.path)
+
+
+# Choosing between the pidfile and the record.
+
+
+class AdoptionDecision(Record):
+    """The process chosen as the daemon, and any problem with its pidfile."""
+
+    which: str  # "named": the one in the pidfile; "recorded": the one in the record; "": none
+    reason: str = ""  # why the process was accepted
+    finding: str = ""  # the problem, as "the pidfile PATH ...", or ""
+    noteworthy: bool = False  # the problem is not just a missing pidfile
+
+
+def decide(
+    path: str, claim: PidfileClaim, named: ProcessInfo | None, recorded: ProcessInfo | None
+) -> AdoptionDecision:
+    """Choose the daemon's main process from the pidfile and the record.
+
+    A live recorded process takes precedence, so removing a running daemon's pidfile starts nothing.
+    Only a process in the same kill domain can replace it, as during an upgrade of nginx or
+    gunicorn. Without a recorded process, the one in the pidfile is verified; a rejection is treated
+    like a missing pidfile.
+
+    Args:
+        path: The pidfile's path, for messages.
+        claim: The pidfile's contents and the facts about `named`.
+        named: The live process in the pidfile, translated from its pid namespace, or None.
+        recorded: The live process that matches the record or is being watched, or None.
+
+    Returns:
+        The decision, which is "recorded" if both are the same process.
+    """
+    verdict = None if named is None else verify_process(named, claim)
+    if recorded is not None:
+        if named is not None and is_same_process(named.id, recorded.id):
+            return AdoptionDecision("recorded", RECORDED)
+        if verdict is not None and verdict.trusted and claim.in_domain:
+            return AdoptionDecision("named", IN_DOMAIN)
+        if verdict is not None and verdict.trusted:
+            verdict = VerificationResult(False, "it is not in the daemon's kill domain")
+        which, reason = "recorded", RECORDED
+    elif verdict is not None and verdict.trusted:
+        return AdoptionDecision("named", verdict.reason)
+    else:
+        which, reason = "", ""
+    finding = f"the pidfile {path} {_describe(claim, named, verdict)}"
+    return AdoptionDecision(which, reason, finding, not claim.reading.missing)
+
+
+def _describe(
+    claim: PidfileClaim, named: ProcessInfo | None, verdict: VerificationResult | None
+) -> str:
+    """Describe a pidfile's problem without disclosing any contents except the pid."""
+    reading = claim.reading
+    if not reading.pid:
+        return reading.reason
+    if (named is None or verdict is None) and claim.zombie_parent:
+        return f"refers to pid {reading.pid}, a zombie not yet reaped by {claim.zombie_parent}"
+    if named is None or verdict is None:
+        return f"refers to pid {reading.pid}, which is not running"
+    return (
+        f"refers to pid {describe_process(reading.pid, named)}, which is "
+        f"not trusted: {verdict.reason}"
+    )
+
+
+def describe_process(number: int, process: ProcessInfo) -> str:
+    """Format a process for messages, such as `123 (sleep, uid 1000)`.
+
+    `number` is the pid in the pidfile. The pid in the master's namespace is added if it differs.
+    """
+    name = _sanitize(process.exe.rpartition("/")[2] or process.comm or "?")
+    outer = f", outer pid {process.id.pid}" if number != process.id.pid else ""
+    return f"{number} ({name}, uid {process.uid}{outer})"
+
+
+def _sanitize(text: str) -> str:
+    """Sanitize and truncate untrusted text for a log line."""
+    shown = "".join(char if char.isprintable() else "?" for char in text)
+    return shown if len(shown) <= 200 else shown[:199] + "…"

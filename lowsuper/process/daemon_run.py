@@ -1,0 +1,439 @@
+"""Track one run of a daemon, from clone until its last process has exited.
+
+With a cgroup kill domain, the daemon is the master's child and its leaf cgroup reports when the
+remaining processes are gone. Otherwise the child is a keeper (a shim or namespace init), which
+reports over a channel and lives as long as any descendant.
+
+A callback that can fail, for example with EMFILE, must fail before it changes any state, so that
+the event loop can call it again. `release` closes the descriptors after the loop iteration in which
+the run finished, so that cleanup does not delay the next start.
+"""
+
+from __future__ import annotations
+
+import os
+from errno import ECHILD
+
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.base.units import SIGCONT, SIGKILL
+from lowsuper.core.events import ExecOk, Exited, KillDomainEmpty, SpawnFailed
+from lowsuper.linux import pidfd as process
+from lowsuper.linux.loop import HANGUP, READ, URGENT
+from lowsuper.linux.pidfd import has_exited, send_signal, signal_non_child
+from lowsuper.process import spawn
+from lowsuper.process.plan import describe_step
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.cgroup.leaf import LeafCgroup
+    from lowsuper.core.base.units import Ns, RunId
+    from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.saved_state import SavedRun
+    from lowsuper.linux.loop import EventLoop
+    from lowsuper.process.plan import SpawnPlan
+    from lowsuper.process.signals import SignalRecipients
+    from lowsuper.process.spawn import ChildProcess
+
+UNKNOWN_STATUS = 1 << 8  # wait status of exit(1): an unknown result must not look like success
+
+
+def discard_event(_event: DaemonEvent) -> None:
+    """Discard an event of a released run."""
+
+
+class DaemonRun:
+    """One run of a daemon. Owns the child's descriptors and the leaf cgroup, if any."""
+
+    __slots__ = (
+        "_child",
+        "_child_gone",
+        "_child_status",
+        "_domain_type",
+        "_error_fd",
+        "_executed",
+        "_is_stopping",
+        "_killed",
+        "_leaf",
+        "_loop",
+        "_main_gone",
+        "_main_pid",
+        "_main_pidfd",
+        "_main_status",
+        "_plan",
+        "_post",
+        "_recipients",
+        "name",
+        "over",
+        "run",
+    )
+
+    def __init__(
+        self,
+        loop: EventLoop,
+        run: RunId,
+        plan: SpawnPlan,
+        *,
+        child: ChildProcess,
+        leaf: LeafCgroup | None,
+        domain_type: str,
+        post: Callable[[DaemonEvent], None],
+    ) -> None:
+        """Take ownership of the child and the leaf cgroup, and watch their descriptors."""
+        self._loop, self.run, self._plan, self._child = loop, run, plan, child
+        self.name = plan.name
+        self._leaf, self._domain_type, self._post = leaf, domain_type, post
+        self._error_fd = child.error_fd
+        self._child_gone = self._main_gone = self.over = False
+        self._is_stopping = self._killed = self._executed = False
+        self._child_status = child.status
+        self._main_status: int | None = None
+        self._main_pid, self._main_pidfd = 0, -1
+        self._recipients: SignalRecipients | None = None  # of the last stop signal
+        if child.error_fd >= 0:
+            loop.watch(child.error_fd, HANGUP, self.on_exec_result)
+        loop.watch(child.pidfd, READ, self.on_exit)
+        if child.channel_fd >= 0:
+            loop.watch(child.channel_fd, READ, self.on_channel)
+        else:
+            self._main_pid = child.pid
+
+    def save_state(self) -> SavedRun:
+        """Return the state for `resume` after a re-exec."""
+        from lowsuper.linux.inherited_fds import InheritedFd
+
+        child, leaf = self._child, self._leaf
+        return {
+            "child": (
+                child.pid,
+                InheritedFd(child.pidfd),
+                InheritedFd(self._error_fd),
+                InheritedFd(child.channel_fd),
+            ),
+            "leaf": None
+            if leaf is None
+            else (leaf.path, InheritedFd(leaf.directory_fd), leaf.limited),
+            "rung": self._domain_type,
+            "main_pid": self._main_pid,
+            "main_pidfd": InheritedFd(self._main_pidfd),
+            "child_gone": self._child_gone,
+            "main_gone": self._main_gone,
+            "main_status": self._main_status,
+            "is_ending": self._is_stopping,
+            "killed": self._killed,
+            "ran": self._executed,
+        }
+
+    def resume(self, saved: SavedRun) -> None:
+        """Restore the state saved by `save_state`."""
+        self._executed = bool(saved["ran"])
+        self._main_pid, self._main_pidfd = saved["main_pid"], saved["main_pidfd"]
+        self._main_status = saved["main_status"]
+        self._main_gone, self._is_stopping = bool(saved["main_gone"]), bool(saved["is_ending"])
+        self._killed = bool(saved["killed"])
+        if saved["child_gone"]:
+            self._child_gone = True
+            self._loop.unwatch(self._child.pidfd)
+            if self._leaf is not None:
+                self._loop.watch(self._leaf.events_fd(), URGENT, self.on_leaf)
+
+    def use_plan(self, plan: SpawnPlan) -> None:
+        """Set the plan that describes the outcome of a start that began before a re-exec."""
+        self._plan = plan
+
+    def on_exec_result(self) -> None:
+        """Handle hangup of the error pipe: exec succeeded or a setup step failed."""
+        if self._error_fd < 0:
+            return
+        fd, self._error_fd = self._error_fd, -1
+        self._loop.unwatch(fd)
+        try:
+            outcome = spawn.read_outcome(fd)
+        except OSError:
+            outcome = spawn.EXEC_OK  # if exec did fail, the exit is reported anyway
+        finally:
+            os.close(fd)
+        match outcome:
+            case spawn.ExecOk():
+                self._executed = True
+                self._post_started()
+            case spawn.StepFailed(step=step, errno=errno, arg=arg):
+                subject = describe_step(self._plan, step, arg) if self._plan.argv else ""
+                self._post(SpawnFailed(self.run, step, errno, subject, cloned=True))
+            case spawn.KilledBeforeExec():
+                self._post(SpawnFailed(self.run, "", 0, "", cloned=True))
+
+    def _post_started(self) -> None:
+        """Post the start event once exec has succeeded and the main pid is known."""
+        if self._executed and self._main_pid:
+            uid = os.geteuid() if self._plan.uid is None else self._plan.uid
+            gid = os.getegid() if self._plan.gid is None else self._plan.gid
+            self._post(ExecOk(self.run, self._main_pid, uid, gid, self._domain_type))
+
+    def on_channel(self) -> None:
+        """Handle pending messages from the shim or namespace init."""
+        while (message := spawn.receive(self._child.channel_fd)) is not None:
+            match message:
+                case spawn.MainStarted(pid=pid, pidfd=pidfd):
+                    # A process that was already reaped has no pid; use the keeper's.
+                    self._main_pid, self._main_pidfd = pid if pid > 0 else self._child.pid, pidfd
+                    self._post_started()
+                case spawn.MainExited(
+                    status=status, has_remaining=has_remaining, last_signal=signal
+                ):
+                    self._main_status = status
+                    if self._recipients is not None and signal != self._recipients.signal:
+                        self._recipients = None  # Race: the daemon exited before the signal
+                    if has_remaining:
+                        self._post_exit(status, has_remaining=True)
+                    # Otherwise the keeper exits next, and `on_exit` reports it.
+                case spawn.ChannelClosed():
+                    self._loop.unwatch(self._child.channel_fd)
+                    return
+
+    def _post_exit(self, status: int, has_remaining: bool) -> None:
+        if self._error_fd >= 0:
+            self.on_exec_result()
+        self._main_gone = True
+        oom = "" if self._leaf is None else self._leaf.find_oom()
+        self._post(Exited(self.run, status, has_remaining, oom))
+
+    def on_exit(self) -> None:
+        """Handle the child's exit. It remains a zombie until the loop handles SIGCHLD."""
+        if self._child_gone:
+            return
+        if self._child_status is None:
+            self._child_status = self._peek_status()
+        status = self._child_status
+        if status is None:
+            return
+        has_remaining = False
+        if self._child.channel_fd >= 0:
+            self.on_channel()
+        elif self._leaf is not None and self._has_remaining(self._leaf):
+            has_remaining = True
+            self._loop.watch(self._leaf.events_fd(), URGENT, self.on_leaf)
+        self._child_gone = True
+        # The pidfd stays readable and would wake the loop until the whole run is over.
+        self._loop.unwatch(self._child.pidfd)
+        if self._child.channel_fd >= 0:
+            self._loop.unwatch(self._child.channel_fd)
+            self.over = True
+            if self._main_gone:
+                self._post(KillDomainEmpty(self.run))
+            else:
+                main = self._main_status
+                self._post_exit(status if main is None else main, has_remaining=False)
+            return
+        self.over = not has_remaining
+        self._post_exit(status, has_remaining)
+
+    def _has_remaining(self, leaf: LeafCgroup) -> bool:
+        """Return whether the leaf still has processes. After a stop, an empty leaf is removed."""
+        was_stopped = self._is_stopping or self._killed
+        return not (was_stopped and leaf.remove_if_empty()) and leaf.is_populated()
+
+    def _peek_status(self) -> int | None:
+        """Return the child's raw wait status, or None if it is still running."""
+        try:
+            return process.peek_status(self._child.pidfd)
+        except KernelError as error:
+            if error.errno != ECHILD:
+                raise
+            return UNKNOWN_STATUS  # reaped before its status could be recorded
+
+    def on_leaf(self) -> None:
+        """Handle a cgroup.events change: finish the run if the cgroup is empty."""
+        if self._leaf is not None and not self.over and not self._leaf.is_populated():
+            self._loop.unwatch(self._leaf.events_fd())
+            self.over = True
+            self._post(KillDomainEmpty(self.run))
+
+    @property
+    def pid(self) -> int:
+        """The pid of the master's direct child."""
+        return self._child.pid
+
+    @property
+    def pids(self) -> tuple[int, ...]:
+        """The pids that this run may have in the master's table of exit callbacks."""
+        return (self._child.pid,)
+
+    def owns(self, callback: Callable[[], None]) -> bool:
+        """Return whether an exit callback belongs to this run."""
+        return callback == self.on_exit
+
+    @property
+    def main_pid(self) -> int:
+        """The pid of the main process, or 0 if it has exited or is not known yet."""
+        return 0 if self._main_gone else self._main_pid
+
+    @property
+    def known_pid(self) -> int:
+        """The pid of the main process, even after its exit, or 0 if not known yet."""
+        return self._main_pid
+
+    @property
+    def known_pidfd(self) -> int:
+        """The pidfd of the main process, or -1. The run keeps ownership."""
+        return self._main_pidfd if self._child.channel_fd >= 0 else self._child.pidfd
+
+    @property
+    def keeper_pid(self) -> int:
+        """The pid of the shim or namespace init, or 0 if there is none."""
+        return self._child.pid if self._child.channel_fd >= 0 else 0
+
+    @property
+    def rung(self) -> str:
+        """The kill domain type."""
+        return self._domain_type
+
+    @property
+    def channel_fd(self) -> int:
+        """The channel to the shim or namespace init, or -1. The run keeps ownership."""
+        return self._child.channel_fd
+
+    @property
+    def leaf(self) -> LeafCgroup | None:
+        """The leaf cgroup, if any. The run keeps ownership."""
+        return self._leaf
+
+    def has_remaining_processes(self) -> bool:
+        """Return whether processes remain in the kill domain after the main process exited."""
+        if self.over:
+            return False
+        if self._child.channel_fd >= 0 or not self._child_gone:
+            return True
+        return self._leaf is not None and self._leaf.is_populated()
+
+    def signal(
+        self, signal: int, *, group: bool = True, recipients: SignalRecipients | None = None
+    ) -> None:
+        """Signal the main process or, if it has exited, the remaining processes.
+
+        Args:
+            signal: The signal number.
+            group: Also signal the process group. Its members are not signalled a second time when
+                the main process exits.
+            recipients: Processes that were already signalled through another process group.
+        """
+        if self.over:
+            return
+        if self._main_gone:
+            self._signal_remaining(signal, (self._recipients or recipients) if group else None)
+            return
+        if group and self._main_pid:
+            self._is_stopping = True
+            self._recipients = self._group_recipients(signal)
+        if not group and self._main_pidfd >= 0:
+            signal_non_child(self._main_pidfd, signal, group=False)
+        elif self._child.channel_fd >= 0:
+            spawn.send_signal(self._child.channel_fd, signal)
+        else:
+            send_signal(self._child.pidfd, signal, group=group)
+
+    def wake(self) -> None:
+        """Send SIGCONT to the main process and its process group."""
+        if self.over or self._main_gone:
+            return
+        if self._main_pidfd >= 0:
+            # Bypass the keeper, which would record this as the last stop signal.
+            signal_non_child(self._main_pidfd, SIGCONT)
+        elif self._child.channel_fd < 0:
+            send_signal(self._child.pidfd, SIGCONT, group=True)
+
+    def _signal_remaining(self, signal: int, recipients: SignalRecipients | None) -> None:
+        if self._child.channel_fd >= 0 and recipients is None:
+            spawn.send_signal_all(self._child.channel_fd, signal)
+            return
+        from lowsuper.process.signals import signal_members
+
+        signal_members(self.members, signal, recipients)
+
+    def _group_recipients(self, signal: int) -> SignalRecipients | None:
+        """Return the other recipients of a process group signal, or None if none are known."""
+        try:
+            pids = self.members()
+            if len(pids) <= 1:
+                return None  # fast path: thousands of daemons may be stopping
+            from lowsuper.process.signals import record_recipients
+
+            return record_recipients(signal, self._main_pid, pids)
+        except OSError:
+            return None  # signalling twice is better than not at all
+
+    def members(self) -> list[int]:
+        """Return the pids of all visible processes in the kill domain."""
+        if self._child.channel_fd >= 0:
+            from lowsuper.process.signals import list_descendants
+
+            return list_descendants(self._child.pid)
+        return [] if self._leaf is None else self._leaf.members()
+
+    def kill(self) -> None:
+        """Send SIGKILL to every process in the kill domain."""
+        if self.over:
+            return
+        if self._domain_type == "shim":
+            # The shim must stay alive, or its descendants would escape.
+            spawn.send_kill(self._child.channel_fd)
+            return
+        try:
+            if self._leaf is not None:
+                self._killed = True
+                self._leaf.kill()
+        finally:
+            if not self._main_gone or self._child.channel_fd >= 0:
+                # The child may not be in its cgroup yet. Killing an init kills its namespace.
+                send_signal(self._child.pidfd, SIGKILL, group=True)
+
+    def fence(self, until: Ns) -> bool:
+        """Schedule SIGKILL for the whole kill domain, even if the master hangs or dies.
+
+        Args:
+            until: The deadline in CLOCK_BOOTTIME, which includes suspend. A past time kills
+                immediately; 0 clears the deadline.
+
+        Returns:
+            False if the deadline cannot be enforced. The caller must then stop the daemon.
+        """
+        if self.over:
+            return True
+        if self._child.channel_fd >= 0:
+            return spawn.send_fence(self._child.channel_fd, until)
+        leaf = self._leaf
+        if (
+            leaf is None
+            or leaf.set_kill_deadline is None
+            or not leaf.set_kill_deadline(leaf, until)
+        ):
+            return False
+        if self._main_gone or not self._executed or leaf.contains(self._main_pid):
+            return True
+        return has_exited(self._child.pidfd)
+
+    def take_leaf(self) -> LeafCgroup | None:
+        """Detach the empty leaf cgroup for reuse by the next run, or return None.
+
+        A leaf is not reused if it has limits or was ever killed. Since Linux 6.14, a process dies
+        immediately if it is cloned into a cgroup that has been killed more often than its parent's.
+        """
+        leaf = self._leaf
+        if leaf is None or not self.over or self._killed or leaf.limited or leaf.is_removed:
+            return None
+        self._leaf = None
+        leaf.reset_oom_baseline()
+        return leaf
+
+    def release(self) -> None:
+        """Close all descriptors of a finished or abandoned run."""
+        for fd in (self._error_fd, self._child.pidfd, self._child.channel_fd, self._main_pidfd):
+            if fd >= 0:
+                self._loop.unwatch(fd)
+                os.close(fd)
+        if self._leaf is not None:
+            if self._leaf.is_watched:
+                self._loop.unwatch(self._leaf.events_fd())
+            self._leaf.release()
+        self._post = discard_event  # break the reference cycle through the callback
