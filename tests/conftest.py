@@ -22,7 +22,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 signal.signal(signal.SIGQUIT, signal.SIG_DFL)
 
-pytest_plugins = ["skips", "timing_retry", "spawn_fixtures"]
+pytest_plugins = ["skips", "timing_retry", "tests.support.spawn_fixtures"]
 collect_ignore = ["example"]  # a separate project, run by test_example.py
 
 
@@ -48,7 +48,7 @@ def pytest_collection_modifyitems(items):
             machines.setdefault(group.args[0] if group else item.nodeid, []).append(item)
         else:
             others.append(item)
-            count += item.path.parent.name == "integration"
+            count += item.nodeid.startswith("tests/integration/")
     distance = max(1, count // max(1, len(machines)))
     spread = list(machines.values())
     items[:] = [

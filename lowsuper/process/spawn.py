@@ -30,7 +30,11 @@ if TYPE_CHECKING:
 
 HELPER = os.path.join(os.path.dirname(os.path.dirname(__file__)), "lowsuper-helper")
 
-AUTO, CLONE3, CLONE = lib.LOWSUPER_METHOD_AUTO, lib.LOWSUPER_METHOD_CLONE3, lib.LOWSUPER_METHOD_CLONE
+AUTO, CLONE3, CLONE = (
+    lib.LOWSUPER_METHOD_AUTO,
+    lib.LOWSUPER_METHOD_CLONE3,
+    lib.LOWSUPER_METHOD_CLONE,
+)
 """The clone system call to use. AUTO detects it; the others are for tests."""
 
 _ROLES = {

@@ -40,7 +40,6 @@ from pathlib import Path
 
 import prctl
 
-SIMULATION = Path(__file__).parents[1] / "sim"
 COUNTS = {"simulation": 500, "faults": 30, "takeovers": 30, "stills": 10, "outages": 5}
 KINDS = {"simulation": ("lowsuper",), "outages": ("lowsuper", "etcd")}
 LINES = {
@@ -57,9 +56,8 @@ def say(text: str) -> None:
 def run_schedule(what: str, kind: str, seed: int) -> dict[str, object]:
     """Run one schedule in this process."""
     if what == "simulation":
-        sys.path.insert(0, str(SIMULATION))
-        from test_legion import Chaos, Operator
-        from test_legion import play as simulate
+        from tests.sim.test_legion import Chaos, Operator
+        from tests.sim.test_legion import play as simulate
 
         found = [simulate(each, (Chaos, Operator)[each % 2]) for each in range(seed, seed + 50)]
         overlaps = sum(bool(world.overlaps) for world in found)
@@ -71,7 +69,7 @@ def run_schedule(what: str, kind: str, seed: int) -> dict[str, object]:
             "nobody": max((took / most for took, most in calm), default=0),
             "seconds": max((took for took, _ in calm), default=0) / 1e9,
         }
-    import faults
+    from tests.support import legion_faults as faults
 
     with tempfile.TemporaryDirectory(prefix="lowsuper-test-") as directory:
         if what == "outages":

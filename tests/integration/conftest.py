@@ -7,14 +7,14 @@ import shutil
 import tempfile
 from pathlib import Path
 
-import jails
 import pytest
-from leftovers import Snapshot
-from legions import Legion
-from masters import Masters
-from wires import VirtualNetwork
 
 from lowsuper.linux import native
+from tests.support import jails
+from tests.support.leftovers import Snapshot
+from tests.support.legions import Legion
+from tests.support.masters import Masters
+from tests.support.virtual_network import VirtualNetwork
 
 NOBODY = 65534
 

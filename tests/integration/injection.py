@@ -26,8 +26,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from masters import DEADLINE, Master, Masters, is_alive, need
-from steering import Client, socket_of
+from tests.support.control import Client, socket_of
+from tests.support.masters import DEADLINE, Master, Masters, is_alive, need
 
 ERRORS = {
     "accept4": ("EMFILE", "ENFILE", "ENOMEM"),

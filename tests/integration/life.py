@@ -33,10 +33,13 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-import jails
-from combinations import plan, runner
-from hostile import mount
-from masters import (
+from lowsuper.core.base.units import SECOND, parse_duration
+from lowsuper.linux import native
+from tests.integration.combinations import plan, runner
+from tests.support import jails
+from tests.support.control import Client, socket_of
+from tests.support.hostile_clients import mount
+from tests.support.masters import (
     DAEMONS,
     DEADLINE,
     Master,
@@ -48,11 +51,7 @@ from masters import (
     members_of,
     name_of,
 )
-from smart_tools import Bystanders, read_number
-from steering import Client, socket_of
-
-from lowsuper.core.base.units import SECOND, parse_duration
-from lowsuper.linux import native
+from tests.support.smart_daemons import Bystanders, read_number
 
 ROUNDS = 5  # in a whole life
 DISKS = {"state": "3m", "logs": "4m", "pids": "256k", ".run": "256k"}

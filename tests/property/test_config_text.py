@@ -2,7 +2,6 @@ import posixpath
 import subprocess
 
 import pytest
-from effort import times
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -19,6 +18,7 @@ from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.units import SECOND, parse_duration, parse_signal
 from lowsuper.core.spec.command import find_program_name, parse_command
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+from tests.support.effort import times
 
 ARGUMENT_CHARACTERS = st.sampled_from("ab1 \t'\"\\-_./=:,@%+^]}!#")
 KEY = st.text(st.sampled_from("abcxyz_-09"), min_size=1, max_size=8)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 
-from effort import times
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -64,6 +63,7 @@ from lowsuper.core.events import (
 )
 from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin
+from tests.support.effort import times
 
 CLASSES = {each.wire_name: each for each in STATES}
 TIMEOUT = 5 * SECOND

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from effort import times
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -19,6 +18,7 @@ from lowsuper.init.steps import (
     parse_progress,
     plan_machine,
 )
+from tests.support.effort import times
 
 COMMON = [MountedFileSystem(mount.target, mount.fstype, mount.source) for mount, _ in FILE_SYSTEMS]
 ROOT = MountedFileSystem("/", "ext4", "/dev/root", "8:0", is_writable=False)

@@ -7,18 +7,11 @@ Hostile: whoever sends again what nodes have once said makes no lord, and keeps 
 from __future__ import annotations
 
 import random
-import sys
 from itertools import pairwise
-from pathlib import Path
 
 import pytest
-from effort import times
 from hypothesis import given, settings
 from hypothesis import strategies as st
-
-sys.path.insert(0, str(Path(__file__).parent.parent / "sim"))
-
-from legion import MS, Plan, World
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.legion import messages
@@ -52,6 +45,8 @@ from lowsuper.legion.udp.states import (
     Tombstone,
 )
 from lowsuper.legion.udp.status import build_status
+from tests.sim.legion import MS, Plan, World
+from tests.support.effort import times
 
 ME = "8" * 36
 NAMES = tuple(f"{number:x}" * 36 for number in (1, 5, 9, 15))

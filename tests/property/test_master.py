@@ -6,7 +6,6 @@ import json
 import os
 from typing import get_args
 
-from effort import times
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -65,6 +64,7 @@ from lowsuper.core.report.log_events import ShutdownStarted
 from lowsuper.core.spec.hook import Exec, Exit, Hook, Print
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 from lowsuper.core.spec.values import Command, ConfigOrigin, ProbeSpec
+from tests.support.effort import times
 
 ORIGIN = ConfigOrigin("f", 1, "", "")
 NAMES = "abcd"

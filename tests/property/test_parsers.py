@@ -19,10 +19,6 @@ from typing import NamedTuple
 from zlib import crc32
 
 import pytest
-from corpus import ODD, SAMPLES
-from effort import times
-from spawning import SOURCES, make_plan
-from test_config_text import read_all
 
 from lowsuper.config.daemon.pidfiles import SmartDaemonSyntaxError, parse_smart
 from lowsuper.config.read.keyval import parse_items
@@ -50,6 +46,10 @@ from lowsuper.notify.peers import NotifyPeer
 from lowsuper.notify.receive import NotifyServer
 from lowsuper.pidfile import records
 from lowsuper.process import envfile, spawn
+from tests.property.corpus import ODD, SAMPLES
+from tests.property.test_config_text import read_all
+from tests.support.effort import times
+from tests.support.spawning import SOURCES, make_plan
 
 SEED = int(os.environ.get("SEED", "1"))
 CASES = times(200)  # for each parser

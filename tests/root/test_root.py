@@ -14,7 +14,6 @@ import traceback
 from pathlib import Path
 
 import pytest
-from masters import needs_root
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.spec.jail import JailSpec
@@ -22,6 +21,7 @@ from lowsuper.core.spec.values import BindMount
 from lowsuper.jail import root
 from lowsuper.linux import mount, native
 from lowsuper.linux.native import lib
+from tests.support.masters import needs_root
 
 pytestmark = needs_root
 

@@ -10,20 +10,15 @@ from __future__ import annotations
 
 import os
 import random
-import sys
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from effort import times
-from host import DEAD, UNRELATED_PID, Program, SimulatedHost
-from world import Behaviour, SimulatedMaster, config, daemon
-
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Backoff, CheckingPidfile, Up
+from tests.sim.host import DEAD, UNRELATED_PID, Program, SimulatedHost
+from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
+from tests.support.effort import times
 
 FRESH = int(os.environ.get("SEED", "0")) or random.SystemRandom().randrange(1 << 32)
 ROUNDS = 100

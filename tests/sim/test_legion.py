@@ -9,16 +9,13 @@ from __future__ import annotations
 
 import os
 import random
-import sys
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from effort import times
-from legion import (
+from lowsuper.core.base.units import SECOND
+from lowsuper.legion.udp.packet import MAX_ACKS, Packet
+from tests.sim.legion import (
     FAULTS,
     MS,
     LegionSimulation,
@@ -28,9 +25,7 @@ from legion import (
     UwsgiNode,
     take_over,
 )
-
-from lowsuper.core.base.units import SECOND
-from lowsuper.legion.udp.packet import MAX_ACKS, Packet
+from tests.support.effort import times
 
 _SEED = os.environ.get("SEED", "random")
 FRESH = random.SystemRandom().randrange(1 << 32) if _SEED == "random" else int(_SEED)

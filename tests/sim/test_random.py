@@ -8,16 +8,8 @@ from __future__ import annotations
 
 import os
 import random
-import sys
-from pathlib import Path
 
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from effort import times
-from host import Program, SimulatedHost
-from world import Behaviour, InvariantError, SimulatedMaster, config, daemon, hook
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Up
@@ -25,6 +17,9 @@ from lowsuper.core.events import LordChanged
 from lowsuper.core.master import RUNNING, is_ready
 from lowsuper.core.spec.model import is_scheduled
 from lowsuper.core.spec.values import ProbeSpec
+from tests.sim.host import Program, SimulatedHost
+from tests.sim.world import Behaviour, InvariantError, SimulatedMaster, config, daemon, hook
+from tests.support.effort import times
 
 FRESH = int(os.environ.get("SEED", "0")) or random.SystemRandom().randrange(1 << 32)
 ROUNDS = 60

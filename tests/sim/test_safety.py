@@ -2,14 +2,7 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from world import Behaviour, SimulatedMaster, config, daemon, hook
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Backoff, Down, Finished, Up
@@ -18,6 +11,7 @@ from lowsuper.core.events import HookFileTouched, StartTriggered
 from lowsuper.core.master import RUNNING, find_waiting
 from lowsuper.core.report.log_events import ActionThrottled
 from lowsuper.core.spec.values import Command
+from tests.sim.world import Behaviour, SimulatedMaster, config, daemon, hook
 
 GOOD = Behaviour()
 BROKEN = Behaviour(lives=4 * SECOND, status=256)

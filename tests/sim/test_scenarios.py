@@ -2,14 +2,7 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from world import Behaviour, SimulatedMaster, config, daemon, hook
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Backoff, Down, SpawnAborted, Starting, Stopping, Up
@@ -34,6 +27,7 @@ from lowsuper.core.report.log_events import (
     StartupCompleted,
 )
 from lowsuper.core.spec.values import ProbeSpec
+from tests.sim.world import Behaviour, SimulatedMaster, config, daemon, hook
 
 SEEDS = range(8)
 EAGAIN, ENOENT, SIGTERM = 11, 2, 15

@@ -2,15 +2,7 @@
 
 from __future__ import annotations
 
-import sys
-from pathlib import Path
-
 import pytest
-
-sys.path.insert(0, str(Path(__file__).parent))
-
-from host import DEAD, Program, SimulatedHost
-from world import Behaviour, SimulatedMaster, config, daemon
 
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import AwaitingPidfile, CheckingPidfile, Down, Starting, Up
@@ -31,6 +23,8 @@ from lowsuper.core.report.log_events import (
     StartupCompleted,
     WaitingForPidfile,
 )
+from tests.sim.host import DEAD, Program, SimulatedHost
+from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
 
 PATH = "/d.pid"
 FREQ = 4 * SECOND

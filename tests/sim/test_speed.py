@@ -3,17 +3,12 @@
 from __future__ import annotations
 
 import gc
-import sys
-from pathlib import Path
 from time import process_time
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from world import SimulatedMaster, config, daemon
-
 from lowsuper.core.base.units import SECOND
+from tests.sim.world import SimulatedMaster, config, daemon
 
 
 def measure(count, *, reload):

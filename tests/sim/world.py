@@ -13,8 +13,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from host import Program, SimulatedHost, SimulatedSmartManager
-
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import Down, Finished, Starting, Up
 from lowsuper.core.daemon.states import PIDFILE_RECHECK, PIDFILE_SUSPECT, PIDFILE_UNWRITABLE
@@ -49,6 +47,7 @@ from lowsuper.core.spec.hook import Exec, Hook
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec, apply_defaults, is_scheduled
 from lowsuper.core.spec.values import Command, ConfigOrigin
 from lowsuper.core.supervisor import MASTER_TIMER, Supervisor
+from tests.sim.host import Program, SimulatedHost, SimulatedSmartManager
 
 SIGKILL = 9
 FOREVER = None

@@ -16,7 +16,8 @@ from pathlib import Path
 
 from image import MissingError
 from machine import ROOT, Host
-from masters import own_cgroup, remove_cgroup
+
+from tests.support.masters import own_cgroup, remove_cgroup
 
 SYSTEMD = "/lib/systemd/systemd"
 

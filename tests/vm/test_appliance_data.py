@@ -8,7 +8,8 @@ import time
 from pathlib import Path
 
 from machine import on_demand
-from networks import Host
+
+from tests.support.networks import Host
 
 pytestmark = on_demand
 

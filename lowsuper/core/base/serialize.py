@@ -3,7 +3,7 @@
 A stored or public record declares its `wire_name`, and lists in `wire_fields` a pair of Python name
 and wire name for each field where the two differ. Wire names never change. Fields that have their
 default value are omitted, so a release can add fields with defaults but must not change a default.
-tests/unit/wire_format.json is the snapshot of the names and defaults.
+tests/unit/project/wire_format.json is the snapshot of the names and defaults.
 """
 
 from __future__ import annotations

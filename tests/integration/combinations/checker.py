@@ -17,10 +17,16 @@ import os
 import time
 from collections.abc import Iterable
 
-from combinations.features import IDLE_STOP, JOBS, MIN_UPTIME, SMART, reports_readiness
-from combinations.states import recognize
-from combinations.subject import Run, Subject
-from combinations.testbed import Testbed, ViolationError
+from tests.integration.combinations.features import (
+    IDLE_STOP,
+    JOBS,
+    MIN_UPTIME,
+    SMART,
+    reports_readiness,
+)
+from tests.integration.combinations.states import recognize
+from tests.integration.combinations.subject import Run, Subject
+from tests.integration.combinations.testbed import Testbed, ViolationError
 
 MAX_STARTS_PER_SECOND = 15
 MAX_DESCRIPTORS_PER_DAEMON = 25

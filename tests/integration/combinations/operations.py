@@ -15,12 +15,12 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from combinations.checker import Checker
-from combinations.features import DEPENDENT, SMART, TIMERS
-from combinations.output import has_log_file
-from combinations.states import GIVES_UP, recognize
-from combinations.subject import Run, Subject
-from combinations.testbed import Request, Testbed, ViolationError, list_processes
+from tests.integration.combinations.checker import Checker
+from tests.integration.combinations.features import DEPENDENT, SMART, TIMERS
+from tests.integration.combinations.output import has_log_file
+from tests.integration.combinations.states import GIVES_UP, recognize
+from tests.integration.combinations.subject import Run, Subject
+from tests.integration.combinations.testbed import Request, Testbed, ViolationError, list_processes
 
 STALL_SECONDS = 3
 AUXILIARY = {f"lowsuper-{role}" for role in ("guard", "logger", "tee", "spare", "http", "match")}

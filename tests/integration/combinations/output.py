@@ -8,8 +8,8 @@ import re
 from collections import defaultdict
 from itertools import pairwise
 
-from combinations.subject import Run, Subject
-from combinations.testbed import Testbed, ViolationError
+from tests.integration.combinations.subject import Run, Subject
+from tests.integration.combinations.testbed import Testbed, ViolationError
 
 _LINE = re.compile(r"(?:\S+ *\| )?<(\S+) (\d+) (\d+) abcdefghijklmnopqrstuvwxyz>")
 _TRACEBACK = re.compile(r'\.py(:|", line )\d')

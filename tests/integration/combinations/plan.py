@@ -12,9 +12,9 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TypedDict
 
-from combinations.features import DEPENDENT, FEATURES, VALID_PAIRS
-from combinations.operations import OPERATIONS
-from combinations.states import COLD_STATES, STATES
+from tests.integration.combinations.features import DEPENDENT, FEATURES, VALID_PAIRS
+from tests.integration.combinations.operations import OPERATIONS
+from tests.integration.combinations.states import COLD_STATES, STATES
 
 BLOCK = 500
 TARGETS = 7

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from itertools import combinations, pairwise, product
 
-from combinations.features import FEATURES, VALID_PAIRS
-from combinations.operations import OPERATIONS
-from combinations.plan import NEW_FEATURES, can_follow, minimal_features
-from combinations.states import STATES
+from tests.integration.combinations.features import FEATURES, VALID_PAIRS
+from tests.integration.combinations.operations import OPERATIONS
+from tests.integration.combinations.plan import NEW_FEATURES, can_follow, minimal_features
+from tests.integration.combinations.states import STATES
 
 
 class Coverage:

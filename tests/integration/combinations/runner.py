@@ -13,12 +13,11 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, ThreadPoolExecutor, wait
 from pathlib import Path
 
-from masters import DAEMONS, own_cgroup
-from releases import find_source, install_release
-
-from combinations.features import FEATURES
-from combinations.plan import NEW_FEATURES, Scenario
-from combinations.report import Coverage
+from tests.integration.combinations.features import FEATURES
+from tests.integration.combinations.plan import NEW_FEATURES, Scenario
+from tests.integration.combinations.report import Coverage
+from tests.support.masters import DAEMONS, own_cgroup
+from tests.support.releases import find_source, install_release
 
 PREVIOUS_RELEASE = "22378cb"
 PROGRAM = Path(sys.executable).with_name("lowsuper")

@@ -10,13 +10,19 @@ import time
 import traceback
 from pathlib import Path
 
-from combinations import output, states
-from combinations.checker import Checker
-from combinations.features import JOBS, ON_DEMAND, TIMERS, reports_readiness, writes_pidfile
-from combinations.operations import OPERATIONS, stop_master
-from combinations.plan import TARGETS, Scenario
-from combinations.subject import SWITCHES, Subject
-from combinations.testbed import Testbed, ViolationError, list_processes
+from tests.integration.combinations import output, states
+from tests.integration.combinations.checker import Checker
+from tests.integration.combinations.features import (
+    JOBS,
+    ON_DEMAND,
+    TIMERS,
+    reports_readiness,
+    writes_pidfile,
+)
+from tests.integration.combinations.operations import OPERATIONS, stop_master
+from tests.integration.combinations.plan import TARGETS, Scenario
+from tests.integration.combinations.subject import SWITCHES, Subject
+from tests.integration.combinations.testbed import Testbed, ViolationError, list_processes
 
 OBSERVATION_SECONDS = 2.0
 """The time for side effects to show: longer than `freq` and than five failed health checks."""

@@ -4,9 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from combinations.features import JOBS, ON_DEMAND, TIMERS, can_work, reports_readiness
-from combinations.subject import Subject
-from combinations.testbed import Testbed
+from tests.integration.combinations.features import (
+    JOBS,
+    ON_DEMAND,
+    TIMERS,
+    can_work,
+    reports_readiness,
+)
+from tests.integration.combinations.subject import Subject
+from tests.integration.combinations.testbed import Testbed
 
 GIVES_UP = {"never-restart", "max-restarts"}
 

@@ -10,7 +10,7 @@ import struct
 from collections.abc import Iterable
 from pathlib import Path
 
-from combinations.features import JOBS, keys_of, writes_pidfile
+from tests.integration.combinations.features import JOBS, keys_of, writes_pidfile
 
 SWITCHES = ("crash", "quit", "hold-ready", "hold-exit")
 _FLOCK = struct.Struct("hhqqi4x")

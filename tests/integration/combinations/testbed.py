@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from combinations.subject import Subject
+from tests.integration.combinations.subject import Subject
 
 TIMEOUT = 45.0
 """The limit for anything that must happen. It is only reached if there is a violation."""

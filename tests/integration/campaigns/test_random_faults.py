@@ -1,0 +1,23 @@
+"""A master of thirty daemons outlives what can happen to it: see `life`, which plays longer."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.integration.life import build, live
+from tests.support.effort import times
+from tests.support.masters import needs_root
+
+pytestmark = needs_root
+
+SEEDS = range(1, 1 + times(2))
+
+
+@pytest.fixture(scope="module")
+def program(open_directory, needs_compiler) -> str:
+    return build(open_directory)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_life(tmp_path, program, seed):
+    live(tmp_path, program, seed, rounds=2)

@@ -1,0 +1,211 @@
+"""The `check` command on real files."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from lowsuper.check.command import main
+from tests.support.masters import ROOT, needs_root
+
+EXAMPLES = sorted((ROOT / "lowsuper" / "examples").iterdir())
+LACKS = (
+    "there is no program ",
+    "there is no file ",
+    "there is no directory ",
+    "is not a directory",
+    "@(/etc/lowsuper/legion.secret): No such file",
+)
+LACKS_USER = ("there is no user of that name", "there is no group of that name")
+SHELL = "a shell runs this and stays"
+
+
+@pytest.fixture
+def check(tmp_path, monkeypatch, capfd):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", "/usr/bin:/bin")
+
+    def _check(text, *options):
+        (tmp_path / "a.ini").write_text(text)
+        status = main([*options, "a.ini"])
+        return status, capfd.readouterr().out
+
+    return _check
+
+
+def test_clean_file_ends_with_0(check):
+    assert check("[uwsgi]\nattach-daemon = sleep 1\n") == (
+        0,
+        "a: 1 daemon, no errors, no warnings\n",
+    )
+
+
+def test_warnings_alone_end_with_0(check):
+    status, text = check("[uwsgi]\nprocesses = 4\nattach-daemon = sleep 1\n")
+    assert status == 0
+    assert "do nothing here: processes" in text
+
+
+def test_configuration_without_daemons_is_an_error(check):
+    status, text = check("[uwsgi]\nprocesses = 4\n")
+    assert status == 78
+    assert "a.ini: error: there is no daemon in it; add attach-daemon" in text.splitlines()[-2]
+
+
+def test_all_errors_come_in_the_order_of_the_lines_and_end_with_78(check):
+    status, text = check(
+        "[uwsgi]\nlogto = /nope/x\numask = 9\nattach-daemon = /nope/y\nattach-daemon2 = cmd=x,b=1\n"
+    )
+    assert status == 78
+    assert [line.split(" ")[0] for line in text.splitlines()] == [
+        "a.ini:2:", "a.ini:3:", "a.ini:4:", "a.ini:5:", "a.ini:5:", "a:",
+    ]  # fmt: skip
+    assert text.endswith("a: 2 daemons, 5 errors, no warnings\n")
+
+
+def test_json_is_one_object(check):
+    status, text = check("[uwsgi]\numask = 9\n", "--json")
+    assert status == 78
+    assert json.loads(text)["problems"][0]["reason"] == "is not an octal mode such as 022"
+
+
+def test_commands_run_only_with_exec(check, tmp_path):
+    text = f"[uwsgi]\nattach-daemon = sleep @(exec://echo 1; touch {tmp_path}/mark)\n"
+    status, shown = check(text)
+    assert status == 0
+    assert "use --exec" in shown
+    assert not os.path.exists(tmp_path / "mark")
+    assert check(text, "--exec") == (0, "a: 1 daemon, no errors, no warnings\n")
+    assert os.path.exists(tmp_path / "mark")
+
+
+def test_strict(check):
+    assert check("[uwsgi]\nfoo = 1\nattach-daemon = sleep 1\n", "--strict")[0] == 78
+
+
+def test_missing_file_ends_with_78(capfd):
+    assert main(["/nope.ini"]) == 78
+    assert "command line: error: /nope.ini: No such file or directory" in capfd.readouterr().out
+
+
+def test_nothing_to_check_is_a_usage_error(capfd):
+    assert main([]) == 125
+    assert "Usage" in capfd.readouterr().err
+    assert main(["--help"]) == 0
+
+
+@needs_root
+@pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.name)
+def test_example_has_no_problem_but_what_this_machine_lacks(path, capfd):
+    main(["--json", str(path)])
+    report = json.loads(capfd.readouterr().out)
+    assert report["daemons"]
+    assert [
+        problem
+        for problem in report["problems"]
+        if not problem["reason"].startswith((*LACKS, *LACKS_USER, SHELL))
+    ] == []
+
+
+def test_pidfiles_of_smart_daemons(check, tmp_path):
+    tmp_path.chmod(0o755)
+    (tmp_path / "open").mkdir()
+    (tmp_path / "open").chmod(0o777)
+    state = f"state-dir = {tmp_path}/state\n"
+    lines = (
+        f"smart-attach-daemon = {tmp_path} sleep 1",
+        "smart-attach-daemon2 = /usr/bin/env sleep 1",
+        "smart-attach-daemon2 = nope/a.pid sleep 1",
+        "smart-attach-daemon2 = open/b.pid sleep 1",
+        "smart-attach-daemon2 = c.pid cd / && sleep 1",
+        "smart-attach-daemon = d.pid sleep 1",
+    )
+    status, text = check(f"[uwsgi]\nchdir = {tmp_path}\n{state}" + "\n".join(lines))
+    assert status == 78
+    shown = text.splitlines()
+    assert [line.partition(": ")[0] for line in shown[:-1]] == [
+        "a.ini:7", "a.ini:8", "a.ini:4", "a.ini:5", "a.ini:6",
+    ]  # fmt: skip
+    for line, said in zip(
+        shown,
+        (
+            f"warning: sleep-4: pidfile=open/b.pid: everybody can write to {tmp_path}/open, and so",
+            "warning: sleep-5: command=cd / && sleep 1: a shell runs this and stays: it is the dae",
+            f"sleep: pidfile={tmp_path}: is a directory; name a file in it",
+            "pidfile=/usr/bin/env: is a program, not a pidfile; the pidfile comes first",
+            f"pidfile=nope/a.pid: there is no directory {tmp_path}/nope",
+            "a: 6 daemons, 3 errors, 2 warnings",
+        ),
+        strict=True,
+    ):
+        assert said in line
+    assert not os.path.exists(tmp_path / "state")
+
+
+def test_terminal_that_is_not_there_is_a_warning(check):
+    status, text = check("[daemon:console]\ncommand = sleep 1\ntty = ttyNONE9\n")
+    assert status == 0
+    assert "a.ini:1: warning: console: tty=/dev/ttyNONE9: there is no file /dev/ttyNONE9" in text
+
+
+def test_machine_is_checked_with_the_rest(check):
+    status, text = check("[machine]\nwatchdog = soon\n[daemon:web]\ncommand = sleep 1\n")
+    assert status == 78
+    assert "a.ini:2: error: watchdog=soon: is not a length of time" in text
+
+
+@needs_root
+@pytest.mark.parametrize("state", ["ro", "ro/new"])
+def test_state_directory_that_is_read_only_names_both_directories(tmp_path, state):
+    (tmp_path / "ro").mkdir()
+    lines = f"state-dir = {tmp_path}/{state}\nsmart-attach-daemon2 = /run/x.pid sleep 1\n"
+    (tmp_path / "a.ini").write_text(f"[uwsgi]\n{lines}")
+    script = (
+        f"mount -t tmpfs -o ro,mode=700 none {tmp_path}/ro && exec {sys.executable} -m lowsuper"
+    )
+    done = subprocess.run(
+        ["unshare", "--mount", "sh", "-c", f"{script} check {tmp_path}/a.ini"],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 78
+    assert "read-only" in done.stdout
+    assert "state-dir and runtime-dir" in done.stdout
+
+
+@pytest.mark.parametrize(
+    ("package", "option"),
+    [
+        ("cryptography", "legion = web 127.0.0.1:4001 9 aes-256-gcm:hush"),
+        ("etcd3gw", "legion-etcd = web http://127.0.0.1:2379"),
+    ],
+)
+def test_legion_without_its_package_is_an_error(tmp_path, package, option):
+    (tmp_path / "a.ini").write_text(f"[uwsgi]\n{option}\nlegion-attach-daemon = web sleep 1\n")
+    program = "import sys; sys.modules[sys.argv[1]] = None; from lowsuper.check.command import main"
+    command = [sys.executable, "-c", f"{program}; sys.exit(main(['a.ini']))"]
+    for name, status in ((package, 78), ("nothing", 0)):
+        done = subprocess.run(
+            [*command, name], cwd=tmp_path, capture_output=True, text=True, check=False
+        )
+        assert done.returncode == status, done.stderr
+        assert (f"the Python package {package}" in done.stdout) == (status == 78)
+        assert "hush" not in done.stdout
+
+
+def test_file_of_another_machine_gets_warnings(check):
+    text = "[machine]\nhostname = x\n[lowsuper]\nlogto = /nope/x\n[daemon:a]\ncommand = /nope/y\n"
+    status, shown = check(text)
+    assert status == 0
+    assert shown.endswith("a: 1 daemon, no errors, 2 warnings\n")
+    assert shown.count("; unless the machine of [machine] has it\n") == 2
+    status, shown = check(text.partition("[lowsuper]\n")[2].join(("[lowsuper]\n", "")))
+    assert status == 78
+
+
+def test_blank_of_copied_text_is_named(check):
+    shown = check("[daemon:a]\ncommand = sleep\xa01\n")[1]
+    assert "; what looks like a blank is a no-break space, as in copied text\n" in shown

@@ -1,0 +1,244 @@
+"""`lowsuper.launch`: daemons for as long as a `with` lasts."""
+
+from __future__ import annotations
+
+import os
+import select
+import signal
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+
+import lowsuper
+from lowsuper.client.launch import write_sections
+from tests.support.masters import DEADLINE, is_alive, needs_root
+
+WEB = '[daemon:web]\ncommand = sh -c "echo at %(run-address); exec sleep 1000"\n'
+LATE = "[daemon:late]\ncommand = sh -c 'echo $$ > {}; exec sleep 1000'\nready = file:/no/such\n"
+
+
+@pytest.fixture
+def file(tmp_path):
+    path = tmp_path / "services.ini"
+    path.write_text(WEB)
+    return path
+
+
+def wait_end(pid):
+    """Wait until a process that is not ours has ended."""
+    try:
+        pidfd = os.pidfd_open(pid)
+    except ProcessLookupError:
+        return
+    try:
+        assert select.select([pidfd], [], [], DEADLINE)[0], f"{pid} did not end"
+    finally:
+        os.close(pidfd)
+
+
+def parent_of(pid):
+    return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+
+
+def test_file_gives_a_client_and_leaves_nothing(file):
+    with lowsuper.launch(file) as master:
+        assert isinstance(master, lowsuper.Client)
+        web = master.status()["web"]
+        assert (web.state, web.ready, is_alive(web.pid)) == ("running", True, True)
+        assert master.logs("web") == [f"at {master.address}"]
+        front = parent_of(master.pid)
+        Path(master.directory, "of-a-daemon").mkdir()
+    assert not is_alive(web.pid)
+    assert not is_alive(master.pid)
+    assert not is_alive(front)
+    assert not Path(master.directory).exists()
+
+
+@pytest.mark.parametrize("name", ["n" * 100, "ein Dienst für Tests"])
+def test_file_may_have_any_name(tmp_path, name):
+    file = tmp_path / f"{name}.ini"
+    file.write_text(WEB)
+    with lowsuper.launch(file) as master:
+        assert master.status()["web"].ready
+
+
+def test_description_tells_what_became_of_each_daemon():
+    crashing = {"command": "sh -c 'echo oops; read _ < $GATE; exit 3'", "restart": "never"}
+    crashing["env"] = {"GATE": "%(run-dir)/gate"}
+    made = {"command": "mkfifo %(run-dir)/gate", "type": "oneshot"}
+    sections = {"made": made, "good": "sleep 1000", "bad": {**crashing, "requires": "made"}}
+    with lowsuper.launch(sections) as master:
+        Path(master.directory, "gate").write_text("\n")
+        master.wait("bad", "stopped", timeout=DEADLINE)
+        assert master.describe() == {
+            "made": "done, exited with 0",
+            "good": "up",
+            "bad": "given up, exited with 3\noops",
+        }
+        os.kill(master.status()["good"].pid, signal.SIGKILL)
+        master.wait("good", "running", past={"good": 1}, timeout=DEADLINE)
+        assert master.describe()["good"] == "up; last exit: was killed by SIGKILL (9)"
+    assert master.describe().keys() == {"master"}  # which is gone
+
+
+def test_several_of_one_file_do_not_meet(file):
+    with lowsuper.launch(file) as one, lowsuper.launch(str(file)) as two:
+        assert one.status()["web"].pid != two.status()["web"].pid
+        assert one.address != two.address
+        assert one.directory != two.directory
+        one.shutdown()  # which is no fault
+        assert two.status()["web"].state == "running"
+
+
+def test_text_and_dictionary_are_configurations(tmp_path):
+    with lowsuper.launch(WEB) as master:
+        assert master.logs("web") == [f"at {master.address}"]
+    words = [sys.executable, "-c", "import sys, time; print(sys.argv[1:]); time.sleep(1000)"]
+    sections = {
+        "lowsuper": {"env": {"A": "1", "B": "50%"}},
+        "plain": "sleep 1000",
+        "odd": {
+            "command": [*words, "it's 5%d", "%(run-dir)", ""],
+            "ready": "exec:grep -q it $LOGS/odd.log",
+            "env": {"LOGS": "%(run-dir)/.logs", "PYTHONUNBUFFERED": "1"},
+            "requires": ["plain"],
+        },
+    }
+    with lowsuper.launch(sections) as master:
+        assert master.logs("odd") == [str(["it's 5%d", master.directory, ""])]
+        environ = Path(f"/proc/{master.status()['plain'].pid}/environ").read_text().split("\0")
+        assert {"A=1", "B=50%"} <= set(environ)
+
+
+@pytest.mark.parametrize(
+    ("sections", "text"),
+    [
+        ({"web": "a\nb"}, "one line"),
+        ({"we]b": "a"}, "name of a daemon"),
+        ({"web": {"a=b": "c"}}, "cannot be a key"),
+    ],
+)
+def test_dictionary_that_cannot_be_written_is_refused(sections, text):
+    with pytest.raises(ValueError, match=text):
+        write_sections(sections)
+
+
+def test_daemon_that_fails_is_told_with_its_last_lines():
+    daemons = {"good": "sleep 1000", "bad": "sh -c 'echo my last words; exit 3'"}
+    sections = {name: {"command": each, "ready": "exec:true"} for name, each in daemons.items()}
+    sections["bad"]["ready"] = "exec:false"
+    with pytest.raises(lowsuper.LaunchError, match="bad is not ready") as caught:
+        lowsuper.launch(sections).__enter__()
+    assert caught.value.code == "not-ready"
+    assert caught.value.daemons.keys() == {"bad"}
+    assert "exited with 3" in caught.value.daemons["bad"]
+    assert "my last words" in str(caught.value)
+
+
+def test_daemon_that_is_late_and_file_that_is_wrong_are_told(tmp_path):
+    path = tmp_path / "pid"
+    with pytest.raises(lowsuper.LaunchError, match="late is not ready") as caught:
+        lowsuper.launch(LATE.format(path), timeout=0.5).__enter__()
+    assert caught.value.code == "not-ready"
+    assert not is_alive(int(path.read_text()))
+    with pytest.raises(lowsuper.LaunchError, match=r"services.ini:2: .*no such key") as caught:
+        lowsuper.launch("[daemon:web]\nno-such = 1\n").__enter__()
+    assert caught.value.code == "bad-configuration"
+
+
+def test_error_in_the_body_comes_through(file):
+    with pytest.raises(ZeroDivisionError), lowsuper.launch(file) as master:
+        _ = 1 // 0
+    assert not is_alive(master.pid)
+
+
+def test_what_the_file_says_of_its_master_does_not_hide_it(file, tmp_path):
+    options = f"instance = mine\nruntime-dir = {tmp_path}/run\ncontrol-socket = none\n"
+    file.write_text(f"[lowsuper]\n{options}daemonize = {tmp_path}/log\n{WEB}")
+    with lowsuper.launch(file) as one, lowsuper.launch(file) as two:
+        assert one.status()["web"].pid != two.status()["web"].pid
+    assert not (tmp_path / "run").exists()
+
+
+def test_process_in_front_that_was_killed_leaves_nothing(file):
+    launched = lowsuper.launch(file)
+    master = launched.__enter__()
+    pid = master.status()["web"].pid
+    os.kill(parent_of(master.pid), signal.SIGKILL)
+    wait_end(pid)
+    wait_gone(master.directory)
+    with pytest.raises(lowsuper.LaunchError, match="ended with -9"):
+        launched.__exit__(None, None, None)
+
+
+def test_master_that_was_killed_is_told(file):
+    launched = lowsuper.launch(file)
+    master = launched.__enter__()
+    pid = master.status()["web"].pid
+    os.kill(master.pid, signal.SIGKILL)
+    with pytest.raises(lowsuper.LaunchError) as caught:
+        launched.__exit__(None, None, None)
+    assert caught.value.code == "left-behind"
+    assert not is_alive(pid)
+
+
+KILLED = """
+import os, sys, lowsuper
+with lowsuper.launch(sys.argv[1]) as master:
+    if sys.argv[2:]:
+        os.fork() or os.read(int(sys.argv[2]), 1)  # a child that lives on
+    print(master.status()["web"].pid, master.directory, flush=True)
+    input()
+"""
+
+
+@pytest.mark.parametrize("forks", [False, True])
+def test_daemons_end_with_a_program_that_is_killed(file, forks):
+    reader, writer = os.pipe()
+    words = [sys.executable, "-c", KILLED, str(file), *[str(reader)] * forks]
+    with subprocess.Popen(
+        words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=[reader], text=True
+    ) as program:
+        os.close(reader)
+        pid, directory = program.stdout.readline().split()
+        program.kill()
+        program.wait()
+        wait_end(int(pid))
+    os.close(writer)  # the end of the child
+    wait_gone(directory)
+
+
+def wait_gone(path):
+    """Wait until the process that removes a directory last of all has done so."""
+    ended = threading.Event()
+    for _ in range(int(DEADLINE * 100)):
+        if not Path(path).exists():
+            return
+        ended.wait(0.01)
+    raise AssertionError(f"{path} is there")
+
+
+def test_daemons_end_with_a_program_that_is_killed_while_it_waits(tmp_path):
+    path, fifo = tmp_path / "services.ini", tmp_path / "fifo"
+    os.mkfifo(fifo)
+    path.write_text(LATE.format(fifo))
+    code = f"import lowsuper; lowsuper.launch({str(path)!r}, timeout=None).__enter__()"
+    with subprocess.Popen([sys.executable, "-c", code]) as program:
+        pid = int(fifo.read_text())
+        program.kill()
+    wait_end(pid)
+
+
+@needs_root
+def test_smart_daemon_and_that_of_another_user_end_too():
+    sections = {
+        "smart": {"command": "sleep 1000", "pidfile": "%(run-dir)/smart.pid", "daemonize": True},
+        "other": {"command": "sh -c 'echo hi > %(run-dir)/his; exec sleep 1000'", "uid": "nobody"},
+    }
+    with lowsuper.launch(sections) as master:
+        pids = [each.pid for each in master.status().values()]
+        assert int(Path(master.directory, "smart.pid").read_text()) == pids[0]
+    assert not any(map(is_alive, pids))

@@ -1,0 +1,158 @@
+"""The pytest plugin, by running pytest on small projects."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from tests.support.masters import DEADLINE, ROOT, is_alive, need
+
+SERVICES = """
+[daemon:web]
+command = sh -c "echo serving {0}; exec sleep 1000"
+"""
+SEEN = """
+import os
+from pathlib import Path
+
+def note(services):
+    web = services.status()["web"]
+    with open(Path(__file__).parent / "seen", "a") as file:
+        file.write(f"{web.pid} {services.address} {services.logs('web')[0]}\\n")
+"""
+
+
+@pytest.fixture
+def project(tmp_path):
+    """Return a function that runs pytest on some files, and returns its end and its output."""
+
+    def run(files, *options, code=0):
+        for name, text in {"seen.py": SEEN, "pytest.ini": "[pytest]\n", **files}.items():
+            path = tmp_path / name
+            path.parent.mkdir(exist_ok=True)
+            path.write_text(text)
+        drop = ("PYTEST_", "COV_", "CI", "BUILD_NUMBER")  # pytest says more in CI
+        env = {name: value for name, value in os.environ.items() if not name.startswith(drop)}
+        env |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(tmp_path)}
+        plugins = ("-p", "lowsuper.pytest_plugin", "-p", "xdist", "-p", "no:cacheprovider")
+        done = subprocess.run(
+            [sys.executable, "-m", "pytest", *plugins, *options],
+            cwd=tmp_path,
+            env=env,
+            capture_output=True,
+            text=True,
+            timeout=3 * DEADLINE,
+            check=False,
+        )
+        assert done.returncode == code, done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+    return run
+
+
+def read_seen(directory):
+    """Return pid, address and output of the daemon, as each test has seen it; all have ended."""
+    seen = [line.split(" ", 2) for line in (directory / "seen").read_text().splitlines()]
+    assert not any(is_alive(int(pid)) for pid, *_ in seen)
+    return seen
+
+
+def test_daemons_are_up_for_the_session_and_a_failure_shows_what_they_wrote(project, tmp_path):
+    test = "from seen import note\ndef test_one(services):\n    note(services)\n"
+    failing = test + "def test_two(services):\n    note(services)\n    assert 0\n"
+    files = {"services.ini": SERVICES.format("all"), "test_a.py": test, "test_b.py": failing}
+    output = project(files, code=1)
+    assert "1 failed, 2 passed" in output
+    assert "- Daemon web -" in output
+    assert "\nup\nserving all\n" in output
+    assert len({pid for pid, *_ in read_seen(tmp_path)}) == 1
+
+
+def test_daemons_are_up_for_each_module_with_the_nearest_file(project, tmp_path):
+    test = "from seen import note\ndef test_one(services):\n    note(services)\n"
+    files = {
+        "pytest.ini": "[pytest]\nlowsuper_scope = module\nlowsuper_file = mine.ini\n",
+        "mine.ini": SERVICES.format("above"),
+        "test_a.py": test,
+        "below/mine.ini": SERVICES.format("below"),
+        "below/test_b.py": test,
+        "other/test_c.py": test,
+    }
+    project(files)
+    seen = read_seen(tmp_path)
+    assert len({pid for pid, *_ in seen}) == 3
+    assert sorted(said for *_, said in seen) == ["serving above"] * 2 + ["serving below"]
+
+
+def test_each_worker_of_xdist_has_daemons_of_its_own(project, tmp_path):
+    test = "from seen import note\ndef test_one(services):\n    note(services)\n"
+    files = {f"test_{name}.py": test for name in "ab"}
+    project({"services.ini": SERVICES.format("all"), **files}, "-n", "2", "--dist", "each")
+    seen = read_seen(tmp_path)
+    assert len(seen) == 4
+    assert len({pid for pid, *_ in seen}) == len({address for _, address, _ in seen}) == 2
+
+
+def test_daemon_that_does_not_come_up_is_an_error_that_says_why(project):
+    text = "[daemon:web]\ncommand = sh -c 'echo no disk; exit 3'\nready = file:/no/such\n"
+    test = "def test_one(services):\n    pass\n"
+    output = project({"services.ini": text, "test_a.py": test}, code=1)
+    assert "web is not ready: " in output
+    assert output.count("    no disk\n") == 1
+    assert "launch.py" not in output  # no line of ours helps
+
+
+def test_fixture_of_ones_own_that_fails_shows_its_own_lines_only(project):
+    test = """
+import lowsuper, pytest
+@pytest.fixture
+def web():
+    with lowsuper.launch({"web": {"command": "false", "ready": "file:/no/such"}}) as master:
+        yield master
+def test_one(web):
+    pass
+"""
+    output = project({"test_a.py": test}, code=1)
+    assert "web is not ready: " in output
+    assert "with lowsuper.launch(" in output
+    assert "launch.py" not in output
+
+
+@pytest.mark.parametrize("scope", ["day", "package"])
+def test_scope_that_there_is_not_is_refused(project, scope):
+    output = project({"pytest.ini": f"[pytest]\nlowsuper_scope = {scope}\n"}, code=4)
+    assert f"lowsuper_scope = {scope}:" in output
+
+
+@pytest.mark.parametrize("value", ["30", "30.5", '"30"'])
+def test_timeout_in_native_toml_is_a_number_or_a_string(project, value):
+    files = {
+        "pyproject.toml": f"[tool.pytest]\nlowsuper_timeout = {value}\n",
+        "services.ini": SERVICES,
+        "test_a.py": "def test_a(services): pass\n",
+    }
+    project(files, "-c", "pyproject.toml")
+
+
+def test_plugin_works_with_the_distributions_pytest(tmp_path):
+    """Debian 12 has pytest 7.2 and pluggy 1.0."""
+    need(os.path.exists("/usr/bin/pytest-3"), "Debian's python3-pytest")
+    (tmp_path / "test_a.py").write_text("def test_a(): pass\n")
+    env = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = ["/usr/bin/pytest-3", "-p", "lowsuper.pytest_plugin"]
+    subprocess.run(command, cwd=tmp_path, env=env, check=True)
+
+
+def test_plugin_is_registered_and_loads_nothing():
+    project = tomllib.loads(Path(ROOT, "pyproject.toml").read_text())["project"]
+    name = project["entry-points"]["pytest11"]["lowsuper"]
+    assert hasattr(importlib.import_module(name), "services")
+    code = f"import sys, pytest, {name}; print(*(n for n in sys.modules if 'lowsuper' in n))"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    assert set(done.stdout.split()) - {"_editable_skbc_lowsuper"} == {"lowsuper", name}

@@ -1,0 +1,128 @@
+"""What each run has for itself: name, address, directory, and ports that are free."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import lowsuper
+from tests.support.masters import DEADLINE, RUNTIME
+
+PORTS = """
+[lowsuper]
+run-env = PORTS=%(port:web) %(port:admin) %(port:fixed)
+run-env = OWN=%(run-address) %(run-dir)
+
+[daemon:other]
+command = sh -c "echo $WEB; exec sleep 1000"
+env = WEB=%(port:web)
+
+[daemon:web]
+command = python3 -c "import socket; s = socket.socket(fileno=3); s.accept(); s.accept()"
+listen = 127.0.0.1:0
+listen = %(run-address):0 admin
+ready = tcp:127.0.0.1:%(port:web)
+
+[daemon:fixed]
+command = sleep 1000
+listen = %(run-address):7000
+"""
+
+
+@pytest.fixture
+def begin(tmp_path):
+    """Return a function that starts `run FILE -- COMMAND` with pipes."""
+    path = tmp_path / "services.ini"
+
+    def act(text, *command):
+        path.write_text(text)
+        return subprocess.Popen(
+            [sys.executable, "-m", "lowsuper", "run", str(path), "--", *command],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            text=True,
+            env={RUNTIME: f"{tmp_path}/.run", **os.environ},
+        )
+
+    return act
+
+
+def test_command_and_daemons_know_ports_that_are_free(begin):
+    with begin(PORTS, "sh", "-c", 'echo "$PORTS $OWN"; ls -d ${OWN#* }') as run:
+        output, log = run.communicate(timeout=3 * DEADLINE)
+    assert run.returncode == 0, log
+    web, admin, fixed, address, directory, listed = output.split()
+    assert len({web, admin, "0"}) == 3
+    assert fixed == "7000"
+    assert re.fullmatch(r"127\.[1-9]\d*\.\d+\.\d+", address)
+    assert directory == listed
+    assert not Path(directory).exists()
+    assert web in log.splitlines()  # what the other daemon said
+
+
+def test_runs_of_one_file_at_the_same_time_do_not_meet(begin):
+    text = PORTS.replace("[lowsuper]", "[lowsuper]\ninstance = mine")
+    ask = "import lowsuper; print(lowsuper.connect().status()['web'].pid)"
+    command = ("sh", "-c", f'echo $PORTS $OWN $({sys.executable} -c "{ask}"); read line')
+    with begin(text, *command) as one, begin(text, *command) as two:
+        seen = [run.stdout.readline().split() for run in (one, two)]
+        ends = [run.communicate("\n", timeout=3 * DEADLINE) for run in (one, two)]
+    assert [one.returncode, two.returncode] == [0, 0], ends
+    assert seen[0][2] == seen[1][2] == "7000"
+    for mine, others in zip(*seen, strict=True):
+        assert mine != others or mine == "7000"
+
+
+def test_port_stays_the_same_over_a_reload():
+    with lowsuper.launch(PORTS) as master:
+        (before,) = master.logs("other")
+        assert master.environ["PORTS"].split()[0] == before
+        path = Path(master.hello()["files"][0])
+        path.write_text("\n".join(reversed(PORTS.split("\n\n"))))  # other lines before it
+        assert not any(master.diff().values())
+
+
+@pytest.mark.parametrize(
+    ("line", "text"),
+    [
+        ("run-env = no-value", "run-env=no-value: is not NAME=value"),
+        ("run-env = A=" + "x" * 7000, "is longer than 6000 bytes"),
+    ],
+)
+def test_what_cannot_be_exported_is_refused(begin, line, text):
+    with begin(f"[lowsuper]\n{line}\n", "true") as run:
+        _, log = run.communicate(timeout=DEADLINE)
+    assert run.returncode == 78
+    assert text in log
+
+
+def test_address_that_is_not_here_is_refused(begin):
+    with begin("[daemon:web]\ncommand = true\nlisten = 192.0.2.1:0\n", "true") as run:
+        _, log = run.communicate(timeout=DEADLINE)
+    assert run.returncode == 78
+    assert "listen=192.0.2.1:0: Cannot assign requested address" in log
+
+
+def test_run_without_a_place_for_a_directory_goes_on(begin, monkeypatch):
+    monkeypatch.setenv("TMPDIR", "/proc/self")
+    with begin("[uwsgi]\nattach-daemon = sleep 1000\n", "echo", "hi") as run:
+        output, log = run.communicate(timeout=DEADLINE)
+    assert (run.returncode, output) == (0, "hi\n"), log
+    with pytest.raises(lowsuper.LaunchError, match="set TMPDIR to a directory"):
+        lowsuper.launch("[daemon:web]\ncommand = sleep 1000\n").__enter__()
+
+
+def test_records_of_smart_daemons_of_the_run_go_with_it(begin):
+    text = "[uwsgi]\nsmart-attach-daemon2 = %(run-dir)/x.pid sleep 1000\nrun-env = OWN=%(run-dir)\n"
+    with begin(text, "sh", "-c", "ls $OWN/.state; echo $OWN") as run:
+        output, log = run.communicate(timeout=DEADLINE)
+    assert run.returncode == 0, log
+    *records, directory = output.split()
+    assert {name.partition("-")[0] for name in records} == {"x.pid"}
+    assert not Path(directory).exists()

@@ -1,0 +1,474 @@
+"""Clients of the control socket that are slow, broken, greedy or malicious.
+
+The server is the real one, on a loop of its own that the test runs turn by turn; what is behind it
+is a stage. The last tests do the same to a real master.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import select
+import socket
+import struct
+import time
+
+import pytest
+
+from lowsuper.control import server
+from lowsuper.control.permissions import ClientIdentity
+from lowsuper.control.protocol import MAX_REQUEST_BYTES
+from lowsuper.core.daemon import Backoff
+from lowsuper.core.events import ControlCommand
+from lowsuper.core.report.log_events import DaemonStarted
+from tests.bench.figure_control import ServerHarness, measure
+from tests.support.control import Client, socket_of
+from tests.support.masters import DEADLINE, NOBODY, needs_root
+
+STATUS = b'{"do":"status"}\n'
+
+
+@pytest.fixture
+def site():
+    made = ServerHarness(5)
+    yield made
+    made.close()
+
+
+def has_work(site) -> bool:
+    return bool(select.select([site.loop._epoll], [], [], 0)[0])
+
+
+def run(site, turns: int = 1000) -> None:
+    """Run turns until the server has nothing to do; it must come to that."""
+    for _ in range(turns):
+        if not has_work(site):
+            return
+        site.turn()
+    raise AssertionError("the server does not come to rest")
+
+
+def read(client) -> bytes:
+    """Return what has come; b"" where nothing has, or the end has."""
+    found = b""
+    with contextlib.suppress(BlockingIOError, ConnectionResetError):
+        while data := client.recv(1 << 20):
+            found += data
+    return found
+
+
+def is_closed(client) -> bool:
+    try:
+        return client.recv(1, socket.MSG_PEEK) == b""
+    except BlockingIOError:
+        return False
+    except ConnectionResetError:
+        return True
+
+
+def send(client, data: bytes) -> int:
+    """Send as much as the socket takes."""
+    try:
+        return client.send(data)
+    except (BlockingIOError, BrokenPipeError, ConnectionResetError):
+        return 0
+
+
+def assert_serves(site) -> None:
+    """Another client is served as ever."""
+    with site.connect() as client:
+        client.send(STATUS)
+        run(site)
+        assert len(json.loads(read(client))["daemons"]) == 5
+    run(site)
+
+
+def test_half_a_line_waits_and_costs_nothing(site):
+    with site.connect() as client:
+        client.send(STATUS[:7])
+        run(site)
+        assert read(client) == b""
+        assert_serves(site)
+        assert not has_work(site)
+        client.send(STATUS[7:])
+        run(site)
+        assert json.loads(read(client))["ok"] is True
+
+
+def test_line_byte_by_byte_is_a_line(site):
+    with site.connect() as client:
+        for at in range(len(STATUS)):
+            client.send(STATUS[at : at + 1])
+            run(site)
+        assert json.loads(read(client))["ok"] is True
+
+
+def test_line_of_100_mb_is_refused_as_soon_as_it_is_too_long(site):
+    sent = 0
+    with site.connect() as client:
+        while sent < 100 << 20 and not is_closed(client):
+            taken = send(client, b"x" * (1 << 20))
+            sent += taken
+            run(site)
+            if b"longer than" in read_once(client):
+                break
+        assert sent < 1 << 20
+    run(site)
+    assert_serves(site)
+
+
+def read_once(client) -> bytes:
+    with contextlib.suppress(BlockingIOError, ConnectionResetError):
+        return client.recv(1 << 16, socket.MSG_PEEK)
+    return b""
+
+
+@pytest.mark.parametrize("extra", [-1, 0])
+def test_longest_line_is_taken_and_one_byte_more_is_not(site, extra):
+    line = b'{"do":"status"' + b" " * (MAX_REQUEST_BYTES - 16 + extra) + b"}\n"
+    assert len(line) == MAX_REQUEST_BYTES + extra
+    with site.connect() as client:
+        client.send(line)
+        run(site)
+        assert json.loads(read(client))["ok"] is True
+        assert not is_closed(client)
+        client.send(b"x" + line if extra == 0 else b"x" * MAX_REQUEST_BYTES)
+        run(site)
+        assert json.loads(read(client))["error"] == "bad-request"
+        assert is_closed(client)
+
+
+@pytest.mark.timing
+def test_lines_without_end_are_answered_in_turn_while_others_are(site):
+    with site.connect() as greedy:
+        greedy.send(b"x\n" * 20000)
+        site.turn()
+        with site.connect() as client:
+            client.send(STATUS)
+            found = b""
+            for _ in range(40):
+                site.turn()
+                found += read(client)
+                if found.endswith(b"\n"):
+                    break
+            assert json.loads(found)["ok"] is True
+        assert max(site.work) < 0.05
+    run(site, 5000)
+
+
+@pytest.mark.timing
+def test_empty_lines_take_no_time(site):
+    with site.connect() as client:
+        client.send(b"\n" * 60000 + STATUS)
+        run(site)
+        assert json.loads(read(client))["ok"] is True
+        assert max(site.work) < 0.05
+
+
+@pytest.mark.parametrize(
+    "request_", [STATUS, b'{"do":"events"}\n', b'{"do":"wait","names":["*"],"for":"stopped"}\n']
+)
+def test_client_that_goes_at_any_byte_leaves_nothing(site, request_):
+    before = len(os.listdir("/proc/self/fd"))
+    for at in range(len(request_) + 1):
+        for half in (False, True):
+            client = site.connect()
+            client.send(request_[:at])
+            if half:
+                run(site)
+            client.close()
+            run(site)
+    assert len(os.listdir("/proc/self/fd")) == before
+    assert not site.server._connections
+    assert not site.server._users
+    assert not site.answers._events.has_subscribers
+    waiters = site.answers._waiters
+    assert not waiters._waiters
+    assert not waiters._watchers
+    assert not site.loop._timers
+
+
+def test_client_that_shuts_its_side_gets_its_answer(site):
+    with site.connect() as client:
+        client.send(STATUS)
+        client.shutdown(socket.SHUT_WR)
+        run(site)
+        assert json.loads(read(client))["ok"] is True
+        assert is_closed(client)
+
+
+def test_request_of_a_client_that_is_gone_is_done(site):
+    client = site.connect()
+    client.send(b'{"do":"stop","names":["web1"]}\n')
+    client.close()
+    run(site)
+    assert site.stage.posted == [ControlCommand("stop", ("web1",), "uid 0")]
+
+
+def test_client_that_never_reads_keeps_one_answer_and_nobody(site):
+    with site.connect() as client:
+        sent = 1
+        while sent:
+            sent = send(client, STATUS * 100)
+            run(site)
+        kept = sum(map(len, next(iter(site.server._connections.values())).out))
+        assert kept < 64 * 1024
+        assert_serves(site)
+        assert not has_work(site)
+        assert read(client)
+        run(site)
+        assert read(client)
+
+
+def test_slow_reader_of_events_loses_some_and_is_told_how_many(site):
+    with site.connect() as client:
+        client.send(b'{"do":"events"}\n')
+        run(site)
+        for number in range(10000):
+            site.answers.on_log_event("web1", DaemonStarted("web1", number, 0, 0, "cgroup"))
+            if number % 1000 == 0:
+                run(site)
+        run(site)
+        lines = b""
+        while data := read(client):
+            lines += data
+            run(site)
+        told = [json.loads(line) for line in lines.splitlines()[1:]]
+    pids = [each["pid"] for each in told if each["event"] == "DaemonStarted"]
+    lost = sum(each["count"] for each in told if each["event"] == "lost")
+    assert pids == sorted(pids)
+    assert pids[-1] == 9999
+    assert lost > 0
+    assert len(pids) + lost == 10000
+
+
+def test_wait_misses_nothing_whenever_it_happens(site, monkeypatch):
+    monkeypatch.setattr(server, "TIME_BUDGET", 1)  # one step a turn
+    states = site.stage.states
+    up = states["web1"]
+    for turns in range(12):
+        states["web1"] = Backoff(1, 1, 9)
+        with site.connect() as client:
+            client.send(b'{"do":"wait","names":["*"],"for":"running"}\n')
+            for _ in range(turns):
+                if has_work(site):
+                    site.turn()
+            states["web1"] = up
+            site.answers.on_state_changed("web1", up)
+            run(site)
+            assert json.loads(read(client))["ok"] is True, f"after {turns} turns"
+        run(site)
+
+
+def test_descriptors_that_are_sent_along_are_closed(site):
+    read_fd, write_fd = os.pipe()
+    before = len(os.listdir("/proc/self/fd"))
+    with site.connect() as client:
+        fds = struct.pack("i", write_fd)
+        client.sendmsg([STATUS], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, fds)])
+        os.close(write_fd)
+        run(site)
+        assert json.loads(read(client))["ok"] is True
+        assert len(os.listdir("/proc/self/fd")) == before - 1 + 2
+        # The last writer is gone: nobody holds what was sent.
+        assert os.read(read_fd, 1) == b""
+    run(site)
+    os.close(read_fd)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        b"\0" * 100,
+        b"\xff\xfe{}",
+        b"[" * 60000,
+        b'{"a":' * 10000,
+        b'{"do":"wait","names":["web1"],"timeout":' + b"1" * 60000 + b"}",
+        b'{"do":"status","do":"nope"}',
+        b'{"do":"status","names":["\\ud800"]}',
+        b'{"do":"status","names":[' + b",".join([b'"' + b"*a" * 20 + b'"'] * 900) + b"]}",
+    ],
+    ids=lambda line: line[:30].decode("ascii", "backslashreplace"),
+)
+def test_nonsense_is_refused_and_the_next_line_is_answered(site, line):
+    with site.connect() as client:
+        client.send(line + b"\n" + b'{"do":"hello"}\n')
+        run(site)
+        refusal, hello = map(json.loads, read(client).splitlines())
+        assert refusal["ok"] is False
+        assert refusal["error"] in ("bad-request", "unknown-verb", "unknown-name")
+        assert hello["ok"] is True
+    run(site)
+    assert_serves(site)
+
+
+@pytest.mark.parametrize("verb", ["why", "logs"])
+def test_pattern_for_one_daemon_of_a_master_without_any_is_refused(verb):
+    site = ServerHarness(0)
+    with site.connect() as client:
+        client.send(b'{"do":"%s","name":"*"}\n' % verb.encode())
+        run(site)
+        assert json.loads(read(client))["message"] == f'{verb} is about one daemon; "*" is none'
+    site.close()
+
+
+def test_everything_that_can_be_sent_is_answered(site):
+    """Whatever bytes come, each line gets one answer, and the server lives on."""
+    import random
+
+    dice = random.Random(11)
+    text = b"""{"do": "status" "wait" } , "names": ["web1"] \0 1e9 "for": "stopped" [ ] "timeout": 0
+        null "why" "name": "logs" "web1" \xc3 "\\u true"""
+    words = [*text.split(), b" "]
+    for _ in range(500):
+        line = b"".join(dice.choice(words) for _ in range(dice.randrange(1, 9)))
+        with site.connect() as client:
+            client.send(line + b"\n")
+            run(site)
+            found = read(client)
+            assert (found != b"") == (line.strip() != b""), line
+            for each in found.splitlines():
+                assert isinstance(json.loads(each)["ok"], bool)
+        run(site)
+
+
+# Who it is.
+
+
+def test_verbs_that_a_peer_may_not_ask_are_refused_one_by_one(site):
+    ours, theirs = socket.socketpair()
+    peer = ClientIdentity(1, NOBODY, frozenset(("status", "hello")))
+    site.server.add_client(socket.socket(fileno=theirs.detach()), peer)
+    ours.setblocking(False)
+    with ours:
+        ours.send(b'{"do":"stop","names":["web1"]}\n' + STATUS + b'{"do":"shutdown"}\n')
+        run(site)
+        answers = [json.loads(line) for line in read(ours).splitlines()]
+    run(site)
+    assert [each.get("error") for each in answers] == ["not-permitted", None, "not-permitted"]
+    assert site.stage.posted == []
+
+
+# In numbers.
+
+
+@pytest.mark.timing
+def test_turns_stay_short_while_a_hundred_clients_ask_for_a_thousand_daemons():
+    best = min(max(measure(1000, 100).work) for _ in range(3))
+    assert best < 0.02, "see figure_control.py for the figure; this bound is for busy machines"
+
+
+def test_one_client_of_many_is_answered_soon(site):
+    clients = [site.connect() for _ in range(100)]
+    for client in clients:
+        client.send(STATUS * 20)
+    begun = len(site.turns)
+    run(site, 5000)
+    assert all(read(client).count(b"\n") == 20 for client in clients)
+    assert len(site.turns) - begun > 5, "all of it was done in one turn"
+    for client in clients:
+        client.close()
+    run(site)
+
+
+# Against a master.
+
+
+def ask(path: str, *requests: bytes) -> list[dict]:
+    with Client(path) as client:
+        answers = []
+        for request in requests:
+            client.send(request)
+            answers.append(client.next())
+        return answers
+
+
+def test_ten_thousand_connections_do_no_harm(masters):
+    master = masters.start("attach-daemon2 = name=web,cmd=sleep 1000")
+    path = socket_of(masters)
+    open_ones: list[socket.socket] = []
+    refused = 0
+    try:
+        for _ in range(10000):
+            client = socket.socket(socket.AF_UNIX)
+            open_ones.append(client)
+            client.connect(path)  # waits where too many wait to be let in
+            client.settimeout(DEADLINE)
+            if len(open_ones) > 300:
+                first = open_ones.pop(280)
+                first.close()
+        for client in open_ones[server.MAX_CONNECTIONS : server.MAX_CONNECTIONS + 5]:
+            refused += json.loads(client.recv(4096))["error"] == "too-many"
+    finally:
+        for client in open_ones:
+            client.close()
+    assert refused == 5
+    for _ in range(1000):  # each is a turn or more for those that are gone
+        assert [each["ok"] for each in ask(path, STATUS)] == [True]
+        fds = len(os.listdir(f"/proc/{master.pid}/fd"))
+        if fds < 40:
+            break
+    assert fds < 40
+    assert master.stop() == 0
+
+
+@needs_root
+def test_wrong_uid_is_let_in_only_as_far_as_the_configuration_says(open_masters):
+    def ask_as(uid: int, gid: int, verb: bytes, groups=()) -> dict:
+        read_fd, write_fd = os.pipe()
+        child = os.fork()
+        if child == 0:
+            try:
+                os.setgroups(groups)
+                os.setresgid(gid, gid, gid)
+                os.setresuid(uid, uid, uid)
+                try:
+                    found = ask(socket_of(open_masters), b'{"do":"%s"}\n' % verb)[0]
+                except PermissionError:
+                    found = {"error": "EACCES"}
+                os.write(write_fd, json.dumps(found).encode())
+            finally:
+                os._exit(0)
+        os.close(write_fd)
+        data = b""
+        while piece := os.read(read_fd, 65536):
+            data += piece
+        os.close(read_fd)
+        os.waitpid(child, 0)
+        return json.loads(data)
+
+    text = "attach-daemon2 = name=web,cmd=sleep 1000\n"
+    master = open_masters.start(text)
+    assert ask_as(NOBODY, NOBODY, b"status")["error"] == "EACCES"
+    assert master.stop() == 0
+    rules = "control-allow = nobody read\ncontrol-allow = @4000 shutdown\n"
+    master = open_masters.start(text + rules)
+    assert ask_as(NOBODY, NOBODY, b"status")["ok"] is True
+    assert ask_as(NOBODY, NOBODY, b"shutdown")["error"] == "not-permitted"
+    assert ask_as(NOBODY, NOBODY, b"reload")["error"] == "not-permitted"
+    assert ask_as(4001, 4001, b"status")["error"] == "not-permitted"
+    assert ask_as(4001, 4001, b"status", [4000])["error"] == "not-permitted"
+    assert ask_as(4001, 4001, b"shutdown", [4000])["ok"] is True
+    assert master.wait() == 0
+
+
+def test_reload_that_takes_daemons_away_in_the_midst_of_an_answer_harms_nobody(masters):
+    long = "x" * 20_000  # so that the answer is more than a socket holds
+    line = "attach-daemon2 = name=web{},cmd=sh -c 'exec sleep 1000' {}\n"
+    master = masters.start("".join(line.format(number, long) for number in range(40)))
+    with Client(socket_of(masters)) as slow, Client(socket_of(masters)) as other:
+        slow.send(STATUS)
+        select.select([slow.socket], [], [], DEADLINE)  # it has begun to answer
+        masters.write(line.format(0, long))
+        assert len(other.done("apply")["names"]) == 39
+        # Those that leave are there until they have ended.
+        deadline = time.monotonic() + DEADLINE
+        while [each["name"] for each in other.done("status")["daemons"]] != ["web0"]:
+            assert time.monotonic() < deadline
+        found = slow.next()
+        assert found is not None
+        names = [each["name"] for each in found["daemons"]]
+        assert names == [f"web{number}" for number in range(len(names))]
+        assert len(names) < 40
+    assert master.stop() == 0

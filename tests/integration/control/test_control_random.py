@@ -1,0 +1,337 @@
+"""Clients who ask one real master for everything at once, and what must be true when they are gone.
+
+Several of them start, stop, signal and kill daemons, and have it read one configuration after the
+other, all by chance. Then the first configuration comes back, and everything must be as it was.
+
+`SEED=n pytest THIS_FILE` makes the same choices again; at which
+moments they meet is another matter. With LOWSUPER_EFFORT=20 the same master goes through it 20
+times.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import re
+import select
+import signal
+import threading
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import lowsuper
+from tests.integration.pidfile.test_smart_idle import settle
+from tests.support.control import Client, socket_of
+from tests.support.effort import times
+from tests.support.masters import (
+    DEADLINE,
+    IS_ROOT,
+    NOBODY,
+    children_of,
+    describe,
+    members_of,
+    name_of,
+    read_environ,
+    wait_gone,
+)
+from tests.support.smart_daemons import SOLE
+
+SEED = int(os.environ.get("SEED", "0")) or random.SystemRandom().randrange(1 << 32)
+CLIENTS = 4
+OPERATIONS = 60  # of each of them in a round
+ROUNDS = times(1)
+SOON = DEADLINE - 2  # so that the master says who is late before the client gives up
+PLAIN, SMART = "abcde", "xy"
+REFUSALS = {"not-possible", "unknown-name", "failed", "timeout"}
+
+ALONE = f"command = {SOLE} {{T}}/NAME end=TERM"
+CALM = {
+    ALONE: 1,
+    f"command = {SOLE} {{T}}/NAME\nstop_timeout = 0.1s": 1,
+    "command = {D}/double_fork.sh": 2,
+    "command = {D}/setsid_children.sh\nstop_timeout = 0.1s": 4,
+}
+"""Daemons that come to rest, and how many processes each has then."""
+
+WILD = (
+    *CALM,
+    "command = sh -c 'sleep 0.02; exit 1'\nbackoff = 1ms..50ms",
+    "command = sh -c 'exit 1'\nbackoff = 1ms..1ms\nmax_restarts = 5/60s",
+    "command = {D}/leaves_children.sh\nbackoff = 10ms..50ms",
+    "command = /nonexistent/program\nbackoff = 1ms..20ms",
+    "command = sleep 1000\nready = file:{T}/never\nstart_timeout = 0.1s\nbackoff = 1ms..1ms",
+    "command = true\ntype = oneshot",
+)
+LOGS = ("", "log = ring", "log = {T}/NAME.log", "log = {T}/NAME.log\nlog_maxsize = 1M")
+
+
+def pick_config(dice: random.Random, kinds: dict[str, str]) -> str:
+    """Return a configuration of these daemons, whose processes are known by the variable WHO."""
+    names = list(kinds)
+    return "".join(
+        pick_daemon(dice, name, kind, names[:place])
+        for place, (name, kind) in enumerate(kinds.items())
+    )
+
+
+def pick_daemon(dice: random.Random, name: str, kind: str, before: list[str]) -> str:
+    lines = [f"[daemon:{name}]", kind, f"env = WHO={name}"]
+    if name in SMART:
+        lines += ["pidfile = {T}/NAME.pid", "daemonize = true"]
+    lines += [dice.choice(LOGS), dice.choice(("", "groups = odd"))]
+    if before and dice.random() < 0.3:
+        lines.append(f"requires = {dice.choice(before)}")
+    if IS_ROOT and ("sleep" in kind or "children" in kind):
+        lines.append(dice.choice(("", "ns_pid = true", f"uid = {NOBODY}\ngid = {NOBODY}")))
+    return "\n".join(lines).replace("NAME", name) + "\n"
+
+
+class Site:
+    """A master, and what was asked of it."""
+
+    def __init__(self, masters, seed: int):
+        dice = random.Random(seed)
+        kinds = {name: dice.choice(list(CALM)) for name in PLAIN} | dict.fromkeys(SMART, ALONE)
+        self.counts = {name: CALM[kind] for name, kind in kinds.items()}
+        # On a busy machine some would have their next process prepared by the end, and others not.
+        calm = {name: f"{kind}\nquick_restart = false" for name, kind in kinds.items()}
+        self.text = pick_config(dice, kinds | {name: calm[name] for name in PLAIN})
+        self.masters, self.master = masters, masters.start(self.text)
+        self.path = socket_of(masters)
+        self.writing = threading.Lock()
+        self.done: list[str] = []
+
+    def write(self, text: str) -> None:
+        with self.writing:
+            self.masters.write(text)
+
+    def find_all(self) -> set[int]:
+        """Return all processes of the master; its guard has no environment to be known by."""
+        return {*self.master.family(), *children_of(self.master.pid)}
+
+    def find_processes(self) -> dict[str, set[int]]:
+        """Return the processes of each daemon, by their environment, and its own as ""."""
+        found: dict[str, set[int]] = {"": set()}
+        for pid in self.find_all():
+            words = read_environ(str(pid)).split(b"\0")
+            who = next((word[4:].decode() for word in words if word.startswith(b"WHO=")), "")
+            found.setdefault("" if name_of(pid).startswith("lowsuper") else who, set()).add(pid)
+        return found
+
+    def find_clashes(self) -> list[str]:
+        """Return the daemons that ran beside themselves at any time."""
+        journals = [self.masters.directory / name for name in self.counts]
+        return [path.name for path in journals if path.exists() and "clash" in path.read_text()]
+
+    def restart(self) -> None:
+        """Restart all daemons: what was just started, or found, takes other descriptors."""
+        with Client(self.path) as client:
+            runs = client.done("restart", "*")["runs"]
+            client.wait("ready", "*", past=runs, timeout=SOON)
+        self.expect_order()
+
+    def expect_order(self) -> None:
+        """Wait until everything is as the first configuration says."""
+        end = time.monotonic() + DEADLINE
+        with Client(self.path) as client:
+            while wrong := self.find_wrong(client):
+                assert time.monotonic() < end, wrong
+                self.master._read(0.05)
+
+    def find_wrong(self, client: Client) -> str:
+        """Return what is not as the configuration says, or ""."""
+        daemons = {each["name"]: each for each in client.done("status")["daemons"]}
+        assert list(daemons) == list(self.counts)
+        processes = self.find_processes()
+        own = Counter(map(name_of, processes.pop("")))
+        if own["lowsuper-guard"] > 1:
+            return f"{own}"
+        for name, each in daemons.items():
+            pids = processes.pop(name, set())
+            if each["state"] not in ("running", "ready") or each["pid"] not in pids:
+                return f"{each} has {describe(pids)}"
+            if len(pids) != self.counts[name]:
+                return f"{name} is not {self.counts[name]} processes: {describe(pids)}"
+            if each["leaf"] and not pids <= members_of(Path(each["leaf"])):
+                return f"{name} is not in {each['leaf']}: {describe(pids)}"
+        if processes:
+            return f"nobody's: {processes}"
+        leaves = {each["leaf"] for each in daemons.values() if each["leaf"]}
+        there = {str(path) for base in self.masters.cgroups() for path in base.glob("*/*/")}
+        return "" if there <= leaves else f"cgroups of nobody: {there - leaves}"
+
+
+class Troublemaker:
+    """One of the clients; what it does depends on the seed alone."""
+
+    def __init__(self, site: Site, seed: str):
+        self.site, self.dice = site, random.Random(seed)
+        self.client = Client(site.path)
+
+    def run(self) -> None:
+        choices = {
+            self.ask: 8, self.wait: 3, self.look: 2, self.send: 2, self.kill: 3, self.steer: 3,
+            self.configure: 3, self.load: 2, self.leave: 1, self.pause: 3,
+        }  # fmt: skip
+        with self.client:
+            for _ in range(OPERATIONS):
+                (act,) = self.dice.choices(list(choices), choices.values())
+                self.note(act.__name__)
+                act()
+
+    def note(self, *words: object) -> None:
+        self.site.done.append(" ".join(map(str, words)))
+
+    def pick_names(self) -> list[str]:
+        if self.dice.random() < 0.2:
+            return [self.dice.choice(("*", "[a-c]", "odd", "nobody"))]
+        return self.dice.sample(PLAIN + SMART, self.dice.choice((1, 1, 2, 3)))
+
+    def request(self, verb: str, *names: str, **fields) -> None:
+        self.note(verb, *names, fields)
+        found = self.client.ask(verb, *names, **fields)
+        assert found["ok"] or found["error"] in REFUSALS, found
+
+    # What it does.
+
+    def ask(self) -> None:
+        verb = self.dice.choice(
+            ("start", "start", "stop", "restart", "try-restart", "reset-failed")
+        )
+        self.request(verb, *self.pick_names())
+
+    def wait(self) -> None:
+        goal = self.dice.choice(("running", "ready", "stopped", "exited"))
+        timeout = self.dice.choice((0, 0.01, 0.1))
+        self.request("wait", *self.pick_names(), **{"for": goal, "timeout": timeout})
+
+    def look(self) -> None:
+        verb = self.dice.choice(("status", "why", "logs", "diff"))
+        named = {} if verb in ("status", "diff") else {"name": self.dice.choice(PLAIN + SMART)}
+        self.request(verb, **named)
+
+    def send(self) -> None:
+        number = self.dice.choice(("HUP", "TERM", "KILL", "USR1"))
+        self.request("signal", *self.pick_names(), signal=number)
+
+    def kill(self) -> None:
+        """Kill any process of the master's, its guard and its other helpers among them."""
+        pids = sorted(self.site.find_all())
+        if not pids:
+            return  # for a moment not even a guard
+        pid = self.dice.choice(pids)
+        with contextlib.suppress(ProcessLookupError):
+            pidfd = os.pidfd_open(pid)
+            try:
+                if pid in self.site.find_all():  # and not another one that has its number by now
+                    self.note("kill", describe([pid]))
+                    signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+            finally:
+                os.close(pidfd)
+
+    def steer(self) -> None:
+        """Do it as scripts do, who wait for what comes of it."""
+        with lowsuper.connect(self.site.path) as master:
+            act = self.dice.choice((master.start, master.restart, master.try_restart, master.stop))
+            try:
+                act(self.pick_names(), timeout=self.dice.choice((0.01, 0.3)))
+            except lowsuper.ClientError as error:
+                if error.code not in REFUSALS:
+                    raise
+
+    def configure(self) -> None:
+        names = [name for name in PLAIN + SMART if self.dice.random() < 0.8]
+        kinds = {name: ALONE if name in SMART else self.dice.choice(WILD) for name in names}
+        text = pick_config(self.dice, kinds)
+        self.site.write(text if self.dice.random() < 0.9 else text + "nonsense = 1\n")
+        self.load()
+
+    def load(self) -> None:
+        verb = self.dice.choice(("apply", "apply", "reload", "SIGHUP"))
+        if verb == "SIGHUP":
+            self.site.master.signal(signal.SIGHUP)
+        else:
+            self.request(verb)
+
+    def leave(self) -> None:
+        """Ask for something, and do not stay for the answer."""
+        with Client(self.site.path) as client:
+            client.send(b'{"do":"restart","names":["*"]}\n{"do":"apply"}\n{"do":"events"}\n')
+
+    def pause(self) -> None:
+        """Come at another moment; nothing is waited for."""
+        select.select([], [], [], self.dice.choice((0.001, 0.01, 0.1)))
+
+
+TEE = Counter(
+    {
+        "/memfd:lowsuperoutput (deleted)": 1,
+        "/dev/null": 2,
+        "anon_inode:[pidfd]": 1,
+        "socket:[]": 1,
+    }
+)
+"""What passes on the output of daemons is there from the first on that has such an output."""
+
+
+def list_fds(pid: int) -> Counter[str]:
+    """Return what the descriptors of a process are, without the numbers in it.
+
+    Whether a cgroup tells of its end depends on how the last one in it ended.
+    """
+    links = [os.readlink(fd) for fd in Path(f"/proc/{pid}/fd").iterdir()]
+    return Counter(re.sub(r"[\d-]+", "", each) for each in links if "cgroup.events" not in each)
+
+
+def make_noise(site: Site, seed: str) -> None:
+    crowd = [Troublemaker(site, f"{seed} {number}") for number in range(CLIENTS)]
+    with ThreadPoolExecutor(CLIENTS) as pool:
+        runs = [pool.submit(each.run) for each in crowd]
+        while not all(run.done() for run in runs):
+            site.master._read(0.1)
+    for run in runs:
+        run.result()
+
+
+def play(site: Site, seed: int) -> None:
+    site.restart()
+    settle(site.master)
+    fds = list_fds(site.master.pid)
+    for number in range(ROUNDS):
+        make_noise(site, f"{seed} {number}")
+        site.write(site.text)
+        with Client(site.path) as client:
+            client.done("reload")
+            client.done("start", "*")
+        site.expect_order()
+        site.restart()
+        settle(site.master, 1.2)  # longer than it takes to start another log process
+        more = list_fds(site.master.pid) - fds - TEE
+        assert not more
+        site.master.expect_silence("Traceback")
+        assert not site.find_clashes()
+    with Client(site.path) as client:
+        client.done("stop", "*")
+        client.wait("stopped", "*", timeout=SOON)
+    assert site.master.stop() == 0
+    for pid in site.masters.survivors():  # a log process ends when nobody writes any more
+        wait_gone(pid, DEADLINE)
+    assert not site.masters.cgroups()
+
+
+def test_everything_at_once_does_no_harm(masters):
+    masters.allow_survivors()
+    site = Site(masters, SEED)
+    try:
+        play(site, SEED)
+    except BaseException as error:
+        done = "\n".join(site.done[-40:])
+        with contextlib.suppress(OSError):
+            site.master.signal(signal.SIGUSR1)  # it tells of each daemon, if it does anything
+            site.master._read(1.0)
+        site.master.drain()
+        error.add_note(f"SEED={SEED}\n{site.master.text[-8000:]}\nthe last operations:\n{done}")
+        raise

@@ -1,0 +1,90 @@
+"""An address that moves between three machines, as others on their network see it."""
+
+from __future__ import annotations
+
+import contextlib
+import select
+import subprocess
+import time
+
+import pytest
+
+from tests.integration.examples.test_examples import read_example
+from tests.support.masters import find_program, needs_root
+from tests.support.networks import Host
+
+pytestmark = needs_root
+
+URL = "http://10.0.0.9/"
+NODES = (1, 2, 3)
+
+NGINX = """
+user root;
+pid {T}/nginx{node}.pid;
+error_log {T}/error{node}.log;
+worker_processes 1;
+events {{ worker_connections 64; }}
+http {{
+  access_log off;
+  client_body_temp_path {T}/body{node};
+  proxy_temp_path {T}/proxy{node};
+  fastcgi_temp_path {T}/fastcgi{node};
+  uwsgi_temp_path {T}/uwsgi{node};
+  scgi_temp_path {T}/scgi{node};
+  server {{ listen 80; return 200 {node}; }}
+}}
+"""
+
+
+@pytest.fixture
+def switch():
+    """Connect hosts with an eth0 each; yield what they are connected by, and them."""
+    with contextlib.ExitStack() as stack:
+        setup = "ip link add br0 type bridge; ip addr add 10.0.0.100/24 dev br0; ip link set br0 up"
+        middle = stack.enter_context(contextlib.closing(Host(setup)))
+        hosts = {}
+        for node in NODES:
+            host = hosts[node] = stack.enter_context(contextlib.closing(Host()))
+            peer = ("peer", "name", "eth0", "netns", str(host.pid))
+            middle.run("ip", "link", "add", f"port{node}", "type", "veth", *peer)
+            middle.run("ip", "link", "set", f"port{node}", "master", "br0", "up")
+            host.run("ip", "address", "add", f"10.0.0.{node}/24", "dev", "eth0")
+            host.run("ip", "link", "set", "eth0", "up")
+            host.run("ip", "route", "add", "default", "via", "10.0.0.100")
+        yield middle, hosts
+
+
+def ask(client: Host) -> str:
+    """Return who answers at the address, as soon as somebody does.
+
+    That is before the client would ask anew on its own whose address it is.
+    """
+    end = time.monotonic() + 15
+    while True:
+        with contextlib.suppress(subprocess.CalledProcessError):
+            return client.run("curl", "--silent", "--max-time", "1", URL)
+        assert time.monotonic() < end, "nobody has the address"
+        select.select([], [], [], 0.01)
+
+
+def test_address_goes_to_the_next_when_its_machine_stops(masters, switch):
+    client, hosts = switch
+    directory = masters.directory
+    (directory / "secret").write_text("one-secret-for-all-that-is-long-enough\n")
+    nodes = {}
+    for node, host in hosts.items():
+        conf = directory / f"nginx{node}.conf"
+        conf.write_text(NGINX.format(T=directory, node=node))
+        text = read_example(
+            "address",
+            nginx=f"{find_program('nginx')} -e {directory}/error{node}.log -c {conf} -g",
+            secret=f"{directory}/secret",
+            valor=f":9191 {100 - node} ",
+        )
+        nodes[node] = masters.begin(text, name=f"node{node}.ini", prefix=host.prefix)
+    nodes[1].wait_line("this node is the lord now")
+    assert ask(client) == "1"
+    assert nodes[1].stop() == 0, nodes[1].text
+    nodes[2].wait_line("this node is the lord now")
+    assert ask(client) == "2"
+    assert "10.0.0.9" not in hosts[1].run("ip", "address", "show", "dev", "eth0")

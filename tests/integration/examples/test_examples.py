@@ -1,0 +1,372 @@
+"""Examples of the package, each run with the real programs; only places and ports are others."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import threading
+import urllib.request
+from pathlib import Path
+
+import pytest
+
+from tests.support.control import Client, socket_of
+from tests.support.masters import (
+    DEADLINE,
+    ROOT,
+    find_program,
+    free_port,
+    needs_root,
+    wait_file,
+    wait_text,
+)
+
+pytestmark = needs_root  # they change the user
+
+
+def read_example(name: str, **others: str) -> str:
+    """Return an example, with other texts in place of some that have to be in it."""
+    text = (ROOT / "lowsuper" / "examples" / f"{name}.ini").read_text()
+    for old, new in others.items():
+        place = PLACES[old]
+        assert place in text, place
+        text = text.replace(place, new)
+    return text
+
+
+OWN_USER = "uid = root"
+"""For programs of the tests' own Python, which others may not be able to execute."""
+
+PLACES = {
+    "app": "/srv/app",
+    "site": "/srv/site",
+    "socket": "/run/app.sock",
+    "nginx": "nginx -g",
+    "gunicorn": "= gunicorn",
+    "celery": "= celery -A",
+    "state": "/var/lib/celery",
+    "port_of_flower": "5555",
+    "port_of_node": "3000",
+    "address_of_nginx": "tcp:127.0.0.1:80",
+    "log": "/var/log/site.log",
+    "data": "/tmp/test-services",
+    "cluster": "/var/lib/postgresql/foobar1",
+    "container": "chdir = /app",
+    "user": "uid = www-data",
+    "secret": "/etc/lowsuper/legion.secret",
+    "valor": ":9191 90 ",
+    "sidekiq": "= bundle exec sidekiq --timeout 25",
+    "redis": "redis://127.0.0.1:6379/0",
+    "backups": "/var/backups",
+    "dump": "= pg_dump",
+    "cache": "/var/cache/app",
+    "jail": "/srv/guests/:guests",
+    "port_of_sshd": "-p 2222",
+    "address_of_tool": "127.0.0.1:8000",
+    "quarter": "15m",
+    "migrate": "migrate.py",
+}
+
+
+def find_own(name: str) -> str:
+    """Return a program of the tests' environment."""
+    path = os.path.join(os.path.dirname(sys.executable), name)
+    if not os.path.exists(path):
+        pytest.skip(f"needs: {name} (pip install .[test])")
+    return path
+
+
+def get(url: str) -> str:
+    with urllib.request.urlopen(url, timeout=DEADLINE) as answer:
+        return answer.read().decode()
+
+
+NGINX = """
+user root;
+pid {T}/nginx.pid;
+error_log {T}/error.log;
+worker_processes 1;
+events {{ worker_connections 64; }}
+http {{
+  access_log off;
+  client_body_temp_path {T}/body;
+  proxy_temp_path {T}/proxy;
+  fastcgi_temp_path {T}/fastcgi;
+  uwsgi_temp_path {T}/uwsgi;
+  scgi_temp_path {T}/scgi;
+  server {{
+    listen 127.0.0.1:{port};
+    location / {{ proxy_pass http://unix:{T}/app.sock; }}
+  }}
+}}
+"""
+
+WSGI = """
+import os
+
+def app(environ, start_response):
+    start_response("200 OK", [("Content-Type", "text/plain")])
+    return [str(os.getppid()).encode()]
+"""
+
+
+def test_gunicorn_is_started_anew_and_nobody_notices(open_masters):
+    directory = open_masters.directory
+    port = free_port()
+    (directory / "app").mkdir()
+    (directory / "app" / "app.py").write_text(WSGI)
+    (directory / "nginx.conf").write_text(NGINX.format(T=directory, port=port))
+    text = read_example(
+        "gunicorn",
+        app=f"{directory}/app",
+        socket=f"{directory}/app.sock",
+        nginx=f"{find_program('nginx')} -e {directory}/error.log -c {directory}/nginx.conf -g",
+        address_of_nginx=f"tcp:127.0.0.1:{port}",
+        gunicorn=f"= {find_own('gunicorn')}",
+        user=OWN_USER,
+    )
+    master = open_masters.start(text)
+    url = f"http://127.0.0.1:{port}/"
+    old = master.pid_of("app")
+    assert get(url) == str(old)
+
+    seen, is_over = [], threading.Event()
+
+    def ask_on():
+        while not is_over.is_set():
+            seen.append(get(url))
+
+    asking = threading.Thread(target=ask_on)
+    asking.start()
+    try:
+        (directory / "app" / "restart").touch()
+        new = master.wait_started("app")
+        master.wait_line(rf"lowsuper: app~1: pid {old} .*nothing left")
+        assert get(url) == str(new)
+        (directory / "app" / "app.py").write_text("import no_such_module\n")
+        with Client(socket_of(open_masters)) as client:
+            runs = client.done("restart", "app")["runs"]
+            client.wait("exited", "app", past=runs)
+            assert client.daemon("app~2")["state"] == "ready"
+        assert get(url) == str(new)
+    finally:
+        is_over.set()
+        asking.join()
+    assert set(seen) <= {str(old), str(new)}
+    assert master.stop() == 0
+
+
+def test_tool_runs_while_somebody_uses_it(open_masters):
+    directory, port = open_masters.directory, free_port()
+    (directory / "app").mkdir()
+    (directory / "app" / "app.py").write_text(WSGI)
+    (directory / "app" / "migrate.py").write_text("open('migrated', 'w')")
+    text = read_example(
+        "on-demand",
+        app=f"{directory}/app",
+        address_of_tool=f"127.0.0.1:{port}",
+        gunicorn=f"= {find_own('gunicorn')}",
+        user=OWN_USER,
+        quarter="1s",
+        migrate=f"{directory}/app/migrate.py",
+    )
+    master = open_masters.start(text)
+    url = f"http://127.0.0.1:{port}/"
+    first = int(get(url))
+    assert master.wait_started("tool") == first
+    master.wait_line("tool: nobody was connected")
+    master.wait_line(f"tool: pid {first} ")
+    assert int(get(url)) == master.wait_started("tool")
+    with Client(socket_of(open_masters)) as client:
+        client.done("start", "migrate")
+        client.wait("ready", "migrate")
+    assert (directory / "app" / "migrated").exists()
+    assert master.stop() == 0
+
+
+TASKS = """
+import pathlib
+
+import celery
+
+app = celery.Celery("tasks", broker="filesystem://")
+app.conf.broker_transport_options = {
+    "data_folder_in": str(SUPPORT / "queue"),
+    "data_folder_out": str(SUPPORT / "queue"),
+    "control_folder": str(SUPPORT / "control"),
+    "polling_interval": 0.1,
+}
+app.conf.beat_schedule = {"tick": {"task": "tasks.tick", "schedule": 0.5}}
+
+@app.task
+def tick():
+    (SUPPORT / "ticked").touch()
+"""
+
+
+def test_celery_does_what_is_due_and_flower_shows_it(open_masters):
+    directory, port = open_masters.directory, free_port()
+    pytest.importorskip("flower")
+    (directory / "tasks.py").write_text(TASKS)
+    for name in ("queue", "control"):
+        (directory / name).mkdir()
+    text = read_example(
+        "celery-flower",
+        app=str(directory),
+        state=f"{directory}/state",
+        port_of_flower=str(port),
+        celery=f"= {find_own('celery')} -A",
+        user=OWN_USER,
+    )
+    master = open_masters.begin(text)
+    master.wait_line("lowsuper: ready: ", 60)  # each takes seconds of a processor to start
+    wait_file(directory / "ticked", 60)
+    assert "Flower" in get(f"http://127.0.0.1:{port}/")
+
+
+SERVER = """
+const http = require("http");
+http.createServer((request, answer) => {
+  if (request.url == "/fail") throw new Error("failed as asked");
+  answer.end(process.env.NODE_ENV + " " + process.env.SECRET);
+}).listen(process.env.PORT, "127.0.0.1");
+"""
+
+
+def test_node_service_comes_back_when_it_fails(open_masters):
+    if shutil.which("node") is None:
+        pytest.skip("needs: node")
+    directory, port = open_masters.directory, free_port()
+    (directory / "server.js").write_text(SERVER)
+    (directory / ".env").write_text("SECRET='a b'\n")
+    text = read_example(
+        "node", site=str(directory), port_of_node=str(port), log=f"{directory}/site.log"
+    )
+    master = open_masters.start(text)
+    assert get(f"http://127.0.0.1:{port}/") == "production a b"
+    with pytest.raises(OSError, match=r"closed|reset"):
+        get(f"http://127.0.0.1:{port}/fail")
+    master.wait_started("site")
+    master.wait_line(r"lowsuper: site: pid \d+ is ready")
+    assert get(f"http://127.0.0.1:{port}/") == "production a b"
+    wait_text(directory / "site.log", "failed as asked")
+
+
+def test_postgresql_survives_its_master_and_is_adopted(open_masters):
+    open_masters.allow_survivors()
+    data = open_masters.directory / "data"
+    initdb = min(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
+    subprocess.run([initdb, "--no-sync", "-D", data], user="postgres", cwd="/", check=True)
+    with (data / "postgresql.conf").open("a") as file:
+        file.write(f"listen_addresses = ''\nunix_socket_directories = '{data}'\nfsync = off\n")
+    text = read_example("postgresql", cluster=str(data))
+    first = open_masters.start(text)
+    pid = int(wait_text(data / "postmaster.pid", r"\A\d+$")[0])
+    assert first.stop() == 0
+    open_masters.start(text)
+    with Client(socket_of(open_masters)) as client:
+        assert client.daemon("postgresql")["pid"] == pid
+        client.done("stop", "postgresql")
+    wait_file(data / "postmaster.pid", gone=True)
+
+
+def test_services_of_a_test_suite(open_masters):
+    directory = open_masters.directory
+    data = directory / "data"
+    path = open_masters.write(read_example("test-services", data=str(data)))
+    tests = (
+        f"psql -h {data} -U postgres -Atc \"insert into notes values ('x') returning body\" &&"
+        f" redis-cli -s {data}/redis.sock ping && exit 5"
+    )
+    master = open_masters.launch("run", str(path), "--timeout", "60", "--", "sh", "-c", tests)
+    assert master.wait(60) == 5, master.text
+    assert master.has_said("^x$"), master.text
+    assert master.has_said("^PONG$")
+    assert not data.exists()
+
+
+JOBS = """
+class Note
+  include Sidekiq::Worker
+
+  def perform(path, gate)
+    File.write(path, "begun\n", mode: "a")
+    sleep 0.05 until File.exist?(gate)
+    File.write(path, "done\n", mode: "a")
+  end
+end
+"""
+
+
+def test_job_that_a_restart_of_sidekiq_interrupts_is_done_by_the_next(open_masters):
+    directory = open_masters.directory
+    (directory / "jobs.rb").write_text(JOBS)
+    (directory / "tmp").mkdir()
+    # One thread: an idle one could take the job again in the second before it is killed.
+    sidekiq = f"{find_program('sidekiq')} --require {directory}/jobs.rb --concurrency 1"
+    text = read_example(
+        "sidekiq",
+        app=str(directory),
+        sidekiq=f"= {sidekiq} --timeout 1",
+        redis=f"unix://{directory}/redis.sock",
+    )
+    redis = f"redis-server --port 0 --unixsocket {directory}/redis.sock --unixsocketperm 777"
+    open_masters.start(
+        f"{text}requires = redis\n[daemon:redis]\ncommand = {redis} --save ''\n"
+        f"ready = unix:{directory}/redis.sock\n"
+    )
+    notes, gate = directory / "notes", directory / "gate"
+    job = {"class": "Note", "args": [str(notes), str(gate)], "queue": "default", "jid": "1"}
+    put = ["redis-cli", "-s", f"{directory}/redis.sock", "lpush", "queue:default", json.dumps(job)]
+    subprocess.run(put, check=True, capture_output=True)
+    wait_text(notes, "^begun$")
+    (directory / "tmp" / "restart.txt").touch()
+    wait_text(notes, "^begun\nbegun$")
+    gate.touch()
+    wait_text(notes, "^begun\nbegun\ndone$")
+
+
+def test_jobs_at_certain_times(open_masters):
+    directory = open_masters.directory
+    for name in ("cache", "backups"):
+        (directory / name).mkdir(mode=0o777)
+        (directory / name).chmod(0o777)
+    old = directory / "cache" / "old"
+    old.touch()
+    os.utime(old, (0, 0))
+    text = read_example(
+        "cron",
+        cache=f"{directory}/cache",
+        backups=f"{directory}/backups",
+        dump=f"= pg_dump -h {directory}/data",
+    ).replace(".sql app", ".sql postgres")
+    services = read_example("test-services", data=f"{directory}/data")
+    master = open_masters.start(f"{services}\n{text}")
+    with Client(socket_of(open_masters)) as client:
+        assert client.daemon("backup")["state"] == "scheduled"
+        client.done("start", "backup", "tidy")
+    wait_file(old, gone=True)
+    wait_text(directory / "backups" / "app.sql", "CREATE TABLE public.notes")
+    assert master.stop() == 0, master.text
+
+
+def test_entry_point_of_a_container_ends_with_its_program(masters):
+    directory = masters.directory
+    for name, script in (
+        ("prepare", "echo 7 > status"),
+        ("worker", "echo works; exec sleep 1000"),
+        ("web", "setsid sleep 1000 & read line < gate; exit $(cat status)"),
+    ):
+        (directory / name).write_text(f"#!/bin/sh\n{script}\n")
+        (directory / name).chmod(0o755)
+    os.mkfifo(directory / "gate")
+    text = read_example("container", container=f"chdir = {directory}")
+    path = masters.write(text)
+    prefix = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
+    master = masters.launch(str(path), prefix=prefix).wait_ready()
+    master.wait_output("^works$")
+    (directory / "gate").write_text("\n")
+    assert master.wait() == 7, master.text

@@ -1,0 +1,110 @@
+"""A celery worker as a smart daemon: it stays in the foreground and writes its pidfile itself.
+
+Its queue is a directory: a broker in memory could not be reached from another process. The worker
+takes a message as soon as its file is there, written or not, so the client makes it elsewhere.
+"""
+
+import itertools
+import os
+import sys
+from signal import SIGTERM
+
+import pytest
+
+from tests.support.masters import wait_file, wait_text
+from tests.support.real_programs import check_smart_lifecycle, run_client
+
+TASKS = """\
+import os
+import pathlib
+import time
+
+import celery
+
+app = celery.Celery("tasks", broker="filesystem://")
+app.conf.broker_transport_options = {
+    "data_folder_in": str(SUPPORT / "queue"),
+    "data_folder_out": str(SUPPORT / "made"),
+    "control_folder": str(SUPPORT / "control"),
+    "polling_interval": 0.1,
+}
+
+
+@app.task
+def write(path):
+    while os.path.exists(f"{path}.hold"):
+        pathlib.Path(f"{path}.begun").touch()
+        time.sleep(0.05)
+    pathlib.Path(path).write_text(f"{os.getpid()} {os.getppid()}\\n")
+"""
+
+CLIENT = """\
+import sys
+
+import tasks
+
+for line in sys.stdin:
+    tasks.write.delay(line.strip())
+    for made in (tasks.SUPPORT / "made").iterdir():
+        made.rename(tasks.SUPPORT / "queue" / made.name)
+"""
+
+
+@pytest.fixture
+def celery():
+    path = os.path.join(os.path.dirname(sys.executable), "celery")
+    assert os.path.exists(path), "celery is not installed: pip install .[test]"
+    return path
+
+
+@pytest.fixture
+def directory(masters):
+    """Return a directory with the application."""
+    (masters.directory / "tasks.py").write_text(TASKS)
+    for name in ("queue", "made", "control"):
+        (masters.directory / name).mkdir()
+    return masters.directory
+
+
+def test_celery_finishes_its_task_when_it_is_stopped(masters, directory, celery):
+    master = masters.start(
+        f"[uwsgi]\nchdir = {directory}\n[daemon:celery]\nstop_group = false\nstop_timeout = 60s\n"
+        f"command = {celery} -A tasks worker --pool prefork --concurrency 1\n"
+    )
+    result, hold = directory / "result", directory / "result.hold"
+    hold.touch()
+    with run_client(sys.executable, "-c", CLIENT, cwd=directory) as put:
+        put(result)
+        wait_file(directory / "result.begun", 60)  # its start takes seconds of a processor
+    master.signal(SIGTERM)
+    master.wait_line("celery: stop: SIGTERM")
+    hold.unlink()
+    assert master.wait(60) == 0
+    assert result.exists()
+
+
+@pytest.mark.parametrize("pool", ["solo", "prefork --concurrency 1"])
+def test_celery_runs_tasks_before_and_after_its_master_is_replaced(
+    masters, directory, celery, pool
+):
+    masters.allow_survivors()
+    pidfile = directory / "celery.pid"
+    numbers = itertools.count()
+
+    def work():
+        """Put a task into the queue and wait until the worker has done it."""
+        result = directory / f"result-{next(numbers)}"
+        put(result)
+        who = wait_text(result, r"^(\d+) (\d+)$", 60)  # its start takes seconds of a processor
+        assert pidfile.read_text().strip() in who.groups()
+
+    with run_client(sys.executable, "-c", CLIENT, cwd=directory) as put:
+        check_smart_lifecycle(
+            masters,
+            f"chdir = {directory}\n"
+            f"smart-attach-daemon = {pidfile} {celery} -A tasks worker --pidfile={pidfile}"
+            f" --pool {pool}\n",
+            name="celery",
+            pidfile=pidfile,
+            work=work,
+        )

@@ -1,0 +1,156 @@
+"""Tests of a project against daemons in a machine: vagrant/project, over ssh to a real sshd.
+
+Its sshd has a network of its own, so that it and the daemons have the ports that they want; the
+rest of the machine is this one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.masters import DEADLINE, ROOT, RUNTIME, need, needs_root
+from tests.support.networks import Host
+
+pytestmark = needs_root
+
+PROGRAM = ROOT / "vagrant/project/with-machine.sh"
+DROPBEAR = "/usr/sbin/dropbear"
+SERVICES = """\
+[daemon:web]
+command = busybox httpd -f -p 127.0.0.1:8080 -h {directory}
+ready = tcp:127.0.0.1:8080
+[daemon:migration]
+command = sh -c 'echo migrated'
+type = oneshot
+"""
+BROKEN = """\
+[daemon:db]
+command = sh -c 'echo "the disk is full" >&2; exit 3'
+type = oneshot
+"""
+SSH_CONFIG = """\
+Host machine
+  HostName 127.0.0.1
+  User root
+  IdentityFile {directory}/key
+  IdentitiesOnly yes
+  StrictHostKeyChecking no
+  UserKnownHostsFile /dev/null
+  LogLevel FATAL
+"""
+
+
+class Machine:
+    """What can be entered by ssh, and has lowsuper."""
+
+    def __init__(self, directory: Path, network: Host):
+        self.directory, self.network = directory, network
+
+    def run(self, *words: str) -> subprocess.CompletedProcess[str]:
+        """Run the program as in a project beside the machine."""
+        command = ["sh", PROGRAM, "--ssh-config", self.directory / "ssh-config", *words]
+        return subprocess.run(
+            [*self.network.prefix, *command],
+            cwd=self.directory,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=3 * DEADLINE,
+            check=False,
+        )
+
+
+def make_keys(directory: Path) -> None:
+    """Make the keys of user and machine, and say how one gets in."""
+    for program in (DROPBEAR, "/usr/bin/dropbearkey", "/usr/bin/ssh"):
+        need(os.path.exists(program), program)
+    for command in (
+        ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", directory / "key"],
+        ["dropbearkey", "-t", "ed25519", "-f", directory / "host"],
+    ):
+        subprocess.run(command, check=True, capture_output=True)
+    (directory / ".ssh").mkdir(mode=0o700)
+    shutil.copy(directory / "key.pub", directory / ".ssh/authorized_keys")
+    (directory / "ssh-config").write_text(SSH_CONFIG.format(directory=directory))
+    # The home of root is here, for its sshd only.
+    users = Path("/etc/passwd").read_text()
+    home = re.sub(r"(?m)^(root:.*:0:0:.*:).*(:.*)$", rf"\1{directory}\2", users)
+    (directory / "passwd").write_text(home)
+
+
+@pytest.fixture
+def machine(tmp_path):
+    make_keys(tmp_path)
+    with contextlib.ExitStack() as stack:
+        network = Host()
+        stack.callback(network.close)
+        bind = f'mount --bind {tmp_path}/passwd /etc/passwd; exec "$@"'
+        sshd = subprocess.Popen(
+            [
+                *(*network.prefix, "unshare", "--mount", "sh", "-c", bind, "sh", DROPBEAR),
+                *("-F", "-E", "-s", "-r", tmp_path / "host", "-P", tmp_path / "pid"),
+                # -e: with our environment, but for the PATH.
+                *(
+                    "-e",
+                    "-c",
+                    f'PATH={Path(sys.executable).parent}:$PATH; eval "$SSH_ORIGINAL_COMMAND"',
+                ),
+            ],
+            env={**os.environ, RUNTIME: f"{tmp_path}/.run"},
+            stderr=subprocess.PIPE,
+        )
+        stack.enter_context(sshd)
+        stack.callback(sshd.kill)
+        assert any(b"Not backgrounding" in line for line in sshd.stderr)
+        yield Machine(tmp_path, network)
+
+
+@pytest.fixture
+def start(machine, masters):
+    """Have lowsuper look after daemons in the machine."""
+
+    def run(text: str) -> None:
+        text = text.format(directory=machine.directory)
+        masters.begin(text, prefix=machine.network.prefix)
+
+    return run
+
+
+def test_command_finds_the_daemons_and_their_ports(machine, start):
+    start(SERVICES)
+    (machine.directory / "page").write_text("hello")
+    fetch = "busybox wget -qO- http://127.0.0.1:$PORT_8080/page http://127.0.0.1:7070/page; exit 7"
+    done = machine.run("--port", "8080", "--port", "7070:8080", "--", "sh", "-c", fetch)
+    assert done.returncode == 7, done.stderr
+    assert done.stdout == "hellohello"
+    # It has failed, and so there is what is known of the daemons.
+    logs = machine.directory / "machine-logs"
+    assert (logs / "migration.log").read_text() == "migrated\n"
+    assert "is ready" in (logs / "web.why").read_text()
+    assert "migration" in (logs / "status").read_text()
+
+
+def test_daemon_that_is_not_ready_is_explained(machine, start):
+    start(BROKEN)
+    done = machine.run("--timeout", "3s", "--keep-logs", "found", "touch", "touched")
+    assert done.returncode == 125
+    assert "exited with 3" in done.stderr
+    assert "the disk is full" in done.stderr
+    assert "touch touched" in done.stderr
+    assert not (machine.directory / "touched").exists()
+    assert "the disk is full" in (machine.directory / "found/db.log").read_text()
+
+
+def test_wrong_words_are_told(machine):
+    assert "HOST:GUEST" in machine.run("--port", "web", "true").stderr
+    assert "--prot" in machine.run("--prot", "80", "true").stderr
+    assert "no command" in machine.run("--port", "80").stderr
+    assert "sh with-machine.sh" in machine.run("--help").stdout

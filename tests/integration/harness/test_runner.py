@@ -1,0 +1,90 @@
+"""The test runner retries only timing-sensitive tests and rejects unlisted skips."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.masters import ROOT
+
+RUNNER = """
+. "$root/vagrant/provision/common.sh"
+. "$root/vagrant/provision/test.sh"
+run_with_retry retried "$@"
+"""
+HEADER = """
+import os, pytest
+
+def fail_once(name):
+    if not os.path.exists(name):
+        os.mkdir(name)
+        pytest.fail("first attempt")
+
+@pytest.fixture
+def leak():
+    yield
+    fail_once("leak")
+"""
+FLAKY = "@pytest.mark.timing\ndef test_flaky(): fail_once('flaky')\n"
+
+
+@pytest.fixture
+def run(tmp_path):
+    def run_tests(source, *options, directory="integration"):
+        path = tmp_path / "tests" / directory / "test_a.py"
+        path.parent.mkdir(parents=True)
+        path.write_text(HEADER + source)
+        settings = "[pytest]\nmarkers = timing\naddopts = -p xdist -p skips -p timing_retry\n"
+        (tmp_path / "pytest.ini").write_text(settings)
+        env = {
+            "PATH": os.environ["PATH"],
+            "PYTHONPATH": str(ROOT / "tests/plugins"),
+            "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+            "LOWSUPER_TIER": "root",
+            "root": str(ROOT),
+            "venv": sys.prefix,
+        }
+        command = ["sh", "-euc", RUNNER, "sh", *options]
+        return subprocess.run(command, cwd=tmp_path, env=env, check=False).returncode
+
+    return run_tests
+
+
+def test_timing_test_is_retried_and_reported(run, capfd):
+    assert run("@pytest.mark.xdist_group('a')\n" + FLAKY, "-n1", "--dist=loadgroup") == 0
+    assert "test_a.py::test_flaky" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "def test_unmarked(): fail_once('unmarked')",
+        "@pytest.mark.timing\ndef test_leaks(leak): pass",
+        "@pytest.mark.timing\ndef test_broken(): assert False",
+    ],
+    ids=["unmarked", "teardown", "persistent"],
+)
+def test_retry_hides_no_other_failure(run, source):
+    assert run(FLAKY + source) == 1
+
+
+def test_unit_test_is_never_retried(run):
+    assert run(FLAKY, directory="unit") == 1
+
+
+@pytest.mark.parametrize(
+    ("source", "status"),
+    [
+        ("def test_a(): pytest.skip('needs: IPv6')", 0),
+        ("@pytest.mark.xfail\ndef test_a(): assert False", 0),
+        ("def test_a(): pytest.skip('needs: strace')", 1),
+        ("@pytest.mark.skipif(True, reason='needs: strace')\ndef test_a(): pass", 1),
+        ("pytest.importorskip('not_installed')", 2),
+    ],
+    ids=["listed", "xfail", "call", "marker", "module"],
+)
+def test_only_listed_skips_are_allowed(run, source, status):
+    assert run(source) == status

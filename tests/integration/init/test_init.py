@@ -1,0 +1,396 @@
+"""lowsuper-init as process 1 of a machine, here of a pid namespace: see lowsuper-init(8)."""
+
+from __future__ import annotations
+
+import os
+import resource
+import select
+import signal
+import struct
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.support.init_process import (
+    ALIVE,
+    BUTTON,
+    CONFIGURE,
+    DOWN,
+    HALT,
+    KEXEC,
+    PING,
+    POWEROFF,
+    REAPED,
+    REBOOT,
+    RESUME,
+    SHELL,
+    SHUTDOWN,
+    SIGHALT,
+    WATCHDOG,
+    Init,
+)
+from tests.support.masters import DEADLINE, find_v1, need, own_cgroup, wait_file
+from tests.support.spawn_fixtures import remove_cgroup
+
+pytestmark = pytest.mark.usefixtures("root")
+SIGHUP, SIGINT, SIGKILL, SIGTERM = signal.SIGHUP, signal.SIGINT, signal.SIGKILL, signal.SIGTERM
+
+# For what takes seconds by design, or is about the machine and not the program.
+installed_only = pytest.mark.parametrize("init_program", ["installed"], indirect=True)
+
+
+@pytest.fixture
+def start(init_program, tmp_path):
+    """Starts an init; see `inits.Init`."""
+    started = []
+
+    def start_init(*arguments, **keywords):
+        started.append(Init(init_program, tmp_path, *arguments, **keywords))
+        return started[-1]
+
+    yield start_init
+    for init in started:
+        init.close()
+
+
+def read_status(pid, name):
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    return next(line.partition(":")[2].split() for line in lines if line.startswith(f"{name}:"))
+
+
+# The master's life.
+
+
+def test_master_has_the_console_a_session_and_no_blocked_signal(start):
+    init = start()
+    master = init.next_master()
+    assert master.evaluate("sys.argv[1:]") == ["boot"]
+    assert master.evaluate("[os.ttyname(i) for i in range(3)]") == [init.console.name] * 3
+    assert master.evaluate("os.getsid(0) == os.getpid()")
+    assert master.evaluate("signal.pthread_sigmask(signal.SIG_BLOCK, [])") == set()
+    assert master.evaluate("os.getcwd()") == "/"
+    # 3 is the door, which took the number that the channel had.
+    assert master.evaluate("sorted(os.listdir('/proc/self/fd'))") == ["0", "1", "2", "3", "4"]
+
+
+@pytest.mark.parametrize(
+    ("end", "told"),
+    [
+        (lambda m: m.kill(), "was killed by signal 9,"),
+        (lambda m: m.exit(0), "exited with 0\r"),
+        (lambda m: m.exit(78), "exited with 78,"),
+    ],
+)
+def test_master_that_dies_is_started_again_at_once_and_its_children_live_on(start, end, told):
+    init = start()
+    first = init.next_master()
+    first.tell(ALIVE)
+    child = first.evaluate("os.spawnlp(os.P_NOWAIT, 'sleep', 'sleep', '1000')")
+    end(first)
+    init.console.expect(f"the master {told}")
+    second = init.next_master()
+    assert second.evaluate(f"os.getpid() > {child} and os.kill({child}, 0)") is None
+    assert second.evaluate(f"os.kill({child}, signal.SIGTERM)") is None
+    assert second.hear(REAPED) == (child, SIGTERM)
+
+
+@installed_only
+def test_master_that_never_comes_up_backs_off_and_then_there_is_a_shell(start):
+    init = start()
+    times = []
+    for _ in range(5):
+        master = init.next_master()
+        times.append(time.monotonic())
+        master.exit(1)
+    # At once, then after 1, 2 and 4 s.
+    assert times[-1] - times[0] >= 7
+    init.console.expect("emergency shell")
+    init.console.type("echo $((6 * 7)); tty; exit\n")
+    init.console.expect("42")
+    init.console.expect(init.console.name)
+    assert init.next_master().evaluate("1") == 1
+
+
+@installed_only
+def test_master_that_cannot_be_run_says_so_and_the_machine_reboots(start):
+    init = start("--on-crash=reboot", master="/no/such/master")
+    init.console.expect("/no/such/master: No such file or directory")
+    assert init.wait() == SIGHUP
+
+
+@installed_only
+def test_held_machine_waits_for_a_shutdown(start):
+    init = start()
+    master = init.next_master()
+    master.tell(CONFIGURE, 2, 5000)
+    master.exit(1)
+    for _ in range(4):
+        init.next_master().exit(1)
+    init.console.expect("held")
+    assert not init.has_master(2)
+    init.signal(signal.SIGPWR)
+    assert init.wait() == SIGINT
+
+
+def test_complete_starts_clear_the_deaths(start):
+    init = start("--on-crash=reboot")
+    init.next_master().exit(1)
+    master = init.next_master()
+    master.tell(ALIVE)
+    master.exit(1)
+    assert init.next_master().evaluate("1") == 1
+
+
+def test_master_can_ask_for_the_shell(start):
+    init = start("--on-crash=hold")
+    master = init.next_master()
+    master.tell(SHELL)
+    master.exit(0)
+    init.console.expect("emergency shell")
+    init.console.type("echo $PATH-$LOWSUPER_INIT_FD-; exit\n")
+    init.console.expect(f"{os.environ['PATH']}--")
+    master = init.next_master()
+    assert master.hear(RESUME) == (0, 0)
+    master.exit(0)
+    master = init.next_master()
+    init.signal(SIGINT)
+    assert master.hear(SHUTDOWN)[0] == REBOOT
+
+
+# Shutdown.
+
+
+@pytest.mark.parametrize(
+    ("arguments", "number", "kind", "end"),
+    [
+        ([], SIGHALT, HALT, SIGINT),
+        ([], SIGHALT + 1, POWEROFF, SIGINT),
+        ([], SIGHALT + 2, REBOOT, SIGHUP),
+        ([], SIGHALT + 3, KEXEC, SIGHUP),
+        ([], SIGINT, REBOOT, SIGHUP),
+        ([], SIGTERM, REBOOT, SIGHUP),
+        ([], signal.SIGPWR, POWEROFF, SIGINT),
+        (["--busybox-signals"], signal.SIGUSR1, HALT, SIGINT),
+        (["--busybox-signals"], signal.SIGUSR2, POWEROFF, SIGINT),
+        (["--busybox-signals"], SIGTERM, REBOOT, SIGHUP),
+    ],
+)
+def test_signal_asks_the_master_and_then_the_kernel_for_its_kind(
+    start, arguments, number, kind, end
+):
+    init = start("--deadline=40", *arguments)
+    master = init.next_master()
+    init.signal(number)
+    asked, left_ms = master.hear(SHUTDOWN)
+    assert asked == kind
+    assert 29_000 < left_ms <= 30_000
+    master.tell(DOWN, kind)
+    assert init.wait() == end
+    if kind == KEXEC:
+        init.console.expect("no kernel is loaded for kexec: plain reboot")
+
+
+def test_signals_that_ask_for_nothing_change_nothing(start):
+    init = start()
+    master = init.next_master()
+    master.evaluate("bool(signal.signal(signal.SIGHUP, lambda *_: os._exit(9)))")
+    for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH, signal.SIGPIPE, signal.SIGSEGV):
+        init.signal(number)
+    init.signal(SIGHUP)  # that one is the master's
+    init.console.expect("exited with 9,")
+    init.next_master()
+
+
+def test_later_request_replaces_the_first(start):
+    init = start()
+    master = init.next_master()
+    init.signal(SIGHALT + 1)
+    assert master.hear(SHUTDOWN)[0] == POWEROFF
+    init.signal(SIGINT)
+    assert master.hear(SHUTDOWN)[0] == REBOOT
+    master.exit(0)  # as good as DOWN
+    assert init.wait() == SIGHUP
+
+
+def test_master_that_does_not_answer_cannot_stop_a_shutdown(start):
+    init = start("--deadline=2")
+    master = init.next_master()
+    master.evaluate("bool(signal.signal(signal.SIGTERM, signal.SIG_IGN))")
+    began = time.monotonic()
+    init.signal(SIGHALT + 1)
+    assert init.wait() == SIGINT
+    assert time.monotonic() - began >= 1.5
+
+
+def test_master_that_closed_its_channel_is_told_by_a_signal(start):
+    init = start()
+    master = init.next_master()
+    master.channel.close()
+    init.signal(SIGINT)
+    assert init.wait() == SIGHUP
+
+
+def test_others_get_sigterm_and_the_time_to_obey(start, tmp_path):
+    init = start()
+    master = init.next_master()
+    for name, trap in (("kind", f"echo bye >{tmp_path}/last; exit"), ("stubborn", "")):
+        script = f"trap '{trap}' TERM; : >{tmp_path}/{name}; while :; do sleep 0.1; done"
+        master.evaluate(f"os.spawnlp(os.P_NOWAIT, 'sh', 'sh', '-c', {script!r})")
+        wait_file(tmp_path / name)
+    master.tell(DOWN, REBOOT)
+    assert init.wait() == SIGHUP
+    assert (tmp_path / "last").read_text() == "bye\n"
+
+
+def test_console_that_blocks_stops_nothing(start):
+    init = start("--deadline=4")
+    master = init.next_master()
+    # Nobody reads it, and its buffers are full now.
+    tty = os.open(init.console.name, os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY)
+    while select.select([], [tty], [], 0)[1]:
+        os.write(tty, b"x" * 100)
+    os.close(tty)
+    master.kill()
+    master = init.next_master()
+    master._door.send(b"os.write(1, b'x' * 100_000)")
+    init.signal(SIGINT)
+    assert init.wait() == SIGHUP
+
+
+# What the kernel hands over: descriptors of a watchdog and of buttons, orphans.
+
+
+def test_watchdog_is_fed_only_while_the_master_answers(start):
+    init = start()
+    master = init.next_master()
+    device, watchdog = os.pipe()
+    try:
+        master.tell(WATCHDOG, 50, 0, watchdog)
+        for _ in range(3):
+            number, _ = master.hear(PING)
+            assert os.read(device, 100) == b"\0"
+            master.tell(ALIVE, number)
+        number, _ = master.hear(PING)
+        assert os.read(device, 100) == b"\0"
+        assert not select.select([device], [], [], 0.5)[0]
+        master.tell(ALIVE, number)  # late
+        assert select.select([device], [], [], DEADLINE)[0]
+        assert os.read(device, 100) == b"\0"
+        # The next master inherits it, and has one interval to answer.
+        master.kill()
+        master = init.next_master()
+        master.hear(PING)
+        assert os.read(device, 100) == b"\0"
+        master.tell(WATCHDOG, 0)
+        assert os.read(device, 100) == b"V"
+        os.close(watchdog)
+        watchdog = -1
+        assert os.read(device, 100) == b""
+    finally:
+        os.close(device)
+        if watchdog >= 0:
+            os.close(watchdog)
+
+
+def test_watchdog_is_fed_through_a_shutdown_and_let_go_before_power_off(start):
+    init = start("--deadline=2")
+    master = init.next_master()
+    device, watchdog = os.pipe()
+    master.tell(WATCHDOG, 50, 0, watchdog)
+    os.close(watchdog)
+    master.hear(PING)
+    init.signal(SIGHALT + 1)
+    assert init.wait() == SIGINT
+    with open(device, "rb") as fed:
+        text = fed.read()
+    assert text.endswith(b"\0V")
+    assert len(text) > 10
+
+
+def test_power_button_asks_for_what_the_master_said(start):
+    init = start()
+    master = init.next_master()
+    button, pressed = os.pipe()
+    master.tell(BUTTON, POWEROFF, 0, button)
+    os.close(button)
+    event = struct.Struct("@llHHi")
+    with open(pressed, "wb", buffering=0) as device:
+        device.write(event.pack(0, 0, 1, 30, 1) + event.pack(0, 0, 1, 116, 0))
+        init.signal(SIGHUP)  # a master that ends says that the events above were read
+        master.wait()
+        master = init.next_master()
+        device.write(event.pack(0, 0, 1, 116, 1))
+        assert master.hear(SHUTDOWN)[0] == POWEROFF
+
+
+@installed_only
+def test_ten_thousand_orphans_at_once_are_reaped(start, compiled):
+    program = compiled(
+        "orphans",
+        """#include <unistd.h>
+        int main(void) {
+            char byte; int ends[2], count = 0;
+            if (pipe(ends)) return 1;
+            for (; count < 10000; count++) {
+                const int pid = fork();
+                if (pid < 0) return 2;
+                if (!pid) { close(ends[1]); _exit(read(ends[0], &byte, 1) != 0); }
+            }
+            return 0; /* and so the pipe ends */
+        }""",
+    )
+    init = start()
+    master = init.next_master()
+    assert master.evaluate(f"os.spawnv(os.P_WAIT, {program!r}, ['orphans'])") == 0
+    # All the while the others get their turn.
+    init.signal(SIGINT)
+    seen = 0
+    while (message := master.channel.recv(64)) and struct.unpack_from("i", message)[0] == REAPED:
+        seen += 1
+    assert struct.unpack_from("i", message)[0] == SHUTDOWN
+    master.tell(DOWN, REBOOT)
+    assert init.wait() == SIGHUP
+
+
+def test_without_descriptors_the_master_comes_when_there_are_some(start):
+    init = start()
+    master = init.next_master()
+    limits = resource.prlimit(init.pid, resource.RLIMIT_NOFILE)
+    resource.prlimit(init.pid, resource.RLIMIT_NOFILE, (4, limits[1]))
+    master.kill()
+    init.console.expect("no channel for the master: ")
+    resource.prlimit(init.pid, resource.RLIMIT_NOFILE, limits)
+    init.next_master()
+
+
+@pytest.fixture
+def pids_group():
+    """A cgroup with the controller pids, of either version."""
+    path = (find_v1("pids") or own_cgroup()) / f"lowsuper-init-{os.getpid()}"
+    path.mkdir()
+    try:
+        need((path / "pids.max").exists(), "the cgroup controller pids")
+        yield path
+    finally:
+        remove_cgroup(path)
+
+
+def test_without_processes_the_master_comes_when_there_are_some(pids_group, start):
+    init = start()
+    master = init.next_master()
+    (pids_group / "cgroup.procs").write_text(str(init.pid))
+    (pids_group / "pids.max").write_text("1")
+    master.kill()
+    init.console.expect("no process for the master: Resource temporarily unavailable")
+    (pids_group / "pids.max").write_text("max")
+    init.next_master()
+
+
+@installed_only
+def test_memory_is_small(start):
+    init = start()
+    init.next_master()
+    lines = Path(f"/proc/{init.pid}/smaps_rollup").read_text().splitlines()
+    sizes = {line.split()[0]: int(line.split()[1]) for line in lines[1:]}
+    assert sizes["Private_Clean:"] + sizes["Private_Dirty:"] < 100

@@ -1,0 +1,231 @@
+"""lowsuper-init as a container's first program, side by side with tini and dumb-init."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+
+import pytest
+
+from tests.support.init_process import NAMESPACE, Console
+from tests.support.masters import DEADLINE, need, wait_file
+from tests.support.terminals import Terminal
+
+pytestmark = pytest.mark.usefixtures("root")
+SIGKILL, SIGTERM = signal.SIGKILL, signal.SIGTERM
+
+# What each does with a command that is not there, and with one that cannot be run.
+FAILURES = {"lowsuper-init": (127, 126), "tini": (127, 126), "dumb-init": (2, 2)}
+
+
+@pytest.fixture(params=["installed", "glibc", "sanitized", "tini", "dumb-init"])
+def entry(request):
+    """The name and the command of a container's init: ours in three builds, or another."""
+    if request.param in FAILURES:
+        program = shutil.which(request.param)
+        need(program is not None, request.param)
+        return request.param, [program, *(["-s"] if request.param == "tini" else []), "--"]
+    return "lowsuper-init", [build(request), "--"]
+
+
+def build(request):
+    """Return the path of lowsuper-init in the build that a parameter names."""
+    return request.getfixturevalue("make_init_program")(request.param)
+
+
+@pytest.fixture(params=[(), NAMESPACE], ids=["below", "first"])
+def place(request):
+    """Where the init runs: as any process, or as process 1 of a pid namespace."""
+    return request.param
+
+
+@pytest.mark.parametrize(
+    ("script", "code"),
+    [("exit 0", 0), ("exit 7", 7), ("kill -KILL $$", 137), ("kill -TERM $$", 143)],
+)
+def test_exit_code_is_the_commands(entry, place, script, code):
+    _, command = entry
+    assert subprocess.run([*place, *command, "sh", "-c", script], check=False).returncode == code
+
+
+def test_exit_code_tells_why_a_command_does_not_run(entry, place, tmp_path):
+    name, command = entry
+    (tmp_path / "text").write_text("exit 5\n")
+    codes = [
+        subprocess.run([*place, *command, file], capture_output=True, check=False).returncode
+        for file in ("/no/such", "no-such", tmp_path / "text", tmp_path)
+    ]
+    missing, refused = FAILURES[name]
+    assert codes == [missing, missing, refused, refused]
+    # A script without a line that names its interpreter is the shell's.
+    (tmp_path / "text").chmod(0o755)
+    assert subprocess.run([*place, *command, tmp_path / "text"], check=False).returncode == 5
+
+
+SAY_SIGNALS = """
+import os, signal, sys
+numbers = [int(word) for word in sys.argv[1:]]
+signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+print("ready", flush=True)
+while numbers:
+    number = signal.sigwait(numbers)
+    numbers.remove(number)
+    print(int(number), flush=True)
+"""
+
+
+def test_signals_go_on_to_the_command(entry, tmp_path):
+    _, command = entry
+    names = ("HUP", "INT", "QUIT", "USR1", "USR2", "TERM", "ALRM", "WINCH", "PWR")
+    numbers = [int(getattr(signal, f"SIG{name}")) for name in names]
+    program = [*command, sys.executable, "-c", SAY_SIGNALS, *map(str, numbers)]
+    with subprocess.Popen(program, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout.readline() == "ready\n"
+        for number in numbers:
+            process.send_signal(number)
+            assert process.stdout.readline() == f"{number}\n"
+        assert process.wait(DEADLINE) == 0
+
+
+def test_orphans_are_reaped(entry, place):
+    _, command = entry
+    # The last process of all sees no zombie but its own siblings.
+    script = """
+i=0; while [ $i -lt 50 ]; do (sh -c : &); i=$((i + 1)); done
+for wait in 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20; do
+    grep -l "^PPid:[[:space:]]$PPID$" /proc/[0-9]*/status 2>/dev/null | wc -l >"$1"
+    read count <"$1"; [ "$count" = 1 ] && exit 0; sleep 0.2
+done
+exit 9"""
+    with open(os.devnull, "rb") as null:
+        count = os.path.join(os.environ.get("TMPDIR", "/tmp"), f"orphans-{os.getpid()}")
+        try:
+            run = [*place, *command, "sh", "-c", script, "sh", count]
+            assert subprocess.run(run, stdin=null, check=False, timeout=DEADLINE).returncode == 0
+        finally:
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(count)
+
+
+# From here on for lowsuper-init alone.
+
+
+@pytest.fixture
+def command(init_program):
+    return [init_program, "--"]
+
+
+def test_what_the_command_leaves_is_ended_in_order(command, place, tmp_path):
+    # `setsid` and the orphan's way out of every group: it is found all the same.
+    trap = f"trap 'echo bye >{tmp_path}/last; exit' TERM"
+    left = f"{trap}; : >{tmp_path}/up; while :; do sleep 0.1; done"
+    script = f'(setsid sh -c "$1" &) ; until [ -e {tmp_path}/up ]; do sleep 0.05; done; exit 3'
+    run = [*place, *command, "sh", "-c", script, "sh", left]
+    assert subprocess.run(run, check=False, timeout=DEADLINE).returncode == 3
+    assert (tmp_path / "last").read_text() == "bye\n"
+
+
+def test_what_ignores_that_is_killed(command, place, tmp_path):
+    left = f"trap '' TERM; echo $$ >{tmp_path}/up; while :; do sleep 0.1; done"
+    script = f'(setsid sh -c "$1" &) ; until [ -s {tmp_path}/up ]; do sleep 0.05; done; exit 3'
+    run = [*place, *command, "sh", "-c", script, "sh", left]
+    began = time.monotonic()
+    assert subprocess.run(run, check=False, timeout=DEADLINE).returncode == 3
+    assert time.monotonic() - began >= 3
+    if not place:
+        with pytest.raises(ProcessLookupError):
+            os.kill(int((tmp_path / "up").read_text()), 0)
+
+
+def test_processes_that_are_not_below_it_are_left_alone(command, still):
+    with subprocess.Popen([still]) as other:
+        assert subprocess.run([*command, "sh", "-c", "(sleep 99 &)"], check=False).returncode == 0
+        assert other.poll() is None
+        other.kill()
+
+
+def test_command_gets_the_signals_as_they_were(command):
+    script = "import signal; print(sorted(map(int, signal.pthread_sigmask(signal.SIG_BLOCK, []))))"
+    run = subprocess.run(
+        [*command, sys.executable, "-c", script],
+        preexec_fn=lambda: signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1]),
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    assert run.stdout == f"[{int(signal.SIGUSR1)}]\n"
+
+
+@pytest.fixture
+def console():
+    console = Console()
+    yield console
+    console.close()
+
+
+@pytest.fixture
+def terminal():
+    terminal = Terminal()
+    yield terminal
+    os.kill(terminal.shell.pid, signal.SIGHUP)
+    terminal.close()
+
+
+def test_job_control_reaches_through(command, terminal):
+    """^Z gives the shell back, `fg` and `bg` go on, ^C ends, and the terminal comes back."""
+    line = " ".join(command)
+    terminal.type(f"{line} sh -c 'echo up; exec cat'\n")
+    terminal.expect("up")
+    terminal.type("\x1a")
+    terminal.expect("(Stopped|Suspended)[^\n]*\n.*OUTER")
+    terminal.type("fg\n")
+    terminal.type("word\n")
+    terminal.expect("word")
+    terminal.type("\x03")
+    terminal.expect("OUTER")
+    terminal.type("echo code $?\n")
+    terminal.expect("code 130")
+    # Without job control in between nobody but we could give it back.
+    terminal.type(f"sh -c '{line} true; read x; echo again $x'\n")
+    terminal.type("word\n")
+    terminal.expect("again word")
+
+
+def test_command_in_the_background_does_not_take_the_terminal(command, terminal, tmp_path):
+    terminal.type(f"{' '.join(command)} sh -c ': >{tmp_path}/up; sleep 99' &\n")
+    wait_file(tmp_path / "up")
+    terminal.type("echo still $((6 * 7))\n")
+    terminal.expect("still 42")
+    terminal.type("kill %1; wait %1; echo code $?\n")
+    terminal.expect("code 143")
+
+
+def test_terminal_without_a_shell_survives_a_stop(command, place, console):
+    """Nobody could continue the command, so it goes on: in a container, and as by ssh -t."""
+    with (
+        open(console.name, "r+b", buffering=0) as tty,
+        subprocess.Popen(
+            [*place, "setsid", "--ctty", *command, "sh", "-c", "echo up; read x; exit $x"],
+            stdin=tty,
+            stdout=tty,
+            stderr=tty,
+        ) as process,
+    ):
+        console.expect("up")
+        console.type("\x1a")
+        console.type("4\n")
+        assert process.wait(DEADLINE) == 4
+
+
+def test_terminal_works_from_within_a_namespace(command, terminal):
+    """Where the terminal's group is of the outer namespace the command stays in that."""
+    terminal.type(f"{' '.join([*NAMESPACE, *command])} cat; echo code $?\n")
+    terminal.type("through\n")
+    terminal.expect("through")
+    terminal.type("\x03")
+    terminal.expect("code 130")

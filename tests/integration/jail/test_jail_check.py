@@ -1,0 +1,151 @@
+"""`lowsuper check` of a configuration with a jail: what is outside, and what is inside."""
+
+from __future__ import annotations
+
+import subprocess
+
+import pytest
+
+from lowsuper.check.command import main
+from tests.support.jails import make_root, own_mounts
+
+
+@pytest.fixture
+def check(tmp_path, monkeypatch, capfd):
+    """Return what checks lines; each line of the answer comes without the file and its number."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", "/usr/bin:/bin")
+
+    def _check(*lines):
+        (tmp_path / "a.ini").write_text("\n".join(["[uwsgi]", *lines, ""]))
+        main(["a.ini"])
+        *problems, _ = capfd.readouterr().out.splitlines()
+        return [line.split(" ", 1)[1] for line in problems]
+
+    return _check
+
+
+@pytest.fixture
+def root(tmp_path):
+    """Return a root file system."""
+    return make_root(tmp_path / "root")
+
+
+def test_good_jail_has_no_problem(check, root, tmp_path):
+    kept = tmp_path / "kept"
+    kept.mkdir()
+    (kept / "program").write_bytes(b"\x7fELF")
+    (kept / "program").chmod(0o755)
+    problems = check(
+        f"namespace = {root}:testns",
+        f"namespace-keep-mount = {kept}:/opt",
+        "exec-as-root = true",
+        "chdir = /tmp",
+        "attach-daemon2 = cmd=sleep 9,uid=web",
+        "attach-daemon = /opt/program",
+    )
+    # The jail is root's to make.
+    assert [problem for problem in problems if "cannot become another user" not in problem] == []
+
+
+def test_mounts_below_the_root_are_noticed_unless_they_are_hidden_or_named(check, root):
+    with own_mounts():
+        (root / "tmp" / "a b").mkdir()
+        subprocess.run(["mount", "-t", "tmpfs", "none", root / "tmp" / "a b"], check=True)
+        lines = (f"namespace = {root}", "attach-daemon = /bin/sleep 9")
+        (problem,) = check(*lines)
+        assert f"mounted at {root}/tmp/a b, which uWSGI hides" in problem
+        assert "namespace-hide-mounts = true" in problem
+        assert check(*lines, "namespace-hide-mounts = true") == []
+        assert check(*lines, f"namespace-keep-mount = {root}/tmp") == []
+        subprocess.run(["umount", root / "tmp" / "a b"], check=True)
+
+
+def test_missing_root_and_keep_mounts_are_errors(check, tmp_path):
+    assert check(
+        f"namespace = {tmp_path}/none",
+        "namespace-keep-mount = /no/such:/x",
+        "namespace-keep-mount = optional:/no/such/thing",
+        "attach-daemon = sleep 9",
+    ) == [
+        f"error: namespace={tmp_path}/none: there is no directory {tmp_path}/none; make it first",
+        "error: namespace-keep-mount=/no/such:/x: /no/such does not exist; make it first",
+    ]
+
+
+def test_what_a_hook_may_make_is_missed_with_a_warning(check, tmp_path):
+    (problem,) = check(
+        f"namespace = {tmp_path}/none", "exec-pre-jail = true", "attach-daemon = sleep 9"
+    )
+    assert problem.startswith("warning: ")
+    assert problem.endswith("/none; unless a hook makes it")
+
+
+def test_programs_users_and_directories_are_those_of_the_jail(check, root):
+    problems = check(
+        f"namespace = {root}",
+        "chdir = /var",
+        "exec-as-root = /usr/bin/env",
+        "attach-daemon = python3 -V",
+        "attach-daemon2 = cmd=sleep 9,uid=nobody",
+    )
+    wanted = ("is not a directory", "there is no file", "there is no program python3", "no user")
+    for problem, reason in zip(problems, wanted, strict=True):
+        assert reason in problem
+
+
+def test_shell_that_the_jail_lacks_is_missed_where_one_is_needed(check, root):
+    (root / "bin" / "sh").unlink()
+    lines = (f"namespace = {root}", "attach-daemon = echo a; sleep 9", "attach-daemon = sleep 9")
+    (problem,) = (line for line in check(*lines) if line.startswith("error"))
+    assert "there is no /bin/sh, which runs this; write one command without" in problem
+
+
+def test_link_of_the_root_does_not_lead_to_the_host(check, root):
+    (root / "bin" / "env").symlink_to("/usr/bin/env")
+    (problem,) = check(f"namespace = {root}", "attach-daemon = env")
+    assert "there is no program env" in problem
+
+
+def test_smart_daemon_in_a_jail_is_warned_of(check, root):
+    (problem,) = check(f"namespace = {root}", "smart-attach-daemon = /tmp/x.pid sleep 9")
+    assert "nothing outlives the jail" in problem
+
+
+def test_jail_with_users_of_its_own_is_tried(check, root):
+    root.chmod(0o700)
+    lines = f"namespace = {root}", "attach-daemon2 = cmd=/bin/sleep 9,uid=web"
+    assert check(*lines, "namespace-user = true") == []
+    (problem,) = check(*lines, "namespace-user = 60000")
+    assert "65534 is a user or group of this machine" in problem
+    (problem,) = check(*lines, "namespace-user = 700000:1235")
+    assert "it has the id 1235, and the jail has 1235 ids" in problem
+    with own_mounts():
+        subprocess.run(["mount", "-t", "ramfs", "none", root / "tmp"], check=True)
+        make_root(root / "tmp" / "other")
+        (problem,) = check(
+            f"namespace = {root}/tmp/other", "attach-daemon = /bin/sleep 9", "namespace-user = true"
+        )
+        subprocess.run(["umount", root / "tmp"], check=True)
+        assert "cannot map owners: put the root on ext4" in problem
+
+
+def test_what_root_of_the_jail_may_not_do_is_said(check, root):
+    root.chmod(0o700)
+    lines = f"namespace = {root}", "namespace-user = true"
+    keys = "nice=-1", "oom_score=-1", "listen=127.0.0.1:80"
+    problems = check(*lines, f"attach-daemon2 = cmd=/bin/sleep 9,{','.join(keys)}")
+    assert [problem.split(": ")[2].split("=")[0] for problem in problems] == [
+        "nice",
+        "oom_score",
+    ]
+
+
+def test_root_that_users_may_enter_is_a_warning(check, root):
+    for path in (root, root.parent):
+        path.chmod(0o755)
+    lines = f"namespace = {root}", "attach-daemon = /bin/sleep 9"
+    is_open = all(path.stat().st_mode & 1 for path in root.parents)
+    problems = check(*lines, "namespace-user = true")
+    assert ["set-user-ID" in problem for problem in problems] == [True] * is_open
+    assert check(*lines) == []

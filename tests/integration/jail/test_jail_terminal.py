@@ -1,0 +1,35 @@
+"""A jail whose root has an empty /dev: with the host's /dev/pts one gets a terminal in it."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.integration.jail.test_jail_dropbear import (  # noqa: F401  # fixtures
+    DEVICES,
+    connect,
+    home,
+    master,
+    more,
+    port,
+    root,
+)
+from tests.support.masters import needs_root
+
+pytestmark = [needs_root, pytest.mark.usefixtures("own_mounts")]
+
+
+@pytest.fixture
+def devices(root):  # noqa: F811
+    """Take them away, and return where they were."""
+    for name in DEVICES:
+        (root / "dev" / name).unlink()
+    return root / "dev"
+
+
+def test_login_has_a_terminal_where_the_root_has_no_devices(devices, master, connect):  # noqa: F811
+    session = connect()
+    session.type("tty; ls /dev")
+    session.expect(r"^/dev/pts/\d+\nptmx +pts\b")
+    assert master.stop() == 0
+    # What was made for it is gone with the jail.
+    assert "ptmx" not in [path.name for path in devices.iterdir()]

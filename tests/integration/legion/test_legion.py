@@ -1,0 +1,376 @@
+"""Legions of real masters: one daemon at a time, whatever happens to nodes, processes and wires."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.support.legions import DAEMON, FREQ, TOLERANCE, freeze, thaw
+from tests.support.masters import (
+    RUNTIME,
+    children_of,
+    find_marked,
+    name_of,
+    needs_root,
+    wait_gone,
+    wait_text,
+)
+from tests.support.tracing import suspended
+
+pytestmark = needs_root
+
+TAKEOVER = TOLERANCE + 4.0
+"""Seconds in which another node takes over, on a busy machine."""
+
+
+def begin(legion, **options):
+    """Start three nodes, of which the first is the lord; return the pid of its daemon."""
+    for number in legion.wire.places:
+        legion.start(number, valor=40 - 10 * number, **options)
+    pid = legion.journal.wait(1)
+    legion.nodes[1].wait_started(DAEMON)
+    return pid
+
+
+def expect_takeover(legion, after, timeout=TAKEOVER):
+    """Wait for the daemon of another node, and see that there were never two."""
+    legion.journal.wait(after + 1, timeout)
+    legion.journal.check()
+
+
+WAYS = {
+    "multicast": {},
+    "unicast": {"unicast": True},
+    "multicast6": {"ipv6": True},
+    "unicast6": {"unicast": True, "ipv6": True},
+    "gcm": {"cipher": "aes-256-gcm"},
+    "chacha": {"cipher": "chacha20-poly1305", "unicast": True},
+    "blowfish": {"cipher": "bf-cbc"},
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.timing
+def test_takeover_when_the_lord_stops_is_at_once(legion, way):
+    begin(legion, **WAYS[way])
+    begun = time.monotonic()
+    assert legion.nodes[1].stop() == 0
+    legion.journal.wait(2)
+    assert time.monotonic() - begun < FREQ, "before the next packet that is due anyway"
+    assert legion.lord() == 2
+    legion.journal.check()
+
+
+def test_lord_that_is_killed_is_followed(legion):
+    pid = begin(legion)
+    legion.nodes[1].kill()
+    wait_gone(pid)
+    expect_takeover(legion, 1)
+    assert legion.lord() == 2
+
+
+def test_lord_that_is_cut_off_has_ended_its_daemon_before_another_starts(legion):
+    begin(legion)
+    legion.wire.isolate(1)
+    legion.nodes[1].wait_line("legion l: too few nodes are heard: ending 1 daemon")
+    expect_takeover(legion, 1)
+    assert legion.lord() == 2
+    legion.wire.heal()
+    # It has the higher valor: the other gives up in order.
+    legion.nodes[2].wait_line("has a higher valor: ending 1 daemon")
+    expect_takeover(legion, 2)
+    assert legion.lord() == 1
+
+
+@pytest.mark.parametrize("direction", ["out", "in"])
+def test_lord_that_is_cut_off_one_way(legion, direction):
+    begin(legion)
+    pairs = [(1, 2), (1, 3)]
+    legion.wire.cut(*(pair if direction == "out" else pair[::-1] for pair in pairs))
+    # One that hears nothing still says for a while that it has heard the others lately.
+    expect_takeover(legion, 1, 2 * TOLERANCE + 4.0)
+    assert legion.lord() == 2
+
+
+def test_daemon_that_does_not_end_is_killed_before_another_starts(legion):
+    pid = begin(legion, words="")
+    legion.wire.isolate(1)
+    wait_gone(pid)
+    expect_takeover(legion, 1)
+
+
+KINDS = {
+    "goes to the background": {"smart": True, "words": "end=TERM background"},
+    "goes there and stays": {"smart": True, "words": "background"},
+    "gets its pidfile from lowsuper": {"smart2": True},
+    "is a child of a shell": {"before": "true && "},
+}
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_daemon_of_any_kind_ends_with_the_title(legion, kind):
+    """uWSGI signals a process group only, which these are not the leaders of, and never kills."""
+    legion.masters.allow_survivors()
+    pid = begin(legion, **KINDS[kind])
+    legion.wire.isolate(1)
+    wait_gone(pid)
+    expect_takeover(legion, 1)
+
+
+@pytest.mark.parametrize("who", ["master", "agent", "both"])
+def test_lord_that_is_stopped_loses_its_daemon_before_another_starts(legion, who):
+    pid = begin(legion, words="")
+    pids = {"master": [legion.nodes[1].pid], "agent": [legion.agent_of(1)]}
+    pids["both"] = pids["agent"] + pids["master"]
+    with contextlib.ExitStack() as stack:
+        for each in pids[who]:
+            stack.enter_context(suspended(each))
+        expect_takeover(legion, 1, 2 * TOLERANCE + 4.0)
+        assert not Path(f"/proc/{pid}/exe").exists() or pid not in find_marked(legion.nodes[1].mark)
+        assert legion.lord() == 2
+    legion.journal.check()
+
+
+@pytest.mark.parametrize("fault", ["killed", "hung"])
+def test_lord_whose_guard_fails_has_another_that_keeps_to_the_deadline(legion, fault):
+    pid = begin(legion, words="")
+    node = legion.nodes[1]
+    guard = node.guard()
+    with suspended(guard):
+        if fault == "killed":
+            os.kill(guard, signal.SIGKILL)
+        wait_gone(guard)
+    end = time.monotonic() + 20
+    while not [each for each in children_of(node.pid) if name_of(each) == "lowsuper-guard"]:
+        assert time.monotonic() < end, "there is no other guard"
+    assert "the lord" in ask(legion, "legion")  # it answers when the other one knows all
+    freeze(node.pid)  # so that it is the guard who does it
+    wait_gone(pid)
+    expect_takeover(legion, 1, 2 * TOLERANCE + 4.0)
+    thaw(node.pid)
+
+
+def test_agent_that_is_killed_is_started_again(legion):
+    begin(legion)
+    agent = legion.agent_of(1)
+    os.kill(agent, signal.SIGKILL)
+    legion.nodes[1].wait_line("legion agent: it was killed by SIGKILL .*; next try in 1 s")
+    expect_takeover(legion, 1)
+
+
+def test_smart_daemon_does_not_survive_a_stop(legion):
+    legion.masters.allow_survivors()
+    pid = begin(legion, smart=True)
+    assert legion.nodes[1].stop() == 0
+    wait_gone(pid)
+    expect_takeover(legion, 1)
+
+
+def test_smart_daemon_of_a_lord_that_was_killed_is_gone_in_time(legion):
+    legion.masters.allow_survivors()
+    pid = begin(legion, smart=True)
+    legion.nodes[1].kill()
+    wait_gone(pid)
+    expect_takeover(legion, 1)
+
+
+def test_smart_daemon_is_ended_when_its_node_comes_back(legion):
+    legion.masters.allow_survivors()
+    pid = begin(legion, smart=True, tolerance=30)
+    legion.nodes[1].kill()
+    node = legion.start(1, valor=30, smart=True, tolerance=30)
+    node.wait_line("this node is not the lord of the legion l: SIGTERM")
+    wait_gone(pid)
+    legion.journal.check()
+
+
+def test_reload_starts_the_daemon_again_on_the_lord_only(legion):
+    begin(legion)
+    for node in legion.nodes.values():
+        node.signal(signal.SIGHUP)
+        node.wait_line("reloaded in")
+    legion.journal.wait(2)
+    assert legion.lord() == 1
+    legion.journal.check()
+
+
+def test_reload_that_renames_the_daemon_runs_one_at_a_time(legion):
+    """It has the name of its program, and ends only when it is killed."""
+    begin(legion, words="end=INT")
+    text = legion.configure(1, valor=30, words="end=INT", before="env ")
+    legion.masters.write(text, "node1.ini")
+    legion.nodes[1].signal(signal.SIGHUP)
+    legion.nodes[1].wait_line("reloaded in")
+    legion.journal.wait(2)
+    assert legion.nodes[1].has_said("env: started")
+    legion.journal.check()
+
+
+def test_reload_with_another_quorum_makes_a_new_agent(legion):
+    begin(legion)
+    before = legion.agent_of(1)
+    legion.masters.write(legion.configure(1, valor=30, quorum=3), "node1.ini")
+    legion.nodes[1].signal(signal.SIGHUP)
+    legion.nodes[1].wait_line("the configuration of the legion has changed: ending 1 daemon")
+    legion.journal.wait(2, TAKEOVER)
+    wait_gone(before)
+    legion.journal.check()
+
+
+def test_without_quorum_both_parts_of_a_network_have_a_lord(legion):
+    begin(legion, quorum=0)
+    legion.wire.isolate(1)
+    legion.nodes[2].wait_line("this node is the lord now")
+    legion.nodes[2].wait_line(rf"{DAEMON}: pid .* exited with 9")  # `sole.py` when it is not alone
+    assert legion.journal.pids
+
+
+def test_lord_hooks_come_first_and_one_that_fails_keeps_the_node_out(legion):
+    hooks = "legion-lord = l exec:false\nlegion-death-on-lord-error = 60"
+    for number in legion.wire.places:
+        more = hooks if number == 1 else "legion-lord = l cmd:echo $LOWSUPER_LEGION is mine"
+        legion.start(number, valor=40 - 10 * number, more=more)
+    legion.nodes[1].wait_line("this node keeps out of the legion for 1 min")
+    legion.nodes[2].wait_output("l is mine")
+    legion.journal.wait(1, TAKEOVER)
+    assert legion.lord() == 2
+    legion.journal.check()
+
+
+def test_hook_that_hangs_does_not_cost_the_title(legion):
+    more = "legion-lord = l exec:sleep 1000"
+    for number in legion.wire.places:
+        legion.start(number, valor=40 - 10 * number, more=more if number == 1 else "")
+    legion.nodes[1].wait_line("this node is the lord now")
+    assert not legion.journal.pids
+    assert legion.nodes[1].stop() == 0
+    expect_takeover(legion, 0)
+
+
+def test_unlord_hook_runs_also_when_the_agent_was_killed(legion):
+    """It is what releases an address; a setup hook does, when the whole master was."""
+    said = legion.masters.directory / "said"
+    more = "\n".join(f"legion-{e} = l cmd:echo {e} >> {said}" for e in ("setup", "lord", "unlord"))
+    for number in legion.wire.places:
+        legion.start(number, valor=40 - 10 * number, more=more if number == 1 else "")
+    legion.journal.wait(1)
+    os.kill(legion.agent_of(1), signal.SIGKILL)
+    wait_text(said, "^unlord$")
+    assert said.read_text().split()[:3] == ["setup", "lord", "unlord"]
+    legion.nodes[1].kill()
+    legion.start(1, valor=30, more=more)
+    wait_text(said, "^unlord\n(lord\n)?setup$")
+    legion.journal.check()
+
+
+def test_secret_is_nowhere_to_be_seen(legion):
+    begin(legion)
+    secret = b"that-is-long-enough"
+    agent = legion.agent_of(1)
+    for pid in (agent, legion.nodes[1].pid, legion.journal.pids[0]):
+        for name in ("cmdline", "environ"):
+            assert secret not in Path(f"/proc/{pid}/{name}").read_bytes()
+    for node in legion.nodes.values():
+        node.expect_silence(secret.decode())
+    for verb in (["status", "--json"], ["legion", "--json"], ["why", DAEMON]):
+        assert secret.decode() not in ask(legion, *verb)
+
+
+def test_agent_has_no_privileges(legion):
+    begin(legion)
+    status = Path(f"/proc/{legion.agent_of(1)}/status").read_text()
+    fields = dict(line.split(":\t", 1) for line in status.splitlines() if ":\t" in line)
+    assert 0 not in map(int, fields["Uid"].split() + fields["Gid"].split())
+    assert fields["Groups"].strip() == ""
+    for name in ("CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb"):
+        assert int(fields[name], 16) == 0
+    assert fields["NoNewPrivs"] == "1"
+
+
+COMMAND = (sys.executable, "-m", "lowsuper")
+
+
+def environment(legion):
+    return {**os.environ, RUNTIME: f"{legion.masters.directory}/.run"}
+
+
+def ask(legion, *words):
+    return subprocess.run(
+        [*COMMAND, *words, "-n", "node1"],
+        env=environment(legion),
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=20,
+        check=False,
+    ).stdout
+
+
+def test_legion_is_shown(legion):
+    begin(legion)
+    assert ask(legion, "legion", "--is-lord", "l") == "l: lord\n"
+    text = ask(legion, "legion")
+    assert text.startswith("l: this node is the lord, for "), text
+    assert "(votes: 3, 2 needed)" in text
+    lines = text.splitlines()
+    assert len(lines) == 5, text
+    assert "this node" in lines[2], text
+    legion.nodes[1].stop()
+    legion.journal.wait(2)
+
+
+def test_legion_is_in_status_events_and_statistics(legion):
+    sockets = f"{legion.masters.directory}/"
+    more = f"stats = {sockets}stats\nstats-min = true\nmetrics = {sockets}metrics"
+    legion.start(1, valor=10, more=more).wait_line("legion l: listens on")
+    assert "legion l: no lord: " in ask(legion, "status")
+    with subprocess.Popen(
+        [*COMMAND, "events", "--timeout", "60", "-n", "node1"],
+        env=environment(legion),
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as events:
+        events.stdout.readline()  # it listens now
+        legion.start(2, valor=20)
+        legion.start(3, valor=30)
+        assert next(line for line in events.stdout if "(valor 30) joined" in line)
+        events.terminate()
+    legion.journal.wait(1, TAKEOVER)
+    lord = os.uname().nodename
+    wait_told(legion, f"legion l: {lord} is the lord (votes: 3, 2 needed)", "status")
+    assert f"of the legion l, which {lord} is now" in ask(legion, "why", DAEMON)
+    (told,) = json.loads(read_socket(f"{sockets}stats"))["legions"]
+    assert sorted(each["valor"] for each in told["members"]) == [20, 30]
+    assert (told["i_am_the_lord"], told["lord_valor"], told["quorum"]) == (0, 30, 2)
+    page = read_socket(f"{sockets}metrics", b"GET / HTTP/1.0\r\n\r\n")
+    assert 'lowsuper_legion_votes{legion="l"} 3\n' in page
+
+
+def wait_told(legion, text, *words):
+    """Ask until the master knows it: it hears of a lord by the next packet."""
+    end = time.monotonic() + 20
+    while text not in (told := ask(legion, *words)):
+        assert time.monotonic() < end, told
+
+
+def read_socket(path, request=b""):
+    with socket.socket(socket.AF_UNIX) as client:
+        client.connect(path)
+        client.sendall(request)
+        return b"".join(iter(lambda: client.recv(65536), b"")).decode()
+
+
+def test_daemon_that_may_not_run_says_why(legion):
+    legion.start(1)
+    assert "starts when this node is the lord of the legion l" in ask(legion, "why", DAEMON)
+    assert "this node is not the lord of the legion l" in ask(legion, "start", DAEMON)
+    assert not legion.journal.pids

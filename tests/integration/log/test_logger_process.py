@@ -1,0 +1,535 @@
+"""The log process by itself, with each build of the helper: files, rings, attacks, take-over."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import select
+import signal
+import tempfile
+import time
+from collections.abc import Collection
+from fcntl import F_GETPIPE_SZ, fcntl
+from pathlib import Path
+
+import pytest
+
+from lowsuper.core.spec.command import parse_command
+from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+from lowsuper.core.spec.values import ConfigOrigin, OutputTarget
+from lowsuper.linux import native
+from lowsuper.linux.inotify import FileWatcher
+from lowsuper.linux.loop import EventLoop
+from lowsuper.log.drain import count_unread
+from lowsuper.log.master import MasterLog
+from lowsuper.log.process import LoggerClient
+from lowsuper.log.tail import LogFollower, NoOutputError, tail
+from lowsuper.process.plan import UserIdentity
+from tests.support.effort import times
+from tests.support.masters import children_of, name_of
+
+pytestmark = pytest.mark.usefixtures("root")
+
+DEADLINE = 20.0
+NOBODY = 65534
+
+
+@pytest.fixture
+def place():
+    """A directory that only root decides about."""
+    with tempfile.TemporaryDirectory(prefix="logger-test-", dir="/run") as name:
+        yield Path(name)
+
+
+class Bench:
+    """A master's side of the log process, and daemons that the test itself plays."""
+
+    def __init__(self, spawner, place: Path):
+        self.spawner, self.place = spawner, place
+        self.lines: list[str] = []
+        self.writers: dict[str, int] = {}
+        self.loop = EventLoop()
+        self.watcher = FileWatcher(self.loop)
+        self.logger = self.make()
+
+    def make(self) -> LoggerClient:
+        return LoggerClient(self.loop, self.spawner, MasterLog(), self.lines.append)
+
+    def use(self, *daemons: DaemonSpec, uid: int = 0) -> None:
+        spec = MasterSpec("test", ("/test.ini",), daemons, state_dir=f"{self.place}/state")
+        identities = {each.name: UserIdentity(uid, uid, ()) for each in daemons if uid}
+        self.logger.configure(spec, identities)
+
+    def write(self, name: str, data: bytes) -> None:
+        """Write as a daemon does: whatever happens, it goes on."""
+        if name not in self.writers:
+            self.writers[name] = os.open(self.logger.ensure_fifo(name), os.O_RDWR)
+        while data:
+            data = data[os.write(self.writers[name], data) :]
+
+    def turn(self) -> None:
+        """One turn of the master's loop."""
+        self.loop.set_timer("test", time.monotonic_ns() + 10_000_000, lambda: None)
+        self.loop.run_once(lambda: None)
+
+    def wait(self, condition, what: str = "nothing happened until the deadline"):
+        end = time.monotonic() + DEADLINE
+        while not (found := condition()):
+            assert time.monotonic() < end, f"{what}; it said {self.lines}"
+            self.turn()
+        return found
+
+    def wait_content(self, path: Path, content: bytes) -> None:
+        def is_so():
+            with contextlib.suppress(FileNotFoundError):  # between a rotation and the next line
+                return path.read_bytes() == content
+            return False
+
+        self.wait(is_so, f"{path} is other")
+
+    def close(self) -> None:
+        for fd in self.writers.values():
+            os.close(fd)
+        self.logger.close()
+        self.watcher.close()
+        self.loop.close()
+
+
+@pytest.fixture
+def bench(spawner, place):
+    before = children_of(os.getpid())
+    native.set_child_subreaper()
+    made = Bench(spawner, place)
+    try:
+        yield made
+    finally:
+        made.close()
+        end = time.monotonic() + DEADLINE
+        while list((place / "state").glob("log-*")):
+            assert time.monotonic() < end, "the log process did not go"
+            select.select([], [], [], 0.01)
+        native.set_child_subreaper(False)
+        wait_for_children(before, end)
+
+
+def wait_for_children(before: Collection[int], end: float) -> None:
+    """Reap the log process, which is our child, so that it is known to have ended well."""
+    while others := [pid for pid in children_of(os.getpid()) if pid not in before]:
+        pid, status = os.waitpid(others[0], os.WNOHANG)
+        if pid:
+            assert status in (0, 9), f"a log process ended with {status}"
+        else:
+            assert time.monotonic() < end
+            select.select([], [], [], 0.01)
+
+
+def daemon(name: str, output: OutputTarget, **fields) -> DaemonSpec:
+    origin = ConfigOrigin("test.ini", 1, "attach-daemon", name)
+    return DaemonSpec(name, parse_command("true"), origin, log=output, **fields)
+
+
+def file(path: Path) -> OutputTarget:
+    return OutputTarget("file", path=str(path))
+
+
+def numbered(count: int, width: int = 64) -> list[bytes]:
+    return [b"%08d " % number + b"x" * (width - 10) + b"\n" for number in range(count)]
+
+
+def test_rotation_happens_at_line_ends_whatever_the_writes(bench, place):
+    path = place / "web.log"
+    bench.use(daemon("web", file(path), log_maxsize=10_000, log_backups=99))
+    data = b"".join(numbered(1000))
+    at, step = 0, 1
+    while at < len(data):
+        bench.write("web", data[at : at + step])
+        at, step = at + step, step * 3 % 7919 + 1
+        bench.turn()
+    bench.wait(lambda: joined(path) == data)
+    files = list(place.glob("web.log*"))
+    assert len(files) == 7
+    assert all(each.read_bytes().endswith(b"\n") for each in files)
+    assert max(each.stat().st_size for each in files) <= 10_000
+
+
+@pytest.mark.parametrize("seed", range(times(1)))
+def test_no_byte_is_lost_whatever_is_written(bench, place, seed):
+    """Any bytes in pieces of any size, while files rotate, and limits and masters change."""
+    dice, path, written = random.Random(seed), place / "web.log", b""
+    limits = (None, 3000, 20_000, 200_000)
+
+    def use() -> None:
+        bench.use(daemon("web", file(path), log_maxsize=dice.choice(limits), log_backups=999))
+
+    use()
+    for _ in range(80):
+        act = dice.choice(("write",) * 8 + ("turn", "turn", "rotate", "reopen", "use", "master"))
+        if act == "write":
+            size = dice.choice((1, 1, 20, 20, 500, 5000, 80_000))
+            words = dice.choice((b"\n", b"a\n", b"ab\0\xff\n" + b"x" * 80, b"x"))
+            data = bytes(dice.choices(words, k=size))
+            written += data
+            bench.write("web", data)
+        elif act == "turn":
+            bench.turn()
+        elif act == "master":
+            bench.logger.close()
+            bench.logger = bench.make()
+            use()
+        elif act == "use":
+            use()
+        else:
+            bench.logger.reopen(rotate=act == "rotate")
+    bench.wait(lambda: joined(path) == written, f"{len(joined(path))} of {len(written)} bytes")
+
+
+def joined(path: Path) -> bytes:
+    names = sorted(path.parent.glob(f"{path.name}.*"), key=lambda name: -int(name.suffix[1:]))
+    try:
+        return b"".join(name.read_bytes() for name in [*names, path])
+    except FileNotFoundError:
+        return b""
+
+
+def test_rotation_on_request_waits_for_the_end_of_the_line(bench, place):
+    path, old = place / "web.log", place / "web.log.1"
+    bench.use(daemon("web", file(path), log_backups=2))
+    bench.write("web", b"one\ntwo")
+    bench.wait_content(path, b"one\ntwo")
+    assert bench.logger.reopen(rotate=True)
+    bench.write("web", b" and half\nthree\n")
+    bench.wait_content(old, b"one\ntwo and half\n")
+    bench.wait_content(path, b"three\n")
+
+
+def test_rotation_of_a_long_log_waits_for_the_end_of_the_line(bench, place):
+    """One that is longer than any line that is waited for, and that has no limit."""
+    path, old = place / "web.log", place / "web.log.1"
+    path.write_bytes(b"x" * 63 + b"\n" + b"y" * (2 << 20) + b"\n")
+    size = path.stat().st_size
+    bench.use(daemon("web", file(path), log_backups=2))
+    bench.write("web", b"one")
+    bench.wait(lambda: path.stat().st_size == size + 3)
+    assert bench.logger.reopen(rotate=True)
+    bench.write("web", b" and half\ntwo\n")
+    bench.wait_content(path, b"two\n")
+    assert old.read_bytes().endswith(b"y\none and half\n")
+
+
+def test_daemons_with_one_file_lose_no_line_of_each_other(bench, place):
+    path = place / "all.log"
+    keys = {"log_maxsize": 50_000, "log_backups": 99}
+    names = ("a", "b")
+    bench.use(*(daemon(name, file(path), **keys) for name in names))
+    lines = {name: [name.encode() + line for line in numbered(4000)] for name in names}
+    for at in range(0, 4000, 20):
+        for name in names:
+            bench.write(name, b"".join(lines[name][at : at + 20]))
+        if at % 400 == 0:
+            bench.turn()
+    bench.wait(lambda: joined(path).count(b"\n") == 8000)
+    written = joined(path).splitlines(keepends=True)
+    for name in names:
+        assert [line for line in written if line[:1] == name.encode()] == lines[name]
+    assert len(list(place.glob("all.log.*"))) >= 8000 * 65 // 50_000 - 1
+
+
+def test_line_of_an_operator_stays_in_the_log(bench, place):
+    path = place / "web.log"
+    bench.use(daemon("web", file(path), log_maxsize=1 << 20))
+    bench.write("web", b"one\n")
+    bench.wait_content(path, b"one\n")
+    with path.open("ab") as log:
+        log.write(b"-- deployed --\n")
+    bench.write("web", b"two\n")
+    bench.wait_content(path, b"one\n-- deployed --\ntwo\n")
+
+
+def test_daemon_with_another_name_writes_on_to_its_file(bench, place):
+    """The one with the name of before still says its last words there."""
+    path = place / "web.log"
+    bench.use(daemon("web", file(path), log_maxsize=1 << 20))
+    bench.write("web", b"one\n")
+    bench.wait_content(path, b"one\n")
+    bench.use(daemon("site", file(path), log_maxsize=1 << 20))
+    bench.write("site", b"two\n")
+    bench.wait_content(path, b"one\ntwo\n")
+    bench.write("web", b"last words\n")
+    bench.wait_content(path, b"one\ntwo\nlast words\n")
+    bench.write("site", b"three\n")
+    bench.wait_content(path, b"one\ntwo\nlast words\nthree\n")
+
+
+def test_pipes_leave_others_their_share(bench, place):
+    """What the pipes of one user may take is counted together, in every container of his."""
+    names = [f"d{number}" for number in range(200)]
+    bench.use(*(daemon(name, OutputTarget("ring", size=4096)) for name in names))
+    for name in names:
+        bench.write(name, b"x\n")
+    pages = int(Path("/proc/sys/fs/pipe-user-pages-soft").read_text()) or 16384
+    sizes = [fcntl(fd, F_GETPIPE_SZ) for fd in bench.writers.values()]
+    assert sum(sizes) <= pages * 4096 // 2
+    assert min(sizes) >= 16 * 1024
+
+
+def test_reopen_follows_what_moved_the_file_away(bench, place):
+    path = place / "web.log"
+    bench.use(daemon("web", file(path), log_backups=2))
+    bench.write("web", b"one\n")
+    bench.wait_content(path, b"one\n")
+    path.rename(place / "moved")
+    assert bench.logger.reopen(rotate=False)
+    bench.write("web", b"two\n")
+    bench.wait_content(path, b"two\n")
+    assert (place / "moved").read_bytes() == b"one\n"
+
+
+def test_file_that_was_cut_off_goes_on_from_its_new_end(bench, place):
+    path = place / "web.log"
+    bench.use(daemon("web", file(path), log_maxsize=1 << 20))
+    bench.write("web", b"one\n" * 1000)
+    bench.wait_content(path, b"one\n" * 1000)
+    os.truncate(path, 0)
+    bench.write("web", b"two\n")
+    bench.wait_content(path, b"two\n")
+
+
+def test_link_in_the_place_of_the_next_file_is_not_followed(bench, place):
+    home, secret = place / "home", place / "secret"
+    home.mkdir()
+    secret.write_bytes(b"secret\n")
+    path = home / "web.log"
+    bench.use(daemon("web", file(path), log_backups=2), uid=NOBODY)
+    bench.write("web", b"one\n")
+    bench.wait_content(path, b"one\n")
+    os.chown(home, NOBODY, NOBODY)  # from here on that user plays with the names
+    bench.logger.close()
+    bench.use(daemon("web", file(path), log_backups=2), uid=NOBODY)
+    path.rename(home / "gone")
+    path.symlink_to(secret)
+    bench.logger.reopen(rotate=False)
+    bench.wait(lambda: any("lines are dropped" in line for line in bench.lines))
+    bench.write("web", b"two\n")
+    bench.wait(lambda: not count_unread(bench.writers["web"]))
+    path.unlink()
+    bench.write("web", b"three\n")
+    dropped = b"lowsuper: lines dropped: it could not be written: 2\n"
+    bench.wait(
+        lambda: path.exists() and path.read_bytes() in (dropped, dropped[:-2] + b"1\nthree\n")
+    )
+    assert secret.read_bytes() == b"secret\n"
+
+
+def test_backups_over_links_replace_the_links(bench, place):
+    home, secret = place / "home", place / "secret"
+    home.mkdir()
+    os.chown(home, NOBODY, NOBODY)
+    secret.write_bytes(b"secret\n")
+    (home / "web.log.1").symlink_to(secret)
+    (home / "web.log.2").symlink_to(secret)
+    bench.use(daemon("web", file(home / "web.log"), log_backups=2), uid=NOBODY)
+    bench.write("web", b"one\n")
+    bench.wait_content(home / "web.log", b"one\n")
+    bench.logger.reopen(rotate=True)
+    bench.write("web", b"two\n")
+    bench.wait_content(home / "web.log", b"two\n")
+    assert not (home / "web.log.1").is_symlink()
+    assert secret.read_bytes() == b"secret\n"
+
+
+def test_rotation_that_fails_is_told_and_loses_nothing(bench, place):
+    path = place / "web.log"
+    (place / "web.log.1").mkdir()
+    (place / "web.log.1" / "full").touch()
+    bench.use(daemon("web", file(path), log_backups=1))
+    bench.write("web", b"one\n")
+    bench.wait_content(path, b"one\n")
+    bench.logger.reopen(rotate=True)
+    bench.wait(lambda: any("could not be rotated: Is a directory" in line for line in bench.lines))
+    bench.write("web", b"two\n")
+    bench.wait_content(path, b"one\ntwo\n")
+
+
+def test_change_of_a_log_goes_on_in_the_other_file(bench, place):
+    one, two = place / "one.log", place / "two.log"
+    bench.use(daemon("web", file(one), log_backups=2))
+    bench.write("web", b"one\n")
+    bench.wait_content(one, b"one\n")
+    bench.use(daemon("web", file(two), log_backups=2))
+    # What it writes before the log process has heard of the change goes where it went before.
+    written = b"one\n"
+    while not two.exists() or not two.read_bytes():
+        bench.write("web", b"two\n")
+        written += b"two\n"
+        bench.turn()
+    bench.wait(lambda: one.read_bytes() + two.read_bytes() == written)
+
+
+def test_next_master_takes_over_and_what_it_has_not_ends(bench, place):
+    bench.use(
+        daemon("web", file(place / "web.log"), log_backups=2),
+        daemon("old", file(place / "old.log"), log_backups=2),
+    )
+    bench.write("web", b"one\n")
+    bench.write("old", b"one\n")
+    bench.logger.close()
+    bench.write("web", b"two\n")
+    bench.logger = bench.make()
+    bench.use(daemon("web", file(place / "web.log"), log_backups=2))
+    bench.write("web", b"three\n")
+    bench.write("old", b"two\n")  # its daemon lives, as smart ones do
+    bench.wait_content(place / "web.log", b"one\ntwo\nthree\n")
+    bench.wait_content(place / "old.log", b"one\ntwo\n")
+    (directory,) = (place / "state").glob("log-*")
+    assert (directory / "old.fifo").exists()
+    os.close(bench.writers.pop("old"))
+    bench.wait(lambda: not (directory / "old.fifo").exists(), "its FIFO is still there")
+
+
+@pytest.mark.timing
+def test_log_process_that_hangs_holds_up_no_new_master(bench, place):
+    names = [f"d{number}" for number in range(8)]
+    daemons = [daemon(name, file(place / f"{name}.log"), log_maxsize=1 << 20) for name in names]
+    bench.use(*daemons)
+    bench.write("d0", b"one\n")
+    bench.wait_content(place / "d0.log", b"one\n")
+    (pid,) = [pid for pid in children_of(os.getpid()) if name_of(pid) == "lowsuper-logger"]
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        bench.logger.close()
+        bench.logger = bench.make()
+        begin = time.monotonic()
+        bench.use(*daemons)
+        for name in names:
+            bench.write(name, b"two\n")
+        assert time.monotonic() - begin < 1.5
+        assert any("it does not answer" in line for line in bench.lines)
+    finally:
+        os.kill(pid, signal.SIGCONT)
+    bench.wait_content(place / "d0.log", b"one\ntwo\n")
+    for name in names[1:]:
+        bench.wait_content(place / f"{name}.log", b"two\n")
+
+
+def test_second_master_at_once_is_refused(bench, place):
+    bench.use(daemon("web", file(place / "web.log"), log_backups=2))
+    other = bench.make()
+    bench.logger, first = other, bench.logger
+    bench.use(daemon("web", file(place / "web.log"), log_backups=2))
+    assert any("log process" in line for line in bench.lines)
+    bench.logger.close()
+    bench.logger = first
+    bench.write("web", b"one\n")
+    bench.wait_content(place / "web.log", b"one\n")
+
+
+def test_ring_keeps_the_end_and_tells_who_follows(bench, place):
+    spec = daemon("web", OutputTarget("ring", size=4096))
+    bench.use(spec)
+    calls: list[int] = []
+    lines = numbered(200)
+    follower = LogFollower(
+        spec,
+        lambda: calls.append(1),
+        loop=bench.loop,
+        watcher=bench.watcher,
+        rings=bench.logger,
+        uid=0,
+    )
+    bench.write("web", b"".join(lines[:10]))
+    bench.wait(lambda: calls)
+    assert follower.read(100) == b"".join(lines)[:100]
+    bench.wait(lambda: len(calls) == 2, "what is left is not told")
+    assert follower.read() == b"".join(lines[:10])[100:]
+    assert follower.read() == b""
+    # Who does not read costs nothing, and is told once.
+    bench.write("web", b"".join(lines[10:]))
+    bench.wait(lambda: tail(spec, 1, bench.logger, 0) == lines[-1])
+    bench.wait(lambda: len(calls) == 3, "the rest is not told")
+    bench.turn()
+    assert len(calls) == 3
+    data = follower.read()
+    assert b"".join(lines).endswith(data)
+    assert follower.skipped + len(data) == 190 * 64
+    assert tail(spec, 3, bench.logger, 0) == b"".join(lines[-3:])
+    assert len(tail(spec, 1000, bench.logger, 0).splitlines()) in (63, 64)
+    follower.close()
+
+
+def test_file_is_followed_through_rotations(bench, place):
+    path = place / "web.log"
+    spec = daemon("web", file(path), log_maxsize=4096, log_backups=99)
+    bench.use(spec)
+    calls: list[int] = []
+    follower = LogFollower(
+        spec,
+        lambda: calls.append(1),
+        loop=bench.loop,
+        watcher=bench.watcher,
+        rings=bench.logger,
+        uid=0,
+    )
+    got = b""
+    data = b"".join(numbered(50))
+    for start in range(0, len(data), 640):
+        bench.write("web", data[start : start + 640])
+
+        def has_all(end: int = start + 640) -> bool:
+            nonlocal got
+            if calls:
+                calls.clear()
+                while more := follower.read():
+                    got += more
+            return len(got) >= min(end, len(data))
+
+        bench.wait(has_all, "not all was told")
+    assert got == data
+    follower.close()
+
+
+def test_many_logs_are_written_by_one_process(bench, place):
+    names = [f"d{number}" for number in range(60)]
+    bench.use(*(daemon(name, file(place / f"{name}.log"), log_backups=1) for name in names))
+    for name in names:
+        bench.write(name, f"{name}\n".encode() * 100)
+    for name in names:
+        bench.wait_content(place / f"{name}.log", f"{name}\n".encode() * 100)
+
+
+def test_tail_of_a_plain_file(place, bench):
+    path = place / "web.log"
+    spec = daemon("web", file(path))
+    assert tail(spec, 5, None, 0) == b""
+    path.write_bytes(b"".join(numbered(5000)) + b"unfinished")
+    assert tail(spec, 1, None, 0) == b"unfinished"
+    assert tail(spec, 3, None, 0) == b"".join(numbered(5000)[-2:]) + b"unfinished"
+    assert tail(spec, 10_000, None, 0) == path.read_bytes()
+    assert tail(spec, 0, None, 0) == b""
+
+
+def test_tail_looks_into_the_file_before(place, bench):
+    path = place / "web.log"
+    lines = numbered(10)
+    path.write_bytes(b"".join(lines[7:]))
+    Path(f"{path}.1").write_bytes(b"".join(lines[3:7]))
+    Path(f"{path}.2").write_bytes(b"".join(lines[:3]))
+    spec = daemon("web", file(path), log_backups=5)
+    for count in (1, 3, 4, 7, 8, 10):
+        assert tail(spec, count, None, 0) == b"".join(lines[-count:])
+
+
+def test_tail_explains_where_there_is_none(place):
+    with pytest.raises(NoOutputError, match="log = PATH or log = ring keeps it"):
+        tail(daemon("web", None), 5, None, 0)
+    with pytest.raises(NoOutputError, match="thrown away"):
+        tail(daemon("web", OutputTarget("null")), 5, None, 0)
+
+
+def test_tail_shows_no_file_of_root_through_a_link(place):
+    home = place / "home"
+    home.mkdir()
+    os.chown(home, NOBODY, NOBODY)
+    (home / "web.log").symlink_to("/etc/hostname")
+    with pytest.raises(OSError, match="a link"):
+        tail(daemon("web", file(home / "web.log")), 5, None, 0)

@@ -1,0 +1,295 @@
+"""The output of daemons that say nothing of it: it comes out as ever, and its end is kept."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import select
+import signal
+import socket
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.support.masters import DEADLINE, RUNTIME, Master, name_of, needs_root, wait_gone
+from tests.support.shell import PROGRAM, Shell, Terminal
+
+pytestmark = needs_root
+
+F_GETPIPE_SZ = 1032
+WRITER = f"{sys.executable} {{D}}/write_lines.py"
+
+
+@pytest.fixture
+def shell(masters, monkeypatch):
+    directory = masters.directory / ".run"
+    monkeypatch.setenv(RUNTIME, str(directory))
+    return Shell(directory)
+
+
+@pytest.fixture
+def out(tmp_path):
+    return tmp_path / "out"
+
+
+def begin(masters, out: Path, text: str) -> Master:
+    """Start a master that writes to a file."""
+    with out.open("ab") as file:
+        return masters.begin(text, wrap_output=False, stdout=file, stderr=file)
+
+
+def wait_until(condition, what: str):
+    end = time.monotonic() + DEADLINE
+    while not (found := condition()):
+        assert time.monotonic() < end, what
+        select.select([], [], [], 0.01)
+    return found
+
+
+def find_tee(master: Master) -> int:
+    """Return the pid of what a master's daemons write to; 0: there is nothing."""
+    for entry in os.listdir("/proc"):
+        if entry.isdigit() and name_of(int(entry)) == "lowsuper-tee":
+            status = Path(f"/proc/{entry}/status").read_text()
+            if f"\nPPid:\t{master.pid}\n" in status:
+                return int(entry)
+    return 0
+
+
+def pid_in(out: Path, name: str) -> int:
+    """Return the pid of a daemon as its master has told it."""
+    return int(re.search(rf"{name}: started, pid (\d+)", out.read_text())[1])
+
+
+def lines_of(out: Path) -> list[bytes]:
+    """Return what daemons wrote."""
+    return [line for line in out.read_bytes().splitlines() if not line.startswith(b"lowsuper: ")]
+
+
+def numbers_of(lines: list[bytes]) -> list[int]:
+    return [int(line[:10]) for line in lines if re.match(rb"\d{10} x+$", line)]
+
+
+def test_all_comes_out_and_the_end_is_kept(masters, shell, out, tmp_path):
+    done = tmp_path / "done"
+    text = f"attach-daemon2 = name=web,cmd={WRITER} 0 20000 100 {done}\n"
+    text += "attach-daemon2 = name=silent,cmd=sleep 1000\n"
+    master = begin(masters, out, text)
+    wait_until(lambda: len(lines_of(out)) == 20_000, "not all came")
+    assert numbers_of(lines_of(out)) == list(range(20_000))
+    kept = shell.pipe("logs", "-n", "10000", "web").stdout.encode()
+    assert numbers_of(kept.splitlines()) == list(range(20_000 - (65536 // 100), 20_000))
+    assert shell.pipe("logs", "silent").stdout == ""
+    assert shell.pipe("why", "web").stdout.endswith(f"  {19_999:010} {'x' * 88}\n")
+    assert master.stop() == 0
+
+
+def test_last_words_come_before_the_end_is_told(masters, shell, out):
+    command = "sh -c 'echo first; echo second >&2; printf third; exit 3'"
+    begin(masters, out, f"attach-daemon2 = name=web,cmd={command},restart=never\n")
+    wait_until(lambda: b"given up" in out.read_bytes(), "it is not told")
+    assert re.search(
+        rb"(?s)^first\n.*^second\n.*third.* exited with 3", out.read_bytes(), re.MULTILINE
+    )
+    assert shell.pipe("logs", "web").stdout == "first\nsecond\nthird\n"
+
+
+def test_logs_of_all_are_there_before_all_have_written(masters, shell, out):
+    """One that waits has written nothing yet, and one whose output is nowhere is no hindrance."""
+    text = (
+        "attach-daemon2 = name=db,cmd=sh -c 'echo one; exec sleep 1000',ready=file:/nope/x\n"
+        "attach-daemon2 = name=web,cmd=sleep 1000,requires=db\n"
+        "attach-daemon2 = name=mute,cmd=sleep 1000,log=null\n"
+        "attach-daemon2 = name=last,cmd=sh -c 'echo two; exec sleep 1000'\n"
+    )
+    begin(masters, out, text)
+    wait_until(lambda: b"one\n" in out.read_bytes() and b"two\n" in out.read_bytes(), "nothing")
+    assert shell.pipe("logs", "web").stdout == ""
+    done = shell.pipe("logs")
+    wanted = "==> db <==\none\n==> web <==\n==> mute <==\n==> last <==\ntwo\n"
+    assert (done.stdout, done.returncode) == (wanted, 0)
+    assert done.stderr == "lowsuper: mute: its output is thrown away (log = null)\n"
+
+
+def test_names_are_there_on_request(masters, out, tmp_path):
+    """Lines are whole: half of one waits while another daemon writes, and the last gets its end."""
+    go = tmp_path / "go"
+    os.mkfifo(go)
+    parts = f"printf 'one '; read x < {go}; echo two; printf end; exit 3"
+    others = f"for i in 1 2 3 4 5 6 7 8; do echo $i; sleep 0.02; done; echo > {go}; exec sleep 1000"
+    begin(
+        masters,
+        out,
+        f'log-prefix = true\nattach-daemon2 = name=web,cmd=sh -c "{parts}",restart=never\n'
+        f"attach-daemon2 = name=worker,cmd=sh -c '{others}'\n",
+    )
+    wait_until(lambda: b"given up" in out.read_bytes(), "it is not told")
+    lines = out.read_bytes().splitlines()
+    assert [line for line in lines if line[:4] == b"web "] == [b"web    | one two", b"web    | end"]
+    assert [line[9:] for line in lines if line[:8] == b"worker |"] == [
+        b"%d" % n for n in range(1, 9)
+    ]
+    told = next(at for at, line in enumerate(lines) if b"exited with 3" in line)
+    assert lines.index(b"web    | end") < told
+
+
+def test_half_a_line_holds_up_nothing_with_names(masters, tmp_path):
+    """Neither what the daemon writes to its other output, nor the rest of a very long line."""
+    out, err = tmp_path / "out", tmp_path / "err"
+    command = "printf half; head -c 300000 /dev/zero | tr '\\\\0' x >&2; echo . >&2; echo done"
+    text = f'log-prefix\nattach-daemon2 = name=web,cmd=sh -c "{command}; exec sleep 1000"\n'
+    with out.open("wb") as first, err.open("wb") as second:
+        masters.begin(text, wrap_output=False, stdout=first, stderr=second)
+    wait_until(lambda: out.read_bytes() == b"web | halfdone\n", "it does not go on")
+    text = b"".join(line.removeprefix(b"web | ") for line in lines_of(err))
+    assert text == b"x" * 300_000 + b"."
+
+
+def test_names_come_and_go_with_the_configuration(masters, shell, out, tmp_path):
+    go = tmp_path / "go"
+    os.mkfifo(go)
+    text = f"attach-daemon2 = name=web,cmd=sh -c 'while read x < {go}; do echo $x; done'\n"
+    begin(masters, out, text)
+    wait_until(lambda: b"ready: " in out.read_bytes(), "it does not start")
+    for option, line in (("log-prefix", "web | 1"), ("", "2"), ("log-prefix = yes", "web | 3")):
+        masters.write(f"{option}\n{text}")
+        assert shell.pipe("apply").returncode == 0
+        go.write_text(f"{line[-1]}\n")
+        wait_until(lambda: lines_of(out)[-1:] == [line.encode()], f"no {line}")  # noqa: B023
+
+
+def test_output_and_errors_go_where_the_masters_go(masters, shell, tmp_path):
+    out, err = tmp_path / "out", tmp_path / "err"
+    text = "attach-daemon2 = name=web,cmd=sh -c 'echo one; echo two >&2; exec sleep 1000'\n"
+    with out.open("wb") as first, err.open("wb") as second:
+        masters.begin(text, wrap_output=False, stdout=first, stderr=second)
+    wait_until(lambda: lines_of(err) and lines_of(out), "nothing comes")
+    assert (lines_of(out), lines_of(err)) == ([b"one"], [b"two"])
+    assert sorted(shell.pipe("logs", "web").stdout.split()) == ["one", "two"]
+
+
+def test_no_line_is_lost_when_what_passes_them_on_is_killed(masters, out, tmp_path):
+    done, count = tmp_path / "done", 200_000
+    master = begin(masters, out, f"attach-daemon2 = name=web,cmd={WRITER} 0 {count} 100 {done}\n")
+    pid = wait_until(lambda: len(lines_of(out)) > 1000 and find_tee(master), "nothing comes")
+    os.kill(pid, signal.SIGSTOP)  # so that lines wait in all places where they can
+    os.kill(pid, signal.SIGKILL)
+    wait_until(lambda: b"starting another" in out.read_bytes() or done.exists(), "it is not told")
+    wait_until(done.exists, "the daemon met a broken pipe")
+    wait_until(lambda: numbers_of(lines_of(out))[-1] == count - 1, "the last line is missing")
+    lost = set(range(count)) - set(numbers_of(lines_of(out)))
+    assert len(lost) <= 65536 // 100, "more is lost than what it was just reading"
+
+
+def test_one_that_ends_at_once_is_not_started_in_every_turn(masters, out):
+    master = begin(masters, out, "attach-daemon2 = name=web,cmd=sleep 1000\n")
+    for _ in range(10):  # until one has lived for less than a second, on a busy machine, too
+        os.kill(wait_until(lambda: find_tee(master), "there is none"), signal.SIGKILL)
+        wait_until(lambda: b"has ended" in out.read_bytes(), "it is not told")
+        if b"starts in 1 s" in out.read_bytes():
+            break
+    at = time.monotonic()
+    wait_until(lambda: find_tee(master), "there is no other")
+    assert time.monotonic() - at > 0.5
+    assert out.read_bytes().count(b"starts in 1 s") == 1
+
+
+def test_reader_that_has_gone_ends_no_daemon(masters, shell, tmp_path):
+    go = tmp_path / "go"
+    os.mkfifo(go)
+    command = f"sh -c 'echo one; read x < {go}; echo two; echo three; exec sleep 1000'"
+    master = masters.start(f"attach-daemon2 = name=web,cmd={command}\n")
+    master.wait_output("^one$")
+    master._process.stdout.close()
+    go.write_text("now\n")
+    wait_until(lambda: "three" in shell.pipe("logs", "web").stdout, "it was killed")
+
+
+def test_it_ends_with_the_master_whoever_kills_that(masters, out):
+    master = begin(masters, out, "attach-daemon2 = name=web,cmd=sleep 1000\n")
+    pid = wait_until(lambda: find_tee(master), "there is none")
+    master.kill()
+    wait_gone(pid)
+
+
+def test_silent_daemons_take_next_to_nothing(masters, out):
+    text = "".join(f"attach-daemon2 = name=web{n},cmd=sleep 1000\n" for n in range(20))
+    master = begin(masters, out, text)
+    wait_until(lambda: b"ready: 20" in out.read_bytes(), "it does not start")
+    tee = wait_until(lambda: find_tee(master), "there is none")
+    fd = os.open(f"/proc/{pid_in(out, 'web7')}/fd/1", os.O_RDONLY | os.O_NONBLOCK)
+    try:
+        assert fcntl.fcntl(fd, F_GETPIPE_SZ) == 8192
+    finally:
+        os.close(fd)
+    maps = Path(f"/proc/{tee}/smaps").read_text()
+    memory = maps[maps.index("lowsuper-output") :]
+    assert int(re.search(r"Rss: +(\d+) kB", memory)[1]) <= 8
+
+
+def test_some_write_to_the_masters_output_themselves(masters, out, tmp_path):
+    masters.allow_survivors()
+    text = (
+        "attach-daemon2 = name=direct,cmd=sleep 1000,log=stderr\n"
+        f"attach-daemon2 = name=smart,cmd=sleep 1000,pidfile={tmp_path}/x.pid,daemonize\n"
+        "attach-daemon2 = name=reads,cmd=sleep 1000,stdin\n"
+    )
+    master = begin(masters, out, text)
+    wait_until(lambda: b"ready: 3" in out.read_bytes(), "it does not start")
+    for name in ("direct", "smart", "reads"):
+        pid = pid_in(out, name)
+        assert os.path.samefile(f"/proc/{pid}/fd/2", out)
+    assert find_tee(master) == 0
+
+
+def test_journal_sees_who_writes(masters):
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        text = "attach-daemon2 = name=web,cmd=sh -c 'echo one; exec sleep 1000'\n"
+        master = masters.begin(text, wrap_output=False, stdout=theirs, stderr=theirs)
+        ours.settimeout(DEADLINE)
+        seen = b""
+        while b"one\n" not in seen or b"ready" not in seen:
+            seen += ours.recv(4096)
+        assert find_tee(master) == 0
+
+
+def test_on_a_terminal_each_has_one_of_its_own(masters, shell, tmp_path):
+    talk = "test -t 1 && test -t 2 && stty size <&1; echo said; exec sleep 1000"
+    path = masters.write(
+        f"attach-daemon2 = name=web,cmd=sh -c '{talk}'\n"
+        "attach-daemon2 = name=slow,cmd=sh -c 'printf begun; exec sleep 1000'\n"
+        "attach-daemon2 = name=last,cmd=sh -c 'echo done; exec sleep 1000',after=slow\n"
+    )
+    with shell.terminal(str(path), columns=80) as terminal:
+        all_said = ("ready: 3 ", "web  .*24 73", "web  .*said", "last .*done", "slow .*begun")
+        seen = terminal.wait_text("".join(f"(?=[^\0]*{each})" for each in all_said))
+        assert shell.pipe("logs", "web").stdout == "24 73\nsaid\n"
+        assert shell.pipe("shutdown").returncode == 0
+        code, rest = terminal.wait()
+    assert code == 0
+    text = seen + rest
+    for line in ("web  |\x1b[0m 24 73\n", "web  |\x1b[0m said\n", "last |\x1b[0m done\n"):
+        assert line in text
+    assert re.search("\x1b\\[0;\\d+mslow \\|\x1b\\[0m begun\n", text)
+    assert max(len(re.sub("\x1b\\[[\\d;]*m", "", line)) for line in text.splitlines()) <= 80
+
+
+def test_names_have_colours_where_a_terminal_is(masters, shell, tmp_path):
+    """Standard output is one, and standard error a file."""
+    err = tmp_path / "err"
+    path = masters.write(
+        "log-prefix = true\nexit-when-done = true\n"
+        "attach-daemon2 = name=web,cmd=sh -c 'echo one; echo two >&2',restart=never\n"
+    )
+    command = ["sh", "-c", f"exec {' '.join(PROGRAM)} {path} 2> {err}"]
+    terminal = Terminal(command, shell.env, 80, 24)
+    try:
+        code, text = terminal.wait()
+    finally:
+        terminal.close()
+    assert (code, text) == (0, "\x1b[0;36mweb |\x1b[0m one\n")
+    assert lines_of(err) == [b"web | two"]

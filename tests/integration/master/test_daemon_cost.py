@@ -1,0 +1,56 @@
+"""What each daemon costs its master, in counts that no busy machine changes: calls and memory."""
+
+from __future__ import annotations
+
+import re
+import shutil
+
+import pytest
+
+from tests.support.masters import has_cgroups, need, status_of
+
+FEW, MANY = 10, 60
+OF_A_TURN = re.compile(
+    r"(?:epoll_wait|write|timerfd_settime)\(|read\(\d+, .*, (?:8|128)\) +=|waitid\(P_ALL"
+)
+"""What comes with each turn of the loop: to wait, signals, timers, and who has ended. A turn takes
+all that there is, so a busy machine has more of them."""
+
+CALLS_TO_START = 45  # 14 of them for a pipe of its own
+CALLS_TO_STOP = 15.5  # one of them checks for unwritten output
+BYTES = 6_200
+
+
+@pytest.fixture
+def measure(masters, tmp_path):
+    """Return the calls to start and to stop so many daemons, and the memory while they run."""
+    need(bool(shutil.which("strace")), "strace")
+    need(has_cgroups(), "cgroup v2")
+
+    def run(count):
+        path = tmp_path / f"{count}.calls"
+        daemons = "".join(f"attach-daemon2 = cmd=sleep 1000,name=d{i}\n" for i in range(count))
+        # -D: the master itself is our child.
+        master = masters.start(daemons, prefix=("strace", "-D", "-qq", "-s", "0", "-o", str(path)))
+        memory = int(status_of(master.pid)["RssAnon"].split()[0]) * 1024
+        assert master.stop() == 0
+        master.wait_end_of_output()
+        start, signal, stop = path.read_text().partition("pidfd_send_signal(")
+        return count_calls(start), count_calls(signal + stop), memory
+
+    return run
+
+
+def count_calls(trace: str) -> int:
+    lines = re.findall(r"^\w+\(.*", trace, re.MULTILINE)
+    return sum(not OF_A_TURN.match(line) for line in lines)
+
+
+def test_daemon_costs_little(measure):
+    few, many = measure(FEW), measure(MANY)
+    start, stop, memory = ((b - a) / (MANY - FEW) for a, b in zip(few, many, strict=True))
+    assert (start <= CALLS_TO_START, stop <= CALLS_TO_STOP, memory <= BYTES) == (True,) * 3, (
+        start,
+        stop,
+        memory,
+    )

@@ -1,0 +1,149 @@
+"""Order holds for the whole life of daemons: they come, go and come back with those they need."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+
+import pytest
+
+from tests.support.masters import RUNTIME, replace_file, send, wait_gone
+from tests.support.shell import Shell
+from tests.support.smart_daemons import wait_until
+
+
+@pytest.fixture
+def shell(masters, monkeypatch):
+    monkeypatch.setenv(RUNTIME, f"{masters.directory}/.run")
+    return Shell(masters.directory / ".run")
+
+
+TEXT = """
+[daemon:db]
+command = sleep 1000
+ready = exec:test -e {T}/up
+touch = {T}/release; {T}/settings
+
+[daemon:app]
+command = sleep 1001
+requires = db
+"""
+
+
+def test_client_waits_for_its_database_at_every_start(masters, shell):
+    up = masters.directory / "up"
+    up.touch()
+    master = masters.start(TEXT)
+    db, app = master.pid_of("db"), master.pid_of("app")
+
+    # Both end; the client waits, and its restarts are not used up.
+    up.unlink()
+    send(db, signal.SIGKILL)
+    master.wait_started("db")
+    send(app, signal.SIGKILL)
+    master.wait_line("app: pid .* was killed by SIGKILL")
+    wait_until(lambda: "waits for db" in shell.pipe("status").stdout, "it waits", 20, master)
+    assert "waiting" in shell.pipe("status", "app").stdout
+    assert "starts when db is ready" in shell.pipe("why", "app").stdout
+    up.touch()
+    master.wait_line("db: pid .* is ready")
+    master.wait_started("app")
+
+    # What is ended with what it requires comes back with it.
+    assert shell.pipe("stop", "db").returncode == 0
+    master.wait_line("app: not started until db, which it requires, is ready")
+    assert "waits for db" in shell.pipe("status", "app").stdout
+    assert shell.pipe("start", "db").returncode == 0
+    master.wait_started("app")
+
+    # Two files of one deployment: one restart of both.
+    assert shell.pipe("wait", "--all").returncode == 0
+    for name in ("release", "settings"):
+        (masters.directory / name).touch()
+    master.wait_line("db: touch .*/(release|settings): SIGTERM")
+    master.wait_started("db")
+    master.wait_started("app")
+    assert shell.pipe("wait", "--all").returncode == 0
+    assert len([line for line in master.lines if "db: touch" in line]) == 1, master.text
+
+
+def test_apply_mends_a_daemon_that_is_never_ready_and_waits_for_it(masters, shell):
+    text = "[daemon:web]\ncommand = sleep 1000\nready = exec:test -e {T}/"
+    master = masters.begin(text + "never\n")
+    master.wait_started("web")
+    masters.write(text + "test.ini\n")
+    assert shell.pipe("apply", "--timeout", "15").returncode == 0
+    master.wait_line("ready: 1 daemon up")
+    assert shell.pipe("is-ready", "web").returncode == 0
+    masters.write(text + "never\n")
+    done = shell.pipe("apply", "--timeout", "0.5")
+    assert done.returncode == 124
+    assert done.stdout.startswith("~ web  ready:\n"), "and what it was and is"
+    assert "web: up, not ready" in done.stderr
+    masters.write("[daemon:web]\ncommand = /no/such/program\n")
+    done = shell.pipe("apply")
+    assert done.returncode == 1
+    assert "web did not come up: " in done.stderr
+
+
+def test_restart_reaches_one_that_is_never_ready(masters, shell):
+    never = "[daemon:web]\ncommand = sleep 1000\nready = exec:test -e {T}/never\n"
+    master = masters.begin(never + "[daemon:app]\ncommand = sleep 1001\nrequires = web\n")
+    old = master.wait_started("web")
+    assert shell.pipe("restart", "--timeout", "0.5", "web").returncode == 124
+    wait_gone(old)
+    master.wait_line(rf"web: started, pid (?!{old}\b)")
+
+
+def test_reload_says_that_it_restarts_all(masters, shell):
+    masters.start("attach-daemon = sleep 1000\nattach-daemon = sleep 1001\n")
+    assert shell.pipe("reload").stdout == "2 daemons restart (apply: only what differs)\n"
+
+
+def test_hook_at_the_end_of_a_reload_can_replace_a_smart_worker(masters):
+    masters.allow_survivors()
+    master = masters.start(
+        """smart-attach-daemon = {T}/w.pid sh -c "echo $$ > {T}/w.pid; exec sleep 1000"
+        exec-as-user-atexit = kill -TERM `cat {T}/w.pid`
+        processes = 4
+        """
+    )
+    assert master.has_said("exec-as-user-atexit=kill.*: is done at each reload as well")
+    old = master.pid_of("sh")
+    master.signal(signal.SIGHUP)
+    wait_gone(old)
+    master.wait_line(rf"sh: started, pid (?!{old}\b)")
+
+
+def test_launcher_that_asks_another_service_is_given_its_time(masters):
+    masters.allow_survivors()
+    # It ends well and leaves nothing: who starts the daemon is not lowsuper.
+    master = masters.begin("attach-daemon2 = name=web,pidfile={T}/w.pid,freq=20,cmd=sleep 0\n")
+    master.wait_line("web: pid .* exited with 0; .* waiting up to .* s for whatever it has asked")
+    with subprocess.Popen(["sleep", "1000"]) as other:
+        try:
+            replace_file(masters.directory / "w.pid", f"{other.pid}\n")
+            assert master.wait_started("web") == other.pid
+            master.wait_ready()
+        finally:
+            master.kill()
+            other.kill()
+
+
+def test_why_without_names_is_about_what_is_not_well(masters, shell):
+    master = masters.begin(
+        "attach-daemon2 = name=good,cmd=sleep 1000\n"
+        "attach-daemon2 = name=late,cmd=sleep 1001,ready=exec:false\n"
+    )
+    master.wait_started("late")
+    assert "not ready" in shell.pipe("status", "late").stdout
+    done = shell.pipe("why")
+    assert [line for line in done.stdout.splitlines() if line.startswith(("late:", "good:"))] == [
+        done.stdout.splitlines()[0]
+    ]
+    assert done.stdout.startswith("late: running (up, not ready")
+    both = shell.pipe("why", "good", "late").stdout
+    assert both.index("good: ") < both.index("late: ")
+    masters.write("attach-daemon2 = name=good,cmd=sleep 1000\n")
+    assert shell.pipe("apply").returncode == 0
+    assert shell.pipe("why").stdout == "nothing is wrong with 1 daemon\n"

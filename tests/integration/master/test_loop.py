@@ -1,0 +1,182 @@
+"""The order in which a turn of the loop calls back, and what becomes of errors."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import signal
+import sys
+
+import pytest
+
+from lowsuper.linux import loop as loops
+from lowsuper.linux.loop import HANGUP, READ, EventLoop
+from tests.support.control import Client, socket_of
+from tests.support.masters import RUNTIME, SUPPORT, Master, needs_root
+
+
+def test_orders_come_after_what_their_giver_may_have_seen():
+    """A stop that came with the news of an exec once killed the daemon, as if none ran yet."""
+    loop, called = EventLoop(), []
+    order_fd, orders_end = os.pipe()
+    news_fd, news_end = os.pipe()
+    try:
+        loop.watch(order_fd, READ, lambda: called.append("order"), run_last=True)
+        loop.watch(news_fd, HANGUP, lambda: called.append("news"))
+        os.write(orders_end, b"q")
+        os.close(news_end)
+        loop.run_once(lambda: None)
+        assert called == ["news", "order"]
+    finally:
+        loop.close()
+        for fd in (order_fd, orders_end, news_fd):
+            os.close(fd)
+
+
+def test_stale_event_is_not_delivered_to_a_reused_descriptor():
+    loop, called = EventLoop(), []
+    first, reused, idle = os.eventfd(1), os.eventfd(1), os.eventfd(0)
+
+    def reuse_descriptor():
+        called.append("first")
+        loop.unwatch(reused)
+        os.dup2(idle, reused, inheritable=False)
+        loop.watch(reused, READ, lambda: called.append("new"))
+
+    try:
+        loop.watch(first, READ, reuse_descriptor)
+        loop.watch(reused, READ, lambda: called.append("old"), run_last=True)
+        loop.run_once(lambda: None)
+        assert called == ["first"]
+    finally:
+        loop.close()
+        for fd in (first, reused, idle):
+            os.close(fd)
+
+
+@pytest.fixture
+def pipe():
+    fds = os.pipe()
+    os.write(fds[1], b"x")
+    yield fds[0]
+    for fd in fds:
+        os.close(fd)
+
+
+def test_error_of_a_callback_is_told_and_the_others_go_on(pipe, monkeypatch):
+    """The descriptor rests then: it stays readable, and would be reported without end."""
+    monkeypatch.setattr(loops, "SUSPEND_TIME", 50_000_000)
+    told, calls = [], []
+    loop = EventLoop(told.append)
+
+    def fail():
+        calls.append(loop.now())
+        raise RuntimeError("out of luck")
+
+    try:
+        loop.watch(pipe, READ, fail)
+        loop.set_timer("a", 1, fail)
+        loop.set_timer("b", 2, lambda: calls.append("b"))
+        while len(calls) < 4:
+            loop.run_once(lambda: None)
+        assert "b" in calls
+        first, last = [each for each in calls if each != "b"][-2:]
+        assert last - first >= 50_000_000
+        assert 1 <= len(told) <= 2, "the same is not told again and again"
+        assert "fail has failed" in told[0]
+        assert "RuntimeError: out of luck (" in told[0]
+        loop.unwatch(pipe)  # while it rests
+    finally:
+        loop.close()
+
+
+def test_error_of_a_callback_ends_the_turn_where_nobody_is_told(pipe):
+    loop = EventLoop()
+    try:
+        loop.watch(pipe, READ, lambda: 1 // 0)
+        with pytest.raises(ZeroDivisionError):
+            loop.run_once(lambda: None)
+    finally:
+        loop.close()
+
+
+@pytest.mark.parametrize(("events", "sleeps", "given"), [(1, True, 1), (3, True, 0), (1, False, 0)])
+def test_processor_is_given_once_in_a_turn_that_has_little_to_do(
+    monkeypatch, events, sleeps, given
+):
+    """To start a thousand takes many turns that need not sleep: none of them may cost a pause."""
+    pauses, pipes = [], [os.pipe() for _ in range(events)]
+    monkeypatch.setattr(loops, "sleep", pauses.append)
+    loop = EventLoop()
+    try:
+        for read_fd, write_fd in pipes:
+            os.write(write_fd, b"x")
+            loop.watch(read_fd, READ, loop.yield_cpu)
+        loop.run_once(loop.yield_cpu, block=sleeps)
+        assert len(pauses) == given
+    finally:
+        loop.close()
+        for fd in (fd for pipe in pipes for fd in pipe):
+            os.close(fd)
+
+
+class FullEpoll:
+    """An epoll that the kernel has no room in for a while."""
+
+    def __init__(self, real, refusals):
+        self._real, self._refusals = real, refusals
+
+    def register(self, fd, mask):
+        if self._refusals:
+            raise OSError(self._refusals.pop(), "no room")
+        self._real.register(fd, mask)
+
+    def __getattr__(self, name):
+        return getattr(self._real, name)
+
+
+def test_descriptor_that_epoll_has_no_room_for_is_watched_later(pipe, monkeypatch):
+    monkeypatch.setattr(loops, "SUSPEND_TIME", 20_000_000)
+    told, calls = [], []
+    loop = EventLoop(told.append)
+    loop._epoll = FullEpoll(loop._epoll, [loops.ENOMEM, loops.ENOSPC])
+    try:
+        loop.watch(pipe, READ, lambda: calls.append("read"))
+        while not calls:
+            loop.run_once(lambda: None)
+        assert len(told) == 1
+    finally:
+        loop.close()
+    assert select.select([pipe], [], [], 0)[0] == [pipe]
+
+
+@needs_root
+def test_no_turn_of_a_master_keeps_others_waiting(masters, tmp_path):
+    """LOWSUPER_EFFORT=15 tries it with thousands of daemons."""
+    count = 200 * int(os.environ.get("LOWSUPER_EFFORT", "1"))
+    lines = [f"attach-daemon2 = name=d{number},cmd=sleep 1000\n" for number in range(count)]
+    path, report = masters.write("".join(lines)), tmp_path / "turns"
+
+    class Watched(Master):
+        program = (sys.executable, str(SUPPORT / "turns.py"), str(report))
+
+    environ = {RUNTIME: str(tmp_path / ".run")}
+    master = masters.adopt(Watched(str(path), cwd=tmp_path, env=environ)).wait_ready()
+    master.signal(signal.SIGUSR1)  # tells of each
+    with Client(socket_of(masters)) as client:
+        client.done("status")
+        masters.write("".join(lines).replace("name=d0,cmd=sleep 1000", "name=d0,cmd=sleep 1001"))
+        assert list(client.done("apply")["changes"]["changed"]) == ["d0"]
+        master.wait_started("d0")
+        client.done("signal", "*", signal="KILL")
+        for _ in range(count):
+            master.wait_line("was killed by SIGKILL", timeout=60)
+    master.signal(signal.SIGHUP)
+    master.wait_line("reloaded in", timeout=60)
+    assert master.stop(60) == 0
+    turns = [json.loads(line) for line in report.read_text().splitlines()]
+    assert len(turns) > 10
+    assert max(turn["busy"] for turn in turns) < 20
+    # Where the processors are busy, what is cloned waits for its turn, and the master for that.
+    assert max(turn["slept"] for turn in turns) < 3000

@@ -1,0 +1,109 @@
+"""A file whose lines moved: who has not changed is not touched, by a reload, `apply` or restart."""
+
+from __future__ import annotations
+
+import signal
+import sys
+
+import pytest
+
+from tests.support.legions import SOLE, Journal
+from tests.support.masters import RUNTIME, Masters, is_alive, quote, wait_gone
+from tests.support.shell import Shell
+
+
+@pytest.fixture
+def shell(masters, monkeypatch):
+    monkeypatch.setenv(RUNTIME, f"{masters.directory}/.run")
+    return Shell(masters.directory / ".run")
+
+
+def smart(name: str) -> str:
+    return f"smart-attach-daemon2 = {{T}}/{name}.pid sleep 10{ord(name)}\n"
+
+
+def plain(name: str) -> str:
+    return f"attach-daemon = sleep 20{ord(name)}\n"
+
+
+def pid_in(masters: Masters, name: str) -> int:
+    return int((masters.directory / f"{name}.pid").read_text())
+
+
+def test_moved_lines_touch_nobody_else(masters, shell):
+    masters.allow_survivors()
+    master = masters.start(smart("a") + smart("b") + plain("x") + plain("y"))
+    a, b = pid_in(masters, "a"), pid_in(masters, "b")
+    x = master.pid_of("sleep-3")
+
+    def check() -> None:
+        assert (a, b) == (pid_in(masters, "a"), pid_in(masters, "b"))
+        assert is_alive(a)
+        assert is_alive(b)
+        master.expect_silence("Errno")
+
+    # What uWSGI 2.0 does with these lines at SIGHUP: new plain ones, the same smart ones.
+    for text in (
+        smart("c") + smart("a") + smart("b") + plain("x") + plain("y"),
+        smart("c") + smart("b") + smart("a") + plain("y") + plain("x"),
+        smart("b") + smart("a") + plain("x"),
+    ):
+        masters.write(text)
+        master.signal(signal.SIGHUP)
+        master.wait_line("reloaded in")
+        wait_gone(x)
+        x = master.pid_of("sleep-3")
+        check()
+
+    masters.write(plain("z") + smart("a") + plain("x") + smart("b"))
+    assert shell.pipe("diff").stdout.splitlines() == ["+ sleep-4"]
+    assert shell.pipe("apply").stdout.splitlines() == ["+ sleep-4"]
+    check()
+    assert is_alive(x)
+
+    # A new master knows none of the names, and finds each by its pidfile.
+    master.stop()
+    master = masters.start(smart("d") + smart("b") + smart("a"))
+    assert (master.pid_of("sleep-2"), master.pid_of("sleep-3")) == (b, a)
+    assert pid_in(masters, "d") not in (a, b)
+    check()
+
+
+def test_pidfiles_that_go_round_release_no_life_twice(masters, shell):
+    masters.allow_survivors()
+
+    def write(*pidfiles: str) -> str:
+        return "".join(
+            f"attach-daemon2 = name=d{number},cmd=sleep 10{ord(name)},daemonize=true,"
+            f"pidfile={{T}}/{name}.pid\n"
+            for number, name in enumerate(pidfiles)
+        )
+
+    master = masters.start(write("a", "b", "c"))
+    for pidfiles in ("zabc", "abc", "ba"):
+        masters.write(write(*pidfiles))
+        assert shell.pipe("apply").returncode == 0
+        assert shell.pipe("wait", "--all", "--running").returncode == 0
+    master.expect_silence("Errno")
+
+
+@pytest.mark.parametrize("way", ["apply", "reload"])
+def test_whoever_takes_the_place_of_another_starts_when_that_has_ended(masters, shell, way):
+    """Under a new name it would fight for its port, and lose."""
+    journal = Journal(masters.directory / "journal")
+
+    def text(name: str) -> str:
+        command = quote(sys.executable, "-I", "-S", SOLE, journal.path, "end=INT")
+        return f"[lowsuper]\n[daemon:{name}]\ncommand = {command}\nstop_timeout = 1\n"
+
+    master = masters.start(text("old"))
+    old = journal.wait(1)
+    masters.write(text("new"))
+    if way == "apply":
+        assert shell.pipe("apply").stdout.splitlines() == ["+ new", "- old"]
+    else:
+        master.signal(signal.SIGHUP)
+        master.wait_line("reloaded in")
+    journal.wait(2)
+    assert not is_alive(old)
+    journal.check()

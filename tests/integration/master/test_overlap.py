@@ -1,0 +1,189 @@
+"""Daemons of which the next instance is ready before the last one ends (`overlap`)."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.control import Client, socket_of
+from tests.support.smart_daemons import wait_until
+
+RESTARTS = int(os.environ.get("RESTARTS", "12"))
+
+# Answers each request, and ends between two of them.
+SERVER = """
+import os, select, signal, socket, sys
+if os.path.exists(sys.argv[1]):
+    sys.exit(3)
+asked = []
+signal.signal(signal.SIGTERM, lambda *_: asked.append(True))
+listener = socket.socket(fileno=3)
+listener.setblocking(False)
+wake, waker = socket.socketpair()
+waker.setblocking(False)
+signal.set_wakeup_fd(waker.fileno())
+os.write(4, b"ready\\n")
+while not asked:
+    select.select([listener, wake], [], [])
+    try:
+        connection, _ = listener.accept()
+    except BlockingIOError:
+        continue
+    connection.setblocking(True)
+    connection.recv(100)
+    connection.sendall(b"%d" % os.getpid())
+    connection.close()
+"""
+
+# Asks on until its standard input ends; then it says how often, and whom.
+CLIENT = """
+import select, socket, sys
+pids, count = {}, 0
+while not select.select([sys.stdin], [], [], 0)[0]:
+    with socket.socket(socket.AF_UNIX) as made:
+        made.settimeout(60)
+        made.connect(sys.argv[1])
+        made.sendall(b"who")
+        pids[int(made.recv(100))] = None  # b"": an error, as if it was reset
+    count += 1
+print(count, *pids)
+"""
+
+
+@pytest.fixture
+def web(masters):
+    """Return a master with a daemon, the file that breaks its next start, and its socket."""
+    program, broken = masters.directory / "server.py", masters.directory / "broken"
+    program.write_text(SERVER)
+    path = masters.directory / "web.sock"
+    text = (
+        f"[daemon:web]\ncommand = {sys.executable} -I -S {program} {broken}\noverlap = true\n"
+        f"listen = {path}\nready = fd:4\nmax_throttle = 1s\nmin_uptime = 50ms\n"
+    )
+    return masters.start(text), broken, path
+
+
+def test_no_request_is_lost_over_many_restarts(masters, web):
+    master, _, path = web
+    words = [sys.executable, "-I", "-S", "-c", CLIENT, str(path)]
+    pids = [master.pid_of("web")]
+    with subprocess.Popen(
+        words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as asking:
+        for _ in range(RESTARTS):
+            with Client(socket_of(masters)) as client:
+                client.done("restart", "web")
+            pids.append(master.wait_started("web"))
+            master.wait_line(rf"web~\d+: pid {pids[-2]} exited with 0")
+        count, *seen = map(int, asking.communicate("")[0].split())
+    assert asking.returncode == 0
+    assert count > RESTARTS
+    assert set(seen) <= set(pids)
+    assert len(seen) > RESTARTS // 2
+    assert master.stop() == 0
+
+
+def fail_to_replace(client, master, broken):
+    """Restart the daemon, whose next instance does not come up; return the pid of the last one."""
+    pid = master.pid_of("web")
+    broken.touch()
+    client.done("restart", "web")
+    master.wait_line("web: pid .* exited with 3")
+    return pid
+
+
+def test_release_that_does_not_come_up_takes_nothing_away(masters, web):
+    master, broken, _ = web
+    with Client(socket_of(masters)) as client:
+        pid = fail_to_replace(client, master, broken)
+        assert client.daemon("web~1")["pid"] == pid
+        client.done("reexec")
+    with Client(socket_of(masters)) as client:
+        assert client.daemon("web~1")["pid"] == pid
+        broken.unlink()
+        master.wait_line(rf"web~1: pid {pid} exited with 0")
+        client.wait("ready", "web")
+        assert [each["name"] for each in client.done("status")["daemons"]] == ["web"]
+    assert master.stop() == 0
+
+
+def test_stop_ends_the_last_one_too(masters, web):
+    master, broken, _ = web
+    with Client(socket_of(masters)) as client:
+        pid = fail_to_replace(client, master, broken)
+        client.done("stop", "web")
+        master.wait_line(rf"web~1: pid {pid} exited with 0")
+    assert master.stop() == 0
+
+
+def test_last_one_is_no_daemon_to_be_asked_for(masters, web):
+    master, broken, _ = web
+    with Client(socket_of(masters)) as client:
+        pid = fail_to_replace(client, master, broken)
+        for verb in ("start", "stop", "restart"):
+            assert "last instance of web" in client.refused(verb, "web~1")[1]
+        reason = client.done("why", name="web~1")
+        assert (reason["pid"], reason["uid"], reason["kill_domain"]) == (pid, 0, "cgroup")
+        assert client.done("stop", "web*")["names"] == ["web"]
+        master.wait_line(rf"web~1: pid {pid} exited with 0")
+    assert master.stop() == 0
+
+
+def test_reload_replaces_it_without_a_gap(masters, web):
+    master, _, _ = web
+    pid = master.pid_of("web")
+    os.kill(master.pid, signal.SIGHUP)
+    assert master.wait_started("web") != pid
+    master.wait_line(rf"web~1: pid {pid} exited with 0")
+    assert master.stop() == 0
+
+
+# Notifies by what it is told, a line at a time: its own number and what to say.
+NOTIFIER = """
+import os, socket, sys
+notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+notify.connect(os.environ["NOTIFY_SOCKET"])
+while True:
+    with open(f"{sys.argv[1]}.{os.environ['LIFE']}") as words:
+        for line in words:
+            notify.send(line.strip().encode())
+"""
+
+
+@pytest.mark.parametrize("access", ["main", "all"])
+def test_words_of_the_last_one_are_not_taken_for_those_of_the_next(masters, access):
+    program, words = masters.directory / "notifier.py", masters.directory / "words"
+    program.write_text(NOTIFIER)
+    for daemon_run in (1, 2):
+        os.mkfifo(f"{words}.{daemon_run}")
+    daemon_run = masters.directory / "life"
+    daemon_run.write_text("LIFE=1\n")
+    text = (
+        f"[daemon:web]\ncommand = {sys.executable} -I -S {program} {words}\nready = notify\n"
+        f"overlap = true\nenvfile = {daemon_run}\nnotify_access = {access}\nwatchdog = 1h\n"
+        "min_uptime = 0\n"
+    )
+    master = masters.begin(text)
+    pid = master.wait_started("web")
+
+    def tell(number, what):
+        with open(f"{words}.{number}", "w") as fifo:
+            fifo.write(f"{what}\n")
+
+    tell(1, "READY=1")
+    master.wait_ready()
+    daemon_run.write_text("LIFE=2\n")
+    with Client(socket_of(masters)) as client:
+        client.done("restart", "web")
+        tell(1, "READY=1\nSTATUS=still here")
+        wait_until(lambda: client.daemon("web~1")["status_text"] == "still here", "nobody heard it")
+        assert not client.daemon("web")["ready"]
+        tell(2, "READY=1")
+        master.wait_line(rf"web~1: pid {pid} .*nothing left")
+        assert client.daemon("web")["ready"]
+    assert "refused" not in master.text
+    assert master.stop() == 0

@@ -1,0 +1,80 @@
+"""What is done before the first daemon runs, in counts that no busy machine changes."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+import pytest
+
+from tests.support.fake_master import FakeMaster, daemon
+from tests.support.masters import SUPPORT, has_cgroups, own_cgroup
+
+START = (sys.executable, "-I", "-S", str(SUPPORT / "first_clone.py"))
+PASS = (sys.executable, "-I", "-S", "-c", "pass")
+ENV = {"PATH": os.environ["PATH"], "PACKAGES": sysconfig.get_path("platlib")}
+
+PACKAGE = Path(__file__).resolve().parents[3] / "lowsuper"
+
+HEAVY = {
+    *("argparse", "collections", "contextlib", "dataclasses", "enum", "functools", "importlib"),
+    *("json", "logging", "pwd", "re", "signal", "socket", "subprocess", "threading", "typing"),
+}
+# Instruction limits, as multiples of `python -c pass`. The ratios depend on how the interpreter was
+# built; these leave about 10% of headroom with Debian 12's Python.
+MAX_STATUS_RATIO = 1.7
+MAX_START_RATIO = 3.95
+
+
+def count(tmp_path, *command, **env):
+    """Return how many instructions a program takes."""
+    counter = ("valgrind", "--tool=callgrind", f"--callgrind-out-file={tmp_path / 'out'}")
+    done = subprocess.run(
+        [*counter, *command], env=ENV | env, capture_output=True, text=True, check=True
+    )
+    return int(re.search(r"Collected : (\d+)", done.stderr)[1])
+
+
+@pytest.fixture
+def file(tmp_path):
+    path = tmp_path / "one.ini"
+    path.write_text("[uwsgi]\nattach-daemon = sleep 1000\n")
+    yield path
+    # A master that ends so leaves the cgroup of its daemons to the next one.
+    for place in own_cgroup().glob("lowsuper-one-*") if has_cgroups() else ():
+        for directory in (*sorted(place.rglob("*/"), reverse=True), place):
+            with contextlib.suppress(OSError):
+                directory.rmdir()
+
+
+def test_start_loads_little(file):
+    done = subprocess.run([*START, file], env=ENV, capture_output=True, text=True, check=True)
+    loaded = set(done.stdout.split())
+    assert HEAVY & loaded == set()
+
+
+@pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
+def test_start_takes_few_instructions(file, tmp_path):
+    subprocess.run([sys.executable, "-m", "compileall", "-q", PACKAGE], check=True)
+    most = MAX_START_RATIO * count(tmp_path, *PASS)
+    assert count(tmp_path, *START, str(file)) < most
+
+
+@pytest.mark.skipif(not shutil.which("valgrind"), reason="needs: valgrind")
+def test_status_takes_few_instructions(tmp_path):
+    subprocess.run([sys.executable, "-m", "compileall", "-q", PACKAGE], check=True)
+    (tmp_path / "run").mkdir(mode=0o755)
+    master = FakeMaster(tmp_path / "run").add(daemon("web"), daemon("db"))
+    try:
+        program = "import sys; from lowsuper.cli import main; sys.exit(main(sys.argv[1:]))"
+        runtime = {"LOWSUPER_RUNTIME_DIR": f"{tmp_path}/run"}
+        most = MAX_STATUS_RATIO * count(tmp_path, sys.executable, "-c", "pass")
+        assert count(tmp_path, sys.executable, "-c", program, "status", **runtime) < most
+    finally:
+        master.close()

@@ -1,0 +1,106 @@
+"""Daemons that run at certain times, in a real master."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import socket
+import time
+
+from tests.support.control import Client, socket_of
+
+BEAT = "[daemon:beat]\nevery = 1s\ncommand = "
+
+
+def test_daemon_runs_every_so_often_and_is_seen(masters):
+    master = masters.start(BEAT + "sh -c 'echo beat'\n[daemon:web]\ncommand = sleep 1000\n")
+    first, second = master.wait_started("beat"), master.wait_started("beat")
+    assert first != second
+    with Client(socket_of(masters)) as client:
+        beat = client.daemon("beat")
+        assert abs(beat["next_run"] - time.time()) < 60
+        client.done("stop", "beat")
+        assert client.daemon("beat")["state"] == "stopped"
+        assert client.done("start", "*")["names"] == ["web"]
+    master.wait_started("beat")
+    assert master.stop() == 0
+
+
+def test_uwsgi_cron_runs_in_the_minute_in_which_the_master_starts(masters):
+    text = "[uwsgi]\nattach-daemon = sleep 1000\ncron = -1 -1 -1 -1 -1 echo tick; exit 3\n"
+    master = masters.start(text)
+    master.wait_output("^tick$")
+    master.wait_line("exited with 3")
+    master.expect_silence("given up")
+    assert master.stop() == 0
+
+
+def test_run_that_is_not_over_is_not_doubled_and_harakiri_ends_it(masters):
+    text = BEAT + "sleep 1000\nstart_timeout = 2500ms\n"
+    master = masters.start(text)
+    pid = master.wait_started("beat")
+    master.wait_line("beat: its time has come, but its last run is not over")
+    master.wait_line("beat: not ready after 2")
+    assert master.wait_started("beat") != pid
+    assert master.stop() == 0
+
+
+def test_run_with_overlap_begins_beside_the_last_one(masters):
+    text = f"[uwsgi]\nmetrics = {masters.directory}/m\n{BEAT}sleep 1000\noverlap = true\n"
+    text += "start_timeout = 3500ms\n"
+    master = masters.start(text)
+    first, second = master.wait_started("beat"), master.wait_started("beat")
+    os.kill(second, 0)
+    os.kill(first, signal.SIGUSR1)  # a bad end, of the run that has another name by now
+    master.wait_line(f"beat~1: pid {first} was killed by SIGUSR1")
+    master.wait_line("beat~2: not ready after 3")  # its limit has come along
+    with socket.socket(socket.AF_UNIX) as stats:
+        stats.connect(f"{masters.directory}/m")
+        stats.sendall(b"GET / HTTP/1.0\r\n\r\n")
+        told = b"".join(iter(lambda: stats.recv(1 << 16), b""))
+    failures = re.findall(rb'lowsuper_daemon_failures_total{daemon="beat.*"} (\d+)', told)
+    assert sum(map(int, failures)) >= 2
+    with Client(socket_of(masters)) as client:
+        client.done("stop", "beat")
+        client.done("wait", "beat", **{"for": "stopped"})
+        assert [each["name"] for each in client.ask("status")["daemons"]] == ["beat"]
+    assert master.stop() == 0
+
+
+def test_reload_ends_a_run_and_begins_it_again(masters):
+    master = masters.start("[daemon:job]\nevery = 1h\ncommand = sleep 1000\n")
+    pid = master.wait_started("job")
+    os.kill(master.pid, signal.SIGHUP)
+    master.wait_line("reloaded in")
+    assert master.wait_started("job") != pid
+    assert master.stop() == 0
+
+
+BACKUP = "[daemon:backup]\ncommand = false\nat = 30 4 * * *\n"
+WEB = "[daemon:web]\ncommand = sleep 1000\n"
+
+
+def test_nobody_waits_for_a_time_of_day(masters):
+    """Neither who starts all, nor who applies or waits."""
+    master = masters.start(WEB + BACKUP)
+    file = masters.directory / "test.ini"
+    with Client(socket_of(masters)) as client:
+        backup = client.daemon("backup")
+        assert (backup["state"], backup["run"]) == ("scheduled", 0)
+        assert [each["name"] for each in client.wait("ready", "*")] == ["web"]
+        assert client.done("restart", "*")["names"] == ["web"]
+        file.write_text(file.read_text() + BACKUP.replace("backup", "other"))
+        found = client.done("apply")
+        assert (found["names"], found["runs"]) == (["other"], {})
+        assert client.done("why", name="other")["decision"].startswith("runs next at 2")
+    assert master.stop() == 0
+
+
+def test_command_runs_beside_a_daemon_that_waits_for_its_time(masters):
+    file = masters.directory / "run.ini"
+    cron = "[uwsgi]\ncron = -1 -1 -1 -1 -1 false\n"  # which is no reason to end the command
+    file.write_text(cron + WEB + BACKUP)
+    master = masters.launch("run", str(file), "--strict", "--", "sh", "-c", "sleep 0.3; echo done")
+    master.wait_output("^done$")
+    assert master.wait() == 0

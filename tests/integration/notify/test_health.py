@@ -1,0 +1,173 @@
+"""Daemons that are looked at while they run: who fails is started again, and nobody else."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+from tests.support.control import Client, socket_of
+from tests.support.jails import make_root
+from tests.support.masters import (
+    NOBODY,
+    children_of,
+    free_port,
+    name_of,
+    needs_root,
+    quote,
+    status_of,
+    wait_gone,
+)
+
+HTTP = "lowsuper-http"
+QUICK = "health_every = 1s\nhealth_fails = 2\nstop_timeout = 500ms\n"
+
+
+def serve(port, name="web"):
+    """Return a section with a server of Python's."""
+    command = f"{sys.executable} -m http.server {port} --bind 127.0.0.1"
+    return f"[daemon:{name}]\ncommand = {command} --directory /proc/self/fdinfo\n{QUICK}"
+
+
+def test_stopped_server_is_seen_by_http_and_not_by_tcp(masters):
+    first, second = free_port(), free_port()
+    text = serve(first) + f"health = http://127.0.0.1:{first}/\nready = http://127.0.0.1:{first}/\n"
+    text += serve(second, "blind") + f"health = tcp:{second}\nready = tcp:{second}\n"
+    master = masters.start(text)
+    pid, blind = master.pid_of("web"), master.pid_of("blind")
+    for each in (pid, blind):
+        os.kill(each, signal.SIGSTOP)
+    words = f"failed 2 checks in a row: http://127.0.0.1:{first}/: no answer in time; ending it"
+    master.wait_line(rf"web: pid {pid} {words}")
+    assert master.wait_started("web") != pid
+    master.wait_line(r"web: pid \d+ is ready")
+    with Client(socket_of(masters)) as client:
+        assert client.daemon("web")["restarts"] == 1
+        assert client.daemon("blind")["pid"] == blind
+    assert master.stop() == 0
+
+
+def test_answer_that_is_an_error_fails_and_is_named(masters):
+    port = free_port()
+    text = serve(port) + f"ready = tcp:{port}\nhealth = http://localhost:{port}/none\n"
+    master = masters.start(text)
+    master.wait_line(f"failed 2 checks in a row: http://localhost:{port}/none: 404 File not found;")
+
+
+def test_command_that_fails_ends_a_daemon_that_then_ends_well(masters):
+    """That is no success: it is started again, whatever its policy says of one."""
+    flag = masters.directory / "sick"
+    shell = quote("sh", "-c", "trap 'exit 0' TERM; while :; do sleep 0.1; done")
+    check = quote("sh", "-c", f"echo too sad >&2; test ! -e {flag}")
+    text = f"[daemon:web]\ncommand = {shell}\nrestart = on-failure\nhealth = exec:{check}\n{QUICK}"
+    text += "health_grace = 0\n[daemon:next]\ncommand = sleep 1000\nafter = web\n"
+    master = masters.start(text)
+    pid, after = master.pid_of("web"), master.pid_of("next")
+    flag.touch()
+    master.wait_line("web: pid .* failed 2 checks in a row: sh: exited with 1: too sad; ending it")
+    flag.unlink()
+    assert master.wait_started("web") != pid
+    assert Path(f"/proc/{after}").exists()
+    master.expect_silence("next: .*ending")
+    assert master.stop() == 0
+
+
+def test_checks_that_change_restart_nothing(masters):
+    port = free_port()
+    head = f"[daemon:web]\ncommand = sleep 1000\nhealth = tcp:{port}\n"
+    master = masters.start(head + "health_every = 1h\n")
+    pid = master.pid_of("web")
+    masters.write(head + "health_every = 500ms\nhealth_fails = 1\n")
+    with Client(socket_of(masters)) as client:
+        client.done("apply")
+    master.wait_line(f"web: pid {pid} failed a check: tcp:{port}|localhost:{port}: nobody listens")
+    assert master.wait_started("web") != pid
+    masters.write("[daemon:web]\ncommand = sleep 1000\n")
+    with Client(socket_of(masters)) as client:
+        client.done("apply")
+        assert client.daemon("web")["state"] in ("running", "ready", "stopping")
+    assert master.stop() == 0
+
+
+@needs_root
+def test_http_responses_are_parsed_without_privileges(masters):
+    port = free_port()
+    url = f"http://127.0.0.1:{port}/"
+    master = masters.start(serve(port) + f"ready = {url}\nhealth = {url}\n")
+    (helper,) = [pid for pid in children_of(master.pid) if name_of(pid) == HTTP]
+    status = status_of(helper)
+    assert status["Uid"].split() == status["Gid"].split() == [str(NOBODY)] * 4
+    assert (status["Groups"], int(status["CapPrm"], 16)) == ("", 0)
+    assert master.stop() == 0
+
+
+def test_end_of_the_process_that_asks_is_no_fault_of_the_daemon(masters):
+    port = free_port()
+    text = serve(port) + f"ready = http://127.0.0.1:{port}/\nhealth = http://127.0.0.1:{port}/\n"
+    master = masters.start(text + "health_fails = 1\n")
+    for _ in range(2):
+        (helper,) = [pid for pid in children_of(master.pid) if name_of(pid) == HTTP]
+        os.kill(helper, signal.SIGKILL)
+        wait_gone(helper)
+        master.wait_output('"GET / HTTP/1.1" 200')
+        master.wait_output('"GET / HTTP/1.1" 200')
+    master.expect_silence("failed a check")
+    assert master.stop() == 0
+
+
+def test_smart_daemon_that_is_found_is_looked_at(masters):
+    masters.allow_survivors()
+    place = masters.directory
+    text = f"[daemon:web]\ncommand = sleep 1000\npidfile = {place}/pid\ndaemonize = yes\n"
+    text += f"health = exec:test ! -e {place}/sick\n{QUICK}"
+    master = masters.start(text)
+    pid = master.pid_of("web")
+    assert master.stop() == 0
+    master = masters.start(text)
+    assert master.pid_of("web") == pid
+    (place / "sick").touch()
+    master.wait_line(f"web: pid {pid} failed 2 checks in a row: sh: exited with 1; ending it")
+    (place / "sick").unlink()
+    assert master.wait_started("web") != pid
+
+
+def test_next_release_of_the_master_goes_on_with_the_checks(masters):
+    text = f"[daemon:web]\ncommand = sleep 1000\nhealth = exec:test ! -e sick\n{QUICK}"
+    program = Path(sys.executable).with_name("lowsuper")
+    prefix = ("sh", "-c", f'shift 3; exec {program} "$@"', "sh")
+    master = masters.launch(str(masters.write(text)), prefix=prefix).wait_ready()
+    pid = master.pid_of("web")
+    with Client(socket_of(masters)) as client:
+        client.done("reexec")
+    (masters.directory / "sick").touch()
+    master.wait_line(f"web: pid {pid} failed 2 checks in a row: sh: exited with 1; ending it")
+    assert master.stop() == 0
+
+
+ANSWER = """#!/bin/sh
+while read line && busybox test ${#line} -gt 1; do :; done
+busybox printf 'HTTP/1.0 200 OK\\r\\n\\r\\n'
+"""
+
+
+@needs_root
+def test_http_in_a_jail_and_in_a_network_of_its_own(masters):
+    """Nothing can be imported there any more, and no program of ours is there."""
+    root = make_root(masters.directory / "root")
+    (root / "proc").mkdir()
+    (root / "bin" / "answer").write_text(ANSWER)
+    (root / "bin" / "answer").chmod(0o755)
+    url = f"http://127.0.0.1:{free_port()}/"
+    port = url.strip("/").rpartition(":")[2]
+    script = f"busybox ip link set lo up; exec busybox nc -ll -p {port} -e /bin/answer"
+    text = f"[uwsgi]\nnamespace = {root}:jailed\n[daemon:web]\ncommand = /bin/sh -c '{script}'\n"
+    master = masters.begin(text + f"namespaces = net\nready = {url}\nhealth = {url}\n{QUICK}")
+    master.wait_line(r"lowsuper: web: pid \d+ is ready")
+    pid = next(
+        pid for pid in master.family() if b"-ll" in Path(f"/proc/{pid}/cmdline").read_bytes()
+    )
+    os.kill(pid, signal.SIGSTOP)
+    master.wait_line("failed 2 checks in a row: http://127.0.0.1:.*: no answer in time; ending it")
+    master.wait_line(r"lowsuper: web: pid \d+ is ready")
+    assert master.stop() == 0

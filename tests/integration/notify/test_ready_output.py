@@ -1,0 +1,97 @@
+"""A daemon is ready when a line that it writes matches, wherever it writes to."""
+
+from __future__ import annotations
+
+import select
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.control import Client, socket_of
+from tests.support.jails import make_root
+from tests.support.masters import needs_root, quote
+from tests.support.puppets import Puppet
+
+STARTS = quote("sh", "-c", "echo going up; echo up 7; exec sleep 1000")
+
+
+@pytest.fixture
+def puppet(masters):
+    puppet = Puppet(masters.directory)
+    yield puppet
+    puppet.close()
+
+
+LOGS = ("", "log = ring", "log = {T}/log", "log = {T}/log\nlog_maxsize = 4k")
+
+
+@pytest.mark.parametrize("log", LOGS)
+def test_line_of_each_kind_of_log(masters, puppet, log):
+    """What was there before a start does not count, be it of another program or another life."""
+    (masters.directory / "log").write_text("done variable 1\n")
+    text = f"[daemon:puppet]\ncommand = {puppet.command}\nready = log:^done variable\n{log}\n"
+    master = masters.begin(text)
+    for _ in range(2):
+        pid = master.wait_started("puppet")
+        expect_unready(master, pid)
+        puppet.tell("touch", masters.directory / "other")
+        expect_unready(master, pid)
+        puppet.tell("variable", "X")
+        master.wait_line(f"puppet: pid {pid} is ready after ")
+        puppet.tell("exit", 3)
+    master.wait_started("puppet")
+    assert master.stop() == 0
+
+
+def expect_unready(master, pid):
+    select.select([], [], [], 0.3)  # it looks at the output every 250 ms at the latest
+    master.expect_silence(f"pid {pid} is ready after")
+
+
+def test_line_that_comes_at_once_is_not_missed(masters):
+    text = "".join(
+        f"[daemon:d{number}]\ncommand = {STARTS}\nready = log:^up [0-9]\n{log}\n"
+        for number, log in enumerate(("", "log = ring", f"log = {masters.directory}/log"))
+    )
+    master = masters.start(text)
+    with Client(socket_of(masters)) as client:
+        client.done("restart", "*")
+    master.wait_lines(*(rf"d{number}: pid \d+ is ready after" for number in range(3)))
+    assert master.stop() == 0
+
+
+def test_expression_that_takes_for_ever_is_given_up(masters):
+    command = quote("sh", "-c", f"echo {'a' * 60}b; exec sleep 1000")
+    text = f"[daemon:web]\ncommand = {command}\nready = log:^(a+)+$\nstart_timeout = 15s\n"
+    master = masters.begin(text)
+    words = "took more than 1 s of processor time, and was given up; ending it"
+    master.wait_line(rf"web: not ready after .*: to match \^\(a\+\)\+\$ {words}")
+
+
+def test_next_release_of_the_master_still_waits_for_the_line(masters, puppet):
+    text = f"[daemon:puppet]\ncommand = {puppet.command}\nready = log:^done variable\n"
+    program = Path(sys.executable).with_name("lowsuper")
+    prefix = ("sh", "-c", f'shift 3; exec {program} "$@"', "sh")
+    master = masters.launch(str(masters.write(text)), prefix=prefix)
+    master.wait_started("puppet")
+    puppet.do(master, "variable", "X")
+    master.wait_ready()
+    puppet.tell("exit", 3)
+    pid = master.wait_started("puppet")
+    master.wait_output("puppet at work")
+    with Client(socket_of(masters)) as client:
+        client.done("reexec")
+    puppet.do(master, "variable", "X")
+    master.wait_line(f"puppet: pid {pid} is ready after")
+    assert master.stop() == 0
+
+
+@needs_root
+def test_line_in_a_jail(masters):
+    root = make_root(masters.directory / "root")
+    (root / "proc").mkdir()
+    script = "echo up; exec busybox sleep 1000"
+    text = f"[uwsgi]\nnamespace = {root}:jailed\n[daemon:web]\ncommand = /bin/sh -c '{script}'\n"
+    master = masters.start(f"{text}log = {masters.directory}/log\nready = log:^up$\n")
+    assert master.stop() == 0

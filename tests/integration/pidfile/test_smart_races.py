@@ -1,0 +1,115 @@
+"""Smart daemons whose end, or whose master's, comes at the worst moment."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+
+from tests.support.masters import (
+    DOMAIN_TYPES,
+    children_of,
+    domain_type_options,
+    is_alive,
+    needs_root,
+    send,
+    wait_gone,
+)
+from tests.support.smart_daemons import wait_until
+
+LEAVES = "for i in {children}; do sleep 1001 & done; echo settled; exec sleep 1000"
+WAYS = {
+    "lowsuper": ("daemonize = true", LEAVES),
+    "itself": ("freq = 60", f"echo $$ > {{T}}/web.pid; {LEAVES}"),
+}
+
+FULL = """
+set -e
+mkdir {T}/full
+mount -t tmpfs -o size={size}k none {T}/full
+cp -a {T}/state/. {T}/full/
+mount --move {T}/full {T}/state
+{before}
+cat /dev/zero > {T}/state/zeros 2>/dev/null || true
+exec "$@"
+"""
+
+
+def start(masters, way, children, rung="cgroup", **keywords):
+    key, command = WAYS[way]
+    if rung == "pidns":
+        key = f"{key}\nns_pid = true"
+    script = masters.directory / "web.sh"
+    script.write_text(command.format(children=children, T=masters.directory))
+    text = f"[daemon:web]\ncommand = sh {script}\npidfile = {{T}}/web.pid\n{key}\n"
+    return masters.start(domain_type_options(rung) + text, **keywords)
+
+
+@pytest.mark.parametrize("children", ["1", "1 2"])
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("rung", DOMAIN_TYPES)
+def test_what_a_dead_daemon_has_left_is_not_taken_for_it(masters, rung, way, children):
+    masters.allow_survivors()
+    master = start(masters, way, children, rung)
+    master.wait_output("settled")
+    first = master.pid_of("web")
+    left = children_of(first)
+    assert len(left) == len(children.split())
+    assert master.stop() == 0
+    send(first, signal.SIGKILL)
+    wait_gone(first)
+    assert all(map(is_alive, left))
+    master = start(masters, way, children, rung)
+    master.wait_started("web")
+    assert not any(map(is_alive, left))
+    assert master.has_said("web: .*ending what it has left behind")
+
+
+@pytest.mark.parametrize("children", ["1", "1 2"])
+@pytest.mark.parametrize("adopted", [False, True])
+def test_daemon_that_dies_as_a_reload_comes_is_there_again(masters, adopted, children):
+    masters.allow_survivors()
+    master = start(masters, "lowsuper", children)
+    master.wait_output("settled")
+    if adopted:
+        assert master.stop() == 0
+        master = start(masters, "lowsuper", children)
+    first = master.pid_of("web")
+    left = children_of(first)
+    master.signal(signal.SIGSTOP)
+    send(first, signal.SIGKILL)
+    master.signal(signal.SIGHUP)
+    master.signal(signal.SIGCONT)
+    assert master.wait_started("web") != first
+    assert not any(map(is_alive, left))
+
+
+@needs_root
+@pytest.mark.parametrize(
+    ("rung", "before"),
+    [*((domain_type, "") for domain_type in DOMAIN_TYPES), ("cgroup", "rm {T}/state/*")],
+)
+def test_full_state_directory_keeps_no_daemon_from_being_supervised(masters, rung, before):
+    masters.allow_survivors()
+    master = start(masters, "itself", "", rung)
+    first = master.pid_of("web")
+    assert master.stop() == 0
+    script = FULL.format(T=masters.directory, size=64, before=before.format(T=masters.directory))
+    prefix = ("unshare", "-m", "--propagation", "private", "sh", "-c", script, "sh")
+    master = start(masters, "itself", "", rung, prefix=prefix)
+    assert master.pid_of("web") == first
+    send(first, signal.SIGKILL)
+    second = master.wait_started("web")
+    assert second != first
+    assert master.stop() == 0
+    assert is_alive(second)
+
+
+@pytest.mark.parametrize("rung", ["cgroup", "shim"])
+def test_daemon_that_ends_before_its_pidfile_is_written_has_its_pid(masters, rung):
+    masters.allow_survivors()
+    keys = "daemonize = true\nbackoff = 1ms\nmax_restarts = 1000/1s\n"
+    text = f"[daemon:web]\ncommand = false\npidfile = {{T}}/web.pid\n{keys}"
+    master = masters.start(domain_type_options(rung) + text)
+    wait_until(lambda: master.text.count("web: started, pid ") >= 20, "starts", master=master)
+    assert "pid 0" not in master.text

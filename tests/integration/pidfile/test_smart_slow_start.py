@@ -1,0 +1,120 @@
+"""A smart daemon may take any time to write its pidfile, unless start_timeout is set."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+from tests.support.control import Client, socket_of
+from tests.support.masters import DOMAIN_TYPES, domain_type_options, replace_file, wait_text
+from tests.support.smart_daemons import wait_until
+
+DOMAINS = {name: (name, keys) for name, keys in DOMAIN_TYPES.items()}
+DOMAINS["bare-pidns"] = ("pidns", "ns_pid = true\nns_init = false")
+SCRIPT = """\
+echo start >> starts
+until [ -e go ]; do
+    if [ -e fail ]; then rm fail; exit 3; fi
+    sleep 0.1
+done
+echo $$ > app.pid
+exec sleep 1000
+"""
+each_domain = pytest.mark.parametrize("domain", DOMAINS)
+
+
+class SlowDaemon:
+    """A master whose daemon `app` writes its pidfile once the file `go` exists."""
+
+    def __init__(self, masters, domain, *lines):
+        masters.allow_survivors()
+        self.masters, self.starts = masters, masters.directory / "starts"
+        replace_file(masters.directory / "app.sh", SCRIPT)
+        domain_type, keys = DOMAINS[domain]
+        self.config = domain_type_options(domain_type) + (
+            "[daemon:app]\ncommand = /bin/sh app.sh\nchdir = {T}\npidfile = {T}/app.pid\n"
+            "max_throttle = 20ms\nstop_timeout = 200ms\n" + "\n".join((keys, *lines, ""))
+        )
+        self.master = masters.begin(self.config)
+        self.wait_starts(1)
+
+    def request(self, verb, *names, **fields):
+        with Client(socket_of(self.masters)) as client:
+            return client.done(verb, *names, **fields)
+
+    def state(self):
+        return self.request("status", "app")["daemons"][0]["state"]
+
+    def wait_starts(self, count):
+        wait_text(self.starts, "start\n" * count)
+
+    def finish_start(self):
+        """Let the pidfile appear, wait until it is accepted, and return the number of starts."""
+        replace_file(self.masters.directory / "go", "")
+        wait_until(lambda: self.state() == "running", "pidfile not accepted", 20, self.master)
+        return self.starts.read_text().count("\n")
+
+
+@each_domain
+def test_one_launch_survives_freq_reload_and_master_restarts(masters, domain):
+    app = SlowDaemon(masters, domain, "freq = 100ms")
+    app.master.wait_ready()
+    assert app.state() == "starting"
+    app.request("reload")
+    for number in (signal.SIGTERM, signal.SIGKILL):
+        app.master.signal(number)
+        app.master.wait()
+        app.master = masters.start(app.config)
+        assert app.state() == "starting"
+    assert app.finish_start() == 1
+
+
+@each_domain
+def test_overdue_launch_can_exit_and_be_stopped(masters, domain):
+    app = SlowDaemon(masters, domain, "freq = 100ms")
+    app.master.wait_ready()
+    app.request("reload")
+    replace_file(masters.directory / "fail", "")
+    app.wait_starts(2)
+    app.request("reload")
+    app.request("stop", "app")
+    wait_until(lambda: app.state() == "stopped", "not stopped")
+
+
+@pytest.mark.parametrize("freq", ["50ms", "1h"])
+def test_start_timeout_restarts_a_slow_launch(masters, freq):
+    SlowDaemon(masters, "shim", f"freq = {freq}", "start_timeout = 300ms").wait_starts(2)
+
+
+def test_reload_does_not_wait_for_freq(masters):
+    app = SlowDaemon(masters, "shim", "freq = 1h")
+    masters.write(app.config + "[daemon:new]\ncommand = sleep 1000\n")
+    app.master.signal(signal.SIGHUP)
+    app.master.wait_started("new")
+    assert app.finish_start() == 1
+
+
+def test_dependent_starts_when_the_overdue_pidfile_appears(masters):
+    dependent = "[daemon:web]\ncommand = sleep 1000\nrequires = app"
+    app = SlowDaemon(masters, "shim", "freq = 100ms", dependent)
+    app.master.wait_ready()
+    assert not app.request("status", "web")["daemons"][0]["pid"]
+    assert app.finish_start() == 1
+    app.master.wait_started("web")
+
+
+@each_domain
+@pytest.mark.parametrize("freq", ["100ms", "1h"])
+def test_wait_continues_across_a_reexec(masters, domain, freq):
+    app = SlowDaemon(masters, domain, f"freq = {freq}")
+    wait_until(lambda: os.path.exists(socket_of(masters)), "no control socket")
+    app.request("reexec")
+    replace_file(masters.directory / "fail", "")
+    app.wait_starts(2)
+    app.request("reexec")
+    app.request("restart", "app")
+    app.wait_starts(3)
+    app.request("reexec")
+    assert app.finish_start() == 3

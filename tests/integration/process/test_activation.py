@@ -1,0 +1,216 @@
+"""Daemons that the first connection starts, or a person, in a real master."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import socket
+
+import pytest
+
+from lowsuper.linux.latch import ReadabilityLatches
+from tests.support.control import Client, socket_of
+from tests.support.masters import free_port, wait_gone
+
+SERVER = """
+import os, socket, sys
+listener = socket.socket(fileno=3)
+while True:
+    connection, _ = listener.accept()
+    connection.sendall(b"%d\\n" % os.getpid())
+    connection.recv(1)
+    connection.close()
+"""
+
+
+@pytest.fixture
+def server(masters):
+    """Return the lines of a daemon that tells each client its pid, at an address."""
+    program = masters.directory / "server.py"
+    program.write_text(SERVER)
+
+    def write(address, *more):
+        lines = f"[daemon:tool]\ncommand = python3 {program}\nlisten = {address}\nstart = on-demand"
+        return "\n".join((lines, *more, ""))
+
+    return write
+
+
+def ask(address):
+    """Return an open connection, and the pid of who has accepted it."""
+    family = socket.AF_INET if isinstance(address, tuple) else socket.AF_UNIX
+    connection = socket.socket(family)
+    connection.settimeout(60)
+    connection.connect(address)
+    return connection, int(connection.makefile().readline())
+
+
+@pytest.mark.parametrize("kind", ["tcp", "unix", "abstract"])
+def test_first_connection_starts_a_daemon_that_ends_when_nobody_is_there(masters, server, kind):
+    path = f"{masters.directory}/socket"
+    port = free_port()
+    written, address = {
+        "tcp": (f"127.0.0.1:{port}", ("127.0.0.1", port)),
+        "unix": (path, path),
+        "abstract": (f"@{path}", f"\0{path}"),
+    }[kind]
+    master = masters.start(server(written, "idle_stop = 1s"))
+    with Client(socket_of(masters)) as client:
+        assert client.daemon("tool")["state"] == "listening"
+        first, pid = ask(address)
+        assert client.daemon("tool")["pid"] == pid
+        # Longer than it may be idle: who is connected is not cut off.
+        second, other = ask_later(address, first)
+        assert other == pid
+        second.close()
+        master.wait_line(r"tool: nobody was connected for 1\.?\d* s")
+        client.wait("stopped", "tool")
+        third, new = ask(address)
+        third.close()
+        assert new != pid
+    assert master.stop() == 0
+
+
+def ask_later(address, first):
+    """Let the first connection be open for a while, and then be followed by another."""
+    first.settimeout(2.5)
+    with pytest.raises(TimeoutError):
+        first.recv(1)
+    first.close()
+    return ask(address)
+
+
+def test_connection_that_comes_while_the_daemon_ends_is_served_by_the_next(masters, server):
+    path = f"{masters.directory}/socket"
+    master = masters.start(server(path))
+    connection, pid = ask(path)
+    assert master.wait_started("tool") == pid
+    os.kill(pid, signal.SIGSTOP)
+    waiting = socket.socket(socket.AF_UNIX)
+    waiting.settimeout(60)
+    waiting.connect(path)
+    os.kill(pid, signal.SIGKILL)  # a crash: it comes back by itself, and finds who waits
+    assert int(waiting.makefile().readline()) == master.wait_started("tool")
+    connection.close()
+    waiting.close()
+    assert master.stop() == 0
+
+
+def test_daemon_that_somebody_has_stopped_is_not_called(masters, server):
+    path = f"{masters.directory}/socket"
+    master = masters.start(server(path) + "[daemon:web]\ncommand = sleep 1000\n")
+    with Client(socket_of(masters)) as client:
+        client.done("stop", "tool")
+        assert client.daemon("tool")["state"] == "stopped"
+        waiting = socket.socket(socket.AF_UNIX)
+        waiting.settimeout(60)
+        waiting.connect(path)
+        assert client.done("restart", "web")["names"] == ["web"]  # turns go by
+        assert client.daemon("tool")["run"] == 0
+        client.done("start", "*")  # which lets it be called again
+        assert int(waiting.makefile().readline()) == client.daemon("tool")["pid"]
+        waiting.close()
+    assert master.stop() == 0
+
+
+def test_socket_that_cannot_be_had_is_told_by_a_start(masters, server):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        master = masters.start(server(f"127.0.0.1:{port}", "backoff = 0.2s"))
+        master.wait_line("tool: .*another process listens there")
+    master.wait_started("tool")
+    assert master.stop() == 0
+
+
+def test_reload_and_reexec_keep_who_waits_and_what_listens(masters, server):
+    path = f"{masters.directory}/socket"
+    text = server(path)
+    master = masters.start(text)
+    with Client(socket_of(masters)) as client:
+        client.done("reload")
+        assert client.daemon("tool")["state"] == "listening"
+        client.done("reexec")
+    with Client(socket_of(masters)) as client:
+        assert client.daemon("tool")["state"] == "listening"
+        connection, pid = ask(path)
+        client.done("reexec")
+    with Client(socket_of(masters)) as client:
+        assert client.daemon("tool")["pid"] == pid
+        client.done("stop", "tool")
+    connection.close()
+    assert master.stop() == 0
+
+
+def test_daemon_is_started_by_hand_only_and_survives_a_reload(masters):
+    text = "[daemon:chore]\ncommand = sleep 1000\nstart = manual\n"
+    master = masters.start(text + "[daemon:web]\ncommand = sleep 1000\n")
+    with Client(socket_of(masters)) as client:
+        assert client.done("start", "*")["names"] == ["web"]
+        assert client.daemon("chore")["state"] == "stopped"
+        client.done("start", "chore")
+        pid = master.wait_started("chore")
+        client.done("reload")
+        assert master.wait_started("chore") != pid
+    assert master.stop() == 0
+
+
+def test_latch_records_an_accepted_connection_and_releases_the_socket():
+    latches = ReadabilityLatches()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address = listener.getsockname()
+        latches.arm("web", [listener.fileno()])
+        assert not latches.take("web")
+        socket.create_connection(address).close()
+        listener.accept()[0].close()
+        assert latches.take("web")
+        latches.arm("web", [listener.fileno()])
+        assert not latches.cancel("web")
+    socket.create_server(address).close()
+
+
+def test_health_checks_are_not_use(masters, server):
+    path = f"{masters.directory}/socket"
+    text = server(path, "idle_stop = 2s", f"health = unix:{path}", "health_every = 500ms")
+    tolerant = SERVER.replace(
+        "    connection.sendall", "    if connection.recv(1): connection.sendall"
+    )
+    (masters.directory / "server.py").write_text(tolerant)
+    master = masters.start(text)
+    with socket.socket(socket.AF_UNIX) as client:
+        client.connect(path)
+    wait_gone(master.wait_started("tool"))
+    with Client(socket_of(masters)) as client:
+        (daemon,) = client.wait("stopped", "tool")
+        assert daemon["run"] == 1
+
+
+@pytest.mark.parametrize("damage", ["unlink", "rmtree", "rename", "unix", "abstract", "tcp"])
+def test_restart_repairs_the_socket(masters, server, damage):
+    directory, port = masters.directory / "sockets", free_port()
+    directory.mkdir()
+    path = f"{directory}/socket"
+    written, address = {
+        "tcp": (f"127.0.0.1:{port}", ("127.0.0.1", port)),
+        "abstract": (f"@{path}", f"\0{path}"),
+    }.get(damage, (path, path))
+    removals = {
+        "unlink": lambda: os.unlink(path),
+        "rmtree": lambda: shutil.rmtree(directory),
+        "rename": lambda: directory.rename(masters.directory / "moved"),
+    }
+    if damage not in removals:
+        handler = "import signal\nsignal.signal(15, lambda *_: sys.exit(listener.shutdown(2)))"
+        (masters.directory / "server.py").write_text(handler + SERVER)
+    master = masters.start(server(written, "idle_stop = 1h"))
+    connection, old = ask(address)
+    connection.close()
+    assert master.wait_started("tool") == old
+    if damage in removals:
+        removals[damage]()
+    with Client(socket_of(masters)) as client:
+        client.done("restart", "tool")
+    new = master.wait_started("tool")
+    connection, pid = ask(address)
+    connection.close()
+    assert pid == new

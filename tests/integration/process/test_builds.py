@@ -1,0 +1,129 @@
+"""The C programs built otherwise: for aarch64, run by QEMU's user mode, and with glibc.
+
+The tests are those of the installed programs; here their fixtures give them these.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+
+import pytest
+
+from lowsuper.process import spawn
+from tests.integration.init.test_init_options import (  # noqa: F401
+    test_exit_codes_become_success,
+    test_it_says_what_it_is,
+    test_signals_are_dropped,
+    test_signals_are_rewritten,
+    test_signals_for_the_group_end_a_script_at_once,
+    test_unknown_words_are_refused,
+    test_what_is_reaped_is_told,
+)
+from tests.integration.process.test_helper_roles import (  # noqa: F401
+    role,
+    test_exec_when_master_is_killed_kills_the_daemon_itself,
+    test_orphaned_nsinit_forwards_to_the_daemon,
+    test_orphaned_shim_takes_a_signal_for_all_below_it,
+    test_role_keeps_no_descriptors_of_the_daemon,
+    test_role_passes_signals_to_the_group_of_the_daemon,
+    test_role_reaps_orphans_and_ends_only_without_children,
+    test_role_signals_everything_in_the_domain,
+    test_role_stays_with_what_the_daemon_left_until_it_is_killed,
+    test_role_tells_pid_pidfd_and_exit_code,
+    test_role_when_master_is_killed_leaves_nothing,
+    test_role_when_step_fails_says_so_and_ends,
+    test_role_when_told_to_survive_outlives_the_master,
+)
+from tests.integration.process.test_spawn_steps import CASES
+from tests.integration.process.test_spawn_steps import (
+    test_step_when_it_fails_says_step_errno_and_index as check_step,
+)
+from tests.support.masters import SUPPORT, need
+from tests.support.spawning import SOURCES, build_program
+
+pytestmark = [
+    pytest.mark.usefixtures("root"),
+    pytest.mark.xdist_group("builds"),  # one worker compiles
+]
+
+CROSS, QEMU = "aarch64-linux-gnu-gcc", "qemu-aarch64"
+NOT_EMULATED = ("fork", "root", "proc", "mounts", "seccomp")
+"""Steps that fail otherwise in QEMU's user mode.
+
+It has a thread of its own, and neither openat2(2) nor seccomp(2).
+"""
+
+
+@pytest.fixture(scope="session")
+def build(open_directory):
+    """Return a function that builds a program, once, and returns a path that runs it."""
+
+    def build_once(kind: str, name: str) -> str:
+        directory = open_directory / f"build-{kind}" / name
+        path = directory / ("start" if kind == "aarch64" else name)
+        if path.exists():
+            return str(path)
+        directory.mkdir(parents=True)
+        for parent in (directory, directory.parent):
+            parent.chmod(0o755)
+        if kind == "glibc":
+            build_program(path, name, "-Os", "-static")
+            return str(path)
+        need(shutil.which(CROSS) is not None, "Debian's gcc-aarch64-linux-gnu")
+        emulator = shutil.which(QEMU)
+        need(emulator is not None, "Debian's qemu-user")
+        source = str(SUPPORT / "emulated.c")
+        flags = ("-Os", "-static", "-Wl,--wrap=prctl", source)
+        program = directory / name
+        build_program(program, name, *flags, compiler=CROSS)
+        names = (f'-DPROGRAM="{program}"', f'-DQEMU="{emulator}"')
+        subprocess.run(["gcc", "-static", *names, "-o", path, source], check=True, timeout=300)
+        return str(path)
+
+    return build_once
+
+
+@pytest.fixture(params=["aarch64"])
+def helper(request, build):
+    """The helper of the tests that come from elsewhere."""
+    return build(request.param, "lowsuper-helper")
+
+
+@pytest.fixture(params=["aarch64", "glibc"])
+def tool(request, build):
+    return "lowsuper-init", build(request.param, "lowsuper-init")
+
+
+STEPS = [case for case in CASES if case[1].step not in NOT_EMULATED]
+
+
+@pytest.mark.parametrize(("fail", "expected"), STEPS, ids=[case.__name__ for case, _ in STEPS])
+@pytest.mark.parametrize("helper", ["aarch64", "glibc"], indirect=True)
+def test_steps(spawner, helper, tmp_path, fail, expected):
+    check_step(spawner, helper, tmp_path, fail, expected)
+
+
+@pytest.mark.parametrize("helper", ["glibc"], indirect=True)
+def test_glibc_has_the_roles(spawner, role):  # noqa: F811
+    test_role_signals_everything_in_the_domain(spawner, role)
+
+
+def test_child_of_stage_1_makes_its_calls(open_directory):
+    """Its assembly for aarch64, in the place of a child: QEMU tells what it does."""
+    need(shutil.which(CROSS) is not None, "Debian's gcc-aarch64-linux-gnu")
+    need(shutil.which(QEMU) is not None, "Debian's qemu-user")
+    program = open_directory / "stage1"
+    source = SUPPORT / "stage1.c"
+    compiler = (CROSS, "-std=gnu11", "-O2", "-static", f"-I{SOURCES}")
+    subprocess.run([*compiler, "-o", program, source], check=True, timeout=300)
+    done = subprocess.run(
+        [QEMU, "-strace", program, spawn.HELPER], check=False, capture_output=True, text=True
+    )
+    opened = re.search(r'openat\(.*lowsuper-helper".* = (\d+)', done.stderr)[1]
+    calls = done.stderr.partition("sched_yield(")[2]
+    assert re.search(r"(?m)^\d+ close_range\(256,4294967295,2\) = 0$", calls)
+    # QEMU 7 has no execveat(2): the child says so to the parent, and ends.
+    assert re.search(rf"(?m)^\d+ execveat\({opened},(\d+,){{3}}4096,", calls)
+    assert done.returncode == (127 if "Function not implemented" in calls else 0)

@@ -1,0 +1,29 @@
+"""Where a master does not see its own cgroup, its daemons get another kill domain."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.cgroup import paths
+from lowsuper.core.base.errors import UnsupportedError
+from tests.support.masters import needs_root
+
+COVERED = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /sys/fs/cgroup; exec "$@"', "sh")
+
+
+@needs_root
+def test_mount_over_the_cgroups_costs_no_more_than_them(masters):
+    master = masters.start("attach-daemon = sleep 1000\n", prefix=COVERED)
+    assert master.has_said("is no cgroup: something is mounted over it; every daemon gets ")
+    assert master.stop() == 0
+
+
+def test_cgroup_outside_of_the_namespace_is_no_place(monkeypatch):
+    """As after `nsenter -m -C` into a container."""
+    texts = {
+        "/proc/self/mountinfo": "30 24 0:26 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n",
+        "/proc/self/cgroup": "0::/../../other\n",
+    }
+    monkeypatch.setattr("lowsuper.linux.proc.read_file", texts.__getitem__)
+    with pytest.raises(UnsupportedError, match="does not show our own cgroup"):
+        paths.own_directory()

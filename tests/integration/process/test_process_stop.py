@@ -1,0 +1,131 @@
+"""A stop asks each process of a daemon once, however its program was started."""
+
+import os
+import re
+import signal
+
+import pytest
+
+from tests.support.masters import DAEMONS, DOMAIN_TYPES, domain_type_options, send, wait_text
+from tests.support.smart_daemons import PYTHON
+
+GENTLE = f"{PYTHON} {DAEMONS}/ends_gently.py"
+
+WAYS = {
+    "directory": f"cd / && {GENTLE} one; true",
+    "pipeline": f"{GENTLE} one | {GENTLE} two",
+    "own session": f"setsid {GENTLE} one & {GENTLE} two & wait",
+    "worker of a worker": f"(({GENTLE} one; true); true); true",
+}
+
+each_rung = pytest.mark.parametrize("rung", DOMAIN_TYPES)
+
+
+def start(masters, rung, command, *keys):
+    lines = ["stop_timeout = 20", *keys]
+    if rung == "pidns":
+        lines.append("ns_pid = true")
+    text = "\n".join(("[daemon:web]", f"command = {command}", *lines))
+    master = masters.begin(f"{domain_type_options(rung)}{text}\n")
+    if not any(key.startswith("log") for key in keys):
+        for _ in find_names(command):
+            master.wait_output("(one|two) settled")
+    return master
+
+
+def find_names(command):
+    return {"one", "two"} & set(re.findall(r"\w+", command))
+
+
+def expect_finished(master, command):
+    for name in ("one", "two"):
+        assert master.has_said(f"{name} finished") is (name in find_names(command)), master.text
+    assert not master.has_said("lost its work")
+    assert not master.has_said("SIGKILL to all")
+
+
+@each_rung
+@pytest.mark.parametrize("way", WAYS)
+def test_each_process_is_asked_once(masters, rung, way):
+    master = start(masters, rung, WAYS[way])
+    master.wait_started("web")
+    assert master.stop() == 0
+    expect_finished(master, WAYS[way])
+
+
+@each_rung
+def test_script_without_exec_ends_like_its_program(masters, rung, tmp_path):
+    script = tmp_path / "start.sh"
+    script.write_text(f"#!/bin/sh\n{GENTLE} one\necho never\n")
+    script.chmod(0o755)
+    master = start(masters, rung, f"{script} one")
+    master.wait_started("web")
+    assert master.stop() == 0
+    expect_finished(master, "one")
+    assert not master.has_said("never")
+
+
+@each_rung
+def test_reload_asks_once_by_a_signal_of_its_own(masters, rung):
+    master = start(masters, rung, f"cd / && {GENTLE} one; true", "reload_signal = QUIT")
+    master.wait_started("web")
+    send(master.pid, signal.SIGHUP)
+    master.wait_started("web")
+    expect_finished(master, "one")
+    master.wait_output("one settled")
+    assert master.stop() == 0
+
+
+@each_rung
+def test_what_a_crash_leaves_is_asked_once(masters, rung):
+    master = start(masters, rung, f"{GENTLE} one & exec sleep 1000", "restart = never")
+    send(master.wait_started("web"), signal.SIGKILL)
+    master.wait_line("web: .* nothing left")
+    expect_finished(master, "one")
+    assert master.stop() == 0
+
+
+@each_rung
+def test_what_begins_after_the_signal_is_asked_too(masters, rung, tmp_path):
+    """The daemon's own process starts it on its way out, in the group that was asked."""
+    fifo, script = tmp_path / "fifo", tmp_path / "start.sh"
+    os.mkfifo(fifo)
+    script.write_text(
+        f"""#!/bin/sh
+        trap '{GENTLE} two {fifo} & read line < {fifo}; exit' TERM
+        sleep 1000 &
+        echo one settled
+        wait
+        """
+    )
+    script.chmod(0o755)
+    master = start(masters, rung, f"{script} one")
+    master.wait_started("web")
+    assert master.stop() == 0
+    expect_finished(master, "two")
+
+
+@each_rung
+@pytest.mark.parametrize("adopted", [False, True])
+def test_smart_daemon_is_asked_once(masters, rung, adopted, tmp_path):
+    masters.allow_survivors()
+    touched = tmp_path / "touched"
+    touched.touch()
+    keys = (
+        "pidfile = {T}/web.pid",
+        "daemonize = true",
+        f"touch = {touched}",
+        f"log = {tmp_path}/log",
+    )
+    master = start(masters, rung, f"cd / && {GENTLE} one; true", *keys, f"log = {tmp_path}/log")
+    first = master.wait_started("web")
+    wait_text(tmp_path / "log", "one settled")
+    if adopted:
+        assert master.stop() == 0
+        master = masters.launch(f"{masters.directory}/test.ini")
+        assert master.wait_found("web") == first
+        master.wait_ready()
+    touched.write_text("now")
+    master.wait_started("web")
+    assert "one finished" in (tmp_path / "log").read_text()
+    assert "lost its work" not in (tmp_path / "log").read_text()

@@ -1,0 +1,268 @@
+"""`lowsuper reexec`: the master becomes another program, and no daemon or client notices."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+
+from tests.support.control import Client, socket_of
+from tests.support.installed import BEGIN, RUN, install
+from tests.support.jails import make_root
+from tests.support.masters import ROOT, needs_root
+
+ROUNDS = 10 * int(os.environ.get("LOWSUPER_EFFORT", "1"))
+KEPT = ("state", "pid", "run", "restarts", "since")
+CAP_KILL = 5
+STEADY = "[daemon:steady]\ncommand = sleep 1000\n"
+
+
+@pytest.fixture
+def program(masters):
+    """Writes what is installed, as a script of Python; the first is lowsuper itself."""
+    install(masters.directory)
+    return lambda text: install(masters.directory, text)
+
+
+def start(masters, text, **keywords):
+    """Start a master by way of that script."""
+    file = masters.write(text)
+    command = ("sh", "-c", 'shift 3; exec ./installed "$@"', "sh")
+    return masters.launch(str(file), prefix=command, **keywords).wait_ready()
+
+
+def test_master_becomes_what_is_installed(masters, program):
+    master = start(masters, STEADY)
+    with Client(socket_of(masters)) as client:
+        before = client.daemon("steady")
+        program(BEGIN + "lowsuper.__version__ = '99.1'\n" + RUN)
+        told = client.done("reexec")["instance"]
+        assert (told["version"], told["pid"]) == ("99.1", master.pid)
+        after = client.daemon("steady")
+        assert [after[key] for key in KEPT] == [before[key] for key in KEPT]
+    master.wait_line("this is lowsuper 99.1, no longer")
+    assert master.stop() == 0
+
+
+@pytest.mark.parametrize(
+    ("text", "why"),
+    [
+        ("sys.exit('it lacks a library')", "it lacks a library"),
+        ("no such name", "SyntaxError"),
+        ("print('lowsuper 0.1.0')", "lowsuper 0.1.0"),  # which knows nothing of this
+        (BEGIN + "from lowsuper.master import state_file as s\ns.VERSION = 0\n" + RUN, "version"),
+    ],
+)
+def test_program_that_cannot_go_on_is_not_become(masters, program, text, why):
+    master = start(masters, STEADY)
+    with Client(socket_of(masters)) as client:
+        program(f"import sys\n{text}\n")
+        assert why in client.refused("reexec")[1]
+        assert client.daemon("steady")["run"] == 1
+        program(BEGIN + RUN)
+        client.done("reexec")
+    assert master.stop() == 0
+
+
+@contextlib.contextmanager
+def let_everybody_in(*paths):
+    """Show these directories below parents that only root may enter, in the mounts of this test."""
+    found = {}
+    for path in map(Path, paths):
+        closed = [each for each in reversed(path.parents) if not each.stat().st_mode & 1]
+        if closed:
+            found.setdefault(closed[0], {})[path] = os.open(path, os.O_PATH)
+    for closed, below in found.items():
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "mode=755", "none", closed], check=True)
+        for path, fd in below.items():
+            path.mkdir(parents=True, exist_ok=True)
+            source = f"/proc/self/fd/{fd}"
+            subprocess.run(
+                ["mount", "--no-canonicalize", "--bind", source, path], check=True, pass_fds=[fd]
+            )
+            os.close(fd)
+    try:
+        yield
+    finally:
+        for closed in found:
+            subprocess.run(["umount", "--recursive", "--lazy", closed], check=True)
+
+
+@needs_root
+@pytest.mark.usefixtures("own_mounts")
+def test_master_that_is_no_root_any_more(masters):
+    """What starts afterwards is that user's as before."""
+    command = "sh -c 'echo I am $USER; exec sleep 1000'"
+    text = f"uid = nobody\ngid = nogroup\n[daemon:web]\ncommand = {command}\n"
+    with let_everybody_in(sys.prefix, sys.base_prefix, ROOT):
+        master = masters.start(text)
+        with Client(socket_of(masters)) as client:
+            client.done("reexec")
+            client.done("restart", "web")
+            client.wait("running", "web")
+        master.wait_output("^I am nobody$")
+        master.wait_output("^I am nobody$")
+        assert master.stop() == 0
+
+
+def test_what_happens_while_there_is_no_program_is_seen_by_the_next(masters, program):
+    """Daemons that end, smart ones too, and a file that is touched."""
+    masters.allow_survivors()
+    smart = "[daemon:smart]\ncommand = sleep 1000\npidfile = {T}/smart.pid\ndaemonize = true\n"
+    touch = "[daemon:touched]\ncommand = sleep 1000\ntouch = {T}/touch\n"
+    (masters.directory / "touch").touch()
+    master = start(masters, STEADY + smart + touch)
+    pids = {name: master.pid_of(name) for name in ("steady", "smart", "touched")}
+    program(
+        "import os\nif os.environ.get('LOWSUPER_REEXEC', '').startswith('resume'):\n"
+        f"    os.kill({pids['steady']}, 9)\n    os.kill({pids['smart']}, 9)\n"
+        f"    os.utime('{masters.directory}/touch', (1, 1))\n" + BEGIN + RUN
+    )
+    with Client(socket_of(masters)) as client:
+        client.done("reexec")
+    master.wait_lines(*(rf"{name}: started, pid (?!{pid}\b)" for name, pid in pids.items()))
+    assert master.stop() == 0
+
+
+@needs_root
+def test_guard_ends_what_a_master_leaves_that_was_killed_as_another_program(masters):
+    master = masters.start(STEADY)
+    with Client(socket_of(masters)) as client:
+        client.done("reexec")
+    master.kill()
+    master.wait_family_gone()
+
+
+@needs_root
+def test_again_and_again_while_daemons_crash_and_are_asked_for(masters):
+    """No start, no end and no request is lost or done twice."""
+    text = f"""
+[daemon:crash]
+command = sh -c 'echo $$ >> {masters.directory}/crash; sleep 0.2; exit 3'
+backoff = 50ms 50ms
+[daemon:inner]
+command = sh -c 'echo $$ >> {masters.directory}/inner; exec sleep 1000'
+ns_pid = true
+[daemon:asked]
+command = sleep 1000
+[daemon:smart]
+command = sh -c 'echo $$ >> {masters.directory}/smart; exec sleep 1000'
+pidfile = {masters.directory}/smart.pid
+daemonize = true
+[daemon:chatty]
+command = sh -c 'i=0; while echo $i; do i=$((i+1)); sleep 0.002; done'
+log = {masters.directory}/chatty
+log_maxsize = 100M
+"""
+    masters.allow_survivors()
+    master = masters.start(text)
+    is_over, asked = threading.Event(), []
+
+    def ask():
+        with Client(socket_of(masters)) as client:
+            while not is_over.wait(0.05):  # in between the others are to have their turn
+                asked.append(client.done("restart", "asked"))
+                client.wait("running", "asked", past=asked[-1]["runs"])
+
+    asking = threading.Thread(target=ask)
+    asking.start()
+    try:
+        with Client(socket_of(masters)) as client:
+            for _ in range(ROUNDS):
+                client.done("reexec")
+    finally:
+        is_over.set()
+        asking.join()
+    with Client(socket_of(masters)) as client:
+        client.done("stop", "*")
+        client.wait("stopped", "*")
+        crashes = client.daemon("crash")["restarts"]
+    assert master.stop() == 0
+    lines = {
+        name: (masters.directory / name).read_text().split() for name in ("crash", "inner", "smart")
+    }
+    assert len(lines["inner"]) == len(lines["smart"]) == 1
+    assert master.text.count("asked: started") == len(asked) + 1
+    assert lines["crash"] == re.findall(r"crash: started, pid (\d+)", master.text)
+    assert len(lines["crash"]) in (crashes, crashes + 1)  # it may have been about to start again
+    ended = re.findall(r"crash: pid (\d+) (?:exited with 3|was killed)", master.text)
+    assert lines["crash"] == ended
+    written = (masters.directory / "chatty").read_text().split()
+    assert written == [str(number) for number in range(len(written))]
+
+
+@needs_root
+@pytest.mark.usefixtures("own_mounts")
+def test_master_in_a_jail_says_why_it_cannot(masters):
+    make_root(masters.directory / "root")
+    master = masters.start("namespace = {T}/root\nattach-daemon = sleep 1000\n")
+    with Client(socket_of(masters)) as client:
+        assert "jail" in client.refused("reexec")[1]
+    assert master.stop() == 0
+
+
+def list_capabilities(pid):
+    """Return the five sets of a process."""
+    status = Path(f"/proc/{pid}/status").read_text()
+    return re.findall(r"^Cap\w+:\s(\w+)", status, re.MULTILINE)
+
+
+@needs_root
+@pytest.mark.usefixtures("own_mounts")
+@pytest.mark.parametrize("user", ["", "uid = nobody\ngid = nogroup\n"])
+@pytest.mark.parametrize("kept", ["kill", "none"])
+def test_master_keeps_its_capabilities_and_gets_no_other(masters, user, kept):
+    with let_everybody_in(sys.prefix, sys.base_prefix, ROOT):
+        master = masters.start(f"{user}cap = {kept}\n{STEADY}")
+        before = list_capabilities(master.pid)
+        assert before == [f"{(1 << CAP_KILL if kept == 'kill' else 0):016x}"] * 5
+        with Client(socket_of(masters)) as client:
+            client.done("reexec")
+            assert list_capabilities(master.pid) == before
+            client.done("restart", "steady")
+            client.wait("running", "steady")
+            assert list_capabilities(client.daemon("steady")["pid"]) == before
+        assert master.stop() == 0
+
+
+def test_stop_comes_before_another_program(masters, program):
+    """Who waits for that is told, as is a second one who wants the same."""
+    master = start(masters, STEADY)
+    program("import time\ntime.sleep(1000)\n")
+    with Client(socket_of(masters)) as first, Client(socket_of(masters)) as second:
+        first.send(b'{"do":"reexec"}\n')
+        second.send(b'{"do":"reexec"}\n')
+        with Client(socket_of(masters)) as third:
+            third.done("status")
+        master.signal(signal.SIGTERM)
+        assert master.wait() == 0
+        for each in (first, second):
+            with contextlib.suppress(ConnectionResetError):  # it may not have come to its request
+                told = each.next()
+                assert told is None or "stop" in told["message"]
+    masters.wait_orphans()
+
+
+def test_clients_and_connections_wait_on(masters):
+    text = """
+[daemon:web]
+command = sleep 1000
+listen = {T}/web.sock
+"""
+    master = masters.start(text)
+    with Client(socket_of(masters)) as client, Client(socket_of(masters)) as waiting:
+        waiting.send(b'{"do":"wait","names":["web"],"for":"stopped"}\n')
+        client.done("reexec")
+        with socket.socket(socket.AF_UNIX) as connected:
+            connected.connect(f"{masters.directory}/web.sock")
+        client.done("stop", "web")
+        assert waiting.next()["daemons"][0]["state"] == "stopped"
+    assert master.stop() == 0

@@ -1,0 +1,165 @@
+"""`lowsuper reexec` of masters with a legion: no daemon and no other node notices."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+from tests.support.control import Client, socket_of
+from tests.support.installed import BEGIN, RUN, install
+from tests.support.legion_faults import start_etcd
+from tests.support.legions import DAEMON, FREQ, TOLERANCE, freeze, thaw
+from tests.support.masters import Master, needs_root, wait_gone
+
+pytestmark = needs_root
+
+TAKEOVER = TOLERANCE + 4.0
+ROUNDS = 3
+
+
+def steer(legion, number):
+    """Return a client of a node."""
+    return Client(socket_of(legion.masters, f"node{number}"))
+
+
+def look(legion, number):
+    """Return who is the lord, and who the nodes are, as a node sees it."""
+    with steer(legion, number) as client:
+        (found,) = client.done("legion")["legions"]
+    return found["lord"], sorted(node["uuid"] for node in found["nodes"])
+
+
+@pytest.mark.parametrize("kind", [{}, {"smart": True, "words": "end=TERM background"}])
+def test_no_node_notices(legion, kind):
+    """Neither of the lord nor of a follower, for longer than any lease lasts."""
+    legion.masters.allow_survivors()
+    for number in (1, 2, 3):
+        legion.start(number, valor=40 - 10 * number, **kind)
+    # So its deadline is not the first that its guard has.
+    os.kill(legion.journal.wait(1), signal.SIGKILL)
+    pid = legion.journal.wait(2)
+    agents = {number: legion.agent_of(number) for number in legion.nodes}
+    legion.pass_time(2 * FREQ)
+    before = {number: look(legion, number) for number in legion.nodes}
+    for _ in range(ROUNDS):
+        for number in legion.nodes:
+            with steer(legion, number) as client:
+                client.done("reexec")
+    assert {number: look(legion, number) for number in legion.nodes} == before
+    legion.pass_time(TOLERANCE + FREQ)
+    assert {number: look(legion, number) for number in legion.nodes} == before
+    assert {number: legion.agent_of(number) for number in legion.nodes} == agents
+    assert [words[1] for words in legion.journal.lines] == ["up", "up"]
+    assert legion.journal.pids[-1] == pid
+    legion.nodes[1].kill()
+    legion.journal.wait(3, TAKEOVER)
+    assert legion.lord() == 2
+    legion.journal.check()
+
+
+def test_lord_by_etcd_stays_it(legion):
+    servers = start_etcd(legion)
+    try:
+        urls = ",".join(server.url for server in servers.values())
+        legion.start(1, valor=30, etcd=urls)
+        pid = legion.journal.wait(1, 60)
+        legion.start(2, valor=20, etcd=urls)
+        for _ in range(ROUNDS):
+            for number in legion.nodes:
+                with steer(legion, number) as client:
+                    client.done("reexec")
+        legion.pass_time(TOLERANCE + FREQ)
+        assert legion.journal.pids == [pid]
+        assert legion.nodes[1].stop() == 0
+        legion.journal.wait(2, 3 * TAKEOVER)
+        legion.journal.check()
+    finally:
+        for server in servers.values():
+            server.kill()
+
+
+def test_agent_that_speaks_in_another_way_is_replaced_unless_this_node_is_the_lord(
+    legion, monkeypatch
+):
+    monkeypatch.setattr(Master, "program", ("./installed",))
+    install(legion.masters.directory)
+    for number in (1, 2, 3):
+        legion.start(number, valor=40 - 10 * number)
+    legion.journal.wait(1)
+    other = "from lowsuper.legion import messages\nmessages.TONGUE += 1\n"
+    install(legion.masters.directory, BEGIN + other + RUN)
+    with steer(legion, 1) as client:
+        assert "this node is the lord of l" in client.refused("reexec")[1]
+    agent = legion.agent_of(2)
+    with steer(legion, 2) as client:
+        client.done("reexec")
+    wait_gone(agent)
+    legion.nodes[2].wait_line("legion l: listens on")
+    legion.nodes[2].wait_line("legion l: listens on")
+    assert legion.nodes[1].stop() == 0
+    legion.journal.wait(2, TAKEOVER)
+    assert legion.lord() == 2
+    legion.journal.check()
+
+
+@pytest.mark.parametrize("more", ["", "kill-domain = shim"])
+def test_master_that_hangs_as_another_program_is_no_lord_for_ever(legion, more):
+    """Whoever keeps the deadline of its daemon: the guard, or the daemon's shim."""
+    for number in (1, 2, 3):
+        legion.start(number, valor=40 - 10 * number, words="", more=more)
+    pid = legion.journal.wait(1)
+    with steer(legion, 1) as client:
+        client.done("reexec")
+    freeze(legion.nodes[1].pid)
+    wait_gone(pid)
+    legion.journal.wait(2, 2 * TOLERANCE + 4.0)
+    thaw(legion.nodes[1].pid)
+    legion.journal.check()
+
+
+def test_lord_hook_comes_to_its_end_first(legion):
+    """It is not run twice, and the daemons wait for it."""
+    go_on = legion.masters.directory / "go-on"
+    os.mkfifo(go_on)
+    node = legion.start(1, quorum=1, more=f"legion-lord = l exec:cat {go_on}")
+    node.wait_line("this node is the lord now")
+    with steer(legion, 1) as client:
+        client.send(b'{"do":"reexec"}\n')
+        legion.pass_time(FREQ)
+        assert not legion.journal.pids
+        go_on.write_text("hooked\n")
+        assert client.next()["ok"]
+    legion.journal.wait(1)
+    node.wait_started(DAEMON)
+    assert node.stop() == 0
+    assert node.text.count("hooked") == 1
+    legion.journal.check()
+
+
+def test_smart_daemon_that_only_this_program_can_end_in_time(legion):
+    legion.masters.allow_survivors()
+    node = legion.start(1, quorum=1, smart=True, more="kill-domain = shim")
+    legion.journal.wait(1)
+    with steer(legion, 1) as client:
+        assert "without a cgroup of its own" in client.refused("reexec")[1]
+    assert node.stop() == 0
+
+
+def test_master_that_has_no_legion_any_more(legion):
+    node = legion.start(1, quorum=1)
+    wanted, agent = legion.journal.wait(1), legion.agent_of(1)
+    path = legion.masters.directory / "node1.ini"
+    path.write_text("[daemon:steady]\ncommand = sleep 1000\n")
+    node.signal(signal.SIGHUP)
+    node.wait_started("steady")
+    wait_gone(wanted)
+    wait_gone(agent)
+    with steer(legion, 1) as client:
+        client.done("reexec")
+        client.done("reexec")
+        path.write_text(legion.configure(1, quorum=1))
+        client.done("reload")
+    legion.journal.wait(2)
+    assert node.stop() == 0

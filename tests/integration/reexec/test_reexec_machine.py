@@ -1,0 +1,83 @@
+"""`lowsuper reexec` of the master of a whole machine: neither it nor lowsuper-init notices."""
+
+from __future__ import annotations
+
+import signal
+import sys
+
+import pytest
+
+from lowsuper.core.spec.machine import POWEROFF
+from lowsuper.init import channel
+from tests.integration.init.test_power import CONFIG, Appliance
+from tests.support.machines import Machine
+from tests.support.masters import RUNTIME, needs_root
+
+pytestmark = needs_root
+
+TEXT = """
+[machine]
+hostname = box
+on_crash = hold
+link = eth0,dhcp
+[daemon:dhcp-eth0]
+command = sleep 1000
+[daemon:plain]
+command = sleep 1000
+[daemon:smart]
+command = sleep 1000
+pidfile = /run/smart.pid
+daemonize = true
+"""
+NAMES = ("dhcp-eth0", "plain", "smart")
+
+
+@pytest.fixture
+def machine(tmp_path):
+    (tmp_path / "etc" / "lowsuper").mkdir(parents=True)
+    (tmp_path / "etc" / "lowsuper" / "init.ini").write_text(TEXT)
+    found = Machine(tmp_path, env={"TEST_LINK": "eth0"})
+    yield found
+    found.end()
+
+
+def test_master_of_a_machine_becomes_what_is_installed(machine, tmp_path):
+    place = f"{RUNTIME}={tmp_path}/.run"
+    assert machine.hear(channel.CONFIGURE) == (2, 0)
+    machine.wait_ready()
+    pids = {name: machine.pid_of(name) for name in NAMES}
+    assert machine.hear(channel.ALIVE) == (0, 0)
+    for number in (1, 2, 3):
+        machine.run("env", place, sys.executable, "-m", "lowsuper", "reexec")
+        machine.wait_line("this is lowsuper")
+        machine.say(channel.PING, number)
+        # Nothing but the answer: no device, and no second start, is told of.
+        assert channel.MESSAGE.unpack(machine.channel.recv(64)) == (channel.ALIVE, number, 0)
+    for name, pid in pids.items():
+        assert machine.run("readlink", f"/proc/{pid}/exe").strip(), name
+    machine.run("kill", "-9", str(pids["smart"]))
+    machine.wait_started("smart")
+    machine.say(channel.SHUTDOWN, POWEROFF, 20_000)
+    machine.wait_line("smart: pid .*nothing left")
+    assert machine.hear(channel.DOWN) == (POWEROFF, 0)
+    assert machine.wait() == 0
+    assert machine.text.count("plain: started") == 1
+
+
+def test_lowsuper_init_tells_the_next_program_how_daemons_end(tmp_path):
+    appliance = Appliance(tmp_path, CONFIG)
+    try:
+        pid = appliance.expect(r"smart: started, pid (\d+)")[1]
+        appliance.expect("ready: 2 daemons up")
+        for _ in range(2):
+            code, text = appliance.run("reexec")
+            assert code == 0, text
+            appliance.expect("this is lowsuper")
+        appliance.run("run", "--", "kill", "-TERM", pid.decode())
+        appliance.expect(r"smart: pid \d+ exited with 7")
+        appliance.expect(r"smart: started, pid \d+")
+        appliance.run("poweroff")
+        appliance.expect("everything has ended")
+        assert appliance.wait() == signal.SIGINT
+    finally:
+        appliance.close()

@@ -1,0 +1,61 @@
+"""`lowsuper reexec` from an earlier release that has it: its daemons run on under this one."""
+
+from __future__ import annotations
+
+import signal
+import socket
+
+import pytest
+
+from tests.support.control import Client, socket_of
+from tests.support.installed import install
+from tests.support.masters import RUNTIME, kill_all, needs_root
+from tests.support.releases import find_place, find_source, install_release
+
+pytestmark = needs_root
+
+RELEASES = ("3f165d8", "e20d1b5", "22378cb")
+"""Commits whose masters hand over states of version 1 and 2: see `master.reexec.VERSION`."""
+
+CONFIG = """
+attach-daemon2 = name=web,cmd=sh -c "echo hello; exec sleep 1000",max_throttle=20ms
+attach-daemon2 = name=net,cmd=sleep 1000,listen={T}/net.socket
+attach-daemon2 = name=small,cmd=sleep 1000,ns_pid=true,health=exec:true
+attach-daemon2 = name=shell,cmd=sleep 1000; true
+attach-daemon2 = name=db,cmd=sleep 1000,pidfile={T}/db.pid,daemonize=true
+attach-daemon2 = name=told,cmd=sleep 1000,log={T}/told.log
+touch-reload = {T}/touched
+stats = {T}/stats.socket
+"""
+
+
+@pytest.mark.parametrize("commit", RELEASES)
+def test_daemons_of_an_earlier_release_run_on(masters, tmp_path, tmp_path_factory, commit):
+    masters.allow_survivors()
+    source = find_source(commit, find_place(tmp_path_factory.getbasetemp()))
+    release = install_release(source, tmp_path / "old")
+    program = tmp_path / "installed"
+    program.symlink_to(release.program)
+    (tmp_path / "touched").touch()
+    earlier = type("EarlierMaster", (release.master,), {"program": (str(program),)})
+    environment = {RUNTIME: f"{tmp_path}/.run"}
+    path = str(masters.write(CONFIG))
+    master = masters.adopt(earlier(path, cwd=tmp_path, env=environment)).wait_ready()
+    names = ("web", "net", "small", "shell", "db", "told")
+    with Client(socket_of(masters)) as client:
+        before = {name: client.daemon(name)["pid"] for name in names}
+        install(tmp_path)
+        client.done("reexec")
+        master.wait_line("its daemons run on")
+        assert {name: client.daemon(name)["pid"] for name in names} == before
+        for name in ("web", "small"):  # it sees their ends, and starts them again
+            kill_all([before[name]])
+            assert master.wait_started(name) != before[name]
+        with socket.socket(socket.AF_UNIX) as visitor:
+            visitor.connect(f"{tmp_path}/net.socket")
+    master.signal(signal.SIGHUP)
+    master.wait_line("reloaded in")
+    assert master.stop() == 0, master.text
+    assert not (tmp_path / "net.socket").exists()
+    master.expect_silence("Traceback|Error")
+    kill_all([before["db"]])

@@ -1,0 +1,128 @@
+"""A new release takes over what a killed master of an earlier one has left, and loses nothing."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.integration.log.test_logger import find_logger, read_all
+from tests.support.masters import RUNTIME, kill_all, needs_root, wait_gone
+from tests.support.releases import RELEASES, find_place, find_source, install_release
+from tests.support.smart_daemons import SOLE, wait_until
+
+pytestmark = needs_root
+
+TICK = "n=0; while :; do n=$((n+1)); echo tick $n || exit 7; sleep 0.01; done\n"
+# Smart ones by name, with the keys of each; `{T}` is the directory of the test.
+TICKERS = {
+    "rotated": "daemonize=true,log={T}/rotated.log,log_maxsize=4k,log_backups=999",
+    "ring": "daemonize=true,log=ring:1M",
+}
+SOLES = {
+    "written": "",  # it writes its pidfile itself
+    "background": "",
+    "managed": "daemonize=true",
+    "inner": "daemonize=true,ns_pid=true",
+}
+
+
+@pytest.fixture(params=RELEASES)
+def release(request, tmp_path, tmp_path_factory):
+    """An earlier release, installed beside the one that is tested."""
+    source = find_source(request.param, find_place(tmp_path_factory.getbasetemp()))
+    return install_release(source, tmp_path / "release")
+
+
+def write_config(directory: Path) -> str:
+    """Return the lines of all daemons: smart ones, and `plain`."""
+    (directory / "tick.sh").write_text(TICK)
+    lines = [
+        f"name={name},cmd=sh {{T}}/tick.sh,pidfile={{T}}/{name}.pid,{keys}"
+        for name, keys in TICKERS.items()
+    ]
+    for name, keys in SOLES.items():
+        command = f"{SOLE} {{T}}/{name}.journal"
+        if not keys:
+            command += f" pidfile={{T}}/{name}.pid{' background' * (name == 'background')}"
+        lines.append(f"name={name},cmd={command},pidfile={{T}}/{name}.pid{',' * bool(keys)}{keys}")
+    lines.append(f"name=plain,cmd={SOLE} {{T}}/plain.journal end=TERM")
+    return "".join(f"attach-daemon2 = {line}\n" for line in lines)
+
+
+def ask_status(masters, *program: object) -> dict[str, int]:
+    """Return the pid of each daemon that runs, as `lowsuper status` of some release has it."""
+    run = subprocess.run(
+        [*map(str, program), "status"],
+        env=os.environ | {RUNTIME: f"{masters.directory}/.run"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert run.returncode == 0, run.stderr
+    return {name: int(pid) for name, pid in re.findall(r"(?m)^(\w+) +running +(\d+)", run.stdout)}
+
+
+def ticks_of(lines: list[bytes]) -> list[int]:
+    return [int(line.split()[1]) for line in lines]
+
+
+def read_ticks(path: Path) -> list[int]:
+    """Return what a log and its backups hold if nothing is missing; [] also during a rotation."""
+    try:
+        found = ticks_of(read_all(path))
+    except (FileNotFoundError, AssertionError):
+        return []
+    return found if found == list(range(1, len(found) + 1)) else []
+
+
+@pytest.mark.parametrize("end_of_logs", [False, True], ids=["log-process", "fifos"])
+def test_takeover_of_what_an_earlier_release_left(masters, tmp_path, release, end_of_logs):
+    from lowsuper.log.streams import read_ring
+
+    masters.allow_survivors()
+    path = masters.write(write_config(tmp_path))
+    environment = {RUNTIME: f"{tmp_path}/.run"}
+    old = masters.adopt(release.master(str(path), cwd=tmp_path, env=environment)).wait_ready()
+    names = [*TICKERS, *SOLES, "plain"]
+    before = {name: old.pid_of(name) for name in names}
+    assert ask_status(masters, sys.executable, "-m", "lowsuper") == before
+    logger = find_logger(tmp_path)
+    assert logger
+    stored = {file for file in (tmp_path / "state").rglob("*") if file.suffix != ".new"}
+
+    old.kill()
+    wait_gone(before["plain"])
+    if end_of_logs:  # what is written until the next one comes waits in the FIFOs
+        kill_all([logger])
+
+    new = masters.launch(str(path)).wait_ready()
+    after = {name: new.pid_of(name) for name in names}
+    plain = after["plain"]
+    assert after == before | {"plain": plain}
+    assert plain != before["plain"]
+    for name in (*TICKERS, *SOLES):
+        assert new.has_said(rf" {name}: found running for .*: recorded by lowsuper$"), new.text
+    assert (find_logger(tmp_path) == logger) is not end_of_logs
+    assert stored <= set((tmp_path / "state").rglob("*"))
+    assert ask_status(masters, release.program) == after
+    for name in SOLES:
+        assert (tmp_path / f"{name}.journal").read_text().count(" up\n") == 1
+    assert re.fullmatch(r"\d+ up\n\d+ up\n", (tmp_path / "plain.journal").read_text())
+
+    # Some more lines, and none is missing from the first one on.
+    (ring,) = (tmp_path / "state").glob("log-*/ring.ring")
+    fd = os.open(ring, os.O_RDONLY)
+    try:
+        size = read_ring(fd)[1]
+        wait_until(lambda: read_ring(fd)[1] > size + 100, "nothing comes into the ring")
+        found = ticks_of(read_ring(fd)[0].splitlines())
+    finally:
+        os.close(fd)
+    assert found == list(range(1, len(found) + 1))
+    written = wait_until(lambda: read_ticks(tmp_path / "rotated.log"), "a line is missing")
+    assert len(written) >= len(found) / 2

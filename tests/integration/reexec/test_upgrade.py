@@ -1,0 +1,180 @@
+"""Installing a release over one whose masters run: they stay whole, whatever they import late."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import pytest
+
+from lowsuper.master.release import ARCHIVE
+from tests.support.masters import ROOT, RUNTIME, Master, kill_all, needs_root, wait_text
+from tests.support.releases import (
+    RELEASES,
+    Release,
+    find_place,
+    find_source,
+    install_release,
+    pack_wheels,
+)
+
+pytestmark = needs_root
+
+PREFIX = Path("/opt/lowsuper")
+COMMAND = Path("/usr/local/bin/lowsuper")
+INIT = Path("/sbin/lowsuper-init")
+PAGE = Path("/usr/local/share/man/man8/lowsuper.8")
+
+
+@pytest.fixture
+def own_system(own_mounts, tmp_path):
+    """Have /opt, /usr and /etc for the test alone, with nothing of lowsuper in them."""
+    layers = tmp_path / "layers"
+    layers.mkdir()
+    mounted = [layers]
+    subprocess.run(["mount", "-t", "tmpfs", "tmpfs", layers], check=True)
+    for name in ("opt", "usr", "etc"):
+        upper, work = layers / name, layers / f"{name}.work"
+        upper.mkdir()
+        work.mkdir()
+        options = f"lowerdir=/{name},upperdir={upper},workdir={work}"
+        subprocess.run(["mount", "-t", "overlay", "-o", options, "overlay", f"/{name}"], check=True)
+        mounted.append(Path("/", name))
+    for path in (PREFIX, *PREFIX.parent.glob("lowsuper-*"), COMMAND, INIT):
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink(missing_ok=True)
+    yield
+    for place in reversed(mounted):
+        subprocess.run(["umount", "--lazy", place], check=True)
+
+
+def install(wheels: Path) -> None:
+    """Install with the script of this checkout, hiding all masters from its `reexec --all`."""
+    run = subprocess.run(
+        ["sh", ROOT / "vagrant" / "provision.sh", "install"],
+        env=os.environ
+        | {RUNTIME: f"{wheels.parent}/.no-masters"}
+        | {"LOWSUPER_WHEELS": str(wheels), "PYTHON": sys._base_executable, "PIP_NO_COMPILE": "1"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert run.returncode == 0, run.stderr
+
+
+def ask(directory: Path, *words: str) -> str:
+    """Return what the installed command answers."""
+    run = subprocess.run(
+        [COMMAND, *words],
+        env=os.environ | {RUNTIME: f"{directory}/.run"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert run.returncode == 0, run.stderr
+    return run.stdout
+
+
+CONFIG = """
+attach-daemon2 = name=web,cmd=sh -c "echo hello; exec sleep 1000",log={T}/web.log,max_throttle=20ms
+"""
+MORE = """
+attach-daemon2 = name=db,cmd=sleep 1000,pidfile={T}/db.pid,daemonize=true,log=ring
+attach-daemon2 = name=net,cmd=sleep 1000,listen={T}/net.socket,envfile={T}/env,ready=exec:true
+attach-daemon2 = name=small,cmd=sleep 1000,rlimit_nofile=64,caps=none,umask=027
+stats = {T}/stats.socket
+exec-as-root = touch {T}/root
+exec-as-user-atexit = touch {T}/atexit
+"""
+
+
+def use_everything(masters, master: Master) -> None:
+    """Have a master do what it has done nothing of yet, and so has imported nothing for."""
+    directory = masters.directory
+    web = master.pid_of("web")
+    assert re.search(rf"web +running +{web} ", ask(directory, "status"))
+    assert "hello" in ask(directory, "logs", "web")
+    assert "running" in ask(directory, "why", "web")
+    kill_all([web])
+    assert master.wait_started("web") != web
+    (directory / "env").write_text("WORD=1\n")
+    masters.write(CONFIG + MORE)
+    master.signal(signal.SIGHUP)
+    master.wait_line("lowsuper: reloaded in ")
+    assert len(re.findall(r" (?:running|ready) +\d", ask(directory, "status"))) == 4
+    assert master.stop() == 0, master.text
+    assert (directory / "atexit").exists()
+    master.expect_silence("Traceback|Error")
+    kill_all([int((directory / "db.pid").read_text())])
+
+
+@pytest.mark.parametrize("commit", RELEASES)
+def test_installing_leaves_running_masters_whole(
+    masters, tmp_path, tmp_path_factory, own_system, commit
+):
+    masters.allow_survivors()
+    source = find_source(commit, find_place(tmp_path_factory.getbasetemp()))
+    wheels = pack_wheels(tmp_path / "wheels")
+    # The first release was in the prefix itself; each later one has a tree of its own.
+    first, second, unused = (
+        install_release(source, Path(f"{PREFIX}{end}")) for end in ("", "-1", "-2")
+    )
+    for release in (second, unused):
+        (release.directory / "lowsuper-stamp").write_text("of another one\n")
+    COMMAND.symlink_to(first.program)
+
+    def start(release: Release, name: str) -> Master:
+        path = masters.write(CONFIG, name)
+        environment = {RUNTIME: f"{tmp_path}/.run"}
+        return masters.adopt(release.master(str(path), cwd=tmp_path, env=environment)).wait_ready()
+
+    busy, quiet = start(first, "test.ini"), start(second, "quiet.ini")
+    wait_text(tmp_path / "web.log", "hello")
+
+    install(wheels)
+    assert first.program.exists()
+    assert not PREFIX.is_symlink()
+    assert second.program.exists()
+    assert not unused.directory.exists()
+    assert COMMAND.resolve() == Path(f"{PREFIX}-3/bin/lowsuper")
+    assert PAGE.resolve() == Path(f"{PREFIX}-3/share/man/man8/lowsuper.8")
+    assert quiet.stop() == 0, quiet.text
+    quiet.expect_silence("Traceback|Error")
+    use_everything(masters, busy)
+
+    # The same again, and nobody runs.
+    install(wheels)
+    assert sorted(PREFIX.parent.glob("lowsuper*")) == [PREFIX, Path(f"{PREFIX}-3")]
+    assert PREFIX.readlink() == Path(f"{PREFIX}-3")
+    assert INIT.resolve().is_relative_to(PREFIX.resolve())
+    assert ask(tmp_path, "--version").startswith("lowsuper ")
+
+
+def test_other_modules_in_its_place_leave_a_master_whole(masters, tmp_path, monkeypatch):
+    """As pip does it: the old modules are gone, and others have their names."""
+    monkeypatch.setattr(sys.modules[__name__], "COMMAND", Path(sys.executable).parent / "lowsuper")
+    masters.allow_survivors()
+    release = install_release(ROOT, tmp_path / "release")
+    package = release.packages / "lowsuper"
+    modules = [file.relative_to(package) for file in package.rglob("*.py")]
+    with zipfile.ZipFile(package / ARCHIVE, "w") as archive:
+        for module in modules:
+            archive.write(package / module, Path("lowsuper") / module)
+    path = masters.write(CONFIG)
+    environment = {RUNTIME: f"{tmp_path}/.run"}
+    master = masters.adopt(release.master(str(path), cwd=tmp_path, env=environment)).wait_ready()
+    wait_text(tmp_path / "web.log", "hello")
+
+    shutil.rmtree(package)
+    for module in modules:
+        (package / module).parent.mkdir(parents=True, exist_ok=True)
+        (package / module).write_text("raise ImportError('of another release')\n")
+    use_everything(masters, master)

@@ -1,0 +1,174 @@
+"""What people ask of a running master: apply changes what differs, and a stop is kept to."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.daemon import Down, Finished, Up
+from lowsuper.core.events import ControlCommand
+from lowsuper.core.master import RUNNING
+from lowsuper.core.report.log_events import ApplyStarted, DaemonFailed
+from tests.sim.world import Behaviour, SimulatedMaster, config, daemon
+
+NAMES = "abcde"
+
+
+def apply(world, spec, duration=30 * SECOND):
+    world.next_spec = spec
+    world.ask(ControlCommand("apply"))
+    return world.run(duration)
+
+
+def up(world):
+    return {
+        name: world.supervisor.specs[name]
+        for name, state in world.supervisor.states.items()
+        if isinstance(state, Up)
+    }
+
+
+@st.composite
+def configurations(draw):
+    """Some daemons in some order, of which some require earlier ones."""
+    names = draw(st.lists(st.sampled_from(NAMES), unique=True, min_size=1))
+    return config(
+        *(
+            daemon(
+                name,
+                stop_signal=draw(st.sampled_from([2, 15])),
+                requires=tuple(names[:1]) if index and draw(st.booleans()) else (),
+                after=tuple(names[1:2]) if index > 1 and draw(st.booleans()) else (),
+            )
+            for index, name in enumerate(names)
+        )
+    )
+
+
+@given(configurations(), configurations(), st.integers(0, 99))
+@settings(max_examples=100, deadline=None)
+def test_apply_ends_where_a_reload_ends_and_touches_only_what_differs(old, new, seed):
+    one, other = (SimulatedMaster(old, seed).boot().run(SECOND) for _ in range(2))
+    before = {name: state.run for name, state in one.supervisor.states.items()}
+    specs = dict(one.supervisor.specs)
+    apply(one, new)
+    other.reload(new)
+    other.run(30 * SECOND)
+    assert one.supervisor.master.phase == other.supervisor.master.phase == RUNNING
+    assert up(one) == up(other)
+    assert up(one).keys() == {each.name for each in new.daemons}
+    assert list(one.supervisor.states) == list(other.supervisor.states)
+    assert one.supervisor.master.active_count == len(new.daemons)
+    for each in new.daemons:
+        same = each.name in specs and specs[each.name] == each
+        if same:
+            assert one.supervisor.states[each.name].run == before[each.name]
+        elif each.name in specs:
+            assert one.supervisor.states[each.name].run > before[each.name]
+    for world in (one, other):
+        world.terminate()
+        world.run(100 * SECOND)
+        assert world.code == 0
+
+
+def test_apply_says_what_differs():
+    old = config(daemon("kept"), daemon("gone"), daemon("changed", stop_signal=2))
+    new = config(daemon("added"), daemon("kept"), daemon("changed", stop_signal=3))
+    world = apply(SimulatedMaster(old).boot().run(SECOND), new)
+    assert world.said(ApplyStarted) == [ApplyStarted(("added",), ("gone",), ("changed",))]
+    assert {name: len(times) for name, times in world.spawned.items()} == {
+        "kept": 1,
+        "gone": 1,
+        "changed": 2,
+        "added": 1,
+    }
+
+
+@pytest.mark.parametrize("way", ["apply", "reload"])
+def test_stopped_stays_stopped_over_a_change(way):
+    old = config(daemon("a"), daemon("b"))
+    new = config(daemon("a", stop_signal=3), daemon("b", stop_signal=3))
+    world = SimulatedMaster(old).boot().run(SECOND)
+    world.ask(ControlCommand("stop", ("a",)))
+    world.run(SECOND)
+    if way == "apply":
+        apply(world, new)
+    else:
+        world.reload(new)
+        world.run(SECOND)
+    assert isinstance(world.supervisor.states["a"], Down)
+    assert up(world).keys() == {"b"}
+    assert world.supervisor.specs["a"] == new.daemons[0], "else it differs for ever"
+    world.ask(ControlCommand("start", ("a",)))
+    world.run(SECOND)
+    assert up(world) == {each.name: each for each in new.daemons}
+
+
+def test_given_up_comes_back_when_somebody_asks():
+    world = SimulatedMaster(
+        config(daemon("a", max_restarts=(1, 60 * SECOND))),
+        scripts={"a": [Behaviour(lives=0), Behaviour(lives=0), Behaviour()]},
+    )
+    world.boot().run(10 * SECOND)
+    assert isinstance(world.supervisor.states["a"], Finished)
+    assert len(world.said(DaemonFailed)) == 1
+    world.ask(ControlCommand("start", ("a",)))
+    world.run(SECOND)
+    assert up(world).keys() == {"a"}
+    world.terminate()
+    world.run(SECOND)
+    assert world.code == 0
+
+
+def test_files_are_read_when_all_is_done_that_came_before():
+    """A stop ends the reload, and begins the next one, while the master has yet to hear of it."""
+    old, new = config(daemon("a"), daemon("b")), config(daemon("c"))
+    crashes = [Behaviour(lives=0, status=256)]
+    world = SimulatedMaster(old, scripts={"a": [Behaviour(stops_after=None)], "b": crashes}).boot()
+    world.run(SECOND // 2)
+    world.reload(old)
+    world.run(SECOND // 2)
+    world.reload(new)
+    world.run(SECOND // 2)
+    assert world.supervisor.master.reload_pending
+    world.steer("stop", ("a", "b"))
+    world.run(60 * SECOND)
+    assert up(world).keys() == {"c"}
+    assert list(world.supervisor.states) == ["c"]
+
+
+def test_reloads_that_come_one_upon_the_other_come_to_an_end():
+    """One that is never ready is no reason to wait, so the second follows the first at once."""
+    spec = config(daemon("a"), daemon("b"), daemon("endless", kind="oneshot"))
+    world = SimulatedMaster(spec).boot().run(20 * SECOND)
+    world.reload(spec)
+    world.reload(spec)
+    world.run(30 * SECOND)
+    world.apply(config(daemon("a"), daemon("b")))
+    world.run(30 * SECOND)
+    assert world.supervisor.master.phase == RUNNING
+    assert set(up(world)) == {"a", "b"}
+
+
+def test_restart_of_what_is_ending_takes_the_new_configuration():
+    script = {"a": [Behaviour(stops_after=SECOND), Behaviour()]}
+    world = SimulatedMaster(config(daemon("a"), daemon("b")), scripts=script).boot().run(SECOND)
+    world.apply(config(daemon("a", kind="oneshot", every=60 * SECOND), daemon("b")))
+    world.run(SECOND // 2)
+    world.steer("restart", ("a",))
+    world.run(30 * SECOND)
+    assert up(world)["a"].kind == "oneshot"
+
+
+def test_second_stop_leaves_what_outlives_the_master_though_others_come_first():
+    daemons = (daemon("db", pidfile="/db.pid"), daemon("web", requires=("db",)))
+    world = SimulatedMaster(config(*daemons), scripts={"web": [Behaviour(stops_after=None)]})
+    world.boot().run(SECOND)
+    world.terminate(2)
+    world.run(SECOND)
+    world.terminate(2)
+    world.run(SECOND)
+    assert world.code == 0
+    assert world.host.living("/db.pid")

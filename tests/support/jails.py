@@ -1,0 +1,103 @@
+"""Root file systems and helpers for jail tests."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import sys
+from pathlib import Path
+
+from lowsuper.linux import mount, native
+from tests.support.masters import Master, children_of, need
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+MS_REC, MS_SHARED = 1 << 14, 1 << 20
+
+BUSYBOX = "/bin/busybox"
+TOOLS = ("sh", "cat", "echo", "hostname", "id", "kill", "ls", "sleep", "test", "touch", "true")
+
+
+def make_root(path: Path) -> Path:
+    """Create a root file system that contains only a static busybox."""
+    need(os.path.exists(BUSYBOX), "busybox-static")
+    for name in ("bin", "etc", "tmp"):
+        (path / name).mkdir(parents=True)
+    shutil.copy(BUSYBOX, path / "bin" / "busybox")
+    for name in TOOLS:
+        (path / "bin" / name).symlink_to("busybox")
+    (path / "etc" / "passwd").write_text("root:x:0:0::/:/bin/sh\nweb:x:1234:1235::/tmp:/bin/sh\n")
+    (path / "etc" / "group").write_text("root:x:0:\nweb:x:1235:\nlogs:x:77:web\n")
+    return path
+
+
+def find_jail_init(master: Master) -> int:
+    """Return the host PID of the jail's PID 1."""
+    (pid,) = [
+        pid
+        for pid in children_of(master.pid)
+        if Path(f"/proc/{pid}/status").read_text().split("NSpid:")[1].splitlines()[0].split()[-1]
+        == "1"
+    ]
+    return pid
+
+
+def read_mounts() -> bytes:
+    """Return the mount table of this thread's namespace."""
+    return Path("/proc/thread-self/mountinfo").read_bytes()
+
+
+@contextlib.contextmanager
+def own_mounts() -> Iterator[None]:
+    """Enter a new mount namespace and check afterwards that its mounts are unchanged.
+
+    Mounts are marked shared, as under systemd, but do not propagate to or from the host.
+    """
+    with contextlib.ExitStack() as stack:
+        here = os.open(".", os.O_PATH | os.O_DIRECTORY)
+        stack.callback(os.close, here)
+        host = os.open("/proc/thread-self/ns/mnt", os.O_RDONLY)
+        stack.callback(os.close, host)
+        mount.unshare(mount.NEWNS)
+        stack.callback(os.fchdir, here)  # setns(2) resets the working directory
+        stack.callback(mount.setns, host, mount.NEWNS)
+        mount.make_private("/")
+        result = native.lib.lowsuper_mount(b"none", b"/", b"", MS_REC | MS_SHARED, b"")
+        assert result == 0, os.strerror(-result)
+        before = read_mounts()
+        yield
+        changed = {*read_mounts().splitlines()} ^ {*before.splitlines()}
+        assert not changed, f"mounts added or removed: {changed}"
+
+
+RECORD = """
+import sys
+from lowsuper.jail import preload as imports
+
+class Recorder:
+    def find_spec(self, name, path=None, target=None):
+        print("ASKED FOR", name, flush=True)
+
+original = imports.seal
+
+def seal():
+    original()
+    assert sys.path == [] and sys.path_hooks == []
+    sys.meta_path.append(Recorder())
+    print("SEALED", flush=True)
+
+imports.seal = seal
+"""
+"""Patch for `PatchedMaster` that prints `ASKED FOR` on each import inside the jail."""
+
+
+class PatchedMaster(Master):
+    """A master that runs a patch script before it starts."""
+
+    def __init__(self, script: str, *arguments: str, **keywords):
+        script += "\nimport sys\nfrom lowsuper.cli import main\nsys.exit(main())\n"
+        self.program = (sys.executable, "-c", script)
+        super().__init__(*arguments, **keywords)

@@ -1,0 +1,709 @@
+"""Run real masters in tests, wait for their output and check for leaks.
+
+Every descendant of a master inherits a marker environment variable, so `Master.family` finds the
+daemons without relying on the code under test.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import select
+import shlex
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+import uuid
+from collections.abc import Callable
+from pathlib import Path
+from zlib import crc32
+
+import pytest
+
+DEADLINE = 20.0
+"""Default timeout in seconds; generous because test hosts may be busy."""
+
+ROOT = Path(__file__).resolve().parents[2]
+SUPPORT = ROOT / "tests" / "support"
+DAEMONS = ROOT / "tests" / "daemons"
+MARK = "TEST_MASTER_MARK"
+RUNTIME = "LOWSUPER_RUNTIME_DIR"
+NOBODY = 65534
+ENVIRONMENT = slice(47, 49)
+"""The env_start and env_end fields of /proc/PID/stat, counted from after the name."""
+
+IS_ROOT = os.geteuid() == 0
+
+
+def need(condition: bool, what: str) -> None:
+    """Skip the test if a prerequisite is missing; see also tests/plugins/skips.py."""
+    if not condition:
+        pytest.skip(f"needs: {what}")
+
+
+needs_root = pytest.mark.skipif(not IS_ROOT, reason="needs: root")
+
+
+class Master:
+    """A `lowsuper` process and its captured output."""
+
+    program: tuple[str, ...] = (sys.executable, "-m", "lowsuper")
+
+    def __init__(
+        self,
+        *arguments: str,
+        cwd: Path,
+        env: dict[str, str] | None = None,
+        prefix: tuple[str, ...] = (),
+        wrap_output: bool = True,
+        **popen,
+    ):
+        self.mark = uuid.uuid4().hex
+        if wrap_output:
+            popen |= {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        self._process = subprocess.Popen(
+            [*prefix, *self.program, *arguments],
+            cwd=cwd,
+            env={RUNTIME: f"{cwd}/.run", **os.environ, MARK: self.mark, **(env or {})},
+            stdin=popen.pop("stdin", subprocess.DEVNULL),
+            start_new_session=True,
+            **popen,
+        )
+        self.pid = self._process.pid
+        self.pidfd = os.pidfd_open(self.pid)
+        self._out = self._process.stdout
+        if self._out is not None:
+            os.set_blocking(self._out.fileno(), False)
+        self._partial = b""
+        self.lines: list[str] = []
+        self._seen = {True: 0, False: 0}
+
+    # Output.
+
+    def _read(self, timeout: float) -> bool:
+        """Read available output, waiting up to `timeout` seconds; return False at EOF."""
+        if self._out is None:
+            return False
+        ready, _, _ = select.select([self._out], [], [], max(0.0, timeout))
+        if not ready:
+            return True
+        data = os.read(self._out.fileno(), 65536)
+        if not data:
+            return False
+        *lines, self._partial = (self._partial + data).split(b"\n")
+        self.lines += [line.decode("utf-8", "replace") for line in lines]
+        return True
+
+    def wait_line(self, pattern: str, timeout: float = DEADLINE) -> re.Match[str]:
+        """Wait for a master log line that matches `pattern`, consuming earlier lines."""
+        return self._wait(pattern, True, timeout)
+
+    def wait_output(self, pattern: str, timeout: float = DEADLINE) -> re.Match[str]:
+        """Wait for a matching line from a daemon or hook, independently of the master's log."""
+        return self._wait(pattern, False, timeout)
+
+    def _wait(self, pattern: str, own: bool, timeout: float) -> re.Match[str]:
+        end = time.monotonic() + timeout
+        while True:
+            while self._seen[own] < len(self.lines):
+                line = self.lines[self._seen[own]]
+                self._seen[own] += 1
+                if own == ("lowsuper: " in line) and (match := re.search(pattern, line)):
+                    return match
+            if time.monotonic() >= end or not self._read(end - time.monotonic()):
+                raise AssertionError(f"no line with {pattern!r} in:\n{self.text}")
+
+    def wait_lines(self, *patterns: str) -> list[re.Match[str]]:
+        """Wait for a log line for each pattern, in any order, and return the matches."""
+        first = last = self._seen[True]
+        found = []
+        for pattern in patterns:
+            self._seen[True] = first
+            found.append(self.wait_line(pattern))
+            last = max(last, self._seen[True])
+        self._seen[True] = last
+        return found
+
+    def has_said(self, pattern: str) -> bool:
+        """Return whether any output line so far matches `pattern`."""
+        self.drain()
+        return any(re.search(pattern, line) for line in self.lines)
+
+    def drain(self) -> None:
+        """Read all pending output without blocking."""
+        before = -1
+        while len(self.lines) + len(self._partial) != before:
+            before = len(self.lines) + len(self._partial)
+            if not self._read(0.0):
+                return
+
+    def expect_silence(self, pattern: str) -> None:
+        """Assert that no line with `pattern` was written."""
+        assert not self.has_said(pattern), self.text
+
+    @property
+    def text(self) -> str:
+        return "\n".join([*self.lines, self._partial.decode("utf-8", "replace")])
+
+    def wait_started(self, name: str) -> int:
+        """Wait for the daemon to start and return its PID."""
+        return int(self.wait_line(rf"lowsuper: {re.escape(name)}: started, pid (\d+)")[1])
+
+    def wait_found(self, name: str) -> int:
+        """Wait for the master to adopt a running smart daemon and return its PID."""
+        return int(
+            self.wait_line(rf"lowsuper: {re.escape(name)}: found running for .*?, pid (\d+)")[1]
+        )
+
+    def wait_moved(self, name: str) -> int:
+        """Wait for the daemon's main PID to change and return the new PID."""
+        return int(
+            self.wait_line(rf"lowsuper: {re.escape(name)}: is pid (\d+) now, no longer \d+:")[1]
+        )
+
+    def wait_ready(self) -> Master:
+        self.wait_line(r"lowsuper: ready: ")
+        return self
+
+    def pid_of(self, name: str) -> int:
+        """Return the most recently logged PID of a daemon."""
+        self.drain()
+        found = re.findall(
+            rf"lowsuper: {re.escape(name)}: (?:started, pid|found running for .*?, pid|is pid)"
+            r" (\d+)\b",
+            self.text,
+        )
+        assert found, self.text
+        return int(found[-1])
+
+    # Process inspection.
+
+    def family(self) -> set[int]:
+        """Return the PIDs of the master's live descendants, found by their marker variable."""
+        return find_marked(self.mark) - {self.pid}
+
+    def wait_family_gone(self, timeout: float = DEADLINE) -> None:
+        """Wait until all descendants of the master have exited."""
+        end = time.monotonic() + timeout
+        while pids := self.family():
+            assert time.monotonic() < end, f"left over: {describe(pids)}\n{self.text}"
+            for pid in pids:
+                wait_gone(pid, max(0.1, end - time.monotonic()))
+
+    def guard(self) -> int:
+        """Return the PID of the master's guard process."""
+        (pid,) = [pid for pid in children_of(self.pid) if name_of(pid) == "lowsuper-guard"]
+        return pid
+
+    # Process control.
+
+    def signal(self, number: int) -> None:
+        signal.pidfd_send_signal(self.pidfd, number)
+
+    def wait(self, timeout: float = DEADLINE) -> int:
+        """Wait for the master to exit and return its `Popen.returncode`."""
+        end = time.monotonic() + timeout
+        poll = select.poll()
+        poll.register(self.pidfd, select.POLLIN)
+        if self._out is not None:
+            poll.register(self._out, select.POLLIN)
+        while True:
+            # Keep reading so that the master cannot block on a full pipe.
+            fds = {fd for fd, _ in poll.poll(max(0.0, end - time.monotonic()) * 1000)}
+            if self.pidfd in fds:
+                break
+            if not fds:
+                raise AssertionError(f"the master did not exit:\n{self.text}")
+            if not self._read(0.0):
+                poll.unregister(self._out)
+        code = self._process.wait()
+        self.drain()
+        return code
+
+    def stop(self, timeout: float = DEADLINE) -> int:
+        """Stop the master with SIGTERM and return its exit status."""
+        self.signal(signal.SIGTERM)
+        return self.wait(timeout)
+
+    def kill(self) -> None:
+        """Kill the master with SIGKILL and reap it."""
+        self.signal(signal.SIGKILL)
+        self._process.wait()
+
+    def kill_if_alive(self) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            self.kill()
+
+    def wait_end_of_output(self, timeout: float = DEADLINE) -> None:
+        """Wait for EOF on the master's standard output."""
+        end = time.monotonic() + timeout
+        while self._read(end - time.monotonic()):
+            assert time.monotonic() < end, "a process still holds the output pipe open"
+
+    def close(self) -> None:
+        """Kill the master if it is running, and with it its plain daemons."""
+        with contextlib.suppress(ProcessLookupError):
+            signal.pidfd_send_signal(self.pidfd, signal.SIGKILL)
+        self._process.wait()
+        if self._out is not None:
+            self._out.close()
+        os.close(self.pidfd)
+
+
+class Masters:
+    """Start masters for one test, clean them up and check for leaks."""
+
+    def __init__(self, directory: Path):
+        self.directory = directory
+        self._masters: list[Master] = []
+        self._before = set(children_of(os.getpid()))
+        self._instances: set[Path] = set()
+        self._survive = False
+        self._cleanups: list[Callable[[], None]] = []
+        self.checks_leftovers = True
+        self.timeout = 10.0  # seconds to wait for processes to exit during teardown
+
+    def allow_survivors(self, cleanup: Callable[[], None] | None = None) -> None:
+        """Allow smart daemons to outlive their masters until teardown kills them.
+
+        Their records are stored in the test directory. Plain daemons in cgroups are still checked
+        for leaks. The optional callback runs after all masters have exited.
+        """
+        assert not self._instances, "allow_survivors() must be called before write()"
+        self._survive = True
+        if cleanup is not None:
+            self._cleanups.append(cleanup)
+
+    def write(self, text: str, name: str = "test.ini") -> Path:
+        """Write a configuration file, adding a `[uwsgi]` header if the text has none."""
+        path = self.directory / name
+        text = text.replace("{D}", str(DAEMONS)).replace("{T}", str(self.directory))
+        if not text.lstrip().startswith("["):
+            text = "[uwsgi]\n" + text
+        if self._survive:
+            text += f"\n[uwsgi]\nstate-dir = {self.directory}/state\n"
+        # Write atomically, since a master may be watching the file.
+        partial = path.with_name(f".{name}.part")
+        partial.write_text(text)
+        partial.rename(path)
+        instance = path.name.removesuffix(".ini")
+        if match := re.search(r"^instance *= *(\S+)", text, re.MULTILINE):
+            instance = match[1]
+        self._instances.add(path)
+        if (base := own_cgroup()) is not None:
+            digest = crc32(os.fsencode(path))
+            self._instances.add(base / f"lowsuper-{instance}-{digest:08x}")
+        return path
+
+    def launch(self, *arguments: str, **keywords) -> Master:
+        """Start a master with these arguments without waiting for readiness."""
+        keywords.setdefault("cwd", self.directory)
+        env = keywords.get("env") or {}
+        keywords["env"] = {RUNTIME: f"{self.directory}/.run", **env}
+        return self.adopt(Master(*arguments, **keywords))
+
+    def adopt(self, master: Master) -> Master:
+        """Register a master started by the test for cleanup."""
+        self._masters.append(master)
+        return master
+
+    def clear(self, master: Master) -> None:
+        """Kill the processes left behind by another supervisor, such as uWSGI."""
+        kill_all(master.family())
+        self.wait_orphans()
+
+    def start(self, text: str, *arguments: str, name: str = "test.ini", **keywords) -> Master:
+        """Start a master with this configuration and wait until it is ready."""
+        return self.begin(text, *arguments, name=name, **keywords).wait_ready()
+
+    def begin(self, text: str, *arguments: str, name: str = "test.ini", **keywords) -> Master:
+        """Start a master with this configuration without waiting for readiness."""
+        path = self.write(text, name)
+        return self.launch(str(path), *arguments, **keywords)
+
+    def cgroups(self) -> list[Path]:
+        """Return the cgroup directories of the instances that exist now."""
+        return [path for path in self._instances if path.is_dir()]
+
+    def end(self) -> None:
+        """Kill all masters and, unless survivors are allowed, wait for their descendants."""
+        for master in self._masters:
+            master.kill_if_alive()
+        if self._survive:
+            return
+        for master in self._masters:
+            master.wait_family_gone()
+        self.wait_orphans()
+
+    def wait_orphans(self) -> None:
+        """Wait for the orphans of exited masters, such as their guards, to exit."""
+        known = {master.pid for master in self._masters}
+        assert not wait_children(self._before | known)
+
+    def survivors(self) -> set[int]:
+        """Return the PIDs of processes that outlived their masters.
+
+        Some programs overwrite their environment and lose the marker, so cgroup members and orphans
+        reparented to this process are included too.
+        """
+        found = {pid for pid in children_of(os.getpid()) if is_alive(pid)} - self._before
+        found -= {master.pid for master in self._masters}
+        for master in self._masters:
+            found |= master.family()
+        return found.union(*map(members_of, self.cgroups()))
+
+    def _kill_survivors(self) -> list[str]:
+        """Kill the allowed survivors and return a list of error messages."""
+        problems = []
+        for cleanup in self._cleanups:
+            try:
+                cleanup()
+            except AssertionError as error:
+                problems.append(str(error))
+        dumb = set().union(*(members_of(path / "dumb") for path in self.cgroups()))
+        for pid in dumb:
+            try:
+                wait_gone(pid, self.timeout)
+            except AssertionError as error:
+                problems.append(f"outlives its master: {error}")
+        end = time.monotonic() + self.timeout
+        while pids := self.survivors():
+            kill_all(pids)
+            # Check again: the deadline may have passed only because the host stalled.
+            if time.monotonic() >= end and (pids := self.survivors()):
+                problems.append(f"survived SIGKILL: {describe(pids)}")
+                break
+        return problems
+
+    def close(self) -> None:
+        """Kill all masters; raise AssertionError if they leak processes or cgroups."""
+        for master in self._masters:
+            master.close()
+        problems = self._kill_survivors() if self._survive else []
+        for master in self._masters:
+            try:
+                master.wait_family_gone(self.timeout)
+            except AssertionError as error:
+                problems.append(str(error))
+                kill_all(master.family())
+        problems += wait_children(self._before, self.timeout)
+        if self._survive:
+            for path in self.cgroups():
+                remove_cgroup(path, self.timeout)
+        if self.checks_leftovers:
+            problems += [f"cgroup {path} is left" for path in self.cgroups()]
+        for path in self.cgroups():
+            remove_cgroup(path)
+        assert not problems, "\n".join(problems)
+
+
+# Processes.
+
+
+def wait_gone(pid: int, timeout: float = DEADLINE) -> None:
+    """Wait until no live process has this pid; a zombie counts as gone."""
+    try:
+        pidfd = os.pidfd_open(pid)
+    except ProcessLookupError:
+        return
+    try:
+        poll = select.poll()
+        poll.register(pidfd, select.POLLIN)
+        assert poll.poll(timeout * 1000), f"process {pid} is still there: {describe([pid])}"
+    finally:
+        os.close(pidfd)
+
+
+def is_alive(pid: int) -> bool:
+    """Return whether a process with this pid runs; a zombie does not."""
+    try:
+        state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+    return state not in ("Z", "X")
+
+
+def find_marked(mark: str) -> set[int]:
+    """Return the PIDs of live processes with this marker in their environment."""
+    wanted = f"{MARK}={mark}".encode()
+    return {
+        int(entry)
+        for entry in os.listdir("/proc")
+        if entry.isdigit() and wanted in read_environ(entry) and is_alive(int(entry))
+    }
+
+
+def find_v1(controller):
+    """Return where the version 1 hierarchy of a controller is mounted, or None."""
+    for line in Path("/proc/self/mountinfo").read_text().splitlines():
+        left, _, right = line.partition(" - ")
+        if right.startswith("cgroup ") and controller in right.split()[-1].split(","):
+            return Path(left.split()[4])
+    return None
+
+
+def read_environ(pid: str) -> bytes:
+    """Return a process's environment, or b"" if it has exited or is inaccessible."""
+    for _ in range(20):
+        try:
+            if environ := Path(f"/proc/{pid}/environ").read_bytes():
+                return environ
+            os.readlink(f"/proc/{pid}/exe")  # fails for kernel threads and zombies
+            stat = Path(f"/proc/{pid}/stat").read_text()
+        except OSError:
+            return b""
+        begin, end = stat.rpartition(")")[2].split()[ENVIRONMENT]
+        if begin == end != "0":
+            return b""
+        # The environment is briefly empty during execve(2).
+        select.select([], [], [], 0.001)
+    return b""
+
+
+def children_of(pid: int) -> list[int]:
+    """Return the child PIDs of a process, including zombies."""
+    found: list[int] = []
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        for task in os.listdir(f"/proc/{pid}/task"):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                text = Path(f"/proc/{pid}/task/{task}/children").read_text()
+                found += map(int, text.split())
+    return found
+
+
+def wait_children(before: set[int], timeout: float = 10.0) -> list[str]:
+    """Reap new children, killing those that time out; return a list of error messages."""
+    end = time.monotonic() + timeout
+    problems = []
+    while pids := set(children_of(os.getpid())) - before:
+        for pid in pids:
+            try:
+                wait_gone(pid, max(0.0, end - time.monotonic()))
+            except AssertionError as error:
+                problems.append(str(error))
+                kill_all([pid])
+            with contextlib.suppress(ChildProcessError):
+                os.waitpid(pid, 0)
+    return problems
+
+
+def kill_all(pids) -> None:
+    """Kill processes through pidfds and wait for them to exit."""
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            pidfd = os.pidfd_open(pid)
+            try:
+                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+            finally:
+                os.close(pidfd)
+            wait_gone(pid)
+
+
+def send(pid: int, number: int) -> None:
+    """Send a signal through a pidfd."""
+    pidfd = os.pidfd_open(pid)
+    try:
+        signal.pidfd_send_signal(pidfd, number)
+    finally:
+        os.close(pidfd)
+
+
+def name_of(pid: int) -> str:
+    try:
+        return Path(f"/proc/{pid}/comm").read_text().strip()
+    except (FileNotFoundError, ProcessLookupError):
+        return ""
+
+
+def describe(pids) -> str:
+    """Format the PIDs and command lines of processes for an error message."""
+    words = []
+    for pid in sorted(pids):
+        try:
+            line = Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode()
+        except OSError:
+            line = "?"
+        words.append(f"{pid} ({name_of(pid)}: {line.strip()})")
+    return ", ".join(words)
+
+
+def status_of(pid: int) -> dict[str, str]:
+    """Return /proc/PID/status as a dictionary."""
+    lines = Path(f"/proc/{pid}/status").read_text().splitlines()
+    return {key: value.strip() for key, _, value in (line.partition(":") for line in lines)}
+
+
+# Files.
+
+
+def wait_file(path: Path, timeout: float = DEADLINE, *, gone: bool = False) -> Path:
+    """Wait with inotify until a file exists or, with `gone`, is removed."""
+    from lowsuper.linux import native
+
+    fd = native.inotify_create()
+    try:
+        native.inotify_add(fd, str(path.parent), 0x80 | 0x100 | 0x200 | 0x40)
+        end = time.monotonic() + timeout
+        while os.path.lexists(path) is gone:
+            ready, _, _ = select.select([fd], [], [], max(0.0, end - time.monotonic()))
+            assert ready, f"timed out waiting for {path} to be {'removed' if gone else 'created'}"
+            os.read(fd, 65536)
+    finally:
+        os.close(fd)
+    return path
+
+
+def wait_match(directory: Path, pattern: str, timeout: float = DEADLINE) -> Path:
+    """Wait by inotify until one file in a directory matches `pattern`; return it."""
+    from lowsuper.linux import native
+
+    fd = native.inotify_create()
+    try:
+        native.inotify_add(fd, str(directory), 0x80 | 0x100)
+        end = time.monotonic() + timeout
+        while not (found := list(directory.glob(pattern))):
+            ready, _, _ = select.select([fd], [], [], max(0.0, end - time.monotonic()))
+            assert ready, f"nothing in {directory} matches {pattern}"
+            os.read(fd, 65536)
+    finally:
+        os.close(fd)
+    assert len(found) == 1
+    return found[0]
+
+
+def wait_text(path: Path, pattern: str, timeout: float = DEADLINE) -> re.Match[str]:
+    """Wait with inotify until a file's contents match `pattern`; return the match."""
+    from lowsuper.linux import native
+
+    fd = native.inotify_create()
+    try:
+        native.inotify_add(fd, str(path.parent), 0x2 | 0x8 | 0x80 | 0x100)
+        end = time.monotonic() + timeout
+        while True:
+            text = path.read_text(errors="replace") if path.exists() else ""
+            if match := re.search(pattern, text, re.MULTILINE):
+                return match
+            ready, _, _ = select.select([fd], [], [], max(0.0, end - time.monotonic()))
+            assert ready, f"no {pattern!r} in {path}:\n{text}"
+            os.read(fd, 65536)
+    finally:
+        os.close(fd)
+
+
+def replace_file(path: Path, text: str) -> None:
+    """Create or replace a file atomically, so that watchers see a single change."""
+    new = Path(f"{path}.put")
+    with new.open("w") as file:
+        file.write(text)
+    new.rename(path)
+
+
+def overwrite_file(path: Path, text: str) -> None:
+    """Overwrite an existing file in place without truncating it."""
+    with path.open("r+") as file:
+        file.write(text)
+
+
+def shown(path: Path) -> dict:
+    """Wait for and parse the process report written by the `show.py` daemon."""
+    return json.loads(wait_file(path).read_text())
+
+
+def quote(*words: object) -> str:
+    return shlex.join(map(str, words))
+
+
+def find_program(name: str) -> str:
+    """Return the path of a required program; fail if it is not installed."""
+    path = shutil.which(name) or shutil.which(name, path="/usr/local/sbin:/usr/sbin:/sbin")
+    assert path, f"{name} is not installed; vagrant/provision.sh installs it"
+    return path
+
+
+def free_port() -> int:
+    """Return a TCP port that was free a moment ago."""
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
+
+
+# Cgroups.
+
+
+def own_cgroup() -> Path | None:
+    """Return this process's cgroup v2 directory, or None if missing or not writable."""
+    mount = None
+    for line in Path("/proc/self/mountinfo").read_text().splitlines():
+        left, _, right = line.partition(" - ")
+        if right.startswith("cgroup2 "):
+            mount = Path(left.split()[4])
+            break
+    if mount is None:
+        return None
+    for line in Path("/proc/self/cgroup").read_text().splitlines():
+        if line.startswith("0::"):
+            path = mount / line[3:].strip("/")
+            return path if path.is_dir() and os.access(path, os.W_OK) else None
+    return None
+
+
+def members_of(path: Path) -> set[int]:
+    """Return the pids of the processes in a cgroup and all those below it."""
+    found: set[int] = set()
+    for directory, _, _ in os.walk(path):
+        with contextlib.suppress(OSError):
+            found |= set(map(int, Path(directory, "cgroup.procs").read_text().split()))
+    return found
+
+
+def remove_cgroup(path: Path, timeout: float = 0.0) -> None:
+    """Remove a cgroup tree, retrying for `timeout` seconds while its processes exit."""
+    end = time.monotonic() + timeout
+    while True:
+        for directory, _, _ in os.walk(path, topdown=False):
+            with contextlib.suppress(OSError):
+                os.rmdir(directory)
+        if not path.is_dir() or time.monotonic() >= end:
+            return
+        select.select([], [], [], 0.01)
+
+
+def has_cgroups() -> bool:
+    """Return whether this process can create cgroups that support cgroup.kill."""
+    if (base := own_cgroup()) is None:
+        return False
+    probe = base / f"test-probe-{os.getpid()}"
+    try:
+        probe.mkdir()
+    except OSError:
+        return False
+    try:
+        return (probe / "cgroup.kill").exists()
+    finally:
+        probe.rmdir()
+
+
+DOMAIN_TYPES = {"pidns": "ns_pid=true", "cgroup": "", "shim": ""}
+"""The attach-daemon2 key that each kill domain type requires."""
+
+
+def domain_type_options(rung: str) -> str:
+    """Return the option that selects a kill domain type; skip the test if unavailable."""
+    if rung == "pidns":
+        need(IS_ROOT, "root")
+    elif rung == "cgroup":
+        need(has_cgroups(), "cgroup v2 that can be written")
+    return "" if rung == "pidns" else f"kill-domain = {rung}\n"
+
+
+def daemon_line(rung: str, command: str, **keys: object) -> str:
+    """Return an attach-daemon2 line for a daemon with this kill domain type."""
+    words = [f"cmd={command}", *(f"{key}={value}" for key, value in keys.items())]
+    if DOMAIN_TYPES[rung]:
+        words.append(DOMAIN_TYPES[rung])
+    return f"attach-daemon2 = {','.join(words)}\n"

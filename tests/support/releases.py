@@ -1,0 +1,216 @@
+"""Build earlier releases from the git history and install them next to the code under test.
+
+No network is needed: each release is built with its own CMake project, and its dependencies come
+from the test environment.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tomllib
+import zipfile
+from importlib import metadata
+from pathlib import Path
+
+from packaging.requirements import Requirement
+
+import lowsuper
+from tests.support.masters import ROOT, Master, need
+
+RELEASES = ("d3a341e", "22378cb")
+"""The commits of all supported releases, oldest first."""
+
+WHEEL_TAG = f"cp311-abi3-linux_{os.uname().machine}"
+
+ENTRY_SCRIPT = """\
+import sys
+
+from lowsuper.cli import main
+
+if __name__ == "__main__":
+    sys.exit(main())
+"""
+"""The `lowsuper` command of every release, without its #! line."""
+
+
+class Release:
+    """A release installed in a separate virtual environment."""
+
+    def __init__(self, directory: Path):
+        self.directory = directory
+        self.python = directory / "bin" / "python"
+        self.program = directory / "bin" / "lowsuper"
+        python = f"python{sys.version_info.major}.{sys.version_info.minor}"
+        self.packages = directory / "lib" / python / "site-packages"
+
+    @property
+    def master(self) -> type[Master]:
+        """The `Master` subclass that runs this release."""
+        return type("ReleasedMaster", (Master,), {"program": (str(self.program),)})
+
+
+def read_release(commit: str, directory: Path) -> Path:
+    """Unpack the source of a release; this requires the full git history."""
+    git = ["git", "-c", f"safe.directory={ROOT}", "-C", str(ROOT)]
+    has_git = shutil.which("git") is not None and (ROOT / ".git").exists()
+    found = (
+        has_git
+        and not subprocess.run(
+            [*git, "cat-file", "-e", f"{commit}^{{commit}}"], capture_output=True, check=False
+        ).returncode
+    )
+    need(found, f"a clone whose history has the release {commit}: git fetch --unshallow")
+    directory.mkdir()
+    archive = subprocess.run([*git, "archive", commit], capture_output=True, check=True).stdout
+    subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
+    return directory
+
+
+def build_release(source: Path) -> None:
+    """Compile the programs and extensions of a release into its package directory."""
+    need(shutil.which("cmake") is not None, "cmake")
+    backport_cmake(source / "csrc" / "CMakeLists.txt")
+    build = source / "build"
+    settings = ["-DSKBUILD_STATE=editable", "-DSKBUILD_SCRIPTS_DIR=bin"]
+    settings.append(f"-DPython_EXECUTABLE={sys.executable}")
+    for arguments in (
+        ["-S", source / "csrc", "-B", build, *settings],
+        ["--build", build, "--parallel", "2"],
+        ["--install", build, "--prefix", build / "prefix"],
+    ):
+        subprocess.run(["cmake", *arguments], stdout=subprocess.DEVNULL, check=True, timeout=600)
+
+
+def backport_cmake(project: Path) -> None:
+    """Let Debian 12's CMake 3.25 build the first release, which uses the stable ABI of 3.26."""
+    text = project.read_text().replace("VERSION 3.26", "VERSION 3.25")
+    text = text.replace("Development.SABIModule", "Development.Module")
+    project.write_text(re.sub(r"USE_SABI \S+", "", text))
+
+
+def make_environment(directory: Path) -> Release:
+    """Create a virtual environment with lowsuper's dependencies but without lowsuper."""
+    subprocess.run([sys.executable, "-m", "venv", "--without-pip", directory], check=True)
+    release = Release(directory)
+    (release.packages / "dependencies.pth").write_text(sysconfig.get_path("purelib") + "\n")
+    return release
+
+
+def find_source(commit: str, place: Path) -> Path:
+    """Return the source tree of a release under `place`, building it on first use."""
+    source = place / f"source-{commit}"
+    with (place / f"source-{commit}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not source.exists():
+            partial = place / f"partial-{commit}"
+            shutil.rmtree(partial, ignore_errors=True)  # left by an interrupted build
+            build_release(read_release(commit, partial))
+            partial.rename(source)
+    return source
+
+
+def install_release(source: Path, directory: Path) -> Release:
+    """Install a release into a new environment."""
+    release = make_environment(directory)
+    shutil.copytree(source / "lowsuper", release.packages / "lowsuper")
+    release.program.write_text(f"#!{release.python}\n{ENTRY_SCRIPT}")
+    release.program.chmod(0o755)
+    return release
+
+
+def find_place(temporary: Path) -> Path:
+    """Return the directory shared by all xdist workers, given one worker's directory."""
+    return temporary.parent if "PYTEST_XDIST_WORKER" in os.environ else temporary
+
+
+# An offline equivalent of `vagrant/provision.sh wheels`, using the installed files.
+
+
+def pack_wheels(place: Path) -> Path:
+    """Write wheels of this checkout and its required dependencies to a new directory."""
+    place.mkdir()
+    package = ROOT / "lowsuper"
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    name, version = project["name"], lowsuper.__version__
+    needs = project["dependencies"]
+    info = f"{name}-{version}.dist-info"
+    files = {f"lowsuper/{file.relative_to(package)}": file for file in list_files(package)}
+    texts = {
+        f"{name}-{version}.data/scripts/lowsuper": f"#!python\n{ENTRY_SCRIPT}",
+        f"{name}-{version}.data/data/share/man/man8/lowsuper.8": '.TH "lowsuper" 8\n',
+        **describe_wheel(info, name, version, needs),
+    }
+    write_wheel(place / f"{name}-{version}-{WHEEL_TAG}.whl", info, files, texts)
+    for found in find_dependencies(needs):
+        repack_wheel(found, place)
+    return place
+
+
+def list_files(package: Path) -> list[Path]:
+    return [path for path in package.rglob("*") if path.is_file() and path.suffix != ".pyc"]
+
+
+def find_dependencies(needs: list[str]) -> list[metadata.Distribution]:
+    """Return the installed distributions that satisfy the requirements, recursively."""
+    found: dict[str, metadata.Distribution] = {}
+    todo = [Requirement(need) for need in needs]
+    while todo:
+        need = todo.pop()
+        if need.name in found or (need.marker and not need.marker.evaluate({"extra": ""})):
+            continue
+        found[need.name] = metadata.distribution(need.name)
+        todo += map(Requirement, found[need.name].requires or ())
+    return list(found.values())
+
+
+def repack_wheel(installed: metadata.Distribution, place: Path) -> None:
+    """Create a wheel from a distribution that was installed from a wheel or by setup.py."""
+    files = {
+        str(file): Path(installed.locate_file(file))
+        for file in list_installed(installed)
+        if ".." not in file.parts
+        and file.suffix != ".pyc"
+        and not file.parts[0].endswith((".dist-info", ".egg-info"))
+    }
+    name = f"{re.sub(r'[-_.]+', '_', installed.name)}-{installed.version}"
+    info = f"{name}.dist-info"
+    texts = describe_wheel(info, installed.name, installed.version, installed.requires or [])
+    write_wheel(place / f"{name}-{WHEEL_TAG}.whl", info, files, texts)
+
+
+def list_installed(installed: metadata.Distribution) -> list[metadata.PackagePath]:
+    """Return the files of a distribution, relative to site-packages."""
+    # For an egg-info directory, `files` lists the sources instead before Python 3.12.
+    listing = installed.read_text("installed-files.txt")
+    if listing is None:
+        return installed.files or []
+    lines = [line.removeprefix("../") for line in listing.splitlines() if line.startswith("../")]
+    return [metadata.PackagePath(line) for line in lines]
+
+
+def describe_wheel(info: str, name: str, version: str, requires: list[str]) -> dict[str, str]:
+    """Return the contents of a wheel's metadata files, by path."""
+    lines = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {version}"]
+    lines += [f"Requires-Dist: {requirement}" for requirement in requires]
+    return {
+        f"{info}/METADATA": "\n".join(lines) + "\n",
+        f"{info}/WHEEL": f"Wheel-Version: 1.0\nRoot-Is-Purelib: false\nTag: {WHEEL_TAG}\n",
+    }
+
+
+def write_wheel(path: Path, info: str, files: dict[str, Path], texts: dict[str, str]) -> None:
+    with zipfile.ZipFile(path, "w") as archive:
+        for name, file in files.items():
+            archive.write(file, name)
+        for name, text in texts.items():
+            entry = zipfile.ZipInfo(name)
+            entry.external_attr = (0o100755 if "/scripts/" in name else 0o100644) << 16
+            archive.writestr(entry, text)
+        record = f"{info}/RECORD"
+        archive.writestr(record, "".join(f"{name},,\n" for name in [*files, *texts, record]))

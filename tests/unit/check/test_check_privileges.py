@@ -1,0 +1,48 @@
+"""What an ordinary user cannot have, as `check` tells it."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.check.privileges import Privileges, privilege_warnings
+from tests.support.config_world import load_text
+
+POWERS = Privileges(1000, frozenset(("net_raw",)), 0, 0, {"nofile": 1024, "core": -1}, 1024)
+
+
+def find(text, powers=POWERS):
+    spec = load_text(text)
+    return [
+        (each.daemon, each.origin.key, each.reason.rpartition("CAP_")[2].lower(), each.is_error)
+        for each in privilege_warnings(spec, powers, lambda path: "no" * path.startswith("/var/"))
+    ]
+
+
+@pytest.mark.parametrize(
+    ("line", "key", "cap"),
+    [
+        ("nice = -1", "nice", "sys_nice"),
+        ("oom_score = -1", "oom_score", "sys_resource"),
+        ("rlimit_nofile = 1025", "rlimit_nofile", "sys_resource"),
+        ("listen = 127.0.0.1:80", "listen", "net_bind_service"),
+        ("ns_pid = true", "ns_pid", "sys_admin"),
+        ("root = /srv", "root", "sys_admin"),
+        ("namespaces = net", "namespaces", "sys_admin"),
+        ("caps = net_admin", "caps", "net_admin"),
+        ("log = /var/log/web", "log", "no"),
+    ],
+)
+def test_what_takes_a_power_is_a_warning(line, key, cap):
+    assert find(f"[daemon:web]\ncommand = sleep 1\n{line}\n") == [("web", key, cap, False)]
+
+
+def test_what_takes_none_is_nothing():
+    lines = ("nice = 1", "rlimit_nofile = 1024", "rlimit_core = 5", "listen = 127.0.0.1:8000")
+    more = ("caps = net_raw", "log = ring", "listen = /srv/web.sock")
+    assert find("\n".join(("[daemon:web]", "command = sleep 1", *lines, *more, ""))) == []
+
+
+def test_places_of_the_master_are_tried():
+    assert find("[uwsgi]\nlogto = /var/log/x\npidfile = /srv/x\nattach-daemon = sleep 1\n") == [
+        ("", "logto", "no", False)
+    ]

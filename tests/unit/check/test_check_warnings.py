@@ -1,0 +1,40 @@
+"""Warnings of `check` about timings and library versions."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.check.libraries import etcd3gw_warnings
+from lowsuper.check.timing import timing_warnings
+from lowsuper.core.spec.values import ConfigOrigin
+from tests.support.config_world import load_lines
+
+
+@pytest.mark.parametrize(
+    ("freq", "tolerance", "count"),
+    [("3", "15", 0), ("1", "5", 0), ("100ms", "500ms", 1), ("100ms", "5", 1)],
+)
+def test_tight_legion_timings(freq, tolerance, count):
+    spec = load_lines(
+        "legion = l 127.0.0.1:9191 5 aes-256-gcm:a-secret-of-some-length",
+        "legion-attach-daemon = l sleep 1",
+        f"legion-freq = {freq}",
+        f"legion-tolerance = {tolerance}",
+    )
+    assert [each.is_error for each in timing_warnings(spec)] == [False] * count
+
+
+@pytest.mark.parametrize(("jitter", "count"), [("1m", 0), ("61s", 1)])
+def test_jitter_longer_than_the_interval(jitter, count):
+    spec = load_lines(f"attach-daemon2 = cmd=true,every=1m,jitter={jitter}")
+    assert [each.is_error for each in timing_warnings(spec)] == [False] * count
+
+
+@pytest.mark.parametrize(("version", "count"), [("2.0.0", 1), ("2.6.0", 0), ("2.10.1.dev3", 0)])
+def test_old_etcd3gw(monkeypatch, tmp_path, version, count):
+    info = tmp_path / f"etcd3gw-{version}.dist-info"
+    info.mkdir()
+    (info / "METADATA").write_text(f"Name: etcd3gw\nVersion: {version}\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    found = etcd3gw_warnings(ConfigOrigin("f", 1, "legion-etcd", ""))
+    assert [each.is_error for each in found] == [False] * count

@@ -1,0 +1,336 @@
+"""What people write, and what uWSGI does with it: comments, limits, names of other tools."""
+
+import pytest
+
+from lowsuper.config.handlers import DEFAULT_LOG_DATE
+from lowsuper.config.instance.stats import parse_endpoint
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.spec.hook import ChangeDirectory, WriteFile
+from lowsuper.core.spec.model import apply_defaults
+from lowsuper.core.spec.values import EnvChange, ResourceLimit
+from tests.support.config_world import (
+    CWD,
+    MAIN,
+    FakeEnvironment,
+    errors_of,
+    load_lines,
+    load_text,
+    problems_of,
+    warnings_of,
+)
+
+
+@pytest.mark.parametrize("key", ["freq=3", "daemonize", "daemon=1", "notify-pid"])
+def test_key_of_a_pidfile_without_one_is_a_warning_and_the_daemon_runs(key):
+    spec = load_lines(f"attach-daemon2 = cmd=sh -c 'echo a\\,b, c',{key},name=one")
+    (warning,) = spec.notices
+    assert (warning.origin.line, warning.is_error) == (2, False)
+    assert warning.reason == "does nothing without a pidfile"
+    (daemon,) = spec.daemons
+    assert daemon.command.argv == ("sh", "-c", "echo a,b, c")
+    assert (daemon.name, daemon.daemonize, daemon.notify_pid) == ("one", False, False)
+    line = key.replace("=", " = ")
+    section = load_text(f"[daemon:a]\ncommand = x\n{line}\n[daemon:b]\ncommand = y\npidfile = /b")
+    assert [each.daemon for each in section.notices] == ["a"]
+    assert section.daemons[0].freq == 10 * SECOND
+
+
+@pytest.mark.parametrize(
+    ("line", "field", "value"),
+    [
+        ("vacuum = true  ; delete sockets", "vacuum", True),
+        ('die-on-term = "false"', "die_on_term", False),
+        ("reload-mercy = 60\t# seconds", "reload_mercy", 60 * SECOND),
+        ("umask = 022 ; files", "umask", 0o22),
+        ("log-maxsize = 10M ; rotate", "log_maxsize", 10 << 20),
+        ("log-date = true ; always", "log_date", DEFAULT_LOG_DATE),
+        ("stats = 127.0.0.1:9191 ; for uwsgitop", "stats", parse_endpoint("127.0.0.1:9191")),
+    ],
+)
+def test_comment_behind_a_value_is_passed_over_and_told_once(line, field, value):
+    spec = load_lines("attach-daemon = x", line, "master = true ; always", "logto = /x")
+    assert getattr(spec, field) == value
+    (warning,) = spec.notices
+    assert "a comment needs a line of its own" in warning.reason
+    assert warning.reason.endswith(f"{line.partition(' ')[0]}, master")
+    assert warning.origin.line == 3
+
+
+def test_comment_behind_a_key_of_a_daemon_is_passed_over():
+    spec = load_text(
+        "[daemon:a]\ncommand = x ; y\nns_pid = true ; alone\nstop_timeout = 5 # s\n"
+        "[uwsgi]\nattach-daemon2 = cmd=b,stopsignal=15 ; graceful\n"
+        "attach-daemon2 = cmd=c,control   # a flag\n"
+    )
+    a, b, c = spec.daemons
+    assert (a.command.text, a.ns_pid, a.stop_timeout) == ("x ; y", True, 5 * SECOND)
+    assert (b.stop_signal, c.control) == (15, True)
+    assert len(spec.notices) == 1
+
+
+@pytest.mark.parametrize(
+    ("line", "is_error"),
+    [
+        ("uid = nobody ; x", True),
+        ("gid = www-data # x", True),
+        ("add-gid = adm ; x", True),
+        ("chdir = /srv ; x", False),
+        ("logto = /var/log/x.log # mine", False),
+        ("env = A=b # c", False),
+    ],
+)
+def test_comment_in_a_text_is_named_as_the_cause(line, is_error):
+    (problem,) = problems_of(f"[uwsgi]\n{line}\n")
+    assert problem.is_error == is_error
+    assert "what looks like a comment is a part of the value" in problem.reason
+    assert problem.advice == "a comment needs a line of its own"
+
+
+def test_text_with_a_number_sign_is_no_comment():
+    assert warnings_of("chdir = /srv/a#b", "env = U=http://x/#y", "procname = web #1") == []
+
+
+def test_limits_of_the_master_reach_its_daemons_whose_own_win():
+    spec = load_text(
+        "[uwsgi]\nmax-fd = 5000\nlimit-nproc = 4321\nlimit-as = 2048\nprio = 5\nattach-daemon = a\n"
+        "attach-daemon2 = cmd=b,rlimit_nofile=10:20,nice=1\n"
+    )
+    a, b = apply_defaults(spec).daemons
+    assert [(each.resource, each.soft, each.hard) for each in a.limits] == [
+        ("nofile", 5000, 5000),
+        ("nproc", 4321, 4321),
+        ("as", 2 << 30, 2 << 30),
+    ]
+    assert (a.nice, b.nice) == (5, 1)
+    assert b.limits[-1] == ResourceLimit("nofile", 10, 20)  # the last one counts
+
+
+def test_what_acts_as_in_uwsgi_is_named_once_and_can_be_turned_off():
+    lines = ("max-fd = 5", "limit-as = 1", "fs-reload = /x", "attach-daemon = a")
+    (warning,) = warnings_of(*lines)
+    assert "max-fd, limit-as, fs-reload" in warning
+    assert "add ignore-options = max-fd limit-as fs-reload" in warning
+    spec = load_lines(*lines, "ignore-options = max-fd, limit_as fs-reload")
+    assert (spec.limits, spec.touch_reload, spec.notices) == ((), (), ())
+    assert load_lines(*lines, "ignore-options =").notices == ()
+    assert errors_of("ignore-options = max-df") == [
+        "there is no option max-df; did you mean max-fd?"
+    ]
+
+
+@pytest.mark.parametrize("line", ["max-fd = many", "limit-as = all", "prio = 50"])
+def test_limit_that_cannot_be_read_limits_nothing_as_in_uwsgi(line):
+    spec = load_lines(line, "attach-daemon = a")
+    assert (spec.limits, spec.nice) == ((), None)
+    assert "and limits nothing" in spec.notices[0].reason
+
+
+def test_mode_of_the_log_file_is_changed_by_its_descriptor():
+    lines = ("logfile-chmod = 644", "logfile-chown", "uid = www-data")
+    chmod, chown = load_lines("logto = /l", *lines).hooks
+    assert chmod.action.command.argv == ("chmod", "644", "/proc/self/fd/2")
+    assert chown.action.command.argv == ("chown", "www-data:0", "/proc/self/fd/2")
+    assert (chmod.phase, chmod.action.safe) == ("asap", True)
+    assert load_lines("logto2 = /l", *lines).hooks[0].phase == "as-user"
+    assert load_lines(*lines).hooks == ()
+    rotated = load_lines("logto = /l", "log-maxsize = 1M", "logfile-chmod = 644")
+    assert rotated.hooks == ()
+    assert "keeps the mode it has" in str(rotated.notices)
+    assert "act here" not in str(rotated.notices), "it would contradict that"
+
+
+def test_options_that_are_hooks_by_another_name():
+    spec = load_lines(
+        *("hook-master-start = print:a", "chdir2 = /b", "file-write = /f=c", "print = d"),
+        *(
+            "wait-for-file = /e",
+            "wait-for-fs-timeout = 5",
+            "hook-as-root = print:f",
+            "exec-as-user = g",
+        ),
+    )
+    found = [(hook.phase, hook.origin.key) for hook in spec.hooks if hook.phase != "as-user"]
+    assert found == [
+        ("as-root", "wait-for-file"),
+        ("as-root", "hook-as-root"),
+        ("as-root", "file-write"),
+        ("asap", "print"),
+    ]
+    assert [each.origin.key for each in spec.hooks if each.phase == "as-user"] == [
+        *("exec-as-user", "hook-master-start", "chdir2"),
+    ]
+    assert spec.hooks[0].action.command.argv[-2:] == ("/e", "5")
+    deeds = {hook.origin.key: hook.action for hook in spec.hooks}
+    assert deeds["file-write"] == WriteFile("/f", "c\n")
+    assert deeds["chdir2"] == ChangeDirectory("/b")
+
+
+def test_jailed_runs_the_post_jail_hooks_without_a_jail():
+    lines = ("hook-in-jail = print:b", "hook-post-jail = print:a")
+    assert "does nothing without a jail" in str(warnings_of(*lines))
+    spec = load_lines("jailed", *lines)
+    assert [(hook.phase, hook.action.text) for hook in spec.hooks] == [
+        ("in-jail", "a"),
+        ("in-jail", "b"),
+    ]
+    assert spec.notices == ()
+
+
+def test_binsh_is_the_shell_of_commands_that_need_one():
+    files = {"/bin/bash": "", "/bin/zsh": ""}
+    text = "[uwsgi]\nbinsh = /none\nbinsh = /bin/bash\nbinsh = /bin/zsh\nattach-daemon = a && b\n"
+    spec = load_text(text + "attach-daemon = c\nexec-asap = d; e\n", files)
+    assert spec.daemons[0].command.argv == ("/bin/bash", "-c", "a && b")
+    assert spec.daemons[1].command.argv == ("c",)
+    assert spec.hooks[0].action.command.argv[0] == "/bin/bash"
+
+
+@pytest.mark.parametrize(
+    ("command", "signal"),
+    [
+        ("getty 115200 ttyS0", 1),
+        ("/sbin/agetty -L ttyS0", 1),
+        ("exec /bin/bash -l", 1),
+        ("busybox sh", 1),
+        ("login -f root", 1),
+        ("sh -c 'exec top'", 15),
+        ("top", 15),
+    ],
+)
+def test_shell_on_a_terminal_is_hung_up(command, signal):
+    section = f"[daemon:a]\ncommand = {command}\n"
+    assert load_text(f"{section}tty = ttyS0\n").daemons[0].stop_signal == signal
+    assert load_text(f"{section}tty = ttyS0\nstopsignal = QUIT\n").daemons[0].stop_signal == 3
+    assert load_text(section).daemons[0].stop_signal == 15
+
+
+def test_addresses_to_be_fetched_are_named_each():
+    lines = ("curl-cron = 0 -1 -1 -1 -1 http://a", "legion-curl-cron = l 0 0 1 1 0 http://b")
+    found = warnings_of(*lines)
+    assert len(found) == 2
+    assert all(each.startswith("does nothing here: lowsuper fetches no") for each in found)
+
+
+def test_empty_lines_and_comments_of_an_env_file_set_nothing():
+    files = {f"{CWD}/.env": "# settings\n\nA=b\n"}
+    spec = load_lines("for-readline = .env", "env = %(_)", "endfor =", files=files)
+    assert spec.env == (EnvChange("A", "b"),)
+
+
+def test_daemon_in_a_section_that_was_not_asked_for_is_pointed_out():
+    text = "[uwsgi]\nmaster = true\n[celery]\nini = :uwsgi\nattach-daemon = sleep 1\n"
+    (warning,) = problems_of(text)
+    assert warning.reason == "there is no daemon in it, but in [celery]"
+    assert warning.advice == "name the section: main.ini:celery"
+    assert FakeEnvironment({MAIN: text}).load("main.ini:celery").notices == ()
+
+
+@pytest.mark.parametrize(
+    ("text", "tool"),
+    [
+        ("[supervisord]\n[program:web]\ncommand = x\n", "a file of supervisord"),
+        ("[Unit]\nDescription = x\n[Service]\nExecStart = /x\n", "a file of systemd"),
+        ("[watcher:web]\ncmd = x\n", "a file of circus"),
+        ("web: gunicorn app\nworker: celery\n", "a Procfile"),
+    ],
+)
+def test_file_of_another_tool_is_named(text, tool):
+    reason = f"there is no daemon in it: it looks like {tool}"
+    (problem,) = [each for each in problems_of(text) if each.reason == reason]
+    is_convertible = "circus" not in tool
+    assert problem.advice.startswith(f"lowsuper convert {MAIN}") == is_convertible
+
+
+@pytest.mark.parametrize(
+    ("key", "ours"),
+    [
+        ("environment", "env"),
+        ("directory", "chdir"),
+        ("depends_on", "requires"),
+        ("stdout_logfile", "log"),
+        ("WorkingDirectory", "chdir"),
+        ("COMMAND", "command"),
+    ],
+)
+def test_key_of_another_tool_gets_its_right_name(key, ours):
+    found = problems_of(f"[daemon:a]\ncommand = x\n{key} = y\n")
+    assert [each.advice for each in found] == [f"did you mean {ours}?"]
+
+
+def test_other_names_are_known_however_many_keys_are_wrong():
+    wrong = "".join(f"foo{number} = 1\n" for number in range(50))
+    found = problems_of(f"[daemon:a]\ncommand = x\n{wrong}WorkingDirectory = y\nnumprocs = 2\n")
+    advice = [each.advice for each in found[-2:]]
+    assert advice == ["did you mean chdir?", "write a section for each"]
+
+
+def test_option_in_capitals_or_with_a_colon_gets_its_right_name():
+    assert "did you mean attach-daemon?" in warnings_of("ATTACH-DAEMON = x")[0]
+    (warning,) = warnings_of("attach-daemon: sleep 1")
+    assert "a key ends at the =" in warning
+    assert "did you mean attach-daemon = sleep 1?" in warning
+
+
+def test_strict_says_it_once():
+    assert len(problems_of("[uwsgi]\nstrict = true\nexec-pre = true\n")) == 1
+
+
+def test_errors_come_last():
+    found = problems_of("[uwsgi]\numask = 9\nfoo = 1\nplugin = x\nreload-mercy = z\n")
+    assert [each.is_error for each in found] == [False, False, True, True]
+
+
+def test_file_with_cr_alone_at_its_line_ends_is_named():
+    (error,) = [each for each in problems_of("[uwsgi]\rattach-daemon = x\r") if each.is_error]
+    assert "ends its lines in CR only" in error.reason
+    assert load_text("[uwsgi]\r\nattach-daemon = x\r\n").daemons
+
+
+@pytest.mark.parametrize(
+    ("lines", "reason"),
+    [
+        (["attach-daemon = x \\", "  --y=2 \\", "  --z=3"], "there are no continued lines"),
+        (['env = "X=1"'], "the quotes are a part of the value"),
+        (["process = 2"], "there is no such option, and nothing uses it as a placeholder; "),
+        (["domain = a", "domain = b"], "there is no such option"),
+    ],
+)
+def test_what_was_hardly_meant_is_told_once(lines, reason):
+    found = [each for each in warnings_of(*lines) if reason in each]
+    assert len(found) == 1
+    assert found[0].endswith(("; ", "in one line", "leave them out"))
+
+
+def test_limit_with_a_comment_behind_it_counts():
+    spec = load_lines("attach-daemon = x", "max-fd = 4096 ; files", "limit-as = 1G # each")
+    assert [tuple(each)[:2] for each in spec.limits] == [("nofile", 4096), ("as", 1 << 30)]
+
+
+def test_keys_behind_a_blank_are_told_in_one_line():
+    spec = load_lines("attach-daemon2 = cmd=x, uid=33, gid=33,stopsignal=2")
+    (warning,) = spec.notices
+    assert (warning.origin.key, warning.daemon) == ("uid, gid", "x")
+
+
+def test_logger_with_a_file_is_the_log_where_there_is_no_other():
+    lines = ("attach-daemon = x", "logger = cron file:/cron", "logger = file:/all")
+    spec = load_lines(*lines, "log-route = cron x")
+    assert spec.logto == "/all"
+    assert [each.origin.line for each in spec.notices if "logger" in str(each)] == [3, 4]
+    assert load_lines(*lines, "logto = /own").logto == "/own"
+    assert load_lines(*lines, "ignore-options = logger").logto is None
+
+
+def test_keys_that_mean_nothing_are_named_in_one_line():
+    (warning,) = warnings_of("start-time = 1", "x-all-gauges = 2", "start-time = 3")
+    assert warning.endswith("nothing uses them as placeholders: start-time, x-all-gauges; ")
+
+
+def test_hook_of_the_end_is_announced_where_uwsgi_may_run_the_file_too():
+    lines = ("attach-daemon = x", "exec-as-user-atexit = kill -TERM 1")
+    assert load_lines(*lines).notices == ()
+    named = load_lines(*lines, "processes = 4").notices
+    assert [each.origin.line for each in named if "at each reload" in each.reason] == [3]
+    quiet = load_lines(*lines, "processes = 4", "ignore-options =")
+    assert (len(quiet.notices), len(quiet.hooks)) == (1, 1)
+    assert load_lines(*lines, "ignore-options = exec-as-user-atexit").hooks == ()

@@ -1,0 +1,126 @@
+"""Daemons that run at certain times: keys, and uWSGI's cron, as its 2.0.31 reads it."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.core.base.units import SECOND
+from tests.support.config_world import load_lines, load_text, problems_of
+
+
+@pytest.mark.parametrize(
+    ("line", "at", "command"),
+    [
+        ("cron = -1 -1 -1 -1 -1 beat", "* * * * *", "beat"),
+        ("cron = 59 2 -1 -1 -1 rm -f /x; sync", "59 2 * * *", "rm -f /x; sync"),
+        ("unique-cron = -5 -2 -1 -1 -1 a", "*/5 */2 * * *", "a"),
+        ("cron = 0 0 -10 -3 -1 a", "0 0 10,20,30 3,6,9,12 *", "a"),
+        ("cron = 0 0 1 -1 5 a", "0 0 1 * 5", "a"),  # one of both is enough
+        ("cron = 0 0 1 -1 -2 a", "0 0 1 * */2", "a"),  # both have to fit
+        ("cron = 0 0 -10 -1 7 a", "0 0 10,20,30 * */8", "a"),
+        ("cron2 = minute=30,hour=4 a b", "30 4 * * *", "a b"),
+        ("cron2 = a b", "* * * * *", "a b"),
+        ("cron2 = week=7,unique=1 a", "* * * * 0", "a"),
+    ],
+)
+def test_uwsgi_cron_is_a_timed_daemon(line, at, command):
+    (daemon,) = load_lines(line).daemons
+    assert (daemon.at, daemon.command.text) == ((at,), command)
+    assert (daemon.kind, daemon.restart, daemon.starts_late) == ("oneshot", "never", True)
+
+
+@pytest.mark.parametrize(
+    ("line", "doubles"),
+    [
+        ("cron = 0 0 1 1 1 a", True),
+        ("unique-cron = 0 0 1 1 1 a", False),
+        ("cron2 = unique=0 a", True),
+        ("cron2 = unique=1 a", False),
+        ("cron2 = unique=true a", False),
+    ],
+)
+def test_uwsgi_cron_runs_beside_its_last_run_unless_it_is_unique(line, doubles):
+    (daemon,) = load_lines(line).daemons
+    assert daemon.overlap == doubles
+
+
+def test_harakiri_is_the_longest_run():
+    lines = (
+        "cron-harakiri = 30",
+        "cron = 0 0 1 1 1 a",
+        "cron2 = harakiri=5 b",
+        "cron2 = harakiri=0 c",
+    )
+    found = [each.start_timeout for each in load_lines(*lines).daemons]
+    assert found == [30 * SECOND, 5 * SECOND, None]
+
+
+@pytest.mark.parametrize(
+    ("line", "why"),
+    [
+        ("cron = 60 -1 -1 -1 -1 a", "never comes"),
+        ("cron = 0 0 31 2 -1 a", "wrong"),
+        ("cron = 0 0 0 -1 -1 a", "never comes"),
+        ("cron = 0 0 -5 -1 3 a", "no crontab has together"),
+        ("cron = * * * * * a", "number"),
+        ("cron = 1 2 3", "is not MINUTE"),
+        ("cron =", "is not MINUTE"),
+        ('cron = 1 2 3 4 5 "a', "has no end"),
+        ("cron2 = minute=1", "no command"),
+        ("cron2 = minutes=1 a", "minutes is none of"),
+    ],
+)
+def test_cron_that_cannot_run_keeps_no_daemon_down(line, why):
+    spec = load_lines("attach-daemon = top", line)
+    assert [each.name for each in spec.daemons] == ["top"]
+    (notice,) = spec.notices
+    assert notice.reason.startswith("is not run: ")
+    assert why in notice.reason
+
+
+def test_cron_of_a_legion_that_there_is_not_never_runs():
+    lines = ("attach-daemon = top", "legion-cron = x 0 0 1 1 1 a", "cron2 = legion=y b")
+    spec = load_lines(*lines)
+    assert [each.name for each in spec.daemons] == ["top"]
+    found = [each.reason for each in spec.notices if each.reason.startswith("is not run")]
+    assert found == ["is not run: there is no legion x", "is not run: there is no legion y"]
+
+
+def test_keys_make_a_daemon_that_ends():
+    times = "at = 30 4 * * mon\nat = @daily\njitter = 5m\ntimezone = Asia/Tokyo"
+    text = f"[daemon:a]\ncommand = b\n{times}\n"
+    (daemon,) = load_text(text).daemons
+    assert daemon.at == ("30 4 * * mon", "0 0 * * *")
+    assert (daemon.kind, daemon.restart) == ("oneshot", "never")
+    retried = load_text("[daemon:a]\ncommand = b\nevery = 10m\nrestart = on-failure\n").daemons[0]
+    assert (retried.every, retried.restart) == (600 * SECOND, "on-failure")
+
+
+@pytest.mark.parametrize(
+    ("lines", "reason"),
+    [
+        ("at = 61 4 * * *", "minute"),
+        ("at = 0 0 30 2 *", "day-of-month"),
+        ("at = 30 4 * *", "4 fields, not 5"),
+        ("at = 0 30 4 * * *", "6 fields, not 5"),
+        ("every = 100ms", "less than 1 s"),
+        ("every = 5m\nat = @daily", "contradicts at"),
+        ("every = 5m\ntimezone = UTC", "contradicts every"),
+        ("every = 5m\npidfile = /x", "contradicts every, with which"),
+        ("at = @daily\nready = tcp:80", "contradicts at, with which"),
+        ("jitter = 5m", "does nothing without at or every"),
+        (f"at = {'1,' * 200}1 * * * *", "longer than 200"),
+    ],
+)
+def test_times_that_are_wrong_are_refused(lines, reason):
+    problems = [
+        each for each in problems_of(f"[daemon:a]\ncommand = b\n{lines}\n") if each.is_error
+    ]
+    assert len(problems) == 1
+    assert reason in problems[0].reason
+
+
+def test_nothing_can_wait_for_a_timed_daemon():
+    text = "[daemon:a]\ncommand = b\nevery = 5m\n[daemon:web]\ncommand = c\nrequires = a\n"
+    (problem,) = problems_of(text)
+    assert "a runs at certain times only" in problem.reason

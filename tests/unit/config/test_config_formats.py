@@ -1,0 +1,209 @@
+"""Configurations in YAML, JSON and XML: the same options, with their lines."""
+
+import pytest
+
+from lowsuper.config.read import ini as text
+from lowsuper.core.base.errors import ConfigError
+from tests.support.config_world import CWD, FakeEnvironment, problems_of
+
+YAML = """\
+uwsgi:
+  strict: true
+  set-ph: base=/srv/%n
+  umask: 022  # octal
+  master: yes
+  attach-daemon:
+    - ./web --port 8080
+    - "sh -c 'echo a: b'"
+  env: [A=1, "B=2 # no comment"]
+  chdir: "%(base)"
+daemon:db:
+  command: /srv/db
+  stop_timeout: 30s
+  ns_pid:
+other: {attach-daemon: sleep 9}
+"""
+JSON = """{
+  "uwsgi": {
+    "strict": true,
+    "set-ph": "base=/srv/%n",
+    "umask": "022", "master": true,
+    "attach-daemon": [
+      "./web --port 8080",
+      "sh -c 'echo a: b'"
+    ],
+    "env": ["A=1", "B=2 # no comment"],
+    "chdir": "%(base)"
+  },
+  "daemon:db": {"command": "/srv/db",
+    "stop_timeout": 30,
+    "ns_pid": true},
+  "other": {"attach-daemon": "sleep 9"}
+}
+"""
+XML = """\
+<?xml version="1.0"?>
+<uwsgi>
+  <strict/>
+  <set-ph>base=/srv/%n</set-ph>
+  <umask>022</umask><master/>
+  <!-- a comment -->
+  <attach-daemon>./web --port 8080</attach-daemon>
+  <attach-daemon>sh -c 'echo a: b'</attach-daemon>
+  <env>A=1</env>
+  <env>B=2 # no comment</env>
+  <chdir>%(base)</chdir>
+</uwsgi>
+"""
+
+
+def load(text, name, *arguments):
+    return FakeEnvironment({f"{CWD}/{name}": text}).load(*(arguments or (name,)))
+
+
+@pytest.fixture(autouse=True)
+def _needs_yaml(request):
+    if "yaml" in request.node.name.lower():
+        pytest.importorskip("yaml")
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "lines"),
+    [("app.yaml", YAML, (7, 8, 11)), ("app.json", JSON, (7, 8, 13)), ("app.xml", XML, (7, 8))],
+)
+def test_file_is_read_as_the_same_options_with_their_lines(name, text, lines):
+    spec = load(text, name)
+    assert (spec.name, spec.umask, spec.chdir) == ("app", 0o22, "/srv/app")
+    assert [(each.name, each.value) for each in spec.env] == [("A", "1"), ("B", "2 # no comment")]
+    commands = ["./web --port 8080", "sh -c 'echo a: b'", "/srv/db"][: len(lines)]
+    assert [each.command.text for each in spec.daemons] == commands
+    assert tuple(each.origin.line for each in spec.daemons) == lines
+    for daemon in spec.daemons[2:]:
+        assert (daemon.name, daemon.stop_timeout, daemon.ns_pid) == ("db", 30 * 10**9, True)
+
+
+@pytest.mark.parametrize(
+    ("option", "text"),
+    [
+        ("--yaml", "uwsgi:\n  chdir: /a\n"),
+        ("--js", '{"uwsgi": {"chdir": "/a"}}'),
+        ("-x", "<uwsgi><chdir>/a</chdir></uwsgi>"),
+    ],
+)
+def test_option_tells_the_format_whatever_the_ending(option, text):
+    if option == "--yaml":
+        pytest.importorskip("yaml")
+    assert load(text, "settings", option, "settings").chdir == "/a"
+
+
+def test_section_of_another_name_is_read_when_it_is_asked_for():
+    text = '{"uwsgi": {"chdir": "/a"}, "b": {"chdir": "/b"}}'
+    assert load(text, "x.json", "x.json:b").chdir == "/b"
+    xml = (
+        "<all><uwsgi id='a'><chdir>/a</chdir></uwsgi><uwsgi id='b'><chdir>/b</chdir></uwsgi></all>"
+    )
+    assert load(xml, "x.xml").chdir == "/a"
+    assert load(xml, "x.xml", "x.xml:b").chdir == "/b"
+
+
+def test_key_that_comes_twice_in_json_counts_twice():
+    text = '{"uwsgi": {"attach-daemon": "a", "attach-daemon": "b"}}'
+    assert [each.name for each in load(text, "x.json").daemons] == ["a", "b"]
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "line", "reason"),
+    [
+        ("x.yaml", "uwsgi:\n  env: J\udcfcrgen\n", 2, "is not in UTF-8"),
+        ("x.yaml", "uwsgi:\n  a = b\n  c: d\n", 3, "is not YAML: mapping values are not allowed"),
+        ("x.yaml", "uwsgi:\n  a:\n    b: c\n", 3, "a is neither a text nor a list of texts"),
+        ("x.yaml", "uwsgi:\n  a: |\n    b: c\n  d: %(e)\n", 4, "is not YAML: found character"),
+        ("x.json", '{"uwsgi": {\n"a": 1,\n"b"}}', 3, "is not JSON: "),
+        ("x.json", '{"uwsgi": {"a": {"b": 1}}}', 1, "a is neither a text nor a list of texts"),
+        ("x.json", '{"uwsgi": {}}\n}', 1, "is not JSON: there is something behind it"),
+        ("x.json", "[" * 100_000, 1, "is nested too deeply"),
+        ("x.xml", "<uwsgi>\n<a>b</uwsgi>", 2, "is not XML: mismatched tag"),
+        ("x.xml", "<uwsgi><a>\n<b/></a></uwsgi>", 2, "a holds an element, b, and not a text"),
+        (
+            "x.xml",
+            '<!DOCTYPE x [<!ENTITY a "b">]><uwsgi><chdir>&a;</chdir></uwsgi>',
+            1,
+            "declares an entity, a",
+        ),
+        (
+            "x.xml",
+            '<!DOCTYPE x [\n<!ENTITY a SYSTEM "file:///etc/passwd">]><uwsgi><b>&a;</b></uwsgi>',
+            2,
+            "declares an entity, a",
+        ),
+    ],
+)
+def test_text_that_is_none_is_refused_at_its_line(name, text, line, reason):
+    if name.endswith("yaml"):
+        pytest.importorskip("yaml")
+    with pytest.raises(ConfigError) as caught:
+        load(text, name)
+    (problem,) = [each for each in caught.value.problems if each.is_error]
+    assert (problem.origin.file, problem.origin.line) == (name, line)
+    assert problem.reason.startswith(reason)
+
+
+def test_yaml_that_only_uwsgi_reads():
+    """It reads line by line unless it was built with libyaml, which Debian does."""
+    text = (
+        "uwsgi:\n\tbase: /srv\n\tchdir: %(base)  # here\n\tenv: A=it's: b\n\tfor: one two\n"
+        "\t\tattach-daemon: %(base)/%(_) -x '#'\n\tendfor:\n\tattach-daemon:\n\t- %(base)/three\n"
+        "daemon:four:\n  command: %(base)/four\n"
+    )
+    spec = load(text, "a.yaml")
+    assert spec.chdir == "/srv"
+    assert [(each.name, each.value) for each in spec.env] == [("A", "it's: b")]
+    commands = [each.command.text for each in spec.daemons]
+    assert commands == ["/srv/one -x '#'", "/srv/two -x '#'", "/srv/three", "/srv/four"]
+    assert spec.daemons[0].origin.line == 6
+
+
+def test_yaml_key_without_a_value_is_passed_over_as_in_uwsgi():
+    text = 'uwsgi:\n  attach-daemon: x\n  logto:\n  for: a b\n  env: "%(_)=1"\n  endfor:\n'
+    spec = load(text, "a.yaml")
+    assert (spec.logto, len(spec.env)) == (None, 2)
+    (notice,) = spec.notices
+    assert (notice.origin.line, notice.origin.key) == (3, "logto")
+
+
+def test_yaml_aliases_do_not_grow():
+    pytest.importorskip("yaml")
+    rows = ["a0: &a0 [x, x, x, x, x, x, x, x, x, x]"]
+    rows += [f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 10)}]" for n in range(1, 30)]
+    rows += ["uwsgi:", "  attach-daemon: *a29"]
+    with pytest.raises(ConfigError) as caught:
+        load("\n".join(rows), "x.yaml")
+    assert "neither a text nor a list" in str(caught.value.problems)
+
+
+def test_yaml_without_pyyaml_is_one_clear_line(monkeypatch):
+    monkeypatch.setitem(__import__("sys").modules, "yaml", None)
+    with pytest.raises(ConfigError) as caught:
+        load("uwsgi:\n", "x.yaml")
+    (problem,) = caught.value.problems
+    assert problem.reason == "YAML needs PyYAML, which is not installed"
+    assert " install " in problem.advice
+
+
+def test_compose_file_is_named():
+    pytest.importorskip("yaml")
+    text = "services:\n  web:\n    image: x\n    command: run\n"
+    found = str(
+        FakeEnvironment({f"{CWD}/docker-compose.yml": text}).load("docker-compose.yml").notices
+    )
+    assert "it looks like a file of docker compose" in found
+
+
+def test_ini_file_may_include_another_format():
+    files = {f"{CWD}/b.json": '{"uwsgi": {"chdir": "/b", "c": "%(a)"}}'}
+    assert not problems_of("[uwsgi]\na = 1\ninclude = b.json\numask = %(c)\n", files)
+
+
+def test_format_is_that_of_the_ending():
+    assert text.find_format("/a.b/c.yml") == text.YAML
+    assert text.find_format("/a.yml/c") == text.INI

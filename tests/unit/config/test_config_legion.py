@@ -1,0 +1,296 @@
+"""The options of the Legion: what they mean, and what each mistake is told."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.config.advice.diagnostics import describe_problem, format_error_lines, format_problem
+from lowsuper.config.instance.legion import default_stop_timeout, max_stop_timeout, redact
+from lowsuper.config.read.arguments import parse_arguments
+from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.spec.legion import EtcdSpec
+from tests.support.config_world import errors_of, load_lines, problems_of, warnings_of
+
+SECRET = "a-secret-of-some-length"
+CIPHER = f"aes-256-gcm:{SECRET}"
+ONE = f"legion = l 10.0.0.1:9191 5 {CIPHER}"
+THREE = (ONE, "legion-node = l 10.0.0.2:9191", "legion-node = l 10.0.0.3:9191")
+
+
+def legion_of(*lines):
+    (found,) = load_lines(*lines).legions
+    return found
+
+
+def test_lines_may_come_in_any_order():
+    assert legion_of(*THREE, "legion-quorum = l 2") == legion_of(
+        "legion-quorum = l 2", THREE[1], THREE[2], ONE
+    ).replace(origin=legion_of(*THREE).origin)
+
+
+def test_times_are_uwsgis_unless_they_are_given():
+    found = legion_of(*THREE)
+    times = (found.freq, found.tolerance, found.skew_tolerance)
+    assert times == (3 * SECOND, 15 * SECOND, 60 * SECOND)
+    found = legion_of(*THREE, "legion-freq = 0", "legion-tolerance = 30")
+    assert (found.freq, found.tolerance) == (3 * SECOND, 30 * SECOND)
+
+
+def test_multicast_goes_to_its_group():
+    found = legion_of(f"legion-mcast = l 225.1.1.1:9191 5 {CIPHER}", "multicast-ttl = 4")
+    assert [node.text for node in found.nodes] == ["225.1.1.1:9191"]
+    assert (found.multicast, found.multicast_ttl) == (True, 4)
+
+
+def test_etcd_has_servers_a_preference_and_a_way_in():
+    found = legion_of(
+        "legion-etcd = l https://a:2379,b:2379 9",
+        "legion-etcd-valor = l 7",
+        "legion-etcd-ca = l /ca",
+        "legion-etcd-user = l beat:of-beat",
+    )
+    assert found.valor == 7
+    assert found.etcd == EtcdSpec(
+        ("https://a:2379", "https://b:2379"),
+        9 * SECOND,
+        ca="/ca",
+        user="beat",
+        password=found.etcd.password,
+    )
+    assert "of-beat" not in repr(found)
+
+
+MISTAKES = {
+    "valor": (
+        [f"legion = l 10.0.0.1:1 70000 {CIPHER}"],
+        "has a valor that is not between 0 and 65535; ",
+    ),
+    "no secret": (
+        ["legion = l 10.0.0.1:1 5 aes-256-gcm:"],
+        "has no secret behind the cipher; ",
+    ),
+    "too few words": (
+        ["legion = l 10.0.0.1:1 5"],
+        "is not NAME ADDRESS VALOR CIPHER:SECRET [IV]; ",
+    ),
+    "cipher": (
+        [f"legion = l 10.0.0.1:1 5 aes-256-gmc:{SECRET}"],
+        "has a cipher that there is not: aes-256-gmc; did you mean aes-256-gcm?; ",
+    ),
+    "no port": (
+        [f"legion = l 10.0.0.1 5 {CIPHER}"],
+        "has an address that is not HOST:PORT or [IPV6]:PORT: 10.0.0.1; ",
+    ),
+    "no group": (
+        [f"legion-mcast = l 10.0.0.1:1 5 {CIPHER}"],
+        "has an address that is no multicast group: 10.0.0.1:1; write legion; ",
+    ),
+    "twice": ([ONE, ONE], "is a second legion of this name; main.ini:2 has one; "),
+    "node of another kind": (
+        [ONE, "legion-node = l [fd00::2]:9191"],
+        "cannot be reached from 10.0.0.1:9191: use an IPv4 address; ",
+    ),
+    "unknown legion": (
+        [ONE, "legion-quorum = ll 2"],
+        "there is no legion ll; did you mean l?",
+    ),
+    "short tolerance": (
+        [*THREE, "legion-quorum = l 2", "legion-tolerance = 6"],
+        "is too short for a legion-freq of 3 s; use 15 s or more",
+    ),
+    "hook of an application": (
+        [ONE, "legion-lord = l signal:17"],
+        "has signal:, which belongs to uWSGI's applications; use cmd:; ",
+    ),
+    "long stop": (
+        [*THREE, "[daemon:x]", "command = sleep 9", "legion = l", "stop_timeout = 20"],
+        (
+            "its stop_timeout of 20 s is too long: another node may start it before it has ended "
+            "here; use 8 s at most, or legion-tolerance = 27"
+        ),
+    ),
+    "long stop with etcd": (
+        [
+            "legion-etcd = l http://a:1",
+            "[daemon:x]",
+            "command = x",
+            "legion = l",
+            "stop_timeout=10",
+        ],
+        (
+            "its stop_timeout of 10 s is too long: another node may start it before it has ended "
+            "here; use 9 s at most"
+        ),
+    ),
+    "user without etcd": (
+        [ONE, "legion-etcd-user = l a:b"],
+        "is for legions of legion-etcd, which l is not; ",
+    ),
+    "etcd without a scheme": (
+        ["legion-etcd = l 10.0.0.1:2379"],
+        "is not NAME http://HOST:PORT[,http://HOST:PORT...] [TTL]; ",
+    ),
+    "jail": (
+        [ONE, "namespace = /ns"],
+        (
+            "is not available with namespace: the process that hears the network could not be "
+            "started in there; leave the jail to the daemons: root =, namespaces ="
+        ),
+    ),
+    "comes after one that runs elsewhere": (
+        [
+            *(ONE, "[daemon:x]", "command = x", "legion = l"),
+            *("[daemon:y]", "command = y", "requires = x"),
+        ],
+        "it comes after x, which runs on the lord of l only; add legion = l",
+    ),
+}
+
+
+@pytest.mark.parametrize("name", MISTAKES)
+def test_mistake_is_told_once_with_the_way_out(name):
+    lines, text = MISTAKES[name]
+    (found,) = errors_of(*lines)
+    assert found == text
+
+
+def test_what_is_said_of_a_legion_that_is_wrong_is_no_other_mistake():
+    lines = (ONE.replace(" 5 ", " x "), *THREE[1:], "legion-attach-daemon = l sleep 9")
+    assert len(errors_of(*lines)) == 1
+
+
+def test_weakness_of_one_of_two_legions_is_told_at_its_own_line():
+    lines = [
+        *("[uwsgi]", ONE, "legion-node = l 10.0.0.2:1", "legion-quorum = l 9"),
+        *(f"legion = m 10.0.0.1:2 5 {CIPHER}", "legion-node = m 10.0.0.2:1", "legion-quorum = m 2"),
+    ]
+    (found,) = [each for each in problems_of("\n".join(lines)) if "is reached only" in each.reason]
+    assert found.origin.line == 4
+
+
+@pytest.mark.parametrize(
+    ("lines", "text"),
+    [
+        ([ONE.replace(CIPHER, f"bf-cbc:{SECRET}"), *THREE[1:]], "has a weak cipher: bf-cbc"),
+        (
+            [ONE.replace(CIPHER, f"aes-256-ctr:{SECRET}"), *THREE[1:]],
+            "has a weak cipher: aes-256-ctr cannot be shared with uWSGI",
+        ),
+        ([*THREE, "legion-secret-next = l aes-256-cbc:short"], "has a short secret"),
+        ([ONE.replace(SECRET, "short"), *THREE[1:]], "has a short secret, which can be guessed"),
+        ([*THREE], "has no quorum: each part of a network that falls apart has its own lord"),
+        ([*THREE, "legion-quorum = l 4"], "is reached only if more than the 3 nodes listed here"),
+        ([*THREE, "legion-quorum = l 1"], "is not more than half of 3 nodes: there can be two"),
+        (
+            [*THREE, "legion-node = l 10.0.0.1:9191", "legion-quorum = l 1"],
+            "is not more than half of 3 nodes",
+        ),
+        ([ONE, "legion-quorum = l 1"], "has no other nodes; add legion-node = l ADDRESS"),
+    ],
+)
+def test_what_is_weak_is_a_warning(lines, text):
+    assert [each for each in warnings_of(*lines) if each.startswith(text)]
+
+
+def test_no_message_and_no_listing_has_the_secret():
+    assert SECRET not in repr(load_lines(*THREE))
+    for lines, _ in MISTAKES.values():
+        for problem in problems_of("[uwsgi]\n" + "\n".join(lines)):
+            assert SECRET not in repr(problem)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"{ONE}\n[uwsgi]\nattach-daemon = true",
+        f"[uwsgi]\nstrict = true\nlegionn = l 10.0.0.1:9191 5 {CIPHER}",
+        f"[uwsgi]\nlegion = l 10.0.0.1:9191 5 {CIPHER}%(unknown)",
+        f"[daemon:web]\ncommand = true\nlegion-etcd-user = beat:{SECRET}",
+    ],
+)
+def test_secret_is_not_told_wherever_its_line_stands(text):
+    problems = [each for each in problems_of(text) if "legion" in each.origin.key]
+    assert problems
+    for problem in problems:
+        assert SECRET not in format_problem(problem)
+        assert SECRET not in str(describe_problem(problem))
+
+
+def test_secret_of_a_misspelt_option_is_not_told():
+    with pytest.raises(ConfigError) as caught:
+        parse_arguments([f"--legionn=l 10.0.0.1:9191 5 {CIPHER}"])
+    (line,) = format_error_lines(caught.value)
+    assert "--legionn=l 10.0.0.1:9191 5 aes-256-gcm:***: there is no such option" in line
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "shown"),
+    [
+        ("legion", "l 10.0.0.1:1 5 bf-cbc:my secret", "l 10.0.0.1:1 5 bf-cbc:***"),
+        ("legion", "l 10.0.0.1:1 bf-cbc:secret", "l ***"),
+        ("legion", "l secret", "l ***"),
+        ("legion", "bf-cbc:secret", "bf-cbc ***"),
+        ("legion", "l", "l"),
+        ("legion-mcast", "l  10.0.0.1:1 5 secret", "l ***"),
+        ("legion-etcd-user", "l beat:secret", "l beat:***"),
+        ("legion-secret-next", "l aes-256-gcm:secret", "l aes-256-gcm:***"),
+        ("legion-secret-next", "l secret", "l ***"),
+        ("legion-node", "l 10.0.0.1:1", "l 10.0.0.1:1"),
+    ],
+)
+def test_what_may_be_a_secret_is_not_shown(name, value, shown):
+    assert redact(name, value) == shown
+
+
+def test_daemon_without_a_time_to_stop_gets_one_that_fits():
+    spec = load_lines(*THREE, "legion-attach-daemon = l sleep 9", "reload-mercy = 60")
+    assert spec.daemons[0].stop_timeout == max_stop_timeout(spec.legions[0]) == 8 * SECOND
+    spec = load_lines(*THREE, "legion-attach-daemon = l sleep 9")
+    assert spec.daemons[0].stop_timeout == default_stop_timeout(spec.legions[0]) == 5 * SECOND
+
+
+@pytest.mark.parametrize("own", ["10.0.0.1:9191", ":9191"])
+def test_file_that_lists_all_nodes_counts_this_one_once(own):
+    nodes = [f"legion-node = l 10.0.0.{number}:9191" for number in (1, 2, 3)]
+    lines = [f"legion = l {own} 5 {CIPHER}", *nodes, "legion-quorum = l 2"]
+    assert warnings_of(*lines) == []
+
+
+def test_next_secret_may_have_another_cipher():
+    found = legion_of(*THREE, f"legion-secret-next = l AES-256-GCM:{SECRET}")
+    assert (found.next_cipher, found.next_secret.text) == ("aes-256-gcm", SECRET)
+    for value, text in (
+        ("l x", "is not NAME CIPHER:SECRET [IV]"),
+        ("l x:y", "that there is not: x"),
+    ):
+        (error,) = errors_of(*THREE, f"legion-secret-next = {value}")
+        assert text in str(error)
+    assert errors_of("legion-etcd = l http://e:1", f"legion-secret-next = l {CIPHER}")
+
+
+def test_nopreempt_is_a_flag():
+    assert not legion_of(*THREE).nopreempt
+    assert legion_of(*THREE, "legion-nopreempt = l").nopreempt
+    assert not legion_of(*THREE, "legion-nopreempt = l false").nopreempt
+
+
+def test_two_legions_have_an_address_each_unless_it_is_a_group():
+    other = f"legion = m 10.0.0.1:9191 5 {CIPHER}"
+    (error,) = errors_of(*THREE, "legion-quorum = l 2", other, "legion-quorum = m 1")
+    assert "has the address of the legion l, whose packets come there" in str(error)
+    groups = [f"legion-mcast = {name} 225.1.1.1:9191 5 {CIPHER}" for name in "lm"]
+    assert len(load_lines(*groups).legions) == 2
+
+
+def test_address_of_one_link_gets_the_link():
+    """A `%` would have to be two: one begins a variable."""
+    node = "legion-node = l [fe80::2]:9191"
+    for link, own in (("legion-link = l eth0", "fe80::1"), ("", "fe80::1%%eth0")):
+        other = node if link else node.replace("::2", "::2%%eth0")
+        found = legion_of(f"legion = l [{own}]:9191 5 {CIPHER}", other, link)
+        assert (found.address.host, found.nodes[0].host) == ("fe80::1%eth0", "fe80::2%eth0")
+    found = legion_of(f"legion-mcast = l [ff02::91]:9191 5 {CIPHER}", "legion-link = l eth1")
+    assert (found.address.host, found.nodes[0].host) == ("ff02::91%eth1", "ff02::91%eth1")
+    (error,) = errors_of(f"legion = l [fe80::1]:9191 5 {CIPHER}", "legion-quorum = l 1")
+    assert "add legion-link = l LINK" in str(error)

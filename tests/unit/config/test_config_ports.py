@@ -1,0 +1,67 @@
+"""Free ports of `listen`, and the placeholders that lowsuper defines itself."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.config_world import MAIN, FakeEnvironment, load_text, problems_of
+
+WEB = "[daemon:web]\ncommand = web --at %(port:web)\n"
+
+
+def listens_of(spec, name="web"):
+    (daemon,) = [each for each in spec.daemons if each.name == name]
+    return [each.endpoint.text for each in daemon.listen]
+
+
+def test_port_0_is_a_free_one_that_others_know():
+    text = "[daemon:app]\ncommand = app %(port:web) %(port:web + 1) %(port:admin)\n"
+    text += (
+        WEB + "listen = 127.0.0.1:0\nlisten = 127.0.0.1:0 admin\nready = tcp:[::1]:%(port:web)\n"
+    )
+    spec = load_text(text)
+    assert listens_of(spec) == ["127.0.0.1:40000", "127.0.0.1:40001"]
+    assert [each.command.text for each in spec.daemons] == [
+        "app 40000 40001 40001",
+        "web --at 40000",
+    ]
+    assert spec.daemons[1].ready.target == "[::1]:40000"
+
+
+def test_port_is_the_same_for_a_reload_whatever_else_is_new():
+    world = FakeEnvironment({MAIN: WEB + "listen = 127.0.0.1:0\n"})
+    before = listens_of(world.load("main.ini"))
+    world.files[MAIN] = "[daemon:new]\ncommand = new\nlisten = :0\n" + world.files[MAIN]
+    spec = world.load("main.ini")
+    assert listens_of(spec) == before
+    assert listens_of(spec, "new") == [":40001"]
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1:80", "[::1]:80", ":80 name", "%(run-address):80"])
+def test_port_that_is_written_is_known_too(address):
+    assert load_text(WEB + f"listen = {address}\n").daemons[0].command.text == "web --at 80"
+
+
+def test_address_without_a_port_has_none():
+    (notice,) = problems_of(WEB + "listen = /run/web:0\nlisten = @web:0\n")
+    assert notice.reason == "nothing defines %(port:web), so it stays as it is"
+
+
+def test_address_that_is_not_here_is_one_error():
+    (problem,) = problems_of(WEB + "listen = 192.0.2.1:0\nready = tcp:localhost:%(port:web)\n")
+    assert (problem.origin.line, problem.reason) == (3, "Cannot assign requested address")
+
+
+def test_port_0_elsewhere_is_refused_with_the_way_out():
+    (problem,) = problems_of("[uwsgi]\nattach-daemon2 = cmd=web,listen=127.0.0.1:0\n")
+    assert "only in a section [daemon:NAME]" in problem.reason
+
+
+def test_run_has_an_address_and_a_directory_also_without_one():
+    text = "[daemon:web]\ncommand = web %(run-address) %(run-dir)\n"
+    assert load_text(text).daemons[0].command.text == "web 127.0.0.1 /tmp"
+    world = FakeEnvironment({MAIN: text})
+    options = ("--set-placeholder=default:run-address=127.1.2.3", "main.ini")
+    assert world.load(*options).daemons[0].command.text == "web 127.1.2.3 /tmp"
+    world.files[MAIN] = "[uwsgi]\nrun-address = mine\n" + text
+    assert world.load(*options).daemons[0].command.text == "web mine /tmp"

@@ -1,0 +1,170 @@
+"""Addresses of statistics, and the pages that are served there."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from lowsuper.config.instance.stats import parse_endpoint, parse_socket_mode
+from lowsuper.control.describe import DaemonRuntimeInfo
+from lowsuper.core.daemon import Backoff, Down, Up
+from lowsuper.core.history import DaemonHistory
+from lowsuper.core.report.log_events import DaemonDied
+from lowsuper.core.spec.model import DaemonSpec
+from lowsuper.core.spec.values import Command, ConfigOrigin, Endpoint
+from lowsuper.legion import messages
+from lowsuper.stats.pages import (
+    DaemonSnapshot,
+    JsonPage,
+    MasterSnapshot,
+    MetricsPage,
+    describe_legion,
+    escape_label,
+)
+from tests.support.config_world import errors_of, load_lines, warnings_of
+
+ORIGIN = ConfigOrigin("test.ini", 1, "attach-daemon", "web")
+INSTANCE = MasterSnapshot("a", 1, 2, 3, "/", ("/f.ini",), "running", 10**9, 2 * 10**9, 10**18)
+
+
+def view(name="web", state=None, history=None):
+    spec = DaemonSpec(name, Command(f'run "{name}"', ("run", name)), ORIGIN)
+    return DaemonSnapshot(spec, state or Down(0), history, DaemonRuntimeInfo())
+
+
+def render(page, *views):
+    for each in views:
+        page.add(each)
+    return page.finish(INSTANCE).decode()
+
+
+@pytest.mark.parametrize(
+    ("text", "kind", "host", "port"),
+    [
+        ("127.0.0.1:9191", "tcp", "127.0.0.1", 9191),
+        (":9191", "tcp", "0.0.0.0", 9191),
+        ("localhost:1", "tcp", "127.0.0.1", 1),
+        ("[::1]:65535", "tcp6", "::1", 65535),
+        ("/run/a:b.sock", "unix", "/run/a:b.sock", 0),
+        ("@name", "abstract", "name", 0),
+    ],
+)
+def test_addresses(text, kind, host, port):
+    assert parse_endpoint(text) == Endpoint(text, kind, host, port)
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        ("9191", "did you mean :9191"),
+        ("stats.sock", "none of HOST:PORT"),
+        ("", "none of HOST:PORT"),
+        ("/run/", "directory"),
+        ("@", "@ and a name"),
+        ("@" + "x" * 107, "@ and a name"),
+        ("example.org:80", "host that is no number"),
+        ("127.1:80", "host that is no number"),
+        ("127.0.0.256:80", "host that is no number"),
+        ("127.0.0.01:80", "host that is no number"),
+        ("[x]:80", "no IPv6 address"),
+        ("::1:80", "host that is no number"),
+        (":0", "port"),
+        (":65536", "port"),
+        (":http", "port"),
+    ],
+)
+def test_what_is_no_address_says_so(text, reason):
+    with pytest.raises(ValueError, match=reason):
+        parse_endpoint(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "mode"), [("660", 0o660), ("true", 0o666), ("", 0o666), ("false", None)]
+)
+def test_mode(text, mode):
+    assert parse_socket_mode(text) == mode
+
+
+def test_options():
+    spec = load_lines("stats-server = :1", "stats-http = 1", "stats-min = 1", "metrics = :2")
+    assert (spec.stats, spec.metrics) == (parse_endpoint(":1"), parse_endpoint(":2"))
+    assert (spec.stats_http, spec.stats_minified) == (True, True)
+
+
+def test_what_cannot_be_served_is_refused():
+    assert "jail" in str(errors_of("stats = :1", "namespace = /srv/root"))
+    assert "two addresses" in str(errors_of("stats = :1", "metrics = :1"))
+    assert len(errors_of("stats = 9191")) == 1
+
+
+def test_mode_without_statistics_does_nothing():
+    assert "runs no application" in str(warnings_of("chmod-socket = 660"))
+    assert not warnings_of("chmod-socket = 660", "stats = /run/s")
+
+
+@pytest.mark.parametrize("minified", [True, False])
+def test_page_is_json_whatever_the_names(minified):
+    page = JsonPage(minified=minified)
+    names = ['"daemons":[]', "tab\tü\udcff", "\\"]
+    told = json.loads(render(page, *map(view, names)))
+    assert [daemon["name"] for daemon in told["daemons"]] == names
+    assert told["daemons"][0]["cmd"] == f'run "{names[0]}"'
+    assert json.loads(render(page))["daemons"] == []
+
+
+@pytest.mark.parametrize("make", [lambda: JsonPage(minified=True), MetricsPage])
+def test_kept_parts_are_made_again_when_something_changes(make):
+    page, history = make(), DaemonHistory()
+    views = [view("a", Up(1, 5, 1, 77), history), view("b")]
+    first = render(page, *views)
+    assert render(page, *views) == first == render(make(), *views)
+    history.record(DaemonDied("a", 77, 3 << 8, 5, False, 7, False), 9)
+    assert render(page, *views) == render(make(), *views) != first
+    views[0] = view("a", Up(2, 5, 2, 78), history)
+    assert render(page, *views) == render(make(), *views)
+
+
+def test_a_restart_counts_when_it_has_happened():
+    history = DaemonHistory()
+    history.record(DaemonDied("web", 77, 9, 5, False, 7, False), 9)
+    told = json.loads(render(JsonPage(minified=True), view("web", Backoff(1, 1, 10), history)))
+    assert told["daemons"][0]["respawns"] == 0
+    told = json.loads(render(JsonPage(minified=True), view("web", Up(2, 5, 2, 78), history)))
+    assert told["daemons"][0]["respawns"] == 1
+
+
+def test_metrics():
+    history = DaemonHistory()
+    history.record(DaemonDied("web", 77, 9, 5, False, 7, False), 9)
+    text = render(MetricsPage(), view("web", Up(2, 10**9, 2, 78), history), view("b"))
+    lines = text.splitlines()
+    assert 'lowsuper_daemon_up{daemon="b"} 0' in lines
+    assert 'lowsuper_daemon_last_exit_code{daemon="web"} 137' in lines
+    assert 'lowsuper_daemon_start_time_seconds{daemon="web"} 999999999.000' in lines
+    assert escape_label('a"\\\n') == 'a\\"\\\\\\n'
+
+
+def test_legion_is_in_uwsgis_form():
+    lines = ["legion = l 10.0.0.1:1 3 aes-256-gcm:0123456789abcdef", "legion-node = l 10.0.0.2:1"]
+    (legion,) = load_lines(*lines, "legion-quorum = l 2").legions
+    nodes = (
+        messages.NodeInfo("a", 3, "uuid-a"),
+        messages.NodeInfo("b", 4, "uuid-b", lord=True, seen=5 * 10**9, scroll="of b"),
+    )
+    seen = messages.LegionStatus("l", "follower", "uuid-b", 2, 2, 0, nodes)
+    told = describe_legion(legion, seen, 6 * 10**9, 100 * 10**9)
+    assert told["members"] == [
+        {"name": "b", "uuid": "uuid-b", "valor": 4, "last_seen": 99, "scroll": "of b"}
+    ]
+    assert (told["i_am_the_lord"], told["lord_valor"], told["lord_uuid"]) == (0, 4, "uuid-b")
+    before = describe_legion(legion, None, 0, 0)
+    assert (before["uuid"], before["members"], before["votes"]) == ("", [], 0)
+    instance = INSTANCE.replace(legions=(told,))
+    page = JsonPage(minified=True)
+    page.add(view())
+    assert json.loads(page.finish(instance))["legions"] == [told]
+    text = MetricsPage().finish(instance).decode()
+    assert 'lowsuper_legion_lord{legion="l"} 0\n' in text
+    assert 'lowsuper_legion_votes{legion="l"} 2\n' in text
+    assert text.endswith("# EOF\n")

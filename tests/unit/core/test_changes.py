@@ -1,0 +1,44 @@
+"""What is refused of a configuration that was read again."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.reload.changes import reject_emptied_files
+from tests.support.config_world import CWD, MAIN, FakeEnvironment
+
+BEFORE = {
+    MAIN: "[uwsgi]\nini = more.ini\nini = spare.ini\nattach-daemon = one\n",
+    f"{CWD}/more.ini": "[uwsgi]\nattach-daemon = two\n",
+    f"{CWD}/spare.ini": "\n",
+}
+
+
+def again(**texts):
+    """Read the files, and once more with other texts."""
+    changed = BEFORE | {f"{CWD}/{name}.ini": text for name, text in texts.items()}
+    return reject_emptied_files(
+        FakeEnvironment(BEFORE).load("main.ini"), FakeEnvironment(changed).load("main.ini")
+    )
+
+
+@pytest.mark.parametrize("name", ["main", "more"])
+@pytest.mark.parametrize("text", ["", " \n\n"])
+def test_file_that_has_lost_its_text_is_named(name, text):
+    with pytest.raises(ConfigError) as caught:
+        again(**{name: text})
+    (problem,) = caught.value.problems
+    assert problem.origin.file == f"{CWD}/{name}.ini"
+    assert problem.reason == "is empty, so all that was in it would end"
+
+
+def test_file_that_was_empty_before_or_says_why_is_taken():
+    (one,) = again(more="; nothing more\n").daemons
+    assert one.name == "one"
+    assert len(again().daemons) == 2
+
+
+def test_new_file_may_be_empty():
+    main = BEFORE[MAIN].replace("spare", "new")
+    assert len(again(main=main, new="").daemons) == 2

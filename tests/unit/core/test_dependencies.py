@@ -1,0 +1,41 @@
+"""The order of daemons where there are very many of them, who all name each other."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+from lowsuper.core.events import Boot, Dispatch, SignalReceived, Start
+from lowsuper.core.master import ENDED, RUNNING
+from tests.unit.core.test_master import Play, config, daemon
+
+COUNT = 400
+MOST = 2.0  # seconds of processor time for all that happens to a group; it takes a tenth of that
+
+
+def run(action, names):
+    """Do it for one daemon after the other; return whom the last one has told something."""
+    began = time.process_time()
+    for name in names:
+        done = action(name)
+        # Not at the end: what is more than linear takes minutes.
+        assert time.process_time() - began < MOST, f"too slow, at {name}"
+    return [action for action in done if isinstance(action, Dispatch)]
+
+
+@pytest.mark.parametrize("key", ["wants", "requires", "after"])
+def test_group_that_waits_for_a_group_takes_no_time(key):
+    first = [f"a{number}" for number in range(COUNT)]
+    second = [f"b{number}" for number in range(COUNT)]
+    waiting = [daemon(name, **{key: tuple(first)}) for name in second]
+    play = Play(config(*waiting, *map(daemon, first)))
+    assert run(play.step, [Boot()]) == [Dispatch(name, Start()) for name in first]
+    assert run(play.settle, first) == [Dispatch(name, Start()) for name in second]
+    run(play.settle, second)
+    assert play.state.phase == RUNNING
+    # They end the other way round.
+    assert len(run(play.step, [SignalReceived(15)])) == COUNT
+    assert len(run(play.down, second)) == COUNT
+    run(play.down, first)
+    assert play.state.phase == ENDED

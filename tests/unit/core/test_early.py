@@ -1,0 +1,39 @@
+"""Which daemons may start before there is a master."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.core.early_start import SUPPORTED_FIELDS, refusal_reason, unsupported_fields
+from lowsuper.core.spec.model import DaemonSpec
+from tests.support.config_world import load_text
+
+DAEMON = "[daemon:a]\ncommand = x\nstart = early\n"
+
+
+def test_what_is_harmless_is_a_field():
+    assert set(DaemonSpec.__match_args__) >= SUPPORTED_FIELDS
+
+
+def test_daemon_with_an_identity_of_its_own_needs_nobody():
+    more = "uid = nobody\nnice = 3\nrlimit_core = 0\ntty = ttyS0\nrestart = never\n"
+    (daemon,) = load_text(DAEMON + more).daemons
+    assert list(unsupported_fields(daemon)) == []
+    assert refusal_reason(load_text(DAEMON)) == ""
+
+
+@pytest.mark.parametrize(
+    ("options", "why"),
+    [
+        ("exec-as-root = true", "hooks"),
+        ("uid = nobody", "another user"),
+        ("umask = 000", "umask"),
+        ("kill-domain = shim", "kill-domain"),
+    ],
+)
+def test_master_that_changes_what_daemons_get_comes_first(options, why):
+    assert why in refusal_reason(load_text(f"[lowsuper]\n{options}\n{DAEMON}"))
+
+
+def test_hook_at_the_end_is_in_nobodys_way():
+    assert refusal_reason(load_text(f"[lowsuper]\nexec-as-user-atexit = true\n{DAEMON}")) == ""

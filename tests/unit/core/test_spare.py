@@ -1,0 +1,56 @@
+"""For which daemons the next process is prepared."""
+
+from __future__ import annotations
+
+import pytest
+
+from lowsuper.core.daemon.states import DOWN, UNREADY, Down, Starting, Stopping, Up
+from lowsuper.core.spare_policy import MAX_SPARES, find_dependencies, stays_active, wants_spare
+from tests.support.config_world import load_text
+
+
+def wants(line="", run=3, *, is_awaited=False, others=0):
+    spec = load_text(f"[daemon:web]\ncommand = sleep 1000\n{line}\n").daemons[0]
+    return wants_spare(spec, run, has_dependents=is_awaited, spare_count=others)
+
+
+def test_one_that_had_to_be_restarted_or_is_awaited_gets_one():
+    assert wants()
+    assert not wants(run=2)
+    assert wants(run=2, is_awaited=True)
+
+
+def test_there_is_a_limit_to_those_that_nobody_asked_for():
+    assert not wants(others=MAX_SPARES)
+    assert wants("quick_restart = true", run=2, others=MAX_SPARES)
+    assert not wants("quick_restart = false")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "restart = never",
+        "type = oneshot",
+        "control = true",
+        "pidfile = /run/web.pid",
+        "ns_pid = true",
+        "every = 1h",
+        "listen = 127.0.0.1:80",
+        "credential = a:/etc/a",
+        "ready = fd:3",
+        "backoff = 1s..2s",
+    ],
+)
+def test_what_is_made_for_one_start_is_not_prepared(line):
+    assert not wants(f"{line}\nquick_restart = true")
+
+
+def test_those_are_awaited_that_others_need():
+    text = "".join(f"[daemon:{name}]\ncommand = sleep 1\n" for name in ("a", "b", "c"))
+    assert find_dependencies(load_text(f"{text}requires = a\nwants = b\n")) == {"a", "b"}
+
+
+def test_it_stays_for_as_long_as_the_daemon_is_to_run():
+    stopping = Stopping(1, 0, 0, 0, 1, 7, then=UNREADY)
+    assert all(map(stays_active, (Up(1, 0, 1, 7), Starting(2, 0, 1), stopping)))
+    assert not any(map(stays_active, (Down(), stopping.replace(then=DOWN))))

@@ -1,0 +1,90 @@
+"""All that is imported late can be imported in a jail, where nothing is imported any more."""
+
+from __future__ import annotations
+
+import sys
+
+from lowsuper.jail import preload
+from tests.unit.project.test_layers import EXTENSIONS, MODULES, foreign, own, read_imports
+
+ROOTS = ("master.process", "core.supervisor")
+NEVER_IN_A_JAIL = {
+    "core.reexec": "the new program is out of reach",
+    "core.base.serialize": "the same",
+    "linux.inherited_fds": "the same",
+    "log.handover": "the same",
+    "master.reexec": "the same",
+    "config": "files are read outside",
+    "config.read.files": "files are read outside",
+    "check.jail": "files are read outside",
+    "control.config_reader": "files are read outside",
+    "notify.send": "the process outside tells who has started it",
+    "control.permissions": "who asks is looked at outside",
+    "jail.control": "it is the process outside",
+    "control.socket": "it is the process outside",
+    "control.fifo": "it is the process outside",
+    "stats": "a configuration with a jail and statistics is refused",
+    "client": "a master is nobody's client",
+    "process.deadlines": "a configuration with a jail and a legion is refused",
+    "legion.master": "a configuration with a jail and a legion is refused",
+    "legion.process": "the same",
+    "master.legions": "the same",
+    "process.credentials": "a configuration with a jail and credentials is refused",
+    "log.tail": "control clients are served outside",
+    "log.process": "a configuration with a jail and such a log is refused",
+    "stats.server": "a configuration with a jail and statistics is refused",
+    "linux.statedir": "the runtime directory is found outside",
+    "jail.setns": "the process outside shares the namespaces",
+    "cgroup.limits": "limits of cgroups are refused where a jail hides the cgroups",
+}
+COMES_ALONG = {
+    "notify.probes": "with the attendance, for which it is wanted",
+    "linux.procfs": "for cgroups, which a jail with another root does not have",
+}
+BUILT_IN = {*sys.builtin_module_names, "_frozen_importlib"}
+NOT_ASKED = {
+    *("pwd", "grp"),  # `passwd.use_files` comes first
+    *("_json", "json"),  # `jsonline` calls for what it needs when it is imported itself
+}
+
+
+def reach(roots):
+    """Return the modules that are loaded with these, and those they import when called."""
+    loaded, late, at_once, outside = set(), set(), set(), set()
+    ahead = set(roots)
+    while ahead:
+        name = ahead.pop()
+        if name in loaded or name in EXTENSIONS:
+            continue
+        loaded.add(name)
+        imports = read_imports(name)
+        ahead |= own(imports["now"])
+        late |= own(imports["called"])
+        at_once |= modules(imports["now"])
+        outside |= modules(imports["called"])
+    return loaded, late - EXTENSIONS, outside - at_once
+
+
+def modules(imports):
+    return {text.rpartition(".")[0] or text for text in foreign(imports)}
+
+
+def test_everything_that_is_imported_late_is_preloaded():
+    listed = {name for names in preload.MODULES.values() for name in names}
+    ours = {name.removeprefix("lowsuper.") for name in listed if name.startswith("lowsuper.")}
+    assert ours <= MODULES.keys()
+    loaded, late, outside = reach({*ROOTS, *ours})
+    missing = {
+        name
+        for name in late - loaded
+        if name not in NEVER_IN_A_JAIL and name.partition(".")[0] not in NEVER_IN_A_JAIL
+    }
+    assert missing == set()
+    # What another need brings along is not there for a master without that need.
+    always = {name.removeprefix("lowsuper.") for name in preload.MODULES["master"]} & ours
+    loaded, late, _ = reach({*ROOTS, *always})
+    missing = {name for name in late - loaded - ours if name not in NEVER_IN_A_JAIL}
+    assert {
+        name for name in missing if name.partition(".")[0] not in NEVER_IN_A_JAIL
+    } == COMES_ALONG.keys()
+    assert outside - BUILT_IN - NOT_ASKED - listed == set()

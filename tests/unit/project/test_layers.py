@@ -1,0 +1,183 @@
+"""Imports point one way: a room knows only the rooms that stand before it.
+
+`ROOMS` is the architecture. What is imported for the type checker alone counts like all else.
+"""
+
+from __future__ import annotations
+
+import ast
+import functools
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[3] / "lowsuper"
+
+ROOMS = (
+    *("core", "config"),  # decide, and never touch the machine
+    "linux",  # touches it, and never decides
+    *("cgroup", "process", "pidfile", "log", "hooks", "notify", "timers", "network"),
+    *("legion", "control"),
+    *("stats", "jail", "check", "convert"),
+    *("master", "run", "init"),  # know all subjects
+    *("client", "ctl"),  # speak to a running master
+    *("importer", "cli", "__main__", "pytest_plugin"),
+)
+READS_FILES = "config.read.files"  # the one module of `config` that does
+EXTENSIONS = {"_native", "_record"}  # made of csrc/
+OWN_PROGRAMS = {"network.link_helper": "pyroute2", "linux.native": "lowsuper._native"}
+"""Who alone imports what is dear, or dangerous."""
+
+PURE = {
+    *("core", "config"),
+    *("control.protocol", "control.describe", "jail.lifecycle", "init.steps", "run.state_machine"),
+    *("pidfile.verify", "process.plan", "process.script", "stats.pages", "timers.decide"),
+    *(
+        "legion.step",
+        "legion.udp.receive",
+        "legion.udp.announce",
+        "legion.udp.election",
+        "legion.udp.states",
+        "legion.states",
+    ),
+    *("legion.udp.status", "legion.etcd.responses", "legion.etcd.election"),
+    *("legion.etcd.states", "legion.etcd.status"),
+}
+STDLIB_OF_PURE = {"_collections", "_signal", "collections"}
+STDLIB_OF_PURE_BY_MODULE = {
+    "core.base.bpf": {"struct"},
+    "config.read.formats": {"sys", "xml", "yaml"},
+    "config.read.blocks": {"re"},
+    "config.instance.network": {"ipaddress"},
+    "config.daemon.readiness": {"re"},
+    "core.spec.crontab": {"cronsim", "datetime"},
+    "core.base.jsonline": {"_json"},
+}
+STDLIB_OF_PURE_WHEN_CALLED = {"difflib", "json", "os.strerror"}  # where something is wrong already
+
+
+def module_of(path):
+    parts = path.relative_to(ROOT).with_suffix("").parts
+    return ".".join(parts[:-1] if len(parts) > 1 and parts[-1] == "__init__" else parts)
+
+
+MODULES = {module_of(path): path for path in sorted(ROOT.rglob("*.py"))}
+
+
+class Imports(ast.NodeVisitor):
+    """What a module imports: at once, when a function is called, and for types only."""
+
+    def __init__(self):
+        self.found = {"now": set(), "called": set(), "types": set()}
+        self.when = "now"
+
+    def visit_If(self, node):
+        if isinstance(node.test, ast.Name) and node.test.id == "TYPE_CHECKING":
+            self._visit_as("types", node.body)
+            self._visit_as(self.when, node.orelse)
+        else:
+            self.generic_visit(node)
+
+    def visit_FunctionDef(self, node):
+        self._visit_as("called" if self.when == "now" else self.when, node.body)
+
+    def visit_Import(self, node):
+        self.found[self.when].update(alias.name for alias in node.names)
+
+    def visit_ImportFrom(self, node):
+        assert node.level == 0, "imports are absolute"
+        self.found[self.when].update(f"{node.module}.{alias.name}" for alias in node.names)
+
+    def _visit_as(self, when, nodes):
+        before, self.when = self.when, when
+        for node in nodes:
+            self.visit(node)
+        self.when = before
+
+
+@functools.cache
+def read_imports(name):
+    visitor = Imports()
+    visitor.visit(ast.parse(MODULES[name].read_text(encoding="utf-8")))
+    return visitor.found
+
+
+def own(imports):
+    """The modules of ours among the imports."""
+    found = set()
+    for text in imports:
+        first, _, rest = text.partition(".")
+        if first != "lowsuper":
+            continue
+        while rest and rest not in MODULES and rest not in EXTENSIONS:
+            rest = rest.rpartition(".")[0]
+        found.add(rest or "__init__")
+    return found
+
+
+def foreign(imports):
+    return {text for text in imports if text.partition(".")[0] not in ("lowsuper", "__future__")}
+
+
+def room(name):
+    return name.partition(".")[0]
+
+
+def is_pure(name):
+    return name != READS_FILES and (name in PURE or room(name) in PURE)
+
+
+def reach(name, *kinds):
+    return own({text for kind in kinds for text in read_imports(name)[kind]}) - EXTENSIONS
+
+
+@pytest.mark.parametrize("name", sorted(MODULES.keys() - {"__init__"}))
+def test_module_imports_only_rooms_before_its_own(name):
+    place = ROOMS.index(room(name))
+    allowed = {"__init__", *ROOMS[: place + 1]}  # the package itself says its version
+    if name == READS_FILES:
+        allowed |= {"linux", "process", "check"}
+    after = reach(name, "now", "called", "types") - {name}
+    assert {target for target in after if room(target) not in allowed} == set()
+
+
+def test_every_room_has_its_place():
+    assert {room(name) for name in MODULES} - {"__init__"} == set(ROOMS)
+    assert {name for name in PURE if name not in MODULES and name not in ROOMS} == set()
+
+
+def test_imports_have_no_circle():
+    graph = {name: reach(name, "now", "called", "types") - {name} for name in MODULES}
+    for name, targets in graph.items():
+        seen, ahead = set(), set(targets)
+        while ahead:
+            target = ahead.pop()
+            seen.add(target)
+            ahead |= graph[target] - seen
+        assert name not in seen, f"{name} imports itself by way of others"
+
+
+@pytest.mark.parametrize("name", sorted(filter(is_pure, MODULES)))
+def test_pure_module_reaches_for_nothing_outside(name):
+    imports = read_imports(name)
+    allowed = STDLIB_OF_PURE | STDLIB_OF_PURE_BY_MODULE.get(name, set())
+    assert {text.partition(".")[0] for text in foreign(imports["now"])} <= allowed
+    lazy = {
+        text if text.startswith("os.") else text.partition(".")[0]
+        for text in foreign(imports["called"])
+    }
+    assert lazy <= STDLIB_OF_PURE_WHEN_CALLED | allowed
+
+
+@pytest.mark.parametrize(("owner", "what"), OWN_PROGRAMS.items())
+def test_what_is_dear_is_imported_in_one_place(owner, what):
+    users = {
+        name
+        for name in MODULES
+        if any(
+            f"{text}.".startswith(f"{what}.")
+            for k in ("now", "called")
+            for text in read_imports(name)[k]
+        )
+    }
+    assert users == {owner}

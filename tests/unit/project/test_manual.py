@@ -1,0 +1,176 @@
+"""The manual is complete, renders cleanly and agrees with the code."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from docutils.core import publish_doctree
+
+from lowsuper.config.daemon import keys
+from lowsuper.config.instance import options
+from lowsuper.core.daemon import backoff, transitions
+from lowsuper.core.spec.model import apply_defaults
+from lowsuper.log import streams
+from tests.support.config_world import load_text
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+def load_generator():
+    spec = importlib.util.spec_from_file_location("generate", ROOT / "docs" / "generate.py")
+    module = importlib.util.module_from_spec(spec)
+    spec.loader.exec_module(module)
+    return module
+
+
+GENERATOR = load_generator()
+ENTRIES = [
+    entry for page in GENERATOR.PAGES for entry in GENERATOR.read_entries(page, page.read_text())
+]
+SETTINGS = [entry for entry in ENTRIES if entry.scope in GENERATOR.TABLES]
+
+# Defaults that the code applies at run time to a field that is None.
+RUNTIME_DEFAULTS = {
+    "max_throttle": backoff.DEFAULT_MAX_DELAY,
+    "health_every": transitions.DEFAULT_HEALTH_INTERVAL,
+    "health_fails": transitions.DEFAULT_HEALTH_FAILS,
+    "log_backups": streams.DEFAULT_BACKUPS,
+}
+
+
+def settings_with(pattern):
+    """Return a test parameter (entry, captured text) for each entry that matches the pattern."""
+    found = [
+        pytest.param(entry, match[1], id=f"{entry.scope}:{entry.names[0]}")
+        for entry in SETTINGS
+        if (match := re.search(pattern, entry.body))
+    ]
+    assert found
+    return found
+
+
+def effective_config(entry, line):
+    """Load a configuration with one extra line in the section that the entry belongs to."""
+    sections = {
+        "option": "[lowsuper]\nwait-for-fs = /a\nwait-for-interface = lo\nlogto = /log\n"
+        "cron = 1 1 1 1 -1 true\n",
+        "daemon key": "[daemon:a]\ncommand = a | b\npidfile = /a.pid\n",
+        "machine key": "[machine]\nhostname = a\n",
+    }
+    if entry.page == "lowsuper-jail":
+        sections["option"] += "namespace = /jail\n"
+    elif entry.page == "lowsuper-cluster":
+        sections["option"] += "legion-mcast = jobs 225.1.1.1:9191 1 aes-256-gcm:secret\n"
+    sections[entry.scope] += line
+    return apply_defaults(load_text("\n".join(sections.values()))).replace(origins=(), notices=())
+
+
+def test_generated_files_are_up_to_date():
+    stale = [path.name for path, text in GENERATOR.generate().items() if path.read_text() != text]
+    assert not stale, "run python3 docs/generate.py"
+
+
+@pytest.mark.parametrize(
+    "page", [ROOT / "README.rst", *sorted(ROOT.glob("docs/*.rst"))], ids=lambda page: page.name
+)
+def test_page_is_sound_markup(page):
+    settings = {"halt_level": 2, "report_level": 2, "syntax_highlight": "none"}  # 2: warnings
+    publish_doctree(page.read_text(encoding="utf-8"), str(page), settings_overrides=settings)
+
+
+def test_every_test_that_the_page_on_security_names_is_there():
+    text = (ROOT / "docs" / "security.rst").read_text(encoding="utf-8")
+    named = re.findall(r"``(\w+/test_\w+\.py)(?:::(\w+))?``", text)
+    assert len(named) > 20
+    missing = [
+        (file, name)
+        for file, name in named
+        if f"def {name or 'test'}" not in (ROOT / "tests" / file).read_text(encoding="utf-8")
+    ]
+    assert missing == []
+
+
+def test_every_setting_is_described_exactly_once():
+    tables = {**GENERATOR.TABLES, "directive": options.READER_OPTIONS}
+    declared = [(scope, name) for scope, table in tables.items() for name in table]
+    described = [(entry.scope, name) for entry in ENTRIES for name in entry.names]
+    assert sorted(described) == sorted(declared)
+
+
+def test_every_type_is_defined_or_shows_a_format():
+    section = (
+        GENERATOR.INDEX_PAGE.read_text().partition("VALUE TYPES\n")[2].partition("SYNTAX\n")[0]
+    )
+    defined = re.findall(r"(?:^|, )\*([a-z]+)\*", section, re.MULTILINE)
+    for table in GENERATOR.TABLES.values():
+        for name, row in table.items():
+            assert row.value_type.lower() not in ("text", "value"), name
+            assert row.value_type in defined or re.search("[A-Z|]", row.value_type), name
+
+
+def test_every_setting_states_its_default():
+    pattern = r"Default:|No effect:|key is required"
+    assert [entry.names for entry in SETTINGS if not re.search(pattern, entry.body)] == []
+
+
+@pytest.mark.parametrize(("entry", "default"), settings_with(r"Default:\s\*\*(.+?)\*\*"))
+def test_documented_default_is_the_actual_default(entry, default):
+    name = entry.names[0]
+    if name in RUNTIME_DEFAULTS:
+        assert keys.NAMES[name].parse(default) == RUNTIME_DEFAULTS[name]
+    else:
+        assert effective_config(entry, f"{name} = {default}") == effective_config(entry, "")
+
+
+@pytest.mark.parametrize(("entry", "line"), settings_with(r"Example: ``(.+?)``"))
+def test_example_is_valid(entry, line):
+    name, _, value = line.partition(" = ")
+    assert name in entry.names
+    if entry.scope == "option":
+        assert effective_config(entry, line) != effective_config(entry, "")
+    else:
+        GENERATOR.TABLES[entry.scope][name].parse(value.replace("%%", "%"))
+
+
+def test_referenced_manual_pages_exist():
+    for page in ROOT.glob("docs/*.rst"):
+        for name, section in re.findall(r"\*\*(lowsuper[\w.-]*)\*\*\\\((\d)\)", page.read_text()):
+            assert (ROOT / "docs" / f"{name}.{section}.rst").exists(), page.name
+
+
+def test_reference_pages_stay_short():
+    assert [page.name for page in GENERATOR.PAGES if page.stat().st_size > 35_000] == []
+
+
+@pytest.mark.parametrize(
+    ("page", "name"), [("README.rst", "quickstart"), ("docs/machines.rst", "appliance")]
+)
+def test_page_shows_the_example(page, name):
+    lines = (ROOT / "lowsuper" / "examples" / f"{name}.ini").read_text().splitlines()
+    settings = [f"    {line}" for line in lines if line and not line.startswith(";")]
+    shown = (ROOT / page).read_text(encoding="utf-8").splitlines()
+    assert "\n".join(settings) in "\n".join(filter(None, shown))
+
+
+def test_manual_page_prints_without_complaints(tmp_path):
+    """In 80 columns, as man(1) sees it after the build."""
+    if shutil.which("man") is None:
+        pytest.skip("needs: man")
+    for source in sorted((ROOT / "docs").glob("*.[0-9].rst")):
+        page = tmp_path / source.stem
+        command = [sys.executable, "-m", "docutils", "--writer=manpage", source, page]
+        subprocess.run(command, check=True)
+        subprocess.run([sys.executable, ROOT / "docs" / "manpage.py", page], check=True)
+        env = {**os.environ, "MANWIDTH": "80", "MANPAGER": "cat", "LC_ALL": "C.UTF-8"}
+        done = subprocess.run(
+            ["man", "-l", page], env=env, capture_output=True, text=True, check=False
+        )
+        assert (done.returncode, done.stderr) == (0, "")
+        assert not re.search("[\u2502\u2010]", done.stdout), "a rule, or a word that is divided"

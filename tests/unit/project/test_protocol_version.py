@@ -1,0 +1,30 @@
+"""Masters talk to the roles that an earlier release has started: see `lowsuper reexec`."""
+
+from __future__ import annotations
+
+import re
+from hashlib import sha256
+from pathlib import Path
+
+HEADERS = Path(__file__).resolve().parents[3] / "csrc" / "protocol"
+SPOKEN = (
+    *("enum lowsuper_op", "struct lowsuper_message", "enum lowsuper_guard_op"),
+    *("enum lowsuper_guard_flag", "struct lowsuper_guard_msg", "enum lowsuper_tee_limits"),
+    *("enum lowsuper_tee_op", "struct lowsuper_tee_msg", "struct lowsuper_ring"),
+    *("enum lowsuper_log_op", "struct lowsuper_log_msg", "struct lowsuper_tee_loss"),
+    *("enum lowsuper_init_op", "struct lowsuper_init_message"),
+)
+KNOWN = {1: "080a8df82aa7"}
+
+
+def test_what_is_said_to_the_roles_has_a_number():
+    """A new word at the end of an enum is no reason for another one; a changed form is."""
+    text = "".join(path.read_text() for path in HEADERS.glob("*.h"))
+    text = re.sub(r"/\*.*?\*/", "", text, flags=re.DOTALL)
+    spoken = [re.search(rf"{each} {{.*?}};", text, re.DOTALL)[0] for each in SPOKEN]
+    digest = sha256(" ".join("".join(spoken).split()).encode()).hexdigest()[:12]
+    tongue = int(re.search(r"LOWSUPER_PROTOCOL_VERSION = (\d+)", text)[1])
+    assert KNOWN.get(tongue) == digest, (
+        "the messages of the roles are others: if older roles would not understand them, raise "
+        "LOWSUPER_PROTOCOL_VERSION; then note the new digest here"
+    )
