@@ -26,6 +26,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+if not __package__:  # run as a script
+    sys.path[0] = str(Path(__file__).resolve().parents[2])
+
 from tests.support.control import Client, socket_of
 from tests.support.masters import DEADLINE, Master, Masters, is_alive, need
 

@@ -33,6 +33,9 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
+if not __package__:  # run as a script
+    sys.path[0] = str(Path(__file__).resolve().parents[2])
+
 from lowsuper.core.base.units import SECOND, parse_duration
 from lowsuper.linux import native
 from tests.integration.combinations import plan, runner
@@ -502,10 +505,10 @@ def run_faults(first_seed: int, seconds: float) -> bool:
                 print(f"seed {seed}: {error}", traceback.format_exc(), flush=True)  # noqa: T201
             else:
                 took = time.monotonic() - begun
-                said = f"all was well, {took:.0f} s; once it took {rest:.1f} s: {last}"
+                said = f"ok, {took:.0f} s; slowest recovery {rest:.1f} s: {last}"
                 print(f"seed {seed}: {said}", flush=True)  # noqa: T201
             seed += 1
-    print(f"{seed - first_seed} lives, {problems} with something wrong")  # noqa: T201
+    print(f"{seed - first_seed} seeds, {problems} with a violation")  # noqa: T201
     return bool(problems)
 
 

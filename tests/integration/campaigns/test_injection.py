@@ -1,4 +1,4 @@
-"""A master bears each error of the kernel: it tells, tries again or gives up, and goes on."""
+"""The master reports an injected system call error and keeps running."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ KNOWN = (
     Injection("read", "EIO", 61),  # what that process has read
 )
 
-OF_A_START = (
+STARTUP_CALLS = (
     "epoll_ctl",
     "flock",
     "inotify_add_watch",
@@ -35,12 +35,12 @@ OF_A_START = (
 
 
 @pytest.mark.parametrize("injection", KNOWN, ids=str)
-def test_master_bears(tmp_path, injection):
+def test_master_survives_known_error(tmp_path, injection):
     assert try_one(tmp_path, injection) == ""
 
 
-def test_master_bears_errors_that_a_seed_names(tmp_path):
-    """`injection.py` tries as many as one likes, and any of them again."""
+def test_master_survives_random_errors(tmp_path):
+    """`injection.py` runs more cases and replays a failure."""
     source = random.Random(SEED)
     for number in range(COUNT):
         call = source.choice(sorted(ERRORS))
@@ -49,27 +49,27 @@ def test_master_bears_errors_that_a_seed_names(tmp_path):
         assert try_one(tmp_path / str(number), injection) == ""
 
 
-def test_start_that_meets_an_error_is_refused_or_comes_up(tmp_path):
+def test_error_at_startup_is_reported_or_survived(tmp_path):
     source = random.Random(SEED)
     for number in range(COUNT):
-        call = source.choice(OF_A_START)
+        call = source.choice(STARTUP_CALLS)
         injection = Injection(call, source.choice(ERRORS[call]), source.randint(1, 8))
         (tmp_path / str(number)).mkdir()
         assert try_one(tmp_path / str(number), injection, at_start=True) == ""
 
 
-def test_loop_that_fails_is_another_one(masters):
-    """A few times a minute; then it is the end, in order."""
+def test_failed_event_loop_causes_a_reexec(masters):
+    """After three recoveries within a minute, the master shuts down cleanly."""
     master = masters.start(TEXT.format(0).rpartition("attach")[0])
     tracer = Trace(master, masters.directory / "trace", Injection("epoll_wait", "ENOMEM", "1..4"))
     master.signal(signal.SIGUSR1)
     for _ in range(3):
         master.wait_line("the event loop has failed: OSError")
-        master.wait_line("reexec: this is lowsuper .*; its daemons run on")
-    master.wait_line("it has failed 3 times in a minute")
+        master.wait_line("reexec: now running lowsuper")
+    master.wait_line("failed 3 times")
     master.wait_line("stopping 3 daemons")
     assert master.wait() == 125
-    assert master.has_said("everything has ended")
+    assert master.has_said("shutdown complete")
     assert master.text.count(": started, pid ") == 3
     tracer.read()
     find_leftovers(master, masters.directory)

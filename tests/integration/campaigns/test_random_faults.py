@@ -1,4 +1,4 @@
-"""A master of thirty daemons outlives what can happen to it: see `life`, which plays longer."""
+"""A master of thirty daemons survives random faults. `life.py` runs a longer campaign."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ SCENARIO_TIMEOUT = 600
 
 _UNSHARE = ("unshare", "--pid", "--kill-child", "--mount-proc", "--net")
 # The shell remains as process 1 and reaps orphans.
-_INIT = 'echo 0 >"$1" && "$2" -m combinations.scenario; exit $?'
+_INIT = 'echo 0 >"$1" && "$2" -m tests.integration.combinations.scenario; exit $?'
 
 
 def install_previous(directory: Path, cache: Path) -> Path:
@@ -75,7 +75,7 @@ class Campaign:
                 process = subprocess.run(
                     [*_UNSHARE, "sh", "-c", _INIT, "init", cgroup, sys.executable],
                     input=json.dumps({"scenario": scenario, "base": base, **self._settings}),
-                    cwd=Path(__file__).parents[1],
+                    cwd=Path(__file__).parents[3],
                     capture_output=True,
                     text=True,
                     timeout=SCENARIO_TIMEOUT,
