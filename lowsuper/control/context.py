@@ -48,7 +48,7 @@ if TYPE_CHECKING:
             """The daemon runner."""
 
         @property
-        def chronicles(self) -> Mapping[str, DaemonHistory]:
+        def histories(self) -> Mapping[str, DaemonHistory]:
             """The history of each daemon, by name."""
 
         @property

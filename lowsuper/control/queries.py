@@ -93,7 +93,7 @@ class QueryHandler:
     def starts(self, request: ControlRequest, _connection: ClientConnection) -> ResponseJob:
         """Respond with the timing of each selected daemon's first start."""
         names = yield from self._context.resolve(request.names or ("*",))
-        histories, comma = self._master.chronicles, ""
+        histories, comma = self._master.histories, ""
         yield b'{"schema":1,"ok":true,"daemons":['
         for name in names:
             spec = self._supervisor.specs.get(name)
@@ -114,7 +114,7 @@ class QueryHandler:
             raise RequestError(FAILED, f"{name} was reconfigured during the request; try again")
         master, state = self._supervisor.master, self._supervisor.states[name]
         waiting = self._find_waiting().get(name)
-        history = self._master.chronicles.get(name)
+        history = self._master.histories.get(name)
         now, wall_time = monotonic_ns(), time()
         notes = [] if history is None else list(history.events)
         failure = None if history is None else describe.failure_text(history.failure)
@@ -251,7 +251,7 @@ class QueryHandler:
             missing=waiting or (),
         )
         state = self._supervisor.states[name]
-        return describe.describe_daemon(spec, state, self._master.chronicles.get(name), info)
+        return describe.describe_daemon(spec, state, self._master.histories.get(name), info)
 
     def _trigger_info(self, name: str, spec: DaemonSpec) -> DaemonRuntimeInfo:
         """Return a daemon's next scheduled run and whether socket activation is enabled."""

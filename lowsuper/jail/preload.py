@@ -29,6 +29,7 @@ MODULES = {
         "lowsuper.log.tail",
         "lowsuper.log.tee",
         "lowsuper.log.terminal",
+        "lowsuper.master.main_loop",
         "lowsuper.master.process",
         "lowsuper.master.release",
         "lowsuper.process.auxiliary",
@@ -54,7 +55,7 @@ MODULES = {
     "envfile": ("lowsuper.process.envfile",),
     "listen": ("lowsuper.process.listen",),
     "demand": ("lowsuper.process.activation",),
-    "attendance": (
+    "monitoring": (
         "lowsuper.notify.command",
         "lowsuper.notify.readiness",
         "lowsuper.notify.sockets",
@@ -83,7 +84,7 @@ def list_modules(spec: MasterSpec) -> list[str]:
         "envfile": any(each.envfile for each in daemons),
         "listen": any(each.listen for each in daemons),
         "demand": any(each.start == ON_DEMAND for each in daemons),
-        "attendance": any(map(needs_monitoring, daemons)),
+        "monitoring": any(map(needs_monitoring, daemons)),
         "http": any("http" in _probe_types(each) for each in daemons),
         "output": any("log" in _probe_types(each) for each in daemons),
         "hooks": spec.hooks,

@@ -117,7 +117,7 @@ class Listener:
             raise KernelError(option, errno, endpoint.text, advice) from None
         _open[self._key] = self
 
-    def hand_over(self) -> SavedListener:
+    def save_state(self) -> SavedListener:
         """Return the descriptors and file identity to save for a re-exec."""
         return InheritedFd(self.fd), InheritedFd(self._dir_fd), *self._file_id
 
@@ -269,7 +269,7 @@ def save_state() -> dict[str, SavedListener]:
         key: (InheritedFd(fd), InheritedFd(dir_fd), device, inode)
         for key, (fd, dir_fd, device, inode) in _unclaimed.items()
     }
-    return unclaimed | {key: listener.hand_over() for key, listener in _open.items()}
+    return unclaimed | {key: listener.save_state() for key, listener in _open.items()}
 
 
 def prebind(option: str, endpoint: Endpoint, backlog: int) -> None:

@@ -26,6 +26,7 @@ from lowsuper.linux.loop import format_traceback
 from lowsuper.log.master import MasterLog
 from lowsuper.master import background, release
 from lowsuper.master.config_loader import ConfigLoader
+from lowsuper.master.effects import MasterEffects
 from lowsuper.master.process import MasterProcess
 from lowsuper.process.plan import SpawnLimit
 
@@ -62,7 +63,7 @@ class MasterRestorer:
             limits=tuple(SpawnLimit(*each) for each in saved["limits"]),
         )
         master.config.dropped, master.recoveries = saved["dropped"], saved["rescues"]
-        self.supervisor = Supervisor(spec, master)
+        self.supervisor = Supervisor(spec, MasterEffects(master))
         self.supervisor.resume(snapshot.master, snapshot.daemons)
         master.bind(self.supervisor)
 

@@ -18,6 +18,7 @@ from lowsuper.core.spec import command, hook, jail, legion, machine, model, valu
 from lowsuper.linux import passwd
 from lowsuper.linux.inherited_fds import set_inheritable
 from lowsuper.master import state_file
+from lowsuper.master.main_loop import MainLoop
 from lowsuper.master.reexec import DRY_RUN_SUCCESS
 from lowsuper.master.restore import MasterRestorer
 
@@ -61,7 +62,7 @@ def main(variable: str, restore_channel: RestoreChannel) -> int:
     master, instance_lock = restorer.master, restorer.instance_lock
     del snapshot, restorer  # the state is large
     try:
-        return master.run()
+        return MainLoop(master).run()
     finally:
         master.log.drain()
         instance_lock.close()

@@ -165,6 +165,8 @@ def _supervise(
     """Run a master in this process and return its exit code."""
     from lowsuper.core.events import Boot
     from lowsuper.core.supervisor import Supervisor
+    from lowsuper.master.effects import MasterEffects
+    from lowsuper.master.main_loop import MainLoop
     from lowsuper.master.process import MasterProcess
 
     master = MasterProcess(
@@ -178,13 +180,13 @@ def _supervise(
     )
     master.initialize(spec, None if controller is None else controller.early)
     prepared()
-    supervisor = Supervisor(spec, master)
+    supervisor = Supervisor(spec, MasterEffects(master))
     if controller is not None:
         controller.attach(master, supervisor, -1 if isinstance(files, ConfigLoader) else files.fd)
     supervisor.post(Boot())
     master.bind(supervisor)
     master.subsystems.start(spec)
-    return master.run()
+    return MainLoop(master).run()
 
 
 def _open_log(spec: MasterSpec, background: str | None) -> MasterLog:

@@ -212,7 +212,7 @@ class RunnerChannel:
 
     def _was_started_here(self, name: str) -> bool:
         """Return whether this run started the daemon, rather than adopting it."""
-        history = self._master.chronicles.get(name)
+        history = self._master.histories.get(name)
         return history is None or not any(
             isinstance(note, DaemonAdopted) and note.age > at - self._started_at
             for at, note in history.events
@@ -301,7 +301,7 @@ class RunnerChannel:
         state, spec = self._supervisor.states[name], self._supervisor.specs[name]
         if isinstance(state, Finished):
             return True
-        history = self._master.chronicles.get(name)
+        history = self._master.histories.get(name)
         if history is None or spec.max_restarts is not None:
             return False
         return history.restarts > 0 or history.failure is not None
@@ -347,7 +347,7 @@ class RunnerChannel:
         report = [messages.describe_state(state, now)]
         if waiting:
             report = [describe.explain_next_action(spec, state, now, waiting=True, held=False)]
-        history = self._master.chronicles.get(name)
+        history = self._master.histories.get(name)
         if history is not None:
             last = history.exit
             if last is not None and last.status is not None:

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
             """Return the CLOCK_REALTIME time of a daemon's next run, or None if unscheduled."""
 
         @property
-        def chronicles(self) -> Mapping[str, DaemonHistory]:
+        def histories(self) -> Mapping[str, DaemonHistory]:
             """The history of each daemon, by name."""
 
         @property
@@ -381,7 +381,7 @@ class StatsServer:
                 master.runs.status_of(name),
                 next_run=master.next_run(name),
             )
-            page.add(DaemonSnapshot(spec, state, master.chronicles.get(name), info))
+            page.add(DaemonSnapshot(spec, state, master.histories.get(name), info))
             if number % BATCH_SIZE == BATCH_SIZE - 1:
                 yield None
         master_state, master_spec = supervisor.master, supervisor.spec

@@ -42,8 +42,8 @@ class StubSupervisor:
         self.master = MasterState(phase="running")
         self.posted: list[object] = []
         self.runs = self  # also acts as the daemon runner
-        self.chronicles = {name: DaemonHistory() for name in self.specs}
-        for name, history in self.chronicles.items():
+        self.histories = {name: DaemonHistory() for name in self.specs}
+        for name, history in self.histories.items():
             pid = self.states[name].pid
             history.record(DaemonStarted(name, pid, 0, 0, "cgroup"), time.monotonic_ns())
 

@@ -7,7 +7,7 @@ import sys
 from lowsuper.jail import preload
 from tests.unit.project.test_layers import EXTENSIONS, MODULES, foreign, own, read_imports
 
-ROOTS = ("master.process", "core.supervisor")
+ROOTS = ("master.process", "master.main_loop", "core.supervisor")
 NEVER_IN_A_JAIL = {
     "core.reexec": "the new program is out of reach",
     "core.base.serialize": "the same",

@@ -1,0 +1,150 @@
+"""Performs the actions of the state machines by calling the master's components."""
+
+from __future__ import annotations
+
+from time import monotonic_ns
+
+from lowsuper.core.events import (
+    DropPrivileges,
+    KillProcesses,
+    LoadConfig,
+)
+from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
+from lowsuper.linux.loop import format_traceback
+from lowsuper.master.configure import preload_before_drop
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from lowsuper.core.base.units import Ns
+    from lowsuper.core.events import DaemonAction, MasterAction
+    from lowsuper.core.reload.changes import ConfigDiff
+    from lowsuper.core.spec.hook import Hook
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.master.process import MasterProcess
+
+KILL_RETRY_DELAY = 100_000_000  # after a failed attempt to kill a daemon
+
+
+class FatalMasterError(BaseException):
+    """Stops the master. Derives from BaseException to bypass the handlers that log and continue."""
+
+    def __init__(self, cause: Exception) -> None:
+        self.cause = cause
+
+
+class MasterEffects:
+    """Implements `core.supervisor.Effects` for a real master."""
+
+    def __init__(self, master: MasterProcess) -> None:
+        self._master = master
+        self.runs = master.runs
+        self.on_state_changed = master.on_state_changed
+        self.log_event, self.log_stats = master.report.log_event, master.report.log_states
+        self.cancel_load = master.reloader.cancel
+
+    def now(self) -> Ns:
+        """Return CLOCK_MONOTONIC in nanoseconds."""
+        return monotonic_ns()
+
+    def on_action_failed(
+        self, name: str | None, action: DaemonAction | MasterAction, error: Exception
+    ) -> None:
+        """Handle an unexpected error in a daemon's action, or the master's if `name` is None."""
+        if isinstance(action, DropPrivileges):
+            raise FatalMasterError(error)
+        subject = f"{name or 'master'}: {type(action).__name__}"
+        line = f"{subject}: internal error; continuing: {format_traceback(error)}"
+        self._master.log_line(line)
+        if isinstance(action, LoadConfig) and self._master.request_handler is not None:
+            # Clients are waiting for the result.
+            self._master.request_handler.on_loaded(None, None, [line])
+        if name is not None and isinstance(action, KillProcesses):
+            run, at = action.run, self.now() + KILL_RETRY_DELAY
+            self._master.loop.set_timer(f"kill\0{name}", at, lambda: self.runs.kill(name, run))
+
+    def rename(self, name: str, new: str) -> None:
+        """Move a daemon's current run to a new name, along with the run's history."""
+        self.runs.rename(name, new)
+        self._master.report.split_history(name, new)
+
+    def on_daemon_removed(self, name: str) -> None:
+        """Discard the history of a removed daemon, and notify the request handler."""
+        self._master.report.forget(name)
+        if self._master.request_handler is not None:
+            self._master.request_handler.on_daemon_removed(name)
+
+    def run_hook(self, hook: Hook) -> None:
+        """Start a hook. Its result is posted as an event."""
+        runtime, action = self._master.runtime, hook.action
+        if isinstance(action, ChangeDirectory | SetVariable):
+            self._master.hook_ended(runtime.exec_context.apply_hook(action))
+            self.runs.invalidate_plans()
+        else:
+            runtime.reap()  # so that a hook that checks for processes sees no zombies
+            runtime.hooks.run(hook, runtime.exec_context.environment)
+
+    def kill_hook(self) -> None:
+        """Send SIGKILL to the running hook. A result is posted even if the hook survives."""
+        self._master.runtime.hooks.kill()
+
+    def load_config(self, *, incremental: bool) -> None:
+        """Start reading the configuration for `reload` or `apply`."""
+        supervisor = self._master.supervisor
+        self._master.reloader.start(supervisor.spec, supervisor.specs, applies=incremental)
+
+    def activate_config(self, spec: MasterSpec, diff: ConfigDiff) -> Iterator[None]:
+        """Apply a new configuration in short steps, yielding to the event loop between them."""
+        attempt = self._master.runtime.attempt  # a failed step must not prevent the other steps
+        if self._master.request_handler is not None:
+            self._master.request_handler.on_loaded(spec, diff, self._master.reloader.messages)
+            yield
+        attempt(lambda: self._master.config.apply(spec))
+        yield
+        attempt(lambda: self._master.config.configure_logs(spec))
+        yield
+        attempt(lambda: self._master.interfaces.configure(spec))
+        self._master.subsystems.configure(spec)
+
+    def write_pidfiles(self, spec: MasterSpec, dropped: bool) -> None:
+        """Write the master's pidfiles that are due before or after the privilege drop."""
+        self._master.interfaces.write_pidfiles(
+            (spec.pidfile2,) if dropped else (spec.pidfile, spec.safe_pidfile)
+        )
+
+    def drop_privileges(self, spec: MasterSpec) -> None:
+        """Switch permanently to the configured user and capabilities."""
+        self._prepare_for_clients()
+        preload_before_drop(
+            reads_config=self._master.jail_channel is None,
+            has_control_socket=self._master.interfaces.has_control_socket,
+        )
+        self._master.config.drop_privileges(spec)
+
+    def reopen_logs(self, rotate: bool) -> None:
+        """Reopen or rotate the master's log file and the logger's files."""
+        self._master.logs.reopen(rotate=rotate)
+
+    def select_fifo(self, slot: int) -> None:
+        """Switch to the master FIFO in the given slot."""
+        self._master.interfaces.select_fifo(slot)
+
+    def _prepare_for_clients(self) -> None:
+        """Open the control socket and load the histories, both deferred during startup."""
+        self._master.interfaces.open_control_socket()
+        self._master.report.histories  # noqa: B018  # imports the history module
+
+    def announce_ready(self) -> None:
+        """Notify the waiting parent process that startup is complete."""
+        from lowsuper.master.release import finish_startup
+
+        finish_startup()
+        # The notified process may immediately send a request or read the log.
+        self._prepare_for_clients()
+        self._master.log.flush()
+        self._master.on_started()
+
+    def finish(self, code: int) -> None:
+        """Exit with this code once all queued events have been processed."""
+        self._master.exit_code = code

@@ -1,0 +1,103 @@
+"""The master's main loop, and the order in which its components are closed."""
+
+from __future__ import annotations
+
+from time import monotonic_ns
+
+from lowsuper.core.master import is_replacing
+from lowsuper.core.pacing import EventPacer
+from lowsuper.master.effects import FatalMasterError
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.master.process import MasterProcess
+
+EXIT_FAILED = 125
+PHASES = {"running": "ready", "ended": "stopping"}  # names reported to the service manager
+
+
+class MainLoop:
+    """Alternates between waiting for input and processing queued events."""
+
+    def __init__(self, master: MasterProcess) -> None:
+        self._master, self._supervisor = master, master.supervisor
+        self._pacer = EventPacer()
+
+    def run(self) -> int:
+        """Run the event loop until the master has stopped, and return the exit code.
+
+        Raises:
+            LowsuperError: Dropping privileges failed. All resources have been released.
+        """
+        supervisor = self._supervisor
+        self._master.runtime.recover = self._master.recover
+        try:
+            self._process_events()
+            self._master.runtime.attempt(self._master.interfaces.open_control_socket)
+            self._finish_iteration()
+            while self._master.exit_code is None or not supervisor.is_drained:
+                self._run_iteration()
+        except FatalMasterError as fatal:
+            self._close(EXIT_FAILED)
+            raise fatal.cause from None
+        code = self._master.exit_code or (EXIT_FAILED if self._master.runtime.failures else 0)
+        self._close(code)
+        return code
+
+    def _run_iteration(self) -> None:
+        self._master.runtime.run_iteration(self._process_events, sleeps=self._supervisor.is_drained)
+        self._process_events()  # handles leftover events even if no callback ran
+        self._finish_iteration()
+
+    def _process_events(self) -> None:
+        """Process queued events within this iteration's time budget.
+
+        The budget keeps the master responsive while it starts thousands of daemons.
+        """
+        # No budget with legions: the agent must learn of daemons that are about to start.
+        deadline = (
+            self._pacer.deadline(monotonic_ns())
+            if self._master.subsystems.legions is None
+            else None
+        )
+        self._master.runtime.attempt(lambda: self._supervisor.process_events(deadline))
+
+    def _finish_iteration(self) -> None:
+        """Do an iteration's deferred work, such as releasing runs and flushing the log."""
+        attempt, supervisor = self._master.runtime.attempt, self._supervisor
+        self._pacer.end_iteration(
+            monotonic_ns(),
+            is_drained=supervisor.is_drained,
+            posted=supervisor.posted,
+            daemons=len(supervisor.states),
+        )
+        self._master.loop.max_timers = self._pacer.max_timers
+        if supervisor.is_drained:  # queued events may still refer to finished runs
+            if self._master.observer is not None:
+                attempt(self._master.observer)
+            attempt(self._master.runs.table.release_batch)
+            if not is_replacing(supervisor.master):
+                self._master.runs.table.reserve.release()
+        phase = self._supervisor.master.phase
+        if not self._supervisor.master.loading:  # otherwise keep the "reloading" status
+            attempt(lambda: self._master.interfaces.notify_status(PHASES.get(phase, phase)))
+        self._master.subsystems.finish_iteration()
+        attempt(self._master.logs.flush)
+
+    def _close(self, code: int) -> None:
+        attempt = self._master.runtime.attempt
+        self._master.subsystems.close(self._run_iteration)
+        if self._master.reexec is not None:
+            attempt(self._master.reexec.close)
+        attempt(self._master.runs.close)
+        self._master.interfaces.remove_files()
+        self._master.subsystems.close_stats()
+        state = self._supervisor.master
+        # Stop the tee first, because it runs in a cgroup that is removed next.
+        attempt(lambda: self._master.logs.stop_tee(state.stop_requested + state.forced_stop))
+        attempt(self._master.domains.close)
+        if self._master.jail_channel is not None:
+            self._master.jail_channel.server = None
+        self._master.interfaces.close(code)
+        attempt(self._master.logs.close)
+        self._master.runtime.close()
