@@ -8,6 +8,7 @@ from lowsuper.check.timing import timing_warnings
 from lowsuper.config.advice.diagnostics import format_json, format_problem
 from lowsuper.config.advice.ignored import DAEMON_ADVICE, NO_DAEMON
 from lowsuper.config.read.arguments import COMMAND_LINE
+from lowsuper.config.read.expand import EXEC_ADVICE
 from lowsuper.core.base.errors import (
     EXIT_CONFIG,
     EXIT_INTERNAL_ERROR,
@@ -131,7 +132,7 @@ def _add_no_daemon_error(
     others = [each for each in problems if each not in existing]
     if existing:
         return [*others, existing[0].replace(is_error=True)]
-    if any(problem.is_error or problem.advice == "use --exec" for problem in problems):
+    if any(problem.is_error or problem.advice == EXEC_ADVICE for problem in problems):
         return others  # the part that could not be read may define daemons
     origin = ConfigOrigin(spec.files[0] if spec.files else "command line", 0, "", "")
     return [*others, ConfigProblem(origin, NO_DAEMON, advice=DAEMON_ADVICE)]

@@ -76,6 +76,8 @@ def signal(call: Invocation) -> int:
 
 def _find_signal(operands: list[str]) -> tuple[str, list[str]]:
     """Split the operands into the signal (first or last operand) and the daemon names."""
+    if not operands:
+        raise UsageError("signal: missing signal name")
     for signal_name, names in ((operands[0], operands[1:]), (operands[-1], operands[:-1])):
         try:
             _require_signal(signal_name)

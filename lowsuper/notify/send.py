@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import _socket
 import os
+import sys
 from errno import EAGAIN, EINVAL, ENOBUFS
 
 from lowsuper.core.base.errors import KernelError
@@ -213,7 +214,7 @@ class NotifyRelay:
             except BlockingIOError:
                 return
             senders = [data[:4] for _, kind, data in ancillary if kind == SCM_CREDENTIALS]
-            if [int.from_bytes(sender, "little") for sender in senders] == [self._pid]:
+            if [int.from_bytes(sender, sys.byteorder) for sender in senders] == [self._pid]:
                 self._outbox.send(text)
 
     def close(self, code: int) -> None:

@@ -10,13 +10,13 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.core.base.units import SIGCONT
 from lowsuper.linux.pidfd import stopped_child
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-SIGCONT = 18
 GUARD = "lowsuper-guard"
 _HELPERS = ("child", "spare", "shim", "nsinit", "guard", "logger", "tee")
 _WORKERS = ("legion", "worker", "http", "match")

@@ -31,7 +31,8 @@ def format_location(origin: ConfigOrigin) -> str:
 def redacted_value(origin: ConfigOrigin) -> str:
     """Return an option's value for display, with any legion secret redacted."""
     # The key may come from a file, the command line or the environment.
-    name = origin.key.lstrip("-").lower().replace("_", "-").removeprefix("uwsgi-")
+    name = origin.key.lstrip("-").lower().replace("_", "-")
+    name = name.removeprefix("uwsgi-").removeprefix("lowsuper-")
     if not name.startswith("legion"):
         return origin.value
     from lowsuper.config.instance.legion import redact

@@ -290,7 +290,7 @@ class LegionBuilder:
     def _set_file(self, name: str, rest: str, option: Option) -> None:
         if not rest.startswith("/"):
             raise ValueError("expected a legion name followed by an absolute path")
-        field = _ETCD_FILES[option.origin.key.replace("_", "-")]
+        field = _ETCD_FILES[option.name.replace("_", "-")]
         changed = self._require_etcd(name).replace(**{field: rest})
         self._legions[name] = self._legions[name].replace(etcd=changed)
 
@@ -301,7 +301,7 @@ class LegionBuilder:
         return etcd
 
     def _add_hook(self, name: str, rest: str, option: Option) -> None:
-        event = option.origin.key.replace("_", "-").removeprefix("legion-")
+        event = option.name.replace("_", "-").removeprefix("legion-")
         kind, colon, text = rest.partition(":")
         if not colon or kind not in ("cmd", "exec", "log", "signal", "alarm"):
             raise ValueError(
