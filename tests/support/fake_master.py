@@ -190,12 +190,12 @@ class FakeMaster:
             return
         name = "do_" + do.replace("-", "_")
         if not hasattr(self, name):
-            self._put(connection, refuse("unknown-verb", f"there is no verb {do}"))
+            self._put(connection, refuse("unknown-verb", f"unknown command {do}"))
             return
         try:
             answer = {"schema": 1, "ok": True, **getattr(self, name)(request)}
         except LookupError as error:
-            answer = refuse("unknown-name", f"there is no daemon {error.args[0]}")
+            answer = refuse("unknown-name", f"unknown daemon {error.args[0]}")
         self._put(connection, answer)
 
     def find(self, names: list[str] | None) -> list[dict]:
@@ -285,7 +285,7 @@ class FakeMaster:
                 lambda: all(map(wanted, self.find(request["names"]))), request.get("timeout")
             )
             if not done:
-                return refuse("timeout", f"not {request['for']} in time")
+                return refuse("timeout", f"timed out waiting for state {request['for']}")
             return {"daemons": self.find(request["names"])}
 
     def do_why(self, request) -> dict:

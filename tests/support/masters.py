@@ -157,13 +157,13 @@ class Master:
     def wait_found(self, name: str) -> int:
         """Wait for the master to adopt a running smart daemon and return its PID."""
         return int(
-            self.wait_line(rf"lowsuper: {re.escape(name)}: found running for .*?, pid (\d+)")[1]
+            self.wait_line(rf"lowsuper: {re.escape(name)}: (?:adopted,|found) running for .*?, pid (\d+)")[1]
         )
 
     def wait_moved(self, name: str) -> int:
         """Wait for the daemon's main PID to change and return the new PID."""
         return int(
-            self.wait_line(rf"lowsuper: {re.escape(name)}: is pid (\d+) now, no longer \d+:")[1]
+            self.wait_line(rf"lowsuper: {re.escape(name)}: main pid changed from \d+ to (\d+):")[1]
         )
 
     def wait_ready(self) -> Master:
@@ -174,7 +174,8 @@ class Master:
         """Return the most recently logged PID of a daemon."""
         self.drain()
         found = re.findall(
-            rf"lowsuper: {re.escape(name)}: (?:started, pid|found running for .*?, pid|is pid)"
+            rf"lowsuper: {re.escape(name)}: "
+            r"(?:started, pid|(?:adopted,|found) running for .*?, pid|main pid changed from \d+ to)"
             r" (\d+)\b",
             self.text,
         )

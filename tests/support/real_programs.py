@@ -33,7 +33,7 @@ def start_adopting(masters: Masters, text: str, name: str, pid: int, **keywords)
     """Start a master and assert that it adopts the running daemon."""
     master = masters.begin(text, **keywords)
     found, _ = master.wait_lines(
-        rf"lowsuper: {name}: found running for .*?, pid (\d+)", "lowsuper: ready: "
+        rf"lowsuper: {name}: (?:adopted,|found) running for .*?, pid (\d+)", "lowsuper: ready: "
     )
     assert int(found[1]) == pid, master.text
     master.expect_silence(rf"lowsuper: {name}: started,")
