@@ -157,7 +157,9 @@ class Master:
     def wait_found(self, name: str) -> int:
         """Wait for the master to adopt a running smart daemon and return its PID."""
         return int(
-            self.wait_line(rf"lowsuper: {re.escape(name)}: (?:adopted,|found) running for .*?, pid (\d+)")[1]
+            self.wait_line(
+                rf"lowsuper: {re.escape(name)}: (?:adopted,|found) running for .*?, pid (\d+)"
+            )[1]
         )
 
     def wait_moved(self, name: str) -> int:

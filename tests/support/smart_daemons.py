@@ -84,7 +84,7 @@ def query_states(master: Master, names) -> dict[str, str]:
 
 
 STATE = (
-    r"(down|another master governs its pidfile|looking whether it runs|start failed"
+    r"(down|pidfile managed by another master|checking for a running process|start failed"
     r"|(?:waiting for its pidfile|starting|stopping|waiting|up), [^;]*|starting for [^;]*)(?:;|$)"
 )
 
