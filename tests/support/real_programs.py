@@ -121,7 +121,7 @@ def wait_for_uptime(pid: int, seconds: float) -> None:
 def replace_killed(master: Master, name: str, pid: int) -> int:
     """Kill the daemon and return the PID of its replacement."""
     kill_and_reap(pid)
-    master.wait_line(rf"lowsuper: {name}: pid {pid} (was killed by SIGKILL \(9\)|exited.*) after")
+    master.wait_line(rf"lowsuper: {name}: pid {pid} (was killed by SIGKILL \(9\)|ended) after")
     new = master.wait_started(name)
     assert new != pid
     return new
