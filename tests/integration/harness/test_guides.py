@@ -1,0 +1,68 @@
+"""The guide runner fails when a guide is wrong."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.guides import Shell, Step, parse_guide
+from tests.support.masters import needs_root
+
+GUIDE = """
+.. test: write note
+.. code-block:: text
+
+    it's $HOME
+
+.. test: skip
+.. code-block:: console
+
+    $ false
+
+.. code-block:: console
+
+    $ name=note
+    $ cat \\
+        $name
+    it's $HOME
+"""
+
+
+@needs_root
+def test_steps_share_one_shell(tmp_path):
+    steps = list(parse_guide(GUIDE))
+    assert len(steps) == 3
+    with Shell(tmp_path) as shell:
+        for step in steps:
+            shell.check(step)
+
+
+@needs_root
+@pytest.mark.parametrize(
+    "step",
+    [
+        Step("false | cat"),
+        Step("echo unexpected >&2"),
+        Step("echo a b c", "a ... b"),
+        Step("false", retry=True),
+        Step("sleep 1000"),
+        Step("exit"),
+    ],
+    ids=lambda step: step.command,
+)
+def test_wrong_step_fails(tmp_path, step):
+    with Shell(tmp_path) as shell, pytest.raises(AssertionError):
+        shell.check(step, timeout=0.5)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        ".. test: rety\n.. code-block:: console\n\n    $ true\n",
+        ".. test: retry\n\n.. code-block:: console\n\n    $ true\n",
+        "  .. code-block:: console\n\n      $ true\n",
+        ".. code-block:: console\n\n    # true\n",
+    ],
+)
+def test_malformed_block_is_rejected(text):
+    with pytest.raises(ValueError, match=r"comment|block"):
+        list(parse_guide(text))
