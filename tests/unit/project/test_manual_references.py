@@ -9,7 +9,7 @@ from typing import get_args
 from lowsuper.core.base.serialize import field_names
 from lowsuper.core.report.log_events import LogEvent
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 DOCS = ROOT / "docs"
 PAGES = [ROOT / "README.rst", *sorted(DOCS.glob("*.rst"))]
 
