@@ -87,7 +87,7 @@ def test_page_is_sound_markup(page):
 
 def test_every_test_that_the_page_on_security_names_is_there():
     text = (ROOT / "docs" / "security.rst").read_text(encoding="utf-8")
-    named = re.findall(r"``(\w+/test_\w+\.py)(?:::(\w+))?``", text)
+    named = re.findall(r"``([\w/]+/test_\w+\.py)(?:::(\w+))?``", text)
     assert len(named) > 20
     missing = [
         (file, name)
