@@ -55,7 +55,7 @@ def _test_states(
 # why
 
 
-def reason(call: Invocation) -> int:
+def why(call: Invocation) -> int:
     """Print a report for each named daemon, or by default for each unhealthy daemon."""
     from time import CLOCK_MONOTONIC, clock_gettime
 
