@@ -49,10 +49,10 @@ def test_no_initgroups_leaves_the_groups_of_a_name_out(jail_files):
 @pytest.mark.parametrize(
     ("user", "group", "reason"),
     [
-        ("nobody", None, "there is no user of that name"),
-        ("4000000001", None, "no user has this number, so its group is not known"),
-        (None, "tty", "there is no group of that name"),
-        ("wep", None, "there is no user of that name; did you mean web?"),
+        ("nobody", None, "unknown user"),
+        ("4000000001", None, "cannot determine the primary group: uid has no passwd entry"),
+        (None, "tty", "unknown group"),
+        ("wep", None, "unknown user; did you mean web?"),
     ],
 )
 def test_user_of_the_host_is_unknown_in_a_jail(jail_files, user, group, reason):

@@ -231,7 +231,7 @@ def test_link_in_the_jail_leads_no_mount_to_the_host(tree, tmp_path):
     victim.mkdir()
     (tree / "dev").symlink_to(victim)  # absolute: there is nothing at that path in the jail
     answer = play(JailSpec(str(tree), keeps=(BindMount("/dev", "/dev/pts"),)), lambda: None)
-    assert "link that leads nowhere" in answer["error"]
+    assert "dangling symbolic link" in answer["error"]
     assert names(victim) == []
 
 
@@ -256,7 +256,7 @@ def test_link_of_another_user_leads_no_mount_anywhere(tree, tmp_path):
     answer = play(
         JailSpec(str(tree), keeps=(BindMount(str(kept), "/home/data"),)), lambda: names("/etc")
     )
-    assert "a link to /etc that belongs to user 1234, and not to root" in answer["error"]
+    assert "link to /etc is owned by uid 1234" in answer["error"]
     os.chown(link, 0, 0, follow_symlinks=False)
     answer = play(
         JailSpec(str(tree), keeps=(BindMount(str(kept), "/home/data"),)), lambda: names("/etc")
@@ -299,7 +299,7 @@ def test_place_that_another_jail_uses_is_left_and_said(tree):
     fd = os.open(tree / "etc", os.O_RDONLY)
     try:
         fcntl.flock(fd, fcntl.LOCK_SH)
-        problem = f"{tree}/etc is left behind: another jail uses it"
+        problem = f"cannot remove mount point {tree}/etc: in use by another jail"
         assert root.remove_mount_points(str(tree), places) == [problem]
     finally:
         os.close(fd)
@@ -312,7 +312,7 @@ def test_nothing_is_made_in_what_is_kept(tree, tmp_path):
     kept.mkdir()
     keeps = (BindMount(str(kept), "/kept"), BindMount("/dev", "/kept/dev"))
     answer = play(JailSpec(str(tree), keeps=keeps), lambda: None)
-    assert "/kept/dev: No such file or directory; it is in what another" in answer["error"]
+    assert "/kept/dev: No such file or directory; cannot create a mount point" in answer["error"]
     assert names(kept) == []
 
 
@@ -336,7 +336,7 @@ def test_keep_that_does_not_exist_is_an_error_that_names_the_way_out(tree):
     answer = play(JailSpec(str(tree), keeps=(BindMount("/no/such", "/x"),)), lambda: None)
     assert answer["error"] == (
         "open_tree /no/such: No such file or directory; "
-        "make it, or write optional:/no/such in namespace-keep-mount"
+        "create it, or specify optional:/no/such in namespace-keep-mount"
     )
 
 
@@ -347,7 +347,7 @@ def test_optional_keep_that_does_not_exist_is_left_out(tree):
 
 def test_keep_on_a_file_where_a_directory_is_needed_is_an_error(tree):
     answer = play(JailSpec(str(tree), keeps=(BindMount("/dev", "/etc/name"),)), lambda: None)
-    assert "/etc/name: Not a directory; what is mounted on it is a directory" in answer["error"]
+    assert "/etc/name: Not a directory; the mount point must be a directory" in answer["error"]
 
 
 def make_read_only(path):
@@ -363,7 +363,7 @@ def test_read_only_root_without_a_mount_point_is_an_error_that_names_the_overlay
     answer = play(JailSpec(str(tree)), lambda: None, lambda: make_read_only(tree))
     assert answer["error"] == (
         "mkdir /proc: Read-only file system; "
-        "the root is read-only: make it there, or set namespace-overlay = true"
+        "create the mount point in advance, or set namespace-overlay = true"
     )
 
 
@@ -448,7 +448,7 @@ def test_place_that_is_used_is_left_and_said(tree):
     status = (tree / "etc").stat()
     places = [root.CreatedMountPoint("/etc", status.st_dev, status.st_ino, True)]
     assert root.remove_mount_points(str(tree), places) == [
-        f"{tree}/etc is left behind: Directory not empty"
+        f"cannot remove mount point {tree}/etc: Directory not empty"
     ]
 
 

@@ -141,7 +141,7 @@ def test_early_daemon_is_the_same_as_one_that_the_master_starts(boot):
     assert "No such file" in found["why"]["absent"]
     started = re.findall(r"(\w+): started", found["log"])
     assert started.count("failing") == 2
-    assert "moody was started early with what is out of date: it starts again" in found["log"]
+    assert "moody: early-boot plan is outdated" in found["log"]
     guest.wait_off()
 
 
@@ -149,7 +149,7 @@ def test_early_daemons_end_with_a_master_that_does_not_come_up(boot):
     files = FILES | {"/usr/sbin/lowsuper": FAILS_ONCE, "/count": "2"}
     guest = boot_early(boot, DAEMONS, SHORT_SCRIPT, files=files)
     assert len(guest.wait("runs")["runs"]) == 2
-    assert "the master exited with 9, and its plain daemons with it" in guest.text
+    assert "the master exited with 9; its plain daemons are killed too" in guest.text
     guest.wait_off()
 
 
@@ -160,7 +160,7 @@ def test_plan_of_another_configuration_is_left_alone(boot):
     guest = boot_early(boot, DAEMONS, SHORT_SCRIPT, early={CONFIG: text}, files=files)
     (found,) = guest.wait("runs")["runs"]
     assert "'priority': (4, 0)" in found
-    assert "init.plan is left alone: /etc/lowsuper/init.ini has changed" in guest.text
+    assert "init.plan ignored: /etc/lowsuper/init.ini has changed" in guest.text
     guest.wait_off()
 
 
@@ -175,5 +175,5 @@ start = early
 """
     guest = boot_early(boot, text, files={"/polite": POLITE})
     guest.wait_off()
-    assert "fsck has repaired what is in use: the machine starts again" in guest.text
+    assert "fsck repaired a mounted file system; rebooting" in guest.text
     assert "it was asked to end" in guest.text

@@ -93,8 +93,8 @@ def test_limit_that_cannot_be_had_says_which_and_the_way_out(results):
     limit = rf"web: cgroup memory\.max = {24 * M} in \S+/dumb/web\.\d: "
     assert re.match(
         limit + r"Device or resource busy \(write \+memory to /sys/fs/cgroup/crowd/cgroup\."
-        rf"subtree_control: {found['intruder']} \(\w+\) in /sys/fs/cgroup/crowd would be in the "
-        r"way: start lowsuper in a cgroup of its own.*\); next try in ",
+        rf"subtree_control: /sys/fs/cgroup/crowd also contains {found['intruder']} \(\w+\); "
+        r"start lowsuper in a dedicated cgroup.*\); next try in ",
         found["crowd"],
     ), found["crowd"]
     assert found["crowd_own"] == "/sys/fs/cgroup/crowd"
@@ -102,7 +102,7 @@ def test_limit_that_cannot_be_had_says_which_and_the_way_out(results):
     above = "/sys/fs/cgroup/above"
     assert re.match(
         limit + rf"No such file or directory \(write \+memory to {above}/below/cgroup\."
-        rf"subtree_control: {above}/cgroup\.subtree_control does not pass memory on: "
+        rf"subtree_control: memory is not enabled in {above}/cgroup\.subtree_control; run "
         rf"echo \+memory > {above}/cgroup\.subtree_control\)",
         found["below"],
     ), found["below"]
@@ -141,16 +141,16 @@ def test_masters_with_limits_share_a_cgroup(results):
         "lowsuper-second/master",
     ]
     assert found["changed"] == [str(201 * M)]
-    assert found["refusal"].startswith("no reload moves the master to another cgroup")
+    assert found["refusal"].startswith("a reload cannot")
     assert (found["codes"], found["place_gone"]) == ([0, 0], True)
 
 
 @by_second
 def test_wrong_cgroup_is_an_error_of_the_start(results):
     found = results(*SECOND)
-    where = "it is not in a cgroup hierarchy; version 2 is mounted on /sys/fs/cgroup"
+    where = "the path is not in a cgroup hierarchy (cgroup v2 is mounted on /sys/fs/cgroup)"
     assert found["wrong"] == f"cgroup /tmp/x: Operation not supported; {where}"
-    assert re.search("No such file or directory; make the one above it first", found["deep"])
+    assert re.search("No such file or directory; create the parent cgroup first", found["deep"])
     assert (found["wrong_code"], found["deep_code"]) == (125, 125)
 
 
@@ -165,7 +165,7 @@ def test_what_systemd_has_not_delegated_is_left_alone(results):
     assert re.match(
         rf"web: cgroup memory\.max = {24 * M} in \S+/dumb/web\.1: Operation not permitted \(write "
         r"\+memory to /sys/fs/cgroup/unit\.service/cgroup\.subtree_control: .*set Delegate=yes in "
-        r"the unit, or start it with systemd-run --scope -p Delegate=yes",
+        r"the unit, or run systemd-run --scope -p Delegate=yes",
         found["unit"],
     ), found["unit"]
     assert found["unit_own"] == "/sys/fs/cgroup/unit.service"

@@ -50,7 +50,7 @@ def test_machine_from_boot_to_power_off(boot_machine):
     assert "LOWSUPER_INIT_FD" not in first["environment"]
     assert guest.wait("restarts")["restarts"] < 60
     clock = guest.wait("rtc")
-    assert clock["said"] == "set to the last time known, that of /run/seed"
+    assert clock["said"] == "set to the modification time of /run/seed"
     assert 0 <= clock["now"] - 1_900_000_000 < 60
     assert abs(clock["rtc"] - time.time()) < 60
     assert clock["by_kernel"] == ""
@@ -60,5 +60,5 @@ def test_machine_from_boot_to_power_off(boot_machine):
     guest.command("system_powerdown")
     guest.wait_off()
     assert "shutdown (lowsuper-init: reboot)" in guest.text
-    assert "everything has ended" in guest.text
+    assert "shutdown complete" in guest.text
     assert "left running" not in guest.text

@@ -45,8 +45,8 @@ def test_daemons_of_every_kind_are_back_after_a_reboot(machine):
     assert machine.run("cat /var/lib/kinds/once").split() == ["done", "done"]
     said = machine.run("journalctl -b -o cat -u lowsuper@kinds")
     for name in ("smart", "forking"):
-        assert f"{name}: the pidfile /var/lib/kinds/{name}.pid names " in said, said
-        assert f"{name}: found running" not in said
+        assert f"{name}: the pidfile /var/lib/kinds/{name}.pid refers to pid " in said, said
+        assert f"{name}: adopted, running" not in said
 
 
 def test_pidfile_from_before_the_boot_does_not_name_who_has_its_number_now(machine):
@@ -64,6 +64,6 @@ def test_pidfile_from_before_the_boot_does_not_name_who_has_its_number_now(machi
         "systemctl disable --now lowsuper@kinds; kill $(cat /var/lib/kinds/*.pid)\n"
         "rm -r /etc/lowsuper/kinds.ini /var/lib/kinds"
     )
-    assert "smart: the pidfile /var/lib/kinds/smart.pid names " in said, said
+    assert "smart: the pidfile /var/lib/kinds/smart.pid refers to pid " in said, said
     assert "sshd" in said
     assert "smart: started" in said

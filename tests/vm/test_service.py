@@ -112,7 +112,7 @@ def test_reload_with_a_bad_file_fails_and_changes_nothing(service):
     before = service.find("plain", "kept")
     service.machine.write(FILE, PLAIN.replace("sleep 1000", "sleep 1000\nuid = nobodi"))
     said = service.run(f"systemctl reload {UNIT} && exit 1; journalctl -o cat -u {UNIT} -n 9")
-    assert "there is no user of that name; did you mean nobody?" in said
+    assert "unknown user; did you mean nobody?" in said
     assert service.show("ActiveState") == ["active"]
     assert service.find("plain", "kept") == before
 

@@ -82,9 +82,9 @@ def test_address_goes_to_the_next_when_its_machine_stops(masters, switch):
             valor=f":9191 {100 - node} ",
         )
         nodes[node] = masters.begin(text, name=f"node{node}.ini", prefix=host.prefix)
-    nodes[1].wait_line("this node is the lord now")
+    nodes[1].wait_line("this node is now the lord")
     assert ask(client) == "1"
     assert nodes[1].stop() == 0, nodes[1].text
-    nodes[2].wait_line("this node is the lord now")
+    nodes[2].wait_line("this node is now the lord")
     assert ask(client) == "2"
     assert "10.0.0.9" not in hosts[1].run("ip", "address", "show", "dev", "eth0")

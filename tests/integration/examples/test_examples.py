@@ -144,7 +144,7 @@ def test_gunicorn_is_started_anew_and_nobody_notices(open_masters):
     try:
         (directory / "app" / "restart").touch()
         new = master.wait_started("app")
-        master.wait_line(rf"lowsuper: app~1: pid {old} .*nothing left")
+        master.wait_line(rf"lowsuper: app~1: pid {old} .*stop completed")
         assert get(url) == str(new)
         (directory / "app" / "app.py").write_text("import no_such_module\n")
         with Client(socket_of(open_masters)) as client:

@@ -161,7 +161,7 @@ def test_memcached_that_goes_to_the_background_gets_a_hint(open_masters, memcach
     path = str(open_masters.directory / "memcached.sock")
     master = open_masters.begin(f"attach-daemon2 = cmd={memcached} -d -s {path},name=cache\n")
     master.wait_line(
-        r"cache: pid \d+ exited with 0 after .* and left processes running: .*smart-attach-daemon"
+        r"cache: pid \d+ exited with 0 after .* forked into the background.*smart-attach-daemon"
     )
     with Client(path) as client:
         assert client.set("a", "1") == "STORED"
@@ -225,7 +225,7 @@ def test_smart_memcached_lives_through_it_all(smart):
     kill_and_reap(pid)
     memory.forget()
     memory.work()
-    died = rf"memcached: pid {pid} (was killed by SIGKILL \(9\)|ended) after .*starting again"
+    died = rf"memcached: pid {pid} (was killed by SIGKILL \(9\)|ended) after .*restarting"
     master.wait_line(died)
     new = master.wait_started("memcached")
     assert new == read_pid(pidfile) != pid
@@ -306,7 +306,7 @@ def test_notified_memcached_ends_with_a_stop_and_not_with_a_killed_master(smart)
     memory.work()
     master = start_adopting(masters, text, "cache", pid)
     assert master.stop() == 0
-    assert master.has_said(rf"cache: stop: left running, pid {pid}, told by SIGTERM \(15\)")
+    assert master.has_said(rf"cache: stop: left running, pid {pid}, notified with SIGTERM \(15\)")
     wait_gone(pid)
 
 

@@ -69,7 +69,7 @@ def test_two_servers_in_the_foreground(masters, mongod):
         ping(port)
 
     master = masters.begin(text)
-    found = master.wait_lines(*(rf"{name}: found running .*, pid (\d+)" for name in names))
+    found = master.wait_lines(*(rf"{name}: adopted, running .*, pid (\d+)" for name in names))
     assert [int(match[1]) for match in found] == pids
     assert master.stop() == 0
     for port in ports:
@@ -112,7 +112,7 @@ def test_server_shuts_down_cleanly_when_it_is_told(masters, mongod):
     assert os.path.exists(pidfile)
 
     master, new = start_smart(masters, text, "db")
-    assert master.has_said(rf"db: the pidfile {pidfile} names {pid}, which does not run")
+    assert master.has_said(rf"db: the pidfile {pidfile} refers to pid {pid}, which is not running")
     ping(port)
     newest = replace_killed(master, "db", new)
     ping(port)

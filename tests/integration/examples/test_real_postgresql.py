@@ -201,11 +201,11 @@ def test_notified_postgresql_shuts_down_cleanly_with_its_master(open_masters, cl
     cluster.work()
     # At a reload it reads its settings again.
     master.signal(signal.SIGHUP)
-    master.wait_line(rf"db: reload: left running, pid {pid}, told by SIGHUP \(1\)")
+    master.wait_line(rf"db: reload: left running, pid {pid}, notified with SIGHUP \(1\)")
     cluster.wait_log("received SIGHUP, reloading configuration files")
     cluster.work()
     assert master.stop() == 0
-    assert master.has_said(rf"db: stop: left running, pid {pid}, told by SIGINT \(2\)")
+    assert master.has_said(rf"db: stop: left running, pid {pid}, notified with SIGINT \(2\)")
     # Nobody waited for it.
     cluster.wait_log("received fast shutdown request")
     cluster.wait_log("database system is shut down")

@@ -99,7 +99,7 @@ def test_redis_with_keys_in_a_section(masters, redis):
         assert client.ask("PING") == "+PONG"
         client.ask("SHUTDOWN", "NOSAVE")
     assert master.wait() == 0
-    assert master.has_said("store: pid .* exited with 0 .*it is a control daemon")
+    assert master.has_said("store: pid .* exited with 0 .*is a control daemon")
 
 
 @needs_root

@@ -101,6 +101,6 @@ def test_image_starts_in_order_and_stops_within_the_time_of_docker(
     os.kill(first, 15)
     assert master.wait() == 0, master.text
     assert time.monotonic() - began < 10
-    ends = re.findall(r"(?m)^lowsuper: (\w+): pid \d+ .*nothing left", master.text)
+    ends = re.findall(r"(?m)^lowsuper: (\w+): pid \d+ .*stop completed", master.text)
     assert ends[-1] == "postgresql"
     assert "database system is shut down" in master.text

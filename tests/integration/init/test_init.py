@@ -188,7 +188,7 @@ def test_signal_asks_the_master_and_then_the_kernel_for_its_kind(
     master.tell(DOWN, kind)
     assert init.wait() == end
     if kind == KEXEC:
-        init.console.expect("no kernel is loaded for kexec: plain reboot")
+        init.console.expect("no kexec kernel is loaded")
 
 
 def test_signals_that_ask_for_nothing_change_nothing(start):
@@ -359,7 +359,7 @@ def test_without_descriptors_the_master_comes_when_there_are_some(start):
     limits = resource.prlimit(init.pid, resource.RLIMIT_NOFILE)
     resource.prlimit(init.pid, resource.RLIMIT_NOFILE, (4, limits[1]))
     master.kill()
-    init.console.expect("no channel for the master: ")
+    init.console.expect("cannot create a socket for the master: ")
     resource.prlimit(init.pid, resource.RLIMIT_NOFILE, limits)
     init.next_master()
 
@@ -382,7 +382,7 @@ def test_without_processes_the_master_comes_when_there_are_some(pids_group, star
     (pids_group / "cgroup.procs").write_text(str(init.pid))
     (pids_group / "pids.max").write_text("1")
     master.kill()
-    init.console.expect("no process for the master: Resource temporarily unavailable")
+    init.console.expect("cannot fork the master: Resource temporarily unavailable")
     (pids_group / "pids.max").write_text("max")
     init.next_master()
 

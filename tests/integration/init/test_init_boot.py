@@ -70,8 +70,8 @@ def test_shutdown_stops_all_daemons_smart_ones_too_and_says_down(start):
     )
     machine.wait_ready()
     machine.say(channel.SHUTDOWN, REBOOT, 20_000)
-    machine.wait_line("plain: pid .*nothing left")
-    machine.wait_line("smart: pid .*nothing left")
+    machine.wait_line("plain: pid .*stop completed")
+    machine.wait_line("smart: pid .*stop completed")
     machine.wait_line(r"shutdown \(lowsuper-init: reboot\): stopping 0 daemons$")
     assert machine.hear(channel.DOWN) == (REBOOT, 0)
     assert machine.wait() == 0
@@ -86,7 +86,7 @@ def test_shutdown_kills_what_does_not_end_before_init_goes_on_alone(start):
     machine.wait_output("deaf")
     machine.wait_ready()
     machine.say(channel.SHUTDOWN, POWEROFF, 4000)
-    machine.wait_line("there is no time left")
+    machine.wait_line("shutdown timed out")
     assert machine.hear(channel.DOWN) == (POWEROFF, 0)
     assert machine.wait() == 0
 
@@ -107,7 +107,7 @@ def test_boot_without_lowsuper_init_changes_nothing():
         check=False,
     )
     assert done.returncode == 125
-    assert "lowsuper boot is what lowsuper-init runs" in done.stderr
+    assert "only lowsuper-init may run" in done.stderr
 
 
 def test_section_machine_is_done_before_the_first_daemon(start, tmp_path):
@@ -165,7 +165,7 @@ def test_read_only_root_has_all_that_it_needs_in_run(start, tmp_path):
         "[daemon:web]\ncommand = sh -c 'cat /etc/resolv.conf; sleep 1000'\n",
         env={"TEST_READ_ONLY": "1"},
     )
-    machine.wait_line("mkdir /nowhere: Read-only file system; the root file system must have it")
+    machine.wait_line("mkdir /nowhere: Read-only file system; add this directory")
     machine.wait_output("^nameserver 10.1.2.1$")
     machine.wait_ready()
     assert (tmp_path / "etc" / "resolv.conf").read_text() == "# of the image\n"
@@ -174,14 +174,14 @@ def test_read_only_root_has_all_that_it_needs_in_run(start, tmp_path):
 def test_bad_configuration_is_said_when_all_that_is_understood_was_done(start):
     machine = start("[machine]\nhostname = box\nhostnam = x\n[daemon:web]\ncommand = sleep 1\n")
     machine.wait_line(
-        "init.ini:3: error: hostnam=x: a machine has no such key; did you mean hostname"
+        "init.ini:3: error: hostnam=x: unknown .machine. key; did you mean hostname"
     )
     assert machine.wait() == 78
 
 
 def test_machine_whose_disk_was_repaired_under_it_starts_again(start):
     machine = start("[machine]\nfsck = sh -c 'exit 3'\n[daemon:web]\ncommand = echo never\n")
-    machine.wait_line("fsck has repaired what is in use: the machine starts again")
+    machine.wait_line("fsck repaired a mounted file system; rebooting")
     assert machine.hear(channel.DOWN) == (REBOOT, 0)
     assert machine.wait() == 0
     machine.expect_silence("never")
@@ -225,7 +225,7 @@ def test_lowsuper_init_is_told_what_the_file_says_of_it(start):
 def test_file_of_a_machine_without_lowsuper_init_runs_its_daemons_only(masters):
     text = "[machine]\nhostname = never\nlink = eth7,dhcp\n[daemon:web]\ncommand = sleep 1000\n"
     master = masters.begin(text + "requires = dhcp-eth7\n")
-    master.wait_line(r"warning: \[machine\]: does nothing here: it is for lowsuper boot")
+    master.wait_line(r"warning: \[machine\]: section ignored")
     master.wait_started("web")
     master.wait_ready()
     assert master.stop() == 0
@@ -336,7 +336,7 @@ def test_single_gives_a_shell_before_anything_else(start):
         "[machine]\nhostname = box\n[daemon:web]\ncommand = echo never\n",
         env={"TEST_COMMAND_LINE": "quiet lowsuper.single"},
     )
-    machine.wait_line("lowsuper.single: here is a shell; the boot goes on when it ends")
+    machine.wait_line("lowsuper.single: starting a shell")
     assert machine.hear(channel.SHELL) == (0, 0)
     assert machine.wait() == 0
     machine.expect_silence("never")
@@ -377,6 +377,6 @@ def test_shutdown_does_not_wait_for_a_check_of_disks(start):
     machine.say(channel.PING, 3)  # of a watchdog that an earlier master has begun with
     assert machine.hear(channel.ALIVE) == (3, 0)
     machine.say(channel.SHUTDOWN, HALT, 20_000)
-    machine.wait_line("was killed by SIGTERM .*, as the machine is to end")
+    machine.wait_line("interrupted by shutdown: .*SIGTERM")
     assert machine.hear(channel.DOWN) == (HALT, 0)
     assert machine.wait() == 0

@@ -88,10 +88,10 @@ def appliance(tmp_path):
 def test_verb_ends_the_machine_when_all_daemons_have_ended(appliance, verb, end):
     appliance.expect("ready: 2 daemons up")
     appliance.run(verb)
-    appliance.expect(f"lowsuper-init: {verb}: stopping everything")
+    appliance.expect(f"lowsuper-init: {verb}: stopping all daemons")
     appliance.expect("smart: pid .* exited with 7")
     appliance.expect(rf"shutdown \(lowsuper-init: {verb}\)")
-    appliance.expect("everything has ended")
+    appliance.expect("shutdown complete")
     assert appliance.wait() == end
 
 
@@ -101,7 +101,7 @@ def test_master_that_is_killed_comes_back_to_its_smart_daemon_and_learns_how_it_
     _, text = appliance.run("instances", "--json")
     master = re.search(r'"pid": ?(\d+)', text)[1]
     appliance.run("run", "--", "kill", "-KILL", master)
-    found = appliance.expect(r"smart: found running for .*, pid (\d+)")
+    found = appliance.expect(r"smart: adopted, running for .*, pid (\d+)")
     assert found[1] == pid
     appliance.expect("ready: 2 daemons up")
     appliance.run("run", "--", "kill", "-TERM", pid.decode())

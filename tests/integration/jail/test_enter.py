@@ -107,7 +107,7 @@ def test_user_is_one_of_the_jail(master, user):
 def test_user_of_the_host_is_none_of_the_jail(master):
     result = enter("--user=nobody", master.pid, "true")
     assert result.returncode == 125
-    assert result.stderr == "lowsuper: there is no user nobody in the jail\n"
+    assert result.stderr == "lowsuper: user nobody does not exist in the jail\n"
 
 
 def test_any_process_of_the_jail_leads_into_it(master):
@@ -194,7 +194,7 @@ def test_command_that_cannot_be_executed_is_named(master, root):
     assert result.stderr == "lowsuper: enter: /tmp/plain in the jail: Permission denied\n"
     result = enter(master.pid, "/tmp/script")
     assert result.returncode == 127
-    assert "/tmp/script in the jail: it is there, but what is to run it" in result.stderr
+    assert "/tmp/script in the jail: its #! interpreter" in result.stderr
 
 
 def test_missing_shell_is_named(master, root):
@@ -293,7 +293,7 @@ def test_process_without_a_jail_is_refused(masters):
     master = masters.start("attach-daemon = sleep 1000")
     result = enter(master.pid, "true")
     assert result.returncode == 125
-    text = rf"lowsuper: process {master.pid} \(.*\) is not in a jail and has none\n"
+    text = rf"lowsuper: process {master.pid} \(.*\) is not in a jail and has not created one\n"
     assert re.fullmatch(text, result.stderr)
 
 
@@ -302,7 +302,7 @@ def test_daemon_with_namespaces_of_its_own_is_no_jail_but_named(masters):
     pid = master.wait_started("a")
     result = enter(master.pid, "true")
     assert result.returncode == 125
-    assert "has none; with namespaces of their own run " in result.stderr
+    assert "specify its pid: " in result.stderr
     assert enter(pid, "sh", "-c", "echo $PPID").stdout == "0\n"
 
 
@@ -312,7 +312,7 @@ def test_process_that_has_ended_is_refused():
     result = enter(process.pid, "true")
     assert (result.returncode, result.stderr) == (
         125,
-        f"lowsuper: there is no process {process.pid}\n",
+        f"lowsuper: process {process.pid} does not exist\n",
     )
     assert enter("99999999999999999999", "true").returncode == 125
 
@@ -323,7 +323,7 @@ def test_zombie_is_refused():
     result = enter(process.pid, "true")
     assert (result.returncode, result.stderr) == (
         125,
-        f"lowsuper: there is no process {process.pid}\n",
+        f"lowsuper: process {process.pid} does not exist\n",
     )
     process.wait()
 
@@ -339,7 +339,7 @@ def test_user_who_is_not_root_is_told(master):
         check=False,
     )
     assert result.returncode == 125
-    assert "only root may enter a jail" in result.stderr
+    assert "requires root" in result.stderr
 
 
 REUSE = """
@@ -389,7 +389,7 @@ def test_pid_that_is_reused_while_it_is_looked_at_is_refused():
         timeout=DEADLINE,
         check=False,
     )
-    assert re.fullmatch(r"there is no process \d+\n", result.stdout), result.stderr
+    assert re.fullmatch(r"process \d+ does not exist\n", result.stdout), result.stderr
 
 
 # By the file.
@@ -412,11 +412,11 @@ def test_file_that_no_master_runs_is_refused(masters, root, tmp_path):
     masters.write(jail(root))
     result = enter(tmp_path / "test.ini", "hostname")
     assert result.returncode == 125
-    assert "is known to run: none is in the runtime directory\n" in result.stderr
+    assert ": not listed in the runtime directory\n" in result.stderr
     assert enter(tmp_path / "no-such", "hostname").returncode == 78
     result = enter("no-such", "hostname")
     assert result.returncode == 125
-    assert "no-such is neither a file nor a master that runs\n" in result.stderr
+    assert "no-such: no such file or running instance\n" in result.stderr
 
 
 def test_file_leads_to_its_master_by_the_pidfile(masters, root, tmp_path):
@@ -435,7 +435,7 @@ def test_pidfile_that_names_a_stranger_in_namespaces_is_not_believed(masters, ro
     pidfile.write_text(f"{process.pid}\n")
     try:
         result = enter(tmp_path / "test.ini", "hostname")
-        assert "is not a lowsuper of ours" in result.stderr
+        assert "is not a lowsuper master" in result.stderr
     finally:
         process.communicate()
 

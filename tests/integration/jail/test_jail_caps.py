@@ -129,7 +129,7 @@ def test_kill_of_such_a_master_leaves_nothing(masters):
             ("cap = net_bind", "attach-daemon = x"),
             "no capability net_bind; did you mean net_",
         ),
-        (("cap =", "attach-daemon = x"), "none keeps no capability"),
+        (("cap =", "attach-daemon = x"), "use none to drop"),
         (
             ("cap = kill", "attach-daemon2 = cmd=x,uid=1,gid=1"),
             "does not keep setuid, setgid, which",
@@ -149,11 +149,11 @@ def test_check_tells_of_capabilities_that_there_are_not(masters):
     path = masters.write(text_of("cap = sys_boot,setpcap", daemon))
     master = masters.adopt(PatchedMaster(LACK, "check", str(path), cwd=masters.directory))
     assert master.wait() == 78
-    assert master.text.count("does not have sys_boot; leave it out") == 2
+    assert master.text.count("container: sys_boot; remove") == 2
 
 
 def test_capability_that_we_lack_ourselves_is_refused(masters):
     path = masters.write(text_of("cap = sys_boot,chown", "attach-daemon = sleep 1000"))
     master = masters.adopt(PatchedMaster(LACK, str(path), cwd=masters.directory))
-    master.wait_line("cap=.*: this kernel, or this container, does not have sys_boot; leave it out")
+    master.wait_line("cap=.*: capability unavailable .*: sys_boot; remove")
     assert master.wait() == 78

@@ -45,7 +45,7 @@ def test_good_jail_has_no_problem(check, root, tmp_path):
         "attach-daemon = /opt/program",
     )
     # The jail is root's to make.
-    assert [problem for problem in problems if "cannot become another user" not in problem] == []
+    assert [problem for problem in problems if "cannot switch user" not in problem] == []
 
 
 def test_mounts_below_the_root_are_noticed_unless_they_are_hidden_or_named(check, root):
@@ -54,7 +54,7 @@ def test_mounts_below_the_root_are_noticed_unless_they_are_hidden_or_named(check
         subprocess.run(["mount", "-t", "tmpfs", "none", root / "tmp" / "a b"], check=True)
         lines = (f"namespace = {root}", "attach-daemon = /bin/sleep 9")
         (problem,) = check(*lines)
-        assert f"mounted at {root}/tmp/a b, which uWSGI hides" in problem
+        assert f"visible in the jail: {root}/tmp/a b" in problem
         assert "namespace-hide-mounts = true" in problem
         assert check(*lines, "namespace-hide-mounts = true") == []
         assert check(*lines, f"namespace-keep-mount = {root}/tmp") == []
@@ -68,8 +68,8 @@ def test_missing_root_and_keep_mounts_are_errors(check, tmp_path):
         "namespace-keep-mount = optional:/no/such/thing",
         "attach-daemon = sleep 9",
     ) == [
-        f"error: namespace={tmp_path}/none: there is no directory {tmp_path}/none; make it first",
-        "error: namespace-keep-mount=/no/such:/x: /no/such does not exist; make it first",
+        f"error: namespace={tmp_path}/none: directory {tmp_path}/none does not exist; create it first",
+        "error: namespace-keep-mount=/no/such:/x: /no/such does not exist; create it first",
     ]
 
 
@@ -78,7 +78,7 @@ def test_what_a_hook_may_make_is_missed_with_a_warning(check, tmp_path):
         f"namespace = {tmp_path}/none", "exec-pre-jail = true", "attach-daemon = sleep 9"
     )
     assert problem.startswith("warning: ")
-    assert problem.endswith("/none; unless a hook makes it")
+    assert problem.endswith("/none does not exist; ignore this warning if a hook creates it")
 
 
 def test_programs_users_and_directories_are_those_of_the_jail(check, root):
@@ -89,7 +89,7 @@ def test_programs_users_and_directories_are_those_of_the_jail(check, root):
         "attach-daemon = python3 -V",
         "attach-daemon2 = cmd=sleep 9,uid=nobody",
     )
-    wanted = ("is not a directory", "there is no file", "there is no program python3", "no user")
+    wanted = ("not a directory", "does not exist", "program python3 not found", "unknown user")
     for problem, reason in zip(problems, wanted, strict=True):
         assert reason in problem
 
@@ -98,18 +98,18 @@ def test_shell_that_the_jail_lacks_is_missed_where_one_is_needed(check, root):
     (root / "bin" / "sh").unlink()
     lines = (f"namespace = {root}", "attach-daemon = echo a; sleep 9", "attach-daemon = sleep 9")
     (problem,) = (line for line in check(*lines) if line.startswith("error"))
-    assert "there is no /bin/sh, which runs this; write one command without" in problem
+    assert "requires /bin/sh, which does not exist; use a single command" in problem
 
 
 def test_link_of_the_root_does_not_lead_to_the_host(check, root):
     (root / "bin" / "env").symlink_to("/usr/bin/env")
     (problem,) = check(f"namespace = {root}", "attach-daemon = env")
-    assert "there is no program env" in problem
+    assert "program env not found" in problem
 
 
 def test_smart_daemon_in_a_jail_is_warned_of(check, root):
     (problem,) = check(f"namespace = {root}", "smart-attach-daemon = /tmp/x.pid sleep 9")
-    assert "nothing outlives the jail" in problem
+    assert "cannot outlive the master" in problem
 
 
 def test_jail_with_users_of_its_own_is_tried(check, root):
@@ -117,9 +117,9 @@ def test_jail_with_users_of_its_own_is_tried(check, root):
     lines = f"namespace = {root}", "attach-daemon2 = cmd=/bin/sleep 9,uid=web"
     assert check(*lines, "namespace-user = true") == []
     (problem,) = check(*lines, "namespace-user = 60000")
-    assert "65534 is a user or group of this machine" in problem
+    assert "65534 belongs to a host user" in problem
     (problem,) = check(*lines, "namespace-user = 700000:1235")
-    assert "it has the id 1235, and the jail has 1235 ids" in problem
+    assert "ID 1235 is out of range: the jail maps only 1235 IDs" in problem
     with own_mounts():
         subprocess.run(["mount", "-t", "ramfs", "none", root / "tmp"], check=True)
         make_root(root / "tmp" / "other")
@@ -127,7 +127,7 @@ def test_jail_with_users_of_its_own_is_tried(check, root):
             f"namespace = {root}/tmp/other", "attach-daemon = /bin/sleep 9", "namespace-user = true"
         )
         subprocess.run(["umount", root / "tmp"], check=True)
-        assert "cannot map owners: put the root on ext4" in problem
+        assert "idmapped mounts are unsupported" in problem
 
 
 def test_what_root_of_the_jail_may_not_do_is_said(check, root):

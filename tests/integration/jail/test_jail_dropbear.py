@@ -216,7 +216,7 @@ def test_end_of_the_master_ends_every_session_and_what_it_started(master, connec
 def test_reload_ends_the_sessions_and_takes_new_ones(master, connect, port):
     session = connect()
     master.signal(signal.SIGHUP)
-    master.wait_line("making|to make a new one")
+    master.wait_line("stopping the jail to recreate it")
     session.client.wait(DEADLINE)
     master.wait_ready()
     wait_listening(port)

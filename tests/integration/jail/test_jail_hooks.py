@@ -71,7 +71,7 @@ def test_deeds_are_done_in_the_jail(masters, root):
     [
         ("unlink:/no", "unlink /no: No such file or directory"),
         ("mount:nofs none /tmp", "mount /tmp: No such device"),
-        ("chown:/tmp nobody logs", "nobody: there is no user of that name"),
+        ("chown:/tmp nobody logs", "nobody: unknown user"),
     ],
 )
 def test_deed_that_fails_in_the_jail_says_why(masters, root, deed, said):
@@ -118,7 +118,7 @@ def test_log_is_opened_again_while_a_hook_outside_holds_the_jail_back(masters, r
     )
     master.wait_line("running exec-post-jail")
     orders.write_text("ls")
-    master.wait_line("the jail: up")
+    master.wait_line("jail: up")
     held.write_text("go on\n")
     master.wait_ready()
     assert master.stop() == 0

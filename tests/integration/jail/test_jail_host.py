@@ -72,11 +72,11 @@ def test_mount_table_of_the_host_stays_to_the_byte(masters, host, root, overlay)
     assert host.read() == before
     assert "passwd" in master.lines
     master.signal(signal.SIGHUP)
-    master.wait_line("ending the jail, to make a new one")
+    master.wait_line("stopping the jail to recreate it")
     master.wait_ready()
     assert host.read() == before
     os.kill(find_jail_init(master), signal.SIGKILL)
-    master.wait_line("the jail died")
+    master.wait_line("jail died")
     assert host.read() == before
     master.wait_ready()
     assert master.stop() == 0
@@ -138,7 +138,7 @@ def test_crash_at_a_mount_step_leaves_a_host_where_mounts_spread_as_it_was(
     keywords = {"cwd": root.parent, "prefix": host.prefix}
     master = masters.adopt(PatchedMaster(script, str(path), **keywords))
     if step in STEPS[users]:
-        master.wait_line("the jail died: exited with 99")
+        master.wait_line("jail died: exited with 99")
     else:
         master.wait_ready()
     assert host.read() == before

@@ -67,14 +67,14 @@ def test_daemon_becomes_a_user_of_the_jail(masters, root):
 
 def test_user_of_the_host_is_an_error(masters, root):
     master = masters.begin(jail(root, "attach-daemon2 = cmd=sleep 1000,uid=nobody"))
-    master.wait_line("uid=nobody: there is no user of that name")
+    master.wait_line("uid=nobody: unknown user")
     assert master.wait() == 78
 
 
 def test_missing_root_is_an_error_of_the_configuration(masters, tmp_path):
     master = masters.begin(jail(tmp_path / "none", "attach-daemon = sleep 1000"))
     master.wait_line(
-        r"test.ini:2: error: namespace=.*: there is no directory .*/none; make it first"
+        r"test.ini:2: error: namespace=.*: directory .*/none does not exist; create it first"
     )
     assert master.wait() == 78
 
@@ -82,7 +82,7 @@ def test_missing_root_is_an_error_of_the_configuration(masters, tmp_path):
 def test_failed_mount_is_fatal_and_named(masters, root):
     keep = f"namespace-keep-mount = {root}/none:/x"
     master = masters.begin(jail(root, keep, "attach-daemon = sleep 1000"))
-    master.wait_line("the jail: open_tree .*/none: No such file or directory; make it, or write")
+    master.wait_line("jail: open_tree .*/none: No such file or directory; create it, or specify")
     assert master.wait() == 125
     assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
 
@@ -167,7 +167,7 @@ def test_failed_hook_in_the_jail_ends_it_with_1(masters, root):
         jail(root, "exec-as-root = false-is-no-program", "attach-daemon = sleep 9")
     )
     assert master.wait() == 1
-    master.expect_silence("made again")
+    master.expect_silence("recreating it")
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT])
@@ -217,9 +217,9 @@ def test_reload_makes_a_new_jail_from_the_new_file(masters, root):
 @pytest.mark.parametrize(
     ("bad", "reason"),
     [
-        ("attach-daemon2 = cmd=sleep,uid=nobody\n", "there is no user of that name"),
+        ("attach-daemon2 = cmd=sleep,uid=nobody\n", "unknown user"),
         ("attach-daemon2 = nonsense=1\n", "nonsense"),
-        ("namespace = /no/such\n", "there is no directory /no/such"),
+        ("namespace = /no/such\n", "directory /no/such does not exist"),
     ],
 )
 def test_reload_of_a_bad_file_changes_nothing(masters, root, bad, reason):
@@ -229,7 +229,7 @@ def test_reload_of_a_bad_file_changes_nothing(masters, root, bad, reason):
     masters.write(text + bad)
     master.signal(signal.SIGHUP)
     master.wait_line(reason)
-    master.wait_line("nothing was changed")
+    master.wait_line("keeping the current one")
     assert find_jail_init(master) == first
     assert master.stop() == 0
 
@@ -238,8 +238,8 @@ def test_reload_cannot_leave_the_jail(masters, root):
     master = masters.start(jail(root, "attach-daemon = sleep 1000"))
     masters.write("attach-daemon = sleep 1000\n")
     master.signal(signal.SIGHUP)
-    master.wait_line("no reload makes a jail or leaves it")
-    master.wait_line("nothing was changed")
+    master.wait_line("cannot add or remove a jail")
+    master.wait_line("keeping the current one")
     assert master.stop() == 0
 
 
@@ -247,8 +247,8 @@ def test_reload_cannot_make_a_jail(masters, root):
     master = masters.start("attach-daemon = sleep 1000\n")
     masters.write(jail(root, "attach-daemon = sleep 1000"))
     master.signal(signal.SIGHUP)
-    master.wait_line("no reload makes a jail or leaves it")
-    master.wait_line("nothing was changed")
+    master.wait_line("cannot add or remove a jail")
+    master.wait_line("keeping the current one")
     assert master.stop() == 0
 
 
@@ -256,7 +256,7 @@ def test_hangup_of_process_1_in_the_jail_reloads(masters, root):
     once = "test -e /tmp/told || { touch /tmp/told; kill -HUP 1; }"
     master = masters.begin(jail(root, f"attach-daemon = sh -c '{once}; exec sleep 1000'"))
     master.wait_line("SIGHUP in the jail: reloading")
-    master.wait_line("ending the jail, to make a new one")
+    master.wait_line("stopping the jail to recreate it")
     master.wait_ready()
     assert master.stop() == 0
 
@@ -275,7 +275,7 @@ def test_stop_during_a_reload_stops(masters, root):
 def test_jail_that_dies_is_made_again_after_a_pause(masters, root):
     master = masters.start(jail(root, "attach-daemon = sleep 1000"))
     os.kill(find_jail_init(master), signal.SIGKILL)
-    master.wait_line(r"the jail died: was killed by SIGKILL \(9\) after .*; made again in 1 s")
+    master.wait_line(r"jail died: was killed by SIGKILL \(9\) after .*; recreating it in 1 s")
     master.wait_ready()
     assert master.stop() == 0
     assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
@@ -284,7 +284,7 @@ def test_jail_that_dies_is_made_again_after_a_pause(masters, root):
 def test_stop_during_the_pause_ends_at_once(masters, root):
     master = masters.start(jail(root, "attach-daemon = sleep 1000"))
     os.kill(find_jail_init(master), signal.SIGKILL)
-    master.wait_line("made again in 1 s")
+    master.wait_line("recreating it in 1 s")
     assert master.stop() == 0
 
 
@@ -349,7 +349,7 @@ def test_log_file_that_is_rotated_is_followed_by_the_jail(masters, root, tmp_pat
 
     wait_until(is_told)  # the jail hears of the new file a moment later
     assert master.stop() == 0
-    assert "everything has ended" in log.read_text()
+    assert "shutdown complete" in log.read_text()
 
 
 def wait_text(path, text):
@@ -445,7 +445,7 @@ def test_crash_at_a_mount_step_leaves_the_host_as_it_was(masters, root, step):
         PatchedMaster(CRASH.replace("{step}", str(step)), str(path), cwd=root.parent)
     )
     if step < 11:  # there are ten
-        master.wait_line("the jail died: exited with 99")
+        master.wait_line("jail died: exited with 99")
     else:
         master.wait_ready()
     assert read_mounts() == before
@@ -505,7 +505,7 @@ def test_user_that_is_unknown_in_a_root_made_by_a_hook_is_an_error(masters, root
     master = masters.begin(
         jail(root, "exec-pre-jail = true", "attach-daemon2 = name=a,cmd=sleep 1000,uid=wep")
     )
-    master.wait_line("a: uid=wep: there is no user of that name; did you mean web?")
+    master.wait_line("a: uid=wep: unknown user; did you mean web?")
     assert master.wait() == 78
 
 
@@ -567,7 +567,7 @@ def test_jail_in_the_background(masters, root, tmp_path, background):
     assert launcher.wait() == 0
     wait_text(log, "ready: ")
     os.kill(int(pidfile.read_text()), signal.SIGTERM)
-    wait_text(log, "everything has ended; exit status 0")
+    wait_text(log, "shutdown complete; exit status 0")
     launcher.wait_family_gone()
 
 
@@ -576,13 +576,13 @@ def test_second_jailed_master_of_other_masters_daemons_is_independent(masters, r
     text = jail(root, "attach-daemon = sleep 1000")
     first = masters.start(text)
     refused = masters.launch(str(masters.directory / "test.ini"))
-    refused.wait_line(rf"is already run by another lowsuper, with pid {first.pid};")
+    refused.wait_line(rf"is already in use by .*pid {first.pid};")
     assert refused.wait() != 0
     second = masters.start(text + "instance = other\n", name="other.ini")
     assert find_jail_init(first) != find_jail_init(second)
     assert first.stop() == 0
     # The removal of the first one's mount point would unmount what is on it in the second.
-    first.wait_line("/proc is left behind: another jail uses it")
+    first.wait_line("/proc: in use by another jail")
     proc = Path(f"/proc/{find_jail_init(second)}/root/proc/1")
     assert proc.is_dir()
     assert second.stop() == 0
@@ -637,7 +637,7 @@ def test_jail_that_cannot_be_made_at_the_start_is_fatal(masters, root):
     path = masters.write(jail(root, "attach-daemon = sleep 1000"))
     script = UNABLE.replace("{number}", "1")
     master = masters.adopt(PatchedMaster(script, str(path), cwd=masters.directory))
-    master.wait_line("the jail: unshare: Operation not permitted; injected")
+    master.wait_line("jail: unshare: Operation not permitted; injected")
     assert master.wait() == 125
 
 
@@ -646,7 +646,7 @@ def test_jail_that_cannot_be_made_again_is_tried_again(masters, root):
     script = UNABLE.replace("{number}", "2")
     master = masters.adopt(PatchedMaster(script, str(path), cwd=masters.directory)).wait_ready()
     os.kill(find_jail_init(master), signal.SIGKILL)
-    master.wait_line("the jail: unshare: Operation not permitted; injected")
-    master.wait_line("the jail could not be made after .*; made again in 2 s")
+    master.wait_line("jail: unshare: Operation not permitted; injected")
+    master.wait_line("jail setup failed after .*; recreating it in 2 s")
     master.wait_ready()
     assert master.stop() == 0

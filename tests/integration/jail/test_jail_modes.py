@@ -75,7 +75,7 @@ def test_users_are_those_of_the_root(masters, rooted):
     master.wait_output(r"uid=1234\(web\) gid=1235\(web\) groups=77\(logs\),1235\(web\)")
     assert master.stop() == 0
     master = masters.begin(text_of(rooted, "attach-daemon2 = cmd=sleep 1000,uid=nobody"))
-    master.wait_line("uid=nobody: there is no user of that name")
+    master.wait_line("uid=nobody: unknown user")
     assert master.wait() == 78
 
 
@@ -104,7 +104,7 @@ def test_nothing_is_imported_in_another_root(masters, rooted):
 def test_missing_root_is_an_error_of_the_configuration(masters, tmp_path):
     for way in ("chroot", "pivot-root"):
         master = masters.begin(text_of(f"{way} = {tmp_path}/none", SLEEP))
-        master.wait_line(rf"{way}=.*: there is no directory .*/none; make it first")
+        master.wait_line(rf"{way}=.*: directory .*/none does not exist; create it first")
         assert master.wait() == 78
 
 
@@ -248,7 +248,7 @@ def test_kill_leaves_nothing(masters, root, way, whom):
     else:
         before = master.family()
         os.kill(inner, signal.SIGKILL)
-        master.wait_line(r"the jail died: was killed by SIGKILL \(9\) after .*; made again in 1 s")
+        master.wait_line(r"jail died: was killed by SIGKILL \(9\) after .*; recreating it in 1 s")
         # By then all of it is gone.
         assert not before & master.family()
         master.wait_ready()
@@ -304,7 +304,7 @@ def test_reload_may_choose_another_way(masters, root):
 
 def test_daemons_have_cgroups_where_they_are_seen(masters):
     master = masters.start(text_of("unshare = net", SLEEP))
-    if master.has_said("gets a shim of its own"):
+    if master.has_said("one shim process per daemon"):
         pytest.skip("needs: cgroup v2")
     assert master.has_said(r"sleep: started, pid \d+$")
     assert master.stop() == 0

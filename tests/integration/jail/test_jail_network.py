@@ -193,7 +193,7 @@ def test_starts_and_stops_and_reloads_leave_no_link(masters, host, root):
         for number in range(4):
             if number % 2:
                 send(find_jail_init(master), signal.SIGKILL)  # made again after a pause of 1 s
-                master.wait_line("the jail died")
+                master.wait_line("jail died")
                 master.signal(signal.SIGHUP)
             else:
                 master.signal(signal.SIGHUP)
@@ -207,7 +207,7 @@ def test_missing_bridge_is_fatal_and_named_and_nothing_is_left(masters, hosts, r
     host = hosts()
     master = masters.begin(jail(root, ON_BRIDGE, DAEMON), prefix=host.prefix)
     master.wait_line(
-        "the jail: namespace-net-link eth0: find br0: there is no bridge br0; make it first"
+        "jail: namespace-net-link eth0: find br0: bridge br0 does not exist; create it first"
     )
     assert master.wait() == 125
     assert host.links() == {"lo"}
@@ -219,13 +219,13 @@ def test_missing_bridge_is_fatal_and_named_and_nothing_is_left(masters, hosts, r
         (
             "ip link add br0 type veth",
             "veth:b,bridge=br0",
-            r"b: put \S+ on the bridge br0: Operation not supported.*is no bridge",
+            r"b: attach \S+ to bridge br0: Operation not supported.*is no bridge",
         ),
-        ("true", "macvlan:b,link=eth9", "b: find eth9: there is no link eth9; make it first"),
+        ("true", "macvlan:b,link=eth9", "b: find eth9: link eth9 does not exist; create it first"),
         (
             "ip link add web type veth",
             "veth:b,host-name=web",
-            "b: make the pair web: there is a link of that name, and it is not ours; remove it, or",
+            "b: make the pair web: the link already exists and it was not created by lowsuper",
         ),
     ],
 )
@@ -234,7 +234,7 @@ def test_failure_removes_what_was_made_before_it(masters, hosts, root, setup, li
     before = host.links()
     links = ("namespace-net-link = veth:a", f"namespace-net-link = {link}")
     master = masters.begin(jail(root, *links, DAEMON), prefix=host.prefix)
-    master.wait_line(f"the jail: namespace-net-link {reason}")
+    master.wait_line(f"jail: namespace-net-link {reason}")
     assert master.wait() == 125
     assert host.links() == before
 
@@ -247,7 +247,7 @@ def test_link_of_another_instance_is_left_alone(masters, host, tmp_path):
     second = masters.begin(
         jail(make_root(tmp_path / "b"), link, DAEMON), name="b.ini", prefix=host.prefix
     )
-    second.wait_line("make the pair to-web: there is a link .* it belongs to lowsuper:a-")
+    second.wait_line("make the pair to-web: the link already exists .* belongs to lowsuper:a-")
     assert second.wait() == 125
     host.busybox("ping", "-c", "1", "-W", "5", "10.9.0.2")
     assert first.stop() == 0
@@ -266,7 +266,7 @@ def test_what_a_killed_master_has_left_is_replaced(masters, host, root):
         wait_gone(first)
         assert name in host.links()
         again = masters.start(text, prefix=host.prefix)
-        assert again.has_said(f"eth0: {name} was left by an earlier master; removed")
+        assert again.has_said(f"eth0: removed stale link {name} ")
         host.busybox("ping", "-c", "1", "-W", "5", "10.9.0.2")
         assert again.stop() == 0
     finally:
@@ -321,7 +321,7 @@ def tamper(masters, host, hang, deadline, text):
 def test_helper_that_hangs_is_killed_and_what_it_made_is_removed(masters, host, root, hang):
     before = host.links()
     master = tamper(masters, host, hang, 5_000_000_000, jail(root, ON_BRIDGE, DAEMON))
-    master.wait_line("the jail: namespace-net-link: the helper did not come to an end within 5 s")
+    master.wait_line("jail: namespace-net-link: the link helper timed out after 5 s")
     assert master.wait() == 125
     assert master.has_said("HANGS")
     assert host.links() == before
@@ -397,12 +397,12 @@ def test_jail_and_daemon_join_a_network_by_name(masters, hosts, root):
     ("path", "reason"),
     [
         ("nowhere", "open /run/netns/nowhere: No such file or directory; ip netns add nowhere"),
-        ("/proc/self/ns/uts", "setns /proc/self/ns/uts: Invalid argument; it is no network"),
+        ("/proc/self/ns/uts", "setns /proc/self/ns/uts: Invalid argument; not a network"),
     ],
 )
 def test_network_that_is_none_is_fatal_and_named(masters, hosts, root, path, reason):
     master = masters.begin(jail(root, DAEMON, net=path), prefix=hosts().prefix)
-    master.wait_line(f"the jail: {re.escape(reason)}")
+    master.wait_line(f"jail: {re.escape(reason)}")
     assert master.wait() == 125
 
 
@@ -431,5 +431,5 @@ def test_check_says_what_the_host_lacks(hosts, root, tmp_path):
 
     bad = check(ON_BRIDGE)
     assert bad.returncode == 78
-    assert "there is no bridge br0; make it first" in bad.stdout
+    assert "bridge br0 does not exist; create it first" in bad.stdout
     assert check(ON_BRIDGE.replace("br0", "br1")).returncode == 0

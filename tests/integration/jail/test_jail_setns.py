@@ -83,7 +83,7 @@ def test_join_a_jail_with_its_root_and_processes(masters, path, tmp_path):
     assert first.stop() == 0
     wait_gone(inner)
     second.wait_line(
-        "the jail (died: was killed by SIGKILL|ended with the pid namespace that it had joined,)"
+        "jail (died: was killed by SIGKILL|exited with its shared PID namespace)"
     )
     second.wait_line(f"waiting for the namespaces of {path}: No such file or directory")
     third = masters.start(
@@ -210,7 +210,7 @@ def test_socket_is_for_root_alone(masters, path):
         ask(path, NOBODY)
     path.chmod(0o666)
     assert ask(path, NOBODY) == []
-    master.wait_line(f"setns-socket .*: user {NOBODY} may not join; refused")
+    master.wait_line(f"setns-socket .*: permission denied for uid {NOBODY}")
     assert len(ask(path)) >= 6
     assert master.stop() == 0
 
@@ -221,13 +221,13 @@ def test_dead_socket_is_replaced_and_a_live_one_is_not(masters, path):
     text = text_of("unshare = uts", f"setns-socket = {path}", SLEEP)
     first = masters.start(text, name="a.ini")
     second = masters.begin(text, name="b.ini")
-    second.wait_line("setns-socket .*: Address already in use; another process listens there")
+    second.wait_line("setns-socket .*: Address already in use; another process is listening")
     assert second.wait() == 125
     assert path.exists()
     assert first.stop() == 0
     path.write_text("not a socket")
     third = masters.begin(text, name="c.ini")
-    third.wait_line("setns-socket .*: Address already in use; something else than a socket")
+    third.wait_line("setns-socket .*: Address already in use; .* is not a socket")
     assert third.wait() == 125
     assert path.read_text() == "not a socket"
 
@@ -235,7 +235,7 @@ def test_dead_socket_is_replaced_and_a_live_one_is_not(masters, path):
 def test_socket_that_somebody_removed_is_made_again(masters, path):
     first = masters.start(text_of("unshare = net", f"setns-socket = {path}", SLEEP), name="a.ini")
     path.unlink()
-    first.wait_line(f"{path} was removed or replaced; made again$")
+    first.wait_line(f"{path} was removed or replaced; recreated it$")
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     second = masters.start(text_of(f"setns = {path}", SLEEP), name="b.ini")
     assert namespace_of(find_inner(second), "net") == namespace_of(find_inner(first), "net")
@@ -292,14 +292,14 @@ def answer(kind):
 @pytest.mark.parametrize(
     ("text", "kinds", "reason"),
     [
-        (count(1), ["file"], "it sends /etc/passwd, which is no namespace"),
-        (count(1), ["device"], "it sends /dev/zero, which is no namespace"),
-        (count(2), ["net", "user"], "it sends a namespace of users"),
-        (count(2), ["net"], "this is no answer of a master"),
-        (count(0), [], "this is no answer of a master"),
-        (b"uwsgi-zerg" + bytes(4), ["net"], "this is no answer of a master"),
-        (count(1) + b"more", ["net"], "this is no answer of a master|it sends more"),
-        (count(100), ["net"] * 100, "it sends more|this is no answer"),
+        (count(1), ["file"], "received /etc/passwd, which is not a namespace"),
+        (count(1), ["device"], "received /dev/zero, which is not a namespace"),
+        (count(2), ["net", "user"], "received a user namespace"),
+        (count(2), ["net"], "expected a uwsgi-setns message"),
+        (count(0), [], "expected a uwsgi-setns message"),
+        (b"uwsgi-zerg" + bytes(4), ["net"], "expected a uwsgi-setns message"),
+        (count(1) + b"more", ["net"], "expected a uwsgi-setns message|it sends more"),
+        (count(100), ["net"] * 100, "it sends more|expected a uwsgi-setns message"),
     ],
 )
 def test_wrong_answer_is_refused(masters, path, serve, text, kinds, reason):
@@ -308,7 +308,7 @@ def test_wrong_answer_is_refused(masters, path, serve, text, kinds, reason):
     serve(text, fds)
     for fd in fds:
         os.close(fd)
-    master.wait_line(f"the jail: setns {path}: ({reason})")
+    master.wait_line(f"jail: setns {path}: invalid response: ({reason})")
     assert master.wait() == 125
 
 
@@ -329,7 +329,7 @@ def test_server_of_another_user_is_refused(masters, path):
     assert os.read(read_fd, 1) == b"x"
     try:
         master = masters.begin(text_of(f"setns = {path}", SLEEP))
-        master.wait_line(f"it is user {NOBODY} who listens there, not root")
+        master.wait_line(f"the server runs as uid {NOBODY} instead of root")
         assert master.wait() == 125
     finally:
         os.kill(pid, signal.SIGKILL)

@@ -75,7 +75,7 @@ def test_root_of_the_jail_is_nobody_outside(masters, root):
     tree = subprocess.run(
         [*master.program, "tree"], check=True, capture_output=True, text=True, env=env
     ).stdout
-    assert f"where its root is uid {base}\n" in tree
+    assert f"root user is uid {base}\n" in tree
     assert {uid for pid in children_of(first) for uid in read_uids(pid)} <= {base, base + 1234}
     daemons = [pid for shim in children_of(first) for pid in children_of(shim)]
     assert {uid for pid in daemons for uid in read_uids(pid)} == {base, base + 1234}
@@ -134,11 +134,11 @@ def test_ids_are_the_same_at_every_start_and_no_other_jails(masters, root):
     master = masters.start(text)
     found = read_ids(find_jail_init(master))
     master.signal(signal.SIGHUP)
-    master.wait_line("ending the jail, to make a new one")
+    master.wait_line("stopping the jail to recreate it")
     master.wait_ready()
     assert read_ids(find_jail_init(master)) == found
     other = masters.begin(jail(root, users=f"{found[0] + found[1] - 1}:2"), name="other.ini")
-    other.wait_line("namespace-user .*: Device or resource busy; another jail has ids among them")
+    other.wait_line("namespace-user .*: Device or resource busy; the ID range overlaps")
     assert other.wait() != 0
     assert master.stop() == 0
     again = masters.start(jail(root, users=f"{found[0]}:70000"))
@@ -155,7 +155,7 @@ def test_jail_ends_with_the_process_outside(masters, root):
 
 def test_file_system_that_cannot_map_is_refused():
     fd = users.create_namespace((700000, 10))
-    with pytest.raises(KernelError, match="this file system, or this kernel for it, cannot map"):
+    with pytest.raises(KernelError, match="idmapped mounts are unsupported"):
         users.clone_mapped("/proc", fd, recursive=False)
     os.close(fd)
 
@@ -167,7 +167,7 @@ def test_container_without_the_right_is_refused(masters, root):
     command = f'mount -t tmpfs none {inner} && mkdir {inner}/bin && exec "$@"'
     prefix = ("unshare", "--user", "--map-root-user", "--mount", "sh", "-c", command, "sh")
     master = masters.begin(text, prefix=prefix)
-    master.wait_line("; .*or leave namespace-user out")
+    master.wait_line("; .*or disable namespace-user")
     assert master.wait() != 0
 
 
@@ -206,14 +206,14 @@ def test_low_port_of_the_host_is_had_by_listen(masters, root):
     master.wait_output("^1$")
     master.wait_output(r"00000000:0050 00000000:0000 0A ")
     master.signal(signal.SIGHUP)
-    master.wait_line("ending the jail, to make a new one")
+    master.wait_line("stopping the jail to recreate it")
     master.wait_ready()
     master.wait_output(r"00000000:0050 00000000:0000 0A ")
     masters.write(jail(root, f"attach-daemon2 = {daemon}", "attach-daemon2 = cmd=true,listen=:81"))
     command = [*master.program, "apply"]
     env = {**os.environ, RUNTIME: f"{masters.directory}/.run"}
     done = subprocess.run(command, check=False, capture_output=True, text=True, env=env)
-    assert "the jail was made without what the new daemons need" in done.stderr
+    assert "the running jail was created without" in done.stderr
     assert master.stop() == 0
 
 
@@ -251,7 +251,7 @@ def test_choice_is_stable_and_does_not_overlap():
 
 
 def test_ids_of_the_machines_users_are_refused():
-    with pytest.raises(KernelError, match="65534 is a user or group of this machine"):
+    with pytest.raises(KernelError, match="65534 belongs to a host user"):
         ids.reserve((60000, 65536), "")
 
 

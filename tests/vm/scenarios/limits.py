@@ -168,7 +168,7 @@ def smart():
     kept = read(leaf, "memory.max") + read(inner_leaf, "pids.max")
     # The old cgroup now has subtree controllers, so the new master must start elsewhere.
     master = Master(text.replace("24M", "48M"), name="smart")
-    lines = [master.wait_line(r"(db|in): found running .*")[0] for _ in "12"]
+    lines = [master.wait_line(r"(db|in): adopted, running .*")[0] for _ in "12"]
     inside.tell(
         smart_code=first,
         kept=kept,
@@ -213,7 +213,7 @@ def option():
     changed = read(place, "memory.max")
     first.write(text.replace("/place", "/elsewhere"))
     first.signal(signal.SIGHUP)
-    refusal = first.wait_line("no reload moves.*")[0]
+    refusal = first.wait_line("a reload cannot .*cgroup.*")[0]
     codes = [first.stop(), second.stop()]
     inside.tell(
         names=names, changed=changed, refusal=refusal, codes=codes, place_gone=not place.exists()
