@@ -1,4 +1,4 @@
-"""Users of a jail, from its own files."""
+"""Test user and group lookup in a jail's passwd and group files."""
 
 from __future__ import annotations
 

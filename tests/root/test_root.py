@@ -1,6 +1,6 @@
-"""Into a jail: what is seen inside, and that the mount table outside stays what it is.
+"""Test that entering a jail sets up its mounts and leaves the host's unchanged.
 
-Each test plays in a mount namespace of its own in which everything is shared, as systemd makes it.
+Each test runs in a new mount namespace with shared propagation, as under systemd.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ STEPS = (
     "restrict",
     "attach",
     "make_filesystem",
-    "pivot_here",
+    "pivot_to_cwd",
 )
 
 
@@ -184,7 +184,7 @@ def test_enter_keeps_a_tree_with_all_that_is_mounted_in_it(tree, tmp_path):
     assert answer["inside"] == "seen"
 
 
-def test_enter_when_the_root_is_a_mount_of_its_own(tmp_path):
+def test_enter_when_the_root_is_a_mount_point(tmp_path):
     path = tmp_path / "root"
     path.mkdir()
 
@@ -218,7 +218,7 @@ def test_missing_mount_points_are_made_reported_and_removed(tree, tmp_path):
     assert names(tree / "etc") == ["name"]
 
 
-def test_mount_points_that_were_there_are_not_removed(tree):
+def test_existing_mount_points_are_not_removed(tree):
     (tree / "proc").mkdir()
     (tree / "dev").mkdir()
     answer = play(JailSpec(str(tree), keeps=(BindMount("/dev", "/dev"),)), lambda: None)
@@ -271,7 +271,7 @@ def test_loop_of_links_is_an_error(tree):
     assert "Too many levels of symbolic links" in answer["error"]
 
 
-def test_root_whose_path_is_swapped_meanwhile_is_the_one_that_was_mounted(tree, tmp_path):
+def test_swapping_the_root_path_does_not_change_the_mounted_root(tree, tmp_path):
     other = tmp_path / "other"
     (other / "proc").mkdir(parents=True)
     link = tmp_path / "link"
@@ -292,7 +292,7 @@ def test_root_whose_path_is_swapped_meanwhile_is_the_one_that_was_mounted(tree, 
     assert play(JailSpec(str(link)), lambda: names("/"), setup)["inside"] == ["etc", "proc"]
 
 
-def test_place_that_another_jail_uses_is_left_and_said(tree):
+def test_mount_point_used_by_another_jail_is_kept_and_reported(tree):
     status = (tree / "etc").stat()
     (tree / "etc" / "name").unlink()
     places = [root.CreatedMountPoint("/etc", status.st_dev, status.st_ino, True)]
@@ -307,7 +307,7 @@ def test_place_that_another_jail_uses_is_left_and_said(tree):
     assert names(tree) == []
 
 
-def test_nothing_is_made_in_what_is_kept(tree, tmp_path):
+def test_no_mount_point_is_created_inside_a_kept_mount(tree, tmp_path):
     kept = tmp_path / "kept"
     kept.mkdir()
     keeps = (BindMount(str(kept), "/kept"), BindMount("/dev", "/kept/dev"))
@@ -381,7 +381,7 @@ def test_overlay_makes_a_read_only_root_writable_in_memory(tree):
     assert names(tree) == ["etc"]
 
 
-def test_network_of_its_own_has_only_a_loopback(tree):
+def test_private_network_has_only_loopback(tree):
     def inside():
         return [line.split(":")[0].strip() for line in open("/proc/net/dev").readlines()[2:]]
 
@@ -413,7 +413,7 @@ def test_failure_of_any_step_leaves_the_host_as_it_was(tree, tmp_path, step, num
         BindMount(str(kept), "/kept", read_only=True),
         BindMount(str(kept), "/kept2", read_only=True),
     )
-    reached = {"unshare": 1, "make_private": 1, "pivot_here": 1, "restrict": 2, "attach": 3}
+    reached = {"unshare": 1, "make_private": 1, "pivot_to_cwd": 1, "restrict": 2, "attach": 3}
     last = reached.get(step, 3)  # how often enter calls it here
 
     def setup():
@@ -444,7 +444,7 @@ def test_places_that_the_jail_replaced_are_left_alone(tree, tmp_path):
     assert names(outside) == ["dev"]
 
 
-def test_place_that_is_used_is_left_and_said(tree):
+def test_nonempty_mount_point_is_kept_and_reported(tree):
     status = (tree / "etc").stat()
     places = [root.CreatedMountPoint("/etc", status.st_dev, status.st_ino, True)]
     assert root.remove_mount_points(str(tree), places) == [

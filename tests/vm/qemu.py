@@ -69,6 +69,9 @@ class Qemu:
                 stdout=console if hears else subprocess.PIPE,
                 stderr=log,
                 pass_fds=(theirs.fileno(), *pass_fds),
+                # With autogroup scheduling, each session gets an equal share of the CPUs. A guest
+                # starves if it must split one share with all test workers and their children.
+                start_new_session=True,
             )
         self._pidfd = os.pidfd_open(self._process.pid)
         self.events: list[dict] = []

@@ -1,4 +1,4 @@
-"""A Debian system whose init was switched to lowsuper by vagrant/machines/init.sh."""
+"""Test a Debian system whose init was switched to lowsuper by vagrant/machines/init.sh."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from machine import ROOT, on_demand, open_machine
 pytestmark = [pytest.mark.xdist_group("machines"), on_demand]
 
 
-def test_debian_comes_up_with_lowsuper_as_init(disk, tmp_path):
+def test_debian_boots_with_lowsuper_as_init(disk, tmp_path):
     with open_machine(disk, tmp_path, "appliance") as machine:
         machine.write("/srv/init.sh", (ROOT / "vagrant/machines/init.sh").read_text())
         machine.run("sh /srv/init.sh")

@@ -1,4 +1,4 @@
-"""Daemons that lowsuper-init starts at a boot before there is a master."""
+"""Test daemons that lowsuper-init starts before the master."""
 
 from __future__ import annotations
 
@@ -124,7 +124,7 @@ def boot_early(boot, text, script=SCRIPT, *, early=None, files=FILES, **keywords
     return boot(script, **describe(text, files=files, early=early or {}, **keywords))
 
 
-def test_early_daemon_is_the_same_as_one_that_the_master_starts(boot):
+def test_early_daemon_matches_a_normally_started_daemon(boot):
     files = FILES | {"/behind-grub": BEHIND_GRUB}
     guest = boot_early(boot, LOG + DAEMONS, files=files, init="/behind-grub")
     found = guest.wait("runs")
@@ -145,7 +145,7 @@ def test_early_daemon_is_the_same_as_one_that_the_master_starts(boot):
     guest.wait_off()
 
 
-def test_early_daemons_end_with_a_master_that_does_not_come_up(boot):
+def test_early_daemons_are_killed_if_the_master_fails_to_start(boot):
     files = FILES | {"/usr/sbin/lowsuper": FAILS_ONCE, "/count": "2"}
     guest = boot_early(boot, DAEMONS, SHORT_SCRIPT, files=files)
     assert len(guest.wait("runs")["runs"]) == 2
@@ -164,7 +164,7 @@ def test_plan_of_another_configuration_is_left_alone(boot):
     guest.wait_off()
 
 
-def test_early_daemon_ends_in_order_where_the_boot_does(boot):
+def test_early_daemon_is_stopped_gracefully_when_boot_is_aborted(boot):
     text = """
 [machine]
 fsck = sh -c 'until [ -e /run/polite ]; do busybox usleep 9999; done; exit 2'

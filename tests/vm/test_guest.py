@@ -1,4 +1,4 @@
-"""The machines themselves: they boot, tell results, run lowsuper, and end when they must."""
+"""Test the VM harness: booting, reporting results and timeouts."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_guest_gets_files_and_modules_runs_a_master_and_powers_off(boot):
     guest.wait_off()
 
 
-def test_guest_that_says_nothing_is_given_up_and_one_whose_script_fails_is_told(boot):
+def test_silent_guest_times_out_and_script_failure_is_reported(boot):
     guest = boot("import inside, sys\ninside.hear()\nsys.exit('no good')\n")
     guest.wait("booted")
     with pytest.raises(AssertionError, match="too slow"):

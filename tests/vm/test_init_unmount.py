@@ -1,4 +1,4 @@
-"""What lowsuper-init does with file systems, as process 1 of a machine only."""
+"""Test how lowsuper-init unmounts file systems at shutdown."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def ask(*command):
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
 
-def test_file_systems_are_clean_though_another_one_hangs_with_a_process(boot, tmp_path):
+def test_file_system_is_unmounted_cleanly_while_another_hangs(boot, tmp_path):
     whole = tmp_path / "whole"
     master = (HERE / "scenarios/unmount.py").read_text()
     options = [*make_disk(whole), *make_disk(tmp_path / "frozen")]

@@ -1,4 +1,4 @@
-"""A jail where the machine's root is an initramfs. See scenarios/initramfs_jail.py."""
+"""Test a jail on a system whose root is an initramfs. See scenarios/initramfs_jail.py."""
 
 from __future__ import annotations
 

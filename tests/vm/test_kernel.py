@@ -1,4 +1,4 @@
-"""What differs with Debian 12's kernels: it degrades as `lowsuper doctor` says, and no further."""
+"""Test that Debian 12's kernels lack only the features that `lowsuper doctor` reports."""
 
 from __future__ import annotations
 

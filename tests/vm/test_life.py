@@ -1,4 +1,4 @@
-"""The life of a machine behind lowsuper-init: deaths of the master, orphans, and hard ends."""
+"""Test master crashes, orphans and forced shutdowns under lowsuper-init."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def make_next(directory):
     return {"/next/kernel": find_kernel()[0], "/next/initrd": directory / "next"}
 
 
-def test_shell_mends_a_boot_that_goes_on_until_another_kernel_takes_over(boot, tmp_path):
+def test_boot_is_repaired_in_a_shell_and_followed_by_kexec(boot, tmp_path):
     files = {"/srv/good.ini": describe(MENDED + DAEMONS)["files"][CONFIG], **make_next(tmp_path)}
     text = MENDED.replace("hostname", "hostnme")
     guest = boot("tell_daemons.py", **describe(text + DAEMONS, files=files))
@@ -147,7 +147,7 @@ def test_shell_mends_a_boot_that_goes_on_until_another_kernel_takes_over(boot, t
     assert guest.wait_off() == "guest-shutdown"
 
 
-def test_nothing_that_hangs_keeps_a_machine_from_its_end(boot):
+def test_hangs_do_not_prevent_shutdown(boot):
     text = "[machine]\nmodules = fuse\nshutdown_timeout = 20s\n" + DAEMONS + STUBBORN
     guest = boot("ends.py", hears=False, **describe(text, "fuse"))
     guest.wait("written")

@@ -1,4 +1,4 @@
-"""Limits of cgroups, where there are controllers: in a guest. See scenarios/limits.py."""
+"""Test cgroup limits in a guest that has the controllers. See scenarios/limits.py."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_reload_brings_other_limits_to_the_next_instance(results):
 
 
 @by_second
-def test_limit_that_cannot_be_had_says_which_and_the_way_out(results):
+def test_unavailable_limit_is_reported_with_a_remedy(results):
     found = results(*SECOND)
     limit = rf"web: cgroup memory\.max = {24 * M} in \S+/dumb/web\.\d: "
     assert re.match(
@@ -160,7 +160,7 @@ def test_master_that_has_become_a_user_sets_limits(results):
 
 
 @by_first
-def test_what_systemd_has_not_delegated_is_left_alone(results):
+def test_cgroup_not_delegated_by_systemd_is_untouched(results):
     found = results(*FIRST)
     assert re.match(
         rf"web: cgroup memory\.max = {24 * M} in \S+/dumb/web\.1: Operation not permitted \(write "

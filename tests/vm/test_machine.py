@@ -1,4 +1,4 @@
-"""A whole machine: lowsuper-init is pid 1, and `lowsuper boot` does what [machine] says."""
+"""Test that `lowsuper boot` applies [machine] in a guest with lowsuper-init as PID 1."""
 
 from __future__ import annotations
 

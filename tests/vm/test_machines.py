@@ -1,6 +1,6 @@
-"""Three machines on one wire: a legion across them, and a login from one into another's jail.
+"""Test a legion and a remote jail login on three networked VMs.
 
-They run on demand only: see vagrant/machines.sh.
+These tests run only on demand; see vagrant/machines.sh.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ def test_node_whose_clock_is_wrong_is_not_heard_until_it_is_right(legion):
     try:
         second.wait("test -s /var/log/beat", FAILOVER)
         said = second.run(f"journalctl --no-pager -o cat -u {UNIT}")
-        assert re.search(r"packets of node1 are 7[12]\d\d seconds old", said), said
+        assert re.search(r"packets from node1: they are 7[12]\d\d seconds old", said), said
     finally:
         first.run("rm -f /var/log/beat; date -s '2 hours'")
     first.wait("test -s /var/log/beat", FAILOVER)

@@ -1,4 +1,4 @@
-"""vagrant/project, which others copy: what its Vagrantfile does in a machine, and a run beside."""
+"""Test provisioning a VM with the vagrant/project template and running tests against it."""
 
 from __future__ import annotations
 

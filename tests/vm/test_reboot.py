@@ -1,4 +1,4 @@
-"""A reboot, with daemons of every kind and what they leave on the disk."""
+"""Test that every kind of daemon starts after a reboot despite stale files."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_daemons_of_every_kind_are_back_after_a_reboot(machine):
         assert f"{name}: adopted, running" not in said
 
 
-def test_pidfile_from_before_the_boot_does_not_name_who_has_its_number_now(machine):
+def test_pidfile_from_previous_boot_does_not_match_a_reused_pid(machine):
     """After a reboot low numbers are used again, and here by sshd."""
     machine.write("/etc/lowsuper/kinds.ini", FILE)
     said = machine.run(

@@ -1,4 +1,4 @@
-"""lowsuper as a service of systemd, in a whole Debian machine: vagrant/lowsuper@.service."""
+"""Test vagrant/lowsuper@.service under systemd."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_service_is_up_when_its_daemons_are_ready(service):
     assert (state, status) == ("active", "ready: 1 daemon")
 
 
-def test_reload_changes_what_differs_and_nothing_else(service):
+def test_reload_applies_only_the_differences(service):
     service.start(PLAIN)
     before = service.find("plain", "kept")
     service.machine.write(FILE, f"{PLAIN}[daemon:new]\ncommand = sleep 3000\n")
@@ -166,7 +166,7 @@ def test_wrong_configuration_is_not_tried_again(service):
 
 
 @pytest.mark.usefixtures("memory")
-def test_hog_dies_alone_and_why_says_of_what(service):
+def test_oom_kills_only_the_hog_and_why_reports_it(service):
     hog = "import sys; sys.stdin.readline(); kept = [bytes([1]) * 1048576 for _ in range(1000)]"
     service.start(
         f"[daemon:hog]\ncommand = python3 -c '{hog}' </run/hog\ncgroup_memory_max = 32M\n"

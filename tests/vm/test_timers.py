@@ -1,4 +1,4 @@
-"""A clock that somebody sets, which only a machine of its own can have."""
+"""Test timers across changes of the system clock, which require a VM."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ SCRIPT = """import time
 import inside
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec
 from lowsuper.core.spec.values import Command, Origin
-from lowsuper.linux.loop import Loop
-from lowsuper.timers.scheduler import Timetable
+from lowsuper.linux.loop import EventLoop
+from lowsuper.timers.scheduler import DaemonScheduler
 
 class Owner:
     def __init__(self):
@@ -16,20 +16,20 @@ class Owner:
     def post_master(self, event):
         self.due += event.names
 
-    def say_line(self, line):
+    def log_line(self, line):
         self.lines.append(line)
 
 def set_clock(text):
     time.clock_settime(time.CLOCK_REALTIME, time.mktime(time.strptime(text, "%Y-%m-%d %H:%M:%S")))
 
 set_clock("1970-01-02 00:00:00")
-loop, owner = Loop(), Owner()
-table = Timetable(loop, owner)
+loop, owner = EventLoop(), Owner()
+table = DaemonScheduler(loop, owner)
 daemon = DaemonSpec("a", Command("x", ("x",)), Origin("f", 1, "", ""), at=("30 4 * * *",))
-table.use(MasterSpec("m", daemons=(daemon,)))
+table.configure(MasterSpec("m", daemons=(daemon,)))
 
 def turn():
-    loop.run_turn(lambda: None)  # which sleeps until something happens
+    loop.run_once(lambda: None)  # which sleeps until something happens
     return owner.due[:], time.strftime("%Y-%m-%d %H:%M", time.gmtime(table.next_run("a") // 10**9))
 
 steps = []
@@ -42,7 +42,7 @@ inside.tell(steps=steps, lines=owner.lines)
 """
 
 
-def test_clock_that_is_set_wakes_who_waits_for_a_time_of_day(boot):
+def test_setting_the_clock_reschedules_calendar_timers(boot):
     results = boot(SCRIPT).finish()
     assert results["steps"] == [
         [[], "2026-12-23 04:30"],  # it was wrong until now

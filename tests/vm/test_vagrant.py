@@ -1,4 +1,4 @@
-"""The machines of vagrant/Vagrantfile, as `vagrant up` has left them: see vagrant/machines.sh."""
+"""Test the VMs of vagrant/Vagrantfile after `vagrant up`. See vagrant/machines.sh."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An address that moves between three machines, as others on their network see it."""
+"""Test the floating IP address example on three nodes, as seen by a client."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def ask(client: Host) -> str:
         select.select([], [], [], 0.01)
 
 
-def test_address_goes_to_the_next_when_its_machine_stops(masters, switch):
+def test_address_fails_over_when_its_node_stops(masters, switch):
     client, hosts = switch
     directory = masters.directory
     (directory / "secret").write_text("one-secret-for-all-that-is-long-enough\n")

@@ -1,4 +1,4 @@
-"""A web application with Redis and PostgreSQL, as its developer tests it."""
+"""Test the example web application that uses Redis and PostgreSQL."""
 
 from __future__ import annotations
 

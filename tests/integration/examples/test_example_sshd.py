@@ -1,4 +1,4 @@
-"""OpenSSH in a jail, with a session of a user."""
+"""Test a user's session with OpenSSH in a jail."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Examples of the package, each run with the real programs; only places and ports are others."""
+"""Run the packaged examples with real programs, changing only paths and ports."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def app(environ, start_response):
 """
 
 
-def test_gunicorn_is_started_anew_and_nobody_notices(open_masters):
+def test_gunicorn_restarts_without_downtime(open_masters):
     directory = open_masters.directory
     port = free_port()
     (directory / "app").mkdir()
@@ -159,7 +159,7 @@ def test_gunicorn_is_started_anew_and_nobody_notices(open_masters):
     assert master.stop() == 0
 
 
-def test_tool_runs_while_somebody_uses_it(open_masters):
+def test_tool_runs_only_while_in_use(open_masters):
     directory, port = open_masters.directory, free_port()
     (directory / "app").mkdir()
     (directory / "app" / "app.py").write_text(WSGI)
@@ -207,7 +207,7 @@ def tick():
 """
 
 
-def test_celery_does_what_is_due_and_flower_shows_it(open_masters):
+def test_celery_runs_scheduled_tasks_and_flower_shows_them(open_masters):
     directory, port = open_masters.directory, free_port()
     pytest.importorskip("flower")
     (directory / "tasks.py").write_text(TASKS)
@@ -236,7 +236,7 @@ http.createServer((request, answer) => {
 """
 
 
-def test_node_service_comes_back_when_it_fails(open_masters):
+def test_node_service_restarts_after_failure(open_masters):
     if shutil.which("node") is None:
         pytest.skip("needs: node")
     directory, port = open_masters.directory, free_port()
@@ -353,7 +353,7 @@ def test_jobs_at_certain_times(open_masters):
     assert master.stop() == 0, master.text
 
 
-def test_entry_point_of_a_container_ends_with_its_program(masters):
+def test_container_entry_point_exits_with_its_program(masters):
     directory = masters.directory
     for name, script in (
         ("prepare", "echo 7 > status"),

@@ -1,7 +1,7 @@
-"""A celery worker as a smart daemon: it stays in the foreground and writes its pidfile itself.
+"""Test a Celery worker as a smart daemon that runs in the foreground and writes a pidfile.
 
-Its queue is a directory: a broker in memory could not be reached from another process. The worker
-takes a message as soon as its file is there, written or not, so the client makes it elsewhere.
+The broker is a directory so that other processes can reach it. The worker reads a message file as
+soon as it appears, so the client writes it elsewhere first.
 """
 
 import itertools

@@ -1,7 +1,7 @@
-"""celery beat on one node of a legion only, by the very lines of uWSGI's documentation.
+"""Test that Celery beat runs on only one legion node, using the example from uWSGI's manual.
 
-bf-cbc included, which uWSGI itself cannot start with OpenSSL 3. The same file is on three machines:
-each has a /tmp of its own, and the greatest uuid decides.
+The example uses bf-cbc, which uWSGI itself cannot load with OpenSSL 3. Three nodes share the
+configuration. Each has a private /tmp, and the highest UUID wins the election.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""delayed_job as a smart daemon: a Ruby script that puts itself into the background.
+"""Test delayed_job, a Ruby script that daemonizes, as a smart daemon.
 
-It overwrites its command line, so that only lowsuper's record tells what it is.
+It overwrites its command line, so only the pidfile record can identify it.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""memcached, dumb and smart: destroyed with its master, or governed by its pidfile."""
+"""Test memcached as a plain daemon and as a smart daemon."""
 
 import os
 import pwd
@@ -298,7 +298,7 @@ def test_touch_restarts_a_smart_memcached(smart):
     memory.work()
 
 
-def test_notified_memcached_ends_with_a_stop_and_not_with_a_killed_master(smart):
+def test_notified_memcached_exits_on_stop_but_survives_a_killed_master(smart):
     masters, command, pidfile, memory = smart
     text = f"attach-daemon2 = cmd={command},pidfile={pidfile},notifypid,name=cache\n"
     master, pid = start_smart(masters, text, "cache")

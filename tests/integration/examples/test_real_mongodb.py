@@ -1,4 +1,4 @@
-"""Two MongoDB servers, as in uWSGI's documentation; a stand-in for mongod where there is none."""
+"""Test the two MongoDB servers from uWSGI's manual, with a stub if mongod is missing."""
 
 import os
 import shutil
@@ -97,7 +97,7 @@ def test_server_that_forks_lives_through_it_all(masters, mongod):
     assert "nclean" in log.read_text()
 
 
-def test_server_shuts_down_cleanly_when_it_is_told(masters, mongod):
+def test_server_shuts_down_cleanly_when_notified(masters, mongod):
     """MongoDB leaves its pidfile behind, which says nothing of a next one."""
     masters.allow_survivors()
     directory = masters.directory

@@ -1,4 +1,4 @@
-"""nginx as a smart daemon, and its upgrade in place: another process takes the pidfile over."""
+"""Test nginx as a smart daemon, including a binary upgrade that replaces the pidfile."""
 
 import select
 import signal

@@ -1,4 +1,4 @@
-"""A PostgreSQL cluster as a smart daemon: it refuses to be root, and has a pidfile of 8 lines."""
+"""Test PostgreSQL, which refuses to run as root and has a multiline pidfile."""
 
 import glob
 import grp

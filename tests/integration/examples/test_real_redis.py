@@ -1,4 +1,4 @@
-"""redis-server, dumb and smart, by its own protocol on a socket of its own."""
+"""Test redis-server as a plain daemon and as a smart daemon."""
 
 import signal
 

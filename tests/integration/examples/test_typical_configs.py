@@ -1,4 +1,4 @@
-"""Files as people bring them from uWSGI: what starts there starts here, with the same effect."""
+"""Test that typical uWSGI configurations have the same effect under lowsuper."""
 
 import os
 import resource

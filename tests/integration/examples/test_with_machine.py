@@ -1,7 +1,7 @@
-"""Tests of a project against daemons in a machine: vagrant/project, over ssh to a real sshd.
+"""Test the vagrant/project template over ssh with a real sshd.
 
-Its sshd has a network of its own, so that it and the daemons have the ports that they want; the
-rest of the machine is this one.
+sshd and the daemons run in a private network namespace so that their ports are free. They share
+everything else with the host.
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ def test_daemon_that_is_not_ready_is_explained(machine, start):
     assert "the disk is full" in (machine.directory / "found/db.log").read_text()
 
 
-def test_wrong_words_are_told(machine):
+def test_invalid_arguments_are_reported(machine):
     assert "HOST:GUEST" in machine.run("--port", "web", "true").stderr
     assert "--prot" in machine.run("--prot", "80", "true").stderr
     assert "no command" in machine.run("--port", "80").stderr

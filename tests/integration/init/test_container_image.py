@@ -1,4 +1,4 @@
-"""The image of vagrant/container, in namespaces with the mounts, devices and rights of Docker."""
+"""Test the vagrant/container image with Docker's mounts, devices and capabilities."""
 
 from __future__ import annotations
 

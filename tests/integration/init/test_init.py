@@ -1,4 +1,4 @@
-"""lowsuper-init as process 1 of a machine, here of a pid namespace: see lowsuper-init(8)."""
+"""Test lowsuper-init(8) as the system init of a PID namespace."""
 
 from __future__ import annotations
 
@@ -77,9 +77,9 @@ def test_master_has_the_console_a_session_and_no_blocked_signal(start):
 @pytest.mark.parametrize(
     ("end", "told"),
     [
-        (lambda m: m.kill(), "was killed by signal 9,"),
+        (lambda m: m.kill(), "was killed by signal 9;"),
         (lambda m: m.exit(0), "exited with 0\r"),
-        (lambda m: m.exit(78), "exited with 78,"),
+        (lambda m: m.exit(78), "exited with 78;"),
     ],
 )
 def test_master_that_dies_is_started_again_at_once_and_its_children_live_on(start, end, told):
@@ -96,7 +96,7 @@ def test_master_that_dies_is_started_again_at_once_and_its_children_live_on(star
 
 
 @installed_only
-def test_master_that_never_comes_up_backs_off_and_then_there_is_a_shell(start):
+def test_failing_master_backs_off_then_emergency_shell_starts(start):
     init = start()
     times = []
     for _ in range(5):
@@ -113,7 +113,7 @@ def test_master_that_never_comes_up_backs_off_and_then_there_is_a_shell(start):
 
 
 @installed_only
-def test_master_that_cannot_be_run_says_so_and_the_machine_reboots(start):
+def test_master_exec_failure_is_reported_and_reboots(start):
     init = start("--on-crash=reboot", master="/no/such/master")
     init.console.expect("/no/such/master: No such file or directory")
     assert init.wait() == SIGHUP
@@ -198,7 +198,7 @@ def test_signals_that_ask_for_nothing_change_nothing(start):
     for number in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH, signal.SIGPIPE, signal.SIGSEGV):
         init.signal(number)
     init.signal(SIGHUP)  # that one is the master's
-    init.console.expect("exited with 9,")
+    init.console.expect("exited with 9;")
     init.next_master()
 
 
@@ -223,7 +223,7 @@ def test_master_that_does_not_answer_cannot_stop_a_shutdown(start):
     assert time.monotonic() - began >= 1.5
 
 
-def test_master_that_closed_its_channel_is_told_by_a_signal(start):
+def test_master_that_closed_its_channel_is_signaled(start):
     init = start()
     master = init.next_master()
     master.channel.close()
@@ -308,7 +308,7 @@ def test_watchdog_is_fed_through_a_shutdown_and_let_go_before_power_off(start):
     assert len(text) > 10
 
 
-def test_power_button_asks_for_what_the_master_said(start):
+def test_power_button_requests_the_configured_action(start):
     init = start()
     master = init.next_master()
     button, pressed = os.pipe()
@@ -353,7 +353,7 @@ def test_ten_thousand_orphans_at_once_are_reaped(start, compiled):
     assert init.wait() == SIGHUP
 
 
-def test_without_descriptors_the_master_comes_when_there_are_some(start):
+def test_master_starts_once_descriptors_are_available(start):
     init = start()
     master = init.next_master()
     limits = resource.prlimit(init.pid, resource.RLIMIT_NOFILE)
@@ -376,7 +376,7 @@ def pids_group():
         remove_cgroup(path)
 
 
-def test_without_processes_the_master_comes_when_there_are_some(pids_group, start):
+def test_master_starts_once_fork_succeeds(pids_group, start):
     init = start()
     master = init.next_master()
     (pids_group / "cgroup.procs").write_text(str(init.pid))

@@ -1,4 +1,4 @@
-"""`lowsuper boot` in namespaces of its own, where nothing is mounted; the test is process 1."""
+"""Test `lowsuper boot` in namespaces with nothing mounted. The test acts as init."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def start(tmp_path):
         machine.end()
 
 
-def test_boot_mounts_what_a_system_has_and_runs_the_daemons(start):
+def test_boot_mounts_system_file_systems_and_runs_daemons(start):
     machine = start("[machine]\nhostname = box\n[daemon:web]\ncommand = sleep 1000\n")
     web = machine.wait_started("web")
     machine.wait_ready()
@@ -47,7 +47,7 @@ def test_boot_mounts_what_a_system_has_and_runs_the_daemons(start):
     assert channel.VARIABLE not in machine.run("cat", f"/proc/{web}/environ")
 
 
-def test_step_that_fails_is_told_on_the_console_and_in_the_log(start, tmp_path):
+def test_failed_step_is_reported_to_console_and_log(start, tmp_path):
     (tmp_path / "data").mkdir()
     line = "lowsuper: boot: mount /nowhere: mount /nowhere: No such device"
     machine = start(
@@ -63,7 +63,7 @@ def boot_targets():
     return {mount.target: mount.fstype for mount, _ in steps.FILE_SYSTEMS}
 
 
-def test_shutdown_stops_all_daemons_smart_ones_too_and_says_down(start):
+def test_shutdown_stops_plain_and_smart_daemons_and_notifies_init(start):
     machine = start(
         "[daemon:smart]\ncommand = sleep 1000\npidfile = /run/smart.pid\ndaemonize = true\n"
         "[daemon:plain]\ncommand = sleep 1000\nrequires = smart\n"
@@ -77,7 +77,7 @@ def test_shutdown_stops_all_daemons_smart_ones_too_and_says_down(start):
     assert machine.wait() == 0
 
 
-def test_shutdown_kills_what_does_not_end_before_init_goes_on_alone(start):
+def test_shutdown_kills_remaining_daemons_before_the_init_deadline(start):
     machine = start(
         "[daemon:deaf]\ncommand = {sh}\nstop_timeout = 1h\n".replace(
             "{sh}", "sh -c \"trap '' TERM; echo deaf; while :; do sleep 1000; done\""
@@ -171,7 +171,7 @@ def test_read_only_root_has_all_that_it_needs_in_run(start, tmp_path):
     assert (tmp_path / "etc" / "resolv.conf").read_text() == "# of the image\n"
 
 
-def test_bad_configuration_is_said_when_all_that_is_understood_was_done(start):
+def test_bad_configuration_is_reported_after_valid_settings_are_applied(start):
     machine = start("[machine]\nhostname = box\nhostnam = x\n[daemon:web]\ncommand = sleep 1\n")
     machine.wait_line(
         "init.ini:3: error: hostnam=x: unknown .machine. key; did you mean hostname"
@@ -217,7 +217,7 @@ def test_hostname_file_may_have_comments(text, name):
     assert parse_hostname(text) == name
 
 
-def test_lowsuper_init_is_told_what_the_file_says_of_it(start):
+def test_init_receives_its_configured_settings(start):
     machine = start("[machine]\non_crash = hold\nshutdown_timeout = 90s\n")
     assert machine.hear(channel.CONFIGURE) == (2, 90_000)
 

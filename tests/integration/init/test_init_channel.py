@@ -1,4 +1,4 @@
-"""What lowsuper-init tells of the orphans that it has reaped, where the kernel does not."""
+"""Test how lowsuper-init reports exit statuses that the kernel does not provide."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class World:
         self.loop = EventLoop()
         self.runs = SimpleNamespace(informant=None)
 
-    def say_line(self, line):
+    def log_line(self, line):
         raise AssertionError(line)
 
 
@@ -49,7 +49,7 @@ def run_until(loop, found):
 
 
 @pytest.mark.parametrize("comes_first", [True, False])
-def test_status_of_an_adopted_daemon_is_that_which_init_tells(init, monkeypatch, comes_first):
+def test_exit_status_of_adopted_daemon_comes_from_init(init, monkeypatch, comes_first):
     channel, world, tell = init
     # As on Linux 6.12: the kernel says that it has ended, and not how.
     monkeypatch.setattr(process, "exit_info", lambda pidfd: None)

@@ -1,4 +1,4 @@
-"""lowsuper-init as a container's first program, side by side with tini and dumb-init."""
+"""Compare lowsuper-init with tini and dumb-init as a container entry point."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_exit_code_is_the_commands(entry, place, script, code):
     assert subprocess.run([*place, *command, "sh", "-c", script], check=False).returncode == code
 
 
-def test_exit_code_tells_why_a_command_does_not_run(entry, place, tmp_path):
+def test_exit_code_distinguishes_exec_failures(entry, place, tmp_path):
     name, command = entry
     (tmp_path / "text").write_text("exit 5\n")
     codes = [
@@ -120,7 +120,7 @@ def command(init_program):
     return [init_program, "--"]
 
 
-def test_what_the_command_leaves_is_ended_in_order(command, place, tmp_path):
+def test_remaining_processes_are_terminated_gracefully(command, place, tmp_path):
     # `setsid` and the orphan's way out of every group: it is found all the same.
     trap = f"trap 'echo bye >{tmp_path}/last; exit' TERM"
     left = f"{trap}; : >{tmp_path}/up; while :; do sleep 0.1; done"
@@ -130,7 +130,7 @@ def test_what_the_command_leaves_is_ended_in_order(command, place, tmp_path):
     assert (tmp_path / "last").read_text() == "bye\n"
 
 
-def test_what_ignores_that_is_killed(command, place, tmp_path):
+def test_remaining_processes_that_ignore_sigterm_are_killed(command, place, tmp_path):
     left = f"trap '' TERM; echo $$ >{tmp_path}/up; while :; do sleep 0.1; done"
     script = f'(setsid sh -c "$1" &) ; until [ -s {tmp_path}/up ]; do sleep 0.05; done; exit 3'
     run = [*place, *command, "sh", "-c", script, "sh", left]

@@ -1,4 +1,4 @@
-"""lowsuper-init and `lowsuper boot` together, to the end of the machine: a pid namespace."""
+"""Test lowsuper-init with `lowsuper boot` in a PID namespace, from boot to shutdown."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def appliance(tmp_path):
 
 
 @pytest.mark.parametrize(("verb", "end"), [("poweroff", signal.SIGINT), ("reboot", signal.SIGHUP)])
-def test_verb_ends_the_machine_when_all_daemons_have_ended(appliance, verb, end):
+def test_power_command_waits_for_all_daemons(appliance, verb, end):
     appliance.expect("ready: 2 daemons up")
     appliance.run(verb)
     appliance.expect(f"lowsuper-init: {verb}: stopping all daemons")
@@ -95,7 +95,7 @@ def test_verb_ends_the_machine_when_all_daemons_have_ended(appliance, verb, end)
     assert appliance.wait() == end
 
 
-def test_master_that_is_killed_comes_back_to_its_smart_daemon_and_learns_how_it_ends(appliance):
+def test_restarted_master_adopts_smart_daemon_and_gets_its_exit_status(appliance):
     pid = appliance.expect(r"smart: started, pid (\d+)")[1]
     appliance.expect("ready: 2 daemons up")
     _, text = appliance.run("instances", "--json")
@@ -115,4 +115,4 @@ def test_verb_where_process_1_is_something_else_changes_nothing():
         [sys.executable, "-m", "lowsuper", "poweroff"], capture_output=True, text=True, check=False
     )
     assert done.returncode == 1
-    assert re.search(r"process 1 is \S+, not lowsuper-init: use its own poweroff", done.stderr)
+    assert re.search(r"PID 1 is \S+, not lowsuper-init; use the system's poweroff", done.stderr)

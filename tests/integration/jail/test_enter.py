@@ -1,4 +1,4 @@
-"""`lowsuper enter`: commands in jails, from outside, without a terminal and with one."""
+"""Test `lowsuper enter`, with and without a terminal."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_command_gets_a_clean_environment_of_the_jail(master):
 
 
 @pytest.mark.parametrize("user", ["web", "1234"])
-def test_user_is_one_of_the_jail(master, user):
+def test_user_is_looked_up_in_the_jail(master, user):
     result = enter("--user", user, master.pid, "sh", "-c", "id; pwd; echo $HOME $USER")
     assert result.stdout.splitlines() == [
         "uid=1234(web) gid=1235(web) groups=77(logs),1235(web)",
@@ -179,7 +179,7 @@ def test_exit_status_is_that_of_the_command(master, command, code):
     assert (result.returncode, result.stderr) == (code, "")
 
 
-def test_command_that_is_not_there_is_named(master):
+def test_missing_command_is_reported(master):
     result = enter(master.pid, "no-such")
     assert result.returncode == 127
     assert result.stderr == "lowsuper: enter: no-such in the jail: No such file or directory\n"
@@ -220,7 +220,7 @@ def test_shell_is_that_of_the_user(master, root):
     os.close(read_fd)
 
 
-def test_jail_that_ends_takes_the_command_along(masters, root):
+def test_command_dies_with_the_jail(masters, root):
     master = masters.start(jail(root, "reload-mercy = 1"))
     process = start_in(master, "trap '' TERM; echo up; exec sleep 1000")
     assert master.stop() == 0
@@ -297,7 +297,7 @@ def test_process_without_a_jail_is_refused(masters):
     assert re.fullmatch(text, result.stderr)
 
 
-def test_daemon_with_namespaces_of_its_own_is_no_jail_but_named(masters):
+def test_daemon_with_private_namespaces_is_suggested_but_not_entered(masters):
     master = masters.begin("attach-daemon2 = name=a,cmd=sleep 1000,ns_pid=true")
     pid = master.wait_started("a")
     result = enter(master.pid, "true")
@@ -328,7 +328,7 @@ def test_zombie_is_refused():
     process.wait()
 
 
-def test_user_who_is_not_root_is_told(master):
+def test_unprivileged_user_is_refused(master):
     load = "import os,sys,lowsuper.jail.enter_command;from lowsuper.cli import main"
     code = f"{load};os.setuid(65534);sys.exit(main())"
     result = subprocess.run(
@@ -481,7 +481,7 @@ def test_shell_has_job_control_and_the_size_of_the_window(master, terminal):
     terminal.expect("code 5")
 
 
-def test_window_that_changes_is_told_to_the_command(master, terminal):
+def test_window_resize_reaches_the_command(master, terminal):
     terminal.type(enter_line(master, "sh", "-c", "'trap \"echo changed\" WINCH; echo up; read x'"))
     terminal.expect("up")
     fcntl.ioctl(terminal.fd, termios.TIOCSWINSZ, struct.pack("4H", 11, 22, 0, 0))
@@ -505,7 +505,7 @@ def test_command_is_a_job_of_the_shell_outside(master, terminal):
     terminal.expect("code 130")
 
 
-def test_command_in_the_background_stops_when_it_reads_and_goes_on_in_front(master, terminal):
+def test_background_command_stops_on_read_and_resumes_in_foreground(master, terminal):
     terminal.type(enter_line(master, "cat").replace("\n", " &\n"))
     terminal.expect("OUTER\\$ ")
     (enter_pid,) = children_of(terminal.shell.pid)
@@ -537,7 +537,7 @@ def test_modes_of_the_terminal_are_restored_after_a_command_that_was_killed(mast
     assert after[:4] == before[:4]
 
 
-def test_terminal_that_is_hung_up_ends_all(master, terminal, root):
+def test_terminal_hangup_terminates_all_processes(master, terminal, root):
     terminal.type(enter_line(master, "sh", "-c", "'echo $$ > /tmp/up; exec sleep 1000'"))
     wait_file(root / "tmp" / "up")
     (enter_pid,) = children_of(terminal.shell.pid)

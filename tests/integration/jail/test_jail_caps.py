@@ -1,4 +1,4 @@
-"""The option `cap`: what the master and its daemons may do, as another user and as root."""
+"""Test how `cap` limits the master and its daemons, as root and as another user."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_daemon_of_another_user_keeps_them(masters, jail):
 @pytest.mark.parametrize(
     ("line", "code"), [("cap = net_bind_service", 0), ("cap = none", 13), ("", 13)]
 )
-def test_nobody_binds_a_low_port_with_the_capability_alone(masters, line, code):
+def test_unprivileged_daemon_binds_a_low_port_with_the_capability(masters, line, code):
     need(os.path.exists("/usr/bin/perl"), "perl")
     master = masters.begin(
         text_of("unshare = net", "uid = nobody", line, f"attach-control-daemon = {BIND}")
@@ -127,24 +127,24 @@ def test_kill_of_such_a_master_leaves_nothing(masters):
     [
         (
             ("cap = net_bind", "attach-daemon = x"),
-            "no capability net_bind; did you mean net_",
+            "unknown capability net_bind; did you mean net_",
         ),
         (("cap =", "attach-daemon = x"), "use none to drop"),
         (
             ("cap = kill", "attach-daemon2 = cmd=x,uid=1,gid=1"),
-            "does not keep setuid, setgid, which",
+            "master drops: setuid, setgid;",
         ),
-        (("cap = kill", "attach-daemon2 = cmd=x,ns_pid=true"), "does not keep sys_admin, which it"),
-        (("cap = kill", "attach-daemon2 = cmd=x,caps=chown"), "does not keep setpcap, chown"),
+        (("cap = kill", "attach-daemon2 = cmd=x,ns_pid=true"), "master drops: sys_admin;"),
+        (("cap = kill", "attach-daemon2 = cmd=x,caps=chown"), "master drops: setpcap, chown"),
     ],
 )
-def test_bad_configuration_says_what_is_wrong(masters, lines, reason):
+def test_bad_configuration_is_explained(masters, lines, reason):
     master = masters.begin(text_of(*lines))
     master.wait_line(reason)
     assert master.wait() == 78
 
 
-def test_check_tells_of_capabilities_that_there_are_not(masters):
+def test_check_reports_unavailable_capabilities(masters):
     daemon = "attach-daemon2 = cmd=sleep 9,caps=sys_boot"
     path = masters.write(text_of("cap = sys_boot,setpcap", daemon))
     master = masters.adopt(PatchedMaster(LACK, "check", str(path), cwd=masters.directory))

@@ -1,4 +1,4 @@
-"""`lowsuper check` of a configuration with a jail: what is outside, and what is inside."""
+"""Test `lowsuper check` on configurations with a jail."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_missing_root_and_keep_mounts_are_errors(check, tmp_path):
     ]
 
 
-def test_what_a_hook_may_make_is_missed_with_a_warning(check, tmp_path):
+def test_missing_path_is_a_warning_if_a_hook_may_create_it(check, tmp_path):
     (problem,) = check(
         f"namespace = {tmp_path}/none", "exec-pre-jail = true", "attach-daemon = sleep 9"
     )
@@ -94,7 +94,7 @@ def test_programs_users_and_directories_are_those_of_the_jail(check, root):
         assert reason in problem
 
 
-def test_shell_that_the_jail_lacks_is_missed_where_one_is_needed(check, root):
+def test_missing_shell_is_reported_only_when_needed(check, root):
     (root / "bin" / "sh").unlink()
     lines = (f"namespace = {root}", "attach-daemon = echo a; sleep 9", "attach-daemon = sleep 9")
     (problem,) = (line for line in check(*lines) if line.startswith("error"))
@@ -112,7 +112,7 @@ def test_smart_daemon_in_a_jail_is_warned_of(check, root):
     assert "cannot outlive the master" in problem
 
 
-def test_jail_with_users_of_its_own_is_tried(check, root):
+def test_check_validates_the_user_namespace(check, root):
     root.chmod(0o700)
     lines = f"namespace = {root}", "attach-daemon2 = cmd=/bin/sleep 9,uid=web"
     assert check(*lines, "namespace-user = true") == []
@@ -130,7 +130,7 @@ def test_jail_with_users_of_its_own_is_tried(check, root):
         assert "idmapped mounts are unsupported" in problem
 
 
-def test_what_root_of_the_jail_may_not_do_is_said(check, root):
+def test_operation_forbidden_to_jail_root_is_reported(check, root):
     root.chmod(0o700)
     lines = f"namespace = {root}", "namespace-user = true"
     keys = "nice=-1", "oom_score=-1", "listen=127.0.0.1:80"

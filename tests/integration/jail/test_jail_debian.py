@@ -1,4 +1,4 @@
-"""A jail whose root is a Debian system, made once for all tests by mmdebstrap or debootstrap."""
+"""Test a jail with a Debian root, built once by mmdebstrap or debootstrap."""
 
 from __future__ import annotations
 

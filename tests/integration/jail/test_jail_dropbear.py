@@ -1,4 +1,4 @@
-"""The reference example: ssh with a terminal into a jail, whose end is that of every session."""
+"""Test the reference example: interactive ssh sessions that terminate with their jail."""
 
 from __future__ import annotations
 
@@ -191,7 +191,7 @@ def test_login_with_a_terminal_sees_the_jail_and_nothing_else(master, connect, r
 
 
 @pytest.mark.parametrize("end", [signal.SIGTERM, signal.SIGKILL])
-def test_end_of_the_master_ends_every_session_and_what_it_started(master, connect, end):
+def test_master_exit_terminates_sessions_and_their_children(master, connect, end):
     sessions = [connect() for _ in range(2)]
     # Out of dropbear's tree, session and process group.
     sessions[0].type("(setsid sh -c 'trap \"\" TERM HUP INT; sleep 1000' &); echo be''gun")
@@ -213,7 +213,7 @@ def test_end_of_the_master_ends_every_session_and_what_it_started(master, connec
             os.close(pidfd)
 
 
-def test_reload_ends_the_sessions_and_takes_new_ones(master, connect, port):
+def test_reload_closes_sessions_and_accepts_new_logins(master, connect, port):
     session = connect()
     master.signal(signal.SIGHUP)
     master.wait_line("stopping the jail to recreate it")

@@ -1,4 +1,4 @@
-"""Hooks outside and inside a jail, whose root has neither Python nor lowsuper."""
+"""Test hooks outside and inside a jail that contains neither Python nor lowsuper."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def root(tmp_path):
     return make_root(tmp_path / "root")
 
 
-def test_phases_come_in_order_on_their_side_of_the_wall(masters, root):
+def test_phases_run_in_order_outside_and_inside_the_jail(masters, root):
     master = masters.start(
         f"namespace = {root}:testns\n"
         + "".join(
@@ -74,7 +74,7 @@ def test_deeds_are_done_in_the_jail(masters, root):
         ("chown:/tmp nobody logs", "nobody: unknown user"),
     ],
 )
-def test_deed_that_fails_in_the_jail_says_why(masters, root, deed, said):
+def test_failed_hook_action_in_the_jail_is_explained(masters, root, deed, said):
     master = masters.begin(f"namespace = {root}\nhook-as-root = {deed}\n{ONE}")
     assert master.wait() == 1
     assert master.has_said(f"hook-as-root: {deed}: {said}.*; giving up")
@@ -90,7 +90,7 @@ def test_touch_hook_watches_in_the_jail(masters, root):
     assert master.stop() == 0
 
 
-def test_deed_that_blocks_in_the_jail_ends_with_it(masters, root):
+def test_blocked_hook_action_dies_with_the_jail(masters, root):
     os.mkfifo(root / "fifo")
     master = masters.begin(f"namespace = {root}\nhook-as-root = write:/fifo x\n{ONE}")
     master.wait_line("hook-as-root: ")

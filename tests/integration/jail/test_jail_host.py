@@ -1,4 +1,4 @@
-"""What jails leave on a host: on one on which every mount spreads, and after very many of them."""
+"""Test that jails leak nothing on the host, even with shared mounts or after many runs."""
 
 from __future__ import annotations
 
@@ -117,7 +117,8 @@ def tamper(name):
     setattr(mount, name, replacement)
 
 for name in (
-    "unshare", "make_private", "clone_tree", "restrict", "attach", "make_filesystem", "pivot_here"
+    "unshare", "make_private", "clone_tree", "set_attributes", "attach",
+    "create_filesystem", "pivot_to_cwd"
 ):
     tamper(name)
 """

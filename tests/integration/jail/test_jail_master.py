@@ -1,4 +1,4 @@
-"""A master in a jail: what is seen inside, and what the process outside does for it."""
+"""Test a jailed master and the outer process that supervises it."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_failed_mount_is_fatal_and_named(masters, root):
     assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
 
 
-def test_kept_mount_is_seen_with_what_is_in_it(masters, root, tmp_path):
+def test_kept_mount_is_visible_with_its_contents(masters, root, tmp_path):
     kept = tmp_path / "kept"
     kept.mkdir()
     (kept / "file").write_text("from outside\n")
@@ -162,7 +162,7 @@ def test_exit_status_is_that_of_the_control_daemon(masters, root):
     assert master.wait() == 7
 
 
-def test_failed_hook_in_the_jail_ends_it_with_1(masters, root):
+def test_failed_hook_in_the_jail_exits_with_1(masters, root):
     master = masters.begin(
         jail(root, "exec-as-root = false-is-no-program", "attach-daemon = sleep 9")
     )
@@ -272,7 +272,7 @@ def test_stop_during_a_reload_stops(masters, root):
     master.wait_line("SIGKILL")
 
 
-def test_jail_that_dies_is_made_again_after_a_pause(masters, root):
+def test_dead_jail_is_recreated_after_backoff(masters, root):
     master = masters.start(jail(root, "attach-daemon = sleep 1000"))
     os.kill(find_jail_init(master), signal.SIGKILL)
     master.wait_line(r"jail died: was killed by SIGKILL \(9\) after .*; recreating it in 1 s")
@@ -281,7 +281,7 @@ def test_jail_that_dies_is_made_again_after_a_pause(masters, root):
     assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
 
 
-def test_stop_during_the_pause_ends_at_once(masters, root):
+def test_stop_during_backoff_exits_immediately(masters, root):
     master = masters.start(jail(root, "attach-daemon = sleep 1000"))
     os.kill(find_jail_init(master), signal.SIGKILL)
     master.wait_line("recreating it in 1 s")
@@ -312,7 +312,7 @@ def test_daemon_with_a_pidfile_in_the_jail_gets_its_own_signal(masters, root):
     assert "left running" not in master.text
 
 
-def test_everything_in_the_jail_ends_with_it_gracefully(masters, root):
+def test_all_jail_processes_are_stopped_gracefully(masters, root):
     left = "sh -c 'trap \"echo told; exit\" TERM; echo up; while true; do sleep 0.05; done'"
     master = masters.start(
         jail(root, f"attach-daemon2 = name=left,cmd={left},pidfile=/tmp/x.pid,daemonize=true")
@@ -430,7 +430,9 @@ def tamper(name):
         return original(*arguments, **keywords)
     setattr(mount, name, replacement)
 
-for name in ("unshare", "make_private", "clone_tree", "attach", "make_filesystem", "pivot_here"):
+for name in (
+    "unshare", "make_private", "clone_tree", "attach", "create_filesystem", "pivot_to_cwd"
+):
     tamper(name)
 """
 
@@ -516,7 +518,7 @@ def test_failed_post_jail_hook_is_fatal(masters, root):
     assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
 
 
-def test_overlay_keeps_what_is_written_in_memory(masters, root):
+def test_overlay_keeps_writes_in_memory(masters, root):
     write = "exec-as-root = echo new > /etc/passwd.new; rm -r /tmp"
     master = masters.start(
         jail(root, "namespace-overlay = true", write, "attach-daemon = sleep 1000")
@@ -550,7 +552,7 @@ def test_mounts_below_the_root_are_seen_unless_they_are_hidden(masters, root, li
         subprocess.run(["umount", root / "tmp" / place], check=True)
 
 
-def test_network_of_its_own(masters, root):
+def test_private_network_namespace(masters, root):
     master = masters.start(jail(root, "namespace-net = true", "attach-daemon = sleep 1000"))
     first = find_jail_init(master)
     assert os.readlink(f"/proc/{first}/ns/net") != os.readlink("/proc/self/ns/net")
@@ -588,7 +590,7 @@ def test_second_jailed_master_of_other_masters_daemons_is_independent(masters, r
     assert second.stop() == 0
 
 
-def test_mount_point_goes_with_the_jail_that_made_it_if_that_is_the_last(masters, root):
+def test_mount_point_is_removed_only_by_its_creator_as_last_user(masters, root):
     text = jail(root, "attach-daemon = sleep 1000")
     first = masters.start(text)
     second = masters.start(text + "instance = other\n", name="other.ini")
@@ -633,7 +635,7 @@ mount.unshare = unshare
 """
 
 
-def test_jail_that_cannot_be_made_at_the_start_is_fatal(masters, root):
+def test_initial_jail_setup_failure_is_fatal(masters, root):
     path = masters.write(jail(root, "attach-daemon = sleep 1000"))
     script = UNABLE.replace("{number}", "1")
     master = masters.adopt(PatchedMaster(script, str(path), cwd=masters.directory))
@@ -641,7 +643,7 @@ def test_jail_that_cannot_be_made_at_the_start_is_fatal(masters, root):
     assert master.wait() == 125
 
 
-def test_jail_that_cannot_be_made_again_is_tried_again(masters, root):
+def test_failed_jail_recreation_is_retried(masters, root):
     path = masters.write(jail(root, "attach-daemon = sleep 1000"))
     script = UNABLE.replace("{number}", "2")
     master = masters.adopt(PatchedMaster(script, str(path), cwd=masters.directory)).wait_ready()

@@ -1,4 +1,4 @@
-"""The other ways into a jail: chroot, pivot-root and unshare, with the process outside as ever."""
+"""Test jails created with chroot, pivot-root and unshare."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def test_pivot_leaves_the_old_root_where_it_is_asked_to(masters, root):
 
 def test_pivot_to_a_missing_place_is_an_error_that_names_it(masters, root):
     master = masters.begin(text_of(f"pivot-root = {root} {root}/old", SLEEP))
-    master.wait_line(r"pivot_root .*/old: No such file or directory; make the directory .*/old")
+    master.wait_line(r"pivot_root .*/old: No such file or directory; create the directory .*/old")
     assert master.wait() == 125
 
 
@@ -211,7 +211,7 @@ def test_post_jail_comes_before_the_change_of_root_as_in_uwsgi(masters, root, tm
     assert master.stop() == 0
 
 
-def test_failed_post_jail_hook_ends_everything_with_1(masters):
+def test_failed_post_jail_hook_exits_with_1(masters):
     master = masters.begin(text_of("unshare = fs", "exec-post-jail = false", SLEEP))
     master.wait_line("exec-post-jail: false: exited with 1; stopping")
     assert master.wait() == 1
@@ -277,7 +277,7 @@ def test_kill_of_the_process_outside_of_a_master_that_is_another_user(masters, r
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_reload_makes_it_anew_from_the_new_file(masters, root, way):
+def test_reload_recreates_the_jail_from_the_new_file(masters, root, way):
     text = text_of(way.format(root=root), SLEEP)
     master = masters.start(text)
     inner = find_inner(master)

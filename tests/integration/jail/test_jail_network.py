@@ -1,6 +1,6 @@
-"""The network of a jail: its links, made from outside, and what is left of them: nothing.
+"""Test the creation and removal of a jail's network links.
 
-Each test has a network namespace of its own that stands for the host's.
+Each test uses a private network namespace in place of the host's.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ def test_loopback_is_up(masters, host, root):
     assert master.stop() == 0
 
 
-def test_link_on_a_bridge_is_there_before_the_first_hook_and_gone_after_the_end(
+def test_bridge_link_exists_from_first_hook_until_shutdown(
     masters, host, root
 ):
     before = host.links()
@@ -219,17 +219,17 @@ def test_missing_bridge_is_fatal_and_named_and_nothing_is_left(masters, hosts, r
         (
             "ip link add br0 type veth",
             "veth:b,bridge=br0",
-            r"b: attach \S+ to bridge br0: Operation not supported.*is no bridge",
+            r"b: attach \S+ to bridge br0: Operation not supported.*not a bridge",
         ),
         ("true", "macvlan:b,link=eth9", "b: find eth9: link eth9 does not exist; create it first"),
         (
             "ip link add web type veth",
             "veth:b,host-name=web",
-            "b: make the pair web: the link already exists and it was not created by lowsuper",
+            "b: create veth pair web: the link already exists and it was not created by lowsuper",
         ),
     ],
 )
-def test_failure_removes_what_was_made_before_it(masters, hosts, root, setup, link, reason):
+def test_failure_removes_links_created_earlier(masters, hosts, root, setup, link, reason):
     host = hosts(setup)
     before = host.links()
     links = ("namespace-net-link = veth:a", f"namespace-net-link = {link}")
@@ -247,13 +247,13 @@ def test_link_of_another_instance_is_left_alone(masters, host, tmp_path):
     second = masters.begin(
         jail(make_root(tmp_path / "b"), link, DAEMON), name="b.ini", prefix=host.prefix
     )
-    second.wait_line("make the pair to-web: the link already exists .* belongs to lowsuper:a-")
+    second.wait_line("create veth pair to-web: the link already exists .* belongs to lowsuper:a-")
     assert second.wait() == 125
     host.busybox("ping", "-c", "1", "-W", "5", "10.9.0.2")
     assert first.stop() == 0
 
 
-def test_what_a_killed_master_has_left_is_replaced(masters, host, root):
+def test_stale_link_of_a_killed_master_is_replaced(masters, host, root):
     """As when something holds the namespace of its jail, which else takes the link with it."""
     before = host.links()
     text = jail(root, ON_BRIDGE, DAEMON)
@@ -276,19 +276,19 @@ def test_what_a_killed_master_has_left_is_replaced(masters, host, root):
 
 HANG = """
 import sys
-from lowsuper.network import links as wiring
-wiring.DEADLINE = {deadline}
-original = wiring.Wiring._start
-def start(self, deed, *rest):
-    if deed == "make":
+from lowsuper.network import links
+links.HELPER_TIMEOUT = {deadline}
+original = links.LinkManager._start
+def start(self, action, *rest):
+    if action == "make":
         was, sys.executable = sys.executable, {program!r}
         try:
-            original(self, deed, *rest)
+            original(self, action, *rest)
         finally:
             sys.executable = was
     else:
-        original(self, deed, *rest)
-wiring.Wiring._start = start
+        original(self, action, *rest)
+links.LinkManager._start = start
 """
 
 
@@ -303,7 +303,7 @@ def hang(tmp_path):
         "def hang(*_):\n"
         "    print('HANGS', flush=True)\n"
         "    time.sleep(1000)\n"
-        "link_helper.Worker._finish_inside = hang\n"
+        "link_helper.LinkBuilder._configure_jail_end = hang\n"
         "link_helper.main(sys.argv[4:])\n"
     )
     program.chmod(0o755)
@@ -318,7 +318,7 @@ def tamper(masters, host, hang, deadline, text):
     )
 
 
-def test_helper_that_hangs_is_killed_and_what_it_made_is_removed(masters, host, root, hang):
+def test_hung_helper_is_killed_and_its_links_are_removed(masters, host, root, hang):
     before = host.links()
     master = tamper(masters, host, hang, 5_000_000_000, jail(root, ON_BRIDGE, DAEMON))
     master.wait_line("jail: namespace-net-link: the link helper timed out after 5 s")
@@ -327,7 +327,7 @@ def test_helper_that_hangs_is_killed_and_what_it_made_is_removed(masters, host, 
     assert host.links() == before
 
 
-def test_stop_while_the_network_is_made(masters, host, root, hang):
+def test_stop_during_network_setup(masters, host, root, hang):
     before = host.links()
     master = tamper(masters, host, hang, 60_000_000_000, jail(root, ON_BRIDGE, DAEMON))
     master.wait_output("HANGS")
@@ -345,7 +345,7 @@ def test_outside_process_that_is_killed_takes_the_helper_with_it(masters, host, 
     host.wait_links(before)
 
 
-def test_helper_without_pyroute2_says_so(masters, host, root, tmp_path):
+def test_helper_reports_missing_pyroute2(masters, host, root, tmp_path):
     program = tmp_path / "python"
     program.write_text(
         f"#!{sys.executable}\n"
@@ -419,7 +419,7 @@ def test_daemon_in_a_network_that_is_none_does_not_start(masters, path, reason):
     master.stop()
 
 
-def test_check_says_what_the_host_lacks(hosts, root, tmp_path):
+def test_check_reports_missing_host_interfaces(hosts, root, tmp_path):
     host = hosts("ip link add br1 type bridge")
 
     def check(*lines):

@@ -1,4 +1,4 @@
-"""Whatever a master in a jail is asked to do, it imports nothing there any more."""
+"""Test that a master imports no module after entering its jail."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Namespaces over a socket: masters that share theirs, masters that join, and uWSGI."""
+"""Test sharing namespaces over a socket, between masters and with uWSGI."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def test_join_a_jail_with_its_root_and_processes(masters, path, tmp_path):
     assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
 
 
-def test_what_is_skipped_is_not_shared(masters, path, tmp_path):
+def test_skipped_namespaces_are_not_shared(masters, path, tmp_path):
     root = make_root(tmp_path / "root")
     skips = ("setns-socket-skip = pid", "setns-skip = mnt")
     first = masters.start(
@@ -126,7 +126,7 @@ def test_processes_of_a_jail_with_the_mounts_of_the_host_have_the_right_proc(mas
     assert first.stop() == 0
 
 
-def test_what_a_jail_has_of_its_own_is_not_joined(masters, path, tmp_path):
+def test_private_namespaces_are_not_joined(masters, path, tmp_path):
     one, two = make_root(tmp_path / "one"), make_root(tmp_path / "two")
     first = masters.start(
         text_of(f"namespace = {one}:one", "ns-net = true", f"setns-socket = {path}", SLEEP),
@@ -143,7 +143,7 @@ def test_what_a_jail_has_of_its_own_is_not_joined(masters, path, tmp_path):
     assert first.stop() == 0
 
 
-def test_master_without_a_jail_shares_what_it_is_in(masters, path):
+def test_unjailed_master_shares_its_namespaces(masters, path):
     master = masters.start(text_of(f"setns-socket = {path}", SLEEP))
     names = {os.readlink(f"/proc/self/fd/{fd}") for fd in ask(path)}
     assert names >= {namespace_of("self", kind) for kind in ("mnt", "pid", "net")}
@@ -232,7 +232,7 @@ def test_dead_socket_is_replaced_and_a_live_one_is_not(masters, path):
     assert path.read_text() == "not a socket"
 
 
-def test_socket_that_somebody_removed_is_made_again(masters, path):
+def test_removed_socket_is_recreated(masters, path):
     first = masters.start(text_of("unshare = net", f"setns-socket = {path}", SLEEP), name="a.ini")
     path.unlink()
     first.wait_line(f"{path} was removed or replaced; recreated it$")
@@ -244,7 +244,7 @@ def test_socket_that_somebody_removed_is_made_again(masters, path):
     assert not path.exists()
 
 
-def test_clients_that_say_and_read_nothing_hold_nobody_up(masters, path):
+def test_idle_clients_do_not_block_others(masters, path):
     master = masters.start(text_of("unshare = uts", f"setns-socket = {path}", SLEEP))
     clients = [socket.socket(socket.AF_UNIX) for _ in range(100)]
     try:
@@ -298,8 +298,8 @@ def answer(kind):
         (count(2), ["net"], "expected a uwsgi-setns message"),
         (count(0), [], "expected a uwsgi-setns message"),
         (b"uwsgi-zerg" + bytes(4), ["net"], "expected a uwsgi-setns message"),
-        (count(1) + b"more", ["net"], "expected a uwsgi-setns message|it sends more"),
-        (count(100), ["net"] * 100, "it sends more|expected a uwsgi-setns message"),
+        (count(1) + b"more", ["net"], "expected a uwsgi-setns message|too much data"),
+        (count(100), ["net"] * 100, "too much data|expected a uwsgi-setns message"),
     ],
 )
 def test_wrong_answer_is_refused(masters, path, serve, text, kinds, reason):
@@ -338,7 +338,7 @@ def test_server_of_another_user_is_refused(masters, path):
         os.close(write_fd)
 
 
-def test_stop_while_one_waits_for_a_server(masters, path):
+def test_stop_while_waiting_for_a_server(masters, path):
     master = masters.begin(text_of(f"setns = {path}", SLEEP))
     master.wait_line("waiting for the namespaces of .*: No such file or directory")
     assert master.stop() == 0

@@ -1,4 +1,4 @@
-"""A jail whose root has an empty /dev: with the host's /dev/pts one gets a terminal in it."""
+"""Test that binding the host's /dev/pts provides terminals in a jail with an empty /dev."""
 
 from __future__ import annotations
 

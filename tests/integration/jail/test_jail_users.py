@@ -1,4 +1,4 @@
-"""A jail with a user namespace: root in it is nobody outside, and its files stay as they were."""
+"""Test ID mapping and file ownership in a jail with a user namespace."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def run_inside(root, text: str) -> str:
     return "exec-as-root = sh /script"
 
 
-def test_root_of_the_jail_is_nobody_outside(masters, root):
+def test_jail_root_is_unprivileged_on_the_host(masters, root):
     (root / "tmp" / "webs").touch()
     os.chown(root / "tmp" / "webs", 1234, 1235)
     script = run_inside(
@@ -70,7 +70,7 @@ def test_root_of_the_jail_is_nobody_outside(masters, root):
     assert count == 65536
     assert base >= ids.FIRST
     assert read_uids(first) == {base}
-    assert master.has_said(rf"users from 0 to 65535 are {base} to {base + 65535} outside")
+    assert master.has_said(rf"UIDs 0 to 65535 map to host UIDs {base} to {base + 65535}")
     env = {**os.environ, RUNTIME: f"{masters.directory}/.run"}
     tree = subprocess.run(
         [*master.program, "tree"], check=True, capture_output=True, text=True, env=env
@@ -145,7 +145,7 @@ def test_ids_are_the_same_at_every_start_and_no_other_jails(masters, root):
     assert read_ids(find_jail_init(again)) == (found[0], 70000)
 
 
-def test_jail_ends_with_the_process_outside(masters, root):
+def test_jail_dies_with_the_outer_process(masters, root):
     master = masters.start(jail(root))
     first = find_jail_init(master)
     master.kill()
@@ -181,7 +181,7 @@ def test_enter_is_root_of_the_jail(masters, root):
     assert (root / "tmp" / "entered").stat().st_uid == 0
 
 
-def test_what_is_bound_below_the_root_stays_the_hosts(masters, root, tmp_path):
+def test_bind_mount_below_the_root_keeps_host_ownership(masters, root, tmp_path):
     shown = tmp_path / "shown"
     shown.mkdir()
     script = "touch /tmp/own/new && echo made; touch /tmp/host/new || echo refused"
