@@ -75,13 +75,13 @@ def own_mounts() -> Iterator[None]:
 
 RECORD = """
 import sys
-from lowsuper.jail import preload as imports
+from lowsuper.jail import preload
 
 class Recorder:
     def find_spec(self, name, path=None, target=None):
         print("ASKED FOR", name, flush=True)
 
-original = imports.seal
+original = preload.disable_imports
 
 def seal():
     original()
@@ -89,7 +89,7 @@ def seal():
     sys.meta_path.append(Recorder())
     print("SEALED", flush=True)
 
-imports.seal = seal
+preload.disable_imports = seal
 """
 """Patch for `PatchedMaster` that prints `ASKED FOR` on each import inside the jail."""
 
