@@ -124,7 +124,7 @@ def build_records(spec: MasterSpec, daemons: list[DaemonSpec]) -> Iterator[bytes
 def make_preparer(spec: MasterSpec) -> StartPreparer:
     """Return a daemon preparer set up like that of a newly booted master."""
     logs: Any = SimpleNamespace(tee=None, logger=None)
-    domains: Any = SimpleNamespace(choose=lambda _daemon, _master: ("cgroup", EXEC))
+    domains: Any = SimpleNamespace(choose_type=lambda _daemon, _master: ("cgroup", EXEC))
     exec_context: Any = SimpleNamespace(environment=build_environment(os.environ, spec.env))
     no_monitor: Any = None  # needed only for daemons that send notifications
     preparer = StartPreparer(
