@@ -10,6 +10,7 @@
 #include <sched.h>
 #include <signal.h>
 #include <string.h>
+#include <sys/fsuid.h>
 #include <sys/inotify.h>
 #include <sys/ioctl.h>
 #include <sys/mman.h>
@@ -359,16 +360,15 @@ int lowsuper_mount_idmap(int dir_fd, const char *path, uint32_t flags, int user_
 
 /*
  * Set the file system UID and GID. setfsuid(2) and setfsgid(2) do not report errors, so read the
- * IDs back with a second call.
+ * IDs back with a second call. On 32-bit ARM and x86, the raw system calls take only 16-bit IDs.
  */
 int lowsuper_set_file_ids(uint32_t uid, uint32_t gid)
 {
-	syscall(SYS_setfsgid, gid);
-	syscall(SYS_setfsuid, uid);
-	return (uint32_t)syscall(SYS_setfsgid, -1) == gid &&
-			       (uint32_t)syscall(SYS_setfsuid, -1) == uid ?
-		       0 :
-		       -EPERM;
+	setfsgid(gid);
+	setfsuid(uid);
+	if ((gid_t)setfsgid((gid_t)-1) != gid || (uid_t)setfsuid((uid_t)-1) != uid)
+		return -EPERM;
+	return 0;
 }
 
 /* Replace the inherited session keyring with a new, empty one. See keyctl(2). */

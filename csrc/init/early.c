@@ -183,7 +183,7 @@ static int open_output(const struct lowsuper_plan *plan, int32_t ends[2])
 	fcntl(pipe[0], F_SETFL, O_NONBLOCK);
 	if (plan->flags & LOWSUPER_HAS_UID)
 		/* so the daemon can open /dev/stdout */
-		syscall(SYS_fchown, pipe[1], plan->uid, -1);
+		(void)!fchown(pipe[1], plan->uid, (gid_t)-1);
 	ends[0] = keep_for_master(pipe[0]);
 	ends[1] = keep_for_master(pipe[1]);
 	return 0;

@@ -12,6 +12,7 @@ from __future__ import annotations
 import contextlib
 import os
 import resource
+import sys
 from errno import EPERM
 from signal import SIGKILL
 
@@ -19,7 +20,7 @@ import prctl
 
 from lowsuper.core.base import bpf
 from lowsuper.core.base.errors import KernelError
-from lowsuper.core.spec.syscalls import MACHINES, syscall_numbers
+from lowsuper.core.spec.syscalls import ARM, MACHINES, syscall_numbers
 from lowsuper.linux import capabilities, native
 
 EXTRA_MEMORY = 64 << 20
@@ -43,6 +44,19 @@ sched_getaffinity set_robust_list rseq membarrier
 """
 """Additional system calls for the etcd client: threads, name resolution and TLS."""
 
+_CALLS_32 = """
+_llseek fstat64 fstatat64 statx fcntl64 recv send timerfd_settime64 futex_time64 clock_gettime64
+sigreturn
+"""
+_CLIENT_CALLS_32 = """
+recvmmsg_time64 ppoll_time64 _newselect pselect6_time64 stat64 getuid32 geteuid32 getgid32 getegid32
+clock_getres_time64 clock_nanosleep_time64
+"""
+"""The variants of the calls above that the C library uses on 32-bit ARM."""
+
+_MACHINES_32 = {"aarch64": "armv8l", "x86_64": "i686"}
+"""The machine whose system calls a 32-bit program uses under a 64-bit kernel."""
+
 _CLONE_THREAD, _PROT_EXEC, _ACCESS_MODE = 0x10000, 4, 3
 _SIOCGIFINDEX = 0x8933  # looks up the index of a link that was re-created
 
@@ -60,10 +74,13 @@ def build_filter(machine: str, *, threads: bool) -> bytes | None:
     numbers = syscall_numbers(arch)
     program = [(bpf.LOAD, 0, 0, bpf.ARCHITECTURE), (bpf.EQUAL, 1, 0, arch), *bpf.EPERM]
     program.append((bpf.LOAD, 0, 0, bpf.NUMBER))
-    for name in (_CALLS + (_CLIENT_CALLS if threads else "")).split():
+    allowed = _CALLS + (_CLIENT_CALLS if threads else "")
+    if arch == ARM:
+        allowed += _CALLS_32 + (_CLIENT_CALLS_32 if threads else "")
+    for name in allowed.split():
         if name in numbers:
             program += [(bpf.EQUAL, 0, 1, numbers[name]), *bpf.ALLOW]
-    for name in ("mmap", "mprotect"):  # no new executable memory
+    for name in ("mmap2" if arch == ARM else "mmap", "mprotect"):  # no new executable memory
         program += _allow_if(numbers[name], 2, _PROT_EXEC, 0)
     if threads:
         program += _allow_if(numbers["openat"], 2, _ACCESS_MODE, os.O_RDONLY)
@@ -181,6 +198,8 @@ def _set_limits(*, threads: bool, dedicated_uid: bool) -> None:
 
 def _install_filter(*, threads: bool) -> list[str]:
     machine = os.uname().machine
+    if sys.maxsize < 1 << 32:
+        machine = _MACHINES_32.get(machine, machine)
     code = build_filter(machine, threads=threads)
     if code is None:
         return [f"no seccomp filter is available for {machine}"]

@@ -66,7 +66,7 @@ _NO_NAMESPACES = (
 
 def syscall_names() -> frozenset[str]:
     """Return the names of all system calls on all supported architectures."""
-    architectures = (each for pair in MACHINES.values() for each in pair)
+    architectures = {each for group in MACHINES.values() for each in group}
     return frozenset(name for each in architectures for name in syscall_numbers(each))
 
 
@@ -109,7 +109,7 @@ def build_filter(seccomp: tuple[str, ...], caps: Collection[int] | None, machine
     return bpf.assemble(code)
 
 
-_MACHINES = " and ".join(MACHINES)
+_MACHINES = ", ".join(MACHINES)
 
 
 def _find_allowed(

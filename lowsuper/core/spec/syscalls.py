@@ -211,7 +211,12 @@ _TABLES = {
     AARCH64: _AARCH64 + _SHARED,
     ARM: _ARM + _TIME64 + _SHARED,
 }
-MACHINES = {"x86_64": (X86_64, I386), "aarch64": (AARCH64, ARM)}
+MACHINES: dict[str, tuple[int, ...]] = {
+    "x86_64": (X86_64, I386),
+    "aarch64": (AARCH64, ARM),
+    "armv8l": (ARM, AARCH64),  # an aarch64 kernel with the 32-bit personality
+    "armv7l": (ARM,),
+}
 """The native and compatibility architectures for each uname(2) machine name."""
 
 
