@@ -16,7 +16,7 @@ from emulator import run, ssh
 from image import BuildError, MissingError, report
 from target import ARCHITECTURES, HERE, HOST
 
-from lowsuper.core.errors import EXIT_CONFIG
+from lowsuper.core.base.errors import EXIT_CONFIG
 
 EXAMPLE = HERE.parents[1] / "lowsuper/examples/appliance.ini"
 
@@ -77,6 +77,8 @@ def main() -> int:
     subparser.add_argument("command", nargs=argparse.REMAINDER)
     subparser.set_defaults(handler=ssh)
     arguments = parser.parse_args()
+    if arguments.handler is build and arguments.config.resolve() == EXAMPLE:
+        arguments.fallback = arguments.fallback or EXAMPLE.with_name("fallback.ini")
     try:
         return arguments.handler(arguments) or 0
     except InvalidConfigError as error:

@@ -21,10 +21,10 @@ from programs import Programs
 from runtime import LAUNCHER, LEGION_PACKAGES, Runtime
 from target import ARCHITECTURES, HERE, SEARCH_PATH, Target
 
-from lowsuper.config.files import load_config
-from lowsuper.config.wording import format_problem
-from lowsuper.core.errors import ConfigError
-from lowsuper.core.values import Origin, Problem
+from lowsuper.config.advice.diagnostics import format_problem
+from lowsuper.config.read.files import load_config
+from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -172,7 +172,7 @@ class Image:
         errors = []
         output = self.chroot.run_python(LAUNCHER, "check", "--json", needs.file, PATH=SEARCH_PATH)
         for item in json.loads(output)["problems"]:
-            origin = Origin(item["file"], item["line"], item["key"], item["value"])
+            origin = ConfigOrigin(item["file"], item["line"], item["key"], item["value"])
             # Devices, cgroups and the contents of other file systems exist only at run time.
             paths = [*re.findall(r"/[^\s:()]*", item["reason"])]
             if origin.key != "command":
@@ -180,7 +180,9 @@ class Image:
             if origin.key.startswith("cgroup") or any(is_below(p, mount_points) for p in paths):
                 continue
             is_error = item["severity"] == "error"
-            problem = Problem(origin, item["reason"], item["daemon"], item["advice"], is_error)
+            problem = ConfigProblem(
+                origin, item["reason"], item["daemon"], item["advice"], is_error
+            )
             (errors.append if is_error else report)(format_problem(problem))
         return errors
 

@@ -7,7 +7,7 @@ import subprocess
 from image import SITE, BuildError, list_libraries
 from target import PACKAGE, SEARCH_PATH
 
-from lowsuper.core.errors import EXIT_CONFIG
+from lowsuper.core.base.errors import EXIT_CONFIG
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

@@ -140,6 +140,13 @@ class Machine:
             select.select([], [], [], 0.2)
         raise MissingError(f"cannot reach the appliance's SSH server; see {self.console}")
 
+    def kill(self) -> None:
+        """Cut the power."""
+        self.process.kill()
+        self.process.wait()
+        self._qmp.close()
+        self._monitor.close()
+
     def power_off(self) -> None:
         """Press the power button and wait for QEMU to exit."""
         self.command("system_powerdown")

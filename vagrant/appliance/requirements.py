@@ -22,27 +22,27 @@ import os
 import re
 import sys
 
-from lowsuper.config.files import load_config
-from lowsuper.config.wording import format_problem
-from lowsuper.core.command import find_words, parse_command
-from lowsuper.core.errors import EXIT_CONFIG, ConfigError
-from lowsuper.core.model import EARLY
-from lowsuper.core.values import Command, Readiness
+from lowsuper.config.advice.diagnostics import format_problem
+from lowsuper.config.read.files import load_config
+from lowsuper.core.base.errors import EXIT_CONFIG, ConfigError
+from lowsuper.core.spec.command import parse_command, static_argv
+from lowsuper.core.spec.model import EARLY
+from lowsuper.core.spec.values import Command, ProbeSpec
 from lowsuper.process.plan import DEFAULT_PATH
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from lowsuper.core.machine import Machine
-    from lowsuper.core.model import MasterSpec
+    from lowsuper.core.spec.machine import MachineSpec
+    from lowsuper.core.spec.model import MasterSpec
 
 
 def list_commands(value: object) -> Iterator[Command]:
     """Yield all commands in nested records, including those of hooks and health checks."""
     if isinstance(value, Command):
         yield value
-    elif isinstance(value, Readiness) and value.kind == "exec":
+    elif isinstance(value, ProbeSpec) and value.kind == "exec":
         yield parse_command(value.target)
     elif isinstance(value, tuple):
         for item in value:
@@ -54,12 +54,12 @@ def describe_commands(spec: MasterSpec) -> dict[str, object]:
     programs, words, python, library_path = [], [], [], []
     scopes = [(spec.replace(daemons=()), "", ())]
     scopes += [(each, each.chdir or "", each.env) for each in spec.daemons if each.root is None]
-    for record, chdir, changes in () if spec.jail and spec.jail.is_elsewhere else scopes:
+    for record, chdir, changes in () if spec.jail and spec.jail.has_separate_root else scopes:
         directory = os.path.join("/", spec.chdir or "", chdir)
         environ = {change.name: change.value for change in (*spec.env, *changes)}
         library_path += filter(None, (environ.get("LD_LIBRARY_PATH") or "").split(":"))
         for command in list_commands(record):
-            argv = list(find_words(command))
+            argv = list(static_argv(command))
             if argv and getattr(record, "mounts", ()):  # a bind mount may provide the program
                 words.append(argv[0])
             elif argv:
@@ -85,7 +85,7 @@ def describe_accounts(spec: MasterSpec) -> dict[str, object]:
     return {"users": [*filter(None, users)], "groups": [*filter(None, groups)]}
 
 
-def list_mounts(machine: Machine) -> Iterator[tuple[str, ...]]:
+def list_mounts(machine: MachineSpec) -> Iterator[tuple[str, ...]]:
     """Yield the source, target and type of each file system that is mounted at boot."""
     yield from ((mount.source, mount.target, mount.fstype) for mount in machine.mounts)
     if machine.fstab and os.path.exists("/etc/fstab"):
@@ -124,7 +124,7 @@ def main() -> int:
             return EXIT_CONFIG
         results.append(describe(file, spec))
         for daemon in spec.daemons:
-            program, *words = find_words(daemon.command) or ("",)
+            program, *words = static_argv(daemon.command) or ("",)
             if os.path.basename(program) == "lowsuper":
                 words = words[: (*words, "--").index("--")]
                 files += [word for word in words if os.path.isfile(word) and word not in files]

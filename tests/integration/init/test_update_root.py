@@ -1,0 +1,102 @@
+"""`update-root install` under busybox, with files as disks and a simulated /proc."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import random
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.skipif(
+    os.geteuid() != 0 or not shutil.which("busybox"), reason="needs: root and busybox"
+)
+
+SCRIPT = Path(__file__).parents[3] / "vagrant/update-root.sh"
+IMAGE = random.Random(0).randbytes(200_001)
+DIGEST = hashlib.sha256(IMAGE).hexdigest()
+OLD = b"old root" * 40_000
+PENDING = ["a", "b", "new"]
+ENTER = """
+mount -t tmpfs run /run
+mount -t proc proc /proc
+mount --bind kernel-arguments /proc/cmdline
+mount --bind init-arguments /proc/1/cmdline
+busybox sh "$@"
+"""
+
+
+@pytest.fixture(autouse=True)
+def _machine(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("kernel-arguments").write_text("quiet -- --roots=record,a,b\n")
+    Path("init-arguments").write_text("/init\0--root=a\0")
+    Path("record").write_text("a\n")
+    Path("b").write_bytes(OLD)
+    Path("image").write_bytes(IMAGE)
+
+
+def install(*arguments, stdin=b""):
+    command = ("unshare", "-mpf", "sh", "-ec", ENTER, "sh", SCRIPT, "install", *arguments)
+    return subprocess.run(command, input=stdin, capture_output=True, check=False, timeout=120)
+
+
+def read_record():
+    return Path("record").read_text().split()
+
+
+@pytest.mark.parametrize("file", ["image", "-"])
+@pytest.mark.parametrize("options", [(), ("--sha256", DIGEST), (f"--sha256={DIGEST.upper()}",)])
+def test_installs_and_warns_only_without_checksum(file, options):
+    result = install(*options, file, stdin=IMAGE)
+    assert (result.returncode, bool(result.stderr)) == (0, not options), result.stderr
+    assert Path("b").read_bytes().startswith(IMAGE)
+    assert read_record() == PENDING
+
+
+@pytest.mark.parametrize(
+    ("text", "status"), [(f"{DIGEST}  root\n", 0), (DIGEST, 0), ("0" * 64, 1), ("", 1)]
+)
+def test_checksum_file_is_the_default(text, status):
+    Path("image.sha256").write_text(text)
+    assert install("image").returncode == status
+    assert read_record() == (["a"] if status else PENDING)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    ["", "missing", ".", "empty", "image --sha256", "--sha256= image", f"--sha256={0:064} image"],
+)
+def test_bad_file_leaves_a_pending_update_intact(arguments):
+    Path("empty").touch()
+    Path("record").write_text("a b new\n")
+    assert install(*arguments.split()).returncode != 0
+    assert (read_record(), Path("b").read_bytes()) == (PENDING, OLD)
+
+
+@pytest.mark.parametrize(("options", "size"), [((), 0), (("--sha256", DIGEST), 100_000)])
+def test_truncated_stream_cancels_a_pending_update(options, size):
+    Path("record").write_text("a b new\n")
+    assert install(*options, "-", stdin=IMAGE[:size]).returncode == 1
+    assert read_record() == ["a"]
+
+
+@pytest.mark.parametrize("file", ["image", "-"])
+@pytest.mark.parametrize("device", ["/dev/full", "absent"])
+def test_unwritable_root_is_not_scheduled(file, device):
+    Path("b").unlink()
+    Path("b").symlink_to(device)
+    assert install(file, stdin=IMAGE).returncode == 1
+    assert read_record() == ["a"]
+
+
+def test_root_that_reads_back_differently_is_not_scheduled(monkeypatch):
+    faulty = 'dd() { command dd "$@" && if [ "$1" = of=b ]; then echo damage 1<>b; fi; }\n'
+    Path("script").write_text(faulty + SCRIPT.read_text())
+    monkeypatch.setitem(globals(), "SCRIPT", "script")
+    assert install("--sha256", DIGEST, "image").returncode == 1
+    assert Path("b").read_bytes()[7:] == IMAGE[7:]
+    assert read_record() == ["a"]

@@ -1,0 +1,135 @@
+"""The image builder includes what programs need, or fails. These tests boot nothing."""
+
+from __future__ import annotations
+
+import os
+import stat
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from image import Archive, BuildError, unpack
+from programs import Programs
+from target import HERE, HOST, Target
+
+CONFIG = """
+[machine]
+fsck = fsck -p /dev/vda
+mount = /dev/vda:/data:ext4
+[lowsuper]
+ini = %dmore.ini
+ini = /opt/app/added.ini
+logto = /data/logs/master
+[daemon:on-disk]
+command = /data/program
+"""
+
+
+@pytest.fixture(autouse=True)
+def _directory(images, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write(name, text, mode=0o755):
+    Path(name).parent.mkdir(exist_ok=True)
+    Path(name).write_text(text)
+    Path(name).chmod(mode)
+
+
+def compile_program():
+    """Create app/main, which exits with 42 and needs lib/libanswer.so."""
+    write("lib/answer.c", "int answer(void) { return 42; }")
+    write("app/main.c", "int answer(void); int main(void) { return answer(); }")
+    for arguments in (
+        "-shared -fPIC lib/answer.c -o lib/libanswer.so",
+        "app/main.c -o app/main -Llib -lanswer -Wl,-rpath,$ORIGIN/../lib",
+    ):
+        subprocess.run(["gcc", *arguments.split()], check=True)
+
+
+def build(*arguments):
+    command = (sys.executable, HERE / "appliance.py", "build", "--output=out", *arguments)
+    return subprocess.run(command, check=False, capture_output=True, text=True)
+
+
+def test_image_is_complete(tmp_path):
+    compile_program()
+    write("init.ini", CONFIG)
+    write("more.ini", "[lowsuper]\n[daemon:main]\ncommand = /opt/app/main\nuid = daemon\n")
+    write("app/added.ini", "[lowsuper]\n[daemon:b]\ncommand = sleep 9\nready = exec:flock -V\n")
+    write("app/python", "#!/usr/bin/env python3\nimport http.server, sqlite3\n'x'.encode('idna')")
+    write("script", "#!/bin/bash\nexit ${BASH_VERSION:+43}")
+    write("app/private/file", "")
+    os.chown("app/private", 12, 34)
+    Path("app/private").chmod(0o2750)
+    Path("app/link").symlink_to("/etc/hostname")
+    result = build("--add=app:/opt/app", "--add=script:/bin/script", "init.ini")
+    assert result.returncode == 0, result.stderr
+
+    subprocess.run(["zstd", "-qd", "out/initrd", "-o", "cpio"], check=True)
+    (tree := tmp_path / "tree").mkdir()
+    unpack(Path("cpio"), tree)
+    status = (tree / "opt/app/private").stat()
+    assert (status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode)) == (12, 34, 0o2750)
+    assert os.readlink(tree / "opt/app/link") == "/etc/hostname"
+    expected = {"/opt/app/main": 42, "script": 43, "/opt/app/python": 0, "id daemon": 0}
+    expected |= {"fsck --version": 0, "fsck.ext4 -V": 0, "flock -V": 0}
+    enter = ("unshare", "-mpf", f"--root={tree}", "--mount-proc", "/bin/sh", "-c")
+    assert {text: subprocess.call((*enter, text)) for text in expected} == expected
+
+
+def test_errors_in_the_image_fail_the_build_and_keep_the_previous_image():
+    write("out/initrd", "previous")
+    write(
+        "init.ini",
+        "[machine]\nmount = /dev/vda:/data:ext4\n"
+        "[daemon:a]\ncommand = sleep 9\nuid = no-such-user\n"
+        "[daemon:b]\ncommand = sleep 9\nchdir = /usr/include\n",
+    )
+    write("rescue.ini", "[machine]\nrandom_seed = /data/seed\n")
+    result = build("--fallback=rescue.ini", "init.ini")
+    assert result.returncode == 78
+    for subject in ("no-such-user", "/usr/include", "rescue.ini"):
+        assert subject in result.stderr
+    assert Path("out/initrd").read_text() == "previous"
+
+
+def test_missing_fsck_fails_the_build():
+    write("init.ini", "[machine]\nfsck = fsck -p /dev/vda\nmount = /dev/vda:/data:unusual\n")
+    result = build("init.ini")
+    assert (result.returncode, "fsck.unusual" in result.stderr) == (78, True)
+
+
+def test_program_that_cannot_start_is_rejected():
+    def add(data):
+        Path("app/main").write_bytes(data)
+        programs = Programs(Archive(), Target(HOST))
+        programs.add_dependencies(*programs.copy(Path("app/main"), "/opt/app/main"))
+
+    compile_program()
+    add(good := Path("app/main").read_bytes())
+    for data in (
+        good.replace(b"libanswer", b"libabsent"),
+        good.replace(b"ld-linux", b"ld-other"),
+        good[:18] + b"\xb7" + good[19:],  # e_machine: aarch64
+        good[:5000],
+        b"#!/usr/bin/absent\n",
+        b"#!/usr/bin/env -S absent -x\n",
+        b"#!/bin/sh\r\n",
+    ):
+        with pytest.raises(BuildError):
+            add(data)
+
+
+def test_links_in_the_image_do_not_lead_to_the_host(tmp_path):
+    archive = Archive()
+    archive.link("absolute", str(tmp_path))
+    archive.link("relative", "..")
+    archive.file("absolute/a", b"")
+    archive.file("relative/b", b"")
+    (tree := tmp_path / "tree").mkdir()
+    archive.extract(tree)
+    assert list(tmp_path.iterdir()) == [tree]
+    assert Path(f"{tree}{tmp_path}/a").exists()
+    assert (tree / "b").exists()
