@@ -475,6 +475,7 @@ class StartTriggered(Record):
     """A schedule or an incoming connection has triggered the start of these daemons."""
 
     names: tuple[str, ...]
+    progressed: tuple[str, ...] = ()  # the daemons whose previous run accepted a connection
 
 
 class LordChanged(Record):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import _socket
+import os
 from errno import EADDRNOTAVAIL
 from struct import Struct
 
@@ -27,6 +28,7 @@ _LONG = Struct("=Q")
 _INET_REQUEST = Struct("=BBBxI2s46x")
 # struct inet_diag_msg: family, local address, interface, UID, inode.
 _INET_RESPONSE = Struct("=B3x4x16s16xI8x12xII")
+_COOKIE_OFFSET = 44  # of idiag_cookie in struct inet_diag_msg
 _CGROUP_ID, _V6_ONLY = 21, 11  # INET_DIAG_*
 
 _UNIX_REQUEST = Struct(
@@ -34,7 +36,8 @@ _UNIX_REQUEST = Struct(
 )  # struct unix_diag_req: family, ..., states, inode, show, cookie
 _UNIX_RESPONSE = Struct("=BBBxI8x")  # struct unix_diag_msg: family, type, state, inode
 _SHOW = 3  # UDIAG_SHOW_NAME | UDIAG_SHOW_VFS
-_NAME, _VFS = 0, 1  # UNIX_DIAG_*
+_SHOW_ICONS = 8  # UDIAG_SHOW_ICONS: the connections that have not been accepted
+_NAME, _VFS, _ICONS = 0, 1, 3  # UNIX_DIAG_*
 _FILE = Struct("=II")  # struct unix_diag_vfs: inode, device
 
 _LOOPBACK = 1  # index of the loopback interface
@@ -153,17 +156,41 @@ def has_connections(
         request = _UNIX_REQUEST.pack(_socket.AF_UNIX, 0, 0, _CONNECTED, 0, _SHOW, 0, 0)
         name = sockname if isinstance(sockname, bytes) else sockname.encode()
         return bool(_pick_unix(netlink, request, _CONNECTED, name, file))
+    return any(_list_connected(netlink, listener))
+
+
+def _list_connected(netlink: NetlinkClient, listener: _socket.socket) -> Iterator[bytes]:
+    """Yield the response for each open connection to a TCP socket."""
+    sockname = listener.getsockname()
     target = _socket.inet_pton(listener.family, sockname[0])
     request = _INET_REQUEST.pack(listener.family, _TCP, 0, _CONNECTED, _PORT.pack(sockname[1]))
     for response in netlink.query(_BY_FAMILY, DUMP, request):
         address = _INET_RESPONSE.unpack_from(response)[1]
         if not any(target) or address.startswith(target):
-            return True
-    return False
+            yield response
+
+
+def list_backlog(netlink: NetlinkClient, listener: _socket.socket) -> Iterator[int]:
+    """Yield a number that identifies each connection that has not been accepted yet.
+
+    The number is 0 for a UNIX connection that the client has closed.
+
+    Raises:
+        OSError: The kernel does not support the query.
+    """
+    if listener.family == _socket.AF_UNIX:
+        own_inode = os.fstat(listener.fileno()).st_ino
+        request = _UNIX_REQUEST.pack(_socket.AF_UNIX, 0, 0, _LISTEN, 0, _SHOW_ICONS, 0, 0)
+        for response in netlink.query(_BY_FAMILY, DUMP, request):
+            if _UNIX_RESPONSE.unpack_from(response)[3] == own_inode:
+                peers = read_attributes(response[_UNIX_RESPONSE.size :]).get(_ICONS, b"")
+                yield from (inode for (inode,) in _NUMBER.iter_unpack(peers))
+        return
+    for response in _list_connected(netlink, listener):
+        if not _INET_RESPONSE.unpack_from(response)[4]:  # accept(2) assigns the inode
+            yield _LONG.unpack_from(response, _COOKIE_OFFSET)[0]
 
 
 def _pack_device(device: int) -> int:
     """Convert a device number to the kernel's internal format (MKDEV in linux/kdev_t.h)."""
-    import os
-
     return os.major(device) << 20 | os.minor(device)

@@ -7,7 +7,6 @@ during the stop causes a new start.
 
 from __future__ import annotations
 
-import _socket
 from contextlib import suppress
 from functools import partial
 from select import EPOLLET
@@ -21,7 +20,7 @@ from lowsuper.core.spec.model import ON_DEMAND
 from lowsuper.linux import sockdiag
 from lowsuper.linux.latch import ReadabilityLatches
 from lowsuper.linux.loop import READ
-from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
+from lowsuper.process import backlog
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -79,6 +78,8 @@ class SocketActivation:
         self._watched: dict[int, set[str]] = {}  # daemon names by socket descriptor
         self._requested: set[str] = set()  # start requested, but not yet begun
         self._idle: dict[str, IdleState] = {}  # running daemons with idle_stop
+        self._backlogs: dict[str, list[int]] = {}  # the waiting connections at the last start
+        self._progressed: set[str] = set()  # the last run accepted a connection
         self._held: tuple[str, ...] = ()
         self._is_current = False  # no change since `update_watches`
 
@@ -166,7 +167,13 @@ class SocketActivation:
         is_idle = isinstance(state, Down) or (
             isinstance(state, Finished) and state.outcome != FAILED
         )
-        return is_idle and spec.name not in self._held and spec.name not in self._requested
+        if not is_idle or spec.name in self._held or spec.name in self._requested:
+            return False
+        if (before := self._backlogs.pop(spec.name, None)) is not None:
+            with suppress(OSError):
+                if backlog.has_progressed(before, list(self._find_sockets(spec))):
+                    self._progressed.add(spec.name)
+        return True
 
     def _on_connection(self, fd: int) -> None:
         """Unwatch the socket, start its stopped daemons and mark its running ones as busy."""
@@ -180,7 +187,13 @@ class SocketActivation:
 
     def _request_start(self, names: tuple[str, ...]) -> None:
         self._requested.update(names)
-        self._owner.post_master(StartTriggered(names))
+        for name in names:
+            spec = self._specs[name]
+            with suppress(KernelError):  # reported by the start
+                self._backlogs[name] = backlog.snapshot(spec, self._find_sockets(spec))
+        progressed = tuple(name for name in names if name in self._progressed)
+        self._progressed.difference_update(names)
+        self._owner.post_master(StartTriggered(names, progressed))
 
     # Idle detection for running daemons.
 
@@ -284,9 +297,5 @@ def _is_connected(listeners: Iterable[Listener]) -> bool:
     Raises:
         OSError: The sock_diag(7) query failed.
     """
-    kind = _socket.SOCK_RAW | _socket.SOCK_CLOEXEC
-    netlink = NetlinkClient(_socket.socket(NETLINK, kind, SOCK_DIAG))
-    try:
+    with backlog.open_sock_diag() as netlink:
         return any(sockdiag.has_connections(netlink, each.socket, each.file) for each in listeners)
-    finally:
-        netlink.close()

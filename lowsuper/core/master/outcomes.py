@@ -17,7 +17,7 @@ from lowsuper.core.events import (
 from lowsuper.core.master import dependencies, legion
 from lowsuper.core.master.states import DRAIN, ENDED, RELOADING, STOPPING, TERMINATE, MasterState
 from lowsuper.core.report.log_events import DependencyUnavailable
-from lowsuper.core.spec.model import starts_with_master
+from lowsuper.core.spec.model import is_scheduled, starts_with_master
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -60,16 +60,38 @@ def handle_notification(
     return state, (*actions, *more)
 
 
-def is_fatal(spec: MasterSpec, state: MasterState, event: DaemonFinished) -> bool:
-    """Return whether this daemon's failure shuts the master down (`on_give_up = exit`)."""
-    daemon = _find_spec(spec, event.name)
-    return (
+def find_fatal(
+    spec: MasterSpec, state: MasterState, event: DaemonFinished, daemons: Daemons
+) -> str | None:
+    """Return the daemon whose failure now shuts the master down (`on_give_up = exit`), if any."""
+    name, failed = _resolve_failure(state, event, daemons)
+    daemon = _find_spec(spec, name)
+    is_fatal = (
         daemon is not None
-        and event.failed
+        and failed
         and daemon.on_give_up == "exit"
         and state.phase != STOPPING
-        and event.name not in state.restarting
+        and name not in state.restarting
+        and (
+            is_scheduled(daemon)
+            or name not in dependencies.find_serving_old_instances(state, daemons)
+        )
     )
+    return name if is_fatal else None
+
+
+def _resolve_failure(
+    state: MasterState, event: DaemonFinished, daemons: Daemons
+) -> tuple[str, bool]:
+    """Return the configured daemon that an event concerns, and whether it has failed.
+
+    The failure of a new process takes effect when the old one, which covered for it, exits.
+    """
+    name = next((owner for owner, alias in state.old_instances if alias == event.name), None)
+    if name is None:
+        return event.name, event.failed
+    new = daemons.get(name)
+    return name, isinstance(new, Finished) and new.outcome == FAILED and name not in state.starting
 
 
 def _find_spec(spec: MasterSpec, name: str) -> DaemonSpec | None:
@@ -131,16 +153,12 @@ def _on_finished(
     spec: MasterSpec, state: MasterState, event: DaemonFinished, daemons: Daemons
 ) -> Result:
     """Handle a finished daemon; if it failed, stop the daemons that require it."""
-    name, restart_pending = event.name, event.name in state.restarting
-    covered = next((owner for owner, alias in state.old_instances if alias == name), None)
+    restart_pending = event.name in state.restarting
+    name, failed = _resolve_failure(state, event, daemons)
+    is_fatal = find_fatal(spec, state, event, daemons) is not None
     # A daemon with a pending restart may have finished before it received the stop event.
-    state, actions = _on_down(spec, state, name, was_stopped=False)
-    is_shutting_down = state.phase in (STOPPING, ENDED)
-    failed = event.failed
-    if covered is not None:  # a failure of the new process affects dependents only now
-        name, new = covered, daemons.get(covered)
-        failed = isinstance(new, Finished) and new.outcome == FAILED and name not in state.starting
-    if restart_pending or not failed or is_shutting_down or is_fatal(spec, state, event):
+    state, actions = _on_down(spec, state, event.name, was_stopped=False)
+    if restart_pending or not failed or state.phase in (STOPPING, ENDED) or is_fatal:
         return state, actions
     unavailable = () if name in dependencies.find_non_propagating(spec, state, daemons) else (name,)
     dependents = tuple(

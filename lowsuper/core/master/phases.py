@@ -191,6 +191,7 @@ def _handle_event(  # noqa: C901, PLR0912
             state, more = _advance(spec, state, daemons, now)
             return state, (*actions, *more)
         case StartTriggered(names=names):
+            state = throttle.refund(state, map(throttle.on_demand_start, event.progressed))
             return state.replace(due=tuple(dict.fromkeys((*state.due, *names)))), ()
         case ControlCommand():
             return _on_control_command(spec, state, event, daemons, now)
@@ -477,11 +478,11 @@ def _on_daemon_notification(
     now: Ns,
 ) -> Result:
     """Handle a notification from a daemon, and shut down if it reports a fatal failure."""
-    is_fatal = isinstance(event, DaemonFinished) and outcomes.is_fatal(spec, state, event)
+    fatal = isinstance(event, DaemonFinished) and outcomes.find_fatal(spec, state, event, daemons)
     state, actions = outcomes.handle_notification(spec, state, event, daemons)
-    if isinstance(event, DaemonFinished) and is_fatal:
+    if isinstance(event, DaemonFinished) and fatal:
         code = 1 if event.status is None else exit_code(event.status) or 1
-        reason = f"{event.name} failed"
+        reason = f"{fatal} failed"
         state, more = _shut_down(
             spec, state.replace(code=code), reason, daemons, now, requested=False
         )

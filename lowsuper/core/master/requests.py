@@ -129,7 +129,7 @@ def start_triggered(spec: MasterSpec, state: MasterState, daemons: Daemons, now:
     delayed = []
     for each in spec.daemons:
         if each.start == ON_DEMAND and each.name in state.due:
-            admitted, state, more = throttle.admit(state, f"on-demand start of {each.name}", now)
+            admitted, state, more = throttle.admit(state, throttle.on_demand_start(each.name), now)
             actions = (*actions, *more)
             if not admitted:
                 delayed.append(each.name)

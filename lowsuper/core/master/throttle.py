@@ -7,12 +7,14 @@ An action over the limit is delayed, never dropped. `core.daemon.backoff` define
 
 from __future__ import annotations
 
-from lowsuper.core.daemon.backoff import take_token
+from lowsuper.core.daemon.backoff import INTERVAL, take_token
 from lowsuper.core.events import Log, SetTimer
 from lowsuper.core.report.log_events import ActionThrottled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from lowsuper.core.base.units import Ns
     from lowsuper.core.master.states import Actions, MasterState, Result
 
@@ -34,6 +36,20 @@ def admit(state: MasterState, action: str, now: Ns) -> tuple[bool, MasterState, 
         return False, state, ()
     state, timer = set_timer(state.replace(delayed=(*state.delayed, (action, allowed))), now)
     return False, state, (Log(ActionThrottled(action, delay)), *timer)
+
+
+def refund(state: MasterState, actions: Iterable[str]) -> MasterState:
+    """Return the last token of each action, which has turned out to do useful work."""
+    useful = set(actions)
+    buckets = tuple(
+        (key, full - INTERVAL if key in useful else full) for key, full in state.buckets
+    )
+    return state.replace(buckets=buckets)
+
+
+def on_demand_start(name: str) -> str:
+    """Return the action for the on-demand starts of a daemon."""
+    return f"on-demand start of {name}"
 
 
 def set_timer(state: MasterState, now: Ns, *deadlines: Ns) -> Result:

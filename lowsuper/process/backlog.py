@@ -1,0 +1,51 @@
+"""Determine whether an on-demand daemon has accepted a connection during its run."""
+
+from __future__ import annotations
+
+import _socket
+from contextlib import closing, suppress
+
+from lowsuper.linux import sockdiag
+from lowsuper.linux.netlink import NETLINK, SOCK_DIAG, NetlinkClient
+from lowsuper.process.spawn import wait_readable
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.linux.listener import Listener
+
+_CONNECTING_PROBES = ("tcp", "unix", "http", "exec")
+
+
+def open_sock_diag() -> closing[NetlinkClient]:
+    """Return a sock_diag(7) client as a context manager."""
+    kind = _socket.SOCK_RAW | _socket.SOCK_CLOEXEC
+    return closing(NetlinkClient(_socket.socket(NETLINK, kind, SOCK_DIAG)))
+
+
+def snapshot(spec: DaemonSpec, listeners: Iterable[Listener]) -> list[int]:
+    """Return the waiting connections whose acceptance would count as progress."""
+    # The connection of a probe can cause the next start, which is then probed again.
+    if not any(probe and probe.kind in _CONNECTING_PROBES for probe in (spec.ready, spec.health)):
+        with suppress(OSError):
+            return _list_waiting(listeners)
+    return []
+
+
+def has_progressed(before: list[int], listeners: list[Listener]) -> bool:
+    """Return whether the backlog is empty, or a connection in the snapshot has left it.
+
+    Raises:
+        OSError: The sock_diag(7) query failed.
+    """
+    if not any(wait_readable(each.fd, 0) for each in listeners):
+        return True
+    after = _list_waiting(listeners) if before else []
+    return len(after) < len(before) or not set(before) <= set(after)
+
+
+def _list_waiting(listeners: Iterable[Listener]) -> list[int]:
+    with open_sock_diag() as netlink:
+        return [key for each in listeners for key in sockdiag.list_backlog(netlink, each.socket)]
