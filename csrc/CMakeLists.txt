@@ -44,7 +44,7 @@ add_executable(lowsuper-helper
   helper/domain/guard.c helper/domain/keeper.c helper/domain/nsinit.c helper/domain/shim.c
   helper/output/logger.c helper/output/pipes.c helper/output/stream.c helper/output/text.c
   helper/output/tee.c helper/output/tee_lines.c helper/output/tee_output.c
-  helper/output/tee_source.c)
+  helper/output/tee_source.c helper/output/relay.c)
 
 # PID 1 for a host or a container.
 add_executable(lowsuper-init

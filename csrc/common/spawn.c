@@ -35,6 +35,7 @@ static const char *const role_names[] = {
 	[LOWSUPER_ROLE_LOGGER] = "lowsuper-logger",
 	[LOWSUPER_ROLE_TEE] = "lowsuper-tee",
 	[LOWSUPER_ROLE_SPARE] = "lowsuper-spare",
+	[LOWSUPER_ROLE_RELAY] = "lowsuper-relay",
 };
 _Static_assert(sizeof role_names / sizeof *role_names == LOWSUPER_ROLE_COUNT, "missing role name");
 

@@ -16,6 +16,7 @@ enum lowsuper_role {
 	LOWSUPER_ROLE_LOGGER,
 	LOWSUPER_ROLE_TEE,
 	LOWSUPER_ROLE_SPARE,		/* waits for the master, then acts as CHILD */
+	LOWSUPER_ROLE_RELAY,
 	LOWSUPER_ROLE_COUNT
 };
 

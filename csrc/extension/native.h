@@ -16,5 +16,6 @@
 #include "protocol/keeper_messages.h"
 #include "protocol/logger_messages.h"
 #include "protocol/plan.h"
+#include "protocol/relay_messages.h"
 #include "protocol/ring.h"
 #include "protocol/tee_messages.h"

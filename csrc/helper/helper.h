@@ -79,6 +79,9 @@ void prepare_for_deadline(void);
 /* process.c: set no_new_privs and drop all capabilities that are not in the mask `kept`. */
 void drop_capabilities(uint32_t kept);
 
+/* process.c: have the kernel send SIGCONT to this process on input or end of file on `fd`. */
+void continue_on_input(int fd);
+
 /* pipes.c: return the limit for the total capacity of this process's pipes, in bytes. */
 int pipe_budget(void);
 
@@ -88,6 +91,7 @@ _Noreturn void shim_run(struct task *task);
 _Noreturn void guard_run(struct task *task);
 _Noreturn void logger_run(struct task *task);
 _Noreturn void tee_run(struct task *task);
+_Noreturn void relay_run(struct task *task);
 _Noreturn void spare_run(struct task *task);
 
 #endif

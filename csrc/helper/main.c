@@ -22,6 +22,7 @@ static const struct {
 	{ "lowsuper-logger", logger_run },
 	{ "lowsuper-tee", tee_run },
 	{ "lowsuper-spare", spare_run },
+	{ "lowsuper-relay", relay_run },
 };
 
 int main(int argc, char **argv)

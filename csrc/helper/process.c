@@ -1,6 +1,8 @@
 /* Process setup and timers shared by the long-running roles. */
 #define _GNU_SOURCE
+#include <fcntl.h>
 #include <linux/capability.h>
+#include <signal.h>
 #include <sys/mman.h>
 #include <sys/prctl.h>
 #include <sys/resource.h>
@@ -76,4 +78,11 @@ void drop_capabilities(uint32_t kept)
 	sets[0].inheritable = sets[1].inheritable = 0;
 	/* Dropping capabilities is always permitted. */
 	syscall(SYS_capset, &header, sets);
+}
+
+/* See F_SETSIG(2const). */
+void continue_on_input(int fd)
+{
+	if (!fcntl(fd, F_SETSIG, SIGCONT) && !fcntl(fd, F_SETOWN, getpid()))
+		fcntl(fd, F_SETFL, fcntl(fd, F_GETFL) | O_ASYNC);
 }

@@ -424,6 +424,8 @@ class KillDomainManager:
     def _start_guard(self, tree: CgroupTree) -> None:
         guard = start_guard(self._spawner, tree.base_fd, tree.parent_fd, tree.name)
         if not guard.wait_ready():
+            # A guard that started late would kill this instance's daemons when the master exits.
+            send_signal(guard.pidfd, SIGKILL)
             guard.close()
             raise KernelError("guard", ETIMEDOUT, tree.name)
         self._watch_guard(guard)

@@ -474,16 +474,6 @@ static int has_domains(const struct guard *guard)
 	return 0;
 }
 
-/*
- * A master that has dropped its privileges cannot signal the guard, not even by exiting. So have
- * the kernel send SIGCONT when a message arrives or the channel closes. See F_SETSIG(2const).
- */
-static void continue_on_input(int fd)
-{
-	if (!fcntl(fd, F_SETSIG, SIGCONT) && !fcntl(fd, F_SETOWN, getpid()))
-		fcntl(fd, F_SETFL, fcntl(fd, F_GETFL) | O_ASYNC);
-}
-
 static void set_up(struct task *task, struct guard *guard)
 {
 	int fds[] = { task->head.master_fd, task->head.channel_fd, task->fds[0].fd, task->fds[1].fd,
@@ -491,6 +481,7 @@ static void set_up(struct task *task, struct guard *guard)
 	int fd;
 
 	prctl(PR_SET_NAME, "lowsuper-guard", 0, 0, 0);
+	/* A master that has dropped its privileges cannot signal the guard, even by exiting. */
 	continue_on_input(task->head.channel_fd);
 	/* A new session avoids signals sent to the master's terminal or process group. */
 	if (setsid() < 0 || chdir("/"))

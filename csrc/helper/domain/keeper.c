@@ -288,7 +288,7 @@ static void set_up(struct task *task, struct keeper_state *state)
 	/* Leave the master's process group, or a ^C (si_pid 0) would be forwarded to the daemon. */
 	setsid();
 	if (chdir("/"))
-		return; /* the chdir only avoids keeping a file system busy */
+		errno = 0; /* the chdir only avoids keeping a file system busy */
 	if (state->keeper->forward_signals) {
 		fill_signal_set(&set);
 	} else {

@@ -212,6 +212,8 @@ static void add_stream(struct logger *logger, const struct lowsuper_log_msg *mes
 	stream->config = *message;
 	stream->wanted = 1;
 	stream->fifo_fd = fds[0];
+	if (logger->is_detached)
+		continue_on_input(stream->fifo_fd);
 	resize_pipe(logger, stream, PIPE_SIZE_MAX / 4);
 	if (message->ring_bytes) {
 		void *mapping = mmap(NULL, LOWSUPER_RING_HEAD + message->ring_bytes,
@@ -287,8 +289,12 @@ static void handle_message(struct logger *logger, const struct lowsuper_log_msg 
 /* An exiting master shuts down its side of the socket, and reads until this side is closed. */
 static void on_master_exit(struct logger *logger)
 {
+	/* A later master is not the parent, so it cannot notice that the logger was stopped. */
+	logger->is_detached = 1;
+	continue_on_input(logger->listen_fd);
 	for (int i = 0; i < logger->count; i++)
 		if (streams[i].config.op) {
+			continue_on_input(streams[i].fifo_fd);
 			stream_drain(logger, &streams[i]);
 			report_loss(logger, &streams[i]);
 		}
@@ -370,6 +376,7 @@ static void accept_master(struct logger *logger)
 		close(fd);
 		return;
 	}
+	continue_on_input(fd);
 	attach_master(logger, fd);
 }
 

@@ -34,6 +34,7 @@ struct logger {
 	const char *name, *socket;
 	int64_t armed;			/* expiry time of the timer, or 0 */
 	int keep_streams;		/* keep all streams until the master sends SETTLED */
+	int is_detached;		/* the first master has disconnected */
 	int count;			/* highest stream index ever used, plus one */
 	void (*on_rotated)(const struct stat *moved);
 };
