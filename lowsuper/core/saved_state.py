@@ -117,8 +117,8 @@ if TYPE_CHECKING:
 
         name: str
         fds: tuple[Fd, Fd]  # source and destination
+        channel: Fd  # -1 while no relay process is running
         captured: bool
-        pending: str
         partial_line: str
 
     class SavedRelays(TypedDict):

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from lowsuper.core.reexec import ReexecSnapshot
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.linux.inotify import FileSignature
     from lowsuper.master.readiness import ReadinessChecks
     from lowsuper.master.run_table import RunTable
     from lowsuper.master.runtime import ProcessRuntime
@@ -94,7 +95,7 @@ class SmartDaemons:
 
     def record_launch(self, spec: DaemonSpec, leaf: LeafCgroup) -> None:
         """Record the cgroup in which a daemon is about to be launched."""
-        self.get_manager().before_launch(spec, leaf)
+        self.get_manager().before_launch(spec, leaf, self._ready_file(spec))
 
     def track(
         self,
@@ -117,8 +118,15 @@ class SmartDaemons:
         )
         self._runtime.children[child.pid] = launch.on_exit
         smart.set_launch(launch)
+        ready_file = self._ready_file(spec)
         self._readiness.track(spec, run, smart)
-        self.get_manager().after_launch(spec, run, smart, launch)
+        self.get_manager().after_launch(spec, run, smart, launch, ready_file)
+
+    def _ready_file(self, spec: DaemonSpec) -> FileSignature:
+        """Return the state of the file of `ready = file:` before the current launch."""
+        if spec.ready is None or spec.ready.kind != "file":
+            return None
+        return self._readiness.get_monitor().pending_mark(spec.name)
 
     def _create_run(self, spec: DaemonSpec, run: RunId) -> SmartDaemonRun:
         """Add a smart daemon run, still without a process, to the run table and return it."""
@@ -146,7 +154,10 @@ class SmartDaemons:
         )
         self._table.current[name] = daemon_run
         if needs_monitoring(spec):
-            self._readiness.get_monitor().track_run(spec, run, daemon_run, adopted=True)
+            stale = self.get_manager().stale_ready_file(name)
+            self._readiness.get_monitor().track_run(
+                spec, run, daemon_run, adopted=True, stale_file=stale
+            )
         return daemon_run
 
     def resume(self, snapshot: ReexecSnapshot, locate: Callable[[str], str]) -> None:

@@ -52,7 +52,7 @@ class ExecProbe:
             child = self._spawn()
         except OSError as error:
             self._close_stderr()
-            self._prober.unknown(f"{self._title}: {error}", self._start, error.errno)
+            self._prober.unknown(f"{self._title}: {error}", self._start)
             return
         context = self._context
 
@@ -137,7 +137,7 @@ class ExecProbe:
         reason = f"{self._title}: {self._failure or detail}"
         is_shell = self._title in ("sh", "bash")
         if self._spawn_errno is not None or (is_shell and status >> 8 in NOT_EXECUTED):
-            self._prober.unknown(reason, self._start, self._spawn_errno)
+            self._prober.unknown(reason, self._start)
         else:
             self._prober.fail(reason)
             self._prober.retry(self._start)

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     ]  # file state and listeners before a start
 
 REPORT_INTERVAL: Ns = 60 * SECOND  # per daemon, for probes that cannot be run
-STARVED_GRACE: Ns = 3 * SECOND  # extends start_timeout while the master lacks resources
+UNKNOWN_GRACE: Ns = 3 * SECOND  # extends start_timeout while the probe cannot be run
 
 
 class ProbeManager:
@@ -78,13 +78,15 @@ class ProbeManager:
         if self.relays is None:
             from lowsuper.notify.relay import OutputRelays
 
-            self.relays = OutputRelays(self._loop, self._log_line)
+            self.relays = OutputRelays(self._loop, self._context.spawner, self._log_line)
         return self.relays
 
-    def starved_until(self, name: str) -> Ns:
+    def unknown_until(self, name: str) -> Ns:
         """Return until when a start must not time out because the master could not probe it."""
         prober = self._probers.get(name)
-        return prober.starved_at + STARVED_GRACE if prober and prober.starved_at else 0
+        if prober is None or not prober.unknown_at:
+            return 0
+        return (self._loop.now() if prober.is_unknown else prober.unknown_at) + UNKNOWN_GRACE
 
     def _report_unknown(self, name: str, reason: str) -> None:
         now = self._loop.now()
@@ -104,10 +106,23 @@ class ProbeManager:
         else:
             self._pending_baselines[spec.name] = take_baseline(spec)
 
-    def attach_run(self, spec: DaemonSpec, daemon_run: TrackedRun, *, adopted: bool) -> None:
-        """Associate the pre-start baseline with a run. An adopted run may have none."""
+    def pending_mark(self, name: str) -> FileSignature:
+        """Return the file state from `record_baseline`; valid until `attach_run`."""
+        return self._pending_baselines.get(name, (None, None))[0]
+
+    def attach_run(
+        self,
+        spec: DaemonSpec,
+        daemon_run: TrackedRun,
+        *,
+        adopted: bool,
+        stale_file: FileSignature = None,
+    ) -> None:
+        """Associate the pre-start baseline with a run. `stale_file` is that of an adopted run."""
         if adopted:
             file_state, conflicts = self._resumed.pop(spec.name, None), take_baseline(spec)[1]
+            if spec.ready is not None and spec.ready.kind == "file":
+                file_state = file_state or stale_file
         else:
             file_state, conflicts = self._pending_baselines.pop(spec.name, (None, None))
         if conflicts is not None:

@@ -11,7 +11,7 @@ blocks the master.
 from __future__ import annotations
 
 import os
-from errno import EAGAIN, EMFILE, ENFILE, ENOBUFS, ENOENT, ENOMEM, ENOTDIR
+from errno import ENOENT, ENOTDIR
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND
@@ -57,8 +57,6 @@ MIN_RETRY_DELAY: Ns = SECOND // 50
 MAX_RETRY_DELAY: Ns = SECOND
 READY_TIMER = "ready\0"  # timer key prefix; daemon names cannot contain NUL
 CHECK_TIMER = "health\0"
-RESOURCE_ERRNOS = (EAGAIN, EMFILE, ENFILE, ENOBUFS, ENOMEM)
-"""Errors that indicate a temporary resource shortage."""
 MISSING_ERRNOS = (ENOENT, ENOTDIR)
 ADDRESS_HELD = " is held by "  # marks a probe result as an address conflict
 
@@ -87,7 +85,8 @@ class ProbeRunner:
         and a reason when the probe cannot be run.
         """
         self._report = report
-        self.starved_at: Ns = 0  # when the master last lacked the resources to run the probe
+        self.unknown_at: Ns = 0  # when the probe last could not be run
+        self.is_unknown = False  # there has been no result since then
         self._loop, self.name, self.run, self._post = loop, name, run, post
         self._once, self.timeout = once, timeout
         self._key = (CHECK_TIMER if once else READY_TIMER) + name
@@ -104,6 +103,7 @@ class ProbeRunner:
 
     def fail(self, finding: str) -> None:
         """Report evidence that the daemon is not ready, or not healthy. Compare `unknown`."""
+        self.is_unknown = False
         if self._once and not self.is_closed:
             self.close()
             self._post(self.name, HealthCheckResult(self.run, finding))
@@ -131,24 +131,21 @@ class ProbeRunner:
         """Run one step of a probe. An exception is never evidence: the result is `unknown`."""
         try:
             call()
-        except OSError as error:
-            self.unknown(str(error), again, error.errno)
-        except (ValueError, ImportError) as error:
+        except (OSError, ValueError, ImportError) as error:
             self.unknown(str(error), again)
 
-    def unknown(self, reason: str, again: Callable[[], None], errno: int | None = 0) -> None:
+    def unknown(self, reason: str, again: Callable[[], None]) -> None:
         """Report that the probe could not be run, and call `again` after a delay.
 
         No Checked event is posted, so the attempt counts neither as a failure nor as a success.
         """
         if self.is_closed:
             return
-        if errno in RESOURCE_ERRNOS:
-            self.starved_at = self._loop.now()
         if self._report is not None:
             self._report(self.name, reason)
         if not self._once:
             self.fail(reason)  # only shown in the status
+        self.unknown_at, self.is_unknown = self._loop.now(), True
         self.retry(again)
 
     def cancel(self) -> None:

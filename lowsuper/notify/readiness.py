@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from lowsuper.core.events import DaemonEvent
     from lowsuper.core.saved_state import SavedReadiness
     from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.linux.inotify import FileSignature
     from lowsuper.notify.peers import TrackedRun
     from lowsuper.notify.probes import CheckObserver
     from lowsuper.process.plan import Environment, SpawnPlan
@@ -130,12 +131,22 @@ class ReadinessMonitor:
         """Record the state of a daemon's readiness target just before the daemon starts."""
         self._probes.record_baseline(spec)
 
+    def pending_mark(self, name: str) -> FileSignature:
+        """Return the file state from `record_baseline`; valid until `track_run`."""
+        return self._probes.pending_mark(name)
+
     def track_run(
-        self, spec: DaemonSpec, run: RunId, daemon_run: TrackedRun, *, adopted: bool
+        self,
+        spec: DaemonSpec,
+        run: RunId,
+        daemon_run: TrackedRun,
+        *,
+        adopted: bool,
+        stale_file: FileSignature = None,
     ) -> None:
         """Start monitoring a run. `adopted` means that another master started it."""
         if spec.ready is not None:
-            self._probes.attach_run(spec, daemon_run, adopted=adopted)
+            self._probes.attach_run(spec, daemon_run, adopted=adopted, stale_file=stale_file)
         if receive.uses_notify(spec):
             self._notifications.register(spec, run, daemon_run, adopted=adopted)
 
@@ -183,7 +194,7 @@ class ReadinessMonitor:
     def extended_deadline(self, name: str, run: RunId) -> Ns:
         """Return the time to which a run's start timeout has been extended, or 0."""
         return max(
-            self._notifications.extended_deadline(name, run), self._probes.starved_until(name)
+            self._notifications.extended_deadline(name, run), self._probes.unknown_until(name)
         )
 
     def forget(self, name: str, daemon_run: TrackedRun) -> None:

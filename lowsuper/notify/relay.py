@@ -1,37 +1,40 @@
 """Give one run of a daemon its own output pipes, so that `ready = log:` sees exactly its lines.
 
 Reading the log is not enough: a ring is overwritten in a burst, and neither a ring nor a file
-records which process wrote a line. The master copies each pipe to the log until its last writer
-closes it. When the log accepts no more, the daemon blocks, as it would without the relay.
+records which process wrote a line. A relay process (`relay.c`) copies each pipe to the log until
+end of file, so output does not depend on the master. The master receives a copy until the daemon
+is ready. It also keeps both descriptors, in order to replace a relay process that is killed.
 """
 
 from __future__ import annotations
 
+import _socket
 import os
 from contextlib import ExitStack, suppress
 from fcntl import F_SETPIPE_SZ, fcntl
-from select import POLLOUT, poll
 from stat import S_ISREG
 
+from lowsuper.core.base.units import SECOND
 from lowsuper.linux.inherited_fds import InheritedFd
-from lowsuper.linux.loop import READ, WRITE
+from lowsuper.linux.loop import READ
 from lowsuper.linux.native import ffi, lib, move_high
-from lowsuper.process.plan import LOG_FD, FdSource
+from lowsuper.process.plan import EXEC, LOG_FD, FdSource, SpawnPlan
+from lowsuper.process.spawn import pack, wait_readable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from lowsuper.core.base.units import RunId
+    from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.saved_state import SavedRelays
     from lowsuper.linux.loop import EventLoop
-    from lowsuper.process.plan import SpawnPlan
+    from lowsuper.process.spawn import Spawner
 
-BLOCK = 64 * 1024  # a whole pipe, so that no write of the daemon is split
+RESTART_DELAY: Ns = SECOND
 MAX_LINE = 16 * 1024  # bytes of a line that are kept for matching
 MAX_BACKLOG = 256 * 1024
 FINAL_PIPE_SIZE = 1 << 20
-FINAL_TIMEOUT_MS = 1000
+FINAL_TIMEOUT_MS = 5000
 _REOPEN = os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 
 
@@ -69,88 +72,127 @@ class LineCapture:
     def stop(self) -> None:
         """Stop capturing; the relays keep copying."""
         for relay in self.relays:
-            relay.capture = None
+            relay.stop_capture()
         self.consume(len(self.lines))
         self.relays.clear()
 
 
 class OutputRelay:
-    """Copies one pipe or pseudoterminal to a log."""
+    """Supervises the process that copies one pipe or pseudoterminal to a log."""
 
     def __init__(
         self, owner: OutputRelays, name: str, fds: tuple[int, int], capture: LineCapture | None
     ) -> None:
-        """Take ownership of the source and destination descriptors. `update` starts copying."""
+        """Take ownership of the source and destination descriptors. `start` begins copying."""
         self._owner, self.name, self.capture = owner, name, capture
         self.source, self.destination = fds
-        self.pending = self.partial_line = b""
-        self._watched, self._lost = -1, 0
+        self.channel = self._watched = -1
+        self.partial_line = b""
+        self._is_done = False
+        self._started_at: Ns = 0
+        self._timer = f"relay\0{self.source}"
         owner.active.append(self)
         if capture is not None:
             capture.relays.append(self)
 
+    def start(self) -> None:
+        """Start the relay process, or raise OSError."""
+        self._started_at = self._owner.loop.now()
+        fds = (FdSource(0, self.source), FdSource(0, self.destination))
+        plan = SpawnPlan(name="relay", role=EXEC, programs=(), argv=(), envp=(), fds=fds)
+        child = self._owner.spawner.start_role(lib.LOWSUPER_ROLE_RELAY, pack(plan), self.name)
+        os.close(child.error_fd)
+        os.close(child.pidfd)  # end of file on the channel reports the exit
+        self.channel = child.channel_fd
+        if self.capture is None:
+            self.stop_capture()
+        self.update()
+
+    def _restart(self) -> None:
+        try:
+            self.start()
+        except OSError:
+            self.update()
+
+    def stop_capture(self) -> None:
+        """Tell the relay process to send no more output."""
+        self.capture = None
+        if self.channel >= 0:
+            channel = _socket.socket(fileno=self.channel)
+            try:
+                channel.shutdown(_socket.SHUT_WR)
+            finally:
+                channel.detach()
+
     def update(self) -> None:
-        """Wait for whichever descriptor allows progress."""
-        is_paused = self.capture is not None and self.capture.is_full
-        fd = self.destination if self.pending else -1 if is_paused else self.source
+        """Read messages unless the capture is full, or schedule the start of a missing process."""
+        if self.channel < 0:
+            self._owner.loop.set_timer(self._timer, self._started_at + RESTART_DELAY, self._restart)
+        self._watch(-1 if self.capture is not None and self.capture.is_full else self.channel)
+
+    def _watch(self, fd: int) -> None:
         if fd != self._watched:
             self._owner.loop.unwatch(self._watched)
             self._watched = fd
             if fd >= 0:
-                self._owner.loop.watch(fd, WRITE if self.pending else READ, self._on_ready)
+                self._owner.loop.watch(fd, READ, self._on_readable)
 
-    def _on_ready(self) -> None:
-        if self.pending or self._read():
-            self._write()
-            self.update()
+    def _on_readable(self) -> None:
+        self._receive()
+        if self._is_done:
+            self.close()
         else:
-            self._close()
+            self.update()
 
-    def _read(self) -> bool:
-        """Read once; return false at end of file."""
+    def _receive(self) -> None:
         try:
-            data = os.read(self.source, BLOCK)
-        except BlockingIOError:
-            return True
-        except OSError:
-            return False  # a pseudoterminal reports end of file as EIO
-        self.pending += data
-        if self.capture is not None:
-            self.partial_line = self.capture.add(self.partial_line + data)
-        return bool(data)
-
-    def _write(self) -> None:
-        try:
-            while self.pending:
-                self.pending = self.pending[os.write(self.destination, self.pending) :]
+            packet = os.read(self.channel, lib.LOWSUPER_RELAY_PACKET_MAX)
         except BlockingIOError:
             return
-        except OSError as error:
-            if not self._lost:
-                self._owner.log(f"{self.name}: cannot write log: {error.strerror}; dropping output")
-            self._lost += len(self.pending)
-            self.pending = b""
+        payload = packet[1:]
+        match packet[0] if packet else None:
+            case None:
+                self._disconnect()
+                self._log("the output relay died; restarting it; up to 64 KiB may be lost")
+            case lib.LOWSUPER_RELAY_OUTPUT if self.capture is not None:
+                self.partial_line = self.capture.add(self.partial_line + payload)
+            case lib.LOWSUPER_RELAY_FAILED:
+                self._log(f"cannot write log: {os.strerror(int(payload))}; dropping output")
+            case lib.LOWSUPER_RELAY_LOST:
+                self._log(f"output lost: {int(payload)} bytes")
+            case lib.LOWSUPER_RELAY_DONE:
+                self._is_done = True
+
+    def _log(self, text: str) -> None:
+        self._owner.log(f"{self.name}: {text}")
 
     def finish(self) -> None:
-        """Deliver the remaining output and close; the master is exiting."""
-        self.capture = None
-        size = -1
-        while size < len(self.pending) < FINAL_PIPE_SIZE:
-            size = len(self.pending)
-            self._read()
-        if self.pending:
+        """Wait for the remaining output and close; the master is exiting."""
+        self._drain(0)
+        if not self._is_done:
             with suppress(OSError):  # in a larger pipe, the rest need not wait for a slow reader
                 fcntl(self.destination, F_SETPIPE_SZ, FINAL_PIPE_SIZE)
-        writable = poll()
-        writable.register(self.destination, POLLOUT)
-        while self.pending and writable.poll(FINAL_TIMEOUT_MS):
-            self._write()
-        self._close()
+            if self.channel < 0:
+                self._restart()
+            self._drain(FINAL_TIMEOUT_MS)
+        if not self._is_done:
+            self._log("the output relay has not finished; the last lines may be lost")
+        self.close()
 
-    def _close(self) -> None:
-        if lost := self._lost + len(self.pending):
-            self._owner.log(f"{self.name}: output lost: {lost} bytes")
-        self._owner.loop.unwatch(self._watched)
+    def _drain(self, timeout_ms: int) -> None:
+        while self.channel >= 0 and not self._is_done and wait_readable(self.channel, timeout_ms):
+            self._receive()
+
+    def _disconnect(self) -> None:
+        self._watch(-1)
+        if self.channel >= 0:
+            os.close(self.channel)
+            self.channel = -1
+
+    def close(self) -> None:
+        """Close the master's descriptors."""
+        self._owner.loop.cancel_timer(self._timer)
+        self._disconnect()
         os.close(self.source)
         os.close(self.destination)
         self._owner.active.remove(self)
@@ -161,8 +203,8 @@ class OutputRelay:
 class OutputRelays:
     """The relays of one master, and the captures of the daemons that are not ready yet."""
 
-    def __init__(self, loop: EventLoop, log: Callable[[str], None]) -> None:
-        self.loop, self.log = loop, log
+    def __init__(self, loop: EventLoop, spawner: Spawner, log: Callable[[str], None]) -> None:
+        self.loop, self.spawner, self.log = loop, spawner, log
         self.active: list[OutputRelay] = []
         self.captures: dict[str, LineCapture] = {}
 
@@ -206,7 +248,12 @@ class OutputRelays:
                 os.set_blocking(read_fd, False)
             on_error.pop_all()
         opened.append(write_fd)
-        OutputRelay(self, plan.name, (move_high(read_fd), destination), capture).update()
+        relay = OutputRelay(self, plan.name, (move_high(read_fd), destination), capture)
+        try:
+            relay.start()
+        except OSError:
+            relay.close()
+            raise
         if uid != os.geteuid():
             os.fchown(write_fd, uid, -1)  # lets the daemon open /dev/stdout
         return write_fd
@@ -227,7 +274,7 @@ class OutputRelays:
                     "name": each.name,
                     "fds": (InheritedFd(each.source), InheritedFd(each.destination)),
                     "captured": each.capture is not None,
-                    "pending": each.pending.hex(),
+                    "channel": InheritedFd(each.channel),
                     "partial_line": each.partial_line.hex(),
                 }
                 for each in self.active
@@ -241,7 +288,7 @@ class OutputRelays:
         for saved in state["relays"]:
             capture = self.captures.get(saved["name"]) if saved["captured"] else None
             relay = OutputRelay(self, saved["name"], saved["fds"], capture)
-            relay.pending = bytes.fromhex(saved["pending"])
+            relay.channel = saved["channel"]
             relay.partial_line = bytes.fromhex(saved["partial_line"])
             relay.update()
 

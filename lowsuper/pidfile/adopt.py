@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from lowsuper.core.saved_state import SavedSmart
     from lowsuper.core.spec.identity import ProcessInfo
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-    from lowsuper.linux.inotify import FileWatcher
+    from lowsuper.linux.inotify import FileSignature, FileWatcher
     from lowsuper.linux.loop import EventLoop
     from lowsuper.pidfile.manual_adopt import ManualAdoptions
     from lowsuper.process.daemon_run import DaemonRun
@@ -90,6 +90,9 @@ class SmartDaemonManager:
         self._search_path: tuple[str, ...] = ()
         self._smart: tuple[DaemonSpec, ...] = ()
         self._helper = helper
+        self._stale: dict[
+            str, tuple[int, Ns]
+        ] = {}  # a pidfile's ctime, and until when to ignore it
         self._adoptions: ManualAdoptions | None = None  # created on first use
 
     # Configuration.
@@ -220,6 +223,11 @@ class SmartDaemonManager:
         entry = self._entries.get(name)
         return entry is not None and entry.lock is not None
 
+    def stale_ready_file(self, name: str) -> FileSignature:
+        """Return the recorded state of a daemon's readiness file before its launch."""
+        record = self._entries[name].record
+        return record.ready_file if record and record.boot_id == records.boot_id() else None
+
     def find_running(
         self, spec: DaemonSpec, run: RunId
     ) -> ProcessFound | ProcessNotFound | LookupFailed | PidfileLocked:
@@ -284,7 +292,7 @@ class SmartDaemonManager:
             self._registry.detach(entry)
         entry.release_lock()
 
-    def before_launch(self, spec: DaemonSpec, leaf: LeafCgroup) -> None:
+    def before_launch(self, spec: DaemonSpec, leaf: LeafCgroup, ready_file: FileSignature) -> None:
         """Record the cgroup in which a daemon is about to be launched.
 
         If this master is killed from here on, the next one can wait for the pidfile or stop the
@@ -292,10 +300,18 @@ class SmartDaemonManager:
         """
         entry = self._entries[spec.name]
         entry.daemon_run, entry.survives = None, True
-        self._registry.save(entry, DaemonRecord(entry.path, records.boot_id(), leaf=leaf.path))
+        self._registry.save(
+            entry,
+            DaemonRecord(entry.path, records.boot_id(), leaf=leaf.path, ready_file=ready_file),
+        )
 
     def after_launch(
-        self, spec: DaemonSpec, run: RunId, daemon_run: SmartDaemonRun, launch: DaemonRun
+        self,
+        spec: DaemonSpec,
+        run: RunId,
+        daemon_run: SmartDaemonRun,
+        launch: DaemonRun,
+        ready_file: FileSignature,
     ) -> None:
         """Track a launched daemon, and record its shim or namespace init if it has one.
 
@@ -318,7 +334,14 @@ class SmartDaemonManager:
             os.close(opened[0])
             kind, keeper = launch.rung, opened[1].id
         self._registry.save(
-            entry, DaemonRecord(entry.path, records.boot_id(), keeper_kind=kind, keeper=keeper)
+            entry,
+            DaemonRecord(
+                entry.path,
+                records.boot_id(),
+                keeper_kind=kind,
+                keeper=keeper,
+                ready_file=ready_file,
+            ),
         )
 
     # Process lookup.
@@ -329,6 +352,9 @@ class SmartDaemonManager:
 
     def _check_pidfile(self, entry: SmartDaemonEntry) -> ProcessFound | ProcessNotFound:
         reading = read_pidfile(entry.path)
+        changed, until = self._stale.get(entry.path, (0, 0))
+        if reading.pid and reading.changed == changed and self._loop.now() < until:
+            reading = reading.replace(pid=0, reason="was left by the previous run")
         recorded = self._open_recorded(entry)
         daemon_run = entry.daemon_run
         if (
@@ -345,7 +371,10 @@ class SmartDaemonManager:
             decision = decide(entry.path, claim, named and named[1], recorded and recorded[1])
             chosen = named if decision.which == "named" else recorded
             if not decision.which or chosen is None:
-                return self._handle_absent(entry, decision)
+                result = self._handle_absent(entry, decision)
+                if entry.daemon_run is None:
+                    self._mark_stale(entry, reading)
+                return result
             if not procfs.is_alive(chosen[0]):
                 gone = (
                     f"the pidfile {entry.path} refers to pid {reading.pid}, which has just exited"
@@ -358,6 +387,16 @@ class SmartDaemonManager:
         finally:
             for pidfd in {opened[0] for opened in (named, recorded) if opened is not None}:
                 os.close(pidfd)
+
+    def _mark_stale(self, entry: SmartDaemonEntry, reading: PidfileContents) -> None:
+        """Ignore the current pidfile during the next launch if a new pid namespace reuses its pid.
+
+        The time is limited, because some programs do not rewrite a file that has their own pid.
+        """
+        spec = entry.spec
+        if spec.ns_pid and not spec.daemonize:
+            timeout = min(spec.freq, spec.start_timeout or spec.freq)
+            self._stale[entry.path] = reading.changed, self._loop.now() + timeout
 
     def _open_recorded(self, entry: SmartDaemonEntry) -> OpenedProcess | None:
         """Open the watched or recorded main process, if it is still running."""

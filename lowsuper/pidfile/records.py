@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 VERSION = "lowsuper-record 1"
 END = "end"
 KEYS = ("pidfile", "boot_id", "main", "exe", "leaf", "keeper_kind", "keeper")
+READY_FILE = "ready_file "  # begins an optional last line
 MAX_BYTES = 64 * 1024
 MAX_PID = 1 << 22
 MAX_HOLDER = 200
@@ -93,6 +94,8 @@ def render(recorded: DaemonRecord) -> str:
             lines.append(f"{key} ")
         else:
             lines.append(f"{key} {value.pid} {value.start} {value.inode}")
+    if recorded.ready_file:
+        lines.append(READY_FILE + " ".join(map(str, recorded.ready_file)))
     return "\n".join((*lines, END, ""))
 
 
@@ -108,6 +111,12 @@ def parse(text: str) -> DaemonRecord:
         raise InvalidRecordError(
             "has an unsupported version" if is_other else "has an invalid format"
         )
+    ready_file = None
+    if len(lines) > len(KEYS) and lines[len(KEYS)].startswith(READY_FILE):
+        try:
+            ready_file = tuple(map(int, lines.pop(len(KEYS)).split(" ")[1:]))
+        except ValueError:
+            raise InvalidRecordError("contains an invalid file signature") from None
     if len(lines) < len(KEYS) + 2 or lines[len(KEYS) :] != [END, ""]:
         raise InvalidRecordError("is truncated or too long")
     values = []
@@ -127,6 +136,7 @@ def parse(text: str) -> DaemonRecord:
         leaf=_unescape(leaf),
         keeper_kind=_unescape(kind),
         keeper=_parse_process(keeper),
+        ready_file=ready_file,
     )
 
 

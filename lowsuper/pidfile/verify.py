@@ -27,6 +27,7 @@ class DaemonRecord(Record):
     leaf: str = ""  # directory of its cgroup, or ""
     keeper_kind: str = ""  # "pidns" or "shim" if the kill domain has a keeper process
     keeper: ProcessId | None = None
+    ready_file: tuple[int, ...] | None = None  # signature of the `ready = file:` before the launch
 
 
 class PidfileContents(Record):

@@ -71,9 +71,12 @@ class Checker:
 
     def expect_adoption(self) -> None:
         """Known limit: a new master assumes readiness that only the start would have shown."""
-        kinds = ("ready-notify", "ready-fd", "ready-log", "ready-file")
+        kinds = ("ready-notify", "ready-fd", "ready-log")
         for subject in self.bed.subjects:
-            if subject.has(*SMART) and subject.has(*kinds):
+            # The previous release does not record the state of the readiness file.
+            is_old = any(run.times["start"] < self.since for run in subject.active)
+            is_assumed = subject.has(*kinds) or (is_old and subject.has("ready-file"))
+            if subject.has(*SMART) and is_assumed:
                 self._adopted.update(subject.runs)
                 # Health checks begin as soon as the pidfile names the process.
                 if subject.has("daemonize", "pid-namespace", "no-init"):

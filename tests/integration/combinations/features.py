@@ -179,7 +179,7 @@ def reports_readiness(features: set[str]) -> bool:
         return bool(features & {"ready-file", "ready-log", "ready-notify", "ready-fd"})
     if "ready-tcp" in features and features & {"listen-tcp", *ON_DEMAND}:
         return False  # the kernel accepts the connection
-    # Known limit: a new pid namespace reuses the pid in the stale pidfile. The master cannot insist
-    # on a newer file, because some programs do not rewrite a pidfile that has their own pid.
+    # Known limit: a new pid namespace reuses the pid in the stale pidfile. The master accepts that
+    # file after `freq`, because some programs do not rewrite a pidfile that has their own pid.
     is_ambiguous = features & {"pid-namespace", "no-init"}
     return bool(features & READY) or (writes_pidfile(features) and not is_ambiguous)

@@ -23,7 +23,9 @@ from tests.integration.combinations.subject import Run, Subject
 from tests.integration.combinations.testbed import Request, Testbed, ViolationError, list_processes
 
 STALL_SECONDS = 3
-AUXILIARY = {f"lowsuper-{role}" for role in ("guard", "logger", "tee", "spare", "http", "match")}
+AUXILIARY = {
+    f"lowsuper-{role}" for role in ("guard", "logger", "tee", "relay", "spare", "http", "match")
+}
 
 Action = Callable[[Testbed, Checker, list[Subject]], None]
 
@@ -273,11 +275,7 @@ def restart_master(bed, checker, targets):
 
 @operation(2)
 def kill_master(bed, checker, targets):
-    """Known limit: the master copies the output for `ready = log:`, so the last lines are lost."""
     stop_master(bed, checker, signal.SIGKILL)
-    for subject in bed.subjects:
-        if subject.has("ready-log") and not subject.has(*SMART):
-            _excuse_last_lines(subject.runs[-2:])
     _start_next_master(bed, checker)
 
 
@@ -337,11 +335,9 @@ def fail_health(bed, checker, targets):
     _expect_stop(bed, _signal(checker, ready, signal.SIGUSR1))
 
 
-def _signal_auxiliaries(bed: Testbed, number: int) -> None:
+def _signal_auxiliaries(bed: Testbed, number: int, min_pid: int = 0) -> None:
     found = {pid: name for pid, (name, _) in list_processes().items() if name in AUXILIARY}
-    if number == signal.SIGSTOP:
-        # Known limit: the logger of an earlier master is not a child, so there is no CLD_STOPPED.
-        found = {pid: name for pid, name in found.items() if pid > bed.master.pid}
+    found = {pid: name for pid, name in found.items() if pid > min_pid}
     bed.log("signal", number, found)
     for pid in found:
         with contextlib.suppress(ProcessLookupError):
@@ -350,7 +346,7 @@ def _signal_auxiliaries(bed: Testbed, number: int) -> None:
 
 @operation(2)
 def kill_auxiliaries(bed, checker, targets):
-    """Known limit: the block that the tee or logger is copying may be lost or repeated."""
+    """Known limit: the block that a tee, logger or relay is copying may be lost or repeated."""
     _signal_auxiliaries(bed, signal.SIGKILL)
     for subject in bed.subjects:
         subject.refresh()
@@ -360,9 +356,15 @@ def kill_auxiliaries(bed, checker, targets):
 @operation(2)
 def stop_auxiliaries(bed, checker, targets):
     def is_resumed() -> bool:
-        return all(state != "T" for _, state in list_processes().values())
+        # The logger of an earlier master is continued by its next input.
+        has_input = any(
+            each.serving and each.has("log-rotated", "log-ring") for each in bed.subjects
+        )
+        stopped = [pid for pid, (_, state) in list_processes().items() if state == "T"]
+        return not any(has_input or pid > bed.master.pid for pid in stopped)
 
-    _signal_auxiliaries(bed, signal.SIGSTOP)
+    # After an upgrade, an earlier master's logger can still be that of the previous release.
+    _signal_auxiliaries(bed, signal.SIGSTOP, bed.master.pid if checker.since else 0)
     bed.watch(0.5)
     bed.wait(is_resumed, 5, "an auxiliary process remains stopped")
 

@@ -59,10 +59,7 @@ def check_delivery(bed: Testbed, *, is_upgrade: bool) -> None:
         numbers, reported = _read_log(subject) if has_log_file(subject) else (piped, 0)
         missing = []
         for run in subject.runs:
-            is_cut_off = (
-                subject.has("ready-log") and run.values.get("wrote", 0) in run.lines_in_transit
-            )
-            if "write-error" in run.values and not is_cut_off:
+            if "write-error" in run.values:
                 raise ViolationError(4, f"{run}: write failed, errno {run.values['write-error']}")
             received, written = numbers[subject.name, run.number], range(run.values.get("wrote", 0))
             missing += [(run, line) for line in find_missing(run, received, written)]

@@ -46,6 +46,7 @@ class Player:
         bed = self.bed
         if self.is_upgrade:
             self.avoid_previous_faults()
+            self.checker.since = float("inf")
         else:
             bed.check = self.checker.check
         bed.install(previous if self.is_upgrade else bed.program)
