@@ -464,7 +464,7 @@ def test_file_without_a_watch_is_looked_at_now_and_then(bench, tmp_path, monkeyp
         full.setattr(native, call, refuse)
         touched, pidfile = bench.touch_files("touch"), bench.touch_files("pidfile")
         (problem,) = bench.watcher.replace(touched, pidfile)
-        assert f"{tmp_path}/touch and 1 more: no inotify watch is left" in problem
+        assert f"{tmp_path}/touch and 1 more: inotify limit reached" in problem
         for name in ("touch", "pidfile"):
             (tmp_path / name).write_text("1")
         bench.run(0.2)

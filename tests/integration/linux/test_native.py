@@ -165,7 +165,7 @@ def test_missing_extension_says_how_to_build_it():
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=False
     )
-    assert "UnsupportedError: lowsuper's compiled part is missing" in result.stderr
+    assert "UnsupportedError: cannot import lowsuper's C extension" in result.stderr
     assert "pip install" in result.stderr
 
 

@@ -23,7 +23,7 @@ def test_master_that_dropped_its_privileges_rotates_as_that_user(open_masters):
         f"attach-daemon2 = name=web,cmd={SAY},log={directory}/web.log,log_maxsize=1M\n"
     )
     wait_until(lambda: (directory / "web.log").read_text() == "said\n", "nothing was written")
-    pid = wait_until(lambda: find_logger(directory), "no log process")
+    pid = wait_until(lambda: find_logger(directory), "no logger")
     status = status_of(pid)
     assert status["Uid"].split() == ["33"] * 4
     assert int(status["CapEff"], 16) == 0
@@ -47,7 +47,7 @@ def test_log_of_a_jailed_daemon_is_in_the_jail(masters, tmp_path):
 def test_rotation_and_rings_in_a_jail_are_refused(masters, tmp_path, keys, key):
     root = make_root(tmp_path / "root")
     master = masters.begin(f"namespace = {root}\nattach-daemon2 = name=web,cmd=true,{keys}\n")
-    master.wait_line(f"web: {key}=.*cannot be had in a jail")
+    master.wait_line(f"web: {key}=.*not supported in a jail")
     assert master.wait() == 78
 
 

@@ -1,4 +1,4 @@
-"""The log process under real masters: rotation, rings, and who may die when."""
+"""The logger under real masters: rotation, rings, and who may die when."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def wait_until(condition, what: str, timeout: float = DEADLINE):
 
 
 def find_logger(directory: Path) -> int:
-    """Return the pid of the log process that has a FIFO of this test open."""
+    """Return the pid of the logger that has a FIFO of this test open."""
     for entry in os.listdir("/proc"):
         if not entry.isdigit() or name_of(int(entry)) != "lowsuper-logger":
             continue
@@ -145,10 +145,10 @@ def test_output_survives_the_log_process(masters, tmp_path, done):
     keys = {"log": path, "log_maxsize": "2M", "log_backups": 99}
     master = start(masters, writer("web", 0, count, 100, done, **keys))
     for _ in range(2):
-        pid = wait_until(lambda: find_logger(tmp_path), "no log process")
+        pid = wait_until(lambda: find_logger(tmp_path), "no logger")
         os.kill(pid, signal.SIGKILL)
         wait_gone(pid)
-    master.wait_line("the log process has ended")
+    master.wait_line("the logger exited")
     wait_done(done)
     numbers = numbers_of(wait_lines(path, count))
     assert numbers == sorted(set(numbers)), "a line came twice or out of order"
@@ -184,9 +184,9 @@ def test_smart_daemon_writes_on_whoever_is_killed(masters, tmp_path):
     master = masters.start(text)
     assert master.pid_of("db") == pid
     wait_more("it does not write with the next master")
-    assert find_logger(tmp_path) == first, "the next master did not take over the log process"
+    assert find_logger(tmp_path) == first, "the next master did not take over the logger"
     os.kill(first, signal.SIGKILL)
-    wait_more("it does not write with the next log process")
+    wait_more("it does not write with the next logger")
     second = find_logger(tmp_path)
     assert second not in (0, first)
     master.kill()
@@ -204,7 +204,7 @@ def test_log_process_ends_when_nobody_writes_and_leaves_nothing(masters, tmp_pat
     path = tmp_path / "web.log"
     master = start(masters, writer("web", 0, 100, 100, done, log=path, log_maxsize="1M"))
     wait_done(done)
-    pid = wait_until(lambda: find_logger(tmp_path), "no log process")
+    pid = wait_until(lambda: find_logger(tmp_path), "no logger")
     master.kill()
     wait_gone(pid)
     assert len(read_all(path)) == 100
@@ -218,7 +218,7 @@ def test_full_disk_blocks_nobody_and_is_told_in_the_file(masters, tmp_path, done
     script = f'mount -t tmpfs -o size=256k tmpfs {place} && exec "$@"'
     prefix = ("unshare", "-m", "sh", "-c", script, "sh")
     master = start(masters, text, prefix=prefix)
-    master.wait_line("web: log .*: No space left on device; lines are dropped")
+    master.wait_line("web: log .*: No space left on device; dropping lines")
     wait_done(done)
     inside = Path(f"/proc/{master.pid}/root{place}")
     log = inside / "web.log"
@@ -226,7 +226,7 @@ def test_full_disk_blocks_nobody_and_is_told_in_the_file(masters, tmp_path, done
     assert numbers == list(range(len(numbers)))
     assert log.read_bytes().endswith(b"\n")
     os.truncate(log, 0)
-    found = master.wait_line(r"web: log .*: is written again; lines dropped: (\d+)")
+    found = master.wait_line(r"web: log .*: writing resumed; lines dropped: (\d+)")
     assert int(found[1]) == 20_000 - len(numbers)
     expected = f"lowsuper: lines dropped: No space left on device: {found[1]}\n"
     wait_until(lambda: log.read_text() == expected, "the file does not say so")
@@ -274,7 +274,7 @@ def test_last_words_are_kept_when_the_log_process_was_killed(masters, tmp_path):
     os.kill(logger, signal.SIGKILL)
     wait_gone(logger)
     assert master.stop() == 0
-    wait_until(lambda: b"everything has ended" in path.read_bytes(), "its last words are lost")
+    wait_until(lambda: b"shutdown complete" in path.read_bytes(), "its last words are lost")
 
 
 def test_touch_rotates_and_uwsgi_names_are_kept(masters, tmp_path, done):

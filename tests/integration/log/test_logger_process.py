@@ -1,4 +1,4 @@
-"""The log process by itself, with each build of the helper: files, rings, attacks, take-over."""
+"""The logger by itself, with each build of the helper: files, rings, attacks, take-over."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def place():
 
 
 class Bench:
-    """A master's side of the log process, and daemons that the test itself plays."""
+    """A master's side of the logger, and daemons that the test itself plays."""
 
     def __init__(self, spawner, place: Path):
         self.spawner, self.place = spawner, place
@@ -107,18 +107,18 @@ def bench(spawner, place):
         made.close()
         end = time.monotonic() + DEADLINE
         while list((place / "state").glob("log-*")):
-            assert time.monotonic() < end, "the log process did not go"
+            assert time.monotonic() < end, "the logger did not go"
             select.select([], [], [], 0.01)
         native.set_child_subreaper(False)
         wait_for_children(before, end)
 
 
 def wait_for_children(before: Collection[int], end: float) -> None:
-    """Reap the log process, which is our child, so that it is known to have ended well."""
+    """Reap the logger, which is our child, so that it is known to have ended well."""
     while others := [pid for pid in children_of(os.getpid()) if pid not in before]:
         pid, status = os.waitpid(others[0], os.WNOHANG)
         if pid:
-            assert status in (0, 9), f"a log process ended with {status}"
+            assert status in (0, 9), f"a logger ended with {status}"
         else:
             assert time.monotonic() < end
             select.select([], [], [], 0.01)
@@ -309,12 +309,12 @@ def test_link_in_the_place_of_the_next_file_is_not_followed(bench, place):
     path.rename(home / "gone")
     path.symlink_to(secret)
     bench.logger.reopen(rotate=False)
-    bench.wait(lambda: any("lines are dropped" in line for line in bench.lines))
+    bench.wait(lambda: any("dropping lines" in line for line in bench.lines))
     bench.write("web", b"two\n")
     bench.wait(lambda: not count_unread(bench.writers["web"]))
     path.unlink()
     bench.write("web", b"three\n")
-    dropped = b"lowsuper: lines dropped: it could not be written: 2\n"
+    dropped = b"lowsuper: lines dropped: write error: 2\n"
     bench.wait(
         lambda: path.exists() and path.read_bytes() in (dropped, dropped[:-2] + b"1\nthree\n")
     )
@@ -346,7 +346,7 @@ def test_rotation_that_fails_is_told_and_loses_nothing(bench, place):
     bench.write("web", b"one\n")
     bench.wait_content(path, b"one\n")
     bench.logger.reopen(rotate=True)
-    bench.wait(lambda: any("could not be rotated: Is a directory" in line for line in bench.lines))
+    bench.wait(lambda: any("rotation failed: Is a directory" in line for line in bench.lines))
     bench.write("web", b"two\n")
     bench.wait_content(path, b"one\ntwo\n")
 
@@ -357,7 +357,7 @@ def test_change_of_a_log_goes_on_in_the_other_file(bench, place):
     bench.write("web", b"one\n")
     bench.wait_content(one, b"one\n")
     bench.use(daemon("web", file(two), log_backups=2))
-    # What it writes before the log process has heard of the change goes where it went before.
+    # What it writes before the logger has heard of the change goes where it went before.
     written = b"one\n"
     while not two.exists() or not two.read_bytes():
         bench.write("web", b"two\n")
@@ -404,7 +404,7 @@ def test_log_process_that_hangs_holds_up_no_new_master(bench, place):
         for name in names:
             bench.write(name, b"two\n")
         assert time.monotonic() - begin < 1.5
-        assert any("it does not answer" in line for line in bench.lines)
+        assert any("not responding" in line for line in bench.lines)
     finally:
         os.kill(pid, signal.SIGCONT)
     bench.wait_content(place / "d0.log", b"one\ntwo\n")
@@ -417,7 +417,7 @@ def test_second_master_at_once_is_refused(bench, place):
     other = bench.make()
     bench.logger, first = other, bench.logger
     bench.use(daemon("web", file(place / "web.log"), log_backups=2))
-    assert any("log process" in line for line in bench.lines)
+    assert any("logger" in line for line in bench.lines)
     bench.logger.close()
     bench.logger = first
     bench.write("web", b"one\n")
@@ -520,9 +520,9 @@ def test_tail_looks_into_the_file_before(place, bench):
 
 
 def test_tail_explains_where_there_is_none(place):
-    with pytest.raises(NoOutputError, match="log = PATH or log = ring keeps it"):
+    with pytest.raises(NoOutputError, match="log = PATH or log = ring"):
         tail(daemon("web", None), 5, None, 0)
-    with pytest.raises(NoOutputError, match="thrown away"):
+    with pytest.raises(NoOutputError, match="discarded"):
         tail(daemon("web", OutputTarget("null")), 5, None, 0)
 
 

@@ -111,7 +111,7 @@ def test_logs_of_all_are_there_before_all_have_written(masters, shell, out):
     done = shell.pipe("logs")
     wanted = "==> db <==\none\n==> web <==\n==> mute <==\n==> last <==\ntwo\n"
     assert (done.stdout, done.returncode) == (wanted, 0)
-    assert done.stderr == "lowsuper: mute: its output is thrown away (log = null)\n"
+    assert done.stderr == "lowsuper: mute: output is discarded (log = null)\n"
 
 
 def test_names_are_there_on_request(masters, out, tmp_path):
@@ -177,7 +177,7 @@ def test_no_line_is_lost_when_what_passes_them_on_is_killed(masters, out, tmp_pa
     pid = wait_until(lambda: len(lines_of(out)) > 1000 and find_tee(master), "nothing comes")
     os.kill(pid, signal.SIGSTOP)  # so that lines wait in all places where they can
     os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: b"starting another" in out.read_bytes() or done.exists(), "it is not told")
+    wait_until(lambda: b"restarting it" in out.read_bytes() or done.exists(), "it is not told")
     wait_until(done.exists, "the daemon met a broken pipe")
     wait_until(lambda: numbers_of(lines_of(out))[-1] == count - 1, "the last line is missing")
     lost = set(range(count)) - set(numbers_of(lines_of(out)))
@@ -188,13 +188,13 @@ def test_one_that_ends_at_once_is_not_started_in_every_turn(masters, out):
     master = begin(masters, out, "attach-daemon2 = name=web,cmd=sleep 1000\n")
     for _ in range(10):  # until one has lived for less than a second, on a busy machine, too
         os.kill(wait_until(lambda: find_tee(master), "there is none"), signal.SIGKILL)
-        wait_until(lambda: b"has ended" in out.read_bytes(), "it is not told")
-        if b"starts in 1 s" in out.read_bytes():
+        wait_until(lambda: b"exited; restarting it" in out.read_bytes(), "it is not told")
+        if b"restarting it in 1 s" in out.read_bytes():
             break
     at = time.monotonic()
     wait_until(lambda: find_tee(master), "there is no other")
     assert time.monotonic() - at > 0.5
-    assert out.read_bytes().count(b"starts in 1 s") == 1
+    assert out.read_bytes().count(b"restarting it in 1 s") == 1
 
 
 def test_reader_that_has_gone_ends_no_daemon(masters, shell, tmp_path):

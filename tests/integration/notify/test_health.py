@@ -38,7 +38,7 @@ def test_stopped_server_is_seen_by_http_and_not_by_tcp(masters):
     pid, blind = master.pid_of("web"), master.pid_of("blind")
     for each in (pid, blind):
         os.kill(each, signal.SIGSTOP)
-    words = f"failed 2 checks in a row: http://127.0.0.1:{first}/: no answer in time; ending it"
+    words = f"failed 2 checks in a row: http://127.0.0.1:{first}/: request timed out; stopping"
     master.wait_line(rf"web: pid {pid} {words}")
     assert master.wait_started("web") != pid
     master.wait_line(r"web: pid \d+ is ready")
@@ -65,7 +65,7 @@ def test_command_that_fails_ends_a_daemon_that_then_ends_well(masters):
     master = masters.start(text)
     pid, after = master.pid_of("web"), master.pid_of("next")
     flag.touch()
-    master.wait_line("web: pid .* failed 2 checks in a row: sh: exited with 1: too sad; ending it")
+    master.wait_line("web: pid .* failed 2 checks in a row: sh: exited with 1: too sad; stopping")
     flag.unlink()
     assert master.wait_started("web") != pid
     assert Path(f"/proc/{after}").exists()
@@ -81,7 +81,7 @@ def test_checks_that_change_restart_nothing(masters):
     masters.write(head + "health_every = 500ms\nhealth_fails = 1\n")
     with Client(socket_of(masters)) as client:
         client.done("apply")
-    master.wait_line(f"web: pid {pid} failed a check: tcp:{port}|localhost:{port}: nobody listens")
+    master.wait_line(f"web: pid {pid} failed a health check: tcp:{port}|localhost:{port}: connection refused")
     assert master.wait_started("web") != pid
     masters.write("[daemon:web]\ncommand = sleep 1000\n")
     with Client(socket_of(masters)) as client:
@@ -112,7 +112,7 @@ def test_end_of_the_process_that_asks_is_no_fault_of_the_daemon(masters):
         wait_gone(helper)
         master.wait_output('"GET / HTTP/1.1" 200')
         master.wait_output('"GET / HTTP/1.1" 200')
-    master.expect_silence("failed a check")
+    master.expect_silence("failed a health check")
     assert master.stop() == 0
 
 
@@ -127,7 +127,7 @@ def test_smart_daemon_that_is_found_is_looked_at(masters):
     master = masters.start(text)
     assert master.pid_of("web") == pid
     (place / "sick").touch()
-    master.wait_line(f"web: pid {pid} failed 2 checks in a row: sh: exited with 1; ending it")
+    master.wait_line(f"web: pid {pid} failed 2 checks in a row: sh: exited with 1; stopping")
     (place / "sick").unlink()
     assert master.wait_started("web") != pid
 
@@ -141,7 +141,7 @@ def test_next_release_of_the_master_goes_on_with_the_checks(masters):
     with Client(socket_of(masters)) as client:
         client.done("reexec")
     (masters.directory / "sick").touch()
-    master.wait_line(f"web: pid {pid} failed 2 checks in a row: sh: exited with 1; ending it")
+    master.wait_line(f"web: pid {pid} failed 2 checks in a row: sh: exited with 1; stopping")
     assert master.stop() == 0
 
 
@@ -168,6 +168,6 @@ def test_http_in_a_jail_and_in_a_network_of_its_own(masters):
         pid for pid in master.family() if b"-ll" in Path(f"/proc/{pid}/cmdline").read_bytes()
     )
     os.kill(pid, signal.SIGSTOP)
-    master.wait_line("failed 2 checks in a row: http://127.0.0.1:.*: no answer in time; ending it")
+    master.wait_line("failed 2 checks in a row: http://127.0.0.1:.*: request timed out; stopping")
     master.wait_line(r"lowsuper: web: pid \d+ is ready")
     assert master.stop() == 0

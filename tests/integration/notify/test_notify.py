@@ -67,7 +67,7 @@ def test_daemon_that_notifies_is_ready(open_masters, puppet, rung):
 def test_child_of_a_daemon_is_not_believed(open_masters, puppet, rung):
     master = begin(open_masters, puppet, "ready=notify", rung=rung)
     puppet.tell("child READY=1")
-    master.wait_line(r"puppet: a notification of pid \d+ \(uid 0\) was refused: the main process")
+    master.wait_line(r"puppet: rejected notification from pid \d+ \(uid 0\): the main process")
     expect_unready(master)
     puppet.do(master, "notify", "READY=1")
     expect_ready(master)
@@ -105,18 +105,18 @@ def test_child_that_has_ended_is_nobodys_without_one(open_masters, puppet):
     puppet.tell("hasty READY=1")
     master.wait_output("^done hasty")
     master.signal(signal.SIGCONT)
-    master.wait_line("a notification of pid .* was refused: it has ended, so nobody knows whose")
+    master.wait_line("rejected notification from pid .*: the sender exited")
     expect_unready(master)
 
 
 def test_other_main_process_is_believed_if_it_is_the_daemons(open_masters, puppet):
     master = begin(open_masters, puppet, "ready=notify")
     puppet.tell("notify MAINPID=1")
-    master.wait_line("puppet: says that its main process is 1, which is not its")
+    master.wait_line("puppet: ignored MAINPID=1:")
     puppet.tell(f"notify MAINPID={os.getpid()}")
     puppet.do(master, "main", "READY=1")
     expect_ready(master)
-    assert master.has_said(r"puppet: says that its main process is \d+$")
+    assert master.has_said(r"puppet: reported pid \d+ as its main process$")
 
 
 def test_other_main_process_in_a_pid_namespace_has_its_number_there(open_masters, puppet):
@@ -147,7 +147,7 @@ def test_stranger_is_not_believed(open_masters, puppet):
     path = puppet.do(master, "variable", "NOTIFY_SOCKET")
     send(path, "READY=1", NOBODY)
     line = master.wait_line(
-        r"a notification of pid \d+ \(uid (\d+)\) was refused: it is no daemon's"
+        r"rejected notification from pid \d+ \(uid (\d+)\) was refused: it is no daemon's"
     )
     assert line[1] == str(NOBODY)
     send(path, "READY=1")
@@ -270,7 +270,7 @@ def test_daemon_can_ask_for_more_time_to_start_and_not_to_stop(open_masters, pup
     waited = master.wait_line(r"puppet: not ready after ([\d.]+) s")[1]
     assert float(waited) >= 3
     puppet.tell("notify EXTEND_TIMEOUT_USEC=100000000")
-    master.wait_line("puppet: still there after .*: SIGKILL")
+    master.wait_line("puppet: still running after .*: SIGKILL")
 
 
 # Watchdogs.
@@ -282,7 +282,7 @@ def test_watchdog_that_is_fed_is_quiet_and_one_that_is_not_bites(open_masters, p
         puppet.do(master, "notify", "WATCHDOG=1")
         select.select([], [], [], 0.25)  # the rhythm of the feeding
     master.expect_silence("watchdog")
-    master.wait_line("puppet: pid .* did not feed its watchdog for ")
+    master.wait_line("puppet: pid .* sent no watchdog ping for ")
     master.wait_line(r"puppet: watchdog: SIGABRT \(6\) to pid")
     master.wait_line("puppet: pid .* was killed by SIGABRT")
     master.wait_started("puppet")
@@ -293,17 +293,17 @@ def test_watchdog_begins_when_the_daemon_is_ready(open_masters, puppet):
     select.select([], [], [], 0.3)  # three times as long
     master.expect_silence("watchdog")
     puppet.tell("notify READY=1")
-    master.wait_line("puppet: pid .* did not feed its watchdog for ")
+    master.wait_line("puppet: pid .* sent no watchdog ping for ")
 
 
 def test_watchdog_is_triggered_and_changed_by_the_daemon(open_masters, puppet):
     master = begin(open_masters, puppet, "watchdog=1h")
     puppet.tell("notify WATCHDOG=trigger")
-    master.wait_line("puppet: pid .* did not feed its watchdog")
+    master.wait_line("puppet: pid .* sent no watchdog ping")
     master.wait_started("puppet")
     master.wait_output("puppet at work")
     puppet.tell("notify WATCHDOG_USEC=100000")
-    master.wait_line("puppet: pid .* did not feed its watchdog for 1")
+    master.wait_line("puppet: pid .* sent no watchdog ping for 1")
 
 
 @pytest.mark.parametrize("text", ["STOPPING=1", "WATCHDOG_USEC=0"])
@@ -346,9 +346,9 @@ def test_nonsense_changes_nothing(open_masters, puppet):
     ):
         puppet.do(master, "barrier", text)
     expect_unready(master)
-    assert master.has_said("puppet: no descriptors are kept for it")
+    assert master.has_said("puppet: FDSTORE is unsupported")
     puppet.do(master, "notify", r"READY=1\nSTATUS=" + "z" * 5000)
-    master.wait_line("puppet: a notification of more than 4096 bytes was not read")
+    master.wait_line("puppet: ignored a notification longer than 4096 bytes")
     assert count_fds(master) == before
     puppet.do(master, "notify", "READY=1")
     expect_ready(master)
@@ -397,7 +397,7 @@ def test_flood_hurts_nobody_but_its_sender(open_masters, puppet, who):
                 flood.kill()
                 flood.wait()
                 flood.stdout.close()
-        assert len(re.findall("was refused", master.text)) <= 2
+        assert len(re.findall("rejected notification|FDSTORE is unsupported", master.text)) <= 2
     finally:
         other.close()
 

@@ -89,7 +89,7 @@ def test_reload_is_told_with_its_time_and_its_end(masters, manager):
     master.signal(signal.SIGHUP)
     manager.get("RELOADING")
     manager.get("READY")
-    master.wait_line("nothing was changed")
+    master.wait_line("keeping the current one")
 
 
 def test_signs_of_life_come_twice_as_often_as_they_must(masters):
@@ -156,7 +156,7 @@ def test_process_outside_of_a_jail_tells(masters, manager):
 @pytest.mark.parametrize("address", ["vsock:2:1", "relative", "@", "/nobody/there"])
 def test_manager_that_cannot_be_told_is_no_obstacle(masters, address):
     master = masters.begin("attach-daemon = sleep 1000\n", env={"NOTIFY_SOCKET": address})
-    line = "nobody is told" if not address.startswith("/n") else "/nobody/there: No such file"
+    line = "will not be reported" if not address.startswith("/n") else "/nobody/there: No such file"
     master.wait_lines(line, "lowsuper: ready: ")
     assert master.stop() == 0
 

@@ -35,7 +35,7 @@ def serve(host, port=0, **keywords):
 
 def expect_held(master, address):
     me = f"pid {os.getpid()} "
-    master.wait_line(rf"puppet: not ready after .*: {address} is held by {me}\(.+\); ending it")
+    master.wait_line(rf"puppet: not ready after .*: {address} is held by {me}\(.+\); stopping")
 
 
 @pytest.mark.parametrize(
@@ -193,7 +193,7 @@ def test_file_of_an_earlier_life_is_named(masters):
     text = "[daemon:web]\ncommand = sleep 1000\nready = file:{T}/flag\nstart_timeout = 200ms\n"
     (masters.directory / "flag").touch()
     masters.begin(text).wait_line(
-        "web: not ready after .*/flag has not changed since before it was"
+        "web: not ready after .*/flag has not changed since the daemon started"
     )
 
 

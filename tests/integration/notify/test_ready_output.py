@@ -65,8 +65,8 @@ def test_expression_that_takes_for_ever_is_given_up(masters):
     command = quote("sh", "-c", f"echo {'a' * 60}b; exec sleep 1000")
     text = f"[daemon:web]\ncommand = {command}\nready = log:^(a+)+$\nstart_timeout = 15s\n"
     master = masters.begin(text)
-    words = "took more than 1 s of processor time, and was given up; ending it"
-    master.wait_line(rf"web: not ready after .*: to match \^\(a\+\)\+\$ {words}")
+    words = "exceeded 1 s of CPU time and was aborted; stopping"
+    master.wait_line(rf"web: not ready after .*: matching \^\(a\+\)\+\$ {words}")
 
 
 def test_next_release_of_the_master_still_waits_for_the_line(masters, puppet):

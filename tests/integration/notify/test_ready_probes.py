@@ -149,7 +149,7 @@ def test_command_that_fails_is_quoted_when_it_is_too_late(masters, puppet):
     probe = quote("sh", "-c", "echo no such luck >&2; echo more >&2; exit 3")
     text = f"[daemon:web]\ncommand = sleep 1000\nready = exec:{probe}\nstart_timeout = 200ms\n"
     master = masters.begin(text)
-    master.wait_line("web: not ready after .*: sh: exited with 3: no such luck; ending it")
+    master.wait_line("web: not ready after .*: sh: exited with 3: no such luck; stopping")
 
 
 def test_command_that_hangs_does_not_outlive_the_wait(masters, puppet):
@@ -185,7 +185,7 @@ def test_descriptor(masters, puppet, rung):
 def test_descriptor_that_is_closed_without_a_line_is_never_ready(masters, puppet):
     master = begin(masters, puppet, "ready=fd:7,start_timeout=3s")
     puppet.do(master, "close", 7)
-    master.wait_line("puppet: not ready after .*: it has closed descriptor 7 without a line")
+    master.wait_line("puppet: not ready after .*: descriptor 7 was closed before a newline")
 
 
 def test_pidfile(masters):

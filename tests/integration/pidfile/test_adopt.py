@@ -67,7 +67,7 @@ def wait_failed(client: Client) -> None:
 def test_word_counts_against_a_refused_pidfile_and_for_the_next_master(scene):
     master = scene.start()
     refused = (
-        rf"web: the pidfile \S+ names {scene.pid} .*which is not believed: .*but not .*/gone.py"
+        rf"web: the pidfile \S+ refers to pid {scene.pid} .*which is not trusted: .*but not .*/gone.py"
     )
     assert master.has_said(refused), master.text
     with scene.client() as client:
@@ -77,8 +77,8 @@ def test_word_counts_against_a_refused_pidfile_and_for_the_next_master(scene):
         assert (web["state"], web["pid"], web["restarts"]) == ("running", scene.pid, 0)
         client.done("adopt", name="web", pid=scene.pid)  # it is that one already
         code, message = client.refused("adopt", name="web", pid=os.getpid())
-        assert (code, message) == ("not-possible", "web: up; first lowsuper stop web")
-    master.wait_line(rf"web: found running for .*, pid {scene.pid},.*: uid {os.getuid()} says that")
+        assert (code, message) == ("not-possible", "web: up; run lowsuper stop web first")
+    master.wait_line(rf"web: adopted, running for .*, pid {scene.pid},.*: requested by uid {os.getuid()}")
     master.kill()
     master = scene.start()
     assert master.pid_of("web") == scene.pid
@@ -108,7 +108,7 @@ def test_its_death_is_noticed(scene):
         scene.process.wait()
         (web,) = client.wait("exited", "web", past={"web": client.daemon("web")["run"] - 1})
         assert web["exit"]["pid"] == scene.pid
-    assert master.has_said(rf"uid {os.getuid()} says .*, though the pidfile \S+ names 1$")
+    assert master.has_said(rf"uid {os.getuid()} says .*, though the pidfile \S+ refers to pid 1$")
 
 
 def test_background_daemon_of_lowsuper_gets_its_pidfile(scene):
@@ -130,10 +130,10 @@ def a_dead_one(scene, _master) -> int:
 NEVER = {
     "pid 1": (lambda *_: 1, "it is pid 1"),
     "the master": (lambda _, master: master.pid, "it is lowsuper itself"),
-    "its guard": (lambda _, master: master.guard(), "it is a helper of lowsuper"),
-    "who started it": (lambda *_: os.getpid(), "lowsuper was started by it"),
+    "its guard": (lambda _, master: master.guard(), "it is a lowsuper helper process"),
+    "who started it": (lambda *_: os.getpid(), "it is an ancestor of the master"),
     "a plain daemon": (lambda _, master: master.pid_of("plain"), "it belongs to plain of test"),
-    "nobody": (a_dead_one, "there is no process"),
+    "nobody": (a_dead_one, "does not exist"),
 }
 
 

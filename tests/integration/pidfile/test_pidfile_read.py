@@ -109,19 +109,19 @@ def test_number_on_the_first_line_is_the_pid(path, text, pid, complete):
         ("\0\0\0\0", "does not begin with a number"),
         ("\u0661\u0662\n", "does not begin with a number"),
         ("\u00b2\n", "does not begin with a number"),
-        ("123\0\n", "holds more than a number on its first line"),
-        ("123 456\n", "holds more than a number on its first line"),
-        ("0x10\n", "holds more than a number on its first line"),
-        ("1_0\n", "holds more than a number on its first line"),
-        ("12.0\n", "holds more than a number on its first line"),
-        ("-123\n", "holds a negative number"),
-        ("-1", "holds a negative number"),
-        ("0\n", "holds the number 0"),
-        ("000\n", "holds the number 0"),
-        ("4194305\n", "holds a number that is larger than any pid"),
-        ("4294967297\n", "holds a number that is larger than any pid"),
-        ("18446744073709551617\n", "holds a number that is larger than any pid"),
-        ("1" * 64, "holds a number that is larger than any pid"),
+        ("123\0\n", "contains extra text after the pid"),
+        ("123 456\n", "contains extra text after the pid"),
+        ("0x10\n", "contains extra text after the pid"),
+        ("1_0\n", "contains extra text after the pid"),
+        ("12.0\n", "contains extra text after the pid"),
+        ("-123\n", "contains a negative number"),
+        ("-1", "contains a negative number"),
+        ("0\n", "contains the invalid pid 0"),
+        ("000\n", "contains the invalid pid 0"),
+        ("4194305\n", "contains an out-of-range pid"),
+        ("4294967297\n", "contains an out-of-range pid"),
+        ("18446744073709551617\n", "contains an out-of-range pid"),
+        ("1" * 64, "contains an out-of-range pid"),
         ("123" + " " * 62 + "\n", "has a first line of more than 64 bytes"),
         ("1" * 65, "has a first line of more than 64 bytes"),
         ("123\n" + "x" * 65536, "is larger than 64 KiB"),
@@ -183,7 +183,7 @@ def make_hard_link(path):
         (lambda path: path.mkdir(), "is a directory"),
         pytest.param(make_device, "is a device", marks=needs_root),
         pytest.param(make_block_device, "is a device", marks=needs_root),
-        (make_hard_link, "has another hard link"),
+        (make_hard_link, "has more than one hard link"),
     ],
 )
 def test_what_is_no_plain_file_of_one_name_is_refused_and_not_opened(path, make, reason):
@@ -208,15 +208,15 @@ def test_plain_file_is_opened(path):
 @pytest.mark.parametrize(
     ("name", "reason", "missing"),
     [
-        ("none.pid", "is not there", True),
-        ("none/x.pid", "is not there, and neither is its directory", True),
-        ("plain/x.pid", "cannot be reached: what should be its directory is none", False),
-        ("loop/x.pid", "cannot be reached: too many symbolic links", False),
-        ("n" * 256, "has too long a name", False),
-        ("d/" * 3000 + "x", "has too long a name", False),
-        ("a\0b", "has a name that no file can have", False),
-        ("a\0b/x", "has a name that no file can have", False),
-        ("\ud800", "has a name that no file can have", False),
+        ("none.pid", "does not exist", True),
+        ("none/x.pid", "does not exist, and neither does its directory", True),
+        ("plain/x.pid", "cannot be accessed: a path component is not a directory", False),
+        ("loop/x.pid", "cannot be accessed: too many symbolic links", False),
+        ("n" * 256, "cannot be accessed: file name too long", False),
+        ("d/" * 3000 + "x", "cannot be accessed: file name too long", False),
+        ("a\0b", "has an invalid name", False),
+        ("a\0b/x", "has an invalid name", False),
+        ("\ud800", "has an invalid name", False),
         ("", "is a directory", False),
         (".", "is a directory", False),
         ("..", "is a directory", False),
@@ -260,7 +260,7 @@ def test_directory_that_may_not_be_entered_is_told(tmp_path, path, not_root):
     tmp_path.chmod(0o700)
     not_root()
     reading = read_pidfile(str(path))
-    assert reading == PidfileContents(reason="cannot be reached: Permission denied")
+    assert reading == PidfileContents(reason="cannot be accessed: Permission denied")
 
 
 @pytest.mark.usefixtures("any_kernel")
@@ -280,7 +280,7 @@ def test_file_under_a_lease_is_busy(path):
         started = time.monotonic()
         reading = read_pidfile(str(path))
         assert time.monotonic() - started < 1
-    assert reading == PidfileContents(reason="is busy (somebody holds a lease on it)", owner=US)
+    assert reading == PidfileContents(reason="is busy (another process holds a lease on it)", owner=US)
 
 
 @needs_root
@@ -299,7 +299,7 @@ def test_file_that_is_a_mount_is_refused_and_a_mounted_directory_is_not(tmp_path
         return tuple(read_pidfile(str(path))), tuple(inside)[:2]
 
     refused, inside = in_child(act)
-    reason = "is a mount of its own, which is not followed (mount its directory instead)"
+    reason = "is a mount point, which is unsupported (mount its directory instead)"
     assert PidfileContents(*refused) == PidfileContents(reason=reason)
     assert inside == (77, "")
 
@@ -346,7 +346,7 @@ def test_file_that_is_replaced_again_and_again_is_told(path, monkeypatch, mode):
         return fd
 
     monkeypatch.setattr(pidfile, "_open_entry", look_late)
-    assert read_pidfile(str(path)).reason == "is replaced again and again"
+    assert read_pidfile(str(path)).reason == "keeps being replaced"
 
 
 @pytest.mark.parametrize("again", [False, True])
@@ -371,7 +371,7 @@ def test_hard_link_that_is_removed_when_its_names_are_counted_is_not_read(path, 
     monkeypatch.setattr(pidfile, "_open_entry", look_early)
     monkeypatch.setattr(pidfile.os, "fstat", count_early)
     with opens(secret) as was_opened:
-        assert read_pidfile(str(path)).reason == "is replaced again and again"
+        assert read_pidfile(str(path)).reason == "keeps being replaced"
         assert not was_opened()
 
 
@@ -405,8 +405,8 @@ def test_flips_between_kinds_of_files_are_never_read_wrongly(tmp_path, path):
 
     found = {}
     # The one in between: opened by its only name, which then was taken away.
-    few = {"is replaced again and again"}
-    expected = {123, "is a symbolic link", "is a FIFO", "has another hard link", "is not there"}
+    few = {"keeps being replaced"}
+    expected = {123, "is a symbolic link", "is a FIFO", "has more than one hard link", "does not exist"}
     with other(flip):
         start = now = time.monotonic()
         while now < start + 1 or (not expected <= found.keys() and now < start + 20):
@@ -433,7 +433,7 @@ def test_reading_while_another_writes_sees_one_or_the_other(path):
         while time.monotonic() < end:
             reading = read_pidfile(str(path))
             seen.add((reading.pid, reading.reason, reading.complete))
-    seen.discard((0, "is replaced again and again", False))  # no wonder
+    seen.discard((0, "keeps being replaced", False))  # no wonder
     assert seen == {(22, "", True), (1111111, "", True)}
 
 
@@ -547,5 +547,5 @@ def test_many_links_one_behind_the_other_end(safe):
         safepath.open_trusted(str(safe / "l50"))
     with pytest.raises(OSError, match="Not a directory"):
         safepath.open_trusted(str(safe / "sub/x.pid"))
-    with pytest.raises(safepath.UntrustedPathError, match=r"others than uid 0 can write to /tmp"):
+    with pytest.raises(safepath.UntrustedPathError, match=r"/tmp\S* is writable by users other than uid 0"):
         safepath.open_trusted("/tmp")

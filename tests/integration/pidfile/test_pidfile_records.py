@@ -79,7 +79,7 @@ def record_of(store, pidfile=PIDFILE):
 def is_refused(store, reason, pidfile=PIDFILE):
     recorded, problem = store.load(pidfile)
     path = record_of(store, pidfile)
-    expected = f"the record of {pidfile}, {path}, {reason}; it counts as none"
+    expected = f"record {path} for {pidfile} {reason}; ignoring it"
     return (recorded, problem) == (None, expected) or pytest.fail(problem)
 
 
@@ -116,9 +116,9 @@ def test_record_cut_short_anywhere_is_none(store):
         path.write_bytes(whole[:length])
         recorded, problem = store.load(PIDFILE)
         assert recorded is None
-        assert "it counts as none" in problem
+        assert "ignoring it" in problem
     path.write_bytes(whole + b"\n")
-    assert is_refused(store, "is cut short or too long")
+    assert is_refused(store, "is truncated or too long")
     path.write_bytes(whole)
     assert store.load(PIDFILE) == (RUNNING, "")
 
@@ -143,25 +143,25 @@ def test_garbage_is_none_and_never_an_exception(store):
 @pytest.mark.parametrize(
     ("before", "after", "why"),
     [
-        ("lowsuper-record 1", "lowsuper-record 2", "is of another version of lowsuper"),
-        ("lowsuper-record 1", "lowsuper 1", "is not a record"),
+        ("lowsuper-record 1", "lowsuper-record 2", "has an unsupported version"),
+        ("lowsuper-record 1", "lowsuper 1", "has an invalid format"),
         ("boot_id " + BOOT, "boot_id ", "has no boot id"),
-        ("boot_id ", "bootid ", "has no boot_id where it should be"),
-        ("leaf /", "leaf/", "has no leaf where it should be"),
-        ("main 123 ", "main 0 ", "has a pid that is none"),
-        ("main 123 ", "main 4194305 ", "has a pid that is none"),
-        ("main 123 ", "main -1 ", "has a process that is none"),
-        ("main 123 ", "main +1 ", "has a process that is none"),
-        ("main 123 ", "main 0123 ", "has a process that is none"),
-        ("main 123 ", "main  123 ", "has a process that is none"),
-        ("main 123 ", "main \u0661 ", "has a process that is none"),
-        ("main 123 ", "main " + "9" * 5000 + " ", "has a process that is none"),
-        ("main 123 4567 89", "main 123 4567", "has a process that is none"),
-        ("exe /usr", "exe \\x/usr", "has an escape that is none"),
-        ("/sbin/web\n", "/sbin/web\\\n", "has an escape that is none"),
-        ("exe /usr/sbin/web\n", "", "is cut short or too long"),
-        ("exe ", "exe 1\nexe ", "is cut short or too long"),
-        ("\nend\n", "\r\nend\n", "has a process that is none"),
+        ("boot_id ", "bootid ", "lacks the boot_id field"),
+        ("leaf /", "leaf/", "lacks the leaf field"),
+        ("main 123 ", "main 0 ", "contains an invalid pid"),
+        ("main 123 ", "main 4194305 ", "contains an invalid pid"),
+        ("main 123 ", "main -1 ", "contains an invalid process identity"),
+        ("main 123 ", "main +1 ", "contains an invalid process identity"),
+        ("main 123 ", "main 0123 ", "contains an invalid process identity"),
+        ("main 123 ", "main  123 ", "contains an invalid process identity"),
+        ("main 123 ", "main \u0661 ", "contains an invalid process identity"),
+        ("main 123 ", "main " + "9" * 5000 + " ", "contains an invalid process identity"),
+        ("main 123 4567 89", "main 123 4567", "contains an invalid process identity"),
+        ("exe /usr", "exe \\x/usr", "contains an invalid escape sequence"),
+        ("/sbin/web\n", "/sbin/web\\\n", "contains an invalid escape sequence"),
+        ("exe /usr/sbin/web\n", "", "is truncated or too long"),
+        ("exe ", "exe 1\nexe ", "is truncated or too long"),
+        ("\nend\n", "\r\nend\n", "contains an invalid process identity"),
     ],
 )
 def test_record_that_is_not_ours_in_one_place_is_none(before, after, why):
@@ -175,7 +175,7 @@ def test_record_that_is_not_ours_in_one_place_is_none(before, after, why):
 def test_record_of_another_pidfile_is_none(store):
     store.save(RUNNING)
     record_of(store).rename(record_of(store, "/run/b.pid"))
-    assert is_refused(store, "is that of another pidfile", "/run/b.pid")
+    assert is_refused(store, "belongs to another pidfile", "/run/b.pid")
     assert store.load(PIDFILE) == (None, "")
 
 
@@ -212,10 +212,10 @@ def test_keys_are_legible_and_different():
     ("make", "why"),
     [
         (lambda path: path.symlink_to(path.with_name("real")), "cannot be read: Too many levels"),
-        (os.mkfifo, "is not a plain file"),
-        (lambda path: path.mkdir(), "is not a plain file"),
-        (lambda path: path.hardlink_to(path.with_name("real")), "can be written by others"),
-        (lambda path: path.touch() or path.chmod(0o620), "can be written by others"),
+        (os.mkfifo, "is not a regular file"),
+        (lambda path: path.mkdir(), "is not a regular file"),
+        (lambda path: path.hardlink_to(path.with_name("real")), "is writable by other users or has multiple hard links"),
+        (lambda path: path.touch() or path.chmod(0o620), "is writable by other users or has multiple hard links"),
         pytest.param(
             lambda path: path.touch() or os.chown(path, NOBODY, 0),
             f"belongs to uid {NOBODY}",
@@ -371,7 +371,7 @@ def test_directory_that_others_can_write_to_is_refused(tmp_path):
     (tmp_path / "state").mkdir()
     for mode in (0o720, 0o702, 0o1777):
         (tmp_path / "state").chmod(mode)
-        refuse(tmp_path / "state", "others can write to it")
+        refuse(tmp_path / "state", "the directory is writable by other users")
 
 
 @needs_root
@@ -380,8 +380,8 @@ def test_directory_that_others_can_write_to_is_refused(tmp_path):
     [
         (NOBODY, 0o755, "belongs to uid 65534"),
         (NOBODY, 0o1777, "belongs to uid 65534"),
-        (0, 0o775, "others than uid 0 can write to"),
-        (0, 0o777, "others than uid 0 can write to"),
+        (0, 0o775, "is writable by users other than uid 0"),
+        (0, 0o777, "is writable by users other than uid 0"),
     ],
 )
 @pytest.mark.parametrize("depth", ["state", "a/state"])
@@ -408,10 +408,10 @@ def test_link_of_another_in_a_sticky_directory_is_refused(safe, target):
     (safe / "a").mkdir()
     (safe / "theirs").symlink_to(safe / target)
     os.chown(safe / "theirs", NOBODY, NOBODY, follow_symlinks=False)
-    refuse(safe / "theirs/state", f"{safe}/theirs is a link of uid 65534")
+    refuse(safe / "theirs/state", f"{safe}/theirs is an untrusted symbolic link (uid 65534)")
     os.chown(safe / "theirs", 0, 0, follow_symlinks=False)
     os.link(safe / "theirs", safe / "again", follow_symlinks=False)
-    refuse(safe / "again/state", f"{safe}/again is a link of uid 0")
+    refuse(safe / "again/state", f"{safe}/again is an untrusted symbolic link (uid 0)")
     assert os.listdir(safe / "a") == []
     assert not (safe / "nowhere").exists()
 
@@ -421,7 +421,7 @@ def test_link_of_another_in_a_sticky_directory_is_refused(safe, target):
 def test_directory_of_another_is_refused(safe, owner):
     (safe / "state").mkdir(mode=0o700)
     os.chown(safe / "state", owner, owner)
-    refuse(safe / "state", f"it belongs to uid {owner}")
+    refuse(safe / "state", f"the directory belongs to uid {owner}")
 
 
 @needs_root
@@ -457,10 +457,10 @@ def test_root_hands_over_nothing_but_an_empty_directory_of_its_own(safe):
     assert path.stat().st_uid == NOBODY
     os.chown(path, 0, 0)
     (path / "some").touch()
-    with pytest.raises(KernelError, match="it holds what belongs to uid 0; state-dir"):
+    with pytest.raises(KernelError, match="belongs to uid 0 and is not empty; state-dir"):
         prepare_for(str(path), NOBODY, NOBODY)
     os.chown(path, 7, 7)
-    with pytest.raises(KernelError, match="it belongs to uid 7; state-dir"):
+    with pytest.raises(KernelError, match="belongs to uid 7; state-dir"):
         prepare_for(str(path), NOBODY, NOBODY)
     path.rename(safe / "real")
     path.symlink_to("real")
@@ -596,9 +596,9 @@ def test_holder_in_another_pid_namespace_is_told_by_its_words(store):
     ("make", "why"),
     [
         (lambda path: path.symlink_to("real"), "Too many levels of symbolic links"),
-        (os.mkfifo, "it is not a plain file"),
-        (lambda path: path.mkdir(), "it is not a plain file"),
-        (lambda path: path.hardlink_to(path.with_name("real")), "it can be written by others"),
+        (os.mkfifo, "it is not a regular file"),
+        (lambda path: path.mkdir(), "it is not a regular file"),
+        (lambda path: path.hardlink_to(path.with_name("real")), "it is writable by other users or has multiple hard links"),
         pytest.param(
             lambda path: path.touch() or os.chown(path, NOBODY, 0),
             f"it belongs to uid {NOBODY}",

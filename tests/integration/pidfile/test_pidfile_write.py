@@ -107,7 +107,7 @@ def test_names_that_others_took_are_left_to_them(path):
     assert path.read_text() == "123\n"
     for name in mine[3:]:
         name.touch()
-    with pytest.raises(KernelError, match="File exists; all temporary names beside it are taken"):
+    with pytest.raises(KernelError, match="File exists; all temporary file names are in use"):
         write_pidfile(str(path), 456)
     assert path.read_text() == "123\n"
     assert all(name.is_symlink() or name.exists() for name in mine)

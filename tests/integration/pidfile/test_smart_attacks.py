@@ -193,7 +193,7 @@ def a_process_of_nobody(scene):
 VICTIMS = {
     "pid-1": lambda scene: (1, "it is pid 1"),
     "the-master": lambda scene: (scene.master.pid, "it (is lowsuper itself|runs )"),
-    "the-guard": lambda scene: (scene.master.guard(), "it is a helper of lowsuper"),
+    "the-guard": lambda scene: (scene.master.guard(), "it is a lowsuper helper process"),
     "a-kernel-thread": lambda scene: (2, "it is a kernel thread"),
     "another-user": a_process_of_another_user,
     "root": a_process_of_root,
@@ -215,7 +215,7 @@ def test_number_of_another_process(scene, victim):
     if victim == "a-kernel-thread" and Path("/proc/2/exe").exists():
         pytest.skip("needs: kernel threads in sight")
     number, reason = VICTIMS[victim](scene)
-    refused = rf"web: the pidfile \S+ names {number}\b.*(not believed: {reason}|does not run)"
+    refused = rf"web: the pidfile \S+ refers to pid {number}\b.*(not trusted: {reason}|is not running)"
 
     # Named while the daemon runs, and a restart by touch: the daemon gets the signal.
     scene.put(f"{number}\n")
@@ -300,7 +300,7 @@ def put_hard_link(scene):
     secret = scene.directory / "secret"
     secret.write_text(f"{scene.bystanders.add('named').pid}\n")
     os.link(secret, scene.trap)
-    return "has another hard link"
+    return "has more than one hard link"
 
 
 def put_fifo(scene):

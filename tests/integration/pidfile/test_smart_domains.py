@@ -466,7 +466,7 @@ def domains(plain_spawner):
             made = KillDomainManager(loop, plain_spawner, {}, lines.append)
             stack.callback(made.close)
             made.prepare(spec)
-            return made, [line for line in lines if "born in their cgroup" not in line]
+            return made, [line for line in lines if "CLONE_INTO_CGROUP" not in line]
 
         yield make
 
@@ -515,7 +515,7 @@ def test_smart_daemon_of_an_earlier_configuration_is_told_and_left_alone(name, s
     with DomainMaster(spec, still, leaves) as master:
         master.kill()
         made, lines = domains(make_spec(name, "smart-3", "other"))
-        text = "{} of an earlier configuration runs on in {}/smart/{} (1 process); left alone"
+        text = "{} from a previous configuration is still running in {}/smart/{} (1 process); leaving it running"
         base = made._tree.path
         assert sorted(lines) == [
             text.format("smart", base, "smart.1"),

@@ -120,7 +120,7 @@ def test_one_start_for_many_masters(masters, rung, kind):
         master = case.start()
         assert master.pid_of("web") == pid
         assert master.has_said(
-            rf"web: found running for .*, pid {pid}(, uid \d+, gid \d+)?{named}: "
+            rf"web: adopted, running for .*, pid {pid}(, uid \d+, gid \d+)?{named}: "
             r"recorded by lowsuper$"
         ), master.text
         end(master)
@@ -328,11 +328,11 @@ def test_second_master_waits_and_takes_over(masters, rung, how):
 # Not ready.
 
 NOT_READY = {
-    "never": ("write=never", r"is not there; what was launched exited with 0"),
-    "never-and-fails": ("write=never exit=3", r"is not there; what was launched exited with 3"),
-    "foreground": ("foreground write=never", r"is not there; .* still runs, .*daemonize = true"),
-    "wrong": ("write=1", r"names 1 \(\S+ of uid 0\), which is not believed: it is pid 1"),
-    "dead": ("write=4194303", r"names 4194303, which does not run"),
+    "never": ("write=never", r"does not exist; what was launched exited with 0"),
+    "never-and-fails": ("write=never exit=3", r"does not exist; what was launched exited with 3"),
+    "foreground": ("foreground write=never", r"does not exist; .* still runs, .*daemonize = true"),
+    "wrong": ("write=1", r"refers to pid 1 \(\S+ of uid 0\), which is not trusted: it is pid 1"),
+    "dead": ("write=4194303", r"refers to pid 4194303, which is not running"),
 }
 
 
@@ -342,7 +342,7 @@ def test_daemon_that_does_not_become_ready(masters, rung, case_name):
     """It is said what was seen, and the earlier attempt is gone before the next one begins."""
     words, finding = NOT_READY[case_name]
     if case_name == "wrong" and rung == "pidns":
-        finding = r"names 1 .*which is not believed: it is the init of the daemon's pid namespace"
+        finding = r"refers to pid 1 .*which is not trusted: it is the init of the daemon's pid namespace"
     case = Case(masters, rung, start_timeout="300ms")
     case.command = f"{SELFD} {case.pidfile} {words}"
     case.web.mark = str(case.pidfile)
@@ -387,7 +387,7 @@ def test_pidfile_spoiled_under_a_live_daemon(masters, kind, text):
     if kind == "smart2":
         wait_until(lambda: case.web.named() == pid, "it is not written again", 10, master)
     else:
-        master.wait_line(rf"web: the pidfile .*, but pid {pid} runs and stays watched")
+        master.wait_line(rf"web: the pidfile .*, but pid {pid} is still running and supervised")
     master.kill()
     master = case.start()
     assert master.pid_of("web") == pid
@@ -403,7 +403,7 @@ def test_end_that_is_not_told_yet_is_no_doubt_about_the_pidfile(masters):
     kill_all([pid])
     master.signal(signal.SIGCONT)
     master.wait_line(f"web: pid {pid} was killed by SIGKILL")
-    master.expect_silence("stays watched")
+    master.expect_silence("still running and supervised")
 
 
 def test_smart2_pidfile(masters):
@@ -414,7 +414,7 @@ def test_smart2_pidfile(masters):
     assert case.pidfile.read_text() == f"{pid}\n"
     assert case.pidfile.stat().st_mode & 0o7777 == 0o644
     kill_all([pid])
-    master.wait_line(rf"web: pid {pid} was killed .* next try in 1 s")
+    master.wait_line(rf"web: pid {pid} was killed .* retrying in 1 s")
     assert not case.pidfile.exists()
     assert master.stop() == 0
 
@@ -486,11 +486,11 @@ def test_notifypid(masters, rung):
     master = case.start()
     pid = master.pid_of("web")
     master.signal(signal.SIGHUP)
-    master.wait_line(rf"web: reload: left running, pid {pid}, told by SIGUSR2 \(12\)")
+    master.wait_line(rf"web: reload: left running, pid {pid}, notified with SIGUSR2 \(12\)")
     assert master.wait_found("web") == pid
     wait_text(case.journal, "USR2")
     assert master.stop() == 0
-    assert master.has_said(rf"web: stop: left running, pid {pid}, told by SIGUSR1 \(10\)")
+    assert master.has_said(rf"web: stop: left running, pid {pid}, notified with SIGUSR1 \(10\)")
     wait_text(case.journal, "USR1")
     words = [line.split()[1] for line in case.journal.read_text().splitlines()]
     assert words == ["up", "USR2", "USR1"]
@@ -643,7 +643,7 @@ def test_master_in_another_cgroup_than_the_last(masters):
         first.kill()
         second = case.start()
         assert second.pid_of("web") == pid
-        assert second.has_said(rf"found running for .*, pid {pid}: recorded by lowsuper")
+        assert second.has_said(rf"adopted, running for .*, pid {pid}: recorded by lowsuper")
         touch.write_text("now")
         new = second.wait_started("web")
         assert f"/{place.name}/" not in Path(f"/proc/{new}/cgroup").read_text()
@@ -664,7 +664,7 @@ def test_another_instance_name(masters):
     first.stop()
     second = case.start("instance = after\n" + case.config())
     assert second.pid_of("web") == pid
-    assert second.has_said(rf"found running for .*, pid {pid}: recorded by lowsuper")
+    assert second.has_said(rf"adopted, running for .*, pid {pid}: recorded by lowsuper")
     kill_all([pid])
     assert second.wait_started("web") != pid
     second.stop()

@@ -62,7 +62,7 @@ def test_what_a_dead_daemon_has_left_is_not_taken_for_it(masters, rung, way, chi
     master = start(masters, way, children, rung)
     master.wait_started("web")
     assert not any(map(is_alive, left))
-    assert master.has_said("web: .*ending what it has left behind")
+    assert master.has_said("web: .*stopping leftover processes")
 
 
 @pytest.mark.parametrize("children", ["1", "1 2"])

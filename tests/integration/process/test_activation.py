@@ -64,7 +64,7 @@ def test_first_connection_starts_a_daemon_that_ends_when_nobody_is_there(masters
         second, other = ask_later(address, first)
         assert other == pid
         second.close()
-        master.wait_line(r"tool: nobody was connected for 1\.?\d* s")
+        master.wait_line(r"tool: no connections for 1\.?\d* s")
         client.wait("stopped", "tool")
         third, new = ask(address)
         third.close()
@@ -118,7 +118,7 @@ def test_socket_that_cannot_be_had_is_told_by_a_start(masters, server):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         master = masters.start(server(f"127.0.0.1:{port}", "backoff = 0.2s"))
-        master.wait_line("tool: .*another process listens there")
+        master.wait_line("tool: .*another process is listening")
     master.wait_started("tool")
     assert master.stop() == 0
 

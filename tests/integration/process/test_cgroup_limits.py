@@ -21,9 +21,9 @@ def test_limit_whose_controller_is_of_version_1_says_so_and_spares_the_others(ma
     )
     master.wait_lines(
         rf"web: cgroup memory\.max = {64 << 20} in \S+/dumb/web\.1: No such file or directory "
-        r"\(write \+memory to \S+/cgroup\.subtree_control: the controller memory is in a version 1 "
-        r"hierarchy here, so not in \S+: boot with systemd\.unified_cgroup_hierarchy=1, or "
-        r"cgroup_no_v1=memory\); next try in 1 s",
+        r"\(write \+memory to \S+/cgroup\.subtree_control: the memory controller is bound to cgroup v1 "
+        r"and unavailable in \S+; boot with systemd\.unified_cgroup_hierarchy=1, or "
+        r"cgroup_no_v1=memory\); retrying in 1 s",
         "plain: started",
     )
     assert master.stop() == 0
@@ -50,8 +50,8 @@ def test_master_refuses_a_cgroup_of_version_1(masters):
         f"cgroup = {place}/lowsuper-test\ncgroup-opt = memory.max=64M\nattach-daemon = sleep 9\n"
     )
     master.wait_line(
-        rf"cgroup {re.escape(str(place))}/lowsuper-test: Operation not supported; that is the "
-        r"version 1 hierarchy of memory, and lowsuper uses version 2 only"
+        rf"cgroup {re.escape(str(place))}/lowsuper-test: Operation not supported; the path is in "
+        r"the cgroup v1 hierarchy memory, but only v2 is supported"
     )
     assert master.wait() == 125
     assert not (place / "lowsuper-test").exists()

@@ -14,7 +14,7 @@ COVERED = ("unshare", "--mount", "sh", "-c", 'mount -t tmpfs none /sys/fs/cgroup
 @needs_root
 def test_mount_over_the_cgroups_costs_no_more_than_them(masters):
     master = masters.start("attach-daemon = sleep 1000\n", prefix=COVERED)
-    assert master.has_said("is no cgroup: something is mounted over it; every daemon gets ")
+    assert master.has_said("is hidden by another mount; using one shim")
     assert master.stop() == 0
 
 
@@ -25,5 +25,5 @@ def test_cgroup_outside_of_the_namespace_is_no_place(monkeypatch):
         "/proc/self/cgroup": "0::/../../other\n",
     }
     monkeypatch.setattr("lowsuper.linux.proc.read_file", texts.__getitem__)
-    with pytest.raises(UnsupportedError, match="does not show our own cgroup"):
+    with pytest.raises(UnsupportedError, match="is not visible in the cgroup v2 mount"):
         paths.own_directory()

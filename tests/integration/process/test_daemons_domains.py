@@ -94,7 +94,7 @@ def test_what_an_ended_daemon_leaves_is_ended_before_it_starts_again(masters, ru
     )
     first = master.wait_started("web")
     master.wait_line(rf"web: pid {first} exited with 3 after \d+ ms and left processes behind")
-    master.wait_line(rf"web: pid {first} exited with 3, nothing left after ")
+    master.wait_line(rf"web: pid {first} exited with 3, stop completed in ")
     second = master.wait_started("web")
     assert second != first
     assert not is_alive(first)
@@ -110,11 +110,11 @@ def test_what_goes_to_the_background_is_watched_and_not_started_again(masters, r
     )
     first = master.wait_started("web")
     master.wait_output("settled")
-    master.wait_line(rf"web: pid {first} exited with 0 .* seems to put itself into the background")
+    master.wait_line(rf"web: pid {first} exited with 0 .* forked into the background")
     hidden = {pid for pid in master.family() if not name_of(pid).startswith("lowsuper-")}
     assert len(hidden) == 1
     kill_all(hidden)
-    master.wait_line("web: pid .* after .*; (next try|starting again)")
+    master.wait_line("web: pid .* after .*; (retrying|restarting)")
     assert master.wait_started("web") != first
     master.wait_output("settled")
     assert master.stop() == 0
@@ -142,7 +142,7 @@ def test_stop_signal_comes_to_the_daemon_once(masters, rung):
     master.wait_started("web")
     assert master.stop() == 0
     assert sum(line == "got SIGTERM" for line in master.lines) == 1
-    assert master.has_said(r"web: still there after [\d.]+ s: SIGKILL to all of it")
+    assert master.has_said(r"web: still running after [\d.]+ s; sending SIGKILL")
 
 
 @each_rung
@@ -150,7 +150,7 @@ def test_status_of_the_daemon_is_its_own(masters, rung):
     master = masters.begin(
         domain_type_options(rung) + daemon_line(rung, "{D}/exits.sh -s USR1", name="web")
     )
-    master.wait_line(r"web: pid \d+ was killed by SIGUSR1 \(10\) after \d+ ms; next try in 1 s")
+    master.wait_line(r"web: pid \d+ was killed by SIGUSR1 \(10\) after \d+ ms; retrying in 1 s")
     assert master.stop() == 0
 
 
@@ -177,7 +177,7 @@ def test_stop_of_many_stubborn_daemons_is_parallel(masters, rung):
     master.signal(signal.SIGTERM)
     assert master.wait(6) == 0  # in turn it would take more than 8 s
     for number in range(8):
-        assert master.has_said(rf"web{number}: still there after [\d.]+ s: SIGKILL to all of it")
+        assert master.has_said(rf"web{number}: still running after [\d.]+ s; sending SIGKILL")
         assert master.has_said(rf"web{number}: pid \d+ was killed by SIGKILL")
     assert not master.family()
 
@@ -206,7 +206,7 @@ def test_daemon_with_ns_pid_is_not_the_init_of_its_namespace(masters):
         (line,) = [line for line in file if line.startswith("NSpid:")]
     assert line.split()[-1] == "2"
     assert master.stop() == 0
-    assert master.has_said(rf"web: pid {pid} was killed by SIGTERM \(15\), nothing left after")
+    assert master.has_said(rf"web: pid {pid} was killed by SIGTERM \(15\), stop completed in")
 
 
 def test_daemon_without_ns_init_is_pid_1(masters):
@@ -219,7 +219,7 @@ def test_daemon_without_ns_init_is_pid_1(masters):
         (line,) = [line for line in file if line.startswith("NSpid:")]
     assert line.split()[-1] == "1"
     assert master.stop() == 0
-    assert master.has_said(r"web: still there after \d+ ms: SIGKILL to all of it")
+    assert master.has_said(r"web: still running after \d+ ms; sending SIGKILL")
 
 
 def test_killed_role_takes_its_daemon_along(masters):
@@ -272,7 +272,7 @@ def test_guard_that_cannot_be_had_is_tried_for_again(masters):
     send(master.guard(), signal.SIGKILL)
     master.wait_line("no guard: .*Too many open files; .*tried again")
     resource.prlimit(master.pid, resource.RLIMIT_NOFILE, limits)
-    master.wait_line("there is a guard again")
+    master.wait_line("guard restarted")
     assert is_alive(master.guard())
     assert master.stop() == 0
 
@@ -290,9 +290,9 @@ def test_next_master_sweeps_when_guard_and_master_were_killed(masters):
     assert len(left) >= 3, "the children should have survived without a guard"
     again = masters.start("kill-domain = cgroup\n" + text)
     assert not [pid for pid in left if is_alive(pid)]
-    assert again.has_said(r"killed what an earlier master left behind of 1 daemon\(s\)")
+    assert again.has_said(r"killed leftover processes of 1 daemon\(s\)")
     lines = [line for line in again.lines if line.startswith("lowsuper: ")]
-    assert "left behind" in lines[0], "swept before anything was started"
+    assert "leftover processes" in lines[0], "swept before anything was started"
     assert again.stop() == 0
     assert not masters.cgroups()
 
@@ -334,7 +334,7 @@ def test_second_master_of_the_same_file_says_so_and_ends(masters):
     pid = first.pid_of("web")
     second = masters.launch("test.ini")
     assert second.wait() == 125
-    assert second.has_said(rf"test\.ini is already run by another lowsuper, with pid {first.pid};")
+    assert second.has_said(rf"test\.ini is already in use by (a|another) master with pid {first.pid};")
     assert is_alive(pid)
     assert first.stop() == 0
     # Now it can run.
@@ -347,7 +347,7 @@ def test_reload_that_needs_a_locked_cgroup_for_the_first_time_waits_for_it(maste
     text = "kill-domain = cgroup\nattach-daemon2 = cmd=sleep 1000,name=web,max_throttle=1"
     second = masters.start(text, env={"LOWSUPER_RUNTIME_DIR": str(masters.directory / "other")})
     first.signal(signal.SIGHUP)
-    first.wait_line(r"web: kill-domain .*already run by another lowsuper.*next try in 1 s")
+    first.wait_line(r"web: kill-domain .*already in use by.*retrying in 1 s")
     assert second.stop() == 0
     first.wait_line(r"web: started, pid \d+$")
     assert first.stop() == 0

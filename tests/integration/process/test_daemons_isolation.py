@@ -87,7 +87,7 @@ def test_limits_are_the_daemons_own(masters):
 def test_limit_that_cannot_be_set_is_named(masters):
     most = int(Path("/proc/sys/fs/nr_open").read_text()) + 1
     master = masters.begin(f"attach-daemon2 = cmd=sleep 1000,name=web,rlimit_nofile=16:{most}")
-    master.wait_line(rf"web: rlimits nofile to 16:{most}: Operation not permitted.*next try in 1 s")
+    master.wait_line(rf"web: rlimits nofile to 16:{most}: Operation not permitted.*retrying in 1 s")
     assert master.stop() == 0
 
 
@@ -247,22 +247,22 @@ def test_capability_that_lowsuper_does_not_have_is_named(masters):
 @pytest.mark.parametrize(
     ("key", "reason"),
     [
-        ("namespaces=mnt", "namespaces=mnt: there is no namespace mnt; did you mean mount"),
+        ("namespaces=mnt", "namespaces=mnt: unknown namespace mnt; did you mean mount"),
         (
             "namespaces=pid,ns_pid=0",
-            "ns_pid=0: contradicts pid among the namespaces; leave one out",
+            "ns_pid=0: conflicts with namespaces = pid; remove one of them",
         ),
-        ("root=jail", "root=jail: is not an absolute path"),
-        ("mounts=/a", "mounts=/a: /a is neither SOURCE:TARGET nor SOURCE:TARGET:ro"),
+        ("root=jail", "root=jail: must be an absolute path"),
+        ("mounts=/a", "mounts=/a: invalid mount /a; expected SOURCE:TARGET or SOURCE:TARGET:ro"),
         ("hostname=a/b", "hostname=a/b: holds '/'"),
-        ("caps=net_rwa", "caps=net_rwa: there is no capability net_rwa; did you mean net_raw"),
-        ("caps=", "web: caps.*is empty"),
-        ("nice=20", "nice=20: is not between -20 and 19"),
-        ("nice=high", "nice=high: is not a number"),
-        ("oom_score=1001", "oom_score=1001: is not between -1000 and 1000"),
-        ("umask=8", "umask=8: is not an octal mode"),
-        ("umask=1022", "umask=1022: is more than 777"),
-        ("no_new_privs=perhaps", "no_new_privs=perhaps: is neither true nor false"),
+        ("caps=net_rwa", "caps=net_rwa: unknown capability net_rwa; did you mean net_raw"),
+        ("caps=", "web: caps.*must not be empty"),
+        ("nice=20", "nice=20: must be between -20 and 19"),
+        ("nice=high", "nice=high: must be an integer"),
+        ("oom_score=1001", "oom_score=1001: must be between -1000 and 1000"),
+        ("umask=8", "umask=8: invalid mode"),
+        ("umask=1022", "umask=1022: must be at most 777"),
+        ("no_new_privs=perhaps", "no_new_privs=perhaps: invalid boolean"),
     ],
 )
 def test_bad_value_starts_nothing(masters, key, reason):
@@ -438,7 +438,7 @@ def test_check_finds_a_root_that_is_not_there(masters, tmp_path):
     command = [*Master.program, "check", str(path)]
     result = subprocess.run(command, check=False, capture_output=True, text=True, timeout=60)
     assert result.returncode == 78
-    assert "web: root=/nonexistent: is not a directory" in result.stdout
+    assert "web: root=/nonexistent: not a directory" in result.stdout
     assert "other" not in result.stdout.replace(str(tmp_path), "")
-    assert "third: command=/mnt/only-there: there is no file" in result.stdout
+    assert "third: command=/mnt/only-there: file " in result.stdout
     assert "1 error, 1 warning" in result.stdout

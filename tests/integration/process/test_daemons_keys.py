@@ -38,8 +38,8 @@ def test_control_daemon_ends_the_master_with_its_status(masters, word, code, run
         f"attach-control-daemon = {{D}}/exits.sh {word}"
     )
     assert master.wait() == code
-    assert master.has_said("it is a control daemon, so the master ends with it")
-    assert master.has_said(rf"everything has ended; exit status {code}$")
+    assert master.has_said("shutting down because this is a control daemon")
+    assert master.has_said(rf"shutdown complete; exit status {code}$")
     assert not master.family()
 
 
@@ -63,7 +63,7 @@ def test_control_daemon_that_leaves_something_ends_the_master_when_that_is_gone(
 
 def test_control_daemon_that_cannot_start_is_tried_again(masters):
     master = masters.begin("attach-control-daemon = /nonexistent/program")
-    master.wait_line("execve /nonexistent/program: No such file.*next try in 1 s")
+    master.wait_line("execve /nonexistent/program: No such file.*retrying in 1 s")
     assert master.stop() == 0
 
 
@@ -170,7 +170,7 @@ def test_touch_sends_the_stop_signal_and_kills_at_the_deadline(masters):
     )
     master.wait_output("settled")
     replace_file(file, "made")
-    master.wait_line(r"web: still there after \d+ ms: SIGKILL to all of it")
+    master.wait_line(r"web: still running after \d+ ms; sending SIGKILL")
     master.wait_started("web")
     assert master.stop() == 0
 
@@ -378,7 +378,7 @@ def test_ways_to_name_the_file(masters, words):
 def test_max_throttle_bounds_the_pause(masters):
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 1,name=one,max_throttle=50ms")
     for _ in range(4):
-        master.wait_line("one: .*next try in 50 ms")
+        master.wait_line("one: .*retrying in 50 ms")
     assert master.stop() == 0
 
 
@@ -388,7 +388,7 @@ def test_pause_grows_as_in_uwsgi(masters):
     for pause in (1, 2, 3):
         master.wait_started("one")
         starts.append(time.monotonic())
-        master.wait_line(rf"one: pid \d+ exited with 1 after \d+ ms; next try in {pause} s")
+        master.wait_line(rf"one: pid \d+ exited with 1 after \d+ ms; retrying in {pause} s")
     assert starts[1] - starts[0] > 0.9
     assert starts[2] - starts[1] > 1.9
     assert master.stop() == 0

@@ -35,7 +35,7 @@ FINE = "attach-daemon2 = cmd=sleep 1000,name=fine\n"
     [
         ("/nonexistent/program", r"execve /nonexistent/program: No such file or directory \("),
         ("no-such-program-anywhere", r"execve no-such-program-anywhere: No such file"),
-        ("{T}/plain", r"execve .*/plain: Permission denied \(it is not executable"),
+        ("{T}/plain", r"execve .*/plain: Permission denied \(the user lacks execute permission"),
         ("{T}/no_hash_bang", r"execve .*/no_hash_bang: Exec format error \("),
         ("{T}/lost_interpreter", r"execve .*/lost_interpreter: No such file .*interpreter"),
         ("{T}", r"execve .*: Permission denied"),
@@ -66,7 +66,7 @@ def test_program_that_cannot_be_executed_is_told_and_tried_again(masters, comman
         master.wait_line("bad: ")
     said = [line for line in master.lines if "bad: " in line]
     for line in said:
-        assert re.search(f"bad: {words}.*next try in 100 ms", line)
+        assert re.search(f"bad: {words}.*retrying in 100 ms", line)
     assert is_alive(master.pid_of("fine"))
     assert master.stop() == 0
 
@@ -76,7 +76,7 @@ def test_missing_chdir_of_a_daemon_is_told_and_tried_again(masters):
         "attach-daemon2 = cmd=sleep 1000,name=bad,chdir=/no/such/dir,max_throttle=50ms\n" + FINE
     )
     for _ in range(3):
-        master.wait_line("bad: chdir /no/such/dir: No such file or directory; next try in 50 ms")
+        master.wait_line("bad: chdir /no/such/dir: No such file or directory; retrying in 50 ms")
     assert master.stop() == 0
 
 
@@ -408,7 +408,7 @@ def test_master_without_root_uses_shims(open_masters):
     assert master.has_said("one: started, pid .*, uid 65534, gid 65534, kill domain shim")
     said = [line for line in master.lines if "cgroup" in line]
     assert len(said) == 1
-    assert "every daemon gets a shim of its own instead" in said[0]
+    assert "one shim process per daemon" in said[0]
     assert master.stop() == 0
     assert not master.family()
 
@@ -420,7 +420,7 @@ def test_read_only_cgroups_mean_shims_and_one_line(masters):
         prefix=in_mounts(READ_ONLY),
     )
     assert master.has_said("one: started, .* kill domain shim")
-    assert len([line for line in master.lines if "a shim of its own instead" in line]) == 1
+    assert len([line for line in master.lines if "one shim process per daemon" in line]) == 1
     assert master.stop() == 0
     assert not master.family()
 
@@ -432,7 +432,7 @@ def test_forced_cgroup_rung_that_cannot_be_had_is_an_error(masters):
         prefix=in_mounts(READ_ONLY),
     )
     assert master.wait() == 125
-    assert master.has_said("cgroup v2: cannot make .*: Read-only file system")
+    assert master.has_said("cgroup v2: cannot create .*: Read-only file system")
     master.expect_silence("Traceback|started")
 
 

@@ -62,10 +62,10 @@ def test_value_without_quotes_stays_whole_and_its_comment_is_found():
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("A=1\nB='x\ny\n", "f:2: .*a quote has no end"),
-        ('A=1\nB="x" y\n', "f:2: .*there is something after the quotes"),
-        ("A=1\n\nB\n", "f:3: .*the line is not NAME=value"),
-        ("\ufeffA=1\rB=2\r", "f.*ends its lines in CR only"),
+        ("A=1\nB='x\ny\n", "f:2: .*unterminated quote"),
+        ('A=1\nB="x" y\n', "f:2: .*after the closing quote"),
+        ("A=1\n\nB\n", "f:3: .*expected NAME=value"),
+        ("\ufeffA=1\rB=2\r", "f.*CR line endings"),
         ('A="x\0y"\n', "f:1: .*NUL byte|f:1: .*NAME=value"),
     ],
 )
@@ -77,5 +77,5 @@ def test_wrong_line_is_named_and_not_shown(text, reason):
 
 def test_marks_of_other_encodings_are_understood():
     assert parse("\ufeff# top\r\nA=1\r\n".encode(), "f")[0].value == "1"
-    with pytest.raises(KernelError, match="is in UTF-16"):
+    with pytest.raises(KernelError, match="encoding UTF-16"):
         parse("A=1\n".encode("utf-16"), "f")

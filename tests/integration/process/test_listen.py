@@ -111,7 +111,7 @@ def test_address_of_somebody_else_is_said_and_tried_again(masters):
         port = other.getsockname()[1]
         text = line("web", f"listen = 127.0.0.1:{port}", "backoff = 20ms..20ms")
         master = masters.begin(text)
-        master.wait_line(rf"web: listen 127.0.0.1:{port}: .*another process listens there")
+        master.wait_line(rf"web: listen 127.0.0.1:{port}: .*another process is listening")
     master.wait_started("web")
     assert ask(("127.0.0.1", port)) == str(found_by(masters)["pid"])
 
@@ -197,7 +197,7 @@ def test_envfile_is_read_at_each_start_and_its_words_are_not_told(masters):
         assert environ_of(master)["A"] == "two"
         file.write_text("A=two\nhunter2\n")
         client.done("restart", "web")
-        master.wait_line(r"web: envfile \S+web.env:2: .*the line is not NAME=value")
+        master.wait_line(r"web: envfile \S+web.env:2: .*expected NAME=value")
         assert "hunter2" not in json.dumps(client.done("why", name="web"))
         file.unlink()
         master.wait_line(r"web: envfile \S+web.env: No such file")
@@ -255,12 +255,12 @@ def check(masters, text: str) -> str:
     ("rows", "words"),
     [
         (["listen = 8080"], "did you mean :8080?"),
-        (["listen = socket"], "there is no such option"),
-        (["listen = :1 a:b"], "a colon"),
-        (["listen = :1", "ready = fd:3"], "are those of listen"),
-        (["env = A"], "is not NAME=value"),
-        (["env = A B=1"], "is not NAME=value"),
-        (["envfile = -"], "is empty"),
+        (["listen = socket"], "unknown option"),
+        (["listen = :1 a:b"], "invalid socket name"),
+        (["listen = :1", "ready = fd:3"], "used by the listen sockets"),
+        (["env = A"], "expected NAME=value"),
+        (["env = A B=1"], "expected NAME=value"),
+        (["envfile = -"], "must not be empty"),
     ],
 )
 def test_what_makes_no_sense_is_said(masters, rows, words):

@@ -41,7 +41,7 @@ def expect_finished(master, command):
     for name in ("one", "two"):
         assert master.has_said(f"{name} finished") is (name in find_names(command)), master.text
     assert not master.has_said("lost its work")
-    assert not master.has_said("SIGKILL to all")
+    assert not master.has_said("sending SIGKILL")
 
 
 @each_rung

@@ -174,6 +174,6 @@ def test_check_names_the_line_of_a_wrong_name(tmp_path):
         check=False,
     )
     assert done.returncode == 78
-    assert "/calls:2: error: openatt: there is no such system call; did you mean openat?" in (
+    assert "/calls:2: error: openatt: unknown system call; did you mean openat?" in (
         done.stdout + done.stderr
     )

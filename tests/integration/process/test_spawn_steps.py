@@ -418,7 +418,7 @@ def test_pack_when_string_has_nul_byte_raises():
 
 
 def test_spawner_when_helper_is_missing_says_so(tmp_path):
-    with pytest.raises(KernelError, match="not installed completely"):
+    with pytest.raises(KernelError, match="installation is incomplete"):
         spawn.Spawner(helper=str(tmp_path / "missing"))
 
 
