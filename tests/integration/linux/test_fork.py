@@ -17,11 +17,11 @@ def run(script):
 
 def test_hook_worker_exits_when_it_cannot_write_its_result():
     script = """
-from lowsuper.hooks import handlers
-from lowsuper.linux.loop import Loop
-handlers.do = lambda action: os.close(3) or "result"
+from lowsuper.hooks import file_actions
+from lowsuper.linux.loop import EventLoop
+file_actions.perform_action = lambda action: os.close(3) or "result"
 try:
-    worker = handlers.DeedProcess(Loop(), None, print)
+    worker = file_actions.FileActionWorker(EventLoop(), None, print)
     print(os.waitstatus_to_exitcode(os.waitpid(worker.pid, 0)[1]))
 finally:
     print("master")
@@ -44,8 +44,9 @@ except OSError:
 
 def test_stopped_worker_dies_with_its_parent_after_dropping_privileges():
     script = """
-from lowsuper.notify.worker import drop_rights
-pid, _ = fork_worker(lambda: drop_rights() or os.kill(os.getpid(), signal.SIGSTOP), os.pipe()[1])
+from lowsuper.notify.worker import drop_to_nobody
+fd = os.pipe()[1]
+pid, _ = fork_worker(lambda: drop_to_nobody() or os.kill(os.getpid(), signal.SIGSTOP), fd)
 print(pid, os.waitpid(pid, os.WUNTRACED)[1])
 """
     pid, status = map(int, run(script))

@@ -1,4 +1,4 @@
-"""What the watcher tells of touch files, pidfiles and locks, and what a flood of events costs."""
+"""The file watcher: touch files, pidfiles, locks and event floods."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def bench(tmp_path):
     made.loop.close()
 
 
-def test_pidfile_tells_every_kind_of_change(bench, tmp_path):
+def test_pidfile_reports_every_kind_of_change(bench, tmp_path):
     path, other = tmp_path / "pid", tmp_path / "other"
     bench.watch("pid")
     bench.expect_call("pid", path.touch)  # an empty new file
@@ -112,7 +112,7 @@ def test_pidfile_tells_every_kind_of_change(bench, tmp_path):
     bench.expect_call("pid", path.unlink)
 
 
-def test_pidfile_that_stays_open_tells_what_is_written(bench, tmp_path):
+def test_writes_to_an_open_pidfile_are_reported(bench, tmp_path):
     bench.watch("pid", touch=("pid2",))
     for name in ("pid", "pid2"):
         with (tmp_path / name).open("w") as file:
@@ -145,7 +145,7 @@ def test_file_may_be_touch_file_and_pidfile(bench, tmp_path, first):
     bench.wait_call("touch")
 
 
-def test_pidfile_rewritten_at_once_with_as_many_bytes_is_told(bench, tmp_path):
+def test_pidfile_rewritten_at_once_with_as_many_bytes_is_reported(bench, tmp_path):
     """The time of a file has steps of some milliseconds before Linux 6.13."""
     path = tmp_path / "pid"
     path.write_text("1000\n")
@@ -186,7 +186,7 @@ def test_pidfile_in_directories_that_are_made_later(bench, tmp_path):
 
 
 @pytest.mark.timing
-def test_callbacks_are_few_and_the_last_state_is_told(bench, tmp_path):
+def test_callbacks_are_few_and_the_last_state_is_reported(bench, tmp_path):
     path = tmp_path / "pid"
     path.write_text("1")
     seen = []
@@ -298,7 +298,7 @@ def test_overflow_of_the_queue_makes_it_look_at_all(bench, tmp_path):
     bench.wait_call("touched")
 
 
-def test_events_of_other_files_are_told_by_their_name(bench, tmp_path, monkeypatch):
+def test_events_of_other_files_are_filtered_by_name(bench, tmp_path, monkeypatch):
     looks = []
     real = os.lstat
     monkeypatch.setattr(os, "lstat", lambda path: looks.append(path) or real(path))
@@ -310,7 +310,7 @@ def test_events_of_other_files_are_told_by_their_name(bench, tmp_path, monkeypat
     assert looks == []
 
 
-def test_replace_keeps_what_was_added_and_forgets_the_rest(bench, tmp_path):
+def test_replace_keeps_added_files_and_drops_the_rest(bench, tmp_path):
     lock = tmp_path / "lock"
     lock.touch()
     number = bench.watcher.add(str(lock), bench.counter("lock"), IN_CLOSE_WRITE)
@@ -327,7 +327,7 @@ def test_replace_keeps_what_was_added_and_forgets_the_rest(bench, tmp_path):
 
 
 @pytest.mark.parametrize("change", ["write", "remove"])
-def test_replace_tells_what_was_not_read_yet(bench, tmp_path, change):
+def test_replace_reports_unread_events(bench, tmp_path, change):
     for name in ("touch", "pid", "still"):
         (tmp_path / name).write_text("1\n")
     bench.watch("pid", "still", touch=("touch",))
@@ -339,7 +339,8 @@ def test_replace_tells_what_was_not_read_yet(bench, tmp_path, change):
     assert [bench.count(name) for name in ("touch", "pid", "still", "new")] == [1, 1, 0, 0]
 
 
-def test_replace_tells_what_waits_for_the_end_of_a_pause(bench, tmp_path):
+def test_replace_reports_throttled_events(bench, tmp_path, monkeypatch):
+    monkeypatch.setattr(inotify, "THROTTLE_INTERVAL", DEADLINE)
     path = tmp_path / "pid"
     bench.watch("pid")
     for number in range(8):
@@ -371,7 +372,7 @@ def test_callback_may_replace_and_close(bench, tmp_path):
 
 
 @needs_root
-def test_file_that_others_may_change_is_looked_at(bench, tmp_path, monkeypatch):
+def test_file_on_a_shared_file_system_is_polled(bench, tmp_path, monkeypatch):
     """What is written below an overlayfs is told there as little as on a server of files."""
     monkeypatch.setattr(inotify, "SHARED_FSTYPES", {"overlay"})
     monkeypatch.setattr(inotify, "POLL_INTERVAL", SECOND // 5)
@@ -407,7 +408,7 @@ def test_add_without_a_file_raises(bench, tmp_path):
     assert raised.value.call == "inotify_add_watch"
 
 
-def test_added_file_that_is_removed_is_told(bench, tmp_path):
+def test_added_file_that_is_removed_is_reported(bench, tmp_path):
     lock = tmp_path / "lock"
     lock.touch()
     number = bench.watcher.add(str(lock), bench.counter("lock"), IN_CLOSE_WRITE)
@@ -418,7 +419,7 @@ def test_added_file_that_is_removed_is_told(bench, tmp_path):
 
 
 @pytest.mark.parametrize("attempt", range(5))
-def test_lock_of_a_process_that_is_killed_can_be_had_after_the_call(bench, tmp_path, attempt):
+def test_lock_of_a_killed_process_is_free_after_the_callback(bench, tmp_path, attempt):
     lock = tmp_path / "lock"
     code = (
         "import fcntl, sys, time\n"
@@ -454,7 +455,7 @@ def test_lock_of_a_process_that_is_killed_can_be_had_after_the_call(bench, tmp_p
 
 
 @pytest.mark.parametrize("call", ["inotify_add", "inotify_create"])
-def test_file_without_a_watch_is_looked_at_now_and_then(bench, tmp_path, monkeypatch, call):
+def test_file_without_a_watch_is_polled(bench, tmp_path, monkeypatch, call):
     monkeypatch.setattr(inotify, "POLL_INTERVAL", PAUSE)
 
     def refuse(*_):
@@ -467,8 +468,12 @@ def test_file_without_a_watch_is_looked_at_now_and_then(bench, tmp_path, monkeyp
         assert f"{tmp_path}/touch and 1 more: inotify limit reached" in problem
         for name in ("touch", "pidfile"):
             (tmp_path / name).write_text("1")
+        bench.wait_call("touch")
+        bench.wait_call("pidfile")
         bench.run(0.2)
-        assert bench.count("touch") == bench.count("pidfile") == 1
+        assert bench.count("touch") == 1
+        # A pidfile that is polled within one timestamp tick of its change is reported again.
+        assert bench.count("pidfile") <= 2
     bench.run(0.2)
     turns = bench.turns
     bench.run(0.3)

@@ -1,4 +1,4 @@
-"""The thin wrappers: each does what its system call does, and raises with the call's name."""
+"""System call wrappers and the errors that they raise."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ RESOLVE_NO_SYMLINKS = 4
 IN_CREATE = 0x100
 
 
-def test_signalfd_tells_number_and_sender():
+def test_signalfd_reports_number_and_sender():
     def act():
         fd = native.signalfd_create((signal.SIGTERM, signal.SIGRTMAX))
         nothing = native.signalfd_read(fd)
@@ -58,7 +58,7 @@ def test_timerfd_fires_at_an_absolute_time_and_zero_disarms():
     native.close(fd)
 
 
-def test_inotify_tells_of_a_new_file(tmp_path):
+def test_inotify_reports_a_new_file(tmp_path):
     fd = native.inotify_create()
     watch = native.inotify_add(fd, str(tmp_path), IN_CREATE)
     (tmp_path / "new").touch()
@@ -86,7 +86,7 @@ def test_openat2_refuses_a_link(tmp_path):
     os.close(directory)
 
 
-def test_subreaper_gets_the_orphan_and_peek_child_tells_it():
+def test_subreaper_gets_the_orphan_and_peek_child_reports_it():
     def act():
         native.set_child_subreaper()
         middle = os.fork()
@@ -124,7 +124,7 @@ def close_range_above(first: int) -> bool:
     return False
 
 
-def test_exit_info_when_reaped_by_another_tells_the_status(plain_spawner, tmp_path):
+def test_exit_info_when_reaped_by_another_reports_the_status(plain_spawner, tmp_path):
     fifo = tmp_path / "fifo"
     os.mkfifo(fifo)
     reader, writer = os.pipe()
@@ -154,13 +154,13 @@ def test_open_pidfd_when_there_is_no_such_process_raises():
     assert (raised.value.call, raised.value.errno) == ("pidfd_open", ESRCH)
 
 
-def test_send_signal_when_fd_is_no_pidfd_raises():
+def test_send_signal_when_fd_is_not_a_pidfd_raises():
     with pytest.raises(KernelError) as raised:
         send_signal(0, 0)
     assert raised.value.call == "pidfd_send_signal"
 
 
-def test_missing_extension_says_how_to_build_it():
+def test_missing_extension_reports_how_to_build_it():
     code = "import sys; sys.modules['lowsuper._native'] = None; import lowsuper.linux.native"
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=False
@@ -169,7 +169,7 @@ def test_missing_extension_says_how_to_build_it():
     assert "pip install" in result.stderr
 
 
-def test_openat2_tries_again_when_the_kernel_could_not_tell(tmp_path):
+def test_openat2_retries_on_eagain(tmp_path):
     if not shutil.which("strace"):
         pytest.skip("needs: strace")
     inject = "inject=openat2:error=EAGAIN:when=1..3"

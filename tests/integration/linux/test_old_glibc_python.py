@@ -1,4 +1,4 @@
-"""A Python that was built for an old glibc, as conda-forge's are."""
+"""Compatibility with a Python interpreter built for an old glibc."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The user database may be somewhere in a network, so the loop of a master does not ask it."""
+"""The event loop never queries the user database, which may block on the network."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from tests.support.masters import RUNTIME, Master, free_port, needs_root
 # lowsuper, which writes down who asks for whom, and when a loop is made.
 ASKED = """import os, sys
 import grp, pwd
-from lowsuper.linux.loop import Loop
+from lowsuper.linux.loop import EventLoop
 
 def watch(module, name):
     ask = getattr(module, name)
     def watched(*arguments):
         with open(os.environ["ASKED"], "a") as file:
-            file.write(f"{os.getpid()} {name} {arguments[0] if module is not Loop else ''}\\n")
+            file.write(f"{os.getpid()} {name} {arguments[0] if module != EventLoop else ''}\\n")
         return ask(*arguments)
     setattr(module, name, watched)
 
 for each in ((pwd, "getpwnam"), (pwd, "getpwuid"), (grp, "getgrnam"), (os, "getgrouplist")):
     watch(*each)
-watch(Loop, "__init__")
+watch(EventLoop, "__init__")
 from lowsuper.cli import main
 sys.exit(main())
 """

@@ -1,4 +1,4 @@
-"""Real processes of every odd kind, and what is seen of them."""
+"""Inspection of ordinary and unusual processes through /proc."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def end(program):
 # One process.
 
 
-def test_ordinary_process_shows_who_it_is():
+def test_identity_of_an_ordinary_process():
     before = time.monotonic_ns()
     with running(SLEEP, "1000", lines=0) as (program, _):
         after, wall = time.monotonic_ns(), time.time_ns()
@@ -115,11 +115,11 @@ def test_inode_of_an_anonymous_file_is_unknown():
 
 
 @pytest.mark.parametrize("number", [0, -1, 2**22 + 1, 2**31 - 1, 2**31, 2**70])
-def test_number_that_is_no_pid_is_nobody(number):
+def test_invalid_pid_has_no_process(number):
     assert procfs.open_process(number) is None
 
 
-def test_zombie_is_not_running_and_neither_is_what_was_reaped():
+def test_zombie_and_reaped_process_are_not_running():
     with running(SLEEP, "1000", lines=0) as (program, _):
         end(program)
         assert Path(f"/proc/{program.pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
@@ -131,7 +131,7 @@ def test_zombie_is_not_running_and_neither_is_what_was_reaped():
     assert procfs.translate_pid(1, program.pid) == 0
 
 
-def test_zombie_is_told_with_the_parent_that_does_not_reap_it():
+def test_zombie_is_reported_with_the_parent_that_does_not_reap_it():
     with running(SLEEP, "1000", lines=0) as (program, _):
         assert procfs.describe_zombie_parent(program.pid) == ""
         end(program)
@@ -165,7 +165,7 @@ def test_process_whose_first_thread_has_ended_is_alive():
         assert procfs.open_process(program.pid) is None
 
 
-def test_thread_is_no_process():
+def test_thread_is_not_a_process():
     thread = "import threading; t = threading.Thread(target=input); t.start(); print(t.native_id)"
     with python(thread, lines=2) as (program, said):
         thread_id = int(said[0])
@@ -174,7 +174,7 @@ def test_thread_is_no_process():
         assert look(program.pid).argv[0] == sys.executable
 
 
-def test_kernel_thread_is_told():
+def test_kernel_thread_is_recognized():
     if not Path("/proc/2/comm").exists() or Path("/proc/2/comm").read_text() != "kthreadd\n":
         pytest.skip("needs: kernel threads in view")
     process = look(2)
@@ -196,7 +196,7 @@ def test_deleted_and_replaced_program_keeps_its_name_and_its_identity(tmp_path):
         assert look(program.pid).exe == now.path
 
 
-def test_name_that_looks_like_fields_deceives_nobody():
+def test_name_that_looks_like_fields_is_parsed_correctly():
     name = "import ctypes; ctypes.CDLL(None).prctl(15, b'x) Z 1 (\\n1 2', 0, 0, 0)"
     with python("print()", "input()", name, lines=1) as (program, _):
         before = look(program.pid)
@@ -214,7 +214,7 @@ def test_name_that_looks_like_fields_deceives_nobody():
         assert procfs.parent_of(program.pid) == os.getpid()
 
 
-def test_title_in_place_of_the_command_line_is_what_is_seen(tmp_path):
+def test_process_title_replaces_the_command_line(tmp_path):
     path = tmp_path / "app.pl"
     path.write_text('$0 = "app: idle"; $| = 1; print "ready\\n"; <STDIN>;')
     command = parse_command(f"{find_program('perl')} {path}")
@@ -309,7 +309,7 @@ def namespace(program, lines=1):
 
 
 @needs_root
-def test_number_that_is_given_to_another_between_two_looks_is_nobody():
+def test_pid_reuse_between_reads_is_detected():
     with namespace(REUSE) as (_, said):
         assert said == ["[5000, 5000, None, False]"]
 
@@ -330,7 +330,7 @@ def test_parent_and_ancestors():
         shell.communicate(b"\n")  # it ends the other before itself
 
 
-def test_is_below_when_a_parent_ends_between_two_looks_goes_on_with_the_new_one(monkeypatch):
+def test_is_below_follows_reparenting_between_reads(monkeypatch):
     def act():
         native.set_child_subreaper()
         middle = subprocess.Popen(
@@ -359,7 +359,7 @@ def test_is_below_when_a_parent_ends_between_two_looks_goes_on_with_the_new_one(
     assert in_child(act) == (True, True, True)
 
 
-def test_cgroup_of_a_process_is_its_own():
+def test_cgroup_of_a_process():
     own = parse_proc_cgroup(Path("/proc/self/cgroup").read_text())
     assert procfs.cgroup_of(os.getpid()) == (own or "")
     with running(SLEEP, "1000", lines=0) as (program, _):
@@ -408,7 +408,7 @@ def test_number_of_an_inner_namespace_is_translated(search, monkeypatch):
 
 
 @needs_root
-def test_many_groups_do_not_hide_the_inner_number_that_comes_after_them():
+def test_namespace_pid_is_found_after_many_groups():
     with namespace(f"import os; os.setgroups(range(100_000, 130_000)); {PY_SAYS}") as (outer, said):
         assert said == ["ready"]
         (keeper,) = children_of(outer.pid)

@@ -1,4 +1,4 @@
-"""The master's lines: all to a reader that is there, a bounded number for one that is not."""
+"""Buffering and loss accounting in the master's log."""
 
 import os
 
@@ -30,7 +30,7 @@ def test_more_than_the_limit_in_one_turn_is_written_when_the_reader_takes_it(tmp
     assert (tmp_path / "log").read_text() == (LINE + "\n") * MANY
 
 
-def test_what_nobody_reads_is_kept_up_to_the_limit_and_the_rest_counted(pipe):
+def test_unread_lines_are_buffered_up_to_the_limit_then_counted(pipe):
     read_fd, write_fd = pipe
     os.set_blocking(read_fd, False)
     sink = NonBlockingWriter(write_fd)
@@ -53,7 +53,7 @@ def test_what_nobody_reads_is_kept_up_to_the_limit_and_the_rest_counted(pipe):
     assert MAX_BUFFER_BYTES <= len(text) <= MAX_BUFFER_BYTES + 3 * 65536
 
 
-def test_lines_lost_to_a_full_disk_are_told_with_that_reason(pipe):
+def test_lines_lost_to_a_full_disk_are_reported_with_that_reason(pipe):
     read_fd, write_fd = pipe
     fd = os.open("/dev/full", os.O_WRONLY)
     sink = NonBlockingWriter(fd)
@@ -72,19 +72,19 @@ def test_lines_lost_to_a_full_disk_are_told_with_that_reason(pipe):
 class Tee:
     """Answers when the test says so."""
 
-    goes_first = True
+    needs_sync = True
 
     def __init__(self):
         self.asked, self.write = 0, None
 
     @property
-    def is_awaited(self):
+    def is_syncing(self):
         return self.write is not None
 
-    def end_turn(self):
+    def send_pending(self):
         pass
 
-    def precede(self, write, ended):
+    def sync(self, write, exited):
         self.asked += 1
         self.write = write
 

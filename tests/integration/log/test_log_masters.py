@@ -1,4 +1,4 @@
-"""Logs of daemons under masters that drop privileges or live in a jail, and lines as JSON."""
+"""Daemon logs under unprivileged or jailed masters, and the JSON log format."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The file that a daemon's output goes to: whom the helper trusts when it opens it as root."""
+"""Safety checks when the helper opens a daemon's log file as root."""
 
 from __future__ import annotations
 
@@ -228,7 +228,7 @@ def test_log_in_a_sticky_directory_below_one_of_a_user_is_shared(spawner, shared
     assert outcome_of(spawner, plan_for(path)) == expected
 
 
-def test_log_below_what_is_mounted_in_a_sticky_directory_is_shared(sticky):
+def test_log_below_a_mount_in_a_sticky_directory_is_shared(sticky):
     """A user can mount what he likes on a directory of his own; see fuse(4)."""
     (sticky / "mount").mkdir()
     script = f"""
@@ -237,7 +237,7 @@ from lowsuper.linux import mount, native
 
 mount.unshare(mount.NEWNS)
 mount.make_private("/")
-tree_fd = mount.make_filesystem("tmpfs", texts=(("mode", "755"),))
+tree_fd = mount.create_filesystem("tmpfs", options=(("mode", "755"),))
 mount.attach(tree_fd, os.open({str(sticky / "mount")!r}, os.O_PATH), "mount")
 path = {str(sticky / "mount" / "web.log")!r}
 os.symlink("/etc/hostname", path)
@@ -271,7 +271,7 @@ def test_log_that_is_a_fifo_in_a_sticky_directory_is_for_its_owner_to_say(spawne
     assert outcome_of(spawner, plan_for(path, uid=OTHER, gid=OTHER, groups=())) == expected
 
 
-def test_log_that_is_a_fifo_of_root_is_written_once_somebody_reads(spawner, place, reading):
+def test_root_owned_fifo_is_written_once_it_has_a_reader(spawner, place, reading):
     path = place / "fifo"
     os.mkfifo(path)
     expected = StepFailed("log", ENXIO, LIB.LOWSUPER_LOG_NO_READER)
@@ -290,7 +290,7 @@ def test_log_that_is_a_directory_fails(spawner, place):
     assert (failed.step, os.strerror(failed.errno)) == ("log", "Is a directory")
 
 
-def test_log_descriptor_takes_the_place_of_what_has_its_number(spawner, place):
+def test_log_descriptor_replaces_the_descriptor_with_its_number(spawner, place):
     """The file is opened under a low number, which may be a target of the plan."""
     path = place / "web.log"
     fds = (NULL, *(FdSource(target, LOG_FD) for target in (1, 2, 3, 4, 5, 6, 7, 8, 9, 10)))

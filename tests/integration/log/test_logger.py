@@ -1,4 +1,4 @@
-"""The logger under real masters: rotation, rings, and who may die when."""
+"""The logger under a real master: rotation, ring buffers and crash recovery."""
 
 from __future__ import annotations
 
@@ -200,7 +200,7 @@ def test_smart_daemon_writes_on_whoever_is_killed(masters, tmp_path):
     assert numbers == list(range(1, len(numbers) + 1)), "a line is missing"
 
 
-def test_log_process_ends_when_nobody_writes_and_leaves_nothing(masters, tmp_path, done):
+def test_logger_exits_and_cleans_up_without_writers(masters, tmp_path, done):
     path = tmp_path / "web.log"
     master = start(masters, writer("web", 0, 100, 100, done, log=path, log_maxsize="1M"))
     wait_done(done)
@@ -211,7 +211,7 @@ def test_log_process_ends_when_nobody_writes_and_leaves_nothing(masters, tmp_pat
     assert list((tmp_path / "state").glob("log-*")) == []
 
 
-def test_full_disk_blocks_nobody_and_is_told_in_the_file(masters, tmp_path, done):
+def test_full_disk_does_not_block_and_is_recorded_in_the_log(masters, tmp_path, done):
     place = tmp_path / "small"
     place.mkdir()
     text = writer("web", 0, 20_000, 100, done, log=f"{place}/web.log", log_maxsize="900k")
@@ -252,7 +252,7 @@ def test_ring_keeps_the_last_lines_and_survives(masters, tmp_path, done):
     master.stop()
 
 
-def test_master_log_is_rotated_with_what_daemons_write(masters, tmp_path, done):
+def test_master_log_is_rotated_with_daemon_output(masters, tmp_path, done):
     path = tmp_path / "all.log"
     text = f"logto = {path}\nlog-maxsize = 64k\nlog-backups = 99\n" + writer(
         "web", 0, 5000, 100, done
@@ -290,8 +290,8 @@ def test_touch_rotates_and_uwsgi_names_are_kept(masters, tmp_path, done):
     assert numbers_of((tmp_path / "old").read_bytes().splitlines()) == list(range(10))
 
 
-def test_log_that_cannot_be_had_fails_the_start(masters, tmp_path):
+def test_log_that_is_unavailable_fails_the_start(masters, tmp_path):
     text = writer("web", 0, 1, log=f"{tmp_path}/no/web.log", log_maxsize="1M")
     master = start(masters, text)
-    assert master.has_said(r"web: log .*/no/web.log: No such file or directory; next try")
+    assert master.has_said(r"web: log .*/no/web.log: No such file or directory; retrying")
     assert master.stop() == 0

@@ -1,4 +1,4 @@
-"""The logger by itself, with each build of the helper: files, rings, attacks, take-over."""
+"""The logger alone, in each helper build: files, ring buffers, attacks and takeover."""
 
 from __future__ import annotations
 
@@ -273,7 +273,7 @@ def test_pipes_leave_others_their_share(bench, place):
     assert min(sizes) >= 16 * 1024
 
 
-def test_reopen_follows_what_moved_the_file_away(bench, place):
+def test_reopen_after_external_rotation(bench, place):
     path = place / "web.log"
     bench.use(daemon("web", file(path), log_backups=2))
     bench.write("web", b"one\n")
@@ -285,7 +285,7 @@ def test_reopen_follows_what_moved_the_file_away(bench, place):
     assert (place / "moved").read_bytes() == b"one\n"
 
 
-def test_file_that_was_cut_off_goes_on_from_its_new_end(bench, place):
+def test_truncated_file_continues_at_its_new_end(bench, place):
     path = place / "web.log"
     bench.use(daemon("web", file(path), log_maxsize=1 << 20))
     bench.write("web", b"one\n" * 1000)
@@ -338,7 +338,7 @@ def test_backups_over_links_replace_the_links(bench, place):
     assert secret.read_bytes() == b"secret\n"
 
 
-def test_rotation_that_fails_is_told_and_loses_nothing(bench, place):
+def test_rotation_that_fails_is_reported_and_loses_nothing(bench, place):
     path = place / "web.log"
     (place / "web.log.1").mkdir()
     (place / "web.log.1" / "full").touch()
@@ -351,7 +351,7 @@ def test_rotation_that_fails_is_told_and_loses_nothing(bench, place):
     bench.wait_content(path, b"one\ntwo\n")
 
 
-def test_change_of_a_log_goes_on_in_the_other_file(bench, place):
+def test_changed_log_path_switches_files(bench, place):
     one, two = place / "one.log", place / "two.log"
     bench.use(daemon("web", file(one), log_backups=2))
     bench.write("web", b"one\n")
@@ -366,7 +366,7 @@ def test_change_of_a_log_goes_on_in_the_other_file(bench, place):
     bench.wait(lambda: one.read_bytes() + two.read_bytes() == written)
 
 
-def test_next_master_takes_over_and_what_it_has_not_ends(bench, place):
+def test_next_master_takes_over_and_closes_unconfigured_logs(bench, place):
     bench.use(
         daemon("web", file(place / "web.log"), log_backups=2),
         daemon("old", file(place / "old.log"), log_backups=2),
@@ -424,7 +424,7 @@ def test_second_master_at_once_is_refused(bench, place):
     bench.wait_content(place / "web.log", b"one\n")
 
 
-def test_ring_keeps_the_end_and_tells_who_follows(bench, place):
+def test_ring_keeps_recent_output_and_notifies_followers(bench, place):
     spec = daemon("web", OutputTarget("ring", size=4096))
     bench.use(spec)
     calls: list[int] = []
@@ -519,7 +519,7 @@ def test_tail_looks_into_the_file_before(place, bench):
         assert tail(spec, count, None, 0) == b"".join(lines[-count:])
 
 
-def test_tail_explains_where_there_is_none(place):
+def test_tail_explains_why_no_output_is_stored(place):
     with pytest.raises(NoOutputError, match="log = PATH or log = ring"):
         tail(daemon("web", None), 5, None, 0)
     with pytest.raises(NoOutputError, match="discarded"):
@@ -531,5 +531,5 @@ def test_tail_shows_no_file_of_root_through_a_link(place):
     home.mkdir()
     os.chown(home, NOBODY, NOBODY)
     (home / "web.log").symlink_to("/etc/hostname")
-    with pytest.raises(OSError, match="a link"):
+    with pytest.raises(OSError, match="symbolic link"):
         tail(daemon("web", file(home / "web.log")), 5, None, 0)

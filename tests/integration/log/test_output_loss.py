@@ -204,14 +204,14 @@ def test_lines_survive_the_death_of_both_daemon_and_logger(masters, tmp_path):
 def test_own_log_has_no_fragment_and_its_count_survives_reexec(tmp_path):
     script = """
 from resource import RLIMIT_FSIZE, setrlimit
-from lowsuper.log.master import Log
+from lowsuper.log.master import MasterLog
 
-log, successor = Log(), Log(line_format="json")
+log, successor = MasterLog(), MasterLog(line_format="json")
 setrlimit(RLIMIT_FSIZE, (20, -1))
 for _ in range(3):
     log.put("line")
 log.drain()
-successor.resume(log.hand_over())
+successor.resume(log.save_state())
 setrlimit(RLIMIT_FSIZE, (-1, -1))
 successor.drain()
 """

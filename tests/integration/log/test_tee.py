@@ -1,4 +1,4 @@
-"""The output of daemons that say nothing of it: it comes out as ever, and its end is kept."""
+"""The tee process, which forwards daemon output by default and stores its tail."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def numbers_of(lines: list[bytes]) -> list[int]:
     return [int(line[:10]) for line in lines if re.match(rb"\d{10} x+$", line)]
 
 
-def test_all_comes_out_and_the_end_is_kept(masters, shell, out, tmp_path):
+def test_output_is_forwarded_and_its_tail_stored(masters, shell, out, tmp_path):
     done = tmp_path / "done"
     text = f"attach-daemon2 = name=web,cmd={WRITER} 0 20000 100 {done}\n"
     text += "attach-daemon2 = name=silent,cmd=sleep 1000\n"
@@ -87,10 +87,10 @@ def test_all_comes_out_and_the_end_is_kept(masters, shell, out, tmp_path):
     assert master.stop() == 0
 
 
-def test_last_words_come_before_the_end_is_told(masters, shell, out):
+def test_final_output_precedes_the_exit_message(masters, shell, out):
     command = "sh -c 'echo first; echo second >&2; printf third; exit 3'"
     begin(masters, out, f"attach-daemon2 = name=web,cmd={command},restart=never\n")
-    wait_until(lambda: b"given up" in out.read_bytes(), "it is not told")
+    wait_until(lambda: b"marked as failed" in out.read_bytes(), "it is not told")
     assert re.search(
         rb"(?s)^first\n.*^second\n.*third.* exited with 3", out.read_bytes(), re.MULTILINE
     )
@@ -126,7 +126,7 @@ def test_names_are_there_on_request(masters, out, tmp_path):
         f'log-prefix = true\nattach-daemon2 = name=web,cmd=sh -c "{parts}",restart=never\n'
         f"attach-daemon2 = name=worker,cmd=sh -c '{others}'\n",
     )
-    wait_until(lambda: b"given up" in out.read_bytes(), "it is not told")
+    wait_until(lambda: b"marked as failed" in out.read_bytes(), "it is not told")
     lines = out.read_bytes().splitlines()
     assert [line for line in lines if line[:4] == b"web "] == [b"web    | one two", b"web    | end"]
     assert [line[9:] for line in lines if line[:8] == b"worker |"] == [
@@ -148,7 +148,7 @@ def test_half_a_line_holds_up_nothing_with_names(masters, tmp_path):
     assert text == b"x" * 300_000 + b"."
 
 
-def test_names_come_and_go_with_the_configuration(masters, shell, out, tmp_path):
+def test_name_prefixes_follow_the_configuration(masters, shell, out, tmp_path):
     go = tmp_path / "go"
     os.mkfifo(go)
     text = f"attach-daemon2 = name=web,cmd=sh -c 'while read x < {go}; do echo $x; done'\n"
@@ -171,7 +171,7 @@ def test_output_and_errors_go_where_the_masters_go(masters, shell, tmp_path):
     assert sorted(shell.pipe("logs", "web").stdout.split()) == ["one", "two"]
 
 
-def test_no_line_is_lost_when_what_passes_them_on_is_killed(masters, out, tmp_path):
+def test_no_line_is_lost_when_the_tee_is_killed(masters, out, tmp_path):
     done, count = tmp_path / "done", 200_000
     master = begin(masters, out, f"attach-daemon2 = name=web,cmd={WRITER} 0 {count} 100 {done}\n")
     pid = wait_until(lambda: len(lines_of(out)) > 1000 and find_tee(master), "nothing comes")
@@ -245,7 +245,7 @@ def test_some_write_to_the_masters_output_themselves(masters, out, tmp_path):
     assert find_tee(master) == 0
 
 
-def test_journal_sees_who_writes(masters):
+def test_journal_identifies_the_writer(masters):
     ours, theirs = socket.socketpair()
     with ours, theirs:
         text = "attach-daemon2 = name=web,cmd=sh -c 'echo one; exec sleep 1000'\n"
@@ -257,7 +257,7 @@ def test_journal_sees_who_writes(masters):
         assert find_tee(master) == 0
 
 
-def test_on_a_terminal_each_has_one_of_its_own(masters, shell, tmp_path):
+def test_each_daemon_gets_a_pty_when_output_is_a_terminal(masters, shell, tmp_path):
     talk = "test -t 1 && test -t 2 && stty size <&1; echo said; exec sleep 1000"
     path = masters.write(
         f"attach-daemon2 = name=web,cmd=sh -c '{talk}'\n"

@@ -1,4 +1,4 @@
-"""Daemons that are looked at while they run: who fails is started again, and nobody else."""
+"""Health checks restart the failing daemon and no other."""
 
 from __future__ import annotations
 
@@ -38,7 +38,9 @@ def test_stopped_server_is_seen_by_http_and_not_by_tcp(masters):
     pid, blind = master.pid_of("web"), master.pid_of("blind")
     for each in (pid, blind):
         os.kill(each, signal.SIGSTOP)
-    words = f"failed 2 checks in a row: http://127.0.0.1:{first}/: request timed out; stopping"
+    words = (
+        f"failed 2 health checks in a row: http://127.0.0.1:{first}/: request timed out; stopping"
+    )
     master.wait_line(rf"web: pid {pid} {words}")
     assert master.wait_started("web") != pid
     master.wait_line(r"web: pid \d+ is ready")
@@ -52,7 +54,9 @@ def test_answer_that_is_an_error_fails_and_is_named(masters):
     port = free_port()
     text = serve(port) + f"ready = tcp:{port}\nhealth = http://localhost:{port}/none\n"
     master = masters.start(text)
-    master.wait_line(f"failed 2 checks in a row: http://localhost:{port}/none: 404 File not found;")
+    master.wait_line(
+        f"failed 2 health checks in a row: http://localhost:{port}/none: 404 File not found;"
+    )
 
 
 def test_command_that_fails_ends_a_daemon_that_then_ends_well(masters):
@@ -65,11 +69,13 @@ def test_command_that_fails_ends_a_daemon_that_then_ends_well(masters):
     master = masters.start(text)
     pid, after = master.pid_of("web"), master.pid_of("next")
     flag.touch()
-    master.wait_line("web: pid .* failed 2 checks in a row: sh: exited with 1: too sad; stopping")
+    master.wait_line(
+        "web: pid .* failed 2 health checks in a row: sh: exited with 1: too sad; stopping"
+    )
     flag.unlink()
     assert master.wait_started("web") != pid
     assert Path(f"/proc/{after}").exists()
-    master.expect_silence("next: .*ending")
+    master.expect_silence("next: .*stopping")
     assert master.stop() == 0
 
 
@@ -81,7 +87,9 @@ def test_checks_that_change_restart_nothing(masters):
     masters.write(head + "health_every = 500ms\nhealth_fails = 1\n")
     with Client(socket_of(masters)) as client:
         client.done("apply")
-    master.wait_line(f"web: pid {pid} failed a health check: tcp:{port}|localhost:{port}: connection refused")
+    master.wait_line(
+        f"web: pid {pid} failed a health check: tcp:{port}|localhost:{port}: connection refused"
+    )
     assert master.wait_started("web") != pid
     masters.write("[daemon:web]\ncommand = sleep 1000\n")
     with Client(socket_of(masters)) as client:
@@ -102,7 +110,7 @@ def test_http_responses_are_parsed_without_privileges(masters):
     assert master.stop() == 0
 
 
-def test_end_of_the_process_that_asks_is_no_fault_of_the_daemon(masters):
+def test_exit_of_the_probe_process_is_not_a_daemon_failure(masters):
     port = free_port()
     text = serve(port) + f"ready = http://127.0.0.1:{port}/\nhealth = http://127.0.0.1:{port}/\n"
     master = masters.start(text + "health_fails = 1\n")
@@ -116,7 +124,7 @@ def test_end_of_the_process_that_asks_is_no_fault_of_the_daemon(masters):
     assert master.stop() == 0
 
 
-def test_smart_daemon_that_is_found_is_looked_at(masters):
+def test_adopted_smart_daemon_is_checked(masters):
     masters.allow_survivors()
     place = masters.directory
     text = f"[daemon:web]\ncommand = sleep 1000\npidfile = {place}/pid\ndaemonize = yes\n"
@@ -127,12 +135,12 @@ def test_smart_daemon_that_is_found_is_looked_at(masters):
     master = masters.start(text)
     assert master.pid_of("web") == pid
     (place / "sick").touch()
-    master.wait_line(f"web: pid {pid} failed 2 checks in a row: sh: exited with 1; stopping")
+    master.wait_line(f"web: pid {pid} failed 2 health checks in a row: sh: exited with 1; stopping")
     (place / "sick").unlink()
     assert master.wait_started("web") != pid
 
 
-def test_next_release_of_the_master_goes_on_with_the_checks(masters):
+def test_checks_continue_after_reexec(masters):
     text = f"[daemon:web]\ncommand = sleep 1000\nhealth = exec:test ! -e sick\n{QUICK}"
     program = Path(sys.executable).with_name("lowsuper")
     prefix = ("sh", "-c", f'shift 3; exec {program} "$@"', "sh")
@@ -141,7 +149,7 @@ def test_next_release_of_the_master_goes_on_with_the_checks(masters):
     with Client(socket_of(masters)) as client:
         client.done("reexec")
     (masters.directory / "sick").touch()
-    master.wait_line(f"web: pid {pid} failed 2 checks in a row: sh: exited with 1; stopping")
+    master.wait_line(f"web: pid {pid} failed 2 health checks in a row: sh: exited with 1; stopping")
     assert master.stop() == 0
 
 
@@ -152,7 +160,7 @@ busybox printf 'HTTP/1.0 200 OK\\r\\n\\r\\n'
 
 
 @needs_root
-def test_http_in_a_jail_and_in_a_network_of_its_own(masters):
+def test_http_in_a_jail_and_in_a_private_network(masters):
     """Nothing can be imported there any more, and no program of ours is there."""
     root = make_root(masters.directory / "root")
     (root / "proc").mkdir()
@@ -168,6 +176,8 @@ def test_http_in_a_jail_and_in_a_network_of_its_own(masters):
         pid for pid in master.family() if b"-ll" in Path(f"/proc/{pid}/cmdline").read_bytes()
     )
     os.kill(pid, signal.SIGSTOP)
-    master.wait_line("failed 2 checks in a row: http://127.0.0.1:.*: request timed out; stopping")
+    master.wait_line(
+        "failed 2 health checks in a row: http://127.0.0.1:.*: request timed out; stopping"
+    )
     master.wait_line(r"lowsuper: web: pid \d+ is ready")
     assert master.stop() == 0

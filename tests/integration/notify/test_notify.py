@@ -1,4 +1,4 @@
-"""What daemons tell by sd_notify(3), whose words are believed, and that nobody is hurt by them."""
+"""Receiving sd_notify(3) messages: sender checks, watchdogs and floods."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_daemon_that_notifies_is_ready(open_masters, puppet, rung):
 
 
 @pytest.mark.parametrize("rung", RUNGS)
-def test_child_of_a_daemon_is_not_believed(open_masters, puppet, rung):
+def test_child_of_a_daemon_is_not_trusted(open_masters, puppet, rung):
     master = begin(open_masters, puppet, "ready=notify", rung=rung)
     puppet.tell("child READY=1")
     master.wait_line(r"puppet: rejected notification from pid \d+ \(uid 0\): the main process")
@@ -74,7 +74,7 @@ def test_child_of_a_daemon_is_not_believed(open_masters, puppet, rung):
 
 
 @pytest.mark.parametrize("rung", RUNGS)
-def test_child_of_a_daemon_is_believed_where_all_may_notify(open_masters, puppet, rung):
+def test_child_of_a_daemon_is_trusted_where_all_may_notify(open_masters, puppet, rung):
     master = begin(open_masters, puppet, "ready=notify,notify_access=all", rung=rung)
     puppet.do(master, "child", "READY=1")
     expect_ready(master)
@@ -109,7 +109,7 @@ def test_child_that_has_ended_is_nobodys_without_one(open_masters, puppet):
     expect_unready(master)
 
 
-def test_other_main_process_is_believed_if_it_is_the_daemons(open_masters, puppet):
+def test_other_main_process_is_trusted_if_it_is_the_daemons(open_masters, puppet):
     master = begin(open_masters, puppet, "ready=notify")
     puppet.tell("notify MAINPID=1")
     master.wait_line("puppet: ignored MAINPID=1:")
@@ -147,7 +147,7 @@ def test_stranger_is_not_believed(open_masters, puppet):
     path = puppet.do(master, "variable", "NOTIFY_SOCKET")
     send(path, "READY=1", NOBODY)
     line = master.wait_line(
-        r"rejected notification from pid \d+ \(uid (\d+)\) was refused: it is no daemon's"
+        r"rejected notification from pid \d+ \(uid (\d+)\): the sender does not belong"
     )
     assert line[1] == str(NOBODY)
     send(path, "READY=1")
@@ -155,7 +155,7 @@ def test_stranger_is_not_believed(open_masters, puppet):
 
 
 @needs_root
-def test_nobody_can_pretend_to_be_the_daemon(open_masters, puppet):
+def test_other_processes_cannot_impersonate_the_daemon(open_masters, puppet):
     """The kernel refuses credentials that are not the sender's: see unix(7)."""
     master = begin(open_masters, puppet, "ready=notify")
     path = puppet.do(master, "variable", "NOTIFY_SOCKET")
@@ -187,7 +187,7 @@ def test_other_daemon_speaks_for_itself_only(open_masters, puppet):
         other.close()
 
 
-def test_only_those_who_ask_get_a_socket(open_masters, puppet):
+def test_socket_is_passed_only_when_configured(open_masters, puppet):
     more = "attach-daemon2 = name=none,cmd=sleep 1000\n"
     more += "attach-daemon2 = name=dog,cmd=sleep 1000,watchdog=1h\n"
     env = {"NOTIFY_SOCKET": "/nowhere", "WATCHDOG_USEC": "3", "WATCHDOG_PID": "1"}
@@ -228,7 +228,7 @@ def test_socket_of_a_killed_master_is_taken_over(open_masters, puppet):
 
 
 @needs_root
-def test_daemon_with_a_root_of_its_own_gets_an_abstract_socket(open_masters):
+def test_daemon_with_a_private_root_gets_an_abstract_socket(open_masters):
     root = open_masters.directory / "root"
     (root / "bin").mkdir(parents=True)
     with open(find_program("busybox"), "rb") as file:
@@ -241,7 +241,7 @@ def test_daemon_with_a_root_of_its_own_gets_an_abstract_socket(open_masters):
 
 
 @needs_root
-def test_daemon_with_a_network_of_its_own_can_notify(open_masters, puppet):
+def test_daemon_with_a_private_network_can_notify(open_masters, puppet):
     master = begin(open_masters, puppet, "ready=notify,namespaces=net")
     puppet.do(master, "notify", "READY=1")
     expect_ready(master)
@@ -315,7 +315,7 @@ def test_watchdog_that_is_let_go_of_does_not_bite(open_masters, puppet, text):
 
 
 @needs_root
-def test_daemon_in_a_pid_namespace_has_its_own_number_for_the_watchdog(open_masters, puppet):
+def test_watchdog_pid_is_relative_to_the_pid_namespace(open_masters, puppet):
     master = begin(open_masters, puppet, "watchdog=1h", rung="pidns")
     number = puppet.do(master, "variable", "WATCHDOG_PID")
     assert number == status_of(master.pid_of("puppet"))["NSpid"].split()[-1]
@@ -362,7 +362,7 @@ def processor_time(pid):
 
 @pytest.mark.parametrize("who", ["daemon", "stranger"])
 @pytest.mark.timing
-def test_flood_hurts_nobody_but_its_sender(open_masters, puppet, who):
+def test_flood_affects_only_its_sender(open_masters, puppet, who):
     """The master takes a tenth of a processor for it, and the others have their turn."""
     other = Puppet(open_masters.directory, "other")
     try:

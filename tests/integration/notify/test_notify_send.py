@@ -1,4 +1,4 @@
-"""What lowsuper tells whoever has started it, by sd_notify(3)."""
+"""The sd_notify(3) messages that lowsuper sends to its service manager."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def puppet(masters):
     puppet.close()
 
 
-def test_ready_comes_when_the_daemons_are(masters, manager, puppet):
+def test_ready_is_sent_when_all_daemons_are_ready(masters, manager, puppet):
     master = masters.begin(puppet.line("ready=fd:3"), env=manager.env)
     master.wait_output("puppet at work")
     select.select([], [], [], 0.1)
@@ -74,7 +74,7 @@ def test_ready_comes_when_the_daemons_are(masters, manager, puppet):
     assert manager.is_empty()
 
 
-def test_reload_is_told_with_its_time_and_its_end(masters, manager):
+def test_reload_start_time_and_completion_are_reported(masters, manager):
     text = "attach-daemon = sleep 1000\n"
     master = masters.begin(text, env=manager.env)
     manager.get("READY")
@@ -92,7 +92,7 @@ def test_reload_is_told_with_its_time_and_its_end(masters, manager):
     master.wait_line("keeping the current one")
 
 
-def test_signs_of_life_come_twice_as_often_as_they_must(masters):
+def test_watchdog_pings_are_sent_at_half_the_interval(masters):
     manager = Manager(masters.directory / "manager", WATCHDOG_USEC="200000")
     try:
         master = masters.begin("attach-daemon = sleep 1000\n", env=manager.env)
@@ -135,7 +135,7 @@ def test_master_in_the_background_names_itself(masters, manager):
 
 
 @needs_root
-def test_process_outside_of_a_jail_tells(masters, manager):
+def test_jailer_sends_the_notifications(masters, manager):
     root = masters.directory / "root"
     root.mkdir()
     text = f"namespace = {root}:jailed\nnamespace-keep-mount = /usr\nnamespace-keep-mount = /lib\n"
@@ -154,14 +154,14 @@ def test_process_outside_of_a_jail_tells(masters, manager):
 
 
 @pytest.mark.parametrize("address", ["vsock:2:1", "relative", "@", "/nobody/there"])
-def test_manager_that_cannot_be_told_is_no_obstacle(masters, address):
+def test_unreachable_manager_is_tolerated(masters, address):
     master = masters.begin("attach-daemon = sleep 1000\n", env={"NOTIFY_SOCKET": address})
     line = "will not be reported" if not address.startswith("/n") else "/nobody/there: No such file"
     master.wait_lines(line, "lowsuper: ready: ")
     assert master.stop() == 0
 
 
-def test_manager_that_does_not_read_is_no_obstacle(masters, manager):
+def test_manager_that_does_not_read_is_tolerated(masters, manager):
     """Its queue is full: 10 datagrams, or 512 where systemd runs."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as other:
         other.connect(manager.env["NOTIFY_SOCKET"])

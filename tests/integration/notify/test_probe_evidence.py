@@ -1,4 +1,4 @@
-"""Only evidence about a daemon makes it ready, or gets it killed."""
+"""Probe results reflect the daemon's state, not unrelated failures."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_lack_of_descriptors_is_not_counted(masters, kind):
 
 
 @pytest.mark.parametrize("key", ["envfile = ", pytest.param("credential = key:", marks=needs_root)])
-def test_check_gets_what_the_running_process_was_given(masters, key):
+def test_check_uses_the_settings_of_the_running_process(masters, key):
     source = masters.directory / "source"
     source.write_text("TOKEN=first\n")
     check = '(env; cat "$CREDENTIALS_DIRECTORY/key") | grep TOKEN=first && touch checked'
@@ -109,7 +109,7 @@ def test_adopted_daemon_with_a_socket_is_checked(masters):
     assert is_alive(pid)
 
 
-def test_reset_connection_is_no_http_response(masters):
+def test_reset_connection_is_not_an_http_response(masters):
     (masters.directory / "reset.py").write_text("""
 import socket, struct
 listener = socket.socket(fileno=3)

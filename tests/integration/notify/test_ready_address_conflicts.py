@@ -1,4 +1,4 @@
-"""Ready means: this daemon, in this life. What was there before it is not taken for it."""
+"""Readiness ignores listeners and files that predate the daemon's start."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_daemon_is_ready_when_it_gets_the_port_after_all(masters, puppet):
     expect_ready(master)
 
 
-def test_address_of_the_other_kind_is_no_hindrance(masters, puppet):
+def test_other_address_family_does_not_conflict(masters, puppet):
     with serve("::") as other:  # of IPv6 only
         port = other.getsockname()[1]
         master = begin(masters, puppet, f"ready=tcp:127.0.0.1:{port}")
@@ -84,7 +84,7 @@ def test_port_that_is_shared_is_ready_when_the_daemon_listens_too(masters, puppe
         expect_ready(master)
 
 
-def test_who_listens_for_the_daemon_later_counts(masters, puppet):
+def test_later_listener_on_behalf_of_the_daemon_counts(masters, puppet):
     port = free_port()
     master = begin(masters, puppet, f"ready=tcp:127.0.0.1:{port}")
     expect_unready(master)
@@ -134,11 +134,11 @@ def test_smart_daemon_that_is_found_is_ready(masters, puppet, rung, way):
     expect_ready(master)
     assert master.stop() == 0
     master = masters.start(text)
-    assert master.has_said("puppet: found running")
+    assert master.has_said("puppet: adopted, running")
 
 
 @needs_root
-def test_port_of_the_host_is_another_one_in_a_network_of_its_own(masters, puppet):
+def test_host_port_does_not_conflict_with_a_private_network(masters, puppet):
     with serve("127.0.0.1") as other:
         port = other.getsockname()[1]
         command = f"sh -c 'ip link set lo up && exec {puppet.command}'"
@@ -174,7 +174,7 @@ def test_unix_socket_is_the_daemons_once_it_has_made_it_anew(masters, puppet):
         expect_ready(master)
 
 
-def test_file_of_an_earlier_life_is_not_believed(masters, puppet):
+def test_file_from_a_previous_run_is_ignored(masters, puppet):
     path = masters.directory / "flag"
     path.touch()
     master = begin(masters, puppet, f"ready=file:{path}")

@@ -1,4 +1,4 @@
-"""A daemon is ready when a line that it writes matches, wherever it writes to."""
+"""Readiness by a matching output line, for each log destination."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def expect_unready(master, pid):
     master.expect_silence(f"pid {pid} is ready after")
 
 
-def test_line_that_comes_at_once_is_not_missed(masters):
+def test_immediate_line_is_not_missed(masters):
     text = "".join(
         f"[daemon:d{number}]\ncommand = {STARTS}\nready = log:^up [0-9]\n{log}\n"
         for number, log in enumerate(("", "log = ring", f"log = {masters.directory}/log"))

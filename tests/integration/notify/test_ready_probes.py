@@ -1,4 +1,4 @@
-"""When a daemon is ready, by each way that there is; and that nothing is left of the waiting."""
+"""Each readiness probe, and the release of its resources."""
 
 from __future__ import annotations
 
@@ -246,7 +246,7 @@ def test_order_waits_for_readiness(masters, puppet):
 
 
 @needs_root
-def test_port_in_a_network_of_its_own(masters):
+def test_port_in_a_private_network(masters):
     port = free_port()
     busybox = find_program("busybox")
     shell = quote("sh", "-c", f"ip link set lo up && exec {busybox} nc -ll -p {port} -e cat")
@@ -259,7 +259,7 @@ def test_port_in_a_network_of_its_own(masters):
 
 
 @needs_root
-def test_command_in_a_network_of_its_own(masters):
+def test_command_in_a_private_network(masters):
     text = "[daemon:web]\ncommand = sleep 1000\nnamespaces = net\n"
     text += f"ready = exec:sh -c 'readlink /proc/self/ns/net > {masters.directory}/seen'\n"
     master = masters.start(text)
@@ -269,7 +269,7 @@ def test_command_in_a_network_of_its_own(masters):
 
 
 @needs_root
-def test_file_and_socket_below_a_root_of_its_own(masters):
+def test_file_and_socket_below_a_private_root(masters):
     root = make_root(masters.directory / "root")
     (root / "run").mkdir()
     script = "busybox sleep 0.1; busybox touch /run/flag; exec busybox sleep 1000"
@@ -288,7 +288,7 @@ def test_stop_while_it_is_waited_for(masters, puppet):
     assert master.wait() == 0
 
 
-def test_many_that_wait_share_what_watches(masters):
+def test_waiting_daemons_share_a_watcher(masters):
     """fs.inotify.max_user_instances is 128."""
     names = [f"d{number}" for number in range(200)]
     text = "".join(

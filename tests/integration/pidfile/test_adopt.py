@@ -1,4 +1,4 @@
-"""`lowsuper adopt`: the word of an operator against a pidfile that is not believed."""
+"""`lowsuper adopt`, which lets an operator override an untrusted pidfile."""
 
 from __future__ import annotations
 
@@ -66,9 +66,7 @@ def wait_failed(client: Client) -> None:
 
 def test_word_counts_against_a_refused_pidfile_and_for_the_next_master(scene):
     master = scene.start()
-    refused = (
-        rf"web: the pidfile \S+ refers to pid {scene.pid} .*which is not trusted: .*but not .*/gone.py"
-    )
+    refused = rf"web: .* refers to pid {scene.pid} .*not trusted: .*but not .*/gone.py"
     assert master.has_said(refused), master.text
     with scene.client() as client:
         wait_failed(client)
@@ -78,11 +76,13 @@ def test_word_counts_against_a_refused_pidfile_and_for_the_next_master(scene):
         client.done("adopt", name="web", pid=scene.pid)  # it is that one already
         code, message = client.refused("adopt", name="web", pid=os.getpid())
         assert (code, message) == ("not-possible", "web: up; run lowsuper stop web first")
-    master.wait_line(rf"web: adopted, running for .*, pid {scene.pid},.*: requested by uid {os.getuid()}")
+    master.wait_line(
+        rf"web: adopted, running for .*, pid {scene.pid},.* requested by uid {os.getuid()}"
+    )
     master.kill()
     master = scene.start()
     assert master.pid_of("web") == scene.pid
-    assert master.has_said(r"web: found running .*: recorded by lowsuper$"), master.text
+    assert master.has_said(r"web: adopted, running .*: recorded by lowsuper$"), master.text
     with scene.client() as client:
         client.done("stop", "web")
         wait_text(scene.record, "got SIGTERM")
@@ -108,7 +108,9 @@ def test_its_death_is_noticed(scene):
         scene.process.wait()
         (web,) = client.wait("exited", "web", past={"web": client.daemon("web")["run"] - 1})
         assert web["exit"]["pid"] == scene.pid
-    assert master.has_said(rf"uid {os.getuid()} says .*, though the pidfile \S+ refers to pid 1$")
+    assert master.has_said(
+        rf"requested by uid {os.getuid()}, (al)?though the pidfile \S+ refers to pid 1$"
+    )
 
 
 def test_background_daemon_of_lowsuper_gets_its_pidfile(scene):
@@ -133,7 +135,7 @@ NEVER = {
     "its guard": (lambda _, master: master.guard(), "it is a lowsuper helper process"),
     "who started it": (lambda *_: os.getpid(), "it is an ancestor of the master"),
     "a plain daemon": (lambda _, master: master.pid_of("plain"), "it belongs to plain of test"),
-    "nobody": (a_dead_one, "does not exist"),
+    "nobody": (a_dead_one, "is not running"),
 }
 
 

@@ -1,4 +1,4 @@
-"""Pidfiles where anybody may have put anything: what is read, what is refused, and that it ends."""
+"""Reading untrusted pidfiles safely and without blocking."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def test_number_on_the_first_line_is_the_pid(path, text, pid, complete):
         ("123\n" + "x" * 65536, "is larger than 64 KiB"),
     ],
 )
-def test_text_that_is_no_pid_is_refused_and_not_quoted(path, text, reason):
+def test_text_that_is_not_a_pid_is_refused_and_not_quoted(path, text, reason):
     path.write_text(text)
     assert read_pidfile(str(path)) == PidfileContents(reason=reason, owner=US)
 
@@ -186,7 +186,7 @@ def make_hard_link(path):
         (make_hard_link, "has more than one hard link"),
     ],
 )
-def test_what_is_no_plain_file_of_one_name_is_refused_and_not_opened(path, make, reason):
+def test_special_or_hard_linked_file_is_refused_unopened(path, make, reason):
     target = make(path)
     watched = target or (path if path.exists() else path.parent)
     with opens(watched) as was_opened:
@@ -223,7 +223,7 @@ def test_plain_file_is_opened(path):
         ("plain/", "is a directory", False),
     ],
 )
-def test_path_that_leads_nowhere_is_told(tmp_path, name, reason, missing):
+def test_unresolvable_path_is_reported(tmp_path, name, reason, missing):
     (tmp_path / "plain").write_text("123\n")
     (tmp_path / "loop").symlink_to("loop")
     (tmp_path / "a").write_text("123\n")
@@ -247,7 +247,7 @@ def test_relative_path_is_relative_to_the_current_directory(tmp_path, monkeypatc
 
 
 @needs_root
-def test_file_that_may_not_be_read_is_told(safe, not_root):
+def test_file_that_may_not_be_read_is_reported(safe, not_root):
     (safe / "sub/x.pid").chmod(0o600)
     not_root()
     reading = read_pidfile(f"{safe}/sub/x.pid")
@@ -255,7 +255,7 @@ def test_file_that_may_not_be_read_is_told(safe, not_root):
 
 
 @needs_root
-def test_directory_that_may_not_be_entered_is_told(tmp_path, path, not_root):
+def test_directory_that_may_not_be_entered_is_reported(tmp_path, path, not_root):
     path.write_text("123\n")
     tmp_path.chmod(0o700)
     not_root()
@@ -280,7 +280,9 @@ def test_file_under_a_lease_is_busy(path):
         started = time.monotonic()
         reading = read_pidfile(str(path))
         assert time.monotonic() - started < 1
-    assert reading == PidfileContents(reason="is busy (another process holds a lease on it)", owner=US)
+    assert reading == PidfileContents(
+        reason="is busy (another process holds a lease on it)", owner=US
+    )
 
 
 @needs_root
@@ -305,7 +307,7 @@ def test_file_that_is_a_mount_is_refused_and_a_mounted_directory_is_not(tmp_path
 
 
 @needs_root
-def test_without_proc_it_is_told(path):
+def test_missing_proc_is_reported(path):
     path.write_text("123\n")
 
     def act():
@@ -335,7 +337,7 @@ def test_file_that_was_replaced_meanwhile_is_looked_up_again(path, monkeypatch, 
 
 
 @pytest.mark.parametrize("mode", [0o777, 0o755])
-def test_file_that_is_replaced_again_and_again_is_told(path, monkeypatch, mode):
+def test_file_that_is_replaced_again_and_again_is_reported(path, monkeypatch, mode):
     path.parent.chmod(mode)
     look = _open_entry
 
@@ -406,7 +408,13 @@ def test_flips_between_kinds_of_files_are_never_read_wrongly(tmp_path, path):
     found = {}
     # The one in between: opened by its only name, which then was taken away.
     few = {"keeps being replaced"}
-    expected = {123, "is a symbolic link", "is a FIFO", "has more than one hard link", "does not exist"}
+    expected = {
+        123,
+        "is a symbolic link",
+        "is a FIFO",
+        "has more than one hard link",
+        "does not exist",
+    }
     with other(flip):
         start = now = time.monotonic()
         while now < start + 1 or (not expected <= found.keys() and now < start + 20):
@@ -486,7 +494,7 @@ def test_group_of_others_may_read(safe):
 
 
 @needs_root
-def test_safe_is_what_root_or_the_reader_could_have_written(safe, not_root):
+def test_file_is_safe_if_only_root_or_the_reader_can_write_it(safe, not_root):
     os.chown(safe / "sub", NOBODY, NOBODY)
     os.chown(safe / "sub/x.pid", NOBODY, NOBODY)
     assert not is_safe(safe / "sub/x.pid")
@@ -547,5 +555,7 @@ def test_many_links_one_behind_the_other_end(safe):
         safepath.open_trusted(str(safe / "l50"))
     with pytest.raises(OSError, match="Not a directory"):
         safepath.open_trusted(str(safe / "sub/x.pid"))
-    with pytest.raises(safepath.UntrustedPathError, match=r"/tmp\S* is writable by users other than uid 0"):
+    with pytest.raises(
+        safepath.UntrustedPathError, match=r"/tmp\S* is writable by users other than uid 0"
+    ):
         safepath.open_trusted("/tmp")

@@ -1,4 +1,4 @@
-"""Records of smart daemons on disk, their directory, and the locks of pidfiles."""
+"""Smart daemon records, the state directory and pidfile locks."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def test_record_has_every_field():
     assert DaemonRecord.__match_args__ == records.KEYS
 
 
-def test_record_cut_short_anywhere_is_none(store):
+def test_record_cut_short_anywhere_is_ignored(store):
     store.save(RUNNING)
     path = record_of(store)
     whole = path.read_bytes()
@@ -123,7 +123,7 @@ def test_record_cut_short_anywhere_is_none(store):
     assert store.load(PIDFILE) == (RUNNING, "")
 
 
-def test_garbage_is_none_and_never_an_exception(store):
+def test_garbage_is_ignored_without_an_exception(store):
     rng = random.Random(4)
     store.save(KEPT)
     path = record_of(store)
@@ -164,7 +164,7 @@ def test_garbage_is_none_and_never_an_exception(store):
         ("\nend\n", "\r\nend\n", "contains an invalid process identity"),
     ],
 )
-def test_record_that_is_not_ours_in_one_place_is_none(before, after, why):
+def test_record_with_an_invalid_field_is_ignored(before, after, why):
     text = render(RUNNING)
     assert before in text
     changed = text.replace(before, after)
@@ -172,7 +172,7 @@ def test_record_that_is_not_ours_in_one_place_is_none(before, after, why):
         parse(changed)
 
 
-def test_record_of_another_pidfile_is_none(store):
+def test_record_of_another_pidfile_is_ignored(store):
     store.save(RUNNING)
     record_of(store).rename(record_of(store, "/run/b.pid"))
     assert is_refused(store, "belongs to another pidfile", "/run/b.pid")
@@ -214,8 +214,14 @@ def test_keys_are_legible_and_different():
         (lambda path: path.symlink_to(path.with_name("real")), "cannot be read: Too many levels"),
         (os.mkfifo, "is not a regular file"),
         (lambda path: path.mkdir(), "is not a regular file"),
-        (lambda path: path.hardlink_to(path.with_name("real")), "is writable by other users or has multiple hard links"),
-        (lambda path: path.touch() or path.chmod(0o620), "is writable by other users or has multiple hard links"),
+        (
+            lambda path: path.hardlink_to(path.with_name("real")),
+            "is writable by other users or has multiple hard links",
+        ),
+        (
+            lambda path: path.touch() or path.chmod(0o620),
+            "is writable by other users or has multiple hard links",
+        ),
         pytest.param(
             lambda path: path.touch() or os.chown(path, NOBODY, 0),
             f"belongs to uid {NOBODY}",
@@ -223,14 +229,14 @@ def test_keys_are_legible_and_different():
         ),
     ],
 )
-def test_what_is_in_place_of_a_record_is_none(store, make, why):
+def test_unsafe_record_file_is_ignored(store, make, why):
     path = record_of(store)
     path.with_name("real").write_text(render(RUNNING))
     path.with_name("real").chmod(0o600)
     make(path)
     recorded, problem = store.load(PIDFILE)
     assert recorded is None
-    assert f", {why}" in problem
+    assert f"{PIDFILE} {why}" in problem
     if path.is_dir():
         with pytest.raises(KernelError, match=r"^record /.*\.record: Is a directory$"):
             store.save(KEPT)
@@ -248,7 +254,7 @@ def test_record_is_removed(store):
     assert os.listdir(store.directory) == []
 
 
-def test_what_a_killed_master_left_is_replaced(store):
+def test_leftover_file_of_a_killed_master_is_replaced(store):
     left = Path(store.directory) / f"{make_key(PIDFILE)}.new"
     for make in (lambda: left.write_text("half"), lambda: left.symlink_to("/dev/null")):
         make()
@@ -350,7 +356,7 @@ def refuse(path, match):
 
 
 @pytest.mark.parametrize("path", ["", "state", "/", "/run/..", "/run/.", "/run/\0"])
-def test_path_that_is_no_directory_of_ours_is_refused(path):
+def test_invalid_state_directory_is_refused(path):
     refuse(path, "Invalid argument; state-dir must be the absolute path of a directory")
 
 
@@ -408,10 +414,10 @@ def test_link_of_another_in_a_sticky_directory_is_refused(safe, target):
     (safe / "a").mkdir()
     (safe / "theirs").symlink_to(safe / target)
     os.chown(safe / "theirs", NOBODY, NOBODY, follow_symlinks=False)
-    refuse(safe / "theirs/state", f"{safe}/theirs is an untrusted symbolic link (uid 65534)")
+    refuse(safe / "theirs/state", f"{safe}/theirs is an untrusted symbolic link .uid 65534")
     os.chown(safe / "theirs", 0, 0, follow_symlinks=False)
     os.link(safe / "theirs", safe / "again", follow_symlinks=False)
-    refuse(safe / "again/state", f"{safe}/again is an untrusted symbolic link (uid 0)")
+    refuse(safe / "again/state", f"{safe}/again is an untrusted symbolic link .uid 0")
     assert os.listdir(safe / "a") == []
     assert not (safe / "nowhere").exists()
 
@@ -425,12 +431,13 @@ def test_directory_of_another_is_refused(safe, owner):
 
 
 @needs_root
-def test_user_without_a_prepared_directory_is_told(safe, not_root):
+def test_user_without_a_prepared_directory_gets_an_error(safe, not_root):
     not_root()
     refuse(
-        safe / "lowsuper/state-65534", r"^state-dir .*/state-65534: Permission denied; state-dir"
+        safe / "lowsuper/state-65534",
+        r"^state-dir .*/state-65534: Permission denied; set state-dir",
     )
-    refuse(safe / "state-65534", r"^state-dir .*/state-65534: Permission denied; state-dir")
+    refuse(safe / "state-65534", r"^state-dir .*/state-65534: Permission denied; set state-dir")
 
 
 @needs_root
@@ -450,21 +457,21 @@ def test_root_prepares_the_directory_of_a_user(safe, not_root):
 
 
 @needs_root
-def test_root_hands_over_nothing_but_an_empty_directory_of_its_own(safe):
+def test_root_hands_over_only_an_empty_root_owned_directory(safe):
     path = safe / "state"
     open_store(str(path)).close()
     prepare_for(str(path), NOBODY, NOBODY)  # root's, but empty
     assert path.stat().st_uid == NOBODY
     os.chown(path, 0, 0)
     (path / "some").touch()
-    with pytest.raises(KernelError, match="belongs to uid 0 and is not empty; state-dir"):
+    with pytest.raises(KernelError, match="belongs to uid 0 and is not empty; set state-dir"):
         prepare_for(str(path), NOBODY, NOBODY)
     os.chown(path, 7, 7)
-    with pytest.raises(KernelError, match="belongs to uid 7; state-dir"):
+    with pytest.raises(KernelError, match="belongs to uid 7; set state-dir"):
         prepare_for(str(path), NOBODY, NOBODY)
     path.rename(safe / "real")
     path.symlink_to("real")
-    with pytest.raises(KernelError, match="Not a directory; state-dir"):
+    with pytest.raises(KernelError, match="Not a directory; set state-dir"):
         prepare_for(str(path), 7, 7)
 
 
@@ -480,7 +487,7 @@ def test_root_makes_nothing_where_the_user_could_swap_it(safe, not_root):
     assert (home / "state").stat().st_uid == NOBODY
 
 
-def test_renamed_directory_goes_on_to_be_used(store):
+def test_renamed_directory_stays_in_use(store):
     store.save(LAUNCHED)
     Path(store.directory).rename(f"{store.directory}-old")
     store.save(RUNNING)
@@ -488,7 +495,7 @@ def test_renamed_directory_goes_on_to_be_used(store):
     assert not Path(store.directory).exists()
 
 
-def test_removed_directory_is_told(store):
+def test_removed_directory_is_reported(store):
     store.save(LAUNCHED)
     shutil.rmtree(store.directory)
     match = "No such file or directory; the state directory was removed; restart lowsuper"
@@ -533,7 +540,7 @@ def refuse_lock(store):
     return caught.value
 
 
-def test_lock_of_another_process_says_who_has_it(store):
+def test_held_lock_identifies_its_holder(store):
     with other(hold(store, "lowsuper one")) as pid:
         error = refuse_lock(store)
         assert (error.pid, error.holder) == (pid, "lowsuper one")
@@ -554,7 +561,7 @@ def test_lock_is_held_against_ourselves_too(store):
     assert Path(store.lock_path(PIDFILE)).read_text() == ""
 
 
-def test_text_of_an_earlier_holder_is_not_believed(store):
+def test_text_of_an_earlier_holder_is_not_trusted(store):
     """It took the lock, and was stopped before it could write who it is."""
     path = Path(store.lock_path(PIDFILE))
     store.lock(PIDFILE, "one").release()
@@ -573,7 +580,7 @@ def test_holder_is_one_line(store):
 
 
 @needs_root
-def test_holder_in_another_pid_namespace_is_told_by_its_words(store):
+def test_holder_in_another_pid_namespace_is_identified_by_the_lock_text(store):
     lock = store.lock(PIDFILE, "outside")
 
     def act():
@@ -596,17 +603,20 @@ def test_holder_in_another_pid_namespace_is_told_by_its_words(store):
     ("make", "why"),
     [
         (lambda path: path.symlink_to("real"), "Too many levels of symbolic links"),
-        (os.mkfifo, "it is not a regular file"),
-        (lambda path: path.mkdir(), "it is not a regular file"),
-        (lambda path: path.hardlink_to(path.with_name("real")), "it is writable by other users or has multiple hard links"),
+        (os.mkfifo, "is not a regular file"),
+        (lambda path: path.mkdir(), "is not a regular file"),
+        (
+            lambda path: path.hardlink_to(path.with_name("real")),
+            "is writable by other users or has multiple hard links",
+        ),
         pytest.param(
             lambda path: path.touch() or os.chown(path, NOBODY, 0),
-            f"it belongs to uid {NOBODY}",
+            f"uid {NOBODY}",
             marks=needs_root,
         ),
     ],
 )
-def test_what_is_in_place_of_a_lock_is_refused(store, make, why):
+def test_unsafe_lock_file_is_refused(store, make, why):
     path = Path(store.lock_path(PIDFILE))
     path.with_name("real").touch()
     make(path)
@@ -632,7 +642,7 @@ def watched(store):
         os.close(fd)
 
 
-def test_release_is_told_and_an_attempt_is_not(store):
+def test_release_is_reported_and_an_attempt_is_not(store):
     lock = store.lock(PIDFILE, "one")
     with watched(store) as is_told:
         for _ in range(3):
@@ -644,7 +654,7 @@ def test_release_is_told_and_an_attempt_is_not(store):
     again.release()
 
 
-def test_end_of_a_killed_holder_is_told_when_its_lock_is_free(store):
+def test_end_of_a_killed_holder_is_reported_when_its_lock_is_free(store):
     store.lock(PIDFILE, "first").release()
     for _ in range(100):
         with other(hold(store)) as pid, watched(store) as is_told:

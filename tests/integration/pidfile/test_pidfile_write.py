@@ -1,4 +1,4 @@
-"""Pidfiles that lowsuper writes and removes: whole or not at all, and nobody else's."""
+"""Pidfiles are written atomically and removed only by their owner."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_name_as_long_as_can_be_is_written(tmp_path):
     assert path.read_text() == "123\n"
 
 
-def test_what_was_there_is_replaced_and_not_written_to(path):
+def test_existing_file_is_replaced_not_overwritten(path):
     victim = path.with_name("victim")
     victim.write_text("precious")
     for make in (path.symlink_to, path.hardlink_to):
@@ -176,13 +176,12 @@ def test_owner_of_the_directory_cannot_make_it_write_elsewhere(open_directory):
     errors, count = set(), 0
     with other(fight, uid=NOBODY):
         end = time.monotonic() + 0.5
-        while time.monotonic() < end:
+        while time.monotonic() < end or count <= 100:
             count += 1
             try:
                 write_pidfile(str(path), 123)
             except KernelError as error:
                 errors.add(error.strerror)
-    assert count > 100
     assert errors <= {"No such file or directory", "File exists"}
     status = victim.stat()
     assert victim.read_text() == "precious"
@@ -198,7 +197,7 @@ def test_own_number_is_removed(path):
     assert os.listdir(path.parent) == []
 
 
-def test_what_is_not_there_is_removed_already(path):
+def test_removing_a_missing_file_succeeds(path):
     remove_pidfile(str(path), 123)
     remove_pidfile(str(path))
     remove_pidfile(f"{path}/none", 123)
@@ -211,7 +210,7 @@ def test_other_number_stays(path):
         assert path.read_text() == text
 
 
-def test_what_is_no_plain_file_stays(path):
+def test_special_file_is_not_removed(path):
     own = path.with_name("own")
     write_pidfile(str(own), 123)
     path.symlink_to(own)
@@ -234,7 +233,7 @@ def test_without_a_number_whatever_is_there_is_removed(path):
 
 
 @needs_root
-def test_file_that_may_not_be_removed_is_told(open_directory, not_root):
+def test_file_that_may_not_be_removed_is_reported(open_directory, not_root):
     path = open_directory / "some.pid"
     write_pidfile(str(path), 123)
     not_root()

@@ -1,8 +1,7 @@
-"""Whoever may write a pidfile tries to have root signal, believe or wait for something else.
+"""A hostile pidfile cannot make root signal, adopt or wait for another process.
 
-The daemon runs as `nobody`, who owns the directory of its pidfile and tries whatever a directory
-lets its owner do. All victims write down the signals that they get. A plain daemon beside it shows
-that the loop of the master never waits.
+The daemon runs as `nobody`, who owns the pidfile's directory. Each victim records the signals
+that it receives. A second daemon verifies that the master's event loop never blocks.
 """
 
 from __future__ import annotations
@@ -120,7 +119,10 @@ class Scene:
     def pid_said(self) -> int:
         """Return the pid of the daemon that the master has told last; 0: it has not."""
         self.master.drain()
-        found = re.findall(r"web: (?:started, pid|found .*?, pid|is pid) (\d+)\b", self.master.text)
+        found = re.findall(
+            r"web: (?:started, pid|adopted, .*?, pid|main pid changed from \d+ to) (\d+)\b",
+            self.master.text,
+        )
         return int(found[-1]) if found else 0
 
     def wait_new_web(self, before: int) -> int:
@@ -215,7 +217,9 @@ def test_number_of_another_process(scene, victim):
     if victim == "a-kernel-thread" and Path("/proc/2/exe").exists():
         pytest.skip("needs: kernel threads in sight")
     number, reason = VICTIMS[victim](scene)
-    refused = rf"web: the pidfile \S+ refers to pid {number}\b.*(not trusted: {reason}|is not running)"
+    refused = (
+        rf"web: the pidfile \S+ refers to pid {number}\b.*(not trusted: {reason}|is not running)"
+    )
 
     # Named while the daemon runs, and a restart by touch: the daemon gets the signal.
     scene.put(f"{number}\n")
@@ -353,7 +357,7 @@ def put(scene, kind: str) -> str:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_what_is_no_plain_file(scene, kind):
+def test_special_file_as_pidfile(scene, kind):
     """It is named in words, nothing waits for it, and once it is gone the daemon comes back."""
     what = put(scene, kind)
     assert scene.restart_plain() < AT_ONCE

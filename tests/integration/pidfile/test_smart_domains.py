@@ -1,4 +1,4 @@
-"""Kill domains that survive the master: their cgroups, and processes that are not our children."""
+"""Kill domains that outlive the master: cgroups and non-child processes."""
 
 from __future__ import annotations
 
@@ -147,7 +147,7 @@ def paths_of(leaves) -> list[str]:
     return [leaf.path.rpartition("/")[2] for leaf in found]
 
 
-def test_leaf_tells_its_path_and_id(tree, live):
+def test_leaf_reports_its_path_and_id(tree, live):
     leaf = tree.create_leaf("web.1", smart=True)
     assert leaf.path == f"{tree.path}/smart/web.1"
     run = live(leaf)
@@ -170,7 +170,7 @@ def test_released_leaf_stays_while_it_is_populated(tree, live):
         assert (path / "made").exists()  # it may yet have a use for it
 
 
-def test_released_leaf_goes_with_what_the_daemon_made_in_it(tree):
+def test_released_leaf_is_removed_with_its_children(tree):
     for smart in (True, False):
         leaf = tree.create_leaf("web.1", smart=smart)
         (Path(leaf.path) / "made" / "by" / "daemon").mkdir(parents=True)
@@ -178,7 +178,7 @@ def test_released_leaf_goes_with_what_the_daemon_made_in_it(tree):
         assert not Path(leaf.path).exists()
 
 
-def test_leaf_vanishes_when_nobody_is_in_it(tree, live):
+def test_empty_leaf_is_removed(tree, live):
     leaf = tree.create_leaf("web.1")
     run = live(leaf)
     assert not leaf.remove_if_empty()
@@ -192,7 +192,7 @@ def test_leaf_vanishes_when_nobody_is_in_it(tree, live):
     leaf.release()
 
 
-def test_leaf_does_not_vanish_with_what_may_yet_be_asked_of_it(tree):
+def test_leaf_is_kept_while_still_needed(tree):
     made = tree.create_leaf("web.1")
     (Path(made.path) / "made").mkdir()
     tree.controllers.add("memory")
@@ -225,7 +225,7 @@ def test_find_smart_returns_populated_leaves_of_that_daemon(tree, live):
         leaf.release()
 
 
-def test_sweep_kills_dumb_and_removes_what_is_empty(tree, live):
+def test_sweep_kills_dumb_daemons_and_removes_empty_cgroups(tree, live):
     dumb, smart = tree.create_leaf("web.1"), tree.create_leaf("db.1", smart=True)
     killed, kept = live(dumb), live(smart)
     empty = tree.create_leaf("old.1", smart=True)
@@ -236,7 +236,7 @@ def test_sweep_kills_dumb_and_removes_what_is_empty(tree, live):
     assert killed.wait() == SIGKILL
     assert kept.is_alive()
     assert os.listdir(tree.dumb_fd).count("web.1") == 0
-    assert paths_of(tree.open("smart")) == ["db.1"]
+    assert paths_of(tree.open_leaves("smart")) == ["db.1"]
     assert tree.sweep() == 0
 
 
@@ -259,7 +259,7 @@ def test_closed_tree_leaves_smart_leaves_to_the_next_master(tree, live, name):
     assert not Path(tree.path).exists()
 
 
-def test_signal_and_members_reach_what_is_below_a_leaf(tree, plain_spawner, still):
+def test_signal_and_members_include_nested_cgroups(tree, plain_spawner, still):
     leaf = tree.create_leaf("web.1", smart=True)
     below = Path(leaf.path, "made", "by")
     below.mkdir(parents=True)
@@ -275,7 +275,7 @@ def test_signal_and_members_reach_what_is_below_a_leaf(tree, plain_spawner, stil
     assert not Path(leaf.path).exists()
 
 
-def test_leaf_that_somebody_removed_is_not_populated(tree):
+def test_removed_leaf_is_not_populated(tree):
     leaf = tree.create_leaf("web.1", smart=True)
     assert not leaf.is_populated()
     os.rmdir(leaf.path)
@@ -313,7 +313,7 @@ def test_released_leaf_of_another_place_takes_its_empty_directories_along(tree, 
     assert Path(tree.path, "smart").exists() is Path(tree.path).exists() is held
 
 
-def test_open_leaf_refuses_what_is_none(tree, tmp_path):
+def test_open_leaf_refuses_invalid_leaves(tree, tmp_path):
     smart, dumb = tree.create_leaf("web.1", smart=True), tree.create_leaf("db.1")
     deep = Path(smart.path, "web.2")
     deep.mkdir()
@@ -509,13 +509,16 @@ def test_master_without_dumb_daemons_starts_no_guard(name, still, domains):
 
 
 @needs_cgroups
-def test_smart_daemon_of_an_earlier_configuration_is_told_and_left_alone(name, still, domains):
+def test_smart_daemon_of_an_earlier_configuration_is_reported_and_left_alone(name, still, domains):
     spec = make_spec(name, "smart", "smart.2", "smart-3")
     leaves = {"smart.1": True, "smart.2.5": True, "smart-3.1": True}
     with DomainMaster(spec, still, leaves) as master:
         master.kill()
         made, lines = domains(make_spec(name, "smart-3", "other"))
-        text = "{} from a previous configuration is still running in {}/smart/{} (1 process); leaving it running"
+        text = (
+            "{} from a previous configuration is still running in {}/smart/{} (1 process); "
+            "leaving it running"
+        )
         base = made._tree.path
         assert sorted(lines) == [
             text.format("smart", base, "smart.1"),
@@ -525,7 +528,7 @@ def test_smart_daemon_of_an_earlier_configuration_is_told_and_left_alone(name, s
         for pidfd in master.pidfds:
             send_signal(pidfd, SIGKILL)
             wait_for(pidfd)
-        for leaf in made._tree.open("smart"):
+        for leaf in made._tree.open_leaves("smart"):
             wait_until_empty(Path(leaf.path))
             leaf.release()
 
@@ -546,21 +549,21 @@ def test_dropped_master_can_make_and_remove_smart_leaves(tree):
     """In a process of its own, since it moves itself and changes its user for good."""
     code = f"""
 import os
-from lowsuper.cgroup.paths import is_ours
+from lowsuper.cgroup.paths import is_trusted
 from lowsuper.cgroup.foreign import open_leaf
-from lowsuper.cgroup.tree import Tree
-tree = Tree({tree.path!r}, os.open({os.path.dirname(tree.path)!r}, os.O_RDONLY),
+from lowsuper.cgroup.tree import CgroupTree
+tree = CgroupTree({tree.path!r}, os.open({os.path.dirname(tree.path)!r}, os.O_RDONLY),
             os.open({tree.path!r}, os.O_RDONLY))
 tree.delegate({NOBODY}, {NOBODY})
 os.setgroups([])
 os.setresgid({NOBODY}, {NOBODY}, {NOBODY})
 os.setresuid({NOBODY}, {NOBODY}, {NOBODY})
-leaf = tree.make("web.1", smart=True)
-assert is_ours(leaf.path)
+leaf = tree.create_leaf("web.1", smart=True)
+assert is_trusted(leaf.path)
 assert open_leaf(leaf.path) is not None
 leaf.release()
 assert not os.path.exists(leaf.path)
-tree.make("web.2", smart=True)
+tree.create_leaf("web.2", smart=True)
 """
     result = subprocess.run([sys.executable, "-c", code], check=False)
     assert result.returncode == 0
@@ -647,7 +650,7 @@ def has_group_flag() -> bool:
     return True
 
 
-def test_exit_status_of_a_child_is_told_and_leaves_it_a_zombie(plain_spawner):
+def test_exit_status_of_a_child_is_reported_and_leaves_it_a_zombie(plain_spawner):
     with SpawnedChild(plain_spawner, make_plan("/bin/sh", "-c", "exit 7")) as run:
         wait_for(run.child.pidfd)
         for _ in range(2):
@@ -657,14 +660,14 @@ def test_exit_status_of_a_child_is_told_and_leaves_it_a_zombie(plain_spawner):
         assert exit_status(run.child.pidfd) in (7 << 8, None)
 
 
-def test_exit_status_of_a_child_that_lives_is_none(plain_spawner, still):
+def test_running_child_has_no_exit_status(plain_spawner, still):
     with SpawnedChild(plain_spawner, make_plan(still)) as run:
         assert run.outcome() == ExecOk()
         assert exit_status(run.child.pidfd) is None
         assert not has_exited(run.child.pidfd)
 
 
-def test_exit_status_of_a_stranger_is_told_when_its_parent_has_reaped_it():
+def test_exit_status_of_a_non_child_is_reported_when_its_parent_has_reaped_it():
     with Stranger() as stranger:
         assert exit_status(stranger.pidfd) is None
         assert signal_non_child(stranger.pidfd, SIGTERM)
@@ -683,7 +686,7 @@ def test_exit_status_of_a_stranger_is_told_when_its_parent_has_reaped_it():
         assert not signal_non_child(stranger.pidfd, SIGTERM)
 
 
-def test_signal_to_a_stranger_reaches_its_group():
+def test_signal_to_a_non_child_reaches_its_group():
     with Stranger(leader=True) as stranger:
         assert signal_non_child(stranger.pidfd, 0)
         if not has_group_flag():
@@ -693,7 +696,7 @@ def test_signal_to_a_stranger_reaches_its_group():
         assert read_exactly(stranger.out, 1) == b"m"
 
 
-def test_signal_to_a_stranger_that_is_reaped_reaches_its_group_and_no_other():
+def test_signal_to_a_non_child_that_is_reaped_reaches_its_group_and_no_other():
     """Its number cannot be given to another process while its group has it."""
     if not has_group_flag():
         pytest.skip("needs: Linux 6.9")
@@ -706,7 +709,7 @@ def test_signal_to_a_stranger_that_is_reaped_reaches_its_group_and_no_other():
         assert signal_non_child(stranger.pidfd, SIGKILL)
 
 
-def test_signal_to_a_stranger_that_leads_no_group_is_for_it_alone():
+def test_signal_to_a_non_child_that_leads_no_group_is_for_it_alone():
     with Stranger() as stranger:
         assert os.getpgid(stranger.pid) != stranger.pid
         assert signal_non_child(stranger.pidfd, SIGTERM)
@@ -716,12 +719,12 @@ def test_signal_to_a_stranger_that_leads_no_group_is_for_it_alone():
         os.close(parent)
 
 
-def test_signal_to_a_stranger_when_there_is_no_such_signal_raises():
+def test_signal_to_a_non_child_when_there_is_no_such_signal_raises():
     with Stranger() as stranger, pytest.raises(OSError, match="Invalid argument"):
         signal_non_child(stranger.pidfd, 999)
 
 
-def test_signal_to_a_stranger_that_is_not_ours_to_signal_raises():
+def test_signal_to_a_non_child_that_is_not_ours_to_signal_raises():
     if os.geteuid() != 0:
         pytest.skip("needs: root")
 

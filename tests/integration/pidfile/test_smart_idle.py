@@ -1,4 +1,4 @@
-"""A master that has nothing to do does nothing, whatever became of its smart daemons."""
+"""An idle master never wakes up, regardless of the state of its smart daemons."""
 
 from __future__ import annotations
 
@@ -56,8 +56,8 @@ def test_master_of_smart_daemons_does_not_wake_up(masters, rung):
     expect_rest(master)
     assert master.stop() == 0
     master = masters.start(text)
-    assert master.has_said("lowsuper: self: found running")
-    assert master.has_said("lowsuper: fore: found running")
+    assert master.has_said("lowsuper: self: adopted, running")
+    assert master.has_said("lowsuper: fore: adopted, running")
     master.wait_output("settled daemonizes")
     expect_rest(master)
     assert master.stop() == 0

@@ -1,4 +1,4 @@
-"""What a smart daemon and its masters go through, step by step, on each rung of kill domains."""
+"""The lifecycle of a smart daemon across masters, in every type of kill domain."""
 
 from __future__ import annotations
 
@@ -192,7 +192,7 @@ def test_touch_restarts_it_with_all_that_belongs_to_it(masters, rung, kind):
 
 
 @each_rung
-def test_touch_kills_what_ignores_it(masters, rung):
+def test_touch_kills_a_daemon_that_ignores_the_signal(masters, rung):
     """At the deadline the whole kill domain goes, of an adopted daemon too."""
     case = Case(masters, rung, stop_timeout="100ms")
     touch = masters.directory / "touch"
@@ -314,7 +314,7 @@ def test_second_master_waits_and_takes_over(masters, rung, how):
     pid = first.pid_of("web")
     second = case.start(name="second.ini")
     assert second.has_said(
-        rf"web: the pidfile {case.pidfile} is governed by lowsuper with pid {first.pid} \(test\)"
+        rf"web: pidfile {case.pidfile} is managed by lowsuper with pid {first.pid} \(test\)"
     ), second.text
     second.signal(signal.SIGHUP)
     second.wait_line("lowsuper: reloaded|lowsuper: reload")
@@ -328,10 +328,13 @@ def test_second_master_waits_and_takes_over(masters, rung, how):
 # Not ready.
 
 NOT_READY = {
-    "never": ("write=never", r"does not exist; what was launched exited with 0"),
-    "never-and-fails": ("write=never exit=3", r"does not exist; what was launched exited with 3"),
-    "foreground": ("foreground write=never", r"does not exist; .* still runs, .*daemonize = true"),
-    "wrong": ("write=1", r"refers to pid 1 \(\S+ of uid 0\), which is not trusted: it is pid 1"),
+    "never": ("write=never", r"does not exist; the start command exited with 0"),
+    "never-and-fails": ("write=never exit=3", r"does not exist; the start command exited with 3"),
+    "foreground": (
+        "foreground write=never",
+        r"does not exist; .* is still running, .*daemonize = true",
+    ),
+    "wrong": ("write=1", r"refers to pid 1 \(\S+ with uid 0\), which is not trusted: it is pid 1"),
     "dead": ("write=4194303", r"refers to pid 4194303, which is not running"),
 }
 
@@ -342,7 +345,9 @@ def test_daemon_that_does_not_become_ready(masters, rung, case_name):
     """It is said what was seen, and the earlier attempt is gone before the next one begins."""
     words, finding = NOT_READY[case_name]
     if case_name == "wrong" and rung == "pidns":
-        finding = r"refers to pid 1 .*which is not trusted: it is the init of the daemon's pid namespace"
+        finding = (
+            r"refers to pid 1 .*which is not trusted: it is the init of the daemon's pid namespace"
+        )
     case = Case(masters, rung, start_timeout="300ms")
     case.command = f"{SELFD} {case.pidfile} {words}"
     case.web.mark = str(case.pidfile)
@@ -394,7 +399,7 @@ def test_pidfile_spoiled_under_a_live_daemon(masters, kind, text):
     assert case.ups() == 1
 
 
-def test_end_that_is_not_told_yet_is_no_doubt_about_the_pidfile(masters):
+def test_unreported_exit_does_not_cause_a_pidfile_warning(masters):
     case = Case(masters, "cgroup", "smart2")
     master = case.start()
     pid = master.pid_of("web")

@@ -1,4 +1,4 @@
-"""Smart daemons whose end, or whose master's, comes at the worst moment."""
+"""Races with the exit of a smart daemon or its master."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def start(masters, way, children, rung="cgroup", **keywords):
 @pytest.mark.parametrize("children", ["1", "1 2"])
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("rung", DOMAIN_TYPES)
-def test_what_a_dead_daemon_has_left_is_not_taken_for_it(masters, rung, way, children):
+def test_leftover_process_is_not_mistaken_for_the_daemon(masters, rung, way, children):
     masters.allow_survivors()
     master = start(masters, way, children, rung)
     master.wait_output("settled")
@@ -67,7 +67,7 @@ def test_what_a_dead_daemon_has_left_is_not_taken_for_it(masters, rung, way, chi
 
 @pytest.mark.parametrize("children", ["1", "1 2"])
 @pytest.mark.parametrize("adopted", [False, True])
-def test_daemon_that_dies_as_a_reload_comes_is_there_again(masters, adopted, children):
+def test_daemon_that_dies_during_reload_is_restarted(masters, adopted, children):
     masters.allow_survivors()
     master = start(masters, "lowsuper", children)
     master.wait_output("settled")

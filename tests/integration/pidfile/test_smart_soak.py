@@ -1,9 +1,9 @@
-"""A long random walk: masters and smart daemons come and go, pidfiles lie, and it stays in order.
+"""Soak test: randomly start and kill masters and smart daemons, and corrupt pidfiles.
 
-After each burst of operations there is a quiet point: exactly one instance of each daemon runs, a
-master says that it is up with that pid, its pidfile names it unless the walk itself has spoiled it,
-and it is the one of the last quiet point unless the walk has killed it. No bystander ever gets a
-signal, and no daemon sees another instance beside it: each holds a lock, or its port.
+After each burst of operations, exactly one instance of each daemon must run, and a master must
+report it as up. Its pidfile must be correct unless the test corrupted it, and its PID unchanged
+unless the test killed it. Bystanders must receive no signal. Each daemon holds a lock or a port
+to detect a duplicate instance.
 
 Environment: LOWSUPER_SOAK_SEED (a number, or `random`), LOWSUPER_SOAK_OPERATIONS.
 """
@@ -237,7 +237,7 @@ class Walk:
         known = {
             pid
             for master in self.all
-            for pid in re.findall(r"(?:started|found running .*?), pid (\d+)", master.text)
+            for pid in re.findall(r"(?:started|adopted, running .*?), pid (\d+)", master.text)
         }
         may_signal = any(master.has_said("not ready after") for master in self.all)
         for journal in self.journals:

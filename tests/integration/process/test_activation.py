@@ -1,4 +1,4 @@
-"""Daemons that the first connection starts, or a person, in a real master."""
+"""Socket activation and manual start under a real master."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def ask(address):
 
 
 @pytest.mark.parametrize("kind", ["tcp", "unix", "abstract"])
-def test_first_connection_starts_a_daemon_that_ends_when_nobody_is_there(masters, server, kind):
+def test_daemon_starts_on_connection_and_stops_when_idle(masters, server, kind):
     path = f"{masters.directory}/socket"
     port = free_port()
     written, address = {
@@ -81,7 +81,7 @@ def ask_later(address, first):
     return ask(address)
 
 
-def test_connection_that_comes_while_the_daemon_ends_is_served_by_the_next(masters, server):
+def test_connection_during_stop_is_served_by_the_next_process(masters, server):
     path = f"{masters.directory}/socket"
     master = masters.start(server(path))
     connection, pid = ask(path)
@@ -97,7 +97,7 @@ def test_connection_that_comes_while_the_daemon_ends_is_served_by_the_next(maste
     assert master.stop() == 0
 
 
-def test_daemon_that_somebody_has_stopped_is_not_called(masters, server):
+def test_manually_stopped_daemon_is_not_activated(masters, server):
     path = f"{masters.directory}/socket"
     master = masters.start(server(path) + "[daemon:web]\ncommand = sleep 1000\n")
     with Client(socket_of(masters)) as client:
@@ -114,7 +114,7 @@ def test_daemon_that_somebody_has_stopped_is_not_called(masters, server):
     assert master.stop() == 0
 
 
-def test_socket_that_cannot_be_had_is_told_by_a_start(masters, server):
+def test_socket_that_is_unavailable_is_reported_by_a_start(masters, server):
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         master = masters.start(server(f"127.0.0.1:{port}", "backoff = 0.2s"))
@@ -123,7 +123,7 @@ def test_socket_that_cannot_be_had_is_told_by_a_start(masters, server):
     assert master.stop() == 0
 
 
-def test_reload_and_reexec_keep_who_waits_and_what_listens(masters, server):
+def test_reload_and_reexec_keep_waiting_daemons_and_sockets(masters, server):
     path = f"{masters.directory}/socket"
     text = server(path)
     master = masters.start(text)

@@ -1,7 +1,4 @@
-"""The C programs built otherwise: for aarch64, run by QEMU's user mode, and with glibc.
-
-The tests are those of the installed programs; here their fixtures give them these.
-"""
+"""The tests of the C programs, rerun on glibc builds and on aarch64 under QEMU user mode."""
 
 from __future__ import annotations
 

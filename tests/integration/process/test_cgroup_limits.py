@@ -1,4 +1,4 @@
-"""Limits of cgroups where they cannot be had; tests/vm shows them where they can."""
+"""Unavailable cgroup limits. See tests/vm for limits that take effect."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.masters import find_v1, has_cgroups, need, needs_root, own_cg
 pytestmark = needs_root
 
 
-def test_limit_whose_controller_is_of_version_1_says_so_and_spares_the_others(masters):
+def test_v1_controller_is_reported_and_other_daemons_run(masters):
     need(has_cgroups(), "cgroup v2 that can be written")
     need(find_v1("memory") is not None, "a version 1 hierarchy of memory")
     master = masters.begin(
@@ -21,8 +21,8 @@ def test_limit_whose_controller_is_of_version_1_says_so_and_spares_the_others(ma
     )
     master.wait_lines(
         rf"web: cgroup memory\.max = {64 << 20} in \S+/dumb/web\.1: No such file or directory "
-        r"\(write \+memory to \S+/cgroup\.subtree_control: the memory controller is bound to cgroup v1 "
-        r"and unavailable in \S+; boot with systemd\.unified_cgroup_hierarchy=1, or "
+        r"\(write \+memory to \S+/cgroup\.subtree_control: the memory controller is bound to "
+        r"cgroup v1 and unavailable in \S+; boot with systemd\.unified_cgroup_hierarchy=1 or "
         r"cgroup_no_v1=memory\); retrying in 1 s",
         "plain: started",
     )

@@ -1,4 +1,4 @@
-"""Where a master does not see its own cgroup, its daemons get another kill domain."""
+"""The fallback kill domain of a master that cannot see its own cgroup."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def test_mount_over_the_cgroups_costs_no_more_than_them(masters):
     assert master.stop() == 0
 
 
-def test_cgroup_outside_of_the_namespace_is_no_place(monkeypatch):
+def test_cgroup_outside_the_namespace_is_unsupported(monkeypatch):
     """As after `nsenter -m -C` into a container."""
     texts = {
         "/proc/self/mountinfo": "30 24 0:26 / /sys/fs/cgroup rw - cgroup2 cgroup2 rw\n",

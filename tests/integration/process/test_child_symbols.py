@@ -1,4 +1,4 @@
-"""Stage 1 is nothing but system calls, and stage 2 makes its own in the documented order."""
+"""Stage 1 makes only system calls, and stage 2 makes them in the documented order."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Kill domains: on every rung, whatever a daemon does, stopped means that nothing of it is left."""
+"""Stopping a daemon leaves no process behind, in every type of kill domain."""
 
 import os
 import random
@@ -87,7 +87,7 @@ def test_reload_leaves_nothing_of_the_old_one(masters, rung, program):
 
 
 @each_rung
-def test_what_an_ended_daemon_leaves_is_ended_before_it_starts_again(masters, rung):
+def test_leftover_processes_are_stopped_before_a_restart(masters, rung):
     master = masters.begin(
         domain_type_options(rung)
         + daemon_line(rung, "{D}/leaves_children.sh", name="web", stop_timeout="5")
@@ -103,7 +103,7 @@ def test_what_an_ended_daemon_leaves_is_ended_before_it_starts_again(masters, ru
 
 
 @each_rung
-def test_what_goes_to_the_background_is_watched_and_not_started_again(masters, rung):
+def test_backgrounded_daemon_is_supervised_and_not_restarted(masters, rung):
     master = masters.begin(
         domain_type_options(rung)
         + daemon_line(rung, "{D}/daemonizes.sh", name="web", stop_timeout="5")
@@ -137,7 +137,7 @@ def test_killed_master_leaves_nothing_of_an_ended_daemon(masters, rung, status):
 
 
 @each_rung
-def test_stop_signal_comes_to_the_daemon_once(masters, rung):
+def test_stop_signal_is_delivered_once(masters, rung):
     master = start(masters, rung, "say_signals.py USR1", stop_timeout="1")
     master.wait_started("web")
     assert master.stop() == 0
@@ -146,7 +146,7 @@ def test_stop_signal_comes_to_the_daemon_once(masters, rung):
 
 
 @each_rung
-def test_status_of_the_daemon_is_its_own(masters, rung):
+def test_daemon_exit_status_is_preserved(masters, rung):
     master = masters.begin(
         domain_type_options(rung) + daemon_line(rung, "{D}/exits.sh -s USR1", name="web")
     )
@@ -265,12 +265,12 @@ def test_guard_that_is_killed_is_replaced_at_once(masters):
     assert not masters.cgroups()
 
 
-def test_guard_that_cannot_be_had_is_tried_for_again(masters):
+def test_failed_guard_start_is_retried(masters):
     master = start_guarded(masters, "attach-daemon = sleep 1000")
     limits = resource.prlimit(master.pid, resource.RLIMIT_NOFILE)
     resource.prlimit(master.pid, resource.RLIMIT_NOFILE, (8, limits[1]))
     send(master.guard(), signal.SIGKILL)
-    master.wait_line("no guard: .*Too many open files; .*tried again")
+    master.wait_line("cannot start the guard: .*Too many open files; .*retrying")
     resource.prlimit(master.pid, resource.RLIMIT_NOFILE, limits)
     master.wait_line("guard restarted")
     assert is_alive(master.guard())
@@ -328,13 +328,15 @@ def test_master_killed_at_any_moment_of_the_start_leaves_nothing(masters, rung, 
     master.wait_family_gone()
 
 
-def test_second_master_of_the_same_file_says_so_and_ends(masters):
+def test_second_master_for_the_same_file_exits_with_an_error(masters):
     text = "attach-daemon2 = cmd=sleep 1000,name=web"
     first = start_guarded(masters, text)
     pid = first.pid_of("web")
     second = masters.launch("test.ini")
     assert second.wait() == 125
-    assert second.has_said(rf"test\.ini is already in use by (a|another) master with pid {first.pid};")
+    assert second.has_said(
+        rf"test\.ini is already in use by (a|another) master with pid {first.pid};"
+    )
     assert is_alive(pid)
     assert first.stop() == 0
     # Now it can run.

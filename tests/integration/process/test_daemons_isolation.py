@@ -1,4 +1,4 @@
-"""The keys that limit and isolate a daemon, as the kernel shows them."""
+"""Resource limits and isolation settings, as reported by the kernel."""
 
 from __future__ import annotations
 
@@ -156,7 +156,7 @@ def test_nice_counts_against_other_daemons(masters):
 
 
 @pytest.mark.parametrize("rung", ["ns_pid", "shim"])
-def test_role_between_keeps_its_own_priority(masters, rung):
+def test_intermediate_helper_keeps_its_priority(masters, rung):
     if rung == "ns_pid" and not IS_ROOT:
         pytest.skip("needs: root")
     key = ",ns_pid" if rung == "ns_pid" else ""
@@ -214,7 +214,7 @@ def test_caps_are_kept_by_a_user_and_by_root(masters):
         ("max_throttle=10", "port refused, owner refused"),
     ],
 )
-def test_caps_let_a_user_do_what_they_are_for(masters, key, said):
+def test_caps_grant_privileges_to_a_user(masters, key, said):
     master = masters.start(
         f"attach-daemon2 = cmd={{D}}/low_port.py,name=web,uid={NOBODY},gid={NOBODY},{key}"
     )
@@ -240,7 +240,7 @@ def test_capability_that_lowsuper_does_not_have_is_named(masters):
     else:
         prefix = ()
     master = masters.begin(f"attach-daemon2 = cmd=sleep 1000,name=web,caps={name}", prefix=prefix)
-    master.wait_line(rf"web: caps {name}: (Operation not permitted \(lowsuper must have|Invalid)")
+    master.wait_line(rf"web: caps {name}: (Operation not permitted \(lowsuper needs|Invalid)")
     assert master.stop() == 0
 
 
@@ -323,7 +323,7 @@ def test_namespaces_are_those_that_were_asked_for(masters):
 
 @needs_root
 @pytest.mark.parametrize("rung", ["cgroup", "shim", "pidns"])
-def test_daemon_in_a_root_of_its_own_starts_again_and_stops(masters, root, rung):
+def test_daemon_in_a_private_root_starts_again_and_stops(masters, root, rung):
     (root / "srv/secret").write_text("x")
     source = masters.directory / "source é"
     source.mkdir()
@@ -378,7 +378,7 @@ def test_smart_daemon_in_a_root_is_adopted_by_the_next_master(masters, root, pid
     first.kill()
     second = masters.start(text)
     assert second.pid_of("web") == web
-    assert second.has_said("web: found running")
+    assert second.has_said("web: adopted, running")
     assert "mnt" in namespaces_of(web)
     assert second.stop() == 0
     assert is_alive(web)
@@ -398,8 +398,8 @@ def test_pid_and_mount_namespace_bring_a_proc_of_their_own(masters):
 @pytest.mark.parametrize(
     ("keys", "said"),
     [
-        ("root=/nonexistent", "web: root /nonexistent: No such file or directory; next try"),
-        ("root={R},namespaces=pid", "web: proc /proc: No such file or directory; next try"),
+        ("root=/nonexistent", "web: root /nonexistent: No such file or directory; retrying"),
+        ("root={R},namespaces=pid", "web: proc /proc: No such file or directory; retrying"),
         ("mounts=/nonexistent:/mnt", "web: mounts /nonexistent on /mnt: No such file or directory"),
         ("mounts=/usr:/nonexistent", "web: mounts /usr on /nonexistent: No such file or directory"),
         ("mounts=/usr:/etc/passwd", "web: mounts /usr on /etc/passwd: Not a directory"),
@@ -423,7 +423,7 @@ def test_namespace_for_another_than_root_is_refused(masters):
     master = masters.begin(
         f"uid = {NOBODY}\ngid = {NOBODY}\nattach-daemon2 = cmd=sleep 1000,name=web,namespaces=net"
     )
-    master.wait_line(r"web: namespaces net: Operation not permitted \(namespaces need root")
+    master.wait_line(r"web: namespaces net: Operation not permitted \(namespaces require root")
     assert master.stop() == 0
 
 

@@ -1,4 +1,4 @@
-"""The keys of a daemon, and what the instance's options are to it."""
+"""Daemon keys and their interaction with instance options."""
 
 import os
 import signal
@@ -51,7 +51,7 @@ def test_control_key_is_the_same(masters):
 def test_control_0_is_off(masters):
     """uWSGI: a flag is on when it is there."""
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 5,control=0,name=one")
-    master.wait_line("one: .*exited with 5 .*next try")
+    master.wait_line("one: .*exited with 5 .*retrying")
     assert master.stop() == 0
 
 
@@ -288,7 +288,7 @@ def test_chdir_of_the_instance_and_of_the_daemon(masters):
     assert master.stop() == 0
 
 
-def test_environment_is_the_masters_without_what_is_its_own(masters):
+def test_environment_is_inherited_except_for_master_variables(masters):
     mine = {
         "NOTIFY_SOCKET": "/run/x", "LISTEN_FDS": "3", "LISTEN_PID": "1", "LISTEN_FDNAMES": "x",
         "WATCHDOG_USEC": "1", "WATCHDOG_PID": "1", "LOWSUPER_SET_PH": "x=y", "MINE": "kept",

@@ -1,4 +1,4 @@
-"""Daemons that cannot start or do harm, and what is missing around the master."""
+"""Daemons that fail to start or misbehave, and masters that lack resources."""
 
 import fcntl
 import os
@@ -43,7 +43,7 @@ FINE = "attach-daemon2 = cmd=sleep 1000,name=fine\n"
     ],
 )
 @pytest.mark.parametrize("rung", ["cgroup", "shim", "pidns"])
-def test_program_that_cannot_be_executed_is_told_and_tried_again(masters, command, words, rung):
+def test_program_that_cannot_be_executed_is_reported_and_retried(masters, command, words, rung):
     if rung != "shim":
         need(IS_ROOT, "root")
     for name, text, mode in (
@@ -71,7 +71,7 @@ def test_program_that_cannot_be_executed_is_told_and_tried_again(masters, comman
     assert master.stop() == 0
 
 
-def test_missing_chdir_of_a_daemon_is_told_and_tried_again(masters):
+def test_missing_chdir_of_a_daemon_is_reported_and_retried(masters):
     master = masters.begin(
         "attach-daemon2 = cmd=sleep 1000,name=bad,chdir=/no/such/dir,max_throttle=50ms\n" + FINE
     )
@@ -80,12 +80,12 @@ def test_missing_chdir_of_a_daemon_is_told_and_tried_again(masters):
     assert master.stop() == 0
 
 
-def test_chdir_that_comes_later_lets_the_daemon_start(masters):
+def test_daemon_starts_once_its_directory_exists(masters):
     later = masters.directory / "later"
     master = masters.begin(
         f"attach-daemon2 = cmd=sleep 1000,name=bad,chdir={later},max_throttle=50ms\n"
     )
-    master.wait_line("bad: chdir .*next try")
+    master.wait_line("bad: chdir .*retrying")
     later.mkdir()
     master.wait_started("bad")
     assert master.stop() == 0
@@ -113,7 +113,7 @@ def test_daemon_that_exits_at_once_does_not_spin(masters):
 
 
 @needs_root
-def test_limit_of_processes_is_told_and_survived(masters):
+def test_limit_of_processes_is_reported_and_survived(masters):
     """The master runs in a pids cgroup that is full, then the limit goes."""
     base = pids_cgroup()
     need(base is not None, "the pids controller")
@@ -127,7 +127,7 @@ def test_limit_of_processes_is_told_and_survived(masters):
         count = int((path / "pids.current").read_text())
         (path / "pids.max").write_text(str(count - 1))
         master.signal(signal.SIGHUP)
-        master.wait_line(r"(fine|more): (clone3?|fork).*Resource temporarily unavailable.*next try")
+        master.wait_line(r"(fine|more): (clone3?|fork).*Resource temporarily unavailable.*retrying")
         (path / "pids.max").write_text("max")
         while not both_up(master):
             master.wait_line("(fine|more): started")
@@ -156,7 +156,7 @@ def pids_cgroup():
 
 
 @pytest.mark.parametrize(("limit", "least"), [(256, 50), (289, 60), (400, 100)])
-def test_what_does_not_fit_is_refused_while_it_starts(masters, limit, least):
+def test_daemons_beyond_the_descriptor_limit_fail_at_start(masters, limit, least):
     """Whoever is started can be ended, too: its shell leaves a process behind at each reload."""
     command = "cmd=sh -c 'sleep 1000; true',max_throttle=60"
     text = "\n".join(f"attach-daemon2 = name=d{number},{command}" for number in range(120))
@@ -168,7 +168,7 @@ def test_what_does_not_fit_is_refused_while_it_starts(masters, limit, least):
     for _ in range(running - 5):  # more or less
         master.wait_line("started, pid")
     assert master.stop() == 0
-    master.expect_silence("has failed|SIGKILL to all")
+    master.expect_silence("internal error|unexpected error|sending SIGKILL")
 
 
 def test_daemon_is_killed_once_there_is_a_descriptor_for_it(masters):
@@ -186,7 +186,7 @@ def test_daemon_is_killed_once_there_is_a_descriptor_for_it(masters):
     assert not master.family()
 
 
-def test_few_descriptors_are_told_and_survived(masters):
+def test_few_descriptors_are_reported_and_survived(masters):
     """Not every daemon can be started with so few files, and the master says why."""
     limit = 40
     text = "" if IS_ROOT else "kill-domain = shim\n"
@@ -195,7 +195,7 @@ def test_few_descriptors_are_told_and_survived(masters):
     )
     prefix = ("sh", "-c", f'ulimit -n {limit}; exec "$@"', "sh")
     master = masters.begin(text, prefix=prefix)
-    master.wait_line(r"d\d+: .*Too many open files.*next try")
+    master.wait_line(r"d\d+: .*Too many open files.*retrying")
     master.wait_ready()
     assert master.has_said(r"ready: \d+ daemons? up after .*, \d+ could not be started yet")
     master.signal(signal.SIGUSR1)
@@ -207,7 +207,7 @@ def test_few_descriptors_are_told_and_survived(masters):
 # What does harm to the master's own output.
 
 
-def test_full_pipe_that_nobody_reads_does_not_stop_the_master(masters):
+def test_full_output_pipe_does_not_block_the_master(masters):
     read_fd, write_fd = os.pipe()
     try:
         fcntl.fcntl(write_fd, fcntl.F_SETPIPE_SZ, 4096)
@@ -219,7 +219,9 @@ def test_full_pipe_that_nobody_reads_does_not_stop_the_master(masters):
         )
         os.close(write_fd)
         write_fd = -1
-        wait_full(read_fd)
+        # The tee writes whole blocks, so it can stall while the pipe holds only one short line.
+        wait_full(read_fd, minimum=0)
+        fill_pipe(read_fd)
         master.signal(signal.SIGHUP)
         master.signal(signal.SIGUSR1)
         assert master.stop() == 0
@@ -229,8 +231,16 @@ def test_full_pipe_that_nobody_reads_does_not_stop_the_master(masters):
             os.close(write_fd)
 
 
-def wait_full(read_fd):
-    """Wait until a pipe is full: its length does not change over several looks."""
+def fill_pipe(read_fd):
+    """Use up the remaining space in a pipe."""
+    with open(f"/proc/self/fd/{read_fd}", "wb", buffering=0) as pipe:
+        os.set_blocking(pipe.fileno(), False)
+        while pipe.write(b"\n"):
+            pass
+
+
+def wait_full(read_fd, minimum=2048):
+    """Wait until a pipe holds more than `minimum` bytes and has stopped growing."""
     from array import array
     from termios import FIONREAD
 
@@ -241,11 +251,11 @@ def wait_full(read_fd):
         select.select([], [], [], 0.05)
         size = array("i", [0])
         fcntl.ioctl(read_fd, FIONREAD, size)
-        same = same + 1 if size[0] == seen and size[0] > 2048 else 0
+        same = same + 1 if size[0] == seen and size[0] > minimum else 0
         seen = size[0]
 
 
-def test_lines_that_nobody_read_are_counted(masters):
+def test_dropped_lines_are_counted(masters):
     """More than the sink keeps is dropped, and how much is said when the reader comes back."""
     read_fd, write_fd = os.pipe()
     fcntl.fcntl(write_fd, fcntl.F_SETPIPE_SZ, 4096)
@@ -264,7 +274,7 @@ def test_lines_that_nobody_read_are_counted(masters):
         select.select([], [], [], 0.005)  # each in a turn of its own
     os.close(fifo)
     text = b""
-    while b"lines were lost: nobody read them" not in text:
+    while b"did not keep up" not in text:
         text += os.read(read_fd, 65536)
     master.signal(signal.SIGTERM)
     while data := os.read(read_fd, 65536):
@@ -426,7 +436,7 @@ def test_read_only_cgroups_mean_shims_and_one_line(masters):
 
 
 @needs_root
-def test_forced_cgroup_rung_that_cannot_be_had_is_an_error(masters):
+def test_forced_cgroup_rung_that_is_unavailable_is_an_error(masters):
     master = masters.begin(
         "kill-domain = cgroup\n" + FINE,
         prefix=in_mounts(READ_ONLY),
@@ -458,7 +468,7 @@ def test_full_disk_of_the_log_does_not_matter(masters):
 
 
 @needs_root
-def test_namespaces_that_are_not_available_are_told(masters):
+def test_namespaces_that_are_not_available_are_reported(masters):
     """ns_pid where the limit of pid namespaces is 0, as in some containers."""
     path = masters.write(FINE + "attach-daemon2 = cmd=sleep 1000,name=bad,ns_pid,max_throttle=1\n")
     master = masters.launch(
@@ -473,7 +483,7 @@ def test_namespaces_that_are_not_available_are_told(masters):
             "sh",
         ),
     )
-    master.wait_line(r"bad: clone3?.*: No space left on device.*next try")
+    master.wait_line(r"bad: clone3?.*: No space left on device.*retrying")
     master.wait_ready()
     assert is_alive(master.pid_of("fine"))
     assert master.stop() == 0

@@ -90,7 +90,7 @@ def test_getty_gets_a_login_on_its_terminal(masters, terminal, tmp_path):
 
 
 @needs_root
-def test_what_is_no_terminal_is_named(masters):
+def test_non_terminal_is_reported(masters):
     master = masters.begin("[daemon:console]\ncommand = sh\ntty = /dev/null\n")
     master.wait_line("console: tty /dev/null: Inappropriate ioctl for device")
     master.stop()
@@ -98,5 +98,5 @@ def test_what_is_no_terminal_is_named(masters):
 
 def test_terminal_and_log_contradict_each_other(masters):
     master = masters.begin("[daemon:console]\ncommand = sh\ntty = ttyS0\nlog = /tmp/x\n")
-    master.wait_line("log=/tmp/x: contradicts tty")
+    master.wait_line("log=/tmp/x: conflicts with tty")
     assert master.wait() == 78

@@ -1,4 +1,4 @@
-"""Lines of an envfile, read as sh reads them."""
+"""Environment files are parsed as sh parses them."""
 
 import random
 import subprocess
@@ -27,7 +27,7 @@ AS_SH = [
 
 
 @pytest.mark.parametrize("written", AS_SH)
-def test_value_is_what_sh_makes_of_it(written, tmp_path):
+def test_value_matches_sh(written, tmp_path):
     file = tmp_path / "x.env"
     file.write_text(f"# a comment\n\nexport X={written}\nNEXT=1\n")
     shown = subprocess.run(
@@ -37,7 +37,7 @@ def test_value_is_what_sh_makes_of_it(written, tmp_path):
     assert [tuple(each) for each in changes] == [("X", shown[:-1]), ("NEXT", "1")]
 
 
-def test_random_values_in_quotes_are_what_sh_makes_of_them(tmp_path):
+def test_random_quoted_values_match_sh(tmp_path):
     choose = random.Random(7).choice
     parts = [*"a #=;\n\t", "é", r"\\", r"\"", r"\d", r"\$", r"\`", "\\\n"]
     values = []

@@ -1,4 +1,4 @@
-"""The guard: what it kills when the master dies, what at a deadline, and what it lets live."""
+"""The guard kills daemons when the master dies or a deadline expires."""
 
 from __future__ import annotations
 
@@ -125,7 +125,7 @@ def test_guard_when_master_is_killed_kills_and_removes_all(helper, instance, sti
         assert not instance.exists()
 
 
-def test_guard_when_master_is_killed_spares_what_is_not_dumb(helper, instance):
+def test_guard_kills_only_dumb_daemons_when_master_is_killed(helper, instance):
     kept, empty = instance / "smart/db.1/made", instance / "smart/web.2/made"
     kept.mkdir()
     empty.mkdir(parents=True)
@@ -213,7 +213,7 @@ def test_guard_when_added_again_replaces(guard, domain, harmless):
     assert domain.is_alive()
 
 
-def test_guard_when_full_says_so(guard, harmless):
+def test_guard_when_full_reports_an_error(guard, harmless):
     resource.prlimit(guard.pid, resource.RLIMIT_NOFILE, (2048, 2048))
     for number in range(MAX_DOMAINS):
         guard.add(number, harmless)
@@ -224,7 +224,7 @@ def test_guard_when_full_says_so(guard, harmless):
     synchronize(guard, harmless)
 
 
-def test_guard_when_it_cannot_open_more_says_so(guard, harmless):
+def test_guard_when_it_cannot_open_more_reports_an_error(guard, harmless):
     """A descriptor that cannot be received is left out, and the message comes without it."""
     resource.prlimit(guard.pid, resource.RLIMIT_NOFILE, (12, 12))
     for number in range(20):
@@ -247,7 +247,7 @@ def test_guard_when_asked_confirms(guard, domain, harmless):
     assert domain.is_alive()
 
 
-def test_guard_counts_what_the_machine_sleeps_through(guard):
+def test_guard_counts_suspended_time(guard):
     directory = Path(f"/proc/{guard.pid}/fdinfo")
     texts = [file.read_text() for file in directory.iterdir()]
     assert [text for text in texts if f"clockid: {time.CLOCK_BOOTTIME}\n" in text]
@@ -267,7 +267,7 @@ def test_guard_when_renewed_in_time_does_not_kill_though_it_was_late_to_read(gua
     assert domain.is_alive()
 
 
-def test_guard_when_told_nonsense_ignores_it(guard, harmless):
+def test_guard_ignores_invalid_messages(guard, harmless):
     lib, ffi = native.lib, native.ffi
     message = ffi.new("struct lowsuper_guard_msg *")
     for op in (0, -1, 99, lib.LOWSUPER_GUARD_READY):
@@ -279,7 +279,7 @@ def test_guard_when_told_nonsense_ignores_it(guard, harmless):
     assert len(os.listdir(f"/proc/{guard.pid}/fd")) == 7
 
 
-def test_guard_when_told_to_quit_kills_nothing(guard, domain):
+def test_guard_kills_nothing_on_quit(guard, domain):
     guard.add(7, domain.kill_fd)
     guard.quit()
     wait_for(guard.pidfd)
@@ -291,7 +291,7 @@ def test_guard_when_told_to_quit_kills_nothing(guard, domain):
 
 @pytest.mark.parametrize("survives", [False, True])
 @pytest.mark.parametrize("deadline", [0, 0.3])
-def test_guard_when_master_dies_heeds_survival_and_deadline(
+def test_guard_when_master_dies_honors_survival_and_deadline(
     helper, instance, plain_spawner, still, survives, deadline
 ):
     """The master is a process that we fork, since the guard watches the one that started it."""
@@ -310,7 +310,8 @@ def test_guard_when_master_dies_heeds_survival_and_deadline(
 
 
 @pytest.mark.parametrize("noted", [False, True])
-def test_guard_without_master_heeds_what_the_next_one_writes(
+@pytest.mark.timing
+def test_orphaned_guard_honors_deadlines_of_the_next_master(
     helper, instance, plain_spawner, still, noted
 ):
     with Domain(plain_spawner, instance / "smart/db.1", still) as domain:

@@ -51,7 +51,7 @@ def test_role_tells_pid_pidfd_and_exit_code(spawner, role):
         assert poll_fd(run.main_pidfd)
 
 
-def test_role_when_daemon_is_killed_tells_the_signal_and_ends_with_128_and_more(spawner, role):
+def test_role_reports_the_fatal_signal_and_exits_with_128_plus_its_number(spawner, role):
     with RoleRun(spawner, role, "exec sleep 1000") as run:
         pid = run.start()
         assert parent_of(pid) == run.child.pid
@@ -149,7 +149,7 @@ def test_role_keeps_no_descriptors_of_the_daemon(spawner, role):
         assert os.getsid(run.child.pid) == run.child.pid
 
 
-def test_nsinit_forwards_what_comes_from_outside(spawner):
+def test_nsinit_forwards_external_signals(spawner):
     with RoleRun(spawner, NSINIT, "printf x >&3; exec sleep 1000") as run:
         run.start()
         run.expect(b"x")
@@ -158,7 +158,7 @@ def test_nsinit_forwards_what_comes_from_outside(spawner):
         assert run.wait() == (128 + SIGTERM) << 8
 
 
-def test_nsinit_ignores_what_comes_from_inside(spawner):
+def test_nsinit_ignores_internal_signals(spawner):
     script = "kill -TERM 1; kill -KILL 1; kill -INT 1; echo $$ >&3; exit 4"
     with RoleRun(spawner, NSINIT, script) as run:
         run.start()
@@ -187,7 +187,7 @@ def test_shim_when_killed_takes_the_daemon_with_it(spawner):
         assert run.wait() == SIGKILL
 
 
-def test_shim_kills_what_forks_as_fast_as_it_can(spawner):
+def test_shim_kills_a_rapidly_forking_daemon(spawner):
     script = (
         "n=0\n"
         "while [ $n -lt 300 ]; do\n"
@@ -253,7 +253,7 @@ def test_role_when_told_to_survive_outlives_the_master(helper, role):
         wait_for(child)
 
 
-def test_shim_heeds_what_a_master_said_just_before_its_death(helper):
+def test_shim_honors_the_last_message_of_a_dead_master(helper):
     with SpawnMaster(helper=helper, role=SHIM, echo=True, survive_unread=True) as master:
         child = master.open_pidfd(master.child)
         master.kill()
@@ -346,7 +346,7 @@ def test_orphaned_shim_takes_a_signal_for_all_below_it(spawner, number):
         assert run.wait() == (128 + ended_by) << 8
 
 
-def test_orphaned_shim_kills_what_is_deaf_and_whose_parent_is_gone(spawner):
+def test_orphaned_shim_kills_orphans_that_ignore_signals(spawner):
     script = f"trap '' TERM; {DEEP} exit 5"
     with RoleRun(spawner, SHIM, script) as run:
         run.start()
@@ -397,7 +397,7 @@ def test_orphaned_shim_when_killed_takes_the_daemon_with_it(spawner):
         assert run.wait() == SIGKILL
 
 
-def test_survive_to_a_role_that_is_gone_says_so(spawner, role):
+def test_survive_to_a_role_that_is_gone_reports_an_error(spawner, role):
     with RoleRun(spawner, role, "exit 0") as run:
         run.start()
         assert run.wait() == 0

@@ -1,4 +1,4 @@
-"""Sockets that a daemon finds open, and its own environment."""
+"""Sockets and environment variables passed to a daemon."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_daemon_finds_its_sockets(masters, keys):
     assert not path.exists()
 
 
-def test_who_comes_while_it_is_started_again_waits(masters):
+def test_connections_wait_during_a_restart(masters):
     """The socket is the master's: nobody is refused, and it is the same one for the next."""
     path = masters.directory / "web.sock"
     master = masters.start(line("web", f"listen = {path}"))
@@ -104,7 +104,7 @@ def test_reload_opens_and_closes(masters):
     assert not one.exists()
 
 
-def test_address_of_somebody_else_is_said_and_tried_again(masters):
+def test_address_in_use_is_reported_and_retried(masters):
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))
         other.listen()
@@ -116,7 +116,7 @@ def test_address_of_somebody_else_is_said_and_tried_again(masters):
     assert ask(("127.0.0.1", port)) == str(found_by(masters)["pid"])
 
 
-def test_option_socket_is_for_those_who_ask(masters):
+def test_socket_option_is_passed_only_on_request(masters):
     port = free_port()
     masters.start(f"[uwsgi]\nsocket = 127.0.0.1:{port}\n" + line("web", "listen = socket"))
     assert ask(("127.0.0.1", port)) == str(found_by(masters)["pid"])
@@ -162,7 +162,7 @@ def environ_of(master, name: str = "web") -> dict[str, str]:
     return dict(each.decode().split("=", 1) for each in data.split(b"\0") if each)
 
 
-def test_environment_of_its_own(masters):
+def test_per_daemon_environment(masters):
     file = masters.directory / "web.env"
     file.write_text('# secrets\nA=file\nexport B = "two \\"words\\""\n\nC=\'x\'\n')
     text = (
@@ -184,7 +184,7 @@ def test_environment_of_its_own(masters):
     assert environ_of(master, "bare").keys() == {"PATH", "X"}
 
 
-def test_envfile_is_read_at_each_start_and_its_words_are_not_told(masters):
+def test_envfile_is_read_at_each_start_and_never_logged(masters):
     file = masters.directory / "web.env"
     file.write_text("A=one\n")
     text = "[daemon:web]\ncommand = sleep 1000\nenvfile = {T}/web.env\nbackoff = 20ms..20ms\n"
@@ -263,7 +263,7 @@ def check(masters, text: str) -> str:
         (["envfile = -"], "must not be empty"),
     ],
 )
-def test_what_makes_no_sense_is_said(masters, rows, words):
+def test_invalid_settings_are_reported(masters, rows, words):
     assert words in check(masters, line("web", *rows))
 
 

@@ -1,4 +1,4 @@
-"""A stop asks each process of a daemon once, however its program was started."""
+"""A stop signals each process of a daemon exactly once."""
 
 import os
 import re
@@ -66,7 +66,7 @@ def test_script_without_exec_ends_like_its_program(masters, rung, tmp_path):
 
 
 @each_rung
-def test_reload_asks_once_by_a_signal_of_its_own(masters, rung):
+def test_reload_signal_is_sent_once(masters, rung):
     master = start(masters, rung, f"cd / && {GENTLE} one; true", "reload_signal = QUIT")
     master.wait_started("web")
     send(master.pid, signal.SIGHUP)
@@ -77,16 +77,16 @@ def test_reload_asks_once_by_a_signal_of_its_own(masters, rung):
 
 
 @each_rung
-def test_what_a_crash_leaves_is_asked_once(masters, rung):
+def test_leftovers_of_a_crash_are_signaled_once(masters, rung):
     master = start(masters, rung, f"{GENTLE} one & exec sleep 1000", "restart = never")
     send(master.wait_started("web"), signal.SIGKILL)
-    master.wait_line("web: .* nothing left")
+    master.wait_line("web: .* stop completed")
     expect_finished(master, "one")
     assert master.stop() == 0
 
 
 @each_rung
-def test_what_begins_after_the_signal_is_asked_too(masters, rung, tmp_path):
+def test_process_started_after_the_stop_signal_is_signaled(masters, rung, tmp_path):
     """The daemon's own process starts it on its way out, in the group that was asked."""
     fifo, script = tmp_path / "fifo", tmp_path / "start.sh"
     os.mkfifo(fifo)

@@ -1,4 +1,4 @@
-"""System calls that daemons may make: in jails, as whom they run, and by files."""
+"""System call filters: in jails, for different users, and loaded from files."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_no_new_privs_denies_file_capabilities_under_a_filter(
     assert f"CapPrm:\t{cap_kill * is_granted:016x}" in output.read_text()
 
 
-def test_file_says_what_is_refused(answers, tmp_path):
+def test_file_lists_the_denied_calls(answers, tmp_path):
     (tmp_path / "calls").write_text("@default  # but for this\n-setns\nkexec_load\n")
     found, _ = answers("seccomp = calls")
     plain, _ = answers("")

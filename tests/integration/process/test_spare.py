@@ -1,4 +1,4 @@
-"""The next process of a daemon waits while it runs: quicker, and seen by nobody."""
+"""The spare process, which is prepared in advance to speed up a restart."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def test_next_process_is_the_daemon_as_it_would_be_now(masters):
     assert master.stop() == 0
 
 
-def test_nobody_else_sees_it(masters):
+def test_spare_is_invisible(masters):
     gate = masters.directory / "gate"
     os.mkfifo(gate)
     master = masters.start(

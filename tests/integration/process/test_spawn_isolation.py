@@ -1,4 +1,4 @@
-"""Namespaces, root and mounts of a daemon; and that the host sees nothing of them."""
+"""A daemon's namespaces, root and mounts, and their isolation from the host."""
 
 from __future__ import annotations
 
@@ -334,7 +334,7 @@ def test_step_that_fails_leaves_the_host_as_it_was(places, busybox):
     assert in_child(act) == (steps, True)
 
 
-def test_namespace_that_cannot_be_had_is_named(spawner):
+def test_namespace_that_is_unavailable_is_named(spawner):
     for flag in NAMESPACES.values():
         outcome = in_child(
             lambda flag=flag: outcome_of(spawner, make_plan("/bin/true", namespaces=flag)),

@@ -1,4 +1,4 @@
-"""What a daemon gets: its descriptors and no others, signals, identity, limits, environment."""
+"""A daemon's initial descriptors, signals, identity, limits and environment."""
 
 from __future__ import annotations
 
@@ -203,7 +203,7 @@ def test_environment_directory_umask_and_limits_are_the_plans(spawner, tmp_path)
     os.close(reader)
 
 
-def test_unlimited_is_what_a_user_may_have(plain_spawner):
+def test_unlimited_is_clamped_for_unprivileged_users(plain_spawner):
     def act():
         plan = make_plan("/bin/true", limits=(SpawnLimit(resource.RLIMIT_NOFILE, -1, -1),))
         with SpawnedChild(plain_spawner, plan) as run:
@@ -233,7 +233,7 @@ NET_BIND_SERVICE, KILL = 1 << 10, 1 << 5
 @pytest.mark.parametrize("uid", [None, 0, NOBODY])
 @pytest.mark.parametrize("caps", [0, KILL, NET_BIND_SERVICE | KILL])
 @pytest.mark.parametrize("no_new_privs", [False, True])
-def test_caps_are_what_is_kept_whoever_it_becomes(spawner, still, uid, caps, no_new_privs):
+def test_caps_are_kept_for_any_user(spawner, still, uid, caps, no_new_privs):
     settings = (("no_new_privs", 1),) if no_new_privs else ()
     plan = make_plan(still, uid=uid, caps=caps, settings=settings)
     with SpawnedChild(spawner, plan) as run:
@@ -393,7 +393,7 @@ def test_fds_when_source_is_high_reaches_the_helper(spawner, still):
         os.close(fd)
 
 
-def test_probe_says_whether_a_child_can_be_born_in_a_cgroup(cgroup, still):
+def test_probe_detects_clone_into_cgroup(cgroup, still):
     leaf = cgroup / "probe"
     leaf.mkdir()
     directory = os.open(leaf, os.O_RDONLY | os.O_DIRECTORY)
@@ -430,7 +430,7 @@ def test_error_pipe_has_hung_up_only_once_all_is_known(plain_spawner, tmp_path):
         os.close(writer)
 
 
-def test_reap_when_alive_is_none_and_when_reaped_raises(plain_spawner):
+def test_reap_returns_none_while_alive_and_raises_once_reaped(plain_spawner):
     with SpawnedChild(plain_spawner, make_plan("/bin/sh", "-c", "kill -SEGV $$")) as run:
         status = run.wait()
         assert os.WTERMSIG(status) == signal.SIGSEGV

@@ -1,4 +1,4 @@
-"""Every step of the helper fails for a natural reason, and says which, why and at what."""
+"""Each helper step reports a real failure with its name, errno and index."""
 
 from __future__ import annotations
 
@@ -385,7 +385,7 @@ def test_spawn_when_step_fails_child_ends_with_127(spawner):
         assert run.outcome() == StepFailed("execve", ENOENT, 0)
 
 
-def test_spawn_when_killed_before_exec_says_died_before(spawner, tmp_path):
+def test_spawn_when_killed_before_exec_reports_died_before(spawner, tmp_path):
     fifo = tmp_path / "fifo"
     os.mkfifo(fifo)
     # The helper hangs in open(2) and the master does not: it comes back to kill it.
@@ -417,7 +417,7 @@ def test_pack_when_string_has_nul_byte_raises():
         spawn.pack(make_plan("/bin/echo", "a\0b"))
 
 
-def test_spawner_when_helper_is_missing_says_so(tmp_path):
+def test_spawner_when_helper_is_missing_reports_an_error(tmp_path):
     with pytest.raises(KernelError, match="installation is incomplete"):
         spawn.Spawner(helper=str(tmp_path / "missing"))
 
