@@ -177,7 +177,7 @@ def test_tool_runs_only_while_in_use(open_masters):
     url = f"http://127.0.0.1:{port}/"
     first = int(get(url))
     assert master.wait_started("tool") == first
-    master.wait_line("tool: nobody was connected")
+    master.wait_line("tool: no connections for")
     master.wait_line(f"tool: pid {first} ")
     assert int(get(url)) == master.wait_started("tool")
     with Client(socket_of(open_masters)) as client:
@@ -192,18 +192,19 @@ import pathlib
 
 import celery
 
+HERE = pathlib.Path(__file__).parent
 app = celery.Celery("tasks", broker="filesystem://")
 app.conf.broker_transport_options = {
-    "data_folder_in": str(SUPPORT / "queue"),
-    "data_folder_out": str(SUPPORT / "queue"),
-    "control_folder": str(SUPPORT / "control"),
+    "data_folder_in": str(HERE / "queue"),
+    "data_folder_out": str(HERE / "queue"),
+    "control_folder": str(HERE / "control"),
     "polling_interval": 0.1,
 }
 app.conf.beat_schedule = {"tick": {"task": "tasks.tick", "schedule": 0.5}}
 
 @app.task
 def tick():
-    (SUPPORT / "ticked").touch()
+    (HERE / "ticked").touch()
 """
 
 

@@ -21,11 +21,12 @@ import time
 
 import celery
 
+HERE = pathlib.Path(__file__).parent
 app = celery.Celery("tasks", broker="filesystem://")
 app.conf.broker_transport_options = {
-    "data_folder_in": str(SUPPORT / "queue"),
-    "data_folder_out": str(SUPPORT / "made"),
-    "control_folder": str(SUPPORT / "control"),
+    "data_folder_in": str(HERE / "queue"),
+    "data_folder_out": str(HERE / "made"),
+    "control_folder": str(HERE / "control"),
     "polling_interval": 0.1,
 }
 
@@ -45,8 +46,8 @@ import tasks
 
 for line in sys.stdin:
     tasks.write.delay(line.strip())
-    for made in (tasks.SUPPORT / "made").iterdir():
-        made.rename(tasks.SUPPORT / "queue" / made.name)
+    for made in (tasks.HERE / "made").iterdir():
+        made.rename(tasks.HERE / "queue" / made.name)
 """
 
 

@@ -78,7 +78,7 @@ def test_missing_path_is_a_warning_if_a_hook_may_create_it(check, tmp_path):
         f"namespace = {tmp_path}/none", "exec-pre-jail = true", "attach-daemon = sleep 9"
     )
     assert problem.startswith("warning: ")
-    assert problem.endswith("/none does not exist; ignore this warning if a hook creates it")
+    assert problem.endswith("/none does not exist; ignore this if a hook creates it")
 
 
 def test_programs_users_and_directories_are_those_of_the_jail(check, root):
