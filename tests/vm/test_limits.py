@@ -94,7 +94,7 @@ def test_unavailable_limit_is_reported_with_a_remedy(results):
     assert re.match(
         limit + r"Device or resource busy \(write \+memory to /sys/fs/cgroup/crowd/cgroup\."
         rf"subtree_control: /sys/fs/cgroup/crowd also contains {found['intruder']} \(\w+\); "
-        r"start lowsuper in a dedicated cgroup.*\); next try in ",
+        r"start lowsuper in a dedicated cgroup.*\); retrying in ",
         found["crowd"],
     ), found["crowd"]
     assert found["crowd_own"] == "/sys/fs/cgroup/crowd"
