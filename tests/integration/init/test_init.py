@@ -127,7 +127,7 @@ def test_held_machine_waits_for_a_shutdown(start):
     master.exit(1)
     for _ in range(4):
         init.next_master().exit(1)
-    init.console.expect("held")
+    init.console.expect("waiting for a shutdown")
     assert not init.has_master(2)
     init.signal(signal.SIGPWR)
     assert init.wait() == SIGINT

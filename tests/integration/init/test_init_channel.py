@@ -17,11 +17,11 @@ from lowsuper.pidfile.smart_run import SHORT_REAP_TIMEOUT, SmartDaemonRun
 
 
 class World:
-    observer = informant = None
+    observer = None
 
     def __init__(self):
         self.loop = EventLoop()
-        self.runs = SimpleNamespace(informant=None)
+        self.runs = SimpleNamespace(smart=SimpleNamespace(exit_source=None))
 
     def log_line(self, line):
         raise AssertionError(line)

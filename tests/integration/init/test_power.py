@@ -105,7 +105,8 @@ def test_restarted_master_adopts_smart_daemon_and_gets_its_exit_status(appliance
     assert found[1] == pid
     appliance.expect("ready: 2 daemons up")
     appliance.run("run", "--", "kill", "-TERM", pid.decode())
-    appliance.expect(r"smart: pid \d+ exited with 7")
+    # On a busy machine, the status may be logged after the restart.
+    appliance.expect(rf"smart: .*pid {pid.decode()} exited with 7")
     appliance.run("poweroff")
     assert appliance.wait() == signal.SIGINT
 
