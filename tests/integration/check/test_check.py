@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 
@@ -12,14 +13,13 @@ from tests.support.masters import ROOT, needs_root
 
 EXAMPLES = sorted((ROOT / "lowsuper" / "examples").iterdir())
 LACKS = (
-    "there is no program ",
-    "there is no file ",
-    "there is no directory ",
-    "is not a directory",
-    "@(/etc/lowsuper/legion.secret): No such file",
+    "program .* not found",
+    "(file|directory) .* does not exist",
+    "not a directory",
+    r"@\(/etc/lowsuper/legion\.secret\): No such file",
 )
-LACKS_USER = ("there is no user of that name", "there is no group of that name")
-SHELL = "a shell runs this and stays"
+LACKS_USER = ("unknown user", "unknown group")
+SHELL = "compound command"
 
 
 @pytest.fixture
@@ -35,26 +35,26 @@ def check(tmp_path, monkeypatch, capfd):
     return _check
 
 
-def test_clean_file_ends_with_0(check):
+def test_clean_file_exits_with_0(check):
     assert check("[uwsgi]\nattach-daemon = sleep 1\n") == (
         0,
         "a: 1 daemon, no errors, no warnings\n",
     )
 
 
-def test_warnings_alone_end_with_0(check):
+def test_warnings_alone_exit_with_0(check):
     status, text = check("[uwsgi]\nprocesses = 4\nattach-daemon = sleep 1\n")
     assert status == 0
-    assert "do nothing here: processes" in text
+    assert "server options: processes" in text
 
 
 def test_configuration_without_daemons_is_an_error(check):
     status, text = check("[uwsgi]\nprocesses = 4\n")
     assert status == 78
-    assert "a.ini: error: there is no daemon in it; add attach-daemon" in text.splitlines()[-2]
+    assert "a.ini: error: no daemons defined; add attach-daemon" in text.splitlines()[-2]
 
 
-def test_all_errors_come_in_the_order_of_the_lines_and_end_with_78(check):
+def test_all_errors_come_in_the_order_of_the_lines_and_exit_with_78(check):
     status, text = check(
         "[uwsgi]\nlogto = /nope/x\numask = 9\nattach-daemon = /nope/y\nattach-daemon2 = cmd=x,b=1\n"
     )
@@ -68,7 +68,10 @@ def test_all_errors_come_in_the_order_of_the_lines_and_end_with_78(check):
 def test_json_is_one_object(check):
     status, text = check("[uwsgi]\numask = 9\n", "--json")
     assert status == 78
-    assert json.loads(text)["problems"][0]["reason"] == "is not an octal mode such as 022"
+    assert (
+        json.loads(text)["problems"][0]["reason"]
+        == "invalid mode; expected an octal number such as 022"
+    )
 
 
 def test_commands_run_only_with_exec(check, tmp_path):
@@ -85,7 +88,7 @@ def test_strict(check):
     assert check("[uwsgi]\nfoo = 1\nattach-daemon = sleep 1\n", "--strict")[0] == 78
 
 
-def test_missing_file_ends_with_78(capfd):
+def test_missing_file_exits_with_78(capfd):
     assert main(["/nope.ini"]) == 78
     assert "command line: error: /nope.ini: No such file or directory" in capfd.readouterr().out
 
@@ -105,7 +108,7 @@ def test_example_has_no_problem_but_what_this_machine_lacks(path, capfd):
     assert [
         problem
         for problem in report["problems"]
-        if not problem["reason"].startswith((*LACKS, *LACKS_USER, SHELL))
+        if not re.match("|".join((*LACKS, *LACKS_USER, SHELL)), problem["reason"])
     ] == []
 
 
@@ -131,11 +134,11 @@ def test_pidfiles_of_smart_daemons(check, tmp_path):
     for line, said in zip(
         shown,
         (
-            f"warning: sleep-4: pidfile=open/b.pid: everybody can write to {tmp_path}/open, and so",
-            "warning: sleep-5: command=cd / && sleep 1: a shell runs this and stays: it is the dae",
-            f"sleep: pidfile={tmp_path}: is a directory; name a file in it",
-            "pidfile=/usr/bin/env: is a program, not a pidfile; the pidfile comes first",
-            f"pidfile=nope/a.pid: there is no directory {tmp_path}/nope",
+            f"warning: sleep-4: pidfile=open/b.pid: any user can write to {tmp_path}/open and",
+            "warning: sleep-5: command=cd / && sleep 1: compound command",
+            f"sleep: pidfile={tmp_path}: path is a directory; specify a file",
+            "pidfile=/usr/bin/env: path is a program, not a pidfile",
+            f"pidfile=nope/a.pid: directory {tmp_path}/nope does not exist",
             "a: 6 daemons, 3 errors, 2 warnings",
         ),
         strict=True,
@@ -144,16 +147,16 @@ def test_pidfiles_of_smart_daemons(check, tmp_path):
     assert not os.path.exists(tmp_path / "state")
 
 
-def test_terminal_that_is_not_there_is_a_warning(check):
+def test_missing_terminal_is_a_warning(check):
     status, text = check("[daemon:console]\ncommand = sleep 1\ntty = ttyNONE9\n")
     assert status == 0
-    assert "a.ini:1: warning: console: tty=/dev/ttyNONE9: there is no file /dev/ttyNONE9" in text
+    assert "a.ini:1: warning: console: tty=/dev/ttyNONE9: file /dev/ttyNONE9 does not" in text
 
 
 def test_machine_is_checked_with_the_rest(check):
     status, text = check("[machine]\nwatchdog = soon\n[daemon:web]\ncommand = sleep 1\n")
     assert status == 78
-    assert "a.ini:2: error: watchdog=soon: is not a length of time" in text
+    assert "a.ini:2: error: watchdog=soon: invalid duration" in text
 
 
 @needs_root
@@ -201,11 +204,11 @@ def test_file_of_another_machine_gets_warnings(check):
     status, shown = check(text)
     assert status == 0
     assert shown.endswith("a: 1 daemon, no errors, 2 warnings\n")
-    assert shown.count("; unless the machine of [machine] has it\n") == 2
+    assert shown.count("; this may not apply on the system that boots this file\n") == 2
     status, shown = check(text.partition("[lowsuper]\n")[2].join(("[lowsuper]\n", "")))
     assert status == 78
 
 
 def test_blank_of_copied_text_is_named(check):
     shown = check("[daemon:a]\ncommand = sleep\xa01\n")[1]
-    assert "; what looks like a blank is a no-break space, as in copied text\n" in shown
+    assert "; replace the no-break space (U+00A0) with an ordinary space\n" in shown

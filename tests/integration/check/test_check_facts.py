@@ -22,7 +22,7 @@ def refuse(user, group=None):
     return caught.value.problem
 
 
-def test_nothing_asked_is_nothing_to_change():
+def test_identity_is_unchanged_without_user_or_group():
     assert resolve_identity(None, None, ORIGIN) is None
 
 
@@ -44,7 +44,7 @@ def test_number_brings_home_and_group_but_no_further_groups(group):
     assert identity == UserIdentity(entry.pw_uid, gid, (), "nobody", entry.pw_dir)
 
 
-def test_wrong_user_is_told_beside_a_wrong_group():
+def test_wrong_user_is_reported_beside_a_wrong_group():
     with pytest.raises(SpawnPlanError) as caught:
         resolve_identity("nosuchuser", "nosuchgroup", ORIGIN, "web")
     assert [(each.origin.key, each.origin.value) for each in caught.value.problems] == [
@@ -55,7 +55,7 @@ def test_wrong_user_is_told_beside_a_wrong_group():
 
 @needs_root
 def test_number_without_an_entry_needs_a_group():
-    assert "give gid too" in refuse("4000000001").advice
+    assert "set gid as well" in refuse("4000000001").advice
     identity = resolve_identity("4000000001", "4000000002", ORIGIN)
     assert (identity.uid, identity.gid, identity.groups) == (4000000001, 4000000002, ())
 
@@ -78,13 +78,13 @@ def test_unknown_name_is_refused_with_its_place(user, group, key, advice):
     problem = refuse(user, group)
     assert problem.origin == ConfigOrigin("a.ini", 3, key, user or group)
     assert problem.daemon == "web"
-    assert "of that name" in problem.reason
+    assert "unknown" in problem.reason
     assert advice in problem.advice
 
 
 @pytest.mark.parametrize("number", ["4294967295", "99999999999"])
 def test_number_that_no_kernel_takes_is_refused(number):
-    assert "larger than" in refuse(number, number).reason
+    assert "must be at most 4294967294" in refuse(number, number).reason
 
 
 def test_other_user_is_refused_without_root(not_root):
@@ -110,13 +110,13 @@ def make(tmp_path):
     [
         (b"#!/bin/sh\n", 0o755, ""),
         (b"\x7fELF", 0o755, ""),
-        (b"#!/bin/sh\n", 0o644, "is not executable"),
-        (b"echo hi\n", 0o755, "neither a program nor a script"),
-        (b"", 0o755, "neither a program nor a script"),
-        (b"#!/nope/python\n", 0o755, "its interpreter /nope/python cannot be executed"),
-        (b"#! \n", 0o755, "names no interpreter"),
+        (b"#!/bin/sh\n", 0o644, "not executable"),
+        (b"echo hi\n", 0o755, "neither an ELF executable nor a script with a #! line"),
+        (b"", 0o755, "neither an ELF executable nor a script with a #! line"),
+        (b"#!/nope/python\n", 0o755, "cannot execute interpreter /nope/python"),
+        (b"#! \n", 0o755, "missing interpreter after #!"),
         (b"#!/bin/sh\r\n", 0o755, "carriage return"),
-        (b"#!/usr/bin/env nope-lang\n", 0o755, "env will not find nope-lang"),
+        (b"#!/usr/bin/env nope-lang\n", 0o755, "interpreter nope-lang not found in PATH"),
         (b"#!/usr/bin/env sh\n", 0o755, ""),
         (b"#!/usr/bin/env -S sh -e\n", 0o755, ""),
     ],
@@ -139,12 +139,12 @@ def test_program_is_judged_for_the_daemons_user(make, tmp_path):
     for directory in (tmp_path, *tmp_path.parents):
         if directory.stat().st_uid == 0 and str(directory).startswith("/tmp/"):
             directory.chmod(0o755)
-    assert facts.check_program(path, nobody, by_shell=False) == "user nobody may not execute it"
+    assert facts.check_program(path, nobody, by_shell=False) == "not executable by user nobody"
     os.chmod(path, 0o755)
     assert facts.check_program(path, nobody, by_shell=False) == ""
     tmp_path.chmod(0o700)
     assert facts.check_program(path, nobody, by_shell=False) == (
-        f"user nobody may not enter {tmp_path}"
+        f"user nobody cannot access directory {tmp_path}"
     )
 
 
@@ -161,22 +161,22 @@ def test_program_is_judged_for_the_daemons_user(make, tmp_path):
         (b"\x7fELF", 0o644, False),
     ],
 )
-def test_program_is_told_from_a_pidfile(make, text, mode, is_program):
+def test_program_is_distinguished_from_a_pidfile(make, text, mode, is_program):
     assert HostFacts({}).is_program(make("x", text, mode)) is is_program
 
 
-def test_what_would_not_be_believed_as_a_pidfile(make, tmp_path):
+def test_untrusted_pidfile_is_reported(make, tmp_path):
     facts = HostFacts({})
     assert facts.check_pidfile(f"{tmp_path}/nope") == ""
     path = make("x.pid", b"1\n", 0o644)
     assert facts.check_pidfile(path) == ""
     os.symlink("x.pid", tmp_path / "link")
-    assert facts.check_pidfile(f"{tmp_path}/link") == "is a symbolic link"
+    assert facts.check_pidfile(f"{tmp_path}/link") == "the pidfile is a symbolic link"
     os.mkfifo(tmp_path / "fifo")
-    assert facts.check_pidfile(f"{tmp_path}/fifo") == "is not a regular file"
+    assert facts.check_pidfile(f"{tmp_path}/fifo") == "the pidfile is not a regular file"
     assert not facts.is_program(f"{tmp_path}/fifo")
     os.link(path, tmp_path / "other")
-    assert facts.check_pidfile(path) == "has another hard link"
+    assert facts.check_pidfile(path) == "the pidfile has multiple hard links"
 
 
 WWW = UserIdentity(4000000001, 4000000002, (4000000003,), "www")
@@ -196,17 +196,17 @@ WWW = UserIdentity(4000000001, 4000000002, (4000000003,), "www")
         ((0, 4000000003), 0o707, False),
     ],
 )
-def test_who_may_make_files_in_a_directory(open_directory, owner, mode, is_allowed):
+def test_directory_write_permission(open_directory, owner, mode, is_allowed):
     facts = HostFacts({})
     os.chmod(open_directory, mode)
     os.chown(open_directory, *owner)
     reason = facts.check_writable(open_directory, WWW)
-    assert reason == ("" if is_allowed else f"user www may not write to {open_directory}")
+    assert reason == ("" if is_allowed else f"user www cannot write to {open_directory}")
     assert facts.check_writable(open_directory, None) == ""
 
 
 @needs_root
-def test_who_may_write_to_a_file(open_directory):
+def test_file_write_permission(open_directory):
     facts = HostFacts({})
     path = f"{open_directory}/x.pid"
     assert facts.check_writable(path, WWW) == "No such file or directory"
@@ -214,7 +214,7 @@ def test_who_may_write_to_a_file(open_directory):
         os.chmod(path, 0o602)
     assert facts.check_writable(path, WWW) == ""
     os.chmod(open_directory, 0o700)
-    assert facts.check_writable(path, WWW) == f"user www may not enter {open_directory}"
+    assert facts.check_writable(path, WWW) == f"user www cannot access directory {open_directory}"
 
 
 @needs_root
@@ -224,7 +224,7 @@ def test_who_may_write_to_a_file(open_directory):
         ((0, 0), 0o755, ""),
         ((0, 0), 0o775, ""),
         ((0, 0), 0o1777, ""),
-        ((0, 0), 0o777, "everybody can write to"),
+        ((0, 0), 0o777, "any user can write to"),
         ((0, 7), 0o775, "gid 7 can write to"),
         ((0, 7), 0o1775, ""),
         ((0, 4000000002), 0o775, ""),
@@ -233,7 +233,7 @@ def test_who_may_write_to_a_file(open_directory):
         ((7, 0), 0o1777, "uid 7 can write to"),
     ],
 )
-def test_who_can_replace_a_file(open_directory, owner, mode, writers):
+def test_replaceable_file_is_reported(open_directory, owner, mode, writers):
     os.chmod(open_directory, mode)
     os.chown(open_directory, *owner)
     assert HostFacts({}).describe_untrusted_writers(open_directory, WWW) == writers
@@ -245,9 +245,9 @@ def test_who_can_replace_a_file(open_directory, owner, mode, writers):
     [
         (0, 0o700, "", ""),
         (0, 0o755, "x.record", ""),
-        (0, 0o775, "", "can be written to by others"),
-        (0, 0o1777, "", "can be written to by others"),
-        (7, 0o700, "", "belongs to uid 7"),
+        (0, 0o775, "", "directory is writable by other users"),
+        (0, 0o1777, "", "directory is writable by other users"),
+        (7, 0o700, "", "directory is owned by uid 7"),
     ],
 )
 def test_directory_for_records(open_directory, owner, mode, holds, reason):
@@ -262,7 +262,7 @@ def test_directory_for_records(open_directory, owner, mode, holds, reason):
     assert facts.check_state_directory(path, None) == reason
     assert facts.check_state_directory(f"{path}/", None) == reason
     # One of root's that is empty is handed to the user that the master becomes.
-    for_www = f"belongs to uid {owner}" if holds else reason
+    for_www = f"directory is owned by uid {owner}" if holds else reason
     assert facts.check_state_directory(path, WWW) == for_www
 
 
@@ -274,11 +274,11 @@ def test_directory_for_records_that_is_to_be_made(open_directory, not_root):
     assert facts.find_state_directory(None, None) == "/run/lowsuper/state"
     assert facts.find_state_directory(None, WWW) == "/run/lowsuper/state-4000000001"
     os.symlink("/run", f"{open_directory}/link")
-    assert facts.check_state_directory(f"{open_directory}/link", None) == "is not a directory"
+    assert facts.check_state_directory(f"{open_directory}/link", None) == "not a directory"
     os.mkdir(f"{open_directory}/shared")
     os.chmod(f"{open_directory}/shared", 0o777)
     reason = facts.check_state_directory(f"{open_directory}/shared/a", None)
-    assert reason == f"is not safe: others than uid 0 can write to {open_directory}/shared"
+    assert reason == f"unsafe path: {open_directory}/shared is writable by users other than uid 0"
     os.mkdir(f"{open_directory}/own")
     os.chown(f"{open_directory}/own", WWW.uid, WWW.gid)
     assert facts.check_state_directory(f"{open_directory}/own/a", WWW) == ""
@@ -286,10 +286,10 @@ def test_directory_for_records_that_is_to_be_made(open_directory, not_root):
     facts = HostFacts({})
     uid = os.geteuid()
     reason = facts.check_state_directory("/lowsuper-none/a", None)
-    assert reason == f"is not there, and user {uid} may not write to /"
+    assert reason == f"cannot create the directory: user {uid} cannot write to /"
 
 
-def test_nobody_can_write_where_nothing_is(tmp_path):
+def test_write_permission_of_a_missing_path(tmp_path):
     assert HostFacts({}).describe_untrusted_writers(f"{tmp_path}/nope", None) == ""
 
 

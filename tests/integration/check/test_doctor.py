@@ -1,4 +1,4 @@
-"""`lowsuper doctor` on this machine, and on worse ones: filters, capabilities and mounts taken."""
+"""`lowsuper doctor` on the real host, and with system calls, capabilities or mounts removed."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def usual():
     return doctor()
 
 
-def test_rows_are_told_apart_and_complete(usual):
+def test_rows_are_distinguished_and_complete(usual):
     code, rows = usual
     assert code == int(any(row["state"] != "ok" for row in rows.values()))
     for row in rows.values():
@@ -109,7 +109,7 @@ def test_every_row_that_can_be_needed_exists(usual):
 
 @needs_root
 @pytest.mark.usefixtures("own_mounts")
-def test_nothing_stays(usual):
+def test_doctor_cleans_up(usual):
     del usual
     base = own_cgroup()
     before = base and sorted(os.listdir(base))
@@ -142,7 +142,7 @@ def test_container_without_namespaces_has_no_jails():
 
 
 @needs_root
-def test_missing_mount_calls_are_told_apart():
+def test_missing_mount_calls_are_distinguished():
     rows = doctor(prefix=refusing(ENOSYS, MOUNT_SETATTR))[1]
     assert rows["mount_setattr"]["state"] == "degraded"
     assert rows["open_tree, move_mount"]["state"] == rows["private mounts"]["state"] == "ok"
@@ -162,7 +162,7 @@ def test_missing_basic_calls_are_survived():
 @needs_root
 def test_missing_capabilities_are_named():
     rows = doctor(prefix=("setpriv", "--bounding-set=-sys_ptrace,-setpcap"))[1]
-    assert "what smart daemons" in rows["capability sys_ptrace"]["effect"]
+    assert "smart daemons" in rows["capability sys_ptrace"]["effect"]
     assert "SETPCAP" in rows["capability setpcap"]["advice"]
 
 
@@ -182,26 +182,26 @@ def test_cgroups_that_are_read_only_are_of_no_use():
     rows = doctor(prefix=without(f"mount -o remount,ro,bind {place}"))[1]
     assert rows["kill domain"]["seen"].startswith("shim: ")
     assert "Read-only file system" in rows["cgroup v2"]["seen"]
-    assert "writable" in rows["cgroup v2"]["advice"]
+    assert "read-write" in rows["cgroup v2"]["advice"]
 
 
 @needs_root
-def test_runtime_directory_that_is_read_only_is_told():
+def test_runtime_directory_that_is_read_only_is_reported():
     script = "mount -t tmpfs none /run; mount -o remount,ro /run"
     rows = doctor(prefix=without(script))[1]
     assert rows["runtime directory"]["state"] == rows["state directory"]["state"] == "degraded"
 
 
 @needs_root
-def test_proc_that_hides_is_told(tmp_path):
+def test_hidepid_is_reported(tmp_path):
     script = "mount -t proc -o hidepid=2 proc /proc"
     assert "hidepid=" in doctor(prefix=without(script))[1]["/proc"]["seen"]
     # As nobody, who cannot read our Python; so what is needed is loaded before.
     code = (
         "import os,sys,importlib.util,subprocess,textwrap,pwd,grp,json,resource,prctl;"
-        "import lowsuper.check.doctor;from lowsuper.check import machine;"
+        "import lowsuper.check.doctor;from lowsuper.check import host;"
         "os.setgroups([]);os.setresuid(65534,65534,65534);"
-        "print(*machine._look_at_proc())"
+        "print(*host._check_proc())"
     )
     done = subprocess.run(
         [*without(script), sys.executable, "-c", code],
@@ -214,7 +214,7 @@ def test_proc_that_hides_is_told(tmp_path):
     assert done.stdout.startswith("/proc degraded hidepid=")
 
 
-def test_user_who_is_not_root_is_told_what_root_would_have(tmp_path):
+def test_features_requiring_root_are_reported(tmp_path):
     code = (
         "import os,sys,importlib.util,subprocess,textwrap,pwd,grp,json,resource,prctl,select,zlib,"
         "lowsuper.check.doctor,lowsuper.check.host,lowsuper.pidfile.records;"
@@ -234,8 +234,12 @@ def test_user_who_is_not_root_is_told_what_root_would_have(tmp_path):
     )
     assert done.returncode == 1, done.stderr
     rows = {row["name"]: row for row in json.loads(done.stdout)["rows"]}
-    assert "the kernel has it, for root" in rows["namespace mount"]["seen"]
-    assert rows["capabilities"]["advice"] == rows["namespace mount"]["advice"] == "run it as root"
+    assert "supported, but requires root" in rows["namespace mount"]["seen"]
+    assert (
+        rows["capabilities"]["advice"]
+        == rows["namespace mount"]["advice"]
+        == "run lowsuper as root"
+    )
     assert rows["runtime directory"]["state"] == "degraded"
     assert rows["pidfd_open"]["state"] == rows["helper program"]["state"] == "ok"
 
@@ -263,7 +267,7 @@ def test_jail_is_made_without_mount_setattr(masters, tmp_path):
         ((FSOPEN,), "/dev/null", "fsopen proc: "),
     ],
 )
-def test_jail_that_cannot_be_made_says_why_and_where_to_ask(
+def test_jail_that_cannot_be_made_reports_the_reason_and_where_to_ask(
     masters, tmp_path, errno, calls, keep, text
 ):
     root = make_root(tmp_path / "root")
@@ -271,19 +275,19 @@ def test_jail_that_cannot_be_made_says_why_and_where_to_ask(
         f"namespace = {root}\nnamespace-keep-mount = {keep}\nattach-daemon = sleep 1000\n",
         prefix=refusing(errno, *calls),
     )
-    master.wait_line(f"the jail: {text}.*; a jail needs .*; see lowsuper doctor")
+    master.wait_line(f"jail: {text}.*; a jail requires .*; run lowsuper doctor")
     assert master.wait() == 125
 
 
 @pytest.mark.parametrize("jailed", [False, True])
-def test_kernel_without_pidfds_is_told_and_is_no_bug(masters, tmp_path, jailed):
+def test_kernel_without_pidfds_is_reported_and_is_no_bug(masters, tmp_path, jailed):
     need(os.geteuid() == 0 or not jailed, "root")
     root = make_root(tmp_path / "root")
     master = masters.begin(
         ("", f"namespace = {root}\n")[jailed] + "attach-daemon = sleep 1000\n",
         prefix=refusing(ENOSYS, PIDFD_OPEN),
     )
-    master.wait_line("lowsuper: pidfd_open .*: Function not implemented; lowsuper needs Linux")
+    master.wait_line("lowsuper: pidfd_open .*: Function not implemented; lowsuper requires Linux")
     assert master.wait() == 125
 
 
@@ -313,7 +317,7 @@ def test_file_that_needs_what_is_missing_fails(tmp_path):
     assert doctor(file, prefix=refusing(EPERM, UNSHARE))[0] == 0
 
 
-def test_file_that_is_wrong_is_told_as_check_does(tmp_path):
+def test_invalid_file_is_reported_as_check_does(tmp_path):
     file = tmp_path / "test.ini"
     file.write_text("[uwsgi]\nattach-daemon2 = cmd=true,stop_timout=5s\n")
     done = subprocess.run(

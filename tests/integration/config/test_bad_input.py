@@ -1,6 +1,6 @@
-"""Bad input: one clear line with file, line, key, value, reason and the way out.
+"""Invalid input is reported in one line with file, line, key, value, reason and advice.
 
-At the start it ends the program with 78; at a reload the running daemons are left alone.
+At startup lowsuper exits with status 78. On reload the running daemons are unaffected.
 """
 
 import os
@@ -18,102 +18,102 @@ FINE = "attach-daemon2 = cmd=sleep 1000,name=fine\n"
 BAD = {
     "unknown key of a daemon": (
         "attach-daemon2 = cmd=sleep 9,name=bad,pidflie=/x\n",
-        r"test\.ini:3: error: bad: pidflie=/x: a daemon has no such key; did you mean pidfile\?",
+        r"test\.ini:3: error: bad: pidflie=/x: unknown daemon key; did you mean pidfile\?",
     ),
     "unknown legion": (
         "attach-daemon2 = cmd=sleep 9,name=bad,legion=x\n",
-        r"test\.ini:3: error: bad: .*: there is no legion x",
+        r"test\.ini:3: error: bad: .*: unknown legion x",
     ),
     "unknown user": (
         "attach-daemon2 = cmd=sleep 9,name=bad,uid=www-dat\n",
-        r"test\.ini:3: error: bad: uid=www-dat: there is no user of that name; did you mean",
+        r"test\.ini:3: error: bad: uid=www-dat: unknown user; did you mean",
     ),
     "unknown group": (
         "attach-daemon2 = cmd=sleep 9,name=bad,gid=no-such-group\n",
-        r"test\.ini:3: error: bad: gid=no-such-group: there is no group of that name",
+        r"test\.ini:3: error: bad: gid=no-such-group: unknown group",
     ),
     "unknown user of the master": (
         "uid = nobdy\n" + FINE.replace("fine", "bad"),
-        r"test\.ini:3: error: uid=nobdy: there is no user of that name; did you mean nobody\?",
+        r"test\.ini:3: error: uid=nobdy: unknown user; did you mean nobody\?",
     ),
     "no such signal": (
         "attach-daemon2 = cmd=sleep 9,name=bad,stopsignal=SIGKIL\n",
-        r"test\.ini:3: error: bad: stopsignal=SIGKIL: there is no such signal; did you mean KILL\?",
+        r"test\.ini:3: error: bad: stopsignal=SIGKIL: unknown signal; did you mean KILL\?",
     ),
     "signal out of range": (
         "attach-daemon2 = cmd=sleep 9,name=bad,stopsignal=65\n",
-        r"test\.ini:3: error: bad: stopsignal=65: is not a signal: they go from 1 to 64",
+        r"test\.ini:3: error: bad: stopsignal=65: invalid signal number; expected 1 to 64",
     ),
     "missing chdir of the master": (
         "chdir = /no/such/directory\n",
-        r"test\.ini:3: error: chdir=/no/such/directory: .*cannot be entered: .*; make it first",
+        r"test\.ini:3: error: chdir=/no/such/directory: .*No such file.*; create .* first",
     ),
     "neither true nor false": (
         "attach-daemon2 = cmd=sleep 9,name=bad,control=perhaps\n",
-        r"test\.ini:3: error: bad: control=perhaps: is neither true nor false",
+        r"test\.ini:3: error: bad: control=perhaps: invalid boolean",
     ),
     "no length of time": (
         "reload-mercy = soon\n",
-        r"test\.ini:3: error: reload-mercy=soon: is not a length of time such as 10",
+        r"test\.ini:3: error: reload-mercy=soon: invalid duration",
     ),
     "no command": (
         "attach-daemon2 = name=bad\n",
-        r"test\.ini:3: error: .*there is no command; add comm",
+        r"test\.ini:3: error: .*missing command; add comm",
     ),
     "quote without an end": (
         "attach-daemon = sh -c 'echo\n",
-        r"test\.ini:3: error: .*attach-daemon=sh -c 'echo: a ' has no end",
+        r"test\.ini:3: error: .*attach-daemon=sh -c 'echo: unterminated single quote",
     ),
     "two of a name": (
         FINE,
-        r"test\.ini:3: error: .*fine: the daemon of .*test\.ini:2 has the same name",
+        r"test\.ini:3: error: .*fine: duplicate daemon name; .*test\.ini:2",
     ),
     "missing file": (
         "ini = /no/such/file.ini\n",
         r"test\.ini:3: error: .*ini=/no/such/file\.ini: .*No su",
     ),
-    "directory instead of a file": ("include = {T}\n", r"test\.ini:3: error: .*is a directory"),
-    "include loop": ("include = {T}/test.ini\n", r"test\.ini:3: error: include=.*itself"),
+    "directory instead of a file": ("include = {T}\n", r"test\.ini:3: error: .*not a directory"),
+    "include loop": ("include = {T}/test.ini\n", r"test\.ini:3: error: include=.*include cycle"),
     "unterminated for": ("for = a b\nfoo = %(_)\n", r"test\.ini:3: error: for=a b: .*(end|endfor)"),
     "unterminated if": ("if-env = PATH\nfoo = bar\n", r"test\.ini:3: error: if-env=PATH: .*endif"),
     "option that would change what runs": (
         "resolve = db=localhost\n",
-        r"test\.ini:3: error: resolve=db=localhost: is not available; write the address into",
+        r"test\.ini:3: error: resolve=db=localhost: unsupported option; write the address into",
     ),
     "smart daemon without a command": (
         "smart-attach-daemon = {T}/x.pid\n",
-        r"test\.ini:3: error: smart-attach-daemon=.*there is no command after the pidfile",
+        r"test\.ini:3: error: smart-attach-daemon=.*missing command after the pidfile",
     ),
     "smart daemon without a pidfile": (
         "smart-attach-daemon2 = celery flower\n",
-        r"test\.ini:3: error: smart-attach-daemon2=.*celery stands where the pidfile belongs",
+        r"test\.ini:3: error: smart-attach-daemon2=.*celery does not look like a pidfile",
     ),
     "garbled patience": (
         "smart-attach-daemon = {T}/x.pid,soon sleep 9\n",
-        r"test\.ini:3: error: smart-attach-daemon=.*FREQ is not a length of time",
+        r"test\.ini:3: error: smart-attach-daemon=.*invalid FREQ",
     ),
     "no patience": (
         "attach-daemon2 = cmd=sleep 9,name=bad,pidfile={T}/x.pid,freq=0\n",
-        r"test\.ini:3: error: bad: freq=0: is not more than 0",
+        r"test\.ini:3: error: bad: freq=0: must be greater than 0",
     ),
     "the master's own pidfile": (
         "safe-pidfile = {T}/x.pid\nattach-daemon2 = cmd=sleep 9,name=bad,pidfile={T}//x.pid\n",
-        r"test\.ini:4: error: bad: pidfile=.*: is the master's own safe-pidfile; give each",
+        r"test\.ini:4: error: bad: pidfile=.*: already used as the master's safe-pidfile; use a",
     ),
     "two with one pidfile": (
         "smart-attach-daemon = {T}/x.pid sleep 8\nsmart-attach-daemon2 = {T}/./x.pid sleep 9\n",
-        r"test\.ini:4: error: sleep-2: .*is the pidfile of sleep \(.*test\.ini:3\) too; give each",
+        r"test\.ini:4: error: sleep-2: .*as the pidfile of sleep \(.*test\.ini:3\); use a",
     ),
     "relative state-dir": (
         "state-dir = state\n",
-        r"test\.ini:3: error: state-dir=state: is not an absolute path: begin it with /",
+        r"test\.ini:3: error: state-dir=state: must be an absolute path",
     ),
-    "octal": ("umask = 9\n", r"test\.ini:3: error: umask=9: is not an octal mode such as 022"),
+    "octal": ("umask = 9\n", r"test\.ini:3: error: umask=9: invalid mode"),
     "rung": (
         "kill-domain = magic\n",
-        r"test\.ini:3: error: kill-domain=magic: is none of auto, cgroup,",
+        r"test\.ini:3: error: kill-domain=magic: must be one of auto, cgroup,",
     ),
-    "NUL byte": ("foo = \0\n", r"test\.ini.*holds a NUL byte in line 3: it is not a text file"),
+    "NUL byte": ("foo = \0\n", r"test\.ini.*NUL byte in line 3"),
     "strict": ("strict = true\nunknwon-option = 1\n", r"test\.ini:4: error: unknwon-option=1: .*"),
 }
 
@@ -125,7 +125,7 @@ def is_one_line(master, pattern):
 
 
 @each_row
-def test_bad_input_at_the_start_ends_with_78_and_one_line(masters: Masters, row):
+def test_bad_input_at_the_start_exits_with_78_and_one_line(masters: Masters, row):
     text, pattern = BAD[row]
     master = masters.begin("[uwsgi]\n" + FINE + text)
     assert master.wait() == 78, master.text
@@ -140,7 +140,7 @@ def test_bad_input_at_a_reload_leaves_the_daemons_alone(masters, row):
     pid = master.pid_of("fine")
     masters.write("[uwsgi]\n" + FINE + text)
     master.signal(signal.SIGHUP)
-    master.wait_line("nothing was changed: the new configuration is not good")
+    master.wait_line("keeping the current one")
     assert is_one_line(master, "lowsuper: .*" + pattern), master.text
     assert is_alive(pid)
     assert master.pid_of("fine") == pid
@@ -155,12 +155,12 @@ def test_check_finds_bad_input(masters, row):
     code = master.wait()
     assert "Traceback" not in master.text
     if row == "missing chdir of the master":
-        pattern = r"test\.ini:3: error: chdir=/no/such/directory: is not a directory"
+        pattern = r"test\.ini:3: error: chdir=/no/such/directory: not a directory"
     assert re.search(pattern, master.text), master.text
     assert code == 78
 
 
-def test_all_problems_come_at_once(masters):
+def test_all_problems_are_reported_together(masters):
     master = masters.begin(
         "attach-daemon2 = cmd=sleep 9,name=a,stopsignal=X\nattach-daemon2 = cmd=sleep 9,foo=1\n"
     )
@@ -181,7 +181,7 @@ def test_missing_file_on_the_command_line(masters):
 def test_directory_on_the_command_line(masters):
     master = masters.launch(str(masters.directory))
     assert master.wait() == 78
-    assert master.has_said("is a directory, not a file")
+    assert master.has_said("must be a file, not a directory")
 
 
 def test_line_of_10_mb(masters):
@@ -225,17 +225,17 @@ def test_identity_without_root(open_masters, key):
     name = key.partition("=")[0]
     assert master.has_said(
         rf"test\.ini:2: error: bad: {key}: "
-        "lowsuper runs with uid 65534 and cannot become another user; "
-        rf"start lowsuper as root, or leave {name} out"
+        "cannot switch user: lowsuper is running as uid 65534; "
+        rf"start lowsuper as root, or remove {name}"
     )
 
 
 @pytest.mark.parametrize(
     ("words", "reason"),
     [
-        (("--no-such-option",), "--no-such-option: there is no such option"),
-        (("--attach-daemon",), "--attach-daemon: needs a value"),
-        (("-%",), "there is no option -%"),
+        (("--no-such-option",), "--no-such-option: unknown option"),
+        (("--attach-daemon",), "--attach-daemon: missing value"),
+        (("-%",), "unknown option -%"),
         (("--attach-deamon", "x"), "--attach-deamon: .*did you mean attach-daemon"),
     ],
 )

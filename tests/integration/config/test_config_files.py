@@ -1,4 +1,4 @@
-"""The reader's answers from the running system."""
+"""Reading configuration from real files, FIFOs and commands."""
 
 import os
 import threading
@@ -46,26 +46,24 @@ def test_missing_file_is_refused(tmp_path):
 
 
 def test_directory_is_refused(tmp_path):
-    assert refuse(str(tmp_path)) == ["is a directory, not a file"]
+    assert refuse(str(tmp_path)) == ["must be a file, not a directory"]
 
 
 def test_nul_byte_is_refused_with_its_line(write):
-    assert refuse(write(b"[uwsgi]\nchdir = a\0b\n")) == [
-        "holds a NUL byte in line 2: it is not a text file"
-    ]
+    assert refuse(write(b"[uwsgi]\nchdir = a\0b\n")) == ["not a text file: NUL byte in line 2"]
 
 
 def test_utf_16_is_refused_by_its_name(write):
     path = write("[uwsgi]\nmaster = true\n".encode("utf-16"))
-    assert refuse(path) == ["is in UTF-16; save it as UTF-8"]
+    assert refuse(path) == ["unsupported encoding UTF-16; save the file as UTF-8"]
 
 
 def test_nul_byte_in_a_name_is_refused():
-    assert refuse("--ini", "a\0b") == ["the path holds a NUL byte"]
+    assert refuse("--ini", "a\0b") == ["path must not contain a NUL byte"]
 
 
 def test_line_of_ten_megabytes_is_refused(write):
-    assert refuse(write(b"[uwsgi]\nchdir = " + b"x" * 10_000_000)) == ["is larger than 4 MiB"]
+    assert refuse(write(b"[uwsgi]\nchdir = " + b"x" * 10_000_000)) == ["file is larger than 4 MiB"]
 
 
 def test_line_of_two_megabytes_is_refused_with_its_number(write):
@@ -84,20 +82,20 @@ def test_bytes_that_are_not_utf8_come_through(write):
     assert os.fsencode(spec.env[0].value) == b"\xff\xe9"
 
 
-def test_fifo_without_a_writer_is_given_up(tmp_path, monkeypatch):
+def test_fifo_without_a_writer_times_out(tmp_path, monkeypatch):
     monkeypatch.setattr(files, "TIMEOUT", 0.1)
     path = tmp_path / "fifo.ini"
     os.mkfifo(path)
-    assert "gave no end of file" in refuse(str(path))[0]
+    assert "read timed out" in refuse(str(path))[0]
 
 
-def test_fifo_that_is_never_closed_is_given_up(tmp_path, monkeypatch):
+def test_fifo_that_is_never_closed_times_out(tmp_path, monkeypatch):
     monkeypatch.setattr(files, "TIMEOUT", 0.1)
     path = str(tmp_path / "fifo.ini")
     os.mkfifo(path)
     held_fd = os.open(path, os.O_RDWR)
     try:
-        assert "gave no end of file" in refuse(path)[0]
+        assert "read timed out" in refuse(path)[0]
     finally:
         os.close(held_fd)
 
@@ -136,7 +134,7 @@ def test_command_that_must_not_run_is_unknown(write, tmp_path):
 def test_command_that_fails_is_refused(write):
     path = write("[uwsgi]\nchdir = @(exec://exit 3)\n")
     assert refuse(path, environ=dict(os.environ)) == [
-        "@(exec://exit 3): the command ended with status 3"
+        "@(exec://exit 3): command exited with status 3"
     ]
 
 
@@ -145,7 +143,7 @@ def test_command_that_does_not_end_is_killed(write, tmp_path, monkeypatch):
     note = tmp_path / "pid"
     path = write(f"[uwsgi]\nchdir = @(exec://echo $$ > {note}; exec sleep 600)\n")
     (reason,) = refuse(path, environ=dict(os.environ))
-    assert "did not end within" in reason
+    assert "timed out" in reason
     with pytest.raises(ProcessLookupError):
         os.kill(int(note.read_text()), 0)
 

@@ -1,6 +1,6 @@
-"""What `lowsuper convert` makes does the same as the program whose file it was.
+"""Differential tests of `lowsuper convert` against supervisord and honcho.
 
-The same file is run by supervisord or honcho, and what its programs see and do is compared.
+Each test compares the programs' behaviour under the original and the converted configuration.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ THEIRS = {"SUPERVISOR_ENABLED", "SUPERVISOR_PROCESS_NAME", "SUPERVISOR_GROUP_NAM
 THEIRS |= {"HONCHO_PROCESS_NAME", "PYTHONUNBUFFERED"}
 OURS = {"LISTEN_FDS", "LISTEN_PID", "LISTEN_FDNAMES"}
 OF_THE_USER = {"HOME", "USER", "LOGNAME"}  # lowsuper has them follow it, supervisord leaves them
-OF_THE_TEST = {"TEST_MASTER_MARK", "LOWSUPER_RUNTIME_DIR", "PWD", "OLDPWD", "SHLVL", "_"}
+OF_THE_TEST = {"TEST_MASTER_MARK", "PWD", "OLDPWD", "SHLVL", "_"}
 
 
 def find_other(name):
@@ -60,6 +60,8 @@ def take(directory, names):
         shown = json.loads(path.read_text())
         path.unlink()
         others = THEIRS | OURS | OF_THE_USER | OF_THE_TEST
+        # lowsuper does not pass its own variables on to daemons.
+        others |= {key for key in shown["env"] if key.startswith("LOWSUPER_")}
         found[name] = {
             "argv": shown["argv"],
             "cwd": shown["cwd"],
@@ -180,7 +182,7 @@ def test_programs_end_and_restart_as_under_supervisord(masters):
     assert wanted["signals"] == "settled say_signals\ngot SIGINT\n"
     master = masters.start(convert(str(directory / "all.conf")))
     wait_all()
-    master.wait_line("hopeless: given up")
+    master.wait_line("hopeless: marked as failed")
     assert master.stop() == 0
     assert take_all() == wanted
 
@@ -225,7 +227,7 @@ events=PROCESS_STATE
 
 
 @needs_root
-def test_programs_that_are_not_there_have_stand_ins(tmp_path):
+def test_missing_programs_have_stand_ins(tmp_path):
     (tmp_path / "all.conf").write_text(ABSENT)
     assert compare(tmp_path / "all.conf") == [
         "2 programs",

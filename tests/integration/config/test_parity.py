@@ -1,7 +1,7 @@
-"""Parity with uWSGI: each behaviour, what uWSGI does, what we do, the same or why not.
+"""Parity with uWSGI at run time.
 
-`DIFFERENT` rows name the reason. Each row runs a check of ours; where uWSGI itself is installed,
-rows that have a file for both run it too, and see that it really does what is said here.
+Each table row checks lowsuper's behaviour; `DIFFERENT` rows state why it differs. If uWSGI is
+installed, additional tests verify the behaviour that the table attributes to it.
 """
 
 import os
@@ -36,13 +36,13 @@ def expect_restart(masters):
 
 def expect_restart_after_0(masters):
     master = masters.begin("attach-daemon = {D}/exits.sh 0")
-    master.wait_line(r"exits\.sh: .*exited with 0 .*next try in 1 s")
+    master.wait_line(r"exits\.sh: .*exited with 0 .*retrying in 1 s")
     master.wait_started("exits.sh")
 
 
 def expect_one_line_of_reason(masters):
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 4,name=one")
-    master.wait_line(r"one: pid \d+ exited with 4 after \d+ ms; next try in 1 s")
+    master.wait_line(r"one: pid \d+ exited with 4 after \d+ ms; retrying in 1 s")
 
 
 def expect_own_session_and_null(masters):
@@ -73,13 +73,13 @@ def expect_control_status(masters):
 
 def expect_flag_false(masters):
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 7,control=0,name=one")
-    master.wait_line("one: .*exited with 7.*next try")
+    master.wait_line("one: .*exited with 7.*retrying")
 
 
 def expect_unknown_key(masters):
     master = masters.begin("attach-daemon2 = cmd=sleep 9,pidflie=/x")
     assert master.wait() == 78
-    assert master.has_said("pidflie=/x: a daemon has no such key; did you mean pidfile")
+    assert master.has_said("pidflie=/x: unknown daemon key; did you mean pidfile")
 
 
 def expect_quotes(masters):
@@ -95,7 +95,7 @@ def expect_escape(masters):
 def expect_trimmed(masters):
     master = masters.start("attach-daemon2 = cmd=sleep 999 , name=one , stopsignal=INT")
     assert master.stop() == 0
-    assert master.has_said("one: stop: SIGINT")
+    assert master.has_said("one: stop: sending SIGINT")
 
 
 def expect_last_command(masters):
@@ -135,7 +135,7 @@ def expect_throttle(masters):
 
 def expect_stop_in_the_pause(masters):
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 1,name=one")
-    master.wait_line("one: .*next try in 1 s")
+    master.wait_line("one: .*retrying in 1 s")
     assert master.stop() == 0
     assert sum("one: started" in line for line in master.lines) == 1
 
@@ -225,7 +225,7 @@ def expect_bad_reload_refused(masters):
     pid = master.pid_of("sleep")
     masters.write("chdir = /no/such/dir\nattach-daemon = sleep 999")
     master.signal(signal.SIGHUP)
-    master.wait_line("nothing was changed")
+    master.wait_line("keeping the current one")
     assert is_alive(pid)
 
 
@@ -302,7 +302,7 @@ def expect_env_anywhere(masters):
 def expect_missing_chdir_retried(masters):
     master = masters.begin("attach-daemon2 = cmd=sleep 9,name=one,chdir=/no/such,max_throttle=1")
     for _ in range(2):
-        master.wait_line("one: chdir /no/such: No such file or directory; next try in 1 s")
+        master.wait_line("one: chdir /no/such: No such file or directory; retrying in 1 s")
 
 
 def expect_garbage_on_the_fifo_ignored(masters):
@@ -321,20 +321,20 @@ def refuse(masters, text, reason):
 
 
 def expect_smart_needs_command(masters):
-    refuse(masters, "smart-attach-daemon = {T}/a.pid", "there is no command after the pidfile")
+    refuse(masters, "smart-attach-daemon = {T}/a.pid", "missing command after the pidfile")
 
 
 def expect_freq_is_a_time(masters):
-    refuse(masters, "smart-attach-daemon = {T}/a.pid,soon sleep 9", "FREQ is not a length of time")
+    refuse(masters, "smart-attach-daemon = {T}/a.pid,soon sleep 9", "invalid FREQ")
 
 
 def expect_forgotten_pidfile(masters):
-    refuse(masters, "smart-attach-daemon = sleep 9", "sleep stands where the pidfile belongs")
+    refuse(masters, "smart-attach-daemon = sleep 9", "sleep does not look like a pidfile")
 
 
 def run_without_pidfile(masters, key):
     master = masters.begin(f"attach-daemon2 = cmd=sleep 999,{key}")
-    master.wait_line(rf"warning: {key}: does nothing without a pidfile")
+    master.wait_line(rf"warning: {key}: has no effect without a pidfile")
     master.wait_line("sleep: started")
     master.signal(signal.SIGTERM)
     assert master.wait() == 0
@@ -350,12 +350,12 @@ def expect_notifypid_idle(masters):
 
 def expect_one_daemon_a_pidfile(masters):
     line = "smart-attach-daemon = {T}/a.pid sleep 9\n"
-    refuse(masters, line + line, r"is the pidfile of sleep \(.*test\.ini:2\) too")
+    refuse(masters, line + line, r"as the pidfile of sleep \(.*test\.ini:2\)")
 
 
 def expect_pidfile_is_not_the_masters(masters):
     text = "pidfile = {T}/a.pid\nsmart-attach-daemon = {T}/a.pid sleep 9"
-    refuse(masters, text, "is the master's own pidfile")
+    refuse(masters, text, "already used as the master's pidfile")
     assert not (masters.directory / "a.pid").exists()
 
 
@@ -572,7 +572,7 @@ def uwsgi(masters):
     return start
 
 
-def test_uwsgi_control_daemon_ends_with_0(uwsgi):
+def test_uwsgi_control_daemon_exits_with_0(uwsgi):
     assert uwsgi("attach-control-daemon = {D}/exits.sh 7").wait() == 0
 
 

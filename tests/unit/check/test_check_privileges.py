@@ -1,4 +1,4 @@
-"""What an ordinary user cannot have, as `check` tells it."""
+"""Warnings from `check` about settings that require privileges."""
 
 from __future__ import annotations
 
@@ -13,7 +13,12 @@ POWERS = Privileges(1000, frozenset(("net_raw",)), 0, 0, {"nofile": 1024, "core"
 def find(text, powers=POWERS):
     spec = load_text(text)
     return [
-        (each.daemon, each.origin.key, each.reason.rpartition("CAP_")[2].lower(), each.is_error)
+        (
+            each.daemon,
+            each.origin.key,
+            each.reason.rpartition("CAP_")[2].split(",")[0].lower(),
+            each.is_error,
+        )
         for each in privilege_warnings(spec, powers, lambda path: "no" * path.startswith("/var/"))
     ]
 
@@ -32,11 +37,11 @@ def find(text, powers=POWERS):
         ("log = /var/log/web", "log", "no"),
     ],
 )
-def test_what_takes_a_power_is_a_warning(line, key, cap):
+def test_missing_capability_causes_a_warning(line, key, cap):
     assert find(f"[daemon:web]\ncommand = sleep 1\n{line}\n") == [("web", key, cap, False)]
 
 
-def test_what_takes_none_is_nothing():
+def test_unprivileged_setting_causes_no_warning():
     lines = ("nice = 1", "rlimit_nofile = 1024", "rlimit_core = 5", "listen = 127.0.0.1:8000")
     more = ("caps = net_raw", "log = ring", "listen = /srv/web.sock")
     assert find("\n".join(("[daemon:web]", "command = sleep 1", *lines, *more, ""))) == []

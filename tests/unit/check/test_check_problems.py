@@ -1,3 +1,5 @@
+"""Problems that `check` reports on a simulated host."""
+
 import json
 
 import pytest
@@ -99,7 +101,7 @@ def test_cgroup_that_cannot_be_is_an_error():
     assert line.endswith("cgroup=/srv/x: it is not in a cgroup hierarchy")
 
 
-def test_daemon_with_a_wrong_key_is_looked_at_all_the_same():
+def test_daemon_with_a_wrong_key_is_still_checked():
     text = "[uwsgi]\nattach-daemon2 = cmd=nope,uid=wwww,stop_timout=5s\n"
     with pytest.raises(ConfigError) as caught:
         load_text(text)
@@ -111,11 +113,11 @@ def test_daemon_with_a_wrong_key_is_looked_at_all_the_same():
 def test_daemon_has_the_user_that_the_master_becomes():
     daemons = "attach-daemon2 = cmd=/srv/app,uid=www\nattach-daemon2 = cmd=/srv/app,uid=db\n"
     (line,) = check(f"[uwsgi]\nuid = www\n{daemons}")
-    assert line.startswith("main.ini:4: error: app-2: uid=db: the master drops its privileges")
+    assert line.startswith("main.ini:4: error: app-2: uid=db: cannot switch user or group")
     assert check(f"[uwsgi]\nuid = www\nmaster-as-root = true\n{daemons}") == []
 
 
-def test_what_can_run_has_no_problem():
+def test_valid_configuration_has_no_problems():
     world = World()
     text = "[uwsgi]\nuid = www\nchdir = /srv\nattach-daemon = ./app\nexec-asap = true x\n"
     assert check(text, world) == []
@@ -125,35 +127,35 @@ def test_what_can_run_has_no_problem():
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("chdir = /nope", "main.ini:2: error: chdir=/nope: is not a directory"),
+        ("chdir = /nope", "main.ini:2: error: chdir=/nope: not a directory"),
         ("uid = wwww", "main.ini:2: error: uid=wwww: there is no user of that name; www?"),
-        ("logto = /nope/x", "main.ini:2: error: logto=/nope/x: there is no directory /nope"),
+        ("logto = /nope/x", "main.ini:2: error: logto=/nope/x: directory /nope does not exist"),
         (
             "logger = file:/nope/x",
-            "main.ini:2: error: logto=/nope/x: there is no directory /nope",
+            "main.ini:2: error: logto=/nope/x: directory /nope does not exist",
         ),
-        ("pidfile = /nope/x", "main.ini:2: error: pidfile=/nope/x: there is no directory /nope"),
+        ("pidfile = /nope/x", "main.ini:2: error: pidfile=/nope/x: directory /nope does not exist"),
         (
             "touch-reload = /nope/x",
             (
-                "main.ini:2: warning: touch-reload=/nope/x: there is no directory /nope; "
-                "the file is noticed as soon as it is there"
+                "main.ini:2: warning: touch-reload=/nope/x: directory /nope does not exist; the "
+                "file will be detected once it is created"
             ),
         ),
         (
             "master-fifo = /nope/x",
-            "main.ini:2: error: master-fifo=/nope/x: there is no directory /nope",
+            "main.ini:2: error: master-fifo=/nope/x: directory /nope does not exist",
         ),
         (
             "attach-daemon = nope",
             (
-                "main.ini:2: error: nope: command=nope: there is no program nope in PATH;"
-                " write its whole path"
+                "main.ini:2: error: nope: command=nope: program nope not found in PATH; use an "
+                "absolute path"
             ),
         ),
         (
             "attach-daemon = /srv/nope a",
-            "main.ini:2: error: nope: command=/srv/nope a: there is no file /srv/nope",
+            "main.ini:2: error: nope: command=/srv/nope a: file /srv/nope does not exist",
         ),
         (
             "attach-daemon = /srv/bad",
@@ -169,31 +171,31 @@ def test_what_can_run_has_no_problem():
         ),
         (
             "attach-daemon2 = cmd=./app,chdir=/nope",
-            "main.ini:2: error: app: chdir=/nope: is not a directory",
+            "main.ini:2: error: app: chdir=/nope: not a directory",
         ),
         (
             "attach-daemon2 = cmd=/srv/app,log=/nope/x",
-            "main.ini:2: error: app: log=/nope/x: there is no directory /nope",
+            "main.ini:2: error: app: log=/nope/x: directory /nope does not exist",
         ),
         (
             "attach-daemon2 = cmd=/srv/app,touch=/nope/x",
             (
-                "main.ini:2: warning: app: touch=/nope/x: there is no directory /nope; "
-                "the file is noticed as soon as it is there"
+                "main.ini:2: warning: app: touch=/nope/x: directory /nope does not exist; the "
+                "file will be detected once it is created"
             ),
         ),
         (
             "exec-as-root = nope",
             (
-                "main.ini:2: error: exec-as-root=nope: there is no program nope in PATH; "
-                "write its whole path"
+                "main.ini:2: error: exec-as-root=nope: program nope not found in PATH; use an "
+                "absolute path"
             ),
         ),
         (
             "attach-daemon = cd /srv && ./app",
             (
-                "main.ini:2: warning: app: command=cd /srv && ./app: a shell runs this and stays:"
-                " it is the daemon's first process"
+                "main.ini:2: warning: app: command=cd /srv && ./app: compound command: the "
+                "daemon's main process will be a shell"
             ),
         ),
     ],
@@ -202,7 +204,9 @@ def test_problem(line, expected):
     assert check(f"[uwsgi]\n{line}\n") == [expected]
 
 
-WRITE_DENIED = "warning: user www may not write to /run; use a directory of that user"
+WRITE_DENIED = (
+    "warning: user www may not write to /run; use a directory that this user can write to"
+)
 
 
 @pytest.mark.parametrize(
@@ -212,38 +216,45 @@ WRITE_DENIED = "warning: user www may not write to /run; use a directory of that
         ("pidfile=/a.pid", "", ""),
         ("pidfile=/run/a.pid,daemonize", "", ""),
         ("pidfile=run/a.pid,daemonize", "chdir = /srv", ""),
-        ("pidfile=/run", "", "is a directory; name a file in it"),
-        ("pidfile=/srv/app,daemonize", "", "is a program, not a pidfile; the pidfile comes first"),
-        ("pidfile=/nope/a.pid,daemonize", "", "there is no directory /nope"),
-        ("pidfile=nope/a.pid,daemonize", "chdir = /srv", "there is no directory /srv/nope"),
+        ("pidfile=/run", "", "path is a directory; specify a file"),
+        (
+            "pidfile=/srv/app,daemonize",
+            "",
+            "path is a program, not a pidfile; put the pidfile before the command",
+        ),
+        ("pidfile=/nope/a.pid,daemonize", "", "directory /nope does not exist"),
+        ("pidfile=nope/a.pid,daemonize", "chdir = /srv", "directory /srv/nope does not exist"),
         (
             "pidfile=/nope/a.pid,daemonize",
             "exec-asap = true",
-            "warning: there is no directory /nope; unless a hook makes it",
+            "warning: directory /nope does not exist; ignore this if a hook creates it",
         ),
         (
             "pidfile=/nope/a.pid",
             "",
-            "warning: there is no directory /nope; unless the program makes it",
+            "warning: directory /nope does not exist; ignore this if the program creates it",
         ),
         (
             "pidfile=/nope/a.pid",
             "exec-asap = true",
-            "warning: there is no directory /nope; unless the program or a hook makes it",
+            (
+                "warning: directory /nope does not exist; ignore this if the program or a hook "
+                "creates it"
+            ),
         ),
         (
             "pidfile=/srv/open/a.pid,daemonize",
             "",
             (
-                "warning: everybody can write to /srv/open, and so replace the pidfile;"
-                " use a directory that only root can write to, such as /run"
+                "warning: everybody can write to /srv/open and could replace the pidfile; use a "
+                "directory that only root can write to, such as /run"
             ),
         ),
         ("pidfile=/srv/open/a.pid", "", ""),
         (
             "pidfile=/srv/run/link.pid",
             "",
-            "warning: is a symbolic link, and is not believed; remove it",
+            "warning: is a symbolic link and will be rejected; remove it",
         ),
         ("pidfile=/srv/run/link.pid,daemonize", "", ""),
         ("pidfile=/run/a.pid,uid=www", "", WRITE_DENIED),
@@ -255,8 +266,8 @@ WRITE_DENIED = "warning: user www may not write to /run; use a directory of that
             "pidfile=a.pid,chdir=/srv",
             "",
             (
-                "warning: is looked for in the master's directory, not in the daemon's chdir;"
-                " write its whole path"
+                "warning: the path is relative to the master's working directory, not the "
+                "daemon's chdir; use an absolute path"
             ),
         ),
         ("pidfile=/run/a.pid,chdir=/srv", "", ""),
@@ -294,20 +305,21 @@ def test_state_directory_matters_where_there_is_a_smart_daemon(lines, expected):
     assert len(found) == bool(expected)
     for line in found:
         assert expected in line
-        assert "can be written to by others; name a directory of which only root" in line
+        assert "can be written to by others; use a directory that only root" in line
 
 
-def test_shell_that_stays_is_what_a_written_pidfile_names():
+def test_compound_command_warning_mentions_the_pidfile():
     (line,) = check("[uwsgi]\nsmart-attach-daemon2 = /run/a.pid cd /srv && ./app\n")
-    assert "it is the daemon's first process, and the pidfile will name it; let one" in line
+    assert "the pidfile will contain the shell's pid; use a single command" in line
     (line,) = check("[uwsgi]\nsmart-attach-daemon = /run/a.pid cd /srv && ./app\n")
-    assert line.endswith("it is the daemon's first process")
+    assert line.endswith("main process will be a shell")
 
 
 def test_directory_that_a_hook_may_make_is_a_warning():
     (line,) = check("[uwsgi]\nexec-asap = true mkdir /nope\nlogto = /nope/x\n") or [""]
     assert line == (
-        "main.ini:3: warning: logto=/nope/x: there is no directory /nope; unless a hook makes it"
+        "main.ini:3: warning: logto=/nope/x: directory /nope does not exist; ignore this "
+        "if a hook creates it"
     )
 
 
@@ -388,18 +400,18 @@ def test_json():
     ("keys", "found"),
     [
         ("cmd=/in/there,root=/srv,mounts=/run:/in/there", []),
-        ("cmd=/in/there,root=/nope", ["root=/nope: is not a directory"]),
+        ("cmd=/in/there,root=/nope", ["root=/nope: not a directory"]),
         ("cmd=/bin/true,mounts=/srv:/run:ro;/bin/true:/srv/app", []),
         (
             "cmd=/bin/true,mounts=/srv:/nope;/gone:/srv",
-            ["mounts=/gone: is not there", "mounts=/nope: is not there"],
+            ["mounts=/gone: no such file or directory", "mounts=/nope: no such file or directory"],
         ),
         ("cmd=/bin/true,at=@daily,timezone=Europe/Berlin", []),
         (
             "cmd=/bin/true,at=@daily,timezone=Berlin",
-            ["timezone=Berlin: there is none; see /usr/share/zoneinfo, which Debian has in tzdata"],
+            ["timezone=Berlin: there is none; see /usr/share/zoneinfo (package tzdata)"],
         ),
-        ("cmd=/srv/nope,mounts=/run:/srv", ["command=/srv/nope: there is no file /srv/nope"]),
+        ("cmd=/srv/nope,mounts=/run:/srv", ["command=/srv/nope: file /srv/nope does not exist"]),
     ],
 )
 def test_places_of_an_isolated_daemon_are_looked_for(keys, found):

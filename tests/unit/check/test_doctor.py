@@ -1,4 +1,4 @@
-"""What a configuration needs of a machine, and the table that `doctor` prints."""
+"""Host requirements of a configuration, and the output of `doctor`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def needs_of(text):
 PLAIN = needs_of("attach-daemon = true")
 
 
-def test_plain_daemon_needs_what_everything_rests_on():
+def test_plain_daemon_has_only_basic_requirements():
     assert "pidfd_open" in PLAIN
     assert not {name for name in PLAIN if "namespace" in name or "mount" in name}
 
@@ -55,15 +55,15 @@ def test_option_needs_its_row(text, wanted):
     assert wanted in needs_of(text) - PLAIN
 
 
-def test_table_says_what_follows_and_the_way_out():
+def test_table_shows_effect_and_advice():
     assert format_table(ROWS, (), color=False) == (
         "  degraded  clone3      refused\n"
         "                        clone is used\n"
-        "                        way out: a newer kernel\n"
+        "                        fix: a newer kernel\n"
         "  ok        pidfd_open  works\n"
         "  missing   pivot_root  EINVAL\n"
         "                        no jails\n"
-        "                        way out: as above\n"
+        "                        fix: as above\n"
     )
 
 
@@ -71,7 +71,7 @@ def test_table_marks_what_is_needed():
     lines = format_table(ROWS, {"pivot_root"}, color=False).splitlines()
     assert [line for line in lines if line.startswith("*")] == [
         "* missing   pivot_root  EINVAL",
-        "* the configuration needs it",
+        "* required by the configuration",
     ]
 
 

@@ -1,4 +1,4 @@
-"""The keys `start` and `idle_stop`."""
+"""The `start` and `idle_stop` daemon keys."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.support.config_world import load_text, problems_of
 TOOL = "[daemon:tool]\ncommand = x\nlisten = 127.0.0.1:80\nstart = on-demand\n"
 
 
-def test_daemon_that_ends_well_waits_for_the_next_connection():
+def test_on_demand_daemon_waits_after_a_successful_exit():
     (tool,) = load_text(TOOL).daemons
     assert (tool.start, tool.restart) == ("on-demand", "on-failure")
     (tool,) = load_text(f"{TOOL}restart = always\n").daemons
@@ -19,28 +19,31 @@ def test_daemon_that_ends_well_waits_for_the_next_connection():
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        (TOOL.replace("listen", "envfile"), "no socket at which"),
-        (f"{TOOL}pidfile = /run/x\n", "contradicts pidfile"),
+        (TOOL.replace("listen", "envfile"), "requires a listening socket"),
+        (f"{TOOL}pidfile = /run/x\n", "conflicts with pidfile"),
         (f"{TOOL}type = oneshot\n", "type = oneshot"),
-        (f"{TOOL}every = 5m\n", "contradicts at and every"),
-        (f"{TOOL}[daemon:web]\ncommand = y\nrequires = tool\n", "its sockets are open before"),
-        ("[daemon:a]\ncommand = x\nidle_stop = 5m\n", "nobody would start it again"),
-        ("[daemon:a]\ncommand = x\nstart = manual\ncontrol = true\n", "contradicts control"),
-        ("[daemon:a]\ncommand = x\nstart = manual\npidfile = /run/x\n", "contradicts pidfile"),
-        ("[daemon:a]\ncommand = x\noverlap = true\npidfile = /run/x\n", "names one process"),
-        ("[daemon:a]\ncommand = x\noverlap = true\ntype = oneshot\n", "contradicts type"),
+        (f"{TOOL}every = 5m\n", "conflicts with `at` and `every`"),
+        (f"{TOOL}[daemon:web]\ncommand = y\nrequires = tool\n", "sockets are already open"),
+        ("[daemon:a]\ncommand = x\nidle_stop = 5m\n", "requires on-demand start"),
+        ("[daemon:a]\ncommand = x\nstart = manual\ncontrol = true\n", "conflicts with control"),
+        ("[daemon:a]\ncommand = x\nstart = manual\npidfile = /run/x\n", "conflicts with pidfile"),
+        ("[daemon:a]\ncommand = x\noverlap = true\npidfile = /run/x\n", "only one process"),
+        ("[daemon:a]\ncommand = x\noverlap = true\ntype = oneshot\n", "conflicts with type"),
         ("[daemon:a]\ncommand = x\noverlap = true\n", "ready or not; add ready"),
         ("[daemon:a]\ncommand = x\nstart = on-demnd\n", "did you mean on-demand"),
-        ("[daemon:a]\ncommand = x\nstart = early\nlisten = 127.0.0.1:80\n", "contradicts listen"),
-        ("[daemon:a]\ncommand = x\nstart = early\nready = tcp:1.2.3.4:5\n", "contradicts ready"),
-        ("[daemon:a]\ncommand = x\nstart = early\nevery = 5m\n", "contradicts at and every"),
+        (
+            "[daemon:a]\ncommand = x\nstart = early\nlisten = 127.0.0.1:80\n",
+            "conflicts with listen",
+        ),
+        ("[daemon:a]\ncommand = x\nstart = early\nready = tcp:1.2.3.4:5\n", "conflicts with ready"),
+        ("[daemon:a]\ncommand = x\nstart = early\nevery = 5m\n", "conflicts with `at` and `every`"),
     ],
 )
-def test_start_that_cannot_come_about_is_refused(text, why):
+def test_conflicting_start_mode_is_refused(text, why):
     assert any(why in f"{each.reason}; {each.advice}" for each in problems_of(text))
 
 
-def test_daemon_may_come_after_one_that_is_started_by_hand():
+def test_daemon_may_be_ordered_after_a_manual_daemon():
     text = "[daemon:a]\ncommand = x\nstart = manual\n[daemon:b]\ncommand = y\nafter = a\n"
     assert load_text(text).daemons[1].after == ("a",)
 

@@ -1,3 +1,5 @@
+"""Options from the command line and the environment."""
+
 import pytest
 
 from lowsuper.config.read.arguments import parse_arguments, parse_environment
@@ -48,22 +50,22 @@ def test_command_line(words, expected):
 
 def test_unknown_option_names_the_nearest():
     assert refuse("--atach-daemon", "x") == [
-        "--atach-daemon: there is no such option; did you mean attach-daemon?"
+        "--atach-daemon: unknown option; did you mean attach-daemon?"
     ]
 
 
-def test_unknown_option_without_a_like_one_tells_of_placeholders():
+def test_unknown_option_without_a_close_match_suggests_a_placeholder():
     assert refuse("--qqqqqq=1") == [
-        "--qqqqqq: there is no such option; for a placeholder write --set-ph qqqqqq=VALUE"
+        "--qqqqqq: unknown option; to define a placeholder, use --set-ph qqqqqq=VALUE"
     ]
 
 
-def test_all_faults_of_a_command_line_come_at_once():
+def test_all_faults_of_a_command_line_are_reported_together():
     assert len(refuse("--qqqqqq", "-?", "--attach-daemon")) == 3
 
 
 def test_missing_value_is_refused():
-    assert refuse("--chdir") == ["--chdir: needs a value; "]
+    assert refuse("--chdir") == ["--chdir: missing value; "]
 
 
 def test_environment():

@@ -1,3 +1,5 @@
+"""Building master and daemon specifications from options."""
+
 import sys
 
 import pytest
@@ -128,7 +130,7 @@ def test_switch_with_another_word_is_on_as_in_uwsgi():
     spec = load_lines(*lines, "logto = /log", "logfile-chown = www-data  # the owner")
     assert (spec.die_on_term, spec.vacuum) == (False, True)
     assert [hook.origin.key for hook in spec.hooks] == ["logfile-chown"]
-    told = [each.origin.line for each in spec.notices if "counts as true" in each.reason]
+    told = [each.origin.line for each in spec.notices if "treated as true" in each.reason]
     assert told == [5, 2, 4, 7]
 
 
@@ -137,7 +139,7 @@ def test_option_that_a_template_has_left_empty_is_left_out():
     spec = load_lines(*(f"{name} =" for name in (*names, "attach-daemon")), "attach-daemon = x")
     assert (spec.touch_reload, spec.hooks, spec.stats) == ((), (), None)
     assert [each.name for each in spec.daemons] == ["x"]
-    assert str(spec.notices).count("has no value, so it is left out") == len(names) + 1
+    assert str(spec.notices).count("the value is empty") == len(names) + 1
 
 
 def test_variable_without_a_value_is_taken_away_as_in_uwsgi():
@@ -146,10 +148,10 @@ def test_variable_without_a_value_is_taken_away_as_in_uwsgi():
 
 
 @pytest.mark.parametrize("size", ["1024*1024*1024", "100MB", "1000"])
-def test_size_of_a_log_that_cannot_be_read_keeps_nothing_from_its_start(size):
+def test_invalid_log_size_does_not_prevent_startup(size):
     spec = load_lines("logto = /log", f"log-maxsize = {size}")
     assert spec.log_maxsize is None
-    assert "so the log is not rotated" in str(spec.notices)
+    assert "will not be rotated" in str(spec.notices)
 
 
 def test_shell_substitution_in_a_hook_is_no_environment_variable():
@@ -163,18 +165,18 @@ def test_shell_substitution_in_a_hook_is_no_environment_variable():
     ("line", "reason"),
     [
         ("umask = 9", "octal"),
-        ("reload-mercy = soon", "length of time"),
-        ("pidfile =", "needs a value"),
-        ("daemonize", "needs a value"),
+        ("reload-mercy = soon", "invalid duration"),
+        ("pidfile =", "missing value"),
+        ("daemonize", "missing value"),
         ("env = =a", "NAME=value"),
-        ("unenv = A=b", "name of a variable"),
+        ("unenv = A=b", "invalid variable name"),
         ("envdir = nope", "No such file"),
-        ("instance = a/b", "holds '/'"),
-        ("kill-domain = jail", "none of auto, cgroup, shim"),
-        ("state-dir =", "not an absolute path"),
-        ("state-dir = state", "not an absolute path: begin it with /"),
-        ("attach-daemon = a 'b", "has no end"),
-        ("attach-daemon2 = uid=1", "there is no command"),
+        ("instance = a/b", "invalid character '/'"),
+        ("kill-domain = jail", "must be one of auto, cgroup, shim"),
+        ("state-dir =", "must be an absolute path"),
+        ("state-dir = state", "must be an absolute path"),
+        ("attach-daemon = a 'b", "unterminated single quote"),
+        ("attach-daemon2 = uid=1", "missing command"),
     ],
 )
 def test_bad_value_is_refused(line, reason):
@@ -189,9 +191,9 @@ def test_bad_value_is_refused(line, reason):
         "resolve = db=db.example",
     ],
 )
-def test_option_that_would_change_what_runs_is_refused(line):
+def test_unsupported_option_is_refused(line):
     (error,) = errors_of(line)
-    assert "is not available" in error
+    assert "unsupported option" in error
 
 
 @pytest.mark.parametrize(
@@ -203,17 +205,15 @@ def test_option_that_would_change_what_runs_is_refused(line):
         "hook-as-user = wait_for_socket:/x",
     ],
 )
-def test_hook_for_what_is_inside_uwsgi_is_passed_over(line):
+def test_uwsgi_specific_hook_is_ignored(line):
     spec = load_lines("attach-daemon = x", line)
     assert spec.hooks == ()
-    assert spec.notices[0].reason.startswith("does nothing here: ")
+    assert "ignored" in spec.notices[0].reason
 
 
-def test_lock_of_one_master_does_nothing():
+def test_flock_options_are_ignored():
     (notice,) = load_lines("attach-daemon = x", "flock = %p", "flock-wait = /x").notices
-    assert notice.reason.endswith(
-        "one master at a time, so these do nothing here: flock, flock-wait"
-    )
+    assert notice.reason.endswith("own locking): flock, flock-wait")
 
 
 def test_flag_that_is_off_is_accepted():
@@ -234,27 +234,27 @@ def test_attach_daemon2_of_a_real_file():
     assert (daemon.stop_signal, daemon.reload_signal) == (15, 2)
 
 
-def test_blanks_around_commas_do_not_count_but_are_told():
+def test_blanks_around_commas_do_not_count_but_are_reported():
     spec = load_lines("attach-daemon2 = cmd=python worker.py, touch=/srv/w.py,chdir=/srv")
     (daemon,) = spec.daemons
     assert (daemon.touch, daemon.chdir) == (("/srv/w.py",), "/srv")
     (notice,) = spec.notices
     assert notice.origin.key == "touch"
-    assert notice.reason.startswith("uWSGI would have ignored this")
+    assert notice.reason.startswith("uWSGI would ignore this")
 
 
 @pytest.mark.parametrize(
     ("keyval", "advice"),
     [
-        ("cmd=celery -A x worker -Q fast,slow", "the command needs quotes around it or a \\"),
-        ("cmd=x --opt a=1,b=2", "the command needs quotes around it or a \\"),
+        ("cmd=celery -A x worker -Q fast,slow", "quote it or escape it with \\"),
+        ("cmd=x --opt a=1,b=2", "quote it or escape it with \\"),
         ("cmd=x,pidflie=/x", "did you mean pidfile?"),
         ("cmd=x,stopsignl=3", "did you mean stopsignal?"),
     ],
 )
 def test_unknown_key_of_a_daemon_is_an_error(keyval, advice):
     (error,) = errors_of(f"attach-daemon2 = {keyval}")
-    assert "a daemon has no such key" in error
+    assert "unknown daemon key" in error
     assert advice in error
 
 
@@ -315,21 +315,21 @@ def test_command_has_three_names_and_the_last_counts(key):
 @pytest.mark.parametrize(
     ("keyval", "reason"),
     [
-        ("uid", "needs a value"),
-        ("uid=", "is empty"),
-        ("control=2", "neither true nor false"),
+        ("uid", "missing value"),
+        ("uid=", "must not be empty"),
+        ("control=2", "expected true or false"),
         ("stopsignal=TERMM", "did you mean TERM?"),
-        ("stopsignal=0", "not a signal"),
-        ("stop_timeout=x", "length of time"),
-        ("name=a/b", "holds '/'"),
-        ("name=.a", "begins with a dot"),
-        ("touch=;", "is empty"),
-        ("pidfile", "needs a value"),
-        ("pidfile=,daemonize", "is empty"),
-        ("pidfile=/run/", "names a directory"),
-        ("pidfile=/run/..", "names a directory"),
-        ("pidfile=/a,freq=0", "is not more than 0"),
-        ("pidfile=/a,freq=often", "length of time"),
+        ("stopsignal=0", "invalid signal number"),
+        ("stop_timeout=x", "invalid duration"),
+        ("name=a/b", "invalid character '/'"),
+        ("name=.a", "must not start with a dot"),
+        ("touch=;", "must not be empty"),
+        ("pidfile", "missing value"),
+        ("pidfile=,daemonize", "must not be empty"),
+        ("pidfile=/run/", "must be a file, not a directory"),
+        ("pidfile=/run/..", "must be a file, not a directory"),
+        ("pidfile=/a,freq=0", "must be greater than 0"),
+        ("pidfile=/a,freq=often", "invalid duration"),
     ],
 )
 def test_bad_value_of_a_key_is_refused(keyval, reason):
@@ -362,7 +362,7 @@ def test_names_are_made_unique():
 
 def test_duplicate_names_are_refused():
     (error,) = errors_of("attach-daemon2 = name=a,cmd=x", "attach-daemon2 = name=a,cmd=y")
-    assert "the daemon of main.ini:2 has the same name" in error
+    assert "duplicate daemon name" in error
 
 
 def test_control_daemon():
@@ -373,13 +373,13 @@ def test_control_daemon():
 @pytest.mark.parametrize(
     ("section", "reason"),
     [
-        ("[daemon:]\ncommand = x", "the name is empty"),
-        ("[daemon:a b]\ncommand = x", "the name holds ' '"),
-        ("[daemon:a]", "there is no command"),
-        ("[daemon:a]\ncommand = x\nuidd = 1", "a daemon has no such key"),
-        ("[daemon:a]\ncommand = x\nname = b", "the section has a name already"),
-        ("[daemon:a]\ncommand = x\nuid", "needs a value"),
-        ("[daemon:a]\ncommand = x\npidfile\ndaemonize", "needs a value"),
+        ("[daemon:]\ncommand = x", "invalid name: must not be empty"),
+        ("[daemon:a b]\ncommand = x", "invalid character ' '"),
+        ("[daemon:a]", "missing command"),
+        ("[daemon:a]\ncommand = x\nuidd = 1", "unknown daemon key"),
+        ("[daemon:a]\ncommand = x\nname = b", "name in the section header"),
+        ("[daemon:a]\ncommand = x\nuid", "missing value"),
+        ("[daemon:a]\ncommand = x\npidfile\ndaemonize", "missing value"),
     ],
 )
 def test_bad_daemon_section_is_refused(section, reason):
@@ -430,27 +430,39 @@ def test_smart_daemon(name, value, pidfile, freq, argv):
 @pytest.mark.parametrize(
     ("value", "reason", "advice"),
     [
-        ("", "needs a pidfile and a command", "write PIDFILE COMMAND"),
-        ("/tmp/x.pid", "there is no command after the pidfile", "write PIDFILE COMMAND"),
-        ("/tmp/x.pid,30", "there is no command after the pidfile", "write PIDFILE COMMAND"),
-        ("/tmp/x.pid ;", "there is no command", ""),
-        ("/tmp/x.pid, 30 x", "there is no FREQ after the comma", "write PIDFILE,10 COMMAND"),
-        ("/tmp/x.pid ,30 x", "a blank before the comma", "PIDFILE,FREQ COMMAND"),
-        ("/tmp/x.pid,ten x", "FREQ is not a length of time", "write PIDFILE,10 COMMAND"),
-        ("/tmp/x.pid,3,4 x", "FREQ is not a length of time", "write PIDFILE,10 COMMAND"),
-        ("/tmp/x.pid,-1 x", "FREQ is not a length of time", "write PIDFILE,10 COMMAND"),
-        ("/tmp/x.pid,0 x", "FREQ is not more than 0", "write PIDFILE,10 COMMAND"),
-        ("/tmp/a,b.pid x", "FREQ is not", "a pidfile with a comma needs attach-daemon2"),
-        (",30 x", "there is no pidfile before the comma", "PIDFILE,FREQ COMMAND"),
-        ("/tmp/ x", "the pidfile names a directory", "write PIDFILE COMMAND"),
-        ('"/a b.pid" x', "protects no blank", "needs attach-daemon2 or a [daemon:NAME] section"),
-        ("/a\\ b.pid x", "protects no blank", "needs attach-daemon2 or a [daemon:NAME] section"),
-        ("celery flower -p 1", "celery stands where the pidfile belongs", "write ./celery"),
-        ("/tmp/x.pid y 'z", "a ' has no end", ""),
+        ("", "missing pidfile and command", "expected PIDFILE COMMAND"),
+        ("/tmp/x.pid", "missing command after the pidfile", "expected PIDFILE COMMAND"),
+        ("/tmp/x.pid,30", "missing command after the pidfile", "expected PIDFILE COMMAND"),
+        ("/tmp/x.pid ;", "missing command", ""),
+        ("/tmp/x.pid, 30 x", "missing FREQ after the comma", "use PIDFILE,10 COMMAND"),
+        ("/tmp/x.pid ,30 x", "unexpected space before the comma", "PIDFILE,FREQ COMMAND"),
+        ("/tmp/x.pid,ten x", "invalid FREQ: invalid duration", "use PIDFILE,10 COMMAND"),
+        ("/tmp/x.pid,3,4 x", "invalid FREQ: invalid duration", "use PIDFILE,10 COMMAND"),
+        ("/tmp/x.pid,-1 x", "invalid FREQ: invalid duration", "use PIDFILE,10 COMMAND"),
+        ("/tmp/x.pid,0 x", "invalid FREQ: must be greater than 0", "use PIDFILE,10 COMMAND"),
+        (
+            "/tmp/a,b.pid x",
+            "invalid FREQ: invalid duration",
+            "a pidfile with a comma needs attach-daemon2",
+        ),
+        (",30 x", "missing pidfile before the comma", "PIDFILE,FREQ COMMAND"),
+        ("/tmp/ x", "invalid pidfile: must be a file, not a directory", "expected PIDFILE COMMAND"),
+        (
+            '"/a b.pid" x',
+            "the pidfile path cannot be quoted or escaped",
+            "needs attach-daemon2 or a [daemon:NAME] section",
+        ),
+        (
+            "/a\\ b.pid x",
+            "the pidfile path cannot be quoted or escaped",
+            "needs attach-daemon2 or a [daemon:NAME] section",
+        ),
+        ("celery flower -p 1", "celery does not look like a pidfile", "write ./celery"),
+        ("/tmp/x.pid y 'z", "unterminated single quote", ""),
     ],
 )
 @pytest.mark.parametrize("name", ["smart-attach-daemon", "smart-attach-daemon2"])
-def test_bad_line_of_a_smart_daemon_is_one_error_with_the_way_out(name, value, reason, advice):
+def test_bad_line_of_a_smart_daemon_is_one_error_with_advice(name, value, reason, advice):
     (error,) = errors_of(f"{name} = {value}")
     found, _, way = error.partition("; ")
     assert reason in found
@@ -461,16 +473,28 @@ def test_bad_line_of_a_smart_daemon_is_one_error_with_the_way_out(name, value, r
 @pytest.mark.parametrize(
     ("lines", "reason"),
     [
-        (["smart-attach-daemon2 = /a.pid x"], "is the pidfile of x (main.ini:2) too"),
-        (["attach-daemon2 = cmd=x,pidfile=/./a.pid"], "is the pidfile of x (main.ini:2) too"),
-        (["smart-attach-daemon = //b/..//a.pid x"], "is the pidfile of x (main.ini:2) too"),
-        (["smart-attach-daemon = /../a.pid x"], "is the pidfile of x (main.ini:2) too"),
-        (["chdir = /", "smart-attach-daemon = a.pid x"], "is the pidfile of x (main.ini:2) too"),
-        (["chdir = /b", "smart-attach-daemon = ../a.pid x"], "is the pidfile of x (main.ini:2)"),
-        (["pidfile = /a.pid"], "is the master's own pidfile"),
-        (["pidfile2 = /a.pid"], "is the master's own pidfile2"),
-        (["safe-pidfile = /a.pid"], "is the master's own safe-pidfile"),
-        (["chdir = /", "safe-pidfile = a.pid"], "is the master's own safe-pidfile"),
+        (["smart-attach-daemon2 = /a.pid x"], "already used as the pidfile of x (main.ini:2)"),
+        (
+            ["attach-daemon2 = cmd=x,pidfile=/./a.pid"],
+            "already used as the pidfile of x (main.ini:2)",
+        ),
+        (
+            ["smart-attach-daemon = //b/..//a.pid x"],
+            "already used as the pidfile of x (main.ini:2)",
+        ),
+        (["smart-attach-daemon = /../a.pid x"], "already used as the pidfile of x (main.ini:2)"),
+        (
+            ["chdir = /", "smart-attach-daemon = a.pid x"],
+            "already used as the pidfile of x (main.ini:2)",
+        ),
+        (
+            ["chdir = /b", "smart-attach-daemon = ../a.pid x"],
+            "already used as the pidfile of x (main.ini:2)",
+        ),
+        (["pidfile = /a.pid"], "already used as the master's pidfile"),
+        (["pidfile2 = /a.pid"], "already used as the master's pidfile2"),
+        (["safe-pidfile = /a.pid"], "already used as the master's safe-pidfile"),
+        (["chdir = /", "safe-pidfile = a.pid"], "already used as the master's safe-pidfile"),
         (["smart-attach-daemon = /b.pid x", "pidfile = /c.pid"], ""),
         (["smart-attach-daemon = a.pid x"], ""),
         (["chdir = /b", "smart-attach-daemon = a.pid x"], ""),
@@ -480,7 +504,7 @@ def test_two_with_the_same_pidfile(lines, reason):
     errors = errors_of("smart-attach-daemon = /a.pid x", *lines)
     assert len(errors) == bool(reason)
     assert reason in "".join(errors)
-    assert all("give each a pidfile of its own" in error for error in errors)
+    assert all("use a separate pidfile" in error for error in errors)
 
 
 def test_relative_pidfiles_are_compared_without_a_chdir_too():
@@ -500,14 +524,14 @@ def test_smart_daemon_in_a_section():
     assert (daemon.daemonize, daemon.notify_pid) == (True, True)
 
 
-def test_all_problems_come_at_once():
+def test_all_problems_are_reported_together():
     lines = ["umask = 9", "attach-daemon2 = cmd=x,a=1,b=2", "instance = /", "include = nope.ini"]
     assert len(errors_of(*lines)) == 5
 
 
 def test_documented_examples_have_only_the_notices_they_deserve():
     assert warnings_of("master = true", "socket = :3031", "attach-daemon = memcached -p 1") == [
-        "lowsuper runs no application, so these do nothing here: socket; "
+        "ignoring uWSGI application server options: socket; "
     ]
 
 

@@ -1,4 +1,4 @@
-"""What is written to a cgroup's files: `cgroup_*` of a daemon, `cgroup` and `cgroup-opt`."""
+"""The `cgroup_*` daemon keys and the `cgroup` and `cgroup-opt` options."""
 
 from __future__ import annotations
 
@@ -47,29 +47,29 @@ def test_value_is_the_kernels(file, text, value):
 @pytest.mark.parametrize(
     ("file", "text", "reason"),
     [
-        ("memory.max", "", "not a size"),
-        ("memory.max", "lots", "not a size"),
-        ("memory.max", "50%", "not a size"),
-        ("memory.max", "9999999999T", "more than"),
-        ("pids.max", "0", "not between"),
+        ("memory.max", "", "invalid size"),
+        ("memory.max", "lots", "invalid size"),
+        ("memory.max", "50%", "invalid size"),
+        ("memory.max", "9999999999T", "must be at most 9223372036854775807"),
+        ("pids.max", "0", "must be between 1 and 9223372036854775807"),
         ("cpu.max", "50", "doubled"),
-        ("cpu.max", "half", "neither a share"),
-        ("cpu.max", "0%", "not between 1%"),
-        ("cpu.max", "0.5%", "not between 1%"),
-        ("cpu.max", ".5%", "not a share"),
-        ("cpu.max", "%", "not a share"),
-        ("cpu.max", "100 100000", "not between"),
-        ("cpu.max", "5000 2000000", "not between"),
-        ("cpu.max", "1 2 3", "neither a share"),
-        ("cpu.weight", "0", "not between"),
-        ("io.weight", "10001", "not between"),
+        ("cpu.max", "half", "invalid CPU limit"),
+        ("cpu.max", "0%", "must be between 1% and 10000000%"),
+        ("cpu.max", "0.5%", "must be between 1% and 10000000%"),
+        ("cpu.max", ".5%", "invalid percentage"),
+        ("cpu.max", "%", "invalid percentage"),
+        ("cpu.max", "100 100000", "must be between 1000 and 9223372036854775807"),
+        ("cpu.max", "5000 2000000", "must be between 1000 and 1000000"),
+        ("cpu.max", "1 2 3", "invalid CPU limit"),
+        ("cpu.weight", "0", "must be between 1 and 10000"),
+        ("io.weight", "10001", "must be between 1 and 10000"),
         ("io.max", " ", "empty"),
         ("cpuset.cpus", "", "empty"),
-        ("cpuset.cpus", "1-", "not a list"),
-        ("cpuset.cpus", "3-1", "ends before it begins"),
+        ("cpuset.cpus", "1-", "expected a list such as 0-3,6"),
+        ("cpuset.cpus", "3-1", "invalid range 3-1: start is greater than end"),
     ],
 )
-def test_value_that_is_none_is_refused(file, text, reason):
+def test_invalid_value_is_refused(file, text, reason):
     with pytest.raises(ValueError, match=reason):
         key(file).parse(text)
 
@@ -99,10 +99,14 @@ def test_share_is_written_with_the_percent_sign_doubled():
     [
         (
             "kill-domain = shim",
-            "needs a cgroup, and kill-domain = shim makes none",
-            "use auto",
+            "cgroup limits are unavailable with kill-domain = shim",
+            "use kill-domain = auto",
         ),
-        ("namespace = /x", "there are no cgroups in a jail", "use cgroup and cgroup-opt"),
+        (
+            "namespace = /x",
+            "per-daemon cgroups are unavailable in a jail",
+            "use cgroup and cgroup-opt",
+        ),
     ],
 )
 def test_limits_are_refused_where_daemons_get_no_cgroup(line, reason, advice):
@@ -137,15 +141,15 @@ def test_master_enters_a_cgroup_with_settings():
 @pytest.mark.parametrize(
     ("lines", "reason"),
     [
-        (["cgroup = web"], "not an absolute path"),
-        (["cgroup = /a", "cgroup = /b"], "in one cgroup only"),
-        (["cgroup = /a", "cgroup-opt = memory.max"], "is not FILE=VALUE"),
+        (["cgroup = web"], "must be an absolute path"),
+        (["cgroup = /a", "cgroup = /b"], "conflicts with an earlier cgroup"),
+        (["cgroup = /a", "cgroup-opt = memory.max"], "expected FILE=VALUE"),
         (["cgroup = /a", "cgroup-opt = memory_max=1"], "did you mean memory.max"),
-        (["cgroup = /a", "cgroup-opt = ../x.y=1"], "not the name of a cgroup's file"),
-        (["cgroup = /a", "cgroup-opt = memory.max=lots"], "value of memory.max is not a size"),
-        (["cgroup = /a", "cgroup-opt = io.stat="], "is empty"),
-        (["cgroup = /a", "cgroup-opt = memory.limit_in_bytes=1"], "has memory.max"),
-        (["cgroup = /a", "cgroup-opt = cpu.shares:512"], "version 1; .* has cpu.weight"),
+        (["cgroup = /a", "cgroup-opt = ../x.y=1"], "invalid cgroup file name"),
+        (["cgroup = /a", "cgroup-opt = memory.max=lots"], "memory.max: invalid size"),
+        (["cgroup = /a", "cgroup-opt = io.stat="], "must not be empty"),
+        (["cgroup = /a", "cgroup-opt = memory.limit_in_bytes=1"], "v2 file memory.max"),
+        (["cgroup = /a", "cgroup-opt = cpu.shares:512"], "cgroup v1 .* v2 file cpu.weight"),
         (["cgroup = /a", "cgroup-dir-mode = 9"], "octal"),
     ],
 )
@@ -156,4 +160,4 @@ def test_wrong_option_is_refused(lines, reason):
 
 def test_setting_without_a_cgroup_does_nothing():
     (warning,) = warnings_of("cgroup-opt = memory.max=1G")
-    assert warning == "does nothing without cgroup; add cgroup = PATH"
+    assert warning == "has no effect without the cgroup option; add cgroup = PATH"

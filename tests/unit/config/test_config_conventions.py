@@ -1,4 +1,4 @@
-"""What people write, and what uWSGI does with it: comments, limits, names of other tools."""
+"""Common idioms and mistakes in uWSGI files: comments, limits and keys of other tools."""
 
 import pytest
 
@@ -25,7 +25,7 @@ def test_key_of_a_pidfile_without_one_is_a_warning_and_the_daemon_runs(key):
     spec = load_lines(f"attach-daemon2 = cmd=sh -c 'echo a\\,b, c',{key},name=one")
     (warning,) = spec.notices
     assert (warning.origin.line, warning.is_error) == (2, False)
-    assert warning.reason == "does nothing without a pidfile"
+    assert warning.reason == "has no effect without a pidfile"
     (daemon,) = spec.daemons
     assert daemon.command.argv == ("sh", "-c", "echo a,b, c")
     assert (daemon.name, daemon.daemonize, daemon.notify_pid) == ("one", False, False)
@@ -47,16 +47,16 @@ def test_key_of_a_pidfile_without_one_is_a_warning_and_the_daemon_runs(key):
         ("stats = 127.0.0.1:9191 ; for uwsgitop", "stats", parse_endpoint("127.0.0.1:9191")),
     ],
 )
-def test_comment_behind_a_value_is_passed_over_and_told_once(line, field, value):
+def test_comment_behind_a_value_is_ignored_and_reported_once(line, field, value):
     spec = load_lines("attach-daemon = x", line, "master = true ; always", "logto = /x")
     assert getattr(spec, field) == value
     (warning,) = spec.notices
-    assert "a comment needs a line of its own" in warning.reason
-    assert warning.reason.endswith(f"{line.partition(' ')[0]}, master")
+    assert "put comments on a separate line" in warning.reason
+    assert f"from {line.partition(' ')[0]}, master;" in warning.reason
     assert warning.origin.line == 3
 
 
-def test_comment_behind_a_key_of_a_daemon_is_passed_over():
+def test_comment_behind_a_key_of_a_daemon_is_ignored():
     spec = load_text(
         "[daemon:a]\ncommand = x ; y\nns_pid = true ; alone\nstop_timeout = 5 # s\n"
         "[uwsgi]\nattach-daemon2 = cmd=b,stopsignal=15 ; graceful\n"
@@ -82,15 +82,15 @@ def test_comment_behind_a_key_of_a_daemon_is_passed_over():
 def test_comment_in_a_text_is_named_as_the_cause(line, is_error):
     (problem,) = problems_of(f"[uwsgi]\n{line}\n")
     assert problem.is_error == is_error
-    assert "what looks like a comment is a part of the value" in problem.reason
-    assert problem.advice == "a comment needs a line of its own"
+    assert "the inline comment is treated as part of the value, as in uWSGI" in problem.reason
+    assert problem.advice == "put comments on a separate line"
 
 
 def test_text_with_a_number_sign_is_no_comment():
     assert warnings_of("chdir = /srv/a#b", "env = U=http://x/#y", "procname = web #1") == []
 
 
-def test_limits_of_the_master_reach_its_daemons_whose_own_win():
+def test_daemon_limits_override_inherited_limits():
     spec = load_text(
         "[uwsgi]\nmax-fd = 5000\nlimit-nproc = 4321\nlimit-as = 2048\nprio = 5\nattach-daemon = a\n"
         "attach-daemon2 = cmd=b,rlimit_nofile=10:20,nice=1\n"
@@ -105,7 +105,7 @@ def test_limits_of_the_master_reach_its_daemons_whose_own_win():
     assert b.limits[-1] == ResourceLimit("nofile", 10, 20)  # the last one counts
 
 
-def test_what_acts_as_in_uwsgi_is_named_once_and_can_be_turned_off():
+def test_effective_uwsgi_options_are_listed_once_and_can_be_disabled():
     lines = ("max-fd = 5", "limit-as = 1", "fs-reload = /x", "attach-daemon = a")
     (warning,) = warnings_of(*lines)
     assert "max-fd, limit-as, fs-reload" in warning
@@ -113,16 +113,14 @@ def test_what_acts_as_in_uwsgi_is_named_once_and_can_be_turned_off():
     spec = load_lines(*lines, "ignore-options = max-fd, limit_as fs-reload")
     assert (spec.limits, spec.touch_reload, spec.notices) == ((), (), ())
     assert load_lines(*lines, "ignore-options =").notices == ()
-    assert errors_of("ignore-options = max-df") == [
-        "there is no option max-df; did you mean max-fd?"
-    ]
+    assert errors_of("ignore-options = max-df") == ["unknown option max-df; did you mean max-fd?"]
 
 
 @pytest.mark.parametrize("line", ["max-fd = many", "limit-as = all", "prio = 50"])
-def test_limit_that_cannot_be_read_limits_nothing_as_in_uwsgi(line):
+def test_invalid_limit_is_ignored_as_in_uwsgi(line):
     spec = load_lines(line, "attach-daemon = a")
     assert (spec.limits, spec.nice) == ((), None)
-    assert "and limits nothing" in spec.notices[0].reason
+    assert "no limit is applied" in spec.notices[0].reason
 
 
 def test_mode_of_the_log_file_is_changed_by_its_descriptor():
@@ -135,8 +133,8 @@ def test_mode_of_the_log_file_is_changed_by_its_descriptor():
     assert load_lines(*lines).hooks == ()
     rotated = load_lines("logto = /l", "log-maxsize = 1M", "logfile-chmod = 644")
     assert rotated.hooks == ()
-    assert "keeps the mode it has" in str(rotated.notices)
-    assert "act here" not in str(rotated.notices), "it would contradict that"
+    assert "keeps its existing permissions" in str(rotated.notices)
+    assert "also take effect" not in str(rotated.notices), "it would contradict that"
 
 
 def test_options_that_are_hooks_by_another_name():
@@ -167,7 +165,7 @@ def test_options_that_are_hooks_by_another_name():
 
 def test_jailed_runs_the_post_jail_hooks_without_a_jail():
     lines = ("hook-in-jail = print:b", "hook-post-jail = print:a")
-    assert "does nothing without a jail" in str(warnings_of(*lines))
+    assert "has no effect without a jail" in str(warnings_of(*lines))
     spec = load_lines("jailed", *lines)
     assert [(hook.phase, hook.action.text) for hook in spec.hooks] == [
         ("in-jail", "a"),
@@ -208,7 +206,7 @@ def test_addresses_to_be_fetched_are_named_each():
     lines = ("curl-cron = 0 -1 -1 -1 -1 http://a", "legion-curl-cron = l 0 0 1 1 0 http://b")
     found = warnings_of(*lines)
     assert len(found) == 2
-    assert all(each.startswith("does nothing here: lowsuper fetches no") for each in found)
+    assert all(each.startswith("ignored because lowsuper does not fetch no") for each in found)
 
 
 def test_empty_lines_and_comments_of_an_env_file_set_nothing():
@@ -220,22 +218,27 @@ def test_empty_lines_and_comments_of_an_env_file_set_nothing():
 def test_daemon_in_a_section_that_was_not_asked_for_is_pointed_out():
     text = "[uwsgi]\nmaster = true\n[celery]\nini = :uwsgi\nattach-daemon = sleep 1\n"
     (warning,) = problems_of(text)
-    assert warning.reason == "there is no daemon in it, but in [celery]"
-    assert warning.advice == "name the section: main.ini:celery"
+    assert (
+        warning.reason == "no daemons defined in the selected section, but found some in [celery]"
+    )
+    assert warning.advice == "specify the section: main.ini:celery"
     assert FakeEnvironment({MAIN: text}).load("main.ini:celery").notices == ()
 
 
 @pytest.mark.parametrize(
     ("text", "tool"),
     [
-        ("[supervisord]\n[program:web]\ncommand = x\n", "a file of supervisord"),
-        ("[Unit]\nDescription = x\n[Service]\nExecStart = /x\n", "a file of systemd"),
-        ("[watcher:web]\ncmd = x\n", "a file of circus"),
+        ("[supervisord]\n[program:web]\ncommand = x\n", "a configuration file for supervisord"),
+        (
+            "[Unit]\nDescription = x\n[Service]\nExecStart = /x\n",
+            "a configuration file for systemd",
+        ),
+        ("[watcher:web]\ncmd = x\n", "a configuration file for circus"),
         ("web: gunicorn app\nworker: celery\n", "a Procfile"),
     ],
 )
 def test_file_of_another_tool_is_named(text, tool):
-    reason = f"there is no daemon in it: it looks like {tool}"
+    reason = f"no daemons defined: this looks like {tool}"
     (problem,) = [each for each in problems_of(text) if each.reason == reason]
     is_convertible = "circus" not in tool
     assert problem.advice.startswith(f"lowsuper convert {MAIN}") == is_convertible
@@ -261,17 +264,17 @@ def test_other_names_are_known_however_many_keys_are_wrong():
     wrong = "".join(f"foo{number} = 1\n" for number in range(50))
     found = problems_of(f"[daemon:a]\ncommand = x\n{wrong}WorkingDirectory = y\nnumprocs = 2\n")
     advice = [each.advice for each in found[-2:]]
-    assert advice == ["did you mean chdir?", "write a section for each"]
+    assert advice == ["did you mean chdir?", "define one section per process"]
 
 
 def test_option_in_capitals_or_with_a_colon_gets_its_right_name():
     assert "did you mean attach-daemon?" in warnings_of("ATTACH-DAEMON = x")[0]
     (warning,) = warnings_of("attach-daemon: sleep 1")
-    assert "a key ends at the =" in warning
+    assert "unknown option (missing = after the option name)" in warning
     assert "did you mean attach-daemon = sleep 1?" in warning
 
 
-def test_strict_says_it_once():
+def test_strict_mode_reports_a_problem_once():
     assert len(problems_of("[uwsgi]\nstrict = true\nexec-pre = true\n")) == 1
 
 
@@ -282,23 +285,23 @@ def test_errors_come_last():
 
 def test_file_with_cr_alone_at_its_line_ends_is_named():
     (error,) = [each for each in problems_of("[uwsgi]\rattach-daemon = x\r") if each.is_error]
-    assert "ends its lines in CR only" in error.reason
+    assert "unsupported CR line endings" in error.reason
     assert load_text("[uwsgi]\r\nattach-daemon = x\r\n").daemons
 
 
 @pytest.mark.parametrize(
     ("lines", "reason"),
     [
-        (["attach-daemon = x \\", "  --y=2 \\", "  --z=3"], "there are no continued lines"),
-        (['env = "X=1"'], "the quotes are a part of the value"),
-        (["process = 2"], "there is no such option, and nothing uses it as a placeholder; "),
-        (["domain = a", "domain = b"], "there is no such option"),
+        (["attach-daemon = x \\", "  --y=2 \\", "  --z=3"], "line continuation is not supported"),
+        (['env = "X=1"'], "the quotes are treated as part of the value"),
+        (["process = 2"], "unknown option or unused placeholder; "),
+        (["domain = a", "domain = b"], "unknown option"),
     ],
 )
-def test_what_was_hardly_meant_is_told_once(lines, reason):
+def test_likely_mistake_is_reported_once(lines, reason):
     found = [each for each in warnings_of(*lines) if reason in each]
     assert len(found) == 1
-    assert found[0].endswith(("; ", "in one line", "leave them out"))
+    assert found[0].endswith(("; ", "one line", "remove them"))
 
 
 def test_limit_with_a_comment_behind_it_counts():
@@ -306,7 +309,7 @@ def test_limit_with_a_comment_behind_it_counts():
     assert [tuple(each)[:2] for each in spec.limits] == [("nofile", 4096), ("as", 1 << 30)]
 
 
-def test_keys_behind_a_blank_are_told_in_one_line():
+def test_keys_behind_a_blank_are_reported_in_one_line():
     spec = load_lines("attach-daemon2 = cmd=x, uid=33, gid=33,stopsignal=2")
     (warning,) = spec.notices
     assert (warning.origin.key, warning.daemon) == ("uid, gid", "x")
@@ -321,16 +324,16 @@ def test_logger_with_a_file_is_the_log_where_there_is_no_other():
     assert load_lines(*lines, "ignore-options = logger").logto is None
 
 
-def test_keys_that_mean_nothing_are_named_in_one_line():
+def test_unknown_options_are_listed_in_one_line():
     (warning,) = warnings_of("start-time = 1", "x-all-gauges = 2", "start-time = 3")
-    assert warning.endswith("nothing uses them as placeholders: start-time, x-all-gauges; ")
+    assert warning.endswith("unused placeholders: start-time, x-all-gauges; ")
 
 
-def test_hook_of_the_end_is_announced_where_uwsgi_may_run_the_file_too():
+def test_exit_hook_in_a_uwsgi_file_causes_a_warning():
     lines = ("attach-daemon = x", "exec-as-user-atexit = kill -TERM 1")
     assert load_lines(*lines).notices == ()
     named = load_lines(*lines, "processes = 4").notices
-    assert [each.origin.line for each in named if "at each reload" in each.reason] == [3]
+    assert [each.origin.line for each in named if "on every reload" in each.reason] == [3]
     quiet = load_lines(*lines, "processes = 4", "ignore-options =")
     assert (len(quiet.notices), len(quiet.hooks)) == (1, 1)
     assert load_lines(*lines, "ignore-options = exec-as-user-atexit").hooks == ()

@@ -1,4 +1,4 @@
-"""Which files a daemon can be given, and where there is no place for them."""
+"""Parsing and validation of the `credential` key."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ def test_credential_is_a_name_and_a_file():
 
 
 @pytest.mark.parametrize("text", ["", "key", ":/x", "key:", "../x:/x", "..:/x", "a\nb:/x", "a:/\0"])
-def test_credential_that_is_none_is_refused(text):
-    with pytest.raises(ValueError, match=r"is not NAME:FILE|not fit for a file"):
+def test_invalid_credential_is_refused(text):
+    with pytest.raises(ValueError, match=r"expected NAME:FILE|invalid credential name"):
         parse_credential(text)
 
 
 @pytest.mark.parametrize(
     ("master", "daemon", "reason"),
     [
-        ("namespace = /srv/jail:jailed", "", "there is no place for it in a jail"),
-        ("uid = 1000", "", "the master drops its privileges"),
-        ("", "root = /srv/x", "there is no place for it in a root"),
-        ("", "credential = key:/other", "has a name that another one has"),
+        ("namespace = /srv/jail:jailed", "", "not supported in a jail"),
+        ("uid = 1000", "", "the master drops privileges"),
+        ("", "root = /srv/x", "separate root directory"),
+        ("", "credential = key:/other", "duplicate credential name"),
         ("uid = 1000\nmaster-as-root = true", "credential = other:/other", ""),
     ],
 )

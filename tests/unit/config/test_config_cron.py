@@ -1,4 +1,4 @@
-"""Daemons that run at certain times: keys, and uWSGI's cron, as its 2.0.31 reads it."""
+"""Scheduling keys, and the cron options as parsed by uWSGI 2.0.31."""
 
 from __future__ import annotations
 
@@ -58,23 +58,26 @@ def test_harakiri_is_the_longest_run():
 @pytest.mark.parametrize(
     ("line", "why"),
     [
-        ("cron = 60 -1 -1 -1 -1 a", "never comes"),
-        ("cron = 0 0 31 2 -1 a", "wrong"),
-        ("cron = 0 0 0 -1 -1 a", "never comes"),
-        ("cron = 0 0 -5 -1 3 a", "no crontab has together"),
-        ("cron = * * * * * a", "number"),
-        ("cron = 1 2 3", "is not MINUTE"),
-        ("cron =", "is not MINUTE"),
-        ('cron = 1 2 3 4 5 "a', "has no end"),
-        ("cron2 = minute=1", "no command"),
-        ("cron2 = minutes=1 a", "minutes is none of"),
+        ("cron = 60 -1 -1 -1 -1 a", "cron job ignored: the schedule never matches any date"),
+        ("cron = 0 0 31 2 -1 a", "cron job ignored: invalid schedule: bad day-of-month"),
+        ("cron = 0 0 0 -1 -1 a", "cron job ignored: the schedule never matches any date"),
+        (
+            "cron = 0 0 -5 -1 3 a",
+            "cron job ignored: a day interval cannot be combined with a weekday",
+        ),
+        ("cron = * * * * * a", "cron job ignored: must be an integer"),
+        ("cron = 1 2 3", "cron job ignored: expected MINUTE HOUR DAY MONTH WEEKDAY COMMAND"),
+        ("cron =", "cron job ignored: expected MINUTE HOUR DAY MONTH WEEKDAY COMMAND"),
+        ('cron = 1 2 3 4 5 "a', "cron job ignored: unterminated double quote"),
+        ("cron2 = minute=1", "cron job ignored: missing command after the keys"),
+        ("cron2 = minutes=1 a", "cron job ignored: unknown key minutes"),
     ],
 )
 def test_cron_that_cannot_run_keeps_no_daemon_down(line, why):
     spec = load_lines("attach-daemon = top", line)
     assert [each.name for each in spec.daemons] == ["top"]
     (notice,) = spec.notices
-    assert notice.reason.startswith("is not run: ")
+    assert notice.reason.startswith("cron job ignored: ")
     assert why in notice.reason
 
 
@@ -82,11 +85,11 @@ def test_cron_of_a_legion_that_there_is_not_never_runs():
     lines = ("attach-daemon = top", "legion-cron = x 0 0 1 1 1 a", "cron2 = legion=y b")
     spec = load_lines(*lines)
     assert [each.name for each in spec.daemons] == ["top"]
-    found = [each.reason for each in spec.notices if each.reason.startswith("is not run")]
-    assert found == ["is not run: there is no legion x", "is not run: there is no legion y"]
+    found = [each.reason for each in spec.notices if each.reason.startswith("cron job ignored")]
+    assert found == ["cron job ignored: unknown legion x", "cron job ignored: unknown legion y"]
 
 
-def test_keys_make_a_daemon_that_ends():
+def test_schedule_keys_define_a_job():
     times = "at = 30 4 * * mon\nat = @daily\njitter = 5m\ntimezone = Asia/Tokyo"
     text = f"[daemon:a]\ncommand = b\n{times}\n"
     (daemon,) = load_text(text).daemons
@@ -101,15 +104,24 @@ def test_keys_make_a_daemon_that_ends():
     [
         ("at = 61 4 * * *", "minute"),
         ("at = 0 0 30 2 *", "day-of-month"),
-        ("at = 30 4 * *", "4 fields, not 5"),
-        ("at = 0 30 4 * * *", "6 fields, not 5"),
-        ("every = 100ms", "less than 1 s"),
-        ("every = 5m\nat = @daily", "contradicts at"),
-        ("every = 5m\ntimezone = UTC", "contradicts every"),
-        ("every = 5m\npidfile = /x", "contradicts every, with which"),
-        ("at = @daily\nready = tcp:80", "contradicts at, with which"),
-        ("jitter = 5m", "does nothing without at or every"),
-        (f"at = {'1,' * 200}1 * * * *", "longer than 200"),
+        ("at = 30 4 * *", "expected 5 fields (minute, hour, day, month, weekday), got 4"),
+        ("at = 0 30 4 * * *", "expected 5 fields (minute, hour, day, month, weekday), got 6"),
+        ("every = 100ms", "must be at least 1 s"),
+        ("every = 5m\nat = @daily", "conflicts with `at`, which makes the daemon a scheduled job"),
+        (
+            "every = 5m\ntimezone = UTC",
+            "conflicts with `every`, which makes the daemon a scheduled job",
+        ),
+        (
+            "every = 5m\npidfile = /x",
+            "conflicts with `every`, which makes the daemon a scheduled job",
+        ),
+        (
+            "at = @daily\nready = tcp:80",
+            "conflicts with `at`, which makes the daemon a scheduled job",
+        ),
+        ("jitter = 5m", "has no effect without `at` or `every`"),
+        (f"at = {'1,' * 200}1 * * * *", "schedule must not exceed 200 characters"),
     ],
 )
 def test_times_that_are_wrong_are_refused(lines, reason):
@@ -123,4 +135,4 @@ def test_times_that_are_wrong_are_refused(lines, reason):
 def test_nothing_can_wait_for_a_timed_daemon():
     text = "[daemon:a]\ncommand = b\nevery = 5m\n[daemon:web]\ncommand = c\nrequires = a\n"
     (problem,) = problems_of(text)
-    assert "a runs at certain times only" in problem.reason
+    assert "cannot depend on scheduled daemon a" in problem.reason

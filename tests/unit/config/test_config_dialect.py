@@ -1,3 +1,5 @@
+"""The uWSGI ini dialect: includes, blocks, placeholders and magic variables."""
+
 import pytest
 
 from lowsuper.config.read.ini import hash_path
@@ -57,7 +59,7 @@ def test_values_of_a_for_keep_the_line_of_the_repeated_line():
 def test_include_loop_names_the_chain():
     files = {f"{CWD}/b.ini": "[uwsgi]\ninclude = main.ini\n"}
     (fault,) = faults(read("include = b.ini", files))
-    assert fault == ("b.ini", 2, f"includes itself: {MAIN} -> {CWD}/b.ini -> {MAIN}")
+    assert fault == ("b.ini", 2, f"include cycle: {MAIN} -> {CWD}/b.ini -> {MAIN}")
 
 
 def test_files_that_each_load_the_next_one_twice_are_refused_early():
@@ -66,19 +68,19 @@ def test_files_that_each_load_the_next_one_twice_are_refused_early():
         {MAIN: "[uwsgi]\nini = 0.ini\n", f"{CWD}/40.ini": "[uwsgi]\nx = 1\n"} | files
     )
     (fault,) = faults(world.read("main.ini"))
-    assert "do they load each other?" in fault[2]
+    assert "check for files that include each other" in fault[2]
     assert len(world.requests) < 4000
 
 
 def test_section_that_includes_itself_is_a_loop():
-    assert "includes itself" in faults(read("ini = :two\n[two]\nini = :two"))[0][2]
+    assert "include cycle" in faults(read("ini = :two\n[two]\nini = :two"))[0][2]
 
 
 def test_section_of_the_same_file_is_no_loop():
     assert not faults(read("ini = :two\n[two]\na = 1"))
 
 
-def test_missing_file_is_told_with_its_place():
+def test_missing_file_is_reported_with_its_place():
     assert faults(read("a = 1\ninclude = nope.ini")) == [
         ("main.ini", 3, "No such file or directory")
     ]
@@ -87,47 +89,47 @@ def test_missing_file_is_told_with_its_place():
 @pytest.mark.parametrize(
     ("line", "advice"),
     [
-        ("include = nope.ini", "%d is the directory"),
-        ("include = $(HOME)/x.ini", "acts before"),
-        ("include = http://example.com/x.ini", "does not read from http://"),
-        ("a = @(http://example.com/x)", "does not read from http://"),
-        ("a = @(fd://3)", "does not read from fd://"),
+        ("include = nope.ini", "use %d for the directory of this file"),
+        ("include = $(HOME)/x.ini", "processed before"),
+        ("include = http://example.com/x.ini", "unsupported scheme http://"),
+        ("a = @(http://example.com/x)", "@(http://example.com/x): unsupported scheme http://"),
+        ("a = @(fd://3)", "@(fd://3): unsupported scheme fd://"),
         ("yaml = nope", "No such file"),
-        ("for-times = many", "number of times"),
+        ("for-times = many", "must be an integer"),
         ("if-hostname-match = (", "regular expression"),
         ("early-envdir = nope", "No such file"),
         ("declare-option = x", "NAME=template"),
-        ("exit = true", "ends the start here"),
+        ("exit = true", "this option aborts startup"),
     ],
 )
-def test_fault_of_a_line_says_why(line, advice):
+def test_fault_of_a_line_reports_the_reason(line, advice):
     text = " ".join(errors_of(line, "endif" if line.startswith("if") else ";"))
     assert advice in text
 
 
-def test_file_of_lines_that_is_not_there_has_none_as_in_uwsgi():
+def test_missing_readline_file_is_empty_as_in_uwsgi():
     lines = ("for-readline = %(x)", "env = %(_)", "endfor", "attach-daemon = app")
     assert [each.command.text for each in load_lines(*lines).daemons] == ["app"]
     (warning,) = warnings_of(*lines)
-    assert "so it has no lines" in warning
-    assert "acts before" in warning
+    assert "treated as an empty file" in warning
+    assert "processed before" in warning
     assert not any("paths" in each for each in errors_of("for-times = x", "endfor"))
 
 
 @pytest.mark.parametrize("opener", ["for = a", "if-env = X", "if-not-env = X", "for-times = 2"])
 def test_block_without_end_names_its_line(opener):
     (fault,) = faults(read(f"a = 1\n{opener}\nb = 1"))
-    assert fault == ("main.ini", 3, "the block has no end")
+    assert fault == ("main.ini", 3, "unterminated block")
 
 
 @pytest.mark.parametrize("end", ["endif", "endfor", "end-if =", "end-for", "end"])
 def test_end_without_block_names_its_line(end):
-    assert faults(read(f"a = 1\n{end}")) == [("main.ini", 3, "there is no open block here")]
+    assert faults(read(f"a = 1\n{end}")) == [("main.ini", 3, "no open block to close")]
 
 
 def test_else_belongs_to_an_if():
-    assert faults(read("else =")) == [("main.ini", 2, "there is no open if here")]
-    assert "there is no open if here" in faults(read("for = a\nelse =\nendfor"))[0][2]
+    assert faults(read("else =")) == [("main.ini", 2, "no matching if block")]
+    assert "no matching if block" in faults(read("for = a\nelse =\nendfor"))[0][2]
 
 
 def test_nested_blocks_are_one_fault():
@@ -135,14 +137,14 @@ def test_nested_blocks_are_one_fault():
     assert faults(read(text)) == [("main.ini", 3, "blocks cannot be nested, as in uWSGI")]
 
 
-def test_placeholder_that_nothing_defines_is_told_where_it_counts():
+def test_undefined_placeholder_is_reported_where_relevant():
     lines = ("base = /srv", "attach-daemon = x %(bsae)/y", "log-format = %(addr)", "a = %(base)")
     (warning, *others) = warnings_of(*lines)
-    assert warning == "nothing defines %(bsae), so it stays as it is; did you mean base?"
-    assert not any("nothing defines" in each for each in others)
+    assert warning == "undefined placeholder %(bsae) is left unexpanded; did you mean base?"
+    assert not any("undefined placeholder" in each for each in others)
 
 
-def test_environment_variable_that_there_is_not_is_told_once_where_it_counts():
+def test_unset_variable_is_reported_once_where_relevant():
     lines = (
         "base = /srv/$(SITE)",
         "chdir = %(base)",
@@ -152,8 +154,8 @@ def test_environment_variable_that_there_is_not_is_told_once_where_it_counts():
     found = warnings_of(*lines, environ={"HOME": "/root"})
     told = [each.partition(";")[0] for each in found if "environment variable" in each]
     assert told == [
-        "there is no environment variable SITE, so $(SITE) stays as it is",
-        "there is no environment variable NICE, so $(NICE) stays as it is",
+        "environment variable SITE is not set, so $(SITE) is left unexpanded",
+        "environment variable NICE is not set, so $(NICE) is left unexpanded",
     ]
 
 
@@ -167,7 +169,7 @@ def test_declared_option_that_refers_to_itself_is_refused():
 
 
 def test_section_name_without_bracket_is_refused():
-    assert faults(read("[two\na = 1"))[0] == ("main.ini", 2, "a section's name must end with ]")
+    assert faults(read("[two\na = 1"))[0] == ("main.ini", 2, "missing ] in section header")
 
 
 # What uWSGI does not have, or has in its development tree only.
@@ -190,7 +192,7 @@ def test_comment_behind_a_section_name_is_no_part_of_it():
     assert not reading.problems
 
 
-def test_byte_order_mark_is_passed_over():
+def test_byte_order_mark_is_ignored():
     assert values(FakeEnvironment({MAIN: "\ufeff[uwsgi]\na = 1"}).read("main.ini"), "a") == ["1"]
 
 
@@ -222,7 +224,7 @@ def test_facts_that_no_one_wants_are_not_asked_for():
     assert world.requests == [ReadFile("main.ini")]
 
 
-def test_early_envdir_is_seen_by_what_follows():
+def test_early_envdir_affects_later_options():
     files = {f"{CWD}/env": {"A": "1", "B": ""}}
     reading = read("early-envdir = env\na = $(A)$(B)", files, environ={"B": "2"})
     assert values(reading, "a") == ["1$(B)"]
@@ -278,16 +280,16 @@ def test_split_section(asked, expected):
 @pytest.mark.parametrize(
     ("line", "warning"),
     [
-        ("a = 50%", "% stands for nothing"),
-        ("x = %q", "%q stands for nothing"),
-        ("chdir = @(exec://date +%Y)", "%Y stands for nothing"),
-        ("chdir = @(exec://date +%s)", "inside a command; write %% for each %"),
+        ("a = 50%", "use %% for a literal % unknown option or unused placeholder"),
+        ("x = %q", "unknown magic variable %q is removed, as in uWSGI"),
+        ("chdir = @(exec://date +%Y)", "unknown magic variable %Y is removed, as in uWSGI"),
+        ("chdir = @(exec://date +%s)", "inside a command; use %% for each %"),
         ("reload-mersy = 4", "did you mean reload-mercy?"),
         ("atach-daemon = x", "did you mean attach-daemon?"),
         ("env DJANGO_SETTINGS_MODULE=p.s", "did you mean env = DJANGO_SETTINGS_MODULE=p.s?"),
-        ("socket = :3031", "lowsuper runs no application"),
-        ("rbrequire = bundler/setup", "lowsuper runs no application"),
-        ("plugin = python", "lowsuper runs no application"),
+        ("socket = :3031", "application server options"),
+        ("rbrequire = bundler/setup", "application server options"),
+        ("plugin = python", "application server options"),
     ],
 )
 def test_line_is_warned_of(line, warning):
@@ -313,11 +315,11 @@ def test_line_is_not_warned_of(line):
 
 def test_options_of_applications_share_one_notice():
     (warning,) = warnings_of("mule = a", "mule = b", "plugins = c", "socket = :1", "emperor = /x")
-    assert warning.endswith("do nothing here: mule, plugins, emperor, socket; ")
+    assert warning.endswith("options: mule, plugins, emperor, socket; ")
 
 
 def test_file_without_a_section_is_warned_of():
-    for text, words in (("[uwgsi]\na = 1", "did you mean uwgsi"), ("a = 1", "before any section")):
+    for text, words in (("[uwgsi]\na = 1", "did you mean uwgsi"), ("a = 1", "outside a section")):
         spec = load_text(text)
         assert any(words in f"{each.reason} {each.advice}" for each in spec.notices)
 
@@ -336,7 +338,7 @@ def test_daemon_section_is_not_a_placeholder():
     assert spec.chdir == "%(command)"
 
 
-def test_daemon_section_has_blocks_and_references_of_its_own():
+def test_daemon_section_supports_blocks_and_references():
     text = (
         "[uwsgi]\nbase = /srv\n[daemon:web]\nif-env = X\ncommand = %(base)/$(X) %(_)\nelse =\n"
         "command = other\nendif\nfor = a b\ntouch = /%(_)\nendfor\n"
@@ -350,7 +352,7 @@ def test_block_must_end_in_its_daemon_section():
     with pytest.raises(ConfigError) as caught:
         load_text("[daemon:a]\nif-env = X\ncommand = a\n[uwsgi]\nendif =\n")
     lines = [(each.origin.line, each.reason) for each in caught.value.problems if each.is_error]
-    assert (2, "the block has no end in this section") in lines
+    assert (2, "unterminated block at end of section") in lines
 
 
 def test_daemons_come_in_the_order_of_the_file():
@@ -377,7 +379,7 @@ def test_unknown_values_do_not_reach_the_specification():
 
 def test_option_that_reads_files_is_no_key_of_a_daemon():
     reasons = [each.reason for each in problems_of("[daemon:a]\ncommand = x\ninclude = nope.ini")]
-    assert reasons == ["a daemon has no such key"]
+    assert reasons == ["unknown daemon key"]
 
 
 def test_inherit_loop_names_the_chain():
@@ -387,13 +389,16 @@ def test_inherit_loop_names_the_chain():
     }
     reading = read("inherit = b.ini\ninherit = b.ini", files)
     assert {fault[2] for fault in faults(reading)} == {
-        f"includes itself: {CWD}/b.ini -> {CWD}/c.ini -> {CWD}/b.ini"
+        f"include cycle: {CWD}/b.ini -> {CWD}/c.ini -> {CWD}/b.ini"
     }
     assert values(reading, "b") == ["1", "1"]
 
 
 def test_value_that_grows_without_end_is_refused():
-    assert "longer than 128 KiB" in faults(read("a = " + "x" * 70000 + "\nb = %(a)%(a)"))[0][2]
+    assert (
+        "value exceeds 128 KiB after expansion"
+        in faults(read("a = " + "x" * 70000 + "\nb = %(a)%(a)"))[0][2]
+    )
 
 
 def test_unclosed_references_cost_little():

@@ -1,4 +1,4 @@
-"""Configurations in YAML, JSON and XML: the same options, with their lines."""
+"""YAML, JSON and XML configuration files, and the line numbers of their options."""
 
 import pytest
 
@@ -90,7 +90,7 @@ def test_file_is_read_as_the_same_options_with_their_lines(name, text, lines):
         ("-x", "<uwsgi><chdir>/a</chdir></uwsgi>"),
     ],
 )
-def test_option_tells_the_format_whatever_the_ending(option, text):
+def test_format_option_overrides_the_file_extension(option, text):
     if option == "--yaml":
         pytest.importorskip("yaml")
     assert load(text, "settings", option, "settings").chdir == "/a"
@@ -114,31 +114,31 @@ def test_key_that_comes_twice_in_json_counts_twice():
 @pytest.mark.parametrize(
     ("name", "text", "line", "reason"),
     [
-        ("x.yaml", "uwsgi:\n  env: J\udcfcrgen\n", 2, "is not in UTF-8"),
-        ("x.yaml", "uwsgi:\n  a = b\n  c: d\n", 3, "is not YAML: mapping values are not allowed"),
-        ("x.yaml", "uwsgi:\n  a:\n    b: c\n", 3, "a is neither a text nor a list of texts"),
-        ("x.yaml", "uwsgi:\n  a: |\n    b: c\n  d: %(e)\n", 4, "is not YAML: found character"),
-        ("x.json", '{"uwsgi": {\n"a": 1,\n"b"}}', 3, "is not JSON: "),
-        ("x.json", '{"uwsgi": {"a": {"b": 1}}}', 1, "a is neither a text nor a list of texts"),
-        ("x.json", '{"uwsgi": {}}\n}', 1, "is not JSON: there is something behind it"),
-        ("x.json", "[" * 100_000, 1, "is nested too deeply"),
-        ("x.xml", "<uwsgi>\n<a>b</uwsgi>", 2, "is not XML: mismatched tag"),
-        ("x.xml", "<uwsgi><a>\n<b/></a></uwsgi>", 2, "a holds an element, b, and not a text"),
+        ("x.yaml", "uwsgi:\n  env: J\udcfcrgen\n", 2, "invalid UTF-8"),
+        ("x.yaml", "uwsgi:\n  a = b\n  c: d\n", 3, "invalid YAML: mapping values are not allowed"),
+        ("x.yaml", "uwsgi:\n  a:\n    b: c\n", 3, "a must be a string or a list of strings"),
+        ("x.yaml", "uwsgi:\n  a: |\n    b: c\n  d: %(e)\n", 4, "invalid YAML: found character"),
+        ("x.json", '{"uwsgi": {\n"a": 1,\n"b"}}', 3, "invalid JSON: "),
+        ("x.json", '{"uwsgi": {"a": {"b": 1}}}', 1, "a must be a string or a list of strings"),
+        ("x.json", '{"uwsgi": {}}\n}', 1, "invalid JSON: extra data"),
+        ("x.json", "[" * 100_000, 1, "nesting is too deep"),
+        ("x.xml", "<uwsgi>\n<a>b</uwsgi>", 2, "invalid XML: mismatched tag"),
+        ("x.xml", "<uwsgi><a>\n<b/></a></uwsgi>", 2, "a must contain only text"),
         (
             "x.xml",
             '<!DOCTYPE x [<!ENTITY a "b">]><uwsgi><chdir>&a;</chdir></uwsgi>',
             1,
-            "declares an entity, a",
+            "unsupported XML entity declaration a",
         ),
         (
             "x.xml",
             '<!DOCTYPE x [\n<!ENTITY a SYSTEM "file:///etc/passwd">]><uwsgi><b>&a;</b></uwsgi>',
             2,
-            "declares an entity, a",
+            "unsupported XML entity declaration a",
         ),
     ],
 )
-def test_text_that_is_none_is_refused_at_its_line(name, text, line, reason):
+def test_invalid_text_is_refused_at_its_line(name, text, line, reason):
     if name.endswith("yaml"):
         pytest.importorskip("yaml")
     with pytest.raises(ConfigError) as caught:
@@ -163,7 +163,7 @@ def test_yaml_that_only_uwsgi_reads():
     assert spec.daemons[0].origin.line == 6
 
 
-def test_yaml_key_without_a_value_is_passed_over_as_in_uwsgi():
+def test_yaml_key_without_a_value_is_ignored_as_in_uwsgi():
     text = 'uwsgi:\n  attach-daemon: x\n  logto:\n  for: a b\n  env: "%(_)=1"\n  endfor:\n'
     spec = load(text, "a.yaml")
     assert (spec.logto, len(spec.env)) == (None, 2)
@@ -178,7 +178,7 @@ def test_yaml_aliases_do_not_grow():
     rows += ["uwsgi:", "  attach-daemon: *a29"]
     with pytest.raises(ConfigError) as caught:
         load("\n".join(rows), "x.yaml")
-    assert "neither a text nor a list" in str(caught.value.problems)
+    assert "must be a string or a list" in str(caught.value.problems)
 
 
 def test_yaml_without_pyyaml_is_one_clear_line(monkeypatch):
@@ -196,7 +196,7 @@ def test_compose_file_is_named():
     found = str(
         FakeEnvironment({f"{CWD}/docker-compose.yml": text}).load("docker-compose.yml").notices
     )
-    assert "it looks like a file of docker compose" in found
+    assert "configuration file for docker compose" in found
 
 
 def test_ini_file_may_include_another_format():

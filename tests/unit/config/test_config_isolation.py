@@ -1,4 +1,4 @@
-"""The values of the keys that limit and isolate a daemon."""
+"""Parsing of the resource limit and isolation keys."""
 
 from __future__ import annotations
 
@@ -38,23 +38,23 @@ def test_limit(resource, text, soft, hard):
 @pytest.mark.parametrize(
     ("resource", "text", "reason"),
     [
-        ("nofile", "", "not a number"),
-        ("nofile", "1k", "not a number"),
-        ("nofile", "-1", "not between"),
-        ("nofile", "2:1", "above its hard limit"),
-        ("nofile", "unlimited:1", "above its hard limit"),
-        ("nofile", "1:2:3", "neither SOFT nor SOFT:HARD"),
-        ("nofile", "1:", "not a number"),
-        ("as", "1.5G", "not a size"),
-        ("as", "9999999999999T", "more than"),
-        ("cpu", "soon", "length of time"),
-        ("rttime", "500", "needs a unit"),
-        ("nice", "-21", "not between"),
-        ("nice", "41", "not between"),
-        ("rtprio", "100", "not between"),
+        ("nofile", "", "must be an integer"),
+        ("nofile", "1k", "must be an integer"),
+        ("nofile", "-1", "must be between 0 and 9223372036854775807"),
+        ("nofile", "2:1", "soft limit must not exceed the hard limit"),
+        ("nofile", "unlimited:1", "soft limit must not exceed the hard limit"),
+        ("nofile", "1:2:3", "expected SOFT or SOFT:HARD"),
+        ("nofile", "1:", "must be an integer"),
+        ("as", "1.5G", "invalid size"),
+        ("as", "9999999999999T", "must be at most 9223372036854775807"),
+        ("cpu", "soon", "invalid duration"),
+        ("rttime", "500", "must include a unit, as in 500ms"),
+        ("nice", "-21", "must be between -20 and 19"),
+        ("nice", "41", "must be between 0 and 40"),
+        ("rtprio", "100", "must be between 0 and 99"),
     ],
 )
-def test_limit_that_is_none_is_refused(resource, text, reason):
+def test_invalid_limit_is_refused(resource, text, reason):
     with pytest.raises(ValueError, match=reason):
         isolation.parse_limit(resource, text)
 
@@ -81,15 +81,18 @@ def test_caps(text, caps):
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("", "is empty"),
-        (",", "is empty"),
-        ("net_bind_servise", "no capability net_bind_servise; did you mean net_bind_service"),
-        ("cap_net_rwa", "no capability net_rwa; did you mean net_raw"),
-        ("none,kill", "no capability none"),
-        ("5", "no capability 5"),
+        ("", "must not be empty"),
+        (",", "must not be empty"),
+        (
+            "net_bind_servise",
+            r"unknown capability net_bind_servise; did you mean net_bind_service\?",
+        ),
+        ("cap_net_rwa", r"unknown capability net_rwa; did you mean net_raw\?"),
+        ("none,kill", "unknown capability none"),
+        ("5", "unknown capability 5"),
     ],
 )
-def test_caps_that_are_none_are_refused(text, reason):
+def test_invalid_caps_are_refused(text, reason):
     with pytest.raises(ValueError, match=reason):
         isolation.parse_caps(text)
 
@@ -109,12 +112,12 @@ def test_namespaces(text, names):
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("", "is empty"),
+        ("", "must not be empty"),
         ("mnt", "namespace mnt; did you mean mount"),
-        ("user", "there are pid, mount"),
+        ("user", "expected one of pid, mount, net, uts, ipc, cgroup"),
     ],
 )
-def test_namespaces_that_are_none_are_refused(text, reason):
+def test_invalid_namespaces_are_refused(text, reason):
     with pytest.raises(ValueError, match=reason):
         isolation.parse_namespaces(text)
 
@@ -134,23 +137,23 @@ def test_mounts(text, mounts):
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("", "is empty"),
-        ("/a", "neither SOURCE:TARGET"),
-        ("/a:/b:rw", "neither SOURCE:TARGET"),
-        ("/a:/b:ro:x", "neither SOURCE:TARGET"),
+        ("", "must not be empty"),
+        ("/a", "expected SOURCE:TARGET or SOURCE:TARGET:ro"),
+        ("/a:/b:rw", "expected SOURCE:TARGET or SOURCE:TARGET:ro"),
+        ("/a:/b:ro:x", "expected SOURCE:TARGET or SOURCE:TARGET:ro"),
         ("a:/b", "a is not an absolute path"),
         ("/a:", "/a: is not an absolute path"),
         ("/a:b", "b is not an absolute path"),
     ],
 )
-def test_mounts_that_are_none_are_refused(text, reason):
+def test_invalid_mounts_are_refused(text, reason):
     with pytest.raises(ValueError, match=reason):
         keys.NAMES["mounts"].parse(text)
 
 
 @pytest.mark.parametrize("text", ["", "x" * 65, "a b", "a/b", "é"])
-def test_hostname_that_is_none_is_refused(text):
-    with pytest.raises(ValueError, match=r"is not a name|holds"):
+def test_invalid_hostname_is_refused(text):
+    with pytest.raises(ValueError, match=r"1 to 64 bytes|invalid character"):
         isolation.parse_hostname(text)
 
 

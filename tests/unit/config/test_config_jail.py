@@ -1,4 +1,4 @@
-"""The options of a jail."""
+"""Parsing and validation of the jail options."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ def test_namespace_has_a_root_and_a_host_name(line, jail):
 @pytest.mark.parametrize(
     ("value", "reason"),
     [
-        ("ns/001", "ns/001 is not an absolute path: begin it with /"),
-        ("", "it is not an absolute path: begin it with /"),
-        ("/ns/../etc", "/ns/../etc has .. in it: write where it leads"),
-        ("/", "the root of the host is no jail: name another directory"),
-        ("/x:two words", "two words is no host name: letters, digits, - and . make one"),
-        (f"/x:{'a' * 65}", "the host name is longer than 64"),
+        ("ns/001", "ns/001 must be an absolute path"),
+        ("", "the value must be an absolute path"),
+        ("/ns/../etc", "path /ns/../etc must not contain .."),
+        ("/", "the jail root must not be /; specify another directory"),
+        ("/x:two words", "invalid hostname two words; use only letters, digits, hyphens and dots"),
+        (f"/x:{'a' * 65}", "hostname must be at most 64 characters long"),
     ],
 )
 def test_bad_namespace_is_an_error(value, reason):
@@ -65,23 +65,23 @@ def test_keep_mount_has_a_source_and_a_target(value, keep):
 @pytest.mark.parametrize(
     ("value", "reason"),
     [
-        ("dev", "dev is not an absolute path: begin it with /"),
-        ("/a:b", "b is not an absolute path: begin it with /"),
-        ("/a:/b/../..", "/b/../.. has .. in it: write where it leads"),
-        ("/a:/", "the root of the jail itself is what namespace names"),
-        ("/ns/001", "the root of the jail itself is what namespace names"),
-        ("/proc", "the jail has a /proc of its own"),
-        ("/x:/proc/sys", "the jail has a /proc of its own"),
+        ("dev", "dev must be an absolute path"),
+        ("/a:b", "b must be an absolute path"),
+        ("/a:/b/../..", "path /b/../.. must not contain .."),
+        ("/a:/", "cannot mount over the jail root, which is set by the namespace option"),
+        ("/ns/001", "cannot mount over the jail root, which is set by the namespace option"),
+        ("/proc", "cannot mount over the jail's private /proc"),
+        ("/x:/proc/sys", "cannot mount over the jail's private /proc"),
     ],
 )
-def test_bad_keep_mount_is_an_error_and_all_are_told(value, reason):
+def test_bad_keep_mount_is_an_error_and_all_are_reported(value, reason):
     with pytest.raises(ConfigError) as caught:
         load_lines(
             "namespace = /ns/001", f"namespace-keep-mount = {value}", "namespace-keep-mount = x"
         )
     assert [problem.reason for problem in caught.value.problems] == [
         reason,
-        "x is not an absolute path: begin it with /",
+        "x must be an absolute path",
     ]
 
 
@@ -93,7 +93,7 @@ def test_switches_of_the_jail():
     spec = load_lines("chroot = /x", "namespace-hide-mounts = true")
     assert not spec.jail.hides_mounts
     assert [notice.reason for notice in spec.notices] == [
-        "does nothing with chroot, only with namespace"
+        "has no effect with chroot; requires the namespace option"
     ]
     with pytest.raises(ConfigError):
         load_lines("namespace = /x", "namespace-overlay = eth0")
@@ -102,7 +102,9 @@ def test_switches_of_the_jail():
 def test_options_of_a_jail_without_one_are_noticed():
     spec = load_lines("namespace-keep-mount = /dev", "namespace-net = true")
     assert spec.jail is None
-    assert [notice.reason for notice in spec.notices] == ["does nothing without namespace"] * 2
+    assert [notice.reason for notice in spec.notices] == [
+        "has no effect without the namespace option"
+    ] * 2
 
 
 def test_last_namespace_counts():
@@ -113,7 +115,7 @@ def test_cgroups_cannot_be_asked_for_in_a_jail():
     with pytest.raises(ConfigError) as caught:
         load_lines("kill-domain = cgroup", "namespace = /x")
     assert [problem.reason for problem in caught.value.problems] == [
-        "there are no cgroups in a jail"
+        "per-daemon cgroups are unavailable in a jail"
     ]
 
 
@@ -157,20 +159,20 @@ def test_ways_into_a_jail(lines, jail):
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
-        ("chroot = x", "x is not an absolute path: begin it with /"),
-        ("chroot = /", "the root of the host is no other root: name another directory"),
-        ("pivot-root =", "is neither NEW_ROOT nor NEW_ROOT OLD_ROOT"),
-        ("pivot-root = /a /b /c", "is neither NEW_ROOT nor NEW_ROOT OLD_ROOT"),
-        ("pivot-root = /a /b", "/b, where the old root is to go, is not below /a"),
-        ("unshare = piid", "there is no namespace piid; did you mean pid?"),
+        ("chroot = x", "x must be an absolute path"),
+        ("chroot = /", "the jail root must not be /; specify another directory"),
+        ("pivot-root =", "expected NEW_ROOT [OLD_ROOT]"),
+        ("pivot-root = /a /b /c", "expected NEW_ROOT [OLD_ROOT]"),
+        ("pivot-root = /a /b", "the old root's mount point /b must be below /a"),
+        ("unshare = piid", "unknown namespace piid; did you mean pid?"),
         (
             "unshare =",
-            f"names no namespace: there are {', '.join(NAMESPACES)}",
+            f"must not be empty; expected any of {', '.join(NAMESPACES)}",
         ),
         ("unshare2 = io", "io cannot be unshared: see unshare(2)"),
-        ("setns = s", "s is not an absolute path: begin it with /"),
-        (f"setns-socket = /{'a' * 107}", "is longer than the 107 bytes of unix(7)"),
-        ("setns-skip = nett", "there is no nett in /proc/self/ns; did you mean net?"),
+        ("setns = s", "s must be an absolute path"),
+        (f"setns-socket = /{'a' * 107}", "socket path must be at most 107 bytes long"),
+        ("setns-skip = nett", "unknown namespace nett; did you mean net?"),
     ],
 )
 def test_bad_way_into_a_jail_is_an_error(line, reason):
@@ -182,22 +184,22 @@ def test_bad_way_into_a_jail_is_an_error(line, reason):
 def test_user_namespaces_are_refused_with_the_reason():
     with pytest.raises(ConfigError) as caught:
         load_lines("unshare = user")
-    assert "namespace-user = true has them" in caught.value.problems[0].reason
+    assert "use namespace with namespace-user = true" in caught.value.problems[0].reason
 
 
 def test_a_jail_has_one_root():
     with pytest.raises(ConfigError) as caught:
         load_lines("chroot = /a", "pivot-root = /b", "namespace = /c")
     assert [problem.reason for problem in caught.value.problems] == [
-        "there is namespace, too: a jail has one root"
+        "conflicts with namespace, which also sets the jail root"
     ] * 2
 
 
-def test_what_only_namespace_has_is_noticed():
+def test_options_requiring_namespace_cause_a_warning():
     spec = load_lines("chroot = /a", "namespace-keep-mount = /dev", "hook-post-jail = print:x")
     assert [notice.reason for notice in spec.notices] == [
-        "does nothing with chroot, only with namespace",
-        "does nothing with chroot, only with namespace or unshare",
+        "has no effect with chroot; requires the namespace option",
+        "has no effect with chroot; requires namespace or unshare",
     ]
     assert spec.jail.keeps == ()
 
@@ -218,7 +220,9 @@ def test_where_cgroups_can_be_asked_for(line, has_cgroups):
         return
     with pytest.raises(ConfigError) as caught:
         load_lines(*lines)
-    assert [each.reason for each in caught.value.problems] == ["there are no cgroups in a jail"]
+    assert [each.reason for each in caught.value.problems] == [
+        "per-daemon cgroups are unavailable in a jail"
+    ]
 
 
 def test_sharing_of_namespaces():
@@ -247,18 +251,18 @@ def test_bad_ids_are_an_error(value):
     with pytest.raises(ConfigError) as caught:
         load_lines("namespace = /x", f"namespace-user = {value}")
     (problem,) = caught.value.problems
-    assert problem.reason.endswith("write true, or BASE:COUNT as in /etc/subuid")
+    assert problem.reason.endswith("use true, or BASE:COUNT as in /etc/subuid")
 
 
 @pytest.mark.parametrize(
     ("lines", "reason"),
     [
-        ((), "needs namespace"),
-        (("chroot = /x",), "cannot be had with chroot, only with namespace"),
-        (("unshare = pid",), "cannot be had with unshare, only with namespace"),
+        ((), "requires the namespace option"),
+        (("chroot = /x",), "not supported with chroot"),
+        (("unshare = pid",), "not supported with unshare"),
         (
             ("namespace = /x", "setns-socket = /run/ns"),
-            "cannot be had with namespace-user: who joins would be root outside",
+            "conflicts with namespace-user: a joining process would be root on the host",
         ),
     ],
 )

@@ -1,4 +1,4 @@
-"""What the process outside a jail decides about the jail's links."""
+"""State machine decisions about creating and removing a jail's network interfaces."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_failed_network_is_fatal_at_the_start():
     assert play.do(NetworkCreated("eth0: no")) == [KillJail()]
     assert play.do(KILLED) == [SetJailTimer(None), RemoveNetwork()]
     assert play.do(NetworkRemoved())[-1] == ExitMaster(125)
-    assert play.said[-1] == "the jail: eth0: no"
+    assert play.said[-1] == "jail: eth0: no"
 
 
 def test_failed_network_of_a_later_jail_is_tried_again():
@@ -98,7 +98,7 @@ def test_failed_network_of_a_later_jail_is_tried_again():
     done = play.do(KILLED, NetworkRemoved())
     assert isinstance(done[-1], SetJailTimer)
     assert done[-1].at is not None
-    assert any("could not be made" in line for line in play.said)
+    assert any("setup failed" in line for line in play.said)
     assert play.do(JailTimerExpired(), after=60) == [CreateJail()]
     assert play.do(JailEntered(), NetworkCreated()) == [CreateNetwork(), StartJailedMaster()]
 

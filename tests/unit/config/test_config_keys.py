@@ -1,3 +1,5 @@
+"""Parsing of daemon key values."""
+
 import pytest
 
 from lowsuper.config import values
@@ -35,7 +37,7 @@ def test_name_is_accepted(name):
 
 @pytest.mark.parametrize("name", ["", ".", "..", ".x", "a/b", "a b", "é", "a" * 65, "a\n", "a\0"])
 def test_name_that_is_no_directory_is_refused(name):
-    with pytest.raises(ValueError, match=r"empty|dot|holds|longer"):
+    with pytest.raises(ValueError, match=r"empty|dot|invalid character|at most"):
         values.parse_name(name)
 
 
@@ -59,7 +61,7 @@ def test_touch(text, files):
 
 
 @pytest.mark.parametrize("text", ["", "/a/", "/", ".", "a/..", "a\0"])
-def test_pidfile_that_is_none_is_refused(text):
+def test_invalid_pidfile_is_refused(text):
     with pytest.raises(ValueError, match=r"empty|directory|NUL"):
         keys.parse_pidfile(text)
 
@@ -68,14 +70,14 @@ def test_pidfile_stays_as_written():
     assert keys.parse_pidfile("a//./b.pid") == "a//./b.pid"
 
 
-def test_patience_is_more_than_nothing():
+def test_timeout_must_be_positive():
     assert keys.parse_timeout("1ms") == 1_000_000
     for text in ("0", "0s", "0.0"):
-        with pytest.raises(ValueError, match="not more than 0"):
+        with pytest.raises(ValueError, match="must be greater than 0"):
             keys.parse_timeout(text)
 
 
 def test_touch_without_a_file_is_refused():
     for text in ("", ";", "'/a"):
-        with pytest.raises(ValueError, match=r"empty|no end"):
+        with pytest.raises(ValueError, match=r"empty|missing closing"):
             keys.parse_touch(text)

@@ -1,3 +1,5 @@
+"""Parsing of comma-separated key=value lists."""
+
 import pytest
 
 from lowsuper.config.read.keyval import KeyValueItem, parse_items, unquote
@@ -29,7 +31,7 @@ def test_items(text, expected):
     assert pairs(text) == expected
 
 
-def test_blank_before_a_key_is_told():
+def test_blank_before_a_key_is_reported():
     assert parse_items("cmd=a, uid=1,gid=2") == [
         KeyValueItem("cmd", "a", False),
         KeyValueItem("uid", "1", True),
@@ -38,7 +40,7 @@ def test_blank_before_a_key_is_told():
 
 
 def test_quote_without_end_is_refused():
-    with pytest.raises(ValueError, match="has no end"):
+    with pytest.raises(ValueError, match="missing closing '"):
         parse_items("cmd=echo 'a,b")
 
 

@@ -1,4 +1,4 @@
-"""The options of the Legion: what they mean, and what each mistake is told."""
+"""Parsing and validation of the legion options."""
 
 from __future__ import annotations
 
@@ -64,50 +64,50 @@ def test_etcd_has_servers_a_preference_and_a_way_in():
 MISTAKES = {
     "valor": (
         [f"legion = l 10.0.0.1:1 70000 {CIPHER}"],
-        "has a valor that is not between 0 and 65535; ",
+        "invalid valor: must be between 0 and 65535; ",
     ),
     "no secret": (
         ["legion = l 10.0.0.1:1 5 aes-256-gcm:"],
-        "has no secret behind the cipher; ",
+        "missing secret after the cipher name; ",
     ),
     "too few words": (
         ["legion = l 10.0.0.1:1 5"],
-        "is not NAME ADDRESS VALOR CIPHER:SECRET [IV]; ",
+        "expected NAME ADDRESS VALOR CIPHER:SECRET [IV]; ",
     ),
     "cipher": (
         [f"legion = l 10.0.0.1:1 5 aes-256-gmc:{SECRET}"],
-        "has a cipher that there is not: aes-256-gmc; did you mean aes-256-gcm?; ",
+        "unknown cipher aes-256-gmc; did you mean aes-256-gcm?; ",
     ),
     "no port": (
         [f"legion = l 10.0.0.1 5 {CIPHER}"],
-        "has an address that is not HOST:PORT or [IPV6]:PORT: 10.0.0.1; ",
+        "invalid address 10.0.0.1; expected HOST:PORT or [IPV6]:PORT; ",
     ),
     "no group": (
         [f"legion-mcast = l 10.0.0.1:1 5 {CIPHER}"],
-        "has an address that is no multicast group: 10.0.0.1:1; write legion; ",
+        "10.0.0.1:1 is not a multicast address; use the legion option instead; ",
     ),
-    "twice": ([ONE, ONE], "is a second legion of this name; main.ini:2 has one; "),
+    "twice": ([ONE, ONE], "duplicate legion name; first defined at main.ini:2; "),
     "node of another kind": (
         [ONE, "legion-node = l [fd00::2]:9191"],
-        "cannot be reached from 10.0.0.1:9191: use an IPv4 address; ",
+        "node is unreachable from 10.0.0.1:9191; use an IPv4 address; ",
     ),
     "unknown legion": (
         [ONE, "legion-quorum = ll 2"],
-        "there is no legion ll; did you mean l?",
+        "unknown legion ll; did you mean l?",
     ),
     "short tolerance": (
         [*THREE, "legion-quorum = l 2", "legion-tolerance = 6"],
-        "is too short for a legion-freq of 3 s; use 15 s or more",
+        "legion-tolerance is too short for a legion-freq of 3 s; use 15 s or more",
     ),
     "hook of an application": (
         [ONE, "legion-lord = l signal:17"],
-        "has signal:, which belongs to uWSGI's applications; use cmd:; ",
+        "unsupported uWSGI action signal; use cmd:COMMAND; ",
     ),
     "long stop": (
         [*THREE, "[daemon:x]", "command = sleep 9", "legion = l", "stop_timeout = 20"],
         (
-            "its stop_timeout of 20 s is too long: another node may start it before it has ended "
-            "here; use 8 s at most, or legion-tolerance = 27"
+            "stop_timeout of 20 s is too long: another node could start the daemon before it "
+            "has stopped on this node; use at most 8 s, or legion-tolerance = 27"
         ),
     ),
     "long stop with etcd": (
@@ -119,23 +119,23 @@ MISTAKES = {
             "stop_timeout=10",
         ],
         (
-            "its stop_timeout of 10 s is too long: another node may start it before it has ended "
-            "here; use 9 s at most"
+            "stop_timeout of 10 s is too long: another node could start the daemon before it "
+            "has stopped on this node; use at most 9 s"
         ),
     ),
     "user without etcd": (
         [ONE, "legion-etcd-user = l a:b"],
-        "is for legions of legion-etcd, which l is not; ",
+        "requires legion l to be defined with legion-etcd; ",
     ),
     "etcd without a scheme": (
         ["legion-etcd = l 10.0.0.1:2379"],
-        "is not NAME http://HOST:PORT[,http://HOST:PORT...] [TTL]; ",
+        "expected NAME http://HOST:PORT[,http://HOST:PORT...] [TTL]; ",
     ),
     "jail": (
         [ONE, "namespace = /ns"],
         (
-            "is not available with namespace: the process that hears the network could not be "
-            "started in there; leave the jail to the daemons: root =, namespaces ="
+            "not supported with namespace: the legion agent cannot be started in a jail; "
+            "isolate individual daemons with the root and namespaces keys instead"
         ),
     ),
     "comes after one that runs elsewhere": (
@@ -143,53 +143,56 @@ MISTAKES = {
             *(ONE, "[daemon:x]", "command = x", "legion = l"),
             *("[daemon:y]", "command = y", "requires = x"),
         ],
-        "it comes after x, which runs on the lord of l only; add legion = l",
+        "depends on x, which runs only on the lord of l; add legion = l",
     ),
 }
 
 
 @pytest.mark.parametrize("name", MISTAKES)
-def test_mistake_is_told_once_with_the_way_out(name):
+def test_mistake_is_reported_once_with_advice(name):
     lines, text = MISTAKES[name]
     (found,) = errors_of(*lines)
     assert found == text
 
 
-def test_what_is_said_of_a_legion_that_is_wrong_is_no_other_mistake():
+def test_invalid_legion_causes_no_follow_up_errors():
     lines = (ONE.replace(" 5 ", " x "), *THREE[1:], "legion-attach-daemon = l sleep 9")
     assert len(errors_of(*lines)) == 1
 
 
-def test_weakness_of_one_of_two_legions_is_told_at_its_own_line():
+def test_weakness_of_one_of_two_legions_is_reported_at_its_own_line():
     lines = [
         *("[uwsgi]", ONE, "legion-node = l 10.0.0.2:1", "legion-quorum = l 9"),
         *(f"legion = m 10.0.0.1:2 5 {CIPHER}", "legion-node = m 10.0.0.2:1", "legion-quorum = m 2"),
     ]
-    (found,) = [each for each in problems_of("\n".join(lines)) if "is reached only" in each.reason]
+    (found,) = [each for each in problems_of("\n".join(lines)) if "quorum exceeds" in each.reason]
     assert found.origin.line == 4
 
 
 @pytest.mark.parametrize(
     ("lines", "text"),
     [
-        ([ONE.replace(CIPHER, f"bf-cbc:{SECRET}"), *THREE[1:]], "has a weak cipher: bf-cbc"),
+        ([ONE.replace(CIPHER, f"bf-cbc:{SECRET}"), *THREE[1:]], "weak cipher: bf-cbc"),
         (
             [ONE.replace(CIPHER, f"aes-256-ctr:{SECRET}"), *THREE[1:]],
-            "has a weak cipher: aes-256-ctr cannot be shared with uWSGI",
+            "weak cipher: aes-256-ctr is incompatible with uWSGI",
         ),
-        ([*THREE, "legion-secret-next = l aes-256-cbc:short"], "has a short secret"),
-        ([ONE.replace(SECRET, "short"), *THREE[1:]], "has a short secret, which can be guessed"),
-        ([*THREE], "has no quorum: each part of a network that falls apart has its own lord"),
-        ([*THREE, "legion-quorum = l 4"], "is reached only if more than the 3 nodes listed here"),
-        ([*THREE, "legion-quorum = l 1"], "is not more than half of 3 nodes: there can be two"),
+        ([*THREE, "legion-secret-next = l aes-256-cbc:short"], "the secret is short"),
+        ([ONE.replace(SECRET, "short"), *THREE[1:]], "the secret is short enough to be guessed"),
+        ([*THREE], "no quorum is set"),
+        ([*THREE, "legion-quorum = l 4"], "quorum exceeds the 3 configured nodes"),
+        ([*THREE, "legion-quorum = l 1"], "quorum is not a majority of 3 nodes, so two lords"),
         (
             [*THREE, "legion-node = l 10.0.0.1:9191", "legion-quorum = l 1"],
-            "is not more than half of 3 nodes",
+            "quorum is not a majority of 3 nodes",
         ),
-        ([ONE, "legion-quorum = l 1"], "has no other nodes; add legion-node = l ADDRESS"),
+        (
+            [ONE, "legion-quorum = l 1"],
+            "no other nodes are configured; add legion-node = l ADDRESS",
+        ),
     ],
 )
-def test_what_is_weak_is_a_warning(lines, text):
+def test_weak_setting_causes_a_warning(lines, text):
     assert [each for each in warnings_of(*lines) if each.startswith(text)]
 
 
@@ -217,11 +220,11 @@ def test_secret_is_not_told_wherever_its_line_stands(text):
         assert SECRET not in str(describe_problem(problem))
 
 
-def test_secret_of_a_misspelt_option_is_not_told():
+def test_secret_of_a_misspelt_option_is_not_reported():
     with pytest.raises(ConfigError) as caught:
         parse_arguments([f"--legionn=l 10.0.0.1:9191 5 {CIPHER}"])
     (line,) = format_error_lines(caught.value)
-    assert "--legionn=l 10.0.0.1:9191 5 aes-256-gcm:***: there is no such option" in line
+    assert "--legionn=l 10.0.0.1:9191 5 aes-256-gcm:***: unknown option" in line
 
 
 @pytest.mark.parametrize(
@@ -239,7 +242,7 @@ def test_secret_of_a_misspelt_option_is_not_told():
         ("legion-node", "l 10.0.0.1:1", "l 10.0.0.1:1"),
     ],
 )
-def test_what_may_be_a_secret_is_not_shown(name, value, shown):
+def test_possible_secret_is_redacted(name, value, shown):
     assert redact(name, value) == shown
 
 
@@ -261,8 +264,8 @@ def test_next_secret_may_have_another_cipher():
     found = legion_of(*THREE, f"legion-secret-next = l AES-256-GCM:{SECRET}")
     assert (found.next_cipher, found.next_secret.text) == ("aes-256-gcm", SECRET)
     for value, text in (
-        ("l x", "is not NAME CIPHER:SECRET [IV]"),
-        ("l x:y", "that there is not: x"),
+        ("l x", "expected NAME CIPHER:SECRET [IV]"),
+        ("l x:y", "unknown cipher x"),
     ):
         (error,) = errors_of(*THREE, f"legion-secret-next = {value}")
         assert text in str(error)
@@ -278,7 +281,7 @@ def test_nopreempt_is_a_flag():
 def test_two_legions_have_an_address_each_unless_it_is_a_group():
     other = f"legion = m 10.0.0.1:9191 5 {CIPHER}"
     (error,) = errors_of(*THREE, "legion-quorum = l 2", other, "legion-quorum = m 1")
-    assert "has the address of the legion l, whose packets come there" in str(error)
+    assert "address is already used by legion l" in str(error)
     groups = [f"legion-mcast = {name} 225.1.1.1:9191 5 {CIPHER}" for name in "lm"]
     assert len(load_lines(*groups).legions) == 2
 
@@ -293,4 +296,4 @@ def test_address_of_one_link_gets_the_link():
     found = legion_of(f"legion-mcast = l [ff02::91]:9191 5 {CIPHER}", "legion-link = l eth1")
     assert (found.address.host, found.nodes[0].host) == ("ff02::91%eth1", "ff02::91%eth1")
     (error,) = errors_of(f"legion = l [fe80::1]:9191 5 {CIPHER}", "legion-quorum = l 1")
-    assert "add legion-link = l LINK" in str(error)
+    assert "add legion-link = l INTERFACE" in str(error)

@@ -1,4 +1,4 @@
-"""The values of the keys about output."""
+"""Parsing of the logging keys."""
 
 from __future__ import annotations
 
@@ -32,23 +32,26 @@ def test_output(text, output):
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("", "is empty"),
-        ("sdtout", "nor a path"),
+        ("", "must not be empty"),
+        ("sdtout", "expected stdout, stderr, null, ring, ring:SIZE or a path containing a slash"),
         ("/var/log/", "a directory"),
         ("/var/log/..", "a directory"),
         ("/a\0b", "NUL"),
-        ("ring:", "not a size"),
+        ("ring:", "invalid size"),
         ("ring:1k", "between 4k and 64M"),
         ("ring:1G", "between 4k and 64M"),
-        ("rings:64k", "nor a path"),
+        (
+            "rings:64k",
+            "expected stdout, stderr, null, ring, ring:SIZE or a path containing a slash",
+        ),
     ],
 )
-def test_output_that_is_none_is_refused(text, reason):
+def test_invalid_output_is_refused(text, reason):
     with pytest.raises(ValueError, match=reason):
         logs.parse_output(text)
 
 
-def test_option_log_is_for_all_that_say_nothing():
+def test_log_option_sets_the_default_for_daemons():
     spec = load_lines(
         "log = ring:64k",
         "attach-daemon2 = name=web,cmd=a",
@@ -66,6 +69,8 @@ def test_log_that_is_a_placeholder_stays_one():
     assert (spec.daemons[0].log, spec.daemons[0].command.text) == (None, "web --log /x/all.log")
 
 
-def test_log_that_is_none_is_passed_over():
+def test_invalid_log_is_ignored():
     (warning,) = warnings_of("log = verbose", "attach-daemon = web")
-    assert "nor a path" in str(warning)
+    assert "expected stdout, stderr, null, ring, ring:SIZE or a path containing a slash" in str(
+        warning
+    )

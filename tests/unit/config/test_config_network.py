@@ -1,4 +1,4 @@
-"""The network of a jail: what its options mean, and all that can be wrong with them."""
+"""Parsing and validation of the jail network options."""
 
 from __future__ import annotations
 
@@ -59,46 +59,76 @@ def test_link(text, link):
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("", "it is no kind of link; begin with veth:NAME"),
-        ("eth0", "eth0 is no kind of link; begin with veth:NAME"),
-        ("veht:eth0", "veht is no kind of link; did you mean veth:NAME?"),
-        ("veth", "veth lacks the name of the link: write veth:NAME"),
-        ("veth:", "is no name of a link: it is empty"),
-        ("veth:lo", "lo is no name for a link: it has a meaning of its own"),
-        ("veth:..", ".. is no name of a link"),
-        ("veth:a/b", "a/b is no name of a link: it holds '/'"),
-        ("veth:eth%d", "eth%d is no name of a link: it holds '%'"),
-        ("veth:é", "é is no name of a link: it holds 'é'"),
-        (f"veth:{'x' * 16}", f"{'x' * 16} is no name of a link: it is longer than 15 bytes"),
-        ("veth:e,adress=10.0.0.1/8", "a link has no adress; did you mean address?"),
-        ("veth:e,", "a link has no key without a name; there are address, gateway, mtu, mac,"),
-        ("veth:e,mtu", "mtu needs a value"),
-        ("veth:e,mtu=9", "mtu=9: is not between 68 and 65535"),
-        ("veth:e,mtu=x", "mtu=x: is not a number"),
+        ("", "unknown link type ''; expected veth:NAME or macvlan:NAME"),
+        ("eth0", "unknown link type 'eth0'; expected veth:NAME or macvlan:NAME"),
+        ("veht:eth0", "unknown link type 'veht'; did you mean veth:NAME?"),
+        ("veth", "use veth:NAME"),
+        ("veth:", "interface name must not be empty"),
+        ("veth:lo", "interface name lo is reserved"),
+        ("veth:..", "invalid interface name .."),
+        ("veth:a/b", "invalid character '/' in interface name a/b"),
+        ("veth:eth%d", "invalid character '%' in interface name eth%d"),
+        ("veth:é", "invalid character 'é' in interface name é"),
+        (f"veth:{'x' * 16}", f"{'x' * 16} is longer than 15 bytes"),
+        ("veth:e,adress=10.0.0.1/8", "unknown link parameter 'adress'; did you mean address?"),
+        (
+            "veth:e,",
+            (
+                "unknown link parameter ''; expected one of address, gateway, mtu, mac, bridge, "
+                "peer-address, host-name, link"
+            ),
+        ),
+        ("veth:e,mtu", "missing value for mtu"),
+        ("veth:e,mtu=9", "mtu=9: must be between 68 and 65535"),
+        ("veth:e,mtu=x", "mtu=x: must be an integer"),
         ("veth:e,mtu=1000,address=fd00::1/64", "mtu=1000: IPv6 needs at least 1280"),
-        ("veth:e,mtu=1400,mtu=1500", "mtu is there twice"),
-        ("veth:e,address=10.0.0.2", "lacks the length of its prefix: write it as 10.9.0.2/24"),
-        ("veth:e,address=fd00::2", "lacks the length of its prefix: write it as fd00::2/64"),
-        ("veth:e,address=10.0.0.2/33", "10.0.0.2/33 is no address with a prefix such as"),
-        ("veth:e,address=10.0.0.2/255.0.0.0", "is no address with a prefix such as 10.9.0.2/24"),
-        ("veth:e,address=10.0.0/24", "10.0.0/24 is no address with a prefix such as 10.9.0.2/24"),
-        ("veth:e,address=10.0.0.0/24", "10.0.0.0/24 is the network, not an address in it"),
+        ("veth:e,mtu=1400,mtu=1500", "duplicate parameter mtu"),
+        ("veth:e,address=10.0.0.2", "address=10.0.0.2: missing prefix length in '10.0.0.2'"),
+        ("veth:e,address=fd00::2", "address=fd00::2: missing prefix length in 'fd00::2'"),
+        ("veth:e,address=10.0.0.2/33", "address=10.0.0.2/33: invalid address 10.0.0.2/33"),
+        ("veth:e,address=10.0.0.2/255.0.0.0", "expected CIDR notation such as 10.9.0.2/24"),
+        ("veth:e,address=10.0.0/24", "expected CIDR notation such as 10.9.0.2/24"),
+        (
+            "veth:e,address=10.0.0.0/24",
+            "address=10.0.0.0/24: 10.0.0.0/24 is a network address, not a host address",
+        ),
         ("veth:e,address=10.0.0.255/24", "is the broadcast address of its network"),
-        ("veth:e,address=127.0.0.2/8", "127.0.0.2/8 is no address that a link can have"),
-        ("veth:e,address=224.0.0.2/8", "224.0.0.2/8 is no address that a link can have"),
-        ("veth:e,address=fe80::1%x/64", "fe80::1%x/64 has a zone: leave the % out"),
-        ("veth:e,address=10.0.0.2/8,address=10.0.0.2/8", "address=10.0.0.2/8 is there twice"),
-        ("veth:e,gateway=10.0.0.1", "gateway=10.0.0.1 is in the network of none of its addresses"),
-        ("veth:e,address=10.0.0.1/8,gateway=10.0.0.1", "is the address of the link itself"),
-        ("veth:e,address=10.0.0.2/8,gateway=10.0.0.1/8", "a gateway is one address, without /"),
-        ("veth:e,address=10.0.0.2/8,gateway=router", "router is no address such as 10.9.0.1"),
-        ("veth:e,mac=02:00", "02:00 is no Ethernet address such as"),
-        ("veth:e,mac=01:00:00:00:00:01", "is no Ethernet address of one host"),
-        ("veth:e,bridge=br0,peer-address=10.0.0.1/8", "peer-address is for a link without a"),
+        (
+            "veth:e,address=127.0.0.2/8",
+            "address=127.0.0.2/8: 127.0.0.2/8 cannot be assigned to an interface",
+        ),
+        (
+            "veth:e,address=224.0.0.2/8",
+            "address=224.0.0.2/8: 224.0.0.2/8 cannot be assigned to an interface",
+        ),
+        (
+            "veth:e,address=fe80::1%x/64",
+            "address=fe80::1%x/64: unsupported zone ID in fe80::1%x/64",
+        ),
+        ("veth:e,address=10.0.0.2/8,address=10.0.0.2/8", "duplicate address=10.0.0.2/8"),
+        ("veth:e,gateway=10.0.0.1", "gateway=10.0.0.1 is not in any of the interface's subnets"),
+        (
+            "veth:e,address=10.0.0.1/8,gateway=10.0.0.1",
+            "gateway=10.0.0.1 is the interface's own address",
+        ),
+        (
+            "veth:e,address=10.0.0.2/8,gateway=10.0.0.1/8",
+            "gateway=10.0.0.1/8: gateway 10.0.0.1/8 must not have a prefix length",
+        ),
+        (
+            "veth:e,address=10.0.0.2/8,gateway=router",
+            "expected an address such as 10.9.0.1 or fd00::1",
+        ),
+        ("veth:e,mac=02:00", "expected an address such as 02:00:0a:09:00:02"),
+        (
+            "veth:e,mac=01:00:00:00:00:01",
+            "mac=01:00:00:00:00:01: 01:00:00:00:00:01 is not a unicast MAC address",
+        ),
+        ("veth:e,bridge=br0,peer-address=10.0.0.1/8", "peer-address conflicts with bridge"),
         ("veth:e,address=10.0.0.1/8,peer-address=10.0.0.1/9", "are both 10.0.0.1"),
-        ("veth:e,link=eth0", "link is for macvlan, not for veth"),
-        ("macvlan:e,link=eth0,bridge=br0", "bridge is for veth, not for macvlan"),
-        ("macvlan:e", "a macvlan needs link=NAME, the host's link that it is on"),
+        ("veth:e,link=eth0", "link applies only to macvlan, not to veth"),
+        ("macvlan:e,link=eth0,bridge=br0", "bridge applies only to veth, not to macvlan"),
+        ("macvlan:e", "macvlan requires link=NAME, the parent interface on the host"),
     ],
 )
 def test_bad_link_is_one_clear_problem(text, reason):
@@ -109,7 +139,7 @@ def test_bad_link_is_one_clear_problem(text, reason):
         assert reasons_of(*BASE, f"namespace-net-link = {text}") == [found]
 
 
-def test_everything_that_is_wrong_with_a_link_is_told():
+def test_invalid_everything_with_a_link_is_reported():
     text = "veth:lo,mtu=1,address=x,gatway=10.0.0.1"
     assert len(reasons_of(*BASE, f"namespace-net-link = {text}")) == 4
 
@@ -117,27 +147,33 @@ def test_everything_that_is_wrong_with_a_link_is_told():
 @pytest.mark.parametrize(
     ("first", "second", "reason"),
     [
-        ("veth:a", "veth:a", "there is another link a"),
-        ("veth:a,host-name=h", "veth:b,host-name=h", "host-name=h is that of another link"),
+        ("veth:a", "veth:a", "duplicate interface name a"),
+        ("veth:a,host-name=h", "veth:b,host-name=h", "host-name=h is already used by another link"),
         (
             "veth:a,address=10.0.0.2/8",
             "macvlan:b,link=x,address=10.0.0.2/8",
-            "address=10.0.0.2/8 is that of another link",
+            "address=10.0.0.2/8 is already used by another link",
         ),
         (
             "veth:a,mac=02:00:00:00:00:01",
             "veth:b,mac=02:00:00:00:00:01",
-            "mac=02:00:00:00:00:01 is that of another link",
+            "mac=02:00:00:00:00:01 is already used by another link",
         ),
         (
             "veth:a,address=10.0.0.2/8,gateway=10.0.0.1",
             "veth:b,address=10.1.0.2/16,gateway=10.1.0.1",
-            "gateway=10.1.0.1: there is one for IPv4, 10.0.0.1 of a; one default route is all",
+            (
+                "gateway=10.1.0.1: a already has the IPv4 gateway 10.0.0.1; only one default "
+                "route is allowed"
+            ),
         ),
         (
             "veth:a",
             "veth:e,address=10.0.0.2/8,gateway=10.0.0.1,gateway=10.0.0.3",
-            "gateway=10.0.0.3: there is one for IPv4, 10.0.0.1 of e; one default route is all",
+            (
+                "gateway=10.0.0.3: e already has the IPv4 gateway 10.0.0.1; only one default "
+                "route is allowed"
+            ),
         ),
     ],
 )
@@ -155,19 +191,21 @@ def test_one_default_route_of_each_kind_is_fine():
     assert [link.name for link in jail.links] == ["a", "b"]
 
 
-def test_link_without_a_network_of_its_own_is_an_error():
+def test_link_requires_a_private_network():
     link = "namespace-net-link = veth:eth0"
-    reason = "is for a jail with a network of its own"
+    reason = "requires a private network namespace"
     assert reasons_of("namespace = /x", link) == [reason]
     assert reasons_of("namespace = /x", "namespace-net = no", link) == [reason]
     (found,) = reasons_of("namespace = /x", "namespace-net = blue", link)
-    assert found == f"{reason}, but this one joins blue"
+    assert found == f"{reason}, but the jail joins blue"
 
 
 def test_link_without_a_jail_does_nothing():
     spec = load_lines("namespace-net-link = veth:eth0", "namespace-net = blue")
     assert spec.jail is None
-    assert {notice.reason for notice in spec.notices} == {"does nothing without namespace"}
+    assert {notice.reason for notice in spec.notices} == {
+        "has no effect without the namespace option"
+    }
 
 
 @pytest.mark.parametrize(
@@ -188,16 +226,16 @@ def test_network_that_is_joined_and_the_last_one_counts(lines, net, netns):
 @pytest.mark.parametrize("name", ["a/b", ".."])
 def test_bad_name_of_a_network_is_an_error(name):
     (reason,) = reasons_of("namespace = /x", f"namespace-net = {name}")
-    assert reason == "is neither the name of a network namespace nor an absolute path"
+    assert reason == "must be a network namespace name or an absolute path"
 
 
 def test_daemon_joins_a_network():
     spec = load_lines("attach-daemon2 = cmd=true,netns=blue", "attach-daemon2 = cmd=a,netns=/x/y")
     assert [daemon.netns for daemon in spec.daemons] == ["/run/netns/blue", "/x/y"]
     (reason,) = reasons_of("attach-daemon2 = cmd=true,netns=blue,namespaces=net")
-    assert reason.startswith("contradicts net among the namespaces")
+    assert reason.startswith("conflicts with namespaces = net")
     (reason,) = reasons_of("attach-daemon2 = cmd=true,netns=a/b")
-    assert reason == "is neither the name of a network namespace nor an absolute path"
+    assert reason == "must be a network namespace name or an absolute path"
 
 
 def find(spec, *, has=(), there=(), installed=True):
@@ -209,27 +247,31 @@ def find(spec, *, has=(), there=(), installed=True):
     ]
 
 
-def test_check_says_what_the_host_lacks():
+def test_check_reports_missing_host_requirements():
     links = (
         "namespace-net-link = veth:a,bridge=br0",
         "namespace-net-link = macvlan:b,link=eth7",
     )
     spec = load_lines(*BASE, *links)
     missing = [
-        ("namespace-net-link", "there is no bridge br0", True),
-        ("namespace-net-link", "there is no link eth7", True),
+        ("namespace-net-link", "bridge br0 does not exist", True),
+        ("namespace-net-link", "link eth7 does not exist", True),
     ]
     assert find(spec) == missing
     assert find(spec, has=("br0", "eth7")) == []
     (found,) = find(spec, has=("br0", "eth7"), installed=False)
-    assert found == ("namespace-net-link", "pyroute2, which makes links, is not installed", True)
+    assert found == (
+        "namespace-net-link",
+        "pyroute2 is required to create network interfaces, but is not installed",
+        True,
+    )
     hooked = load_lines(*BASE, *links, "exec-pre-jail = make-bridge")
     assert find(hooked) == [(key, reason, False) for key, reason, _ in missing]
 
 
 def test_check_says_that_a_network_is_not_there():
     spec = load_lines("namespace = /x", "namespace-net = blue")
-    reason = "there is no network namespace /run/netns/blue"
+    reason = "network namespace /run/netns/blue does not exist"
     assert find(spec) == [("namespace-net", reason, True)]
     assert find(spec, there=("/run/netns/blue",)) == []
 

@@ -1,4 +1,4 @@
-"""The daemon keys for what follows the end of a daemon, and what the machine makes of them."""
+"""Restart policy keys and their effect on the daemon state machine."""
 
 from __future__ import annotations
 
@@ -110,23 +110,23 @@ def test_key_when_good_is_read(key, text, value):
     ("key", "text", "reason"),
     [
         ("restart", "onfailure", "did you mean on-failure?"),
-        ("backoff", "0", "no pause at all"),
-        ("backoff", "5s..1s", "shorter than its first"),
+        ("backoff", "0", "the initial delay must be greater than 0"),
+        ("backoff", "5s..1s", "the maximum delay must not be less than the initial delay"),
         ("backoff", "..", "$"),
-        ("max_restarts", "5/0", "no time at all"),
-        ("max_restarts", "-1", "write 5/60s"),
-        ("max_restarts", "5 in 60s", "write 5/60s"),
+        ("max_restarts", "5/0", "the interval must be greater than 0, as in 5/60s"),
+        ("max_restarts", "-1", "expected COUNT/INTERVAL, such as 5/60s"),
+        ("max_restarts", "5 in 60s", "expected COUNT/INTERVAL, such as 5/60s"),
         ("on_give_up", "die", "stop, exit"),
-        ("success_codes", "", "is empty"),
+        ("success_codes", "", "must not be empty"),
         ("success_codes", "256", "$"),
     ],
 )
-def test_key_when_bad_says_why(key, text, reason):
+def test_key_when_bad_reports_the_reason(key, text, reason):
     with pytest.raises(ValueError, match=reason):
         find_key(key).parse(text)
 
 
-def test_words_are_what_the_documentation_has():
+def test_keywords_match_the_documentation():
     assert (policy.RESTART_POLICIES, policy.GIVE_UP_ACTIONS) == (
         ("always", "on-failure", "never"),
         ("stop", "exit"),
@@ -180,7 +180,7 @@ def test_max_restarts_counts_within_its_window_only():
     play.again().die(FAILED)
     assert isinstance(play.state, Finished)
     assert [note.reason for note in play.said(DaemonFailed)] == [
-        "it was restarted 2 times within 10 s"
+        "restarted 2 times within 10 s (max_restarts)"
     ]
     assert play.said(DaemonDied)[-1].retry_delay is None
 
@@ -205,7 +205,7 @@ def test_start_that_fails_counts_too():
     assert [note.retry_delay for note in play.said(StartFailed)] == [SECOND, None]
 
 
-def test_what_it_left_is_ended_before_it_is_given_up():
+def test_leftover_processes_are_stopped_before_the_daemon_fails():
     play = Play(restart="never").start()
     play.die(FAILED, left=True)
     assert isinstance(play.state, Stopping)
@@ -214,7 +214,7 @@ def test_what_it_left_is_ended_before_it_is_given_up():
     assert play.took(DaemonFinished) == [DaemonFinished("d", True, FAILED)]
 
 
-def test_given_up_starts_again_when_somebody_asks_with_a_clean_record():
+def test_starting_a_failed_daemon_clears_its_history():
     play = Play(max_restarts=(0, 60 * SECOND)).start()
     play.die(FAILED)
     assert isinstance(play.state, Finished)
@@ -223,13 +223,13 @@ def test_given_up_starts_again_when_somebody_asks_with_a_clean_record():
 
 
 @pytest.mark.parametrize("event", [Stop(), Terminate(), ResetFailures()])
-def test_given_up_when_stopped_or_forgiven_is_down_and_tells_nobody(event):
+def test_failed_daemon_goes_down_silently_on_stop_or_reset(event):
     play = Play(restart="never").start()
     play.die(FAILED)
     assert (play(event), play.state) == ((), Down(1))
 
 
-def test_reset_forgives_what_counts():
+def test_reset_clears_the_counters():
     play = Play(max_restarts=(1, 60 * SECOND), backoff=(SECOND, 9 * SECOND)).start()
     play.die(FAILED)
     play.again()(ResetFailures())
@@ -305,7 +305,7 @@ def test_daemon_that_is_not_ready_in_time_is_ended_and_tried_again():
     ]
 
 
-def test_daemon_that_ends_well_but_late_has_failed():
+def test_successful_exit_after_the_timeout_is_a_failure():
     play = Play(ready=NOTIFY, start_timeout=Ns(SECOND), restart="on-failure").start()
     play(TimerExpired(1), after=SECOND)
     play.die(OK)

@@ -1,4 +1,4 @@
-"""Free ports of `listen`, and the placeholders that lowsuper defines itself."""
+"""Automatic port allocation and built-in placeholders."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_port_that_is_written_is_known_too(address):
 
 def test_address_without_a_port_has_none():
     (notice,) = problems_of(WEB + "listen = /run/web:0\nlisten = @web:0\n")
-    assert notice.reason == "nothing defines %(port:web), so it stays as it is"
+    assert notice.reason == "undefined placeholder %(port:web) is left unexpanded"
 
 
 def test_address_that_is_not_here_is_one_error():
@@ -52,9 +52,12 @@ def test_address_that_is_not_here_is_one_error():
     assert (problem.origin.line, problem.reason) == (3, "Cannot assign requested address")
 
 
-def test_port_0_elsewhere_is_refused_with_the_way_out():
+def test_port_0_elsewhere_is_refused_with_advice():
     (problem,) = problems_of("[uwsgi]\nattach-daemon2 = cmd=web,listen=127.0.0.1:0\n")
-    assert "only in a section [daemon:NAME]" in problem.reason
+    assert (
+        "port 0 (automatic allocation) is supported only in a [daemon:NAME] section"
+        in problem.reason
+    )
 
 
 def test_run_has_an_address_and_a_directory_also_without_one():

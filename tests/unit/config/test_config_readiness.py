@@ -1,3 +1,5 @@
+"""Readiness, health check and dependency keys."""
+
 import pytest
 
 from lowsuper.config.daemon import readiness
@@ -50,40 +52,49 @@ def test_ready(text, kind, target):
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("", "there is no way"),
+        ("", "unknown readiness probe ''"),
         ("notfy", "did you mean notify"),
-        ("gopher:x", "write exec:COMMAND"),
-        ("http:x", "is not http://HOST:PORT/PATH"),
-        ("http://", "is not http://HOST:PORT/PATH"),
-        ("http://:80/", "needs a host"),
-        ("http://web.example/", "is a name, which is not looked up"),
+        (
+            "gopher:x",
+            (
+                "expected exec:COMMAND, tcp:HOST:PORT, unix:PATH, http://HOST:PORT/PATH, "
+                "file:PATH, log:REGEX, pidfile, notify or fd:N"
+            ),
+        ),
+        ("http:x", "expected http://HOST:PORT/PATH"),
+        ("http://", "expected http://HOST:PORT/PATH"),
+        ("http://:80/", "missing host before the port"),
+        ("http://web.example/", r"cannot use hostname web\.example"),
         ("http://1.2.3.4:0/", "with a port from 1"),
-        ("http://1.2.3.4/a b", "write %20"),
+        ("http://1.2.3.4/a b", r"percent-encode spaces \(%20\), # and non-ASCII characters"),
         ("https://1.2.3.4/", "did you mean http"),
-        ("notify:x", "takes nothing"),
-        ("exec:", "needs something"),
-        ("tcp:db.example:5432", "is a name, which is not looked up"),
-        ("tcp:01.2.3.4:1", "is a name"),
-        ("tcp:1.2.3.4", "is not HOST:PORT"),
-        ("tcp:1.2.3.4:0", "is not HOST:PORT"),
-        ("tcp:1.2.3.4:65536", "is not HOST:PORT"),
-        ("tcp:1.2.3.4:99999999999999", "is not HOST:PORT"),
-        ("tcp:::1:80", "needs brackets"),
-        ("tcp:[::g]:80", "is not an address of IPv6"),
-        ("tcp:[1::2::3]:80", "is not an address of IPv6"),
-        ("unix:/run/", "names a directory"),
-        ("unix:@", "needs a name"),
-        ("unix:/" + "x" * 107, "is longer than 107 bytes"),
-        ("file:/run/", "names a directory"),
-        ("fd:2", "is not a descriptor from 3 to 1023"),
-        ("fd:x", "is not a descriptor"),
-        ("exec:a\0b", "holds a NUL byte"),
-        ("log:", "needs something after log:"),
-        ("log:(a", "is no regular expression of Python's: missing \\), unterminated subpattern"),
-        ("log:" + "a" * 1001, "is longer than 1000 characters"),
+        ("notify:x", "notify takes no argument"),
+        ("exec:", "missing argument after exec:"),
+        ("tcp:db.example:5432", r"cannot use hostname db\.example"),
+        ("tcp:01.2.3.4:1", r"cannot use hostname 01\.2\.3\.4"),
+        ("tcp:1.2.3.4", "expected HOST:PORT with a port from 1 to 65535"),
+        ("tcp:1.2.3.4:0", "expected HOST:PORT with a port from 1 to 65535"),
+        ("tcp:1.2.3.4:65536", "expected HOST:PORT with a port from 1 to 65535"),
+        ("tcp:1.2.3.4:99999999999999", "expected HOST:PORT with a port from 1 to 65535"),
+        ("tcp:::1:80", r"an IPv6 address must be in brackets: \[::1\]:80"),
+        ("tcp:[::g]:80", r"invalid IPv6 address \[::g\]"),
+        ("tcp:[1::2::3]:80", r"invalid IPv6 address \[1::2::3\]"),
+        ("unix:/run/", "must be a file, not a directory"),
+        ("unix:@", "missing socket name after @"),
+        ("unix:/" + "x" * 107, "socket path must be at most 107 bytes long"),
+        ("file:/run/", "must be a file, not a directory"),
+        ("fd:2", "file descriptor must be between 3 and 1023"),
+        ("fd:x", "file descriptor must be between 3 and 1023"),
+        ("exec:a\0b", "must not contain a NUL byte"),
+        ("log:", "missing argument after log:"),
+        (
+            "log:(a",
+            r"invalid Python regular expression: missing \), unterminated subpattern at position 0",
+        ),
+        ("log:" + "a" * 1001, "regular expression must be at most 1000 characters long"),
     ],
 )
-def test_ready_that_means_nothing_is_refused(text, reason):
+def test_invalid_ready_is_refused(text, reason):
     with pytest.raises(ValueError, match=reason):
         readiness.parse_ready(text)
 
@@ -91,17 +102,17 @@ def test_ready_that_means_nothing_is_refused(text, reason):
 @pytest.mark.parametrize(
     ("lines", "reason"),
     [
-        ("log = null", "with log = null nobody reads what it writes"),
-        ("log = stderr", "with log = stderr nobody reads what it writes"),
-        ("stdin = true", "with stdin it writes straight to the master's output"),
-        ("pidfile = /run/x", "with a pidfile it writes straight to the master's output"),
-        ("tty = tty1", "what it writes goes to its terminal"),
-        ("[uwsgi]\ndaemons-honour-stdin = true", "with daemons-honour-stdin it writes straight to"),
+        ("log = null", "not captured with log = null"),
+        ("log = stderr", "not captured with log = stderr"),
+        ("stdin = true", "with stdin is not captured"),
+        ("pidfile = /run/x", "with a pidfile is not captured"),
+        ("tty = tty1", "terminal is not captured"),
+        ("[uwsgi]\ndaemons-honour-stdin = true", "not captured with daemons-honour-stdin"),
         ("log = ring", ""),
         ("log = /x\npidfile = /run/x", ""),
     ],
 )
-def test_line_that_nobody_reads_is_not_waited_for(lines, reason):
+def test_log_probe_requires_captured_output(lines, reason):
     lines = ("[daemon:web]", "command = x", "ready = log:x", *lines.splitlines())
     problems = [problem for problem in problems_of(*lines) if problem.is_error]
     assert [problem.origin.key for problem in problems] == (["ready"] if reason else [])
@@ -109,20 +120,26 @@ def test_line_that_nobody_reads_is_not_waited_for(lines, reason):
 
 
 @pytest.mark.parametrize("text", ["exec:true", "tcp:80", "unix:/s", "http://127.0.0.1:1/x"])
-def test_health_is_looked_at_as_readiness_is(text):
+def test_health_check_uses_the_readiness_syntax(text):
     assert readiness.parse_health(text) == readiness.parse_ready(text)
 
 
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("notify", "notify tells when it is ready, and nothing afterwards; write exec:COMMAND"),
-        ("file:/x", "tells when it is ready"),
-        ("ping", "there is no such check"),
-        ("tcp:x", "is not HOST:PORT"),
+        (
+            "notify",
+            (
+                "notify cannot be used as a health check; expected exec:COMMAND, tcp:HOST:PORT, "
+                "unix:PATH or http://HOST:PORT/PATH"
+            ),
+        ),
+        ("file:/x", "file cannot be used as a health check"),
+        ("ping", "unknown health check"),
+        ("tcp:x", "expected HOST:PORT with a port from 1 to 65535"),
     ],
 )
-def test_health_that_cannot_be_looked_at_again_is_refused(text, reason):
+def test_unrepeatable_health_check_is_refused(text, reason):
     with pytest.raises(ValueError, match=reason):
         readiness.parse_health(text)
 
@@ -130,14 +147,23 @@ def test_health_that_cannot_be_looked_at_again_is_refused(text, reason):
 @pytest.mark.parametrize(
     ("lines", "reason"),
     [
-        ("health_every = 5s", "health_every=5s: does nothing without health"),
-        ("health_fails = 5", "health_fails=5: does nothing without health"),
-        ("health_grace = 5", "health_grace=5: does nothing without health"),
-        ("type = oneshot\nhealth = exec:true", "contradicts type = oneshot"),
-        ("every = 1h\nhealth = exec:true", "contradicts every, with which"),
+        ("health_every = 5s", "health_every=5s: has no effect without a health check"),
+        ("health_fails = 5", "health_fails=5: has no effect without a health check"),
+        ("health_grace = 5", "health_grace=5: has no effect without a health check"),
+        (
+            "type = oneshot\nhealth = exec:true",
+            (
+                "health=exec:true: conflicts with type = oneshot, which is ready when it exits "
+                "successfully"
+            ),
+        ),
+        (
+            "every = 1h\nhealth = exec:true",
+            "health=exec:true: conflicts with `every`, which makes the daemon a scheduled job",
+        ),
     ],
 )
-def test_health_that_means_nothing_is_refused(lines, reason):
+def test_invalid_health_is_refused(lines, reason):
     (problem,) = problems_of("[daemon:web]", "command = x", *lines.splitlines())
     text = f"{problem.origin.key}={problem.origin.value}: {problem.reason}"
     assert problem.is_error
@@ -172,8 +198,15 @@ def test_names(text):
     assert readiness.parse_names(text) == ("a", "b", "c")
 
 
-@pytest.mark.parametrize(("text", "reason"), [(" ,", "empty"), ("a*", "pattern"), ("a/b", "holds")])
-def test_names_that_are_none_are_refused(text, reason):
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        (" ,", "empty"),
+        ("a*", r"wildcards are not supported in a\*"),
+        ("a/b", "invalid name a/b: invalid character '/'"),
+    ],
+)
+def test_invalid_names_are_refused(text, reason):
     with pytest.raises(ValueError, match=reason):
         readiness.parse_names(text)
 
@@ -202,9 +235,9 @@ def test_unknown_daemon_and_the_daemon_itself_are_refused():
         "attach-daemon2 = name=web,cmd=x,requires=postgers,after=web",
         "attach-daemon2 = name=postgres,cmd=x",
     )
-    assert (one.origin.key, one.reason) == ("requires", "there is no daemon postgers")
+    assert (one.origin.key, one.reason) == ("requires", "unknown daemon postgers")
     assert one.advice == "did you mean postgres?"
-    assert (other.origin.key, other.reason) == ("after", "web is this daemon itself")
+    assert (other.origin.key, other.reason) == ("after", "web cannot depend on itself")
 
 
 @pytest.mark.parametrize(
@@ -215,7 +248,7 @@ def test_unknown_daemon_and_the_daemon_itself_are_refused():
         ("wants", "requires", "requires"),
     ],
 )
-def test_circle_is_named(keys):
+def test_cycle_is_named(keys):
     found = problems_of(
         "attach-daemon2 = name=z,cmd=x,after=a",
         f"attach-daemon2 = name=a,cmd=x,{keys[0]}=b",
@@ -228,7 +261,7 @@ def test_circle_is_named(keys):
     assert (problem.daemon, problem.origin.key) == ("a", keys[0])
 
 
-def test_two_circles_are_both_named():
+def test_two_cycles_are_both_named():
     found = problems_of(
         "attach-daemon2 = name=a,cmd=x,after=b",
         "attach-daemon2 = name=b,cmd=x,after=a",
@@ -240,18 +273,37 @@ def test_two_circles_are_both_named():
 
 def test_daemon_that_could_not_be_read_is_no_unknown_one():
     problems = problems_of("attach-daemon2 = name=web,cmd=x,after=db", "[daemon:db]", "control = 1")
-    assert [each.reason for each in problems] == ["there is no command"]
+    assert [each.reason for each in problems] == ["missing command"]
 
 
 @pytest.mark.parametrize(
     ("keys", "key", "reason"),
     [
-        ("ready=pidfile", "ready", "there is no pidfile"),
-        ("start_timeout=3", "start_timeout", "means nothing without ready"),
-        ("type=oneshot,ready=notify", "ready", "contradicts type = oneshot"),
-        ("type=oneshot,pidfile=/run/x", "pidfile", "contradicts type = oneshot"),
-        ("type=oneshot,watchdog=3", "watchdog", "contradicts type = oneshot"),
-        ("ready=notify,root=/r,namespaces=net", "ready", "no socket can be reached"),
+        ("ready=pidfile", "ready", "no pidfile is configured"),
+        ("start_timeout=3", "start_timeout", "has no effect without a readiness probe"),
+        (
+            "type=oneshot,ready=notify",
+            "ready",
+            "conflicts with type = oneshot, which is ready when it exits successfully",
+        ),
+        (
+            "type=oneshot,pidfile=/run/x",
+            "pidfile",
+            "conflicts with type = oneshot, which is ready when it exits successfully",
+        ),
+        (
+            "type=oneshot,watchdog=3",
+            "watchdog",
+            "conflicts with type = oneshot, which is ready when it exits successfully",
+        ),
+        (
+            "ready=notify,root=/r,namespaces=net",
+            "ready",
+            (
+                "the notify socket is unreachable with both a separate root and a private network "
+                "namespace"
+            ),
+        ),
     ],
 )
 def test_contradiction_is_refused(keys, key, reason):

@@ -1,4 +1,4 @@
-"""What hooks do: the handlers, the flags of mounts, the order of the forms."""
+"""Parsing of hooks: handlers, mount flags and execution order."""
 
 from __future__ import annotations
 
@@ -95,29 +95,32 @@ def test_private_handler_is_marked():
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("print", "is not HANDLER:ARGUMENTS"),
-        ("prnt:x", "there is no handler prnt: did you mean print?"),
+        ("print", "expected HANDLER:ARGUMENTS, such as exec:COMMAND"),
+        ("prnt:x", "unknown hook handler prnt; did you mean print?"),
         ("exec:", ""),
-        ("cd:", "is not DIRECTORY"),
-        ("exit:-1", "is not a status from 0 to 255"),
-        ("exit:256", "is not a status from 0 to 255"),
-        ("exit:x", "is not a status from 0 to 255"),
-        ("putenv:=x", "is not NAME=value"),
-        ("write:/f", "is not FILE TEXT"),
-        ("write:'/f text", "has a ' without an end"),
-        ("chmod:/f rwx", "is not an octal mode"),
-        ("chmod:/f", "is not FILE MODE"),
-        ("chown:/f www-data", "is not FILE USER GROUP"),
-        ("chown:/f a b c", "is not FILE USER GROUP"),
-        ("mount:proc none", "is not FSTYPE SOURCE DIRECTORY"),
-        ("mount:none /a /b bnd", "has no flag bnd: did you mean bind?"),
-        ("mount:none /a /b detach", "has no flag detach"),
-        ("mount:tmpfs none /t size=1m", "flags first, as in: defaults size=1m"),
-        ("umount:", "is not DIRECTORY"),
-        ("umount:/a bind", "has no flag bind"),
+        ("cd:", "expected DIRECTORY"),
+        ("exit:-1", "exit status must be between 0 and 255"),
+        ("exit:256", "exit status must be between 0 and 255"),
+        ("exit:x", "exit status must be between 0 and 255"),
+        ("putenv:=x", "expected NAME=value"),
+        ("write:/f", "expected FILE TEXT"),
+        ("write:'/f text", "missing closing '"),
+        ("chmod:/f rwx", "expected an octal number such as 022"),
+        ("chmod:/f", "expected FILE MODE"),
+        ("chown:/f www-data", "expected FILE USER GROUP"),
+        ("chown:/f a b c", "expected FILE USER GROUP"),
+        ("mount:proc none", "expected FSTYPE SOURCE DIRECTORY [FLAGS [DATA]]"),
+        ("mount:none /a /b bnd", "unknown flag bnd; did you mean bind?"),
+        ("mount:none /a /b detach", "unknown flag detach"),
+        (
+            "mount:tmpfs none /t size=1m",
+            "put flags before filesystem options, as in: defaults size=1m",
+        ),
+        ("umount:", "expected DIRECTORY [FLAGS]"),
+        ("umount:/a bind", "unknown flag bind"),
     ],
 )
-def test_handler_that_is_wrong_is_refused_when_it_is_read(text, reason):
+def test_invalid_handler_is_refused_when_it_is_read(text, reason):
     (error,) = errors_of(f"hook-as-root = {text}")
     assert reason in error
 
@@ -157,7 +160,7 @@ def test_touch_form_without_its_second_word_is_refused(line):
 
 
 def test_post_jail_hook_without_a_jail_is_mentioned():
-    assert "does nothing without a jail" in "".join(warnings_of("exec-post-jail = x"))
+    assert "has no effect without a jail" in "".join(warnings_of("exec-post-jail = x"))
 
 
 @pytest.mark.parametrize(
@@ -176,5 +179,5 @@ def test_word_ends_at_a_blank_or_its_quote(text, word, rest):
 
 @pytest.mark.parametrize("text", ["'a", "'a'b", '"a b'])
 def test_word_whose_quote_has_no_end_is_refused(text):
-    with pytest.raises(ValueError, match="without an end"):
+    with pytest.raises(ValueError, match="missing closing"):
         split_first_word(text)

@@ -1,8 +1,8 @@
-"""Parity with uWSGI: what the ini dialect makes of a file, and what lines of smart daemons mean.
+"""Parity with uWSGI in parsing ini files and smart daemon options.
 
-`uwsgi` is what `uwsgi --show-config` of 2.0.31 printed for the file, recorded; None: it refused to
-start. For the daemons it is what uWSGI said and did when it ran them. `ours` stands where lowsuper
-differs, with the reason.
+`uwsgi` is the recorded output of `uwsgi --show-config` (2.0.31), or None if uWSGI refused to start.
+For daemons, it is uWSGI's observed behaviour. `ours` gives lowsuper's result and the reason
+where the two differ.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The files of other programs become configurations that say the same."""
+"""Conversion of other supervisors' files to equivalent configurations."""
 
 from __future__ import annotations
 
@@ -109,13 +109,15 @@ def test_included_files_count():
     assert daemons.keys() == {"a", "b"}
 
 
-def test_included_files_that_are_not_there_are_named():
+def test_missing_included_files_are_named():
     include = "[include]\nfiles = conf.d/*.conf\n"
     _, text = convert(
         supervisord.parse, f"[program:a]\ncommand=sleep 1\n{include}", "all.conf", lambda _: []
     )
     assert f"; [include] files = {HERE}/conf.d/*.conf: no file matches" in text
-    with pytest.raises(ConvertError, match=r"no file /srv/app/conf.d/\*.conf"):
+    with pytest.raises(
+        ConvertError, match=r"no file matches the \[include\] pattern /srv/app/conf\.d/\*\.conf"
+    ):
         supervisord.parse(include, f"{HERE}/all.conf", lambda _: [])
 
 
@@ -131,7 +133,7 @@ def test_priority_is_an_order_and_a_group_a_group():
     assert daemons["db"].groups == ("site",)
 
 
-def test_program_that_supervisord_would_not_start_waits_for_somebody():
+def test_program_without_autostart_is_manual():
     daemons, _ = convert_ini(
         "[program:a]\ncommand=sleep 1\npriority=2\n"
         "[program:b]\ncommand=sleep 2\nautostart=false\npriority=1\n"
@@ -190,21 +192,30 @@ def test_listener_of_supervisord_is_named_with_its_command():
     _, text = convert_ini(
         "[program:a]\ncommand=a\n[eventlistener:b]\ncommand=watch it\nevents=PROCESS_STATE\n"
     )
-    assert "; [eventlistener:b] command = watch it: is not started" in text
+    assert "; [eventlistener:b] command = watch it: event listeners are not supported" in text
 
 
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
         ("command=a\n", "no section headers"),
-        ("[program:a]\n", "there is no command"),
+        ("[program:a]\n", r"\[program:a\]: missing command"),
         ("[program:a]\ncommand=a 'b\n", "No closing quotation"),
-        ("[program:a]\ncommand=%(nope)s\n", r"%\(nope\)s is nothing"),
-        ("[program:a]\ncommand=a\nnumprocs=2\n", "process_name needs"),
-        ("[program:a]\ncommand=a\nprocess_name=%(process_num)s\nnumprocs=9999\n", "1000 daemons"),
+        (
+            "[program:a]\ncommand=%(nope)s\n",
+            r"\[program:a\]: unknown supervisord variable %\(nope\)s",
+        ),
+        (
+            "[program:a]\ncommand=a\nnumprocs=2\n",
+            r"\[program:a\]: process_name must contain %\(process_num\) if numprocs is above 1",
+        ),
+        (
+            "[program:a]\ncommand=a\nprocess_name=%(process_num)s\nnumprocs=9999\n",
+            r"\[program:a\]: too many daemons",
+        ),
     ],
 )
-def test_what_supervisord_refuses_is_refused(text, reason):
+def test_invalid_supervisord_file_is_refused(text, reason):
     with pytest.raises(ConvertError, match=reason):
         convert_ini(text)
 
@@ -221,7 +232,7 @@ def test_release_of_a_procfile_comes_first():
     )
     assert daemons["release"].kind == "oneshot"
     assert daemons["web"].requires == ("release",)
-    assert "; line 3 = not one: is not NAME: COMMAND" in text
+    assert "; line 3 = not one: ignored; expected NAME: COMMAND" in text
 
 
 COMPOSE = """
@@ -261,7 +272,7 @@ def test_services_of_a_compose_file():
     assert web.chdir == f"{HERE}/src/in"
     assert web.envfile == (f"{HERE}/a.env", f"-{HERE}/b.env")
     assert "cgroup_memory_max = 1g\n" in text
-    assert "; user = ${U:-1000}:100: what stands in place of the variable is taken" in text
+    assert "; user = ${U:-1000}:100: using the variable's default value" in text
     assert [(each.name, each.value) for each in web.env] == [("A", "1"), ("D", "010")]
     assert web.ready.target == "sh -c 'curl localhost:$PORT || exit 1'"
     assert daemons["spare"].start == "manual"
@@ -269,8 +280,8 @@ def test_services_of_a_compose_file():
     kept = daemons["kept"]
     assert kept.health.target == kept.ready.target == "curl 'a b'"
     assert (kept.health_every, kept.health_fails, kept.health_grace) == (30 * 10**9, 5, 60 * 10**9)
-    assert "; healthcheck: timeout = 3s: a check has" in text
-    assert "; depends_on = db: it is not started with the others" in text
+    assert "; healthcheck: timeout = 3s: a health check times out" in text
+    assert "; depends_on = db: ignored because the service does not start" in text
 
     # Its shell puts in what compose would have.
     script = web.command.argv[2].replace("sh -c", "/usr/bin/env -0 sh -c", 1)
@@ -316,7 +327,7 @@ def test_service_of_a_compose_file_has_what_it_extends():
         "work",
         "beat",
     ]
-    assert "; other has no command of its own here: another file has the rest of it" in text
+    assert "; other has no command in this file: the command is in another file" in text
 
 
 def test_variables_that_only_the_dotenv_of_compose_has_are_named(tmp_path):
@@ -324,7 +335,7 @@ def test_variables_that_only_the_dotenv_of_compose_has_are_named(tmp_path):
     text = "services: {a: {command: serve, stop_grace_period: $PATIENCE}}"
     for is_there in (False, True):
         written = write(compose.parse(text, f"{tmp_path}/compose.yml"), "test")
-        assert ("must have from .env: set -a; . " in written) == is_there
+        assert ("$(...) expands: set -a; . " in written) == is_there
         (tmp_path / ".env").write_text("PATIENCE=5s\n")
 
 
@@ -338,15 +349,18 @@ def make_bomb():
     ("text", "reason"),
     [
         (make_bomb(), "more than 50000 values"),
-        ("services: " + "[" * 5000, "nested too deeply"),
+        ("services: " + "[" * 5000, "nesting is too deep"),
         ("services: &a {b: *a}", "nested too deeply|found undefined alias"),
-        ("a: 1\na: 2\n", "the key a is there twice"),
+        ("a: 1\na: 2\n", "line 2: duplicate or non-string key a"),
         ("x" * (yaml_loader.MAX_BYTES + 1), "larger than 256 KiB"),
-        ("services: {a: {command: 'x $'}}", r"is written \$\$"),
-        ("services: {a: {command: 'x ${b'}}", "has no end"),
-        ("services: {a: {extends: b}, b: {extends: a}}", "no service a that it can extend"),
-        ("version: 1", "no compose file"),
-        ("a: \udceb", "not in UTF-8"),
+        ("services: {a: {command: 'x $'}}", r"service a: x \$: invalid variable reference"),
+        ("services: {a: {command: 'x ${b'}}", r"service a: x \${b: missing closing brace"),
+        (
+            "services: {a: {extends: b}, b: {extends: a}}",
+            "service b: cannot extend a: unknown service or circular reference",
+        ),
+        ("version: 1", "invalid Compose file: no services section"),
+        ("a: \udceb", "line 1: invalid UTF-8 in YAML file"),
     ],
 )
 def test_bad_yaml_is_refused_at_once(text, reason):
@@ -393,7 +407,7 @@ def test_service_of_systemd():
     assert (web.restart, web.backoff, web.user) == ("on-failure", (90 * 10**9,) * 2, "www-data")
     assert "exec-as-root = install -d -o www-data -m 0750 /run/web\n" in text
     assert "RuntimeDirectoryMode" not in text
-    assert "; ProtectSystem = full: there is no such thing here\n" in text
+    assert "; ProtectSystem = full: no equivalent in lowsuper\n" in text
     assert "; After = network.target" in text
     with pytest.raises(ConvertError, match="only services"):
         systemd.parse("[Timer]\nOnCalendar=daily\n", "a.service")
@@ -404,7 +418,7 @@ def test_only_a_service_that_forks_has_its_pidfile(kind, pidfile):
     unit = f"[Service]\nType={kind}\nPIDFile=/run/a.pid\nExecStart=/bin/a\n"
     daemons, text = convert(systemd.parse, unit, "a.service")
     assert daemons["a"].pidfile == pidfile
-    assert ("; PIDFile = /run/a.pid: its process is known" in text) == (pidfile is None)
+    assert ("; PIDFile = /run/a.pid: not needed" in text) == (pidfile is None)
 
 
 TIMER = """
@@ -440,7 +454,7 @@ def test_timer_says_when_the_service_beside_it_runs():
         env={"CREDENTIALS_DIRECTORY": "/run/c d"}, capture_output=True, check=True, text=True,
     )  # fmt: skip
     assert done.stdout == "/run/c d/key $KEY"
-    with pytest.raises(ConvertError, match=r"a\.service, which it starts, is not beside it"):
+    with pytest.raises(ConvertError, match=r"cannot find a\.service in the timer's directory"):
         systemd.parse(TIMER, f"{HERE}/a.timer")
 
 
@@ -530,15 +544,15 @@ def test_file_of_uwsgi_says_the_same_in_sections():
 
     assert show(new) == show(old)
     assert "; a cache\ncommand = memcached -p %(port), 50%%\n" in text
-    assert "; processes = 4: it serves an application" in text
+    assert "; processes = 4: application server option" in text
     assert "\nhome = /srv/venv\n" in text, "a placeholder that is used"
 
 
-def test_section_that_takes_over_the_first_one_goes_on_doing_so():
+def test_include_of_the_main_section_is_preserved():
     text = "[uwsgi]\nhook-pre-app = exec:migrate\n[cache]\nini = :uwsgi\nattach-daemon = sleep 1\n"
     _, new = read_back(uwsgi.parse(text, f"{HERE}/a.ini"))
     assert "\n[cache]\nini = :lowsuper\n" in new
-    assert "; hook-pre-app = exec:migrate: there is no application to load; exec-as-user" in new
+    assert "; hook-pre-app = exec:migrate: lowsuper loads no application; use exec-as-user" in new
 
 
 SERVER_LINES = """\
@@ -635,7 +649,7 @@ def test_file_that_is_too_large_is_refused(tmp_path, capfd):
 
 def test_many_processes_of_a_long_program_are_refused():
     text = "[program:a]\nprocess_name=%(process_num)s\nnumprocs=900\ncommand=a " + "b" * 10_000
-    with pytest.raises(ConvertError, match="becomes larger than 4 MiB"):
+    with pytest.raises(ConvertError, match=r"\[program:a\]: output would be larger than 4 MiB"):
         convert_ini(text)
 
 
@@ -645,7 +659,7 @@ def test_file_of_which_nothing_can_be_started_says_so(tmp_path, capfd):
     assert command.main([str(tmp_path / "a.yml")]) == 1
     text, error = capfd.readouterr()
     assert ";[daemon:a]\n" in text
-    assert "no program in it can be started as it is" in error
+    assert "every daemon needs manual editing" in error
 
 
 def test_socket_beside_a_service_is_open_before_it():
@@ -659,7 +673,7 @@ def test_socket_beside_a_service_is_open_before_it():
         spec, text = read_back(form)
         assert spec.daemons[0].start == start
         assert len(spec.daemons[0].listen) == 2
-        assert "\nlisten = :80\nlisten = /run/x.sock\n; ListenDatagram = 81: lowsuper opens" in text
+        assert "\nlisten = :80\nlisten = /run/x.sock\n; ListenDatagram = 81: only stream" in text
 
 
 def test_time_out_of_0_is_none():
@@ -684,5 +698,5 @@ def test_template_of_systemd_names_the_place_of_its_instance():
     ("words", "status"),
     [([], 2), (["a", "b"], 2), (["--from", "x", "a"], 2), (["/nope"], 1), (["--help"], 0)],
 )
-def test_wrong_call_ends_with_its_status(words, status):
+def test_wrong_call_exits_with_its_status(words, status):
     assert command.main(words) == status
