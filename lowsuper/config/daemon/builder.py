@@ -313,7 +313,7 @@ class DaemonBuilder:
             cutoff = 0.6 if len(self._suggestions) < _MAX_SUGGESTIONS else 1
             suggestion = suggest(keys.normalize(name), keys.list_names(), cutoff)
             self._suggestions[name] = suggestion
-        full_advice = "; or ".join(text for text in (suggestion, advice) if text)
+        full_advice = " Or, ".join(text for text in (suggestion, advice) if text)
         self._error(draft, origin, "unknown daemon key", full_advice)
 
     def _error(
