@@ -206,7 +206,7 @@ def test_addresses_to_be_fetched_are_named_each():
     lines = ("curl-cron = 0 -1 -1 -1 -1 http://a", "legion-curl-cron = l 0 0 1 1 0 http://b")
     found = warnings_of(*lines)
     assert len(found) == 2
-    assert all(each.startswith("ignored because lowsuper does not fetch no") for each in found)
+    assert all(each.startswith("ignored because lowsuper does not fetch") for each in found)
 
 
 def test_empty_lines_and_comments_of_an_env_file_set_nothing():
@@ -241,7 +241,7 @@ def test_file_of_another_tool_is_named(text, tool):
     reason = f"no daemons defined: this looks like {tool}"
     (problem,) = [each for each in problems_of(text) if each.reason == reason]
     is_convertible = "circus" not in tool
-    assert problem.advice.startswith(f"lowsuper convert {MAIN}") == is_convertible
+    assert problem.advice.endswith(f"lowsuper convert {MAIN}") == is_convertible
 
 
 @pytest.mark.parametrize(
@@ -301,7 +301,7 @@ def test_file_with_cr_alone_at_its_line_ends_is_named():
 def test_likely_mistake_is_reported_once(lines, reason):
     found = [each for each in warnings_of(*lines) if reason in each]
     assert len(found) == 1
-    assert found[0].endswith(("; ", "one line", "remove them"))
+    assert found[0].endswith(("; ", "single line", "remove them"))
 
 
 def test_limit_with_a_comment_behind_it_counts():
