@@ -31,6 +31,7 @@ set -eu
 
 root=$(cd "$(dirname "$0")/.." && pwd -P)
 venv=${LOWSUPER_VENV:-$root/.venv}
+unset LOWSUPER_VENV # lowsuper would read it as the option "venv"
 python=${PYTHON:-python3}
 wheels=${LOWSUPER_WHEELS:-}
 
