@@ -78,7 +78,7 @@ def test_celery_finishes_its_task_when_it_is_stopped(masters, directory, celery)
         put(result)
         wait_file(directory / "result.begun", 60)  # its start takes seconds of a processor
     master.signal(SIGTERM)
-    master.wait_line("celery: stop: SIGTERM")
+    master.wait_line("celery: stop: sending SIGTERM")
     hold.unlink()
     assert master.wait(60) == 0
     assert result.exists()

@@ -179,7 +179,9 @@ def test_it_says_what_it_is(tool):
 
 @pytest.mark.parametrize(("grace", "least", "most"), [("300ms", 0.3, 2), ("0", 0, 2), ("4s", 4, 9)])
 @pytest.mark.timing
-def test_grace_period_applies_to_remaining_processes(make_init_program, tmp_path, grace, least, most):
+def test_grace_period_applies_to_remaining_processes(
+    make_init_program, tmp_path, grace, least, most
+):
     program = make_init_program("installed")
     left = f"trap '' TERM; : >{tmp_path}/up; while :; do sleep 0.1; done"
     script = f'(setsid sh -c "$1" &) ; until [ -e {tmp_path}/up ]; do sleep 0.05; done'

@@ -182,7 +182,10 @@ def test_exit_status_is_that_of_the_command(master, command, code):
 def test_missing_command_is_reported(master):
     result = enter(master.pid, "no-such")
     assert result.returncode == 127
-    assert result.stderr == "lowsuper: enter: no-such in the jail: No such file or directory\n"
+    assert (
+        result.stderr
+        == "lowsuper: enter: cannot execute no-such in the jail: No such file or directory\n"
+    )
 
 
 def test_command_that_cannot_be_executed_is_named(master, root):
@@ -191,7 +194,10 @@ def test_command_that_cannot_be_executed_is_named(master, root):
     (root / "tmp" / "script").chmod(0o755)
     result = enter(master.pid, "/tmp/plain")
     assert result.returncode == 126
-    assert result.stderr == "lowsuper: enter: /tmp/plain in the jail: Permission denied\n"
+    assert (
+        result.stderr
+        == "lowsuper: enter: cannot execute /tmp/plain in the jail: Permission denied\n"
+    )
     result = enter(master.pid, "/tmp/script")
     assert result.returncode == 127
     assert "/tmp/script in the jail: its #! interpreter" in result.stderr
@@ -201,9 +207,12 @@ def test_missing_shell_is_named(master, root):
     (root / "bin" / "sh").unlink()
     result = enter(master.pid)
     assert result.returncode == 127
-    assert result.stderr == "lowsuper: enter: /bin/sh in the jail: No such file or directory\n"
+    assert (
+        result.stderr
+        == "lowsuper: enter: cannot execute /bin/sh in the jail: No such file or directory\n"
+    )
     replace_file(root / "etc" / "passwd", "root:x:0:0::/:/bin/bash\n")
-    assert ": /bin/bash or /bin/sh in the jail: No such file" in enter(master.pid).stderr
+    assert "execute /bin/bash or /bin/sh in the jail: No such file" in enter(master.pid).stderr
 
 
 def test_shell_is_that_of_the_user(master, root):

@@ -139,7 +139,7 @@ def test_crash_at_a_mount_step_leaves_a_host_where_mounts_spread_as_it_was(
     keywords = {"cwd": root.parent, "prefix": host.prefix}
     master = masters.adopt(PatchedMaster(script, str(path), **keywords))
     if step in STEPS[users]:
-        master.wait_line("jail died: exited with 99")
+        master.wait_line("jail died .*exited with 99")
     else:
         master.wait_ready()
     assert host.read() == before

@@ -275,7 +275,7 @@ def test_stop_during_a_reload_stops(masters, root):
 def test_dead_jail_is_recreated_after_backoff(masters, root):
     master = masters.start(jail(root, "attach-daemon = sleep 1000"))
     os.kill(find_jail_init(master), signal.SIGKILL)
-    master.wait_line(r"jail died: was killed by SIGKILL \(9\) after .*; recreating it in 1 s")
+    master.wait_line(r"jail died .*SIGKILL .* after .*; recreating it in 1 s")
     master.wait_ready()
     assert master.stop() == 0
     assert sorted(os.listdir(root)) == ["bin", "etc", "tmp"]
@@ -308,7 +308,7 @@ def test_daemon_with_a_pidfile_in_the_jail_gets_its_own_signal(masters, root):
     master.signal(signal.SIGTERM)
     master.wait_output("^told$")
     assert master.wait() == 0
-    assert master.has_said(r"db: stop: SIGINT \(2\)"), master.text
+    assert master.has_said(r"db: stop: sending SIGINT \(2\)"), master.text
     assert "left running" not in master.text
 
 
@@ -447,7 +447,7 @@ def test_crash_at_a_mount_step_leaves_the_host_as_it_was(masters, root, step):
         PatchedMaster(CRASH.replace("{step}", str(step)), str(path), cwd=root.parent)
     )
     if step < 11:  # there are ten
-        master.wait_line("jail died: exited with 99")
+        master.wait_line("jail died .*exited with 99")
     else:
         master.wait_ready()
     assert read_mounts() == before

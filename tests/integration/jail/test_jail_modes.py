@@ -248,7 +248,7 @@ def test_kill_leaves_nothing(masters, root, way, whom):
     else:
         before = master.family()
         os.kill(inner, signal.SIGKILL)
-        master.wait_line(r"jail died: was killed by SIGKILL \(9\) after .*; recreating it in 1 s")
+        master.wait_line(r"jail died .*SIGKILL .* after .*; recreating it in 1 s")
         # By then all of it is gone.
         assert not before & master.family()
         master.wait_ready()

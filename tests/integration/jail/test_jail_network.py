@@ -68,9 +68,7 @@ def test_loopback_is_up(masters, host, root):
     assert master.stop() == 0
 
 
-def test_bridge_link_exists_from_first_hook_until_shutdown(
-    masters, host, root
-):
+def test_bridge_link_exists_from_first_hook_until_shutdown(masters, host, root):
     before = host.links()
     link = f"{ON_BRIDGE},address=fd00:9::2/64,gateway=fd00:9::1,mtu=1400,mac=02:00:00:00:00:07"
     hook = (
