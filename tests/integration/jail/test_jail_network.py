@@ -205,7 +205,7 @@ def test_missing_bridge_is_fatal_and_named_and_nothing_is_left(masters, hosts, r
     host = hosts()
     master = masters.begin(jail(root, ON_BRIDGE, DAEMON), prefix=host.prefix)
     master.wait_line(
-        "jail: namespace-net-link eth0: find br0: bridge br0 does not exist; create it first"
+        "jail: namespace-net-link eth0: cannot find br0: bridge br0 does not exist; create it first"
     )
     assert master.wait() == 125
     assert host.links() == {"lo"}
@@ -217,13 +217,17 @@ def test_missing_bridge_is_fatal_and_named_and_nothing_is_left(masters, hosts, r
         (
             "ip link add br0 type veth",
             "veth:b,bridge=br0",
-            r"b: attach \S+ to bridge br0: Operation not supported.*not a bridge",
+            r"b: cannot attach \S+ to bridge br0: Operation not supported.*not a bridge",
         ),
-        ("true", "macvlan:b,link=eth9", "b: find eth9: link eth9 does not exist; create it first"),
+        (
+            "true",
+            "macvlan:b,link=eth9",
+            "b: cannot find eth9: link eth9 does not exist; create it first",
+        ),
         (
             "ip link add web type veth",
             "veth:b,host-name=web",
-            "b: create veth pair web: the link already exists and it was not created by lowsuper",
+            "b: cannot create veth pair web: the link already exists .* not created by lowsuper",
         ),
     ],
 )
@@ -354,7 +358,7 @@ def test_helper_reports_missing_pyroute2(masters, host, root, tmp_path):
     )
     program.chmod(0o755)
     master = tamper(masters, host, program, 60_000_000_000, jail(root, ON_BRIDGE, DAEMON))
-    master.wait_line("eth0: import pyroute2: pyroute2 is missing .*pip install pyroute2")
+    master.wait_line("eth0: cannot import pyroute2: pyroute2 is missing .*pip install pyroute2")
     assert master.wait() == 125
 
 
@@ -394,7 +398,10 @@ def test_jail_and_daemon_join_a_network_by_name(masters, hosts, root):
 @pytest.mark.parametrize(
     ("path", "reason"),
     [
-        ("nowhere", "open /run/netns/nowhere: No such file or directory; ip netns add nowhere"),
+        (
+            "nowhere",
+            "open /run/netns/nowhere: No such file or directory; create it with: ip netns add nowhere",
+        ),
         ("/proc/self/ns/uts", "setns /proc/self/ns/uts: Invalid argument; not a network"),
     ],
 )
