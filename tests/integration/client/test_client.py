@@ -91,7 +91,7 @@ def test_connect_when_one_runs_takes_it(fake):
 
 
 def test_connect_when_none_runs_says_so(runtime):
-    with pytest.raises(lowsuper.NoMasterError, match="no master runs") as caught:
+    with pytest.raises(lowsuper.NoMasterError, match="no master is running") as caught:
         lowsuper.connect()
     assert caught.value.code == "no-master"
 
@@ -146,7 +146,7 @@ def test_connect_when_name_is_unknown_suggests(fakes):
     fakes("frontend")
     with pytest.raises(lowsuper.NoMasterError, match="did you mean frontend"):
         lowsuper.connect("fronted")
-    with pytest.raises(lowsuper.NoMasterError, match=r"no master runs ./other\.ini"):
+    with pytest.raises(lowsuper.NoMasterError, match=r"no master is running ./other\.ini"):
         lowsuper.connect("./other.ini")
 
 
@@ -192,7 +192,7 @@ def test_daemon_of_an_older_master_has_defaults():
 
 def test_error_carries_code_and_message(fake):
     with lowsuper.connect() as master:
-        with pytest.raises(lowsuper.UnknownNameError, match="no daemon nope") as caught:
+        with pytest.raises(lowsuper.UnknownNameError, match="unknown daemon nope") as caught:
             master.status("nope")
         assert caught.value.code == "unknown-name"
         assert caught.value.answer["schema"] == 1
@@ -248,7 +248,7 @@ def test_master_that_does_not_answer_is_an_error_in_time(fake):
     fake.answers["hello"] = lambda _: []
     with lowsuper.connect() as master:
         begin = time.monotonic()
-        with pytest.raises(lowsuper.ClientError, match=r"has not answered for 0\.2 s") as caught:
+        with pytest.raises(lowsuper.ClientError, match=r"did not respond within 0\.2 s") as caught:
             master.request("hello", patience=0.2)
         assert time.monotonic() - begin < 5
     assert caught.value.code == "silent"
@@ -300,13 +300,13 @@ def test_start_waits_until_it_is_ready(fake):
 
 def test_start_of_what_fails_raises_with_the_reason(fake):
     def start(request):
-        fake.change("db", state="backoff", run=2, words="waiting before the next try")
+        fake.change("db", state="backoff", run=2, words="waiting to restart")
         return {"schema": 1, "ok": True, "names": request["names"], "runs": {"db": 1}}
 
     reason = {**fake.daemons["db"], "failure": "db: exec /srv/db: No such file or directory"}
     fake.answers |= {"start": start, "why": lambda _: {"schema": 1, "ok": True, **reason}}
     with lowsuper.connect() as master:
-        with pytest.raises(lowsuper.ClientError, match="come up: exec /srv/db: No") as caught:
+        with pytest.raises(lowsuper.ClientError, match="failed to start: exec /srv/db: No") as caught:
             master.start("db", timeout=20)
         assert caught.value.code == "failed"
 

@@ -76,7 +76,7 @@ def test_description_tells_what_became_of_each_daemon():
         assert master.describe() == {
             "made": "done, exited with 0",
             "good": "up",
-            "bad": "given up, exited with 3\noops",
+            "bad": "failed, exited with 3\noops",
         }
         os.kill(master.status()["good"].pid, signal.SIGKILL)
         master.wait("good", "running", past={"good": 1}, timeout=DEADLINE)
@@ -117,8 +117,8 @@ def test_text_and_dictionary_are_configurations(tmp_path):
     ("sections", "text"),
     [
         ({"web": "a\nb"}, "one line"),
-        ({"we]b": "a"}, "name of a daemon"),
-        ({"web": {"a=b": "c"}}, "cannot be a key"),
+        ({"we]b": "a"}, "invalid daemon name"),
+        ({"web": {"a=b": "c"}}, "invalid key"),
     ],
 )
 def test_dictionary_that_cannot_be_written_is_refused(sections, text):
@@ -144,7 +144,7 @@ def test_daemon_that_is_late_and_file_that_is_wrong_are_told(tmp_path):
         lowsuper.launch(LATE.format(path), timeout=0.5).__enter__()
     assert caught.value.code == "not-ready"
     assert not is_alive(int(path.read_text()))
-    with pytest.raises(lowsuper.LaunchError, match=r"services.ini:2: .*no such key") as caught:
+    with pytest.raises(lowsuper.LaunchError, match=r"services.ini:2: .*unknown daemon key") as caught:
         lowsuper.launch("[daemon:web]\nno-such = 1\n").__enter__()
     assert caught.value.code == "bad-configuration"
 
@@ -170,7 +170,7 @@ def test_process_in_front_that_was_killed_leaves_nothing(file):
     os.kill(parent_of(master.pid), signal.SIGKILL)
     wait_end(pid)
     wait_gone(master.directory)
-    with pytest.raises(lowsuper.LaunchError, match="ended with -9"):
+    with pytest.raises(lowsuper.LaunchError, match="exited with status -9"):
         launched.__exit__(None, None, None)
 
 

@@ -111,7 +111,7 @@ def test_what_is_wrong_before_the_command_has_codes_of_its_own(run, tmp_path):
     result = run(ONE)
     assert (result.returncode, result.stderr) == (
         125,
-        "lowsuper: run: there is no command after --\n",
+        "lowsuper: run: missing command after --\n",
     )
     assert run(ONE, "true", options=["--timeout", "soon"]).returncode == 125
 
@@ -135,7 +135,7 @@ def test_quiet_says_nothing_unless_something_fails(run):
     failing = text.format("broken", "exit 3").replace("web,", "web,restart=never,ready=file:/no,")
     result = run(failing, "echo", "command", options=["-q"])
     assert (result.returncode, result.stdout) == (125, "")
-    assert "run: web is not ready: given up" in result.stderr
+    assert "run: web is not ready: failed" in result.stderr
     assert "  broken\n" in result.stderr
 
 
@@ -183,7 +183,7 @@ def test_pytest_finds_the_daemons_ready(run, tmp_path):
 def test_what_the_command_leaves_behind_is_ended(run):
     result = run(ONE, "sh", "-c", "sleep 1000 & setsid sh -c 'trap \"\" TERM; sleep 1000' & exit 3")
     assert result.returncode == 3
-    assert "was left behind, and is ended now: pid " in result.stderr
+    assert "terminating leftover processes: pid " in result.stderr
 
 
 def test_log_process_that_takes_its_time_is_not_blamed_on_the_command(run, tmp_path):
@@ -217,7 +217,7 @@ while not Path({str(held)!r}).exists(): time.sleep(0.01)
     result = run(text, sys.executable, "-c", script)
     thread.join()
     assert (result.returncode, found.exists()) == (0, True)
-    assert "left behind" not in result.stderr
+    assert "leftover" not in result.stderr
 
 
 def parent_of(pid: str) -> str:
@@ -248,7 +248,7 @@ def test_daemon_that_ends_before_it_is_ready_is_told_with_its_last_lines(run):
     result = run(text, "echo", "hi")
     assert (result.returncode, result.stdout) == (125, "")
     assert "last exit: exited with 9" in result.stderr
-    assert "the last lines that it wrote:\n    my last words\n" in result.stderr
+    assert "recent output:\n    my last words\n" in result.stderr
     assert "run: app is not ready: " in result.stderr
 
 
@@ -264,7 +264,7 @@ def test_daemon_that_may_be_restarted_is_waited_for(run, tmp_path):
     (tmp_path / "there").unlink()
     result = run(text + "backoff = 1ms..1ms\n", "echo", "hi")
     assert (result.returncode, result.stdout) == (125, "")
-    assert "run: web is not ready: given up" in result.stderr
+    assert "run: web is not ready: failed" in result.stderr
 
 
 @pytest.mark.parametrize("act", ["sleep 1000", "sleep 0.5; exit 1"])
@@ -283,13 +283,13 @@ def test_timeout_tells_what_is_not_ready(run):
     result = run(text, "echo", "hi", options=["--timeout=200ms"])
     assert (result.returncode, result.stdout) == (125, "")
     assert "web is not ready: up, pid" in result.stderr
-    assert "/no/such is not there" in result.stderr
-    assert re.search(r"run: not all ready after ([2-9]\d\d ms|[\d.]+ s)", result.stderr)
+    assert "/no/such does not exist" in result.stderr
+    assert re.search(r"run: timed out after ([2-9]\d\d ms|[\d.]+ s)", result.stderr)
 
 
 def test_waiting_is_told_with_its_reason(begin, tmp_path):
     front = begin(READY.replace("touch {T}/there; ", ""), "echo", "hi")
-    front.wait_line(r"run: waiting for web: up, pid \d+, not ready for .*/there is not there")
+    front.wait_line(r"run: waiting for web: up, pid \d+, not ready for .*/there does not exist")
     (tmp_path / "there").touch()
     front.wait_output("^hi$")
     assert front.wait() == 0
@@ -325,7 +325,7 @@ backoff = 1ms..1ms
 def test_daemon_that_is_given_up_is_told_at_once(begin, tmp_path):
     script = f"touch {tmp_path}/go; while test ! -e {tmp_path}/on; do sleep 0.02; done; exit 5"
     front = begin(FRAIL, "sh", "-c", script)
-    front.wait_line("run: web was given up: given up, exited with 3")
+    front.wait_line("run: web has failed: failed, exited with 3")
     (tmp_path / "on").touch()
     assert front.wait() == 5
 
@@ -333,7 +333,7 @@ def test_daemon_that_is_given_up_is_told_at_once(begin, tmp_path):
 def test_strict_ends_the_command(begin, tmp_path):
     script = f"touch {tmp_path}/go; exec sleep 1000"
     front = begin(FRAIL, "sh", "-c", script, options=["--strict"])
-    front.wait_line("run: web was given up: ending the command")
+    front.wait_line("run: web has failed; terminating the command")
     assert front.wait() == 125
     assert front.family() == set()
 
@@ -402,7 +402,7 @@ def test_smart_daemon_that_others_require_ends_after_them(masters, begin, tmp_pa
     )
     front = begin(text, "true")
     assert front.wait() == 0
-    ends = re.findall(r"(\w+): pid (\d+) .*nothing left", log.read_text())
+    ends = re.findall(r"(\w+): pid (\d+) .*stop completed", log.read_text())
     assert [name for name, _ in ends] == ["web", "db"]
     assert not is_alive(int(ends[1][1]))
 
@@ -522,7 +522,7 @@ def test_killed_master_ends_the_command(begin):
     front = begin(ONE, "sh", "-c", "echo up; exec sleep 1000")
     front.wait_output("^up")
     kill_all([master_of(front)])
-    front.wait_line("what looks after the daemons has ended with 137: ending the command")
+    front.wait_line("the master exited with status 137; terminating the command")
     assert front.wait() == 125
     front.wait_family_gone()
 
@@ -649,7 +649,7 @@ def test_logs_of_a_jail_are_kept_outside(run, tmp_path):
     assert result.returncode == 125
     assert (keep / "web.log").read_text() == "zero\none\ntwo\n"
     assert (keep / "bad.log").read_text() == "three\n"
-    assert "the last lines that it wrote:\n    three" in (keep / "bad.why").read_text()
+    assert "recent output:\n    three" in (keep / "bad.why").read_text()
 
 
 @needs_root

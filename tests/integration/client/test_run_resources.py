@@ -91,8 +91,8 @@ def test_port_stays_the_same_over_a_reload():
 @pytest.mark.parametrize(
     ("line", "text"),
     [
-        ("run-env = no-value", "run-env=no-value: is not NAME=value"),
-        ("run-env = A=" + "x" * 7000, "is longer than 6000 bytes"),
+        ("run-env = no-value", "run-env=no-value: expected NAME=value"),
+        ("run-env = A=" + "x" * 7000, "longer than 6000 bytes"),
     ],
 )
 def test_what_cannot_be_exported_is_refused(begin, line, text):
@@ -114,7 +114,7 @@ def test_run_without_a_place_for_a_directory_goes_on(begin, monkeypatch):
     with begin("[uwsgi]\nattach-daemon = sleep 1000\n", "echo", "hi") as run:
         output, log = run.communicate(timeout=DEADLINE)
     assert (run.returncode, output) == (0, "hi\n"), log
-    with pytest.raises(lowsuper.LaunchError, match="set TMPDIR to a directory"):
+    with pytest.raises(lowsuper.LaunchError, match="set TMPDIR to"):
         lowsuper.launch("[daemon:web]\ncommand = sleep 1000\n").__enter__()
 
 

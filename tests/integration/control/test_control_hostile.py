@@ -111,7 +111,7 @@ def test_line_of_100_mb_is_refused_as_soon_as_it_is_too_long(site):
             taken = send(client, b"x" * (1 << 20))
             sent += taken
             run(site)
-            if b"longer than" in read_once(client):
+            if b"too long" in read_once(client):
                 break
         assert sent < 1 << 20
     run(site)
@@ -309,7 +309,7 @@ def test_pattern_for_one_daemon_of_a_master_without_any_is_refused(verb):
     with site.connect() as client:
         client.send(b'{"do":"%s","name":"*"}\n' % verb.encode())
         run(site)
-        assert json.loads(read(client))["message"] == f'{verb} is about one daemon; "*" is none'
+        assert json.loads(read(client))["message"] == f'{verb} requires exactly one daemon; "*" matches none'
     site.close()
 
 

@@ -151,7 +151,7 @@ def test_wait_ends_when_it_can_not_come_any_more_or_takes_too_long(masters):
     with Client(socket_of(masters)) as client:
         code, message = client.refused("wait", "bad", **{"for": "ready"})
         assert code == "failed"
-        assert "given up" in message
+        assert "failed" in message
         begin = time.monotonic()
         found = client.ask("wait", "web", **{"for": "stopped", "timeout": 0.2})
         assert found["error"] == "timeout"
@@ -169,7 +169,7 @@ def test_why_tells_all_there_is_to_know(masters):
         assert "execve /nowhere/web: No such file or directory" in found["failure"]
         assert found["state"] == "backoff"
         assert found["next_try"] > found["monotonic"]
-        assert "starts again in" in found["decision"]
+        assert "restarts in" in found["decision"]
         assert found["history"][-1]["line"].startswith("web: execve /nowhere/web")
         assert client.refused("why", name="nope")[0] == "unknown-name"
 
@@ -179,9 +179,9 @@ def test_a_pattern_for_one_daemon_is_as_good_as_its_name(pair):
     assert client.done("why", name="w*")["name"] == "web"
     assert client.refused("why", name="*") == (
         "bad-request",
-        'why is about one daemon; "*" is web, db',
+        'why requires exactly one daemon; "*" matches web, db',
     )
-    assert client.refused("logs", name="x*") == ("unknown-name", 'no daemon is like "x*"')
+    assert client.refused("logs", name="x*") == ("unknown-name", 'no daemon matches "x*"')
 
 
 def test_output_comes_and_is_followed(masters):
@@ -459,8 +459,8 @@ def test_apply_in_a_jail_touches_only_what_differs(masters, jailed):
         assert client.daemon("web")["pid"] == web
     for more, reason in (
         ("umask = 077\n", "umask: only a reload"),
-        ("smart-attach-daemon = /x.pid /bin/sleep 3\n", "made without"),
-        ("attach-daemon2 = cmd=/bin/sleep 3,colour=red\n", "no such key"),
+        ("smart-attach-daemon = /x.pid /bin/sleep 3\n", "created without"),
+        ("attach-daemon2 = cmd=/bin/sleep 3,colour=red\n", "unknown daemon key"),
     ):
         masters.write(text + new.format(2) + more)
         with Client(path) as client:

@@ -77,7 +77,7 @@ def test_log_on_a_dead_server_hangs_nobody_else(masters, tmp_path, request_):
             if request_ == "why":
                 found = client.next()
                 assert found["lines"] == []
-                assert "does its file system answer?" in found["no_lines"]
+                assert "read timed out" in found["no_lines"]
     finally:
         server.close()
 

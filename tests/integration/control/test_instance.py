@@ -58,8 +58,8 @@ def test_second_master_of_a_file_is_refused(masters, rung):
     second = masters.launch("test.ini")
     assert second.wait() == 125
     assert len(second.lines) == 1
-    assert f"test.ini is already run by another lowsuper, with pid {first.pid};" in second.text
-    assert "instance = OTHER" in second.text
+    assert f"test.ini is already in use by another master with pid {first.pid};" in second.text
+    assert "instance = NAME" in second.text
     third = masters.launch("test.ini", "--instance", "other", "--kill-domain", "shim").wait_ready()
     assert {name: each.pid for name, each in find(masters).items()} == {
         "test": first.pid,
@@ -70,7 +70,7 @@ def test_second_master_of_a_file_is_refused(masters, rung):
         discovery.find_pid(file, str(runtime(masters)))
     fourth = masters.launch("test.ini", "--instance", "other")
     assert fourth.wait() == 125
-    assert f"the instance other is already run by another lowsuper, with pid {third.pid}" in (
+    assert f"the instance other is already in use by another master with pid {third.pid}" in (
         fourth.text
     )
     assert first.stop() == third.stop() == 0
@@ -89,8 +89,8 @@ def test_master_is_known_by_the_link_that_was_switched_since(masters, word):
     link.symlink_to("two")
     assert discovery.find_pid(str(link / "web.ini"), str(runtime(masters))) == first.pid
     second = masters.launch(word.format("current/web.ini")).wait_ready()
-    said = rf"the lowsuper with pid {first.pid} was started with \S+/current/web\.ini, too, when"
-    assert second.has_said(rf"{said} that led to \S+/one/web\.ini: stop it before it reads")
+    said = rf"\(pid {first.pid}\) was also started with \S+/current/web\.ini,"
+    assert second.has_said(rf"{said} which then resolved to \S+/one/web\.ini; stop it")
     assert discovery.find_pid(str(link / "web.ini"), str(runtime(masters))) == second.pid
     assert first.stop() == 0
     assert second.stop() == 0
@@ -107,7 +107,7 @@ def test_masters_of_one_file_that_start_at_once_agree_on_one(masters):
 
 def is_refused(master) -> bool:
     """Wait until it is clear what becomes of a master."""
-    found = master.wait_line("already run by another|ready: ")[0]
+    found = master.wait_line("already in use by another|ready: ")[0]
     if found == "ready: ":
         return False
     assert master.wait() == 125
@@ -169,7 +169,7 @@ def test_removed_socket_is_made_again(masters):
     path = Path(socket_of(masters))
     for _ in range(3):
         path.unlink()
-        master.wait_line("removed or replaced; made again")
+        master.wait_line("removed or replaced; recreated it")
         with Client(str(path)) as client:
             client.done("hello")
 
@@ -177,7 +177,7 @@ def test_removed_socket_is_made_again(masters):
 def test_removed_lock_is_made_again(masters):
     master = masters.start(SLEEP)
     (runtime(masters) / "test.lock").unlink()
-    master.wait_line("made again")
+    master.wait_line("recreated it")
     second = masters.launch("test.ini")
     assert second.wait() == 125
     assert find(masters)["test"].pid == master.pid
@@ -188,7 +188,7 @@ def test_removed_directory_is_made_again(masters):
     other = runtime(masters).with_name("moved")
     runtime(masters).rename(other)
     (other / "test.sock").unlink()
-    master.wait_line("made again")
+    master.wait_line("recreated it")
     with Client(socket_of(masters)) as client:
         client.done("hello")
     assert masters.launch("test.ini").wait() == 125
@@ -208,7 +208,7 @@ def test_directory_that_is_removed_again_and_again_is_made_in_the_end(masters):
         return False
 
     wait_until(is_served, "it is not made again", master=master)
-    master.expect_silence("not watched")
+    master.expect_silence("cannot watch")
 
 
 @needs_root
@@ -226,9 +226,9 @@ def test_full_runtime_directory_is_no_hindrance(masters, own_mounts):
         assert find(masters)["test"].pid == master.pid
         second = masters.launch("test.ini")
         assert second.wait() == 125
-        assert "test.ini is already run by another lowsuper" in second.text
+        assert "test.ini is already in use by another master" in second.text
         Path(socket_of(masters)).unlink()
-        master.wait_line(r"test\.sock was removed or replaced; made again")
+        master.wait_line(r"test\.sock was removed or replaced; recreated it")
         (place / "full").unlink()
         assert master.stop() == 0
     finally:
@@ -241,7 +241,7 @@ def test_something_in_place_of_the_socket_is_left_alone_and_said(masters):
     new = path.with_name("new")
     new.write_text("mine")
     new.rename(path)
-    master.wait_line("cannot be made again: .*something else than a socket is there")
+    master.wait_line("cannot recreate .*is not a socket")
     assert path.read_text() == "mine"
     assert master.stop() == 0
     assert path.read_text() == "mine"
@@ -252,7 +252,7 @@ def test_clients_that_are_connected_stay_so_when_the_socket_is_made_again(master
     with Client(socket_of(masters)) as client:
         client.done("hello")
         Path(socket_of(masters)).unlink()
-        master.wait_line("made again")
+        master.wait_line("recreated it")
         client.done("status")
 
 
@@ -280,7 +280,7 @@ def test_user_without_a_runtime_directory_runs_all_the_same(open_masters):
               f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups")  # fmt: skip
     for _ in range(2):  # and they do not clash
         master = open_masters.launch("test.ini", "--kill-domain=shim", prefix=become)
-        master.wait_line("no control socket: an ordinary user without XDG_RUNTIME_DIR")
+        master.wait_line("no control socket: XDG_RUNTIME_DIR is not set")
         master.wait_ready()
 
 
@@ -306,7 +306,7 @@ def test_user_has_all_of_it_in_a_directory_of_his_own(open_masters, login):
     assert ask("logs", "web") == "hello\n"
     assert ask("list") == "web\ndb\n"
     assert ask("shutdown") == ""
-    assert ask("status") == "lowsuper: no master runs\n"
+    assert ask("status") == "lowsuper: no master is running\n"
 
 
 @needs_root
@@ -315,7 +315,7 @@ def test_directory_of_somebody_else_is_refused(open_masters):
     place.mkdir()
     os.chown(place, NOBODY, NOBODY)
     master = open_masters.begin(f"runtime-dir = {place}\n" + SLEEP)
-    master.wait_line(f"no control socket: .*belongs to uid {NOBODY}")
+    master.wait_line(f"no control socket: .*owned by uid {NOBODY}")
     master.wait_ready()
 
 
@@ -425,7 +425,7 @@ def test_somebody_elses_socket_is_not_removed(masters):
         other.listen()
         status = path.lstat()
         master = masters.start(f"control-socket = {path}\n" + SLEEP)
-        assert master.has_said("no control socket: .*another process listens there")
+        assert master.has_said("no control socket: .*another process is listening")
         assert master.stop() == 0
         assert path.lstat().st_ino == status.st_ino
 

@@ -263,12 +263,12 @@ def test_what_is_in_use_stays_and_the_start_is_refused(masters, tmp_path):
         used.bind(str(tmp_path / "s.sock"))
         used.listen()
         master = masters.begin("stats = {T}/s.sock\nattach-daemon = sleep 1000\n")
-        master.wait_line(r"stats .*/s\.sock: Address already in use; another process listens")
+        master.wait_line(r"stats .*/s\.sock: Address already in use; another process is listening")
         assert master.wait() != 0
         assert (tmp_path / "s.sock").exists()
     (tmp_path / "file").write_text("mine")
     master = masters.begin("stats = {T}/file\nattach-daemon = sleep 1000\n", name="b.ini")
-    master.wait_line(r"stats .*/file: Address already in use; something else than a socket")
+    master.wait_line(r"stats .*/file: Address already in use; the file exists and is not a socket")
     assert master.wait() != 0
     assert (tmp_path / "file").read_text() == "mine"
 
@@ -302,7 +302,7 @@ def test_reload_keeps_the_address_that_it_can_have(masters, tmp_path):
     (tmp_path / "file").write_text("mine")
     masters.write("stats = {T}/file\nattach-daemon = sleep 1000\n")
     master.signal(signal.SIGHUP)
-    master.wait_line("something else than a socket is there")
+    master.wait_line("is not a socket")
     assert read_json(tmp_path / "s.sock")["pid"] == master.pid
     assert os.stat(tmp_path / "s.sock").st_ino == before
 
@@ -409,7 +409,7 @@ def test_usr1_tells_restarts_and_the_last_exit(masters):
     master = masters.start("attach-daemon2 = name=a,cmd=sleep 1000\n")
     pid = master.pid_of("a")
     master.signal(signal.SIGUSR1)
-    master.wait_line(rf"a: up, pid {pid}, for .*; no restart$")
+    master.wait_line(rf"a: up, pid {pid}, for .*; no restarts$")
     os.kill(pid, signal.SIGKILL)
     master.wait_line("a: pid .* was killed")
     again = master.wait_started("a")
@@ -426,14 +426,14 @@ def test_socket_that_somebody_removed_is_made_again(masters, tmp_path, option):
     master = masters.start(text)
     for remove in (path.unlink, lambda: path.rename(tmp_path / "away")):
         remove()
-        master.wait_line("s.sock was removed or replaced; made again$")
+        master.wait_line("s.sock was removed or replaced; recreated it$")
         assert stat.S_IMODE(path.stat().st_mode) == 0o640
         assert b"web" in ask(path)
     # What somebody else has put there stays.
     mine = tmp_path / "mine"
     mine.write_text("mine")
     mine.replace(path)
-    master.wait_line("s.sock was removed, and cannot be made again: .*something else than a socket")
+    master.wait_line("cannot recreate .*s.sock: .*the file exists and is not a socket")
     assert master.stop() == 0
     assert path.read_text() == "mine"
 
@@ -446,7 +446,7 @@ def test_client_that_waits_is_served_though_the_socket_is_made_again(masters, tm
     made.sendall(b"GET / HTTP/1.0\r\n")
     wait_until(lambda: b"web" in ask(path))  # by then the first was let in
     path.unlink()
-    master.wait_line("made again")
+    master.wait_line("recreated it")
     made.sendall(b"\r\n")
     assert b"200 OK" in read_all(made)
 
@@ -456,7 +456,7 @@ def test_client_that_waits_is_served_though_the_socket_is_made_again(masters, tm
 
 def metrics_of(path):
     """Return what Prometheus' own parser makes of a page: the value of each sample, with labels."""
-    parser = pytest.importorskip("prometheus_client.openmetrics.parser", reason="needs: it")
+    parser = pytest.importorskip("prometheus_client.openmetrics.parser", reason="needs: prometheus_client")
     families = parser.text_string_to_metric_families(ask(path).partition(b"\r\n\r\n")[2].decode())
     return {
         (sample.name, *sample.labels.values()): sample.value

@@ -71,7 +71,7 @@ def test_examples_are_listed_and_printed(capfd):
     assert say(capfd, "example", "celery")[1] == (directory / "celery.ini").read_text()
     assert say(capfd, "example", "celary")[::2] == (
         1,
-        "lowsuper: example: there is none named celary; did you mean celery?\n",
+        "lowsuper: example: unknown example celary; did you mean celery?\n",
     )
     assert say(capfd, "example", "../cli.py")[0] == 1
 
@@ -80,7 +80,7 @@ def test_examples_are_listed_and_printed(capfd):
 def test_file_that_has_the_name_of_a_newer_verb_still_runs(masters, verb):
     path = masters.write("control = x\nattach-control-daemon = sh -c 'exit 3'\n", verb)
     master = masters.launch(path.name)
-    master.wait_line(f"runs the file {verb} that is here")
+    master.wait_line(f"using ./{verb} as the configuration")
     assert master.wait() == 3
 
 
@@ -88,5 +88,5 @@ def test_file_that_has_the_name_of_a_newer_verb_still_runs(masters, verb):
 def test_command_that_no_dashes_part_from_the_file_is_told_of_them(masters, words):
     file = masters.write("attach-daemon = sleep 1000\n")
     front = masters.launch("run", str(file), *words)
-    front.wait_line("run: a command to run with daemons stands behind --: run FILE -- COMMAND")
+    front.wait_line("run: missing -- before the command")
     assert front.wait() == 78

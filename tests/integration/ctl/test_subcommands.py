@@ -43,7 +43,7 @@ def fake(runtime):
             next_try=time.monotonic() + 1000,
             restarts=12,
             exit=exit_of(3),
-            words="waiting before the next try",
+            words="waiting to restart",
         ),
         ended("old"),
     )
@@ -102,7 +102,7 @@ def test_status_when_dead_with_its_pidfile_is_1(fake, shell, tmp_path):
 
 def test_status_without_a_master_is_4(runtime, shell):
     done = shell.pipe("status")
-    assert (done.returncode, done.stderr) == (4, "lowsuper: no master runs\n")
+    assert (done.returncode, done.stderr) == (4, "lowsuper: no master is running\n")
     assert shell.pipe("stop", "web").returncode == 1
 
 
@@ -142,7 +142,7 @@ def test_numbers_of_another_pid_namespace_are_not_looked_up(fake, shell):
         tree = json.loads(shell.pipe("tree", "--json", "web").stdout)["daemons"]
         assert tree == [{"name": "web", "processes": []}]
         words = shell.pipe("tree", "web").stdout
-        assert words.startswith(("the processes in ", "in a jail; "))
+        assert words.startswith(("cannot list processes in ", "the daemons run in a jail; "))
         assert str(os.getpid()) not in words
     fake.instance_changes = {}
     assert read_memory(shell) > 0
@@ -194,12 +194,12 @@ def test_watch_has_keys_and_gives_the_terminal_back(fake, shell):
         os.write(session.fd, b"\x1b[Br")
         session.wait_text(r"restart db\?")
         os.write(session.fd, b"y")
-        session.wait_text("restart db: asked for")
+        session.wait_text("restart db: requested")
         assert [each["names"] for each in fake.asked("restart")] == [["db"]]
         os.write(session.fd, b"l")
         session.wait_text("line 9")
         os.write(session.fd, b"\x1bw")
-        session.wait_text("db: running .*(\n.*)*What happened")
+        session.wait_text("db: running .*(\n.*)*Recent events")
         os.write(session.fd, b"q")
         code, text = session.wait()
         assert (code, text[-13:]) == (0, "\x1b[?25h\x1b[?1049l"[-13:])
@@ -232,7 +232,7 @@ def test_watch_ends_with_the_master(fake, shell):
         fake.close()
         code, text = session.wait()
     assert code == 1
-    assert "the master has ended" in text
+    assert "the master has exited" in text
 
 
 def test_watch_in_a_pipe_prints_each_change(fake, shell):
@@ -367,7 +367,7 @@ def test_tree_names_the_parent_of_a_zombie(fake, shell):
     assert first == "web  running"
     assert second.startswith(f"`- {parent.pid} {sys.executable} -c import os")
     assert re.match(
-        rf"   `- {child} .*: zombie, its parent .* \({parent.pid}\) does not wait for it$", third
+        rf"   `- {child} .*: zombie, not reaped by its parent .* \({parent.pid}\)$", third
     )
     assert [each["state"] for each in found][1] == "Z"
 
@@ -435,7 +435,7 @@ def test_reload_shows_what_differs_first(fake, shell):
 
 
 def test_reload_of_a_bad_file_says_what_is_wrong(fake, shell):
-    problem = "x.ini:3: web: uid=bogus: there is no user of that name"
+    problem = "x.ini:3: web: uid=bogus: unknown user"
     fake.answers |= dict.fromkeys(("diff", "reload"), lambda _: refuse("failed", problem))
     done = shell.pipe("reload")
     assert (done.returncode, done.stderr) == (1, f"lowsuper: {problem}\n")
@@ -490,7 +490,7 @@ def test_instance_may_stand_before_the_verb(fake, shell):
 def test_word_that_is_no_verb_gets_a_hint(runtime, shell):
     done = shell.pipe("statsu")
     assert done.returncode == 2
-    assert done.stderr == "lowsuper: statsu is neither a verb nor a file; did you mean status?\n"
+    assert done.stderr == "lowsuper: statsu: no such subcommand or file; did you mean status?\n"
 
 
 def test_help_of_a_verb(shell):
@@ -502,7 +502,7 @@ def test_help_of_a_verb(shell):
 def test_verb_that_an_older_master_does_not_know_tells_the_way_out(fake, shell):
     done = shell.pipe("reexec")
     assert done.returncode == 3
-    assert re.search(r"no verb reexec; if a newer release has it, restart the master", done.stderr)
+    assert re.search(r"unknown command reexec; if lowsuper was upgraded, restart the master", done.stderr)
 
 
 @pytest.mark.parametrize("line", ["status", "reload", "stop web", "reexec", "logs web"])
@@ -513,7 +513,7 @@ def test_timeout_is_kept_where_the_master_does_not_answer(line, shell, tmp_path)
         words = (*line.split(), "--timeout", "10ms")
         done = shell.pipe(*words, LOWSUPER_SOCKET=str(tmp_path / "sock"))
     assert done.returncode == 124
-    assert re.search(r"the master \S+ .*has not answered for \S+ s$", done.stderr)
+    assert re.search(r"master \S+ .*did not respond within \S+ s$", done.stderr)
 
 
 @pytest.mark.parametrize(
@@ -557,7 +557,7 @@ loaded -= {"lowsuper.ctl", "lowsuper.ctl.main", "lowsuper.ctl.subcommands", "low
     "lowsuper.core", "lowsuper.core.base.jsonline", "lowsuper.control",
     "lowsuper.core.base.errors", "lowsuper.core.base.record", "lowsuper._record",
     "lowsuper.core.base", "lowsuper.core.base.units",
-    "lowsuper.control.discovery", "lowsuper.linux", "lowsuper.linux.stdio"}
+    "lowsuper.control.discovery", "lowsuper.linux", "lowsuper.linux.stdio",  "lowsuper.linux.procfs"}
 assert not loaded, loaded
 heavy = {"json", "typing", "dataclasses", "argparse", "re", "enum", "socket", "logging"}
 assert not heavy & sys.modules.keys(), heavy & sys.modules.keys()

@@ -76,10 +76,10 @@ def test_start_of_what_waits_for_one_that_fails_says_so(masters, shell):
         "[daemon:db]\ncommand = sh -c 'exit 3'\nready = file:/nonexistent\nbackoff = 60s..60s\n"
         "[daemon:web]\ncommand = sleep 1000\nrequires = db\n"
     )
-    assert shell.pipe("status", "web").stdout.endswith("  waits for db\n")
+    assert shell.pipe("status", "web").stdout.endswith("  waiting for db\n")
     done = shell.pipe("start", "web")
     assert done.returncode == 1
-    assert done.stderr.startswith("lowsuper: web waits for db; db did not come up: exited with 3")
+    assert done.stderr.startswith("lowsuper: web is waiting for db; db failed to start: exited with 3")
 
 
 @needs_root
@@ -90,7 +90,7 @@ def test_processes_of_a_jail_are_shown_from_outside(masters, shell, tmp_path):
     inner = shell.pipe("status").stdout.splitlines()[1]
     assert re.match(r"web +running +\d\d? .* [\d.]+[KM]$", inner)
     lines = shell.pipe("tree").stdout.splitlines()
-    assert lines[:2] == ["in a jail; pids are those outside of it", "web  running"]
+    assert lines[:2] == ["the daemons run in a jail; showing pids on the host", "web  running"]
     pid = re.match(r"   `- (\d+) /bin/sleep 1000 ", lines[3])[1]
     assert Path(f"/proc/{pid}/cmdline").read_text() == "/bin/sleep\0001000\0"
 
@@ -109,7 +109,7 @@ def test_start_of_a_program_that_is_missing_says_so_at_once(masters, shell):
     masters.start(daemons("name=web,cmd=/nonexistent/web", "name=db,cmd=sleep 1000"))
     done = shell.pipe("start", "web")
     assert done.returncode == 1
-    assert "web did not come up: execve /nonexistent/web: No such file" in done.stderr
+    assert "web failed to start: execve /nonexistent/web: No such file" in done.stderr
     text = shell.pipe("why", "web").stdout
     assert "failure      web: execve /nonexistent/web: No such file or directory" in text
     assert "next try     in " in text
@@ -155,7 +155,7 @@ def test_what_waits_says_on_whom(masters, shell, tmp_path):
         with shell.terminal(*words, columns=80) as session:
             line = session.wait_text(r"\r\x1b\[Kwaiting \d s for [^\r]+(?=\r)")
             assert len(line.rpartition("\x1b[K")[2]) < 80
-            assert re.search(r"slow \(up, not ready: /|web \(waits for slow\)", line)
+            assert re.search(r"slow \(up, not ready: /|web \(waiting for slow\)", line)
             file.touch()
             code, text = session.wait()
         # The line goes before the last word is said.
@@ -190,7 +190,7 @@ def test_signal_reaches_the_daemon(masters, shell):
     master.wait_line("web: pid .* was killed by SIGKILL")
     assert shell.pipe("wait", "web", "--running").returncode == 0
     done = shell.pipe("signal", "HUP", "db")
-    assert (done.returncode, done.stderr) == (7, "lowsuper: db does not run: down\n")
+    assert (done.returncode, done.stderr) == (7, "lowsuper: db is not running: down\n")
 
 
 def test_wait_exited_ends_with_the_daemon(masters, shell):
@@ -209,7 +209,7 @@ def test_reload_and_apply_bring_in_a_changed_file(masters, shell):
     first = daemons("name=web,cmd=sleep 1000", "name=db,cmd=sleep 1001")
     master = masters.start(first)
     web = master.pid_of("web")
-    assert shell.pipe("diff").stdout == "nothing differs\n"
+    assert shell.pipe("diff").stdout == "no changes\n"
     masters.write(
         daemons("name=web,cmd=sleep 1000", "name=db,cmd=sleep 1002", "name=new,cmd=sleep 9")
     )
@@ -244,7 +244,7 @@ def test_apply_changes_one_that_is_down_once(masters, shell):
     assert shell.pipe("stop", "web").returncode == 0
     masters.write(daemons("name=web,cmd=sleep 1001"))
     assert shell.pipe("apply").stdout == "~ web  command: sleep 1000 -> sleep 1001\n"
-    assert shell.pipe("diff").stdout == "nothing differs\n"
+    assert shell.pipe("diff").stdout == "no changes\n"
     assert "sleep 1001" in shell.pipe("why", "web").stdout
 
 
@@ -321,7 +321,7 @@ def test_watch_follows_a_real_master(masters, shell):
         assert shell.pipe("shutdown", "-q").returncode == 0
         code, text = session.wait()
     assert code == 1
-    assert "the master has ended" in text
+    assert "the master has exited" in text
 
 
 def test_python_client_steers_a_master(masters, runtime):
@@ -369,12 +369,12 @@ def test_plot_draws_the_start(masters, shell, tmp_path, monkeypatch):
     (told, _) = json.loads(shell.pipe("plot", "--json").stdout)["daemons"]
     assert (told["name"], told["first"], told["failure"]) == ("web", ["db"], None)
     code, text = shell.show("plot", columns=80)
-    assert (code, text) == (2, "lowsuper: plot writes an SVG file: lowsuper plot > start.svg\n")
+    assert (code, text) == (2, "lowsuper: plot: refusing to write SVG to a terminal; use lowsuper plot > start.svg\n")
     monkeypatch.chdir(tmp_path)
     (tmp_path / "plot").write_text("[uwsgi]\nno-such-option = 1\nstrict = true\n")
     done = shell.pipe("plot")
     assert done.returncode == 78
-    assert "runs the file plot that is here" in done.stderr
+    assert "using ./plot as the configuration" in done.stderr
 
 
 def test_wait_is_there_before_the_master(masters, shell):

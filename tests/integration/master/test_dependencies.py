@@ -42,7 +42,7 @@ def test_client_waits_for_its_database_at_every_start(masters, shell):
     master.wait_started("db")
     send(app, signal.SIGKILL)
     master.wait_line("app: pid .* was killed by SIGKILL")
-    wait_until(lambda: "waits for db" in shell.pipe("status").stdout, "it waits", 20, master)
+    wait_until(lambda: "waiting for db" in shell.pipe("status").stdout, "it waits", 20, master)
     assert "waiting" in shell.pipe("status", "app").stdout
     assert "starts when db is ready" in shell.pipe("why", "app").stdout
     up.touch()
@@ -51,8 +51,8 @@ def test_client_waits_for_its_database_at_every_start(masters, shell):
 
     # What is ended with what it requires comes back with it.
     assert shell.pipe("stop", "db").returncode == 0
-    master.wait_line("app: not started until db, which it requires, is ready")
-    assert "waits for db" in shell.pipe("status", "app").stdout
+    master.wait_line("app: not starting until required daemon db is ready")
+    assert "waiting for db" in shell.pipe("status", "app").stdout
     assert shell.pipe("start", "db").returncode == 0
     master.wait_started("app")
 
@@ -83,7 +83,7 @@ def test_apply_mends_a_daemon_that_is_never_ready_and_waits_for_it(masters, shel
     masters.write("[daemon:web]\ncommand = /no/such/program\n")
     done = shell.pipe("apply")
     assert done.returncode == 1
-    assert "web did not come up: " in done.stderr
+    assert "web failed to start: " in done.stderr
 
 
 def test_restart_reaches_one_that_is_never_ready(masters, shell):
@@ -97,7 +97,7 @@ def test_restart_reaches_one_that_is_never_ready(masters, shell):
 
 def test_reload_says_that_it_restarts_all(masters, shell):
     masters.start("attach-daemon = sleep 1000\nattach-daemon = sleep 1001\n")
-    assert shell.pipe("reload").stdout == "2 daemons restart (apply: only what differs)\n"
+    assert shell.pipe("reload").stdout == "2 daemons restart (use apply to restart only changed daemons)\n"
 
 
 def test_hook_at_the_end_of_a_reload_can_replace_a_smart_worker(masters):
@@ -108,7 +108,7 @@ def test_hook_at_the_end_of_a_reload_can_replace_a_smart_worker(masters):
         processes = 4
         """
     )
-    assert master.has_said("exec-as-user-atexit=kill.*: is done at each reload as well")
+    assert master.has_said("exec-as-user-atexit=kill.*: this hook also runs on every reload")
     old = master.pid_of("sh")
     master.signal(signal.SIGHUP)
     wait_gone(old)
@@ -119,7 +119,7 @@ def test_launcher_that_asks_another_service_is_given_its_time(masters):
     masters.allow_survivors()
     # It ends well and leaves nothing: who starts the daemon is not lowsuper.
     master = masters.begin("attach-daemon2 = name=web,pidfile={T}/w.pid,freq=20,cmd=sleep 0\n")
-    master.wait_line("web: pid .* exited with 0; .* waiting up to .* s for whatever it has asked")
+    master.wait_line("web: pid .* exited with 0; .* waiting up to .* s in case another service")
     with subprocess.Popen(["sleep", "1000"]) as other:
         try:
             replace_file(masters.directory / "w.pid", f"{other.pid}\n")
@@ -146,4 +146,4 @@ def test_why_without_names_is_about_what_is_not_well(masters, shell):
     assert both.index("good: ") < both.index("late: ")
     masters.write("attach-daemon2 = name=good,cmd=sleep 1000\n")
     assert shell.pipe("apply").returncode == 0
-    assert shell.pipe("why").stdout == "nothing is wrong with 1 daemon\n"
+    assert shell.pipe("why").stdout == "no problems found in 1 daemon\n"

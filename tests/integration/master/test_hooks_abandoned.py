@@ -64,8 +64,8 @@ def test_command_that_cannot_be_killed_is_given_up(loop, spawner, monkeypatch):
     os.kill(pid, signal.SIGSTOP)
     runner.kill()
     run_until(loop, lambda: owner.ends)
-    assert [(end.status, end.problem) for end in owner.ends] == [(256, "was given up")]
-    assert "hook-asap: it: still there" in owner.lines[-1]
+    assert [(end.status, end.problem) for end in owner.ends] == [(256, "did not exit after SIGKILL")]
+    assert "hook-asap: it: still running" in owner.lines[-1]
     (daemon_run,) = owner.over
     os.kill(pid, signal.SIGCONT)  # now it obeys
     wait_gone(pid)
@@ -83,7 +83,7 @@ def test_deed_that_cannot_be_killed_is_given_up(loop, spawner, monkeypatch, tmp_
     runner.run(hook_of(WriteFile(str(tmp_path / "fifo"), "x")), Environment({}))
     runner.kill()
     run_until(loop, lambda: owner.ends)
-    assert [(end.status, end.problem) for end in owner.ends] == [(256, "was given up")]
+    assert [(end.status, end.problem) for end in owner.ends] == [(256, "did not exit after SIGKILL")]
     ((pid, on_exit),) = children.items()
     assert (tmp_path / "fifo").read_text() == "x"  # now it can end
     os.waitpid(pid, 0)

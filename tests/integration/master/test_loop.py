@@ -84,7 +84,7 @@ def test_error_of_a_callback_is_told_and_the_others_go_on(pipe, monkeypatch):
         first, last = [each for each in calls if each != "b"][-2:]
         assert last - first >= 50_000_000
         assert 1 <= len(told) <= 2, "the same is not told again and again"
-        assert "fail has failed" in told[0]
+        assert "fail, continuing" in told[0]
         assert "RuntimeError: out of luck (" in told[0]
         loop.unwatch(pipe)  # while it rests
     finally:

@@ -51,10 +51,10 @@ def test_capital_q_kills(masters, fifo):
     master.wait_output("settled")
     write(fifo, b"Q")
     assert master.wait() == 0
-    assert master.has_said("SIGKILL to everything")
+    assert master.has_said("sending SIGKILL to all")
 
 
-@pytest.mark.parametrize(("byte", "words"), [(b"r", ""), (b"R", " without waiting for anybody")])
+@pytest.mark.parametrize(("byte", "words"), [(b"r", ""), (b"R", " without a graceful stop")])
 def test_r_reloads(masters, fifo, byte, words):
     master = start(masters)
     old = master.pid_of("one")
@@ -95,7 +95,7 @@ def test_l_opens_the_log_again_and_capital_l_rotates(masters, fifo):
 def test_l_without_a_log_says_so(masters, fifo):
     master = start(masters)
     write(fifo, b"l")
-    master.wait_line("there is no log file to open again")
+    master.wait_line("no log file to reopen")
     assert master.stop() == 0
 
 
@@ -148,7 +148,7 @@ def test_slots_are_switched(masters, fifo):
     with pytest.raises(OSError, match="No such device or address"):
         write(fifo, b"q")
     write(other, b"9")
-    master.wait_line("master-fifo 9: there is no such slot")
+    master.wait_line("master-fifo 9: no such slot")
     write(other, b"0s")
     assert master.stop() == 0
 
@@ -166,7 +166,7 @@ def test_file_in_its_place_is_not_removed(masters, fifo):
     fifo.write_text("precious")
     master = masters.begin("master-fifo = {T}/fifo0\nattach-daemon2 = cmd=sleep 1000,name=one")
     assert master.wait() == 125
-    assert master.has_said(rf"master-fifo {fifo}: File exists; it is no FIFO; remove it")
+    assert master.has_said(rf"master-fifo {fifo}: File exists; the file is not a FIFO; remove it")
     assert fifo.read_text() == "precious"
 
 
@@ -186,7 +186,7 @@ def test_start_that_is_refused_leaves_no_pipe(masters, fifo):
         master = masters.begin(f"{text}attach-daemon = sleep 1000\n")
         master.wait_line("stats .* Address already in use")
         assert master.wait() == 125
-    assert not master.has_said("has failed")
+    assert not master.has_said("(internal|unexpected) error")
     assert not fifo.exists()
 
 

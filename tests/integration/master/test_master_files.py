@@ -145,7 +145,7 @@ def test_reload_with_a_log_file_that_cannot_be_opened_changes_nothing(masters):
     masters.write("logto = {T}/no/such/log\n" + ONE)
     master.signal(signal.SIGHUP)
     master.wait_line(r"logto .*/no/such/log: No such file or directory")
-    master.wait_line("nothing was changed")
+    master.wait_line("keeping the current one")
     assert is_alive(old)
     assert master.stop() == 0
 
@@ -214,7 +214,7 @@ def test_failure_in_the_background_is_the_callers_status(masters):
     log = masters.directory / "log"
     caller = masters.begin(f"daemonize2 = {log}\nexec-asap = exit 3\n" + ONE)
     assert caller.wait() == 125
-    assert caller.has_said(f"it ended before it was ready; see {log}")
+    assert caller.has_said(f"exited during startup; see {log}")
     assert "exec-asap: exit 3: exited with 3; giving up" in log.read_text()
     caller.wait_family_gone()
 

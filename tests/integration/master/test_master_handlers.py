@@ -74,8 +74,8 @@ def test_owner_is_changed_by_name_and_number(masters):
         ("write:{T} x", "open {T}: Is a directory"),
         ("writefifo:{T}/no x", "open {T}/no: No such file or directory"),
         ("chmod:{T}/no 644", "chmod {T}/no: No such file or directory"),
-        ("chown:{T} nobdy daemon", "nobdy: there is no user of that name; did you mean nobody?"),
-        ("chown:{T} nobody dæmon", "dæmon: there is no group of that name"),
+        ("chown:{T} nobdy daemon", "nobdy: unknown user; did you mean nobody?"),
+        ("chown:{T} nobody dæmon", "dæmon: unknown group"),
         ("mount:nofs none {T}", "mount {T}: "),
         ("umount:{T}", "umount {T}: "),
     ],
@@ -107,7 +107,7 @@ def test_safe_command_that_fails_is_said_and_not_fatal(masters):
 def test_fifo_that_nobody_reads_is_no_failure(masters):
     os.mkfifo(masters.directory / "fifo")
     master = masters.start("hook-as-root = writefifo:{T}/fifo x\n" + ONE)
-    assert master.has_said("nobody reads .*/fifo; nothing was written")
+    assert master.has_said("/fifo has no reader; nothing was written")
     assert master.stop() == 0
 
 
@@ -266,7 +266,7 @@ def test_post_jail_hook_without_a_jail_does_not_run(masters):
     master = masters.start(
         "exec-post-jail = touch {T}/outside\nexec-in-jail = touch {T}/inside\n" + ONE
     )
-    assert master.has_said("exec-post-jail=.*does nothing without a jail")
+    assert master.has_said("exec-post-jail=.*no effect without a jail")
     assert not (masters.directory / "outside").exists()
     assert (masters.directory / "inside").exists()
     assert master.stop() == 0
@@ -424,7 +424,7 @@ def test_child_that_a_hook_leaves_running_lives_on(masters):
         + " </dev/null >/dev/null 2>&1 &\n"
         + ONE
     )
-    assert master.has_said("exec-as-root: .*: left processes running, which live on by themselves")
+    assert master.has_said("exec-as-root: .*: left background processes")
     wait_file(pid_file)
     assert master.stop() == 0
     assert is_alive(int(pid_file.read_text()))

@@ -143,7 +143,7 @@ def test_daemon_with_another_identity_is_a_configuration_error(open_masters):
     assert master.wait() == 78
     assert master.has_said(
         r"test\.ini:3: error: one: uid=daemon: "
-        "the master drops its privileges and cannot change to it; "
+        "cannot switch user .*; "
         "set master-as-root = true"
     )
 
@@ -170,7 +170,7 @@ def test_master_as_root_drops_only_the_daemons(open_masters):
 def test_user_by_number_without_an_entry_needs_a_group(open_masters):
     master = open_masters.begin("uid = 4242\nattach-daemon2 = cmd=sleep 1000,name=one")
     assert master.wait() == 78
-    assert master.has_said("uid=4242: no user has this number.*give gid too")
+    assert master.has_said("uid=4242: .*no passwd entry.*set gid")
     master = open_masters.start("uid = 4242\ngid = 4343\nattach-daemon2 = cmd=sleep 9,name=one")
     assert status_of(master.pid)["Uid"].split() == ["4242"] * 4
     assert status_of(master.pid)["Gid"].split() == ["4343"] * 4

@@ -41,7 +41,7 @@ def test_reload_removes_a_daemon(masters):
     masters.write(ONE)
     reload(master)
     wait_gone(two)
-    wait_until(lambda: master.has_said("two: pid .*nothing left"), "it is told", 20)
+    wait_until(lambda: master.has_said("two: pid .*stop completed"), "it is told", 20)
     master.signal(signal.SIGUSR1)
     master.wait_line("one: up")
     master.expect_silence("two: (up|down)")
@@ -90,8 +90,8 @@ def test_reload_of_a_bad_file_changes_nothing_and_says_so(masters):
     pids = {name: master.pid_of(name) for name in ("one", "two")}
     masters.write(ONE + "attach-daemon2 = cmd=sleep 1000,name=two,stopsignal=NOPE\n")
     master.signal(signal.SIGHUP)
-    master.wait_line(r"test\.ini:3: error: two: stopsignal=NOPE: there is no such signal")
-    master.wait_line("nothing was changed: the new configuration is not good")
+    master.wait_line(r"test\.ini:3: error: two: stopsignal=NOPE: unknown signal")
+    master.wait_line("keeping the current one")
     for name, pid in pids.items():
         assert is_alive(pid)
         assert master.pid_of(name) == pid
@@ -107,7 +107,7 @@ def test_reload_of_a_file_that_is_just_being_written_changes_nothing(masters):
     one = master.pid_of("one")
     (masters.directory / "test.ini").write_text("\n")
     master.signal(signal.SIGHUP)
-    master.wait_line(r"test\.ini: error: is empty, so all that was in it would end")
+    master.wait_line(r"test\.ini: error: empty file")
     assert master.pid_of("one") == one
     assert is_alive(one)
     assert master.stop() == 0
@@ -129,7 +129,7 @@ def test_reload_of_a_missing_file_changes_nothing(masters):
     path.rename(masters.directory / "away.ini")
     master.signal(signal.SIGHUP)
     master.wait_line(r"test\.ini.*No such file")
-    master.wait_line("nothing was changed")
+    master.wait_line("keeping the current one")
     assert master.pid_of("one") == pid
     assert is_alive(pid)
     assert master.stop() == 0
@@ -156,7 +156,7 @@ def test_reload_of_a_stubborn_daemon_kills_at_its_deadline(masters):
     master.wait_output("settled")
     old = master.pid_of("one")
     master.signal(signal.SIGHUP)
-    master.wait_line(r"one: still there after \d+ ms: SIGKILL to all of it")
+    master.wait_line(r"one: still running after \d+ ms; sending SIGKILL")
     master.wait_started("one")
     assert not is_alive(old)
     assert master.stop() == 0
@@ -202,7 +202,7 @@ def test_reload_does_not_wait_for_a_slow_daemon_to_start_another(masters):
 
 def test_reload_forgets_the_throttle(masters):
     master = masters.begin("attach-daemon2 = cmd={D}/exits.sh 1,name=one")
-    master.wait_line("one: .*next try in 1 s")
+    master.wait_line("one: .*retrying in 1 s")
     masters.write(ONE)
     reload(master)
     assert is_alive(master.pid_of("one"))
@@ -252,7 +252,7 @@ def test_touch_reload_works_where_the_kernel_gives_no_more_watches(masters):
     prefix = ("unshare", "--user", "--map-root-user", "sh", "-c", f'{limit}; exec "$@"', "sh")
     trigger = masters.directory / "trigger"
     master = masters.start(f"touch-reload = {trigger}\n" + ONE, prefix=prefix)
-    assert master.has_said("no inotify watch is left")
+    assert master.has_said("inotify limit reached")
     replace_file(trigger, "made")
     master.wait_line(rf"touch-reload {trigger}: reloading")
     master.wait_line("reloaded")

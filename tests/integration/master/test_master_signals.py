@@ -33,8 +33,8 @@ def test_signal_that_stops_ends_with_0(masters, name):
     master.wait_line(rf"{name}: stopping 2 daemons")
     for daemon, pid in zip(("two", "one"), reversed(pids), strict=True):
         master.wait_line(rf"{daemon}: stop: SIGTERM \(15\) to pid {pid}, SIGKILL in 8 s")
-    assert master.has_said(r"one: pid \d+ was killed by SIGTERM \(15\), nothing left after \d+ ms")
-    assert master.lines[-1] == "lowsuper: everything has ended; exit status 0"
+    assert master.has_said(r"one: pid \d+ was killed by SIGTERM \(15\), stop completed in \d+ ms")
+    assert master.lines[-1] == "lowsuper: shutdown complete; exit status 0"
 
 
 def test_stop_of_a_master_without_daemons_ends_with_0(masters):
@@ -56,11 +56,11 @@ def test_hup_reloads_in_the_same_process(masters):
 
 def test_usr1_says_the_state_of_each_daemon(masters):
     master = masters.start(TWO + "attach-daemon2 = cmd={D}/exits.sh 5,name=three")
-    master.wait_line("three: .* next try")
+    master.wait_line("three: .* retrying")
     master.signal(signal.SIGUSR1)
     master.wait_line(rf"one: up, pid {master.pid_of('one')}, for \d+")
     master.wait_line(rf"two: up, pid {master.pid_of('two')}, for \d+")
-    master.wait_line("three: (waiting, next try in|starting for|up, )")
+    master.wait_line("three: (waiting, retrying in|starting for|up, )")
 
 
 def test_usr2_changes_nothing(masters):
@@ -82,8 +82,8 @@ def test_second_signal_kills_at_once(masters, second):
     master.signal(second)
     assert master.wait() == 0
     assert time.monotonic() - start < 5
-    assert master.has_said(rf"{second.name} again: SIGKILL to everything")
-    assert master.has_said(r"one: still there after .*: SIGKILL to all of it")
+    assert master.has_said(rf"{second.name} again: sending SIGKILL to all")
+    assert master.has_said(r"one: still running after .*; sending SIGKILL")
     assert not master.family()
 
 
@@ -94,7 +94,7 @@ def test_term_reloads_brutally_when_die_on_term_is_false(masters):
     master.wait_output("settled")
     old = master.pid_of("one")
     master.signal(signal.SIGTERM)
-    master.wait_line("SIGTERM with die-on-term = false: reloading without waiting for anybody")
+    master.wait_line("SIGTERM with die-on-term = false: reloading without a graceful stop")
     assert master.wait_started("one") != old
     wait_gone(old)
     master.wait_line("reloaded")
@@ -127,7 +127,7 @@ def test_reload_while_stopping_is_refused_in_words(masters):
     master.signal(signal.SIGTERM)
     master.wait_line("one: stop: SIGTERM")
     master.signal(signal.SIGHUP)
-    master.wait_line(r"reload \(SIGHUP\): ignored, it is stopping")
+    master.wait_line(r"reload \(SIGHUP\): ignored, the master is shutting down")
     assert master.wait() == 0
 
 
@@ -138,7 +138,7 @@ def test_reload_asked_for_while_reloading_comes_after_it(masters):
     master.wait_line("one: reload: SIGTERM")
     master.signal(signal.SIGHUP)
     master.wait_line("reloaded")
-    master.wait_line("asked for meanwhile: reloading")
+    master.wait_line("queued request: reloading")
     master.wait_line("reloaded")
     assert master.stop() == 0
 

@@ -125,7 +125,7 @@ def test_last_one_is_no_daemon_to_be_asked_for(masters, web):
     with Client(socket_of(masters)) as client:
         pid = fail_to_replace(client, master, broken)
         for verb in ("start", "stop", "restart"):
-            assert "last instance of web" in client.refused(verb, "web~1")[1]
+            assert "previous instance of web" in client.refused(verb, "web~1")[1]
         reason = client.done("why", name="web~1")
         assert (reason["pid"], reason["uid"], reason["kill_domain"]) == (pid, 0, "cgroup")
         assert client.done("stop", "web*")["names"] == ["web"]
@@ -183,7 +183,7 @@ def test_words_of_the_last_one_are_not_taken_for_those_of_the_next(masters, acce
         wait_until(lambda: client.daemon("web~1")["status_text"] == "still here", "nobody heard it")
         assert not client.daemon("web")["ready"]
         tell(2, "READY=1")
-        master.wait_line(rf"web~1: pid {pid} .*nothing left")
+        master.wait_line(rf"web~1: pid {pid} .*stop completed")
         assert client.daemon("web")["ready"]
-    assert "refused" not in master.text
+    assert "rejected" not in master.text
     assert master.stop() == 0

@@ -32,7 +32,7 @@ def test_uwsgi_cron_runs_in_the_minute_in_which_the_master_starts(masters):
     master = masters.start(text)
     master.wait_output("^tick$")
     master.wait_line("exited with 3")
-    master.expect_silence("given up")
+    master.expect_silence("marked as failed")
     assert master.stop() == 0
 
 
@@ -40,7 +40,7 @@ def test_run_that_is_not_over_is_not_doubled_and_harakiri_ends_it(masters):
     text = BEAT + "sleep 1000\nstart_timeout = 2500ms\n"
     master = masters.start(text)
     pid = master.wait_started("beat")
-    master.wait_line("beat: its time has come, but its last run is not over")
+    master.wait_line("beat: scheduled run skipped")
     master.wait_line("beat: not ready after 2")
     assert master.wait_started("beat") != pid
     assert master.stop() == 0
@@ -93,7 +93,7 @@ def test_nobody_waits_for_a_time_of_day(masters):
         file.write_text(file.read_text() + BACKUP.replace("backup", "other"))
         found = client.done("apply")
         assert (found["names"], found["runs"]) == (["other"], {})
-        assert client.done("why", name="other")["decision"].startswith("runs next at 2")
+        assert client.done("why", name="other")["decision"].startswith("next run at 2")
     assert master.stop() == 0
 
 

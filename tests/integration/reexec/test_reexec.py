@@ -48,7 +48,7 @@ def test_master_becomes_what_is_installed(masters, program):
         assert (told["version"], told["pid"]) == ("99.1", master.pid)
         after = client.daemon("steady")
         assert [after[key] for key in KEPT] == [before[key] for key in KEPT]
-    master.wait_line("this is lowsuper 99.1, no longer")
+    master.wait_line("now running lowsuper 99.1 .previously")
     assert master.stop() == 0
 
 

@@ -96,8 +96,8 @@ def test_agent_that_speaks_in_another_way_is_replaced_unless_this_node_is_the_lo
     with steer(legion, 2) as client:
         client.done("reexec")
     wait_gone(agent)
-    legion.nodes[2].wait_line("legion l: listens on")
-    legion.nodes[2].wait_line("legion l: listens on")
+    legion.nodes[2].wait_line("legion l: listening on")
+    legion.nodes[2].wait_line("legion l: listening on")
     assert legion.nodes[1].stop() == 0
     legion.journal.wait(2, TAKEOVER)
     assert legion.lord() == 2
@@ -124,7 +124,7 @@ def test_lord_hook_comes_to_its_end_first(legion):
     go_on = legion.masters.directory / "go-on"
     os.mkfifo(go_on)
     node = legion.start(1, quorum=1, more=f"legion-lord = l exec:cat {go_on}")
-    node.wait_line("this node is the lord now")
+    node.wait_line("this node is now the lord")
     with steer(legion, 1) as client:
         client.send(b'{"do":"reexec"}\n')
         legion.pass_time(FREQ)
@@ -143,7 +143,7 @@ def test_smart_daemon_that_only_this_program_can_end_in_time(legion):
     node = legion.start(1, quorum=1, smart=True, more="kill-domain = shim")
     legion.journal.wait(1)
     with steer(legion, 1) as client:
-        assert "without a cgroup of its own" in client.refused("reexec")[1]
+        assert "its own cgroup" in client.refused("reexec")[1]
     assert node.stop() == 0
 
 

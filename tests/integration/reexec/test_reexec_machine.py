@@ -49,7 +49,7 @@ def test_master_of_a_machine_becomes_what_is_installed(machine, tmp_path):
     assert machine.hear(channel.ALIVE) == (0, 0)
     for number in (1, 2, 3):
         machine.run("env", place, sys.executable, "-m", "lowsuper", "reexec")
-        machine.wait_line("this is lowsuper")
+        machine.wait_line("now running lowsuper")
         machine.say(channel.PING, number)
         # Nothing but the answer: no device, and no second start, is told of.
         assert channel.MESSAGE.unpack(machine.channel.recv(64)) == (channel.ALIVE, number, 0)
@@ -58,7 +58,7 @@ def test_master_of_a_machine_becomes_what_is_installed(machine, tmp_path):
     machine.run("kill", "-9", str(pids["smart"]))
     machine.wait_started("smart")
     machine.say(channel.SHUTDOWN, POWEROFF, 20_000)
-    machine.wait_line("smart: pid .*nothing left")
+    machine.wait_line("smart: pid .*stop completed")
     assert machine.hear(channel.DOWN) == (POWEROFF, 0)
     assert machine.wait() == 0
     assert machine.text.count("plain: started") == 1
@@ -72,12 +72,12 @@ def test_lowsuper_init_tells_the_next_program_how_daemons_end(tmp_path):
         for _ in range(2):
             code, text = appliance.run("reexec")
             assert code == 0, text
-            appliance.expect("this is lowsuper")
+            appliance.expect("now running lowsuper")
         appliance.run("run", "--", "kill", "-TERM", pid.decode())
         appliance.expect(r"smart: pid \d+ exited with 7")
         appliance.expect(r"smart: started, pid \d+")
         appliance.run("poweroff")
-        appliance.expect("everything has ended")
+        appliance.expect("shutdown complete")
         assert appliance.wait() == signal.SIGINT
     finally:
         appliance.close()

@@ -46,7 +46,7 @@ def test_daemons_of_an_earlier_release_run_on(masters, tmp_path, tmp_path_factor
         before = {name: client.daemon(name)["pid"] for name in names}
         install(tmp_path)
         client.done("reexec")
-        master.wait_line("its daemons run on")
+        master.wait_line("daemons were not restarted")
         assert {name: client.daemon(name)["pid"] for name in names} == before
         for name in ("web", "small"):  # it sees their ends, and starts them again
             kill_all([before[name]])

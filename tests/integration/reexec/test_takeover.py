@@ -106,7 +106,7 @@ def test_takeover_of_what_an_earlier_release_left(masters, tmp_path, release, en
     assert after == before | {"plain": plain}
     assert plain != before["plain"]
     for name in (*TICKERS, *SOLES):
-        assert new.has_said(rf" {name}: found running for .*: recorded by lowsuper$"), new.text
+        assert new.has_said(rf" {name}: adopted, running for .*: recorded by lowsuper$"), new.text
     assert (find_logger(tmp_path) == logger) is not end_of_logs
     assert stored <= set((tmp_path / "state").rglob("*"))
     assert ask_status(masters, release.program) == after
