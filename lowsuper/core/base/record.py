@@ -79,7 +79,7 @@ else:
         def __new__(cls, *args, **kwargs):
             fields = cls.__match_args__
             if kwargs or len(args) != len(fields):
-                args = cls._render_page(args, kwargs)
+                args = cls._fill(args, kwargs)
             return tuple.__new__(cls, args)
 
         @classmethod
