@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from lowsuper.config.daemon.pidfiles import find_conflicts
 from lowsuper.core.spec.values import ConfigProblem
 
 TYPE_CHECKING = False
@@ -190,6 +189,10 @@ class SpecValidator:
 
     def _check_pidfiles(self) -> None:
         """Reject a pidfile that is shared with another daemon or with the master."""
+        if all(daemon.pidfile is None for daemon in self._spec.daemons):
+            return
+        from lowsuper.config.daemon.pidfiles import find_conflicts
+
         for name, reason in find_conflicts(self._spec):
             origin = self._daemons.find_origin(name, "pidfile")
             advice = "use a separate pidfile for each daemon"

@@ -109,11 +109,15 @@ def preload_before_drop(*, reads_config: bool, has_control_socket: bool) -> None
     import traceback  # noqa: F401
 
     import lowsuper.core.report.messages
+    import lowsuper.core.spec.hook
+    import lowsuper.core.spec.machine
     import lowsuper.process.auxiliary
     import lowsuper.process.spare
 
     if reads_config:  # needed to reload the configuration and report its errors
         import lowsuper.config.advice.diagnostics
+        import lowsuper.config.daemon.pidfiles
+        import lowsuper.config.read.keyval
         import lowsuper.control.config_reader
 
     if has_control_socket:

@@ -9,7 +9,6 @@ from lowsuper.core.events import (
     KillProcesses,
     LoadConfig,
 )
-from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
 from lowsuper.linux.loop import format_traceback
 from lowsuper.master.configure import preload_before_drop
 
@@ -77,6 +76,8 @@ class MasterEffects:
 
     def run_hook(self, hook: Hook) -> None:
         """Start a hook. Its result is posted as an event."""
+        from lowsuper.core.spec.hook import ChangeDirectory, SetVariable
+
         runtime, action = self._master.runtime, hook.action
         if isinstance(action, ChangeDirectory | SetVariable):
             self._master.hook_ended(runtime.exec_context.apply_hook(action))

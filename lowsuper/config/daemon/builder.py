@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from lowsuper.config import values
 from lowsuper.config.daemon import keys
-from lowsuper.config.daemon.pidfiles import SmartDaemonSyntaxError, parse_smart
 from lowsuper.config.read.expand import EXEC_ADVICE, has_unknown, suggest
-from lowsuper.config.read.keyval import parse_items, unquote
 from lowsuper.core.spec.command import find_program_name, parse_command
 from lowsuper.core.spec.model import ON_DEMAND, DaemonSpec
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
@@ -76,6 +74,8 @@ class DaemonBuilder:
         Raises:
             ValueError: The command is invalid.
         """
+        from lowsuper.config.daemon.pidfiles import SmartDaemonSyntaxError, parse_smart
+
         draft = _DaemonDraft(option.origin)
         try:
             line = parse_smart(option.value)
@@ -118,6 +118,8 @@ class DaemonBuilder:
         Raises:
             ValueError: The key-value list is malformed.
         """
+        from lowsuper.config.read.keyval import parse_items
+
         draft = _DaemonDraft(option.origin)
         in_command = False
         blank: list[str] = []
@@ -286,6 +288,8 @@ class DaemonBuilder:
         elif key.field == "command":
             self._set(draft, key, item.value or "", origin)
         else:
+            from lowsuper.config.read.keyval import unquote
+
             value = item.value or ""
             keeps_quotes = key.field in ("touch", "mounts")
             self._set(draft, key, value if keeps_quotes else unquote(value), origin)

@@ -78,13 +78,13 @@ from lowsuper.core.report.log_events import (
     ShutdownStarted,
     StartupCompleted,
 )
-from lowsuper.core.spec.hook import Exec, Exit, Hook, Print
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from lowsuper.core.base.units import Ns
     from lowsuper.core.events import MasterAction, MasterEvent
     from lowsuper.core.master.states import Actions, Daemons, Result
+    from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.model import MasterSpec
 
 SIGNAL_NAMES = {SIGHUP: "SIGHUP", SIGINT: "SIGINT", SIGQUIT: "SIGQUIT", SIGTERM: "SIGTERM"}
@@ -227,7 +227,7 @@ def _advance(spec: MasterSpec, state: MasterState, daemons: Daemons, now: Ns) ->
             collected += actions
             continue
         task, rest = state.tasks[0], state.tasks[1:]
-        if isinstance(task, Hook):
+        if not isinstance(task, str):
             state, actions = _run_hook(spec, state.replace(tasks=rest), task, daemons, now)
             collected += actions
             continue
@@ -246,6 +246,8 @@ def _run_hook(
     spec: MasterSpec, state: MasterState, hook: Hook, daemons: Daemons, now: Ns
 ) -> Result:
     """Start a hook. The state machine handles `print` and `exit` hooks itself."""
+    from lowsuper.core.spec.hook import Exit, Print
+
     action = hook.action
     option, text = _describe_hook(hook)
     log = Log(HookStarted(option, text))
@@ -256,7 +258,7 @@ def _run_hook(
     state = state.replace(code=action.code)
     if state.phase == STOPPING:
         # uWSGI exits immediately here, so the remaining hooks are skipped.
-        tasks = tuple(task for task in state.tasks if not isinstance(task, Hook))
+        tasks = tuple(task for task in state.tasks if isinstance(task, str))
         return state.replace(tasks=tasks), (log,)
     state, actions = _shut_down(spec, state, option, daemons, now, requested=False)
     return state, (log, *actions)
@@ -613,6 +615,8 @@ def _on_hook_finished(
     state = state.replace(hook=None)
     if event.status == 0:
         return _advance(spec, state, daemons, now)
+    from lowsuper.core.spec.hook import Exec
+
     safe = isinstance(hook.action, Exec) and hook.action.safe
     harmless = hook.phase in ("touch", "as-user-atexit")
     fatal = not safe and state.phase != STOPPING and not harmless

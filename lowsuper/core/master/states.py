@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record
-from lowsuper.core.spec.hook import Hook
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -13,6 +12,7 @@ if TYPE_CHECKING:
     from lowsuper.core.daemon import State
     from lowsuper.core.events import MasterAction
     from lowsuper.core.reload.succession import Successions
+    from lowsuper.core.spec.hook import Hook
 
     Daemons = Mapping[str, State]
     Actions = tuple[MasterAction, ...]

@@ -8,9 +8,6 @@ from __future__ import annotations
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import SECOND, Ns
-from lowsuper.core.spec.hook import Hook
-from lowsuper.core.spec.legion import LegionSpec
-from lowsuper.core.spec.machine import dhcp_daemon_name
 from lowsuper.core.spec.values import (
     BindMount,
     CgroupSetting,
@@ -28,7 +25,9 @@ from lowsuper.core.spec.values import (
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.jail import JailSpec
+    from lowsuper.core.spec.legion import LegionSpec
     from lowsuper.core.spec.machine import MachineSpec
 
 
@@ -240,6 +239,8 @@ def apply_defaults(spec: MasterSpec) -> MasterSpec:
 
 def without_machine_section(spec: MasterSpec) -> MasterSpec:
     """Return the configuration without `[machine]` and its DHCP daemons, adding a warning."""
+    from lowsuper.core.spec.machine import dhcp_daemon_name
+
     assert spec.machine is not None
     names = {dhcp_daemon_name(each.link) for each in spec.machine.links if each.dhcp}
     dhcp_daemons = {
