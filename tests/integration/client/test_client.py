@@ -1,4 +1,4 @@
-"""The client for scripts, against a master that only speaks the protocol."""
+"""The Python client against a fake master."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ assert not heavy & sys.modules.keys(), heavy & sys.modules.keys()
     subprocess.run([sys.executable, "-c", code], check=True, timeout=20)
 
 
-def test_package_offers_what_it_lists():
+def test_package_exports_all_listed_names():
     assert {name for name in lowsuper.__all__ if getattr(lowsuper, name) is not None}
     with pytest.raises(AttributeError):
         lowsuper.nonsense  # noqa: B018  # it is the question
@@ -84,13 +84,13 @@ def test_package_offers_what_it_lists():
 # Which master.
 
 
-def test_connect_when_one_runs_takes_it(fake):
+def test_connect_selects_only_master(fake):
     with lowsuper.connect() as master:
         assert (master.name, master.pid) == ("fake", os.getpid())
         assert master.hello()["files"] == ["/etc/fake.ini"]
 
 
-def test_connect_when_none_runs_says_so(runtime):
+def test_connect_fails_without_master(runtime):
     with pytest.raises(lowsuper.NoMasterError, match="no master is running") as caught:
         lowsuper.connect()
     assert caught.value.code == "no-master"
@@ -107,7 +107,7 @@ def test_connect_when_several_run_lists_them(fakes):
 
 
 @pytest.mark.parametrize("how", ["name", "file", "socket", "LOWSUPER_INSTANCE", "LOWSUPER_SOCKET"])
-def test_connect_finds_the_one_that_is_meant(fakes, tmp_path, monkeypatch, how):
+def test_connect_selects_requested_master(fakes, tmp_path, monkeypatch, how):
     file = tmp_path / "two.ini"
     file.touch()
     fakes("one", "/etc/one.ini")
@@ -135,7 +135,7 @@ def test_connect_finds_the_master_that_has_a_daemon(fakes, tmp_path, monkeypatch
             assert master.name == "two"
 
 
-def test_connect_with_patience_waits_for_a_start(fakes):
+def test_connect_waits_for_master_to_start(fakes):
     begun = later(lambda: time.sleep(0.2) or fakes("late"))  # not to wait for it: to come late
     with lowsuper.connect(patience=20) as master:
         assert master.name == "late"
@@ -150,7 +150,7 @@ def test_connect_when_name_is_unknown_suggests(fakes):
         lowsuper.connect("./other.ini")
 
 
-def test_connect_when_master_is_dead_says_so(runtime, fakes):
+def test_connect_fails_for_dead_master(runtime, fakes):
     fake = fakes()
     path = fake.path
     fake.close()
@@ -254,7 +254,7 @@ def test_master_that_does_not_answer_is_an_error_in_time(fake):
     assert caught.value.code == "silent"
 
 
-def test_answer_of_many_pieces_is_one(fake):
+def test_fragmented_response_is_reassembled(fake):
     fake.answers["logs"] = lambda _: {"schema": 1, "ok": True, "lines": ["x" * 1000] * 3000}
     with lowsuper.connect() as master:
         assert len(master.logs("web")) == 3000
@@ -269,7 +269,7 @@ def test_bytes_that_are_no_text_survive(fake):
         assert master.status(name)[name].name == name
 
 
-def test_why_tells_what_came_before(fake):
+def test_why_includes_history(fake):
     with lowsuper.connect() as master:
         reasons = master.why("web")
     assert reasons.lines == ["one", "two"]
@@ -298,7 +298,7 @@ def test_start_waits_until_it_is_ready(fake):
     thread.join()
 
 
-def test_start_of_what_fails_raises_with_the_reason(fake):
+def test_failed_start_raises_with_reason(fake):
     def start(request):
         fake.change("db", state="backoff", run=2, words="waiting to restart")
         return {"schema": 1, "ok": True, "names": request["names"], "runs": {"db": 1}}
@@ -306,7 +306,9 @@ def test_start_of_what_fails_raises_with_the_reason(fake):
     reason = {**fake.daemons["db"], "failure": "db: exec /srv/db: No such file or directory"}
     fake.answers |= {"start": start, "why": lambda _: {"schema": 1, "ok": True, **reason}}
     with lowsuper.connect() as master:
-        with pytest.raises(lowsuper.ClientError, match="failed to start: exec /srv/db: No") as caught:
+        with pytest.raises(
+            lowsuper.ClientError, match="failed to start: exec /srv/db: No"
+        ) as caught:
             master.start("db", timeout=20)
         assert caught.value.code == "failed"
 
@@ -323,7 +325,7 @@ def test_start_that_takes_too_long_raises_with_the_state(fake):
         assert master.status("db"), "the connection goes on"
 
 
-def test_restart_waits_for_a_new_life(fake):
+def test_restart_waits_for_new_run(fake):
     def restart(request):
         return {"schema": 1, "ok": True, "names": request["names"], "runs": {"web": 1}}
 
@@ -350,7 +352,7 @@ def test_start_without_waiting_returns_at_once(fake):
     assert fake.asked("status") == []
 
 
-def test_try_restart_leaves_alone_what_is_down(fake):
+def test_try_restart_skips_stopped_daemons(fake):
     fake.answers["try-restart"] = lambda request: (
         fake.change("web", run=2)
         or {"schema": 1, "ok": True, "names": ["web", "db"], "runs": {"web": 1, "db": 1}}
@@ -380,7 +382,7 @@ def test_wait_returns_the_daemons(fake):
             master.wait("db", "ready", timeout=0.05)
 
 
-def test_events_come_beside_other_requests(fake):
+def test_events_and_requests_can_interleave(fake):
     with lowsuper.connect() as master:
         events = master.events(timeout=20)
         master.stop("web")
@@ -388,7 +390,7 @@ def test_events_come_beside_other_requests(fake):
         events.close()
 
 
-def test_events_end_in_time(fake):
+def test_events_time_out(fake):
     with lowsuper.connect() as master, pytest.raises(lowsuper.WaitTimeoutError):
         for _ in master.events(timeout=0.05):
             pass
@@ -409,7 +411,7 @@ def test_client_can_be_selected(fake):
         assert poll.poll(0) == []
 
 
-def test_shutdown_tells_whom_it_waits_for(fake, monkeypatch):
+def test_shutdown_returns_pending_daemons(fake, monkeypatch):
     monkeypatch.setattr(client.master, "TIMEOUT", 0.01)  # the process that plays it lives on
     waiting = {"waiting": [{"name": "web", "pid": 1, "seconds": 1.0, "process_state": "S"}]}
     was_told = threading.Event()

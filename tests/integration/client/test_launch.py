@@ -1,4 +1,4 @@
-"""`lowsuper.launch`: daemons for as long as a `with` lasts."""
+"""The `lowsuper.launch` context manager."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_file_may_have_any_name(tmp_path, name):
         assert master.status()["web"].ready
 
 
-def test_description_tells_what_became_of_each_daemon():
+def test_describe_reports_each_daemon():
     crashing = {"command": "sh -c 'echo oops; read _ < $GATE; exit 3'", "restart": "never"}
     crashing["env"] = {"GATE": "%(run-dir)/gate"}
     made = {"command": "mkfifo %(run-dir)/gate", "type": "oneshot"}
@@ -84,7 +84,7 @@ def test_description_tells_what_became_of_each_daemon():
     assert master.describe().keys() == {"master"}  # which is gone
 
 
-def test_several_of_one_file_do_not_meet(file):
+def test_concurrent_launches_are_isolated(file):
     with lowsuper.launch(file) as one, lowsuper.launch(str(file)) as two:
         assert one.status()["web"].pid != two.status()["web"].pid
         assert one.address != two.address
@@ -116,7 +116,7 @@ def test_text_and_dictionary_are_configurations(tmp_path):
 @pytest.mark.parametrize(
     ("sections", "text"),
     [
-        ({"web": "a\nb"}, "one line"),
+        ({"web": "a\nb"}, "newline"),
         ({"we]b": "a"}, "invalid daemon name"),
         ({"web": {"a=b": "c"}}, "invalid key"),
     ],
@@ -126,7 +126,7 @@ def test_dictionary_that_cannot_be_written_is_refused(sections, text):
         write_sections(sections)
 
 
-def test_daemon_that_fails_is_told_with_its_last_lines():
+def test_launch_error_includes_recent_output():
     daemons = {"good": "sleep 1000", "bad": "sh -c 'echo my last words; exit 3'"}
     sections = {name: {"command": each, "ready": "exec:true"} for name, each in daemons.items()}
     sections["bad"]["ready"] = "exec:false"
@@ -138,24 +138,26 @@ def test_daemon_that_fails_is_told_with_its_last_lines():
     assert "my last words" in str(caught.value)
 
 
-def test_daemon_that_is_late_and_file_that_is_wrong_are_told(tmp_path):
+def test_timeout_and_invalid_file_raise(tmp_path):
     path = tmp_path / "pid"
     with pytest.raises(lowsuper.LaunchError, match="late is not ready") as caught:
         lowsuper.launch(LATE.format(path), timeout=0.5).__enter__()
     assert caught.value.code == "not-ready"
     assert not is_alive(int(path.read_text()))
-    with pytest.raises(lowsuper.LaunchError, match=r"services.ini:2: .*unknown daemon key") as caught:
+    with pytest.raises(
+        lowsuper.LaunchError, match=r"services.ini:2: .*unknown daemon key"
+    ) as caught:
         lowsuper.launch("[daemon:web]\nno-such = 1\n").__enter__()
     assert caught.value.code == "bad-configuration"
 
 
-def test_error_in_the_body_comes_through(file):
+def test_exception_in_body_propagates(file):
     with pytest.raises(ZeroDivisionError), lowsuper.launch(file) as master:
         _ = 1 // 0
     assert not is_alive(master.pid)
 
 
-def test_what_the_file_says_of_its_master_does_not_hide_it(file, tmp_path):
+def test_master_options_do_not_prevent_connection(file, tmp_path):
     options = f"instance = mine\nruntime-dir = {tmp_path}/run\ncontrol-socket = none\n"
     file.write_text(f"[lowsuper]\n{options}daemonize = {tmp_path}/log\n{WEB}")
     with lowsuper.launch(file) as one, lowsuper.launch(file) as two:
@@ -174,7 +176,7 @@ def test_process_in_front_that_was_killed_leaves_nothing(file):
         launched.__exit__(None, None, None)
 
 
-def test_master_that_was_killed_is_told(file):
+def test_killed_master_raises(file):
     launched = lowsuper.launch(file)
     master = launched.__enter__()
     pid = master.status()["web"].pid
@@ -233,7 +235,7 @@ def test_daemons_end_with_a_program_that_is_killed_while_it_waits(tmp_path):
 
 
 @needs_root
-def test_smart_daemon_and_that_of_another_user_end_too():
+def test_smart_and_other_user_daemons_are_stopped():
     sections = {
         "smart": {"command": "sleep 1000", "pidfile": "%(run-dir)/smart.pid", "daemonize": True},
         "other": {"command": "sh -c 'echo hi > %(run-dir)/his; exec sleep 1000'", "uid": "nobody"},

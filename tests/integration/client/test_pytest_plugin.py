@@ -63,7 +63,7 @@ def read_seen(directory):
     return seen
 
 
-def test_daemons_are_up_for_the_session_and_a_failure_shows_what_they_wrote(project, tmp_path):
+def test_session_daemons_and_output_in_failure_report(project, tmp_path):
     test = "from seen import note\ndef test_one(services):\n    note(services)\n"
     failing = test + "def test_two(services):\n    note(services)\n    assert 0\n"
     files = {"services.ini": SERVICES.format("all"), "test_a.py": test, "test_b.py": failing}
@@ -90,7 +90,7 @@ def test_daemons_are_up_for_each_module_with_the_nearest_file(project, tmp_path)
     assert sorted(said for *_, said in seen) == ["serving above"] * 2 + ["serving below"]
 
 
-def test_each_worker_of_xdist_has_daemons_of_its_own(project, tmp_path):
+def test_each_xdist_worker_has_separate_daemons(project, tmp_path):
     test = "from seen import note\ndef test_one(services):\n    note(services)\n"
     files = {f"test_{name}.py": test for name in "ab"}
     project({"services.ini": SERVICES.format("all"), **files}, "-n", "2", "--dist", "each")
@@ -99,7 +99,7 @@ def test_each_worker_of_xdist_has_daemons_of_its_own(project, tmp_path):
     assert len({pid for pid, *_ in seen}) == len({address for _, address, _ in seen}) == 2
 
 
-def test_daemon_that_does_not_come_up_is_an_error_that_says_why(project):
+def test_start_failure_is_reported_as_error(project):
     text = "[daemon:web]\ncommand = sh -c 'echo no disk; exit 3'\nready = file:/no/such\n"
     test = "def test_one(services):\n    pass\n"
     output = project({"services.ini": text, "test_a.py": test}, code=1)
@@ -108,7 +108,7 @@ def test_daemon_that_does_not_come_up_is_an_error_that_says_why(project):
     assert "launch.py" not in output  # no line of ours helps
 
 
-def test_fixture_of_ones_own_that_fails_shows_its_own_lines_only(project):
+def test_custom_fixture_traceback_hides_library_frames(project):
     test = """
 import lowsuper, pytest
 @pytest.fixture
@@ -125,7 +125,7 @@ def test_one(web):
 
 
 @pytest.mark.parametrize("scope", ["day", "package"])
-def test_scope_that_there_is_not_is_refused(project, scope):
+def test_unknown_scope_is_rejected(project, scope):
     output = project({"pytest.ini": f"[pytest]\nlowsuper_scope = {scope}\n"}, code=4)
     assert f"lowsuper_scope = {scope}:" in output
 

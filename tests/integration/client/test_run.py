@@ -1,4 +1,4 @@
-"""`lowsuper run FILE -- COMMAND`: daemons around one command."""
+"""`lowsuper run FILE -- COMMAND` runs daemons for the duration of a command."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def test_command_that_cannot_be_had_is_named(run, tmp_path):
     assert f"lowsuper: run: {tmp_path}/plain: Permission denied\n" in result.stderr
 
 
-def test_what_is_wrong_before_the_command_has_codes_of_its_own(run, tmp_path):
+def test_setup_errors_have_distinct_exit_codes(run, tmp_path):
     assert run("strict = true\nno-such = 1\n", "echo", "hi").returncode == 78
     result = run("exec-as-root = false\n" + ONE, "echo", "hi")
     assert (result.returncode, result.stdout) == (125, "")
@@ -116,7 +116,7 @@ def test_what_is_wrong_before_the_command_has_codes_of_its_own(run, tmp_path):
     assert run(ONE, "true", options=["--timeout", "soon"]).returncode == 125
 
 
-def test_daemons_write_to_standard_error_and_not_between_what_the_command_writes(run):
+def test_daemon_output_goes_to_stderr(run):
     text = 'attach-daemon = sh -c "echo daemon; exec sleep 1000"\nexec-as-root = echo hook\n'
     result = run(text + READY, "echo", "command")
     assert result.stdout == "command\n"
@@ -128,7 +128,7 @@ def test_last_line_is_the_commands(run):
     assert result.stderr.splitlines()[-1] == "last"
 
 
-def test_quiet_says_nothing_unless_something_fails(run):
+def test_quiet_prints_only_failures(run):
     text = "attach-daemon2 = name=web,cmd=sh -c 'echo {}; sleep 0.3; {}'\n"
     result = run(text.format("hello", "exec sleep 100"), "echo", "command", options=["--quiet"])
     assert (result.returncode, result.stdout, result.stderr) == (0, "command\n", "")
@@ -139,7 +139,7 @@ def test_quiet_says_nothing_unless_something_fails(run):
     assert "  broken\n" in result.stderr
 
 
-def test_command_has_what_it_would_have_without_lowsuper(run, tmp_path):
+def test_command_inherits_caller_state(run, tmp_path):
     env = {"MINE": "1", "NOTIFY_SOCKET": "/no/such", "LISTEN_FDS": "1"}
     show = "env | grep -v ^_ | sort; pwd; umask; ulimit -n; nice; cat; "
     show += "grep -E 'Sig(Blk|Ign|Cgt)' /proc/self/status; ls /proc/self/fd | wc -w"
@@ -180,7 +180,7 @@ def test_pytest_finds_the_daemons_ready(run, tmp_path):
     assert (result.returncode, "1 failed, 1 passed" in result.stdout) == (1, True)
 
 
-def test_what_the_command_leaves_behind_is_ended(run):
+def test_leftover_processes_are_terminated(run):
     result = run(ONE, "sh", "-c", "sleep 1000 & setsid sh -c 'trap \"\" TERM; sleep 1000' & exit 3")
     assert result.returncode == 3
     assert "terminating leftover processes: pid " in result.stderr
@@ -235,7 +235,7 @@ def test_daemon_that_cannot_start_keeps_the_command_from_running(run):
     assert "run: sleep is not ready" not in result.stderr
 
 
-def test_daemon_that_ends_before_it_is_ready_is_told_with_its_last_lines(run):
+def test_exit_before_ready_is_reported_with_output(run):
     text = """
     [daemon:web]
     command = sh -c "echo my last words; exit 9"
@@ -278,7 +278,7 @@ def test_address_of_another_program_keeps_the_command_from_running(run, act):
     assert held in result.stderr.partition("run: db is not ready: ")[2]
 
 
-def test_timeout_tells_what_is_not_ready(run):
+def test_timeout_lists_unready_daemons(run):
     text = ONE + "[daemon:web]\ncommand = sleep 1000\nready = file:/no/such\n"
     result = run(text, "echo", "hi", options=["--timeout=200ms"])
     assert (result.returncode, result.stdout) == (125, "")
@@ -287,7 +287,7 @@ def test_timeout_tells_what_is_not_ready(run):
     assert re.search(r"run: timed out after ([2-9]\d\d ms|[\d.]+ s)", result.stderr)
 
 
-def test_waiting_is_told_with_its_reason(begin, tmp_path):
+def test_progress_includes_reason(begin, tmp_path):
     front = begin(READY.replace("touch {T}/there; ", ""), "echo", "hi")
     front.wait_line(r"run: waiting for web: up, pid \d+, not ready for .*/there does not exist")
     (tmp_path / "there").touch()
@@ -302,7 +302,7 @@ def test_start_timeout_of_a_daemon_counts(run):
     assert re.search(r"failure: web: not ready after ([1-9]\d\d ms|[\d.]+ s)", result.stderr)
 
 
-def test_signal_before_all_is_ready_stops_and_tells_what_was_missing(begin):
+def test_signal_during_startup_lists_unready_daemons(begin):
     text = "[daemon:web]\ncommand = sleep 1000\nready = file:/no/such\n"
     front = begin(text + "[daemon:db]\ncommand = sleep 1000\n", "echo", "hi")
     front.wait_line("run: waiting for web")  # so the other one is known to be ready
@@ -322,7 +322,7 @@ backoff = 1ms..1ms
 """
 
 
-def test_daemon_that_is_given_up_is_told_at_once(begin, tmp_path):
+def test_failed_daemon_is_reported_immediately(begin, tmp_path):
     script = f"touch {tmp_path}/go; while test ! -e {tmp_path}/on; do sleep 0.02; done; exit 5"
     front = begin(FRAIL, "sh", "-c", script)
     front.wait_line("run: web has failed: failed, exited with 3")
@@ -342,7 +342,7 @@ CONTROL = "attach-control-daemon = sh -c 'while test ! -e {T}/go; do sleep 0.02;
 
 
 @pytest.mark.parametrize(("options", "code"), [([], 5), (["--strict"], 125)])
-def test_control_daemon_that_ends_is_told(begin, tmp_path, options, code):
+def test_control_daemon_exit_is_reported(begin, tmp_path, options, code):
     script = f"touch {tmp_path}/go; while test ! -e {tmp_path}/on; do sleep 0.02; done; exit 5"
     front = begin(CONTROL, "sh", "-c", script, options=options)
     front.wait_line("run: the daemons are being stopped")
@@ -372,7 +372,7 @@ def test_logs_and_reasons_are_kept(run, tmp_path):
     assert (keep / "a+b.log").exists()
 
 
-def test_smart_daemons_end_too_but_not_those_that_ran_before(masters, begin, tmp_path):
+def test_smart_daemons_are_stopped_unless_adopted(masters, begin, tmp_path):
     masters.allow_survivors()
     text = (
         "attach-daemon2 = name=a,cmd=sleep 1000,pidfile={T}/a.pid,daemonize=true\n"
@@ -392,7 +392,7 @@ def test_smart_daemons_end_too_but_not_those_that_ran_before(masters, begin, tmp
     assert is_alive(pid)
 
 
-def test_smart_daemon_that_others_require_ends_after_them(masters, begin, tmp_path):
+def test_smart_dependency_stops_after_dependents(masters, begin, tmp_path):
     masters.allow_survivors()
     log = tmp_path / "log"
     text = (
@@ -453,7 +453,7 @@ def test_second_signal_stops_at_once(begin):
     assert front.family() == set()
 
 
-def test_signal_of_timeout_is_one_though_it_comes_twice(run):
+def test_duplicate_signal_from_timeout_counts_once(run):
     """It signals its child and then its group, which is the same process once more."""
     leader = """
 import os, signal, subprocess, sys
@@ -485,7 +485,7 @@ def test_other_signals_are_passed_on(begin):
     assert front.wait() == 4
 
 
-def test_signals_that_come_with_the_end_of_the_command_are_lost(begin):
+def test_signals_during_command_exit_are_discarded(begin):
     front = begin(ONE, "sh", "-c", "trap 'exit 3' USR1; echo up; while :; do sleep 0.02; done")
     front.wait_output("^up")
     (usher,) = set(children_of(front.pid)) - {master_of(front)}
@@ -527,7 +527,7 @@ def test_killed_master_ends_the_command(begin):
     front.wait_family_gone()
 
 
-def test_killed_parent_of_the_command_takes_it_along(begin):
+def test_command_dies_with_killed_parent(begin):
     front = begin(ONE, "sh", "-c", "echo up; exec sleep 1000")
     front.wait_output("^up")
     (usher,) = set(children_of(front.pid)) - {master_of(front)}
@@ -542,7 +542,7 @@ FIRST = ("unshare", "--pid", "--fork", "--mount-proc", "--kill-child")
 
 
 @needs_root
-def test_first_process_reaps_and_ends_all(begin):
+def test_pid_1_reaps_and_stops_all_processes(begin):
     script = "sh -c 'sleep 0.01 & sleep 0.02 &'; sleep 0.2; echo left $(ps -A -o s= | grep -c Z)"
     front = begin(ONE, "sh", "-c", script, prefix=FIRST)
     front.wait_output("^left 0")
@@ -598,7 +598,7 @@ def test_terminal_is_the_commands(masters, terminal, tmp_path):
     wait_gone(master)
 
 
-def test_interrupt_ends_the_command_and_then_all(masters, terminal):
+def test_interrupt_stops_command_then_daemons(masters, terminal):
     path = masters.write(ONE)
     terminal.type(f"{' '.join(RUN)} {path} -- sh -c 'echo up; exec sleep 1000'\n")
     terminal.expect("\nup")
@@ -622,7 +622,7 @@ def test_command_runs_outside_of_the_jail(run, tmp_path):
 
 
 @needs_root
-def test_daemon_of_a_jail_that_is_not_ready_is_told(run, tmp_path):
+def test_unready_jailed_daemon_is_reported(run, tmp_path):
     root = make_root(tmp_path / "root")
     text = f"namespace = {root}:testns\nnamespace-keep-mount = /dev/null\n"
     text += "attach-daemon = no-such\n"

@@ -1,4 +1,4 @@
-"""What each run has for itself: name, address, directory, and ports that are free."""
+"""Each `lowsuper run` has a separate name, address, directory and ports."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_command_and_daemons_know_ports_that_are_free(begin):
     assert web in log.splitlines()  # what the other daemon said
 
 
-def test_runs_of_one_file_at_the_same_time_do_not_meet(begin):
+def test_concurrent_runs_are_isolated(begin):
     text = PORTS.replace("[lowsuper]", "[lowsuper]\ninstance = mine")
     ask = "import lowsuper; print(lowsuper.connect().status()['web'].pid)"
     command = ("sh", "-c", f'echo $PORTS $OWN $({sys.executable} -c "{ask}"); read line')
@@ -95,7 +95,7 @@ def test_port_stays_the_same_over_a_reload():
         ("run-env = A=" + "x" * 7000, "longer than 6000 bytes"),
     ],
 )
-def test_what_cannot_be_exported_is_refused(begin, line, text):
+def test_invalid_run_env_is_rejected(begin, line, text):
     with begin(f"[lowsuper]\n{line}\n", "true") as run:
         _, log = run.communicate(timeout=DEADLINE)
     assert run.returncode == 78
@@ -109,7 +109,7 @@ def test_address_that_is_not_here_is_refused(begin):
     assert "listen=192.0.2.1:0: Cannot assign requested address" in log
 
 
-def test_run_without_a_place_for_a_directory_goes_on(begin, monkeypatch):
+def test_run_continues_without_temporary_directory(begin, monkeypatch):
     monkeypatch.setenv("TMPDIR", "/proc/self")
     with begin("[uwsgi]\nattach-daemon = sleep 1000\n", "echo", "hi") as run:
         output, log = run.communicate(timeout=DEADLINE)
@@ -118,7 +118,7 @@ def test_run_without_a_place_for_a_directory_goes_on(begin, monkeypatch):
         lowsuper.launch("[daemon:web]\ncommand = sleep 1000\n").__enter__()
 
 
-def test_records_of_smart_daemons_of_the_run_go_with_it(begin):
+def test_smart_daemon_records_are_removed_after_run(begin):
     text = "[uwsgi]\nsmart-attach-daemon2 = %(run-dir)/x.pid sleep 1000\nrun-env = OWN=%(run-dir)\n"
     with begin(text, "sh", "-c", "ls $OWN/.state; echo $OWN") as run:
         output, log = run.communicate(timeout=DEADLINE)

@@ -1,4 +1,4 @@
-"""Files are read again by a process beside the master, which goes on with all else meanwhile."""
+"""A worker rereads the configuration while the master stays responsive."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_files_that_hang_hold_nothing_up(masters, part, verb):
         wait_gone(reader)
 
 
-def test_reload_that_comes_while_the_files_are_read_sees_what_was_mended(masters, part):
+def test_reload_during_read_sees_corrected_file(masters, part):
     """The first one has read a part of them before."""
     text = WEB.format("{}") + "x = @({{T}}/part)\n"
     master = masters.start(text.format(1000))

@@ -1,7 +1,6 @@
-"""Clients of the control socket that are slow, broken, greedy or malicious.
+"""Slow, broken and malicious clients of the control socket.
 
-The server is the real one, on a loop of its own that the test runs turn by turn; what is behind it
-is a stage. The last tests do the same to a real master.
+Most tests step the real server's event loop with a fake backend. The last ones use a real master.
 """
 
 from __future__ import annotations
@@ -140,7 +139,7 @@ def test_longest_line_is_taken_and_one_byte_more_is_not(site, extra):
 
 
 @pytest.mark.timing
-def test_lines_without_end_are_answered_in_turn_while_others_are(site):
+def test_endless_requests_do_not_starve_other_clients(site):
     with site.connect() as greedy:
         greedy.send(b"x\n" * 20000)
         site.turn()
@@ -169,7 +168,7 @@ def test_empty_lines_take_no_time(site):
 @pytest.mark.parametrize(
     "request_", [STATUS, b'{"do":"events"}\n', b'{"do":"wait","names":["*"],"for":"stopped"}\n']
 )
-def test_client_that_goes_at_any_byte_leaves_nothing(site, request_):
+def test_disconnect_at_any_byte_leaks_nothing(site, request_):
     before = len(os.listdir("/proc/self/fd"))
     for at in range(len(request_) + 1):
         for half in (False, True):
@@ -206,7 +205,7 @@ def test_request_of_a_client_that_is_gone_is_done(site):
     assert site.stage.posted == [ControlCommand("stop", ("web1",), "uid 0")]
 
 
-def test_client_that_never_reads_keeps_one_answer_and_nobody(site):
+def test_client_that_never_reads_buffers_one_response(site):
     with site.connect() as client:
         sent = 1
         while sent:
@@ -221,7 +220,7 @@ def test_client_that_never_reads_keeps_one_answer_and_nobody(site):
         assert read(client)
 
 
-def test_slow_reader_of_events_loses_some_and_is_told_how_many(site):
+def test_slow_subscriber_receives_lost_event_count(site):
     with site.connect() as client:
         client.send(b'{"do":"events"}\n')
         run(site)
@@ -255,7 +254,7 @@ def test_wait_misses_nothing_whenever_it_happens(site, monkeypatch):
                 if has_work(site):
                     site.turn()
             states["web1"] = up
-            site.answers.on_state_changed("web1", up)
+            site.answers.on_state_change("web1", up)
             run(site)
             assert json.loads(read(client))["ok"] is True, f"after {turns} turns"
         run(site)
@@ -304,12 +303,15 @@ def test_nonsense_is_refused_and_the_next_line_is_answered(site, line):
 
 
 @pytest.mark.parametrize("verb", ["why", "logs"])
-def test_pattern_for_one_daemon_of_a_master_without_any_is_refused(verb):
+def test_single_daemon_pattern_fails_without_daemons(verb):
     site = ServerHarness(0)
     with site.connect() as client:
         client.send(b'{"do":"%s","name":"*"}\n' % verb.encode())
         run(site)
-        assert json.loads(read(client))["message"] == f'{verb} requires exactly one daemon; "*" matches none'
+        assert (
+            json.loads(read(client))["message"]
+            == f'{verb} requires exactly one daemon; "*" matches none'
+        )
     site.close()
 
 
@@ -336,7 +338,7 @@ def test_everything_that_can_be_sent_is_answered(site):
 # Who it is.
 
 
-def test_verbs_that_a_peer_may_not_ask_are_refused_one_by_one(site):
+def test_permissions_are_checked_per_request(site):
     ours, theirs = socket.socketpair()
     peer = ClientIdentity(1, NOBODY, frozenset(("status", "hello")))
     site.server.add_client(socket.socket(fileno=theirs.detach()), peer)
@@ -453,7 +455,7 @@ def test_wrong_uid_is_let_in_only_as_far_as_the_configuration_says(open_masters)
     assert master.wait() == 0
 
 
-def test_reload_that_takes_daemons_away_in_the_midst_of_an_answer_harms_nobody(masters):
+def test_reload_removing_daemons_during_response(masters):
     long = "x" * 20_000  # so that the answer is more than a socket holds
     line = "attach-daemon2 = name=web{},cmd=sh -c 'exec sleep 1000' {}\n"
     master = masters.start("".join(line.format(number, long) for number in range(40)))

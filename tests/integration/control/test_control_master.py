@@ -1,4 +1,4 @@
-"""What real masters answer at their control socket, and what they do when they are asked to."""
+"""Control protocol requests to real masters."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def pair(masters):
         yield master, client
 
 
-def test_hello_says_who_it_is(masters):
+def test_hello_identifies_master(masters):
     master = masters.start(sleeper("web"))
     with Client(socket_of(masters)) as client:
         instance = client.done("hello")["instance"]
@@ -43,7 +43,7 @@ def test_hello_says_who_it_is(masters):
     assert instance["since"] <= time.monotonic()
 
 
-def test_status_tells_what_runs(pair):
+def test_status_lists_daemons(pair):
     master, client = pair
     found = client.done("status")
     assert [each["name"] for each in found["daemons"]] == ["web", "db"]
@@ -58,7 +58,7 @@ def test_status_tells_what_runs(pair):
     assert client.refused("status", "nope")[0] == "unknown-name"
 
 
-def test_starts_tells_how_the_first_ones_went(pair):
+def test_starts_reports_initial_starts(pair):
     _, client = pair
     web, db = client.done("starts")["daemons"]
     assert (web["name"], db["name"], web["first"], web["failure"]) == ("web", "db", [], None)
@@ -85,7 +85,7 @@ def test_stop_start_restart_and_wait(pair):
     master.expect_silence("died|exited")
 
 
-def test_what_was_asked_for_is_seen_by_the_next_request(pair):
+def test_request_effect_is_visible_to_next_request(pair):
     _, client = pair
     client.send(b'{"do":"stop","names":["web"]}\n{"do":"status","names":["web"]}\n')
     assert client.next()["ok"] is True
@@ -121,7 +121,7 @@ def test_signal_reaches_the_daemon_alone(masters):
         assert client.refused("signal", "*", signal="HUP")[0] == "not-possible"
 
 
-def test_events_tell_what_happens_as_it_does(pair):
+def test_events_are_streamed(pair):
     master, client = pair
     with Client(client.socket.getpeername()) as events:
         events.send(b'{"do":"events","names":["web"]}\n')
@@ -143,7 +143,7 @@ def test_events_tell_what_happens_as_it_does(pair):
             assert event["daemon"] == "web"
 
 
-def test_wait_ends_when_it_can_not_come_any_more_or_takes_too_long(masters):
+def test_wait_fails_on_unreachable_state_or_timeout(masters):
     masters.start(
         "attach-daemon2 = name=bad,cmd=/bin/false,max_restarts=1/1m,backoff=10ms..10ms,"
         f"ready=file:{masters.directory}/never\n" + sleeper("web")
@@ -162,7 +162,7 @@ def test_wait_ends_when_it_can_not_come_any_more_or_takes_too_long(masters):
         assert client.daemon("bad")["state"] == "stopped"
 
 
-def test_why_tells_all_there_is_to_know(masters):
+def test_why_returns_full_details(masters):
     masters.start("attach-daemon2 = name=web,cmd=/nowhere/web,log=ring\n")
     with Client(socket_of(masters)) as client:
         found = client.done("why", name="web")
@@ -174,7 +174,7 @@ def test_why_tells_all_there_is_to_know(masters):
         assert client.refused("why", name="nope")[0] == "unknown-name"
 
 
-def test_a_pattern_for_one_daemon_is_as_good_as_its_name(pair):
+def test_pattern_may_select_single_daemon(pair):
     _, client = pair
     assert client.done("why", name="w*")["name"] == "web"
     assert client.refused("why", name="*") == (
@@ -184,7 +184,7 @@ def test_a_pattern_for_one_daemon_is_as_good_as_its_name(pair):
     assert client.refused("logs", name="x*") == ("unknown-name", 'no daemon matches "x*"')
 
 
-def test_output_comes_and_is_followed(masters):
+def test_logs_returns_and_follows_output(masters):
     log = masters.directory / "web.log"
     masters.start(
         f"attach-daemon2 = name=web,cmd=sleep 1000,log={log}\n" + sleeper("db", log="stderr")
@@ -244,7 +244,7 @@ def test_daemon_that_was_found_running_has_its_cgroup(masters):
     assert members_of(Path(web["leaf"])) == {web["pid"]}
 
 
-def test_apply_touches_only_what_differs(masters):
+def test_apply_affects_only_changed_daemons(masters):
     masters.start(sleeper("web") + sleeper("old") + sleeper("db"))
     with Client(socket_of(masters)) as client:
         web, db = client.daemon("web")["pid"], client.daemon("db")["pid"]
@@ -262,7 +262,7 @@ def test_apply_touches_only_what_differs(masters):
 
 @needs_root
 @pytest.mark.parametrize("log", ["ring", "{T}/db.log,log_maxsize=1M"])
-def test_one_that_is_changed_starts_again_as_who_it_was_until_its_end_comes(open_masters, log):
+def test_changed_daemon_restarts_with_old_identity_until_replaced(open_masters, log):
     """It ends after those that require it; until then a crash brings it back."""
     uids = open_masters.directory / "uids"
     uids.touch()
@@ -283,7 +283,7 @@ def test_one_that_is_changed_starts_again_as_who_it_was_until_its_end_comes(open
     assert master.stop() == 0
 
 
-def test_shutdown_says_on_whom_it_waits(masters):
+def test_shutdown_reports_pending_daemons(masters):
     master = masters.start("attach-daemon2 = name=web,cmd={D}/ignore_term.sh,stop_timeout=1\n")
     with Client(socket_of(masters)) as client:
         client.wait("running", "web")
@@ -299,14 +299,14 @@ def test_shutdown_says_on_whom_it_waits(masters):
     assert not Path(socket_of(masters)).exists()
 
 
-def test_shutdown_kill_waits_for_nobody(masters):
+def test_shutdown_kill_does_not_wait(masters):
     master = masters.start("attach-daemon2 = name=web,cmd={D}/ignore_term.sh,stop_timeout=60\n")
     with Client(socket_of(masters)) as client:
         client.done("shutdown", kill=True)
     assert master.wait() == 0
 
 
-def test_a_master_that_nobody_asks_loads_nothing_and_does_not_wake_up(masters):
+def test_idle_master_imports_nothing_and_never_wakes(masters):
     master = masters.start(sleeper("web"))
     maps = Path(f"/proc/{master.pid}/maps").read_text()
     assert "/_json." not in maps
@@ -337,7 +337,7 @@ def poll_nothing(seconds: float) -> None:
 
 
 @pytest.mark.parametrize("option", ["control", "stats", "metrics"])
-def test_byte_out_of_band_holds_nobody_up(masters, option):
+def test_out_of_band_byte_does_not_block_server(masters, option):
     """It makes a socket readable, but is no data: who reads then must not wait for some."""
     path = masters.directory / "s.sock"
     text = "" if option == "control" else f"{option} = {path}\nstats-http = true\n"
@@ -436,7 +436,7 @@ def test_jail_is_reloaded_and_shut_down_from_outside(masters, jailed):
 
 
 @needs_root
-def test_apply_in_a_jail_touches_only_what_differs(masters, jailed):
+def test_apply_in_jail_affects_only_changed_daemons(masters, jailed):
     path = socket_of(masters)
     text = (masters.directory / "test.ini").read_text()
     new = "attach-daemon2 = name=db,cmd=/bin/sleep {}\n"
@@ -458,7 +458,7 @@ def test_apply_in_a_jail_touches_only_what_differs(masters, jailed):
         assert client.daemon("db")["command"] == "/bin/sleep 2"
         assert client.daemon("web")["pid"] == web
     for more, reason in (
-        ("umask = 077\n", "umask: only a reload"),
+        ("umask = 077\n", "changes to umask"),
         ("smart-attach-daemon = /x.pid /bin/sleep 3\n", "created without"),
         ("attach-daemon2 = cmd=/bin/sleep 3,colour=red\n", "unknown daemon key"),
     ):

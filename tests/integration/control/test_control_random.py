@@ -1,11 +1,9 @@
-"""Clients who ask one real master for everything at once, and what must be true when they are gone.
+"""Random concurrent requests to a real master.
 
-Several of them start, stop, signal and kill daemons, and have it read one configuration after the
-other, all by chance. Then the first configuration comes back, and everything must be as it was.
+Several clients start, stop, signal and kill daemons and load different configurations. Restoring
+the first configuration must then restore the initial state.
 
-`SEED=n pytest THIS_FILE` makes the same choices again; at which
-moments they meet is another matter. With LOWSUPER_EFFORT=20 the same master goes through it 20
-times.
+SEED=n repeats the random choices, but not their timing. LOWSUPER_EFFORT=20 runs 20 rounds.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What hangs, as a file server that does not answer, hangs who asked for it and nobody else."""
+"""An unresponsive file system blocks only the request that accesses it."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class DeadServer:
 @needs_root
 @pytest.mark.parametrize("request_", ["logs", "follow", "why"])
 @pytest.mark.timing
-def test_log_on_a_dead_server_hangs_nobody_else(masters, tmp_path, request_):
+def test_hung_log_read_does_not_block_other_clients(masters, tmp_path, request_):
     need(os.access("/dev/fuse", os.R_OK | os.W_OK), "/dev/fuse")
     place = tmp_path / "dead"
     place.mkdir()
@@ -133,7 +133,7 @@ def test_many_ask_at_once_and_each_is_answered(masters):
             client.__exit__()
 
 
-def test_too_many_streams_are_refused_and_those_of_who_is_gone_do_not_count(masters):
+def test_stream_limit_excludes_disconnected_clients(masters):
     log = masters.directory / "web.log"
     master = masters.start(WEB.format(f",log={log}"))
     log.write_text("one\n")

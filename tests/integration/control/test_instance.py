@@ -1,4 +1,4 @@
-"""One master of a configuration: locks, names, the socket file, and who finds whom."""
+"""Instance locks, names, control socket files and discovery."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_second_master_of_a_file_is_refused(masters, rung):
         discovery.find_pid(file, str(runtime(masters)))
     fourth = masters.launch("test.ini", "--instance", "other")
     assert fourth.wait() == 125
-    assert f"the instance other is already in use by another master with pid {third.pid}" in (
+    assert f"instance other is already in use by another master with pid {third.pid}" in (
         fourth.text
     )
     assert first.stop() == third.stop() == 0
@@ -97,7 +97,7 @@ def test_master_is_known_by_the_link_that_was_switched_since(masters, word):
     assert list(runtime(masters).iterdir()) == []
 
 
-def test_masters_of_one_file_that_start_at_once_agree_on_one(masters):
+def test_only_one_concurrent_master_starts(masters):
     masters.write("kill-domain = shim\n" + SLEEP)
     all_ = [masters.launch("test.ini") for _ in range(6)]
     winners = [each for each in all_ if not is_refused(each)]
@@ -114,7 +114,7 @@ def is_refused(master) -> bool:
     return True
 
 
-def test_same_base_name_elsewhere_gets_a_name_of_its_own(masters):
+def test_same_base_name_gets_unique_instance_name(masters):
     first = masters.start(SLEEP)
     file = masters.directory / "sub" / "test.ini"
     file.parent.mkdir()
@@ -151,7 +151,7 @@ def test_killed_master_is_in_nobodys_way(masters):
     assert list(runtime(masters).iterdir()) == []
 
 
-def test_master_that_has_just_begun_is_asked_in_a_moment(masters, monkeypatch):
+def test_request_waits_for_starting_master(masters, monkeypatch):
     monkeypatch.setenv("LOWSUPER_RUNTIME_DIR", str(runtime(masters)))
     masters.write("".join(f"attach-daemon2 = name=d{number},cmd=sleep 9\n" for number in range(50)))
     for _ in range(3):
@@ -164,7 +164,7 @@ def test_master_that_has_just_begun_is_asked_in_a_moment(masters, monkeypatch):
         assert master.stop() == 0
 
 
-def test_removed_socket_is_made_again(masters):
+def test_removed_socket_is_recreated(masters):
     master = masters.start(SLEEP)
     path = Path(socket_of(masters))
     for _ in range(3):
@@ -174,7 +174,7 @@ def test_removed_socket_is_made_again(masters):
             client.done("hello")
 
 
-def test_removed_lock_is_made_again(masters):
+def test_removed_lock_is_recreated(masters):
     master = masters.start(SLEEP)
     (runtime(masters) / "test.lock").unlink()
     master.wait_line("recreated it")
@@ -183,7 +183,7 @@ def test_removed_lock_is_made_again(masters):
     assert find(masters)["test"].pid == master.pid
 
 
-def test_removed_directory_is_made_again(masters):
+def test_removed_directory_is_recreated(masters):
     master = masters.start(SLEEP)
     other = runtime(masters).with_name("moved")
     runtime(masters).rename(other)
@@ -196,7 +196,7 @@ def test_removed_directory_is_made_again(masters):
     assert list(runtime(masters).iterdir()) == []
 
 
-def test_directory_that_is_removed_again_and_again_is_made_in_the_end(masters):
+def test_repeatedly_removed_directory_is_recreated(masters):
     master = masters.start(SLEEP)
     for _ in range(60):  # some of them in the midst of its being made again
         shutil.rmtree(runtime(masters), ignore_errors=True)
@@ -235,7 +235,7 @@ def test_full_runtime_directory_is_no_hindrance(masters, own_mounts):
         native.lib.lowsuper_umount(bytes(place), 2)  # MNT_DETACH
 
 
-def test_something_in_place_of_the_socket_is_left_alone_and_said(masters):
+def test_file_at_socket_path_is_kept_and_reported(masters):
     master = masters.start(SLEEP)
     path = Path(socket_of(masters))
     new = path.with_name("new")
@@ -247,7 +247,7 @@ def test_something_in_place_of_the_socket_is_left_alone_and_said(masters):
     assert path.read_text() == "mine"
 
 
-def test_clients_that_are_connected_stay_so_when_the_socket_is_made_again(masters):
+def test_connections_survive_socket_recreation(masters):
     master = masters.start(SLEEP)
     with Client(socket_of(masters)) as client:
         client.done("hello")
@@ -286,7 +286,7 @@ def test_user_without_a_runtime_directory_runs_all_the_same(open_masters):
 
 @needs_root
 @pytest.mark.parametrize("login", [False, True])
-def test_user_has_all_of_it_in_a_directory_of_his_own(open_masters, login):
+def test_unprivileged_user_has_private_runtime_directory(open_masters, login):
     open_masters.allow_survivors()
     home = Path(open_masters.directory) / "home"
     home.mkdir()
@@ -310,16 +310,16 @@ def test_user_has_all_of_it_in_a_directory_of_his_own(open_masters, login):
 
 
 @needs_root
-def test_directory_of_somebody_else_is_refused(open_masters):
+def test_foreign_directory_is_rejected(open_masters):
     place = Path(open_masters.directory) / "place"
     place.mkdir()
     os.chown(place, NOBODY, NOBODY)
     master = open_masters.begin(f"runtime-dir = {place}\n" + SLEEP)
-    master.wait_line(f"no control socket: .*owned by uid {NOBODY}")
+    master.wait_line(f"no control socket: .*another user .uid {NOBODY}")
     master.wait_ready()
 
 
-def test_socket_where_the_configuration_wants_it_or_none(masters):
+def test_socket_can_be_moved_or_disabled(masters):
     path = masters.directory / "here.sock"
     master = masters.start(f"control-socket = {path}\ncontrol-mode = 600\n" + SLEEP)
     assert stat.S_IMODE(path.lstat().st_mode) == 0o600
@@ -418,7 +418,7 @@ def test_failed_start_leaves_nothing(masters):
     assert list(runtime(masters).iterdir()) == []
 
 
-def test_somebody_elses_socket_is_not_removed(masters):
+def test_foreign_socket_is_not_removed(masters):
     path = masters.directory / "here.sock"
     with socket.socket(socket.AF_UNIX) as other:
         other.bind(str(path))

@@ -1,4 +1,4 @@
-"""`stats` and `metrics` as those see them who read them: monitors, curl, and whoever is slow."""
+"""The `stats` and `metrics` endpoints."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def test_minified(masters, tmp_path):
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="needs: curl")
-def test_curl_reads_it_over_http(masters, tmp_path):
+def test_curl_reads_stats(masters, tmp_path):
     masters.start("stats = {T}/s.sock\nstats-http = true\nattach-daemon = sleep 1000\n")
     done = subprocess.run(
         ["curl", "-sSi", "--max-time", "15", "--unix-socket", f"{tmp_path}/s.sock", "http://x/"],
@@ -148,7 +148,7 @@ def test_curl_reads_it_over_http(masters, tmp_path):
     assert len(json.loads(body)["daemons"]) == 1
 
 
-def test_header_alone_is_what_head_gets(masters, tmp_path):
+def test_head_returns_only_headers(masters, tmp_path):
     masters.start("stats = {T}/s.sock\nstats-http = true\nattach-daemon = sleep 1000\n")
     answer = ask(tmp_path / "s.sock", b"HEAD / HTTP/1.0\n\n")
     head, _, body = answer.partition(b"\r\n\r\n")
@@ -157,7 +157,7 @@ def test_header_alone_is_what_head_gets(masters, tmp_path):
     assert length > 100
 
 
-def test_who_sends_a_lot_without_http_gets_the_page(masters, tmp_path):
+def test_large_non_http_request_gets_page(masters, tmp_path):
     masters.start("stats = {T}/s.sock\nattach-daemon = sleep 1000\n")
     assert json.loads(ask(tmp_path / "s.sock", b"x" * 20_000))["workers"] == []
 
@@ -258,7 +258,7 @@ def test_stale_socket_is_replaced(masters, tmp_path):
     assert read_json(tmp_path / "s.sock")["daemons"]
 
 
-def test_what_is_in_use_stays_and_the_start_is_refused(masters, tmp_path):
+def test_address_in_use_is_kept_and_start_fails(masters, tmp_path):
     with socket.socket(socket.AF_UNIX) as used:
         used.bind(str(tmp_path / "s.sock"))
         used.listen()
@@ -273,7 +273,7 @@ def test_what_is_in_use_stays_and_the_start_is_refused(masters, tmp_path):
     assert (tmp_path / "file").read_text() == "mine"
 
 
-def test_port_in_use_is_said(masters):
+def test_port_in_use_is_reported(masters):
     with socket.create_server(("127.0.0.1", 0)) as used:
         port = used.getsockname()[1]
         master = masters.begin(f"stats = 127.0.0.1:{port}\nattach-daemon = sleep 1000\n")
@@ -296,7 +296,7 @@ def test_reload_changes_the_address(masters, tmp_path):
     wait_until(lambda: not (tmp_path / "t.sock").exists())
 
 
-def test_reload_keeps_the_address_that_it_can_have(masters, tmp_path):
+def test_reload_keeps_usable_address(masters, tmp_path):
     master = masters.start("stats = {T}/s.sock\nattach-daemon = sleep 1000\n")
     before = os.stat(tmp_path / "s.sock").st_ino
     (tmp_path / "file").write_text("mine")
@@ -342,7 +342,7 @@ def is_socket(pid, fd):
         return False
 
 
-def test_clients_that_go_away_at_once_and_those_that_say_nothing(masters, tmp_path):
+def test_disconnecting_and_silent_clients(masters, tmp_path):
     masters.start("stats = {T}/s.sock\nstats-http = true\nattach-daemon = sleep 1000\n")
     with contextlib.ExitStack() as stack:
         for _ in range(40):
@@ -405,7 +405,7 @@ def select_nothing(seconds):
 # The statistics of a signal.
 
 
-def test_usr1_tells_restarts_and_the_last_exit(masters):
+def test_usr1_logs_restarts_and_last_exit(masters):
     master = masters.start("attach-daemon2 = name=a,cmd=sleep 1000\n")
     pid = master.pid_of("a")
     master.signal(signal.SIGUSR1)
@@ -420,7 +420,7 @@ def test_usr1_tells_restarts_and_the_last_exit(masters):
 
 
 @pytest.mark.parametrize("option", ["stats", "metrics"])
-def test_socket_that_somebody_removed_is_made_again(masters, tmp_path, option):
+def test_removed_stats_socket_is_recreated(masters, tmp_path, option):
     path = tmp_path / "s.sock"
     text = f"chmod-socket = 640\n{option} = {path}\nattach-daemon2 = name=web,cmd=sleep 1000\n"
     master = masters.start(text)
@@ -438,7 +438,7 @@ def test_socket_that_somebody_removed_is_made_again(masters, tmp_path, option):
     assert path.read_text() == "mine"
 
 
-def test_client_that_waits_is_served_though_the_socket_is_made_again(masters, tmp_path):
+def test_waiting_client_survives_socket_recreation(masters, tmp_path):
     path = tmp_path / "s.sock"
     text = f"stats-http = true\nstats = {path}\nattach-daemon2 = name=web,cmd=sleep 1000\n"
     master = masters.start(text)
@@ -456,7 +456,9 @@ def test_client_that_waits_is_served_though_the_socket_is_made_again(masters, tm
 
 def metrics_of(path):
     """Return what Prometheus' own parser makes of a page: the value of each sample, with labels."""
-    parser = pytest.importorskip("prometheus_client.openmetrics.parser", reason="needs: prometheus_client")
+    parser = pytest.importorskip(
+        "prometheus_client.openmetrics.parser", reason="needs: prometheus_client"
+    )
     families = parser.text_string_to_metric_families(ask(path).partition(b"\r\n\r\n")[2].decode())
     return {
         (sample.name, *sample.labels.values()): sample.value

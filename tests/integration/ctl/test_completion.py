@@ -1,4 +1,4 @@
-"""Completion in shells: what a shell offers when the key is pressed."""
+"""Tab completion in bash, fish and zsh."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def need_shell(name: str) -> None:
         pytest.skip(f"needs: {name}")
 
 
-def test_bash_offers_verbs_names_and_options(shell, tmp_path):
+def test_bash_offers_subcommands_names_and_options(shell, tmp_path):
     need_shell("bash")
     (tmp_path / "start.ini").touch()
     assert shell.bash("lowsuper sta") == ["start", "start.ini", "status"]
@@ -92,7 +92,7 @@ def test_bash_offers_verbs_names_and_options(shell, tmp_path):
     assert shell.bash("lowsuper diff ") == []
 
 
-def test_fish_offers_verbs_names_and_options(shell):
+def test_fish_offers_subcommands_names_and_options(shell):
     need_shell("fish")
     assert {"start", "status"} <= set(shell.fish("lowsuper sta"))
     assert shell.fish("lowsuper stop w") == ["web", "web:2", "worker"]
@@ -102,7 +102,7 @@ def test_fish_offers_verbs_names_and_options(shell):
     assert shell.fish("lowsuper status --color n") == ["never"]
 
 
-def test_zsh_offers_verbs_names_and_options(shell, tmp_path):
+def test_zsh_offers_subcommands_names_and_options(shell, tmp_path):
     """In a pseudo terminal, as zsh completes nowhere else."""
     need_shell("zsh")
     site = tmp_path / "site"
@@ -123,7 +123,7 @@ zpty -d z
 
 
 @pytest.mark.parametrize("name", SHELLS)
-def test_script_has_every_verb_and_option(masters, tmp_path, name):
+def test_script_has_every_subcommand_and_option(masters, tmp_path, name):
     text = Shell(masters, tmp_path).run("lowsuper", "completion", name).stdout
     for verb in SUBCOMMANDS:
         assert verb in text

@@ -1,4 +1,4 @@
-"""`lowsuper help WORD`, `lowsuper example`, and files that have the name of a newer verb."""
+"""`lowsuper help`, `lowsuper example`, and files named like a subcommand."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_help_has_no_markup_and_fits_a_terminal():
         ("failover", "legion"),
     ],
 )
-def test_word_that_is_none_brings_up_those_that_it_may_mean(capfd, word, near):
+def test_unknown_topic_gets_suggestions(capfd, word, near):
     status, text, error = say(capfd, "help", word)
     assert (status, text) == (1, "")
     assert near in error.partition("did you mean ")[2]
@@ -77,7 +77,7 @@ def test_examples_are_listed_and_printed(capfd):
 
 
 @pytest.mark.parametrize("verb", ["convert", "example"])
-def test_file_that_has_the_name_of_a_newer_verb_still_runs(masters, verb):
+def test_file_named_like_newer_subcommand_still_runs(masters, verb):
     path = masters.write("control = x\nattach-control-daemon = sh -c 'exit 3'\n", verb)
     master = masters.launch(path.name)
     master.wait_line(f"using ./{verb} as the configuration")
@@ -85,7 +85,7 @@ def test_file_that_has_the_name_of_a_newer_verb_still_runs(masters, verb):
 
 
 @pytest.mark.parametrize("words", [("pytest", "-v"), ("--timeout", "5", "true")])
-def test_command_that_no_dashes_part_from_the_file_is_told_of_them(masters, words):
+def test_missing_double_dash_is_reported(masters, words):
     file = masters.write("attach-daemon = sleep 1000\n")
     front = masters.launch("run", str(file), *words)
     front.wait_line("run: missing -- before the command")

@@ -1,4 +1,4 @@
-"""The verbs as a user types them, in a pipe and in a terminal."""
+"""Subcommands against a fake master, in a pipe and on a terminal."""
 
 from __future__ import annotations
 
@@ -218,7 +218,7 @@ def test_watch_shows_all_masters(fake, shell, runtime):
         other.close()
 
 
-def test_watch_when_told_to_end_leaves_the_terminal_as_it_was(fake, shell):
+def test_terminated_watch_restores_terminal(fake, shell):
     with shell.terminal("status", "-w") as session:
         session.wait_text("3 daemons")
         session.process.send_signal(signal.SIGTERM)
@@ -266,13 +266,13 @@ def test_why_is_one_screen(fake, shell):
     assert shell.pipe("why", "nope").returncode == 5
 
 
-def test_logs_prints_what_it_wrote(fake, shell):
+def test_logs_prints_daemon_output(fake, shell):
     assert shell.pipe("logs", "-n", "2", "web").stdout == "line 8\nline 9\n"
     assert len(shell.pipe("logs", "web").stdout.splitlines()) == 10
     assert shell.pipe("logs", "--lines", "x", "web").returncode == 2
 
 
-def test_logs_of_what_cannot_be_read_says_why(fake, shell):
+def test_logs_reports_unreadable_output(fake, shell):
     fake.answers["logs"] = lambda _: refuse("not-possible", "it goes to the master's own output")
     done = shell.pipe("logs", "web")
     assert (done.returncode, done.stdout) == (1, "")
@@ -332,7 +332,7 @@ def test_failed_is_failed(fake, shell):
     assert shell.pipe("is-failed", "db", "web").returncode == 0
 
 
-def test_wait_ends_when_it_has_come_or_in_time(fake, shell):
+def test_wait_returns_on_state_or_timeout(fake, shell):
     assert shell.pipe("wait", "web").returncode == 0
     done = shell.pipe("wait", "old", "--ready", "--timeout", "0.1")
     assert (done.returncode, done.stdout) == (124, "")
@@ -375,7 +375,7 @@ def test_tree_names_the_parent_of_a_zombie(fake, shell):
 # Those that act
 
 
-def test_start_says_what_came_of_it(fake, shell):
+def test_start_prints_result(fake, shell):
     done = shell.pipe("start", "old")
     assert (done.returncode, done.stdout) == (0, f"old: up, pid {os.getpid()}\n")
     assert shell.pipe("start", "-q", "old").stdout == ""
@@ -400,7 +400,7 @@ def test_start_in_vain_times_out(fake, shell):
     assert (done.returncode, done.stderr) == (124, "lowsuper: not ready after 0.1 s: old: down\n")
 
 
-def test_stop_waits_for_the_end(fake, shell):
+def test_stop_waits_for_exit(fake, shell):
     done = shell.pipe("stop", "web")
     assert (done.returncode, done.stdout) == (0, "web: down\n")
     assert fake.asked("wait")[0]["for"] == "stopped"
@@ -419,14 +419,14 @@ def test_signal_is_sent(fake, shell, words):
     assert fake.asked("signal") == [{"do": "signal", "names": ["web"], "signal": "HUP"}]
 
 
-def test_signal_to_what_does_not_run_is_7(fake, shell):
+def test_signal_to_stopped_daemon_exits_with_7(fake, shell):
     fake.answers["signal"] = lambda _: refuse("not-possible", "old does not run")
     assert shell.pipe("signal", "HUP", "old").returncode == 7
     assert shell.pipe("signal", "HUP", "web").returncode == 1
     assert shell.pipe("signal", "NONSENSE", "web").returncode == 2
 
 
-def test_reload_shows_what_differs_first(fake, shell):
+def test_reload_shows_changes_first(fake, shell):
     done = shell.pipe("reload")
     assert done.stdout.splitlines()[0] == "+ new"
     assert [each["do"] for each in fake.requests] == ["diff", "status", "reload"]
@@ -434,14 +434,14 @@ def test_reload_shows_what_differs_first(fake, shell):
     assert fake.asked("reload")[1]["names"] == ["web"]
 
 
-def test_reload_of_a_bad_file_says_what_is_wrong(fake, shell):
+def test_reload_reports_configuration_errors(fake, shell):
     problem = "x.ini:3: web: uid=bogus: unknown user"
     fake.answers |= dict.fromkeys(("diff", "reload"), lambda _: refuse("failed", problem))
     done = shell.pipe("reload")
     assert (done.returncode, done.stderr) == (1, f"lowsuper: {problem}\n")
 
 
-def test_diff_and_apply_show_what_differs(fake, shell):
+def test_diff_and_apply_show_changes(fake, shell):
     for verb in ("diff", "apply"):
         assert "~ api       command, uid" in shell.pipe(verb).stdout
         assert json.loads(shell.pipe(verb, "--json").stdout)["changes"]["removed"] == ["old"]
@@ -453,7 +453,7 @@ def test_adopt_takes_a_name_and_a_pid(fake, shell):
     assert shell.pipe("adopt", "web").returncode == 2
 
 
-def test_shutdown_gives_up_waiting_in_time_and_says_on_whom(fake, shell):
+def test_shutdown_timeout_lists_pending_daemons(fake, shell):
     waiting = [{"name": "web", "pid": None, "seconds": 3.0, "process_state": "D"}]
     fake.answers["shutdown"] = lambda _: [
         {"schema": 1, "ok": True},
@@ -461,7 +461,7 @@ def test_shutdown_gives_up_waiting_in_time_and_says_on_whom(fake, shell):
     ]
     done = shell.pipe("shutdown", "--timeout", "0.5")
     assert done.returncode == 124
-    assert done.stdout == "waiting for web, for 3 s: it is in an uninterruptible call\n"
+    assert done.stdout == "waiting for web, for 3 s: process is in uninterruptible sleep\n"
     assert done.stderr.startswith("lowsuper: after 0.5 s: waiting for web")
 
 
@@ -480,29 +480,31 @@ def test_no_permission_is_4(fake, shell):
     assert (done.returncode, done.stderr) == (4, "lowsuper: uid 1 may not ask for stop\n")
 
 
-def test_instance_may_stand_before_the_verb(fake, shell):
+def test_instance_option_may_precede_subcommand(fake, shell):
     assert shell.pipe("-n", "fake", "status", "web").returncode == 0
     done = shell.pipe("-n", "other", "status")
     assert done.returncode == 4
     assert "/etc/fake.ini" in done.stderr
 
 
-def test_word_that_is_no_verb_gets_a_hint(runtime, shell):
+def test_unknown_subcommand_gets_hint(runtime, shell):
     done = shell.pipe("statsu")
     assert done.returncode == 2
     assert done.stderr == "lowsuper: statsu: no such subcommand or file; did you mean status?\n"
 
 
-def test_help_of_a_verb(shell):
+def test_help_of_a_subcommand(shell):
     assert shell.pipe("wait", "--help").stdout.startswith("usage: lowsuper wait NAME...")
     assert shell.pipe("run", "--help").stdout.startswith("usage: lowsuper run [FILE]")
     assert shell.pipe("help", "--help").stdout == shell.pipe("--help").stdout
 
 
-def test_verb_that_an_older_master_does_not_know_tells_the_way_out(fake, shell):
+def test_command_unknown_to_older_master_suggests_restart(fake, shell):
     done = shell.pipe("reexec")
     assert done.returncode == 3
-    assert re.search(r"unknown command reexec; if lowsuper was upgraded, restart the master", done.stderr)
+    assert re.search(
+        r"unknown command reexec; if lowsuper was upgraded, restart master", done.stderr
+    )
 
 
 @pytest.mark.parametrize("line", ["status", "reload", "stop web", "reexec", "logs web"])
@@ -557,7 +559,8 @@ loaded -= {"lowsuper.ctl", "lowsuper.ctl.main", "lowsuper.ctl.subcommands", "low
     "lowsuper.core", "lowsuper.core.base.jsonline", "lowsuper.control",
     "lowsuper.core.base.errors", "lowsuper.core.base.record", "lowsuper._record",
     "lowsuper.core.base", "lowsuper.core.base.units",
-    "lowsuper.control.discovery", "lowsuper.linux", "lowsuper.linux.stdio",  "lowsuper.linux.procfs"}
+    "lowsuper.control.discovery", "lowsuper.linux", "lowsuper.linux.stdio",
+    "lowsuper.linux.proc", "lowsuper.linux.unix"}
 assert not loaded, loaded
 heavy = {"json", "typing", "dataclasses", "argparse", "re", "enum", "socket", "logging"}
 assert not heavy & sys.modules.keys(), heavy & sys.modules.keys()

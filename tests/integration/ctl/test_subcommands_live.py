@@ -1,4 +1,4 @@
-"""The verbs against real masters."""
+"""Subcommands against real masters."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_tour(masters, shell):
     assert shell.pipe("status").returncode == 4
 
 
-def test_start_of_what_waits_for_one_that_fails_says_so(masters, shell):
+def test_start_reports_failed_dependency(masters, shell):
     masters.start(
         "[daemon:db]\ncommand = sh -c 'exit 3'\nready = file:/nonexistent\nbackoff = 60s..60s\n"
         "[daemon:web]\ncommand = sleep 1000\nrequires = db\n"
@@ -79,7 +79,9 @@ def test_start_of_what_waits_for_one_that_fails_says_so(masters, shell):
     assert shell.pipe("status", "web").stdout.endswith("  waiting for db\n")
     done = shell.pipe("start", "web")
     assert done.returncode == 1
-    assert done.stderr.startswith("lowsuper: web is waiting for db; db failed to start: exited with 3")
+    assert done.stderr.startswith(
+        "lowsuper: web is waiting for db; db failed to start: exited with 3"
+    )
 
 
 @needs_root
@@ -105,7 +107,7 @@ def test_start_does_not_wait_for_the_next_try(masters, shell):
     assert shell.pipe("start", "web").stdout == f"web: up, pid {master.wait_started('web')}\n"
 
 
-def test_start_of_a_program_that_is_missing_says_so_at_once(masters, shell):
+def test_start_reports_missing_program_immediately(masters, shell):
     masters.start(daemons("name=web,cmd=/nonexistent/web", "name=db,cmd=sleep 1000"))
     done = shell.pipe("start", "web")
     assert done.returncode == 1
@@ -140,7 +142,7 @@ def test_stop_of_a_stubborn_daemon_ends_at_its_deadline(masters, shell):
     assert "SIGKILL" in shell.pipe("status", "web").stdout
 
 
-def test_what_waits_says_on_whom(masters, shell, tmp_path):
+def test_progress_lists_pending_daemons(masters, shell, tmp_path):
     file = tmp_path / "there"
     slow, web = f"name=slow,cmd=sleep 1000,ready=file:{file}", "name=web,cmd=sleep 9,requires=slow"
     master = masters.begin(daemons(web, slow, "name=db,cmd={D}/ignore_term.sh,stop_timeout=3s"))
@@ -166,7 +168,7 @@ def test_what_waits_says_on_whom(masters, shell, tmp_path):
     assert shell.pipe("stop", "db", "-q").stderr == ""
 
 
-def test_apply_says_on_whom_it_waits(masters, shell, tmp_path):
+def test_apply_reports_pending_daemons(masters, shell, tmp_path):
     masters.start(daemons("name=web,cmd=sleep 1000"))
     masters.write(daemons(f"name=web,cmd=sleep 1000,ready=file:{tmp_path}/there"))
     with shell.terminal("apply", columns=80) as session:
@@ -175,7 +177,7 @@ def test_apply_says_on_whom_it_waits(masters, shell, tmp_path):
         assert session.wait()[0] == 0
 
 
-def test_shutdown_says_on_whom_it_waits(masters, shell):
+def test_shutdown_reports_pending_daemons(masters, shell):
     master = masters.start(daemons("name=web,cmd={D}/ignore_term.sh,stop_timeout=2s"))
     done = shell.pipe("shutdown")
     assert done.returncode == 0
@@ -230,7 +232,7 @@ def test_reload_and_apply_bring_in_a_changed_file(masters, shell):
 
 @pytest.mark.parametrize("more", ["", ",stop_group=false", ",pidfile={T}/pid,daemonize=true"])
 @pytest.mark.parametrize("rung", ["", "kill-domain = shim\n"])
-def test_stop_reaches_one_that_sigstop_holds(masters, shell, tmp_path, rung, more):
+def test_stop_works_after_sigstop(masters, shell, tmp_path, rung, more):
     line = "name=web,cmd=sleep 1000,stop_timeout=1000" + more.replace("{T}", str(tmp_path))
     master = masters.start(rung + daemons(line))
     os.kill(master.pid_of("web"), signal.SIGSTOP)
@@ -239,7 +241,7 @@ def test_stop_reaches_one_that_sigstop_holds(masters, shell, tmp_path, rung, mor
     assert master.stop() == 0
 
 
-def test_apply_changes_one_that_is_down_once(masters, shell):
+def test_apply_changes_stopped_daemon_once(masters, shell):
     masters.start(daemons("name=web,cmd=sleep 1000"))
     assert shell.pipe("stop", "web").returncode == 0
     masters.write(daemons("name=web,cmd=sleep 1001"))
@@ -248,7 +250,7 @@ def test_apply_changes_one_that_is_down_once(masters, shell):
     assert "sleep 1001" in shell.pipe("why", "web").stdout
 
 
-def test_apply_bears_a_new_name_of_what_others_require(masters, shell):
+def test_apply_handles_renamed_dependency(masters, shell):
     web = "name=web,cmd=sleep 1000,requires="
     masters.start(daemons("name=db,cmd=sleep 1001", f"{web}db"))
     assert shell.pipe("wait", "--all").returncode == 0
@@ -298,7 +300,7 @@ def test_logs_of_several_are_followed_by_name(masters, shell, tmp_path):
     assert shell.pipe("logs", "-f", "web", "db", "--timeout", "0.1").returncode != 0
 
 
-def test_events_tell_what_happens(masters, shell):
+def test_events_prints_daemon_events(masters, shell):
     masters.start(daemons("name=web,cmd=sleep 1000"))
     with lowsuper.connect() as client:
         events = client.events("web", timeout=DEADLINE)
@@ -369,7 +371,10 @@ def test_plot_draws_the_start(masters, shell, tmp_path, monkeypatch):
     (told, _) = json.loads(shell.pipe("plot", "--json").stdout)["daemons"]
     assert (told["name"], told["first"], told["failure"]) == ("web", ["db"], None)
     code, text = shell.show("plot", columns=80)
-    assert (code, text) == (2, "lowsuper: plot: refusing to write SVG to a terminal; use lowsuper plot > start.svg\n")
+    assert (code, text) == (
+        2,
+        "lowsuper: plot: refusing to write SVG to a terminal; use lowsuper plot > start.svg\n",
+    )
     monkeypatch.chdir(tmp_path)
     (tmp_path / "plot").write_text("[uwsgi]\nno-such-option = 1\nstrict = true\n")
     done = shell.pipe("plot")
@@ -377,7 +382,7 @@ def test_plot_draws_the_start(masters, shell, tmp_path, monkeypatch):
     assert "using ./plot as the configuration" in done.stderr
 
 
-def test_wait_is_there_before_the_master(masters, shell):
+def test_wait_may_start_before_master(masters, shell):
     with shell.terminal("wait", "web", "--timeout", "15") as session:
         masters.start(daemons("name=web,cmd=sleep 1000"))
         code, text = session.wait()
@@ -385,7 +390,7 @@ def test_wait_is_there_before_the_master(masters, shell):
 
 
 @needs_root
-def test_user_without_rights_is_told_so(open_masters, monkeypatch):
+def test_unauthorized_user_gets_error(open_masters, monkeypatch):
     monkeypatch.setenv(RUNTIME, str(open_masters.directory / ".run"))
     open_masters.start(daemons("name=web,cmd=sleep 1000"))
     # Loaded first: the user need not be able to read what root has installed.
@@ -402,7 +407,7 @@ def test_user_without_rights_is_told_so(open_masters, monkeypatch):
     assert "control-allow" in done.stderr
 
 
-def test_json_is_one_object_for_every_verb_that_looks(masters, shell):
+def test_every_query_prints_one_json_object(masters, shell):
     masters.start(daemons("name=web,cmd=sleep 1000"))
     for words in (
         *(["status"], ["list"], ["why", "web"], ["tree"], ["wait", "web"], ["is-active", "web"]),

@@ -1,4 +1,4 @@
-"""The check at the end of all tests: it sees what a test leaves behind."""
+"""The test suite's leak detection."""
 
 import contextlib
 import os
@@ -20,6 +20,7 @@ from tests.support.masters import (
     own_cgroup,
     wait_gone,
 )
+from tests.support.smart_daemons import wait_until
 
 
 @pytest.fixture
@@ -78,11 +79,17 @@ def test_namespace_is_found(snapshot):
 def test_cgroup_is_found(snapshot):
     need(has_cgroups(), "cgroup v2 that can be written")
     path = own_cgroup() / f"lowsuper-left-{os.getpid()}"
-    path.mkdir()
-    process = subprocess.Popen(["sleep", "1000"])  # or the next master of another test removes it
+    process = subprocess.Popen(["sleep", "1000"])
+
+    def populate():
+        # A master of a concurrent test may remove the cgroup while it is empty.
+        path.mkdir(exist_ok=True)
+        with contextlib.suppress(OSError):
+            return (path / "cgroup.procs").write_text(str(process.pid))
+
     try:
-        (path / "cgroup.procs").write_text(str(process.pid))
-        assert is_abandoned(path)
+        wait_until(populate, f"cannot populate {path}")
+        wait_until(lambda: is_abandoned(path) or process.poll() is not None, "still locked")
         found = snapshot.compare(timeout=0.1)
         # The next master of another test may have ended it meanwhile, with all that is in it.
         assert f"cgroup {path}" in found or process.poll() is not None
@@ -117,7 +124,7 @@ def survived(tmp_path):
     native.set_child_subreaper(False)
 
 
-def test_survivor_that_was_allowed_is_ended_with_the_test(survived):
+def test_allowed_survivor_is_killed_at_teardown(survived):
     masters, start = survived
     pid = start("smart/a.1")
     assert masters.survivors() == {pid}

@@ -96,7 +96,8 @@ def test_privileged_guard_of_an_unprivileged_master(masters):
 
 def test_forked_worker_is_continued(masters):
     master = masters.start("attach-daemon = sleep 1000\n")
-    masters.write("env = A=@(exec://sleep 1000)\nattach-daemon = sleep 1000\n")
+    # The command must exit on SIGPIPE, because it is not killed together with the worker.
+    masters.write("env = A=@(exec://while echo; do sleep 0.1; done)\nattach-daemon = sleep 1000\n")
     master.signal(signal.SIGHUP)  # a worker reads the file and waits for the command
     expect_continued(master, [find(master, "worker")])
     assert master.stop() == 0

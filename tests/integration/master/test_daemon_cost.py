@@ -1,4 +1,4 @@
-"""What each daemon costs its master, in counts that no busy machine changes: calls and memory."""
+"""Budgets for the master's system calls and memory per daemon."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ def count_calls(trace: str) -> int:
     return sum(not OF_A_TURN.match(line) for line in lines)
 
 
-def test_daemon_costs_little(measure):
+@pytest.mark.timing  # the number of calls during shutdown varies with scheduling
+def test_per_daemon_cost_is_within_budget(measure):
     few, many = measure(FEW), measure(MANY)
     start, stop, memory = ((b - a) / (MANY - FEW) for a, b in zip(few, many, strict=True))
     assert (start <= CALLS_TO_START, stop <= CALLS_TO_STOP, memory <= BYTES) == (True,) * 3, (

@@ -1,4 +1,4 @@
-"""Order holds for the whole life of daemons: they come, go and come back with those they need."""
+"""Dependency order applies to every start, stop and restart."""
 
 from __future__ import annotations
 
@@ -60,14 +60,14 @@ def test_client_waits_for_its_database_at_every_start(masters, shell):
     assert shell.pipe("wait", "--all").returncode == 0
     for name in ("release", "settings"):
         (masters.directory / name).touch()
-    master.wait_line("db: touch .*/(release|settings): SIGTERM")
+    master.wait_line("db: touch .*/(release|settings): sending SIGTERM")
     master.wait_started("db")
     master.wait_started("app")
     assert shell.pipe("wait", "--all").returncode == 0
     assert len([line for line in master.lines if "db: touch" in line]) == 1, master.text
 
 
-def test_apply_mends_a_daemon_that_is_never_ready_and_waits_for_it(masters, shell):
+def test_apply_fixes_unready_daemon_and_waits(masters, shell):
     text = "[daemon:web]\ncommand = sleep 1000\nready = exec:test -e {T}/"
     master = masters.begin(text + "never\n")
     master.wait_started("web")
@@ -86,7 +86,7 @@ def test_apply_mends_a_daemon_that_is_never_ready_and_waits_for_it(masters, shel
     assert "web failed to start: " in done.stderr
 
 
-def test_restart_reaches_one_that_is_never_ready(masters, shell):
+def test_restart_of_unready_daemon(masters, shell):
     never = "[daemon:web]\ncommand = sleep 1000\nready = exec:test -e {T}/never\n"
     master = masters.begin(never + "[daemon:app]\ncommand = sleep 1001\nrequires = web\n")
     old = master.wait_started("web")
@@ -95,9 +95,12 @@ def test_restart_reaches_one_that_is_never_ready(masters, shell):
     master.wait_line(rf"web: started, pid (?!{old}\b)")
 
 
-def test_reload_says_that_it_restarts_all(masters, shell):
+def test_reload_reports_restart_count(masters, shell):
     masters.start("attach-daemon = sleep 1000\nattach-daemon = sleep 1001\n")
-    assert shell.pipe("reload").stdout == "2 daemons restart (use apply to restart only changed daemons)\n"
+    assert (
+        shell.pipe("reload").stdout
+        == "restarting 2 daemons (use apply to restart only changed daemons)\n"
+    )
 
 
 def test_hook_at_the_end_of_a_reload_can_replace_a_smart_worker(masters):
@@ -115,7 +118,7 @@ def test_hook_at_the_end_of_a_reload_can_replace_a_smart_worker(masters):
     master.wait_line(rf"sh: started, pid (?!{old}\b)")
 
 
-def test_launcher_that_asks_another_service_is_given_its_time(masters):
+def test_start_waits_for_daemon_launched_by_another_service(masters):
     masters.allow_survivors()
     # It ends well and leaves nothing: who starts the daemon is not lowsuper.
     master = masters.begin("attach-daemon2 = name=web,pidfile={T}/w.pid,freq=20,cmd=sleep 0\n")
@@ -130,7 +133,7 @@ def test_launcher_that_asks_another_service_is_given_its_time(masters):
             other.kill()
 
 
-def test_why_without_names_is_about_what_is_not_well(masters, shell):
+def test_why_without_names_shows_unhealthy_daemons(masters, shell):
     master = masters.begin(
         "attach-daemon2 = name=good,cmd=sleep 1000\n"
         "attach-daemon2 = name=late,cmd=sleep 1001,ready=exec:false\n"

@@ -1,4 +1,4 @@
-"""`exit-when-done`: a master whose daemons have all finished ends, and its status tells how."""
+"""`exit-when-done` and the resulting exit status of the master."""
 
 from __future__ import annotations
 
@@ -23,20 +23,20 @@ SETUP = ONCE.format("setup", "true")
         ("[daemon:web]\ncommand = /no/such/program\nrestart = no\n", 1),
     ],
 )
-def test_master_ends_with_its_daemons(masters, daemons, code):
+def test_master_exits_when_all_daemons_finish(masters, daemons, code):
     master = masters.begin("[uwsgi]\nexit-when-done = true\n" + daemons)
     assert master.wait() == code, master.text
     assert master.has_said("all daemons have finished: stopping 0 daemons")
 
 
-def test_master_stays_while_one_may_run_again(masters):
+def test_master_stays_while_a_daemon_may_run_again(masters):
     text = "[uwsgi]\nexit-when-done = true\n" + SETUP + "[daemon:web]\ncommand = sleep 1000\n"
     master = masters.start(text)
     master.expect_silence("have finished")
     assert master.stop() == 0
 
 
-def test_without_it_the_master_stays(masters):
+def test_master_stays_by_default(masters):
     master = masters.start(SETUP)
     master.expect_silence("have finished")
     assert master.stop() == 0

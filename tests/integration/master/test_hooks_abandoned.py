@@ -1,4 +1,4 @@
-"""Hooks that not even SIGKILL ends."""
+"""Hooks that survive SIGKILL."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def hook_of(action):
     return Hook("asap", action, ConfigOrigin("f", 1, "hook-asap", "it"))
 
 
-def test_command_that_cannot_be_killed_is_given_up(loop, spawner, monkeypatch):
+def test_unkillable_command_is_abandoned(loop, spawner, monkeypatch):
     """A shim that is stopped stands for one whose process is in a call that does not end."""
     monkeypatch.setattr(hooks, "KILL_TIMEOUT", SECOND // 20)
     owner, children = Owner(), {}
@@ -64,7 +64,9 @@ def test_command_that_cannot_be_killed_is_given_up(loop, spawner, monkeypatch):
     os.kill(pid, signal.SIGSTOP)
     runner.kill()
     run_until(loop, lambda: owner.ends)
-    assert [(end.status, end.problem) for end in owner.ends] == [(256, "did not exit after SIGKILL")]
+    assert [(end.status, end.problem) for end in owner.ends] == [
+        (256, "did not exit after SIGKILL")
+    ]
     assert "hook-asap: it: still running" in owner.lines[-1]
     (daemon_run,) = owner.over
     os.kill(pid, signal.SIGCONT)  # now it obeys
@@ -74,7 +76,7 @@ def test_command_that_cannot_be_killed_is_given_up(loop, spawner, monkeypatch):
     assert len(owner.ends) == 1
 
 
-def test_deed_that_cannot_be_killed_is_given_up(loop, spawner, monkeypatch, tmp_path):
+def test_unkillable_action_is_abandoned(loop, spawner, monkeypatch, tmp_path):
     monkeypatch.setattr(hooks, "KILL_TIMEOUT", SECOND // 20)
     monkeypatch.setattr("lowsuper.linux.pidfd.send_signal", lambda *_: True)
     os.mkfifo(tmp_path / "fifo")
@@ -83,7 +85,9 @@ def test_deed_that_cannot_be_killed_is_given_up(loop, spawner, monkeypatch, tmp_
     runner.run(hook_of(WriteFile(str(tmp_path / "fifo"), "x")), Environment({}))
     runner.kill()
     run_until(loop, lambda: owner.ends)
-    assert [(end.status, end.problem) for end in owner.ends] == [(256, "did not exit after SIGKILL")]
+    assert [(end.status, end.problem) for end in owner.ends] == [
+        (256, "did not exit after SIGKILL")
+    ]
     ((pid, on_exit),) = children.items()
     assert (tmp_path / "fifo").read_text() == "x"  # now it can end
     os.waitpid(pid, 0)
@@ -91,7 +95,7 @@ def test_deed_that_cannot_be_killed_is_given_up(loop, spawner, monkeypatch, tmp_
     assert len(owner.ends) == 1
 
 
-def test_deed_whose_end_is_told_twice_ends_once(loop, spawner, tmp_path):
+def test_action_reported_twice_completes_once(loop, spawner, tmp_path):
     owner, children = Owner(), {}
     runner = HookRunner(loop, spawner, children, owner, null_fd=0)
     runner.run(hook_of(MakeDirectory(str(tmp_path / "d"))), Environment({}))

@@ -1,4 +1,4 @@
-"""The order in which a turn of the loop calls back, and what becomes of errors."""
+"""Callback order and error handling in the event loop."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.control import Client, socket_of
 from tests.support.masters import RUNTIME, SUPPORT, Master, needs_root
 
 
-def test_orders_come_after_what_their_giver_may_have_seen():
+def test_requests_are_handled_after_earlier_events():
     """A stop that came with the news of an exec once killed the daemon, as if none ran yet."""
     loop, called = EventLoop(), []
     order_fd, orders_end = os.pipe()
@@ -64,7 +64,7 @@ def pipe():
         os.close(fd)
 
 
-def test_error_of_a_callback_is_told_and_the_others_go_on(pipe, monkeypatch):
+def test_callback_error_is_logged_and_loop_continues(pipe, monkeypatch):
     """The descriptor rests then: it stays readable, and would be reported without end."""
     monkeypatch.setattr(loops, "SUSPEND_TIME", 50_000_000)
     told, calls = [], []
@@ -91,7 +91,7 @@ def test_error_of_a_callback_is_told_and_the_others_go_on(pipe, monkeypatch):
         loop.close()
 
 
-def test_error_of_a_callback_ends_the_turn_where_nobody_is_told(pipe):
+def test_callback_error_propagates_without_error_handler(pipe):
     loop = EventLoop()
     try:
         loop.watch(pipe, READ, lambda: 1 // 0)
@@ -102,9 +102,7 @@ def test_error_of_a_callback_ends_the_turn_where_nobody_is_told(pipe):
 
 
 @pytest.mark.parametrize(("events", "sleeps", "given"), [(1, True, 1), (3, True, 0), (1, False, 0)])
-def test_processor_is_given_once_in_a_turn_that_has_little_to_do(
-    monkeypatch, events, sleeps, given
-):
+def test_light_iteration_yields_cpu_once(monkeypatch, events, sleeps, given):
     """To start a thousand takes many turns that need not sleep: none of them may cost a pause."""
     pauses, pipes = [], [os.pipe() for _ in range(events)]
     monkeypatch.setattr(loops, "sleep", pauses.append)

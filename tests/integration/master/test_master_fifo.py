@@ -1,4 +1,4 @@
-"""The master FIFO: every byte, several at once, garbage, and the slots."""
+"""Master FIFO commands, invalid input and slots."""
 
 import os
 import socket
@@ -65,7 +65,7 @@ def test_r_reloads(masters, fifo, byte, words):
     assert master.stop() == 0
 
 
-def test_s_says_the_state(masters, fifo):
+def test_s_logs_daemon_states(masters, fifo):
     master = start(masters)
     write(fifo, b"s")
     master.wait_line(rf"one: up, pid {master.pid_of('one')}")
@@ -92,7 +92,7 @@ def test_l_opens_the_log_again_and_capital_l_rotates(masters, fifo):
     assert "exit status 0" in log.read_text()
 
 
-def test_l_without_a_log_says_so(masters, fifo):
+def test_l_reports_missing_log_file(masters, fifo):
     master = start(masters)
     write(fifo, b"l")
     master.wait_line("no log file to reopen")
@@ -190,7 +190,7 @@ def test_start_that_is_refused_leaves_no_pipe(masters, fifo):
     assert not fifo.exists()
 
 
-def test_reload_with_another_fifo_listens_there(masters, fifo):
+def test_reload_switches_to_new_fifo(masters, fifo):
     master = start(masters)
     masters.write("master-fifo = {T}/other\nattach-daemon2 = cmd=sleep 1000,name=one\n")
     write(fifo, b"r")

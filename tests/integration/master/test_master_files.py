@@ -1,4 +1,4 @@
-"""What the master writes: pidfiles, logs, its title; and going to the background."""
+"""The master's pidfiles, log files, process title and daemonization."""
 
 import os
 import re
@@ -22,7 +22,7 @@ def test_pidfile_holds_the_masters_pid(masters, key):
     assert master.stop() == 0
 
 
-def test_pidfile_is_there_before_the_hooks_of_root(masters):
+def test_pidfile_exists_before_root_hooks(masters):
     master = masters.start("pidfile = {T}/pid\nexec-as-root = cp {T}/pid {T}/seen\n" + ONE)
     assert (masters.directory / "seen").read_text() == f"{master.pid}\n"
     assert master.stop() == 0
@@ -39,7 +39,7 @@ def test_pidfile_replaces_a_link_and_does_not_follow_it(masters):
     assert master.stop() == 0
 
 
-def test_pidfile_of_somebody_else_is_not_removed(masters):
+def test_foreign_pidfile_is_not_removed(masters):
     path = masters.directory / "pid"
     master = masters.start(f"safe-pidfile = {path}\nvacuum = true\n" + ONE)
     path.write_text("4242\n")
@@ -57,7 +57,7 @@ def test_vacuum_removes_the_pidfiles(masters):
         assert not (masters.directory / name).exists()
 
 
-def test_pidfile_that_cannot_be_written_is_told(masters):
+def test_unwritable_pidfile_is_reported(masters):
     master = masters.start("pidfile = {T}/no/such/pid\n" + ONE)
     assert master.has_said(r"pidfile .*/no/such/pid: No such file or directory")
     assert is_alive(master.pid_of("one"))
@@ -100,7 +100,7 @@ def test_log_file_is_appended_to(masters):
     assert log.read_text().startswith("old line\n")
 
 
-def test_log_file_that_cannot_be_opened_is_told(masters):
+def test_log_open_failure_is_reported(masters):
     master = masters.begin("logto = {T}/no/such/log\n" + ONE)
     assert master.wait() == 125
     assert master.has_said(r"logto .*/no/such/log: No such file or directory")
@@ -203,7 +203,7 @@ def test_background_master_reloads_and_dies_like_any_other(masters):
 
 
 @pytest.mark.parametrize("key", ["daemonize", "daemonize2"])
-def test_bad_configuration_is_told_before_the_background(masters, key):
+def test_bad_configuration_is_reported_before_daemonizing(masters, key):
     caller = masters.begin(f"{key} = {{T}}/log\nattach-daemon2 = cmd=sleep 9,stopsignal=NOPE")
     assert caller.wait() == 78
     assert caller.has_said("stopsignal=NOPE")
@@ -254,7 +254,7 @@ def test_auto_procname_with_prefix_and_append(masters):
     assert master.stop() == 0
 
 
-def test_title_is_left_alone_unless_asked_for(masters):
+def test_title_is_unchanged_by_default(masters):
     master = masters.start(ONE)
     assert "test.ini" in title_of(master.pid)
     assert master.stop() == 0

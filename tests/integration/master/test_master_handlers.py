@@ -1,4 +1,4 @@
-"""What the handlers of hooks do, to files, mounts, and the master itself."""
+"""Built-in hook actions on files, mounts and the master process."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_owner_is_changed_by_name_and_number(masters):
         ("umount:{T}", "umount {T}: "),
     ],
 )
-def test_deed_that_fails_is_fatal_and_says_why(masters, deed, said):
+def test_failed_action_is_fatal_and_logged(masters, deed, said):
     master = masters.begin(f"hook-as-root = {deed}\n{ONE}")
     assert master.wait() == 1
     where = str(masters.directory)
@@ -89,7 +89,7 @@ def test_deed_that_fails_is_fatal_and_says_why(masters, deed, said):
     master.expect_silence("one: started")
 
 
-def test_deed_at_the_end_that_fails_changes_nothing(masters):
+def test_failed_atexit_action_is_not_fatal(masters):
     master = masters.start(
         "hook-as-user-atexit = unlink:{T}/no\nhook-as-user-atexit = create:{T}/yes\n" + ONE
     )
@@ -98,13 +98,13 @@ def test_deed_at_the_end_that_fails_changes_nothing(masters):
     assert (masters.directory / "yes").exists()
 
 
-def test_safe_command_that_fails_is_said_and_not_fatal(masters):
+def test_failed_safeexec_is_logged_and_not_fatal(masters):
     master = masters.start("hook-as-root = safeexec:exit 3\n" + ONE)
     assert master.has_said("hook-as-root: safeexec:exit 3: exited with 3$")
     assert master.stop() == 0
 
 
-def test_fifo_that_nobody_reads_is_no_failure(masters):
+def test_fifo_without_reader_is_not_an_error(masters):
     os.mkfifo(masters.directory / "fifo")
     master = masters.start("hook-as-root = writefifo:{T}/fifo x\n" + ONE)
     assert master.has_said("/fifo has no reader; nothing was written")
@@ -126,7 +126,7 @@ def test_fifo_that_is_read_gets_the_text(masters):
 # What blocks.
 
 
-def test_deed_that_blocks_does_not_block_the_master(masters):
+def test_blocking_action_does_not_block_master(masters):
     os.mkfifo(masters.directory / "fifo")
     (masters.directory / "touched").touch()
     master = masters.start("hook-touch = {T}/touched write:{T}/fifo x\n" + ONE)
@@ -140,7 +140,7 @@ def test_deed_that_blocks_does_not_block_the_master(masters):
     assert not master.family()
 
 
-def test_stop_ends_a_deed_that_blocks(masters):
+def test_stop_kills_blocking_action(masters):
     os.mkfifo(masters.directory / "fifo")
     master = masters.begin("hook-as-root = write:{T}/fifo x\n" + ONE)
     master.wait_line("hook-as-root: ")
@@ -148,7 +148,7 @@ def test_stop_ends_a_deed_that_blocks(masters):
     master.expect_silence("one: started")
 
 
-def test_killed_master_takes_its_deed_along(masters):
+def test_action_dies_with_killed_master(masters):
     os.mkfifo(masters.directory / "fifo")
     master = masters.begin("hook-as-root = write:{T}/fifo x\n")
     master.wait_line("hook-as-root: ")
@@ -158,7 +158,7 @@ def test_killed_master_takes_its_deed_along(masters):
     master.wait_family_gone()
 
 
-def test_deed_has_no_descriptor_of_the_master(masters):
+def test_action_inherits_no_descriptors(masters):
     os.mkfifo(masters.directory / "fifo")
     master = masters.begin("hook-as-root = write:{T}/fifo x\n" + ONE)
     master.wait_line("hook-as-root: ")
@@ -174,7 +174,7 @@ def test_deed_has_no_descriptor_of_the_master(masters):
 # The master itself.
 
 
-def test_print_is_one_line_of_the_masters(masters):
+def test_print_writes_master_log_line(masters):
     master = masters.start("hook-asap = print:so far: so good\n" + ONE)
     assert "lowsuper: so far: so good" in master.lines
     assert master.stop() == 0
@@ -218,7 +218,7 @@ def test_variables_of_the_user_last_over_a_reload_and_a_hook_can_change_them(ope
     assert master.stop() == 0
 
 
-def test_directory_that_is_gone_is_no_reason_to_end(masters):
+def test_missing_directory_is_not_fatal(masters):
     for name in ("old", "new"):
         (masters.directory / name).mkdir()
     master = masters.start(
@@ -249,14 +249,14 @@ def test_directory_is_changed_for_later_hooks_and_daemons(masters):
 
 @pytest.mark.parametrize("phase", ["asap", "as-root", "as-user"])
 @pytest.mark.parametrize("code", [0, 5, 42])
-def test_exit_ends_the_start_with_its_status(masters, phase, code):
+def test_exit_action_aborts_startup(masters, phase, code):
     master = masters.begin(f"hook-{phase} = exit:{code}\nexec-{phase} = echo no\n{ONE}")
     assert master.wait() == code
     master.expect_silence("one: started")
     assert "no" not in master.lines
 
 
-def test_exit_at_the_end_gives_the_status(masters):
+def test_atexit_exit_action_sets_status(masters):
     master = masters.start(f"hook-as-user-atexit = exit:7\nexec-as-user-atexit = echo no\n{ONE}")
     assert master.stop() == 7
     assert "no" not in master.lines
@@ -360,7 +360,7 @@ def test_mounts_are_made_and_unmounted(masters):
 
 
 @needs_root
-def test_bind_mount_takes_its_flags_below_it_too(masters):
+def test_bind_mount_flags_are_recursive(masters):
     (masters.directory / "a").mkdir()
     (masters.directory / "b").mkdir()
     master = masters.start(
@@ -390,14 +390,14 @@ def test_mount_that_fails_half_way_leaves_nothing(masters):
 # What a command leaves running.
 
 
-def test_child_of_a_killed_hook_is_killed_in_whatever_session(masters):
+def test_child_of_killed_hook_is_killed_in_any_session(masters):
     master = masters.begin("exec-asap = setsid sleep 998 & setsid -f sleep 997; echo up; sleep 999")
     master.wait_output("up")
     assert master.stop() == 0
     assert not master.family()
 
 
-def test_child_of_a_failed_hook_is_killed_in_whatever_session(masters):
+def test_child_of_failed_hook_is_killed_in_any_session(masters):
     master = masters.begin("exec-asap = setsid -f sleep 998; exit 3")
     assert master.wait() == 1
     assert not master.family()

@@ -1,4 +1,4 @@
-"""Hooks: their order, their environment, and what a failing one does."""
+"""Hook order, environment and failure handling."""
 
 import signal
 
@@ -144,7 +144,7 @@ def test_hooks_as_root_and_as_user_when_the_master_drops(open_masters):
 
 
 @needs_root
-def test_reload_of_a_dropped_master_runs_only_what_it_still_can(open_masters):
+def test_unprivileged_reload_skips_privileged_hooks(open_masters):
     """uWSGI: after a reload exec-as-root does not run again, since the user cannot."""
     (open_masters.directory / "who").touch()
     (open_masters.directory / "who").chmod(0o666)

@@ -1,4 +1,4 @@
-"""A master that becomes another user: really, for good, and still in charge of its daemons."""
+"""The master drops privileges permanently and still supervises its daemons."""
 
 import os
 import signal
@@ -59,7 +59,7 @@ def test_environment_of_the_daemons_follows_the_user(dropped, open_masters):
 
 @pytest.mark.parametrize("rung", ["cgroup", "shim"])
 @pytest.mark.parametrize("program", ["setsid_children.sh", "double_fork.sh"])
-def test_dropped_master_ends_its_daemons_as_a_tree(dropped, open_masters, rung, program):
+def test_unprivileged_master_kills_process_trees(dropped, open_masters, rung, program):
     if rung == "cgroup":
         need(has_cgroups(), "cgroup v2 that can be written")
     open_masters.checks_leftovers = False  # see the test of the directories below
@@ -89,7 +89,7 @@ def test_killed_dropped_master_leaves_nothing(dropped, rung):
     master.wait_family_gone()
 
 
-def test_dropped_master_lives_in_its_own_cgroup_and_leaves_none(dropped, open_masters):
+def test_unprivileged_master_uses_and_removes_its_cgroup(dropped, open_masters):
     need(has_cgroups(), "cgroup v2 that can be written")
     master = dropped("kill-domain = cgroup\nattach-daemon2 = cmd=sleep 1000,name=one")
     (base,) = open_masters.cgroups()
@@ -128,7 +128,7 @@ def test_daemon_of_the_dropped_user_restarts_after_a_crash(dropped):
 
 
 @pytest.mark.parametrize("keys", ["uid=33,gid=33", "uid=www-data", "gid=33"])
-def test_daemon_with_the_identity_of_the_master_stays_what_that_is(dropped, keys):
+def test_daemon_keeps_identity_shared_with_master(dropped, keys):
     master = dropped(f"attach-daemon2 = cmd=sleep 1000,name=one,{keys}")
     assert status_of(master.pid_of("one"))["Uid"].split() == ["33"] * 4
     master.signal(signal.SIGHUP)

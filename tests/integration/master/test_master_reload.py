@@ -1,4 +1,4 @@
-"""A reload: read and checked first, then everything that changed, and no two instances at once."""
+"""A reload validates the configuration first and never runs a daemon twice at once."""
 
 import os
 import signal
@@ -85,7 +85,7 @@ def test_reload_moves_a_name_to_another_daemon(masters):
     assert master.stop() == 0
 
 
-def test_reload_of_a_bad_file_changes_nothing_and_says_so(masters):
+def test_reload_rejects_invalid_file(masters):
     master = masters.start(ONE + TWO)
     pids = {name: master.pid_of(name) for name in ("one", "two")}
     masters.write(ONE + "attach-daemon2 = cmd=sleep 1000,name=two,stopsignal=NOPE\n")
@@ -113,7 +113,7 @@ def test_reload_of_a_file_that_is_just_being_written_changes_nothing(masters):
     assert master.stop() == 0
 
 
-def test_reload_tells_what_is_odd_now_and_was_not(masters):
+def test_reload_logs_only_new_warnings(masters):
     master = masters.start("nonsuch = 1\n" + ONE)
     masters.write(ONE + "nonsuch = 1\nattach-deamon = sleep 1\n")
     reload(master)
@@ -142,12 +142,12 @@ def test_reload_uses_reloadsignal_and_stop_the_stopsignal(masters):
     )
     master.wait_output("settled")
     master.signal(signal.SIGHUP)
-    master.wait_line(r"one: reload: SIGUSR2 \(12\) to pid")
+    master.wait_line(r"one: reload: sending SIGUSR2 \(12\) to pid")
     master.wait_output("got SIGUSR2")
     master.wait_line("reloaded")
     master.wait_output("settled")
     assert master.stop() == 0
-    assert master.has_said(r"one: stop: SIGHUP \(1\) to pid")
+    assert master.has_said(r"one: stop: sending SIGHUP \(1\) to pid")
     assert master.has_said("got SIGHUP")
 
 
@@ -162,7 +162,7 @@ def test_reload_of_a_stubborn_daemon_kills_at_its_deadline(masters):
     assert master.stop() == 0
 
 
-def test_reload_waits_for_the_port_of_the_old_one(masters):
+def test_reload_waits_for_old_process_to_release_port(masters):
     """The daemon keeps its port for a second: uWSGI starts the next one meanwhile."""
     port = free_port()
     master = masters.start(f"attach-daemon2 = cmd={{D}}/hold_port.py {port},name=one")
@@ -176,7 +176,7 @@ def test_reload_waits_for_the_port_of_the_old_one(masters):
     assert master.stop() == 0
 
 
-def test_reload_waits_for_the_lock_of_the_old_one(masters):
+def test_reload_waits_for_old_process_to_release_lock(masters):
     master = masters.start("attach-daemon2 = cmd={D}/hold_lock.sh {T}/lock,name=one")
     master.wait_output("lock held")
     reload(master)

@@ -1,4 +1,4 @@
-"""What each signal does to a running master."""
+"""Signal handling in a running master."""
 
 import os
 import signal
@@ -14,7 +14,7 @@ attach-daemon2 = cmd=sleep 1000,name=two
 """
 
 
-def test_start_says_the_pid_and_what_is_unusual(masters):
+def test_start_logs_pid_and_nondefault_settings(masters):
     master = masters.begin("attach-daemon2 = cmd=sleep 1000,name=one\nkill-domain = shim")
     line = master.wait_line(r"one: started, pid (\d+).*, kill domain (\w+)")
     assert is_alive(int(line[1]))
@@ -24,7 +24,7 @@ def test_start_says_the_pid_and_what_is_unusual(masters):
 
 
 @pytest.mark.parametrize("name", ["SIGTERM", "SIGINT", "SIGQUIT"])
-def test_signal_that_stops_ends_with_0(masters, name):
+def test_stop_signal_exits_with_0(masters, name):
     master = masters.start(TWO)
     pids = [master.pid_of("one"), master.pid_of("two")]
     master.signal(getattr(signal, name))
@@ -32,12 +32,12 @@ def test_signal_that_stops_ends_with_0(masters, name):
     assert not master.family()
     master.wait_line(rf"{name}: stopping 2 daemons")
     for daemon, pid in zip(("two", "one"), reversed(pids), strict=True):
-        master.wait_line(rf"{daemon}: stop: SIGTERM \(15\) to pid {pid}, SIGKILL in 8 s")
+        master.wait_line(rf"{daemon}: stop: sending SIGTERM \(15\) to pid {pid}, SIGKILL in 8 s")
     assert master.has_said(r"one: pid \d+ was killed by SIGTERM \(15\), stop completed in \d+ ms")
     assert master.lines[-1] == "lowsuper: shutdown complete; exit status 0"
 
 
-def test_stop_of_a_master_without_daemons_ends_with_0(masters):
+def test_master_without_daemons_exits_with_0(masters):
     assert masters.start("master = true").stop() == 0
 
 
@@ -54,7 +54,7 @@ def test_hup_reloads_in_the_same_process(masters):
     assert master.stop() == 0
 
 
-def test_usr1_says_the_state_of_each_daemon(masters):
+def test_usr1_logs_daemon_states(masters):
     master = masters.start(TWO + "attach-daemon2 = cmd={D}/exits.sh 5,name=three")
     master.wait_line("three: .* retrying")
     master.signal(signal.SIGUSR1)
@@ -77,7 +77,7 @@ def test_second_signal_kills_at_once(masters, second):
     master = masters.start("attach-daemon2 = cmd={D}/ignore_term.sh,name=one,stop_timeout=600")
     master.wait_output("settled")
     master.signal(signal.SIGTERM)
-    master.wait_line("one: stop: SIGTERM .* SIGKILL in 10 min")
+    master.wait_line("one: stop: sending SIGTERM .* SIGKILL in 10 min")
     start = time.monotonic()
     master.signal(second)
     assert master.wait() == 0
@@ -104,18 +104,18 @@ def test_term_reloads_brutally_when_die_on_term_is_false(masters):
     assert master.wait() == 0
 
 
-def test_reload_ends_the_master_with_exit_on_reload(masters):
+def test_exit_on_reload(masters):
     master = masters.start("exit-on-reload = true\n" + TWO)
     master.signal(signal.SIGHUP)
     assert master.wait() == 0
     assert master.has_said("SIGHUP with exit-on-reload: stopping 2 daemons")
 
 
-def test_stop_while_reloading_ends(masters):
+def test_stop_during_reload_exits(masters):
     master = masters.start("attach-daemon2 = cmd={D}/ignore_term.sh,name=one,stop_timeout=500ms")
     master.wait_output("settled")
     master.signal(signal.SIGHUP)
-    master.wait_line("one: reload: SIGTERM")
+    master.wait_line("one: reload: sending SIGTERM")
     assert master.stop() == 0
     assert not master.family()
     assert len([line for line in master.lines if "one: started" in line]) == 1
@@ -125,20 +125,20 @@ def test_reload_while_stopping_is_refused_in_words(masters):
     master = masters.start("attach-daemon2 = cmd={D}/ignore_term.sh,name=one,stop_timeout=500ms")
     master.wait_output("settled")
     master.signal(signal.SIGTERM)
-    master.wait_line("one: stop: SIGTERM")
+    master.wait_line("one: stop: sending SIGTERM")
     master.signal(signal.SIGHUP)
     master.wait_line(r"reload \(SIGHUP\): ignored, the master is shutting down")
     assert master.wait() == 0
 
 
-def test_reload_asked_for_while_reloading_comes_after_it(masters):
+def test_reload_during_reload_is_queued(masters):
     master = masters.start("attach-daemon2 = cmd={D}/ignore_term.sh,name=one,stop_timeout=500ms")
     master.wait_output("settled")
     master.signal(signal.SIGHUP)
-    master.wait_line("one: reload: SIGTERM")
+    master.wait_line("one: reload: sending SIGTERM")
     master.signal(signal.SIGHUP)
     master.wait_line("reloaded")
-    master.wait_line("queued request: reloading")
+    master.wait_line("asked for meanwhile: reloading")
     master.wait_line("reloaded")
     assert master.stop() == 0
 

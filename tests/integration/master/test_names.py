@@ -1,4 +1,4 @@
-"""A file whose lines moved: who has not changed is not touched, by a reload, `apply` or restart."""
+"""Reordering configuration lines does not affect unchanged daemons."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def pid_in(masters: Masters, name: str) -> int:
     return int((masters.directory / f"{name}.pid").read_text())
 
 
-def test_moved_lines_touch_nobody_else(masters, shell):
+def test_moved_lines_do_not_affect_other_daemons(masters, shell):
     masters.allow_survivors()
     master = masters.start(smart("a") + smart("b") + plain("x") + plain("y"))
     a, b = pid_in(masters, "a"), pid_in(masters, "b")
@@ -69,7 +69,7 @@ def test_moved_lines_touch_nobody_else(masters, shell):
     check()
 
 
-def test_pidfiles_that_go_round_release_no_life_twice(masters, shell):
+def test_rotated_pidfiles_release_no_run_twice(masters, shell):
     masters.allow_survivors()
 
     def write(*pidfiles: str) -> str:
@@ -88,7 +88,7 @@ def test_pidfiles_that_go_round_release_no_life_twice(masters, shell):
 
 
 @pytest.mark.parametrize("way", ["apply", "reload"])
-def test_whoever_takes_the_place_of_another_starts_when_that_has_ended(masters, shell, way):
+def test_replacement_starts_after_predecessor_exits(masters, shell, way):
     """Under a new name it would fight for its port, and lose."""
     journal = Journal(masters.directory / "journal")
 

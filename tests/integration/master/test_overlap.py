@@ -1,4 +1,4 @@
-"""Daemons of which the next instance is ready before the last one ends (`overlap`)."""
+"""With `overlap`, the new instance becomes ready before the previous one is stopped."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def fail_to_replace(client, master, broken):
     return pid
 
 
-def test_release_that_does_not_come_up_takes_nothing_away(masters, web):
+def test_failed_new_instance_leaves_previous_running(masters, web):
     master, broken, _ = web
     with Client(socket_of(masters)) as client:
         pid = fail_to_replace(client, master, broken)
@@ -111,7 +111,7 @@ def test_release_that_does_not_come_up_takes_nothing_away(masters, web):
     assert master.stop() == 0
 
 
-def test_stop_ends_the_last_one_too(masters, web):
+def test_stop_includes_previous_instance(masters, web):
     master, broken, _ = web
     with Client(socket_of(masters)) as client:
         pid = fail_to_replace(client, master, broken)
@@ -120,7 +120,7 @@ def test_stop_ends_the_last_one_too(masters, web):
     assert master.stop() == 0
 
 
-def test_last_one_is_no_daemon_to_be_asked_for(masters, web):
+def test_requests_for_previous_instance_are_rejected(masters, web):
     master, broken, _ = web
     with Client(socket_of(masters)) as client:
         pid = fail_to_replace(client, master, broken)
@@ -133,7 +133,7 @@ def test_last_one_is_no_daemon_to_be_asked_for(masters, web):
     assert master.stop() == 0
 
 
-def test_reload_replaces_it_without_a_gap(masters, web):
+def test_reload_replaces_instance_without_downtime(masters, web):
     master, _, _ = web
     pid = master.pid_of("web")
     os.kill(master.pid, signal.SIGHUP)
@@ -155,7 +155,7 @@ while True:
 
 
 @pytest.mark.parametrize("access", ["main", "all"])
-def test_words_of_the_last_one_are_not_taken_for_those_of_the_next(masters, access):
+def test_notifications_are_attributed_to_the_right_instance(masters, access):
     program, words = masters.directory / "notifier.py", masters.directory / "words"
     program.write_text(NOTIFIER)
     for daemon_run in (1, 2):

@@ -1,4 +1,4 @@
-"""What is done before the first daemon runs, in counts that no busy machine changes."""
+"""Budgets for imports and instructions at startup."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def file(tmp_path):
                 directory.rmdir()
 
 
-def test_start_loads_little(file):
+def test_start_imports_no_heavy_modules(file):
     done = subprocess.run([*START, file], env=ENV, capture_output=True, text=True, check=True)
     loaded = set(done.stdout.split())
     assert HEAVY & loaded == set()

@@ -1,4 +1,4 @@
-"""Daemons that run at certain times, in a real master."""
+"""Scheduled daemons in a real master."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_uwsgi_cron_runs_in_the_minute_in_which_the_master_starts(masters):
     assert master.stop() == 0
 
 
-def test_run_that_is_not_over_is_not_doubled_and_harakiri_ends_it(masters):
+def test_active_run_skips_schedule_until_harakiri(masters):
     text = BEAT + "sleep 1000\nstart_timeout = 2500ms\n"
     master = masters.start(text)
     pid = master.wait_started("beat")
@@ -46,7 +46,7 @@ def test_run_that_is_not_over_is_not_doubled_and_harakiri_ends_it(masters):
     assert master.stop() == 0
 
 
-def test_run_with_overlap_begins_beside_the_last_one(masters):
+def test_overlap_allows_concurrent_runs(masters):
     text = f"[uwsgi]\nmetrics = {masters.directory}/m\n{BEAT}sleep 1000\noverlap = true\n"
     text += "start_timeout = 3500ms\n"
     master = masters.start(text)
@@ -68,7 +68,7 @@ def test_run_with_overlap_begins_beside_the_last_one(masters):
     assert master.stop() == 0
 
 
-def test_reload_ends_a_run_and_begins_it_again(masters):
+def test_reload_restarts_active_run(masters):
     master = masters.start("[daemon:job]\nevery = 1h\ncommand = sleep 1000\n")
     pid = master.wait_started("job")
     os.kill(master.pid, signal.SIGHUP)
@@ -81,7 +81,7 @@ BACKUP = "[daemon:backup]\ncommand = false\nat = 30 4 * * *\n"
 WEB = "[daemon:web]\ncommand = sleep 1000\n"
 
 
-def test_nobody_waits_for_a_time_of_day(masters):
+def test_wait_ignores_scheduled_daemons(masters):
     """Neither who starts all, nor who applies or waits."""
     master = masters.start(WEB + BACKUP)
     file = masters.directory / "test.ini"

@@ -1,4 +1,4 @@
-"""`lowsuper reexec`: the master becomes another program, and no daemon or client notices."""
+"""`lowsuper reexec` replaces the master's program without disturbing daemons or clients."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def start(masters, text, **keywords):
     return masters.launch(str(file), prefix=command, **keywords).wait_ready()
 
 
-def test_master_becomes_what_is_installed(masters, program):
+def test_reexec_runs_the_installed_version(masters, program):
     master = start(masters, STEADY)
     with Client(socket_of(masters)) as client:
         before = client.daemon("steady")
@@ -113,7 +113,7 @@ def test_master_that_is_no_root_any_more(masters):
         assert master.stop() == 0
 
 
-def test_what_happens_while_there_is_no_program_is_seen_by_the_next(masters, program):
+def test_events_during_exec_are_handled_afterwards(masters, program):
     """Daemons that end, smart ones too, and a file that is touched."""
     masters.allow_survivors()
     smart = "[daemon:smart]\ncommand = sleep 1000\npidfile = {T}/smart.pid\ndaemonize = true\n"
@@ -133,7 +133,7 @@ def test_what_happens_while_there_is_no_program_is_seen_by_the_next(masters, pro
 
 
 @needs_root
-def test_guard_ends_what_a_master_leaves_that_was_killed_as_another_program(masters):
+def test_guard_cleans_up_when_master_is_killed_after_reexec(masters):
     master = masters.start(STEADY)
     with Client(socket_of(masters)) as client:
         client.done("reexec")
@@ -142,7 +142,7 @@ def test_guard_ends_what_a_master_leaves_that_was_killed_as_another_program(mast
 
 
 @needs_root
-def test_again_and_again_while_daemons_crash_and_are_asked_for(masters):
+def test_repeated_reexec_during_crashes_and_requests(masters):
     """No start, no end and no request is lost or done twice."""
     text = f"""
 [daemon:crash]
@@ -201,7 +201,7 @@ log_maxsize = 100M
 
 @needs_root
 @pytest.mark.usefixtures("own_mounts")
-def test_master_in_a_jail_says_why_it_cannot(masters):
+def test_jailed_master_rejects_reexec(masters):
     make_root(masters.directory / "root")
     master = masters.start("namespace = {T}/root\nattach-daemon = sleep 1000\n")
     with Client(socket_of(masters)) as client:
@@ -233,7 +233,7 @@ def test_master_keeps_its_capabilities_and_gets_no_other(masters, user, kept):
         assert master.stop() == 0
 
 
-def test_stop_comes_before_another_program(masters, program):
+def test_shutdown_takes_precedence_over_reexec(masters, program):
     """Who waits for that is told, as is a second one who wants the same."""
     master = start(masters, STEADY)
     program("import time\ntime.sleep(1000)\n")

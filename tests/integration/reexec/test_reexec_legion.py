@@ -1,4 +1,4 @@
-"""`lowsuper reexec` of masters with a legion: no daemon and no other node notices."""
+"""Re-executing a legion member does not disturb its daemons or the other nodes."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_no_node_notices(legion, kind):
     legion.journal.check()
 
 
-def test_lord_by_etcd_stays_it(legion):
+def test_etcd_lord_keeps_leadership(legion):
     servers = start_etcd(legion)
     try:
         urls = ",".join(server.url for server in servers.values())
@@ -88,7 +88,7 @@ def test_agent_that_speaks_in_another_way_is_replaced_unless_this_node_is_the_lo
     for number in (1, 2, 3):
         legion.start(number, valor=40 - 10 * number)
     legion.journal.wait(1)
-    other = "from lowsuper.legion import messages\nmessages.TONGUE += 1\n"
+    other = "from lowsuper.legion import messages\nmessages.PROTOCOL_VERSION += 1\n"
     install(legion.masters.directory, BEGIN + other + RUN)
     with steer(legion, 1) as client:
         assert "this node is the lord of l" in client.refused("reexec")[1]
@@ -119,7 +119,7 @@ def test_master_that_hangs_as_another_program_is_no_lord_for_ever(legion, more):
     legion.journal.check()
 
 
-def test_lord_hook_comes_to_its_end_first(legion):
+def test_reexec_waits_for_lord_hook(legion):
     """It is not run twice, and the daemons wait for it."""
     go_on = legion.masters.directory / "go-on"
     os.mkfifo(go_on)
@@ -138,7 +138,7 @@ def test_lord_hook_comes_to_its_end_first(legion):
     legion.journal.check()
 
 
-def test_smart_daemon_that_only_this_program_can_end_in_time(legion):
+def test_smart_legion_daemon_without_cgroup_prevents_reexec(legion):
     legion.masters.allow_survivors()
     node = legion.start(1, quorum=1, smart=True, more="kill-domain = shim")
     legion.journal.wait(1)

@@ -1,4 +1,4 @@
-"""`lowsuper reexec` of the master of a whole machine: neither it nor lowsuper-init notices."""
+"""Re-executing a master that runs under lowsuper-init."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def machine(tmp_path):
     found.end()
 
 
-def test_master_of_a_machine_becomes_what_is_installed(machine, tmp_path):
+def test_machine_master_reexecs_installed_version(machine, tmp_path):
     place = f"{RUNTIME}={tmp_path}/.run"
     assert machine.hear(channel.CONFIGURE) == (2, 0)
     machine.wait_ready()
@@ -64,7 +64,7 @@ def test_master_of_a_machine_becomes_what_is_installed(machine, tmp_path):
     assert machine.text.count("plain: started") == 1
 
 
-def test_lowsuper_init_tells_the_next_program_how_daemons_end(tmp_path):
+def test_init_reports_exit_statuses_after_reexec(tmp_path):
     appliance = Appliance(tmp_path, CONFIG)
     try:
         pid = appliance.expect(r"smart: started, pid (\d+)")[1]

@@ -1,4 +1,4 @@
-"""`lowsuper reexec` from an earlier release that has it: its daemons run on under this one."""
+"""Daemons keep running across a re-exec from an earlier release."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ pytestmark = needs_root
 
 STEADY = "[daemon:steady]\ncommand = sleep 1000\n"
 IN_REAL_RUN = "import os\nif os.environ['LOWSUPER_REEXEC'].startswith('resume'):\n"
-BREAK_HISTORY = "from lowsuper.master.report import Report; Report.resume = None\n"
+BREAK_HISTORY = "from lowsuper.master.report import EventReporter; EventReporter.resume = None\n"
 from_both = pytest.mark.parametrize("start", ["current", "22378cb"], indirect=True)
 
 
@@ -139,10 +139,10 @@ start = manual
         client.wait("ready", "plain", "smart")
         client.done("start", "unready")
         client.wait("running", "unready")
-        if change == "rename":
-            app.rename(tmp_path / "app.old")
-        else:
-            shutil.rmtree(app)
+        # Always rename first, or the master could recreate its socket during the removal.
+        moved = app.rename(tmp_path / "app.old")
+        if change != "rename":
+            shutil.rmtree(moved)
         shutil.rmtree(tmp_path / "state")
         (tmp_path / "test.ini").unlink()
         reexec_unnoticed(client)
@@ -260,7 +260,7 @@ def test_deadlines_carry_over(start, tmp_path):
 def test_dry_run_finds_an_error_in_restoring_a_daemon(start, tmp_path):
     with start(STEADY) as client:
         (before,) = client.wait("ready", "steady")
-        fault = "from lowsuper.process.daemon_run import Life; Life.resume = None\n"
+        fault = "from lowsuper.process.daemon_run import DaemonRun; DaemonRun.resume = None\n"
         install(tmp_path, BEGIN + fault + RUN)
         assert "steady" in client.refused("reexec")[1]
         assert client.daemon("steady")["pid"] == before["pid"]

@@ -1,4 +1,4 @@
-"""A new release takes over what a killed master of an earlier one has left, and loses nothing."""
+"""A new master takes over the daemons and state of a killed master of an earlier release."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def read_ticks(path: Path) -> list[int]:
 
 
 @pytest.mark.parametrize("end_of_logs", [False, True], ids=["log-process", "fifos"])
-def test_takeover_of_what_an_earlier_release_left(masters, tmp_path, release, end_of_logs):
+def test_takeover_from_an_earlier_release(masters, tmp_path, release, end_of_logs):
     from lowsuper.log.streams import read_ring
 
     masters.allow_survivors()

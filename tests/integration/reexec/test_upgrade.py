@@ -1,4 +1,4 @@
-"""Installing a release over one whose masters run: they stay whole, whatever they import late."""
+"""Running masters keep working, including lazy imports, when a new release is installed."""
 
 from __future__ import annotations
 
