@@ -1,3 +1,5 @@
+"""Properties of the configuration parser for generated input."""
+
 import posixpath
 import subprocess
 

@@ -1,6 +1,6 @@
-"""Whatever happens to a daemon, in whatever order, the machine keeps its promises.
+"""The daemon state machine keeps its invariants for any sequence of events.
 
-A smart daemon's own promises are in test_daemon_smart.py.
+Invariants specific to smart daemons are in test_daemon_smart.py.
 """
 
 from __future__ import annotations
@@ -292,7 +292,7 @@ def test_step_starts_one_run_at_most_and_counts_it_up(spec, state, event, now):
 
 @given(SPECS, ANY_STATE, SMART_EVENTS, NOWS)
 @settings(max_examples=times(600), deadline=None)
-def test_step_that_goes_down_says_so_once_and_lets_go(spec, state, event, now):
+def test_step_that_goes_down_reports_it_once_and_lets_go(spec, state, event, now):
     after, actions = step(spec, state, event, now)
     kinds = [type(action) for action in actions]
     over = isinstance(after, Finished) and not isinstance(state, Finished)
@@ -313,10 +313,10 @@ def test_step_settles_a_first_attempt_once(spec, state, event, now):
     after, actions = step(spec, state, event, now)
     first = [action for action in actions if isinstance(action, StartOutcome) and action.first]
     assert len(first) <= 1
-    was = getattr(state, "first", False) or (
+    was = getattr(state, "first_attempt", False) or (
         isinstance(state, Down | Finished) and event == Start()
     )
-    if was and not getattr(after, "first", False):
+    if was and not getattr(after, "first_attempt", False):
         assert first, "somebody waits for it for ever"
     if not was:
         assert not first

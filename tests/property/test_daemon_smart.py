@@ -1,7 +1,7 @@
-"""Whatever happens to a smart daemon and its pidfile, the machine keeps its promises.
+"""The smart daemon state machine keeps its invariants for any process and pidfile events.
 
-The model is a set of processes that belong to the daemon, the number in its pidfile, and what the
-kernel side of lowsuper would make of them: who is watched, and which answer a Look gets.
+The model tracks the daemon's processes, the PID in its pidfile and the watched process, and
+derives the result of each `FindRunning` action from them.
 """
 
 from __future__ import annotations

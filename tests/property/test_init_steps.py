@@ -1,4 +1,4 @@
-"""However often a boot is interrupted and mended, no disk is checked or mounted twice."""
+"""No disk is checked or mounted twice, however often a boot is interrupted and resumed."""
 
 from __future__ import annotations
 

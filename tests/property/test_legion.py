@@ -1,7 +1,7 @@
-"""Whatever state a node of a legion is in and whatever it hears, the election holds its promises.
+"""The UDP election keeps its invariants for any node state and any packet.
 
-Totality: `step` answers every event in every state, also in states that it never gets into itself.
-Hostile: whoever sends again what nodes have once said makes no lord, and keeps no dead one alive.
+`step` handles every event in every state, including unreachable states. Replayed packets neither
+elect a lord nor keep a dead node alive.
 """
 
 from __future__ import annotations
@@ -210,7 +210,7 @@ def test_step_when_woken_when_it_asked_for_it_soon_rests(rules, node):
 
 @given(RULES, st.lists(PACKETS, max_size=30))
 @settings(deadline=None)
-def test_step_when_nobody_answers_makes_no_lord_with_a_quorum(rules, packets):
+def test_step_without_acknowledgements_makes_no_lord_with_a_quorum(rules, packets):
     """Packets that echo nothing that was said lately are not enough, whatever they say."""
     rules = rules.replace(quorum=max(2, rules.quorum), modern=True)
     node, now = NodeState(), NOW
@@ -223,7 +223,7 @@ def test_step_when_nobody_answers_makes_no_lord_with_a_quorum(rules, packets):
         assert not any(isinstance(action, ExtendLease) for action in actions)
 
 
-def test_state_is_bounded_whoever_talks():
+def test_state_is_bounded_for_any_number_of_senders():
     rules = ElectionConfig("web", 1, "me", 1, ME, 2, SECOND, 15 * SECOND, 60, 0)
     source = random.Random(1)
     node, _ = step(rules, NodeState(), ElectionStarted(), NOW, WALL)
@@ -345,7 +345,7 @@ def test_lord_that_resigns_gives_up_when_a_kill_has_had_its_moment():
     assert after.state == ENDED
 
 
-def test_lord_that_nobody_hears_resigns_in_time_for_its_daemons_to_end():
+def test_unreachable_lord_resigns_in_time_for_its_daemons_to_end():
     node = become_lord()
     node, _ = step(PLAIN, node, BusyReported(busy=True, until=node.leased), NOW, WALL)
     begin = node.until - PLAIN.stop_timeout
@@ -429,7 +429,7 @@ def test_member_whose_packet_is_new_and_echoes_us_is_taken():
     assert node.members[1].seq == 21
 
 
-def test_member_that_has_said_goodbye_does_not_come_back_by_an_older_packet():
+def test_departed_member_does_not_come_back_by_an_older_packet():
     node, _ = step(PLAIN, READY, PacketReceived(says(KNOWN_B, 25, dead=True)), NOW, WALL)
     assert [member.uuid for member in node.members] == [A]
     for seq in (21, 24, 25):
@@ -530,7 +530,7 @@ def test_replayed_packets_do_not_keep_a_dead_lord_alive(seed, graceful):
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_replayed_packets_of_earlier_lives_do_not_disturb_a_legion(seed):
+def test_replayed_packets_of_earlier_runs_do_not_disturb_a_legion(seed):
     world = make_world(seed)
     for _ in range(3):
         world.run(40 * SECOND)

@@ -1,4 +1,4 @@
-"""Whatever the operator and the daemons do, the master starts, replaces and ends them in order."""
+"""The master starts, replaces and stops daemons in order for any sequence of events."""
 
 from __future__ import annotations
 
@@ -337,7 +337,7 @@ class MasterMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.loading)
     @rule()
     def end_reading(self):
-        applies, self.loading = self.loading.applies, None
+        applies, self.loading = self.loading.incremental, None
         if self.next_spec is None:
             self.send(ConfigRejected())
             return
@@ -536,7 +536,7 @@ class MasterMachine(RuleBasedStateMachine):
 
 @given(SPECS, st.lists(SPECS, min_size=1, max_size=3), st.booleans(), st.randoms())
 @settings(max_examples=times(100), deadline=None, derandomize=os.environ.get("SEED") != "random")
-def test_whoever_takes_a_place_starts_when_it_is_left(spec, others, lord, source):
+def test_successor_starts_after_its_predecessor_exits(spec, others, lord, source):
     """`take_place` has the proof; after each change all ends and starts in any order."""
     machine = MasterMachine()
     machine.begin(without_hooks(spec))

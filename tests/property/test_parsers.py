@@ -1,8 +1,8 @@
-"""Whatever a parser of ours is given, it returns something or refuses it in its own way, and soon.
+"""Every parser promptly returns a result or raises its documented error, for any input.
 
-The samples of `corpus.py` are tried as they are, and then changed by chance. More of that, and from
-another seed: `SEED=7 LOWSUPER_EFFORT=100 pytest tests/property/test_parsers.py`. What was found to
-be wrong belongs into the corpus.
+The samples in `corpus.py` are tried unchanged and then with random mutations. For a longer run:
+`SEED=7 LOWSUPER_EFFORT=100 pytest tests/property/test_parsers.py`.
+Add any input that reveals a bug to the corpus.
 """
 
 from __future__ import annotations

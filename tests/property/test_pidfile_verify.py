@@ -1,4 +1,4 @@
-"""What no pidfile, and no mixture of circumstances, can bring about."""
+"""Safety properties of pidfile verification."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_a_strangers_file_is_never_believed(process, claim):
 
 
 @given(PROCESSES, CLAIMS)
-def test_nobody_is_believed_without_one_of_the_three_proofs(process, claim):
+def test_no_process_is_trusted_without_one_of_the_three_proofs(process, claim):
     is_root_word = claim.reading.safe and claim.reading.complete
     is_program = claim.program is not None and runs_program(process, claim.program)
     if verify_process(process, claim).trusted:
@@ -125,7 +125,7 @@ def test_more_proof_never_takes_belief_away(process, claim, more):
 
 
 @given(CLAIMS, PROCESSES, PROCESSES)
-def test_while_the_recorded_one_lives_none_outside_of_its_domain_is_followed(
+def test_live_recorded_process_excludes_processes_outside_its_kill_domain(
     claim, named, recorded
 ):
     decision = decide("/x.pid", claim, named, recorded)
@@ -137,7 +137,7 @@ def test_while_the_recorded_one_lives_none_outside_of_its_domain_is_followed(
 
 
 @given(CLAIMS, st.none() | PROCESSES, st.none() | PROCESSES)
-def test_a_decision_is_backed_and_says_what_it_should(claim, named, recorded):
+def test_decision_is_justified_and_has_a_diagnostic(claim, named, recorded):
     decision = decide("/x.pid", claim, named, recorded)
     if decision.which == "named":
         assert named is not None

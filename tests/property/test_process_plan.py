@@ -1,4 +1,4 @@
-"""Plans hold every byte that they are given, and no more."""
+"""Spawn plans preserve their input byte for byte."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_environment_has_the_last_word_of_the_file(inherited, changes):
 
 
 @given(ENVIRONMENTS, st.lists(TEXTS, min_size=1, max_size=4), FDS, st.booleans(), st.integers(0, 9))
-def test_plan_holds_what_it_was_given(inherited, words, fds, named, arg):
+def test_plan_holds_its_input(inherited, words, fds, named, arg):
     env = build_environment(inherited, ())
     identity = UserIdentity(1, 2, (3,), "name" if named else "", "/home")
     command = Command(" ".join(words), tuple(words))

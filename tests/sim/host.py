@@ -512,7 +512,7 @@ class SimulatedSmartManager:
             state.then in (RESTART, CRASHED, UNREADY)
             or daemon_run.spec.legion is not None  # it may move to another node
             or daemon_run.name
-            in self.world.supervisor.master.held  # an ordered stop may be delayed
+            in self.world.supervisor.master.manually_stopped  # an ordered stop may be delayed
             or self.is_changed(daemon_run.name, daemon_run.path)
             or self.world.ended.get(daemon_run.name, -1) >= run_start_time(self.host, daemon_run)
         )

@@ -1,4 +1,4 @@
-"""What people ask of a running master: apply changes what differs, and a stop is kept to."""
+"""Control requests: `apply` affects only changed daemons, and stopped daemons stay stopped."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def configurations(draw):
 
 @given(configurations(), configurations(), st.integers(0, 99))
 @settings(max_examples=100, deadline=None)
-def test_apply_ends_where_a_reload_ends_and_touches_only_what_differs(old, new, seed):
+def test_apply_matches_reload_and_touches_only_changed_daemons(old, new, seed):
     one, other = (SimulatedMaster(old, seed).boot().run(SECOND) for _ in range(2))
     before = {name: state.run for name, state in one.supervisor.states.items()}
     specs = dict(one.supervisor.specs)
@@ -73,7 +73,7 @@ def test_apply_ends_where_a_reload_ends_and_touches_only_what_differs(old, new, 
         assert world.code == 0
 
 
-def test_apply_says_what_differs():
+def test_apply_says_changed_daemons():
     old = config(daemon("kept"), daemon("gone"), daemon("changed", stop_signal=2))
     new = config(daemon("added"), daemon("kept"), daemon("changed", stop_signal=3))
     world = apply(SimulatedMaster(old).boot().run(SECOND), new)
@@ -106,7 +106,7 @@ def test_stopped_stays_stopped_over_a_change(way):
     assert up(world) == {each.name: each for each in new.daemons}
 
 
-def test_given_up_comes_back_when_somebody_asks():
+def test_failed_daemon_can_be_started_manually():
     world = SimulatedMaster(
         config(daemon("a", max_restarts=(1, 60 * SECOND))),
         scripts={"a": [Behaviour(lives=0), Behaviour(lives=0), Behaviour()]},
@@ -152,7 +152,7 @@ def test_reloads_that_come_one_upon_the_other_come_to_an_end():
     assert set(up(world)) == {"a", "b"}
 
 
-def test_restart_of_what_is_ending_takes_the_new_configuration():
+def test_restart_of_a_daemon_that_is_ending_takes_the_new_configuration():
     script = {"a": [Behaviour(stops_after=SECOND), Behaviour()]}
     world = SimulatedMaster(config(daemon("a"), daemon("b")), scripts=script).boot().run(SECOND)
     world.apply(config(daemon("a", kind="oneshot", every=60 * SECOND), daemon("b")))
@@ -162,7 +162,7 @@ def test_restart_of_what_is_ending_takes_the_new_configuration():
     assert up(world)["a"].kind == "oneshot"
 
 
-def test_second_stop_leaves_what_outlives_the_master_though_others_come_first():
+def test_second_stop_leaves_a_daemon_that_outlives_the_master_though_others_come_first():
     daemons = (daemon("db", pidfile="/db.pid"), daemon("web", requires=("db",)))
     world = SimulatedMaster(config(*daemons), scripts={"web": [Behaviour(stops_after=None)]})
     world.boot().run(SECOND)

@@ -1,9 +1,8 @@
 """Random operations on smart daemons, their pidfiles and their masters.
 
-At every turn nothing is started beside what a master launched earlier, and a stop or reload
-signals nothing; whenever it is quiet, exactly one instance of each daemon runs, and the master
-that governs it has it. A failure names its seed. To play one again:
-`SEED=n pytest tests/sim/test_daemon_smart.py`.
+No duplicate instance is ever started, and a stop or reload sends no signal. Once the simulation
+settles, each daemon has exactly one instance, which its master supervises.
+To replay a failing seed: `SEED=n pytest tests/sim/test_daemon_smart.py`.
 """
 
 from __future__ import annotations

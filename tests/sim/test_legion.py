@@ -1,8 +1,8 @@
-"""Simulated legions under random faults: no two daemons at once, and one again when it is calm.
+"""Simulated legions never run two daemons at once, and recover when the faults stop.
 
-CI plays a fixed list of seeds and one fresh seed, which is printed; a failure names its seed.
-To play one again: `SEED=n COUNT=1 pytest tests/sim/test_legion.py -k fresh`; to play 10,000 new
-ones: `SEED=random COUNT=10000 pytest tests/sim/test_legion.py -k fresh`.
+CI runs a fixed list of seeds and one random seed, which is printed.
+To replay a seed: `SEED=n COUNT=1 pytest tests/sim/test_legion.py -k fresh`.
+For a longer run, use `SEED=random COUNT=10000`.
 """
 
 from __future__ import annotations
@@ -293,24 +293,24 @@ def check_recovers(world):
 
 
 @pytest.mark.parametrize("seed", range(1, 1 + times(6)))
-def test_no_two_daemons_run_whatever_happens(seed):
+def test_no_two_daemons_run_under_random_faults(seed):
     for number in range(BATCH):
         play(seed * 1000 + number)
 
 
-def test_no_two_daemons_run_whatever_happens_from_a_fresh_seed():
+def test_no_two_daemons_run_under_random_faults_from_a_fresh_seed():
     print(f"fresh seed: {FRESH}")  # noqa: T201  # shown on failure, and with -rP
     for number in range(COUNT):
         play(FRESH + number)
 
 
-def test_node_that_starts_anew_has_one_vote():
+def test_node_that_starts_again_has_one_vote():
     """Its earlier life is a member for a while yet, with a promise of its own."""
     play(3180316951)
 
 
 @pytest.mark.parametrize("seed", range(1, 6))
-def test_no_two_daemons_run_while_somebody_changes_the_files(seed):
+def test_no_two_daemons_run_while_the_configuration_changes(seed):
     for number in range(BATCH):
         play(seed * 1000 + number, Operator)
 
@@ -458,7 +458,7 @@ def test_lord_whose_clock_jumps_does_not_run_next_to_another(seconds):
     late, other = ("low0", 1) if seconds < 0 else ("low1", 0)
     told = {what for _, _, what in world.trace if isinstance(what, str)}
     if abs(seconds) > 61:  # by that the two differ, whole seconds as they are
-        assert any(f"packets of {late} are " in text for text in told), world.tell()
+        assert any(f"packets from {late}: they are " in text for text in told), world.tell()
         assert any(f"behind that of low{other}: " in text for text in told), world.tell()
     world.nodes[0].clock.ahead -= seconds * SECOND
     world.run(60 * SECOND)
@@ -601,7 +601,7 @@ def test_lowsuper_lord_that_is_cut_off_is_done_before_a_uwsgi_takes_over(kinds, 
 
 
 @pytest.mark.parametrize("seed", range(1, 11))
-def test_mixed_legion_whatever_happens_goes_on(seed):
+def test_mixed_legion_recovers_from_random_faults(seed):
     """No guarantees, but nothing raises, and nothing grows."""
     for number in range(seed * 10, seed * 10 + 10):
         source = random.Random(number)
@@ -683,7 +683,7 @@ def expect_lord(world, within, *, besides=()):
 
 @pytest.mark.parametrize("fault", ["quit", "crash"])
 @pytest.mark.parametrize("seed", range(5))
-def test_file_that_knows_three_of_five_nodes_keeps_nobody_up(fault, seed):
+def test_file_that_knows_three_of_five_nodes_blocks_no_election(fault, seed):
     """It has another quorum, and its node does not send to those that it does not know."""
     plan = Plan("lllll", (5, 4, 3, 2, 1), quorum=3, quorums=(3, 2, 3, 3, 3))
     world = LegionSimulation(plan, seed)
@@ -723,7 +723,7 @@ def test_followers_that_do_not_hear_each_other_have_a_lord(fault, seed):
 
 
 @pytest.mark.parametrize("number", range(3))
-def test_node_whose_link_is_replaced_hears_again_before_its_title_is_over(number):
+def test_node_whose_link_is_replaced_hears_again_before_leadership_is_over(number):
     world = LegionSimulation(Plan(stubborn=0, ends=MS), 1).start_all()
     world.run(60 * SECOND)
     world.nodes[number].replace_link()
@@ -747,7 +747,7 @@ def test_restart_of_the_lord_with_one_machine_away_takes_as_long_as_the_restart(
 
 @pytest.mark.parametrize("seconds", [3, 5, 6])
 @pytest.mark.parametrize("seed", range(5))
-def test_short_outage_costs_nothing_with_the_usual_patience(seconds, seed):
+def test_short_outage_costs_nothing_with_the_usual_stop_timeout(seconds, seed):
     world = LegionSimulation(Plan(stop_timeout=5 * SECOND, stubborn=0, ends=MS), seed).start_all()
     world.run(30 * SECOND + world.random.randrange(3 * SECOND))
     (lord,) = world.running

@@ -1,10 +1,8 @@
-"""Legions that etcd elects, against a simulated etcd: one daemon at a time, and always one again.
+"""Elections through a simulated etcd never run two daemons at once, and always recover.
 
-The simulation knows the true time. Each node has a CLOCK_BOOTTIME of a slightly wrong rate, etcd
-has another; requests are late, lost, carried out without an answer, or answered when nobody waits
-any more. Whoever runs a daemon says so to the world. Each run plays a fixed list of seeds, five
-times as long with LOWSUPER_EFFORT=5, and some fresh ones, which a failure names; `SEED=n COUNT=1
-pytest tests/sim/test_legion_etcd_election.py -k fresh` plays one again.
+The clocks of the nodes and of etcd drift independently. Requests and responses are delayed or
+lost. Each run uses a fixed list of seeds, scaled by LOWSUPER_EFFORT, and some random seeds.
+To replay a seed: `SEED=n COUNT=1 pytest tests/sim/test_legion_etcd_election.py -k fresh`.
 """
 
 from __future__ import annotations
@@ -630,7 +628,7 @@ def test_simulation_sees_a_lease_that_lasts_too_long(monkeypatch):
 def test_simulation_sees_a_key_that_is_deleted_too_early(monkeypatch):
     monkeypatch.setattr(
         election._EtcdElectionStep,
-        "hear_master",
+        "on_master_event",
         lambda turn, event: setattr(turn, "node", turn.node.replace(busy=False)),
     )
     assert overlaps(range(100)) > 3

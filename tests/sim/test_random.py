@@ -1,7 +1,7 @@
-"""Random operations on random daemons: the world's rules hold, and everything comes to an end.
+"""Random operations on random daemons keep the invariants, and shutdown always completes.
 
-CI runs a fixed list of seeds and one fresh seed, which is printed; a failure names its seed.
-To play one again: `SEED=n pytest tests/sim/test_random.py`.
+CI runs a fixed list of seeds and one random seed, which is printed.
+To replay a seed: `SEED=n pytest tests/sim/test_random.py`.
 """
 
 from __future__ import annotations

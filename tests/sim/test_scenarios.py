@@ -1,4 +1,4 @@
-"""What a user sees, played through the real supervisor in the simulated world."""
+"""User-visible scenarios, run with the real supervisor on a simulated system."""
 
 from __future__ import annotations
 
@@ -190,7 +190,7 @@ def test_stop_during_the_start_of_many_ends_the_start(seed):
     assert world.code == 0
 
 
-def test_start_that_fails_as_nobody_foresaw_is_that_daemons_trouble(seed):
+def test_unexpected_start_error_affects_only_that_daemon(seed):
     world = SimulatedMaster(config(daemon("a"), daemon("b")), seed)
     spawn, told = world.spawn, []
 
@@ -218,7 +218,7 @@ def test_stop_when_touched_meanwhile_does_not_restart(seed):
     assert len(world.spawned["a"]) == 1
 
 
-def test_stop_when_starting_timer_goes_off_in_the_same_turn_keeps_its_patience(seed):
+def test_stop_when_starting_timer_goes_off_in_the_same_turn_keeps_its_stop_timeout(seed):
     """The timer of the start must not be taken for the deadline of the stop."""
     world = start(
         daemon("a", stop_timeout=5 * SECOND),
@@ -292,7 +292,7 @@ def test_spawn_when_clone_fails_a_few_times_recovers(seed):
     assert world.said(StartupCompleted) == [StartupCompleted(1, 1, 0)]
 
 
-def test_spawn_when_a_step_fails_says_it_once_per_attempt(seed):
+def test_spawn_when_a_step_fails_reports_it_once_per_attempt(seed):
     script = [Behaviour(fails=("chdir", ENOENT))]
     world = start(daemon("a"), seed=seed, scripts={"a": script}, duration=9 * SECOND)
     notes = world.said(StartFailed)
@@ -472,7 +472,7 @@ def test_reload_with_hooks_runs_them_between_all_ends_and_all_starts(seed):
     assert stop(world).code == 0
 
 
-def test_reload_brings_back_what_was_removed_while_it_still_stops(seed):
+def test_reload_brings_back_a_daemon_that_was_removed_while_it_still_stops(seed):
     both, one = config(daemon("a"), daemon("b")), config(daemon("b"))
     world = (
         SimulatedMaster(both, seed, {"a": [Behaviour(stops_after=3 * SECOND)]}).boot().run(SECOND)
@@ -529,7 +529,7 @@ def test_control_when_it_ends_so_does_the_master_with_its_code(seed, status, cod
         duration=10 * SECOND,
     )
     assert world.code == code
-    assert world.said(ShutdownStarted) == [ShutdownStarted("c has ended", 1)]
+    assert world.said(ShutdownStarted) == [ShutdownStarted("c exited", 1)]
 
 
 def test_control_when_it_leaves_a_child_ends_that_first(seed):
@@ -543,7 +543,7 @@ def test_control_when_it_leaves_a_child_ends_that_first(seed):
     assert world.code == 7
 
 
-def test_control_when_term_comes_in_the_same_turn_leaves_the_others_their_patience(seed):
+def test_control_when_term_comes_in_the_same_turn_leaves_the_others_their_stop_timeout(seed):
     world = start(
         daemon("c", control=True),
         daemon("a"),
@@ -557,7 +557,7 @@ def test_control_when_term_comes_in_the_same_turn_leaves_the_others_their_patien
     assert not world.said(DaemonKilled)
 
 
-def test_control_when_two_end_at_once_leaves_the_others_their_patience(seed):
+def test_control_when_two_end_at_once_leaves_the_others_their_stop_timeout(seed):
     world = start(
         daemon("c", control=True),
         daemon("d", control=True),
@@ -664,10 +664,10 @@ def test_hup_when_stopping_is_ignored_aloud(seed):
     world.reload(world.spec)
     world.run(SECOND)
     assert world.supervisor.master.phase == STOPPING
-    assert [note.reason for note in world.said(RequestIgnored)] == ["it is stopping"]
+    assert [note.reason for note in world.said(RequestIgnored)] == ["the master is shutting down"]
 
 
-def test_fifo_force_quit_kills_without_patience(seed):
+def test_fifo_force_quit_kills_without_stop_timeout(seed):
     world = start(daemon("a"), seed=seed, scripts={"a": [IGNORES_TERM]})
     begin = world.time
     world.fifo("Q")
@@ -679,7 +679,7 @@ def test_fifo_force_quit_kills_without_patience(seed):
 # Many.
 
 
-def test_thousand_daemons_of_all_kinds_stop_within_the_longest_patience():
+def test_thousand_daemons_of_all_kinds_stop_within_the_longest_stop_timeout():
     kinds = [
         Behaviour(),
         IGNORES_TERM,

@@ -1,4 +1,4 @@
-"""What a user sees of smart daemons, played through the real supervisor in the simulated world."""
+"""Smart daemon scenarios, run with the real supervisor on a simulated system."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def test_stop_leaves_it_and_ends_the_plain_ones(host):
     assert pid_of(host) == pid
 
 
-def test_stop_when_notified_is_told_and_not_waited_for(host):
+def test_stop_sends_the_notification_signal_without_waiting(host):
     world = master(host, smart(notify_pid=True), program=Program(stops_after=3 * SECOND))
     before = host.time
     world.terminate()
@@ -192,7 +192,7 @@ def test_reload_with_another_pidfile_ends_it_before_the_next(host, program, brut
     assert len(world.said(ReloadCompleted)) == 1
 
 
-def test_reload_with_another_pidfile_ends_what_waits_for_it(host):
+def test_reload_with_another_pidfile_stops_a_daemon_that_waits_for_it(host):
     world = master(host, program=FORKS, duration=SECOND + SECOND // 2)
     host.run()
     assert isinstance(world.state("d"), AwaitingPidfile)
@@ -286,7 +286,7 @@ def test_death_is_followed_by_a_start_at_once(host, found):
     assert world.notes[-1][0] - before <= SECOND // 20
 
 
-def test_death_by_failure_ends_what_it_leaves_before_the_next_start(host):
+def test_death_by_failure_ends_leftover_processes_before_the_next_start(host):
     stay = Program(workers=2, workers_stay=True, workers_stop_after=None)
     world = master(host, smart(stop_timeout=2 * SECOND), program=stay)
     host.kill_main(PATH)
@@ -427,7 +427,7 @@ def test_touch_restarts_it_with_all_that_belongs_to_it(host):
     assert host.launches == {PATH: 2}
 
 
-def test_stop_while_it_starts_ends_what_nobody_could_find(host):
+def test_stop_while_it_starts_ends_a_daemon_without_a_pidfile(host):
     world = master(host, program=Program(exec_after=2 * SECOND), duration=SECOND)
     assert isinstance(world.state("d"), Starting)
     world.terminate()

@@ -284,11 +284,11 @@ class SimulatedMaster:
         master = self.supervisor.master
         if master.phase in (STOPPING, ENDED) or START in master.tasks:
             return
-        first = sum(getattr(state, "first", False) for state in self.supervisor.states.values())
+        first = sum(getattr(state, "first_attempt", False) for state in self.supervisor.states.values())
         waiting = set(master.waiting) - set(master.blocked)
         counted = find_reloading(self.spec_now, master, self.supervisor.states)
         expected = first + len(waiting) + len(counted)
-        self.rule(master.pending_starts == expected, f"unsettled should be {expected}")
+        self.rule(master.pending_starts == expected, f"pending_starts should be {expected}")
 
     def rule(self, holds: bool, text: str) -> None:
         if not holds:

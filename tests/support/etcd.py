@@ -614,7 +614,7 @@ class MinimalMaster:
             busy = self.is_lord or self.daemon is not None
             self.legion.on_master_message(words.Busy(name, busy, self.read))
         elif command == "quit":
-            self.legion.on_master_message(words.Quit("the master stops"))
+            self.legion.on_master_message(words.Quit("the master is stopping"))
         elif command == "fail":
             self.legion.on_master_message(words.HookFailed(name))
 

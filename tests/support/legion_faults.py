@@ -22,6 +22,7 @@ from tests.support.clocks import ClockedNamespace
 from tests.support.etcd import EtcdMember, list_arguments
 from tests.support.legions import TOLERANCE, Legion
 from tests.support.masters import Masters, is_alive, send
+from tests.support.tracing import suspended
 from tests.support.virtual_network import VirtualNetwork
 
 FAULTS = (
@@ -147,6 +148,7 @@ class FaultRunner:
         self._pending: list[tuple[float, int, Callable[[], None]]] = []
         self._counter = itertools.count()
         self._stopped: set[int] = set()
+        self._traced: dict[int, contextlib.ExitStack] = {}  # suspended agents by PID
 
     def play(self) -> float:
         """Run the schedule and return the recovery time in seconds.
@@ -300,10 +302,30 @@ class FaultRunner:
         except (AssertionError, OSError):
             return None  # the agent is restarting
         if kind == "stop agent":
-            return self.stop(agent)
+            return self.suspend_agent(agent)
         with contextlib.suppress(ProcessLookupError):
             send(agent, signal.SIGKILL)
         return None
+
+    def suspend_agent(self, pid: int) -> Callable[[], None]:
+        """Suspend an agent with ptrace, because its master would undo a SIGSTOP."""
+        if pid not in self._traced:
+            stack = self._traced[pid] = contextlib.ExitStack()
+            try:
+                stack.enter_context(suspended(pid))
+            except OSError:
+                if is_alive(pid):
+                    raise
+        return lambda: self.resume_agent(pid)
+
+    def resume_agent(self, pid: int) -> None:
+        if pid in self._traced:
+            with contextlib.suppress(ChildProcessError):  # exited and already reaped
+                self._traced.pop(pid).close()
+
+    def resume_agents(self) -> None:
+        for pid in tuple(self._traced):
+            self.resume_agent(pid)
 
     def set_clock(self, number: int, ahead: int) -> None:
         place = self.places[number]
@@ -370,13 +392,14 @@ def play(directory: Path, seed: int, *, uwsgi: bool = False) -> dict[str, object
     """Run a seed's schedule in an empty directory and return its statistics."""
     schedule = generate_schedule(seed)
     with open_legion(directory, seed) as legion:
-        ordeal = FaultRunner(legion, schedule, uwsgi=uwsgi)
+        runner = FaultRunner(legion, schedule, uwsgi=uwsgi)
         try:
-            elapsed = ordeal.play()
+            elapsed = runner.play()
         except AssertionError as error:
-            raise AssertionError(f"seed {seed}: {error}\n{ordeal.tell()}") from None
+            raise AssertionError(f"seed {seed}: {error}\n{runner.tell()}") from None
         finally:
-            for server in ordeal.servers.values():
+            runner.resume_agents()
+            for server in runner.servers.values():
                 server.kill()
         return {
             "seed": seed,

@@ -1,4 +1,4 @@
-"""Legions of real masters: one daemon at a time, whatever happens to nodes, processes and wires."""
+"""Legions of real masters run one daemon at a time despite node, process and network faults."""
 
 from __future__ import annotations
 
@@ -81,12 +81,12 @@ def test_lord_that_is_killed_is_followed(legion):
 def test_lord_that_is_cut_off_has_ended_its_daemon_before_another_starts(legion):
     begin(legion)
     legion.wire.isolate(1)
-    legion.nodes[1].wait_line("legion l: too few nodes are heard: ending 1 daemon")
+    legion.nodes[1].wait_line("legion l: too few nodes are reachable: stopping 1 daemon")
     expect_takeover(legion, 1)
     assert legion.lord() == 2
     legion.wire.heal()
     # It has the higher valor: the other gives up in order.
-    legion.nodes[2].wait_line("has a higher valor: ending 1 daemon")
+    legion.nodes[2].wait_line("has a higher valor: stopping 1 daemon")
     expect_takeover(legion, 2)
     assert legion.lord() == 1
 
@@ -117,7 +117,7 @@ KINDS = {
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_daemon_of_any_kind_ends_with_the_title(legion, kind):
+def test_daemon_of_any_kind_ends_with_leadership(legion, kind):
     """uWSGI signals a process group only, which these are not the leaders of, and never kills."""
     legion.masters.allow_survivors()
     pid = begin(legion, **KINDS[kind])
@@ -163,7 +163,7 @@ def test_agent_that_is_killed_is_started_again(legion):
     begin(legion)
     agent = legion.agent_of(1)
     os.kill(agent, signal.SIGKILL)
-    legion.nodes[1].wait_line("legion agent: it was killed by SIGKILL .*; next try in 1 s")
+    legion.nodes[1].wait_line("legion agent: .*killed by SIGKILL .*; retrying in 1 s")
     expect_takeover(legion, 1)
 
 
@@ -188,7 +188,7 @@ def test_smart_daemon_is_ended_when_its_node_comes_back(legion):
     pid = begin(legion, smart=True, tolerance=30)
     legion.nodes[1].kill()
     node = legion.start(1, valor=30, smart=True, tolerance=30)
-    node.wait_line("this node is not the lord of the legion l: SIGTERM")
+    node.wait_line("this node is not the lord of legion l.*SIGTERM")
     wait_gone(pid)
     legion.journal.check()
 
@@ -220,7 +220,7 @@ def test_reload_with_another_quorum_makes_a_new_agent(legion):
     before = legion.agent_of(1)
     legion.masters.write(legion.configure(1, valor=30, quorum=3), "node1.ini")
     legion.nodes[1].signal(signal.SIGHUP)
-    legion.nodes[1].wait_line("the configuration of the legion has changed: ending 1 daemon")
+    legion.nodes[1].wait_line("the legion configuration changed: stopping 1 daemon")
     legion.journal.wait(2, TAKEOVER)
     wait_gone(before)
     legion.journal.check()
@@ -229,7 +229,7 @@ def test_reload_with_another_quorum_makes_a_new_agent(legion):
 def test_without_quorum_both_parts_of_a_network_have_a_lord(legion):
     begin(legion, quorum=0)
     legion.wire.isolate(1)
-    legion.nodes[2].wait_line("this node is the lord now")
+    legion.nodes[2].wait_line("this node is now the lord")
     legion.nodes[2].wait_line(rf"{DAEMON}: pid .* exited with 9")  # `sole.py` when it is not alone
     assert legion.journal.pids
 
@@ -239,18 +239,18 @@ def test_lord_hooks_come_first_and_one_that_fails_keeps_the_node_out(legion):
     for number in legion.wire.places:
         more = hooks if number == 1 else "legion-lord = l cmd:echo $LOWSUPER_LEGION is mine"
         legion.start(number, valor=40 - 10 * number, more=more)
-    legion.nodes[1].wait_line("this node keeps out of the legion for 1 min")
+    legion.nodes[1].wait_line("this node is suspended from the legion for 1 min")
     legion.nodes[2].wait_output("l is mine")
     legion.journal.wait(1, TAKEOVER)
     assert legion.lord() == 2
     legion.journal.check()
 
 
-def test_hook_that_hangs_does_not_cost_the_title(legion):
+def test_hook_that_hangs_does_not_cost_leadership(legion):
     more = "legion-lord = l exec:sleep 1000"
     for number in legion.wire.places:
         legion.start(number, valor=40 - 10 * number, more=more if number == 1 else "")
-    legion.nodes[1].wait_line("this node is the lord now")
+    legion.nodes[1].wait_line("this node is now the lord")
     assert not legion.journal.pids
     assert legion.nodes[1].stop() == 0
     expect_takeover(legion, 0)
@@ -331,7 +331,7 @@ def test_legion_is_shown(legion):
 def test_legion_is_in_status_events_and_statistics(legion):
     sockets = f"{legion.masters.directory}/"
     more = f"stats = {sockets}stats\nstats-min = true\nmetrics = {sockets}metrics"
-    legion.start(1, valor=10, more=more).wait_line("legion l: listens on")
+    legion.start(1, valor=10, more=more).wait_line("legion l: listening on")
     assert "legion l: no lord: " in ask(legion, "status")
     with subprocess.Popen(
         [*COMMAND, "events", "--timeout", "60", "-n", "node1"],
@@ -347,7 +347,7 @@ def test_legion_is_in_status_events_and_statistics(legion):
     legion.journal.wait(1, TAKEOVER)
     lord = os.uname().nodename
     wait_told(legion, f"legion l: {lord} is the lord (votes: 3, 2 needed)", "status")
-    assert f"of the legion l, which {lord} is now" in ask(legion, "why", DAEMON)
+    assert f"legion l (current lord: {lord})" in ask(legion, "why", DAEMON)
     (told,) = json.loads(read_socket(f"{sockets}stats"))["legions"]
     assert sorted(each["valor"] for each in told["members"]) == [20, 30]
     assert (told["i_am_the_lord"], told["lord_valor"], told["quorum"]) == (0, 30, 2)
@@ -371,6 +371,6 @@ def read_socket(path, request=b""):
 
 def test_daemon_that_may_not_run_says_why(legion):
     legion.start(1)
-    assert "starts when this node is the lord of the legion l" in ask(legion, "why", DAEMON)
-    assert "this node is not the lord of the legion l" in ask(legion, "start", DAEMON)
+    assert "starts when this node becomes the lord of legion l" in ask(legion, "why", DAEMON)
+    assert "this node is not the lord of legion l" in ask(legion, "start", DAEMON)
     assert not legion.journal.pids

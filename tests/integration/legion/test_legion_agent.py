@@ -1,4 +1,4 @@
-"""The agent of a legion as a real process: elections, what it has given up, and hostile packets."""
+"""The legion agent as a real process: elections, sandboxing and malformed packets."""
 
 from __future__ import annotations
 
@@ -99,14 +99,14 @@ def test_two_agents_elect_the_higher_valor_and_hand_over(agents, cipher):
     leases = len(high.of(messages.Lease))
     agents.wait(lambda: len(high.of(messages.Lease)) >= leases + 3)
     assert not low.of(messages.Lease)
-    high.say(messages.Quit("the master stops"))
+    high.say(messages.Quit("the master is stopping"))
     agents.wait(lambda: high.is_closed)
     assert isinstance(high.said[-1], messages.AgentExiting)
     assert high.wait() == 0
     assert high.occurred()[-2:] == ["unlord", "death"]
     agents.wait(lambda: "node-left" in low.occurred())
     assert "node0 (valor 10) joined" in high.told()
-    assert "node1 (valor 11) left: said goodbye" in low.told()
+    assert "node1 (valor 11) left: announced its departure" in low.told()
 
 
 @pytest.mark.timing
@@ -125,7 +125,7 @@ def test_three_agents_replace_one_that_is_killed_but_not_before_its_lease_is_ove
     assert not low.of(messages.Lease)
 
 
-def test_lord_that_hears_nobody_any_more_gives_up_before_its_lease_is_over(agents):
+def test_isolated_lord_resigns_before_its_lease_is_over(agents):
     low, high = start_unicast(agents)
     wait_lord(agents, high)
     low.kill()
@@ -138,12 +138,12 @@ def test_lord_that_hears_nobody_any_more_gives_up_before_its_lease_is_over(agent
     agents.wait(lambda: "no quorum" in high.last(messages.LegionStatus).note)
 
 
-def test_silent_master_loses_the_title(agents):
+def test_silent_master_loses_leadership(agents):
     _, middle, high = start_unicast(agents, 3)
     high.answers = False
     agents.wait(lambda: high.of(messages.Lease))
     agents.wait(lambda: high.of(messages.Resign))
-    assert high.last(messages.Resign).why == "the master does not answer"
+    assert high.last(messages.Resign).why == "the master is not responding"
     agents.wait(lambda: middle.leads)
     high.answers = True
     high.say(messages.BusyReport("web", False, high.last(messages.Lease).until))
@@ -156,7 +156,7 @@ def test_agents_of_ipv6_elect(agents):
     _, high = start_unicast(agents, hosts=("::1", "::1"), tolerance=SECOND)
     wait_lord(agents, high)
     port = high.told()[0].rpartition(":")[2]
-    assert high.told()[0] == f"listens on [::1]:{port}"
+    assert high.told()[0] == f"listening on [::1]:{port}"
 
 
 @pytest.mark.timing
@@ -183,7 +183,7 @@ def test_agent_of_two_legions_leaves_both(agents):
     )
     agents.wait(lambda: {each.legion for each in agent.of(messages.Lease)} == {"web", "mail"})
     agent.say(messages.BusyReport("mail", True, 0))
-    agent.say(messages.Quit("the master stops"))
+    agent.say(messages.Quit("the master is stopping"))
     agents.wait(lambda: agent.is_closed)
     assert agent.wait() == 0
     assert {each.legion for each in agent.of(messages.LegionEvent, event="death")} == {
@@ -192,7 +192,7 @@ def test_agent_of_two_legions_leaves_both(agents):
     }
 
 
-def test_agent_with_threads_ends_in_order_whatever_they_wait_for(agents):
+def test_agent_with_threads_ends_in_order_while_they_are_blocked(agents):
     with socket.socket() as server:
         # It takes connections, and never answers.
         server.bind(("127.0.0.1", 0))
@@ -206,7 +206,7 @@ def test_agent_with_threads_ends_in_order_whatever_they_wait_for(agents):
         with connection:
             assert connection.recv(1)
             agents.wait(lambda: agent.of(messages.LegionStatus))
-            agent.say(messages.Quit("the master stops"))
+            agent.say(messages.Quit("the master is stopping"))
             agents.wait(lambda: agent.is_closed)
             assert agent.wait() == 0
 
@@ -260,7 +260,7 @@ def test_agent_ends_at_once_when_its_master_is_gone(agents):
     assert high.wait() == 1
     # It has said no goodbye: smart daemons may live on until the lease is over.
     agents.wait(lambda: "node-left" in low.occurred())
-    assert any(text.startswith("node1 (valor 11) left: nothing was heard") for text in low.told())
+    assert any(text.startswith("node1 (valor 11) left: no packet received") for text in low.told())
 
 
 def test_crash_is_a_traceback_and_exit_code_1(agents):
@@ -272,7 +272,7 @@ def test_crash_is_a_traceback_and_exit_code_1(agents):
     agents.all.remove(agent)
     errors = agent.close()
     assert "Traceback (most recent call last)" in errors
-    assert errors.endswith("ValueError: is of no known kind\n")
+    assert errors.endswith("ValueError: unknown message type\n")
     assert SECRET not in errors
 
 
@@ -296,52 +296,52 @@ def test_master_that_does_not_read_costs_no_memory_and_misses_no_lease(agents):
         select.select([], [], [], 0.1)
     before = now()
     agents.wait(lambda: agent.of(messages.Resign))
-    assert agent.last(messages.Resign).why == "the master does not answer"
+    assert agent.last(messages.Resign).why == "the master is not responding"
     assert len(agent.said) < 50
     agents.wait(lambda: agent.last(messages.Lease).until > before and agent.leads)
 
 
-def test_address_that_is_taken_is_told_once_and_tried_again(agents):
+def test_address_that_is_taken_is_reported_once_and_tried_again(agents):
     address, other = free_ports(*LOOPBACK[:2])
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as holder:
         holder.bind((address.host, address.port))
         agent = agents.start(make_legion(address, (other,)))
         agents.wait(lambda: len(agent.of(messages.LegionStatus)) >= 4)
         problem = f"bind {address.text}: Address already in use"
-        assert agent.told() == [f"{problem}; tried again until it can be had"]
+        assert agent.told() == [f"{problem}; will keep retrying"]
         assert agent.last(messages.LegionStatus).note == problem
         assert agent.occurred() == []
     agents.wait(lambda: "setup" in agent.occurred())
-    assert agent.told()[1] == f"listens on {address.text}"
+    assert agent.told()[1] == f"listening on {address.text}"
 
 
-def test_agent_that_never_listened_ends_when_it_is_told(agents):
+def test_agent_that_never_listened_exits_on_request(agents):
     address, other = free_ports(*LOOPBACK[:2])
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as holder:
         holder.bind((address.host, address.port))
         agent = agents.start(make_legion(address, (other,)))
         agents.wait(agent.told)
-        agent.say(messages.Quit("the master stops"))
+        agent.say(messages.Quit("the master is stopping"))
         agents.wait(lambda: agent.is_closed)
         assert agent.wait() == 0
 
 
 @needs_root
-def test_node_that_cannot_be_sent_to_is_told_once(agents, network):
+def test_node_that_cannot_be_sent_to_is_reported_once(agents, network):
     first, second = endpoint("127.0.0.1", 9191), endpoint("192.0.2.1", 9191)
     agent = agents.start(make_legion(first, (second,)), prefix=network.prefix)
     agents.wait(lambda: len(agent.of(messages.LegionStatus)) >= 8)
-    wanted = "packets do not go out to 192.0.2.1:9191: Network is unreachable"
+    wanted = "cannot send to 192.0.2.1:9191: Network is unreachable"
     assert agent.told().count(wanted) == 1
     network.busybox("ip", "route", "add", "192.0.2.0/24", "dev", "lo")
-    agents.wait(lambda: "packets go out to 192.0.2.1:9191 again" in agent.told())
+    agents.wait(lambda: "sending to 192.0.2.1:9191 works again" in agent.told())
 
 
 def test_cipher_that_is_not_to_be_had_ends_the_agent_with_a_word(agents):
     address, other = free_ports(*LOOPBACK[:2])
     agent = agents.start(make_legion(address, (other,), cipher="no-such"))
     agents.wait(lambda: agent.is_closed)
-    assert agent.told() == ["legion web: there is no cipher no-such"]
+    assert agent.told() == ["legion web: unknown cipher no-such"]
     assert agent.wait() == 1
 
 
@@ -378,7 +378,7 @@ def test_agent_has_no_privileges_and_nothing_that_it_does_not_need(agents):
         ("address space", r"\d{1,9}"),
     ):
         assert re.search(rf"^Max {name} +({bound}) +\1 ", limits, re.MULTILINE), limits
-    assert not any("of its agent" in text for text in agent.told())
+    assert not any("agent sandbox" in text for text in agent.told())
 
 
 def test_secret_is_in_no_place_that_others_can_read(agents):
@@ -407,7 +407,7 @@ sys.exit(agent.main())
 
 
 @needs_root
-def test_agent_that_is_not_root_says_so_and_works(agents):
+def test_agent_that_is_not_root_reports_it_and_works(agents):
     addresses = free_ports(*LOOPBACK[:2])
     for valor, (address, other) in enumerate(zip(addresses, reversed(addresses), strict=True)):
         program = ("-I", "-c", AS_NOBODY.format(NOBODY))
@@ -415,7 +415,7 @@ def test_agent_that_is_not_root_says_so_and_works(agents):
     low, high = agents.all
     wait_lord(agents, high)
     assert low.status("Uid").split() == [str(NOBODY)] * 4
-    assert f"of its agent: it is not root, and stays the user {NOBODY}" in low.told()
+    assert f"agent sandbox: cannot switch user without root; running as UID {NOBODY}" in low.told()
     assert low.status("NoNewPrivs") == "1"
     assert int(low.status("CapEff"), 16) == 0
     assert os.stat(f"/proc/{low.pid}/mem").st_uid == 0
@@ -591,7 +591,7 @@ def test_hostile_packets_change_nothing_and_are_told_once(agents, attacker, ear,
     assert low.last(messages.LegionStatus).lord == high.uuid
     (news,) = high.told()[told:]
     sender = f"127.0.0.1:{mallory.socket.getsockname()[1]}"
-    assert re.fullmatch(rf"a packet was not taken, of {sender}: it (is|does|has|ends) .*", news)
+    assert re.fullmatch(rf"rejected a packet from {sender}: \w.+", news)
     assert rss_of(high.pid) - began < 4 << 20
 
 
@@ -612,7 +612,7 @@ def test_replays_do_not_keep_a_uwsgi_that_is_gone(agents, attacker):
 
 
 @pytest.mark.parametrize("what", ["another legion", "its own", "no packet at all"])
-def test_packets_of_others_and_its_own_are_no_news(agents, attacker, what):
+def test_foreign_and_own_packets_are_not_logged(agents, attacker, what):
     address, other = free_ports(*LOOPBACK[:2])
     legion = make_legion(address, (other,), cipher="aes-256-cbc")
     agent = agents.start(legion)
@@ -628,7 +628,7 @@ def test_packets_of_others_and_its_own_are_no_news(agents, attacker, what):
             mallory.send(b"")
     mallory.send(b"m????")  # it has taken the one before when it tells of this one
     agents.wait(lambda: len(agent.told()) == 2)
-    assert "is not as long as it says" in agent.told()[1]
+    assert "length does not match" in agent.told()[1]
     assert len(agent.last(messages.LegionStatus).nodes) == 1
 
 
@@ -727,13 +727,13 @@ def test_turn_takes_no_more_packets_than_others_can_wait_for(attacker):
 
 
 @needs_root
-def test_root_that_lacks_capabilities_gives_up_what_it_has(agents):
+def test_root_that_lacks_capabilities_drops_the_remaining_capabilities(agents):
     first, second = free_ports(*LOOPBACK[:2])
     prefix = ("setpriv", "--bounding-set", "-setpcap")
     agent = agents.start(make_legion(first, (second,)), prefix=prefix)
     agents.wait(lambda: "setup" in agent.occurred())
-    (told,) = (text for text in agent.told() if text.startswith("of its agent: "))
-    assert "its bounding set stays" in told
+    (told,) = (text for text in agent.told() if text.startswith("agent sandbox: "))
+    assert "cannot clear the capability bounding set" in told
     assert agent.status("Uid").split() == [str(UID)] * 4
     assert int(agent.status("CapPrm"), 16) == int(agent.status("CapEff"), 16) == 0
     assert agent.status("Seccomp") == "2"
@@ -741,7 +741,7 @@ def test_root_that_lacks_capabilities_gives_up_what_it_has(agents):
     agent = agents.start(make_legion(first, (second,)), prefix=prefix)
     agents.wait(lambda: agent.is_closed)
     assert agent.wait() == 1
-    assert agent.told() == [f"of its agent: setresuid {UID}:{UID}: Operation not permitted"]
+    assert agent.told() == [f"agent sandbox: setresuid {UID}:{UID}: Operation not permitted"]
 
 
 def test_agents_with_each_others_next_secret_elect(agents):
@@ -753,7 +753,7 @@ def test_agents_with_each_others_next_secret_elect(agents):
     low = agents.start(make_two(second, first, new, old))
     wait_lord(agents, high)
     agents.wait(lambda: "node-joined" in low.occurred())
-    assert not [text for text in (*high.told(), *low.told()) if "not taken" in text]
+    assert not [text for text in (*high.told(), *low.told()) if re.search("rejected|ignoring", text)]
 
 
 def make_two(address, other, now_used, taken, **fields):
@@ -785,7 +785,7 @@ def test_cipher_that_uwsgi_cannot_share_is_named_with_the_way_out(agents, tmp_pa
         words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, cwd=tmp_path
     )
     try:
-        text = "with aes-256-ctr nobody understands a uWSGI: use aes-256-cbc on all nodes"
+        text = "cannot be decrypted with aes-256-ctr; use aes-256-cbc on all nodes"
         agents.wait(lambda: any(text in each for each in agent.told()))
     finally:
         uwsgi.kill()

@@ -1,4 +1,4 @@
-"""Legions that a real etcd elects: one daemon at a time, whatever happens to nodes and servers."""
+"""Elections through a real etcd run one daemon at a time despite node and server faults."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_lord_has_hooks_a_token_and_a_view(arena):
 def test_lord_that_stops_hands_over_at_once(arena):
     first, second = enter_two(arena)
     first.say("quit")
-    first.wait("Resign", why="the master stops")
+    first.wait("Resign", why="the master is stopping")
     first.wait("Occurred", event="unlord")
     first.wait("Over")
     assert arena.wait(2)["node"] == "second"
@@ -132,7 +132,7 @@ def test_three_contend_and_each_is_killed_in_turn(arena):
     assert len({entry["node"] for entry in arena.of("up")}) == 3
 
 
-def test_higher_valor_gets_the_title_when_the_daemon_has_ended(arena):
+def test_higher_valor_gets_leadership_when_the_daemon_has_ended(arena):
     low = arena.enter(node="low", valor=1)
     arena.wait(1)
     arena.enter(node="arbiter", valor=0).wait("Occurred", event="join")
@@ -143,16 +143,16 @@ def test_higher_valor_gets_the_title_when_the_daemon_has_ended(arena):
     assert down <= up < down + int(TTL * SECOND)  # nobody waits for the end of a lease
 
 
-def test_lord_hook_that_fails_makes_room(arena):
+def test_lord_hook_that_fails_yields_leadership(arena):
     first, second = enter_two(arena, suspension=60)
     first.say("fail")
-    first.wait("Resign", why="a lord hook has failed")
+    first.wait("Resign", why="a lord hook failed")
     assert arena.wait(2)["node"] == "second"
-    first.wait("View", state="suspended", note="a lord hook has failed")
+    first.wait("View", state="suspended", note="a lord hook failed")
     assert second.wait("Occurred", event="node-left")["node"] == "first"
 
 
-def test_death_of_the_leader_costs_no_title(cluster, arena):
+def test_death_of_the_leader_costs_no_leadership(cluster, arena):
     first, _ = enter_two(arena, ttl=5.0)
     leader = cluster.find_leader()
     leader.kill()
@@ -182,27 +182,27 @@ def stopped(members):
 def test_etcd_without_a_majority_stops_the_daemon_in_time(cluster, arena):
     first, second = enter_two(arena)
     with stopped(cluster.members[:2]):
-        first.wait("Resign", why="etcd did not answer in time")
+        first.wait("Resign", why="etcd did not respond in time")
         first.wait("Occurred", event="unlord")
         until = end_of(first)
         assert arena.of("down")[0]["at"] < until
         assert len(arena.of("down")) == 1
         assert arena.of("down")[0]["at"] < until
-        view = second.wait("View", state="waiting", note="etcd does not answer")
+        view = second.wait("View", state="waiting", note="etcd is not responding")
         assert not view["lord"] or view["note"]
     assert cluster.wait_ready()
     arena.wait(2)
 
 
-def test_servers_that_are_deaf_or_gone_cost_no_title(cluster, arena):
+def test_servers_that_are_deaf_or_gone_cost_no_leadership(cluster, arena):
     deaf = FaultyProxy(cluster.members[0].port)
     deaf.is_deaf = True
     gone = FaultyProxy(cluster.members[0].port)
     gone.close()
     try:
         first = arena.enter(node="first", servers=[deaf.url, gone.url, cluster.urls[1]])
-        first.wait("Told", text=f"{deaf.url} did not answer in ")
-        first.wait("Told", text=f"{gone.url} cannot be reached: Connection refused")
+        first.wait("Told", text=f"{deaf.url}: request timed out after ")
+        first.wait("Told", text=f"{gone.url}: cannot connect: Connection refused")
         arena.wait(1)
         lease = first.wait("Lease")
         end = now_boot() + SECOND * 2
@@ -213,13 +213,13 @@ def test_servers_that_are_deaf_or_gone_cost_no_title(cluster, arena):
         deaf.close()
 
 
-def test_server_that_goes_deaf_costs_no_title(cluster, arena):
+def test_server_that_goes_deaf_costs_no_leadership(cluster, arena):
     proxy = FaultyProxy(cluster.members[0].port)
     try:
         first = arena.enter(node="first", servers=[proxy.url, cluster.urls[1]])
         arena.wait(1)
         proxy.is_deaf = True
-        first.wait("Told", text=f"{proxy.url} did not answer in ")
+        first.wait("Told", text=f"{proxy.url}: request timed out after ")
         end = now_boot() + SECOND * 3
         while first.wait("Lease")["until"] < end:
             pass
@@ -241,20 +241,20 @@ def test_slow_server_is_no_lie(cluster, arena):
             pass
         assert lease["until"] <= now_boot() + int(TTL * SECOND) - MARGIN
         proxy.delay = 1.5
-        first.wait("Resign", why="etcd did not answer in time")
+        first.wait("Resign", why="etcd did not respond in time")
         assert arena.wait(2)["node"] == "second"
         assert arena.of("down")[0]["at"] < lease["until"] + int(TTL * SECOND)
     finally:
         proxy.close()
 
 
-def test_key_that_somebody_deletes_ends_the_title_at_once(cluster, arena):
+def test_deleted_key_ends_leadership_at_once(cluster, arena):
     first = arena.enter(node="first")
     arena.wait(1)
     lease = first.wait("Lease")
     key = f"/lowsuper/legion/{quote(arena.legion, safe='')}/lord"
     cluster.members[0].ask("kv/deleterange", key=encode(key))
-    resign = first.wait("Resign", why="the key of its title is not as it was written")
+    resign = first.wait("Resign", why="the lord key in etcd was changed or deleted")
     assert resign["until"] < lease["until"] + SECOND
     token = arena.wait(2)["token"]
     assert int(token) > int(lease["token"])
@@ -319,15 +319,15 @@ def test_certificate_and_password_let_it_in(guarded, guarded_arena):
     ("changes", "text"),
     [
         ({"password": "of-best"}, "authentication failed, invalid user ID or password"),
-        ({"user": "nobody", "password": "of-nobody"}, "says: etcdserver: permission denied"),
-        ({"ca": "other"}, "set legion-etcd-ca to the certificate of who has signed"),
-        ({"ca": None}, "set legion-etcd-ca to the certificate of who has signed"),
-        ({"certificate": None, "key": None}, "set legion-etcd-cert and legion-etcd-key to what"),
-        ({"certificate": "named"}, "takes no certificate with a common name where there are users"),
+        ({"user": "nobody", "password": "of-nobody"}, "server error: etcdserver: permission denied"),
+        ({"ca": "other"}, "set legion-etcd-ca to the CA"),
+        ({"ca": None}, "set legion-etcd-ca to the CA"),
+        ({"certificate": None, "key": None}, "set legion-etcd-cert and legion-etcd-key"),
+        ({"certificate": "named"}, "certificates with a common name are rejected"),
     ],
     ids=["password", "permission", "authority", "no authority", "no certificate", "common name"],
 )
-def test_what_keeps_it_out_is_told(guarded, guarded_arena, changes, text):
+def test_connection_error_is_reported(guarded, guarded_arena, changes, text):
     if changes.get("ca"):
         changes = {"ca": guarded.tls.other_ca}
     if changes.get("certificate"):
@@ -438,7 +438,7 @@ def test_errors_mean_the_same_in_each_version(mock, say):
     ) == RequestDone(7)
     assert ask_mock(
         mock, KeepAlive(5), auth_authenticate=[no_users], lease_keepalive=[say(404, 5, GONE)]
-    ) == RequestFailed(7, "says that the lease is no more", 5)
+    ) == RequestFailed(7, "lease not found", 5)
     granted = 200, {"header": {"cluster_id": "1", "revision": "2"}, "ID": "9", "TTL": "15"}
     tokens = [(200, {"token": "old"}), (200, {"token": "new"})]
     again = [say(401, 16, OLD_TOKEN), granted]
@@ -449,7 +449,7 @@ def test_errors_mean_the_same_in_each_version(mock, say):
     assert [token for path, token, _ in mock.asked if path.endswith("grant")] == ["old", "new"]
     busy = say(503, 14, "etcdserver: no leader")
     found = ask_mock(mock, GrantLease(15), auth_authenticate=[no_users], lease_grant=[busy])
-    assert found == RequestFailed(7, "says: etcdserver: no leader")
+    assert found == RequestFailed(7, "server error: etcdserver: no leader")
 
 
 def test_error_of_a_stream_is_an_object(mock):
@@ -461,4 +461,4 @@ def test_error_of_a_stream_is_an_object(mock):
             auth_authenticate=[say_36(400, 9, NO_USERS)],
             lease_keepalive=[(status, error)],
         )
-        assert GONE.partition(": ")[2] in found.reason or "lease is no more" in found.reason
+        assert GONE.partition(": ")[2] in found.reason or "lease not found" in found.reason

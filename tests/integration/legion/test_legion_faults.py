@@ -1,8 +1,7 @@
-"""Real masters under random faults: never two daemons at once, and one again when it is calm.
+"""Real masters never run two daemons at once, and recover when the faults stop.
 
-Each run has a fresh seed, which is printed; a failure names it. To play one again:
-`SEED=n pytest THIS_FILE`. `campaign.py` plays the seeds from 1 to 30,
-several at a time, and gives figures.
+Each run uses a random seed, which is printed. To replay it: `SEED=n pytest THIS_FILE`.
+`campaign.py` runs seeds 1 to 30 in parallel and reports statistics.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ FRESH = random.SystemRandom().randrange(1 << 32) if _SEED == "random" else int(_
 COUNT = int(os.environ.get("COUNT", "1"))
 
 
-def test_no_two_daemons_run_whatever_happens_to_real_nodes_from_a_fresh_seed(tmp_path):
+def test_no_two_daemons_run_under_random_faults_on_real_nodes_from_a_fresh_seed(tmp_path):
     print(f"fresh seed: {FRESH}")  # noqa: T201  # shown on failure, and with -rP
     for number in range(COUNT):
         directory = tmp_path / str(number)

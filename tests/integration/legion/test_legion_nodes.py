@@ -1,4 +1,4 @@
-"""Nodes of a legion in trouble of their own: two on one host, no network yet, no agent, etcd."""
+"""Legion nodes with a shared host, a late network, a crashing agent or an etcd election."""
 
 from __future__ import annotations
 
@@ -10,8 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.legion_faults import start_etcd
-from tests.support.legions import DAEMON, FREQ, TOLERANCE, Legion, freeze, thaw
+from tests.support.legions import DAEMON, FREQ, TOLERANCE, Legion
 from tests.support.masters import needs_root, send, wait_gone
+from tests.support.tracing import suspended
 
 pytestmark = needs_root
 
@@ -75,14 +76,14 @@ def test_node_whose_network_comes_later_joins_then(legion):
     legion.journal.check()
 
 
-def test_node_whose_agent_keeps_dying_leaves_the_title_to_others(legion):
+def test_node_whose_agent_keeps_dying_leaves_leadership_to_others(legion):
     for number in (1, 2, 3):
         legion.start(number, valor=40 - 10 * number)
     pid = legion.journal.wait(1)
     node = legion.nodes[1]
     for pause in (1, 2, 4):
         send(legion.agent_of(1), signal.SIGKILL)
-        node.wait_line(rf"legion agent: it was killed by SIGKILL .*; next try in {pause} s")
+        node.wait_line(rf"legion agent: .*killed by SIGKILL .*; retrying in {pause} s")
         wait_agent(legion, 1)
     wait_gone(pid)
     legion.journal.wait(2, 2 * TAKEOVER)
@@ -99,14 +100,14 @@ def wait_agent(legion, number):
             legion.pass_time(0.05)
 
 
-def test_lord_hook_that_takes_longer_than_the_tolerance_costs_no_title(legion):
+def test_lord_hook_that_takes_longer_than_the_tolerance_costs_no_leadership(legion):
     """uWSGI says nothing to the others while a hook runs, and may lose the title by that."""
     go_on = f"{legion.masters.directory}/go-on"
     os.mkfifo(go_on)
     more = f"legion-lord = l exec:cat {go_on}"
     for number in (1, 2, 3):
         legion.start(number, valor=40 - 10 * number, more=more if number == 1 else "")
-    legion.nodes[1].wait_line("this node is the lord now")
+    legion.nodes[1].wait_line("this node is now the lord")
     legion.pass_time(TOLERANCE + 2 * FREQ)
     assert not legion.journal.pids
     Path(go_on).write_text("")
@@ -129,7 +130,7 @@ def begin_with_etcd(legion, servers, **options):
     urls = ",".join(server.url for server in servers.values())
     for number in (1, 2, 3):
         legion.start(number, valor=40 - 10 * number, etcd=urls, **options)
-    legion.nodes[1].wait_line("this node is the lord now", 60)
+    legion.nodes[1].wait_line("this node is now the lord", 60)
     # Whoever came first may have been the lord, for a moment.
     end = time.monotonic() + 60
     while not set(legion.journal.pids[-1:]) & set(legion.nodes[1].family()):
@@ -160,10 +161,9 @@ def test_stopped_lord_by_etcd_loses_its_daemon_in_time(legion, servers, who):
     pid = begin_with_etcd(legion, servers, words="")
     count = len(legion.journal.pids)
     stopped = legion.nodes[1].pid if who == "master" else legion.agent_of(1)
-    freeze(stopped)
-    wait_gone(pid)
-    legion.journal.wait(count + 1, 3 * TAKEOVER)
-    thaw(stopped)
+    with suspended(stopped):
+        wait_gone(pid)
+        legion.journal.wait(count + 1, 3 * TAKEOVER)
     legion.journal.check()
 
 

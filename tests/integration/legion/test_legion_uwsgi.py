@@ -1,7 +1,7 @@
-"""Legions in which some nodes are the real uWSGI.
+"""Legions that mix lowsuper and real uWSGI nodes.
 
-uWSGI's own nodes may run a second daemon beside a new lord's: a lord that is cut off notices that
-at most once a minute. What is shown here is that a lowsuper node never adds one.
+An isolated uWSGI lord may take a minute to notice, so its daemon can overlap with the new lord's.
+These tests show that a lowsuper node never causes an overlap.
 """
 
 from __future__ import annotations

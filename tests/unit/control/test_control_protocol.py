@@ -1,4 +1,4 @@
-"""The protocol of the control socket: requests are looked at with suspicion, daemons described."""
+"""Control protocol: request validation and daemon descriptions."""
 
 from __future__ import annotations
 
@@ -131,12 +131,12 @@ def test_request_that_is_none_is_a_bad_one(line):
     assert refusal_of(line) == "bad-request"
 
 
-def test_unknown_verb_says_so():
+def test_unknown_verb_reports_it():
     assert refusal_of(b'{"do":"dance"}\n') == "unknown-verb"
     assert refusal_of(b'{"do":"' + b"\\u0000" * 9000 + b'"}\n') == "unknown-verb"
 
 
-def test_request_takes_what_is_asked_and_ignores_what_it_does_not_know():
+def test_request_parses_known_fields_and_ignores_unknown_fields():
     found = request(do="wait", names=["a", "b*"], timeout=1.5, past={"a": 3}, colour="red")
     assert found.command == "wait"
     assert found.names == ("a", "b*")
@@ -234,7 +234,7 @@ def test_daemon_in_each_state(state, word, ready, pid):
     assert describe.explain_next_action(SPEC, state, SECOND, waiting=False, held=False)
 
 
-def test_daemon_that_is_told_when_it_is_ready_is_ready_and_not_only_running():
+def test_daemon_with_a_readiness_check_is_described_as_ready():
     spec = SPEC.replace(ready=ProbeSpec("notify"))
     assert describe.state_name(spec, Up(1, 0, 1, 5)) == "ready"
     assert describe.state_name(spec, Up(1, 0, 1, 5, ready=False)) == "running"
@@ -280,7 +280,7 @@ def test_whether_a_daemon_has_come_to_where_it_is_waited_for(goal, state, past, 
     assert has_reached(goal, state, past, begun) is come
 
 
-def test_who_may_do_what_is_read():
+def test_access_rules_are_parsed():
     assert parse_rule("alice status,why") == ControlRule("alice", ("status", "why"))
     assert parse_rule("@adm read, restart") == ControlRule("@adm", (*READ_REQUESTS, "restart"))
     assert parse_rule("33 all").verbs == ALL_REQUESTS

@@ -1,4 +1,4 @@
-"""What a reload would change, as it is told at the control socket."""
+"""The configuration diff reported through the control socket."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def values(line, before=""):
         ("no_new_privs = true", "no_new_privs", "true"),
     ],
 )
-def test_value_is_told_as_it_is_written(line, key, new):
+def test_value_is_reported_as_it_is_written(line, key, new):
     assert [(name, text) for name, _, text in values(line)] == [(key, new)]
 
 
@@ -70,7 +70,7 @@ def test_json_values_keep_their_released_format(daemon, field, value, expected):
     assert changes["values"][0]["new"] == expected
 
 
-def test_old_value_is_told_too():
+def test_old_value_is_reported_too():
     assert values("nice = 5", "nice = 3") == [("nice", "3", "5")]
     assert values("", "nice = 3") == [("nice", "3", None)]
 

@@ -1,4 +1,4 @@
-"""Addresses of statistics, and the pages that are served there."""
+"""Statistics addresses and the pages served on them."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_addresses(text, kind, host, port):
         (":http", "port"),
     ],
 )
-def test_what_is_no_address_says_so(text, reason):
+def test_invalid_address_is_rejected(text, reason):
     with pytest.raises(ValueError, match=reason):
         parse_endpoint(text)
 
@@ -92,7 +92,7 @@ def test_options():
     assert (spec.stats_http, spec.stats_minified) == (True, True)
 
 
-def test_what_cannot_be_served_is_refused():
+def test_unservable_configuration_is_refused():
     assert "jail" in str(errors_of("stats = :1", "namespace = /srv/root"))
     assert "two addresses" in str(errors_of("stats = :1", "metrics = :1"))
     assert len(errors_of("stats = 9191")) == 1
@@ -104,7 +104,7 @@ def test_mode_without_statistics_does_nothing():
 
 
 @pytest.mark.parametrize("minified", [True, False])
-def test_page_is_json_whatever_the_names(minified):
+def test_page_is_json_regardless_of_the_names(minified):
     page = JsonPage(minified=minified)
     names = ['"daemons":[]', "tab\tü\udcff", "\\"]
     told = json.loads(render(page, *map(view, names)))

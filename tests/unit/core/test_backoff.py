@@ -1,4 +1,4 @@
-"""The throttle: uWSGI's rule, and what differs."""
+"""Restart backoff, and how it differs from uWSGI's throttling."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_pause_when_max_throttle_is_below_a_second_is_that():
 @pytest.mark.parametrize(
     ("age", "count"), [(0, 5), (STABLE_UPTIME - 1, 5), (STABLE_UPTIME, 0), (STABLE_UPTIME * 9, 0)]
 )
-def test_count_when_it_ran_stably_begins_anew(age, count):
+def test_count_when_it_ran_stably_resets_the_count(age, count):
     assert count_spawns(5, age) == count
 
 

@@ -1,4 +1,4 @@
-"""What is refused of a configuration that was read again."""
+"""Configuration changes that a reload rejects."""
 
 from __future__ import annotations
 

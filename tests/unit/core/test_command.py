@@ -1,3 +1,5 @@
+"""Parsing of daemon command lines."""
+
 import pytest
 
 from lowsuper.core.spec.command import find_program, find_program_name, parse_command, static_argv

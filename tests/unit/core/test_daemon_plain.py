@@ -1,6 +1,6 @@
-"""The daemon machine, row by row. Every state of a plain daemon meets every event in `TABLE`.
+"""State machine of a plain daemon. `TABLE` covers every pair of state and event.
 
-What a smart daemon does is in test_daemon_smart.py.
+Smart daemons are tested in test_daemon_smart.py.
 """
 
 from __future__ import annotations
@@ -102,11 +102,11 @@ EXEC_OK = ExecOk(RUN, 77, 33, 33, "cgroup")
 STATES = {
     "Down": Down(RUN),
     "Starting": Starting(RUN, BORN, 1, first_attempt=True),
-    "Broken": SpawnAborted(RUN, BORN, 1, FAILURE),
+    "SpawnAborted": SpawnAborted(RUN, BORN, 1, FAILURE),
     "Up": Up(RUN, BORN, 1, 77),
     "Stopping": Stopping(RUN, BORN, NOW, BORN, 1, 77, DOWN),
     "Backoff": Backoff(RUN, 2, NOW),
-    "Over": Finished(RUN, "failed", 256),
+    "Finished": Finished(RUN, "failed", 256),
 }
 EVENTS = {
     "Start": Start(),
@@ -114,22 +114,22 @@ EVENTS = {
     "Reload": Reload(),
     "Kill": Kill(),
     "Restart": Restart(),
-    "Cleared": DependenciesReady(),
-    "Halt": Terminate(),
-    "Reset": ResetFailures(),
-    "Deliver": DeliverSignal(10, "signal"),
+    "DependenciesReady": DependenciesReady(),
+    "Terminate": Terminate(),
+    "ResetFailures": ResetFailures(),
+    "DeliverSignal": DeliverSignal(10, "signal"),
     "Ready": Ready(RUN),
-    "Unready": NotReady(RUN, "nobody listens"),
-    "Checked": HealthCheckResult(RUN, "nobody listens"),
-    "Rechecked": HealthConfigChanged(),
+    "NotReady": NotReady(RUN, "nobody listens"),
+    "HealthCheckResult": HealthCheckResult(RUN, "nobody listens"),
+    "HealthConfigChanged": HealthConfigChanged(),
     "WatchdogMissed": WatchdogMissed(RUN, SECOND),
-    "Timer": TimerExpired(RUN),
+    "TimerExpired": TimerExpired(RUN),
     "ExecOk": EXEC_OK,
     "SpawnFailed": FAILURE,
     "not cloned": NOT_CLONED,
     "Exited": Exited(RUN, 256, has_processes=False),
     "left": Exited(RUN, 256, has_processes=True),
-    "Emptied": KillDomainEmpty(RUN),
+    "KillDomainEmpty": KillDomainEmpty(RUN),
 }
 RUN_EVENTS = [name for name, event in EVENTS.items() if hasattr(event, "run")]
 
@@ -144,106 +144,106 @@ TABLE = {
         "Stop": (SAME, ""),
         "Reload": (SAME, ""),
         "Kill": (SAME, ""),
-        "Timer": (SAME, ""),
+        "TimerExpired": (SAME, ""),
         "ExecOk": (SAME, ""),
         "SpawnFailed": (SAME, ""),
         "not cloned": (SAME, ""),
         "Exited": (SAME, ""),
         "left": (SAME, ""),
-        "Emptied": (SAME, ""),
+        "KillDomainEmpty": (SAME, ""),
     },
     "Starting": {
         **NOTHING,
-        "Halt": ("Stopping", "KillDomain SetTimer DaemonSettled"),
-        "Restart": ("Stopping", "KillDomain SetTimer DaemonSettled"),
+        "Terminate": ("Stopping", "KillProcesses SetTimer StartOutcome"),
+        "Restart": ("Stopping", "KillProcesses SetTimer StartOutcome"),
         "Start": (SAME, ""),
-        "Stop": ("Stopping", "KillDomain SetTimer DaemonSettled"),
-        "Reload": ("Stopping", "KillDomain SetTimer DaemonSettled"),
-        "Kill": ("Stopping", "KillDomain SetTimer DaemonSettled"),
-        "Timer": ("Starting", "DaemonSlow DaemonSettled"),
-        "ExecOk": ("Up", "CancelTimer DaemonStarted DaemonSettled"),
-        "SpawnFailed": ("Broken", "CancelTimer DaemonSettled"),
-        "not cloned": ("Starting", "DaemonSettled DaemonNotStarted Spawn SetTimer"),
-        "Exited": ("Starting", "DaemonSettled Spawn SetTimer DaemonDied"),
-        "left": ("Stopping", "DaemonSettled DaemonDied Signal SetTimer"),
-        "Emptied": (SAME, ""),
+        "Stop": ("Stopping", "KillProcesses SetTimer StartOutcome"),
+        "Reload": ("Stopping", "KillProcesses SetTimer StartOutcome"),
+        "Kill": ("Stopping", "KillProcesses SetTimer StartOutcome"),
+        "TimerExpired": ("Starting", "SpawnStalled StartOutcome"),
+        "ExecOk": ("Up", "CancelTimer DaemonStarted StartOutcome"),
+        "SpawnFailed": ("SpawnAborted", "CancelTimer StartOutcome"),
+        "not cloned": ("Starting", "StartOutcome StartFailed Spawn SetTimer"),
+        "Exited": ("Starting", "StartOutcome Spawn SetTimer DaemonDied"),
+        "left": ("Stopping", "StartOutcome DaemonDied SendSignal SetTimer"),
+        "KillDomainEmpty": (SAME, ""),
     },
-    "Broken": {
+    "SpawnAborted": {
         **NOTHING,
-        "Halt": ("Stopping", "KillDomain SetTimer DaemonNotStarted"),
-        "Restart": ("Stopping", "KillDomain SetTimer DaemonNotStarted"),
+        "Terminate": ("Stopping", "KillProcesses SetTimer StartFailed"),
+        "Restart": ("Stopping", "KillProcesses SetTimer StartFailed"),
         "Start": (SAME, ""),
-        "Stop": ("Stopping", "KillDomain SetTimer DaemonNotStarted"),
-        "Reload": ("Stopping", "KillDomain SetTimer DaemonNotStarted"),
-        "Kill": ("Stopping", "KillDomain SetTimer DaemonNotStarted"),
-        "Timer": (SAME, ""),
+        "Stop": ("Stopping", "KillProcesses SetTimer StartFailed"),
+        "Reload": ("Stopping", "KillProcesses SetTimer StartFailed"),
+        "Kill": ("Stopping", "KillProcesses SetTimer StartFailed"),
+        "TimerExpired": (SAME, ""),
         "ExecOk": (SAME, ""),
         "SpawnFailed": (SAME, ""),
         "not cloned": (SAME, ""),
-        "Exited": ("Starting", "DaemonNotStarted Spawn SetTimer"),
-        "left": ("Broken", "KillDomain"),
-        "Emptied": (SAME, ""),
+        "Exited": ("Starting", "StartFailed Spawn SetTimer"),
+        "left": ("SpawnAborted", "KillProcesses"),
+        "KillDomainEmpty": (SAME, ""),
     },
     "Up": {
         **NOTHING,
-        "Halt": ("Stopping", "Signal SetTimer DaemonEnding"),
-        "Restart": ("Stopping", "Signal SetTimer DaemonEnding"),
-        "Reset": ("Up", ""),
-        "Deliver": (SAME, "Signal DaemonSignalled"),
-        "WatchdogMissed": ("Stopping", "DaemonSilent Signal SetTimer DaemonEnding"),
+        "Terminate": ("Stopping", "SendSignal SetTimer DaemonStopping"),
+        "Restart": ("Stopping", "SendSignal SetTimer DaemonStopping"),
+        "ResetFailures": ("Up", ""),
+        "DeliverSignal": (SAME, "SendSignal DaemonSignalled"),
+        "WatchdogMissed": ("Stopping", "WatchdogExpired SendSignal SetTimer DaemonStopping"),
         "Start": (SAME, ""),
-        "Stop": ("Stopping", "Signal SetTimer DaemonEnding"),
-        "Reload": ("Stopping", "Signal SetTimer DaemonEnding"),
-        "Kill": ("Stopping", "KillDomain SetTimer DaemonKilled"),
-        "Timer": (SAME, ""),
+        "Stop": ("Stopping", "SendSignal SetTimer DaemonStopping"),
+        "Reload": ("Stopping", "SendSignal SetTimer DaemonStopping"),
+        "Kill": ("Stopping", "KillProcesses SetTimer DaemonKilled"),
+        "TimerExpired": (SAME, ""),
         "ExecOk": (SAME, ""),
         "SpawnFailed": (SAME, ""),
         "not cloned": (SAME, ""),
         "Exited": ("Starting", "Spawn SetTimer DaemonDied"),
-        "left": ("Stopping", "DaemonDied Signal SetTimer"),
-        "Emptied": (SAME, ""),
+        "left": ("Stopping", "DaemonDied SendSignal SetTimer"),
+        "KillDomainEmpty": (SAME, ""),
     },
     "Stopping": {
         **NOTHING,
         "Restart": ("Stopping", ""),
-        "Reset": ("Stopping", ""),
+        "ResetFailures": ("Stopping", ""),
         "Start": ("Stopping", ""),
         "Stop": (SAME, ""),
         "Reload": ("Stopping", ""),
-        "Kill": ("Stopping", "KillDomain SetTimer DaemonKilled"),
-        "Timer": ("Stopping", "KillDomain SetTimer DaemonKilled"),
+        "Kill": ("Stopping", "KillProcesses SetTimer DaemonKilled"),
+        "TimerExpired": ("Stopping", "KillProcesses SetTimer DaemonKilled"),
         "ExecOk": (SAME, ""),  # the pid is known already
         "SpawnFailed": (SAME, ""),
-        "not cloned": ("Down", "DaemonGone CancelTimer DaemonDown"),
-        "Exited": ("Down", "DaemonGone CancelTimer DaemonDown"),
-        "left": ("Stopping", "Signal"),
-        "Emptied": (SAME, ""),
+        "not cloned": ("Down", "DaemonStopped CancelTimer DaemonDown"),
+        "Exited": ("Down", "DaemonStopped CancelTimer DaemonDown"),
+        "left": ("Stopping", "SendSignal"),
+        "KillDomainEmpty": (SAME, ""),
     },
     "Backoff": {
         **NOTHING,
-        "Halt": ("Down", "CancelTimer DaemonDown"),
+        "Terminate": ("Down", "CancelTimer DaemonDown"),
         "Restart": ("Starting", "Spawn SetTimer"),
-        "Reset": ("Backoff", ""),
+        "ResetFailures": ("Backoff", ""),
         "Start": ("Starting", "Spawn SetTimer"),
         "Stop": ("Down", "CancelTimer DaemonDown"),
         "Reload": ("Down", "CancelTimer DaemonDown"),
         "Kill": ("Down", "CancelTimer DaemonDown"),
-        "Timer": ("Starting", "Spawn SetTimer"),
+        "TimerExpired": ("Starting", "Spawn SetTimer"),
         "ExecOk": (SAME, ""),
-        "SpawnFailed": (SAME, "DaemonNotStarted"),
-        "not cloned": (SAME, "DaemonNotStarted"),
+        "SpawnFailed": (SAME, "StartFailed"),
+        "not cloned": (SAME, "StartFailed"),
         "Exited": (SAME, ""),
         "left": (SAME, ""),
-        "Emptied": (SAME, ""),
+        "KillDomainEmpty": (SAME, ""),
     },
-    "Over": {
+    "Finished": {
         **NOTHING,
         "Start": ("Starting", "Spawn SetTimer"),
         "Stop": ("Down", ""),
-        "Halt": ("Down", ""),
+        "Terminate": ("Down", ""),
         "Reload": ("Down", ""),
         "Kill": ("Down", ""),
-        "Reset": ("Down", ""),
+        "ResetFailures": ("Down", ""),
     },
 }
 
@@ -356,9 +356,9 @@ def test_timer_when_starting_settles_the_first_attempt_once():
         ("Starting", Kill(), DOWN),
         ("Starting", Reload(), RELOADED),
         ("Starting", Restart("touch /t"), RESTART),
-        ("Broken", Stop(), DOWN),
-        ("Broken", Kill(), DOWN),
-        ("Broken", Reload(), RELOADED),
+        ("SpawnAborted", Stop(), DOWN),
+        ("SpawnAborted", Kill(), DOWN),
+        ("SpawnAborted", Reload(), RELOADED),
     ],
 )
 def test_stop_when_nothing_runs_yet_kills_at_once_and_then(state, event, then):
@@ -390,14 +390,14 @@ def test_exec_ok_and_exit_in_either_order_come_to_the_same_pause(ok_first):
 
 
 def test_broken_when_something_is_left_waits_until_it_is_gone():
-    state, actions = step(SPEC, STATES["Broken"], Exited(RUN, 9, has_processes=True), NOW)
+    state, actions = step(SPEC, STATES["SpawnAborted"], Exited(RUN, 9, has_processes=True), NOW)
     assert actions == (KillProcesses(RUN),)
     state, actions = step(SPEC, state, KillDomainEmpty(RUN), BORN + SECOND)
     assert state == Backoff(RUN, 1, BORN + 2 * SECOND)
 
 
 def test_broken_when_stopped_after_its_helper_is_gone_waits_for_the_rest_only():
-    state, _ = step(SPEC, STATES["Broken"], Exited(RUN, 9, has_processes=True), NOW)
+    state, _ = step(SPEC, STATES["SpawnAborted"], Exited(RUN, 9, has_processes=True), NOW)
     state, actions = step(SPEC, state, Stop(), NOW)
     assert notes(actions) == [StartFailed("web", "chdir", 2, "/srv", None)]
     state, actions = step(SPEC, state, KillDomainEmpty(RUN), NOW)
@@ -415,7 +415,7 @@ def test_broken_when_stopped_after_its_helper_is_gone_waits_for_the_rest_only():
         (Restart("touch /t"), 2, "touch /t", RESTART),
     ],
 )
-def test_up_when_asked_to_end_gets_its_signal_and_its_patience(event, signal, why, then):
+def test_up_when_asked_to_stop_gets_its_signal_and_its_stop_timeout(event, signal, why, then):
     after, actions = step(SPEC, STATES["Up"], event, NOW)
     assert after == Stopping(RUN, NOW, NOW + TIMEOUT, BORN, 0, 77, then)
     assert actions == (
@@ -425,7 +425,7 @@ def test_up_when_asked_to_end_gets_its_signal_and_its_patience(event, signal, wh
     )
 
 
-def test_only_the_daemon_itself_is_asked_when_its_group_is_its_own_affair():
+def test_stop_signal_can_be_limited_to_the_main_process():
     _, actions = step(SPEC.replace(stop_group=False), STATES["Up"], Stop(), NOW)
     assert only(actions, SendSignal) == SendSignal(RUN, 2, group=False, send_cont=True)
 
@@ -435,7 +435,7 @@ def test_reload_when_there_is_no_reload_signal_uses_the_stop_signal():
     assert only(actions, SendSignal) == SendSignal(RUN, 2, send_cont=True)
 
 
-def test_kill_when_up_gives_no_patience():
+def test_kill_when_up_gives_no_stop_timeout():
     after, actions = step(SPEC, STATES["Up"], Kill(), NOW)
     assert after == Stopping(RUN, NOW, NOW + KILL_TIMEOUT, BORN, 1, 77, DOWN, killed=True)
     assert actions[0] == KillProcesses(RUN)
@@ -470,7 +470,7 @@ def test_exited_for_lack_of_memory_says_of_which():
     assert died.oom == "memory.max 1M"
 
 
-def test_start_that_failed_gives_the_advice_of_who_knows_better():
+def test_start_that_failed_gives_the_most_specific_advice():
     failure = SpawnFailed(RUN, "cgroup", 2, "memory.max = 1M", cloned=False, advice="ask for it")
     _, actions = step(SPEC, STATES["Starting"], failure, NOW)
     (note,) = notes(actions)
@@ -541,7 +541,7 @@ def test_exited_into_the_background_before_exec_ok_is_ready_without_a_timer(firs
     ("event", "then"),
     [(Stop(), DOWN), (Reload(), RELOADED), (Restart("touch /t"), RESTART), (Kill(), DOWN)],
 )
-def test_background_when_asked_to_end_waits_for_what_it_left(event, then):
+def test_background_when_asked_to_stop_waits_for_leftover_processes(event, then):
     after, actions = step(SPEC, BACKGROUND, event, NOW)
     assert (after.then, after.main_exited) == (then, True)
     assert [type(action) for action in actions][:2] in (
@@ -564,7 +564,7 @@ def test_background_when_something_exits_again_changes_nothing():
 
 
 @pytest.mark.parametrize("event", [Stop(), Restart("touch /t")])
-def test_exited_when_control_was_asked_to_end_does_not_end_the_master(event):
+def test_exited_when_control_was_asked_to_stop_does_not_end_the_master(event):
     state, _ = step(CONTROL, STATES["Up"], event, NOW)
     _, actions = step(CONTROL, state, Exited(RUN, 0, has_processes=False), NOW)
     assert not [action for action in actions if isinstance(action, ControlDaemonExited)]
@@ -704,12 +704,12 @@ def test_backoff_when_its_time_has_come_counts_on():
 
 
 @pytest.mark.parametrize("event", [Start(), Restart("touch /t")])
-def test_backoff_when_started_by_hand_counts_anew(event):
+def test_backoff_when_started_manually_resets_the_count(event):
     after, _ = step(SPEC, Backoff(RUN, 4, NOW), event, BORN)
     assert after == Starting(RUN + 1, BORN, 1)
 
 
-def test_backoff_when_the_failure_is_told_late_says_it():
+def test_backoff_when_the_failure_is_reported_late_reports_it():
     _, actions = step(SPEC, Backoff(RUN, 4, NOW + SECOND), FAILURE, NOW)
     assert notes(actions) == [StartFailed("web", "chdir", 2, "/srv", SECOND)]
 

@@ -1,4 +1,4 @@
-"""The daemon machine of a smart daemon, row by row. Every state meets every event in `TABLE`."""
+"""State machine of a smart daemon. `TABLE` covers every pair of state and event."""
 
 from __future__ import annotations
 
@@ -121,12 +121,12 @@ OTHER_BORN = 50 * SECOND
 
 STATES = {
     "Down": Down(RUN),
-    "Looking": CheckingPidfile(RUN, 1, first_attempt=True),
+    "CheckingPidfile": CheckingPidfile(RUN, 1, first_attempt=True),
     "held": CheckingPidfile(RUN, 1, locked=True),
     "expelling": CheckingPidfile(RUN, 0, stop_reason="no lord"),
     "Starting": Starting(RUN, BORN, 1, first_attempt=True),
-    "Broken": SpawnAborted(RUN, BORN, 1, SpawnFailed(RUN, "chdir", 2, "/srv", cloned=True)),
-    "Awaiting": AwaitingPidfile(RUN, BORN, NOW, BORN, 1, 77, first_attempt=True),
+    "SpawnAborted": SpawnAborted(RUN, BORN, 1, SpawnFailed(RUN, "chdir", 2, "/srv", cloned=True)),
+    "AwaitingPidfile": AwaitingPidfile(RUN, BORN, NOW, BORN, 1, 77, first_attempt=True),
     "gone": AwaitingPidfile(RUN, BORN, NOW, BORN, 1, 77, exited=True, status=0),
     "lost": AwaitingPidfile(
         RUN, BORN, NOW, BORN - FREQ, 1, 77, main_lost=True, exited=True, status=0, logged=True
@@ -142,7 +142,7 @@ STATES = {
     "unwritten": Up(RUN, BORN, 1, 77, pidfile_state=PIDFILE_UNWRITABLE),
     "Stopping": Stopping(RUN, BORN, NOW, BORN, 1, 77, RESTART, main_exited=True),
     "Backoff": Backoff(RUN, 2, NOW),
-    "Over": Finished(RUN, "failed", 256),
+    "Finished": Finished(RUN, "failed", 256),
 }
 EVENTS = {
     "Start": Start(),
@@ -151,274 +151,274 @@ EVENTS = {
     "changes": Reload(pidfile_changed=True),
     "Kill": Kill(),
     "Restart": Restart(),
-    "Cleared": DependenciesReady(),
-    "Halt": Terminate(),
-    "Expel": StopIfRunning("no lord"),
-    "Reset": ResetFailures(),
-    "Deliver": DeliverSignal(10, "signal"),
+    "DependenciesReady": DependenciesReady(),
+    "Terminate": Terminate(),
+    "StopIfRunning": StopIfRunning("no lord"),
+    "ResetFailures": ResetFailures(),
+    "DeliverSignal": DeliverSignal(10, "signal"),
     "Ready": Ready(RUN),
-    "Unready": NotReady(RUN, "nobody listens"),
-    "Checked": HealthCheckResult(RUN, "nobody listens"),
-    "Rechecked": HealthConfigChanged(),
+    "NotReady": NotReady(RUN, "nobody listens"),
+    "HealthCheckResult": HealthCheckResult(RUN, "nobody listens"),
+    "HealthConfigChanged": HealthConfigChanged(),
     "WatchdogMissed": WatchdogMissed(RUN, SECOND),
-    "Timer": TimerExpired(RUN),
+    "TimerExpired": TimerExpired(RUN),
     "ExecOk": ExecOk(RUN, 77, 33, 33, "cgroup"),
     "SpawnFailed": SpawnFailed(RUN, "clone", 11, "", cloned=False),
     "Exited": Exited(RUN, 256, has_processes=False),
     "left": Exited(RUN, 256, has_processes=True),
-    "Emptied": KillDomainEmpty(RUN),
-    "PidfileTouched": PidfileChanged(),
-    "Found": ProcessFound(RUN, 78, 33, 34, "cgroup", OTHER_BORN, WHY),
+    "KillDomainEmpty": KillDomainEmpty(RUN),
+    "PidfileChanged": PidfileChanged(),
+    "ProcessFound": ProcessFound(RUN, 78, 33, 34, "cgroup", OTHER_BORN, WHY),
     "found same": ProcessFound(RUN, 77, 33, 34, "cgroup", OTHER_BORN, WHY),
-    "Absent": ProcessNotFound(RUN, FINDING, has_processes=False, should_log=True),
+    "ProcessNotFound": ProcessNotFound(RUN, FINDING, has_processes=False, should_log=True),
     "absent left": ProcessNotFound(RUN, FINDING, has_processes=True, should_log=True),
-    "Unseen": LookupFailed(RUN, FINDING),
-    "NotNamed": PidfileWriteFailed(RUN, FINDING),
-    "HeldBy": PidfileLocked(RUN, "main, pid 12"),
-    "Freed": PidfileUnlocked(RUN),
+    "LookupFailed": LookupFailed(RUN, FINDING),
+    "PidfileWriteFailed": PidfileWriteFailed(RUN, FINDING),
+    "PidfileLocked": PidfileLocked(RUN, "main, pid 12"),
+    "PidfileUnlocked": PidfileUnlocked(RUN),
     "Reaped": Reaped(RUN, 256),
 }
 RUN_EVENTS = [name for name, event in EVENTS.items() if hasattr(event, "run")]
 
 # For each state the events that change something: the next state, and the actions, in order. What
 # is said is written as its note. Every other event changes nothing.
-LEFT = ("Down", "DaemonLeft CancelTimer Leave DaemonDown")
-AT_ONCE = ("Down", "CancelTimer Leave DaemonDown")
-LEFT_FIRST = ("Down", "DaemonLeft DaemonSettled CancelTimer Leave DaemonDown")
-ASKED = ("Stopping", "Signal SetTimer DaemonEnding")
-KILLED = ("Stopping", "KillDomain SetTimer DaemonSettled")
-KILLED_BROKEN = ("Stopping", "KillDomain SetTimer DaemonNotStarted")
-FOUND = ("Up", "DaemonFound DaemonSettled")
-LOOKED = ("same", "Look")
+LEFT = ("Down", "DaemonLeftRunning CancelTimer ReleaseDaemon DaemonDown")
+AT_ONCE = ("Down", "CancelTimer ReleaseDaemon DaemonDown")
+LEFT_FIRST = ("Down", "DaemonLeftRunning StartOutcome CancelTimer ReleaseDaemon DaemonDown")
+ASKED = ("Stopping", "SendSignal SetTimer DaemonStopping")
+KILLED = ("Stopping", "KillProcesses SetTimer StartOutcome")
+KILLED_BROKEN = ("Stopping", "KillProcesses SetTimer StartFailed")
+FOUND = ("Up", "DaemonAdopted StartOutcome")
+LOOKED = ("same", "FindRunning")
 RUNS = {
-    "Halt": ASKED,
+    "Terminate": ASKED,
     "Restart": ASKED,
-    "Reset": ("Up", ""),
-    "Deliver": ("same", "Signal DaemonSignalled"),
-    "WatchdogMissed": ("Stopping", "DaemonSilent Signal SetTimer DaemonEnding"),
+    "ResetFailures": ("Up", ""),
+    "DeliverSignal": ("same", "SendSignal DaemonSignalled"),
+    "WatchdogMissed": ("Stopping", "WatchdogExpired SendSignal SetTimer DaemonStopping"),
     "Stop": LEFT,
     "Reload": LEFT,
     "changes": ASKED,
-    "Exited": ("Awaiting", "Look"),
-    "left": ("Awaiting", "Look"),
-    "PidfileTouched": LOOKED,
-    "Found": ("Up", "DaemonMoved"),
-    "Unseen": ("Up", "DaemonDoubted"),
-    "NotNamed": ("Up", "SetTimer DaemonDoubted"),
+    "Exited": ("AwaitingPidfile", "FindRunning"),
+    "left": ("AwaitingPidfile", "FindRunning"),
+    "PidfileChanged": LOOKED,
+    "ProcessFound": ("Up", "MainPidChanged"),
+    "LookupFailed": ("Up", "PidfileMismatch"),
+    "PidfileWriteFailed": ("Up", "SetTimer PidfileMismatch"),
 }
 TABLE = {
     "Down": {
-        "Start": ("Looking", "CancelTimer Look"),
-        "Expel": ("Looking", "CancelTimer Look"),
+        "Start": ("CheckingPidfile", "CancelTimer FindRunning"),
+        "StopIfRunning": ("CheckingPidfile", "CancelTimer FindRunning"),
     },
     "expelling": {
-        "Start": ("Looking", ""),
-        "Halt": AT_ONCE,
+        "Start": ("CheckingPidfile", ""),
+        "Terminate": AT_ONCE,
         "Stop": AT_ONCE,
         "Reload": AT_ONCE,
         "changes": AT_ONCE,
-        "Found": ("Stopping", "DaemonFound Signal SetTimer DaemonEnding"),
-        "found same": ("Stopping", "DaemonFound Signal SetTimer DaemonEnding"),
-        "Absent": AT_ONCE,
-        "absent left": ("Stopping", "DaemonFinding Signal SetTimer"),
-        "Unseen": ("Down", "DaemonFinding CancelTimer Leave DaemonDown"),
-        "HeldBy": AT_ONCE,
+        "ProcessFound": ("Stopping", "DaemonAdopted SendSignal SetTimer DaemonStopping"),
+        "found same": ("Stopping", "DaemonAdopted SendSignal SetTimer DaemonStopping"),
+        "ProcessNotFound": AT_ONCE,
+        "absent left": ("Stopping", "PidfileProblem SendSignal SetTimer"),
+        "LookupFailed": ("Down", "PidfileProblem CancelTimer ReleaseDaemon DaemonDown"),
+        "PidfileLocked": AT_ONCE,
     },
-    "Looking": {
-        "Halt": ("Down", "DaemonSettled CancelTimer Leave DaemonDown"),
-        "Stop": ("Down", "DaemonSettled CancelTimer Leave DaemonDown"),
-        "Reload": ("Down", "DaemonSettled CancelTimer Leave DaemonDown"),
-        "changes": ("Down", "DaemonSettled CancelTimer Leave DaemonDown"),
-        "Found": FOUND,
+    "CheckingPidfile": {
+        "Terminate": ("Down", "StartOutcome CancelTimer ReleaseDaemon DaemonDown"),
+        "Stop": ("Down", "StartOutcome CancelTimer ReleaseDaemon DaemonDown"),
+        "Reload": ("Down", "StartOutcome CancelTimer ReleaseDaemon DaemonDown"),
+        "changes": ("Down", "StartOutcome CancelTimer ReleaseDaemon DaemonDown"),
+        "ProcessFound": FOUND,
         "found same": FOUND,
-        "Absent": ("Starting", "DaemonFinding Spawn SetTimer"),
-        "absent left": ("Awaiting", "SetTimer DaemonAwaited"),
-        "Unseen": ("Backoff", "SetTimer DaemonFinding DaemonSettled"),
-        "HeldBy": ("Looking", "DaemonHeld DaemonSettled"),
+        "ProcessNotFound": ("Starting", "PidfileProblem Spawn SetTimer"),
+        "absent left": ("AwaitingPidfile", "SetTimer WaitingForPidfile"),
+        "LookupFailed": ("Backoff", "SetTimer PidfileProblem StartOutcome"),
+        "PidfileLocked": ("CheckingPidfile", "PidfileInUse StartOutcome"),
     },
     "held": {
-        "Halt": AT_ONCE,
+        "Terminate": AT_ONCE,
         "Stop": AT_ONCE,
         "Reload": AT_ONCE,
         "changes": AT_ONCE,
-        "Found": FOUND,
+        "ProcessFound": FOUND,
         "found same": FOUND,
-        "Absent": ("Starting", "DaemonFinding Spawn SetTimer"),
-        "absent left": ("Awaiting", "SetTimer DaemonAwaited"),
-        "Unseen": ("Backoff", "SetTimer DaemonFinding"),
-        "HeldBy": ("same", "DaemonHeld"),
-        "Freed": LOOKED,
+        "ProcessNotFound": ("Starting", "PidfileProblem Spawn SetTimer"),
+        "absent left": ("AwaitingPidfile", "SetTimer WaitingForPidfile"),
+        "LookupFailed": ("Backoff", "SetTimer PidfileProblem"),
+        "PidfileLocked": ("same", "PidfileInUse"),
+        "PidfileUnlocked": LOOKED,
     },
     "Starting": {
-        "Halt": KILLED,
+        "Terminate": KILLED,
         "Restart": KILLED,
         "Stop": KILLED,
         "Reload": KILLED,
         "changes": KILLED,
         "Kill": KILLED,
-        "Timer": ("Starting", "DaemonSlow DaemonSettled"),
-        "ExecOk": ("Awaiting", "SetTimer Look"),
-        "SpawnFailed": ("Looking", "DaemonSettled DaemonNotStarted CancelTimer Look"),
-        "Exited": ("Awaiting", "SetTimer Look"),
-        "left": ("Awaiting", "SetTimer Look"),
+        "TimerExpired": ("Starting", "SpawnStalled StartOutcome"),
+        "ExecOk": ("AwaitingPidfile", "SetTimer FindRunning"),
+        "SpawnFailed": ("CheckingPidfile", "StartOutcome StartFailed CancelTimer FindRunning"),
+        "Exited": ("AwaitingPidfile", "SetTimer FindRunning"),
+        "left": ("AwaitingPidfile", "SetTimer FindRunning"),
     },
-    "Broken": {
-        "Halt": KILLED_BROKEN,
+    "SpawnAborted": {
+        "Terminate": KILLED_BROKEN,
         "Restart": KILLED_BROKEN,
         "Stop": KILLED_BROKEN,
         "Reload": KILLED_BROKEN,
         "changes": KILLED_BROKEN,
         "Kill": KILLED_BROKEN,
-        "Exited": ("Looking", "DaemonNotStarted CancelTimer Look"),
-        "left": ("Broken", "KillDomain"),
+        "Exited": ("CheckingPidfile", "StartFailed CancelTimer FindRunning"),
+        "left": ("SpawnAborted", "KillProcesses"),
     },
-    "Awaiting": {
-        "Halt": ("Stopping", "DaemonSettled Signal SetTimer DaemonEnding"),
-        "Restart": ("Stopping", "DaemonSettled Signal SetTimer DaemonEnding"),
-        "Reset": ("Awaiting", ""),
-        "Deliver": ("same", "Signal DaemonSignalled"),
+    "AwaitingPidfile": {
+        "Terminate": ("Stopping", "StartOutcome SendSignal SetTimer DaemonStopping"),
+        "Restart": ("Stopping", "StartOutcome SendSignal SetTimer DaemonStopping"),
+        "ResetFailures": ("AwaitingPidfile", ""),
+        "DeliverSignal": ("same", "SendSignal DaemonSignalled"),
         "Stop": LEFT_FIRST,
         "Reload": LEFT_FIRST,
-        "changes": ("Stopping", "DaemonSettled Signal SetTimer DaemonEnding"),
-        "Timer": ("Awaiting", "Look"),
-        "Exited": ("Awaiting", "Look"),
-        "left": ("Awaiting", "Look"),
-        "PidfileTouched": LOOKED,
-        "Found": ("Up", "CancelTimer DaemonStarted DaemonSettled"),
-        "found same": ("Up", "CancelTimer DaemonStarted DaemonSettled"),
-        "Absent": ("Awaiting", ""),
-        "Unseen": ("Awaiting", ""),
-        "absent left": ("Awaiting", ""),
-        "NotNamed": ("Stopping", "DaemonNotReady Signal SetTimer DaemonSettled"),
+        "changes": ("Stopping", "StartOutcome SendSignal SetTimer DaemonStopping"),
+        "TimerExpired": ("AwaitingPidfile", "FindRunning"),
+        "Exited": ("AwaitingPidfile", "FindRunning"),
+        "left": ("AwaitingPidfile", "FindRunning"),
+        "PidfileChanged": LOOKED,
+        "ProcessFound": ("Up", "CancelTimer DaemonStarted StartOutcome"),
+        "found same": ("Up", "CancelTimer DaemonStarted StartOutcome"),
+        "ProcessNotFound": ("AwaitingPidfile", ""),
+        "LookupFailed": ("AwaitingPidfile", ""),
+        "absent left": ("AwaitingPidfile", ""),
+        "PidfileWriteFailed": ("Stopping", "PidfileWaitFailed SendSignal SetTimer StartOutcome"),
     },
     "gone": {
-        "Halt": ASKED,
+        "Terminate": ASKED,
         "Restart": ASKED,
-        "Reset": ("Awaiting", ""),
+        "ResetFailures": ("AwaitingPidfile", ""),
         "Stop": LEFT,
         "Reload": LEFT,
         "changes": ASKED,
-        "Timer": ("Awaiting", "Look"),
-        "Exited": ("Awaiting", "Look"),
-        "left": ("Awaiting", "Look"),
-        "Emptied": ("Awaiting", "Look"),
-        "PidfileTouched": LOOKED,
-        "Found": ("Up", "CancelTimer DaemonStarted DaemonSettled"),
-        "found same": ("Up", "CancelTimer DaemonStarted DaemonSettled"),
-        "Absent": ("Awaiting", ""),
-        "Unseen": ("Awaiting", ""),
-        "absent left": ("Awaiting", ""),
-        "NotNamed": ("Stopping", "DaemonNotReady Signal SetTimer"),
+        "TimerExpired": ("AwaitingPidfile", "FindRunning"),
+        "Exited": ("AwaitingPidfile", "FindRunning"),
+        "left": ("AwaitingPidfile", "FindRunning"),
+        "KillDomainEmpty": ("AwaitingPidfile", "FindRunning"),
+        "PidfileChanged": LOOKED,
+        "ProcessFound": ("Up", "CancelTimer DaemonStarted StartOutcome"),
+        "found same": ("Up", "CancelTimer DaemonStarted StartOutcome"),
+        "ProcessNotFound": ("AwaitingPidfile", ""),
+        "LookupFailed": ("AwaitingPidfile", ""),
+        "absent left": ("AwaitingPidfile", ""),
+        "PidfileWriteFailed": ("Stopping", "PidfileWaitFailed SendSignal SetTimer"),
     },
     "lost": {
-        "Halt": ASKED,
+        "Terminate": ASKED,
         "Restart": ASKED,
-        "Reset": ("Awaiting", ""),
+        "ResetFailures": ("AwaitingPidfile", ""),
         "Stop": LEFT,
         "Reload": LEFT,
         "changes": ASKED,
-        "Timer": ("Awaiting", "Look"),
-        "Exited": ("Awaiting", "Look"),
-        "left": ("Awaiting", "Look"),
-        "Emptied": ("Awaiting", "Look"),
-        "PidfileTouched": LOOKED,
-        "Found": ("Up", "CancelTimer DaemonMoved DaemonSettled"),
-        "found same": ("Up", "CancelTimer DaemonSettled"),
-        "Absent": ("Awaiting", ""),
-        "Unseen": ("Awaiting", ""),
-        "absent left": ("Awaiting", ""),
-        "NotNamed": ("Stopping", "DaemonNotReady Signal SetTimer"),
-        "Reaped": ("Awaiting", "Look"),
+        "TimerExpired": ("AwaitingPidfile", "FindRunning"),
+        "Exited": ("AwaitingPidfile", "FindRunning"),
+        "left": ("AwaitingPidfile", "FindRunning"),
+        "KillDomainEmpty": ("AwaitingPidfile", "FindRunning"),
+        "PidfileChanged": LOOKED,
+        "ProcessFound": ("Up", "CancelTimer MainPidChanged StartOutcome"),
+        "found same": ("Up", "CancelTimer StartOutcome"),
+        "ProcessNotFound": ("AwaitingPidfile", ""),
+        "LookupFailed": ("AwaitingPidfile", ""),
+        "absent left": ("AwaitingPidfile", ""),
+        "PidfileWriteFailed": ("Stopping", "PidfileWaitFailed SendSignal SetTimer"),
+        "Reaped": ("AwaitingPidfile", "FindRunning"),
     },
     "failed": {
-        "Halt": ASKED,
+        "Terminate": ASKED,
         "Restart": ASKED,
-        "Reset": ("Awaiting", ""),
+        "ResetFailures": ("AwaitingPidfile", ""),
         "Stop": LEFT,
         "Reload": LEFT,
         "changes": ASKED,
-        "Timer": LOOKED,
-        "Exited": ("Awaiting", "Look"),
+        "TimerExpired": LOOKED,
+        "Exited": ("AwaitingPidfile", "FindRunning"),
         "left": LOOKED,
-        "Emptied": ("Awaiting", "Look"),
-        "PidfileTouched": LOOKED,
-        "Found": ("Up", "CancelTimer DaemonMoved DaemonSettled"),
-        "found same": ("Up", "CancelTimer DaemonSettled"),
-        "Absent": ("Stopping", "DaemonDied Signal SetTimer"),
-        "Unseen": ("Stopping", "DaemonNotReady Signal SetTimer"),
-        "absent left": ("Stopping", "DaemonDied Signal SetTimer"),
-        "NotNamed": ("Stopping", "DaemonNotReady Signal SetTimer"),
+        "KillDomainEmpty": ("AwaitingPidfile", "FindRunning"),
+        "PidfileChanged": LOOKED,
+        "ProcessFound": ("Up", "CancelTimer MainPidChanged StartOutcome"),
+        "found same": ("Up", "CancelTimer StartOutcome"),
+        "ProcessNotFound": ("Stopping", "DaemonDied SendSignal SetTimer"),
+        "LookupFailed": ("Stopping", "PidfileWaitFailed SendSignal SetTimer"),
+        "absent left": ("Stopping", "DaemonDied SendSignal SetTimer"),
+        "PidfileWriteFailed": ("Stopping", "PidfileWaitFailed SendSignal SetTimer"),
         "Reaped": LOOKED,
     },
     "Up": {
         **RUNS,
-        "Absent": ("Up", "SetTimer"),
+        "ProcessNotFound": ("Up", "SetTimer"),
         "absent left": ("Up", "SetTimer"),
     },
     "doubting": {
         **RUNS,
-        "Exited": ("Awaiting", "CancelTimer Look"),
-        "left": ("Awaiting", "CancelTimer Look"),
-        "Found": ("Up", "CancelTimer DaemonMoved"),
+        "Exited": ("AwaitingPidfile", "CancelTimer FindRunning"),
+        "left": ("AwaitingPidfile", "CancelTimer FindRunning"),
+        "ProcessFound": ("Up", "CancelTimer MainPidChanged"),
         "found same": ("Up", "CancelTimer"),
-        "Timer": ("Up", "Look"),
-        "Unseen": ("Up", "CancelTimer DaemonDoubted"),
-        "NotNamed": ("Up", "SetTimer DaemonDoubted"),
+        "TimerExpired": ("Up", "FindRunning"),
+        "LookupFailed": ("Up", "CancelTimer PidfileMismatch"),
+        "PidfileWriteFailed": ("Up", "SetTimer PidfileMismatch"),
     },
     "asking": {
         **RUNS,
         "found same": ("Up", ""),
-        "Absent": ("Up", "DaemonDoubted"),
-        "absent left": ("Up", "DaemonDoubted"),
+        "ProcessNotFound": ("Up", "PidfileMismatch"),
+        "absent left": ("Up", "PidfileMismatch"),
     },
     "doubted": RUNS,
     "unnamed": {
-        **{key: value for key, value in RUNS.items() if key != "Unseen"},
-        "NotNamed": ("Up", "SetTimer"),
+        **{key: value for key, value in RUNS.items() if key != "LookupFailed"},
+        "PidfileWriteFailed": ("Up", "SetTimer"),
     },
     "unwritten": {
-        **{key: value for key, value in RUNS.items() if key != "Unseen"},
-        "Timer": ("same", "Name"),
-        "Exited": ("Awaiting", "CancelTimer Look"),
-        "left": ("Awaiting", "CancelTimer Look"),
-        "Found": ("Up", "CancelTimer DaemonMoved"),
+        **{key: value for key, value in RUNS.items() if key != "LookupFailed"},
+        "TimerExpired": ("same", "WriteDaemonPidfile"),
+        "Exited": ("AwaitingPidfile", "CancelTimer FindRunning"),
+        "left": ("AwaitingPidfile", "CancelTimer FindRunning"),
+        "ProcessFound": ("Up", "CancelTimer MainPidChanged"),
         "found same": ("Up", "CancelTimer"),
-        "NotNamed": ("same", "SetTimer"),
+        "PidfileWriteFailed": ("same", "SetTimer"),
     },
     "Stopping": {
-        "Halt": ("Stopping", ""),
-        "Reset": ("Stopping", ""),
+        "Terminate": ("Stopping", ""),
+        "ResetFailures": ("Stopping", ""),
         "Stop": ("Stopping", ""),
         "Reload": ("Stopping", ""),
         "changes": ("Stopping", ""),
-        "Kill": ("Stopping", "KillDomain SetTimer DaemonKilled"),
-        "Timer": ("Stopping", "KillDomain SetTimer DaemonKilled"),
-        "SpawnFailed": ("Looking", "DaemonGone CancelTimer Look"),
-        "Exited": ("Looking", "DaemonGone CancelTimer Look"),
-        "left": ("Stopping", "Signal"),
-        "Emptied": ("Looking", "DaemonGone CancelTimer Look"),
+        "Kill": ("Stopping", "KillProcesses SetTimer DaemonKilled"),
+        "TimerExpired": ("Stopping", "KillProcesses SetTimer DaemonKilled"),
+        "SpawnFailed": ("CheckingPidfile", "DaemonStopped CancelTimer FindRunning"),
+        "Exited": ("CheckingPidfile", "DaemonStopped CancelTimer FindRunning"),
+        "left": ("Stopping", "SendSignal"),
+        "KillDomainEmpty": ("CheckingPidfile", "DaemonStopped CancelTimer FindRunning"),
     },
     "Backoff": {
-        "Halt": AT_ONCE,
-        "Restart": ("Looking", "CancelTimer Look"),
-        "Reset": ("Backoff", ""),
-        "Start": ("Looking", "CancelTimer Look"),
+        "Terminate": AT_ONCE,
+        "Restart": ("CheckingPidfile", "CancelTimer FindRunning"),
+        "ResetFailures": ("Backoff", ""),
+        "Start": ("CheckingPidfile", "CancelTimer FindRunning"),
         "Stop": AT_ONCE,
         "Reload": AT_ONCE,
         "changes": AT_ONCE,
         "Kill": AT_ONCE,
-        "Timer": ("Looking", "CancelTimer Look"),
-        "SpawnFailed": ("same", "DaemonNotStarted"),
+        "TimerExpired": ("CheckingPidfile", "CancelTimer FindRunning"),
+        "SpawnFailed": ("same", "StartFailed"),
     },
-    "Over": {
-        "Start": ("Looking", "CancelTimer Look"),
-        "Expel": ("Looking", "CancelTimer Look"),
+    "Finished": {
+        "Start": ("CheckingPidfile", "CancelTimer FindRunning"),
+        "StopIfRunning": ("CheckingPidfile", "CancelTimer FindRunning"),
         "Stop": ("Down", ""),
-        "Halt": ("Down", ""),
+        "Terminate": ("Down", ""),
         "Reload": ("Down", ""),
         "changes": ("Down", ""),
         "Kill": ("Down", ""),
-        "Reset": ("Down", ""),
+        "ResetFailures": ("Down", ""),
     },
 }
 
@@ -502,7 +502,7 @@ def test_step_when_event_meets_state_follows_the_table(state, event):
         assert after != before
 
 
-@pytest.mark.parametrize("state", ["Awaiting", "gone", "lost", "Up", "doubting", "doubted"])
+@pytest.mark.parametrize("state", ["AwaitingPidfile", "gone", "lost", "Up", "doubting", "doubted"])
 @pytest.mark.parametrize(("event", "then"), [(Stop(), DOWN), (Reload(), RELOADED)])
 def test_daemon_of_a_legion_is_never_left_running(state, event, then):
     after, done = step(SPEC.replace(legion="l"), STATES[state], event, NOW)
@@ -551,7 +551,7 @@ def test_found_that_began_later_than_now_has_no_negative_age():
 
 
 @pytest.mark.parametrize("telling", [True, False])
-def test_absent_starts_it_and_says_what_is_worth_it(telling):
+def test_absent_starts_it_and_logs_relevant_details(telling):
     play = Play()(Start()).absent(telling=telling)
     assert play.state == Starting(RUN, NOW, 1, first_attempt=True)
     said = [PidfileProblem("db", FINDING)] if telling else []
@@ -629,7 +629,7 @@ def test_backoff_when_its_time_has_come_looks_again():
 
 
 @pytest.mark.parametrize("event", [Start(), Restart("touch /t")])
-def test_backoff_when_started_by_hand_drops_its_timer_and_counts_anew(event):
+def test_backoff_when_started_manually_drops_its_timer_and_resets_the_count(event):
     play = Play(state=Backoff(RUN, 4, NOW + SECOND))(event)
     assert play.state == CheckingPidfile(RUN + 1, 0)
     assert play.done == (CancelTimer(), FindRunning(RUN + 1))
@@ -658,7 +658,7 @@ def test_held_waits_until_the_other_lets_go():
 
 
 @pytest.mark.parametrize("event", [Stop(), Reload(), Reload(pidfile_changed=True)])
-def test_held_when_told_to_end_lets_go(event):
+def test_held_when_asked_to_stop_lets_go(event):
     play = Play()(Start(), PidfileLocked(RUN, "main, pid 12"), event)
     assert play.state == Down(RUN)
     assert (play.count(ReleaseDaemon), play.count(DaemonDown), play.count(StartOutcome)) == (
@@ -707,7 +707,7 @@ def test_launcher_exits_after_the_pidfile_came(status):
     assert not play.count(SendSignal)
 
 
-def test_launcher_exits_before_exec_is_told():
+def test_launcher_exits_before_exec_is_reported():
     play = Play()(Start()).absent().exited(left=True)
     assert play.done == (SetTimer(RUN, NOW + FREQ), FindRunning(RUN))
     play.absent()(ExecOk(RUN, 77, 0, 0, "cgroup")).found(78)
@@ -740,7 +740,7 @@ def test_launcher_that_ends_well_and_in_vain_is_tried_again():
     ("event", "kind"),
     [(Terminate(), Down), (Reload(), Down), (Restart(), CheckingPidfile), (Stop(), Down)],
 )
-def test_end_of_what_was_asked_for_elsewhere_waits_for_nothing(event, kind):
+def test_exit_of_a_delegated_daemon_does_not_wait(event, kind):
     play = ask_elsewhere()(event)
     assert play.kind == kind
     assert not play.count(SendSignal)
@@ -770,7 +770,7 @@ def test_launcher_leaves_something_that_ends_is_not_ready():
 
 
 @pytest.mark.parametrize("launcher", [None, 0, 768])
-def test_deadline_ends_what_is_there_and_never_starts_beside_it(launcher):
+def test_deadline_stops_remaining_processes_before_restarting(launcher):
     play = Play().launch()
     if launcher is not None:
         play.exited(launcher, left=True).absent(left=True)
@@ -839,7 +839,7 @@ def test_not_named_ends_the_program_whose_pidfile_cannot_be_written():
 @pytest.mark.parametrize("event", [Stop(), Reload()])
 @pytest.mark.parametrize("spec", [SPEC, NOTIFIED])
 @pytest.mark.parametrize("gone", [False, True])
-def test_awaiting_when_told_to_end_is_left(spec, event, gone):
+def test_awaiting_when_asked_to_stop_is_left(spec, event, gone):
     play = Play(spec).launch()
     if gone:
         play.exited(0, left=True).absent()
@@ -871,7 +871,7 @@ def test_awaiting_when_touched_is_ended_and_looked_for_again(gone):
 # Its end.
 
 
-def test_end_for_lack_of_memory_says_so_when_nobody_took_its_place():
+def test_oom_kill_is_reported_without_a_successor():
     play = up()
     play(Exited(RUN, 9, has_processes=False, oom="memory.max 1M")).absent(telling=True)
     (died,) = notes(play.done)
@@ -880,7 +880,7 @@ def test_end_for_lack_of_memory_says_so_when_nobody_took_its_place():
 
 @pytest.mark.parametrize("status", [0, 256, 9, None])
 @pytest.mark.parametrize("spec", [SPEC, SMART2])
-def test_end_with_nothing_left_is_looked_at_and_starts_again_at_once(spec, status):
+def test_end_with_nothing_left_is_checked_and_starts_again_at_once(spec, status):
     play = up(spec).exited(status)
     assert play.done == (FindRunning(RUN),)
     play.absent(telling=True)
@@ -891,7 +891,7 @@ def test_end_with_nothing_left_is_looked_at_and_starts_again_at_once(spec, statu
     assert of_kind(play.done, RemoveDaemonPidfile) == unnamed
 
 
-def test_end_after_a_short_life_waits_and_then_looks():
+def test_end_after_a_short_run_waits_and_then_looks():
     play = Play().launch().found()(after=2 * SECOND).exited(9).absent()
     assert play.state == Backoff(RUN, 1, play.now + SECOND)
     play(TimerExpired(RUN), after=SECOND)
@@ -985,7 +985,7 @@ def test_end_with_a_failure_when_freq_is_less_than_that_moment_waits_no_longer()
 
 
 @pytest.mark.parametrize("status", [256, 9])
-def test_end_whose_failure_is_told_late_shortens_the_wait_and_ends_the_rest(status):
+def test_end_whose_failure_is_reported_late_shortens_the_wait_and_ends_the_rest(status):
     play = up().exited(None, left=True).absent(left=True)
     assert notes(play.done) == [WaitingForPidfile("db", 77, None, FINDING, FREQ)]
     play(Reaped(RUN, status), after=SECOND)
@@ -997,7 +997,7 @@ def test_end_whose_failure_is_told_late_shortens_the_wait_and_ends_the_rest(stat
     assert only(play.done, SendSignal) == SendSignal(RUN, 2)
 
 
-def test_end_whose_failure_is_told_shortly_before_the_deadline_does_not_move_it():
+def test_end_whose_failure_is_reported_shortly_before_the_deadline_does_not_move_it():
     play = up().exited(None, left=True).absent(left=True)
     play(Reaped(RUN, 256), after=FREQ - SUCCESSOR_TIMEOUT // 2).absent(left=True)
     assert play.done == ()
@@ -1005,12 +1005,12 @@ def test_end_whose_failure_is_told_shortly_before_the_deadline_does_not_move_it(
     assert (play.kind, play.state.then) == (Stopping, CRASHED)
 
 
-def test_end_whose_success_is_told_late_goes_on_waiting():
+def test_end_whose_success_is_reported_late_goes_on_waiting():
     play = up().exited(None, left=True).absent(left=True)(Reaped(RUN, 0)).absent(left=True)
     assert (play.kind, play.state.status, play.done) == (AwaitingPidfile, 0, ())
 
 
-def test_end_whose_failure_is_told_late_when_a_successor_is_there_follows_it():
+def test_end_whose_failure_is_reported_late_when_a_successor_is_there_follows_it():
     play = up().exited(None, left=True).absent(left=True)(Reaped(RUN, 256)).found(78)
     assert (play.kind, play.state.pid) == (Up, 78)
     assert not play.count(SendSignal)
@@ -1024,7 +1024,7 @@ def test_reaped_after_the_restart_changes_nothing():
 
 @pytest.mark.parametrize("event", [Stop(), Reload()])
 @pytest.mark.parametrize("spec", [SPEC, NOTIFIED])
-def test_lost_when_told_to_end_leaves_what_is_there(spec, event):
+def test_lost_when_asked_to_stop_leaves_remaining_processes(spec, event):
     play = up(spec).exited(0, left=True).absent(left=True)(event)
     assert play.state == Down(RUN)
     assert notes(play.done)[0].pid == 0
@@ -1043,7 +1043,7 @@ def test_end_when_control_ends_the_master_once_nothing_is_left(left):
     assert of_kind(play.done, ReleaseDaemon, DaemonDown) == [ReleaseDaemon(RUN), DaemonDown("db")]
 
 
-def test_end_when_control_and_nobody_knows_how_is_no_success():
+def test_control_daemon_exit_with_unknown_status_is_a_failure():
     play = Play(CONTROL)(Start()).found()(after=SECOND).exited(None).absent()
     assert only(play.done, ControlDaemonExited) == ControlDaemonExited("db", 256)
 
@@ -1106,7 +1106,7 @@ def test_upgrade_that_is_stopped_after_the_end_of_the_old_one_came_late_is_over(
     assert play.state == Down(RUN)
 
 
-def test_pidfile_removed_from_a_live_daemon_is_said_once_and_starts_nothing():
+def test_pidfile_removed_from_a_live_daemon_is_reported_once_and_starts_nothing():
     play = up()(PidfileChanged()).absent(telling=True, left=True)
     assert play.state.pidfile_state == PIDFILE_SUSPECT
     assert play.done == (SetTimer(RUN, play.now + MISMATCH_GRACE_PERIOD),)
@@ -1150,7 +1150,7 @@ def test_pidfile_that_names_another_in_time_is_followed_without_a_doubt(asked):
         play(TimerExpired(RUN), after=MISMATCH_GRACE_PERIOD)
     play.found(78, "in the domain")
     assert play.state == Up(RUN, play.now, 1, 78)
-    assert names(play.done) == ("DaemonMoved" if asked else "CancelTimer DaemonMoved")
+    assert names(play.done) == ("MainPidChanged" if asked else "CancelTimer MainPidChanged")
 
 
 @pytest.mark.parametrize("left", [False, True])
@@ -1177,11 +1177,11 @@ def test_doubt_ends_with_the_run(event):
         )  # of the doubt, and late
 
 
-def test_pidfile_that_cannot_be_looked_at_under_a_live_daemon_is_said_once():
+def test_pidfile_that_cannot_be_checked_under_a_live_daemon_is_reported_once():
     play = up()(PidfileChanged()).absent(left=True)
     play(PidfileChanged(), LookupFailed(RUN, "the pidfile /p could not be looked at: EMFILE"))
     assert play.state.pidfile_state == PIDFILE_UNREADABLE
-    assert names(play.done) == "CancelTimer DaemonDoubted"
+    assert names(play.done) == "CancelTimer PidfileMismatch"
     for _ in range(2):
         play(PidfileChanged(), LookupFailed(RUN, "x"))
         assert play.done == ()
@@ -1190,7 +1190,7 @@ def test_pidfile_that_cannot_be_looked_at_under_a_live_daemon_is_said_once():
     assert play.kind == Up
 
 
-def test_pidfile_of_smart2_is_written_again_each_time_and_said_once():
+def test_pidfile_of_smart2_is_written_again_each_time_and_reported_once():
     play = up(SMART2)
     for number in range(3):
         play(PidfileChanged()).absent(left=True)
@@ -1201,7 +1201,7 @@ def test_pidfile_of_smart2_is_written_again_each_time_and_said_once():
         assert not play.done
 
 
-def test_pidfile_of_smart2_that_cannot_be_written_is_said_once_and_tried_again():
+def test_pidfile_of_smart2_that_cannot_be_written_is_reported_once_and_tried_again():
     play = up(SMART2)(PidfileChanged()).absent(left=True)(
         PidfileWriteFailed(RUN, "the pidfile /p is full")
     )
@@ -1221,7 +1221,7 @@ def test_pidfile_of_smart2_that_cannot_be_written_is_said_once_and_tried_again()
     [(Stop(), "stop", 2), (Reload(), "reload", 1)],
 )
 @pytest.mark.parametrize("notified", [False, True])
-def test_up_when_told_to_end_is_left_and_at_most_told(event, why, signal, notified):
+def test_up_when_asked_to_stop_is_left_and_at_most_notified(event, why, signal, notified):
     play = up(NOTIFIED if notified else SPEC)(event)
     told = signal if notified else None
     tell = () if told is None else (SendSignal(RUN, told),)
@@ -1242,7 +1242,7 @@ def test_reload_when_notified_and_it_has_a_reload_signal_uses_that():
 
 @pytest.mark.parametrize("signal", [None, 12])
 @pytest.mark.parametrize("spec", [SPEC, SMART2, NOTIFIED])
-def test_reload_that_governs_it_otherwise_ends_it(spec, signal):
+def test_reload_that_changes_supervision_ends_it(spec, signal):
     """Its next instance would not find it, and run beside it."""
     play = up(spec.replace(reload_signal=signal))(Reload(pidfile_changed=True))
     asked = 2 if signal is None else signal
@@ -1258,12 +1258,12 @@ def test_reload_that_governs_it_otherwise_ends_it(spec, signal):
     assert not play.count(ReleaseDaemon, DaemonDown)
     play(KillDomainEmpty(RUN))
     assert play.state == Down(RUN)
-    unnamed = ["Unname"] if spec == SMART2 else []
+    unnamed = ["RemoveDaemonPidfile"] if spec == SMART2 else []
     assert names(play.done).split() == [
-        "DaemonGone",
+        "DaemonStopped",
         *unnamed,
         "CancelTimer",
-        "Leave",
+        "ReleaseDaemon",
         "DaemonDown",
     ]
     play(Start())
@@ -1271,7 +1271,7 @@ def test_reload_that_governs_it_otherwise_ends_it(spec, signal):
 
 
 @pytest.mark.parametrize("case", ["launched", "gone", "earlier", "lost"])
-def test_reload_that_governs_it_otherwise_ends_what_waits_for_its_pidfile(case):
+def test_reload_that_changes_supervision_stops_a_daemon_that_waits_for_its_pidfile(case):
     play = up() if case == "lost" else Play()(Start())
     if case == "earlier":
         play.absent(left=True)
@@ -1298,7 +1298,7 @@ def test_reload_that_governs_it_otherwise_ends_what_waits_for_its_pidfile(case):
     )
 
 
-def test_reload_that_governs_it_otherwise_and_then_a_stop_goes_down():
+def test_reload_that_changes_supervision_and_then_a_stop_goes_down():
     play = up()(Reload(pidfile_changed=True), Stop())
     assert (play.kind, play.state.then) == (Stopping, DOWN)
     play(Kill())
@@ -1310,8 +1310,8 @@ def test_brutal_reload_tells_it_and_lets_go(notified):
     play = up(NOTIFIED if notified else SPEC)(Kill())
     assert (play.kind, play.done) == (Up, ())
     play(Reload())
-    tell = "Signal " if notified else ""
-    assert names(play.done) == f"{tell}DaemonLeft CancelTimer Leave DaemonDown"
+    tell = "SendSignal " if notified else ""
+    assert names(play.done) == f"{tell}DaemonLeftRunning CancelTimer ReleaseDaemon DaemonDown"
     assert notes(play.done)[0].reason == "reload"
 
 
@@ -1328,8 +1328,8 @@ def test_touch_restarts_it(spec):
     play.exited(9, left=True)(KillDomainEmpty(RUN))
     assert play.state == CheckingPidfile(RUN + 1, 0)
     kinds = names(play.done)
-    unname = " Unname" if spec == SMART2 else ""
-    assert kinds == f"DaemonGone{unname} CancelTimer Look"
+    unname = " RemoveDaemonPidfile" if spec == SMART2 else ""
+    assert kinds == f"DaemonStopped{unname} CancelTimer FindRunning"
     play.absent()
     assert play.state == Starting(RUN + 1, play.now, 1)
 
@@ -1338,7 +1338,7 @@ def test_touch_restarts_it(spec):
     ("event", "then", "after"),
     [(Stop(), DOWN, Down), (Kill(), DOWN, Down), (Reload(), RELOADED, Down)],
 )
-def test_stopping_when_told_to_end_goes_down_once_it_is_gone(event, then, after):
+def test_stopping_when_asked_to_stop_goes_down_once_it_is_gone(event, then, after):
     play = up()(Restart("touch /t"), event)
     assert play.state.then == then
     assert not play.count(ReleaseDaemon)
@@ -1360,7 +1360,7 @@ def test_stopping_when_nothing_kills_it_is_abandoned_and_left():
     ("event", "then"),
     [(Stop(), DOWN), (Kill(), DOWN), (Reload(), RELOADED), (Restart("touch /t"), RESTART)],
 )
-def test_starting_when_told_to_end_is_ended(event, then):
+def test_starting_when_asked_to_stop_is_ended(event, then):
     """Nothing of it runs that could be left."""
     play = Play()(Start()).absent()(event)
     assert (play.kind, play.state.then, play.state.killed) == (Stopping, then, True)
@@ -1382,7 +1382,7 @@ def test_broken_when_stopped_goes_down_and_lets_go():
 
 
 @pytest.mark.parametrize("event", [Stop(), Kill(), Reload()])
-def test_backoff_when_told_to_end_lets_go(event):
+def test_backoff_when_asked_to_stop_lets_go(event):
     play = Play().launch().exited(256).absent()(event)
     assert play.state == Down(RUN)
     assert play.done == (CancelTimer(), ReleaseDaemon(RUN), DaemonDown("db"))
@@ -1413,13 +1413,13 @@ def test_emptied_before_the_end_is_not_believed():
 def test_down_hears_of_nothing():
     play = up()(Stop())
     before = play.state
-    late = [event for name, event in EVENTS.items() if name not in ("Start", "Expel")]
+    late = [event for name, event in EVENTS.items() if name not in ("Start", "StopIfRunning")]
     play(*late)
     assert play.state == before
     assert play.count(ReleaseDaemon) == 1
 
 
-def test_end_when_it_cannot_be_looked_at_waits_and_looks_again():
+def test_end_when_it_cannot_be_checked_waits_and_looks_again():
     """Another may have taken its place."""
     play = up().exited(9)(LookupFailed(RUN, FINDING))
     assert play.state == Backoff(RUN, 0, play.now + SECOND)
@@ -1429,7 +1429,7 @@ def test_end_when_it_cannot_be_looked_at_waits_and_looks_again():
 
 
 @pytest.mark.parametrize("status", [0, 9, None])
-def test_end_when_it_cannot_be_looked_at_keeps_the_rest_until_it_can(status):
+def test_end_when_it_cannot_be_checked_keeps_the_rest_until_it_can(status):
     """The rest may be what took its place."""
     play = up().exited(status, left=True)(LookupFailed(RUN, FINDING))
     assert notes(play.done) == [WaitingForPidfile("db", 77, status, FINDING, FREQ)]
@@ -1438,14 +1438,14 @@ def test_end_when_it_cannot_be_looked_at_keeps_the_rest_until_it_can(status):
     assert (play.kind, play.state.pid) == (Up, 78)
 
 
-def test_end_when_it_cannot_be_looked_at_until_the_deadline_ends_the_rest():
+def test_end_when_it_cannot_be_checked_until_the_deadline_ends_the_rest():
     play = up().exited(9, left=True)(LookupFailed(RUN, FINDING))(TimerExpired(RUN), after=FREQ)
     play(LookupFailed(RUN, FINDING))
     assert only(play.done, SendSignal) == SendSignal(RUN, 2)
     assert play.kind == Stopping
 
 
-def test_what_cannot_be_looked_at_is_not_started():
+def test_failed_lookup_prevents_a_start():
     """It may well run: a second one would be started."""
     play = Play()(Start())(LookupFailed(RUN, "the pidfile /p could not be looked at: EMFILE"))
     assert play.kind is Backoff

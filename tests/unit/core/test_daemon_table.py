@@ -1,4 +1,4 @@
-"""Every pair of a state and an event of the daemon machine is meant: it acts, or says that not."""
+"""Every pair of daemon state and event is either handled or explicitly ignored."""
 
 from __future__ import annotations
 

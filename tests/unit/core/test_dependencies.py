@@ -1,4 +1,4 @@
-"""The order of daemons where there are very many of them, who all name each other."""
+"""Dependency ordering in large, dense graphs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which daemons may start before there is a master."""
+"""Selection of the daemons that may start before the master."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from tests.support.config_world import load_text
 DAEMON = "[daemon:a]\ncommand = x\nstart = early\n"
 
 
-def test_what_is_harmless_is_a_field():
+def test_supported_fields_exist_in_the_specification():
     assert set(DaemonSpec.__match_args__) >= SUPPORTED_FIELDS
 
 
-def test_daemon_with_an_identity_of_its_own_needs_nobody():
+def test_daemon_with_explicit_credentials_can_start_early():
     more = "uid = nobody\nnice = 3\nrlimit_core = 0\ntty = ttyS0\nrestart = never\n"
     (daemon,) = load_text(DAEMON + more).daemons
     assert list(unsupported_fields(daemon)) == []
@@ -31,7 +31,7 @@ def test_daemon_with_an_identity_of_its_own_needs_nobody():
         ("kill-domain = shim", "kill-domain"),
     ],
 )
-def test_master_that_changes_what_daemons_get_comes_first(options, why):
+def test_master_that_changes_inherited_state_comes_first(options, why):
     assert why in refusal_reason(load_text(f"[lowsuper]\n{options}\n{DAEMON}"))
 
 

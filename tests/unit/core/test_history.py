@@ -1,4 +1,4 @@
-"""A chronicle is folded from what the operator was told."""
+"""Daemon history derived from log events."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ def fold(*notes):
     return history
 
 
-def test_started_and_found_tell_who_it_is():
+def test_started_and_found_record_the_process():
     history = fold(STARTED)
     assert (history.pid, history.uid, history.gid, history.rung) == (7, 33, 34, "cgroup")
     found = fold(DaemonAdopted("d", 9, 1, 2, "shim", 5, "x"), MainPidChanged("d", 9, 10, "y"))
     assert (found.pid, found.uid, found.rung) == (10, 1, "shim")
 
 
-def test_restarts_are_those_that_nobody_asked_for():
+def test_only_automatic_restarts_are_counted():
     assert fold(STARTED, DIED, STARTED, DIED).restarts == 2
     assert fold(STARTED, DIED.replace(retry_delay=None)).restarts == 0
     asked = DaemonStopped("d", 7, 15, 5, retry_delay=0)

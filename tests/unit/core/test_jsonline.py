@@ -1,4 +1,4 @@
-"""JSON without `json`: the same values, the same errors."""
+"""`jsonline` produces the same values and errors as the `json` module."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ assert sys.version_info >= (3, 12) or "json" not in sys.modules  # they import i
     subprocess.run([sys.executable, "-c", code], check=True, timeout=20)
 
 
-def test_decode_when_too_deep_says_so():
+def test_decode_when_too_deep_reports_it():
     with pytest.raises(RecursionError):
         jsonline.decode("[" * 200_000)
 

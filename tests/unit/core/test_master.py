@@ -1,4 +1,4 @@
-"""The master machine: phases, order, reload, shutdown and the exit code."""
+"""Master state machine: phases, ordering, reload, shutdown and exit code."""
 
 from __future__ import annotations
 
@@ -185,7 +185,7 @@ def test_boot_runs_everything_in_order():
     ]
 
 
-def test_apply_that_takes_out_what_is_to_be_restarted_does_not_wait_for_it():
+def test_apply_that_takes_out_a_daemon_that_is_to_be_restarted_does_not_wait_for_it():
     play = Play(config(daemon("a"), daemon("b", requires=("a",)))).boot()
     play.step(ControlCommand("restart", ("a",), "uid 0"))
     assert set(play.state.restarting) == {"a", "b"}
@@ -197,7 +197,7 @@ def test_apply_that_takes_out_what_is_to_be_restarted_does_not_wait_for_it():
 
 
 @pytest.mark.parametrize("applies", [False, True])
-def test_whoever_takes_a_place_starts_when_it_is_left(applies):
+def test_successor_starts_after_its_predecessor_exits(applies):
     play = Play(config(daemon("old"), daemon("c"))).boot()
     play.spec = config(daemon("new"), daemon("c"), daemon("other"))
     play.daemons = {"new": Down(), "other": Down()} | play.daemons
@@ -226,7 +226,7 @@ def test_two_that_change_places_start_when_both_have_left():
     assert acts(play.down("b")) == [Dispatch("b", Start()), Dispatch("a", Start())]
 
 
-def test_apply_that_wants_back_what_is_ending_starts_it_when_it_is_gone():
+def test_apply_that_wants_back_a_daemon_that_is_ending_starts_it_when_it_is_gone():
     play = Play(config(daemon("a"), daemon("b"))).boot()
     play.spec = config(daemon("a"))
     play.step(ConfigApplied((), ("b",), ()))
@@ -238,7 +238,7 @@ def test_apply_that_wants_back_what_is_ending_starts_it_when_it_is_gone():
     assert (play.state.restarting, play.state.pending_starts, play.state.active_count) == ((), 0, 2)
 
 
-def test_apply_of_what_is_new_and_required_by_another_starts_it_once():
+def test_apply_of_a_daemon_that_is_new_and_required_by_another_starts_it_once():
     play = Play(config(daemon("b"))).boot()
     play.daemons["b"] = Finished(1, "done", 0)
     play.step(DaemonFinished("b", failed=False, status=0))
@@ -252,7 +252,7 @@ def test_apply_of_what_is_new_and_required_by_another_starts_it_once():
     )
 
 
-def test_apply_keeps_down_what_is_stopped_though_a_change_requires_it():
+def test_apply_keeps_down_a_daemon_that_is_stopped_though_a_change_requires_it():
     play = Play(config(daemon("a"), daemon("b"))).boot()
     play.step(ControlCommand("stop", ("a",), "uid 0"))
     play.down("a")
@@ -261,10 +261,10 @@ def test_apply_keeps_down_what_is_stopped_though_a_change_requires_it():
     play.spec = config(daemon("a"), daemon("b", requires=("a",)))
     done = play.step(ConfigApplied((), (), ("b",)))
     assert notes(done)[1:] == [DependencyUnavailable("b", "a", started=False)]
-    assert (acts(done), play.state.held) == ([Dispatch("b", ResetFailures())], ("a",))
+    assert (acts(done), play.state.manually_stopped) == ([Dispatch("b", ResetFailures())], ("a",))
 
 
-def test_reload_forgets_what_is_down_and_not_wanted_any_more():
+def test_reload_forgets_a_daemon_that_is_down_and_not_wanted_any_more():
     play = Play(config(daemon("a"), daemon("b"))).boot()
     play.step(ControlCommand("stop", ("b",), "uid 0"))
     play.down("b")
@@ -280,7 +280,7 @@ def test_start_of_one_that_waits_for_its_next_try_is_that_try():
     ]
 
 
-def test_what_is_to_be_started_waits_for_it_from_the_beginning():
+def test_pending_start_waits_from_the_beginning():
     play = Play(config(daemon("a"), daemon("b"), daemon("c"), hooks=(hook("as-root"),)))
     play.step(Boot())
     assert find_waiting(play.spec, play.state) == {"a", "b", "c"}
@@ -343,7 +343,7 @@ def test_hook_when_it_fails_ends_with_1(phase, status):
     assert Dispatch("a", Start()) not in done
 
 
-def test_exit_hook_when_it_fails_is_only_said():
+def test_exit_hook_when_it_fails_is_only_reported():
     play = Play(config(hooks=(hook("as-user-atexit", "bad"),))).boot()
     play.step(SignalReceived(TERM))
     done = play.step(HookFinished(256))
@@ -390,7 +390,7 @@ def test_hook_that_fails_where_no_privileges_are_dropped_is_followed_by_exit_hoo
     assert (RunHook(play.spec.hooks[1]) in play.step(HookFinished(256))) == cleans
 
 
-def test_hook_when_safe_and_it_fails_is_only_said():
+def test_hook_when_safe_and_it_fails_is_only_reported():
     safe = Exec(Command("x", ("x",)), safe=True)
     play = Play(config(hooks=(hook("asap", "x", safe), hook("asap", "y"))))
     play.step(Boot())
@@ -406,7 +406,7 @@ def test_hook_when_private_keeps_its_text_out_of_the_notes():
     assert failed == HookFailed("exec-asap", "(private)", 256, True, "mkdir /x: refused")
 
 
-def test_hook_that_prints_is_said_and_waits_for_nothing():
+def test_hook_that_prints_is_reported_and_waits_for_nothing():
     play = Play(config(hooks=(hook("asap", "p", Print("hello")), hook("asap", "x"))))
     done = play.step(Boot())
     assert notes(done) == [
@@ -449,7 +449,7 @@ def test_touch_hook_runs_when_its_file_changes():
     assert play.state.phase == RUNNING
 
 
-def test_touch_hook_when_it_fails_is_only_said():
+def test_touch_hook_when_it_fails_is_only_reported():
     play = Play(config(daemon("a"), hooks=(hook("touch", "t"),))).boot()
     play.step(HookFileTouched(play.spec.hooks[0]))
     assert notes(play.step(HookFinished(256))) == [HookFailed("exec-touch", "t", 256, fatal=False)]
@@ -624,7 +624,7 @@ def test_reload_when_a_daemon_runs_and_is_never_ready_does_not_wait_for_it():
 
 
 @pytest.mark.parametrize("mends", [True, False])
-def test_apply_when_a_daemon_is_never_ready_brings_in_what_mends_it(mends):
+def test_apply_when_a_daemon_is_never_ready_applies_the_fix(mends):
     play = Play(config(daemon("a"), daemon("b")))
     play.step(Boot())
     play.settle("a")
@@ -696,7 +696,7 @@ def test_touch_follows_the_rules_of_restart():
     assert play.step(TimerExpired(0)) == [], "what was stopped stays so"
 
 
-def test_daemon_that_has_ended_waits_for_what_it_needs():
+def test_daemon_that_has_ended_waits_for_its_dependencies():
     needs = daemon("c", requires=("a",), wants=("b",))
     play = Play(config(daemon("a"), daemon("b"), needs)).boot()
     waits = Backoff(1, 0, 0, awaits_dependencies=True)
@@ -802,7 +802,7 @@ def test_dependent_when_the_other_fails_waits_until_it_is_up_later():
     assert play.step(StartOutcome("a", ok=True, first=False)) == [Dispatch("b", Start())]
 
 
-def test_ready_does_not_wait_for_what_requires_a_daemon_that_failed():
+def test_ready_does_not_wait_for_dependents_of_a_daemon_that_failed():
     play = Play(config(daemon("a"), daemon("b", requires=("a",))))
     play.step(Boot())
     assert notes(play.settle("a", ok=False)) == [StartupCompleted(2, 2, 0)]
@@ -924,17 +924,17 @@ def test_asked_to_stop_one_holds_it_over_a_reload_until_it_is_started():
     assert notes(play.settle("b")) == [ReloadCompleted(0)]
     assert ask(play, "start", "a") == [Dispatch("a", Start())]
     assert play.settle("a") == []
-    assert (play.state.active_count, play.state.held) == (2, ())
+    assert (play.state.active_count, play.state.manually_stopped) == (2, ())
 
 
-def test_asked_to_start_what_runs_changes_nothing():
+def test_asked_to_start_a_daemon_that_runs_changes_nothing():
     play = Play(config(daemon("a"))).boot()
     before = play.state
     assert ask(play, "start", "a") == []
     assert play.state == before
 
 
-def test_asked_to_start_what_is_stopping_brings_it_back():
+def test_asked_to_start_a_daemon_that_is_stopping_brings_it_back():
     play = Play(config(daemon("a"))).boot()
     ask(play, "stop", "a")
     play.daemons["a"] = going()
@@ -943,7 +943,7 @@ def test_asked_to_start_what_is_stopping_brings_it_back():
     assert play.state.active_count == 1
 
 
-def test_asked_to_start_what_came_back_holds_nothing_up():
+def test_asked_to_start_a_daemon_that_came_back_holds_nothing_up():
     play = Play(config(daemon("a"), daemon("b", after=("a",)))).boot()
     ask(play, "stop", "b")
     play.daemons["b"] = going()
@@ -953,14 +953,14 @@ def test_asked_to_start_what_came_back_holds_nothing_up():
     assert ask(play, "stop", "a") == [Dispatch("a", Terminate())]
 
 
-def test_asked_to_start_what_is_to_stop_in_its_turn_keeps_it():
+def test_asked_to_start_a_daemon_that_is_to_stop_in_its_turn_keeps_it():
     play = Play(config(daemon("a"), daemon("b", after=("a",)))).boot()
     assert ask(play, "stop", "a", "b") == [Dispatch("b", Terminate())]
     assert ask(play, "start", "a") == []
     assert play.down("b") == []
 
 
-def test_asked_to_restart_what_is_to_stop_in_its_turn_brings_it_back():
+def test_asked_to_restart_a_daemon_that_is_to_stop_in_its_turn_brings_it_back():
     play = Play(config(daemon("a"), daemon("b", after=("a",)))).boot()
     assert ask(play, "stop", "a", "b") == [Dispatch("b", Terminate())]
     assert ask(play, "restart", "a") == []
@@ -968,7 +968,7 @@ def test_asked_to_restart_what_is_to_stop_in_its_turn_brings_it_back():
     assert play.down("a") == [Dispatch("a", Start())]
 
 
-def test_asked_to_restart_one_and_what_requires_it_and_is_stopped_starts_them_in_order():
+def test_asked_to_restart_one_and_its_stopped_dependents_starts_them_in_order():
     play = Play(config(daemon("a"), daemon("b", requires=("a",)))).boot()
     ask(play, "stop", "b")
     play.down("b")
@@ -977,7 +977,7 @@ def test_asked_to_restart_one_and_what_requires_it_and_is_stopped_starts_them_in
     assert play.settle("a") == [Dispatch("b", Start())]
 
 
-def test_asked_to_restart_what_is_stopping_before_it_came_up_brings_it_back():
+def test_asked_to_restart_a_daemon_that_is_stopping_before_it_came_up_brings_it_back():
     play = Play(config(daemon("a"), daemon("b", after=("a",))))
     play.step(Boot())
     assert ask(play, "stop", "a") == [Dispatch("a", Terminate())]
@@ -986,7 +986,7 @@ def test_asked_to_restart_what_is_stopping_before_it_came_up_brings_it_back():
     assert play.down("a") == [Dispatch("a", Start())]
 
 
-def test_asked_to_restart_does_not_wait_for_what_somebody_stopped():
+def test_asked_to_restart_does_not_wait_for_a_manually_stopped_daemon():
     play = Play(config(daemon("a"), daemon("b", requires=("a",)))).boot()
     ask(play, "stop", "b")
     play.daemons["b"] = going()
@@ -999,7 +999,7 @@ def test_asked_to_restart_does_not_wait_for_what_somebody_stopped():
 
 @pytest.mark.parametrize("verb", ["start", "restart"])
 @pytest.mark.parametrize("over", [True, False])
-def test_asked_to_start_what_a_reload_ends_and_does_not_start_brings_it_back(verb, over):
+def test_asked_to_start_a_daemon_that_a_reload_ends_and_does_not_start_brings_it_back(verb, over):
     play = Play(config(daemon("a"), daemon("b"))).boot()
     ask(play, "stop", "a")
     play.daemons["a"] = going()
@@ -1030,7 +1030,7 @@ def test_lord_when_a_reload_ends_a_daemon_of_the_legion_starts_the_next_one():
     assert play.state.pending_starts == 0
 
 
-def test_asked_to_start_starts_what_it_requires_first():
+def test_asked_to_start_starts_its_dependencies_first():
     play = Play(config(daemon("a"), daemon("b", requires=("a",)))).boot()
     ask(play, "stop", "a")
     assert play.down("b") == [Dispatch("a", Terminate())]
@@ -1041,7 +1041,7 @@ def test_asked_to_start_starts_what_it_requires_first():
     assert play.state.active_count == 2
 
 
-def test_asked_to_restart_restarts_what_requires_it_in_order():
+def test_asked_to_restart_restarts_its_dependents_in_order():
     play = Play(config(daemon("a"), daemon("b", requires=("a",)), daemon("c"))).boot()
     assert ask(play, "restart", "a") == [Dispatch("b", Terminate("restart"))]
     assert play.down("b") == [Dispatch("a", Terminate("restart"))]
@@ -1051,17 +1051,17 @@ def test_asked_to_restart_restarts_what_requires_it_in_order():
     assert play.state == Play(play.spec).boot().state
 
 
-def test_asked_to_restart_one_alone_or_what_is_down():
+def test_asked_to_restart_one_alone_or_a_daemon_that_is_down():
     play = Play(config(daemon("a"), daemon("b"))).boot()
     assert ask(play, "restart", "a") == [Dispatch("a", Restart())]
     ask(play, "stop", "b")
     play.down("b")
     assert ask(play, "try-restart", "b") == []
     assert ask(play, "restart", "b") == [Dispatch("b", Start())]
-    assert play.state.held == ()
+    assert play.state.manually_stopped == ()
 
 
-def test_asked_to_start_what_was_given_up_or_is_done_starts_it():
+def test_asked_to_start_a_daemon_that_was_given_up_or_is_done_starts_it():
     play = Play(config(daemon("a"))).boot()
     play.daemons["a"] = Finished(1, "failed", 256)
     play.step(DaemonFinished("a", failed=True, status=256))
@@ -1205,7 +1205,7 @@ def test_further_stops_kill_each_hook_that_hangs():
 def test_term_when_die_on_term_is_false_reloads_brutally_and_does_not_kill_a_stop():
     play = Play(config(daemon("a"), die_on_term=False)).boot()
     assert LoadConfig() in play.step(SignalReceived(TERM))
-    assert play.state.brutal
+    assert play.state.forced_reload
     play.step(ConfigRejected())
     play.step(SignalReceived(INT))
     assert Broadcast(Kill()) in play.step(SignalReceived(TERM))
@@ -1223,7 +1223,7 @@ def test_control_when_it_ends_gives_the_exit_code(status, code):
     assert play.down("a")[-1] == ExitMaster(code)
 
 
-def test_control_that_ends_well_does_not_hide_what_could_not_be_ended():
+def test_control_that_ends_well_does_not_hide_a_daemon_that_could_not_be_ended():
     play = Play(config(daemon("c", control=True), daemon("a"))).boot()
     play.step(DaemonDown("a", abandoned=True))
     play.step(ControlDaemonExited("c", 0))
@@ -1246,7 +1246,7 @@ def test_control_when_a_stop_was_asked_for_does_not_change_the_code():
     assert play.down("c")[-1] == ExitMaster(0)
 
 
-def test_first_request_when_a_control_daemon_has_ended_gives_patience():
+def test_first_request_when_a_control_daemon_has_ended_gives_stop_timeout():
     play = Play(config(daemon("c"), daemon("a"))).boot()
     play.step(ControlDaemonExited("c", 0))
     assert notes(play.step(SignalReceived(TERM))) == [
@@ -1294,7 +1294,7 @@ def test_ended_when_asked_again_does_nothing(event):
         *((byte, []) for byte in "xzAC \n\0é²"),
     ],
 )
-def test_fifo_byte_does_what_uwsgi_does(command, actions):
+def test_fifo_byte_behaves_as_in_uwsgi(command, actions):
     play = Play(config(daemon("a"))).boot()
     before = play.state
     assert play.step(FifoCommand(command)) == actions
@@ -1388,7 +1388,7 @@ def test_timed_daemon_with_overlap_runs_beside_its_last_run():
     assert play.step(StartTriggered(("backup",))) == [Log(ScheduledRunSkipped("backup"))]
 
 
-def test_timed_daemon_that_somebody_has_stopped_is_not_run_until_it_is_allowed():
+def test_timed_daemon_stopped_manually_is_not_run_until_it_is_allowed():
     play = begin(BACKUP)
     play.step(ControlCommand("stop", ("backup",)))
     assert play.step(StartTriggered(("backup",))) == []
@@ -1403,7 +1403,7 @@ def test_timed_daemon_of_a_legion_runs_on_the_lord_only():
     assert play.step(StartTriggered(("backup",))) == [Dispatch("backup", Start())]
 
 
-def test_reload_starts_again_what_it_has_cut_short_once_all_others_are_up():
+def test_reload_restarts_interrupted_daemons_once_all_others_are_up():
     play = Play(config(daemon("web"), BACKUP), web=UP, backup=UP.replace(ready=False)).boot()
     assert Dispatch("backup", Start()) not in play.step(ConfigReloaded())
     play.daemons["backup"] = Down()
@@ -1412,7 +1412,7 @@ def test_reload_starts_again_what_it_has_cut_short_once_all_others_are_up():
     assert Dispatch("backup", Start()) in play.step(StartOutcome("web", True, True))
 
 
-def test_reload_does_not_start_what_waits_for_its_time():
+def test_reload_does_not_start_a_daemon_that_waits_for_its_time():
     play = begin(BACKUP)
     actions = play.step(ConfigReloaded())
     assert play.state.phase == RUNNING
@@ -1516,7 +1516,7 @@ TOOL = daemon("tool", start="on-demand", restart="on-failure")
 CHORE = daemon("chore", start="manual")
 
 
-def test_daemon_that_is_called_is_started_once_and_that_is_not_said():
+def test_triggered_daemon_is_started_once_without_a_log_line():
     play = begin(TOOL, CHORE)
     assert play.step(StartTriggered(("tool",))) == [Dispatch("tool", Start())]
     play.daemons["tool"] = UP
@@ -1550,7 +1550,7 @@ def test_daemon_that_was_called_comes_back_after_a_reload(called):
     assert Dispatch(called.name, Start()) in play.step(DaemonDown(called.name))
 
 
-def test_master_is_done_when_only_those_are_left_that_nobody_asked_for():
+def test_master_is_done_when_only_unrequested_daemons_remain():
     play = Play(config(daemon("job"), CHORE, exit_when_done=True), job=UP).boot()
     play.daemons["job"] = Finished(1, "done", 0)
     assert play.step(DaemonFinished("job", False, 0))[-1] == ExitMaster(0)
@@ -1605,7 +1605,7 @@ def test_next_instance_is_started_first_and_the_last_one_ends_when_it_is_ready(e
     assert (play.state.old_instances, play.state.active_count) == ((), 1)
 
 
-def test_stop_ends_what_was_set_aside_too():
+def test_stop_ends_the_old_instance_too():
     play = serve()
     play.step(RESTART)
     set_aside(play)
@@ -1629,7 +1629,7 @@ def test_daemon_that_does_not_serve_is_restarted_as_any_other():
     assert play.step(RESTART) == [Dispatch("web", Restart("restart"))]
 
 
-def test_apply_that_takes_a_daemon_out_ends_what_was_set_aside_too():
+def test_apply_that_takes_a_daemon_out_ends_the_old_instance_too():
     play = serve()
     play.step(RESTART)
     set_aside(play)

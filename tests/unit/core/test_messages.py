@@ -1,4 +1,4 @@
-"""The lines that an operator reads."""
+"""Formatting of log events as log lines."""
 
 from __future__ import annotations
 

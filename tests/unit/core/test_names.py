@@ -1,4 +1,4 @@
-"""Who is who in a changed file."""
+"""Daemon names stay stable across configuration changes."""
 
 from __future__ import annotations
 
@@ -66,11 +66,11 @@ def names(before, after):
         (("redis-7 a",), ("redis-7 b", "redis-7 a"), ["redis-7-2", "redis-7"]),
     ],
 )
-def test_who_is_there_keeps_its_name(before, after, expected):
+def test_existing_daemon_keeps_its_name(before, after, expected):
     assert names(read(*before), read(*after)) == expected
 
 
-def test_name_that_somebody_wrote_is_that_ones():
+def test_explicit_name_takes_precedence():
     before = read("/a:p 1", "/b:p 2")
     assert names(before, read(named("p", "x"), "/a:p 1", "/b:p 2")) == ["p", "p-3", "p-2"]
     assert names(read(named("web", "p 1", pidfile="/a")), read("/a:p 1")) == ["web"]
@@ -103,7 +103,7 @@ def test_one_line_in_front_differs_in_one_daemon():
     assert (differ.added, differ.removed, differ.changed) == ((), ("p-3",), ())
 
 
-def test_comparing_what_was_named_already_changes_nothing():
+def test_comparing_already_named_daemons_changes_nothing():
     before = read("/a:p 1", "p 2", "p 3")
     started = {each.name: each for each in before.daemons}
     once = keep_names(before, started, read("/z:p", "p 3", "p 9", "/a:p 1"))

@@ -1,4 +1,4 @@
-"""Records: immutable values with named fields, made in C, or in Python where that is not there."""
+"""Immutable records, in both the C implementation and the Python fallback."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_record_when_the_class_differs_is_not_equal(made):
     assert len({point(1), point(1), other(1, 2, 3)}) == 2
 
 
-def test_replace_changes_only_what_is_named(made):
+def test_replace_changes_only_the_named_fields(made):
     assert made.Point(1).replace(y=9) == made.Point(1, 9, 3)
     with pytest.raises(TypeError, match="w") as refused:
         made.Point(1).replace(w="secret")
@@ -118,7 +118,7 @@ def test_record_matches_by_place_and_by_name(made):
             pytest.fail("did not match")
 
 
-def test_record_has_what_else_its_class_has(made):
+def test_record_keeps_other_class_attributes(made):
     assert (made.Point(1).sum, str(made.Point(4))) == (6, "at 4")
     assert repr(made.Point(1)) == "Point(x=1, y=2, z=3)"
     assert repr(made.Empty()) == "Empty()"
@@ -136,7 +136,7 @@ def test_records_know_each_other(made):
     assert not isinstance((1, 2, 3), made.Record)
 
 
-def test_what_only_records_hold_is_let_go(made):
+def test_records_release_their_field_values(made):
     """Also where they hold each other: the collector has to see through them."""
 
     class Held:

@@ -1,4 +1,4 @@
-"""When a master may become another program."""
+"""Conditions under which a master may re-execute itself."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ CALM = MasterState(phase=RUNNING)
         (PLAIN, Backoff(1, 2, 3), True),
     ],
 )
-def test_what_is_half_done_is_waited_for(spec, state, goes_over):
+def test_reexec_waits_for_operations_in_progress(spec, state, goes_over):
     found = busy_reason(CALM, {"web": spec}, {"web": state})
     assert found == ("" if goes_over else "web is being started, or ends")
 

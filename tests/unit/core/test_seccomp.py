@@ -1,4 +1,4 @@
-"""Filters of system calls: what they answer, run by an interpreter of the kernel's instructions."""
+"""Seccomp filters, evaluated with a BPF interpreter."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def answers_of(seccomp, caps, architecture, argument=0):
 
 
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
-def test_default_refuses_root_what_is_for_the_owner_of_a_machine(architecture):
+def test_default_filter_denies_host_administration_calls(architecture):
     answers = answers_of(DEFAULT, None, architecture)
     refused = {name for name, answer in answers.items() if answer}
     assert {"kexec_load", "swapon", "swapoff"} <= refused
@@ -96,7 +96,7 @@ def test_unknown_numbers_are_not_there(architecture):
     assert run(code, 0x12345678, 1) == ENOSYS
 
 
-def test_file_allows_what_it_names_and_what_a_program_needs_to_begin():
+def test_file_allows_listed_calls_and_startup_calls():
     answers = answers_of(("/f", "read", "clone", "clone3"), None, syscalls.X86_64)
     allowed = {name for name, answer in answers.items() if answer == ALLOWED}
     assert allowed == {"read", "clone", *ALWAYS_ALLOWED} - {"sigreturn"}
@@ -160,7 +160,7 @@ def seccomp_of(text, files=None):
         ("namespace = /ns\nnamespace-seccomp = /calls", "seccomp = default", DEFAULT),
     ],
 )
-def test_daemon_gets_its_own_or_the_jails(master, daemon, expected):
+def test_daemon_gets_its_own_filter_or_the_jail_filter(master, daemon, expected):
     text = f"[uwsgi]\n{master}\n[daemon:web]\ncommand = web\n{daemon}\n"
     calls = "# what it needs\n\nread  # a file\r\n-ptrace\nread\n"
     assert seccomp_of(text, {"/calls": calls}) == expected
@@ -169,7 +169,7 @@ def test_daemon_gets_its_own_or_the_jails(master, daemon, expected):
 @pytest.mark.parametrize(
     "line", ["namespace = /ns\nnamespace-seccomp = /calls", "attach-daemon2 = cmd=y,seccomp=/calls"]
 )
-def test_wrong_name_is_told_with_file_and_line(line):
+def test_wrong_name_is_reported_with_file_and_line(line):
     files = {"/calls": "read\nwriet\n-ptrase\nopen close\n@usual\n"}
     found = problems_of(f"[uwsgi]\n{line}\nattach-daemon = x\n", files)
     told = [
@@ -183,14 +183,14 @@ def test_wrong_name_is_told_with_file_and_line(line):
     ]
 
 
-def test_all_that_is_wrong_is_told_at_once():
+def test_all_errors_are_reported_at_once():
     found = problems_of(
         "[uwsgi]\nuidd = 1\nattach-daemon2 = cmd=y,seccomp=/calls,nice=x\n", {"/calls": "x\n"}
     )
     assert [each.origin.key for each in found if each.is_error] == ["nice", "x"]
 
 
-def test_file_that_is_missing_or_empty_or_no_list_is_told():
+def test_file_that_is_missing_or_empty_or_no_list_is_reported():
     def reasons(value, text):
         line = f"[uwsgi]\nattach-daemon2 = cmd=y,name=web,seccomp={value}\n"
         return [each for each in problems_of(line, {"/calls": text}) if each.is_error]

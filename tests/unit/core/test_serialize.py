@@ -1,4 +1,4 @@
-"""Records as plain values, and what another release makes of them."""
+"""Record serialization and its compatibility between releases."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_values_has_every_state_class():
     assert {getattr(value, "wire_name", None) for value in VALUES} | PARTS >= CLASSES.keys()
 
 
-def test_later_release_with_more_fields_takes_what_an_earlier_one_wrote():
+def test_later_release_with_more_fields_reads_older_records():
     assert "ready" not in to_plain(Up(1, 2, 3, 4))
     assert from_plain({"class": "Up", "run": 1, "since": 2, "spawns": 3, "pid": 4}, CLASSES).ready
 
@@ -80,12 +80,12 @@ def test_later_release_with_more_fields_takes_what_an_earlier_one_wrote():
         ({"class": "Up", "run": 1}, "Up takes exactly the fields"),
     ],
 )
-def test_what_a_release_does_not_know_is_refused(plain, reason):
+def test_unknown_data_is_refused(plain, reason):
     with pytest.raises(IncompatibleStateError, match=reason):
         from_plain(plain, CLASSES)
 
 
 @pytest.mark.parametrize("value", [1.5, b"x", [1], {"a": 1}, {1}])
-def test_what_is_no_part_of_a_record_is_refused(value):
+def test_unsupported_value_is_refused(value):
     with pytest.raises(TypeError, match="a record holds no"):
         to_plain(value)

@@ -1,4 +1,4 @@
-"""For which daemons the next process is prepared."""
+"""Selection of the daemons that get a spare process for quick restarts."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_one_that_had_to_be_restarted_or_is_awaited_gets_one():
     assert wants(run=2, is_awaited=True)
 
 
-def test_there_is_a_limit_to_those_that_nobody_asked_for():
+def test_automatic_spares_are_limited():
     assert not wants(others=MAX_SPARES)
     assert wants("quick_restart = true", run=2, others=MAX_SPARES)
     assert not wants("quick_restart = false")
@@ -41,7 +41,7 @@ def test_there_is_a_limit_to_those_that_nobody_asked_for():
         "backoff = 1s..2s",
     ],
 )
-def test_what_is_made_for_one_start_is_not_prepared(line):
+def test_daemon_with_per_start_resources_gets_no_spare(line):
     assert not wants(f"{line}\nquick_restart = true")
 
 

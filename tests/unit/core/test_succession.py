@@ -1,4 +1,4 @@
-"""Who waits for whose end when a configuration changes."""
+"""A new daemon waits for the removed daemon whose resources it takes over."""
 
 from __future__ import annotations
 
@@ -35,17 +35,17 @@ def find(before, after):
         (daemon("a"), daemon("b", legion="l")),
     ],
 )
-def test_whoever_comes_to_a_place_waits_for_whom_leaves_it(old, new):
+def test_new_daemon_waits_for_the_previous_owner_of_its_resource(old, new):
     other = daemon("other")
     assert find([old, other], [new, other]) == ((("a",), ("b",)),)
 
 
-def test_whoever_shares_nothing_waits_for_nobody():
+def test_daemon_without_shared_resources_does_not_wait():
     before = [daemon("a", listen=PORT), daemon("b", ready=ProbeSpec("exec", "true"))]
     assert find(before, [daemon("c", ready=ProbeSpec("exec", "true"))]) == ()
 
 
-def test_whoever_shares_a_place_with_one_that_stays_does_not_wait():
+def test_daemon_sharing_a_resource_with_a_retained_daemon_does_not_wait():
     """Several may listen to one socket, and a legion has many daemons."""
     before = [daemon("a", listen=PORT), daemon("b", legion="l")]
     assert find(before, [*before, daemon("c", listen=PORT), daemon("d", legion="l")]) == ()

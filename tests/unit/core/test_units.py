@@ -1,3 +1,5 @@
+"""Parsing and formatting of values with units."""
+
 import signal
 
 import pytest
@@ -44,7 +46,7 @@ def test_parse_bool_of_another_word_is_refused(text):
         ("; all of it", ""),
     ],
 )
-def test_strip_comment_leaves_what_is_meant(text, value):
+def test_strip_comment_preserves_the_command(text, value):
     assert strip_comment(text) == value
 
 

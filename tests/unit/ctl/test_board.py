@@ -1,4 +1,4 @@
-"""The keys of `status --watch`, and what is shown after each."""
+"""Key handling and rendering in `status --watch`."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ def press(board, text, height=10):
     return [order for key in split_keys(text) if (order := board.press(key, height)) is not None]
 
 
-def test_keys_are_told_apart_however_they_come():
+def test_keys_are_parsed_regardless_of_read_boundaries():
     assert list(split_keys("\x1b[Aj\x1b[6~r\x1b")) == ["up", "down", "page down", "r", "esc"]
     assert list(split_keys("\x1b[Zé")) == ["esc", "[", "Z", "é"]
 
 
-def test_what_ends_a_daemon_is_asked_back(board):
+def test_stopping_a_daemon_requires_confirmation(board):
     assert press(board, "\x1b[Bs") == []
     assert board.footer("")[0] == "stop db?"
     assert press(board, "n") == []

@@ -1,4 +1,4 @@
-"""The verbs as they are typed, and what they print, without a master."""
+"""Argument parsing and output of the control subcommands, without a master."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_all_stands_for_every_daemon():
         ("why web --watch", "unknown option --watch"),
     ],
 )
-def test_line_when_wrong_says_what(line, problem):
+def test_invalid_command_line_is_explained(line, problem):
     with pytest.raises(UsageError, match=problem):
         typed(line)
 
@@ -219,7 +219,7 @@ def rows_of(*daemons, now=1000.0, memory=None):
     return table.build_rows(daemons, now, [memory] * len(daemons))
 
 
-def test_row_shows_what_one_wants_to_know():
+def test_row_shows_the_daemon_summary():
     daemon = Daemon(
         {
             "name": "web",
@@ -264,7 +264,7 @@ def test_last_exit_is_shortened(fields, words):
         ({"state": "ready", "status_text": "a\x1b[2Jb"}, r"a\x1b[2Jb"),
     ],
 )
-def test_note_says_what_is_special(fields, note):
+def test_note_describes_unusual_states(fields, note):
     assert table.describe_note(Daemon(fields), 1000.0) == note
 
 
@@ -279,7 +279,7 @@ def test_size_is_short(size, text):
     assert table.format_size(size) == text
 
 
-def test_table_leaves_out_notes_that_nobody_has():
+def test_table_omits_an_empty_note_column():
     text = table.format_table(rows_of(Daemon({"name": "web", "state": "running"})))
     assert "NOTE" not in text
     assert "MEMORY" in text
@@ -297,7 +297,7 @@ def test_table_lines_up_and_fits():
     assert max(map(len, narrow)) == 20
 
 
-def test_narrow_terminal_keeps_what_is_wrong():
+def test_narrow_terminal_keeps_the_error():
     fields = {"name": "worker", "state": "backoff", "exit": {"code": 3, "monotonic": 990.0}}
     daemon = Daemon({**fields, "next_try": 1030.0, "kill_domain": "cgroup", "restarts": 12})
     rows = rows_of(daemon)
@@ -310,7 +310,7 @@ def test_narrow_terminal_keeps_what_is_wrong():
     assert "RESTARTS" in narrow
 
 
-def test_long_name_leaves_room_for_what_is_wrong():
+def test_long_name_leaves_room_for_the_error():
     name = "a-name-that-somebody-has-made-of-a-whole-command-line"
     daemon = Daemon({"name": name, "state": "backoff", "next_try": 100.0, "restarts": 2})
     line = table.format_table(rows_of(daemon), width=80).splitlines()[1]
@@ -330,7 +330,7 @@ def test_note_that_is_too_long_goes_on_below():
     assert " ".join(line[lines[0].index("NOTE") :] for line in lines[1:]) == words[15:]
 
 
-def test_what_is_not_well_is_seen_while_it_lives():
+def test_problems_of_a_running_daemon_are_shown():
     late = {"name": "web", "state": "running", "ready": False, "words": "up, not ready: no port"}
     often = {"name": "db", "state": "ready", "ready": True, "since": 999.0, "restarts": 7}
     rows = rows_of(Daemon(late), Daemon(often))
@@ -457,7 +457,7 @@ def test_changes_show_old_and_new_value():
     ]
 
 
-def test_shutdown_names_what_it_waits_for():
+def test_shutdown_names_the_remaining_daemons():
     fields = {"name": "db", "pid": None, "seconds": 3.2, "process_state": "T"}
     assert (
         progress.describe_waiting(fields, pids_visible=True)

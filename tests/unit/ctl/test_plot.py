@@ -1,4 +1,4 @@
-"""The start as a chart: who waited for whom, and what made it long."""
+"""The startup chart: dependencies and critical path."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_chain_ends_where_daemons_wait_for_each_other():
     assert plot.critical_path(starts) == ["b", "a"]
 
 
-def test_chart_is_a_picture_of_its_own_that_fits():
+def test_chart_is_self_contained_and_within_bounds():
     text = plot.draw("shop", *plot.arrange(FOUND))
     root = ElementTree.fromstring(text)
     width, height = float(root.get("width")), float(root.get("height"))

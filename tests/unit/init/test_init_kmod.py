@@ -1,4 +1,4 @@
-"""Which files of modules are loaded, and in which order; what devices say of themselves."""
+"""Kernel module load order and parsing of device attributes."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ kernel/drivers/i2c-dev.ko:
 BUILTIN = "kernel/fs/ext4/ext4.ko\n"
 
 
-def test_what_a_module_needs_is_loaded_first_and_once():
+def test_module_dependencies_are_loaded_first_and_once():
     names = ["virtio-net", "nosuch", "failover", "ext4", "i2c_dev"]
     files, missing = find_files(names, DEPENDENCIES, BUILTIN)
     assert files == [

@@ -1,4 +1,4 @@
-"""What `lowsuper boot` does, and in which order; and the section [machine]."""
+"""The steps of `lowsuper boot`, their order, and the [machine] section."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_command_line_of_the_kernel_names_configuration_and_wishes():
 
 
 @given(st.sets(st.sampled_from(TARGETS)))
-def test_foundation_mounts_what_is_missing_parents_first(there):
+def test_foundation_mounts_missing_file_systems_parents_first(there):
     facts = SystemState(tuple(MountedFileSystem(target, "tmpfs") for target in there))
     deeds = [step.action for step in plan_base_system(facts)]
     mounted = [action.target for action in deeds if isinstance(action, Mount)]
@@ -105,7 +105,7 @@ def test_a_machine_that_has_booted_is_not_made_again():
     assert go_on(wanted, []) != []
 
 
-def test_boot_goes_on_where_a_master_died_and_after_a_shell_also_with_what_failed():
+def test_boot_resumes_after_a_master_crash_and_retries_failed_steps_after_a_shell():
     good, bad, late = (WriteFile(f"/proc/sys/{name}", "1\n") for name in "abc")
     wanted = MachineSpec("box", sysctl=(good, bad, late))
     name, first, second, *_ = keys(wanted)
@@ -136,7 +136,7 @@ def test_mounts_are_not_stacked_when_a_boot_goes_on():
     assert go_on(over_tmp, again) == [*over_tmp.mounts]
 
 
-def test_root_is_mounted_anew_as_fstab_has_it():
+def test_root_is_mounted_again_as_fstab_has_it():
     text = "#/dev/sda1 / ext4 ro\n\nUUID=1 /data ext4 ro\nUUID=2\t/ ext4 rw,noatime 0 1\nproc\n"
     assert parse_root_options("/dev/vda2 /data ext4 rw 0 2\n") == ""
 
@@ -152,7 +152,7 @@ def test_root_is_mounted_anew_as_fstab_has_it():
     assert plan("") == rest
 
 
-def test_check_does_not_touch_what_is_mounted_but_a_read_only_root():
+def test_check_skips_mounted_file_systems_except_a_read_only_root():
     one, two, every = (
         Command(text, tuple(text.split()))
         for text in ("fsck -p /dev/vda1", "fsck -p /dev/vda2", "fsck -A")
@@ -174,7 +174,7 @@ def test_check_does_not_touch_what_is_mounted_but_a_read_only_root():
     assert go_on(wanted, [*done, "over ", "again "], ROOT) == []
 
 
-def test_mount_of_what_is_there_changes_its_options():
+def test_mount_of_a_mounted_file_system_changes_its_options():
     (root,) = machine.parse_mount("/dev/vda1:/:ext4:rw,noatime,data=journal")
     (data,) = machine.parse_mount("/dev/vda2:/data:ext4")
     (same,) = machine.parse_mount("/dev/root:/:auto:ro")
@@ -201,7 +201,7 @@ def test_section_machine_is_read_with_placeholders_and_blocks():
     assert spec.daemons == ()
 
 
-def test_everything_wrong_with_a_machine_is_said_at_once():
+def test_all_machine_errors_are_reported_at_once():
     found = fail("[machine]\nhostnam = x\nhostname = a b\nmount = /dev/vda\nsysctl = x\nmount\n")
     assert [line for line, _, _ in found] == [2, 3, 4, 5, 6]
     assert "did you mean hostname?" in found[0][2]

@@ -1,4 +1,4 @@
-"""What the process outside a jail decides."""
+"""State machine of the process that stays outside a jail."""
 
 from __future__ import annotations
 
@@ -284,7 +284,7 @@ def test_jail_that_dies_during_a_hook_outside_is_made_again_once_that_is_dead():
     assert play.do(JailTimerExpired()) == [CreateJail()]
 
 
-def test_inner_configuration_has_nothing_of_what_is_outside():
+def test_inner_configuration_omits_host_settings():
     spec = SPEC.replace(
         chdir="srv",
         pidfile="/p",

@@ -1,4 +1,4 @@
-"""All that is imported late can be imported in a jail, where nothing is imported any more."""
+"""Lazily imported modules are preloaded, because imports fail inside a jail."""
 
 from __future__ import annotations
 

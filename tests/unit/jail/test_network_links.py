@@ -1,4 +1,4 @@
-"""What the links of a jail are called, and whose a link is."""
+"""Naming and ownership of a jail's network interfaces."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_names_are_valid_the_same_at_every_start_and_no_others(instance):
     assert len(seen) == 12
 
 
-def test_what_was_given_is_kept():
+def test_explicit_values_are_kept():
     link = NetworkLink("veth", "eth0", mac="02:00:00:00:00:01", host_name="web")
     assert with_defaults(link, "x") == link
     assert with_defaults(NetworkLink("macvlan", "eth0", parent="x"), "x").host_name is None

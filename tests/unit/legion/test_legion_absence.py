@@ -1,4 +1,4 @@
-"""When the log tells why there is no lord."""
+"""Periodic logging of the reason why no lord is elected."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ def view(note="an election is going on", *, lord="", state="follower"):
     return LegionStatus("l", state, lord, 0, 2, 0, (), note=note)
 
 
-def test_reason_is_told_after_a_while_and_again_each_minute():
+def test_reason_is_reported_after_a_while_and_again_each_minute():
     absence = NoLordWarning(18 * SECOND, "no quorum", 0)
     told = [now for now in range(200) if absence.check(view(), now * SECOND)]
     assert told == [18, 78, 138, 198]
     assert absence.check(view(), 258 * SECOND).endswith("for 18 s: an election is going on")
 
 
-def test_lord_and_what_is_told_already_begin_it_anew():
+def test_elected_lord_or_reported_reason_resets_the_timer():
     for shown in (view(lord="u"), view("no quorum: 1 node, 2 needed"), view(state="waiting")):
         absence = NoLordWarning(18 * SECOND, "no quorum", 0)
         assert not absence.check(shown, 100 * SECOND)

@@ -1,4 +1,4 @@
-"""Closing and opening packets: as uWSGI and OpenSSL do it, and as nobody can change it."""
+"""Packet encryption: compatibility with uWSGI and OpenSSL, and tamper detection."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ def test_ciphertext_is_that_of_openssl(name):
 
 
 @pytest.mark.parametrize("name", SUITES)
-def test_every_cipher_opens_what_it_has_closed(name):
+def test_every_cipher_round_trips(name):
     seal = SEALS[name]
     for size in (0, 1, 7, 8, 15, 16, 17, 255, 256, 4096, PACKET_MAX):
         data = bytes(size)
@@ -220,7 +220,7 @@ def test_suites_have_keys_of_their_own_though_the_secret_is_one():
     # Of what is sealed each time anew, each process of the tests would make another name.
     ids=lambda value: "data" if isinstance(value, bytes) else None,
 )
-def test_what_is_wrong_with_a_datagram_is_said(cipher, data, reason):
+def test_invalid_datagram_is_rejected_with_a_reason(cipher, data, reason):
     with pytest.raises(ValueError, match=f"^{re.escape(reason)}$"):
         SEALS[cipher].decrypt(data)
 
@@ -245,7 +245,7 @@ def test_secret_may_hold_any_bytes():
         ([""], "1"),  # of a legion with etcd
     ],
 )
-def test_legacy_provider_is_loaded_only_for_who_needs_it(monkeypatch, ciphers, wanted):
+def test_legacy_provider_is_loaded_only_when_needed(monkeypatch, ciphers, wanted):
     environment = {}
     monkeypatch.setattr(module.os, "environ", environment)
     disable_unused_legacy_provider(ciphers)
@@ -278,7 +278,7 @@ def run(prelude="", **environment):
 
 
 @pytest.mark.skipif(version("cryptography") < "39", reason="needs: cryptography 39")
-def test_missing_legacy_provider_is_said_with_the_remedy():
+def test_missing_legacy_provider_is_reported_with_the_remedy():
     lines = run(**{NO_LEGACY: "1"})
     assert lines[0].startswith("legion web: bf-cbc needs the legacy provider of OpenSSL 3")
     assert "choose aes-256-cbc on all nodes" in lines[0]
@@ -286,7 +286,7 @@ def test_missing_legacy_provider_is_said_with_the_remedy():
     assert lines[3] == "legion web: there is no cipher no-such"
 
 
-def test_missing_package_is_said_with_the_remedy():
+def test_missing_package_is_reported_with_the_remedy():
     for line in run("sys.modules['cryptography'] = None"):
         assert line.startswith("legion web: the Python package cryptography is missing")
         assert "pip install 'lowsuper[legion]'" in line

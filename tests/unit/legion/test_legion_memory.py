@@ -1,4 +1,4 @@
-"""What an agent keeps for its next life: whole, of this boot, or nothing."""
+"""Saved election promises are restored only if intact and from the current boot."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def fd():
 
 
 @pytest.mark.parametrize("memory", [SavedPromises(100), SavedPromises(100, 30, CHOSEN)])
-def test_next_life_knows_what_was_kept_last(fd, memory):
+def test_next_agent_restores_the_latest_promises(fd, memory):
     store = PromiseFile(fd)
     assert store.load("l") is None
     store.save("l", SavedPromises(90, 20, CHOSEN.replace(name="a much longer name")))
@@ -34,7 +34,7 @@ def test_next_life_knows_what_was_kept_last(fd, memory):
     assert PromiseFile(fd).load("l") is None
 
 
-def test_life_that_promises_what_it_cannot_tell_leaves_nothing_of_the_one_before(fd):
+def test_unsavable_promises_invalidate_the_previous_record(fd):
     PromiseFile(fd).save("l", SavedPromises(100))
     PromiseFile(fd).save("l", None)
     assert PromiseFile(fd).load("l") is None
@@ -53,7 +53,7 @@ def test_half_a_line_and_one_of_another_boot_are_nothing(fd):
 
 
 @pytest.mark.parametrize("text", ["7", "{}", "[[", '{"boot": 1, "legions": []}', "[" * 30000])
-def test_what_no_agent_has_written_is_nothing(fd, text):
+def test_invalid_file_is_ignored(fd, text):
     os.pwrite(fd, b"%08x %s\n" % (crc32(text.encode()), text.encode()), 0)
     assert PromiseFile(fd).load("l") is None
 

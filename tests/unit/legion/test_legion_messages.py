@@ -1,4 +1,4 @@
-"""What a master and its agent say to each other: there and back, and nothing else is taken."""
+"""Encoding and validation of the messages between a master and its legion agent."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_message_with_any_content_there_and_back_is_the_same(message):
 
 
 @pytest.mark.parametrize("message", SAID, ids=repr)
-def test_master_when_it_is_told_what_only_an_agent_says_takes_it_from_no_other(message):
+def test_message_in_the_wrong_direction_is_rejected(message):
     with pytest.raises(ValueError, match="no known kind"):
         decode(encode(message), FROM_MASTER)
 
@@ -114,13 +114,13 @@ def test_agent_message_from_a_master_is_refused_in_the_other_direction(message):
     ["", "{", "nonsense", "[" * 100_000, '{"kind": "Gone"} x', "\x00", "{'kind': 'Gone'}"],
     ids=lambda text: repr(text[:10]),
 )
-def test_decode_when_text_is_no_json_says_so(text):
+def test_decode_when_text_is_no_json_reports_it(text):
     with pytest.raises(ValueError, match="is no JSON"):
         decode(text.encode(), ALL)
 
 
 @pytest.mark.parametrize("data", [b"\xff", '{"kind": "Told", "legion": "é", "text": ""}'.encode()])
-def test_decode_when_data_is_not_ascii_says_so(data):
+def test_decode_when_data_is_not_ascii_reports_it(data):
     with pytest.raises(ValueError, match="is no JSON"):
         decode(data, ALL)
 
@@ -128,7 +128,7 @@ def test_decode_when_data_is_not_ascii_says_so(data):
 @pytest.mark.parametrize(
     "value", [None, 1, "Gone", [], {}, {"kind": 1}, {"kind": ["Gone"]}, {"kind": "Node"}]
 )
-def test_decode_when_value_is_no_message_says_so(value):
+def test_decode_when_value_is_no_message_reports_it(value):
     with pytest.raises(ValueError, match="no known kind"):
         decode(json.dumps(value).encode(), ALL)
 
@@ -138,7 +138,7 @@ def fields_of(message):
 
 
 @pytest.mark.parametrize("message", [*SAID, *ANSWERED], ids=repr)
-def test_decode_when_a_field_is_missing_or_too_much_says_so(message):
+def test_decode_when_a_field_is_missing_or_too_much_reports_it(message):
     said = fields_of(message)
     for name in said.keys() - {"kind"}:
         less = {key: value for key, value in said.items() if key != name}
@@ -160,7 +160,7 @@ def test_decode_when_a_field_has_another_type_says_which(message):
 
 
 @pytest.mark.parametrize("name", NodeInfo.__match_args__)
-def test_decode_when_a_node_is_wrong_says_so(name):
+def test_decode_when_a_node_is_wrong_reports_it(name):
     for message, path in ((SAID[3], ("node",)), (VIEW, ("nodes", 1))):
         said = fields_of(message)
         node = said
@@ -171,7 +171,7 @@ def test_decode_when_a_node_is_wrong_says_so(name):
             decode(json.dumps(said).encode(), ALL)
 
 
-def test_message_fits_whatever_the_nodes_of_a_view():
+def test_message_fits_regardless_of_the_nodes_of_a_view():
     nodes = tuple(NODE.replace(name=str(number), scroll="s" * 4096) for number in range(65))
     data = encode(VIEW.replace(nodes=nodes))
     assert len(data) <= MESSAGE_MAX
@@ -195,7 +195,7 @@ def test_view_when_nodes_fit_leaves_none_out():
     "message",
     [LogMessage("web", "x" * MESSAGE_MAX), VIEW.replace(nodes=(), note="x" * MESSAGE_MAX)],
 )
-def test_message_that_cannot_be_made_shorter_says_so(message):
+def test_message_that_cannot_be_made_shorter_reports_it(message):
     with pytest.raises(ValueError, match="is too long"):
         encode(message)
 

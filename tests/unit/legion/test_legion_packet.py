@@ -1,4 +1,4 @@
-"""Packets of a legion: what uWSGI sends is read, what it reads is sent, and nothing else passes."""
+"""Legion packets: compatibility with uWSGI and rejection of malformed input."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ def test_packet_of_uwsgi_is_read_and_would_be_written_byte_for_byte(data, packet
     assert encode(packet) == data
 
 
-def test_checksum_of_one_node_is_what_uwsgi_says():
+def test_checksum_of_one_node_matches_uwsgi():
     assert node_checksum(98, UUID) == decode(AS_LORD).checksum == 2547
 
 
@@ -94,7 +94,7 @@ def test_packet_there_and_back_is_the_same(packet):
     assert decode(encode(packet)) == packet
 
 
-def test_packet_when_everything_is_said_fits():
+def test_packet_with_all_fields_fits():
     echo = tuple((f"{number:036}", (1 << 64) - 1) for number in range(MAX_ACKS))
     most = (1 << 64) - 1
     packet = Packet(
@@ -157,7 +157,7 @@ def test_decode_when_dead_has_any_value_is_dead():
 
 
 @pytest.mark.parametrize("key", ["lord", "checksum", "lord_valor", "lord_uuid"])
-def test_decode_when_what_may_be_missing_is_missing_takes_the_default(key):
+def test_decode_uses_defaults_for_missing_optional_fields(key):
     fields = {each: value for each, value in FIELDS.items() if each != key}
     assert decode(join(fields)) == decode(join(FIELDS))
 
@@ -195,18 +195,18 @@ def test_decode_when_a_number_is_none_says_which(key, text, why):
 
 @pytest.mark.parametrize("key", ["uuid", "lord_uuid"])
 @pytest.mark.parametrize("uuid", ["", "a", "a" * 35, "a" * 37, "\u00e9" * 36])
-def test_decode_when_a_uuid_is_too_short_or_long_says_so(key, uuid):
+def test_decode_when_a_uuid_is_too_short_or_long_reports_it(key, uuid):
     with pytest.raises(ValueError, match=f"has a {key} that is not {UUID_SIZE} bytes long"):
         decode(join({**FIELDS, key: uuid}))
 
 
-def test_decode_when_the_name_is_empty_says_so():
+def test_decode_when_the_name_is_empty_reports_it():
     with pytest.raises(ValueError, match="empty name"):
         decode(join({**FIELDS, "name": ""}))
 
 
 @pytest.mark.parametrize("uuid", ["," * 36, UUID[1:] + ":", UUID.upper(), "\u00e9" * 18, NULL_UUID])
-def test_decode_when_nobody_could_echo_a_uuid_refuses_it_unless_it_is_of_a_uwsgi(uuid):
+def test_decode_rejects_an_invalid_uuid_except_from_uwsgi(uuid):
     assert decode(join({**FIELDS, "uuid": uuid})).uuid == uuid
     with pytest.raises(ValueError, match="has a uuid that is none"):
         decode(join({**FIELDS, "uuid": uuid, "ls_seq": "1"}))
@@ -235,7 +235,7 @@ def test_decode_when_an_echo_is_none_says_which(key, text):
         b"\x06\x00legion\x00\x00\x00\x00\x00\x00",
     ],
 )
-def test_decode_when_data_is_no_list_says_so(data):
+def test_decode_when_data_is_no_list_reports_it(data):
     with pytest.raises(ValueError, match=r"no list of keys and values|no value"):
         decode(data)
 

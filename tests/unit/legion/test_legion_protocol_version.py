@@ -1,4 +1,4 @@
-"""A master talks to the agent that an earlier release has started: see `lowsuper reexec`."""
+"""The agent protocol is versioned, because an older agent survives `lowsuper reexec`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from lowsuper.legion import messages
 KNOWN = {1: "1ad232e9b14f"}
 
 
-def test_messages_of_the_agent_have_a_number():
+def test_agent_messages_match_the_protocol_version():
     forms = {
         kind.wire_name: {
             name: getattr(wanted, "wire_name", wanted.__name__) for name, wanted in fields.items()

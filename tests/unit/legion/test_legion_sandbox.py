@@ -1,4 +1,4 @@
-"""The filter of system calls, as the kernel would run it."""
+"""The legion agent's seccomp filter, evaluated with a BPF interpreter."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def ask(machine, name, *arguments, threads=False):
 
 @pytest.mark.parametrize("machine", [X86, ARM])
 @pytest.mark.parametrize("threads", [False, True])
-def test_what_is_on_the_list_is_allowed_and_all_else_fails(machine, threads):
+def test_only_listed_system_calls_are_allowed(machine, threads):
     code = build_filter(machine, threads=threads)
     numbers = NUMBERS[machine]
     names = (sandbox._CALLS + (sandbox._CLIENT_CALLS if threads else "")).split()

@@ -1,4 +1,4 @@
-"""The orders of the agent: what it needs arrives whole, and nothing else does."""
+"""The agent's configuration contains exactly the settings that the agent needs."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_orders_arrive_as_they_were_given(pairs, name, number):
     assert (orders.name, orders.pid, orders.uid, orders.gid) == (name, number, 1, 2)
 
 
-def test_what_hooks_run_is_not_told():
+def test_hook_commands_are_not_sent_to_the_agent():
     command = Command("mail boss", ("mail", "boss"))
     origin = ConfigOrigin("/etc/web.ini", 7, "legion-lord", "web cmd:mail boss")
     hook = LegionHook("lord", origin, command)
@@ -99,6 +99,6 @@ def test_what_hooks_run_is_not_told():
         b'{"secret":"hush"',
     ],
 )
-def test_what_is_no_orders_is_refused_without_being_repeated(data):
+def test_invalid_configuration_is_rejected_without_being_echoed(data):
     with pytest.raises(ValueError, match=r"^are no orders \(\w+\)$"):
         decode_config(data)

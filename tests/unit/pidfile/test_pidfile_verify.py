@@ -1,4 +1,4 @@
-"""The rules of belief, one by one, with the words that an operator reads."""
+"""Pidfile verification rules and their diagnostics."""
 
 from __future__ import annotations
 

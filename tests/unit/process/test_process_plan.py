@@ -1,4 +1,4 @@
-"""From a specification to a spawn plan."""
+"""Building a spawn plan from a daemon specification."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def plan_of(command=COMMAND, inherited=None, **fields):
     return build_plan("web", command, build_environment(inherited or {}, ()), **fields)
 
 
-def test_environment_leaves_out_what_is_the_masters_own():
+def test_environment_omits_master_only_variables():
     inherited = dict.fromkeys((*MASTER_VARIABLES, "LOWSUPER_X", "LOWSUPER"), "x")
     assert build_environment(inherited, ()).variables == {"LOWSUPER": "x"}
 
@@ -98,7 +98,7 @@ def test_plan_for_one_daemon_does_not_change_the_environment_of_the_next():
     assert build_plan("other", COMMAND, env).envp == (b"HOME=/root",)
 
 
-def test_plan_passes_on_what_it_is_given():
+def test_plan_passes_on_its_input():
     fds, limits = (FdSource(0, 5), FdSource(1, 1)), (SpawnLimit(7, 1024, 4096),)
     plan = plan_of(role=NSINIT, new_pid_ns=True, chdir="/srv", fds=fds, limits=limits)
     assert (plan.name, plan.role, plan.new_pid_ns, plan.chdir) == ("web", NSINIT, True, b"/srv")
@@ -193,7 +193,7 @@ SETTINGS = (("nice", -5), ("oom_score", -900))
         ("clone", 0, ""),
     ],
 )
-def test_step_is_described_by_what_it_was_about(step, arg, text):
+def test_step_is_described_by_its_operand(step, arg, text):
     plan = plan_of(
         inherited={"PATH": "/a:/b"},
         identity=WWW,

@@ -1,4 +1,4 @@
-"""Command lines of interpreters, and the script in each."""
+"""Finding the script in an interpreter's command line."""
 
 from __future__ import annotations
 
@@ -77,11 +77,11 @@ OTHERS = (
 
 
 @pytest.mark.parametrize("program", INTERPRETERS.split())
-def test_what_needs_a_script(program):
+def test_commands_that_need_a_script(program):
     assert needs_script(program)
     assert needs_script(f"/usr/lib/{program}")
 
 
 @pytest.mark.parametrize("program", OTHERS.split())
-def test_what_needs_none(program):
+def test_commands_that_need_no_script(program):
     assert not needs_script(program)

@@ -1,4 +1,4 @@
-"""Modules are imported as Python's own importer would do it, only sooner."""
+"""The fast importer finds the same modules as Python's standard importer."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def find(package, name):
 
 
 @pytest.mark.parametrize("name", ["one", "inner"])
-def test_what_is_found_is_what_python_finds(package, name):
+def test_importer_finds_the_same_modules_as_python(package, name):
     ours = find(package, name)
     theirs = PathFinder.find_spec(f"lowsuper.{name}", [str(package)])
     made, other = module_from_spec(ours), module_from_spec(theirs)
@@ -84,7 +84,7 @@ def remove(package):
 @pytest.mark.parametrize(
     "accident", [change, touch, hash_it, remove_compiled, empty_compiled, remove]
 )
-def test_what_is_not_as_expected_is_left_to_python(package, accident):
+def test_unusual_cases_fall_back_to_the_standard_importer(package, accident):
     assert find(package, "one") is not None
     accident(package)
     assert find(package, "one") is None

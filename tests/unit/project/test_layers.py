@@ -1,6 +1,6 @@
-"""Imports point one way: a room knows only the rooms that stand before it.
+"""A package imports only the packages that precede it in `LAYERS`.
 
-`ROOMS` is the architecture. What is imported for the type checker alone counts like all else.
+The rule also applies to imports that exist only for type checking.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[3] / "lowsuper"
 
-ROOMS = (
+LAYERS = (
     *("core", "config"),  # decide, and never touch the machine
     "linux",  # touches it, and never decides
     *("cgroup", "process", "pidfile", "log", "hooks", "notify", "timers", "network"),
@@ -119,12 +119,12 @@ def foreign(imports):
     return {text for text in imports if text.partition(".")[0] not in ("lowsuper", "__future__")}
 
 
-def room(name):
+def layer(name):
     return name.partition(".")[0]
 
 
 def is_pure(name):
-    return name != READS_FILES and (name in PURE or room(name) in PURE)
+    return name != READS_FILES and (name in PURE or layer(name) in PURE)
 
 
 def reach(name, *kinds):
@@ -132,21 +132,21 @@ def reach(name, *kinds):
 
 
 @pytest.mark.parametrize("name", sorted(MODULES.keys() - {"__init__"}))
-def test_module_imports_only_rooms_before_its_own(name):
-    place = ROOMS.index(room(name))
-    allowed = {"__init__", *ROOMS[: place + 1]}  # the package itself says its version
+def test_module_imports_only_lower_layers(name):
+    place = LAYERS.index(layer(name))
+    allowed = {"__init__", *LAYERS[: place + 1]}  # the package itself says its version
     if name == READS_FILES:
         allowed |= {"linux", "process", "check"}
     after = reach(name, "now", "called", "types") - {name}
-    assert {target for target in after if room(target) not in allowed} == set()
+    assert {target for target in after if layer(target) not in allowed} == set()
 
 
-def test_every_room_has_its_place():
-    assert {room(name) for name in MODULES} - {"__init__"} == set(ROOMS)
-    assert {name for name in PURE if name not in MODULES and name not in ROOMS} == set()
+def test_every_package_has_a_layer():
+    assert {layer(name) for name in MODULES} - {"__init__"} == set(LAYERS)
+    assert {name for name in PURE if name not in MODULES and name not in LAYERS} == set()
 
 
-def test_imports_have_no_circle():
+def test_imports_have_no_cycles():
     graph = {name: reach(name, "now", "called", "types") - {name} for name in MODULES}
     for name, targets in graph.items():
         seen, ahead = set(), set(targets)
@@ -170,7 +170,7 @@ def test_pure_module_reaches_for_nothing_outside(name):
 
 
 @pytest.mark.parametrize(("owner", "what"), OWN_PROGRAMS.items())
-def test_what_is_dear_is_imported_in_one_place(owner, what):
+def test_restricted_module_is_imported_in_one_place(owner, what):
     users = {
         name
         for name in MODULES

@@ -1,4 +1,4 @@
-"""Masters talk to the roles that an earlier release has started: see `lowsuper reexec`."""
+"""The C protocol is versioned, because older auxiliary processes survive `lowsuper reexec`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ SPOKEN = (
 KNOWN = {1: "080a8df82aa7"}
 
 
-def test_what_is_said_to_the_roles_has_a_number():
+def test_message_formats_match_the_protocol_version():
     """A new word at the end of an enum is no reason for another one; a changed form is."""
     text = "".join(path.read_text() for path in HEADERS.glob("*.h"))
     text = re.sub(r"/\*.*?\*/", "", text, flags=re.DOTALL)

@@ -1,4 +1,4 @@
-"""The machine of `run FILE -- COMMAND`."""
+"""State machine of `run FILE -- COMMAND`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When a daemon runs next: time zones, clocks that are set, machines that sleep."""
+"""Timer scheduling across time zones, clock changes and system suspend."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_unknown_zone_is_an_error(name):
         find_zone(name)
 
 
-def test_file_of_somebody_else_is_no_zone_and_holds_nobody_up(monkeypatch, tmp_path):
+def test_untrusted_zone_file_is_rejected_without_blocking(monkeypatch, tmp_path):
     monkeypatch.setattr(zones, "LOCALTIME_PATH", str(tmp_path / "localtime"))
     os.mkfifo(zones.LOCALTIME_PATH)
     assert find_zone(None).utcoffset(datetime(2026, 7, 1)) == timedelta(0)
@@ -152,7 +152,7 @@ def test_zone_of_the_environment_and_of_the_daemon(begin):
     assert table.next_run("b") == at("2026-12-23 19:00")
 
 
-def test_unknown_zone_is_said_and_others_run(begin):
+def test_unknown_zone_is_reported_and_others_run(begin):
     table, _, owner = begin(daemon(at=("0 0 * * *",), timezone="No/Such"), daemon("b", every=HOUR))
     assert table.next_run("a") is None
     assert table.next_run("b") is not None
@@ -192,7 +192,7 @@ def test_clock_that_is_set_by_little(begin):
     assert clock.alarm == at("2026-12-24 13:00")  # not twice
 
 
-def test_clock_that_is_set_back_a_little_keeps_up_only_what_has_its_hour(begin):
+def test_clock_that_is_set_back_a_little_delays_only_fixed_hour_timers(begin):
     """As cron(8): what runs every so many minutes follows the new time at once."""
     table, clock, owner = begin(daemon(at=("*/5 * * * *",)), daemon("b", at=("5 12 * * *",)))
     clock.sleep_until_alarm()
@@ -240,7 +240,7 @@ def test_delay_by_chance_is_within_its_limit(begin):
     assert all(0 <= each - at("2026-12-23 13:00") < HOUR for each in found)
 
 
-def test_new_configuration_keeps_the_turn_of_what_is_the_same(begin):
+def test_new_configuration_keeps_the_schedule_of_unchanged_timers(begin):
     table, clock, owner = begin(daemon(every=HOUR), daemon("b", every=HOUR))
     clock.sleep_until_alarm()
     clock.pass_time(MINUTE)
