@@ -146,7 +146,7 @@ ANY_STATE = st.one_of(
         since=TIMES,
         spawns=COUNTS,
         failure=FAILURES,
-        main_gone=st.booleans(),
+        main_exited=st.booleans(),
     ),
     st.builds(CheckingPidfile, run=RUNS, spawns=COUNTS, first=st.booleans(), held=st.booleans()),
     st.builds(
@@ -188,10 +188,10 @@ ANY_STATE = st.one_of(
         spawns=COUNTS,
         pid=COUNTS,
         then=st.sampled_from([DOWN, RELOADED, RESTART, CRASHED, UNREADY]),
-        main_gone=st.booleans(),
+        main_exited=st.booleans(),
         status=st.none() | st.integers(0, 65535),
         killed=st.booleans(),
-        said_stuck=st.booleans(),
+        stuck_logged=st.booleans(),
     ),
     st.builds(Backoff, run=RUNS, spawns=COUNTS, until=TIMES, recent=RECENT),
     st.builds(

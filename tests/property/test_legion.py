@@ -45,7 +45,7 @@ from lowsuper.legion.udp.states import (
     Tombstone,
 )
 from lowsuper.legion.udp.status import build_status
-from tests.sim.legion import MS, Plan, World
+from tests.sim.legion import MS, Plan, LegionSimulation
 from tests.support.effort import times
 
 ME = "8" * 36
@@ -467,7 +467,7 @@ def test_uwsgi_is_a_member_unless_the_legion_is_modern(modern):
 
 
 def make_world(seed, kinds="lll", **changes):
-    return World(Plan(kinds=kinds, modern=True, **changes), seed).start_all(SECOND)
+    return LegionSimulation(Plan(kinds=kinds, modern=True, **changes), seed).start_all(SECOND)
 
 
 def replay(world, node, duration, every=SECOND // 5, order="random"):

@@ -226,7 +226,7 @@ class Certificates:
             .not_valid_after(now + timedelta(hours=1))
             .add_extension(x509.BasicConstraints(ca=is_ca, path_length=None), critical=True)
             .add_extension(address, critical=False)
-            .write_holder(sign_with, hashes.SHA256())
+            .sign(sign_with, hashes.SHA256())
         )
         return subject, certificate
 
@@ -612,7 +612,7 @@ class MinimalMaster:
         words, name = self.words, self.orders["legion"]
         if command == "busy":
             busy = self.is_lord or self.daemon is not None
-            self.legion.on_master_message(words.Busy(name, busy, self.read))
+            self.legion.on_master_message(words.BusyReport(name, busy, self.read))
         elif command == "quit":
             self.legion.on_master_message(words.Quit("the master is stopping"))
         elif command == "fail":

@@ -288,8 +288,8 @@ def test_signals_of_a_terminal_are_for_the_master(agents):
 def test_master_that_does_not_read_costs_no_memory_and_misses_no_lease(agents):
     address, other = free_ports(*LOOPBACK[:2])
     agent = agents.start(make_legion(address, (other,), quorum=0), buffer=4608)
+    agents.wait(lambda: agent.leads)
     time_up = time.monotonic() + 3 * TOLERANCE / SECOND
-    select.select([agent], [], [], DEADLINE)
     while time.monotonic() < time_up:
         # It is not heard, only seen to live.
         assert agent.process.poll() is None
@@ -393,11 +393,11 @@ def test_secret_is_in_no_place_that_others_can_read(agents):
 AS_NOBODY = """
 import os, prctl, sys
 from lowsuper.legion import agent
-from lowsuper.legion.udp.cipher import make_seal
-from lowsuper.core.spec.model import Legion
-from lowsuper.core.spec.values import Origin
+from lowsuper.legion.udp.cipher import create_cipher
+from lowsuper.core.spec.legion import LegionSpec
+from lowsuper.core.spec.values import ConfigOrigin
 # What is imported when it is needed is perhaps where only root can read.
-make_seal(Legion("", Origin("", 0, "", ""), cipher="aes-256-gcm"))
+create_cipher(LegionSpec("", ConfigOrigin("", 0, "", ""), cipher="aes-256-gcm"))
 os.setgroups([])
 os.setresgid({0}, {0}, {0})
 os.setresuid({0}, {0}, {0})
@@ -566,6 +566,7 @@ def hear_all(sock: socket.socket) -> list[bytes]:
 
 
 @pytest.mark.parametrize("cipher", ["aes-256-gcm", "aes-256-cbc"])
+@pytest.mark.timing
 def test_hostile_packets_change_nothing_and_are_told_once(agents, attacker, ear, cipher):
     first, second = free_ports(*LOOPBACK[:2])
     listener = endpoint(*ear.getsockname())
@@ -632,6 +633,7 @@ def test_foreign_and_own_packets_are_not_logged(agents, attacker, what):
     assert len(agent.last(messages.LegionStatus).nodes) == 1
 
 
+@pytest.mark.timing
 def test_ten_thousand_packets_a_second_do_not_hinder_an_election(agents, attacker, ear):
     addresses = free_ports(*LOOPBACK)
     listener = endpoint(*ear.getsockname())

@@ -67,7 +67,7 @@ def end_of(contender):
 def test_lord_has_hooks_a_token_and_a_view(arena):
     first = arena.enter(node="first", valor=2, scroll="of the first")
     told = first.wait("Told")["text"]
-    assert told.startswith("asks http://127.0.0.1:")
+    assert told.startswith("using etcd at http://127.0.0.1:")
     for event in ("setup", "join", "lord"):
         first.wait("Occurred", event=event)
     lease = first.wait("Lease")

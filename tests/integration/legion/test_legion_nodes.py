@@ -150,7 +150,7 @@ def test_token_of_each_lord_by_etcd_is_greater(legion, servers):
     token, count = token_of(first), len(legion.journal.pids)
     assert legion.nodes[1].stop() == 0
     tokens = [token, token_of(legion.journal.wait(count + 1))]
-    legion.nodes[2].kill()
+    legion.nodes[legion.lord()].kill()  # node 2 may miss its turn on a busy host
     tokens.append(token_of(legion.journal.wait(count + 2, 3 * TAKEOVER)))
     assert 0 < tokens[0] < tokens[1] < tokens[2]
     legion.journal.check()

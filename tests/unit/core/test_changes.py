@@ -30,7 +30,7 @@ def test_file_that_has_lost_its_text_is_named(name, text):
         again(**{name: text})
     (problem,) = caught.value.problems
     assert problem.origin.file == f"{CWD}/{name}.ini"
-    assert problem.reason == "is empty, so all that was in it would end"
+    assert problem.reason == "empty file: loading it would stop the daemons it defined"
 
 
 def test_file_that_was_empty_before_or_says_why_is_taken():

@@ -601,13 +601,13 @@ def test_gone_when_restarted_starts_at_once_with_a_new_count():
 )
 @pytest.mark.parametrize("then", [CRASHED, UNREADY])
 def test_gone_when_crashed_is_throttled_by_the_age_at_the_crash(age, expected, then):
-    state = stopping(then, main_gone=True, born=BORN - age, status=9)
+    state = stopping(then, main_exited=True, born=BORN - age, status=9)
     after, _ = step(SPEC, state, KillDomainEmpty(RUN), NOW)
     assert after == expected
 
 
 def test_gone_when_control_was_not_ready_does_not_end_the_master():
-    state = stopping(UNREADY, main_gone=True, status=0)
+    state = stopping(UNREADY, main_exited=True, status=0)
     after, actions = step(CONTROL, state, KillDomainEmpty(RUN), NOW)
     assert isinstance(after, Backoff)
     assert not [action for action in actions if isinstance(action, ControlDaemonExited)]
@@ -684,7 +684,7 @@ def test_timer_long_after_kill_when_something_follows_says_stuck_and_waits(then)
 @pytest.mark.parametrize("then", [RELOADED, RESTART, CRASHED, UNREADY])
 @pytest.mark.parametrize("event", [Stop(), Kill()])
 def test_stop_when_stuck_without_a_timer_sets_one(then, event):
-    state = stopping(then, killed=True, said_stuck=True)
+    state = stopping(then, killed=True, stuck_logged=True)
     after, actions = step(SPEC, state, event, NOW + SECOND)
     assert actions == (SetTimer(RUN, NOW + SECOND + KILL_TIMEOUT),)
     assert (after.then, after.deadline) == (DOWN, NOW + SECOND + KILL_TIMEOUT)

@@ -100,7 +100,7 @@ def test_compiled_files_kept_elsewhere_are_respected(tmp_path):
     for prefix, is_there in (("", True), (str(tmp_path), False)):
         env = {**os.environ, "PYTHONPYCACHEPREFIX": prefix}
         shown = subprocess.check_output([sys.executable, "-c", look], env=env, text=True)
-        assert ("importer.Finder" in shown) == is_there
+        assert ("importer.BytecodeFinder" in shown) == is_there
 
 
 def test_commands_work_without_private_cpython_interfaces():
