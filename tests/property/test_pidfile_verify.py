@@ -125,9 +125,7 @@ def test_more_proof_never_takes_belief_away(process, claim, more):
 
 
 @given(CLAIMS, PROCESSES, PROCESSES)
-def test_live_recorded_process_excludes_processes_outside_its_kill_domain(
-    claim, named, recorded
-):
+def test_live_recorded_process_excludes_processes_outside_its_kill_domain(claim, named, recorded):
     decision = decide("/x.pid", claim, named, recorded)
     assert decision.which in ("named", "recorded")
     if decision.which == "named":

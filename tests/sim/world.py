@@ -284,7 +284,9 @@ class SimulatedMaster:
         master = self.supervisor.master
         if master.phase in (STOPPING, ENDED) or START in master.tasks:
             return
-        first = sum(getattr(state, "first_attempt", False) for state in self.supervisor.states.values())
+        first = sum(
+            getattr(state, "first_attempt", False) for state in self.supervisor.states.values()
+        )
         waiting = set(master.waiting) - set(master.blocked)
         counted = find_reloading(self.spec_now, master, self.supervisor.states)
         expected = first + len(waiting) + len(counted)

@@ -755,7 +755,9 @@ def test_agents_with_each_others_next_secret_elect(agents):
     low = agents.start(make_two(second, first, new, old))
     wait_lord(agents, high)
     agents.wait(lambda: "node-joined" in low.occurred())
-    assert not [text for text in (*high.told(), *low.told()) if re.search("rejected|ignoring", text)]
+    assert not [
+        text for text in (*high.told(), *low.told()) if re.search("rejected|ignoring", text)
+    ]
 
 
 def make_two(address, other, now_used, taken, **fields):

@@ -319,7 +319,10 @@ def test_certificate_and_password_let_it_in(guarded, guarded_arena):
     ("changes", "text"),
     [
         ({"password": "of-best"}, "authentication failed, invalid user ID or password"),
-        ({"user": "nobody", "password": "of-nobody"}, "server error: etcdserver: permission denied"),
+        (
+            {"user": "nobody", "password": "of-nobody"},
+            "server error: etcdserver: permission denied",
+        ),
         ({"ca": "other"}, "set legion-etcd-ca to the CA"),
         ({"ca": None}, "set legion-etcd-ca to the CA"),
         ({"certificate": None, "key": None}, "set legion-etcd-cert and legion-etcd-key"),

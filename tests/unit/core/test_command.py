@@ -127,7 +127,7 @@ def test_command_that_has_exec_already_is_not_compound():
         ("'' a", "missing command"),
         (";", "missing command"),
         ("a 'b", "unterminated single quote"),
-        ('a "b', 'unterminated double quote'),
+        ('a "b', "unterminated double quote"),
         ("a `b", "unterminated backquote"),
         ("a $(b", r"unterminated \$\("),
         ("a ${b", r"unterminated \$\{"),

@@ -601,7 +601,7 @@ def test_gone_when_restarted_starts_at_once_with_a_new_count():
 )
 @pytest.mark.parametrize("then", [CRASHED, UNREADY])
 def test_gone_when_crashed_is_throttled_by_the_age_at_the_crash(age, expected, then):
-    state = stopping(then, main_exited=True, born=BORN - age, status=9)
+    state = stopping(then, main_exited=True, started_at=BORN - age, status=9)
     after, _ = step(SPEC, state, KillDomainEmpty(RUN), NOW)
     assert after == expected
 

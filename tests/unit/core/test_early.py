@@ -26,7 +26,7 @@ def test_daemon_with_explicit_credentials_can_start_early():
     ("options", "why"),
     [
         ("exec-as-root = true", "hooks"),
-        ("uid = nobody", "another user"),
+        ("uid = nobody", "switches users"),
         ("umask = 000", "umask"),
         ("kill-domain = shim", "kill-domain"),
     ],

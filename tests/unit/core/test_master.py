@@ -770,7 +770,7 @@ def test_reload_when_stopping_is_ignored_aloud():
     play = Play(config(daemon("a"))).boot()
     play.step(SignalReceived(TERM))
     assert play.step(SignalReceived(HUP)) == [
-        Log(RequestIgnored("reload (SIGHUP)", "it is stopping"))
+        Log(RequestIgnored("reload (SIGHUP)", "the master is shutting down"))
     ]
 
 
@@ -1083,7 +1083,7 @@ def test_asked_while_it_stops_is_ignored_aloud(verb):
     play = Play(config(daemon("a"))).boot()
     play.step(SignalReceived(TERM))
     done = play.step(ControlCommand(verb, ("a",)))
-    assert notes(done) == [RequestIgnored(f"{verb} a (control)", "it is stopping")]
+    assert notes(done) == [RequestIgnored(f"{verb} a (control)", "the master is shutting down")]
     assert acts(done) == []
 
 
@@ -1218,7 +1218,7 @@ def test_control_when_it_ends_gives_the_exit_code(status, code):
     assert exit_code(status) == code
     play = Play(config(daemon("c", control=True), daemon("a"))).boot()
     done = play.step(ControlDaemonExited("c", status))
-    assert done == [Log(ShutdownStarted("c has ended", 1)), Broadcast(Stop())]
+    assert done == [Log(ShutdownStarted("c exited", 1)), Broadcast(Stop())]
     play.down("c")
     assert play.down("a")[-1] == ExitMaster(code)
 
@@ -1250,7 +1250,7 @@ def test_first_request_when_a_control_daemon_has_ended_gives_stop_timeout():
     play = Play(config(daemon("c"), daemon("a"))).boot()
     play.step(ControlDaemonExited("c", 0))
     assert notes(play.step(SignalReceived(TERM))) == [
-        RequestIgnored("SIGTERM", "it is stopping already")
+        RequestIgnored("SIGTERM", "the master is already shutting down")
     ]
     assert Broadcast(Kill()) in play.step(SignalReceived(TERM))
 

@@ -85,176 +85,176 @@ LINES = [
     (DaemonStarted("web", 77, 0, 0, "shim"), "web: started, pid 77, kill domain shim"),
     (
         DaemonStarted("web", 77, 33, 34, "cgroup", 12 * MS),
-        "web: started, pid 77, uid 33, gid 34; its pidfile came after 12 ms",
+        "web: started, pid 77, uid 33, gid 34; pidfile appeared after 12 ms",
     ),
     (
         StartFailed("web", "chdir", 2, "/srv", 4 * SECOND),
-        "web: chdir /srv: No such file or directory; next try in 4 s",
+        "web: chdir /srv: No such file or directory; retrying in 4 s",
     ),
     (
         StartFailed("web", "chdir", 2, "/srv", 0),
-        "web: chdir /srv: No such file or directory; starting again",
+        "web: chdir /srv: No such file or directory; restarting",
     ),
     (
         StartFailed("web", "clone", 11, "", None),
         (
-            "web: clone: Resource temporarily unavailable (the limit of processes is reached "
-            "(ulimit -u, pids.max, kernel.pid_max)); not tried again"
+            "web: clone: Resource temporarily unavailable (process limit reached; check ulimit "
+            "-u, pids.max and kernel.pid_max); not restarting"
         ),
     ),
     (
         StartFailed("web", "execve", 2, "/x", SECOND),
         (
-            "web: execve /x: No such file or directory (there is no such program, or the "
-            "interpreter in its first line is missing); next try in 1 s"
+            "web: execve /x: No such file or directory (the program or its interpreter does not"
+            " exist); retrying in 1 s"
         ),
     ),
     (
         StartFailed("web", "", 0, "", SECOND),
-        "web: killed before its program could run; next try in 1 s",
+        "web: killed before its program could run; retrying in 1 s",
     ),
     (
         DaemonDied("web", 77, 3 << 8, 5200 * MS, False, SECOND, False),
-        "web: pid 77 exited with 3 after 5.2 s; next try in 1 s",
+        "web: pid 77 exited with 3 after 5.2 s; retrying in 1 s",
     ),
     (
         DaemonDied("web", 77, CORE, 61 * SECOND, False, 0, False),
-        "web: pid 77 was killed by SIGSEGV (11) (core dumped) after 1 min 1 s; starting again",
+        "web: pid 77 was killed by SIGSEGV (11) (core dumped) after 1 min 1 s; restarting",
     ),
     (
         DaemonDied("web", 77, 9, 61 * SECOND, False, 0, False, "memory.max 64M"),
         (
-            "web: pid 77 was killed by SIGKILL (9) after 1 min 1 s: out of memory "
-            "(memory.max 64M); starting again"
+            "web: pid 77 was killed by SIGKILL (9) after 1 min 1 s: out of memory (memory.max "
+            "64M); restarting"
         ),
     ),
     (
         DaemonDied("web", 77, 1 << 8, 5200 * MS, False, SECOND, False, "memory.max 64M"),
         (
-            "web: pid 77 exited with 1 after 5.2 s; a part of it had been killed: out of memory "
-            "(memory.max 64M); next try in 1 s"
+            "web: pid 77 exited with 1 after 5.2 s; one of its other processes was killed: out "
+            "of memory (memory.max 64M); retrying in 1 s"
         ),
     ),
     (
         DaemonDied("web", 0, 9, 0, False, SECOND, False),
-        "web: was killed by SIGKILL (9) after 0 ms; next try in 1 s",
+        "web: was killed by SIGKILL (9) after 0 ms; retrying in 1 s",
     ),
     (
         DaemonDied("web", 77, 0, 0, True, SECOND, False),
-        "web: pid 77 exited with 0 after 0 ms and left processes behind: ending them first",
+        "web: pid 77 exited with 0 after 0 ms and left processes behind; stopping them",
     ),
     (
         DaemonDied("web", 77, 0, 0, False, None, True),
-        "web: pid 77 exited with 0 after 0 ms; it is a control daemon, so the master ends with it",
+        ("web: pid 77 exited with 0 after 0 ms; shutting down because this is a control daemon"),
     ),
     (
         DaemonStopping("web", 77, 15, 8 * SECOND, "touch /x"),
-        "web: touch /x: SIGTERM (15) to pid 77, SIGKILL in 8 s",
+        "web: touch /x: sending SIGTERM (15) to pid 77, SIGKILL in 8 s",
     ),
     (
         DaemonStopping("web", 0, 15, 8 * SECOND, "touch /x"),
-        "web: touch /x: SIGTERM (15) to all of it, SIGKILL in 8 s",
+        "web: touch /x: sending SIGTERM (15) to all its processes, SIGKILL in 8 s",
     ),
-    (DaemonKilled("web", 77, 0), "web: SIGKILL to all of it"),
-    (DaemonKilled("web", 77, 8 * SECOND), "web: still there after 8 s: SIGKILL to all of it"),
+    (DaemonKilled("web", 77, 0), "web: sending SIGKILL to all its processes"),
+    (
+        DaemonKilled("web", 77, 8 * SECOND),
+        "web: still running after 8 s; sending SIGKILL to its remaining processes",
+    ),
     (
         DaemonStopped("web", 77, 15, 340 * MS),
-        "web: pid 77 was killed by SIGTERM (15), nothing left after 340 ms",
+        "web: pid 77 was killed by SIGTERM (15), stop completed in 340 ms",
     ),
-    (DaemonStopped("web", 0, None, 0), "web: ended, nothing left after 0 ms"),
+    (DaemonStopped("web", 0, None, 0), "web: ended, stop completed in 0 ms"),
     (
         DaemonStopped("web", 7, 9, 0, 2000 * MS),
-        "web: pid 7 was killed by SIGKILL (9), nothing left after 0 ms; next try in 2 s",
+        "web: pid 7 was killed by SIGKILL (9), stop completed in 0 ms; retrying in 2 s",
     ),
     (
         DaemonStuck("web", 77, 18 * SECOND, False),
         (
-            "web: pid 77 is still there 18 s after it was to end, in spite of SIGKILL "
-            "(a dead disk or network file system?)"
+            "web: pid 77 is still running 18 s after the stop request, despite SIGKILL "
+            "(unresponsive disk or network file system?)"
         ),
     ),
     (
         DaemonStuck("web", 0, 28 * SECOND, True),
         (
-            "web: is still there 28 s after it was to end, in spite of SIGKILL "
-            "(a dead disk or network file system?); given up"
+            "web: is still running 28 s after the stop request, despite SIGKILL (unresponsive "
+            "disk or network file system?); no longer waiting"
         ),
     ),
     (
         SpawnStalled("web", 10 * SECOND),
-        (
-            "web: has been starting for 10 s without reaching its program "
-            "(a dead network file system?)"
-        ),
+        ("web: start has been blocked for 10 s before execve (unresponsive network file system?)"),
     ),
     (DaemonReady("web", 77, SECOND), "web: pid 77 is ready after 1 s"),
     (
         StartTimedOut("web", 77, 5 * SECOND, "nobody listens"),
-        "web: not ready after 5 s: nobody listens; ending it",
+        "web: not ready after 5 s: nobody listens; stopping",
     ),
     (
         HealthCheckFailed("web", 77, 1, "sh: exited with 1"),
-        "web: pid 77 failed a check: sh: exited with 1; ending it",
+        "web: pid 77 failed a health check: sh: exited with 1; stopping",
     ),
     (
         HealthCheckFailed("web", 77, 3, "http://127.0.0.1:80/: 503 Service Unavailable"),
         (
-            "web: pid 77 failed 3 checks in a row: http://127.0.0.1:80/: 503 Service Unavailable; "
-            "ending it"
+            "web: pid 77 failed 3 health checks in a row: http://127.0.0.1:80/: 503 Service "
+            "Unavailable; stopping"
         ),
     ),
     (
         WatchdogExpired("web", 77, 5 * SECOND),
-        "web: pid 77 did not feed its watchdog for 5 s; ending it",
+        "web: pid 77 sent no watchdog ping for 5 s; stopping",
     ),
-    (DaemonSignalled("web", 77, 10, "signal"), "web: signal: SIGUSR1 (10) to pid 77"),
+    (DaemonSignalled("web", 77, 10, "signal"), "web: signal: sending SIGUSR1 (10) to pid 77"),
     (
         DaemonCompleted("web", 77, 0, 5 * SECOND, oneshot=True),
         "web: pid 77 exited with 0 after 5 s; done",
     ),
     (
         DaemonCompleted("web", 77, 768, 5 * SECOND, oneshot=False),
-        "web: pid 77 exited with 3 after 5 s; not started again, as configured",
+        "web: pid 77 exited with 3 after 5 s; not restarting, as configured",
     ),
     (
         DaemonFailed("web", "restart = never"),
-        "web: given up: restart = never; `lowsuper start web` starts it",
+        "web: marked as failed: restart = never; run `lowsuper start web` to retry",
     ),
     (
         DependencyUnavailable("web", "db", started=True),
-        "web: ending it until db, which it requires, is ready",
+        "web: stopping until required daemon db is ready",
     ),
     (
         DependencyUnavailable("web", "db", started=False),
-        "web: not started until db, which it requires, is ready",
+        "web: not starting until required daemon db is ready",
     ),
     (
         StartRefusedNotLord("web", "l"),
-        "web: not started, since this node is not the lord of the legion l",
+        "web: not started: this node is not the lord of legion l",
     ),
     (
         ScheduledRunSkipped("backup"),
-        "backup: its time has come, but its last run is not over: this one is left out",
+        "backup: scheduled run skipped: previous run is still active",
     ),
     (
         DaemonInBackground("web", 77, 12 * MS),
         (
-            "web: pid 77 exited with 0 after 12 ms and left processes running: it seems to put "
-            "itself into the background; they are watched now, but smart-attach-daemon with its "
-            "pidfile, or its option for the foreground, is what it needs"
+            "web: pid 77 exited with 0 after 12 ms and appears to have forked into the "
+            "background; supervising its remaining processes (run the program in the "
+            "foreground, or use smart-attach-daemon with its pidfile)"
         ),
     ),
     (
         DaemonInBackground("web", 0, 0),
         (
-            "web: exited with 0 after 0 ms and left processes running: it seems to put "
-            "itself into the background; they are watched now, but smart-attach-daemon with its "
-            "pidfile, or its option for the foreground, is what it needs"
+            "web: exited with 0 after 0 ms and appears to have forked into the background; "
+            "supervising its remaining processes (run the program in the foreground, or use "
+            "smart-attach-daemon with its pidfile)"
         ),
     ),
     (
         DaemonAdopted("web", 77, 33, 34, "cgroup", 182 * SECOND, "recorded by lowsuper"),
-        "web: found running for 3 min 2 s, pid 77, uid 33, gid 34: recorded by lowsuper",
+        "web: adopted, running for 3 min 2 s, pid 77, uid 33, gid 34: recorded by lowsuper",
     ),
     (
         PidfileProblem("web", "the pidfile /x.pid names 123, which does not run"),
@@ -262,13 +262,13 @@ LINES = [
     ),
     (
         PidfileInUse("web", "/x.pid", "main, pid 12"),
-        "web: the pidfile /x.pid is governed by main, pid 12; left to it until it lets go",
+        "web: pidfile /x.pid is managed by main, pid 12; waiting until it is released",
     ),
     (
         WaitingForPidfile("web", 77, 0, "the pidfile /x.pid is empty", 10 * SECOND),
         (
             "web: pid 77 exited with 0 and left processes behind; the pidfile /x.pid is empty; "
-            "waiting up to 10 s for the pidfile to name one of them"
+            "waiting up to 10 s for a valid pidfile"
         ),
     ),
     (
@@ -276,15 +276,15 @@ LINES = [
             "web", 77, 0, "the pidfile /x.pid is empty", 10 * SECOND, has_processes=False
         ),
         (
-            "web: pid 77 exited with 0; the pidfile /x.pid is empty; waiting up to 10 s for "
-            "whatever it has asked to start the daemon"
+            "web: pid 77 exited with 0; the pidfile /x.pid is empty; waiting up to 10 s in case"
+            " another service starts the daemon"
         ),
     ),
     (
         WaitingForPidfile("web", 77, None, "the pidfile /x.pid is empty", 10 * SECOND),
         (
-            "web: pid 77 ended and left processes behind; the pidfile /x.pid is empty; "
-            "waiting up to 10 s for the pidfile to name one of them"
+            "web: pid 77 ended and left processes behind; the pidfile /x.pid is empty; waiting "
+            "up to 10 s for a valid pidfile"
         ),
     ),
     (
@@ -304,43 +304,46 @@ LINES = [
     (
         PidfileWaitFailed("web", "the pidfile /x.pid is empty", 768, 10 * SECOND, False, SECOND),
         (
-            "web: not ready after 10 s: the pidfile /x.pid is empty; what was launched exited "
-            "with 3; next try in 1 s"
+            "web: not ready after 10 s: the pidfile /x.pid is empty; the start command exited "
+            "with 3; retrying in 1 s"
         ),
     ),
     (
         PidfileWaitFailed("web", "the pidfile /x.pid is empty", None, 10 * SECOND, True, None),
         (
-            "web: not ready after 10 s: the pidfile /x.pid is empty; what was launched still "
-            "runs; ending what is there first"
+            "web: not ready after 10 s: the pidfile /x.pid is empty; the start command is still"
+            " running; stopping its remaining processes"
         ),
     ),
     (
         PidfileWaitFailed("web", "the pidfile /x.pid is empty", None, SECOND, False, SECOND),
         (
-            "web: not ready after 1 s: the pidfile /x.pid is empty; nothing of it runs; "
-            "next try in 1 s"
+            "web: not ready after 1 s: the pidfile /x.pid is empty; no process is running; "
+            "retrying in 1 s"
         ),
     ),
     (
         MainPidChanged("web", 77, 78, "it is in the daemon's kill domain"),
-        "web: is pid 78 now, no longer 77: it is in the daemon's kill domain",
+        "web: main pid changed from 77 to 78: it is in the daemon's kill domain",
     ),
     (
         PidfileMismatch("web", 77, "the pidfile /x.pid is empty", False),
-        "web: the pidfile /x.pid is empty, but pid 77 runs and stays watched",
+        "web: the pidfile /x.pid is empty, but pid 77 is still running and supervised",
     ),
     (
         PidfileMismatch("web", 77, "the pidfile /x.pid is empty", True),
-        "web: the pidfile /x.pid is empty, but pid 77 runs and stays watched; written again",
+        (
+            "web: the pidfile /x.pid is empty, but pid 77 is still running and supervised; "
+            "rewriting the pidfile"
+        ),
     ),
     (DaemonLeftRunning("web", 77, "stop", None), "web: stop: left running, pid 77"),
     (DaemonLeftRunning("web", 0, "stop", None), "web: stop: left running"),
     (
         DaemonLeftRunning("web", 77, "reload", 1),
-        "web: reload: left running, pid 77, told by SIGHUP (1)",
+        "web: reload: left running, pid 77, notified with SIGHUP (1)",
     ),
-    (DaemonReaped("web", 77, 768), "web: pid 77 exited with 3, says its parent now"),
+    (DaemonReaped("web", 77, 768), "web: exit status received late: pid 77 exited with 3"),
     (HookStarted("exec-as-root", "mount -a"), "exec-as-root: mount -a"),
     (HookOutput("hello"), "hello"),
     (
@@ -364,26 +367,26 @@ LINES = [
         ShutdownStarted("SIGTERM", 1, 2),
         "SIGTERM: stopping 1 daemon, leaving 2 daemons running",
     ),
-    (ShutdownForced("SIGINT"), "SIGINT again: SIGKILL to everything"),
-    (ReloadStarted("SIGHUP", False), "SIGHUP: reloading; all plain daemons restart"),
+    (ShutdownForced("SIGINT"), "SIGINT again: sending SIGKILL to all stopping daemons"),
+    (ReloadStarted("SIGHUP", False), "SIGHUP: reloading; restarting all plain daemons"),
     (
         ReloadStarted("master-fifo R", True),
-        "master-fifo R: reloading without waiting for anybody; all plain daemons restart",
+        "master-fifo R: reloading without a graceful stop; restarting all plain daemons",
     ),
     (
         ApplyStarted(("a", "b"), ("c",), ("d",)),
         "apply: added a, b; removed c; changed d",
     ),
-    (ApplyStarted((), (), ()), "apply: no daemon differs"),
+    (ApplyStarted((), (), ()), "apply: no daemons changed"),
     (ReloadCompleted(3 * SECOND), "reloaded in 3 s"),
-    (LeadershipLost("l", "no quorum", 1), "legion l: no quorum: ending 1 daemon"),
+    (LeadershipLost("l", "no quorum", 1), "legion l: no quorum: stopping 1 daemon"),
     (LegionLogLine("l", "n2 (valor 9) joined"), "legion l: n2 (valor 9) joined"),
     (
         RequestIgnored("reload (SIGHUP)", "it is stopping"),
         "reload (SIGHUP): ignored, it is stopping",
     ),
     (ActionThrottled("reload", SECOND), "reload: triggered too often; delayed by 1 s"),
-    (ShutdownCompleted(3), "everything has ended; exit status 3"),
+    (ShutdownCompleted(3), "shutdown complete; exit status 3"),
 ]
 
 
@@ -452,8 +455,8 @@ def test_status_reads_as_words(status, text):
 
 STATES = [
     (Down(3), "down"),
-    (CheckingPidfile(1, 0), "looking whether it runs"),
-    (CheckingPidfile(1, 0, locked=True), "another master governs its pidfile"),
+    (CheckingPidfile(1, 0), "checking for a running process"),
+    (CheckingPidfile(1, 0, locked=True), "pidfile managed by another master"),
     (Starting(1, 0, 1), "starting for 5 s"),
     (AwaitingPidfile(1, SECOND, 0, 0, 1, 77), "waiting for its pidfile, pid 77 for 4 s"),
     (AwaitingPidfile(1, SECOND, 0, 0, 1, 0), "waiting for its pidfile, for 4 s"),
@@ -461,12 +464,12 @@ STATES = [
     (Up(1, 0, 1, 77), "up, pid 77, for 5 s"),
     (Stopping(1, SECOND, 0, 0, 1, 77, "down"), "stopping, pid 77 for 4 s"),
     (Stopping(1, SECOND, 0, 0, 1, 0, "down"), "stopping, for 4 s"),
-    (Backoff(1, 1, 7 * SECOND), "waiting, next try in 2 s"),
-    (Backoff(1, 1, SECOND), "waiting, next try in 0 ms"),
+    (Backoff(1, 1, 7 * SECOND), "waiting, retrying in 2 s"),
+    (Backoff(1, 1, SECOND), "waiting, retrying in 0 ms"),
     (Up(1, 0, 1, 77, ready=False), "up, pid 77, not ready for 5 s"),
     (Up(1, 0, 1, 77, ready=False, detail="x"), "up, pid 77, not ready for 5 s: x"),
-    (Finished(1, "failed", 256), "given up, exited with 1"),
-    (Finished(1, "failed", None), "given up, never ran"),
+    (Finished(1, "failed", 256), "failed, exited with 1"),
+    (Finished(1, "failed", None), "failed, never ran"),
     (Finished(1, "done", 0), "done, exited with 0"),
 ]
 

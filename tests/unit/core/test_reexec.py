@@ -48,7 +48,7 @@ CALM = MasterState(phase=RUNNING)
 )
 def test_reexec_waits_for_operations_in_progress(spec, state, goes_over):
     found = busy_reason(CALM, {"web": spec}, {"web": state})
-    assert found == ("" if goes_over else "web is being started, or ends")
+    assert found == ("" if goes_over else "web is starting or stopping")
 
 
 @pytest.mark.parametrize("state", [CALM.replace(phase=RELOADING), CALM.replace(loading=True)])

@@ -461,7 +461,7 @@ def test_shutdown_names_the_remaining_daemons():
     fields = {"name": "db", "pid": None, "seconds": 3.2, "process_state": "T"}
     assert (
         progress.describe_waiting(fields, pids_visible=True)
-        == "waiting for db, for 3.2 s: it is stopped by a signal"
+        == "waiting for db, for 3.2 s: process is stopped by a signal"
     )
 
 

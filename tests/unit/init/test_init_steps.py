@@ -130,7 +130,7 @@ def test_mounts_are_not_stacked_when_a_boot_goes_on():
     by_hand = DATA.replace(fstype="ext3")
     assert go_on(wanted, ["again "], by_hand)[1] == mount.replace(flags=REMOUNT)
     changed = wanted.replace(mounts=(mount.replace(source="/dev/vda3"),))
-    assert go_on(changed, again, DATA) == [FailStep("/dev/vda2 is mounted there")]
+    assert go_on(changed, again, DATA) == [FailStep("/dev/vda2 is already mounted there")]
     # What every machine has there is no earlier try.
     over_tmp = wanted.replace(mounts=(mount.replace(target="/tmp"),))
     assert go_on(over_tmp, again) == [*over_tmp.mounts]

@@ -40,7 +40,7 @@ def test_alias_tells_whose_a_link_is():
     assert (
         link_helper.ownership_conflict(f"lowsuper:web-1:{pid}.1.{namespace}", own) == ""
     )  # the number's last
-    assert "not ours" in link_helper.ownership_conflict("somebody", own)
+    assert "not created by lowsuper" in link_helper.ownership_conflict("somebody", own)
     assert (
         link_helper.ownership_conflict(f"lowsuper:other:{rest}", own)
         == "it belongs to lowsuper:other"

@@ -18,5 +18,5 @@ def test_agent_messages_match_the_protocol_version():
     }
     digest = sha256(repr(sorted(forms.items())).encode()).hexdigest()[:12]
     assert KNOWN.get(messages.PROTOCOL_VERSION) == digest, (
-        "the messages are others: raise messages.TONGUE, then note the new digest here"
+        "the messages changed; raise messages.PROTOCOL_VERSION, then update the digest here"
     )

@@ -81,18 +81,18 @@ def script(*argv: str) -> ProcessInfo:
         (
             DAEMON.replace(exe_id=SLEEP),
             {},
-            VerificationResult(False, "it runs another /usr/bin/memcached than is there now"),
+            VerificationResult(False, "its executable /usr/bin/memcached has been replaced"),
         ),
         (
             NAMED.replace(exe="", exe_id=None),
             {},
-            VerificationResult(False, "what it runs cannot be seen"),
+            VerificationResult(False, "its executable cannot be determined"),
         ),
         (
             NAMED,
             {"program": None},
             VerificationResult(
-                False, "it runs /bin/sleep, and the configured program is not known for certain"
+                False, "it runs /bin/sleep, and the configured program cannot be determined"
             ),
         ),
         (
@@ -103,7 +103,9 @@ def script(*argv: str) -> ProcessInfo:
         (
             script("python3", "other.py"),
             {"program": APP.replace(script=NO_SCRIPT, script_path="")},
-            VerificationResult(False, "it runs /usr/bin/python3.11, and so do others"),
+            VerificationResult(
+                False, "it runs /usr/bin/python3.11, which is too generic to identify the daemon"
+            ),
         ),
         (NAMED, {"program": APP}, VerificationResult(False, "it runs /bin/sleep, not /srv/app.py")),
         (
@@ -133,7 +135,7 @@ def test_judge(process, changes, verdict):
         (DAEMON.replace(id=ProcessId(1, 1)), {}, "it is pid 1"),
         (DAEMON.replace(id=ProcessId(MASTER, 1)), {}, "it is lowsuper itself"),
         (DAEMON.replace(is_kernel=True), {}, "it is a kernel thread"),
-        (DAEMON.replace(exe_id=HELPER), {"helpers": (HELPER,)}, "it is a helper of lowsuper"),
+        (DAEMON.replace(exe_id=HELPER), {"helpers": (HELPER,)}, "it is a lowsuper helper process"),
         (DAEMON, {"other": "db"}, "it belongs to db"),
         (
             DAEMON.replace(inner_pid=1),
@@ -260,8 +262,10 @@ KEPT = "recorded by lowsuper"
             AdoptionDecision(
                 "recorded",
                 KEPT,
-                "the pidfile /tmp/web.pid names 123 (sleep of uid 1000), which is not believed:"
-                " it is not in the daemon's kill domain",
+                (
+                    "the pidfile /tmp/web.pid refers to pid 123 (sleep, uid 1000), which is not "
+                    "trusted: it is not in the daemon's kill domain"
+                ),
                 True,
             ),
         ),
@@ -272,8 +276,10 @@ KEPT = "recorded by lowsuper"
             AdoptionDecision(
                 "recorded",
                 KEPT,
-                "the pidfile /tmp/web.pid names 123 (sleep of uid 1000), which is not believed:"
-                " the file belongs to uid 33, the process to uid 1000",
+                (
+                    "the pidfile /tmp/web.pid refers to pid 123 (sleep, uid 1000), which is not "
+                    "trusted: the file belongs to uid 33, the process to uid 1000"
+                ),
                 True,
             ),
         ),
@@ -282,7 +288,10 @@ KEPT = "recorded by lowsuper"
             None,
             OTHER,
             AdoptionDecision(
-                "recorded", KEPT, "the pidfile /tmp/web.pid names 123, which does not run", True
+                "recorded",
+                KEPT,
+                "the pidfile /tmp/web.pid refers to pid 123, which is not running",
+                True,
             ),
         ),
         (
@@ -306,8 +315,10 @@ KEPT = "recorded by lowsuper"
             AdoptionDecision(
                 "",
                 "",
-                "the pidfile /tmp/web.pid names 123 (sleep of uid 1000), which is not believed:"
-                " it runs /bin/sleep, not /usr/bin/memcached",
+                (
+                    "the pidfile /tmp/web.pid refers to pid 123 (sleep, uid 1000), which is not "
+                    "trusted: it runs /bin/sleep, not /usr/bin/memcached"
+                ),
                 True,
             ),
         ),
@@ -316,7 +327,7 @@ KEPT = "recorded by lowsuper"
             None,
             None,
             AdoptionDecision(
-                "", "", "the pidfile /tmp/web.pid names 123, which does not run", True
+                "", "", "the pidfile /tmp/web.pid refers to pid 123, which is not running", True
             ),
         ),
         (
@@ -326,8 +337,10 @@ KEPT = "recorded by lowsuper"
             AdoptionDecision(
                 "",
                 "",
-                "the pidfile /tmp/web.pid names 123, which has ended and was not reaped by"
-                " its parent, pid 1 (sleep)",
+                (
+                    "the pidfile /tmp/web.pid refers to pid 123, a zombie not yet reaped by its parent,"
+                    " pid 1 (sleep)"
+                ),
                 True,
             ),
         ),
@@ -344,7 +357,7 @@ def test_decide(claim, named, recorded, decision):
 
 
 def test_named_process_is_shown_with_its_number_here_and_without_tricks():
-    assert describe_process(2, NAMED) == "2 (sleep of uid 1000, here 123)"
+    assert describe_process(2, NAMED) == "2 (sleep, uid 1000, outer pid 123)"
     kernel = NAMED.replace(exe="", comm="kthreadd")
     assert describe_process(123, kernel) == "123 (kthreadd of uid 1000)"
     hostile = NAMED.replace(exe="/tmp/a\nb\x1b[2J\udcff")

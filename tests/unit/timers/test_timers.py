@@ -156,9 +156,7 @@ def test_unknown_zone_is_reported_and_others_run(begin):
     table, _, owner = begin(daemon(at=("0 0 * * *",), timezone="No/Such"), daemon("b", every=HOUR))
     assert table.next_run("a") is None
     assert table.next_run("b") is not None
-    assert owner.lines == [
-        "a: is not run at its times: there is no time zone 'No/Such' on this machine"
-    ]
+    assert owner.lines == ["a: cannot schedule the next run: unknown time zone 'No/Such'"]
 
 
 def test_interval_counts_from_the_start_and_not_by_the_wall_clock(begin):
@@ -180,7 +178,7 @@ def test_machine_that_slept_makes_up_for_a_run_once(begin):
     _, clock, owner = begin(daemon(at=("0 * * * *",)))
     clock.pass_time(5 * HOUR)
     assert owner.due == ["a"]
-    assert owner.lines == ["a: was due 4 h 0 min ago; runs now, once"]
+    assert owner.lines == ["a: scheduled run is 4 h 0 min overdue; running it once now"]
     assert clock.alarm == at("2026-12-23 18:00")
 
 
