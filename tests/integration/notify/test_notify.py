@@ -270,7 +270,7 @@ def test_daemon_can_ask_for_more_time_to_start_and_not_to_stop(open_masters, pup
     waited = master.wait_line(r"puppet: not ready after ([\d.]+) s")[1]
     assert float(waited) >= 3
     puppet.tell("notify EXTEND_TIMEOUT_USEC=100000000")
-    master.wait_line("puppet: still running after .*: SIGKILL")
+    master.wait_line("puppet: still running after .*; sending SIGKILL")
 
 
 # Watchdogs.
@@ -283,7 +283,7 @@ def test_watchdog_that_is_fed_is_quiet_and_one_that_is_not_bites(open_masters, p
         select.select([], [], [], 0.25)  # the rhythm of the feeding
     master.expect_silence("watchdog")
     master.wait_line("puppet: pid .* sent no watchdog ping for ")
-    master.wait_line(r"puppet: watchdog: SIGABRT \(6\) to pid")
+    master.wait_line(r"puppet: watchdog: sending SIGABRT \(6\) to pid")
     master.wait_line("puppet: pid .* was killed by SIGABRT")
     master.wait_started("puppet")
 

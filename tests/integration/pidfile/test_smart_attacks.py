@@ -154,7 +154,7 @@ class Scene:
         assert "clash" not in "".join(journals)
         assert {line.partition(" ")[2] for line in journals[1].splitlines()} == {"up"}
         stops = self.plain.read_text().count("TERM")
-        reloads = sum("reload: SIGTERM" in line for line in self.lines())
+        reloads = sum("reload: sending SIGTERM" in line for line in self.lines())
         assert stops <= reloads, self.plain.read_text()
 
 
@@ -276,7 +276,7 @@ def test_process_of_another_user_that_runs_the_same_program(open_masters, tmp_pa
         )
         assert master.pid_of("cache") != victim.pid, master.text
         touch.write_text("now")
-        master.wait_line("cache: touch .*: SIGTERM")
+        master.wait_line("cache: touch .*: sending SIGTERM")
         master.wait_started("cache")
         assert victim.poll() is None
     finally:
@@ -536,7 +536,7 @@ else:
     master = Master(config, cwd=hole.parent).wait_ready()
 second = master.wait_started("web") if what == "seen" else master.pid_of("web")
 touch.write_text("and now")
-master.wait_line("web: touch .*: SIGTERM")
+master.wait_line("web: touch .*: sending SIGTERM")
 third = master.wait_started("web")
 assert len({first, second, third}) == 3, master.text
 assert not victim.problems(), (victim.problems(), master.text)

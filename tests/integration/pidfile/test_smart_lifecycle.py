@@ -184,7 +184,7 @@ def test_touch_restarts_it_with_all_that_belongs_to_it(masters, rung, kind):
         pid = master.pid_of("web")
         case.wait_ups(turn + 1)
         touch.write_text(str(turn))
-        master.wait_line(rf"web: touch {touch}: SIGTERM \(15\) to pid {pid}\b")
+        master.wait_line(rf"web: touch {touch}: sending SIGTERM \(15\) to pid {pid}\b")
         assert master.wait_started("web") != pid
         assert not is_alive(pid)
     case.wait_ups(3)
@@ -332,9 +332,9 @@ NOT_READY = {
     "never-and-fails": ("write=never exit=3", r"does not exist; the start command exited with 3"),
     "foreground": (
         "foreground write=never",
-        r"does not exist; .* is still running, .*daemonize = true",
+        r"does not exist; .* is still running .*daemonize = true",
     ),
-    "wrong": ("write=1", r"refers to pid 1 \(\S+ with uid 0\), which is not trusted: it is pid 1"),
+    "wrong": ("write=1", r"refers to pid 1 \(\S+, uid 0\), which is not trusted: it is pid 1"),
     "dead": ("write=4194303", r"refers to pid 4194303, which is not running"),
 }
 

@@ -87,7 +87,7 @@ def test_file_that_is_not_to_be_given_is_refused(open_masters, way):
     os.chown(place, NOBODY, NOBODY)
     text = f"[daemon:web]\ncommand = sleep 1000\nuid = {NOBODY}\ncredential = key:{place}/key\n"
     master = open_masters.begin(text)
-    words = {"link": "symbolic link", "size": "larger than 262144 bytes", "missing": "No such file"}
+    words = {"link": "symbolic link", "size": "262144 bytes", "missing": "No such file"}
     master.wait_line(f"web: credential {place}/key.*{words[way]}")
     assert master.stop() == 0
 

@@ -84,14 +84,14 @@ def test_stopsignal_by_name_and_number(masters, signal_name):
     )
     master.wait_output("settled")
     assert master.stop() == 0
-    assert master.has_said(rf"one: stop: SIG{wanted} ")
+    assert master.has_said(rf"one: stop: sending SIG{wanted} ")
     assert master.has_said(rf"got SIG{wanted}")
 
 
 def test_realtime_stopsignal(masters):
     master = masters.start("attach-daemon2 = cmd=sleep 1000,name=one,stopsignal=RTMIN+3")
     assert master.stop() == 0
-    assert master.has_said(r"one: stop: SIGRTMIN\+3 \(37\) to pid")
+    assert master.has_said(r"one: stop: sending SIGRTMIN\+3 \(37\) to pid")
     assert master.has_said(r"was killed by SIGRTMIN\+3 \(37\)")
 
 
@@ -146,7 +146,7 @@ def test_touch_restarts_the_daemon_for_every_kind_of_change(masters):
     for number, (change, path) in enumerate(changes):
         old = master.pid_of("web")
         change()
-        master.wait_line(rf"web: touch {path}: SIGTERM \(15\) to pid {old}")
+        master.wait_line(rf"web: touch {path}: sending SIGTERM \(15\) to pid {old}")
         assert master.wait_started("web") != old, number
     assert master.pid_of("other") == other
     assert master.stop() == 0
@@ -157,7 +157,7 @@ def test_touch_of_a_file_whose_directory_is_made_later(masters):
     master = masters.start(f"attach-daemon2 = cmd=sleep 1000,name=web,touch={directory}/file")
     directory.mkdir(parents=True)
     (directory / "file").write_text("made")
-    master.wait_line("web: touch .*/later/deep/file: SIGTERM")
+    master.wait_line("web: touch .*/later/deep/file: sending SIGTERM")
     master.wait_started("web")
     assert master.stop() == 0
 
@@ -180,7 +180,7 @@ def test_touch_of_other_files_in_the_directory_does_nothing(masters):
     for number in range(200):
         (masters.directory / f"other{number}").write_text("x")
     replace_file(masters.directory / "file", "x")
-    master.wait_line("web: touch .*/file: SIGTERM")
+    master.wait_line("web: touch .*/file: sending SIGTERM")
     master.wait_started("web")
     assert master.stop() == 0
     assert sum("web: touch" in line for line in master.lines) == 1
@@ -336,8 +336,8 @@ def test_daemon_section_has_the_same_keys(masters):
     assert found["argv"][1:] == ["--flag", "a b"]
     assert found["cwd"] == str(inner)
     assert master.stop() == 0
-    assert master.has_said(r"web: stop: SIGINT \(2\) .* SIGKILL in 5 s")
-    assert master.has_said(r"db: stop: SIGTERM")
+    assert master.has_said(r"web: stop: sending SIGINT \(2\) .* SIGKILL in 5 s")
+    assert master.has_said(r"db: stop: sending SIGTERM")
 
 
 def test_lowsuper_section_is_read_like_uwsgis(masters):
