@@ -130,7 +130,7 @@ def test_killed_master_leaves_nothing_of_an_ended_daemon(masters, rung, status):
         domain_type_options(rung) + daemon_line(rung, command, name="web", stop_timeout="600")
     )
     master.wait_output("settled")
-    master.wait_line("left processes (behind|running)")
+    master.wait_line("left processes behind|forked into the background")
     assert master.family()
     master.kill()
     master.wait_family_gone()

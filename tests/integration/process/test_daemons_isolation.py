@@ -254,7 +254,7 @@ def test_capability_that_lowsuper_does_not_have_is_named(masters):
         ),
         ("root=jail", "root=jail: must be an absolute path"),
         ("mounts=/a", "mounts=/a: invalid mount /a; expected SOURCE:TARGET or SOURCE:TARGET:ro"),
-        ("hostname=a/b", "hostname=a/b: holds '/'"),
+        ("hostname=a/b", "hostname=a/b: invalid character '/'"),
         ("caps=net_rwa", "caps=net_rwa: unknown capability net_rwa; did you mean net_raw"),
         ("caps=", "web: caps.*must not be empty"),
         ("nice=20", "nice=20: must be between -20 and 19"),

@@ -180,7 +180,7 @@ def test_daemon_is_killed_once_there_is_a_descriptor_for_it(masters):
     limits = resource.prlimit(master.pid, resource.RLIMIT_NOFILE)
     resource.prlimit(master.pid, resource.RLIMIT_NOFILE, (8, limits[1]))
     master.signal(signal.SIGTERM)
-    master.wait_line("web: kill: .*Too many open files")
+    master.wait_line("web: cannot kill .*Too many open files")
     resource.prlimit(master.pid, resource.RLIMIT_NOFILE, limits)
     assert master.wait() == 0
     assert not master.family()

@@ -72,7 +72,7 @@ def test_value_without_quotes_stays_whole_and_its_comment_is_found():
 def test_wrong_line_is_named_and_not_shown(text, reason):
     with pytest.raises(KernelError, match=reason) as caught:
         parse(text.encode(), "f")
-    assert "x" not in str(caught.value).replace("exp", "")
+    assert "x" not in str(caught.value).replace("exp", "").replace("text", "")
 
 
 def test_marks_of_other_encodings_are_understood():

@@ -255,7 +255,7 @@ def check(masters, text: str) -> str:
     ("rows", "words"),
     [
         (["listen = 8080"], "did you mean :8080?"),
-        (["listen = socket"], "unknown option"),
+        (["listen = socket"], "no socket option"),
         (["listen = :1 a:b"], "invalid socket name"),
         (["listen = :1", "ready = fd:3"], "used by the listen sockets"),
         (["env = A"], "expected NAME=value"),
