@@ -31,9 +31,9 @@ STEPS = (
     "unshare",
     "make_private",
     "clone_tree",
-    "restrict",
+    "set_attributes",
     "attach",
-    "make_filesystem",
+    "create_filesystem",
     "pivot_to_cwd",
 )
 
@@ -413,14 +413,14 @@ def test_failure_of_any_step_leaves_the_host_as_it_was(tree, tmp_path, step, num
         BindMount(str(kept), "/kept", read_only=True),
         BindMount(str(kept), "/kept2", read_only=True),
     )
-    reached = {"unshare": 1, "make_private": 1, "pivot_to_cwd": 1, "restrict": 2, "attach": 3}
+    reached = {"unshare": 1, "make_private": 1, "pivot_to_cwd": 1, "set_attributes": 2, "attach": 3}
     last = reached.get(step, 3)  # how often enter calls it here
 
     def setup():
         fail_at(step, number + (step == "unshare"))  # one is the test's own
 
     answer = play(
-        JailSpec(str(tree), keeps=keeps, overlay=step == "make_filesystem"), lambda: "in", setup
+        JailSpec(str(tree), keeps=keeps, overlay=step == "create_filesystem"), lambda: "in", setup
     )
     if number <= last:
         assert answer["error"] == f"{step} injected: Input/output error"
