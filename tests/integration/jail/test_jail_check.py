@@ -68,8 +68,10 @@ def test_missing_root_and_keep_mounts_are_errors(check, tmp_path):
         "namespace-keep-mount = optional:/no/such/thing",
         "attach-daemon = sleep 9",
     ) == [
-        f"error: namespace={tmp_path}/none: directory {tmp_path}/none does not exist; "
-        "create it first",
+        (
+            f"error: namespace={tmp_path}/none: directory {tmp_path}/none does not exist; "
+            "create it first"
+        ),
         "error: namespace-keep-mount=/no/such:/x: /no/such does not exist; create it first",
     ]
 

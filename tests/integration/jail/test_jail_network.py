@@ -400,7 +400,10 @@ def test_jail_and_daemon_join_a_network_by_name(masters, hosts, root):
     [
         (
             "nowhere",
-            "open /run/netns/nowhere: No such file or directory; create it with: ip netns add nowhere",
+            (
+                "open /run/netns/nowhere: No such file or directory; "
+                "create it with: ip netns add nowhere"
+            ),
         ),
         ("/proc/self/ns/uts", "setns /proc/self/ns/uts: Invalid argument; not a network"),
     ],
