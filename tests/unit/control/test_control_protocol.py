@@ -285,7 +285,7 @@ def test_access_rules_are_parsed():
     assert parse_rule("@adm read, restart") == ControlRule("@adm", (*READ_REQUESTS, "restart"))
     assert parse_rule("33 all").verbs == ALL_REQUESTS
     for wrong in ("", "alice", "@ read", "alice dance", "  "):
-        with pytest.raises(ValueError, match=r"is not|holds"):
+        with pytest.raises(ValueError, match=r"expected USER|dance"):
             parse_rule(wrong)
     assert parse_owner("www-data") == ("www-data", None)
     assert parse_owner("33:adm") == ("33", "adm")

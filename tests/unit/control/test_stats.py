@@ -58,17 +58,17 @@ def test_addresses(text, kind, host, port):
     ("text", "reason"),
     [
         ("9191", "did you mean :9191"),
-        ("stats.sock", "none of HOST:PORT"),
-        ("", "none of HOST:PORT"),
+        ("stats.sock", "expected HOST:PORT"),
+        ("", "expected HOST:PORT"),
         ("/run/", "directory"),
-        ("@", "@ and a name"),
-        ("@" + "x" * 107, "@ and a name"),
-        ("example.org:80", "host that is no number"),
-        ("127.1:80", "host that is no number"),
-        ("127.0.0.256:80", "host that is no number"),
-        ("127.0.0.01:80", "host that is no number"),
-        ("[x]:80", "no IPv6 address"),
-        ("::1:80", "host that is no number"),
+        ("@", "abstract socket name"),
+        ("@" + "x" * 107, "abstract socket name"),
+        ("example.org:80", "must be an IP address"),
+        ("127.1:80", "must be an IP address"),
+        ("127.0.0.256:80", "must be an IP address"),
+        ("127.0.0.01:80", "must be an IP address"),
+        ("[x]:80", "invalid IPv6 address"),
+        ("::1:80", "must be an IP address"),
         (":0", "port"),
         (":65536", "port"),
         (":http", "port"),
@@ -99,7 +99,7 @@ def test_unservable_configuration_is_refused():
 
 
 def test_mode_without_statistics_does_nothing():
-    assert "runs no application" in str(warnings_of("chmod-socket = 660"))
+    assert "application server options" in str(warnings_of("chmod-socket = 660"))
     assert not warnings_of("chmod-socket = 660", "stats = /run/s")
 
 

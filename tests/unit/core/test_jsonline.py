@@ -52,7 +52,7 @@ def test_decode_when_text_is_no_json_raises_value_error(text):
 def test_decode_when_json_is_not_imported_raises_value_error_all_the_same():
     code = f"""
 import sys
-from lowsuper.core import jsonline as wire
+from lowsuper.core.base import jsonline as wire
 for text in {WRONG!r}:
     try:
         wire.decode(text)

@@ -111,7 +111,7 @@ def test_file_changes_the_default():
 
 
 def test_machine_without_a_table_has_no_filter():
-    with pytest.raises(ValueError, match="no seccomp filters for riscv64"):
+    with pytest.raises(ValueError, match="unsupported on riscv64"):
         build_filter(DEFAULT, None, "riscv64")
 
 
@@ -197,7 +197,7 @@ def test_file_that_is_missing_or_empty_or_no_list_is_reported():
 
     (missing,) = reasons("offf", "")
     assert (missing.daemon, missing.origin.key) == ("web", "seccomp")
-    assert "it is off, default or a file" in missing.advice
+    assert "expected off, default or a file" in missing.advice
     (empty,) = reasons("/calls", "# nothing\n")
     assert empty.reason == "names no system call"
     assert len(reasons("/calls", "read\n" + "no such\n" * 1000)) == 20

@@ -72,11 +72,11 @@ def test_later_release_with_more_fields_reads_older_records():
 @pytest.mark.parametrize(
     ("plain", "reason"),
     [
-        ({"class": "Nobody"}, "there is no Nobody any more"),
-        ({"class": ["Down"]}, "there is no"),
-        ({"run": 1}, "there is no None"),
-        ({"class": "Down", "more": 2}, "Down has no more any more"),
-        ([[{"class": "Nobody"}]], "there is no Nobody"),
+        ({"class": "Nobody"}, "unknown record type Nobody"),
+        ({"class": ["Down"]}, "unknown record type"),
+        ({"run": 1}, "unknown record type None"),
+        ({"class": "Down", "more": 2}, "unknown field more in Down"),
+        ([[{"class": "Nobody"}]], "unknown record type Nobody"),
         ({"class": "Up", "run": 1}, "Up takes exactly the fields"),
     ],
 )
@@ -87,5 +87,5 @@ def test_unknown_data_is_refused(plain, reason):
 
 @pytest.mark.parametrize("value", [1.5, b"x", [1], {"a": 1}, {1}])
 def test_unsupported_value_is_refused(value):
-    with pytest.raises(TypeError, match="a record holds no"):
+    with pytest.raises(TypeError, match="cannot serialize"):
         to_plain(value)

@@ -29,7 +29,7 @@ def test_parse_bool_false(text):
 
 @pytest.mark.parametrize("text", ["2", "maybe", "truee"])
 def test_parse_bool_of_another_word_is_refused(text):
-    with pytest.raises(ValueError, match="neither true nor false"):
+    with pytest.raises(ValueError, match="invalid boolean"):
         parse_bool(text)
 
 
@@ -72,12 +72,12 @@ def test_parse_duration(text, seconds):
 
 @pytest.mark.parametrize("text", ["", "s", "-1", "1x", "1.2.3", "ten", "nan", "inf", "1e3", "٣"])
 def test_parse_duration_of_anything_else_is_refused(text):
-    with pytest.raises(ValueError, match="length of time"):
+    with pytest.raises(ValueError, match="invalid duration"):
         parse_duration(text)
 
 
 def test_parse_duration_of_ages_is_refused():
-    with pytest.raises(ValueError, match="hundred years"):
+    with pytest.raises(ValueError, match="100 years"):
         parse_duration("99999d")
 
 
@@ -136,7 +136,7 @@ def test_parse_int_keeps_its_bounds():
     for text in ("43", "-1"):
         with pytest.raises(ValueError, match="between 0 and 42"):
             parse_int(text, maximum=42)
-    with pytest.raises(ValueError, match="not a number"):
+    with pytest.raises(ValueError, match="must be an integer"):
         parse_int("4_2")
 
 

@@ -71,15 +71,15 @@ def test_all_stands_for_every_daemon():
 @pytest.mark.parametrize(
     ("line", "problem"),
     [
-        ("stop", "needs names"),
-        ("stop web --all", "not both"),
-        ("completion bash zsh", "takes one name"),
-        ("diff web", "takes no names"),
+        ("stop", "missing daemon name"),
+        ("stop web --all", "cannot be combined"),
+        ("completion bash zsh", "exactly one argument"),
+        ("diff web", "unexpected argument"),
         ("stop web --bogus", "unknown option --bogus"),
         ("status --wach", "did you mean --watch?"),
         ("stop -x web", "unknown option -x"),
         ("stop web --timeout", "--timeout needs a value: TIME"),
-        ("stop web --timeout soon", "is not a length of time"),
+        ("stop web --timeout soon", "invalid duration"),
         ("stop web --no-block=yes", "takes no value"),
         ("status -n", "-n needs a value"),
         ("why web --watch", "unknown option --watch"),
@@ -127,7 +127,7 @@ def test_every_verb_has_a_help_and_a_place_in_the_usage(name):
     text = format_help(name)
     assert text.startswith(f"usage: lowsuper {name}")
     assert subcommands.SUBCOMMANDS[name].description in text
-    assert f" {name}" in cli.USAGE.split("VERB --help")[1].split("Every option")[0]
+    assert f" {name}" in cli.USAGE.split("SUBCOMMAND --help")[1].split("\n\n")[0]
 
 
 @pytest.mark.parametrize("name", subcommands.SUBCOMMANDS)
@@ -160,8 +160,8 @@ def test_word_that_is_nearly_a_verb_gets_a_hint():
     ("word", "hint"),
     [
         ("daemon-reexec", "did you mean reexec?"),
-        ("ExecStart", "in a file it is command = ... of a daemon: see lowsuper help command"),
-        ("WorkingDirectory", "in a file it is chdir = "),
+        ("ExecStart", "see lowsuper help command"),
+        ("WorkingDirectory", "set chdir"),
     ],
 )
 def test_word_of_another_supervisor_leads_to_ours(word, hint):
@@ -428,7 +428,7 @@ def test_changes_are_one_a_line():
         "~ api       command, uid",
         "~ (master)  reload-mercy",
     ]
-    assert act.format_changes({"added": []}) == "nothing differs\n"
+    assert act.format_changes({"added": []}) == "no changes\n"
 
 
 def test_changes_show_old_and_new_value():

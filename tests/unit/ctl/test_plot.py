@@ -49,7 +49,7 @@ def test_chart_is_self_contained_and_within_bounds():
     assert "1 s; waited 3 s for db" in words
     assert "not ready: <no> & never" in words
     assert "db → web" in words
-    assert "Not part of it: late, off" in words
+    assert "initial startup: late, off" in words
     assert "prefers-color-scheme: dark" in text
     assert "url(" not in text
 

@@ -227,7 +227,7 @@ def test_mount_is_read(text, wanted):
     "text", ["", "a", "a:b:c", "/dev/vda:/mnt", "UUID=12:/mnt:ext4", ":/a:tmpfs"]
 )
 def test_mount_that_makes_no_sense_is_refused(text):
-    with pytest.raises(ValueError, match=r"is not SOURCE|names a file system|lacks the source"):
+    with pytest.raises(ValueError, match=r"expected SOURCE|mounting by|missing source"):
         machine.parse_mount(text)
 
 
@@ -238,7 +238,7 @@ def test_sysctl_names_are_those_of_sysctl_conf():
     (write,) = machine.parse_sysctl("kernel/panic=10")
     assert write.path == "/proc/sys/kernel/panic"
     for text in ("x", "=1", "a..b=1", "a.=1", "../../etc/passwd=x"):
-        with pytest.raises(ValueError, match="is not"):
+        with pytest.raises(ValueError, match="expected NAME=VALUE"):
             machine.parse_sysctl(text)
 
 
@@ -256,12 +256,12 @@ def test_interface_is_read():
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        ("eth0,dhcp,address=10.0.0.2/24", "leave one out"),
-        ("eth0,bridge=br0", "a link has no bridge"),
+        ("eth0,dhcp,address=10.0.0.2/24", "dhcp conflicts"),
+        ("eth0,bridge=br0", "unknown link parameter 'bridge'"),
         ("eth0,adress=10.0.0.2/24", "did you mean address"),
-        ("eth0,address=10.0.0.2", "lacks the length of its prefix"),
-        ("eth0,address=10.0.0.2/24,gateway=10.1.0.1", "network of none"),
-        ("", "it is empty"),
+        ("eth0,address=10.0.0.2", "missing prefix length"),
+        ("eth0,address=10.0.0.2/24,gateway=10.1.0.1", "not in any of the interface's subnets"),
+        ("", "must not be empty"),
     ],
 )
 def test_interface_that_makes_no_sense_is_refused(text, reason):

@@ -24,6 +24,10 @@ from lowsuper.legion.udp.cipher import (
 )
 from lowsuper.legion.udp.packet import PACKET_MAX, Packet, decode
 
+REJECTION = (
+    r"^(packet |not a legion packet|(decryption|authentication) failed"
+    r"|unsupported packet version|wrong cipher)"
+)
 TEXT = b"some packet of a legion"
 MODERN = [name for name, suite in SUITES.items() if suite.modern]
 COMPATIBLE = [name for name, suite in SUITES.items() if not suite.modern]
@@ -125,7 +129,7 @@ def test_anything_is_opened_or_refused_with_a_phrase(name, data, start):
     try:
         SEALS[name].decrypt(bytes.fromhex(start) + data)
     except ValueError as error:
-        assert str(error).split()[0] in ("is", "does")  # noqa: PT017  # nothing else may come
+        assert re.match(REJECTION, str(error))  # noqa: PT017  # a library's error must not leak
     else:
         assert name not in MODERN
 
@@ -150,10 +154,10 @@ def test_every_bit_of_a_modern_datagram_counts(name):
     for at in range(8 * len(data)):
         changed = bytearray(data)
         changed[at // 8] ^= 1 << at % 8
-        with pytest.raises(ValueError, match=r"^is "):
+        with pytest.raises(ValueError, match=REJECTION):
             SEALS[name].decrypt(bytes(changed))
     for changed in (data + b"\0", data[:-1], data[1:], data[:33], b""):
-        with pytest.raises(ValueError, match=r"^is "):
+        with pytest.raises(ValueError, match=REJECTION):
             SEALS[name].decrypt(changed)
 
 
@@ -171,7 +175,7 @@ def test_modern_datagrams_of_one_packet_have_nothing_in_common_but_the_start(nam
 )
 def test_modern_datagram_of_another_secret_or_legion_is_refused(name, secret, legion_name):
     other = create_cipher(legion(name, secret, name=legion_name))
-    with pytest.raises(ValueError, match=r"^is not authentic: the secret is another one$"):
+    with pytest.raises(ValueError, match=r"^authentication failed \(wrong secret\)$"):
         other.decrypt(SEALS[name].encrypt(TEXT))
 
 
@@ -179,42 +183,42 @@ def test_suites_have_keys_of_their_own_though_the_secret_is_one():
     first, second = MODERN
     data = SEALS[first].encrypt(TEXT)
     # As if somebody had changed the suite: even without authentication it would be of no use.
-    with pytest.raises(ValueError, match=r"^is in another cipher"):
+    with pytest.raises(ValueError, match=r"^wrong cipher"):
         SEALS[second].decrypt(data)
-    with pytest.raises(ValueError, match=r"^is not authentic"):
+    with pytest.raises(ValueError, match=r"^authentication failed"):
         SEALS[second].decrypt(data[:4] + SEALS[second].encrypt(TEXT)[4:5] + data[5:])
 
 
 @pytest.mark.parametrize(
     ("cipher", "data", "reason"),
     [
-        ("aes-256-cbc", b"", "is too short"),
-        ("aes-256-cbc", b"\x6d\x01\x00\x00", "is too short"),
-        ("aes-256-cbc", b"\x6d\x01\x00\x00" + bytes(17), "is not as long as it says"),
-        ("aes-256-cbc", b"\x6d\x10\x00\x00" + bytes(16), "is not as long as it says"),
-        ("aes-256-cbc", b"GET / HTTP/1.0", "is no packet of a legion"),
+        ("aes-256-cbc", b"", "packet too short"),
+        ("aes-256-cbc", b"\x6d\x01\x00\x00", "packet too short"),
+        ("aes-256-cbc", b"\x6d\x01\x00\x00" + bytes(17), "packet length does not match its header"),
+        ("aes-256-cbc", b"\x6d\x10\x00\x00" + bytes(16), "packet length does not match its header"),
+        ("aes-256-cbc", b"GET / HTTP/1.0", "not a legion packet"),
         (
             "aes-256-cbc",
             SEALS[MODERN[0]].encrypt(TEXT),
-            "is an authenticated packet of lowsuper's, and this legion has aes-256-cbc",
+            "packet is in lowsuper's authenticated format, but this legion uses aes-256-cbc",
         ),
         (
             "aes-256-gcm",
             SEALS["aes-256-cbc"].encrypt(bytes(100)),
-            "is a packet of uWSGI's kind, and this legion has aes-256-gcm",
+            "packet is in uWSGI's format, but this legion uses aes-256-gcm",
         ),
-        ("aes-256-gcm", bytes(100), "is no packet of a legion"),
-        ("aes-256-gcm", MAGIC + bytes(3), "is too short"),
+        ("aes-256-gcm", bytes(100), "not a legion packet"),
+        ("aes-256-gcm", MAGIC + bytes(3), "packet too short"),
         (
             "aes-256-gcm",
             MAGIC + b"\x02\x01" + bytes(50),
-            "is of version 2, and this lowsuper knows 1",
+            "unsupported packet version 2; expected 1",
         ),
-        ("aes-256-gcm", SEALS[MODERN[1]].encrypt(TEXT), "is in another cipher than aes-256-gcm"),
+        ("aes-256-gcm", SEALS[MODERN[1]].encrypt(TEXT), "wrong cipher; expected aes-256-gcm"),
         (
             "aes-256-cbc",
             create_cipher(legion("aes-256-cbc", "another")).encrypt(TEXT),
-            "does not decrypt: the secret, the cipher or the IV is another one",
+            "decryption failed (wrong secret, cipher or IV)",
         ),
     ],
     # Of what is sealed each time anew, each process of the tests would make another name.

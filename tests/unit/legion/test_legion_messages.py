@@ -99,13 +99,13 @@ def test_message_with_any_content_there_and_back_is_the_same(message):
 
 @pytest.mark.parametrize("message", SAID, ids=repr)
 def test_message_in_the_wrong_direction_is_rejected(message):
-    with pytest.raises(ValueError, match="no known kind"):
+    with pytest.raises(ValueError, match="unknown message type"):
         decode(encode(message), FROM_MASTER)
 
 
 @pytest.mark.parametrize("message", ANSWERED, ids=repr)
 def test_agent_message_from_a_master_is_refused_in_the_other_direction(message):
-    with pytest.raises(ValueError, match="no known kind"):
+    with pytest.raises(ValueError, match="unknown message type"):
         decode(encode(message), FROM_AGENT)
 
 
@@ -115,13 +115,13 @@ def test_agent_message_from_a_master_is_refused_in_the_other_direction(message):
     ids=lambda text: repr(text[:10]),
 )
 def test_decode_when_text_is_no_json_reports_it(text):
-    with pytest.raises(ValueError, match="is no JSON"):
+    with pytest.raises(ValueError, match="invalid JSON"):
         decode(text.encode(), ALL)
 
 
 @pytest.mark.parametrize("data", [b"\xff", '{"kind": "Told", "legion": "é", "text": ""}'.encode()])
 def test_decode_when_data_is_not_ascii_reports_it(data):
-    with pytest.raises(ValueError, match="is no JSON"):
+    with pytest.raises(ValueError, match="invalid JSON"):
         decode(data, ALL)
 
 
@@ -129,7 +129,7 @@ def test_decode_when_data_is_not_ascii_reports_it(data):
     "value", [None, 1, "Gone", [], {}, {"kind": 1}, {"kind": ["Gone"]}, {"kind": "Node"}]
 )
 def test_decode_when_value_is_no_message_reports_it(value):
-    with pytest.raises(ValueError, match="no known kind"):
+    with pytest.raises(ValueError, match="unknown message type"):
         decode(json.dumps(value).encode(), ALL)
 
 
@@ -142,9 +142,9 @@ def test_decode_when_a_field_is_missing_or_too_much_reports_it(message):
     said = fields_of(message)
     for name in said.keys() - {"kind"}:
         less = {key: value for key, value in said.items() if key != name}
-        with pytest.raises(ValueError, match=f"is no {message.wire_name}"):
+        with pytest.raises(ValueError, match=f"unexpected fields in {message.wire_name}"):
             decode(json.dumps(less).encode(), ALL)
-    with pytest.raises(ValueError, match=f"is no {message.wire_name}"):
+    with pytest.raises(ValueError, match=f"unexpected fields in {message.wire_name}"):
         decode(json.dumps({**said, "more": 1}).encode(), ALL)
 
 
@@ -155,7 +155,7 @@ def test_decode_when_a_field_has_another_type_says_which(message):
         for wrong in (None, True, 1, 1.0, "1", [], [1], {}, [[]], [None]):
             if name == "kind" or type(wrong) is type(right) is not list or wrong == []:
                 continue
-            with pytest.raises(ValueError, match=rf"has a wrong {name} of|is no Node"):
+            with pytest.raises(ValueError, match=rf"field {name} of|unexpected fields in Node"):
                 decode(json.dumps({**said, name: wrong}).encode(), ALL)
 
 
@@ -167,7 +167,7 @@ def test_decode_when_a_node_is_wrong_reports_it(name):
         for key in path:
             node = node[key]
         node[name] = None
-        with pytest.raises(ValueError, match=f"has a wrong {name} of a Node"):
+        with pytest.raises(ValueError, match=f"field {name} of Node"):
             decode(json.dumps(said).encode(), ALL)
 
 
@@ -196,7 +196,7 @@ def test_view_when_nodes_fit_leaves_none_out():
     [LogMessage("web", "x" * MESSAGE_MAX), VIEW.replace(nodes=(), note="x" * MESSAGE_MAX)],
 )
 def test_message_that_cannot_be_made_shorter_reports_it(message):
-    with pytest.raises(ValueError, match="is too long"):
+    with pytest.raises(ValueError, match="too long"):
         encode(message)
 
 

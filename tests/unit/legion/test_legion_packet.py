@@ -165,7 +165,7 @@ def test_decode_uses_defaults_for_missing_optional_fields(key):
 @pytest.mark.parametrize("key", ["legion", "valor", "unix", "name", "pid", "uuid"])
 def test_decode_when_a_key_is_missing_says_which(key):
     fields = {each: value for each, value in FIELDS.items() if each != key}
-    with pytest.raises(ValueError, match=f"has no {key}"):
+    with pytest.raises(ValueError, match=f"missing field {key}"):
         decode(join(fields))
 
 
@@ -175,40 +175,40 @@ def test_decode_when_a_key_is_missing_says_which(key):
 @pytest.mark.parametrize(
     ("text", "why"),
     [
-        ("", "no number"),
-        ("-1", "no number"),
-        ("+1", "no number"),
-        (" 1", "no number"),
-        ("1_0", "no number"),
-        ("0x1", "no number"),
-        ("\u0661", "no number"),  # a digit, though not in ASCII
-        ("\u00b2", "no number"),
-        ("9" * 21, "no number"),
-        ("9" * 60000, "no number"),
+        ("", "not a number"),
+        ("-1", "not a number"),
+        ("+1", "not a number"),
+        (" 1", "not a number"),
+        ("1_0", "not a number"),
+        ("0x1", "not a number"),
+        ("\u0661", "not a number"),  # a digit, though not in ASCII
+        ("\u00b2", "not a number"),
+        ("9" * 21, "not a number"),
+        ("9" * 60000, "not a number"),
         (str(1 << 64), "too large"),
     ],
 )
 def test_decode_when_a_number_is_none_says_which(key, text, why):
-    with pytest.raises(ValueError, match=f"has a {key} that is {why}"):
+    with pytest.raises(ValueError, match=f"field {key} is {why}"):
         decode(join({**FIELDS, key: text}))
 
 
 @pytest.mark.parametrize("key", ["uuid", "lord_uuid"])
 @pytest.mark.parametrize("uuid", ["", "a", "a" * 35, "a" * 37, "\u00e9" * 36])
 def test_decode_when_a_uuid_is_too_short_or_long_reports_it(key, uuid):
-    with pytest.raises(ValueError, match=f"has a {key} that is not {UUID_SIZE} bytes long"):
+    with pytest.raises(ValueError, match=f"field {key} must be {UUID_SIZE} bytes long"):
         decode(join({**FIELDS, key: uuid}))
 
 
 def test_decode_when_the_name_is_empty_reports_it():
-    with pytest.raises(ValueError, match="empty name"):
+    with pytest.raises(ValueError, match="empty node name"):
         decode(join({**FIELDS, "name": ""}))
 
 
 @pytest.mark.parametrize("uuid", ["," * 36, UUID[1:] + ":", UUID.upper(), "\u00e9" * 18, NULL_UUID])
 def test_decode_rejects_an_invalid_uuid_except_from_uwsgi(uuid):
     assert decode(join({**FIELDS, "uuid": uuid})).uuid == uuid
-    with pytest.raises(ValueError, match="has a uuid that is none"):
+    with pytest.raises(ValueError, match="invalid uuid"):
         decode(join({**FIELDS, "uuid": uuid, "ls_seq": "1"}))
 
 
@@ -218,7 +218,7 @@ def test_decode_rejects_an_invalid_uuid_except_from_uwsgi(uuid):
     [",", "x", ":", f"{UUID}", f"{UUID}:", f"{UUID}:x", f"{UUID[1:]}:1", f"{UUID}:1,", f":{UUID}"],
 )
 def test_decode_when_an_echo_is_none_says_which(key, text):
-    with pytest.raises(ValueError, match=f"has a {key}"):
+    with pytest.raises(ValueError, match=f"field {key}"):
         decode(join({**FIELDS, key: text}))
 
 
@@ -236,7 +236,7 @@ def test_decode_when_an_echo_is_none_says_which(key, text):
     ],
 )
 def test_decode_when_data_is_no_list_reports_it(data):
-    with pytest.raises(ValueError, match=r"no list of keys and values|no value"):
+    with pytest.raises(ValueError, match=r"malformed key-value list|no value"):
         decode(data)
 
 

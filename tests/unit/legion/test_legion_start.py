@@ -100,5 +100,5 @@ def test_hook_commands_are_not_sent_to_the_agent():
     ],
 )
 def test_invalid_configuration_is_rejected_without_being_echoed(data):
-    with pytest.raises(ValueError, match=r"^are no orders \(\w+\)$"):
+    with pytest.raises(ValueError, match=r"^invalid agent configuration \(\w+\)$"):
         decode_config(data)

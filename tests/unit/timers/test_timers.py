@@ -61,7 +61,7 @@ def test_zone_as_in_tz(name, hours):
 
 @pytest.mark.parametrize("name", ["No/Such", "../../etc/passwd", "\u00e4", "Europe"])
 def test_unknown_zone_is_an_error(name):
-    with pytest.raises(ValueError, match="there is no time zone"):
+    with pytest.raises(ValueError, match="unknown time zone"):
         find_zone(name)
 
 
