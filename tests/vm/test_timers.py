@@ -5,7 +5,7 @@ from __future__ import annotations
 SCRIPT = """import time
 import inside
 from lowsuper.core.spec.model import DaemonSpec, MasterSpec
-from lowsuper.core.spec.values import Command, Origin
+from lowsuper.core.spec.values import Command, ConfigOrigin
 from lowsuper.linux.loop import EventLoop
 from lowsuper.timers.scheduler import DaemonScheduler
 
@@ -25,7 +25,7 @@ def set_clock(text):
 set_clock("1970-01-02 00:00:00")
 loop, owner = EventLoop(), Owner()
 table = DaemonScheduler(loop, owner)
-daemon = DaemonSpec("a", Command("x", ("x",)), Origin("f", 1, "", ""), at=("30 4 * * *",))
+daemon = DaemonSpec("a", Command("x", ("x",)), ConfigOrigin("f", 1, "", ""), at=("30 4 * * *",))
 table.configure(MasterSpec("m", daemons=(daemon,)))
 
 def turn():
