@@ -108,7 +108,7 @@ def test_its_death_is_noticed(scene):
         scene.process.wait()
         (web,) = client.wait("exited", "web", past={"web": client.daemon("web")["run"] - 1})
         assert web["exit"]["pid"] == scene.pid
-    assert master.has_said(rf"requested by uid {os.getuid()}, though .*\b1$")
+    assert master.has_said(rf"requested by uid {os.getuid()}, though .* contains pid 1$")
 
 
 def test_background_daemon_of_lowsuper_gets_its_pidfile(scene):

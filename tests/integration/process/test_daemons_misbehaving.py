@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from lowsuper.log import drain
 from tests.support.masters import (
     IS_ROOT,
     children_of,
@@ -224,7 +225,8 @@ def test_full_output_pipe_does_not_block_the_master(masters):
         fill_pipe(read_fd)
         master.signal(signal.SIGHUP)
         master.signal(signal.SIGUSR1)
-        assert master.stop() == 0
+        master.signal(signal.SIGTERM)
+        assert master.wait(timeout=2 * drain.TIMEOUT) == 0
     finally:
         os.close(read_fd)
         if write_fd >= 0:

@@ -100,7 +100,7 @@ def test_no_new_privs_denies_file_capabilities_under_a_filter(
         uid=65534,
         settings=settings,
         filter=struct.pack("HBBI", 0x06, 0, 0, 0x7FFF0000),  # return SECCOMP_RET_ALLOW
-        filter_is_vital=True,
+        filter_is_required=True,
         fds=(NULL, FdSource(1, path=bytes(output), flags=os.O_WRONLY)),
     )
     run_helper(plan, tmp_path, *wrapper)
