@@ -290,7 +290,7 @@ def test_access_rules_are_parsed():
     assert parse_owner("www-data") == ("www-data", None)
     assert parse_owner("33:adm") == ("33", "adm")
     for wrong in ("", ":adm", "www-data:"):
-        with pytest.raises(ValueError, match="is not"):
+        with pytest.raises(ValueError, match="expected USER"):
             parse_owner(wrong)
     assert parse_socket("none") == "none"
     assert parse_socket("/run/x.sock") == "/run/x.sock"

@@ -199,7 +199,7 @@ def test_file_that_is_missing_or_empty_or_no_list_is_reported():
     assert (missing.daemon, missing.origin.key) == ("web", "seccomp")
     assert "expected off, default or a file" in missing.advice
     (empty,) = reasons("/calls", "# nothing\n")
-    assert empty.reason == "names no system call"
+    assert empty.reason == "the policy file lists no system calls"
     assert len(reasons("/calls", "read\n" + "no such\n" * 1000)) == 20
 
 

@@ -238,7 +238,7 @@ def test_sysctl_names_are_those_of_sysctl_conf():
     (write,) = machine.parse_sysctl("kernel/panic=10")
     assert write.path == "/proc/sys/kernel/panic"
     for text in ("x", "=1", "a..b=1", "a.=1", "../../etc/passwd=x"):
-        with pytest.raises(ValueError, match="expected NAME=VALUE"):
+        with pytest.raises(ValueError, match=r"expected NAME=VALUE|invalid kernel parameter"):
             machine.parse_sysctl(text)
 
 

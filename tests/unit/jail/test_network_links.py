@@ -51,7 +51,7 @@ def test_alias_tells_whose_a_link_is():
     with open(f"/proc/{os.getppid()}/stat", "rb") as file:
         parent = file.read().rpartition(b")")[2].split()[19].decode()
     alias = f"lowsuper:web-1:{os.getppid()}.{parent}.{namespace}"
-    assert "which runs" in link_helper.ownership_conflict(alias, own)
+    assert "running master" in link_helper.ownership_conflict(alias, own)
 
 
 def test_process_that_has_ended_has_no_network():

@@ -259,14 +259,14 @@ def test_legacy_provider_is_loaded_only_when_needed(monkeypatch, ciphers, wanted
 PROGRAM = """
 import sys
 from lowsuper.core.base.errors import UnsupportedError
-from lowsuper.legion.udp.cipher import make_seal
-from lowsuper.core.spec.model import Legion
-from lowsuper.core.spec.values import Origin, Secret
+from lowsuper.legion.udp.cipher import create_cipher
+from lowsuper.core.spec.legion import LegionSpec
+from lowsuper.core.spec.values import ConfigOrigin, Secret
 {}
 for name in ("bf-cbc", "aes-256-cbc", "aes-256-gcm", "no-such"):
-    legion = Legion("web", Origin("", 0, "", ""), cipher=name, secret=Secret("s"))
+    legion = LegionSpec("web", ConfigOrigin("", 0, "", ""), cipher=name, secret=Secret("s"))
     try:
-        make_seal(legion)
+        create_cipher(legion)
     except UnsupportedError as error:
         print(error)
     else:
@@ -284,10 +284,10 @@ def run(prelude="", **environment):
 @pytest.mark.skipif(version("cryptography") < "39", reason="needs: cryptography 39")
 def test_missing_legacy_provider_is_reported_with_the_remedy():
     lines = run(**{NO_LEGACY: "1"})
-    assert lines[0].startswith("legion web: bf-cbc needs the legacy provider of OpenSSL 3")
-    assert "choose aes-256-cbc on all nodes" in lines[0]
+    assert lines[0].startswith("legion web: bf-cbc requires the OpenSSL 3 legacy provider")
+    assert "use aes-256-cbc on all nodes" in lines[0]
     assert lines[1:3] == ["ok", "ok"]
-    assert lines[3] == "legion web: there is no cipher no-such"
+    assert lines[3] == "legion web: unknown cipher no-such"
 
 
 def test_missing_package_is_reported_with_the_remedy():
