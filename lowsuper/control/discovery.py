@@ -14,7 +14,7 @@ from time import monotonic, sleep
 
 from lowsuper.core.base.errors import KernelError, LowsuperError
 from lowsuper.core.base.record import Record
-from lowsuper.linux import proc, unix
+from lowsuper.linux import proc
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -178,6 +178,8 @@ def _find_instance(name: str, directory: str, dir_fd: int) -> RunningMaster | No
 
 def _probe_socket(name: str, path: str) -> RunningMaster | None:
     """Identify a master by connecting to its socket; return None if nothing is listening."""
+    from lowsuper.linux import unix
+
     try:
         connected = connect(path)
     except PermissionError:

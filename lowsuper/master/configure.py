@@ -111,6 +111,7 @@ def preload_before_drop(*, reads_config: bool, has_control_socket: bool) -> None
     import lowsuper.core.report.messages
     import lowsuper.core.spec.hook
     import lowsuper.core.spec.machine
+    import lowsuper.linux.unix
     import lowsuper.process.auxiliary
     import lowsuper.process.spare
 
