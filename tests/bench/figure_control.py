@@ -25,7 +25,7 @@ from lowsuper.linux.loop import EventLoop
 class StubSupervisor:
     """A stub supervisor whose daemons are all running."""
 
-    is_settled = True
+    is_drained = True
 
     def __init__(self, count: int):
         origin = ConfigOrigin("test.ini", 1, "attach-daemon", "sleep")

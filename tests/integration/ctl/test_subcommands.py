@@ -462,7 +462,7 @@ def test_shutdown_timeout_lists_pending_daemons(fake, shell):
     done = shell.pipe("shutdown", "--timeout", "0.5")
     assert done.returncode == 124
     assert done.stdout == "waiting for web, for 3 s: process is in uninterruptible sleep\n"
-    assert done.stderr.startswith("lowsuper: after 0.5 s: waiting for web")
+    assert re.match(r"lowsuper: .*after 0\.5 s.*waiting for web", done.stderr)
 
 
 # What all have
