@@ -144,6 +144,10 @@ def _handle_duration(draft: SpecDraft, row: OptionDefinition, option: Option) ->
     draft.fields[row.field] = parse_duration(option.value)
 
 
+def _handle_commands(draft: SpecDraft, row: OptionDefinition, option: Option) -> None:
+    draft.lists.setdefault(row.field, []).extend(keys.parse_lifecycle(option.value))
+
+
 def _handle_texts(draft: SpecDraft, row: OptionDefinition, option: Option) -> None:
     if not option.value:
         raise ValueError("missing value")
@@ -314,6 +318,7 @@ HANDLERS: dict[str, Callable[[SpecDraft, OptionDefinition, Option], None]] = {
     options.DIRECTORY: _handle_directory,
     options.MODE: _handle_mode,
     options.DURATION: _handle_duration,
+    options.COMMANDS: _handle_commands,
     options.TEXTS: _handle_texts,
     **dict.fromkeys(options.HOOK_KINDS, _handle_hook),
     options.ENV: _handle_env,

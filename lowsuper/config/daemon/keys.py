@@ -161,6 +161,19 @@ def parse_timeout(text: str) -> units.Ns:
     return timeout
 
 
+def parse_stop_signal(text: str) -> int:
+    """Parse a signal, or `none`, which is stored as 0."""
+    return 0 if text.strip().lower() == "none" else units.parse_signal(text)
+
+
+def parse_lifecycle(text: str) -> tuple[str, ...]:
+    """Validate a command such as `pre_start`, keeping its prefixes."""
+    from lowsuper.core.spec.lifecycle import parse_lifecycle_command
+
+    parse_lifecycle_command(text)
+    return (text,)
+
+
 def parse_maxsize(text: str) -> int:
     """Parse the size at which a log file is rotated."""
     from lowsuper.config.daemon import logs
@@ -351,10 +364,17 @@ KEYS = (
     KeyDefinition(("name",), parse_name, "name", values.NAME),
     KeyDefinition(("control",), units.parse_bool, "control", values.BOOLEAN),
     KeyDefinition(("touch",), parse_touch, "touch", "PATH[;PATH...]"),
-    KeyDefinition(("stopsignal", "stop_signal"), units.parse_signal, "stop_signal", values.SIGNAL),
+    KeyDefinition(("stopsignal", "stop_signal"), parse_stop_signal, "stop_signal", values.SIGNAL),
     KeyDefinition(
         ("reloadsignal", "reload_signal"), units.parse_signal, "reload_signal", values.SIGNAL
     ),
+    KeyDefinition(("pre_start",), parse_lifecycle, "pre_start", values.COMMAND, adds=True),
+    KeyDefinition(("post_stop",), parse_lifecycle, "post_stop", values.COMMAND, adds=True),
+    KeyDefinition(("stop_command",), parse_lifecycle, "stop_command", values.COMMAND, adds=True),
+    KeyDefinition(
+        ("reload_command",), parse_lifecycle, "reload_command", values.COMMAND, adds=True
+    ),
+    KeyDefinition(("on_failure",), parse_lifecycle, "on_failure", values.COMMAND, adds=True),
     KeyDefinition(("stop_group",), units.parse_bool, "stop_group", values.BOOLEAN),
     KeyDefinition(("stdin",), units.parse_bool, "stdin", values.BOOLEAN),
     KeyDefinition(("tty",), parse_tty, "tty", "DEVICE"),
@@ -475,7 +495,7 @@ def is_valid_item(text: str) -> bool:
     """Return whether text is a valid `attach-daemon2` item other than the command."""
     name, equals, value = text.partition("=")
     key = find_key(name)
-    if key is None or key.field == "command" or not (equals or key.is_flag):
+    if key is None or key.value_type == values.COMMAND or not (equals or key.is_flag):
         return False
     try:
         key.parse(value.strip())

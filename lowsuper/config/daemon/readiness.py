@@ -217,7 +217,9 @@ def _check_type(daemon: DaemonSpec) -> Iterator[Finding]:
             if value is not None:
                 reason = "conflicts with type = oneshot, which is ready when it exits successfully"
                 yield daemon.name, key, reason, "remove one of them", True
-    elif daemon.start_timeout is not None and daemon.ready is None and daemon.pidfile is None:
+    elif daemon.start_timeout is not None and not (
+        daemon.ready or daemon.pidfile or daemon.pre_start or daemon.reload_command
+    ):
         reason = "has no effect without a readiness probe"
         yield daemon.name, "start_timeout", reason, f"add ready = {_READY_SYNTAX}", True
 

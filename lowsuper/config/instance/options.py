@@ -15,6 +15,7 @@ TEXT = "text"  # a non-empty string field
 DIRECTORY = "directory"  # a field with an absolute path
 MODE = "mode"
 DURATION = "duration"
+COMMANDS = "commands"  # as TEXTS; see `core.spec.lifecycle`
 TEXTS = "texts"  # appended to a tuple field
 EXEC_HOOK = "exec-hook"  # for this and the next three kinds, `field` is the phase
 HOOK = "hook"
@@ -122,6 +123,7 @@ OPTIONS = (
     _row("reload-mercy", DURATION, "reload_mercy", values.TIME),
     _row("die-on-term", FLAG, "die_on_term", values.BOOLEAN),
     _row("exit-on-reload", FLAG, "exit_on_reload", values.BOOLEAN),
+    _row("on-failure", COMMANDS, "on_failure", values.COMMAND),
     _row("exit-when-done", FLAG, "exit_when_done", values.BOOLEAN),
     _row("pidfile", TEXT, "pidfile", values.PATH),
     _row("pidfile2", TEXT, "pidfile2", values.PATH),

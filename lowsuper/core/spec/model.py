@@ -60,7 +60,7 @@ class DaemonSpec(Record):
     stem: str = ""  # the program name that `name` was derived from; "": named explicitly
     control: bool = False  # when the daemon exits, the master exits with the same code
     touch: tuple[str, ...] = ()  # a change to any of these files restarts the daemon
-    stop_signal: int = 15
+    stop_signal: int = 15  # 0: none
     reload_signal: int | None = None  # None: stop_signal
     stop_group: bool = True  # also send these signals to the process group
     stdin: bool = False  # inherit the master's standard input instead of /dev/null
@@ -127,6 +127,11 @@ class DaemonSpec(Record):
     start: str = WITH_MASTER  # or EARLY, ON_DEMAND, MANUAL
     overlap: bool = False  # on restart, start the new instance before stopping the old one
     idle_stop: Ns | None = None  # stop after this long without connections; None: never
+    pre_start: tuple[str, ...] = ()  # this and the next four: see `core.spec.lifecycle`
+    post_stop: tuple[str, ...] = ()
+    stop_command: tuple[str, ...] = ()
+    reload_command: tuple[str, ...] = ()
+    on_failure: tuple[str, ...] = ()
     survives: bool = True  # a smart daemon can outlive the master; False in a jail's pid namespace
 
 
@@ -211,6 +216,7 @@ class MasterSpec(Record):
     legion_user: str | None = None  # user of the legion agent; None: an unused uid
     machine: MachineSpec | None = None  # host setup for `lowsuper boot`
     socket_mode: int | None = None  # for stats, metrics and `listen` sockets; None: by umask
+    on_failure: tuple[str, ...] = ()  # commands that report the failure of any daemon
     exports: tuple[str, ...] = ()  # NAME=value, for the command of `run`
     empty: tuple[str, ...] = ()  # the entries of `files` that are empty
     notices: tuple[ConfigProblem, ...] = ()  # warnings, to be shown by check and at start
@@ -270,6 +276,18 @@ def without_machine_section(spec: MasterSpec) -> MasterSpec:
 def has_smart_daemons(spec: MasterSpec) -> bool:
     """Return whether a configuration has any smart daemon."""
     return any(daemon.pidfile is not None for daemon in spec.daemons)
+
+
+def has_lifecycle_commands(spec: MasterSpec) -> bool:
+    """Return whether a configuration has any command such as `pre_start` or `on-failure`."""
+    return bool(spec.on_failure) or any(
+        each.pre_start
+        or each.post_stop
+        or each.stop_command
+        or each.reload_command
+        or each.on_failure
+        for each in spec.daemons
+    )
 
 
 def is_scheduled(spec: DaemonSpec) -> bool:

@@ -1,0 +1,32 @@
+"""The syntax of lifecycle commands such as `pre_start`: `[+][-]COMMAND`, as in systemd."""
+
+from __future__ import annotations
+
+from lowsuper.core.base.record import Record
+from lowsuper.core.spec.command import parse_command
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.spec.values import Command
+
+PRE_START, POST_STOP, ON_FAILURE = "pre_start", "post_stop", "on_failure"
+STOP_COMMAND, RELOAD_COMMAND = "stop_command", "reload_command"
+
+
+class LifecycleCommand(Record):
+    """A command and the meaning of its prefixes."""
+
+    command: Command
+    privileged: bool  # "+": run with the master's user and without the daemon's sandbox
+    may_fail: bool  # "-": a failure is logged and otherwise ignored
+
+
+def parse_lifecycle_command(text: str) -> LifecycleCommand:
+    """Parse a command with optional prefixes, or raise ValueError."""
+    line = text.lstrip("+-")
+    prefixes = text.removesuffix(line)
+    if len(prefixes) > len(set(prefixes)):
+        raise ValueError("repeated prefix; expected [+][-]COMMAND")
+    if line.startswith(("@", "!/", "!!", ":/")):
+        raise ValueError(f"unsupported prefix {line[0]}; expected [+][-]COMMAND")
+    return LifecycleCommand(parse_command(line.lstrip()), "+" in prefixes, "-" in prefixes)
