@@ -459,7 +459,7 @@ def test_lord_whose_clock_jumps_does_not_run_next_to_another(seconds):
     told = {what for _, _, what in world.trace if isinstance(what, str)}
     if abs(seconds) > 61:  # by that the two differ, whole seconds as they are
         assert any(f"packets from {late}: they are " in text for text in told), world.tell()
-        assert any(f"behind that of low{other}: " in text for text in told), world.tell()
+        assert any(f"behind that of low{other}; " in text for text in told), world.tell()
     world.nodes[0].clock.ahead -= seconds * SECOND
     world.run(60 * SECOND)
     assert len(world.running) == 1

@@ -295,5 +295,5 @@ def test_access_rules_are_parsed():
     assert parse_socket("none") == "none"
     assert parse_socket("/run/x.sock") == "/run/x.sock"
     for wrong in ("x.sock", "/run/", ""):
-        with pytest.raises(ValueError, match="neither"):
+        with pytest.raises(ValueError, match="absolute file path or none"):
             parse_socket(wrong)

@@ -361,6 +361,6 @@ def test_named_process_is_shown_with_its_number_here_and_without_tricks():
     kernel = NAMED.replace(exe="", comm="kthreadd")
     assert describe_process(123, kernel) == "123 (kthreadd, uid 1000)"
     hostile = NAMED.replace(exe="/tmp/a\nb\x1b[2J\udcff")
-    assert describe_process(123, hostile) == "123 (a?b?[2J? of uid 1000)"
+    assert describe_process(123, hostile) == "123 (a?b?[2J?, uid 1000)"
     assert len(describe_process(123, NAMED.replace(exe="/" + "x" * 5000))) < 300
     assert "\n" not in verify_process(hostile, CLAIM).reason
