@@ -10,6 +10,7 @@ enum lowsuper_limits {
 	LOWSUPER_PLAN_MAGIC = 0x6c737031,
 	LOWSUPER_FDS_MAX = 1024,	/* maximum number of descriptors in a plan */
 	LOWSUPER_FD_LOG = -2,		/* placeholder for the log file's descriptor in a plan */
+	LOWSUPER_OPEN_AS_LOG = -1,	/* replaces open(2) flags: open a path as a log file */
 	LOWSUPER_NAME_SIZE = 260,	/* buffer size for a file name */
 	LOWSUPER_LOG_MODE = 416,	/* 0640, the mode of new log files */
 	LOWSUPER_LOG_NAME_SIZE = 80,	/* buffer size for a stream name */

@@ -109,7 +109,7 @@ struct lowsuper_fd {
 	int32_t target;
 	/* inherited descriptor, FD_LOG, or -1: open the next path */
 	int32_t fd;
-	int32_t flags;			/* flags for open(2) */
+	int32_t flags;			/* flags for open(2), or OPEN_AS_LOG */
 	int32_t mode;
 };
 

@@ -53,9 +53,9 @@ def privilege_warnings(
             if cap not in privileges.caps:
                 origin = daemon.origin.replace(key=key, value=value)
                 yield _warning(origin, _describe_missing(privileges, cap), daemon.name, AS_ROOT)
-        path = daemon.log.path if daemon.log is not None and daemon.log.kind == "file" else ""
-        if path and (reason := check_writable(path)):
-            yield _warning(daemon.origin.replace(key="log", value=path), reason, daemon.name)
+        for key, log in (("log", daemon.log), ("log_stderr", daemon.log_stderr)):
+            if log is not None and log.kind == "file" and (reason := check_writable(log.path)):
+                yield _warning(daemon.origin.replace(key=key, value=log.path), reason, daemon.name)
 
 
 def user_namespace_warnings(spec: MasterSpec, privileges: Privileges) -> Iterator[ConfigProblem]:

@@ -368,11 +368,14 @@ class _ConfigChecker:
         if daemon.tty is not None and not self._facts.exists(daemon.tty):
             origin = daemon.origin.replace(key="tty", value=daemon.tty)
             self._report(origin, f"file {daemon.tty} does not exist", daemon.name, is_error=False)
-        if daemon.log is None or daemon.log.kind != "file":
-            return
-        path = join_path(self._spec.chdir or "", daemon.log.path)
+        for key, output in (("log", daemon.log), ("log_stderr", daemon.log_stderr)):
+            if output is not None and output.kind == "file":
+                self._check_log_path(daemon, key, output.path)
+
+    def _check_log_path(self, daemon: DaemonSpec, key: str, value: str) -> None:
+        path = join_path(self._spec.chdir or "", value)
         parent = path.rpartition("/")[0] or "/"
-        origin = daemon.origin.replace(key="log", value=daemon.log.path)
+        origin = daemon.origin.replace(key=key, value=value)
         if self._facts.is_directory(path):
             self._report(
                 origin, "path is a directory", daemon.name, "specify a file", is_error=True

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import os
 
-from lowsuper.log.streams import uses_logger
-from lowsuper.process.plan import LOG_FD, FdSource
+from lowsuper.log.streams import stderr_spec, uses_logger
+from lowsuper.process.plan import LOG_FD, OPEN_AS_LOG, FdSource
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -54,3 +54,10 @@ def plan_output(
         case _:
             return (FdSource(1, LOG_FD), FdSource(2, LOG_FD)), os.path.abspath(output.path)
     return (FdSource(1, fd), FdSource(2, fd)), None
+
+
+def plan_stderr(spec: DaemonSpec, null_fd: int, logger: LoggerClient | None) -> FdSource:
+    """Return the source of standard error for a daemon that sets `log_stderr`."""
+    assert spec.log_stderr is not None
+    (_, source), path = plan_output(stderr_spec(spec), spec.log_stderr, null_fd, logger)
+    return source if path is None else FdSource(2, path=os.fsencode(path), flags=OPEN_AS_LOG)

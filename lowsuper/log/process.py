@@ -30,11 +30,11 @@ from lowsuper.log.streams import (
     RING_HEADER_BYTES,
     LogStream,
     backup_name,
+    logger_specs,
     open_log_directory,
     rotates_master,
     stream_of,
     stream_of_master,
-    uses_logger,
 )
 from lowsuper.pidfile import records
 from lowsuper.process.killdomain import instance_id
@@ -101,9 +101,9 @@ class LoggerClient:
             self._sync_streams()  # the logger died, and an obsolete FIFO may still hold lines
         euid = os.geteuid()
         streams = [
-            stream_of(daemon, identities[daemon.name].uid if daemon.name in identities else euid)
+            stream_of(each, identities[daemon.name].uid if daemon.name in identities else euid)
             for daemon in spec.daemons
-            if uses_logger(daemon)
+            for each in logger_specs(daemon)
         ]
         if rotates_master(spec) and self._log.path is not None:
             streams.append(stream_of_master(spec, self._log.path))

@@ -25,6 +25,22 @@ def uses_logger(spec: DaemonSpec) -> bool:
     return output.kind == "ring" or rotation != (None, None, None)
 
 
+def stderr_spec(spec: DaemonSpec) -> DaemonSpec:
+    """Return a specification whose `log` is the destination of the daemon's standard error.
+
+    A separate destination gets a stream name that no daemon can have.
+    """
+    if spec.log_stderr in (None, spec.log):
+        return spec
+    return spec.replace(name=f"{spec.name}~stderr", log=spec.log_stderr, log_stderr=None)
+
+
+def logger_specs(spec: DaemonSpec) -> list[DaemonSpec]:
+    """Return a specification for each of the daemon's logs that the logger writes."""
+    errors = stderr_spec(spec)
+    return list(filter(uses_logger, (spec,) if errors is spec else (spec, errors)))
+
+
 def rotates_master(spec: MasterSpec) -> bool:
     """Return whether rotation is configured for the master's log file."""
     rotation = (spec.log_maxsize, spec.log_max_age, spec.log_backups, spec.log_backupname)
@@ -33,7 +49,7 @@ def rotates_master(spec: MasterSpec) -> bool:
 
 def needs_logger(spec: MasterSpec) -> bool:
     """Return whether a configuration needs the logger process."""
-    return rotates_master(spec) or any(uses_logger(daemon) for daemon in spec.daemons)
+    return rotates_master(spec) or any(map(logger_specs, spec.daemons))
 
 
 MASTER = ".master"

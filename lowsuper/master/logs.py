@@ -57,7 +57,9 @@ class LogManager:
         self._configure_tee(spec)
         if self.logger is None:
             options = (spec.log_maxsize, spec.log_max_age, spec.log_backups, spec.log_backupname)
-            if options == (None,) * 4 and all(daemon.log is None for daemon in spec.daemons):
+            if options == (None,) * 4 and all(
+                daemon.log is None and daemon.log_stderr is None for daemon in spec.daemons
+            ):
                 return  # the common case; avoids the import
             from lowsuper.log.streams import needs_logger
 

@@ -100,7 +100,7 @@ class StartPreparer:
         if spec.name not in self.started:
             saved = self._resumed.get(spec.name)
             envfile = spec.envfile if saved is None else ()
-            bare = spec.replace(envfile=envfile, log=None)
+            bare = spec.replace(envfile=envfile, log=None, log_stderr=None)
             try:
                 plan = self._prepare(bare, refresh=True).plan
             except KernelError:  # an adopted daemon holds sockets that this master cannot bind
@@ -179,6 +179,10 @@ class StartPreparer:
         domain_type, role = self._domains.choose_type(spec, master)
         stdin = 0 if spec.stdin or master.daemons_honour_stdin else self._null_fd
         output, log_path = self._find_output(spec)
+        if spec.log_stderr is not None:
+            from lowsuper.log.output import plan_stderr
+
+            output = output[0], plan_stderr(spec, self._null_fd, self._logs.logger)
         plan = build_plan(
             spec.name,
             spec.command,

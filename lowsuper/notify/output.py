@@ -200,7 +200,7 @@ def needs_relay(spec: DaemonSpec, daemons: Iterable[DaemonSpec]) -> bool:
     """Return whether a daemon's log might lose its line, or contain another process's line."""
     if spec.pidfile is not None:
         return False  # a smart daemon must not depend on the master
-    if spec.log is None or spec.overlap or uses_logger(spec):
+    if spec.log is None or spec.overlap or spec.log_stderr is not None or uses_logger(spec):
         return True
     # Comparing only file names also catches different paths to the same directory.
     name = os.path.basename(spec.log.path)

@@ -18,7 +18,7 @@ from lowsuper.core.base.units import SECOND
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import ffi, lib, move_high
-from lowsuper.process.plan import EXEC, LOG_FD, FdSource, SpawnPlan
+from lowsuper.process.plan import EXEC, LOG_FD, OPEN_AS_LOG, FdSource, SpawnPlan
 from lowsuper.process.spawn import pack, wait_readable
 
 TYPE_CHECKING = False
@@ -302,11 +302,12 @@ class OutputRelays:
 
 def _open_destination(plan: SpawnPlan, source: FdSource, uid: int) -> int:
     """Return a nonblocking descriptor for the file that the daemon would have written to."""
-    if source.path:
+    if source.path and source.flags != OPEN_AS_LOG:
         return os.open(source.path, source.flags | os.O_NOFOLLOW | _REOPEN)
-    if source.fd == LOG_FD:
-        assert plan.log is not None
-        fd = lib.lowsuper_log_open(plan.log, uid, lib.LOWSUPER_LOG_APPEND, ffi.new("int32_t *"))
+    if source.path or source.fd == LOG_FD:
+        path = source.path or plan.log
+        assert path is not None
+        fd = lib.lowsuper_log_open(path, uid, lib.LOWSUPER_LOG_APPEND, ffi.new("int32_t *"))
         if fd < 0:
             raise OSError(-fd, os.strerror(-fd))
         os.set_blocking(fd, False)

@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 
 EXEC, NSINIT, SHIM = "exec", "nsinit", "shim"
 
+OPEN_AS_LOG = -1
+"""A value of `FdSource.flags`: append to the path, with the safety checks for log files."""
+
 LOG_FD = -2
 """Placeholder descriptor for `SpawnPlan.log`, which the helper opens for appending."""
 

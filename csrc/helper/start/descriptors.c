@@ -26,6 +26,22 @@ static int move_fd(int *fd, int first)
 	return 0;
 }
 
+/* Open a log file with the checks of logfile.c. Returns -1 and sets errno on failure. */
+static int open_log(const struct lowsuper_plan *plan, const char *path, int32_t *reason)
+{
+	uid_t real, effective, saved;
+	int fd;
+
+	if (getresuid(&real, &effective, &saved))
+		return -1;
+	fd = lowsuper_log_open(path, plan->flags & LOWSUPER_HAS_UID ? plan->uid : effective,
+			       LOWSUPER_LOG_APPEND, reason);
+	if (fd >= 0)
+		return fd;
+	errno = -fd;
+	return -1;
+}
+
 /* O_NOCTTY: a session leader would otherwise acquire a terminal that it opens. See open(2). */
 static int open_path(const char *path, const struct lowsuper_fd *entry, int first)
 {
@@ -43,20 +59,10 @@ static int open_path(const char *path, const struct lowsuper_fd *entry, int firs
 /* Open the log file as root. This is done here so that a hung mount cannot block the master. */
 int step_log(struct task *task, int32_t *arg)
 {
-	const struct lowsuper_plan *plan = task->plan;
-	uid_t real, effective, saved;
-
-	if (!(plan->flags & LOWSUPER_HAS_LOG))
+	if (!(task->plan->flags & LOWSUPER_HAS_LOG))
 		return 0;
-	if (getresuid(&real, &effective, &saved))
-		return -1;
-	task->log_fd = lowsuper_log_open(
-		task->log, plan->flags & LOWSUPER_HAS_UID ? plan->uid : effective,
-		LOWSUPER_LOG_APPEND, arg);
-	if (task->log_fd >= 0)
-		return 0;
-	errno = -task->log_fd;
-	return -1;
+	task->log_fd = open_log(task->plan, task->log, arg);
+	return task->log_fd < 0 ? -1 : 0;
 }
 
 /*
@@ -85,6 +91,12 @@ int step_fds(struct task *task, int32_t *arg)
 			fds[i].fd = task->log_fd;
 		if (fds[i].fd >= 0) {
 			if (move_fd(&fds[i].fd, first))
+				return -1;
+		} else if (fds[i].flags == LOWSUPER_OPEN_AS_LOG) {
+			int32_t reason;
+
+			fds[i].fd = open_log(task->plan, *path++, &reason);
+			if (fds[i].fd < 0 || move_fd(&fds[i].fd, first))
 				return -1;
 		} else {
 			fds[i].fd = open_path(*path++, &fds[i], first);

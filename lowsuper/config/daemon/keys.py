@@ -430,6 +430,7 @@ KEYS = (
     KeyDefinition(("root",), parse_root, "root", values.DIRECTORY),
     KeyDefinition(("mounts",), parse_mounts, "mounts", "SOURCE:TARGET[:ro][;...]", adds=True),
     KeyDefinition(("log",), parse_output, "log", "PATH|stdout|stderr|null|ring[:SIZE]"),
+    KeyDefinition(("log_stderr",), parse_output, "log_stderr", "PATH|stdout|stderr|null"),
     KeyDefinition(("log_maxsize",), parse_maxsize, "log_maxsize", values.SIZE),
     KeyDefinition(("log_max_age",), parse_timeout, "log_max_age", values.TIME),
     KeyDefinition(("log_backups",), parse_backups, "log_backups", values.INTEGER),

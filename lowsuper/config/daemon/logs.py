@@ -131,7 +131,7 @@ def find_problems(
     """Yield (daemon or "", key, reason, advice, is_error) for each unusable log setting.
 
     `fields` lists the master's rotation settings that are set. `daemons` lists the daemons that use
-    rotation or a ring buffer.
+    rotation, a ring buffer or `log_stderr`.
     """
     has_log = spec.logto or spec.logto2 or spec.daemonize or spec.daemonize2
     jailed = "not supported in a jail, because the logger process would have to run outside it"
@@ -152,10 +152,17 @@ def find_problems(
         )
     for daemon in daemons:
         key = next((key for key in _KEYS if getattr(daemon, key) is not None), "log")
-        if spec.jail is not None:
+        kinds = {each.kind for each in (daemon.log, daemon.log_stderr) if each is not None}
+        if daemon.log_stderr is not None and daemon.log_stderr.kind == "ring":
+            reason = "a ring buffer is not supported for standard error alone"
+            yield daemon.name, "log_stderr", reason, "use a file, or log = ring", True
+        elif daemon.log_stderr is not None and daemon.tty is not None:
+            reason = "conflicts with tty, which sets standard input, output and error"
+            yield daemon.name, "log_stderr", reason, "remove one of them", True
+        elif spec.jail is not None and (key != "log" or "ring" in kinds):
             advice = "write to a file, and rotate it from outside with copytruncate"
             yield daemon.name, key, jailed, advice, True
-        elif key != "log" and (daemon.log is None or daemon.log.kind != "file"):
+        elif key != "log" and "file" not in kinds:
             yield daemon.name, key, "has no effect without a log file", "add log = FILE", True
 
 

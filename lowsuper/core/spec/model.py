@@ -96,6 +96,7 @@ class DaemonSpec(Record):
     success_codes: tuple[int, ...] = (0,)
     quick_restart: bool | None = None  # keep a spare process; None: see `core.spare_policy`
     log: OutputTarget | None = None  # None: the master's standard output and standard error
+    log_stderr: OutputTarget | None = None  # None: standard error follows `log`
     log_maxsize: int | None = None  # rotate the log file at this size in bytes
     log_max_age: Ns | None = None  # rotate the log file when its oldest line reaches this age
     log_backups: int | None = None  # number of rotated files to keep; None: 5

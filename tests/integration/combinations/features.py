@@ -86,6 +86,7 @@ FEATURES: dict[str, dict[str, str]] = {
         "log_max_age": "1h",
         "log_backups": "99",
     },
+    "log-stderr": {"log_stderr": "{base}/logs/{name}-errors"},
     "log-ring": {"log": "ring"},
     "log-stdout": {"log": "stdout"},
 }
@@ -116,7 +117,7 @@ _REJECTED = (
     (JOBS, {*SMART, *READY, *HEALTH, *ON_DEMAND, "watchdog"}),
     (TIMERS, {"manual", "control"}),
     ({"at"}, {"every", "frequent"}),
-    ({"tty"}, {"stdin", "log-file", "log-rotated", "log-ring", "log-stdout"}),
+    ({"tty"}, {"stdin", "log-file", "log-rotated", "log-ring", "log-stdout", "log-stderr"}),
     ({"manual"}, {*SMART, "control"}),
     ({*ON_DEMAND, "overlap"}, {*SMART, "legion", "stdin", "tty", "control"}),
     ({"overlap"}, {"oneshot"}),
