@@ -12,7 +12,7 @@ import resource
 import signal
 import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from dataclasses import dataclass
 
 from tests.integration.combinations.checker import Checker
@@ -335,9 +335,10 @@ def fail_health(bed, checker, targets):
     _expect_stop(bed, _signal(checker, ready, signal.SIGUSR1))
 
 
-def _signal_auxiliaries(bed: Testbed, number: int, min_pid: int = 0) -> None:
+def _signal_auxiliaries(bed: Testbed, number: int, spared: Container[str] = ()) -> None:
     found = {pid: name for pid, (name, _) in list_processes().items() if name in AUXILIARY}
-    found = {pid: name for pid, name in found.items() if pid > min_pid}
+    # `spared` applies only to the processes of earlier masters.
+    found = {pid: name for pid, name in found.items() if pid > bed.master.pid or name not in spared}
     bed.log("signal", number, found)
     for pid in found:
         with contextlib.suppress(ProcessLookupError):
@@ -363,8 +364,9 @@ def stop_auxiliaries(bed, checker, targets):
         stopped = [pid for pid, (_, state) in list_processes().items() if state == "T"]
         return not any(has_input or pid > bed.master.pid for pid in stopped)
 
+    # Known limit: the guard of an earlier master has no parent or input that would continue it.
     # After an upgrade, an earlier master's logger can still be that of the previous release.
-    _signal_auxiliaries(bed, signal.SIGSTOP, bed.master.pid if checker.since else 0)
+    _signal_auxiliaries(bed, signal.SIGSTOP, AUXILIARY if checker.since else {"lowsuper-guard"})
     bed.watch(0.5)
     bed.wait(is_resumed, 5, "an auxiliary process remains stopped")
 

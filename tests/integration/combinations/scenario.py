@@ -59,6 +59,7 @@ class Player:
 
     def avoid_previous_faults(self) -> None:
         """Keep the previous release from violating the invariants before it is upgraded."""
+        has_slow_stop = any(plan["state"] == "stopping" for plan in self.plans.values())
         for subject, plan in self.plans.items():
             subject.keys |= {key: "1h" for key in ("freq", "idle_stop") if key in subject.keys}
             if subject.has("shell") and subject.has("ready-notify", "watchdog"):
@@ -68,6 +69,8 @@ class Player:
             plan["is_cold"] &= not writes_pidfile(subject.features)  # it would block the boot
             if plan["state"] == "waiting" and subject.has("manual", *ON_DEMAND):
                 plan["state"] = "stopped"  # as it would be reported during the boot
+            if plan["state"] == "quitting" and has_slow_stop:
+                plan["state"] = "listening"  # a stop during the boot would delay its start
             if plan["state"] == "covering" and not reports_readiness(subject.features):
                 plan["state"] = "ready"
 

@@ -105,7 +105,9 @@ def test_any_text_goes_through_a_record():
 
 
 def test_record_has_every_field():
-    assert DaemonRecord.__match_args__ == records.KEYS
+    assert DaemonRecord.__match_args__ == (*records.KEYS, "ready_file")
+    record = RUNNING.replace(ready_file=(1, 2, 0, -4))
+    assert records.parse(records.render(record)) == record
 
 
 def test_record_cut_short_anywhere_is_ignored(store):
