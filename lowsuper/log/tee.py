@@ -25,6 +25,7 @@ from lowsuper.linux import native
 from lowsuper.linux.loop import READ
 from lowsuper.linux.native import ffi, lib, move_high, reap
 from lowsuper.linux.pidfd import send_signal
+from lowsuper.log.backlog import OUTPUTS, OutputBacklog, take_loss  # a late import can hit EMFILE
 from lowsuper.process.plan import EXEC, FdSource, SpawnPlan, shared_fd_source
 from lowsuper.process.spawn import pack, wait_readable
 
@@ -501,8 +502,6 @@ class TeeClient:
 
     def _on_tee_exit(self) -> None:
         """Report lost output after the tee dies, and start a replacement with the same pipes."""
-        from lowsuper.log.backlog import OutputBacklog
-
         os.close(self._disconnect())  # the master reaps all its children
         if OutputBacklog(self._memory, self._list_pipes()).cancel_reads():
             self._log_line("up to 64 KiB of daemon output may be lost: the tee died while reading")
@@ -548,8 +547,6 @@ class TeeClient:
 
         The channel stays open meanwhile: without it, the tee of an earlier release exits after 1s.
         """
-        from lowsuper.log.backlog import OUTPUTS, OutputBacklog, take_loss
-
         backlog = OutputBacklog(self._memory, self._list_pipes())
         while (pending := backlog.find_pending()) and drain.wait(pending):
             self._on_message()
