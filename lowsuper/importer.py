@@ -1,6 +1,6 @@
 """An import hook that finds lowsuper's modules about twice as fast as the default finder.
 
-A master imports about seventy modules at startup. For each one, the default finder lists
+A master imports about a hundred modules at startup. For each one, the default finder lists
 directories and tries every file suffix. This finder checks only the source file and its bytecode
 cache, which it validates according to PEP 3147 and PEP 552. In any unexpected case it falls back to
 the default finder.
@@ -13,7 +13,7 @@ from _frozen_importlib import ModuleSpec
 from _frozen_importlib_external import MAGIC_NUMBER, SourceFileLoader, cache_from_source
 from _imp import _fix_co_filename  # type: ignore[attr-defined]
 from marshal import loads
-from posix import O_CLOEXEC, O_RDONLY, close, fstat, read, stat
+from posix import O_CLOEXEC, O_RDONLY, close, read, stat
 from posix import open as open_file
 
 TYPE_CHECKING = False
@@ -25,6 +25,7 @@ else:
 
 PREFIX = "lowsuper."
 PYC_HEADER_SIZE = 16  # .pyc header: magic number, flags, source mtime and source size
+READ_SIZE = 65536
 UINT32_MASK = 0xFFFFFFFF  # the header stores only the low 32 bits of mtime and size
 
 
@@ -106,13 +107,14 @@ def _read(path: str) -> bytes | None:
     except OSError:
         return None
     try:
-        size = fstat(fd).st_size
-        data = read(fd, size)
+        data = b""
+        while chunk := read(fd, READ_SIZE):  # cheaper than building a stat result for the size
+            data += chunk
     except OSError:
         return None
     finally:
         close(fd)
-    return data if len(data) == size else None
+    return data
 
 
 def install() -> None:
