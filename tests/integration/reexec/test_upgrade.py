@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import re
 import shutil
@@ -33,7 +34,15 @@ PAGE = Path("/usr/local/share/man/man8/lowsuper.8")
 
 
 @pytest.fixture
-def own_system(own_mounts, tmp_path):
+def install_lock(tmp_path_factory):
+    """Serialize installations: processes of a concurrent test would keep a prefix in use."""
+    with (find_place(tmp_path_factory.getbasetemp()) / "install.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+@pytest.fixture
+def own_system(install_lock, own_mounts, tmp_path):
     """Have /opt, /usr and /etc for the test alone, with nothing of lowsuper in them."""
     layers = tmp_path / "layers"
     layers.mkdir()
