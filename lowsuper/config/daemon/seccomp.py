@@ -10,7 +10,7 @@ from lowsuper.config.build import build_spec
 from lowsuper.config.read.requests import FileText, ReadFile, RequestFailure
 from lowsuper.core.base.errors import ConfigError
 from lowsuper.core.base.units import nearest_name
-from lowsuper.core.spec.jail import SECCOMP_DEFAULT, SECCOMP_OFF
+from lowsuper.core.spec.jail import SECCOMP_DEFAULT, SECCOMP_OFF, SECCOMP_STRICT
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 
 TYPE_CHECKING = False
@@ -83,10 +83,16 @@ def _read_policy(
         response = yield ReadFile(name)
         cache[name] = ()
         if isinstance(response, RequestFailure):
-            advice = response.advice or f"expected {SECCOMP_OFF}, {SECCOMP_DEFAULT} or a file"
+            if name == SECCOMP_STRICT:
+                return seccomp
+            advice = response.advice or "expected off, default, strict or a file"
             problems.append(ConfigProblem(origin, response.reason, daemon, advice))
         else:
             assert isinstance(response, FileText)
+            if name == SECCOMP_STRICT:  # earlier releases knew this only as a file name
+                reason = "the file named strict is used instead of the built-in filter"
+                advice = "write ./strict, or rename the file"
+                problems.append(ConfigProblem(origin, reason, daemon, advice, is_error=False))
             problem_count = len(problems)
             cache[name] = parse_calls(response.text, response.path or name, problems)
             if not cache[name] and len(problems) == problem_count:
@@ -98,7 +104,7 @@ def _read_policy(
 
 def parse_calls(text: str, path: str, problems: list[ConfigProblem]) -> tuple[str, ...]:
     """Return the rules of a seccomp policy file, appending invalid lines to `problems`."""
-    from lowsuper.core.spec.seccomp import INCLUDE_DEFAULT, syscall_names
+    from lowsuper.core.spec.seccomp import ALWAYS_ALLOWED, INCLUDE_DEFAULT, syscall_names
 
     names = syscall_names()
     rules = []
@@ -107,6 +113,11 @@ def parse_calls(text: str, path: str, problems: list[ConfigProblem]) -> tuple[st
         word = line.partition("#")[0].strip()
         if not word:
             continue
+        if word.startswith("-") and word[1:] in ALWAYS_ALLOWED:
+            origin = ConfigOrigin(path, number, word, "")
+            reason = "has no effect: this call is needed to start or stop any program"
+            problems.append(ConfigProblem(origin, reason, "", "remove the line", is_error=False))
+            max_problems += 1
         if word == INCLUDE_DEFAULT or word.removeprefix("-") in names:
             rules.append(word)
             continue

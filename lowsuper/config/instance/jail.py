@@ -46,6 +46,13 @@ _MAX_HOSTNAME_LENGTH = 64  # HOST_NAME_MAX
 _MAX_SOCKET_PATH = 107  # sun_path, less the final NUL
 _PROC_NAMESPACES = ("cgroup", "ipc", "mnt", "net", "pid", "time", "user", "uts")
 _PREFIXES = ("ro:", "optional:", "mapped:")
+_ENGINE_OPTIONS = {
+    *("ro", "rw", "RO", "readonly", "z", "Z", "U", "O", "idmap", "nocopy", "cached", "delegated"),
+    *("nodev", "noexec", "nosuid", "bind", "rbind"),
+    *("private", "rprivate", "shared", "rshared", "slave", "rslave"),
+}
+"""Volume options of container engines. Other text after a colon is part of the target path."""
+_MOUNT_FIELDS = ("keeps", "overlay", "hides_mounts", "standard_mounts", "read_only", "tmpfs")
 _DEFAULT_ID_COUNT = 1 << 16  # default ID range size; includes nobody and nogroup
 _MAX_ID = (1 << 32) - 2  # (uid_t) -1 is reserved
 
@@ -75,7 +82,7 @@ def parse_namespace(text: str) -> tuple[str, str | None]:
 
 
 def parse_keep_mount(text: str, root: str) -> BindMount:
-    """Parse `namespace-keep-mount`: `[ro:][optional:][mapped:]SOURCE[:TARGET]`.
+    """Parse `namespace-keep-mount`: `[ro:][optional:][mapped:]SOURCE[:TARGET[:ro]]`.
 
     TARGET defaults to SOURCE, without the `root` prefix if SOURCE is inside the jail.
     """
@@ -83,19 +90,42 @@ def parse_keep_mount(text: str, root: str) -> BindMount:
     while (prefix := next((each for each in _PREFIXES if text.startswith(each)), "")) != "":
         prefixes.add(prefix)
         text = text[len(prefix) :]
+    rest, colon, mode = text.rpartition(":")
+    if colon and mode in ("ro", "rw"):
+        if mode == "rw" and "ro:" in prefixes:
+            raise ValueError("ro: conflicts with :rw; remove one of them")
+        prefixes.add(f"{mode}:")
+        text = rest
+    elif ":" in rest and _ENGINE_OPTIONS.intersection(mode.split(",")):
+        raise ValueError(f"unsupported mount options {mode}; use ro or rw")
     before, colon, after = text.partition(":")
     source = parse_path(before)
     if colon:
         target = parse_path(after)
     else:
         target = source[len(root) :] if f"{source}/".startswith(f"{root}/") else source
+    return BindMount(
+        source,
+        _check_target(target),
+        "ro:" in prefixes,
+        "optional:" in prefixes,
+        "mapped:" in prefixes,
+    )
+
+
+def _check_target(target: str) -> str:
     if target in ("", "/"):
         raise ValueError("cannot mount over the jail root, which is set by the namespace option")
     if f"{target}/".startswith("/proc/"):
         raise ValueError("cannot mount over the jail's private /proc")
-    return BindMount(
-        source, target, "ro:" in prefixes, "optional:" in prefixes, "mapped:" in prefixes
-    )
+    return target
+
+
+def parse_tmpfs(text: str) -> str:
+    """Parse `namespace-tmpfs`."""
+    if ":" in text:
+        raise ValueError("expected only a path; use mount-in-jail for a tmpfs with options")
+    return _check_target(parse_path(text))
 
 
 def parse_unshare(text: str) -> tuple[str, ...]:
@@ -189,7 +219,7 @@ def read_jail(
     `options` groups the options by the `field` of their definition, in file order.
     """
     if not any(options.get(name) for name in _JAIL_OPTIONS):
-        fields = ("keeps", "net", "overlay", "hides_mounts", "seccomp")
+        fields = ("keeps", "net", *_MOUNT_FIELDS[1:], "seccomp")
         _, problems = _read_users(options, "")
         return None, problems + _warnings(
             options, fields, "has no effect without the namespace option"
@@ -210,8 +240,14 @@ def read_jail(
     jail = jail.replace(seccomp=_read_seccomp(options, problems), users=users)
     if jail.way != NAMESPACE:
         reason = f"has no effect with {jail.way}; requires the namespace option"
-        problems += _warnings(options, ("keeps", "overlay", "hides_mounts"), reason)
+        problems += _warnings(options, _MOUNT_FIELDS, reason)
+        jail = jail.replace(standard_mounts=False, read_only=False)
         return jail.replace(overlay=False, hides_mounts=False), problems
+    for option in options.get("tmpfs", ()):
+        try:
+            jail = jail.replace(tmpfs=(*jail.tmpfs, parse_tmpfs(option.value)))
+        except ValueError as error:
+            problems.append(ConfigProblem(option.origin, str(error)))
     return jail.replace(keeps=_read_keep_mounts(jail, options, problems)), problems
 
 
@@ -282,6 +318,7 @@ def _read_flags(
     jail: JailSpec, options: Mapping[str, Sequence[Option]], problems: list[ConfigProblem]
 ) -> JailSpec:
     switches = {"net": jail.net, "overlay": False, "hides_mounts": False}
+    switches |= {"standard_mounts": jail.standard_mounts, "read_only": False}
     for key in switches:
         for option in options.get(key, ()):
             try:

@@ -10,6 +10,8 @@ NAMESPACE, CHROOT, PIVOT, UNSHARE = "namespace", "chroot", "pivot-root", "unshar
 
 SECCOMP_OFF, SECCOMP_DEFAULT, SECCOMP_IF_SUPPORTED = "off", "default", "default, if possible"
 """The built-in seccomp policies. The last is internal: the implicit default in a jail."""
+SECCOMP_STRICT = "strict"
+"""The built-in policy that corresponds to the default profile of container engines."""
 
 
 AUTO_ID_RANGE = 0
@@ -36,6 +38,9 @@ class JailSpec(Record):
     hides_mounts: bool = False  # hide the host's mounts below the root directory
     seccomp: tuple[str, ...] | None = None  # the default policy for daemons
     users: tuple[int, int] | None = None  # first host id and number of ids; None: no user namespace
+    standard_mounts: bool = False  # see `jail.standard_mounts`
+    read_only: bool = False  # applies to the root, but not to the mounts on it
+    tmpfs: tuple[str, ...] = ()  # mount points of writable in-memory file systems
 
     @property
     def has_separate_root(self) -> bool:

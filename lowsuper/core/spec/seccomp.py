@@ -1,17 +1,17 @@
 """Compilation of system call policies into seccomp(2) BPF filters.
 
-A policy is a tuple whose first element is `off`, `default` or a file path. A path is followed by
-the entries of that file: NAME, -NAME or @default.
+A policy is a tuple whose first element is `off`, `default`, `strict` or a file path. A path is
+followed by the entries of that file: NAME, -NAME or @default.
 
-The default policy resembles that of container engines. It denies a few host administration calls,
-and allows some others only with the corresponding capability.
+The default policy denies a few host administration calls and, for a daemon with `caps`, the calls
+of the capabilities that it lacks. The strict policy follows Docker's default profile.
 """
 
 from __future__ import annotations
 
 from lowsuper.core.base import bpf
 from lowsuper.core.base.units import CAPABILITIES
-from lowsuper.core.spec.jail import SECCOMP_DEFAULT, SECCOMP_IF_SUPPORTED
+from lowsuper.core.spec.jail import SECCOMP_DEFAULT, SECCOMP_IF_SUPPORTED, SECCOMP_STRICT
 from lowsuper.core.spec.syscalls import MACHINES, syscall_numbers
 
 TYPE_CHECKING = False
@@ -48,6 +48,21 @@ _BY_CAPABILITY = (
 )
 """System calls that the default policy allows only with one of the listed capabilities."""
 
+_DENIED_BY_STRICT = """
+add_key bdflush io_uring_enter io_uring_register io_uring_setup keyctl migrate_pages move_pages
+pciconfig_iobase pciconfig_read pciconfig_write pivot_root request_key userfaultfd
+"""
+_MEMORY_POLICY = "get_mempolicy mbind set_mempolicy set_mempolicy_home_node"
+
+_CONTAINER_CAP_NAMES = """
+chown dac_override fowner fsetid kill setgid setuid setpcap net_bind_service sys_chroot setfcap
+"""
+CONTAINER_CAPS = tuple(map(CAPABILITIES.index, _CONTAINER_CAP_NAMES.split()))
+"""Podman's default capabilities.
+
+Docker adds audit_write, net_raw and mknod. The last is safe only with a device cgroup.
+"""
+
 _ALWAYS = "execve exit exit_group restart_syscall rt_sigreturn sigreturn write"
 ALWAYS_ALLOWED = frozenset(_ALWAYS.split())
 """System calls that every program needs in order to start and exit."""
@@ -62,6 +77,22 @@ _NO_NAMESPACES = (
     *bpf.EPERM,
     *bpf.ALLOW,
 )
+_AF_VSOCK = 40  # reaches the hypervisor from any network namespace
+_PERSONALITIES = (0, 0x8, 0x20000, 0x20008, 0xFFFFFFFF)  # PER_LINUX32, UNAME26, and the query
+_STRICT_ARGUMENTS: dict[str, Code] = {
+    "socket": (
+        (bpf.LOAD, 0, 0, bpf.FIRST_ARGUMENT),
+        (bpf.EQUAL, 0, 1, _AF_VSOCK),
+        *bpf.EPERM,
+        *bpf.ALLOW,
+    ),
+    "personality": (
+        (bpf.LOAD, 0, 0, bpf.FIRST_ARGUMENT),
+        *((bpf.EQUAL, len(_PERSONALITIES) - i, 0, each) for i, each in enumerate(_PERSONALITIES)),
+        *bpf.EPERM,
+        *bpf.ALLOW,
+    ),
+}
 
 
 def syscall_names() -> frozenset[str]:
@@ -81,6 +112,14 @@ def denied_by_default(caps: Collection[int] | None) -> frozenset[str]:
     return frozenset(denied)
 
 
+def denied_by_strict(caps: Collection[int] | None) -> frozenset[str]:
+    """Return the calls that the strict policy denies, given `caps` (None: `CONTAINER_CAPS`)."""
+    caps = CONTAINER_CAPS if caps is None else caps
+    denied = denied_by_default(caps).union(_DENIED_BY_STRICT.split())
+    has_nice = CAPABILITIES.index("sys_nice") in caps
+    return denied if has_nice else denied.union(_MEMORY_POLICY.split())
+
+
 def build_filter(seccomp: tuple[str, ...], caps: Collection[int] | None, machine: str) -> bytes:
     """Compile a policy into an array of struct sock_filter for seccomp(2).
 
@@ -98,11 +137,12 @@ def build_filter(seccomp: tuple[str, ...], caps: Collection[int] | None, machine
     if machine not in MACHINES:
         raise ValueError(f"seccomp filters are unsupported on {machine}; supported: {_MACHINES}")
     code: list[bpf.Instruction] = [(bpf.LOAD, 0, 0, bpf.ARCHITECTURE)]
+    checks = _STRICT_ARGUMENTS if seccomp == (SECCOMP_STRICT,) else {}
     for architecture in MACHINES[machine]:
         numbers = syscall_numbers(architecture)
         part = (
             (bpf.LOAD, 0, 0, bpf.NUMBER),
-            *_binary_search(_list_ranges(numbers, _find_allowed(seccomp, caps, numbers))),
+            *_binary_search(_list_ranges(numbers, _find_allowed(seccomp, caps, numbers), checks)),
         )
         code += ((bpf.EQUAL, 1, 0, architecture), (bpf.JUMP, 0, 0, len(part)), *part)
     code += bpf.ENOSYS
@@ -115,6 +155,8 @@ _MACHINES = ", ".join(MACHINES)
 def _find_allowed(
     seccomp: tuple[str, ...], caps: Collection[int] | None, syscalls: Collection[str]
 ) -> set[str]:
+    if seccomp == (SECCOMP_STRICT,):
+        return set(syscalls) - denied_by_strict(caps)
     default = set(syscalls) - denied_by_default(caps)
     if seccomp[0] in (SECCOMP_DEFAULT, SECCOMP_IF_SUPPORTED):
         return default
@@ -123,13 +165,15 @@ def _find_allowed(
     return allowed - {entry[1:] for entry in entries if entry.startswith("-")} | ALWAYS_ALLOWED
 
 
-def _list_ranges(numbers: dict[str, int], allowed: set[str]) -> list[tuple[int, Code]]:
+def _list_ranges(
+    numbers: dict[str, int], allowed: set[str], checks: dict[str, Code]
+) -> list[tuple[int, Code]]:
     """Group system call numbers into sorted ranges of (first number, filter action)."""
     with_namespaces = "unshare" in allowed
     ranges: list[tuple[int, Code]] = [(0, bpf.ENOSYS)]
     next_number = 0  # the previous system call number plus 1
     for number, name in sorted((number, name) for name, number in numbers.items()):
-        action = bpf.ALLOW if name in allowed else bpf.EPERM
+        action = checks.get(name, bpf.ALLOW) if name in allowed else bpf.EPERM
         if name == "clone3" and not (with_namespaces and name in allowed):
             action = bpf.ENOSYS
         elif name == "clone" and name in allowed and not with_namespaces:
