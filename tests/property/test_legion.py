@@ -45,7 +45,7 @@ from lowsuper.legion.udp.states import (
     Tombstone,
 )
 from lowsuper.legion.udp.status import build_status
-from tests.sim.legion import MS, Plan, LegionSimulation
+from tests.sim.legion import MS, LegionSimulation, Plan
 from tests.support.effort import times
 
 ME = "8" * 36

@@ -249,7 +249,7 @@ def finish(world):
     assert world.code in (0, 1, 125), tail(world)
     assert world.abandoned == [] or world.code in (1, 125), tail(world)
     before = len(world.trace)
-    world.supervisor.settle()
+    world.supervisor.process_events()
     assert len(world.trace) == before
 
 

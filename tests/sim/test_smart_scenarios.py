@@ -385,7 +385,7 @@ def test_pidfile_that_never_comes_is_tried_again_but_never_beside(host, launcher
     world = master(host, program=program, duration=30 * SECOND)
     notes = world.said(PidfileWaitFailed)
     assert len(notes) > 2
-    assert {note.left for note in notes} == {True}
+    assert {note.has_processes for note in notes} == {True}
     assert host.launches[PATH] - len(notes) in (0, 1)
 
 

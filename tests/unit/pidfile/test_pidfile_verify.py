@@ -338,8 +338,8 @@ KEPT = "recorded by lowsuper"
                 "",
                 "",
                 (
-                    "the pidfile /tmp/web.pid refers to pid 123, a zombie not yet reaped by its parent,"
-                    " pid 1 (sleep)"
+                    "the pidfile /tmp/web.pid refers to pid 123, a zombie not yet reaped"
+                    " by its parent, pid 1 (sleep)"
                 ),
                 True,
             ),
