@@ -21,7 +21,7 @@ TARGETS = 7
 MAX_FEATURES = 10
 STEPS = 3
 
-NEW_FEATURES = {"log-stderr", "min-uptime"}
+NEW_FEATURES = {"alert", "control-commands", "log-stderr", "min-uptime", "start-stop-commands"}
 """The features that the release before an upgrade does not have."""
 
 _MASTER_OPTIONS = {
