@@ -64,12 +64,44 @@ class CommandHandler:
         yield from self._send_signals(names, lambda _: request.signal)
         yield success_response(names=names)
 
-    def reload_daemons(self, request: ControlRequest) -> ResponseJob:
-        """Send each selected daemon its `reload_signal`."""
+    def reload_daemons(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
+        """Run each selected daemon's `reload_command`, or else send its `reload_signal`."""
         self._context.require_running()
         names = yield from self._context.resolve(request.names)
-        yield from self._send_signals(names, lambda spec: spec.reload_signal)
+        specs = self._supervisor.specs
+        by_command = dict.fromkeys(n for n in names if n in specs and specs[n].reload_command)
+        for name in by_command:
+            self._require_up(name)
+        by_signal = [name for name in names if name not in by_command]
+        yield from self._send_signals(by_signal, lambda spec: spec.reload_signal)
+        for name in by_command:
+            yield from self._run_reload_command(name, connection)
         yield success_response(names=names)
+
+    def _require_up(self, name: str) -> Up:
+        state = self._supervisor.states.get(name)
+        if not isinstance(state, Up):
+            description = "gone" if state is None else describe.describe(state)
+            raise RequestError(NOT_POSSIBLE, f"{name} is not running: {description}")
+        return state
+
+    def _run_reload_command(self, name: str, connection: ClientConnection) -> ResponseJob:
+        """Run a daemon's `reload_command` after any that is in progress, and wait for it."""
+        commands = self._master.runs.get_commands()
+        while commands.wait_for_reload(name, lambda _: connection.wake()):
+            yield PARK
+        results: list[str] = []
+
+        def on_finished(error: str) -> None:
+            results.append(error)
+            connection.wake()
+
+        state = self._require_up(name)
+        commands.reload(self._supervisor.specs[name], state, on_finished)
+        while not results:
+            yield PARK
+        if results[0]:
+            raise RequestError(FAILED, f"{name}: reload_command: {results[0]}")
 
     def adopt(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         """Adopt a running process as a smart daemon."""
@@ -146,7 +178,10 @@ class CommandHandler:
                 continue  # removed by a concurrent reload
             state, number = self._supervisor.states.get(name), signal_for(specs[name])
             if number is None:
-                raise RequestError(NOT_POSSIBLE, f"{name} has no reload_signal; restart it instead")
+                raise RequestError(
+                    NOT_POSSIBLE,
+                    f"{name} has no reload_signal or reload_command; restart it instead",
+                )
             if not isinstance(state, Up | Stopping | AwaitingPidfile) or not state.pid:
                 description = "gone" if state is None else describe.describe(state)
                 raise RequestError(NOT_POSSIBLE, f"{name} is not running: {description}")

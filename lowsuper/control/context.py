@@ -23,13 +23,26 @@ if TYPE_CHECKING:
     from lowsuper.control.adopt import ProcessAdopter
     from lowsuper.control.server import ClientConnection
     from lowsuper.core.base.units import Ns, RunId
+    from lowsuper.core.daemon import Up
     from lowsuper.core.history import DaemonHistory
-    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.supervisor import Supervisor
     from lowsuper.legion.messages import LegionStatus
 
+    class ReloadCommands(Protocol):
+        """Runs `reload_command`; see `master.commands`. Callbacks receive an error, or ""."""
+
+        def reload(self, spec: DaemonSpec, state: Up, on_finished: Callable[[str], None]) -> None:
+            """Start a daemon's command."""
+
+        def wait_for_reload(self, name: str, on_finished: Callable[[str], None]) -> bool:
+            """Add a callback to a daemon's running command; return False if there is none."""
+
     class DaemonControl(ProcessAdopter, Protocol):
         """The methods of the daemon runner that request handlers use; see `master.daemons`."""
+
+        def get_commands(self) -> ReloadCommands:
+            """Return the runner of lifecycle commands."""
 
         def leaf_of(self, name: str) -> str | None:
             """Return the path of a daemon's cgroup, or None if it has none."""

@@ -110,6 +110,8 @@ def describe(state: State, *, waiting: bool = False) -> str:  # noqa: C901, PLR0
             return f"not ready, waiting for its pidfile: {finding}"
         case AwaitingPidfile(detail=finding):
             return f"waiting for its pidfile: {finding}" if finding else "waiting for its pidfile"
+        case Starting(command=key) | Stopping(command=key) if key:
+            return f"running {key}"
         case Starting():
             return "starting"
         case SpawnAborted(failure=failure):
@@ -221,7 +223,7 @@ def describe_start(spec: DaemonSpec, history: DaemonHistory | None) -> dict[str,
     }
 
 
-def explain_next_action(  # noqa: C901, PLR0911  # one case per state
+def explain_next_action(  # noqa: C901, PLR0911, PLR0912  # one case per state
     spec: DaemonSpec,
     state: State,
     now: Ns,
@@ -271,12 +273,15 @@ def explain_next_action(  # noqa: C901, PLR0911  # one case per state
             )
         case Down():
             return "no start has been requested"
+        case Starting(command=key) | Stopping(command=key) if key:
+            return f"waiting for {key} to finish"
         case Stopping(deadline=deadline, killed=killed):
+            signal = "stopsignal" if state.escalates else "SIGKILL"
             remaining = format_duration(max(0, deadline - now))
             return (
                 "stopping; SIGKILL was sent"
                 if killed
-                else f"stopping; SIGKILL follows in {remaining}"
+                else f"stopping; {signal} follows in {remaining}"
             )
         case _:
             on_exit = "the master shuts down" if spec.control else f"restart = {spec.restart}"

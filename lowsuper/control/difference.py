@@ -99,7 +99,7 @@ def format_value(field: str, value_type: str, value: object) -> str | None:  # n
         case int() if value_type in (values.TIME, values.TIME_RANGE):
             return format_duration(value)
         case int() if value_type == values.SIGNAL:
-            return signal_name(value) or str(value)
+            return signal_name(value) or str(value or "none")
         case int() if value_type == values.MODE:
             return f"{value:03o}"
         case int() if field == "caps":

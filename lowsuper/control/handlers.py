@@ -82,7 +82,7 @@ class RequestHandler:
 
     def _reload(self, request: ControlRequest, connection: ClientConnection) -> ResponseJob:
         if request.names:
-            return self._commands.reload_daemons(request)
+            return self._commands.reload_daemons(request, connection)
         return self._reloads.reload(connection)
 
     def forward_connection(self, connection: object, peer: object, data: bytes) -> None:

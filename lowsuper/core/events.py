@@ -153,6 +153,14 @@ class KillDomainEmpty(Record):
     run: RunId
 
 
+class CommandsFinished(Record):
+    """The commands of a key have finished, failed or timed out. The response to RunCommands."""
+
+    run: RunId
+    key: str
+    error: str = ""
+
+
 # Events for smart daemons, which are tracked through a pidfile.
 
 
@@ -250,7 +258,7 @@ SmartEvent = (
     | PidfileUnlocked
     | Reaped
 )
-DaemonEvent = PlainEvent | SmartEvent | StopIfRunning
+DaemonEvent = PlainEvent | SmartEvent | StopIfRunning | CommandsFinished
 
 # Actions of the daemon state machine.
 
@@ -259,6 +267,15 @@ class Spawn(Record):
     """Start the daemon's program. ExecOk or SpawnFailed follows, and later Exited."""
 
     run: RunId
+
+
+class RunCommands(Record):
+    """Run the commands of a key such as `pre_start`. KillProcesses also kills them."""
+
+    run: RunId
+    key: str
+    deadline: Ns
+    pid: int = 0  # the daemon's main process
 
 
 class SendSignal(Record):
@@ -377,6 +394,7 @@ DaemonNotification = (
 )
 DaemonAction = (
     Spawn
+    | RunCommands
     | SendSignal
     | KillProcesses
     | AwaitReady

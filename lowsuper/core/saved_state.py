@@ -148,12 +148,19 @@ if TYPE_CHECKING:
         store: tuple[str, str, Fd] | None  # configured path, resolved path, directory
         pidfiles: dict[str, SavedPidfile]
 
+    class SavedCommands(TypedDict):
+        """The lifecycle commands and alerts in progress: see `core.commands`."""
+
+        jobs: list[tuple[Plain, str, SavedRun | None]]  # CommandBatch, error so far, process
+        histories: dict[str, Plain]  # FailureHistory by daemon name
+
     class SavedRuns(TypedDict):
         """The processes of all daemons."""
 
         told: SavedReadiness | None
         lives: dict[str, SavedRun]  # of plain daemons
         smart: SavedSmart | None
+        commands: NotRequired[SavedCommands | None]
         environments: NotRequired[dict[str, list[str]]]  # for probes; decoded as Latin-1
         checks: dict[str, Ns]  # when the next health check is due
 

@@ -19,6 +19,7 @@ from lowsuper.core.events import (
     Broadcast,
     CancelLoad,
     CancelTimer,
+    CommandsFinished,
     ConfigApplied,
     ConfigRejected,
     ConfigReloaded,
@@ -47,6 +48,7 @@ from lowsuper.core.events import (
     RemoveDaemonPidfile,
     RenameOldInstance,
     ReopenLogs,
+    RunCommands,
     RunHook,
     ScheduleHealthCheck,
     SelectFifo,
@@ -61,7 +63,7 @@ from lowsuper.core.events import (
     WriteDaemonPidfile,
     WritePidfiles,
 )
-from lowsuper.core.spec.model import differs_only_in_health
+from lowsuper.core.spec.model import differs_only_in_health, is_scheduled
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -102,6 +104,12 @@ if TYPE_CHECKING:
             `group` includes the process group. `send_cont` also sends SIGCONT, in case the
             processes are suspended.
             """
+
+        def run_commands(self, spec: DaemonSpec, action: RunCommands) -> None:
+            """Run the commands of a key such as `pre_start`; CommandsFinished follows."""
+
+        def check_failure(self, spec: DaemonSpec, actions: Iterable[DaemonAction]) -> None:
+            """Schedule the `on_failure` commands if the actions of a step call for an alert."""
 
         def await_ready(self, spec: DaemonSpec, run: RunId) -> None:
             """Monitor readiness until the state changes, posting NotReady and Ready events."""
@@ -380,8 +388,18 @@ class Supervisor:
                 failure = _daemon_failure_event(action, error)
                 if failure is not None:
                     self._followups.append((name, failure))
+        if daemon.spec.on_failure or self.spec.on_failure:
+            self._check_failure(daemon.spec, actions)
         if type(state) is machine.Down:
             self._refresh_spec(name, daemon)
+
+    def _check_failure(self, spec: DaemonSpec, actions: Iterable[DaemonAction]) -> None:
+        """Check for an alert. An old instance counts only if it is a run of a scheduled job."""
+        owners = [name for name, alias in self.master.old_instances if alias == spec.name]
+        if not owners:
+            self._effects.runs.check_failure(spec, actions)
+        elif is_scheduled(spec):
+            self._effects.runs.check_failure(spec.replace(name=owners[0]), actions)
 
     def _queue_state_change(self) -> None:
         """Queue DaemonStateChanged, to be handled once the current event is complete."""
@@ -408,6 +426,8 @@ class Supervisor:
                 self._followups.append((None, StartOutcome(name, ok, first)))
             case SendSignal(run=run, signal=signal, group=group, send_cont=send_cont):
                 runs.signal(name, run, signal, group=group, send_cont=send_cont)
+            case RunCommands():
+                runs.run_commands(spec, action)
             case AwaitReady(run=run):
                 runs.await_ready(spec, run)
             case ScheduleHealthCheck(run=run, at=at):
@@ -629,6 +649,8 @@ def _daemon_failure_event(action: DaemonAction, error: Exception) -> DaemonEvent
             number = error.errno if isinstance(error, OSError) else None
             advice = "" if number else f"{type(error).__name__}: {error}"
             return SpawnFailed(run, "start", number or EINVAL, "", cloned=False, advice=advice)
+        case RunCommands(run=run, key=key):
+            return CommandsFinished(run, key, str(error))
         case FindRunning(run=run):
             return LookupFailed(run, str(error))
         case WriteDaemonPidfile(run=run):

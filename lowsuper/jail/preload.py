@@ -55,6 +55,7 @@ MODULES = {
         "lowsuper.pidfile.manual_adopt",
         "lowsuper.process.script",
     ),
+    "commands": ("lowsuper.master.commands", "lowsuper.master.command_spawn"),
     "envfile": ("lowsuper.process.envfile",),
     "listen": ("lowsuper.process.listen",),
     "demand": ("lowsuper.process.activation",),
@@ -78,12 +79,18 @@ MODULES = {
 
 def list_modules(spec: MasterSpec) -> list[str]:
     """Return the modules that a jailed master may need for this configuration."""
-    from lowsuper.core.spec.model import ON_DEMAND, is_scheduled, needs_monitoring
+    from lowsuper.core.spec.model import (
+        ON_DEMAND,
+        has_lifecycle_commands,
+        is_scheduled,
+        needs_monitoring,
+    )
 
     daemons, is_root = spec.daemons, spec.master_as_root
     needs = {
         "master": True,
         "pidfile": any(each.pidfile for each in daemons),
+        "commands": has_lifecycle_commands(spec),
         "envfile": any(each.envfile for each in daemons),
         "listen": any(each.listen for each in daemons),
         "demand": any(each.start == ON_DEMAND for each in daemons),

@@ -14,7 +14,7 @@ from lowsuper.core.events import (
     SpawnFailed,
     TimerExpired,
 )
-from lowsuper.core.spec.model import has_smart_daemons, needs_monitoring
+from lowsuper.core.spec.model import has_lifecycle_commands, has_smart_daemons, needs_monitoring
 from lowsuper.linux.pidfd import peek_child_status
 from lowsuper.master.prepare import StartPreparer
 from lowsuper.master.readiness import ReadinessChecks
@@ -26,21 +26,24 @@ from lowsuper.process.daemon_run import DaemonRun
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from lowsuper.control.instance import InstanceLock
     from lowsuper.core.base.units import Ns, RunId
     from lowsuper.core.daemon import State
     from lowsuper.core.events import (
+        DaemonAction,
         DaemonEvent,
         PidfileLocked,
         PidfileWriteFailed,
         ProcessFound,
         ProcessNotFound,
+        RunCommands,
     )
     from lowsuper.core.report.log_events import LogEvent
     from lowsuper.core.saved_state import SavedRuns
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.master.commands import CommandRunner
     from lowsuper.master.logs import LogManager
     from lowsuper.master.runtime import ProcessRuntime
     from lowsuper.pidfile.smart_run import SmartDaemonRun
@@ -50,6 +53,8 @@ if TYPE_CHECKING:
 
 class DaemonRunner:
     """Routes daemon actions to the components that start, signal and check daemons."""
+
+    commands: CommandRunner | None = None  # created on first use
 
     def __init__(
         self,
@@ -67,6 +72,8 @@ class DaemonRunner:
         on_status: Callable[[str], None],
     ) -> None:
         self._runtime, self._loop, self._post = runtime, runtime.loop, post
+        self._logs, self._get_spec = logs, get_spec
+        self._log_line, self._log_event = log_line, log_event
         self.table: RunTable = RunTable(
             runtime,
             log_line,
@@ -119,7 +126,32 @@ class DaemonRunner:
             log_line=log_line,
         )
 
+    def get_commands(self) -> CommandRunner:
+        """Return the runner of lifecycle commands, importing and creating it on first use."""
+        if self.commands is None:
+            from lowsuper.master.command_spawn import CommandSpawner
+            from lowsuper.master.commands import CommandRunner
+
+            self.commands = CommandRunner(
+                self._runtime,
+                self.table,
+                CommandSpawner(self._runtime, self.preparer, self._logs),
+                get_spec=self._get_spec,
+                post=self._post,
+                log_line=self._log_line,
+                log_event=self._log_event,
+            )
+        return self.commands
+
     # Actions of the daemon state machine.
+
+    def run_commands(self, spec: DaemonSpec, action: RunCommands) -> None:
+        """Run the commands of a key such as `pre_start`; CommandsFinished follows."""
+        self.get_commands().run(spec, action)
+
+    def check_failure(self, spec: DaemonSpec, actions: Iterable[DaemonAction]) -> None:
+        """Schedule the `on_failure` commands if the actions of a step call for an alert."""
+        self.get_commands().check_failure(spec, actions)
 
     def spawn(self, spec: DaemonSpec, run: RunId) -> SpawnFailed | None:
         """Start a daemon. An immediate failure is returned; later results are events."""
@@ -130,10 +162,14 @@ class DaemonRunner:
     ) -> None:
         """Send a signal to a daemon: see `RunSignaller.signal`."""
         self.signaller.signal(name, run, signal, group=group, wakes=send_cont)
+        if self.commands is not None:
+            self.commands.interrupt_start(name, run, signal)
 
     def kill(self, name: str, run: RunId) -> None:
         """Send SIGKILL to every process of a daemon."""
         self.signaller.kill(name, run)
+        if self.commands is not None:
+            self.commands.kill(name)
 
     def await_ready(self, spec: DaemonSpec, run: RunId) -> None:
         """Probe a daemon until its state changes, posting Unready and Ready events."""
@@ -210,6 +246,8 @@ class DaemonRunner:
                 spec, identities, self._runtime.exec_context.environment.path
             )
         self.starter.configure(spec)
+        if has_lifecycle_commands(spec):
+            self.get_commands().configure(spec)
 
     def invalidate_plans(self, legion: str | None = None) -> None:
         """Discard the cached spawn plans of all daemons, or of one legion's daemons."""
@@ -227,6 +265,12 @@ class DaemonRunner:
     def on_state_change(self, name: str, state: State) -> None:
         """Update a daemon's checks and spare process after a state change."""
         self._readiness.on_state_change(name, state)
+        if (
+            self.commands
+            and self.commands.find_reload(name)
+            and not isinstance(state, Up | AwaitingPidfile)
+        ):
+            self.commands.kill(name)
         if self.starter.spares is not None:
             self.starter.spares.on_state_change(name, state)
 
@@ -270,6 +314,7 @@ class DaemonRunner:
             if self._readiness.monitor is None
             else self._readiness.monitor.save_state(),
             "smart": None if self.smart.manager is None else self.smart.manager.save_state(),
+            "commands": None if self.commands is None else self.commands.save_state(),
             "checks": self._readiness.next_checks,
             "environments": self.preparer.save_state(),
             "lives": {

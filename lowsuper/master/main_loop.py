@@ -37,6 +37,7 @@ class MainLoop:
             self._finish_iteration()
             while self._master.exit_code is None or not supervisor.is_drained:
                 self._run_iteration()
+            self._master.runtime.attempt(self._finish_alerts)
         except FatalMasterError as fatal:
             self._close(EXIT_FAILED)
             raise fatal.cause from None
@@ -83,6 +84,18 @@ class MainLoop:
             attempt(lambda: self._master.interfaces.notify_status(PHASES.get(phase, phase)))
         self._master.subsystems.finish_iteration()
         attempt(self._master.logs.flush)
+
+    def _finish_alerts(self) -> None:
+        """Let the pending alerts finish, unless another event, such as a signal, arrives."""
+        commands, supervisor = self._master.runs.commands, self._supervisor
+        posted = supervisor.posted
+
+        def run_iteration() -> bool:
+            self._run_iteration()
+            return supervisor.posted == posted
+
+        if commands is not None:
+            commands.close(run_iteration, stop_requested=supervisor.master.stop_requested)
 
     def _close(self, code: int) -> None:
         attempt = self._master.runtime.attempt

@@ -171,7 +171,11 @@ class ReexecCoordinator:
         """Describe the operation that must finish before a re-exec, or return ""."""
         supervisor = self._supervisor
         reason = reexec.busy_reason(supervisor.master, supervisor.specs, supervisor.states)
-        for part in (self._master.subsystems.legions, self._master.init_channel):
+        for part in (
+            self._master.subsystems.legions,
+            self._master.init_channel,
+            self._master.runs.commands,
+        ):
             if not reason and part is not None:
                 reason = part.pending_operation()
         return reason

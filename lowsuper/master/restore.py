@@ -107,6 +107,9 @@ class MasterRestorer:
         runs, saved = self.master.runs, self._snapshot.saved
         with self._step("the notification sockets"):
             runs.resume_readiness(saved["runs"])
+        with self._step("the lifecycle commands"):
+            if commands := saved["runs"].get("commands"):
+                runs.get_commands().resume(commands)
         with self._step("the pidfiles"):
             runs.smart.resume(self._snapshot, self._locate)
         for spec, state in self._snapshot.daemons:

@@ -45,7 +45,8 @@ class RunSignaller:
         """
 
         def send(daemon_run: DaemonRun | SmartDaemonRun) -> None:
-            daemon_run.signal(signal, group=group)
+            if signal:  # 0 is `stopsignal = none`
+                daemon_run.signal(signal, group=group)
             if wakes:
                 daemon_run.wake()
 

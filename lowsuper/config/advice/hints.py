@@ -29,8 +29,11 @@ EQUIVALENT_KEYS = {
     "stdout_logfile_backups": "log_backups",
     # systemd
     "execstart": "command",
-    "execreload": "reloadsignal",
-    "execstop": "stopsignal",
+    "execreload": "reload_command",
+    "execstop": "stop_command",
+    "execstartpre": "pre_start",
+    "execstoppost": "post_stop",
+    "onfailure": "on_failure",
     "workingdirectory": "chdir",
     "rootdirectory": "root",
     "environmentfile": "envfile",
@@ -88,7 +91,6 @@ ADVICE = {
     **dict.fromkeys(("numprocs", "instances", "replicas", "scale"), _ONE_SECTION_PER_PROCESS),
     "priority": "use `requires` or `after` to set the start order",
     "redirect_stderr": "remove it; `log` captures both stdout and stderr",
-    "execstartpre": "define a daemon with type = oneshot and list it in `requires`",
     "image": "container images are not supported; specify a command",
 }
 """Advice for keys of other supervisors that have no lowsuper equivalent."""

@@ -285,7 +285,7 @@ class DaemonBuilder:
         if item.value is None and not key.is_flag:
             draft.origins[key.field] = origin
             self._error(draft, origin, "missing value", _COMMA_ADVICE if in_command else "")
-        elif key.field == "command":
+        elif key.value_type == values.COMMAND:
             self._set(draft, key, item.value or "", origin)
         else:
             from lowsuper.config.read.keyval import unquote
@@ -293,7 +293,7 @@ class DaemonBuilder:
             value = item.value or ""
             keeps_quotes = key.field in ("touch", "mounts")
             self._set(draft, key, value if keeps_quotes else unquote(value), origin)
-        return key.field == "command"
+        return key.value_type == values.COMMAND
 
     def _set(
         self, draft: _DaemonDraft, key: KeyDefinition, value: str, origin: ConfigOrigin

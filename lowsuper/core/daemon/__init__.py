@@ -7,7 +7,7 @@ state and actions. It accepts any event in any state. `states` defines the state
 
 from __future__ import annotations
 
-from lowsuper.core.daemon.plain import step
+from lowsuper.core.daemon.event_table import step
 from lowsuper.core.daemon.states import (
     STATES,
     AwaitingPidfile,

@@ -1,4 +1,4 @@
-"""The table of which daemon states handle which events.
+"""The entry point of the daemon state machine, and the states that handle each event.
 
 Every event type needs a row. `step` ignores an event in any state that its row does not list, and
 also ignores events that belong to a different run.
@@ -7,6 +7,7 @@ also ignores events that belong to a different run.
 from __future__ import annotations
 
 from lowsuper.core import events
+from lowsuper.core.daemon.plain import dispatch
 from lowsuper.core.daemon.states import (
     AwaitingPidfile,
     Backoff,
@@ -21,8 +22,11 @@ from lowsuper.core.daemon.states import (
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from lowsuper.core.base.units import Ns
     from lowsuper.core.daemon.states import State
+    from lowsuper.core.daemon.transitions import Result
     from lowsuper.core.events import DaemonEvent
+    from lowsuper.core.spec.model import DaemonSpec
 
 _ACTIVE = (Starting, SpawnAborted, AwaitingPidfile, Up, Stopping)
 """The states in which the daemon may have processes."""
@@ -49,6 +53,7 @@ STATES_BY_EVENT: dict[type[DaemonEvent], tuple[type[State], ...]] = {
     # Process events.
     events.ExecOk: (Starting, Stopping),
     events.SpawnFailed: (Starting, Stopping, Backoff),
+    events.CommandsFinished: (Starting, Stopping),
     events.Exited: _ACTIVE,
     events.KillDomainEmpty: (SpawnAborted, AwaitingPidfile, Up, Stopping),
     # Pidfile events of smart daemons.
@@ -61,3 +66,26 @@ STATES_BY_EVENT: dict[type[DaemonEvent], tuple[type[State], ...]] = {
     events.PidfileUnlocked: (CheckingPidfile,),
     events.Reaped: (AwaitingPidfile,),
 }
+
+
+def step(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns) -> Result:
+    """Handle an event for a daemon; return the new state and the ordered actions.
+
+    Args:
+        spec: The specification the daemon was last started with; `stop_timeout` must be set.
+        now: CLOCK_MONOTONIC in nanoseconds; must not decrease between calls.
+    """
+    if (
+        type(state) not in STATES_BY_EVENT[type(event)]
+        or getattr(event, "run", state.run) != state.run
+    ):
+        return state, ()
+    if (
+        spec.pre_start
+        or spec.post_stop
+        or (isinstance(state, Starting | Stopping) and state.command)
+    ):
+        from lowsuper.core.daemon import lifecycle
+
+        return lifecycle.step(spec, state, event, now)
+    return dispatch(spec, state, event, now)

@@ -1,5 +1,5 @@
 # ruff: noqa: PLR0911, RET503  # exhaustive match statements that end in assert_never
-"""The entry point of the daemon state machine, and event handling for plain daemons.
+"""Event handling for plain daemons, and for the states that smart daemons share.
 
 `smart` handles the states specific to smart daemons. Three invariants hold:
 
@@ -13,7 +13,6 @@ from __future__ import annotations
 from lowsuper.core.base.errors import assert_never
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.daemon import running
-from lowsuper.core.daemon.event_table import STATES_BY_EVENT
 from lowsuper.core.daemon.states import (
     DOWN,
     KILL_TIMEOUT,
@@ -35,6 +34,7 @@ from lowsuper.core.daemon.transitions import (
     apply_decision,
     decide_restart,
     enter_down,
+    enter_post_stop,
     enter_up,
     handle_exit,
     is_smart,
@@ -42,6 +42,7 @@ from lowsuper.core.daemon.transitions import (
     launch,
     remove_own_pidfile,
     report_failed_start,
+    send_stop_signal,
     start_run,
     status_or_failure,
     step_after_stop,
@@ -95,18 +96,8 @@ Its main process must exit with 0 within this time and leave other processes run
 """
 
 
-def step(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns) -> Result:
-    """Handle an event for a daemon; return the new state and the ordered actions.
-
-    Args:
-        spec: The specification the daemon was last started with; `stop_timeout` must be set.
-        now: CLOCK_MONOTONIC in nanoseconds; must not decrease between calls.
-    """
-    if (
-        type(state) not in STATES_BY_EVENT[type(event)]
-        or getattr(event, "run", state.run) != state.run
-    ):
-        return state, ()
+def dispatch(spec: DaemonSpec, state: State, event: DaemonEvent, now: Ns) -> Result:
+    """Pass an event of the current run to the handler for the daemon's state."""
     if isinstance(state, CheckingPidfile | AwaitingPidfile) or (
         isinstance(state, Up) and is_smart(spec)
     ):
@@ -220,7 +211,13 @@ def _on_spawn_failure(
     log_event = StartFailed(
         spec.name, failure.step, failure.errno, failure.subject, decision.delay, failure.advice
     )
-    new_state, actions = apply_decision(spec, state.run, state.spawns, decision, now)
+    if spec.post_stop:
+        stopped = Stopping(state.run, now, now, state.since, state.spawns, 0, UNREADY)
+        new_state, actions = enter_post_stop(
+            spec, stopped.replace(restart_times=state.restart_times), now
+        )
+    else:
+        new_state, actions = apply_decision(spec, state.run, state.spawns, decision, now)
     return new_state, (Log(log_event), *actions)
 
 
@@ -303,12 +300,12 @@ def _step_stopping(  # noqa: C901, PLR0912
         case Exited():
             exited = state.replace(main_exited=True, status=event.status)
             if not event.has_processes:
-                return _on_stopped(spec, exited, now)
+                return on_stopped(spec, exited, now)
             # Signal the remaining processes too, since they may not notice the main process's exit.
             actions = () if state.killed else (SendSignal(state.run, spec.stop_signal),)
             return exited, actions
         case KillDomainEmpty() if state.main_exited:
-            return _on_stopped(spec, state, now)
+            return on_stopped(spec, state, now)
         case TimerExpired() if now >= state.deadline:
             return _on_stop_timeout(spec, state, now)
         case Stop() | Terminate():
@@ -330,7 +327,7 @@ def _step_stopping(  # noqa: C901, PLR0912
             return state.replace(pid=event.pid), ()
         case SpawnFailed() if not event.cloned:
             # Race: the stop request arrived before the report that no process was created.
-            return _on_stopped(spec, state, now)
+            return on_stopped(spec, state, now)
         case _:
             return state, ()
 
@@ -347,6 +344,8 @@ def _cancel_restart(state: Stopping, now: Ns) -> Result:
 def _on_stop_timeout(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
     """Send SIGKILL or, if that was already sent, report or abandon the stuck processes."""
     if not state.killed:
+        if state.escalates and not state.main_exited:
+            return send_stop_signal(spec, state, "still running after reloadsignal", now)
         return _kill(spec, state, now)
     waited = now - state.since
     if state.then == DOWN and state.stuck_logged:
@@ -372,7 +371,7 @@ def _kill(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
     )
 
 
-def _on_stopped(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
+def on_stopped(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
     """Take the step in `state.then` now that the daemon's last process has exited."""
     stopped = DaemonStopped(spec.name, state.pid, state.status, now - state.since)
     cleanup = remove_own_pidfile(spec, state.run)

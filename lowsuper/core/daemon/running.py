@@ -126,7 +126,7 @@ def _on_health_event(
         return state.replace(failed_checks=failed_checks, detail=detail), (next_check,)
     log_event = HealthCheckFailed(spec.name, state.pid, failed_checks, detail)
     # UNREADY counts the run as a failure even if the daemon then exits with 0.
-    return _stop_faulty(spec, state, spec.stop_signal, UNREADY, log_event, reason="health", now=now)
+    return _stop_faulty(spec, state, None, UNREADY, log_event, reason="health", now=now)
 
 
 def _reset_failed_checks(state: Up) -> Up:
@@ -140,13 +140,13 @@ def _on_start_timeout(spec: DaemonSpec, state: Up, now: Ns) -> Result:
     detail = state.detail or fallback
     log_event = StartTimedOut(spec.name, state.pid, max(0, now - state.since), detail)
     reason = "not ready in time"
-    return _stop_faulty(spec, state, spec.stop_signal, UNREADY, log_event, reason=reason, now=now)
+    return _stop_faulty(spec, state, None, UNREADY, log_event, reason=reason, now=now)
 
 
 def _stop_faulty(
     spec: DaemonSpec,
     state: Up,
-    signal: int,
+    signal: int | None,
     then: str,
     log_event: StartTimedOut | WatchdogExpired | HealthCheckFailed,
     *,

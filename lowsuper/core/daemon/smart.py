@@ -31,12 +31,14 @@ from lowsuper.core.daemon.states import (
     Backoff,
     CheckingPidfile,
     Starting,
+    Stopping,
     Up,
 )
 from lowsuper.core.daemon.transitions import (
     apply_decision,
     decide_restart,
     enter_down,
+    enter_post_stop,
     enter_up,
     handle_exit,
     remove_own_pidfile,
@@ -510,9 +512,22 @@ def _fail_run(spec: DaemonSpec, state: AwaitingPidfile, now: Ns) -> Result:
             *actions,
             *report_failed_start(spec, state.first_attempt),
         )
+    decision = decide_restart(
+        spec, None, spawns=spawns, restart_times=state.restart_times, age=Ns(0), now=now
+    )
+    stops_master = spec.control and launcher is not None
+    delay = None if stops_master else decision.delay
+    log_event = PidfileWaitFailed(spec.name, state.detail, launcher, waited, False, delay)
+    if spec.post_stop:
+        stopped = Stopping(
+            state.run, now, now, now, spawns, 0, CRASHED if stops_master else UNREADY
+        )
+        stopped = stopped.replace(status=launcher, restart_times=state.restart_times)
+        new_state, actions = enter_post_stop(spec, stopped, now)
+        report = report_failed_start(spec, state.first_attempt)
+        return new_state, (Log(log_event), *remove_own_pidfile(spec, state.run), *actions, *report)
     if spec.control and launcher is not None:
         # The control daemon has exited completely, so the master exits with its status.
-        log_event = PidfileWaitFailed(spec.name, state.detail, launcher, waited, False, None)
         down, actions = enter_down(spec, state.run)
         cleanup = (
             *remove_own_pidfile(spec, state.run),
@@ -520,10 +535,6 @@ def _fail_run(spec: DaemonSpec, state: AwaitingPidfile, now: Ns) -> Result:
             ControlDaemonExited(spec.name, launcher),
         )
         return down, (Log(log_event), *cleanup, *actions)
-    decision = decide_restart(
-        spec, None, spawns=spawns, restart_times=state.restart_times, age=Ns(0), now=now
-    )
-    log_event = PidfileWaitFailed(spec.name, state.detail, launcher, waited, False, decision.delay)
     new_state, actions = apply_decision(
         spec, state.run, spawns, decision, now, status=launcher, first_attempt=state.first_attempt
     )
@@ -556,7 +567,7 @@ def _step_up(  # noqa: C901
         case PidfileWriteFailed() | LookupFailed():
             return _on_pidfile_error(spec, state, event, now)
         case Stop():
-            signal = spec.stop_signal if spec.notify_pid else None
+            signal = spec.stop_signal if spec.notify_pid and spec.stop_signal else None
             return _release(spec, state, "stop", signal)
         case Reload(pidfile_changed=True):
             return stop_for_reload(spec, state, now)  # the next run would check a different pidfile

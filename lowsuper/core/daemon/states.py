@@ -119,6 +119,7 @@ class Starting(Record):
         False  # the outcome of the first attempt after Start is reported to the master
     )
     restart_times: tuple[Ns, ...] = ()
+    command: str = ""  # "pre_start" while that runs; the process does not exist yet
 
 
 class SpawnAborted(Record):
@@ -225,6 +226,11 @@ class Stopping(Record):
     killed: bool = False
     stuck_logged: bool = False
     restart_times: tuple[Ns, ...] = ()
+    escalates: bool = False  # the stop signal, not SIGKILL, follows at the deadline
+    command: str = ""  # the key whose commands are running; see `lifecycle`
+    empty: bool = False  # the last process exited during `stop_command`
+    forced: bool = False  # skip `post_stop`
+    first_attempt: bool = False  # a oneshot reports its success after `post_stop`
 
 
 class Backoff(Record):

@@ -44,6 +44,7 @@ from lowsuper.core.events import (
     Reload,
     RemoveDaemonPidfile,
     Restart,
+    RunCommands,
     ScheduleHealthCheck,
     SendSignal,
     SetTimer,
@@ -293,9 +294,8 @@ def stop_run(
     *,
     signal: int | None = None,
 ) -> tuple[Stopping, Actions]:
-    """Send `signal` (default: the stop signal) and enter the Stopping state."""
+    """Enter the Stopping state. `signal` replaces both `stop_command` and the stop signal."""
     timeout = stop_timeout(spec)
-    signal = spec.stop_signal if signal is None else signal
     if isinstance(state, Up):
         main_exited, started_at = state.background, state.since
     else:
@@ -303,6 +303,16 @@ def stop_run(
     stopping = Stopping(
         state.run, now, now + timeout, started_at, 0, state.pid, then, main_exited=main_exited
     )
+    if signal is None and spec.stop_command and isinstance(state, Up):
+        if spec.legion is not None:
+            timeout //= 2  # leaves time for the stop signal
+        return stopping.replace(command="stop_command"), (
+            *report_failed_start(spec, state.first_attempt),
+            CancelTimer(),
+            Log(DaemonStopping(spec.name, state.pid, 0, timeout, reason)),
+            RunCommands(state.run, "stop_command", now + timeout, state.pid),
+        )
+    signal = spec.stop_signal if signal is None else signal
     return stopping, (
         *report_failed_start(spec, state.first_attempt),
         SendSignal(state.run, signal, group=spec.stop_group, send_cont=True),
@@ -313,7 +323,35 @@ def stop_run(
 
 def stop_for_reload(spec: DaemonSpec, state: Up | AwaitingPidfile, now: Ns) -> Result:
     """Stop the daemon with its reload signal; the master then starts it again."""
-    return stop_run(spec, state, "reload", RELOADED, now, signal=spec.reload_signal)
+    stopping, actions = stop_run(spec, state, "reload", RELOADED, now, signal=spec.reload_signal)
+    has_second_signal = spec.stop_signal and spec.reload_signal not in (None, spec.stop_signal)
+    return stopping.replace(escalates=bool(has_second_signal) and spec.legion is None), actions
+
+
+def send_stop_signal(spec: DaemonSpec, state: Stopping, reason: str, now: Ns) -> Result:
+    """Send the stop signal as the second step of a stop. A legion's deadline never grows."""
+    deadline = now + stop_timeout(spec) if spec.legion is None else max(now, state.deadline)
+    return state.replace(escalates=False, deadline=deadline), (
+        SendSignal(
+            state.run, spec.stop_signal, spec.stop_group or state.main_exited, send_cont=True
+        ),
+        SetTimer(state.run, deadline),
+        Log(DaemonStopping(spec.name, state.pid, spec.stop_signal, deadline - now, reason)),
+    )
+
+
+def enter_post_stop(spec: DaemonSpec, state: Stopping, now: Ns) -> Result:
+    """Run `post_stop` for a run that has no processes left; `state.then` follows."""
+    deadline = now + stop_timeout(spec)
+    state = state.replace(
+        command="post_stop",
+        deadline=deadline,
+        pid=0,
+        main_exited=True,
+        killed=False,
+        stuck_logged=False,
+    )
+    return state, (CancelTimer(), RunCommands(state.run, state.command, deadline))
 
 
 def kill_now(
@@ -416,6 +454,16 @@ def handle_exit(
         )
         return stopping, (log, *actions, *report_failed_start(spec, first_attempt))
     cleanup = remove_own_pidfile(spec, run)
+    is_done = decision.outcome == DONE and not spec.control
+    if decision.outcome in (DONE, EXITED) and not spec.control:
+        log = Log(DaemonCompleted(spec.name, pid, status_or_failure(status), age, is_done))
+    if spec.post_stop:
+        stopped = Stopping(run, now, now, started_at, spawns, pid, CRASHED, status=status).replace(
+            restart_times=restart_times, first_attempt=first_attempt and is_done
+        )
+        new_state, actions = enter_post_stop(spec, stopped, now)
+        report = report_failed_start(spec, first_attempt and not is_done)
+        return new_state, (log, *cleanup, *actions, *report)
     if spec.control:
         down, actions = enter_down(spec, run)
         return down, (
@@ -427,9 +475,6 @@ def handle_exit(
         )
     if delay is None:
         new_state, actions = finish(spec, run, decision, status, first_attempt=first_attempt)
-        if decision.outcome != FAILED:
-            oneshot = decision.outcome == DONE
-            log = Log(DaemonCompleted(spec.name, pid, status_or_failure(status), age, oneshot))
         return new_state, (log, *cleanup, *actions)
     # `restart_times` enforces `max_restarts`; `spawns` independently determines the backoff.
     if delay == 0 and not has_dependencies(spec):

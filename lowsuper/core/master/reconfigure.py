@@ -141,7 +141,7 @@ def _add_successions(
 def is_start_pending(daemon: State | None) -> bool:
     """Return whether a daemon has yet to report the outcome of its first start attempt."""
     return (
-        isinstance(daemon, Starting | CheckingPidfile | AwaitingPidfile | Up)
+        isinstance(daemon, Starting | CheckingPidfile | AwaitingPidfile | Up | Stopping)
         and daemon.first_attempt
     )
 

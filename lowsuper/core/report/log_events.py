@@ -192,6 +192,16 @@ class DaemonFailed(Record):
     reason: str
 
 
+class DaemonCommandFailed(Record):
+    """A lifecycle command or an `on_failure` command has failed."""
+
+    wire_name = "DaemonCommandFailed"
+
+    name: str
+    key: str
+    detail: str
+
+
 class DependencyUnavailable(Record):
     """A daemon is stopped, or not started, because a required daemon is unavailable."""
 
@@ -511,6 +521,7 @@ PolicyLogEvent = (
     | DaemonSignalled
     | DaemonCompleted
     | DaemonFailed
+    | DaemonCommandFailed
     | DependencyUnavailable
     | StartRefusedNotLord
     | ScheduledRunSkipped

@@ -94,6 +94,8 @@ def _format_process_event(event: ProcessLogEvent) -> str:  # noqa: C901
             return _format_exit(event)
         case log_events.DaemonStopping(pid=pid, signal=signal, timeout=timeout, reason=reason):
             target = f"pid {pid}" if pid else "all its processes"
+            if not signal:
+                return f"{reason}: waiting up to {format_duration(timeout)} for {target} to exit"
             return (
                 f"{reason}: sending {format_signal(signal)} to {target}, SIGKILL in "
                 f"{format_duration(timeout)}"
@@ -161,6 +163,8 @@ def _format_policy_event(event: PolicyLogEvent) -> str:  # noqa: C901  # one cas
             return f"{summary}; done" if oneshot else f"{summary}; not restarting, as configured"
         case log_events.DaemonFailed(reason=reason):
             return f"marked as failed: {reason}; run `lowsuper start {event.name}` to retry"
+        case log_events.DaemonCommandFailed(key=key, detail=detail):
+            return f"{key}: {detail}"
         case log_events.DependencyUnavailable(dependency=other, started=started):
             verb = "stopping" if started else "not starting"
             return f"{verb} until required daemon {other} is ready"
@@ -238,6 +242,8 @@ def _format_pidfile_failure(event: log_events.PidfileWaitFailed) -> str:
 def _format_start_failure(event: log_events.StartFailed) -> str:
     if not event.step:
         return f"killed before its program could run; {_format_retry(event.retry_delay)}"
+    if event.advice and not (event.errno or event.subject):
+        return f"{event.step}: {event.advice}; {_format_retry(event.retry_delay)}"
     from os import strerror
 
     summary = f"{event.step} {event.subject}".rstrip()

@@ -417,7 +417,7 @@ def test_broken_when_stopped_after_its_helper_is_gone_waits_for_the_rest_only():
 )
 def test_up_when_asked_to_stop_gets_its_signal_and_its_stop_timeout(event, signal, why, then):
     after, actions = step(SPEC, STATES["Up"], event, NOW)
-    assert after == Stopping(RUN, NOW, NOW + TIMEOUT, BORN, 0, 77, then)
+    assert after == Stopping(RUN, NOW, NOW + TIMEOUT, BORN, 0, 77, then, escalates=why == "reload")
     assert actions == (
         SendSignal(RUN, signal, send_cont=True),
         SetTimer(RUN, NOW + TIMEOUT),

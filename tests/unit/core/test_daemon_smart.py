@@ -177,6 +177,7 @@ EVENTS = {
     "PidfileLocked": PidfileLocked(RUN, "main, pid 12"),
     "PidfileUnlocked": PidfileUnlocked(RUN),
     "Reaped": Reaped(RUN, 256),
+    "CommandsFinished": events.CommandsFinished(RUN, "post_stop"),
 }
 RUN_EVENTS = [name for name, event in EVENTS.items() if hasattr(event, "run")]
 
@@ -1252,6 +1253,9 @@ def test_reload_that_changes_supervision_ends_it(spec, signal):
         SetTimer(RUN, play.now + TIMEOUT),
         Log(DaemonStopping("db", 77, asked, TIMEOUT, "reload")),
     )
+    if asked != spec.stop_signal:
+        play(TimerExpired(RUN), after=TIMEOUT)
+        assert only(play.done, SendSignal).signal == spec.stop_signal
     play(TimerExpired(RUN), after=TIMEOUT)
     assert only(play.done, KillProcesses) == KillProcesses(RUN)
     play.exited(9, left=True)

@@ -207,6 +207,10 @@ LINES = [
         WatchdogExpired("web", 77, 5 * SECOND),
         "web: pid 77 sent no watchdog ping for 5 s; stopping",
     ),
+    (
+        log_events.DaemonCommandFailed("web", "post_stop", "rm timed out"),
+        "web: post_stop: rm timed out",
+    ),
     (DaemonSignalled("web", 77, 10, "signal"), "web: signal: sending SIGUSR1 (10) to pid 77"),
     (
         DaemonCompleted("web", 77, 0, 5 * SECOND, oneshot=True),

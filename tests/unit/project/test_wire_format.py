@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from lowsuper.core import history
+from lowsuper.core import commands, history
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.serialize import field_names, find_classes, from_plain, to_plain
 from lowsuper.core.report import log_events
@@ -23,6 +23,7 @@ REQUIRED = "(required)"
 FORMATS = {
     "state": resume.MODULES,
     "events": (history, log_events),
+    "commands": (commands,),
     "legion": (messages, reexec_state),
 }
 RECORDS = {

@@ -1,0 +1,132 @@
+"""Rules for running a daemon's lifecycle commands, and for raising failure alerts."""
+
+from __future__ import annotations
+
+from lowsuper.core.base.record import Record
+from lowsuper.core.base.units import SECOND, Ns
+from lowsuper.core.events import DaemonFinished, Log
+from lowsuper.core.report.log_events import (
+    DaemonDied,
+    HealthCheckFailed,
+    PidfileWaitFailed,
+    StartFailed,
+    StartTimedOut,
+    WatchdogExpired,
+)
+from lowsuper.core.spec.lifecycle import parse_lifecycle_command
+from lowsuper.core.spec.model import is_scheduled
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from lowsuper.core.base.units import RunId
+    from lowsuper.core.events import DaemonAction
+    from lowsuper.core.spec.model import DaemonSpec
+
+DEFAULT_START_TIMEOUT = 90 * SECOND  # as in systemd
+
+FAILED, CRASH_LOOP, UNHEALTHY, JOB_FAILED = "failed", "crash-loop", "unhealthy", "job-failed"
+"""The values of FAILED_REASON."""
+
+CRASH_LOOP_FAILURES = 5
+CRASH_LOOP_WINDOW = 60 * SECOND
+ALERT_INTERVAL = 60 * SECOND  # between a daemon's alerts with the same reason, except FAILED
+ALERT_SPACING = SECOND  # between any of a daemon's alerts
+ALERT_DELAY = SECOND // 5  # lets the daemon's last output reach its log
+ALERT_TIMEOUT = 30 * SECOND
+MAX_RUNNING_ALERTS = 8
+
+
+class CommandBatch(Record):
+    """The commands of one key that have yet to finish. The first is the current one."""
+
+    wire_name = "CommandBatch"
+
+    spec: DaemonSpec
+    run: RunId
+    key: str
+    commands: tuple[str, ...]
+    deadline: Ns  # for an alert that has not started, the earliest start time
+    pid: int = 0  # the daemon's main process
+    variables: tuple[str, ...] = ()  # additional NAME=value pairs
+    environment: tuple[str, ...] | None = None  # that the daemon was started with, in Latin-1
+    is_global: bool = False  # the master's `on-failure`: no setting of the daemon applies
+    is_fallback: bool = False  # an alert that could not start with all of the daemon's settings
+
+
+def start_timeout(spec: DaemonSpec) -> Ns:
+    """Return the timeout of `pre_start` and `reload_command`."""
+    return spec.start_timeout or DEFAULT_START_TIMEOUT
+
+
+def advance(batch: CommandBatch, error: str) -> tuple[CommandBatch | None, str]:
+    """Return the rest of a batch after its current command, or None and the batch's error."""
+    if error and not parse_lifecycle_command(batch.commands[0]).may_fail:
+        return None, error
+    rest = batch.commands[1:]
+    return batch.replace(commands=rest) if rest else None, ""
+
+
+class FailureHistory(Record):
+    """The recent failures and alerts of one daemon."""
+
+    wire_name = "FailureHistory"
+
+    failures: tuple[Ns, ...] = ()
+    in_crash_loop: bool = False
+    alerts: tuple[tuple[str, Ns], ...] = ()  # reason and time
+    last_start: Ns = 0  # when the most recent alert was due
+
+
+class FailureAlert(Record):
+    """The decision to run the `on_failure` commands."""
+
+    reason: str
+    status: int | None  # wait status
+    at: Ns
+
+
+def decide_alert(
+    spec: DaemonSpec, history: FailureHistory, actions: Iterable[DaemonAction], now: Ns
+) -> tuple[FailureHistory, FailureAlert | None]:
+    """Update a daemon's history with the actions of one step, and return any alert to raise."""
+    reason, status = "", None
+    for action in actions:
+        match action:
+            case DaemonFinished(failed=True):
+                reason, status = JOB_FAILED if is_scheduled(spec) else FAILED, action.status
+                break
+            case Log(event=DaemonDied(retry_delay=None) | StartFailed(retry_delay=None)):
+                pass  # without a restart there is no loop
+            case Log(event=HealthCheckFailed() | WatchdogExpired()):
+                history, entered = _count_failure(history, now)
+                reason = CRASH_LOOP if entered else UNHEALTHY
+            case Log(event=DaemonDied() | StartFailed() | PidfileWaitFailed() | StartTimedOut()):
+                history, entered = _count_failure(history, now)
+                if entered:
+                    reason, status = CRASH_LOOP, getattr(action.event, "status", None)
+    recent = {each: at for each, at in history.alerts if now - at < ALERT_INTERVAL}
+    if not reason or (reason in recent and reason != FAILED):
+        return history, None
+    at = max(now + ALERT_DELAY, history.last_start + ALERT_SPACING)
+    history = history.replace(alerts=tuple((recent | {reason: now}).items()), last_start=at)
+    return history, FailureAlert(reason, status, at)
+
+
+def _count_failure(history: FailureHistory, now: Ns) -> tuple[FailureHistory, bool]:
+    """Record a failure, and return whether it begins a crash loop."""
+    recent = [at for at in history.failures if now - at < CRASH_LOOP_WINDOW]
+    continues = history.in_crash_loop and bool(recent)
+    failures = (*recent, now)[-CRASH_LOOP_FAILURES:]
+    entered = not continues and len(failures) == CRASH_LOOP_FAILURES
+    return history.replace(failures=failures, in_crash_loop=continues or entered), entered
+
+
+def alert_variables(name: str, alert: FailureAlert) -> tuple[str, ...]:
+    """Return the environment variables that describe a failure."""
+    code = ""
+    if alert.status is not None:
+        signal = alert.status & 0x7F
+        code = str(128 + signal if signal else alert.status >> 8)
+    return f"FAILED_DAEMON={name}", f"FAILED_REASON={alert.reason}", f"FAILED_EXIT_STATUS={code}"

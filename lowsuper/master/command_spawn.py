@@ -1,0 +1,134 @@
+"""Spawns a lifecycle command under a shim, with the settings of its daemon."""
+
+from __future__ import annotations
+
+import os
+from contextlib import ExitStack, suppress
+
+from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.spec.lifecycle import ON_FAILURE, parse_lifecycle_command
+from lowsuper.core.spec.model import DaemonSpec
+from lowsuper.core.spec.values import EnvChange, OutputTarget
+from lowsuper.log.streams import stderr_spec
+from lowsuper.notify.namespaces import NamespaceView, has_own_root
+from lowsuper.process.envfile import read_envfiles
+from lowsuper.process.plan import MASTER_VARIABLES, NAMESPACES, SHIM, Environment, FdSource
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from lowsuper.core.commands import CommandBatch
+    from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.master.logs import LogManager
+    from lowsuper.master.prepare import StartPreparer
+    from lowsuper.master.runtime import ProcessRuntime
+    from lowsuper.process.plan import SpawnPlan
+    from lowsuper.process.spawn import ChildProcess
+
+MAX_OUTPUT_LINES, MAX_OUTPUT_BYTES = 50, 8192  # the standard input of an alert
+_DAEMON_ONLY_VARIABLES = MASTER_VARIABLES - {"CREDENTIALS_DIRECTORY"}
+
+
+class CommandSpawner:
+    """Builds the spawn plans of lifecycle commands, and starts their processes."""
+
+    def __init__(self, runtime: ProcessRuntime, preparer: StartPreparer, logs: LogManager) -> None:
+        self._spawner, self._preparer, self._logs = runtime.spawner, preparer, logs
+        self._null_fd = runtime.null_fd
+
+    def environment_of(self, spec: DaemonSpec) -> tuple[str, ...] | None:
+        """Return the environment that a daemon was started with, or None if it is unknown."""
+        try:
+            texts = [each.decode("latin-1") for each in self._preparer.plan_of(spec).envp]
+        except OSError:
+            return None
+        return tuple(each for each in texts if each.partition("=")[0] not in _DAEMON_ONLY_VARIABLES)
+
+    def spawn(self, batch: CommandBatch, master: MasterSpec) -> tuple[SpawnPlan, ChildProcess]:
+        """Start the current command of a batch, or raise OSError."""
+        line = parse_lifecycle_command(batch.commands[0])
+        privileged = line.privileged or batch.is_global
+        spec = _select_settings(batch, master, privileged=privileged).replace(command=line.command)
+        if privileged:
+            plan = self._build_plan(spec).replace(uid=None, gid=None, groups=None)
+        elif batch.environment is None:
+            plan = self._build_plan(spec)
+        else:
+            plan = self._build_plan(spec.replace(envfile=()))
+            plan = plan.replace(envp=tuple(each.encode("latin-1") for each in batch.environment))
+        main_pid = (f"MAINPID={batch.pid}",) if batch.pid else ()
+        plan = _add_variables(plan, (*batch.variables, *main_pid))
+        view = NamespaceView(spec, batch.pid)
+        if view.shared:
+            joined = sum(NAMESPACES[name] for name in view.shared)
+            plan = plan.replace(namespaces=plan.namespaces & ~joined, hostname=None)
+        with ExitStack() as stack:
+            if plan.credentials:
+                from lowsuper.process.credentials import mount_credentials
+
+                plan, mount_fd = mount_credentials(plan, batch.pid)
+                stack.callback(os.close, mount_fd)
+            if batch.key == ON_FAILURE:
+                input_fd = self._open_last_output(batch.spec, plan.uid, stack)
+                plan = plan.replace(fds=(FdSource(0, input_fd), FdSource(1, 1), FdSource(2, 2)))
+            return plan, view.call_inside(view.shared, lambda: self._spawner.spawn(plan))
+
+    def _build_plan(self, spec: DaemonSpec) -> SpawnPlan:
+        spec = spec.replace(listen=(), tty=None, pidfile=None, ns_pid=False)
+        spec = spec.replace(ready=None, health=None, watchdog=None, notify_access="")
+        plan = self._preparer.prepare(spec, refresh=True).plan
+        return plan.replace(role=SHIM, fds=(FdSource(0, self._null_fd), *plan.fds[1:]))
+
+    def _open_last_output(self, spec: DaemonSpec, uid: int | None, stack: ExitStack) -> int:
+        """Return a pipe with a daemon's last output; it is empty if no output is stored."""
+        read_fd, write_fd = os.pipe2(os.O_CLOEXEC)
+        stack.callback(os.close, read_fd)
+        stack.callback(os.close, write_fd)
+        os.set_blocking(write_fd, False)
+        streams = dict.fromkeys((spec, stderr_spec(spec)))
+        for stream in streams:
+            with suppress(LowsuperError, OSError):
+                output = self._logs.tail(stream, MAX_OUTPUT_LINES // len(streams))
+                os.write(write_fd, output[-MAX_OUTPUT_BYTES // len(streams) :])
+        with suppress(OSError):
+            if uid is not None:
+                os.fchown(read_fd, uid, -1)  # allows the command to open /dev/stdin
+        return read_fd
+
+
+def _select_settings(batch: CommandBatch, master: MasterSpec, *, privileged: bool) -> DaemonSpec:
+    """Return a specification with only those settings that apply to the command."""
+    spec = batch.spec
+    if batch.key == ON_FAILURE:
+        # The log files may be the cause of the failure.
+        spec = spec.replace(log=OutputTarget("stdout"), log_stderr=None)
+    if batch.is_fallback:
+        spec = spec.replace(chdir="/", envfile=(), credentials=())
+    if not privileged:
+        return spec
+    identity = (EnvChange(name, os.environ.get(name)) for name in ("HOME", "USER", "LOGNAME"))
+    bare = DaemonSpec(
+        spec.name, spec.command, spec.origin, user=spec.user, group=spec.group, env=tuple(identity)
+    )
+    if master.jail is not None:
+        caps = master.caps if master.master_as_root else None
+        bare = bare.replace(seccomp=master.jail.default_seccomp, caps=caps)
+    if batch.is_global:
+        return bare
+    return bare.replace(
+        chdir=None if has_own_root(spec) else spec.chdir,
+        # The daemon's user must not control the environment of a privileged command.
+        env=(*bare.env, *read_envfiles(spec, os.geteuid()), *spec.env),
+        clean_env=spec.clean_env,
+        umask=spec.umask,
+        legion=spec.legion,
+    )
+
+
+def _add_variables(plan: SpawnPlan, assignments: Iterable[str]) -> SpawnPlan:
+    """Add variables to a plan, and look its program up in the resulting PATH."""
+    pairs = (each.partition("=") for each in (*map(os.fsdecode, plan.envp), *assignments))
+    environment = Environment({name: value for name, _, value in pairs})
+    programs = environment.locate(os.fsdecode(plan.argv[0]))
+    return plan.replace(envp=environment.packed, programs=programs)

@@ -1,0 +1,323 @@
+"""Runs lifecycle commands and failure alerts without blocking the master.
+
+`core.daemon.lifecycle` and `core.commands` decide what runs. This module tracks the processes and
+enforces their deadlines.
+"""
+
+from __future__ import annotations
+
+import os
+from itertools import count
+
+import lowsuper.core.daemon.lifecycle  # noqa: F401  # an import during a step could fail
+from lowsuper.core import commands
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.commands import CommandBatch, FailureHistory
+from lowsuper.core.events import CommandsFinished, Exited, KillDomainEmpty, RunCommands, SpawnFailed
+from lowsuper.core.report.log_events import DaemonCommandFailed
+from lowsuper.core.report.messages import format_status
+from lowsuper.core.spec import model, values
+from lowsuper.core.spec.command import find_program_name
+from lowsuper.core.spec.lifecycle import (
+    ON_FAILURE,
+    PRE_START,
+    RELOAD_COMMAND,
+    STOP_COMMAND,
+    parse_lifecycle_command,
+)
+from lowsuper.linux.pidfd import has_exited
+from lowsuper.master.signaller import TRANSIENT_ERRORS
+from lowsuper.process.daemon_run import DaemonRun
+from lowsuper.process.plan import SHIM, SpawnPlan
+from lowsuper.process.spawn import ChildProcess
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    from lowsuper.core.base.units import Ns, RunId
+    from lowsuper.core.daemon import Up
+    from lowsuper.core.events import DaemonAction, DaemonEvent
+    from lowsuper.core.report.log_events import LogEvent
+    from lowsuper.core.saved_state import SavedCommands
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.master.command_spawn import CommandSpawner
+    from lowsuper.master.run_table import RunTable
+    from lowsuper.master.runtime import ProcessRuntime
+    from lowsuper.pidfile.smart_run import SmartDaemonRun
+
+STOP_GRACE_PERIOD = 2 * SECOND  # how long alerts may delay a requested shutdown
+RETRY_DELAY = SECOND  # for an alert that lacks a slot, descriptors or memory
+EXIT_TIMER = "alerts\0"  # NUL cannot occur in a daemon name
+
+
+class CommandJob:
+    """A batch of commands in progress."""
+
+    def __init__(self, batch: CommandBatch, timer: str) -> None:
+        self.batch, self.timer = batch, timer
+        self.process: DaemonRun | None = None  # None: an alert that has yet to start
+        self.error = ""  # of the current command or, once finished, of the batch
+        self.is_set_up = True  # False: the current command failed in a step before execve
+        self.waiters: list[Callable[[str], None]] = []  # called when the batch has finished
+
+
+class CommandRunner:
+    """The running lifecycle commands and the pending alerts of all daemons."""
+
+    def __init__(
+        self,
+        runtime: ProcessRuntime,
+        table: RunTable,
+        spawner: CommandSpawner,
+        *,
+        get_spec: Callable[[], MasterSpec],
+        post: Callable[[str, DaemonEvent], None],
+        log_line: Callable[[str], None],
+        log_event: Callable[[LogEvent], None],
+    ) -> None:
+        self._loop, self._children = runtime.loop, runtime.children
+        self._table, self._spawner, self._get_spec = table, spawner, get_spec
+        self._post, self._log_line, self._log_event = post, log_line, log_event
+        self._jobs: dict[str, CommandJob] = {}  # by daemon name
+        self._alerts: dict[str, CommandJob] = {}  # by timer
+        self._running_alerts: set[CommandJob] = set()
+        self._histories: dict[str, FailureHistory] = {}
+        # Kept for `post_stop`, because the run may be released during `stop_command`.
+        self._stop_environments: dict[str, tuple[str, ...] | None] = {}
+        self._serials = count()
+
+    # Lifecycle commands. A daemon runs one batch at a time.
+
+    def run(self, spec: DaemonSpec, action: RunCommands, *waiters: Callable[[str], None]) -> None:
+        """Start the commands of a key; CommandsFinished follows."""
+        self.kill(spec.name)
+        key = action.key
+        batch = CommandBatch(spec, action.run, key, getattr(spec, key), action.deadline, action.pid)
+        environment = self._stop_environments.pop(spec.name, None)
+        if key != PRE_START and spec.name in self._table.current:
+            environment = self._spawner.environment_of(spec)
+        job = self._add(batch.replace(environment=environment if key != PRE_START else None))
+        job.waiters.extend(waiters)
+        self._start(job)
+
+    def reload(self, spec: DaemonSpec, state: Up, on_finished: Callable[[str], None]) -> None:
+        """Start a daemon's `reload_command`. The callback receives the error, or ""."""
+        if not spec.reload_command:
+            on_finished("the key was removed from the configuration")
+            return
+        deadline = self._loop.now() + commands.start_timeout(spec)
+        self.run(spec, RunCommands(state.run, RELOAD_COMMAND, deadline, state.pid), on_finished)
+
+    def wait_for_reload(self, name: str, on_finished: Callable[[str], None]) -> bool:
+        """Add a callback to a daemon's running `reload_command`; return False if there is none."""
+        job = self.find_reload(name)
+        if job is not None:
+            job.waiters.append(on_finished)
+        return job is not None
+
+    def find_reload(self, name: str) -> CommandJob | None:
+        """Return a daemon's running `reload_command`, if any."""
+        job = self._jobs.get(name)
+        return job if job is not None and job.batch.key == RELOAD_COMMAND else None
+
+    def interrupt_start(self, name: str, run: RunId, signal: int) -> None:
+        """Signal a daemon's `pre_start` command, if one is running, and skip the following ones."""
+        job = self._jobs.get(name)
+        if job and job.process and (job.batch.key, job.batch.run) == (PRE_START, run):
+            job.batch = job.batch.replace(commands=job.batch.commands[:1])
+            job.process.signal(signal)
+
+    def kill(self, name: str) -> None:
+        """Kill a daemon's running command, if any. Alerts are not affected."""
+        if name in self._jobs:
+            self._abort(self._jobs[name], "was cancelled")
+
+    # Alerts.
+
+    def check_failure(self, spec: DaemonSpec, actions: Iterable[DaemonAction]) -> None:
+        """Schedule the `on_failure` commands if a daemon's actions call for an alert."""
+        history = self._histories.get(spec.name) or FailureHistory()
+        self._histories[spec.name], alert = commands.decide_alert(
+            spec, history, actions, self._loop.now()
+        )
+        if alert is None:
+            return
+        variables = commands.alert_variables(spec.name, alert)
+        batch = CommandBatch(spec, 0, ON_FAILURE, (), alert.at, variables=variables)
+        for is_global, texts in ((False, spec.on_failure), (True, self._get_spec().on_failure)):
+            for text in texts:
+                self._add(batch.replace(commands=(text,), is_global=is_global))
+
+    def configure(self, spec: MasterSpec) -> None:
+        """Discard the failure histories of removed daemons."""
+        for name in self._histories.keys() - {each.name for each in spec.daemons}:
+            del self._histories[name]
+
+    def close(self, run_iteration: Callable[[], bool], *, stop_requested: bool) -> None:
+        """Give the alerts time to finish while `run_iteration` returns True; then kill them."""
+        timeout = STOP_GRACE_PERIOD if stop_requested else commands.ALERT_TIMEOUT
+        self._loop.set_timer(EXIT_TIMER, self._loop.now() + timeout, self._abort_all)
+        while self._alerts and run_iteration():
+            pass
+        self._loop.cancel_timer(EXIT_TIMER)
+        self._abort_all()
+
+    def _abort_all(self) -> None:
+        for job in (*self._alerts.values(), *self._jobs.values()):
+            self._abort(job, "was cancelled because the master is exiting")
+
+    # Processes.
+
+    def _add(self, batch: CommandBatch) -> CommandJob:
+        job = CommandJob(batch, f"command\0{next(self._serials)}")
+        if batch.key == ON_FAILURE:
+            self._alerts[job.timer] = job
+        else:
+            self._jobs[batch.spec.name] = job
+        self._set_deadline(job, batch.deadline)
+        return job
+
+    def _set_deadline(self, job: CommandJob, at: Ns) -> None:
+        job.batch = job.batch.replace(deadline=at)
+        self._loop.set_timer(job.timer, at, lambda: self._on_deadline(job))
+
+    def _on_deadline(self, job: CommandJob) -> None:
+        if job.process is not None or job.batch.key != ON_FAILURE:
+            self._abort(job, "timed out")
+        elif len(self._running_alerts) >= commands.MAX_RUNNING_ALERTS:
+            self._set_deadline(job, self._loop.now() + RETRY_DELAY)
+        else:
+            self._set_deadline(job, self._loop.now() + commands.ALERT_TIMEOUT)
+            self._start(job)
+
+    def _start(self, job: CommandJob) -> None:
+        batch, name = job.batch, job.batch.spec.name
+        daemon_run = self._table.current.get(name)
+        if batch.pid and (daemon_run is None or _has_lost_main(daemon_run)):
+            batch = batch.replace(pid=0)  # the process has exited, so its pid may be reused
+        job.error, job.is_set_up = "", True
+        try:
+            plan, child = self._spawner.spawn(batch, self._get_spec())
+        except OSError as error:
+            if batch.key == ON_FAILURE and error.errno in TRANSIENT_ERRORS:
+                self._set_deadline(job, self._loop.now() + RETRY_DELAY)
+            else:
+                job.error, job.is_set_up = f"cannot be run: {error}", False
+                self._advance(job)
+            return
+        self._track(job, plan, child)
+        self._log_line(f"{name}: running {batch.key}")
+
+    def _track(self, job: CommandJob, plan: SpawnPlan, child: ChildProcess) -> DaemonRun:
+        def post(event: DaemonEvent) -> None:
+            if process.over and isinstance(event, Exited | KillDomainEmpty):
+                self._table.defer_release(process)
+            if job.process is process:
+                self._on_event(job, process, event)
+
+        plan = plan.replace(name=job.timer)  # the run table must not mistake it for the daemon
+        process = DaemonRun(
+            self._loop, 1, plan, child=child, leaf=None, domain_type=SHIM, post=post
+        )
+        job.process, self._children[child.pid] = process, process.on_exit
+        if job.batch.key == ON_FAILURE:
+            self._running_alerts.add(job)
+        return process
+
+    def _on_event(self, job: CommandJob, process: DaemonRun, event: DaemonEvent) -> None:
+        match event:
+            case SpawnFailed(step=step, subject=subject, errno=errno):
+                job.error = f"cannot be run: {step} {subject}: {os.strerror(errno)}"
+                job.is_set_up = step == "execve"
+            case Exited(status=status, has_processes=has_processes):
+                if status and not job.error:
+                    job.error = format_status(status)
+                if not has_processes:
+                    self._advance(job)
+                elif job.batch.key != ON_FAILURE:  # mail(1) delivers in the background
+                    process.kill()
+            case KillDomainEmpty():
+                self._advance(job)
+
+    def _advance(self, job: CommandJob) -> None:
+        """Start the next command now that the current one is over, or finish the batch."""
+        batch, job.process = job.batch, None
+        self._running_alerts.discard(job)
+        rest, error = commands.advance(batch, job.error)
+        if batch.key == ON_FAILURE and not job.is_set_up and not batch.is_fallback:
+            rest, error = batch.replace(is_fallback=True), ""
+        if job.error and not error:
+            self._log_failure(batch, f"{_describe(batch, job.error)}; continuing")
+        if rest is None:
+            self._finish(job, error)
+        else:
+            job.batch = rest
+            self._start(job)
+
+    def _abort(self, job: CommandJob, error: str) -> None:
+        """Finish a batch immediately, so that an unkillable command blocks nothing."""
+        process, job.process = job.process, None
+        self._running_alerts.discard(job)
+        self._finish(job, error)
+        if process is not None:
+            process.kill()
+
+    def _finish(self, job: CommandJob, error: str) -> None:
+        batch = job.batch
+        self._loop.cancel_timer(job.timer)
+        job.error = error and _describe(batch, error)
+        if error and batch.key != PRE_START:  # the state machine logs a failed start
+            self._log_failure(batch, job.error)
+        if batch.key == STOP_COMMAND and batch.spec.post_stop:
+            self._stop_environments[batch.spec.name] = batch.environment
+        if self._alerts.pop(job.timer, None) is None:
+            del self._jobs[batch.spec.name]
+            self._post(batch.spec.name, CommandsFinished(batch.run, batch.key, job.error))
+        while job.waiters:
+            job.waiters.pop()(job.error)
+
+    def _log_failure(self, batch: CommandBatch, detail: str) -> None:
+        self._log_event(DaemonCommandFailed(batch.spec.name, batch.key, detail))
+
+    # Re-exec: see `master.reexec`.
+
+    def pending_operation(self) -> str:
+        """Describe a command that a client is waiting for, or return ""."""
+        return next((f"{name} is reloading" for name in self._jobs if self.find_reload(name)), "")
+
+    def save_state(self) -> SavedCommands:
+        """Return the state for `resume`."""
+        from lowsuper.core.base.serialize import to_plain
+
+        return {
+            "jobs": [
+                (to_plain(job.batch), job.error, job.process.save_state() if job.process else None)
+                for job in (*self._jobs.values(), *self._alerts.values())
+            ],
+            "histories": {name: to_plain(each) for name, each in self._histories.items()},
+        }
+
+    def resume(self, saved: SavedCommands) -> None:
+        """Take over the running commands, their deadlines and the rate limits of alerts."""
+        from lowsuper.core.base.serialize import find_classes, from_plain
+
+        classes = find_classes((commands, model, values))
+        plan = SpawnPlan(name="", role=SHIM, programs=(), argv=(), envp=(), fds=())
+        for batch, error, saved_run in saved["jobs"]:
+            job = self._add(from_plain(batch, classes))
+            job.error = error
+            if saved_run is not None:
+                self._track(job, plan, ChildProcess(*saved_run["child"])).resume(saved_run)
+        for name, history in saved["histories"].items():
+            self._histories[name] = from_plain(history, classes)
+
+
+def _describe(batch: CommandBatch, error: str) -> str:
+    """Prefix an error with the program's name. The arguments may contain secrets."""
+    text = parse_lifecycle_command(batch.commands[0]).command.text
+    return f"{find_program_name(text) or 'the command'} {error}"
+
+
+def _has_lost_main(daemon_run: DaemonRun | SmartDaemonRun) -> bool:
+    return daemon_run.known_pidfd < 0 or has_exited(daemon_run.known_pidfd)

@@ -1,0 +1,143 @@
+"""pre_start, stop_command, post_stop, reload_command and on_failure with real processes."""
+
+from __future__ import annotations
+
+import os
+from contextlib import contextmanager
+
+import pytest
+
+from tests.support.control import Client, socket_of
+from tests.support.masters import is_alive, need, wait_gone, wait_text
+
+
+@contextmanager
+def start(masters, keys):
+    """Start a master with one daemon, `d`, and yield it with a client."""
+    lines = "\n".join(line.strip() for line in keys.splitlines())
+    text = f"[uwsgi]\nchdir = {masters.directory}\n[daemon:d]\n{lines}\n"
+    master = masters.begin(text)
+    master.wait_line("lowsuper: d: ")  # the log is flushed after the control socket is opened
+    with Client(socket_of(masters)) as client:
+        yield master, client
+    master.stop()
+
+
+@pytest.fixture
+def trace(masters):
+    path = masters.directory / "trace"
+    path.touch()
+    path.chmod(0o666)
+    return path
+
+
+@pytest.mark.parametrize("extra", ["", "pidfile = pid\ndaemonize = true"])
+def test_commands_run_in_order_with_the_environment_of_the_run(masters, trace, extra):
+    envfile = masters.directory / "env"
+    envfile.write_text("V=v\n")
+    keys = f"""command = sleep 600
+        envfile = env
+        pre_start = echo first $V $MAINPID >>trace
+        pre_start = -false
+        pre_start = echo second >>trace
+        reload_command = echo reload $V $MAINPID >>trace
+        stop_command = kill $MAINPID; sleep 0.1; echo stop $V $MAINPID >>trace
+        post_stop = echo post $V $MAINPID >>trace
+        stopsignal = none
+        stop_timeout = 10m
+        {extra}"""
+    with start(masters, keys) as (master, client):
+        pid = master.wait_started("d")
+        envfile.unlink()
+        client.done("reload", "d")
+        client.done("stop", "d")
+        client.wait("stopped", "d")
+    assert trace.read_text() == f"first v\nsecond\nreload v {pid}\nstop v {pid}\npost v\n"
+
+
+@pytest.mark.parametrize("command", ["false", "/nonexistent", "sleep 600\nstart_timeout = 100ms"])
+def test_failed_pre_start_fails_the_start(masters, trace, command):
+    keys = f"""command = echo main >>trace
+        pre_start = {command}
+        pre_start = echo second >>trace
+        post_stop = echo post >>trace
+        on_failure = echo $FAILED_REASON >>trace
+        restart = never"""
+    with start(masters, keys):
+        wait_text(trace, "failed\n")
+    assert trace.read_text() == "post\nfailed\n"
+
+
+def test_stop_interrupts_pre_start(masters, trace):
+    keys = "command = touch started\npre_start = echo $$ >trace; exec sleep 600\nstop_timeout = 10m"
+    with start(masters, keys) as (_, client):
+        pid = int(wait_text(trace, r"\d+\n")[0])
+        client.done("stop", "d")
+        client.wait("stopped", "d")
+    wait_gone(pid)
+    assert not (masters.directory / "started").exists()
+
+
+def test_dependents_of_a_oneshot_wait_for_post_stop(masters, trace):
+    keys = """command = true
+        type = oneshot
+        post_stop = sleep 0.1; echo post >>trace
+        [daemon:next]
+        command = echo next >>trace; exec sleep 600
+        requires = d"""
+    with start(masters, keys) as (master, _):
+        master.wait_ready()
+        wait_text(trace, "post\nnext\n")
+
+
+def test_failed_reload_command_leaves_the_daemon_running(masters):
+    with start(masters, "command = sleep 600\nreload_command = false") as (master, client):
+        pid = master.pid_of("d")
+        assert client.refused("reload", "d")[0] == "failed"
+        assert is_alive(pid)
+
+
+def test_running_commands_survive_reexec(masters, trace):
+    steps = ("pre_start", "stop_command", "post_stop", "on_failure")
+    keys = "command = sleep 600\nstop_timeout = 10m\nrestart = never\n"
+    keys += "health = exec:false\nhealth_every = 1s\nhealth_grace = 0\nhealth_fails = 1\n"
+    for key in steps:
+        gate = f"until test -e {key}; do sleep 0.1; done"
+        keys += f"{key} = echo {key} >>trace; {gate}; echo {key}-done >>trace\n"
+    keys = keys.replace("on_failure = ", "on_failure = test $FAILED_REASON = failed || exit 0; ")
+    with start(masters, keys) as (_, client):
+        for key in steps:
+            wait_text(trace, key)
+            client.done("reexec")
+            (masters.directory / key).touch()
+        wait_text(trace, "on_failure-done")
+    assert trace.read_text() == "".join(f"{key}\n{key}-done\n" for key in steps)
+
+
+def test_exiting_master_delivers_the_alert(masters, trace):
+    master = masters.begin(
+        "[uwsgi]\non-failure = "
+        f"(echo $FAILED_DAEMON $FAILED_REASON $FAILED_EXIT_STATUS; cat) >{trace}\n"
+        "[daemon:d]\ncommand = echo '`last words`'; exit 3\nrestart = never\non_give_up = exit\n"
+        f"log = {trace}.log\n"
+    )
+    assert master.wait() == 3
+    assert trace.read_text() == "d failed 3\n`last words`\n"
+
+
+def test_alert_runs_without_the_directory_of_the_daemon(masters, trace):
+    (masters.directory / "work").mkdir()
+    keys = "command = rmdir ../work\nchdir = work\nbackoff = 10ms..1s\n"
+    keys += f"on_failure = echo $FAILED_REASON $PWD >>{trace}"
+    with start(masters, keys):
+        wait_text(trace, "crash-loop /\n")
+
+
+def test_only_a_prefixed_command_is_privileged(masters):
+    need(os.geteuid() == 0, "root")
+    master = masters.begin(
+        "[uwsgi]\n[daemon:d]\ncommand = sleep 600\nuid = 65534\ngid = 65534\nchdir = /\n"
+        "pre_start = +echo plus=`id -u`\npre_start = echo plain=`id -u`\n"
+    )
+    master.wait_output("plus=0")
+    master.wait_output("plain=65534")

@@ -1,0 +1,97 @@
+"""The decisions about lifecycle commands, signal escalation and failure alerts."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from lowsuper.core import events
+from lowsuper.core.base.units import SECOND
+from lowsuper.core.commands import FailureHistory, decide_alert
+from lowsuper.core.daemon import Down, Up, step
+from lowsuper.core.report.log_events import DaemonDied, HealthCheckFailed
+from lowsuper.core.spec.command import parse_command
+from lowsuper.core.spec.lifecycle import parse_lifecycle_command
+from lowsuper.core.spec.model import DaemonSpec
+from lowsuper.core.spec.values import ConfigOrigin
+
+SPEC = DaemonSpec("d", parse_command("d"), ConfigOrigin("", 0, "", ""), stop_timeout=10)
+
+
+@pytest.mark.parametrize("text", ["", "+", "--x", "@/bin/x", "-!/bin/x", "x 'y"])
+def test_invalid_command(text):
+    with pytest.raises(ValueError, match=r"\w"):
+        parse_lifecycle_command(text)
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({}, [(0, 15), (10, 9)]),
+        ({"reload_signal": 1}, [(0, 1), (10, 15), (20, 9)]),
+        ({"reload_signal": 1, "legion": "l"}, [(0, 1), (10, 9)]),
+        ({"reload_signal": 1, "stop_signal": 0}, [(0, 1), (10, 9)]),
+        ({"stop_command": ("x",)}, [(10, 15), (20, 9)]),
+        ({"stop_command": ("x",), "legion": "l"}, [(5, 15), (10, 9)]),
+    ],
+)
+def test_signals_for_a_daemon_that_ignores_a_reload(fields, expected):
+    state, event, now, signals = Up(1, 0, 1, 7), events.Reload(), 0, []
+    for _ in range(3):
+        state, actions = step(SPEC.replace(**fields), state, event, now)
+        for action in actions:
+            match action:
+                case events.SendSignal() | events.KillProcesses():
+                    signals.append((now, getattr(action, "signal", 9)))
+                case events.SetTimer(at=now):
+                    event = events.TimerExpired(1)
+                case events.RunCommands(deadline=now):
+                    event = events.CommandsFinished(1, action.key, "timed out")
+    assert signals == expected
+
+
+@pytest.mark.parametrize("kind", ["simple", "oneshot"])
+def test_every_run_is_enclosed_by_pre_start_and_post_stop(kind):
+    spec = SPEC.replace(kind=kind, pre_start=("x",), stop_command=("x",), post_stop=("x",))
+    requests = [events.Start(), events.Stop(), events.Restart(), events.Reload()]
+    rng, state, process, command, keys = random.Random(1), Down(), [], [], []
+    for now in range(3000):
+        queue = rng.choice([each for each in (process, command, [rng.choice(requests)]) if each])
+        state, actions = step(spec, state, queue.pop(0), now)
+        for action in actions:
+            match action:
+                case events.Spawn(run=run):
+                    assert (keys[-1], process, command) == ("pre_start", [], [])
+                    process += [events.ExecOk(run, 7, 0, 0, "shim"), events.Exited(run, 0, False)]
+                case events.RunCommands(run=run, key=key):
+                    assert not command
+                    assert bool(process) == (key == "stop_command")
+                    command.append(events.CommandsFinished(run, key, rng.choice(["", "", "error"])))
+                    keys += [key] * (key != "stop_command")
+    assert len(keys) > 200
+    assert (set(keys[::2]), set(keys[1::2])) == ({"pre_start"}, {"post_stop"})
+
+
+CRASH = events.Log(DaemonDied("d", 7, 256, 0, False, 0, False))
+FAILED = events.DaemonFinished("d", True, 256)
+UNHEALTHY = events.Log(HealthCheckFailed("d", 7, 3, ""))
+
+
+@pytest.mark.parametrize(
+    ("spec", "action", "times", "expected"),
+    [
+        (SPEC, CRASH, [*range(200), *range(300, 310)], {4: "crash-loop", 304: "crash-loop"}),
+        (SPEC, CRASH, range(0, 200, 16), {}),
+        (SPEC, FAILED, [0, 1], {0: "failed", 1: "failed"}),
+        (SPEC, UNHEALTHY, [0, 30, 60], {0: "unhealthy", 60: "unhealthy"}),
+        (SPEC.replace(every=SECOND), FAILED, range(70), {0: "job-failed", 60: "job-failed"}),
+    ],
+)
+def test_alerts_are_rate_limited(spec, action, times, expected):
+    history, alerts = FailureHistory(), {}
+    for time in times:
+        history, alert = decide_alert(spec, history, [action], time * SECOND)
+        if alert is not None:
+            alerts[time] = alert.reason
+    assert alerts == expected
