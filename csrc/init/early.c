@@ -113,6 +113,20 @@ static void apply_mount(const char *type, uint64_t flags)
 		mount(source, target, type, flags, next_string(target));
 }
 
+void prepare_dev(void)
+{
+	static const char *const links[][2] = {
+		{ "/proc/self/fd", "/dev/fd" },
+		{ "/proc/self/fd/0", "/dev/stdin" },
+		{ "/proc/self/fd/1", "/dev/stdout" },
+		{ "/proc/self/fd/2", "/dev/stderr" },
+	};
+
+	apply_mount("devtmpfs\0dev\0/dev\0mode=0755", MS_NOSUID);
+	for (size_t i = 0; i < sizeof links / sizeof *links; i++)
+		(void)!symlink(links[i][0], links[i][1]);
+}
+
 /* See netdevice(7). */
 static void set_loopback_up(void)
 {
@@ -198,7 +212,7 @@ static int spawn(struct early *early, struct lowsuper_early_daemon *daemon, cons
 		.master_fd = sys_pidfd_open(getpid()),
 		.leaf_fd = daemon->leaf_fd,
 		.role = LOWSUPER_ROLE_CHILD,
-		.way = LOWSUPER_METHOD_CLONE3,
+		.way = LOWSUPER_METHOD_AUTO,
 		.ignored = UINT64_MAX,
 	};
 	const int saved[] = { fcntl(1, F_DUPFD_CLOEXEC, 3), fcntl(2, F_DUPFD_CLOEXEC, 3) };

@@ -273,6 +273,8 @@ static _Noreturn void exec_master(const struct init *init, int channel)
 		{ init->options.program ? init->options.program : "lowsuper", "boot", NULL };
 	int early;
 
+	if (init->is_system)
+		prepare_dev();
 	attach_console(init);
 	/* Start early daemons only for the first master, when none can be running yet. */
 	if (init->is_system && !init->had_master && !init->options.program &&

@@ -67,6 +67,12 @@ void enter_root(char *arg, char **argv, char **envp);
 int start_early(int output, char **envp);
 
 /*
+ * Mount /dev if necessary and add the links that devtmpfs lacks. Python cannot start without
+ * /dev/urandom while the kernel's random number generator is unseeded.
+ */
+void prepare_dev(void);
+
+/*
  * arguments.c: remove GRUB's BOOT_IMAGE variable from the environment. It changes with every kernel
  * update, which would invalidate the boot plan (early.c).
  */

@@ -19,6 +19,7 @@
 #include "init/init.h"
 
 #define DEVICE_TIMEOUT_MS 20000		/* maximum wait for block devices to appear */
+#define RECORD_TIMEOUT_MS 2000		/* maximum wait for the record once both roots exist */
 #define RETRY_MS 50
 #define RECORD_BYTES 512		/* one sector, so that writes are atomic */
 #define RESOLVE_IN_ROOT 0x10		/* see openat2(2) */
@@ -80,10 +81,15 @@ static int parse_roots(struct roots *roots, char *text)
 
 static int open_record(const struct roots *roots)
 {
+	int64_t until_ms = roots->until_ms;
 	int fd;
 
-	while ((fd = open(roots->record, O_RDWR | O_CLOEXEC)) < 0 && now_ms() < roots->until_ms)
+	while ((fd = open(roots->record, O_RDWR | O_CLOEXEC)) < 0 && now_ms() < until_ms) {
+		if (until_ms > now_ms() + RECORD_TIMEOUT_MS && !access(roots->devices[0], F_OK) &&
+		    !access(roots->devices[1], F_OK))
+			until_ms = now_ms() + RECORD_TIMEOUT_MS;
 		poll(NULL, 0, RETRY_MS);
+	}
 	return fd;
 }
 

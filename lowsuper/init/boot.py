@@ -25,6 +25,8 @@ from lowsuper.init.steps import (
     DONE,
     FAILED,
     FILE_SYSTEMS,
+    READ_ONLY,
+    REMOUNT,
     BringUpLoopback,
     ConfigureDns,
     ConfigureInterface,
@@ -57,8 +59,10 @@ if TYPE_CHECKING:
 HOSTNAME = "/etc/hostname"
 COMMAND_LINE = "/proc/cmdline"
 FSTAB = "/etc/fstab"
+ALL_DEVICES = "*"
+SHELL_ERRORS = (126, 127)  # the shell could not execute the program
 KILL_TIMEOUT_MS = 5000  # time for a boot command to exit after each signal
-FSCK_CORRECTED, FSCK_REBOOT = 1, 2  # bits of the exit status of fsck(8)
+FSCK_CORRECTED, FSCK_REBOOT, FSCK_UNCORRECTED = 1, 2, 4  # bits of the exit status of fsck(8)
 
 
 class RebootRequiredError(LowsuperError):
@@ -69,6 +73,10 @@ class BootInterruptedError(LowsuperError):
     """A shutdown was requested during boot."""
 
 
+class DamagedFileSystemError(LowsuperError):
+    """fsck left errors uncorrected."""
+
+
 class BootRunner:
     """Executes boot steps and logs their results."""
 
@@ -77,6 +85,7 @@ class BootRunner:
         self._log_line, self._channel = log_line, channel
         self.is_debug = False
         self.failures: list[str] = []  # logged error messages
+        self._damaged: set[str] = set()  # devices with errors; see `_checked_devices`
         self._debug_lines: list[str] = []  # success messages, logged only if debugging is enabled
 
     def run_steps(self, steps: Iterable[BootStep]) -> None:
@@ -94,8 +103,7 @@ class BootRunner:
             except (LowsuperError, OSError) as error:
                 if step.is_essential:
                     raise LowsuperError(f"boot: {step.title}: {error}") from error
-                self.failures.append(f"boot: {step.title}: {error}")
-                self._log_line(self.failures[-1])
+                self.report_failure(f"{step.title}: {error}")
             else:
                 outcome = DONE
                 elapsed = format_duration(Ns(monotonic_ns() - started))
@@ -104,6 +112,11 @@ class BootRunner:
                 write_progress(outcome, step.key)
             if self.is_debug:
                 self.flush_debug_log()
+
+    def report_failure(self, text: str) -> None:
+        """Write an error to the console, and keep it for the log file."""
+        self.failures.append(f"boot: {text}")
+        self._log_line(self.failures[-1])
 
     def flush_debug_log(self) -> None:
         """Log the buffered messages of successful steps."""
@@ -115,8 +128,7 @@ class BootRunner:
         """Execute a boot action and return a detail for the debug log, which may be empty."""
         match action:
             case Mount():
-                make_directory(action.target)
-                return perform_action(action)
+                return self._mount(action)
             case WriteFile():
                 return perform_action(action)
             case SetHostname(name=name):
@@ -131,9 +143,33 @@ class BootRunner:
             case LoadModules(names=names):
                 return self._load_modules(names)
             case RunCommand(command=command, is_fsck=is_fsck):
-                return execute(command, self._channel, is_fsck=is_fsck)
+                return self._run_command(command, is_fsck=is_fsck)
             case _:
                 return _execute_lazy(action)
+
+    def _run_command(self, command: Command, *, is_fsck: bool) -> str:
+        """Run a command, keeping track of the devices that fsck could not repair."""
+        try:
+            detail = execute(command, self._channel, is_fsck=is_fsck)
+        except DamagedFileSystemError:
+            self._damaged |= _checked_devices(command)
+            raise
+        if is_fsck:
+            self._damaged -= _checked_devices(command)
+        return detail
+
+    def _mount(self, mount: Mount) -> str:
+        """Mount a file system; make it read-only if it has uncorrected errors."""
+        make_directory(mount.target)
+        if self._damaged and not mount.flags & READ_ONLY:
+            device = _device_number(mount.source)
+            if mount.flags & REMOUNT:  # the source may be a placeholder such as /dev/root
+                number = os.stat(mount.target).st_dev
+                device = f"{os.major(number)}:{os.minor(number)}" if os.major(number) else device
+            if device and self._damaged & {device, ALL_DEVICES}:
+                self.report_failure(f"{mount.source} has uncorrected errors; mounting it read-only")
+                mount = mount.replace(flags=mount.flags | READ_ONLY)
+        return perform_action(mount)
 
     def _load_modules(self, names: tuple[str, ...]) -> str:
         """Load kernel modules, with modprobe(8) if available; return a detail for the log."""
@@ -143,6 +179,12 @@ class BootRunner:
         from lowsuper.init.kmod import load
 
         return load(names)
+
+
+def _checked_devices(fsck: Command) -> set[str]:
+    """Return MAJOR:MINOR of the devices that a command names, or ALL_DEVICES if it names none."""
+    words = (word.strip("'\";") for word in fsck.text.split())
+    return {*filter(None, map(_device_number, words))} or {ALL_DEVICES}
 
 
 def _execute_lazy(  # noqa: RET503  # ends in assert_never
@@ -185,6 +227,7 @@ def execute(command: Command, channel: InitChannel, *, is_fsck: bool = False) ->
     Raises:
         BootInterruptedError: A shutdown request terminated the command.
         RebootRequiredError: fsck requested a reboot.
+        DamagedFileSystemError: fsck left errors uncorrected.
         LowsuperError: The command failed.
     """
     from lowsuper.core.report.messages import format_status
@@ -212,6 +255,8 @@ def execute(command: Command, channel: InitChannel, *, is_fsck: bool = False) ->
         if code & FSCK_REBOOT:
             raise RebootRequiredError("fsck repaired a mounted file system")
         return "errors were corrected"
+    if is_fsck and code > 0 and code & FSCK_UNCORRECTED and code not in SHELL_ERRORS:
+        raise DamagedFileSystemError(format_status(status))
     raise LowsuperError(format_status(status))
 
 

@@ -92,6 +92,7 @@ class InitChannel:
         self.is_resumed = False  # this master is the first after an emergency shell
         self.early: EarlyBootDaemons | None = None  # daemons that lowsuper-init has started
         self.failures: list[str] = []  # boot errors already printed on the console
+        self._log_errors: list[str] = []  # logged once the master is attached
         self._master: MasterProcess | None = None
         self._machine: MachineSpec | None = None
         self._supervisor: Supervisor
@@ -141,6 +142,11 @@ class InitChannel:
         return restored
 
     @property
+    def is_up(self) -> bool:
+        """Whether the master has completed its startup."""
+        return self._is_up
+
+    @property
     def is_stopping(self) -> bool:
         """Whether a system shutdown has been requested."""
         return bool(self._shutdown_kind)
@@ -165,6 +171,8 @@ class InitChannel:
     def adapt(self, spec: MasterSpec) -> MasterSpec:
         """Validate a configuration for `lowsuper boot` and disable daemonizing.
 
+        An unwritable log file is ignored, unless a reload would replace a working one with it.
+
         Raises:
             LowsuperError: The configuration specifies a jail.
         """
@@ -178,6 +186,13 @@ class InitChannel:
             self._machine = machine
         elif self._machine != machine and self._master is not None:
             self._master.log_line("changes to [machine] take effect at the next boot")
+        if spec.logto or spec.logto2:
+            from lowsuper.init.log_file import drop_unwritable_logs
+
+            if self._master is None:
+                spec = drop_unwritable_logs(spec, self._log_errors.append)
+            elif not (self._supervisor.spec.logto or self._supervisor.spec.logto2):
+                spec = drop_unwritable_logs(spec, self._master.log_line)
         return spec.replace(daemonize=None, daemonize2=None)
 
     def report_jailed(self) -> None:
@@ -201,6 +216,8 @@ class InitChannel:
             # Repeat the errors: the log file was not open earlier, and there may be no console.
             for line in self.failures:
                 master.log_line(line)
+        for line in self._log_errors:
+            master.log_line(line)
         if not self._is_up:
             master.loop.set_timer(
                 UP_TIMER, Ns(master.loop.now() + STABLE_UPTIME), self._report_started

@@ -26,7 +26,8 @@ usage: lowsuper boot [FILE] [--OPTION [VALUE]]...
 
 Set up the system according to the [machine] section of FILE, then supervise
 its daemons until shutdown. This command is run by lowsuper-init.
-FILE defaults to /etc/lowsuper/init.ini.
+FILE defaults to /etc/lowsuper/init.ini. If the master cannot start with it,
+/etc/lowsuper/fallback.ini is used if it exists.
 
 With --plan, write the plan that lets lowsuper-init start daemons marked
 start = early before the master. Run it inside the root file system when
@@ -99,10 +100,12 @@ def boot_system(
         retry_failed_steps,
     )
     from lowsuper.init.channel import DOWN, SHELL
+    from lowsuper.init.fallback import leave_fallback, record_failed_start, select_config
     from lowsuper.log.master import MasterLog
 
     if channel.is_resumed:
         retry_failed_steps()
+        leave_fallback()
     system = read_system_state()
     log = MasterLog()  # needs /proc to write to the console without blocking
 
@@ -121,6 +124,7 @@ def boot_system(
             return 0
         if not arguments or arguments[0].startswith("-"):
             arguments = (options.config or CONFIG, *arguments)
+        arguments = select_config(arguments, boot)
         if boot.is_debug:
             boot.flush_debug_log()
         prepare(arguments, boot)
@@ -139,6 +143,8 @@ def boot_system(
         log.drain()
     code = serve(arguments, channel)
     channel.finish()
+    if code and not (channel.is_up or channel.is_stopping):
+        record_failed_start(arguments, code, channel)
     return code
 
 

@@ -27,7 +27,7 @@ BOOT_RECORD = f"{RUNTIME_DIR}/booted"
 """Path of the boot record, which lists the steps attempted so far; see `parse_progress`."""
 
 CGROUPS = "/sys/fs/cgroup"
-NOSUID, NODEV, NOEXEC, REMOUNT = 0x2, 0x4, 0x8, 0x20  # MS_*, see mount(2)
+READ_ONLY, NOSUID, NODEV, NOEXEC, REMOUNT = 0x1, 0x2, 0x4, 0x8, 0x20  # MS_*, see mount(2)
 
 
 # Boot actions, in addition to those shared with hooks. The boot record stores their type and field

@@ -1,0 +1,94 @@
+"""Keeps a system reachable when the master cannot start with its configuration.
+
+The failing master writes `DEGRADED` and exits. lowsuper-init starts another master, which finds
+that file and reads `FALLBACK` instead. A new process inherits nothing from the failed start.
+"""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.core.base.errors import EXIT_CONFIG, LowsuperError
+from lowsuper.core.spec.machine import RUNTIME_DIR
+from lowsuper.init.boot import (
+    RebootRequiredError,
+    create_marker,
+    read_command_line,
+    read_file,
+    retry_failed_steps,
+)
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from lowsuper.init.boot import BootRunner
+    from lowsuper.init.channel import InitChannel
+
+FALLBACK = "/etc/lowsuper/fallback.ini"
+DEGRADED = f"{RUNTIME_DIR}/degraded"
+"""Exists while the fallback configuration is in use, and contains the reasons as text."""
+
+RETRIES = 2  # for failures that may be temporary; lowsuper-init allows five starts in total
+RECORD_BYTES = 512
+
+
+def select_config(arguments: Sequence[str], boot: BootRunner) -> Sequence[str]:
+    """Return the master's arguments, replaced by the fallback if an earlier master selected it.
+
+    Raises:
+        RebootRequiredError: The failure occurred in an update, which a reboot rolls back.
+    """
+    if not os.path.exists(DEGRADED):
+        return arguments
+    if is_trial_boot():
+        raise RebootRequiredError("the updated root cannot start with its configuration")
+    boot.report_failure(f"degraded boot: using {FALLBACK}; see {DEGRADED}")
+    return (FALLBACK,)
+
+
+def leave_fallback() -> None:
+    """Try the regular configuration again, since it may have been repaired in a shell."""
+    if os.path.exists(DEGRADED):
+        os.unlink(DEGRADED)
+
+
+def record_failed_start(arguments: Sequence[str], status: int, channel: InitChannel) -> None:
+    """Select the fallback for the next master, unless the start should be retried."""
+    if not os.path.exists(FALLBACK) or os.path.exists(DEGRADED):
+        return
+    lines = [f"cannot start with {arguments[0]}: exit status {status}"]
+    try:
+        if status == EXIT_CONFIG:
+            lines += _list_errors(arguments, channel)
+        elif any(create_marker(f"failed-start.{count}") for count in range(RETRIES)):
+            return
+        retry_failed_steps()  # also allows the steps of the fallback's [machine] section to run
+        with open(DEGRADED, "w", encoding="utf-8", errors="backslashreplace") as file:
+            os.fchmod(file.fileno(), 0o600)  # the errors quote the configuration
+            file.writelines(f"{line}\n" for line in lines)
+    except OSError as error:
+        raise LowsuperError(f"boot: cannot select {FALLBACK}: {error}") from error
+
+
+def _list_errors(arguments: Sequence[str], channel: InitChannel) -> Sequence[str]:
+    from lowsuper.config.advice.diagnostics import format_error_lines
+    from lowsuper.master.config_loader import ConfigLoader
+
+    try:
+        ConfigLoader(list(arguments), "/", channel).read(is_reload=False)
+    except LowsuperError as error:
+        return list(format_error_lines(error))
+    return ()
+
+
+def is_trial_boot() -> bool:
+    """Return whether the root is an unconfirmed update; see UPDATES in lowsuper-init(8)."""
+    device = read_command_line().partition("--roots=")[2].partition(",")[0]
+    try:
+        with open(device, "rb") as file:
+            record = os.fsdecode(file.read(RECORD_BYTES)).split()
+    except OSError:
+        return False
+    init_arguments = read_file("/proc/1/cmdline").split("\0")
+    return record[2:3] == ["tried"] and f"--root={record[1]}" in init_arguments
