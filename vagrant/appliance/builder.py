@@ -108,7 +108,7 @@ class Image:
         if any(needs.has_links for needs in configs):
             self.runtime.add_modules("lowsuper.network.link_helper", without=LEGION_PACKAGES)
         if any(needs.has_legions for needs in configs):
-            self.runtime.add_modules("lowsuper.legion.agent")
+            self.runtime.add_legion_support()
         if self.programs.python_scripts or collect("python"):
             self.runtime.add_standard_library()
         for script in filter(self.archive.find, scripts):

@@ -29,8 +29,16 @@ while [ "$1" != -- ]; do
   shift
 done
 shift
-# This is the environment of PID 1. In any other, `boot --plan` would execute itself again.
-exec env -i HOME=/ TERM=linux "$(command -v chroot)" "$tree" "$@"
+exec env -i "$(command -v chroot)" "$tree" "$@"
+"""
+
+# `boot --plan` requires the environment of PID 1 in its exact order, which QEMU does not preserve.
+PROLOGUE = f"""
+import os, sys
+sys.path.insert(0, {SITE!r})
+locale = dict(os.environ)  # Python sets LC_CTYPE
+os.environ.clear()
+os.environ.update(HOME="/", TERM="linux", **locale)
 """
 
 
@@ -69,10 +77,9 @@ class Chroot:
             *(PACKAGE / "lowsuper-init", "--", "sh", "-euc", ENTER, "sh", self._tree),
             *(*self._files, "--", *self._emulator, "/usr/bin/python3", "-BIS", "-", *arguments),
         )
-        prologue = f"sys.path.insert(0, {SITE!r}); os.environ.update({environ!r})"
         result = subprocess.run(
             command,
-            input=f"import os, sys; {prologue}; exec({source!r})",
+            input=f"{PROLOGUE}os.environ.update({environ!r}); exec({source!r})",
             env={"PATH": SEARCH_PATH},
             capture_output=True,
             text=True,

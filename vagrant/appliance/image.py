@@ -119,7 +119,7 @@ def find_modules(modules: Path, names: Iterable[str]) -> dict[Path, list[Path]]:
         if path not in found:
             data = read_module(path)
             others = ",".join(read_modinfo(data, "depends")).replace(",", " ").split()
-            # File systems request their checksum by name, as in "softdep=pre: crc32c".
+            # File systems request their checksum by name, as in "softdep=pre: crypto-crc32c".
             if "crc32c" in " ".join(read_modinfo(data, "softdep")) and "crc32c_generic" in files:
                 others.append("crc32c_generic")
             needed = [needed for other in others for needed in add(other.replace("-", "_"))]
@@ -133,7 +133,9 @@ def find_modules(modules: Path, names: Iterable[str]) -> dict[Path, list[Path]]:
 
 def read_modinfo(module: bytes, key: str) -> list[str]:
     """Return the values of a key in a module's .modinfo section of KEY=VALUE strings."""
-    return [value.decode() for value in re.findall(rb"\0%b=([ -~]*)" % key.encode(), module)]
+    # "softdep" may start the section, in which case no NUL precedes it.
+    pattern = (b"" if key == "softdep" else b"\0") + key.encode() + b"=([ -~]*)"
+    return [value.decode() for value in re.findall(pattern, module)]
 
 
 def module_name(module: Path) -> str:
@@ -288,7 +290,7 @@ class Archive:
         Args:
             directory: the kernel's module directory, named after its version.
             names: the modules to add, along with their dependencies.
-            replacements: the module that modprobe loads in place of each absent one.
+            replacements: the module that modprobe loads in place of each named one.
         """
         location = f"usr/lib/modules/{directory.name}"
         lines, paths = [], []
@@ -302,7 +304,11 @@ class Archive:
             lines.append(f"{words[-1]}: {' '.join(reversed(words[:-1]))}\n")
         self.file(f"{location}/modules.dep", "".join(lines).encode())
         self.file(f"{location}/modules.alias", "".join(aliases).encode())
-        self.file(f"{location}/modules.builtin", (directory / "modules.builtin").read_bytes())
+        files = (directory / "modules.builtin").read_text().split()
+        built_in = {module_name(Path(file)): f"{file}\n" for file in files}
+        for old, new in (replacements or {}).items():  # modprobe looks here before the aliases
+            built_in[old] = f"{old}.ko\n" if new in built_in else ""
+        self.file(f"{location}/modules.builtin", "".join(built_in.values()).encode())
         return paths
 
     def write(self, path: Path) -> None:

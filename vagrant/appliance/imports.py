@@ -35,8 +35,12 @@ def list_needed(*roots: str, without: Iterable[str] = ()) -> dict[str, Path]:
 _OPTIONAL_MODULES = frozenset(("_hashlib", "bz2", "lzma"))
 """Optional parts of the standard library that would add 5 MB of shared libraries."""
 
-_HASHES = ("_blake2", "_md5", "_sha1", "_sha256", "_sha3", "_sha512")
-"""The fallbacks that hashlib uses without _hashlib."""
+_HIDDEN_IMPORTS = {
+    "hashlib": ("_blake2", "_md5", "_sha1", "_sha256", "_sha3", "_sha512"),  # without _hashlib
+    "_pickle": ("_compat_pickle", "copyreg", "functools"),
+    "_socket": ("encodings.idna",),
+}
+"""Modules that are imported from C code or inside a function, by importing module."""
 
 
 class _ModuleFinder:
@@ -61,6 +65,8 @@ class _ModuleFinder:
             return False
         path = Path(spec.origin) if spec.has_location and spec.origin else None
         self.found[name] = path
+        for other in _HIDDEN_IMPORTS.get(name, ()):
+            self.add(other)
         # A frozen module may import modules that are not frozen.
         frozen = getattr(spec.loader_state, "filename", None)
         source = Path(frozen) if frozen else path
@@ -70,8 +76,6 @@ class _ModuleFinder:
 
     def _add_imports(self, name: str, package: str, path: Path) -> None:
         is_own = name.partition(".")[0] == "lowsuper"
-        for other in _HASHES if name == "hashlib" else ():
-            self.add(other)
         for module, words in list_imports(ast.parse(path.read_bytes()), package, deep=is_own):
             if module in _OPTIONAL_MODULES and not is_own:
                 continue

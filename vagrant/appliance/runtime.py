@@ -58,9 +58,7 @@ class Runtime:
         self._archive, self._programs, self._target = archive, programs, target
         programs.add_binary(target.root / INTERPRETER[1:], INTERPRETER)
         archive.link("usr/bin/python3", INTERPRETER)
-        unwinder = f"/usr/lib/{target.architecture.triplet}/libgcc_s.so.1"
-        if source := target.find_file(unwinder):  # glibc loads it in pthread_exit(3)
-            programs.add_binary(source, unwinder)
+        self._add_plugin("libgcc_s.so.1")  # for pthread_exit(3)
         # The os module is frozen, but the interpreter locates its library by this file.
         self._add_file(LIBRARY / "os.py", f"{LIBRARY}/os.py")
         self._library = target.root / LIBRARY.relative_to("/")
@@ -76,6 +74,17 @@ class Runtime:
         archive.link("sbin/lowsuper-init", f"{SITE}/lowsuper/lowsuper-init")
         archive.link("init", "sbin/lowsuper-init")
         archive.file("usr/bin/lowsuper", LAUNCHER.encode(), 0o755)
+
+    def _add_plugin(self, name: str) -> None:
+        """Add a library that is loaded with dlopen(3), if the target has it."""
+        path = f"/usr/lib/{self._target.architecture.triplet}/{name}"
+        if source := self._target.find_file(path):
+            self._programs.add_binary(source, path)
+
+    def add_legion_support(self) -> None:
+        """Add the legion agent and its ciphers."""
+        self.add_modules("lowsuper.legion.agent")
+        self._add_plugin("ossl-modules/legacy.so")  # Debian's cryptography package requires it
 
     def add_modules(self, *roots: str, without: Iterable[str] = ()) -> None:
         """Add modules and their imports, except for the packages in `without`."""

@@ -215,8 +215,9 @@ def _unpack_program(name: str) -> Path:
     return program
 
 
-if __name__ == "__main__":  # provision.sh prepares the sysroot for the tests
+if __name__ == "__main__":  # provision.sh downloads the packages that the tests need
     try:
+        _unpack_program("chronyd")
         Target(ARCHITECTURES[sys.argv[1]])
     except MissingError as error:
         sys.exit(f"appliance: {error}")
