@@ -19,7 +19,7 @@ from lowsuper.core.base.units import (
     parse_bool,
 )
 from lowsuper.core.spec.command import is_interactive
-from lowsuper.core.spec.model import MasterSpec
+from lowsuper.core.spec.model import MasterSpec, uses_images
 from lowsuper.core.spec.values import EnvChange
 
 TYPE_CHECKING = False
@@ -68,6 +68,9 @@ class SpecBuilder:
                 self._add_option(option)
         if self._draft.cron_timeout:
             self._draft.daemons.set_cron_timeout(self._draft.cron_timeout)
+        for row, option in reversed(self._draft.jail):
+            if row.field == "image":
+                self._draft.daemons.use_jail_image(option)
         daemons = tuple(map(self._default_stop_signal, self._draft.daemons.finish()))
         lists = {field: tuple(values) for field, values in self._draft.lists.items()}
         spec = MasterSpec(
@@ -118,6 +121,10 @@ class SpecBuilder:
             from lowsuper.config.instance.jail import add_jail
 
             spec = add_jail(spec, self._draft.jail, self._draft.problems)
+        if uses_images(spec) or any(each.entrypoint is not None for each in spec.daemons):
+            from lowsuper.config.daemon.images import add_images
+
+            spec = add_images(spec, self._draft.daemons.find_origin, self._draft.problems)
         if self._draft.cgroup:
             spec = self._add_cgroup(spec)
         if self._draft.legions is not None or any(each.legion is not None for each in spec.daemons):

@@ -41,6 +41,7 @@ class _DaemonDraft:
         self.name = name  # "" until assigned
         self.fields: dict[str, object] = {}
         self.origins: dict[str, ConfigOrigin] = {}  # by field, including invalid values
+        self.image_name = ""  # the default name of a daemon that runs an image
         self.broken = False  # an error has been reported
         self.unknown = False  # a value depends on a command that was not run
 
@@ -106,6 +107,13 @@ class DaemonBuilder:
         elif cron.harakiri:
             draft.fields["start_timeout"] = cron.harakiri
         self._drafts.append(draft)
+
+    def use_jail_image(self, option: Option) -> None:
+        """Run the command of `namespace-image` where none is given, or if there is no daemon."""
+        if not self._drafts:
+            self._drafts.append(_DaemonDraft(option.origin))
+        for draft in self._drafts:
+            _use_image_command(draft, option.value)
 
     def set_cron_timeout(self, timeout: Ns) -> None:
         """Apply the default timeout to cron jobs without an explicit timeout."""
@@ -181,6 +189,9 @@ class DaemonBuilder:
         configuration with errors is never run.
         """
         for draft in self._drafts:
+            if "image" in draft.fields:
+                draft.fields.setdefault("ns_pid", True)
+                _use_image_command(draft, str(draft.fields["image"]))
             if "command" not in draft.fields and not draft.broken and not draft.unknown:
                 self._error(draft, draft.origin, "missing command", "add command = ...")
             self._merge_namespaces(draft)
@@ -332,6 +343,14 @@ def _build_daemon(draft: _DaemonDraft) -> DaemonSpec:
     return DaemonSpec(origin=draft.origin, **fields)
 
 
+def _use_image_command(draft: _DaemonDraft, reference: str) -> None:
+    from lowsuper.config.daemon.images import IMAGE_COMMAND, name_after
+
+    if "image" in draft.fields or "command" not in draft.fields:
+        draft.image_name = name_after(reference)
+    draft.fields.setdefault("command", IMAGE_COMMAND)
+
+
 def _is_cron(draft: _DaemonDraft) -> bool:
     return "starts_late" in draft.fields
 
@@ -352,6 +371,6 @@ def _label(draft: _DaemonDraft) -> str:
 
 def _program_of(draft: _DaemonDraft) -> str:
     """Derive a daemon name from the command, or return ""."""
-    if "command" not in draft.fields:
-        return ""
+    if draft.image_name or "command" not in draft.fields:
+        return draft.image_name
     return keys.sanitize_name(find_program_name(_command_of(draft).text))

@@ -253,6 +253,17 @@ def parse_root(text: str) -> str:
     return isolation.parse_absolute_path(text)
 
 
+def image_parser(name: str) -> Callable[[str], object]:
+    """Return a lazily importing wrapper for `config.daemon.images.parse_<name>`."""
+
+    def parse(text: str) -> object:
+        from lowsuper.config.daemon import images
+
+        return getattr(images, f"parse_{name}")(text)
+
+    return parse
+
+
 def parse_mounts(text: str) -> object:
     """Parse a semicolon-separated list of bind mounts."""
     from lowsuper.config.daemon import isolation
@@ -427,6 +438,8 @@ KEYS = (
     KeyDefinition(("namespaces",), parse_namespaces, "namespaces", "NAMESPACE,...", adds=True),
     KeyDefinition(("hostname",), parse_hostname, "hostname", "HOSTNAME"),
     KeyDefinition(("netns",), parse_netns, "netns", "NAME|PATH"),
+    KeyDefinition(("image",), image_parser("reference"), "image", "REFERENCE"),
+    KeyDefinition(("entrypoint",), image_parser("entrypoint"), "entrypoint", "COMMAND|none"),
     KeyDefinition(("root",), parse_root, "root", values.DIRECTORY),
     KeyDefinition(("mounts",), parse_mounts, "mounts", "SOURCE:TARGET[:ro][;...]", adds=True),
     KeyDefinition(("log",), parse_output, "log", "PATH|stdout|stderr|null|ring[:SIZE]"),

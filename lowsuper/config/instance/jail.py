@@ -40,7 +40,7 @@ _UNSUPPORTED = {
     "parent": "cannot be unshared: see unshare(2)",
 }
 
-_ROOT_OPTIONS = (NAMESPACE, CHROOT, PIVOT)
+_ROOT_OPTIONS = (NAMESPACE, "image", CHROOT, PIVOT)
 _JAIL_OPTIONS = (*_ROOT_OPTIONS, UNSHARE, "unshare2", "setns")
 _MAX_HOSTNAME_LENGTH = 64  # HOST_NAME_MAX
 _MAX_SOCKET_PATH = 107  # sun_path, less the final NUL
@@ -285,6 +285,10 @@ def _read_root(
     try:
         if method == NAMESPACE:
             return JailSpec(*parse_namespace(option.value))
+        if method == "image":
+            from lowsuper.config.daemon.images import IMAGE_ROOT, parse_reference
+
+            return JailSpec(IMAGE_ROOT, image=parse_reference(option.value), standard_mounts=True)
         if method == CHROOT:
             return bare.replace(root=parse_root(option.value))
         root, old_root = parse_pivot(option.value)

@@ -202,6 +202,8 @@ OPTIONS = (
     _row("namespace-standard-mounts", JAIL_FLAG, "standard_mounts", values.BOOLEAN),
     _row("namespace-readonly", JAIL_FLAG, "read_only", values.BOOLEAN),
     _row("namespace-tmpfs", KEEP_MOUNT, "tmpfs", values.DIRECTORY),
+    _row("namespace-image", NAMESPACE, "image", "REFERENCE"),
+    _row("image-dir", DIRECTORY, "image_dir", values.DIRECTORY),
     _row("namespace-hide-mounts", JAIL_FLAG, "hides_mounts", values.BOOLEAN),
     _row("namespace-net ns-net", NETWORK, "net", "BOOLEAN|NAME|PATH"),
     _row("namespace-net-link", LINK, "links", "veth|macvlan:INTERFACE[,KEY=VALUE...]"),

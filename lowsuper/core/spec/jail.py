@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from lowsuper.core.base.record import Record
-from lowsuper.core.spec.values import BindMount, NetworkLink
+from lowsuper.core.spec.values import BindMount, EnvChange, NetworkLink
 
 NAMESPACE, CHROOT, PIVOT, UNSHARE = "namespace", "chroot", "pivot-root", "unshare"
 """The options that can create a jail. `unshare` does not change the root directory."""
@@ -41,6 +41,9 @@ class JailSpec(Record):
     standard_mounts: bool = False  # see `jail.standard_mounts`
     read_only: bool = False  # applies to the root, but not to the mounts on it
     tmpfs: tuple[str, ...] = ()  # mount points of writable in-memory file systems
+    image: str | None = None  # reference of the OCI image that provides `root`
+    image_env: tuple[EnvChange, ...] = ()  # replaces the host's environment
+    scratch: str | None = None  # the directory for the overlay's writes; None: in memory
 
     @property
     def has_separate_root(self) -> bool:

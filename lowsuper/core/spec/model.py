@@ -134,6 +134,11 @@ class DaemonSpec(Record):
     reload_command: tuple[str, ...] = ()
     on_failure: tuple[str, ...] = ()
     survives: bool = True  # a smart daemon can outlive the master; False in a jail's pid namespace
+    image: str | None = None  # reference of the OCI image that provides `root`
+    entrypoint: tuple[str, ...] | None = None  # precedes the command; None: the image's
+    image_env: tuple[EnvChange, ...] = ()  # replaces the master's environment
+    image_ids: tuple[int, ...] = ()  # uid, gid and supplementary groups, looked up in the image
+    bounding_caps: tuple[int, ...] | None = None  # without `caps`: an upper limit that grants none
 
 
 class ControlRule(Record):
@@ -222,6 +227,7 @@ class MasterSpec(Record):
     empty: tuple[str, ...] = ()  # the entries of `files` that are empty
     notices: tuple[ConfigProblem, ...] = ()  # warnings, to be shown by check and at start
     origins: tuple[ConfigOrigin, ...] = ()  # locations of the master's options, in file order
+    image_dir: str | None = None  # the image cache; None: /var/lib/lowsuper/images
 
 
 def apply_defaults(spec: MasterSpec) -> MasterSpec:
@@ -272,6 +278,11 @@ def without_machine_section(spec: MasterSpec) -> MasterSpec:
             if each.name not in dhcp_daemons
         ),
     )
+
+
+def uses_images(spec: MasterSpec) -> bool:
+    """Return whether the jail or any daemon runs in an OCI image."""
+    return bool(spec.jail and spec.jail.image) or any(daemon.image for daemon in spec.daemons)
 
 
 def has_smart_daemons(spec: MasterSpec) -> bool:

@@ -1,0 +1,96 @@
+"""Parse image references, and validate the daemons that run in an image."""
+
+from __future__ import annotations
+
+from lowsuper.config.daemon.keys import sanitize_name
+from lowsuper.core.spec.command import parse_command
+from lowsuper.core.spec.model import EARLY
+from lowsuper.core.spec.values import Command, ConfigProblem
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import ConfigOrigin
+
+FILE_TRANSPORTS = ("oci", "oci-archive", "docker-archive", "dir", "sif", "tarball")
+_TRANSPORTS = ("docker", "docker-daemon", "containers-storage", "ostree", *FILE_TRANSPORTS)
+
+# Placeholders that `image.resolve` replaces with the values of the image.
+IMAGE_COMMAND = Command("", ("image",))
+IMAGE_SIGNAL = -1
+IMAGE_ROOT = "/nonexistent/image"
+
+
+def parse_reference(text: str) -> str:
+    """Validate a reference of the form TRANSPORT:NAME; see containers-transports(5)."""
+    transport, _, name = text.partition(":")
+    if not text or not text.isprintable():
+        raise ValueError("expected a reference such as docker://NAME:TAG or oci-archive:FILE")
+    if transport not in _TRANSPORTS or (transport == "docker" and not name.startswith("//")):
+        is_file = text.startswith(("/", ".")) or text.endswith(".tar")
+        guess = f"oci-archive:{text}" if is_file else f"docker://{text.rpartition('://')[2]}"
+        raise ValueError(f"missing or unknown transport; did you mean {guess}?")
+    if not name.strip("/"):
+        raise ValueError(f"missing image name after {transport}:")
+    return text
+
+
+def parse_entrypoint(text: str) -> tuple[str, ...]:
+    """Parse a program and its first arguments, or `none`."""
+    if text == "none":
+        return ()
+    command = parse_command(text)
+    if command.shell:
+        raise ValueError("must not contain shell syntax; use /bin/sh -c 'SCRIPT'")
+    return command.argv
+
+
+def name_after(reference: str) -> str:
+    """Derive a daemon name from a reference: docker://example.org/redis:7 becomes redis."""
+    name = reference.partition(":")[2].partition("@")[0].rstrip("/").rpartition("/")[2]
+    return sanitize_name(name.partition(":")[0].removesuffix(".tar"))
+
+
+def add_images(
+    spec: MasterSpec,
+    find_origin: Callable[[str, str], ConfigOrigin],
+    problems: list[ConfigProblem],
+) -> MasterSpec:
+    """Mark the settings that an image will provide, and append conflicts to `problems`."""
+    in_image = spec.jail is not None and spec.jail.image is not None
+    daemons, origins = [], list(spec.origins)
+    for daemon in spec.daemons:
+        problems += [
+            ConfigProblem(find_origin(daemon.name, key), reason, daemon.name, advice)
+            for key, reason, advice in _find_conflicts(spec, daemon)
+        ]
+        fields: dict[str, object] = {}
+        if daemon.image is not None:
+            origins.append(find_origin(daemon.name, "image").replace(value=daemon.image))
+            fields["root"] = IMAGE_ROOT
+        if (in_image or daemon.image) and find_origin(daemon.name, "stopsignal") == daemon.origin:
+            fields["stop_signal"] = IMAGE_SIGNAL
+        daemons.append(daemon.replace(**fields))
+    return spec.replace(daemons=tuple(daemons), origins=tuple(origins))
+
+
+def _find_conflicts(spec: MasterSpec, daemon: DaemonSpec) -> Iterator[tuple[str, str, str]]:
+    """Yield the key, reason and advice for each setting that cannot work."""
+    if daemon.image is None:
+        if daemon.entrypoint is not None:
+            yield "entrypoint", "has no effect without image", "use command"
+        return
+    if daemon.root is not None:
+        yield "root", "conflicts with image, which also sets the root", "remove one of them"
+    if daemon.pidfile is not None:
+        reason = "a daemon with an image cannot outlive the master"
+        yield "pidfile", reason, "run the program in the foreground"
+    if daemon.start == EARLY:
+        yield "start", "images are unavailable before the master runs", "use start = auto"
+    if spec.jail is not None:
+        yield "image", "not supported in a jail", "use namespace-image, or a separate file"
+    elif spec.user not in (None, "0", "root") and not spec.master_as_root:
+        reason = "cannot mount an image after the master drops privileges"
+        yield "image", reason, "set master-as-root = true"
