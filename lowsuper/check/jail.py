@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 
 _IN_ROOT = 0x10 | 0x02  # RESOLVE_IN_ROOT | RESOLVE_NO_MAGICLINKS
+_STANDARD_DIRECTORIES = ("/dev", "/dev/pts", "/dev/shm", "/run", "/sys", "/tmp")  # noqa: S108
 _ACCOUNTS = ("/etc/passwd", "/etc/group")
 
 
@@ -131,7 +132,12 @@ class JailFacts:
 
     def is_directory(self, path: str) -> bool:
         """Return whether the path is a directory in the jail."""
-        return os.path.isdir(self.host_path(path))
+        return self._is_provided(path) or os.path.isdir(self.host_path(path))
+
+    def _is_provided(self, path: str) -> bool:
+        """Return whether the jail mounts a new file system at a path."""
+        standard = _STANDARD_DIRECTORIES if self._jail.standard_mounts else ()
+        return os.path.normpath(path) in (*self._jail.tmpfs, *standard)
 
     def check_timezone(self, _name: str) -> str:
         """Skip the check: the master looks up time zones after entering the jail."""
@@ -139,7 +145,7 @@ class JailFacts:
 
     def exists(self, path: str) -> bool:
         """Return whether the path exists in the jail."""
-        return os.path.exists(self.host_path(path))
+        return self._is_provided(path) or os.path.exists(self.host_path(path))
 
     def find_program(self, program: str, directory: str, path: str = "") -> str:
         """Return the path of a program in the jail, or "" if it is not found."""

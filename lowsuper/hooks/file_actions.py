@@ -9,7 +9,7 @@ master's descriptors and is killed when the master exits.
 from __future__ import annotations
 
 import os
-from errno import ENODEV, ENXIO
+from errno import ENODEV, ENXIO, EPERM
 from stat import S_IMODE
 
 from lowsuper.core.base.errors import KernelError, LowsuperError, assert_never
@@ -191,7 +191,14 @@ def _mount(action: Mount) -> None:
         )
 
     if not flags & MS_BIND or flags & MS_REMOUNT:
-        mount(flags, action.fstype, action.data)
+        try:
+            mount(flags, action.fstype, action.data)
+        except KernelError as error:
+            if error.errno != EPERM or not flags & MS_REMOUNT:
+                raise
+            # A remount clears the flags that it omits, which a user namespace may forbid.
+            locked = os.statvfs(target).f_flag & (os.ST_NOSUID | os.ST_NODEV | os.ST_NOEXEC)
+            mount(flags | locked, action.fstype, action.data)
         return
     mount(flags & (MS_BIND | MS_REC))
     try:

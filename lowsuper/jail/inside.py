@@ -174,7 +174,13 @@ def _enter(
 
         open_low_ports(spec.daemons)
     if jail.way == NAMESPACE:
-        root.enter(jail, on_created, hold_lock, userns_fd)
+        root.enter(
+            jail,
+            on_created,
+            hold_lock,
+            userns_fd,
+            on_resolver=lambda fd: channel.send("resolver", fds=(fd,)),
+        )
         if userns_fd >= 0:
             _die_with(outer_pidfd)  # the change of user cleared the death signal
             os.close(userns_fd)

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.jail.chroot import NamespaceFd
+    from lowsuper.jail.resolver import ResolverFile
     from lowsuper.jail.root import CreatedMountPoint
 
 
@@ -44,6 +45,7 @@ class JailProcess:
         self.is_entered = False
         self.mount_points: list[CreatedMountPoint] = []  # created in the jail's root
         self.lock_fds: list[int] = []  # descriptors that lock mount points
+        self.resolver: ResolverFile | None = None
         self.code: int | None = None  # exit code reported by the child
         self.failure = ""
         self.channel, child_channel = _socket.socketpair(_socket.AF_UNIX, _socket.SOCK_SEQPACKET)
@@ -73,6 +75,8 @@ class JailProcess:
 
     def clear(self) -> list[str]:
         """Remove the mount points created for an exited jail; return any error messages."""
+        if self.resolver is not None:
+            self.resolver.close()
         for fd in self.lock_fds:
             os.close(fd)
         return root.remove_mount_points(self.jail.root or "/", self.mount_points)

@@ -21,7 +21,7 @@ from errno import EACCES, EBADF, EINVAL, EISDIR, ELOOP, ENOENT, ENOTDIR, EOPNOTS
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.record import Record
-from lowsuper.jail import users
+from lowsuper.jail import standard_mounts, users
 from lowsuper.linux import mount, native, proc
 
 TYPE_CHECKING = False
@@ -39,6 +39,7 @@ _LAYER_FD_UNSUPPORTED = (EINVAL, EBADF, EOPNOTSUPP)
 Linux 6.12 returns EBADF, and 6.1 returns EOPNOTSUPP.
 """
 _DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
+_HOST_IDS = (0, 1 << 16)  # the ID range of a jail without a user namespace
 _MAX_SYMLINKS = 40  # as in path_resolution(7)
 _STRICT = 0x04 | 0x08  # RESOLVE_NO_SYMLINKS | RESOLVE_BENEATH
 _PROC = mount.ATTR_NOSUID | mount.ATTR_NODEV | mount.ATTR_NOEXEC
@@ -58,6 +59,7 @@ def enter(
     on_created: Callable[[CreatedMountPoint], None],
     hold_lock: Callable[[int], None],
     userns_fd: int = -1,
+    on_resolver: Callable[[int], None] = lambda _: None,
 ) -> None:
     """Move this single-threaded process permanently into a `namespace` jail.
 
@@ -70,6 +72,7 @@ def enter(
         hold_lock: Called with a borrowed descriptor that locks a mount point. It must keep a
             duplicate open until the jail exits.
         userns_fd: The jail's user namespace, or -1. See `jail.users`.
+        on_resolver: Called with a borrowed descriptor of the jail's resolv.conf, if it gets one.
 
     Raises:
         KernelError: Setup failed partway, so the process must exit.
@@ -84,8 +87,7 @@ def enter(
     private_trees: list[tuple[str, int]] = []
     trees: list[tuple[BindMount, int]] = []
     try:
-        for path, make in _private_filesystems(jail.users):
-            private_trees.append((path, make()))
+        private_trees += _private_filesystems(jail, on_resolver)
         for bind in jail.keeps:
             if jail.users is not None and bind.target == DEV_PTS:
                 continue  # the jail has a private devpts
@@ -100,11 +102,22 @@ def enter(
     finally:
         for _, tree_fd in (*private_trees, *trees):
             os.close(tree_fd)
+    _confine(jail, userns_fd, flags)
+    if jail.hostname is not None:
+        _set_hostname(jail.hostname)
+
+
+def _confine(jail: JailSpec, userns_fd: int, flags: int) -> None:
+    """Restrict the finished mounts, then join the user namespace, which locks the restrictions."""
+    if jail.read_only:
+        mount.make_read_only("/")
     if userns_fd >= 0:
         users.join(userns_fd)
         mount.unshare(flags)
-    if jail.hostname is not None:
-        _set_hostname(jail.hostname)
+        if jail.standard_mounts and jail.net:
+            standard_mounts.refresh_sys(jail)
+    elif jail.standard_mounts:
+        standard_mounts.protect_proc()
 
 
 def _set_hostname(name: str) -> None:
@@ -150,12 +163,26 @@ def _make_root(jail: JailSpec, userns_fd: int) -> int:
     return _make_overlay(jail.root, tree_fd, mount.ATTR_NODEV)
 
 
-def _private_filesystems(ids: tuple[int, int] | None) -> Iterator[tuple[str, Callable[[], int]]]:
-    """Yield the path and factory function of each file system private to the jail."""
-    yield "/proc", make_proc
-    if ids is not None:
-        yield "/dev", lambda: users.create_dev(ids[0])
-        yield DEV_PTS, lambda: users.create_devpts(ids)
+def _private_filesystems(
+    jail: JailSpec, on_resolver: Callable[[int], None]
+) -> Iterator[tuple[str, int]]:
+    """Yield the path and detached mount of each file system private to the jail."""
+    assert jail.root is not None
+    yield "/proc", make_proc()
+    keeps_dev = any(bind.target == "/dev" and not bind.optional for bind in jail.keeps)
+    if jail.users is not None or (jail.standard_mounts and not keeps_dev):
+        yield from _make_dev(jail.users or _HOST_IDS)
+    elif not keeps_dev and standard_mounts.has_empty_dev(jail.root):
+        with contextlib.suppress(KernelError):  # this jail does not require CAP_MKNOD
+            yield from _make_dev(_HOST_IDS)
+    if jail.standard_mounts:
+        yield "/sys", standard_mounts.make_sys()
+        yield from standard_mounts.make_etc_files(jail, on_resolver)
+
+
+def _make_dev(ids: tuple[int, int]) -> Iterator[tuple[str, int]]:
+    yield "/dev", users.create_dev(ids[0])
+    yield DEV_PTS, users.create_devpts(ids)
 
 
 def _clone_bind_source(bind: BindMount, userns_fd: int) -> int:
@@ -237,7 +264,7 @@ def _make_overlay(root: str, lower_fd: int, attributes: int = 0) -> int:
             os.close(fd)
 
 
-def _attach_all(
+def _attach_all(  # noqa: C901  # one loop per type of mount
     jail: JailSpec,
     private_trees: list[tuple[str, int]],
     trees: list[tuple[BindMount, int]],
@@ -248,13 +275,35 @@ def _attach_all(
     points = _MountPoints(_ignore, _ignore) if jail.overlay else _MountPoints(on_created, hold_lock)
     if jail.users is not None:
         points.root_id = jail.users[0]
+    files = [each for each in private_trees if each[0].startswith("/etc/")]
     for path, tree_fd in private_trees:
-        points.attach(tree_fd, path)
+        if (path, tree_fd) not in files:
+            points.attach_private(tree_fd, path)
     points.own_mount_ids = read_mount_ids()
+    standard = ("/run", "/tmp") if jail.standard_mounts else ()  # noqa: S108
+    paths = sorted({*standard, *jail.tmpfs})  # parents first
+    bound = tuple(f"{bind.target}/" for bind, _ in trees)
+    for path in paths:
+        if not path.startswith(bound):
+            _attach_tmpfs(jail, points, path)
+    for path, tree_fd in files:  # after /run, because they may be links into it
+        points.attach(tree_fd, path)
     for bind, tree_fd in trees:
         points.attach(tree_fd, bind.target)
+        for path in paths:
+            if path.startswith(f"{bind.target}/"):
+                _attach_tmpfs(jail, points, path)
     if any(bind.target == DEV_PTS for bind, _ in trees) and not os.path.lexists(PTMX):
         _attach_ptmx(points)
+
+
+def _attach_tmpfs(jail: JailSpec, points: _MountPoints, path: str) -> None:
+    copy = path in jail.tmpfs or path == "/run"
+    tree_fd = standard_mounts.make_tmpfs(path, points.root_id, copy=copy)
+    try:
+        points.attach_private(tree_fd, path)
+    finally:
+        os.close(tree_fd)
 
 
 def _attach_ptmx(points: _MountPoints) -> None:
@@ -310,6 +359,14 @@ class _MountPoints:
         self._on_created, self._hold_lock = on_created, hold_lock
         self.own_mount_ids: frozenset[int] | None = None
         self.root_id = 0  # symbolic links owned by this UID are followed
+        self._private_devices: set[int] = set()
+
+    def attach_private(self, tree_fd: int, path: str) -> None:
+        """Attach a file system that disappears with the jail, along with its mount points."""
+        self.attach(tree_fd, path)
+        self._private_devices.add(os.fstat(tree_fd).st_dev)
+        if self.own_mount_ids is not None:
+            self.own_mount_ids |= {read_mount_id(tree_fd)}
 
     def attach(self, tree_fd: int, path: str) -> None:
         """Attach a mount tree at an absolute path that contains no `..`.
@@ -356,6 +413,9 @@ class _MountPoints:
                 if stat.S_ISLNK(os.fstat(next_fd).st_mode):
                     links += 1
                     target = _read_link(next_fd, path, links, self.root_id)
+                    if not (as_directory or os.access(name, os.F_OK, dir_fd=fd)):
+                        os.close(fd)
+                        return next_fd  # a file can be mounted on the dangling link itself
                     names[:0] = _split(target)
                     if not target.startswith("/"):
                         os.close(next_fd)
@@ -390,6 +450,8 @@ class _MountPoints:
             return os.open(name, flags, dir_fd=parent_fd)  # another jail created it and removes it
         fd = os.open(name, flags, dir_fd=parent_fd)
         status = os.fstat(fd)
+        if status.st_dev in self._private_devices:
+            return fd
         self._on_created(
             CreatedMountPoint(_path_of(fd, path), status.st_dev, status.st_ino, as_directory)
         )

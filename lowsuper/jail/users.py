@@ -38,12 +38,6 @@ DEVICES = {
 }
 """Major and minor numbers of the devices that are safe for any program."""
 _DIRECTORIES = {"pts": 0o755, "shm": 0o1777}
-_LINKS = {
-    "fd": "/proc/self/fd",
-    "stdin": "/proc/self/fd/0",
-    "stdout": "/proc/self/fd/1",
-    "stderr": "/proc/self/fd/2",
-}
 _STRICT = 0x04 | 0x08  # RESOLVE_NO_SYMLINKS | RESOLVE_BENEATH
 _DEVPTS_ATTRIBUTES = mount.ATTR_NOSUID | mount.ATTR_NOEXEC
 _TTY_GID = 5  # GID of the tty group on all distributions
@@ -220,12 +214,13 @@ def create_dev(base: int) -> int:
         for name, mode in _DIRECTORIES.items():
             os.mkdir(name, dir_fd=tree_fd)
             _set_owner_and_mode(name, mode, base, tree_fd)
-        for name, target in _LINKS.items():
+        for name, target in mount.DEV_LINKS.items():
             os.symlink(target, name, dir_fd=tree_fd)
             os.chown(name, base, base, dir_fd=tree_fd, follow_symlinks=False)
     except OSError as error:
         os.close(tree_fd)
-        raise KernelError("mknod", error.errno or 0, f"/dev/{name}", _ADVICE[EPERM]) from None
+        advice = _ADVICE[EPERM] if base else "grant CAP_MKNOD, or use namespace-keep-mount = /dev"
+        raise KernelError("mknod", error.errno or 0, f"/dev/{name}", advice) from None
     return tree_fd
 
 

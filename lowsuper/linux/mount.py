@@ -42,6 +42,15 @@ ATTR_NOEXEC = 0x8
 
 _SET_STRING, _SET_FD, _CREATE = 1, 5, 6  # FSCONFIG_*
 
+KERNEL_CONTROLS = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
+"""The parts of /proc through which root can change the host without any capability."""
+DEV_LINKS = {
+    "fd": "/proc/self/fd",
+    "stdin": "/proc/self/fd/0",
+    "stdout": "/proc/self/fd/1",
+    "stderr": "/proc/self/fd/2",
+}
+
 _ADVICE = {
     ENOSYS: "a jail requires Linux 5.12 and access to this system call; run lowsuper doctor",
     EPERM: "a jail requires CAP_SYS_ADMIN, which containers often lack; run lowsuper doctor",
@@ -116,7 +125,7 @@ def map_ids(tree_fd: int, userns_fd: int, subject: str) -> None:
 
 
 def set_file_ids(uid: int, gid: int) -> None:
-    """Set the file system UID and GID while keeping all capabilities; see setfsuid(2)."""
+    """Set the file system UID and GID; see setfsuid(2)."""
     _check_result(lib.lowsuper_set_file_ids(uid, gid), "setfsuid", str(uid))
 
 
@@ -141,6 +150,29 @@ def attach(tree_fd: int, target_fd: int, subject: str) -> None:
     _check_result(
         lib.lowsuper_move_mount(tree_fd, b"", target_fd, b"", flags), "move_mount", subject
     )
+
+
+def attach_at(tree_fd: int, path: str) -> None:
+    """Attach a mount tree at a trusted path, leaving the descriptor open."""
+    try:
+        target_fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
+    except OSError as error:
+        raise KernelError("open", error.errno or 0, path) from None
+    try:
+        attach(tree_fd, target_fd, path)
+    finally:
+        os.close(target_fd)
+
+
+def detach(path: str) -> None:
+    """Unmount `path`, even if it is in use."""
+    _check_result(lib.lowsuper_umount(os.fsencode(path), _MNT_DETACH), "umount2", path)
+
+
+def make_read_only(path: str) -> None:
+    """Make the mount at `path` read-only, but not its submounts."""
+    result = lib.lowsuper_mount_setattr(AT_FDCWD, os.fsencode(path), 0, ATTR_RDONLY, 0)
+    _check_result(result, "mount_setattr", path)
 
 
 def create_filesystem(

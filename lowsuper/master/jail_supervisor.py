@@ -212,7 +212,9 @@ class JailSupervisor:
             jail_process.lock_fds += fds
             self._handle_message(jail_process, fields)
 
-    def _handle_message(self, jail_process: JailProcess, fields: list[str]) -> None:
+    def _handle_message(  # noqa: C901  # one case per message
+        self, jail_process: JailProcess, fields: list[str]
+    ) -> None:
         match fields:
             case ["place", path, device, inode, kind]:
                 jail_process.mount_points.append(
@@ -220,6 +222,12 @@ class JailSupervisor:
                 )
             case ["hold"]:
                 pass  # the caller has stored the attached descriptor
+            case ["resolver"] if not jail_process.is_entered:
+                from lowsuper.jail.resolver import ResolverFile
+
+                jail_process.resolver = ResolverFile(
+                    self._loop, jail_process.jail, jail_process.lock_fds[-1], self.log_line
+                )
             case ["entered"]:
                 jail_process.is_entered = True
                 self._queue.append(lifecycle.JailEntered())

@@ -1,0 +1,80 @@
+"""Keep a jail's /etc/resolv.conf up to date from the outer process.
+
+A bind mount of the host's file would become stale, because that file is usually replaced by a
+rename. The jail has a separate file instead, which is rewritten in place.
+"""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.linux.inotify import FileWatcher
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.core.spec.jail import JailSpec
+    from lowsuper.linux.loop import EventLoop
+
+HOST_FILE = "/etc/resolv.conf"
+UPSTREAM_FILE = "/run/systemd/resolve/resolv.conf"
+"""Lists the servers behind the local stub resolver of systemd-resolved."""
+
+
+def resolv_conf(jail: JailSpec) -> bytes:
+    """Return the resolver configuration for a jail, or raise OSError."""
+    text = _read(HOST_FILE)
+    if not jail.net and jail.netns is None:
+        return text
+    if b"127.0.0.53" in text.split():
+        text = _read(UPSTREAM_FILE) or text
+    return b"".join(line for line in text.splitlines(keepends=True) if not _is_local_server(line))
+
+
+def _read(path: str) -> bytes:
+    try:
+        with open(path, "rb") as file:
+            return file.read()
+    except FileNotFoundError:
+        return b""
+
+
+def _is_local_server(line: bytes) -> bool:
+    match line.split():
+        case [b"nameserver", address, *_]:
+            return address.startswith(b"127.") or address == b"::1"
+        case _:
+            return False
+
+
+class ResolverFile:
+    """A jail's resolv.conf, which follows the host's until `close` is called."""
+
+    def __init__(
+        self, loop: EventLoop, jail: JailSpec, fd: int, log_line: Callable[[str], None]
+    ) -> None:
+        """Fill the file that the borrowed descriptor `fd` refers to."""
+        self._jail, self._fd, self._log_line = jail, fd, log_line
+        self._watcher = FileWatcher(loop)
+        self._size = 0
+        paths = {HOST_FILE, os.path.realpath(HOST_FILE)}
+        if os.path.exists(UPSTREAM_FILE):
+            paths.add(UPSTREAM_FILE)
+        for problem in self._watcher.replace([(path, self._update) for path in paths]):
+            log_line(problem)
+        self._update()
+
+    def _update(self) -> None:
+        try:
+            text = resolv_conf(self._jail)
+            # Truncating first would show an empty file to a concurrent reader.
+            os.pwrite(self._fd, text.ljust(self._size, b"\n"), 0)
+            os.ftruncate(self._fd, len(text))
+            self._size = len(text)
+        except OSError as error:
+            self._log_line(f"cannot update the jail's {HOST_FILE}: {error.strerror}")
+
+    def close(self) -> None:
+        """Stop following the host's file."""
+        self._watcher.close()

@@ -1,0 +1,120 @@
+"""Standard mounts, a read-only root and tmpfs mounts in a jail."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from lowsuper.check.users import check_idmapped_mount
+from tests.support.jails import PatchedMaster, find_jail_init, make_root, own_mounts
+from tests.support.masters import need, needs_root, replace_file
+
+pytestmark = needs_root
+STANDARD = "namespace-standard-mounts = true"
+
+
+@pytest.fixture
+def root(tmp_path):
+    with own_mounts():
+        yield make_root(tmp_path / "root")
+
+
+@pytest.fixture(params=["false", "true"])
+def users(request, root):
+    if request.param == "true":
+        reason = check_idmapped_mount(str(root), (0, 65536))
+        need(not reason, f"idmapped mounts ({reason})")
+    return f"namespace-user = {request.param}"
+
+
+def jail(root, *lines):
+    return "\n".join([f"namespace = {root}:box", *lines, "attach-daemon = sleep 1000"])
+
+
+def inside(master) -> Path:
+    return Path(f"/proc/{find_jail_init(master)}/root")
+
+
+def is_read_only(path: Path) -> bool:
+    return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
+
+
+def test_standard_mounts_leave_the_root_unchanged(masters, root, users):
+    (root / "run/web").mkdir(0o700, parents=True)
+    os.chown(root / "run/web", 1234, 1235)
+    (root / "run/web/stale").touch()
+    (root / "run/link").symlink_to("web")
+    (root / "tmp/stale").touch()
+    (root / "etc/resolv.conf").symlink_to("../run/systemd/resolve/stub-resolv.conf")
+    (root / "job").write_text(
+        "set -e; for d in /run/web /tmp /dev/shm /var/cache; do ls $d; touch $d/stale; done\n"
+        "test -c /dev/null; true </dev/ptmx; cat /etc/resolv.conf >/dev/null\n"
+        "echo usable; exec sleep 1000"
+    )
+    before = sorted(root.rglob("*"))
+    options = ("namespace-readonly = true", "namespace-tmpfs = /var/cache", "namespace-net = true")
+    master = masters.start(
+        jail(root, STANDARD, users, *options, "attach-daemon2 = cmd=sh /job,uid=web")
+    )
+    master.wait_output("usable")
+    view = inside(master)
+    assert all(is_read_only(view / name) for name in ("etc", "sys", "etc/resolv.conf"))
+    assert is_read_only(view / "proc/sys") == users.endswith("false")
+    assert "box" in (view / "etc/hosts").read_text().split()
+    assert (view / "sys").stat().st_dev != os.stat("/sys").st_dev  # one per network namespace
+    master.signal(signal.SIGHUP)
+    master.wait_output("usable")
+    assert master.stop() == 0
+    master.expect_silence("stale$")
+    assert sorted(root.rglob("*")) == before
+
+
+def test_resolv_conf_follows_replacements_of_the_hosts_file(masters, root, tmp_path):
+    (tmp_path / "resolver").mkdir()
+    actual, link = tmp_path / "resolver/actual", tmp_path / "resolv.conf"
+    actual.write_text("nameserver 127.0.0.1\nsearch the-first.test\n")
+    link.symlink_to(actual)
+    (root / "job").write_text("while true; do echo is $(cat /etc/resolv.conf); sleep 0.1; done")
+    config = masters.write(jail(root, STANDARD, "namespace-net = true", "attach-daemon = sh /job"))
+    patch = f"from lowsuper.jail import resolver; resolver.HOST_FILE = {str(link)!r}"
+    master = masters.adopt(PatchedMaster(patch, str(config), cwd=tmp_path))
+    master.wait_output("is search the-first.test$")
+    for name in ("second", "third"):
+        replace_file(actual, f"search {name}.test\n")
+        master.wait_output(f"is search {name}.test$")
+    assert master.stop() == 0
+
+
+def test_bind_mounts_and_tmpfs_nest_in_both_orders(masters, root, users, tmp_path):
+    volume = tmp_path / "volume"
+    (volume / "cache").mkdir(parents=True)
+    (volume / "hosts").write_text("mine")
+    binds = (f"{volume}:/run/a/data:ro", f"{volume}:/data:rw", f"{volume}/hosts:/etc/hosts")
+    options = (f"namespace-keep-mount = {each}" for each in binds)
+    tmpfs = "namespace-tmpfs = /run/a/data/cache"
+    master = masters.start(
+        jail(root, STANDARD, users, "namespace-readonly = true", tmpfs, *options)
+    )
+    view = inside(master)
+    assert is_read_only(view / "run/a/data")
+    assert not is_read_only(view / "run/a/data/cache")
+    assert not is_read_only(view / "data")
+    assert (view / "etc/hosts").read_text() == "mine"
+    assert master.stop() == 0
+    master.expect_silence("/run/a")
+
+
+@pytest.mark.parametrize(("entry", "populated"), [("", True), ("pts", True), ("custom", False)])
+def test_only_an_empty_dev_is_populated(masters, root, entry, populated):
+    (root / "dev" / entry).mkdir(parents=True)
+    master = masters.start(jail(root))
+    assert (inside(master) / "dev/null").is_char_device() == populated
+    assert not (root / "dev/null").exists()
+
+
+def test_hook_can_remount_the_root_read_only(masters, root, users):
+    master = masters.start(jail(root, users, "mount-in-jail = none / / remount,bind,ro"))
+    assert is_read_only(inside(master))
