@@ -33,6 +33,7 @@ usage: lowsuper [run] FILE.ini [--OPTION [VALUE]]...
        lowsuper enter [--user NAME] FILE|NAME|PID [-- COMMAND...]
        lowsuper doctor [FILE.ini] [--json]
        lowsuper boot [FILE.ini]
+       lowsuper image pull|list|prune [REFERENCE]...
        lowsuper convert FILE
        lowsuper example [NAME]
        lowsuper help [KEY|OPTION|SUBCOMMAND]
@@ -46,6 +47,7 @@ A process supervisor: starts, restarts and stops the daemons of a uWSGI-style co
   enter    run a shell or a command in a jail
   doctor   test which features this host supports, and suggest fixes
   boot     bring up and supervise a whole system (started by lowsuper-init)
+  image    fetch, list and delete OCI images
   convert  convert a uWSGI, supervisord, Compose or systemd file, or a Procfile
   example  list the example configurations, or print one
 
@@ -147,6 +149,10 @@ def _dispatch(args: list[str]) -> int:  # noqa: C901, PLR0911, PLR0912  # one ca
             from lowsuper.convert.command import main as convert
 
             return convert(rest)
+        case ["image", *rest] if not _is_shadowed_by_file(args[0]):
+            from lowsuper.image.command import main as image
+
+            return image(rest)
         case ["example", *rest] if not _is_shadowed_by_file(args[0]):
             from lowsuper.ctl import example
 

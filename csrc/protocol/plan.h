@@ -57,6 +57,7 @@ enum lowsuper_flag {
 	LOWSUPER_HAS_LOG = 512,
 	LOWSUPER_HAS_NETNS = 1024,
 	LOWSUPER_HAS_TTY = 2048,	/* descriptor 0 is a terminal; duplicate it to 1 and 2 */
+	LOWSUPER_CAPS_ARE_LIMIT = 65536, /* `caps` only restricts the bounding set */
 	LOWSUPER_FOLLOWS_MOUNTS = 4096	/* the mount namespace receives later mounts */
 };
 

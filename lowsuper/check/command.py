@@ -16,6 +16,7 @@ from lowsuper.core.base.errors import (
     UnsupportedError,
 )
 from lowsuper.core.options import HELP, OptionSpec, split_known
+from lowsuper.core.spec.model import uses_images
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.linux import stdio
 
@@ -86,6 +87,11 @@ def read_and_check(
         problems = list(spec.notices if spec else ())
     except ConfigError as error:
         spec, problems = error.spec, list(error.problems)
+    if spec is not None and uses_images(spec):
+        from lowsuper.check.images import check_images
+
+        spec, image_problems = check_images(spec)
+        problems += image_problems
     if spec is not None:
         facts = machine.HostFacts(build_environment(os.environ, spec.env).variables)
         reported = {(problem.origin, problem.reason) for problem in problems}
@@ -206,7 +212,7 @@ def _check_with_jail(spec: MasterSpec, host_facts: SystemFacts) -> list[ConfigPr
     if not spec.jail.has_separate_root:
         found += find_problems(inner, host_facts)
     elif spec.jail.root is not None and host_facts.is_directory(spec.jail.root):
-        environ = build_environment(os.environ, spec.env).variables
+        environ = build_environment(os.environ, inner.env).variables
         found += find_problems(inner, JailFacts(environ, spec.jail))
     return found
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from lowsuper.core.base.errors import EXIT_CONFIG
 from lowsuper.core.options import HELP, OptionSpec, split_known
 from lowsuper.core.spec.jail import CHROOT, SECCOMP_OFF
+from lowsuper.core.spec.model import uses_images
 from lowsuper.linux import stdio
 
 TYPE_CHECKING = False
@@ -59,6 +60,8 @@ def required_features(spec: MasterSpec) -> frozenset[str]:
         needs |= _jail_features(spec.jail)
     if spec.kill_domain == "cgroup" or spec.cgroup is not None:
         needs.add("cgroup v2")
+    if uses_images(spec):
+        needs |= {"overlay", "seccomp filters", "program skopeo", "program umoci"}
     if spec.cgroup_settings:
         needs.add("cgroup controllers")
     if spec.touch_reload or any(daemon.touch or daemon.pidfile for daemon in spec.daemons):
@@ -179,8 +182,13 @@ def format_json(rows: Iterable[ReportRow], needs: Collection[str] | None) -> str
 
 
 def all_ok(rows: Iterable[ReportRow], needs: Collection[str] | None) -> bool:
-    """Return whether all required features work. If `needs` is None, all are required."""
-    return all(row.state == OK for row in rows if needs is None or row.name in needs)
+    """Return whether all required features work.
+
+    If `needs` is None, everything but the optional programs is required.
+    """
+    if needs is None:
+        return all(row.state == OK for row in rows if not row.name.startswith("program "))
+    return all(row.state == OK for row in rows if row.name in needs)
 
 
 # Entry point.
@@ -229,11 +237,11 @@ def _check(args: Sequence[str]) -> MasterSpec | None:
 
 
 def _run_probes(root: str) -> list[ReportRow]:
-    from lowsuper.check import host, probes
+    from lowsuper.check import host, images, probes
     from lowsuper.check import namespaces as spaces
 
     calls = [*probes.probe_syscalls(), probes.probe_inotify(), *probes.probe_spawn()]
     namespaces = [*spaces.probe_namespaces()]
     mounts = [*spaces.probe_mounts(namespaces), spaces.probe_idmapped_mounts(root)]
     domains = [*probes.probe_domains(namespaces)]
-    return [*host.check_host(), *calls, *domains, *namespaces, *mounts]
+    return [*host.check_host(), *images.check_tools(), *calls, *domains, *namespaces, *mounts]

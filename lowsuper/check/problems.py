@@ -258,7 +258,7 @@ class _ConfigChecker:
     def _check_daemon(self, daemon: DaemonSpec, master: UserIdentity | None) -> None:
         identity = master
         user, group = daemon.user, daemon.group
-        if user is not None or group is not None:
+        if daemon.image is None and (user is not None or group is not None):
             identity = self._resolve(user, group, daemon.origin, daemon.name)
             if identity and master and master.uid and not self._spec.master_as_root:
                 self._problems += check_switchable(daemon, identity, master)
@@ -331,7 +331,7 @@ class _ConfigChecker:
 
     def _check_isolation(self, daemon: DaemonSpec) -> None:
         """Check that the host paths in a daemon's root, netns and mounts settings exist."""
-        if daemon.root is not None and not self._facts.is_directory(daemon.root):
+        if daemon.root and not daemon.image and not self._facts.is_directory(daemon.root):
             origin = daemon.origin.replace(key="root", value=daemon.root)
             self._report_missing(origin, "not a directory", daemon.name)
         if daemon.netns is not None and not self._facts.exists(daemon.netns):

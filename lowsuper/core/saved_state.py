@@ -154,6 +154,13 @@ if TYPE_CHECKING:
         jobs: list[tuple[Plain, str, SavedRun | None]]  # CommandBatch, error so far, process
         histories: dict[str, Plain]  # FailureHistory by daemon name
 
+    class SavedImages(TypedDict):
+        """The locks on images and overlays: see `image.overlays`."""
+
+        pins: dict[str, int]
+        overlays: list[tuple[str, str, str, int, bool]]  # daemon, root, path, lock, is current
+        discarded: list[str]
+
     class SavedRuns(TypedDict):
         """The processes of all daemons."""
 
@@ -161,6 +168,7 @@ if TYPE_CHECKING:
         lives: dict[str, SavedRun]  # of plain daemons
         smart: SavedSmart | None
         commands: NotRequired[SavedCommands | None]
+        images: NotRequired[SavedImages | None]
         environments: NotRequired[dict[str, list[str]]]  # for probes; decoded as Latin-1
         checks: dict[str, Ns]  # when the next health check is due
 

@@ -31,6 +31,7 @@ LOCAL_DESCRIPTIONS = {
     "doctor": "test which features this host supports",
     "boot": "bring up and supervise a whole system",
     "convert": "convert the configuration of another supervisor",
+    "image": "fetch, list and delete OCI images",
     "example": "list or print example configurations",
     "help": "show help for a key, option or subcommand",
     "version": "print the version",
@@ -313,6 +314,7 @@ def make_fish() -> str:
     lines.append(f"complete -c lowsuper -n '__fish_seen_subcommand_from {names}' -a {live}")
     for name, words in (
         ("help", _list_keys()),
+        ("image", "pull list prune"),
         ("example", "(command lowsuper example 2>/dev/null | cut -d ' ' -f 1)"),
     ):
         seen = f"-n '__fish_seen_subcommand_from {name}'"

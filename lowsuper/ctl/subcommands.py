@@ -157,7 +157,7 @@ FOREIGN_SUBCOMMANDS = {
 """Maps the subcommands of other supervisors to lowsuper's, for "did you mean" hints."""
 
 LOCAL_SUBCOMMANDS = (
-    *("run", "check", "enter", "doctor", "boot", "convert", "example", "help", "version"),
+    *("run", "check", "enter", "doctor", "boot", "image", "convert", "example", "help", "version"),
 )
 """Subcommands that do not contact a running master."""
 

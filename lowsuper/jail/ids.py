@@ -80,7 +80,7 @@ def prepare(jail: JailSpec, name: str) -> tuple[JailSpec, NamespaceFd, int]:
         KernelError: The IDs are unavailable or the namespace cannot be created.
     """
     assert jail.users is not None
-    ids, ids_fd = reserve(jail.users, f"{name}:{jail.root}")
+    ids, ids_fd = reserve(jail.users, f"{name}:{jail.image or jail.root}")
     try:
         return (
             jail.replace(users=ids),

@@ -188,6 +188,7 @@ def build_inner_spec(spec: MasterSpec) -> MasterSpec:
     return spec.replace(
         hooks=tuple(hook for hook in spec.hooks if hook.phase not in OUTER_PHASES),
         chdir=chdir,
+        env=(*spec.jail.image_env, *spec.env),
         die_on_term=True,
         exit_on_reload=False,
         pidfile=None,

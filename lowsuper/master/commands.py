@@ -121,6 +121,11 @@ class CommandRunner:
         job = self._jobs.get(name)
         return job if job is not None and job.batch.key == RELOAD_COMMAND else None
 
+    def is_running(self, name: str) -> bool:
+        """Return whether a command or an alert of a daemon is running."""
+        alerts = (job.batch.spec.name for job in self._running_alerts)
+        return name in self._jobs or name in alerts
+
     def interrupt_start(self, name: str, run: RunId, signal: int) -> None:
         """Signal a daemon's `pre_start` command, if one is running, and skip the following ones."""
         job = self._jobs.get(name)

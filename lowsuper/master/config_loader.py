@@ -77,7 +77,7 @@ class ConfigLoader:
         Raises:
             LowsuperError: The configuration is invalid or unreadable.
         """
-        return self._adapt(self.read())
+        return self._adapt(self.read(fetch=False))
 
     def accept(self, spec: MasterSpec) -> MasterSpec:
         """Return a reloaded configuration with overrides, and apply its log settings.
@@ -97,14 +97,16 @@ class ConfigLoader:
     def _adapt(self, spec: MasterSpec) -> MasterSpec:
         return spec if self._controller is None else self._controller.adapt(spec)
 
-    def read(self, *, is_reload: bool = True) -> MasterSpec:
+    def read(self, *, is_reload: bool = True, fetch: bool = True) -> MasterSpec:
         """Read and validate the configuration without applying it.
+
+        With `fetch`, images that are not cached are fetched.
 
         Raises:
             LowsuperError: The configuration is invalid or unreadable.
         """
         from lowsuper.config.read.files import load_config
-        from lowsuper.core.spec.model import apply_defaults
+        from lowsuper.core.spec.model import apply_defaults, uses_images
         from lowsuper.process.user import resolve, resolve_master
 
         try:
@@ -114,7 +116,12 @@ class ConfigLoader:
         try:
             if cwd_fd >= 0:
                 _chdir_or_root(self.start_directory)
-            spec = apply_defaults(load_config(self.arguments, self.environ, is_reload=is_reload))
+            spec = load_config(self.arguments, self.environ, is_reload=is_reload)
+            if uses_images(spec):
+                from lowsuper.image.resolve import resolve_images
+
+                spec = resolve_images(spec, fetch=fetch)
+            spec = apply_defaults(spec)
             if spec.machine is not None and not (self._controller and self._controller.is_machine):
                 from lowsuper.core.spec.model import without_machine_section
 

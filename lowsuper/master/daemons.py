@@ -155,7 +155,9 @@ class DaemonRunner:
 
     def spawn(self, spec: DaemonSpec, run: RunId) -> SpawnFailed | None:
         """Start a daemon. An immediate failure is returned; later results are events."""
-        return self.starter.start(spec, run)
+        failure = self.starter.start(spec, run)
+        self._collect_overlays()
+        return failure
 
     def signal(
         self, name: str, run: RunId, signal: int, *, group: bool = True, send_cont: bool = False
@@ -293,6 +295,17 @@ class DaemonRunner:
             self._readiness.monitor.forget(daemon_run.name, daemon_run)
         if isinstance(daemon_run, DaemonRun) and daemon_run.name not in self.table.current:
             self.preparer.move_plan(daemon_run.name, None)
+        self._collect_overlays()
+
+    def _collect_overlays(self) -> None:
+        """Delete the image overlays in which no daemon or lifecycle command runs."""
+        if self.preparer.overlays is not None:
+            self.preparer.overlays.collect(
+                lambda each: (
+                    (each.is_current and each.name in self.table.current)
+                    or (self.commands is not None and self.commands.is_running(each.name))
+                )
+            )
 
     def close(self) -> None:
         """Release all runs, spare processes and sockets."""
@@ -315,6 +328,7 @@ class DaemonRunner:
             else self._readiness.monitor.save_state(),
             "smart": None if self.smart.manager is None else self.smart.manager.save_state(),
             "commands": None if self.commands is None else self.commands.save_state(),
+            "images": self.preparer.overlays.save_state() if self.preparer.overlays else None,
             "checks": self._readiness.next_checks,
             "environments": self.preparer.save_state(),
             "lives": {
@@ -334,6 +348,8 @@ class DaemonRunner:
     def resume_readiness(self, saved: SavedRuns) -> None:
         """Take over the notification sockets and readiness pipes."""
         self.preparer.resume(saved.get("environments", {}))
+        if images := saved.get("images"):
+            self.preparer.get_overlays().resume(images)
         if saved["told"] is not None:
             self._readiness.get_monitor().resume(saved["told"])
 

@@ -20,6 +20,7 @@ from lowsuper.process.plan import (
     add_credentials,
     add_sockets,
     add_terminal,
+    build_environment,
     build_plan,
     find_settings,
     isolate,
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
 
     from lowsuper.core.spec.model import DaemonSpec, MasterSpec
     from lowsuper.core.spec.values import EnvChange
+    from lowsuper.image.overlays import OverlayManager
     from lowsuper.linux.listener import Listener
     from lowsuper.master.logs import LogManager
     from lowsuper.notify.readiness import ReadinessMonitor
@@ -50,6 +52,7 @@ class StartPreparer:
     """Builds and caches the spawn plans of daemons, and owns their listening sockets."""
 
     _sockets: ListenSockets | None = None  # created on first use
+    overlays: OverlayManager | None = None  # created on first use
 
     def __init__(
         self,
@@ -82,8 +85,18 @@ class StartPreparer:
         self._identities = identities
         self._configured = {daemon.name: daemon for daemon in spec.daemons}
         self._cache.clear()
+        if self.overlays is not None or any(daemon.image for daemon in spec.daemons):
+            self.get_overlays().configure(spec)
         if self._sockets is not None or any(daemon.listen for daemon in spec.daemons):
             self._listen_sockets.configure(spec, identities)
+
+    def get_overlays(self) -> OverlayManager:
+        """Return the manager of images and overlays, importing and creating it on first use."""
+        if self.overlays is None:
+            from lowsuper.image.overlays import OverlayManager
+
+            self.overlays = OverlayManager()
+        return self.overlays
 
     def invalidate(self, legion: str | None = None) -> None:
         """Discard the cached spawn plans of all daemons, or of one legion's daemons."""
@@ -113,6 +126,8 @@ class StartPreparer:
     def move_plan(self, name: str, new_name: str | None) -> None:
         """Keep a running daemon's plan under a new name, or with None discard it."""
         plan, saved = self.started.pop(name, None), self._resumed.pop(name, None)
+        if new_name is not None and self.overlays is not None:
+            self.overlays.rename(name, new_name)
         if new_name is not None and plan is not None:
             self.started[new_name] = plan
         if new_name is not None and saved is not None:
@@ -156,7 +171,9 @@ class StartPreparer:
         return self._listen_sockets.find(spec)
 
     def close(self) -> None:
-        """Close the listening sockets of all daemons."""
+        """Close the listening sockets and delete the overlays of all daemons."""
+        if self.overlays is not None:
+            self.overlays.close()
         if self._sockets is not None:
             self._sockets.close()
 
@@ -172,6 +189,8 @@ class StartPreparer:
         return start
 
     def _prepare(self, spec: DaemonSpec, *, refresh: bool) -> PreparedStart:
+        if spec.image is not None and spec.root is not None:
+            spec = spec.replace(root=self.get_overlays().mount(spec.name, spec.root))
         cached = self._cache.get(spec.name)
         if cached is not None and cached[0] is spec and not refresh:
             return cached[1]
@@ -203,10 +222,14 @@ class StartPreparer:
         if spec.tty is not None:
             plan = add_terminal(plan, spec.tty, os.O_RDWR | os.O_NONBLOCK)
         plan = isolate(plan, spec)
+        caps = spec.caps
+        if caps is None and spec.bounding_caps is not None:
+            caps = spec.bounding_caps
+            plan = plan.replace(caps=sum(1 << cap for cap in caps), caps_are_limit=True)
         if spec.seccomp is not None:
             from lowsuper.process.seccomp_filter import add_filter  # rarely needed
 
-            plan = add_filter(plan, spec.seccomp, spec.caps)
+            plan = add_filter(plan, spec.seccomp, caps)
         if spec.credentials:
             runtime_dir = self._get_runtime_dir()
             if not runtime_dir:
@@ -225,7 +248,9 @@ class StartPreparer:
 
     def _find_environment(self, spec: DaemonSpec) -> Environment:
         environment = self._exec_context.environment
-        if spec.clean_env:
+        if spec.image is not None:
+            environment = build_environment({}, spec.image_env)
+        elif spec.clean_env:
             environment = Environment({"PATH": DEFAULT_PATH})
         return environment if spec.legion is None else self._legion_environment(spec, environment)
 

@@ -104,6 +104,8 @@ class DaemonStarter:
     def _prepare(self, spec: DaemonSpec, run: RunId, opened: list[int]) -> PreparedStart:
         """Create a run's resources. The caller closes the descriptors added to `opened`."""
         self._table.reserve_fds(spec.name)
+        if self._preparer.overlays is not None:
+            self._preparer.overlays.retire(spec.name)
         if spec.listen:
             self.repair_sockets(spec)
         start = self._preparer.prepare(spec, refresh=bool(spec.envfile))

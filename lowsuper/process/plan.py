@@ -96,6 +96,7 @@ class SpawnPlan(Record):
     own_proc: bool = False  # mount a /proc for the new pid namespace
     mounts: tuple[SpawnMount, ...] = ()
     caps: int | None = None  # bit n keeps capability n; None: the user's default
+    caps_are_limit: bool = False  # `caps` only restricts the bounding set
     filter: bytes = b""  # seccomp program; see `core.spec.seccomp`
     filter_is_required: bool = True  # if false, start even where seccomp is unavailable
     has_tty: bool = False  # make descriptor 0 the controlling terminal

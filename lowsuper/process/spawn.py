@@ -134,6 +134,8 @@ def _plan_flags(plan: SpawnPlan) -> int:
     flags = _DIES_WITH_MASTER if plan.dies_with_master else 0
     if plan.own_proc:
         flags |= _OWN_PROC
+    if plan.caps_are_limit:
+        flags |= lib.LOWSUPER_CAPS_ARE_LIMIT
     if plan.follows_mounts:
         flags |= lib.LOWSUPER_FOLLOWS_MOUNTS
     if plan.has_tty:

@@ -30,6 +30,10 @@ def resolve(spec: MasterSpec) -> dict[str, UserIdentity]:
     identities = {}
     master = resolve_master(spec) if os.geteuid() == 0 else None
     for daemon in spec.daemons:
+        if daemon.image is not None:
+            if ids := daemon.image_ids:  # empty in a preview of an image that is not cached
+                identities[daemon.name] = UserIdentity(ids[0], ids[1], ids[2:])
+            continue
         user, group = daemon.user, daemon.group
         groups: tuple[str, ...] = ()
         if user is None and group is None and spec.master_as_root:

@@ -12,14 +12,15 @@ arm_packages='cmake make qemu-system-arm qemu-user'
 vm_kernels='linux-image-6.12-cloud-amd64 linux-image-cloud-amd64'
 
 test_tools='cmake make git procps curl strace valgrind man-db mmdebstrap openssh-client iproute2
-  iputils-arping zsh fish python3-pytest qemu-utils qemu-user linux-libc-dev-armhf-cross'
+  iputils-arping zsh fish python3-pytest qemu-utils qemu-user linux-libc-dev-armhf-cross
+  skopeo umoci docker-registry'
 test_daemons='nginx postgresql etcd-server nodejs ruby-daemons ruby-delayed-job-active-record
   ruby-sqlite3 ruby-sidekiq'
 test_supervisors='uwsgi-core systemd tini dumb-init'
 test_packages="$test_tools $test_daemons $test_supervisors $cross_packages $vm_packages
   $arm_packages"
 
-services='memcached redis-server nginx postgresql etcd'
+services='memcached redis-server nginx postgresql etcd docker-registry'
 policy=/usr/sbin/policy-rc.d
 clusters=/etc/postgresql-common/createcluster.d/lowsuper.conf
 policy_mark='made by lowsuper/vagrant/provision.sh'

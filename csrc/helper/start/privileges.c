@@ -35,7 +35,7 @@ int step_bounding(struct task *task, int32_t *arg)
 		if (keeps_cap(task->plan, cap)) {
 			if (present < 0)
 				return -1;
-			if (!present) {
+			if (!present && !(task->plan->flags & LOWSUPER_CAPS_ARE_LIMIT)) {
 				errno = EPERM;
 				return -1;
 			}
@@ -124,6 +124,11 @@ int step_caps(struct task *task, int32_t *arg)
 	*arg = -1;
 	if (syscall(SYS_capget, &header, actual))
 		return -1;
+	if (plan->flags & LOWSUPER_CAPS_ARE_LIMIT) {
+		/* With nothing inheritable, execve gives root the bounding set and others nothing. */
+		actual[0].inheritable = actual[1].inheritable = 0;
+		return (int)syscall(SYS_capset, &header, actual);
+	}
 	for (int cap = 0; cap < CAPS; cap++)
 		if (keeps_cap(plan, cap) && !(actual[cap / 32].permitted >> cap % 32 & 1)) {
 			*arg = cap;

@@ -18,7 +18,7 @@ LAYERS = (
     "linux",  # touches it, and never decides
     *("cgroup", "process", "pidfile", "log", "hooks", "notify", "timers", "network"),
     *("legion", "control"),
-    *("stats", "jail", "check", "convert"),
+    *("stats", "image", "jail", "check", "convert"),
     *("master", "run", "init"),  # know all subjects
     *("client", "ctl"),  # speak to a running master
     *("importer", "cli", "__main__", "pytest_plugin"),

@@ -1,0 +1,54 @@
+"""The parts of `check` and `doctor` that concern OCI images."""
+
+from __future__ import annotations
+
+import shutil
+
+from lowsuper.check.jail import JailFacts
+from lowsuper.check.probes import DEGRADED, OK, ReportRow
+from lowsuper.config.daemon.images import IMAGE_ROOT
+from lowsuper.core.base.errors import ConfigError
+from lowsuper.core.spec.jail import JailSpec
+from lowsuper.core.spec.values import ConfigProblem
+from lowsuper.image.pull import TOOLS
+from lowsuper.image.resolve import resolve_images
+from lowsuper.process.plan import build_environment
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+
+
+def check_images(spec: MasterSpec) -> tuple[MasterSpec, list[ConfigProblem]]:
+    """Apply the cached images to a configuration, fetching nothing; return it and the problems."""
+    try:
+        resolved = resolve_images(spec, fetch=False)
+    except ConfigError as error:
+        return error.spec or spec, list(error.problems)
+    problems = list(resolved.notices[len(spec.notices) :])
+    for daemon in resolved.daemons:
+        if daemon.image is not None and daemon.root != IMAGE_ROOT and not daemon.envfile:
+            problems += _check_program(daemon)
+    return resolved, problems
+
+
+def _check_program(daemon: DaemonSpec) -> Iterator[ConfigProblem]:
+    environment = build_environment({}, (*daemon.image_env, *daemon.env))
+    facts = JailFacts(environment.variables, JailSpec(daemon.root, keeps=daemon.mounts))
+    program = daemon.command.argv[0]
+    if not facts.find_program(program, daemon.chdir or "/"):
+        origin = daemon.origin.replace(key="command", value=daemon.command.text)
+        reason = f"program {program} not found in the image"
+        yield ConfigProblem(origin, reason, daemon.name, is_error=not daemon.mounts)
+
+
+def check_tools() -> Iterator[ReportRow]:
+    """Yield a `doctor` result for each program that fetching an image requires."""
+    for name in TOOLS:
+        if path := shutil.which(name):
+            yield ReportRow(f"program {name}", OK, path)
+        else:
+            effect, advice = "only cached images can be run", f"apt install {name}"
+            yield ReportRow(f"program {name}", DEGRADED, "not installed", effect, advice)

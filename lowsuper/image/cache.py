@@ -1,0 +1,224 @@
+"""The image cache, a root-only directory that masters and `lowsuper image` share.
+
+    roots/DIGEST/rootfs        an unpacked image; never modified
+    roots/DIGEST/config.json   its OCI configuration
+    references/HASH            JSON: a reference and the digest that it last resolved to
+    scratch/[DIGEST-]RANDOM    a run's overlay, a pull in progress, or a root being deleted
+
+Entries appear and disappear by rename(2). A root or scratch directory is in use while a process
+holds an flock(2) on it, so anything that a killed process leaves behind is recognizably stale.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import json
+import os
+import subprocess
+from contextlib import suppress
+
+from lowsuper.config.daemon.images import FILE_TRANSPORTS
+from lowsuper.core.base.errors import LowsuperError
+from lowsuper.linux import mount, safepath
+from lowsuper.linux.statedir import DIRECTORY
+from lowsuper.process.plan import DEFAULT_PATH
+
+DEFAULT_DIRECTORY = "/var/lib/lowsuper/images"
+_SUBDIRECTORIES = ("roots", "references", "scratch")
+
+
+class ImageError(LowsuperError):
+    """An image cannot be fetched, unpacked or used."""
+
+    exit_code = 1
+
+
+def normalize(reference: str) -> str:
+    """Make the path in a reference absolute."""
+    transport, _, name = reference.partition(":")
+    if transport not in FILE_TRANSPORTS:
+        return reference
+    path, colon, tag = name.partition(":")
+    return f"{transport}:{os.path.abspath(path)}{colon}{tag}"
+
+
+def lock(path: str, operation: int) -> int:
+    """Lock a directory and return the descriptor, or -1 if it is busy or gone."""
+    try:
+        fd = os.open(path, DIRECTORY)
+    except FileNotFoundError:
+        return -1
+    is_locked = False
+    try:
+        with suppress(BlockingIOError, FileNotFoundError):
+            fcntl.flock(fd, operation)
+            is_locked = os.path.samestat(os.fstat(fd), os.stat(path))
+    finally:
+        if not is_locked:
+            os.close(fd)
+    return fd if is_locked else -1
+
+
+def unlock(fd: int) -> None:
+    """Release and close a lock, even if a child still has a copy of the descriptor."""
+    fcntl.flock(fd, fcntl.LOCK_UN)
+    os.close(fd)
+
+
+def remove_scratch(path: str, *, wait: bool = False) -> None:
+    """Unmount and delete a scratch directory unless it is locked. This can take long."""
+    fd = lock(path, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+    if fd < 0:
+        return
+    try:
+        with suppress(OSError):
+            mount.detach(f"{path}/merged")
+        with suppress(FileNotFoundError):
+            os.rmdir(f"{path}/merged")  # fails rather than let rm descend into a mount
+        # Unlike shutil.rmtree, rm copes with any depth that a container may have created.
+        subprocess.run(["rm", "-rf", path], env={"PATH": DEFAULT_PATH}, check=False)  # noqa: S607
+    finally:
+        unlock(fd)
+
+
+class ImageCache:
+    """Looks up, adds and removes unpacked images."""
+
+    def __init__(self, directory: str | None) -> None:
+        self.directory = os.path.abspath(directory or DEFAULT_DIRECTORY)
+
+    @classmethod
+    def containing(cls, root: str) -> tuple[ImageCache, str]:
+        """Return the cache and the digest for a result of `root_of`."""
+        directory, _, digest, _ = root.rsplit("/", 3)
+        return cls(directory), digest
+
+    def open(self, *, create: bool) -> None:
+        """Verify that only root can reach the images, which contain set-user-ID programs.
+
+        Raises:
+            ImageError, OSError: The directory is unusable.
+        """
+        if os.geteuid():
+            raise ImageError("images require root; run lowsuper as root")
+        if not create and not os.path.lexists(self.directory):
+            return
+        try:
+            parent = os.path.dirname(self.directory)
+            os.close(safepath.open_trusted(parent, sticky=True, create=create))
+            for path in (self.directory, *(f"{self.directory}/{each}" for each in _SUBDIRECTORIES)):
+                if create:
+                    with suppress(FileExistsError):
+                        os.mkdir(path, 0o700)
+                elif not os.path.lexists(path):
+                    continue
+                os.close(safepath.open_trusted(path, sticky=True))
+                if os.stat(path).st_mode & (0o022 if path == self.directory else 0o077):
+                    raise ImageError(f"other users can access {path}; run chmod 700 {path}")
+        except safepath.UntrustedPathError as error:
+            advice = "set image-dir to a directory that only root can modify"
+            raise ImageError(f"cannot use {self.directory}: {error}; {advice}") from None
+
+    def path_of(self, digest: str) -> str:
+        """Return the directory of an image."""
+        return f"{self.directory}/roots/{digest}"
+
+    def root_of(self, digest: str) -> str:
+        """Return the root file system of an image."""
+        return f"{self.path_of(digest)}/rootfs"
+
+    def _list(self, name: str) -> list[str]:
+        try:
+            return sorted(os.listdir(f"{self.directory}/{name}"))
+        except FileNotFoundError:
+            return []
+
+    def _record_path(self, reference: str) -> str:
+        return f"{self.directory}/references/{hashlib.sha256(os.fsencode(reference)).hexdigest()}"
+
+    def find(self, reference: str) -> str | None:
+        """Return the digest of a cached image, or None."""
+        _, digest = _read_record(self._record_path(reference))
+        return digest if digest and os.path.isdir(self.root_of(digest)) else None
+
+    def set_reference(self, reference: str, digest: str, scratch: str) -> None:
+        """Atomically point a reference to an image, using a temporary file in `scratch`."""
+        with open(f"{scratch}/reference", "w", encoding="ascii") as file:
+            json.dump({"reference": reference, "digest": digest}, file)
+            file.flush()
+            os.fsync(file.fileno())
+        os.rename(file.name, self._record_path(reference))
+
+    def list_images(self) -> dict[str, list[str]]:
+        """Return the references of each image, by digest."""
+        images: dict[str, list[str]] = {digest: [] for digest in self._list("roots")}
+        paths = (f"{self.directory}/references/{name}" for name in self._list("references"))
+        for reference, digest in sorted(map(_read_record, paths)):
+            if digest in images:
+                images[digest].append(reference)
+        return images
+
+    def pin(self, digest: str) -> int:
+        """Protect an image from `prune` until the descriptor is closed; -1 if it is missing."""
+        return lock(self.path_of(digest), fcntl.LOCK_SH)
+
+    def create_scratch(self, digest: str = "") -> tuple[str, int]:
+        """Return a new scratch directory and its lock, which also protects the image `digest`."""
+        while True:  # a concurrent sweep can delete the directory before it is locked
+            path = f"{self.directory}/scratch/{digest and f'{digest}-'}{os.urandom(8).hex()}"
+            os.mkdir(path, 0o700)
+            fd = lock(path, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if fd >= 0:
+                return path, fd
+
+    def sweep(self) -> None:
+        """Delete the scratch directories that are no longer in use."""
+        for name in self._list("scratch"):
+            with suppress(OSError):  # the next sweep tries again
+                remove_scratch(f"{self.directory}/scratch/{name}")
+
+    def _is_running(self, digest: str) -> bool:
+        names = (name for name in self._list("scratch") if name.startswith(digest))
+        return any(_is_locked(f"{self.directory}/scratch/{name}") for name in names)
+
+    def is_used(self, digest: str) -> bool:
+        """Return whether a running master needs an image."""
+        return _is_locked(self.path_of(digest)) or self._is_running(digest)
+
+    def prune(self) -> dict[str, list[str]]:
+        """Delete the images that no running master needs; return them as `list_images` does."""
+        removed = {}
+        for digest, references in self.list_images().items():
+            fd = lock(self.path_of(digest), fcntl.LOCK_EX | fcntl.LOCK_NB)
+            if fd < 0:
+                continue
+            try:
+                if self._is_running(digest):
+                    continue
+                for reference in references:
+                    if self.find(reference) == digest:
+                        os.unlink(self._record_path(reference))
+                os.rename(self.path_of(digest), f"{self.directory}/scratch/{os.urandom(8).hex()}")
+                removed[digest] = references
+            finally:
+                unlock(fd)
+        self.sweep()
+        return removed
+
+
+def _is_locked(path: str) -> bool:
+    fd = lock(path, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    if fd >= 0:
+        unlock(fd)
+    return fd < 0 and os.path.exists(path)
+
+
+def _read_record(path: str) -> tuple[str, str]:
+    """Return a reference and its digest, or empty strings if the file is missing or damaged."""
+    try:
+        with open(path, "rb") as file:
+            record = json.load(file)
+        return str(record["reference"]), str(record["digest"])
+    except (FileNotFoundError, ValueError, KeyError, TypeError):
+        return "", ""

@@ -1,0 +1,168 @@
+"""The images that a running master uses, and the throw-away overlays of its runs.
+
+A daemon's overlay is mounted inside the cache, where its probes and lifecycle commands find the
+same files. A jail gets only a scratch directory, and mounts the overlay in its own namespace.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from contextlib import suppress
+from errno import ENOENT
+
+from lowsuper.core.base.errors import KernelError
+from lowsuper.image.cache import ImageCache, remove_scratch, unlock
+from lowsuper.linux import mount
+from lowsuper.linux.fork import fork_worker
+from lowsuper.linux.inherited_fds import InheritedFd
+from lowsuper.linux.native import move_high
+from lowsuper.linux.statedir import DIRECTORY, close_all
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from lowsuper.core.saved_state import SavedImages
+    from lowsuper.core.spec.model import MasterSpec
+
+_ADVICE = "image-dir needs free space on a file system that supports overlayfs; see lowsuper doctor"
+
+
+class Overlay:
+    """A locked scratch directory that holds the writes of one run."""
+
+    def __init__(self, name: str, root: str, path: str, fd: int, is_current: bool = True) -> None:
+        self.name, self.root, self.path, self.fd = name, root, path, fd
+        self.is_current = is_current  # False: a later run has its own overlay
+
+
+class OverlayManager:
+    """Protects a master's images from `prune`, and creates and deletes their overlays."""
+
+    def __init__(self) -> None:
+        self._pins: dict[str, int] = {}  # by root
+        self._overlays: list[Overlay] = []
+        self._discarded: list[str] = []  # workers are deleting these
+
+    def configure(self, spec: MasterSpec) -> None:
+        """Pin the images of a configuration, and unpin all others."""
+        users = (*spec.daemons, spec.jail)
+        roots = {each.root for each in users if each is not None and each.image and each.root}
+        for root in roots - self._pins.keys():
+            cache, digest = ImageCache.containing(root)
+            with suppress(OSError):  # reported by the next start that needs the image
+                if (fd := cache.pin(digest)) >= 0:
+                    self._pins[root] = move_high(fd)
+        for root in self._pins.keys() - roots:
+            os.close(self._pins.pop(root))
+
+    def create_scratch(self, name: str, root: str) -> str:
+        """Return a new scratch directory for an image, or raise KernelError."""
+        cache, digest = ImageCache.containing(root)
+        if not os.path.isdir(root):
+            raise KernelError("image", ENOENT, root, "reload to fetch the image again")
+        try:
+            path, fd = cache.create_scratch(digest)
+        except OSError as error:
+            raise KernelError("image", error.errno or 0, cache.directory, _ADVICE) from None
+        self._overlays.append(Overlay(name, root, path, move_high(fd)))
+        return path
+
+    def mount(self, name: str, root: str) -> str:
+        """Return a daemon's writable root, mounting it if necessary; or raise KernelError."""
+        for each in self._overlays:
+            if each.is_current and (each.name, each.root) == (name, root):
+                return f"{each.path}/merged"
+        path = self.create_scratch(name, root)
+        try:
+            _mount_overlay(root, path)
+        except OSError as error:
+            self._discard(self._overlays[-1:])
+            raise KernelError("overlay", error.errno or 0, os.path.dirname(path), _ADVICE) from None
+        return f"{path}/merged"
+
+    def retire(self, name: str) -> None:
+        """Make the next `mount` for a daemon create a new overlay."""
+        for each in self._overlays:
+            if each.name == name:
+                each.is_current = False
+
+    def rename(self, name: str, new_name: str) -> None:
+        """Move the overlay of a running daemon to a new name."""
+        for each in self._overlays:
+            if each.name == name and each.is_current:
+                each.name = new_name
+
+    def collect(self, is_needed: Callable[[Overlay], bool]) -> None:
+        """Delete the overlays that are no longer needed, in the background."""
+        self._discard([each for each in self._overlays if not is_needed(each)])
+
+    def _discard(self, overlays: list[Overlay]) -> None:
+        if not overlays:
+            return
+        for each in overlays:
+            self._overlays.remove(each)
+            unlock(each.fd)
+        paths = self._discarded = [
+            *filter(os.path.exists, self._discarded),
+            *(each.path for each in overlays),
+        ]
+
+        def work() -> int:
+            _remove_all(paths, wait=False)
+            return 0
+
+        with suppress(OSError):  # the next worker or `close` deletes them instead
+            os.close(fork_worker(work, os.open("/", DIRECTORY))[1])
+
+    def close(self) -> None:
+        """Delete all overlays before the master exits."""
+        for each in self._overlays:
+            unlock(each.fd)
+        _remove_all([*self._discarded, *(each.path for each in self._overlays)], wait=True)
+        close_all(list(self._pins.values()))
+        self._pins, self._overlays, self._discarded = {}, [], []
+
+    def save_state(self) -> SavedImages:
+        """Return the state for `resume`. The locks stay held across the re-exec."""
+        return {
+            "pins": {root: InheritedFd(fd) for root, fd in self._pins.items()},
+            "overlays": [
+                (each.name, each.root, each.path, InheritedFd(each.fd), each.is_current)
+                for each in self._overlays
+            ],
+            "discarded": self._discarded,
+        }
+
+    def resume(self, saved: SavedImages) -> None:
+        """Take over the locks and overlays after a re-exec."""
+        close_all(list(self._pins.values()))
+        self._pins = dict(saved["pins"])
+        self._overlays = [Overlay(*each) for each in saved["overlays"]]
+        self._discarded = list(saved["discarded"])
+
+
+def _remove_all(paths: list[str], *, wait: bool) -> None:
+    for path in paths:
+        with suppress(OSError):  # left to the next sweep
+            remove_scratch(path, wait=wait)
+
+
+def _mount_overlay(root: str, scratch: str) -> None:
+    """Mount an overlay of `root` on the directory `merged` in `scratch`."""
+    fds = [os.open(root, DIRECTORY)]
+    try:
+        for name in ("upper", "work", "merged"):
+            os.mkdir(f"{scratch}/{name}")
+            fds.append(os.open(f"{scratch}/{name}", DIRECTORY))
+        status = os.fstat(fds[0])
+        os.fchown(fds[1], status.st_uid, status.st_gid)
+        os.fchmod(fds[1], stat.S_IMODE(status.st_mode))
+        keys = ("lowerdir", "upperdir", "workdir")
+        layers = ((key, f"/proc/self/fd/{fd}") for key, fd in zip(keys, fds[:3], strict=True))
+        options = (*layers, mount.VOLATILE)
+        fds.append(mount.create_filesystem("overlay", attributes=mount.ATTR_NODEV, options=options))
+        mount.attach(fds[4], fds[3], scratch)
+    finally:
+        close_all(fds)

@@ -1,0 +1,202 @@
+"""Complete a configuration with the roots and settings of its images.
+
+This runs when the configuration is read: before the event loop starts, or in a worker. The result
+is an ordinary specification, so a newly pulled image appears as a change in `diff` and `apply`.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+
+from lowsuper.config.daemon.images import IMAGE_COMMAND, IMAGE_SIGNAL
+from lowsuper.core.base.errors import ConfigError, SpawnPlanError
+from lowsuper.core.spec.jail import SECCOMP_STRICT
+from lowsuper.core.spec.seccomp import CONTAINER_CAPS
+from lowsuper.core.spec.values import Command, ConfigProblem, EnvChange
+from lowsuper.image.cache import ImageCache, ImageError, normalize
+from lowsuper.image.pull import print_progress, pull, require_tools
+from lowsuper.image.settings import read_settings
+from lowsuper.linux import passwd
+from lowsuper.process.user import resolve_identity
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from lowsuper.core.spec.model import DaemonSpec, MasterSpec
+    from lowsuper.core.spec.values import ConfigOrigin
+    from lowsuper.image.settings import ImageSettings
+    from lowsuper.process.plan import UserIdentity
+
+
+def resolve_images(spec: MasterSpec, *, fetch: bool) -> MasterSpec:
+    """Return the configuration with its images applied.
+
+    Without `fetch`, an image that is not cached keeps its placeholders and causes a warning.
+
+    Raises:
+        ConfigError: An image is unavailable or does not fit the configuration.
+    """
+    resolver = _Resolver(spec, fetch=fetch)
+    if spec.jail is not None and spec.jail.image is not None:
+        spec = resolver.resolve_jail(spec.jail.image)
+    else:
+        spec = spec.replace(daemons=tuple(map(resolver.resolve_daemon, spec.daemons)))
+    if any(problem.is_error for problem in resolver.problems):
+        raise ConfigError(resolver.problems, spec)
+    return spec.replace(notices=(*spec.notices, *resolver.problems))
+
+
+class _Resolver:
+    def __init__(self, spec: MasterSpec, *, fetch: bool) -> None:
+        self._spec, self._fetch = spec, fetch
+        self._cache = ImageCache(spec.image_dir)
+        self._images: dict[str, tuple[str, ImageSettings] | None] = {}
+        self.problems: list[ConfigProblem] = []
+
+    def _origin_of(self, reference: str) -> ConfigOrigin:
+        origins = [each for each in self._spec.origins if each.key in ("image", "namespace-image")]
+        return next((each for each in origins if each.value == reference), origins[-1])
+
+    def _warn(self, reference: str, reason: str, advice: str, daemon: str = "") -> None:
+        origin = self._origin_of(reference)
+        self.problems.append(ConfigProblem(origin, reason, daemon, advice, is_error=False))
+
+    def _find(self, reference: str) -> tuple[str, ImageSettings] | None:
+        """Return an image's root and settings, or record one problem and return None."""
+        if reference not in self._images:
+            self._images[reference] = None
+            try:
+                if digest := self._find_digest(reference):
+                    settings = read_settings(self._cache.path_of(digest))
+                    self._images[reference] = self._cache.root_of(digest), settings
+            except (ImageError, OSError) as error:
+                self.problems.append(ConfigProblem(self._origin_of(reference), str(error)))
+        return self._images[reference]
+
+    def _find_digest(self, reference: str) -> str | None:
+        if os.geteuid() and not self._fetch:
+            self._warn(reference, "not checked because images require root", "run as root")
+            return None
+        self._cache.open(create=self._fetch)
+        if self._fetch:
+            self._cache.sweep()  # overlays of a master that was killed
+        name = normalize(reference)
+        if digest := self._cache.find(name):
+            return digest
+        if self._fetch:
+            return pull(self._cache, name, print_progress)
+        require_tools()
+        transport, path, *_ = name.split(":")
+        if transport.endswith("-archive") and not os.path.exists(path):
+            raise ImageError(f"{path} does not exist")
+        reason = "not checked because the image is not cached yet"
+        self._warn(reference, reason, f"run lowsuper image pull {shlex.quote(reference)}")
+        return None
+
+    def resolve_daemon(self, daemon: DaemonSpec) -> DaemonSpec:
+        if daemon.image is None or (found := self._find(daemon.image)) is None:
+            return daemon
+        root, settings = found
+        for volume in _unmounted(settings, (each.target for each in daemon.mounts)):
+            reason = f"data in the image's volume {volume} is lost at every restart"
+            self._warn(daemon.image, reason, f"add mounts = DIRECTORY:{volume}", daemon.name)
+        if daemon.entrypoint is not None:
+            settings = settings.replace(entrypoint=daemon.entrypoint, cmd=())
+        if daemon.command != IMAGE_COMMAND:
+            settings = settings.replace(cmd=daemon.command.argv)
+        user, group = _choose_user(root, daemon, self._spec, settings)
+        try:
+            identity = _look_up(root, user, group, daemon)
+        except SpawnPlanError as error:
+            self.problems += [
+                each.replace(reason=f"{each.reason} in the image") for each in error.problems
+            ]
+            return daemon
+        return self._apply(daemon.replace(command=IMAGE_COMMAND), settings).replace(
+            root=root,
+            chdir=os.path.join(settings.directory, daemon.chdir or "").rstrip("/") or "/",
+            user=str(identity.uid),
+            group=str(identity.gid),
+            image_ids=(identity.uid, identity.gid, *identity.groups),
+            image_env=(EnvChange("HOME", identity.home or "/"), *settings.env),
+            namespaces=tuple(dict.fromkeys((*daemon.namespaces, "ipc"))),
+            seccomp=daemon.seccomp or (SECCOMP_STRICT,),
+            standard_mounts=True,
+            quick_restart=False,  # a spare process would share the previous run's overlay
+        )
+
+    def resolve_jail(self, reference: str) -> MasterSpec:
+        spec, jail = self._spec, self._spec.jail
+        assert jail is not None
+        if (found := self._find(reference)) is None:
+            return spec
+        root, settings = found
+        mounts = (*jail.keeps, *(each for daemon in spec.daemons for each in daemon.mounts))
+        for volume in _unmounted(settings, (*(each.target for each in mounts), *jail.tmpfs)):
+            reason = f"data in the image's volume {volume} is lost when the jail stops or reloads"
+            self._warn(reference, reason, f"add namespace-keep-mount = DIRECTORY:{volume}")
+        keeps_root = spec.user in (None, "0", "root") or spec.master_as_root
+        daemons = []
+        for each in spec.daemons:
+            daemon = self._apply(each, settings)
+            if settings.user and spec.user is None and spec.group is None:
+                user, group = _choose_user(root, daemon, spec, settings)
+                daemon = daemon.replace(user=user, group=group)
+            if not keeps_root or spec.caps is not None:  # the master gives up CAP_SETPCAP
+                daemon = daemon.replace(bounding_caps=None)
+            daemons.append(daemon)
+        jail = jail.replace(
+            root=root,
+            overlay=True,
+            image_env=(EnvChange("HOME", "/root"), *settings.env),
+            seccomp=jail.seccomp or (SECCOMP_STRICT,),
+        )
+        chdir = spec.chdir or settings.directory
+        return spec.replace(jail=jail, daemons=tuple(daemons), chdir=chdir)
+
+    def _apply(self, daemon: DaemonSpec, settings: ImageSettings) -> DaemonSpec:
+        """Replace a daemon's placeholders, and limit its capabilities."""
+        if daemon.stop_signal == IMAGE_SIGNAL:
+            daemon = daemon.replace(stop_signal=settings.stop_signal)
+        if daemon.command == IMAGE_COMMAND:
+            if argv := (*settings.entrypoint, *settings.cmd):
+                daemon = daemon.replace(command=Command(shlex.join(argv), argv))
+            else:
+                reason, advice = "the image has no Entrypoint or Cmd", "specify a command"
+                self.problems.append(ConfigProblem(daemon.origin, reason, daemon.name, advice))
+        return daemon.replace(bounding_caps=CONTAINER_CAPS)
+
+
+def _unmounted(settings: ImageSettings, targets: Iterable[str]) -> list[str]:
+    """Return the volumes that no mount covers."""
+    prefixes = tuple(os.path.normpath(each).rstrip("/") + "/" for each in targets)
+    return [each for each in settings.volumes if not f"{each}/".startswith(prefixes)]
+
+
+def _choose_user(
+    root: str, daemon: DaemonSpec, spec: MasterSpec, settings: ImageSettings
+) -> tuple[str, str | None]:
+    """Return the configured user and group, or else the image's."""
+    user, group = daemon.user, daemon.group
+    if user is None and group is None:
+        user, group = spec.user, spec.group
+    if user is None:
+        user, _, image_group = settings.user.partition(":")
+        group = group or image_group or None
+    user = "0" if user in ("", "root") else user
+    if group is None and user.isdecimal():
+        entry = next((u for u in passwd.read_files(root).users if u.pw_uid == int(user)), None)
+        return (user, "0") if entry is None else (entry.pw_name, None)  # as container engines do
+    return user, group
+
+
+def _look_up(root: str, user: str, group: str | None, daemon: DaemonSpec) -> UserIdentity:
+    passwd.use_files(passwd.read_files(root))
+    try:
+        identity = resolve_identity(user, group, daemon.origin, daemon.name)
+    finally:
+        passwd.use_files(None)
+    assert identity is not None
+    return identity
