@@ -46,6 +46,8 @@ def validate_jail_root(spec: MasterSpec) -> None:
     if jail is None or jail.root is None or any(hook.phase in OUTER_PHASES for hook in spec.hooks):
         return
     if not os.path.isdir(jail.root):
+        if jail.image is not None:
+            return  # a preview of an image that is not cached
         origin = next((each for each in reversed(spec.origins) if each.key == jail.way), None)
         origin = origin or ConfigOrigin("command line", 0, jail.way, jail.root)
         reason = f"directory {jail.root} does not exist"
@@ -280,7 +282,7 @@ def find_jail_problems(
     advice = "create it first" if missing_is_error else "ignore this if a hook creates it"
     origins = {origin.key: origin for origin in spec.origins}
     found = []
-    if jail.root is not None and not exists(f"{jail.root}/."):
+    if jail.root is not None and jail.image is None and not exists(f"{jail.root}/."):
         reason = f"directory {jail.root} does not exist"
         found.append(
             ConfigProblem(origins[jail.way], reason, "", advice, is_error=missing_is_error)
@@ -293,7 +295,7 @@ def find_jail_problems(
             )
             reason = f"{bind_mount.source} does not exist"
             found.append(ConfigProblem(origin, reason, "", advice, is_error=missing_is_error))
-    if jail.way == NAMESPACE and not (jail.overlay or jail.hides_mounts):
+    if jail.way == NAMESPACE and not (jail.overlay or jail.hides_mounts or jail.image):
         found += _warn_visible_mounts(jail, origins[jail.way], mounts)
     for daemon in spec.daemons:
         if daemon.pidfile is not None and "pid" in jail.namespaces:

@@ -150,7 +150,7 @@ def _make_root(jail: JailSpec, userns_fd: int) -> int:
     assert jail.root is not None
     if userns_fd < 0:
         if jail.overlay:
-            return _make_overlay(jail.root, _open_directory(jail.root))
+            return _make_overlay(jail.root, _open_directory(jail.root), scratch=jail.scratch)
         return mount.clone_tree(jail.root, recursive=not jail.hides_mounts)
     tree_fd = users.clone_mapped(jail.root, userns_fd, recursive=False)
     if not jail.overlay:
@@ -160,7 +160,7 @@ def _make_root(jail: JailSpec, userns_fd: int) -> int:
         mount.attach(tree_fd, target_fd, jail.root)
     finally:
         os.close(target_fd)
-    return _make_overlay(jail.root, tree_fd, mount.ATTR_NODEV)
+    return _make_overlay(jail.root, tree_fd, mount.ATTR_NODEV, jail.scratch)
 
 
 def _private_filesystems(
@@ -229,15 +229,21 @@ def _open_directory(path: str) -> int:
         raise KernelError("open", error.errno or 0, path) from None
 
 
-def _make_overlay(root: str, lower_fd: int, attributes: int = 0) -> int:
-    """Return an overlay of `root` that keeps writes in memory; the caller closes it.
+def _make_overlay(root: str, lower_fd: int, attributes: int = 0, scratch: str | None = None) -> int:
+    """Return an overlay of `root` that writes to `scratch` or to memory; the caller closes it.
 
     Submounts of `root` are not visible in the overlay. `lower_fd` refers to `root` and is closed.
     `attributes` holds ATTR_* flags.
     """
     fds: list[int] = []
+    options: tuple[tuple[str, str], ...] = ()
     try:
-        fds.append(mount.create_filesystem("tmpfs", options=(("mode", "0755"),)))
+        if scratch is None:
+            fds.append(mount.create_filesystem("tmpfs", options=(("mode", "0755"),)))
+        else:
+            fds.append(mount.clone_tree(scratch))
+            options = (mount.VOLATILE,)
+            attributes |= mount.ATTR_NODEV  # an image may contain any device node
         for name in ("upper", "work"):
             os.mkdir(name, dir_fd=fds[0])
             fds.append(os.open(name, _DIRECTORY, dir_fd=fds[0]))
@@ -250,14 +256,18 @@ def _make_overlay(root: str, lower_fd: int, attributes: int = 0) -> int:
         os.chown(f"/proc/self/fd/{fds[1]}", status.st_uid, status.st_gid)
         layers = (("lowerdir+", fds[3]), ("upperdir", fds[1]), ("workdir", fds[2]))
         try:
-            return mount.create_filesystem("overlay", attributes=attributes, fds=layers)
+            return mount.create_filesystem(
+                "overlay", attributes=attributes, options=options, fds=layers
+            )
         except KernelError as error:
             if error.call != "fsconfig" or error.errno not in _LAYER_FD_UNSUPPORTED:
                 raise
         # Before Linux 6.13, layers must be given as paths.
         keys = ("lowerdir", "upperdir", "workdir")
         numbers = (fds[3], fds[1], fds[2])
-        options = tuple((key, f"/proc/self/fd/{fd}") for key, fd in zip(keys, numbers, strict=True))
+        options += tuple(
+            (key, f"/proc/self/fd/{fd}") for key, fd in zip(keys, numbers, strict=True)
+        )
         return mount.create_filesystem("overlay", attributes=attributes, options=options)
     finally:
         for fd in fds:

@@ -40,7 +40,10 @@ ATTR_NOSUID = 0x2
 ATTR_NODEV = 0x4
 ATTR_NOEXEC = 0x8
 
-_SET_STRING, _SET_FD, _CREATE = 1, 5, 6  # FSCONFIG_*
+VOLATILE = ("volatile", "")
+"""The overlay option that omits all syncing, for a throw-away upper layer; Linux 5.10."""
+
+_SET_FLAG, _SET_STRING, _SET_FD, _CREATE = 0, 1, 5, 6  # FSCONFIG_*
 
 KERNEL_CONTROLS = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
 """The parts of /proc through which root can change the host without any capability."""
@@ -175,6 +178,11 @@ def make_read_only(path: str) -> None:
     _check_result(result, "mount_setattr", path)
 
 
+def detach(path: str) -> None:
+    """Unmount `path` lazily, with its submounts; see MNT_DETACH in umount2(2)."""
+    _check_result(lib.lowsuper_umount(os.fsencode(path), _MNT_DETACH), "umount2", path)
+
+
 def create_filesystem(
     fstype: str,
     *,
@@ -191,7 +199,9 @@ def create_filesystem(
     null = ffi.NULL
     try:
         for key, text in options:
-            result = lib.lowsuper_fsconfig(context, _SET_STRING, key.encode(), os.fsencode(text), 0)
+            command = _SET_STRING if text else _SET_FLAG
+            value = os.fsencode(text) or null
+            result = lib.lowsuper_fsconfig(context, command, key.encode(), value, 0)
             _check_result(result, "fsconfig", f"{fstype} {key}")
         for key, fd in fds:
             result = lib.lowsuper_fsconfig(context, _SET_FD, key.encode(), null, fd)

@@ -57,6 +57,7 @@ if TYPE_CHECKING:
     from lowsuper.core.spec.hook import Hook
     from lowsuper.core.spec.jail import JailSpec
     from lowsuper.core.spec.model import MasterSpec
+    from lowsuper.image.overlays import OverlayManager
     from lowsuper.jail.chroot import NamespaceFd
     from lowsuper.jail.control import OuterRequestHandler
     from lowsuper.jail.inside import MasterRunner
@@ -80,6 +81,7 @@ class JailSupervisor:
     _pending_exit: tuple[JailProcess, lifecycle.JailExited] | None = None
     _joiner: NamespaceClient | None = None
     offered: MasterSpec | None = None  # sent to the jailed master for `apply`, not yet confirmed
+    _overlays: OverlayManager | None = None
     _links: LinkManager | None = None
     relay: Callable[[list[str]], None] | None = None  # forwards messages to `lowsuper run`
 
@@ -149,6 +151,8 @@ class JailSupervisor:
 
     def _close(self, code: int) -> None:
         self._interfaces.remove_files()
+        if self._overlays is not None:
+            self._runtime.attempt(self._overlays.close)
         cgroup = self._cgroup
         if cgroup is not None:
             self._runtime.attempt(lambda: leave_master_cgroup(cgroup, self.log_line))
@@ -281,6 +285,8 @@ class JailSupervisor:
         """Queue the jail's exit event, and undo the environment changes made by hooks."""
         self._runtime.exec_context.restore(self._spec.env)
         self._queue.append(exit_event)
+        if self._overlays is not None:
+            self._overlays.collect(lambda _: False)
 
     # Actions.
 
@@ -374,6 +380,8 @@ class JailSupervisor:
         ids_fd = -1
 
         def run_master(channel: _socket.socket, outer_pidfd: int) -> Never:
+            if jail_spec.image is not None:
+                os.environ.clear()
             self._runtime.exec_context.export_hook_variables()
             inner = InnerChannel(channel, self._instance_lock.name, outer_pid)
             run_jail(
@@ -381,6 +389,9 @@ class JailSupervisor:
             )
 
         try:
+            if self._overlays is not None and jail_spec.image and jail_spec.root:
+                scratch = self._overlays.create_scratch("", jail_spec.root)
+                jail_spec = jail_spec.replace(scratch=scratch)
             if jail_spec.users is not None:
                 from lowsuper.jail.ids import describe_ids, prepare
 
@@ -448,6 +459,12 @@ class JailSupervisor:
     def _configure(self, spec: MasterSpec) -> None:
         self._spec = spec
         self._runtime.exec_context.restore(spec.env)
+        if self._overlays is None and spec.jail is not None and spec.jail.image is not None:
+            from lowsuper.image.overlays import OverlayManager
+
+            self._overlays = OverlayManager()
+        if self._overlays is not None:
+            self._overlays.configure(spec)
         watched = [(path, self._touch_callback(path)) for path in spec.touch_reload]
         for problem in self._runtime.watcher.replace(watched, []):
             self.log_line(problem)
