@@ -4,6 +4,7 @@ A daemon with such a setting would fail at every start and be retried repeatedly
 """
 
 from __future__ import annotations
+from lowsuper.core.spec.model import PROTECTION_KEYS
 
 from lowsuper.core.base.record import Record
 from lowsuper.core.base.units import CAPABILITIES
@@ -93,6 +94,7 @@ def _required_capabilities(  # noqa: C901  # one branch per setting
         ("netns", daemon.netns),
         ("root", daemon.root),
         ("mounts", " ".join(f"{each.source}:{each.target}" for each in daemon.mounts)),
+        *((key, str(getattr(daemon, key) or "").lower()) for key in PROTECTION_KEYS),
     ):
         if value:
             yield key, value, "sys_admin"

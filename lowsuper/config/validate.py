@@ -1,6 +1,7 @@
 """Consistency checks across the settings of a configuration."""
 
 from __future__ import annotations
+from lowsuper.core.spec.model import has_private_mounts
 
 from lowsuper.core.spec.values import ConfigProblem
 
@@ -37,6 +38,7 @@ class SpecValidator:
         self._check_listen()
         self._check_output()
         self._check_credentials()
+        self._check_hidden_pidfiles()
         if self._spec.caps is not None and not self._spec.master_as_root:
             self._require_caps()
         self._check_logs()
@@ -74,6 +76,20 @@ class SpecValidator:
                 origin = self._daemons.find_origin(daemon.name, "ready")
                 reason = f"daemon output is not captured {context}"
                 self._problems.append(ConfigProblem(origin, reason, daemon.name, "add log = FILE"))
+
+    def _check_hidden_pidfiles(self) -> None:
+        """Reject a pidfile that a daemon would write to one of its private file systems."""
+        for daemon in self._spec.daemons:
+            if daemon.pidfile is None or daemon.daemonize or not has_private_mounts(daemon):
+                continue
+            from lowsuper.core.spec.protection import hides, is_below
+
+            is_shared = is_below(daemon.pidfile, (bind.source for bind in daemon.mounts))
+            if daemon.root is None and hides(daemon, daemon.pidfile) and not is_shared:
+                origin = self._daemons.find_origin(daemon.name, "pidfile")
+                reason = "the daemon has a private file system here, which the master cannot see"
+                advice = "move the pidfile to /run, or share its directory with mounts"
+                self._problems.append(ConfigProblem(origin, reason, daemon.name, advice))
 
     def _check_credentials(self) -> None:
         """Reject credentials that have duplicate names or cannot be mounted."""

@@ -1,6 +1,7 @@
 """Parsers for a daemon's resource limits, capabilities, namespaces and mounts."""
 
 from __future__ import annotations
+from lowsuper.core.spec.model import PROTECTION_KEYS
 
 from lowsuper.core.base.units import (
     CAPABILITIES,
@@ -132,6 +133,7 @@ def find_missing_caps(
         "netns": (daemon.netns, ("sys_admin",)),
         "root": (daemon.root, ("sys_admin", "sys_chroot")),
         "mounts": (daemon.mounts or None, ("sys_admin",)),
+        **{key: (getattr(daemon, key) or None, ("sys_admin",)) for key in PROTECTION_KEYS},
         "caps": (
             daemon.caps,
             ("setpcap", *(CAPABILITIES[cap] for cap in daemon.caps or ())),

@@ -213,8 +213,20 @@ def parse_caps(text: str) -> tuple[int, ...]:
     return isolation.parse_caps(text)
 
 
+def level_parser(*levels: str) -> Callable[[str], str]:
+    """Return a parser for one of `levels` or a boolean, which becomes "true" or ""."""
+
+    def parse(text: str) -> str:
+        try:
+            return "true" if units.parse_bool(text) else ""
+        except ValueError:
+            return values.parse_choice(text, ("true", "false", *levels))
+
+    return parse
+
+
 def parse_seccomp(text: str) -> tuple[str, ...]:
-    """Parse a seccomp policy name: `off`, `default` or a file that is read later."""
+    """Parse a seccomp policy name: `off`, `default`, `strict` or a file that is read later."""
     return (_parse_text(text),)
 
 
@@ -442,6 +454,17 @@ KEYS = (
     KeyDefinition(("entrypoint",), image_parser("entrypoint"), "entrypoint", "COMMAND|none"),
     KeyDefinition(("root",), parse_root, "root", values.DIRECTORY),
     KeyDefinition(("mounts",), parse_mounts, "mounts", "SOURCE:TARGET[:ro][;...]", adds=True),
+    KeyDefinition(("private_tmp",), units.parse_bool, "private_tmp", values.BOOLEAN),
+    KeyDefinition(("private_devices",), units.parse_bool, "private_devices", values.BOOLEAN),
+    KeyDefinition(
+        ("protect_system",), level_parser("full", "strict"), "protect_system", "BOOLEAN|full|strict"
+    ),
+    KeyDefinition(
+        ("protect_home",),
+        level_parser("read-only", "tmpfs"),
+        "protect_home",
+        "BOOLEAN|read-only|tmpfs",
+    ),
     KeyDefinition(("log",), parse_output, "log", "PATH|stdout|stderr|null|ring[:SIZE]"),
     KeyDefinition(("log_stderr",), parse_output, "log_stderr", "PATH|stdout|stderr|null"),
     KeyDefinition(("log_maxsize",), parse_maxsize, "log_maxsize", values.SIZE),
@@ -452,7 +475,7 @@ KEYS = (
     KeyDefinition(("oom_score", "oom_score_adj"), parse_oom_score, "oom_score", values.INTEGER),
     KeyDefinition(("no_new_privs",), units.parse_bool, "no_new_privs", values.BOOLEAN),
     KeyDefinition(("caps",), parse_caps, "caps", "CAPABILITY,...|none", adds=True),
-    KeyDefinition(("seccomp",), parse_seccomp, "seccomp", "off|default|PATH"),
+    KeyDefinition(("seccomp",), parse_seccomp, "seccomp", "off|default|strict|PATH"),
     _limit("as", "SIZE[:SIZE]"),
     _limit("core", "SIZE[:SIZE]"),
     _limit("cpu", "TIME[:TIME]"),

@@ -139,6 +139,11 @@ class DaemonSpec(Record):
     image_env: tuple[EnvChange, ...] = ()  # replaces the master's environment
     image_ids: tuple[int, ...] = ()  # uid, gid and supplementary groups, looked up in the image
     bounding_caps: tuple[int, ...] | None = None  # without `caps`: an upper limit that grants none
+    private_tmp: bool = False  # this and the next four: see `process.private_mounts`
+    private_devices: bool = False
+    protect_system: str = ""  # "true", "full" or "strict"
+    protect_home: str = ""  # "true", "read-only" or "tmpfs"
+    standard_mounts: bool = False  # provide /dev, /proc and so on in a disposable `root`
 
 
 class ControlRule(Record):
@@ -343,6 +348,15 @@ def differs_only_in_health(before: DaemonSpec, after: DaemonSpec) -> bool:
 
 def _health_settings(spec: DaemonSpec) -> tuple[object, ...]:
     return spec.health, spec.health_every, spec.health_fails, spec.health_grace
+
+
+PROTECTION_KEYS = ("private_tmp", "private_devices", "protect_system", "protect_home")
+
+
+def has_private_mounts(spec: DaemonSpec) -> bool:
+    """Return whether a daemon needs `process.private_mounts`."""
+    is_protected = spec.protect_system or spec.protect_home
+    return bool(is_protected or spec.private_tmp or spec.private_devices or spec.standard_mounts)
 
 
 def needs_monitoring(spec: DaemonSpec) -> bool:

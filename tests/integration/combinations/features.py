@@ -79,6 +79,13 @@ FEATURES: dict[str, dict[str, str]] = {
     "netns": {"netns": "{base}/netns"},
     "root": {"root": "{base}/root", "mounts": "{base}:{base};/usr:/usr:ro"},
     "sandbox": {"seccomp": "default", "no_new_privs": "true", "caps": "none"},
+    "protected": {
+        "private_tmp": "true",
+        "private_devices": "true",
+        "protect_system": "strict",
+        "protect_home": "read-only",
+        "mounts": "{base}:{base}",
+    },
     "log-file": {"log": "{base}/logs/{name}"},
     "log-rotated": {
         "log": "{base}/logs/{name}",
@@ -134,7 +141,7 @@ UNTESTABLE = {frozenset(("oneshot", "control")), frozenset(("forking", "no-init"
 
 _UNWORKABLE = (
     # Neither a notification socket with a path nor an abstract one is reachable.
-    ({"root"}, {"namespaces", "netns"}, {"ready-notify", "watchdog"}),
+    ({"root", "protected"}, {"namespaces", "netns"}, {"ready-notify", "watchdog"}),
     # Only the shell gets the stop signal. It ignores SIGINT while it waits, and all as process 1.
     ({"shell"}, {"no-stop-group"}, {"no-init", "signals"}),
 )

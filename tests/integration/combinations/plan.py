@@ -21,7 +21,14 @@ TARGETS = 7
 MAX_FEATURES = 10
 STEPS = 3
 
-NEW_FEATURES = {"alert", "control-commands", "log-stderr", "min-uptime", "start-stop-commands"}
+NEW_FEATURES = {
+    "protected",
+    "alert",
+    "control-commands",
+    "log-stderr",
+    "min-uptime",
+    "start-stop-commands",
+}
 """The features that the release before an upgrade does not have."""
 
 _MASTER_OPTIONS = {

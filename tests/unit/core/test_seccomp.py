@@ -1,6 +1,7 @@
 """Seccomp filters, evaluated with a BPF interpreter."""
 
 from __future__ import annotations
+from lowsuper.config.daemon.seccomp import parse_calls
 
 import os
 import re
@@ -205,3 +206,26 @@ def test_file_that_is_missing_or_empty_or_no_list_is_reported():
 
 def test_every_name_is_a_word():
     assert all(re.fullmatch(r"\w+", name) for name in syscall_names())
+
+
+@pytest.mark.parametrize("architecture", ARCHITECTURES)
+def test_strict_filter_does_not_depend_on_caps_being_set(architecture):
+    def answers(argument=0, caps=None):
+        return answers_of(("strict",), caps, architecture, argument)
+
+    refused = {name for name, answer in answers().items() if answer}
+    assert {"io_uring_setup", "unshare", "mount", "keyctl", "bpf", "mbind"} <= refused
+    assert not {"chroot", "socket", "personality", "clone", "ptrace"} & refused
+    assert answers(NEWUTS)["clone"] == answers(40)["socket"] == answers(40)["personality"] == EPERM
+    assert answers(0xFFFFFFFF)["personality"] == ALLOWED
+    assert answers(caps=caps_of("sys_admin"))["mount"] == ALLOWED
+
+
+def test_file_named_strict_keeps_its_rules():
+    assert answers_of(("strict", "mount"), None, syscalls.X86_64)["mount"] == ALLOWED
+
+
+def test_rule_that_cannot_take_effect_is_a_warning():
+    problems = []
+    parse_calls("@default\n-execve\n-ptrace\n", "calls", problems)
+    assert [(each.origin.line, each.is_error) for each in problems] == [(2, False)]
