@@ -320,8 +320,9 @@ class CommandRunner:
 
 def _describe(batch: CommandBatch, error: str) -> str:
     """Prefix an error with the program's name. The arguments may contain secrets."""
-    text = parse_lifecycle_command(batch.commands[0]).command.text
-    return f"{find_program_name(text) or 'the command'} {error}"
+    command = parse_lifecycle_command(batch.commands[0]).command
+    program = "" if command.compound else find_program_name(command.text)
+    return f"{program or 'the command'} {error}"
 
 
 def _has_lost_main(daemon_run: DaemonRun | SmartDaemonRun) -> bool:
