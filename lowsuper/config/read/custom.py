@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 from lowsuper.config.instance import options
+from lowsuper.config.read.expand import LimitError
 from lowsuper.core.spec.values import ConfigProblem
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from lowsuper.config.read.expand import SizeBudget
     from lowsuper.config.read.option import Option
+
+_MAX_DEPTH = 200
 
 
 class CustomOptions:
     """Stores and expands the options defined with `declare-option`."""
 
-    def __init__(self, problems: list[ConfigProblem]) -> None:
-        self._problems = problems
+    def __init__(self, problems: list[ConfigProblem], budget: SizeBudget) -> None:
+        self._problems, self._budget = problems, budget
         self._templates: dict[str, str] = {}
         self.used: set[str] = set()
 
@@ -48,6 +52,9 @@ class CustomOptions:
         if option.name in outer:
             self._error(option, "declare-option refers to itself")
             return []
+        if len(outer) >= _MAX_DEPTH:
+            raise LimitError(f"declare-option is nested more than {_MAX_DEPTH} levels deep")
+        self._budget.charge(len(template), 6 * template.count("="))  # each becomes an option
         result: list[Option] = []
         words = [word for word in option.value.split(" ") if word]
         for part in (each for each in template.split(";") if each):
@@ -55,8 +62,8 @@ class CustomOptions:
             if not equals:
                 break
             for number, word in enumerate(words, 1):
-                name = name.replace(f"${number}", word)
-                value = value.replace(f"${number}", word)
+                name = self._budget.replace(name, f"${number}", word)
+                value = self._budget.replace(value, f"${number}", word)
             new = option.replace(
                 name=name, value=value, origin=option.origin.replace(key=name, value=value)
             )

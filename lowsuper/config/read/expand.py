@@ -24,6 +24,9 @@ EXEC_ADVICE = "use --exec"
 _MAX_EXPANSIONS = 1_000
 MAX_VALUE_LENGTH = 1 << 17
 """Maximum length of an expanded value: the per-argument limit of execve(2)."""
+_MAX_TOTAL_SIZE = 32 << 20
+_ITEM_SIZE = 48  # charged for each line, item and substitution, in addition to its text
+_MAX_DIGITS = 100
 _SCHEMES = ("http", "https", "fd", "data", "sym", "section", "call", "emperor", "symzero")
 
 
@@ -33,6 +36,28 @@ class ExpandError(ValueError):
     def __init__(self, reason: str, advice: str = "") -> None:
         super().__init__(reason)
         self.reason, self.advice = reason, advice
+
+
+class LimitError(Exception):
+    """The configuration as a whole is too large. Reading stops immediately."""
+
+
+class SizeBudget:
+    """Bounds the total time and memory that reading one configuration can take."""
+
+    def __init__(self) -> None:
+        self._remaining = _MAX_TOTAL_SIZE
+
+    def charge(self, characters: int, items: int = 1) -> None:
+        """Account for text that is about to be produced or scanned, or raise LimitError."""
+        self._remaining -= characters + items * _ITEM_SIZE
+        if self._remaining < 0:
+            raise LimitError(f"configuration exceeds {_MAX_TOTAL_SIZE >> 20} MiB during expansion")
+
+    def replace(self, text: str, old: str, new: str) -> str:
+        """Like `str.replace`, but charge for the result before creating it."""
+        self.charge(len(text) + text.count(old) * len(new))
+        return text.replace(old, new)
 
 
 def find_references(value: str, symbol: str, start: int = 0) -> list[tuple[int, int]]:
@@ -54,7 +79,7 @@ def find_references(value: str, symbol: str, start: int = 0) -> list[tuple[int, 
     return found
 
 
-def replace_references(value: str, symbol: str, look_up: LookUp) -> str:
+def replace_references(value: str, symbol: str, look_up: LookUp, budget: SizeBudget) -> str:
     """Replace each `symbol(name)` with `look_up(name)`, unless that returns None.
 
     Raises:
@@ -62,16 +87,21 @@ def replace_references(value: str, symbol: str, look_up: LookUp) -> str:
     """
     start = 0
     # Active expansions: the name, and the length of the text after its replacement.
-    active: list[tuple[str, int]] = []
+    active: dict[str, int] = {}
     for _ in range(_MAX_EXPANSIONS):
+        if symbol + "(" not in value:
+            return value
+        budget.charge(len(value) - start, 0)
         for begin, end in find_references(value, symbol, start):
             name = value[begin + 2 : end - 1]
             replacement = look_up(name)
+            budget.charge(len(replacement or ""), 2 + name.count(" "))
             if replacement is not None:
-                active = [each for each in active if begin < len(value) - each[1]]
-                if any(name == outer for outer, _ in active):
+                while active and begin >= len(value) - next(reversed(active.values())):
+                    active.popitem()
+                if name in active:
                     raise ExpandError(f"{symbol}({name}) refers to itself")
-                active.append((name, len(value) - end))
+                active[name] = len(value) - end
                 value = value[:begin] + replacement + value[end:]
                 start = max(0, begin - 1)
                 break
@@ -108,7 +138,7 @@ def read_source(path: str) -> RequestGenerator[FileText | RequestFailure]:
     return response
 
 
-def replace_files(value: str) -> RequestGenerator[str]:
+def replace_files(value: str, budget: SizeBudget) -> RequestGenerator[str]:
     """Expand each `@(file)` and `@(exec://command)` in a value.
 
     Raises:
@@ -122,6 +152,7 @@ def replace_files(value: str) -> RequestGenerator[str]:
         if isinstance(response, RequestFailure):
             raise ExpandError(f"@({name}): {response.reason}", response.advice)
         text = response.text
+        budget.charge(len(text), 20)  # a read takes much longer than a substitution
         parts += [value[start:begin], text[:-1] if text[-1:] in ("\n", "\r") else text]
         start = end
     result = "".join([*parts, value[start:]])
@@ -135,7 +166,7 @@ def _to_number(text: str) -> int:
     stripped = text.lstrip()
     sign = stripped[:1] if stripped[:1] in ("-", "+") else ""
     digits = ""
-    for char in stripped[len(sign) :]:
+    for char in stripped[len(sign) : _MAX_DIGITS]:
         if not (char.isascii() and char.isdigit()):
             break
         digits += char
@@ -179,6 +210,7 @@ def compute_placeholder(name: str, look_up: LookUp) -> str | None:
             is_number = word.isascii() and word.isdigit()
             operand = word if is_number else look_up(word) or ""
             value = _apply_operator(operator, value or "", operand)
+            require_length(value)
             operator = ""
     return value
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import sys
 
 from lowsuper.config.read.blocks import END_MARKERS
+from lowsuper.config.read.expand import SizeBudget
 from lowsuper.config.read.ini import (
     JSON,
     XML,
@@ -26,11 +27,13 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from typing import Any, TypeAlias
 
-    Entry: TypeAlias = tuple[int, str, str, bool]
-    """A tuple of line number, key, raw value and whether the value is missing."""
+    Entry: TypeAlias = tuple[int, str, str | None, bool]
+    """A tuple of line number, key, raw value (None for null) and whether the value is missing."""
     Section: TypeAlias = tuple[int, str, Iterator[Entry]]
 
-_CONSTANTS = {"true": "1", "false": "0", "null": "0"}
+_CONSTANTS = {"true": "1", "false": "0", "null": None}
+_MAX_YAML_NODES = 250_000
+_MAX_YAML_DEPTH = 200
 _SECTIONS = ("uwsgi", "lowsuper")
 
 
@@ -46,7 +49,13 @@ class _YamlSyntaxError(FormatError):
     """A YAML syntax error, which uWSGI's more lenient parser may accept."""
 
 
-def parse_text(text: str, magic: dict[str, str], kind: str, selected: str = "") -> ParsedFile:
+def parse_text(
+    text: str,
+    magic: dict[str, str],
+    kind: str,
+    selected: str = "",
+    budget: SizeBudget | None = None,
+) -> ParsedFile:
     """Parse a YAML, JSON or XML configuration file.
 
     `magic` maps each magic variable's character to its value. `selected` is the requested section
@@ -58,13 +67,21 @@ def parse_text(text: str, magic: dict[str, str], kind: str, selected: str = "") 
     text, issues = expand_all_magic(text.removeprefix("\ufeff"), magic)
     if kind == XML:
         return _parse_xml(text, selected, issues)
+    budget = budget or SizeBudget()
     lines: list[ConfigLine] = []
     headers: list[tuple[int, str]] = []
     for position, section, entries in _PARSERS[kind](text):
         headers.append((position, section))
         try:
             for number, key, value, is_empty in entries:
-                if is_empty and not is_daemon_or_machine(section) and key not in END_MARKERS:
+                budget.charge(0, 2)  # YAML aliases can repeat entries
+                if value is None and section in (selected, *_SECTIONS):
+                    reason = "null is read as 0, as in uWSGI"
+                    issues.append(SyntaxIssue(number, key, reason, "remove the option to unset it"))
+                    lines.append(ConfigLine(number, section, key, "0", bare=False))
+                elif value is None:
+                    continue
+                elif is_empty and not is_daemon_or_machine(section) and key not in END_MARKERS:
                     reason = "ignored because the value is missing, as in uWSGI"
                     issues.append(SyntaxIssue(number, key, reason, "set it to true or remove it"))
                 else:
@@ -96,7 +113,11 @@ def compose_yaml(text: str) -> Any:  # noqa: ANN401  # PyYAML has no types
         raise FormatError(0, "YAML needs PyYAML, which is not installed", advice) from None
     try:
         text.encode()
-        return yaml.compose(text, Loader=getattr(yaml, "CSafeLoader", yaml.SafeLoader))
+        loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+        _check_yaml_size(yaml.parse(text, Loader=loader))
+        return yaml.compose(text, Loader=loader)
+    except FormatError:
+        raise
     except UnicodeEncodeError as error:
         line = text.count("\n", 0, error.start) + 1
         raise FormatError(line, "invalid UTF-8 in YAML file", "save it as UTF-8") from None
@@ -111,6 +132,27 @@ def compose_yaml(text: str) -> Any:  # noqa: ANN401  # PyYAML has no types
         raise FormatError(0, "nesting is too deep") from None
 
 
+def _check_yaml_size(events: Iterator[Any]) -> None:
+    """Enforce the limits before any node is built; deep nesting crashes PyYAML's C composer."""
+    import yaml
+
+    depth = 0
+    for count, event in enumerate(events):
+        depth += isinstance(event, yaml.CollectionStartEvent)
+        depth -= isinstance(event, yaml.CollectionEndEvent)
+        if depth > _MAX_YAML_DEPTH:
+            reason = f"nesting is too deep (limit: {_MAX_YAML_DEPTH})"
+            raise FormatError(event.start_mark.line + 1, reason)
+        if count > _MAX_YAML_NODES:
+            reason = f"too many YAML nodes (limit: {_MAX_YAML_NODES})"
+            raise FormatError(event.start_mark.line + 1, reason, "split the file")
+
+
+def _key_text(node: Any) -> str:  # noqa: ANN401  # PyYAML has no types
+    """Return the text of a mapping key without expanding the aliases of a complex key."""
+    return str(node.value if node.id == "scalar" else f"({node.id})")
+
+
 def _parse_yaml(text: str) -> Iterator[Section]:
     """Yield the line number, name and entries of each top-level mapping."""
     try:
@@ -123,7 +165,7 @@ def _parse_yaml(text: str) -> Iterator[Section]:
     if top is None or top.id != "mapping":
         return
     for name, node in top.value:
-        section, number = str(name.value), name.start_mark.line + 1
+        section, number = _key_text(name), name.start_mark.line + 1
         if node.id == "mapping":
             yield number, section, (each for pair in node.value for each in _read_yaml(*pair))
         else:
@@ -156,7 +198,7 @@ def _normalize_yaml(text: str) -> str:
 
 
 def _read_yaml(name: Any, node: Any) -> Iterator[Entry]:  # noqa: ANN401  # PyYAML has no types
-    key, items = str(name.value), node.value if node.id == "sequence" else [node]
+    key, items = _key_text(name), node.value if node.id == "sequence" else [node]
     for item in items:
         number = item.start_mark.line + 1
         if item.id != "scalar" or name.id != "scalar":

@@ -188,13 +188,26 @@ def _is_word_char(char: str) -> bool:
     return char.isalnum() or char == "_"
 
 
+def _date_format(raw: str) -> str:
+    """Return the +FORMAT arguments that follow a date(1) command in a line."""
+    pieces = raw.partition("date ")[2].split("+")
+    formats = []
+    for index, text in enumerate(pieces[1:]):
+        quote = next((char for char in (text[:1], pieces[index][-1:]) if char in ("'", '"')), "")
+        argument = text.removeprefix(quote)
+        for terminator in quote or " )`;|>":
+            argument = argument.partition(terminator)[0]
+        formats.append(argument)
+    return " ".join(formats)
+
+
 def _check_magic(number: int, raw: str, unknown: list[str]) -> SyntaxIssue | None:
     """Return a warning for unknown or probably unintended magic variables, or None."""
     if unknown:
         names = " ".join(unknown)
         reason = f"unknown magic variable {names} is removed, as in uWSGI"
         return SyntaxIssue(number, raw.strip(), reason, "use %% for a literal %")
-    if "date " in raw and "+%" in raw.replace("+%%", ""):
+    if "date " in raw and "%" in _date_format(raw).replace("%%", "").replace("%(", ""):
         reason = "% starts a magic variable even inside a command"
         return SyntaxIssue(number, raw.strip(), reason, "use %% for each % in the date format")
     accident = _find_unintended_magic(raw) if "%" in raw else ""

@@ -18,8 +18,11 @@ from lowsuper.config.read.ini import (
     FIRST_MAGIC,
     FORMATS,
     INI,
+    JSON,
     MACHINE,
     MACHINE_SECTION,
+    XML,
+    YAML,
     build_magic,
     find_format,
     find_magic,
@@ -40,7 +43,10 @@ if TYPE_CHECKING:
     from lowsuper.config.read.requests import FileText, RequestGenerator
 
 _SECTIONS = ("uwsgi", "lowsuper")
+_SEPARATORS = {INI: "\n%", YAML: "\n%,:", JSON: "\n%,:[", XML: "\n%<>"}
+"""The characters whose count estimates the effort of parsing a file."""
 _MAX_OPTIONS = 100_000
+_PROBLEMS_AT_LIMIT = 5  # earlier problems that are reported along with an exceeded size limit
 _MAX_REPEATS = 2_000
 """Maximum number of repeated file reads; nested includes can grow exponentially."""
 _MAX_SUGGESTIONS = 20
@@ -60,6 +66,8 @@ class ConfigReader:
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         self._environ = dict(environ)
+        self._budget = expand.SizeBudget()
+        self._position = ConfigOrigin("command line", 0, "", "")  # where a limit is reported
         self._options: list[Option] = []
         self._first: dict[str, Option] = {}  # by original and normalized name
         self._problems: list[ConfigProblem] = []
@@ -89,6 +97,24 @@ class ConfigReader:
 
         `arguments` holds the environment options followed by the command-line options.
         """
+        try:
+            yield from self._read_all(arguments)
+        except expand.LimitError as error:
+            self._options = []
+            del self._problems[_PROBLEMS_AT_LIMIT:]
+            advice = "use fewer loops, includes and nested references"
+            self._error(self._position.replace(value=""), str(error), advice)
+        return RawConfig(
+            tuple(self._options),
+            tuple(self._problems),
+            tuple(self._files),
+            tuple(path for path, has_text in self._files.items() if not has_text),
+            frozenset(self._used),
+            tuple(dict.fromkeys(self._unread_sections)),
+            self._foreign_format,
+        )
+
+    def _read_all(self, arguments: Sequence[Option]) -> RequestGenerator[None]:
         for argument in arguments:
             yield from self._add(argument)
         if self._opener is not None:
@@ -103,15 +129,6 @@ class ConfigReader:
             expanded = map(self._custom.expand, self._options)
             self._options = [each for options_ in expanded for each in options_]
             self._used |= self._custom.used
-        return RawConfig(
-            tuple(self._options),
-            tuple(self._problems),
-            tuple(self._files),
-            tuple(path for path, has_text in self._files.items() if not has_text),
-            frozenset(self._used),
-            tuple(dict.fromkeys(self._unread_sections)),
-            self._foreign_format,
-        )
 
     # Error reporting and lookups.
 
@@ -147,6 +164,8 @@ class ConfigReader:
 
     def _add(self, option: Option, *, in_block: bool = False) -> RequestGenerator[None]:
         """Add an option and execute it if it is a directive, like uWSGI's add_exported_option."""
+        self._position = option.origin
+        self._budget.charge(len(option.name) + len(option.value), 0)
         keyword = "" if option.placeholder else options.find_reader_option(option.name)
         if option.daemon and not blocks.is_block_line(option.name):
             keyword = ""
@@ -195,7 +214,9 @@ class ConfigReader:
         if not self._has_capacity(option, len(self._block.items)):
             return
         for item in self._block.items:
-            value = option.value if item is None else option.value.replace("%(_)", item)
+            value = (
+                option.value if item is None else self._budget.replace(option.value, "%(_)", item)
+            )
             origin = option.origin.replace(value=value)
             yield from self._add(option.replace(value=value, origin=origin), in_block=True)
 
@@ -228,7 +249,7 @@ class ConfigReader:
             if self._custom is None:
                 from lowsuper.config.read.custom import CustomOptions  # lazy for fast startup
 
-                self._custom = CustomOptions(self._problems)
+                self._custom = CustomOptions(self._problems, self._budget)
             self._custom.declare(option)
         elif keyword == "early-envdir":
             yield from self._load_environment(option)
@@ -252,6 +273,7 @@ class ConfigReader:
             else:
                 self._error(option.origin, block.reason, block.advice)
             block = blocks.ControlBlock((), is_loop=keyword in blocks.LOOP_OPENERS)
+        self._budget.charge(sum(len(item or "") for item in block.items), len(block.items))
         self._block, self._opener = block, option
 
     def _set_strict(self, option: Option) -> None:
@@ -348,12 +370,15 @@ class ConfigReader:
         self, kind: str, text: str, magic: dict[str, str], section: str
     ) -> ParsedFile | None:
         """Parse a file in the given format; on failure, record the error and return None."""
+        self._position = ConfigOrigin(self._last_file, 0, "", "")
+        inserted = sum(text.count(f"%{char}") * len(value) for char, value in magic.items())
+        self._budget.charge(len(text) + inserted, sum(map(text.count, _SEPARATORS[kind])))
         if kind == INI:
             return parse_lines(text, magic)
         from lowsuper.config.read import formats  # lazy for fast startup
 
         try:
-            return formats.parse_text(text, magic, kind, section)
+            return formats.parse_text(text, magic, kind, section, self._budget)
         except formats.FormatError as error:
             origin = ConfigOrigin(self._last_file, error.line, "", "")
             self._error(origin, error.reason, error.advice)
@@ -395,14 +420,19 @@ class ConfigReader:
     def _check_sections(
         self, option: Option, path: str, parsed: ParsedFile, wanted: tuple[str, ...]
     ) -> None:
-        """Warn if a file has no section that lowsuper reads."""
+        """Warn if a file has no section that lowsuper reads, or a mistyped daemon section."""
         names = [name for _, name in parsed.headers]
         self._unread_sections += (
             f"{path}:{line.section}"
             for line in parsed.lines
             if line.section not in wanted and options.is_daemon(line.key)
         )
-        if any(name in wanted or is_daemon_or_machine(name) for name in names):
+        is_read = [name in wanted or is_daemon_or_machine(name) for name in names]
+        if not all(is_read) and (any(is_read) or len(self._chain) > 1):
+            from lowsuper.config.advice.sections import find_ignored_daemons
+
+            self._problems += find_ignored_daemons(path, parsed, (*wanted, *_SECTIONS))
+        if any(is_read):
             return
         from lowsuper.config.advice import hints  # lazy for fast startup
 
@@ -472,8 +502,11 @@ class ConfigReader:
             self._replace(index, self._expand_references(option, "$", self._environ.get))
         for index, option in enumerate(self._options):
             if not option.fixed and "@(" in option.value:
+                self._position = option.origin
                 try:
-                    self._replace(index, (yield from expand.replace_files(option.value)))
+                    self._replace(
+                        index, (yield from expand.replace_files(option.value, self._budget))
+                    )
                 except expand.ExpandError as error:
                     self._error(option.origin, error.reason, error.advice)
         indexes = self._index_names()
@@ -564,8 +597,9 @@ class ConfigReader:
     def _expand_references(self, option: Option, symbol: str, look_up: expand.LookUp) -> str:
         if option.fixed or symbol + "(" not in option.value:
             return option.value
+        self._position = option.origin
         try:
-            return expand.replace_references(option.value, symbol, look_up)
+            return expand.replace_references(option.value, symbol, look_up, self._budget)
         except expand.ExpandError as error:
             self._error(option.origin, error.reason, error.advice)
             return option.value

@@ -1,0 +1,29 @@
+"""Warnings about sections that look like daemon definitions but are not read."""
+
+from __future__ import annotations
+
+from lowsuper.config.read.ini import is_daemon_or_machine
+from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator
+
+    from lowsuper.config.read.ini import ParsedFile
+
+
+def find_ignored_daemons(
+    path: str, parsed: ParsedFile, selected: Collection[str]
+) -> Iterator[ConfigProblem]:
+    """Warn about each unread section that has a command or a misspelled `daemon` prefix."""
+    with_command = {line.section for line in parsed.lines if line.key in ("command", "cmd")}
+    for number, section in parsed.headers:
+        if section in selected or is_daemon_or_machine(section):
+            continue
+        prefix, _, name = section.replace(":", " ").partition(" ")
+        if section in with_command or (name and sorted(prefix.lower()) == sorted("daemon")):
+            advice = f"to define a daemon, write [daemon:{name.strip() or 'NAME'}]"
+            if prefix == "program":
+                advice += " or translate the file with lowsuper convert"
+            origin = ConfigOrigin(path, number, f"[{section}]", "")
+            yield ConfigProblem(origin, "unknown section is ignored", advice=advice, is_error=False)
