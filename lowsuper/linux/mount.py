@@ -178,11 +178,6 @@ def make_read_only(path: str) -> None:
     _check_result(result, "mount_setattr", path)
 
 
-def detach(path: str) -> None:
-    """Unmount `path` lazily, with its submounts; see MNT_DETACH in umount2(2)."""
-    _check_result(lib.lowsuper_umount(os.fsencode(path), _MNT_DETACH), "umount2", path)
-
-
 def create_filesystem(
     fstype: str,
     *,
