@@ -66,11 +66,7 @@ class SpecBuilder:
                 self._add_section_key(option)
             elif not option.placeholder and not options.find_reader_option(option.name):
                 self._add_option(option)
-        if self._draft.cron_timeout:
-            self._draft.daemons.set_cron_timeout(self._draft.cron_timeout)
-        for row, option in reversed(self._draft.jail):
-            if row.field == "image":
-                self._draft.daemons.use_jail_image(option)
+        self._apply_daemon_defaults()
         daemons = tuple(map(self._default_stop_signal, self._draft.daemons.finish()))
         lists = {field: tuple(values) for field, values in self._draft.lists.items()}
         spec = MasterSpec(
@@ -99,6 +95,14 @@ class SpecBuilder:
         if any(problem.is_error for problem in problems):
             raise ConfigError(problems, spec)
         return spec.replace(notices=tuple(problems))
+
+    def _apply_daemon_defaults(self) -> None:
+        """Pass on the options that complete daemon definitions."""
+        if self._draft.cron_timeout:
+            self._draft.daemons.set_cron_timeout(self._draft.cron_timeout)
+        for row, option in reversed(self._draft.jail):
+            if row.field == "image":
+                self._draft.daemons.use_jail_image(option)
 
     def _add_summary_warnings(self, spec: MasterSpec) -> None:
         """Add the warnings that are reported once for the whole configuration."""

@@ -77,7 +77,7 @@ def remove_scratch(path: str, *, wait: bool = False) -> None:
         with suppress(FileNotFoundError):
             os.rmdir(f"{path}/merged")  # fails rather than let rm descend into a mount
         # Unlike shutil.rmtree, rm copes with any depth that a container may have created.
-        subprocess.run(["rm", "-rf", path], env={"PATH": DEFAULT_PATH}, check=False)  # noqa: S607
+        subprocess.run(["rm", "-rf", path], env={"PATH": DEFAULT_PATH}, check=False)
     finally:
         unlock(fd)
 
