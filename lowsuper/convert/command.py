@@ -6,6 +6,7 @@ import os
 import re
 import sys
 
+from lowsuper.config.advice.diagnostics import escape_unprintable
 from lowsuper.convert.model import ConvertError
 from lowsuper.core.options import HELP, OptionError, OptionSpec, split_known
 from lowsuper.linux import stdio
@@ -17,14 +18,15 @@ if TYPE_CHECKING:
     from lowsuper.convert.model import ConvertedConfig
 
 USAGE = """\
-usage: lowsuper convert [--from FORMAT] FILE
+usage: lowsuper convert [--strict] [--from FORMAT] FILE
 
 Convert another supervisor's configuration file and print the result. For example:
 
   lowsuper convert /etc/supervisor/supervisord.conf > new.ini && lowsuper check new.ini
 
 FORMAT is uwsgi, supervisord, procfile, compose or systemd. By default it is detected from the
-file's name and content. Unsupported settings become comments. No command from the file is run.
+file's name and content. No command from the file is run. Settings that are not converted exactly
+are reported on standard error and in comments; with --strict, the exit status is then 1.
 """
 FORMATS = ("uwsgi", "supervisord", "procfile", "compose", "systemd")
 _MAX_CHARACTERS = 1 << 20  # per file, and per [include] pattern
@@ -51,7 +53,8 @@ def main(args: Sequence[str]) -> int:
     if options:
         stdio.write(USAGE)
         return 0
-    rest = ["--from" if arg == "--from=" else arg for arg in rest]
+    is_strict = "--strict" in rest
+    rest = ["--from" if arg == "--from=" else arg for arg in rest if arg != "--strict"]
     try:
         options, rest = split_known(rest, (OptionSpec("from", "", "FORMAT"),))
     except OptionError:
@@ -64,25 +67,35 @@ def main(args: Sequence[str]) -> int:
         _print_error(f"--from {requested_format}: must be one of {', '.join(FORMATS)}")
         return 2
     try:
-        text = convert(rest[0], requested_format)
+        text, losses = convert_with_losses(rest[0], requested_format)
     except ConvertError as error:
         _print_error(f"{rest[0]}: {error}")
         return 1
     stdio.write(text)
+    for loss in losses:
+        _print_error(loss)
+    count = text.count("\n[daemon:")
+    _print_error(f"daemons converted: {count}; settings lost or changed: {len(losses)}")
     if "\n;[daemon:" in text and "\n[daemon:" not in text:
         _print_error(
             f"{rest[0]}: every daemon needs manual editing; see the comments in the output"
         )
         return 1
-    return 0
+    return 1 if is_strict and losses else 0
 
 
 def _print_error(text: str) -> None:
+    text = escape_unprintable(text)
     os.write(2, f"lowsuper: convert: {text}\n".encode("utf-8", "backslashreplace"))
 
 
 def convert(path: str, requested_format: str = "") -> str:
-    """Convert a file and return the text of the lowsuper configuration.
+    """Convert a file and return the text of the lowsuper configuration."""
+    return convert_with_losses(path, requested_format)[0]
+
+
+def convert_with_losses(path: str, requested_format: str = "") -> tuple[str, list[str]]:
+    """Convert a file; return the configuration and a message for each inexact setting.
 
     Args:
         path: The input file, or `-` for standard input.
@@ -102,7 +115,7 @@ def convert(path: str, requested_format: str = "") -> str:
         raise ConvertError(f"no daemons found (parsed as {kind})")
     from lowsuper.convert.writer import write
 
-    return write(config, f"{os.path.basename(absolute_path)} ({kind})")
+    return write(config, absolute_path, kind)
 
 
 def detect_format(path: str, text: str) -> str:

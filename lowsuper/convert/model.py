@@ -16,6 +16,7 @@ from lowsuper.core.base.record import Record
 MAX_DAEMONS = 1_000
 """Maximum number of daemons in a converted file."""
 _MAX_OUTPUT_SIZE = 1 << 22
+UNDETERMINED_USER = "<choose-a-user>"
 
 REFERENCE = re.compile("\0([$~{])([^\0]*)\0")
 
@@ -30,29 +31,43 @@ class Setting(Record):
     key: str
     value: str
     raw: bool = False  # already in lowsuper syntax, so not escaped
+    location: str = ""  # FILE:LINE in the input
 
 
 class Comment(Record):
     """A comment in the generated configuration, usually about an unsupported setting."""
 
     text: str
+    is_loss: bool = False  # the result behaves differently from the input
+    location: str = ""  # FILE:LINE in the input; an empty FILE means the main file
 
 
 class DaemonSection:
     """A `[daemon:NAME]` section of the generated configuration."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, config: ConvertedConfig) -> None:
         self.name = name
+        self.config = config
+        self.location = config.location
         self.lines: list[Setting | Comment] = []
         self.disabled_reason = ""  # if not empty, the whole section is commented out
 
     def set(self, key: str, value: str, *, raw: bool = False) -> None:
         """Append a `key = value` line to the section."""
-        self.lines.append(Setting(key, value, raw))
+        self.lines.append(Setting(key, value, raw, self.config.location))
 
     def comment_on(self, key: str, value: str | None, reason: str) -> None:
-        """Append a comment that explains why a setting was dropped or changed."""
-        self.lines.append(setting_comment(key, value, reason))
+        """Report a loss: explain why a setting was dropped or changed."""
+        self.lines.append(setting_comment(key, value, reason, self.config.location))
+
+    def note(self, text: str) -> None:
+        """Append a comment that does not count as a loss."""
+        self.lines.append(Comment(text))
+
+    def require_user(self, key: str, value: str | None, reason: str) -> None:
+        """Report that the user is unknown, and prevent a start until someone chooses one."""
+        self.comment_on(key, value, f"{reason}; replace {UNDETERMINED_USER} with a user name")
+        self.set("uid", UNDETERMINED_USER)
 
     @property
     def starts_automatically(self) -> bool:
@@ -70,7 +85,18 @@ class ConvertedConfig:
         self.daemons: list[DaemonSection] = []
         self.verbatim_lines: list[str] = []  # copied to the output unchanged
         self.used_names: set[str] = set()  # daemon names already in use
+        self.location = ""
         self._size = 0
+
+    def at(self, line: int, path: str = "") -> None:
+        """Set the input location of what is added next; `path` defaults to the main file."""
+        self.location = f"{path}:{line}" if line else path
+
+    def count_size(self, size: int) -> None:
+        """Count characters towards the output limit; raise ConvertError beyond it."""
+        self._size += size
+        if self._size > _MAX_OUTPUT_SIZE:
+            raise ConvertError(f"output would be larger than {_MAX_OUTPUT_SIZE >> 20} MiB")
 
     def add_daemon(self, preferred_name: str, size: int = 0) -> DaemonSection:
         """Add a daemon section, making its name valid and unique.
@@ -83,9 +109,7 @@ class ConvertedConfig:
         Raises:
             ConvertError: There are too many daemons, or the output is too large.
         """
-        self._size += size
-        if self._size > _MAX_OUTPUT_SIZE:
-            raise ConvertError(f"output would be larger than {_MAX_OUTPUT_SIZE >> 20} MiB")
+        self.count_size(size)
         if len(self.daemons) >= MAX_DAEMONS:
             raise ConvertError(f"too many daemons; the limit is {MAX_DAEMONS}")
         base = name = sanitize_name(REFERENCE.sub(r"\2", preferred_name)) or "daemon"
@@ -94,7 +118,7 @@ class ConvertedConfig:
             count += 1
             name = f"{base}-{count}"
         self.used_names.add(name)
-        self.daemons.append(DaemonSection(name))
+        self.daemons.append(DaemonSection(name, self))
         return self.daemons[-1]
 
     def add_comment(self, text: str) -> None:
@@ -103,20 +127,20 @@ class ConvertedConfig:
 
     def set(self, key: str, value: str, *, raw: bool = False) -> None:
         """Append an option to the `[lowsuper]` section."""
-        self.master.append(Setting(key, value, raw))
+        self.master.append(Setting(key, value, raw, self.location))
 
     def comment_on(self, key: str, value: str | None, reason: str) -> None:
-        """Append a comment that explains why a global option was dropped or changed."""
-        self.master.append(setting_comment(key, value, reason))
+        """Report a loss: explain why a global option was dropped or changed."""
+        self.master.append(setting_comment(key, value, reason, self.location))
 
 
 _SECRET = re.compile(r"pass|secret|token|credential", re.IGNORECASE)
 
 
-def setting_comment(key: str, value: str | None, reason: str) -> Comment:
+def setting_comment(key: str, value: str | None, reason: str, location: str = "") -> Comment:
     """Return a comment about a setting, hiding the value if it may be a secret."""
     value_suffix = "" if value is None else " = " + ("..." if _SECRET.search(key) else value)
-    return Comment(f"{key}{value_suffix}: {reason}")
+    return Comment(f"{key}{value_suffix}: {reason}", is_loss=True, location=location)
 
 
 def variable_marker(kind: str, name: str) -> str:

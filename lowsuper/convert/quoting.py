@@ -18,7 +18,42 @@ _SAFE = re.compile(r"[\w@%+=:,./-]+", re.ASCII)
 _SHELL_VARIABLE = re.compile("\0([~{])([^\0]*)\0")
 _SPECIAL_CHARS = re.compile('["$`\\\\!\0]')  # special inside double quotes
 _PLACEHOLDER_PREFIXES = "$@%"
+_NEEDS_CODE = re.compile(r"[\x01-\x1f\x7f-\x9f`\udc80-\udcff]|(?<=[$@%])\(|^\s|\s\Z")
 _NAME = re.compile(r"\w+\)")
+
+
+def template(text: str) -> str:
+    """Return text with variable markers as a template; see `core.spec.template`."""
+    pieces = REFERENCE.split(text)
+    result = _escape_dollars(pieces[0])
+    for name, literal in zip(pieces[2::3], pieces[3::3], strict=True):
+        expression = re.sub(r"\\(.)", lambda found: f"${{#{ord(found[1])}}}", name)
+        result += f"${{{expression}}}" + _escape_dollars(literal)
+    return protect_template(result)
+
+
+def _escape_dollars(text: str) -> str:
+    # `parse_command` would expect a closing brace after "$${".
+    return text.replace("$", "$$").replace("$${", "${#36}{")
+
+
+def join_templates(words: list[str]) -> str:
+    """Join arguments with variable markers for the `words` or `systemd` mode of expand_command."""
+    quoted: list[str] = []
+    for word in words:
+        variable, text = REFERENCE.fullmatch(word), template(word)
+        if variable and variable[1] == "~":
+            quoted.append(f"${variable[2]}")
+        elif _SAFE.fullmatch(text):
+            quoted.append(text)
+        else:
+            quoted.append('"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"')
+    return " ".join(quoted)
+
+
+def protect_template(text: str) -> str:
+    """Write the characters of a template that an ini value cannot hold as `${#CODE}`."""
+    return _NEEDS_CODE.sub(lambda found: f"${{#{ord(found[0])}}}", text)
 
 
 def quote(word: str) -> str:

@@ -2,9 +2,20 @@
 
 from __future__ import annotations
 
+import os
+
+from lowsuper.config.advice.diagnostics import escape_unprintable
+from lowsuper.config.daemon.keys import find_key
 from lowsuper.config.read.expand import find_references
-from lowsuper.convert.model import REFERENCE, Comment, Setting, display_text, setting_comment
-from lowsuper.convert.quoting import escape_placeholders, quote
+from lowsuper.convert.model import (
+    REFERENCE,
+    UNDETERMINED_USER,
+    Comment,
+    Setting,
+    display_text,
+    setting_comment,
+)
+from lowsuper.convert.quoting import escape_placeholders, template
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -13,62 +24,100 @@ if TYPE_CHECKING:
     from lowsuper.convert.model import ConvertedConfig, DaemonSection
 
 _WHITESPACE = " \t\r"
-_COMMAND_KEYS = ("command", "ready", "health")  # keys whose value may be run by a shell
+_LIFECYCLE_KEYS = ("pre_start", "post_stop", "stop_command", "reload_command")
+_COMMAND_KEYS = ("command", "ready", "health", *_LIFECYCLE_KEYS)  # may be run by a shell
+_USER_KEYS = ("uid", "gid")
 
 
-def write(config: ConvertedConfig, source: str) -> str:
-    """Return the configuration as ini text, naming `source` in its header comment."""
-    lines = [*_comment(f"Generated from {source} by lowsuper convert."), "", "[lowsuper]"]
-    # A variable that `env` cannot express is assigned in each daemon's shell command instead.
-    shell_assignments = [line for line in config.master if _needs_shell_assignment(line)]
+def write(config: ConvertedConfig, path: str, kind: str) -> tuple[str, list[str]]:
+    """Return the ini text and the losses of a configuration that was read from `path`."""
+    writer = _Writer(path)
+    header = f"Generated from {os.path.basename(path)} ({kind}) by lowsuper convert."
+    lines = [*writer.format(Comment(header)), "", "[lowsuper]"]
+    # A variable that the `env` option cannot express is set in each daemon instead.
+    defaults: list[Setting | Comment] = []
     for line in config.master:
-        lines += [] if line in shell_assignments else _write_line(line)
+        if isinstance(line, Setting) and _needs_template(line):
+            defaults.append(line.replace(key="env_default", value=template(line.value)))
+        else:
+            lines += writer.format(line)
     for daemon in config.daemons:
-        daemon.lines[:0] = shell_assignments
-        lines += ["", *_write_daemon(daemon)]
-    return "\n".join([*lines, *config.verbatim_lines]) + "\n"
+        daemon.lines[:0] = defaults
+        lines += ["", *writer.format_daemon(daemon)]
+    return "\n".join([*lines, *config.verbatim_lines]) + "\n", list(writer.losses)
 
 
-def _write_daemon(daemon: DaemonSection) -> list[str]:
-    lines = [f"[daemon:{daemon.name}]"]
-    prefix = ""
-    for line in daemon.lines:
-        if _needs_shell_assignment(line) and isinstance(line, Setting):
-            name, _, value = line.value.partition("=")
-            prefix += f"{name}={quote(value)} "
-            if value.endswith("\n"):
-                lines += _write_line(Comment(f"{name}: trailing newline removed"))
-    for line in daemon.lines:
-        if isinstance(line, Setting) and line.key in _COMMAND_KEYS and not line.raw:
-            text = prefix + line.value if line.key == "command" else line.value
-            lines += _write_line(Setting(line.key, escape_placeholders(text)))
-        elif not _needs_shell_assignment(line):
-            lines += _write_line(line)
-    if daemon.disabled_reason:
-        lines = [*_comment(daemon.disabled_reason), *(f";{line}" for line in lines)]
-    return lines
+class _Writer:
+    """Formats lines and collects the losses among them."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self.losses: dict[str, None] = {}  # an ordered set
+
+    def format_daemon(self, daemon: DaemonSection) -> list[str]:
+        lines = [f"[daemon:{daemon.name}]"]
+        for line in daemon.lines:
+            if isinstance(line, Comment) or line.raw:
+                lines += self.format(line)
+            elif _needs_template(line):
+                lines += self.format(line.replace(key="env_expand", value=template(line.value)))
+            elif line.key in _COMMAND_KEYS:
+                lines += self.format(line.replace(value=escape_placeholders(line.value)))
+            else:
+                # An invalid value stays in place, so that it cannot turn into the default.
+                if reason := _find_error(line):
+                    lines += self.format(setting_comment(line.key, None, reason, line.location))
+                lines += self.format(line)
+        if daemon.disabled_reason:
+            comment = Comment(daemon.disabled_reason, is_loss=True, location=daemon.location)
+            lines = [*self.format(comment), *(f";{line}" for line in lines)]
+        return lines
+
+    def format(self, line: Setting | Comment) -> Iterator[str]:
+        if isinstance(line, Comment):
+            yield from self._format_comment(line)
+        elif line.raw:
+            yield f"{line.key} = {line.value}" if line.value else line.key
+        elif _is_representable(line):
+            yield f"{line.key} = {escape_value(line.value)}".rstrip(" ")
+        else:
+            reason = (
+                "cannot convert a value with a newline, surrounding spaces or placeholder syntax"
+            )
+            yield from self.format(setting_comment(line.key, line.value, reason, line.location))
+            if line.key in _USER_KEYS:
+                yield f"{line.key} = {UNDETERMINED_USER}"
+
+    def _format_comment(self, comment: Comment) -> Iterator[str]:
+        text = display_text(comment.text)
+        if comment.is_loss:
+            location = comment.location
+            if location[:1] in ("", ":"):
+                location = self._path + location
+            self.losses[escape_unprintable(f"{location}: {text}")] = None
+            text += f" ({location.removeprefix(os.path.dirname(self._path) + '/')})"
+        for line in text.split("\n"):
+            yield f"; {escape_unprintable(line)}".rstrip()
 
 
-def _needs_shell_assignment(line: Setting | Comment) -> bool:
+def _find_error(line: Setting) -> str:
+    """Return the reason why lowsuper rejects a daemon setting, or ""."""
+    key = find_key(line.key)
+    if key is None:
+        return "unknown key; remove it"
+    try:
+        if not REFERENCE.search(line.value):
+            key.parse(line.value)
+    except ValueError as error:
+        return f"{error}; edit the value"
+    return ""
+
+
+def _needs_template(line: Setting) -> bool:
     """Return whether a line sets an environment variable that `env` cannot express."""
-    return isinstance(line, Setting) and line.key == "env" and not _is_representable(line)
-
-
-def _write_line(line: Setting | Comment) -> Iterator[str]:
-    if isinstance(line, Comment):
-        yield from _comment(line.text)
-    elif line.raw:
-        yield f"{line.key} = {line.value}" if line.value else line.key
-    elif _is_representable(line):
-        yield f"{line.key} = {escape_value(line.value)}".rstrip(" ")
-    else:
-        reason = "cannot convert a value with a newline, surrounding spaces or placeholder syntax"
-        yield from _comment(setting_comment(line.key, line.value, reason).text)
-
-
-def _comment(text: str) -> Iterator[str]:
-    for line in display_text(text).splitlines():
-        yield f"; {line}".rstrip()
+    if line.key != "env" or line.raw:
+        return False
+    return not (_is_representable(line) and display_text(line.value).isprintable())
 
 
 def _is_representable(line: Setting) -> bool:

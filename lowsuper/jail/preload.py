@@ -56,6 +56,7 @@ MODULES = {
         "lowsuper.process.script",
     ),
     "commands": ("lowsuper.master.commands", "lowsuper.master.command_spawn"),
+    "templates": ("lowsuper.process.variables",),
     "envfile": ("lowsuper.process.envfile",),
     "listen": ("lowsuper.process.listen",),
     "demand": ("lowsuper.process.activation",),
@@ -91,6 +92,9 @@ def list_modules(spec: MasterSpec) -> list[str]:
         "master": True,
         "pidfile": any(each.pidfile for each in daemons),
         "commands": has_lifecycle_commands(spec),
+        "templates": any(
+            each.env_default or each.env_expand or each.expand_command for each in daemons
+        ),
         "envfile": any(each.envfile for each in daemons),
         "listen": any(each.listen for each in daemons),
         "demand": any(each.start == ON_DEMAND for each in daemons),

@@ -11,7 +11,6 @@ from lowsuper.core.spec.model import DaemonSpec
 from lowsuper.core.spec.values import EnvChange, OutputTarget
 from lowsuper.log.streams import stderr_spec
 from lowsuper.notify.namespaces import NamespaceView, has_own_root
-from lowsuper.process.envfile import read_envfiles
 from lowsuper.process.plan import MASTER_VARIABLES, NAMESPACES, SHIM, Environment, FdSource
 
 TYPE_CHECKING = False
@@ -49,16 +48,22 @@ class CommandSpawner:
         """Start the current command of a batch, or raise OSError."""
         line = parse_lifecycle_command(batch.commands[0])
         privileged = line.privileged or batch.is_global
-        spec = _select_settings(batch, master, privileged=privileged).replace(command=line.command)
+        spec = _select_settings(batch, master, self._preparer, privileged=privileged).replace(
+            command=line.command
+        )
         if privileged:
             plan = self._build_plan(spec).replace(uid=None, gid=None, groups=None)
         elif batch.environment is None:
             plan = self._build_plan(spec)
         else:
-            plan = self._build_plan(spec.replace(envfile=()))
+            plan = self._build_plan(spec.replace(envfile=(), env_default=(), env_expand=()))
             plan = plan.replace(envp=tuple(each.encode("latin-1") for each in batch.environment))
         main_pid = (f"MAINPID={batch.pid}",) if batch.pid else ()
         plan = _add_variables(plan, (*batch.variables, *main_pid))
+        if batch.spec.expand_command == "systemd" and batch.key != ON_FAILURE:
+            from lowsuper.process.variables import expand_command
+
+            plan = expand_command(plan, "systemd", line.command.text, {})
         view = NamespaceView(spec, batch.pid)
         if view.shared:
             joined = sum(NAMESPACES[name] for name in view.shared)
@@ -75,7 +80,7 @@ class CommandSpawner:
             return plan, view.call_inside(view.shared, lambda: self._spawner.spawn(plan))
 
     def _build_plan(self, spec: DaemonSpec) -> SpawnPlan:
-        spec = spec.replace(listen=(), tty=None, pidfile=None, ns_pid=False)
+        spec = spec.replace(listen=(), tty=None, pidfile=None, ns_pid=False, expand_command="")
         spec = spec.replace(ready=None, health=None, watchdog=None, notify_access="")
         plan = self._preparer.prepare(spec, refresh=True).plan
         return plan.replace(role=SHIM, fds=(FdSource(0, self._null_fd), *plan.fds[1:]))
@@ -97,14 +102,16 @@ class CommandSpawner:
         return read_fd
 
 
-def _select_settings(batch: CommandBatch, master: MasterSpec, *, privileged: bool) -> DaemonSpec:
+def _select_settings(
+    batch: CommandBatch, master: MasterSpec, preparer: StartPreparer, *, privileged: bool
+) -> DaemonSpec:
     """Return a specification with only those settings that apply to the command."""
     spec = batch.spec
     if batch.key == ON_FAILURE:
         # The log files may be the cause of the failure.
         spec = spec.replace(log=OutputTarget("stdout"), log_stderr=None)
     if batch.is_fallback:
-        spec = spec.replace(chdir="/", envfile=(), credentials=())
+        spec = spec.replace(chdir="/", envfile=(), env_default=(), env_expand=(), credentials=())
     if not privileged:
         return spec
     identity = (EnvChange(name, os.environ.get(name)) for name in ("HOME", "USER", "LOGNAME"))
@@ -119,7 +126,7 @@ def _select_settings(batch: CommandBatch, master: MasterSpec, *, privileged: boo
     return bare.replace(
         chdir=None if has_own_root(spec) else spec.chdir,
         # The daemon's user must not control the environment of a privileged command.
-        env=(*bare.env, *read_envfiles(spec, os.geteuid()), *spec.env),
+        env=(*bare.env, *preparer.find_env_changes(spec, os.geteuid())),
         clean_env=spec.clean_env,
         umask=spec.umask,
         legion=spec.legion,

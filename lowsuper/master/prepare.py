@@ -114,6 +114,8 @@ class StartPreparer:
             saved = self._resumed.get(spec.name)
             envfile = spec.envfile if saved is None else ()
             bare = spec.replace(envfile=envfile, log=None, log_stderr=None)
+            if saved is not None:
+                bare = bare.replace(env_default=(), env_expand=(), expand_command="")
             try:
                 plan = self._prepare(bare, refresh=True).plan
             except KernelError:  # an adopted daemon holds sockets that this master cannot bind
@@ -214,7 +216,7 @@ class StartPreparer:
             limits=self._find_limits(spec),
             settings=find_settings(spec, SETTINGS),
             log=log_path,
-            env_overrides=self._find_env_changes(spec),
+            env_overrides=self.find_env_changes(spec),
         )
         if spec.listen:
             names = [each.name or spec.name for each in spec.listen]
@@ -242,9 +244,17 @@ class StartPreparer:
             plan = plan.replace(dies_with_master=False)
         if needs_monitoring(spec):
             plan = self._get_monitor().add_notify_variables(spec, plan)
+        plan = self._expand_command(spec, plan) if spec.expand_command else plan
         start = PreparedStart(plan, pack_parts(plan), domain_type, is_smart, spec.cgroup)
         self._cache[spec.name] = spec, start
         return start
+
+    def _expand_command(self, spec: DaemonSpec, plan: SpawnPlan) -> SpawnPlan:
+        from lowsuper.process.variables import expand_command, read_variables
+
+        inherited = self._exec_context.environment.variables
+        variables = read_variables(spec, inherited, self.uid_of(spec))
+        return expand_command(plan, spec.expand_command, spec.command.text, variables)
 
     def _find_environment(self, spec: DaemonSpec) -> Environment:
         environment = self._exec_context.environment
@@ -254,13 +264,26 @@ class StartPreparer:
             environment = Environment({"PATH": DEFAULT_PATH})
         return environment if spec.legion is None else self._legion_environment(spec, environment)
 
-    def _find_env_changes(self, spec: DaemonSpec) -> tuple[EnvChange, ...]:
-        """Return a daemon's environment changes from `envfile` and `env`."""
-        if not spec.envfile:
+    def find_env_changes(self, spec: DaemonSpec, uid: int | None = None) -> tuple[EnvChange, ...]:
+        """Return a daemon's environment changes, trusting files of `uid` (default: its user)."""
+        if not (spec.envfile or spec.env_default or spec.env_expand):
             return spec.env
         from lowsuper.process.envfile import read_envfiles
 
-        return (*read_envfiles(spec, self.uid_of(spec)), *spec.env)
+        uid = self.uid_of(spec) if uid is None else uid
+        changes = (*read_envfiles(spec, uid), *spec.env)
+        if not (spec.env_default or spec.env_expand):
+            return changes
+        from lowsuper.process.variables import expand_assignments, read_variables
+
+        variables = read_variables(spec, self._exec_context.environment.variables, uid)
+        if spec.credentials:
+            variables["CREDENTIALS_DIRECTORY"] = f"{self._get_runtime_dir()}/credentials"
+        return (
+            *expand_assignments("env_default", spec.env_default, variables),
+            *changes,
+            *expand_assignments("env_expand", spec.env_expand, variables),
+        )
 
     def _find_output(self, spec: DaemonSpec) -> tuple[tuple[FdSource, FdSource], str | None]:
         """Return standard output and error, and the path of a log that the helper opens."""

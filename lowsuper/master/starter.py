@@ -108,7 +108,7 @@ class DaemonStarter:
             self._preparer.overlays.retire(spec.name)
         if spec.listen:
             self.repair_sockets(spec)
-        start = self._preparer.prepare(spec, refresh=bool(spec.envfile))
+        start = self._preparer.prepare(spec, refresh=bool(spec.envfile or spec.expand_file))
         plan = self._preparer.started[spec.name] = start.plan
         if spec.credentials:
             from lowsuper.process.credentials import mount_credentials
@@ -200,7 +200,7 @@ class DaemonStarter:
         """Prepare the start of a spare process, or return None if descriptors are scarce."""
         if not self._table.reserve.is_ample(self._table.count_stop_fds()):
             return None
-        return self._preparer.prepare(spec, refresh=bool(spec.envfile))
+        return self._preparer.prepare(spec, refresh=bool(spec.envfile or spec.expand_file))
 
     def resume(self, spec: DaemonSpec, run: RunId, saved: SavedRuns) -> None:
         """Track a plain daemon that was running before a re-exec."""

@@ -112,6 +112,21 @@ def parse_env(text: str) -> tuple[EnvChange, ...]:
     return (EnvChange(name, value),)
 
 
+def parse_env_template(text: str) -> tuple[EnvChange, ...]:
+    """Parse an environment assignment whose value is expanded at each start."""
+    from lowsuper.core.spec.template import expand
+
+    expand(text.partition("=")[2], None)
+    return parse_env(text)
+
+
+def parse_expand_mode(text: str) -> str:
+    """Validate the mode of `expand_command`."""
+    if text not in ("line", "words", "systemd"):
+        raise ValueError("expected line, words or systemd")
+    return text
+
+
 def is_variable_name(name: str) -> bool:
     """Return whether a string is a valid environment variable name."""
     return bool(name) and not any(char in "=\0" or char.isspace() for char in name)
@@ -414,6 +429,10 @@ KEYS = (
     KeyDefinition(("notifypid", "notify_pid"), units.parse_bool, "notify_pid", values.BOOLEAN),
     KeyDefinition(("env",), parse_env, "env", "NAME=VALUE", adds=True),
     KeyDefinition(("envfile",), parse_envfile, "envfile", "[-]PATH", adds=True),
+    KeyDefinition(("env_default",), parse_env_template, "env_default", "NAME=TEMPLATE", adds=True),
+    KeyDefinition(("env_expand",), parse_env_template, "env_expand", "NAME=TEMPLATE", adds=True),
+    KeyDefinition(("expand_file",), parse_envfile, "expand_file", "[-]PATH", adds=True),
+    KeyDefinition(("expand_command",), parse_expand_mode, "expand_command", "line|words|systemd"),
     KeyDefinition(("credential",), parse_credential, "credentials", "NAME:PATH", adds=True),
     KeyDefinition(("clean_env",), units.parse_bool, "clean_env", values.BOOLEAN),
     KeyDefinition(("listen",), parse_listen, "listen", "ADDRESS [NAME]", adds=True),

@@ -14,6 +14,7 @@ from lowsuper.convert.model import ConvertedConfig, ConvertError
 from lowsuper.convert.quoting import join
 from lowsuper.convert.writer import write
 from lowsuper.core.spec.crontab import parse_schedule
+from lowsuper.core.spec.template import expand
 from tests.support.config_world import load_text
 from tests.support.effort import times
 
@@ -22,7 +23,7 @@ HERE = "/srv/app"
 
 def read_back(form, **world):
     """Return what lowsuper reads in the file that a form becomes, and the file."""
-    text = write(form, "test")
+    text = write(form, "test", "test")[0]
     return load_text(text, **world), text
 
 
@@ -53,7 +54,6 @@ PIECES = st.lists(
 def test_any_words_and_variables_come_through(words, value):
     # What a shell puts in for $(...) ends before the line feeds at its end.
     words = [word.rstrip("\n") for word in words]
-    value = value.rstrip("\n")
     form = ConvertedConfig()
     form.set("uid", "root")
     daemon = form.add_daemon("x")
@@ -65,12 +65,7 @@ def test_any_words_and_variables_come_through(words, value):
     if found.env:
         assert found.env[0].value == value
     else:
-        script = found.command.argv[2].partition("exec ")[0]
-        done = subprocess.run(
-            ["/bin/sh", "-c", f'{script} exec /usr/bin/printenv -0 VALUE'],
-            capture_output=True, check=True,
-        )  # fmt: skip
-        assert done.stdout.decode("utf-8", "surrogateescape") == f"{value}\0"
+        assert expand(found.env_expand[0].value, {}) == value
 
 
 def convert(parse, text, name="x", *more):
@@ -283,13 +278,8 @@ def test_services_of_a_compose_file():
     assert "; healthcheck: timeout = 3s: a health check times out" in text
     assert "; depends_on = db: ignored because the service does not start" in text
 
-    # Its shell puts in what compose would have.
-    script = web.command.argv[2].replace("sh -c", "/usr/bin/env -0 sh -c", 1)
-    done = subprocess.run(
-        ["/bin/sh", "-c", script.partition("exec ")[0] + " exec /usr/bin/env -0"],
-        env={"X": "x y"}, capture_output=True, check=True, text=True,
-    )  # fmt: skip
-    assert {"B=%(b)s, $5", "C=x y-it's \""} <= set(done.stdout.split("\0"))
+    values = {each.name: expand(each.value, {"X": "x y"}) for each in web.env_expand}
+    assert values == {"B": "%(b)s, $5", "C": "x y-it's \""}
     words = web.command.argv[2].partition("exec ")[2].replace("sh -c", r"printf '%s\0'", 1)
     done = subprocess.run(["/bin/sh", "-c", words], capture_output=True, check=True, text=True)
     assert done.stdout.split("\0")[0] in ("one &&\ntwo 80", "one && two 80")
@@ -334,7 +324,7 @@ def test_variables_that_only_the_dotenv_of_compose_has_are_named(tmp_path):
     pytest.importorskip("yaml")
     text = "services: {a: {command: serve, stop_grace_period: $PATIENCE}}"
     for is_there in (False, True):
-        written = write(compose.parse(text, f"{tmp_path}/compose.yml"), "test")
+        written = write(compose.parse(text, f"{tmp_path}/compose.yml"), "test", "compose")[0]
         assert ("$(...) expands: set -a; . " in written) == is_there
         (tmp_path / ".env").write_text("PATIENCE=5s\n")
 
@@ -407,7 +397,7 @@ def test_service_of_systemd():
     assert (web.restart, web.backoff, web.user) == ("on-failure", (90 * 10**9,) * 2, "www-data")
     assert "exec-as-root = install -d -o www-data -m 0750 /run/web\n" in text
     assert "RuntimeDirectoryMode" not in text
-    assert "; ProtectSystem = full: no equivalent in lowsuper\n" in text
+    assert "; ProtectSystem = full: no equivalent in lowsuper" in text
     assert "; After = network.target" in text
     with pytest.raises(ConvertError, match="only services"):
         systemd.parse("[Timer]\nOnCalendar=daily\n", "a.service")

@@ -1,0 +1,92 @@
+"""Templates: text with variables that are expanded, without a shell, when a daemon starts."""
+
+from __future__ import annotations
+
+import re
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+MAX_LENGTH = 1 << 17  # the per-argument limit of execve(2)
+MAX_DEPTH = 32
+_TOKEN = re.compile(
+    r"\$(?:\$|\{#(?P<code>[1-9]\d{0,4})\}|(?P<bare>[A-Za-z_]\w*)"
+    r"|\{(?P<name>[A-Za-z_]\w*)(?:\}|(?P<operator>:?[-+?]))|\{)|\}",
+    re.ASCII,
+)
+
+
+def expand(text: str, variables: Mapping[str, str] | None) -> str:
+    """Expand a template; if `variables` is None, only check its syntax.
+
+    Raises:
+        ValueError: The template is malformed or too large, or a required variable is not set. The
+            message never contains the value of a variable.
+    """
+    return _expand(text, 0, variables, 0)[0]
+
+
+def _expand(
+    text: str, position: int, variables: Mapping[str, str] | None, depth: int
+) -> tuple[str, int]:
+    """Expand up to the closing brace of this depth; return the result and the end offset."""
+    if depth > MAX_DEPTH:
+        raise ValueError(f"variables are nested more than {MAX_DEPTH} levels deep")
+    result = ""
+    while token := _TOKEN.search(text, position):
+        result += text[position : token.start()]
+        position = token.end()
+        if token[0] == "}" and depth:
+            return result, position
+        if token[0] == "${":
+            raise ValueError("expected ${NAME} or ${NAME:-TEXT}; write $$ for a dollar sign")
+        if token["operator"]:
+            value, position = _apply_operator(token, variables, depth)
+            result += value
+        elif name := token["bare"] or token["name"]:
+            result += (variables or {}).get(name, "")
+        else:
+            result += chr(int(token["code"])) if token["code"] else token[0][0]
+        if len(result) > MAX_LENGTH:
+            raise ValueError(f"value exceeds {MAX_LENGTH >> 10} KiB after expansion")
+    if depth:
+        raise ValueError("missing } after ${")
+    result += text[position:]
+    try:
+        result.encode("utf-8", "surrogateescape")
+    except UnicodeError:
+        raise ValueError("invalid character code") from None
+    return result, len(text)
+
+
+def _apply_operator(
+    token: re.Match[str], variables: Mapping[str, str] | None, depth: int
+) -> tuple[str, int]:
+    name, operator = token["name"], token["operator"]
+    value = (variables or {}).get(name)
+    is_set = bool(value) if ":" in operator else value is not None
+    uses_word = operator[-1] == ("+" if is_set else "-")
+    word, end = _expand(token.string, token.end(), variables if uses_word else None, depth + 1)
+    if operator[-1] == "?" and not is_set and variables is not None:
+        raise ValueError(f"required variable {name} is not set" + (f": {word}" if word else ""))
+    return word if uses_word else value or "", end
+
+
+def split_value(text: str) -> list[str]:
+    """Split the value of a `$NAME` argument as systemd does, tolerating unbalanced quotes."""
+    words: list[str] = []
+    quote, in_word = "", False
+    chars = iter(text)
+    for char in chars:
+        if not quote and char in " \t\n\r":
+            in_word = False
+            continue
+        if not in_word:
+            words.append("")
+            in_word = True
+        if char in "\"'" and quote in ("", char):
+            quote = "" if quote else char
+        else:
+            words[-1] += next(chars, "") if char == "\\" else char
+    return words

@@ -1,0 +1,121 @@
+"""Expands the templates in a daemon's environment and command at each start."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from errno import EINVAL
+
+from lowsuper.core.base.errors import KernelError
+from lowsuper.core.spec.template import expand, split_value
+from lowsuper.core.spec.values import EnvChange
+from lowsuper.process import envfile
+from lowsuper.process.plan import Environment, encode
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.process.plan import SpawnPlan
+
+_MAX_TOTAL_LENGTH = 1 << 21
+_WHOLE_VARIABLE = re.compile(r"\$[A-Za-z_]\w*", re.ASCII)
+_DOTENV_ENTRY = re.compile(
+    r"""\s+|\#.*|(?:export[ \t]+)?(?P<name>[\w.\[\]-]+)[ \t]*(?:$|[=:][ \t]*
+    (?:'(?P<single>(?:\\[\s\S]|[^'\\])*)'|"(?P<double>(?:\\[\s\S]|[^"\\])*)"
+    |(?![ \t"'])(?P<plain>.*)))""",
+    re.VERBOSE | re.MULTILINE,
+)
+_DOTENV_ESCAPES = dict(zip('abfnrtv\\"', '\a\b\f\n\r\t\v\\"', strict=True)) | {"$": "$$"}
+
+
+def parse_dotenv(text: str, path: str, inherited: Mapping[str, str]) -> dict[str, str]:
+    """Parse a .env file as Compose does; in references, `inherited` takes precedence.
+
+    Raises:
+        KernelError: EINVAL, with the line number but never the line's contents.
+    """
+    text = text.removeprefix("\ufeff").replace("\r\n", "\n")
+    values: dict[str, str] = {}
+    visible = dict(inherited)
+    position = total = 0
+    while position < len(text):
+        entry = _DOTENV_ENTRY.match(text, position)
+        reason = "expected NAME=value" if entry is None or "\0" in entry[0] else ""
+        try:
+            if entry and (value := _dotenv_value(entry, visible)) is not None:
+                values[entry["name"]] = value
+                visible[entry["name"]] = inherited.get(entry["name"], value)
+                total += len(value)
+        except ValueError as error:
+            reason = str(error)
+        if entry is None or reason or total > _MAX_TOTAL_LENGTH:
+            line = text.count("\n", 0, position) + 1
+            reason = reason or f"values exceed {_MAX_TOTAL_LENGTH >> 20} MiB after expansion"
+            raise KernelError("expand_file", EINVAL, f"{path}:{line}", reason)
+        position = entry.end()
+    return values
+
+
+def _dotenv_value(entry: re.Match[str], variables: Mapping[str, str]) -> str | None:
+    if entry["single"] is not None:
+        return entry["single"].replace("\\'", "'")
+    if entry["double"] is not None:
+        text = re.sub(r"\\(.)", lambda each: _DOTENV_ESCAPES.get(each[1], each[0]), entry["double"])
+        return expand(text, variables)
+    if entry["plain"] is not None:
+        return expand(entry["plain"].partition(" #")[0].rstrip(), variables)
+    return None
+
+
+def read_variables(spec: DaemonSpec, inherited: Mapping[str, str], uid: int) -> dict[str, str]:
+    """Return the variables that a daemon's templates can use, or raise KernelError."""
+    variables: dict[str, str] = {}
+    for path in spec.expand_file:
+        text = envfile.read_bytes(path, uid).decode("utf-8", "surrogateescape")
+        variables |= parse_dotenv(text, path.removeprefix("-"), {**variables, **inherited})
+    return {**variables, **inherited}
+
+
+def expand_assignments(
+    key: str, assignments: Sequence[EnvChange], variables: Mapping[str, str]
+) -> list[EnvChange]:
+    """Expand the values of `env_default` or `env_expand`, or raise KernelError."""
+    changes: list[EnvChange] = []
+    for each in assignments:
+        try:
+            changes.append(EnvChange(each.name, expand(each.value or "", variables)))
+        except ValueError as error:
+            raise KernelError(key, EINVAL, each.name, str(error)) from None
+    return changes
+
+
+def expand_arguments(mode: str, text: str, variables: Mapping[str, str]) -> list[str]:
+    """Return the arguments of a command for an `expand_command` mode, or raise ValueError."""
+    if mode == "line":
+        words = shlex.split(expand(text, variables))
+    else:
+        words = []
+        for word in shlex.split(text):
+            value = expand(word, variables)
+            is_split = mode == "systemd" and _WHOLE_VARIABLE.fullmatch(word)
+            words += split_value(value) if is_split else [value]
+    if not words or not words[0]:
+        raise ValueError("the command is empty after expansion")
+    return words
+
+
+def expand_command(
+    plan: SpawnPlan, mode: str, text: str, variables: Mapping[str, str]
+) -> SpawnPlan:
+    """Return a plan that runs the expanded command, or raise KernelError."""
+    pairs = (os.fsdecode(each).partition("=") for each in plan.envp)
+    environment = {name: value for name, _, value in pairs}
+    try:
+        words = expand_arguments(mode, text, environment if mode == "systemd" else variables)
+    except ValueError as error:
+        raise KernelError("expand_command", EINVAL, plan.name, str(error)) from None
+    programs = Environment(environment).locate(words[0])
+    return plan.replace(argv=tuple(map(encode, words)), programs=programs)
