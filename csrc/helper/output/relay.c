@@ -4,6 +4,7 @@
  */
 #define _GNU_SOURCE
 #include <errno.h>
+#include <limits.h>
 #include <poll.h>
 #include <string.h>
 #include <sys/prctl.h>
@@ -47,10 +48,20 @@ static void wait_for_log(const struct relay *relay)
 		_exit(1);
 }
 
+/* Overlapping runs share the log's pipe, and only a write of up to PIPE_BUF bytes is atomic. */
+static size_t atomic_size(const char *bytes, size_t size)
+{
+	const char *newline = size > PIPE_BUF ? memrchr(bytes, '\n', PIPE_BUF) : NULL;
+
+	if (size > PIPE_BUF && !newline)
+		newline = memchr(bytes, '\n', size);
+	return newline ? (size_t)(newline - bytes) + 1 : size;
+}
+
 static void write_log(struct relay *relay, const char *bytes, size_t size)
 {
 	while (size) {
-		const ssize_t written = write(relay->destination, bytes, size);
+		const ssize_t written = write(relay->destination, bytes, atomic_size(bytes, size));
 
 		if (written >= 0) {
 			bytes += written;
