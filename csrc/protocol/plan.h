@@ -57,8 +57,26 @@ enum lowsuper_flag {
 	LOWSUPER_HAS_LOG = 512,
 	LOWSUPER_HAS_NETNS = 1024,
 	LOWSUPER_HAS_TTY = 2048,	/* descriptor 0 is a terminal; duplicate it to 1 and 2 */
-	LOWSUPER_CAPS_ARE_LIMIT = 65536, /* `caps` only restricts the bounding set */
-	LOWSUPER_FOLLOWS_MOUNTS = 4096	/* the mount namespace receives later mounts */
+	LOWSUPER_FOLLOWS_MOUNTS = 4096,	/* the mount namespace receives later mounts */
+	LOWSUPER_PRIVATE_MOUNTS = 8192,	/* mounts may be of any type, not only bind mounts */
+	LOWSUPER_DROPS_DEVICE_CAPS = 16384,
+	LOWSUPER_CAPS_ARE_LIMIT = 65536	/* `caps` only restricts the bounding set */
+};
+
+enum lowsuper_capability_set {
+	LOWSUPER_DEVICE_CAPS = 0x8020000	/* CAP_MKNOD and CAP_SYS_RAWIO */
+};
+
+enum lowsuper_mount_flag {
+	LOWSUPER_MOUNT_READ_ONLY = 1,
+	LOWSUPER_MOUNT_OPTIONAL = 2,	/* skip the mount if a path is missing */
+	LOWSUPER_MOUNT_CREATE = 4,	/* create a missing mount point */
+	LOWSUPER_MOUNT_DEVICES = 8,	/* a new file system may contain devices */
+	/* The types other than a bind mount: */
+	LOWSUPER_MOUNT_NEW = 16,	/* a new file system; the source is TYPE[,OPTIONS] */
+	LOWSUPER_MOUNT_PROTECT = 32,	/* make the target and its submounts read-only */
+	LOWSUPER_MOUNT_SYMLINK = 64,	/* a symbolic link to the source */
+	LOWSUPER_MOUNT_JOIN = 128	/* enter the mount namespace that the source refers to */
 };
 
 /*
@@ -116,7 +134,7 @@ struct lowsuper_fd {
 
 struct lowsuper_mount {
 	int32_t fd;			/* inherited mount tree, or -1: clone the source path */
-	uint32_t read_only;
+	uint32_t flags;			/* enum lowsuper_mount_flag */
 };
 
 /* cffi:end */

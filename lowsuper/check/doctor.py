@@ -9,7 +9,7 @@ from __future__ import annotations
 from lowsuper.core.base.errors import EXIT_CONFIG
 from lowsuper.core.options import HELP, OptionSpec, split_known
 from lowsuper.core.spec.jail import CHROOT, SECCOMP_OFF
-from lowsuper.core.spec.model import uses_images
+from lowsuper.core.spec.model import has_private_mounts, uses_images
 from lowsuper.linux import stdio
 
 TYPE_CHECKING = False
@@ -88,12 +88,12 @@ def _jail_features(jail: JailSpec) -> set[str]:
         needs.add("private mounts")
     if jail.root is not None and jail.way != CHROOT:
         needs |= {*_JAIL_FEATURES}
-    if any(bind_mount.read_only for bind_mount in jail.keeps):
+    if jail.read_only or jail.standard_mounts or any(each.read_only for each in jail.keeps):
         needs.add("mount_setattr")
     return needs
 
 
-def _daemon_features(daemon: DaemonSpec) -> set[str]:
+def _daemon_features(daemon: DaemonSpec) -> set[str]:  # noqa: C901  # one branch per setting
     needs = {f"namespace {kind}" for kind in daemon.namespaces}
     if daemon.ns_pid:
         needs.add("namespace pid")
@@ -101,6 +101,8 @@ def _daemon_features(daemon: DaemonSpec) -> set[str]:
         needs |= {*_MOUNT_FEATURES}
     if any(bind_mount.read_only for bind_mount in daemon.mounts):
         needs.add("mount_setattr")
+    if has_private_mounts(daemon):
+        needs |= {*_MOUNT_FEATURES, "mount_setattr", *_capability_features("sys_admin")}
     if daemon.pidfile is not None:
         needs |= {"state directory", "systemd unit"}
     is_isolated = daemon.root is not None or daemon.mounts or daemon.netns is not None

@@ -9,6 +9,7 @@ from lowsuper.check.reasons import BAD_EXECUTABLE_FORMAT, READ_ONLY
 from lowsuper.core.base.errors import SpawnPlanError
 from lowsuper.core.spec.command import find_program
 from lowsuper.core.spec.hook import Exec
+from lowsuper.core.spec.protection import hides
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.process.plan import DEFAULT_PATH
 from lowsuper.process.user import check_switchable
@@ -339,7 +340,7 @@ class _ConfigChecker:
             self._report_missing(origin, "no such file or directory", daemon.name)
         paths = [bind_mount.source for bind_mount in daemon.mounts]
         if daemon.root is None:
-            paths += [bind_mount.target for bind_mount in daemon.mounts]
+            paths += [each.target for each in daemon.mounts if not hides(daemon, each.target)]
         for path in dict.fromkeys(paths):
             if not self._facts.exists(path):
                 origin = daemon.origin.replace(key="mounts", value=path)

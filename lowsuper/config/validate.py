@@ -1,8 +1,8 @@
 """Consistency checks across the settings of a configuration."""
 
 from __future__ import annotations
-from lowsuper.core.spec.model import has_private_mounts
 
+from lowsuper.core.spec.model import has_private_mounts
 from lowsuper.core.spec.values import ConfigProblem
 
 TYPE_CHECKING = False

@@ -57,6 +57,7 @@ MODULES = {
     ),
     "commands": ("lowsuper.master.commands", "lowsuper.master.command_spawn"),
     "templates": ("lowsuper.process.variables",),
+    "mounts": ("lowsuper.core.spec.protection", "lowsuper.process.private_mounts"),
     "envfile": ("lowsuper.process.envfile",),
     "listen": ("lowsuper.process.listen",),
     "demand": ("lowsuper.process.activation",),
@@ -83,6 +84,7 @@ def list_modules(spec: MasterSpec) -> list[str]:
     from lowsuper.core.spec.model import (
         ON_DEMAND,
         has_lifecycle_commands,
+        has_private_mounts,
         is_scheduled,
         needs_monitoring,
     )
@@ -95,6 +97,7 @@ def list_modules(spec: MasterSpec) -> list[str]:
         "templates": any(
             each.env_default or each.env_expand or each.expand_command for each in daemons
         ),
+        "mounts": any(map(has_private_mounts, daemons)),
         "envfile": any(each.envfile for each in daemons),
         "listen": any(each.listen for each in daemons),
         "demand": any(each.start == ON_DEMAND for each in daemons),

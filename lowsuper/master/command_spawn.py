@@ -68,6 +68,7 @@ class CommandSpawner:
         if view.shared:
             joined = sum(NAMESPACES[name] for name in view.shared)
             plan = plan.replace(namespaces=plan.namespaces & ~joined, hostname=None)
+        plan = view.join_mounts(plan)
         with ExitStack() as stack:
             if plan.credentials:
                 from lowsuper.process.credentials import mount_credentials

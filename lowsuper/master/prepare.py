@@ -10,7 +10,7 @@ import os
 from errno import ENOENT
 
 from lowsuper.core.base.errors import KernelError, SpawnPlanError
-from lowsuper.core.spec.model import needs_monitoring
+from lowsuper.core.spec.model import has_private_mounts, needs_monitoring
 from lowsuper.process.launch import PreparedStart
 from lowsuper.process.plan import (
     DEFAULT_PATH,
@@ -228,6 +228,10 @@ class StartPreparer:
         if caps is None and spec.bounding_caps is not None:
             caps = spec.bounding_caps
             plan = plan.replace(caps=sum(1 << cap for cap in caps), caps_are_limit=True)
+        if has_private_mounts(spec):
+            from lowsuper.process.private_mounts import add_private_mounts
+
+            plan = add_private_mounts(plan, spec)
         if spec.seccomp is not None:
             from lowsuper.process.seccomp_filter import add_filter  # rarely needed
 

@@ -77,6 +77,7 @@ class ExecProbe:
             null_fd = context.null_fd
             fds = (FdSource(0, null_fd), FdSource(1, null_fd), FdSource(2, write_fd))
             self._plan = plan = self._plan.replace(fds=fds)
+            plan = self._view.join_mounts(plan)
             if plan.credentials:
                 from lowsuper.process.credentials import mount_credentials
 

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from typing import TypeVar
 
     from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.process.plan import SpawnPlan
 
     T = TypeVar("T")
 
@@ -27,7 +28,7 @@ _SHARED = ("net", "ipc", "uts")  # the daemon's namespaces that a probe command 
 class NamespaceView:
     """Resolves paths and opens sockets inside a daemon's namespaces."""
 
-    __slots__ = ("has_net", "has_root", "pid", "shared")
+    __slots__ = ("has_net", "has_root", "has_tmp", "pid", "shared")
 
     def __init__(self, spec: DaemonSpec, pid: int) -> None:
         """Use the namespaces of the main process `pid`, or the master's if `pid` is 0."""
@@ -35,13 +36,22 @@ class NamespaceView:
         private = set(spec.namespaces)
         if spec.hostname is not None:
             private.add("uts")
-        self.has_root = pid > 0 and has_own_root(spec)
+        self.has_tmp = pid > 0 and spec.private_tmp
+        self.has_root = self.has_tmp or (pid > 0 and has_own_root(spec))
         self.has_net = pid > 0 and ("net" in private or spec.netns is not None)
         self.shared = tuple(name for name in _SHARED if name in private) if pid > 0 else ()
 
     def locate(self, path: str) -> str:
         """Translate an absolute path in the daemon's root to a path usable by the master."""
         return f"/proc/{self.pid}/root{path}" if self.has_root else path
+
+    def join_mounts(self, plan: SpawnPlan) -> SpawnPlan:
+        """Return the plan for a command that must see the daemon's private /tmp."""
+        if not self.has_tmp:
+            return plan
+        from lowsuper.process.private_mounts import join_mounts
+
+        return join_mounts(plan, self.pid)
 
     def open_socket(self, family: int, kind: int, protocol: int = 0) -> _socket.socket:
         """Return a nonblocking socket in the daemon's network namespace.

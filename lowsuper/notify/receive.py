@@ -21,6 +21,7 @@ from struct import Struct
 from lowsuper.core.base.errors import KernelError
 from lowsuper.core.base.units import SECOND
 from lowsuper.core.events import Ready, WatchdogMissed
+from lowsuper.core.spec.model import has_private_mounts
 from lowsuper.linux import procfs
 from lowsuper.linux.inherited_fds import InheritedFd
 from lowsuper.linux.loop import READ
@@ -166,6 +167,10 @@ class NotifyServer:
         is_hidden = spec.root is not None or any(
             self._path.startswith(bind.target.rstrip("/") + "/") for bind in spec.mounts
         )
+        if has_private_mounts(spec):
+            from lowsuper.core.spec.protection import hides
+
+            is_hidden = is_hidden or hides(spec, self._path)
         has_net = "net" in spec.namespaces or spec.netns is not None
         if self._path and not is_hidden:
             error = self._try_path()

@@ -17,7 +17,7 @@ from stat import S_ISREG
 
 from lowsuper.core.base.errors import KernelError
 from lowsuper.linux import mount
-from lowsuper.linux.native import openat2
+from lowsuper.linux.native import lib, openat2
 from lowsuper.process import envfile
 from lowsuper.process.plan import SpawnMount
 
@@ -95,7 +95,8 @@ def mount_credentials(plan: SpawnPlan, pid: int = 0) -> tuple[SpawnPlan, int]:
     except BaseException:
         os.close(mount_fd)
         raise
-    credentials_mount = SpawnMount(b"credentials", plan.credentials_dir, fd=mount_fd)
+    flags = lib.LOWSUPER_MOUNT_CREATE if plan.has_private_mounts else 0
+    credentials_mount = SpawnMount(b"credentials", plan.credentials_dir, fd=mount_fd, flags=flags)
     return plan.replace(mounts=(*plan.mounts, credentials_mount)), mount_fd
 
 

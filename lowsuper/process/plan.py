@@ -66,6 +66,7 @@ class SpawnMount(Record):
     target: bytes
     read_only: bool = False
     fd: int = -1  # a detached mount owned by the master, used instead of `source`
+    flags: int = 0  # LOWSUPER_MOUNT_*, which can also select another type of mount
 
 
 class SpawnPlan(Record):
@@ -104,6 +105,8 @@ class SpawnPlan(Record):
     credentials: tuple[tuple[str, str], ...] = ()  # names and paths: see `process.credentials`
     credentials_dir: bytes = b""  # the directory in which the credentials are mounted
     follows_mounts: bool = False  # the mount namespace is not for isolation: later mounts appear
+    has_private_mounts: bool = False  # see `process.private_mounts`
+    drops_device_caps: bool = False  # even if `caps` is None
 
 
 class UserIdentity(Record):
@@ -321,7 +324,7 @@ def add_credentials(
         namespaces=plan.namespaces | NAMESPACES["mount"],
         credentials=tuple((each.name, each.path) for each in credentials),
         credentials_dir=path,
-        follows_mounts=not plan.namespaces & NAMESPACES["mount"],
+        follows_mounts=plan.follows_mounts or not plan.namespaces & NAMESPACES["mount"],
     )
 
 

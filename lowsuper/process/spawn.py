@@ -138,6 +138,9 @@ def _plan_flags(plan: SpawnPlan) -> int:
         flags |= lib.LOWSUPER_CAPS_ARE_LIMIT
     if plan.follows_mounts:
         flags |= lib.LOWSUPER_FOLLOWS_MOUNTS
+    if plan.has_private_mounts:
+        flags |= lib.LOWSUPER_PRIVATE_MOUNTS
+        flags |= lib.LOWSUPER_DROPS_DEVICE_CAPS if plan.drops_device_caps else 0
     if plan.has_tty:
         flags |= _HAS_TTY
     for field, flag in _OPTIONAL:
@@ -195,7 +198,7 @@ def pack_parts(plan: SpawnPlan) -> tuple[bytes, ...]:
         if fd == -1:
             paths.append(source.path)
     for mount in plan.mounts:
-        numbers += (mount.fd, mount.read_only)
+        numbers += (mount.fd, mount.read_only | mount.flags)
         paths += (mount.source, mount.target)
     settings: list[int] = []
     for name, value in plan.settings:

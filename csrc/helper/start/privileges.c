@@ -18,6 +18,17 @@ static int keeps_cap(const struct lowsuper_plan *plan, int cap)
 	return (int)(plan->caps[cap / 32] >> cap % 32 & 1);
 }
 
+static int drop_device_caps(int32_t *arg)
+{
+	for (int cap = 0; cap < 32; cap++) {
+		*arg = cap;
+		if (LOWSUPER_DEVICE_CAPS >> cap & 1 && prctl(PR_CAPBSET_READ, cap, 0, 0, 0) > 0 &&
+		    prctl(PR_CAPBSET_DROP, cap, 0, 0, 0))
+			return -1;
+	}
+	return 0;
+}
+
 /*
  * Reduce the bounding set while we still have CAP_SETPCAP. No later execve can regain a dropped
  * capability, even as root or through a set-user-ID program. Each capability is checked separately,
@@ -27,7 +38,7 @@ static int keeps_cap(const struct lowsuper_plan *plan, int cap)
 int step_bounding(struct task *task, int32_t *arg)
 {
 	if (!(task->plan->flags & LOWSUPER_HAS_CAPS))
-		return 0;
+		return task->plan->flags & LOWSUPER_DROPS_DEVICE_CAPS ? drop_device_caps(arg) : 0;
 	for (int cap = 0; cap < CAPS; cap++) {
 		const int present = prctl(PR_CAPBSET_READ, cap, 0, 0, 0);
 

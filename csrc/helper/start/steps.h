@@ -31,6 +31,8 @@ int filter_install(const struct task *task);
 int step_netns(struct task *task, int32_t *arg);
 int step_namespaces(struct task *task, int32_t *arg);
 int step_hostname(struct task *task, int32_t *arg);
+
+/* mounts.c */
 int step_sources(struct task *task, int32_t *arg);
 int step_root(struct task *task, int32_t *arg);
 int step_proc(struct task *task, int32_t *arg);

@@ -1,7 +1,6 @@
 """Parsers for a daemon's resource limits, capabilities, namespaces and mounts."""
 
 from __future__ import annotations
-from lowsuper.core.spec.model import PROTECTION_KEYS
 
 from lowsuper.core.base.units import (
     CAPABILITIES,
@@ -12,6 +11,7 @@ from lowsuper.core.base.units import (
     parse_int,
     parse_size,
 )
+from lowsuper.core.spec.model import PROTECTION_KEYS
 from lowsuper.core.spec.values import BindMount, ResourceLimit
 
 TYPE_CHECKING = False

@@ -1,7 +1,6 @@
 """Seccomp filters, evaluated with a BPF interpreter."""
 
 from __future__ import annotations
-from lowsuper.config.daemon.seccomp import parse_calls
 
 import os
 import re
@@ -11,6 +10,7 @@ from struct import unpack
 
 import pytest
 
+from lowsuper.config.daemon.seccomp import parse_calls
 from lowsuper.core.base.units import CAPABILITIES
 from lowsuper.core.spec import syscalls
 from lowsuper.core.spec.jail import SECCOMP_IF_SUPPORTED
@@ -198,7 +198,7 @@ def test_file_that_is_missing_or_empty_or_no_list_is_reported():
 
     (missing,) = reasons("offf", "")
     assert (missing.daemon, missing.origin.key) == ("web", "seccomp")
-    assert "expected off, default or a file" in missing.advice
+    assert "expected off, default, strict or a file" in missing.advice
     (empty,) = reasons("/calls", "# nothing\n")
     assert empty.reason == "the policy file lists no system calls"
     assert len(reasons("/calls", "read\n" + "no such\n" * 1000)) == 20

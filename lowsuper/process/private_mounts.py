@@ -1,0 +1,116 @@
+"""Plan the mounts for `private_tmp`, `private_devices`, `protect_*` and a daemon's image.
+
+The helper creates them in the daemon's mount namespace (csrc/helper/start/mounts.c), so the master
+holds no resources for them and has nothing to clean up.
+"""
+
+from __future__ import annotations
+
+import os
+
+from lowsuper.core.spec.protection import HOMES, TMP_DIRECTORIES, hides
+from lowsuper.linux.mount import DEV_LINKS, KERNEL_CONTROLS, NEWNS
+from lowsuper.linux.native import lib
+from lowsuper.process.plan import SpawnMount, encode
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from lowsuper.core.spec.model import DaemonSpec
+    from lowsuper.process.plan import SpawnPlan
+
+_SYSTEM = ("/usr", "/boot", "/efi")
+_READ_ONLY_PATHS = {"": (), "true": _SYSTEM, "full": (*_SYSTEM, "/etc"), "strict": ("/",)}
+_DEVICES = ("null", "zero", "full", "random", "urandom", "tty")
+
+_OPTIONAL, _CREATE = lib.LOWSUPER_MOUNT_OPTIONAL, lib.LOWSUPER_MOUNT_CREATE
+_NEW, _SYMLINK = lib.LOWSUPER_MOUNT_NEW, lib.LOWSUPER_MOUNT_SYMLINK
+
+
+def add_private_mounts(plan: SpawnPlan, spec: DaemonSpec) -> SpawnPlan:
+    """Return the plan with the daemon's private mounts merged into its bind mounts."""
+    overridden = {os.path.normpath(bind.target) for bind in plan.mounts}
+    mounts = [
+        each for tree in _list_trees(spec) if tree[0].target not in overridden for each in tree
+    ]
+    for bind in plan.mounts:
+        is_disposable = spec.standard_mounts or hides(spec, os.fsdecode(bind.target))
+        mounts.append(bind.replace(flags=_CREATE) if is_disposable else bind)
+    mounts.sort(key=lambda each: each.target.rstrip(b"/").count(b"/"))  # parents first
+    return plan.replace(
+        mounts=tuple(mounts),
+        namespaces=plan.namespaces | NEWNS,
+        follows_mounts=not plan.namespaces & NEWNS,
+        own_proc=plan.own_proc and not spec.standard_mounts,
+        has_private_mounts=True,
+        drops_device_caps=spec.private_devices,
+        caps=plan.caps and plan.caps & ~(lib.LOWSUPER_DEVICE_CAPS if spec.private_devices else 0),
+    )
+
+
+def join_mounts(plan: SpawnPlan, pid: int) -> SpawnPlan:
+    """Return a plan that joins the mount namespace of a running daemon instead of building one."""
+    return plan.replace(
+        mounts=(_mount(f"/proc/{pid}/ns/mnt", "/", lib.LOWSUPER_MOUNT_JOIN),),
+        chdir=plan.chdir if plan.root is None else os.path.join(b"/", plan.chdir or b""),
+        root=None,
+        own_proc=False,
+        credentials=(),
+    )
+
+
+def _mount(source: str, target: str, flags: int, *, read_only: bool = False) -> SpawnMount:
+    return SpawnMount(encode(source), encode(target), read_only, flags=flags)
+
+
+def _protect(path: str) -> SpawnMount:
+    return _mount("read-only mount", path, lib.LOWSUPER_MOUNT_PROTECT | _OPTIONAL)
+
+
+def _share(path: str, *, read_only: bool) -> SpawnMount:
+    return _mount(path, path, _OPTIONAL | _CREATE, read_only=read_only)
+
+
+def _list_trees(spec: DaemonSpec) -> Iterator[list[SpawnMount]]:
+    """Yield each private mount, followed by the mounts inside it."""
+    for path in _READ_ONLY_PATHS[spec.protect_system]:
+        yield [_protect(path)]
+    for path in HOMES if spec.protect_home else ():
+        if spec.protect_home == "read-only":
+            yield [_protect(path)]
+        else:
+            mode = "755" if spec.protect_home == "tmpfs" else "0"
+            yield [_mount(f"tmpfs,mode={mode}", path, _NEW | _OPTIONAL, read_only=True)]
+    for path in TMP_DIRECTORIES if spec.private_tmp else ():
+        yield [_mount("tmpfs,mode=1777", path, _NEW | _OPTIONAL)]
+    if spec.private_devices or spec.standard_mounts:
+        yield [*_list_dev(spec)]
+    if spec.standard_mounts:
+        yield [_mount("proc", "/proc", _NEW | _CREATE), *map(_protect, KERNEL_CONTROLS)]
+        yield [_mount("sysfs", "/sys", _NEW | _CREATE, read_only=True)]
+        if all(os.path.normpath(bind.target) != "/etc" for bind in spec.mounts):
+            yield [_share("/etc/hosts", read_only=True)]
+            yield [_share("/etc/resolv.conf", read_only=True)]
+
+
+def _list_dev(spec: DaemonSpec) -> Iterator[SpawnMount]:
+    flags = _NEW | (_CREATE if spec.standard_mounts else 0)
+    yield _mount("tmpfs,mode=755", "/dev", flags, read_only=spec.private_devices)
+    # Unlike mknod(2), bind mounts work in a user namespace. A read-only mount protects the node's
+    # owner and mode, but still permits writing to the device.
+    for name in _DEVICES:
+        yield _share(f"/dev/{name}", read_only=True)
+    flags = _NEW | _CREATE | lib.LOWSUPER_MOUNT_DEVICES
+    yield _mount("devpts,gid=5,mode=620,ptmxmode=666", "/dev/pts", flags)
+    for name, target in (*DEV_LINKS.items(), ("ptmx", "pts/ptmx")):
+        yield _mount(target, f"/dev/{name}", _SYMLINK)
+    if spec.root is not None:
+        yield _mount("tmpfs,mode=1777", "/dev/shm", _NEW | _CREATE)  # noqa: S108
+        return
+    for name in ("shm", "mqueue", "hugepages"):
+        yield _share(f"/dev/{name}", read_only=False)
+    if os.path.islink("/dev/log"):  # a link remains valid when the socket is recreated
+        yield _mount(os.readlink("/dev/log"), "/dev/log", _SYMLINK)
+    else:
+        yield _share("/dev/log", read_only=True)
