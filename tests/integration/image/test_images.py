@@ -1,0 +1,277 @@
+"""Daemons and jails run from OCI images, and `lowsuper image` manages the cache.
+
+Every test runs in private PID, network and mount namespaces.
+"""
+
+from __future__ import annotations
+
+import json
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from lowsuper.core.spec.seccomp import CONTAINER_CAPS
+from tests.support.guides import Shell, Step
+from tests.support.images import build_image, require
+from tests.support.masters import need, needs_root
+
+pytestmark = needs_root
+
+CACHE = "/run/images"
+IMAGE = "oci-archive:app.tar"
+CAPS = f"{sum(1 << cap for cap in CONTAINER_CAPS):016x}"
+LAYOUTS = {
+    "daemon": f"[daemon:app]\nimage = {IMAGE}\nmounts = /run/out:/out\n",
+    "jail": f"namespace-image = {IMAGE}\nnamespace-keep-mount = /run/out:/out\n[daemon:app]\n",
+}
+SERVICE = "cat /version /dirty >>/out/runs; echo dirty >/dirty; exec sleep 1000"
+in_both_layouts = pytest.mark.parametrize("layout", LAYOUTS.values(), ids=LAYOUTS)
+
+
+class Host(Shell):
+    def __init__(self, directory: Path):
+        super().__init__(directory, {"LOWSUPER_IMAGE_DIR": CACHE, "SECRET": "host"})
+        self.directory = directory
+
+    def output(self, command: str, status: int = 0) -> str:
+        actual, text = self.run(command)
+        assert actual == status, f"{command}\n{text}\n{self.run('cat log')[1]}"
+        return text
+
+    def wait(self, command: str, expected: str = "...") -> None:
+        try:
+            self.check(Step(command, expected, retry=True))
+        except AssertionError as error:
+            error.add_note((self.directory / "log").read_text())
+            raise
+
+    def build(self, *programs: str, **keywords) -> None:
+        build_image(self.directory / "app.tar", *programs, **keywords)
+
+    def build_service(self, version: str) -> None:
+        self.build(files={"/version": f"{version}\n"}, Cmd=["sh", "-c", SERVICE])
+
+    def write(self, text: str) -> None:
+        (self.directory / "app.ini").write_text(f"[uwsgi]\nkill-domain = shim\n{text}\n")
+
+    def start(self, text: str) -> None:
+        self.write(text)
+        self.output("lowsuper app.ini >>log 2>&1 & master=$!")
+        self.wait("test -S /run/lowsuper/app.sock")
+        self.wait("lowsuper is-ready app")
+
+    def stop(self) -> None:
+        self.output("kill $master; wait $master")
+        assert self.output(f"ls {CACHE}/scratch") == ""
+
+    def run_once(self, text: str) -> str:
+        """Run the last daemon of a configuration to completion, and return its output."""
+        self.write(f"logto = log\n{text}\ncontrol = true")
+        self.output("rm -f log; lowsuper app.ini")
+        return " ".join(self.output("cat /run/out/result").split())
+
+    def images(self) -> list[tuple[int, bool]]:
+        """Return the number of references of each image, and whether it is in use."""
+        images = json.loads(self.output("lowsuper image list --json"))["images"]
+        return sorted((len(each["references"]), each["used"]) for each in images)
+
+
+@pytest.fixture
+def host(tmp_path):
+    with Host(tmp_path) as shell:
+        shell.output("touch log; mkdir -m 777 /run/out")
+        yield shell
+
+
+@in_both_layouts
+def test_image_provides_the_defaults(host, layout):
+    script = """trap 'touch /out/stopped; exit' USR1
+        echo $0 $(id -G) $PWD $HOME $COLOR ${SECRET-unset} \
+            $(grep -E 'Cap(Eff|Bnd)' /proc/self/status) >/out/result
+        sleep 1000 & wait"""
+    host.build(
+        Entrypoint=["sh", "-c", script],
+        Cmd=["argument"],
+        Env=["COLOR=red"],
+        User="app",
+        WorkingDir="/not/in/layer",
+        StopSignal="SIGUSR1",
+    )
+    host.start(layout)
+    expected = "argument 4322 4323 /not/in/layer /home/app red unset"
+    host.wait("cat /run/out/result", f"{expected} CapEff: {0:016} CapBnd: {CAPS}")
+    host.stop()
+    assert host.output("stat -c %u /run/out/stopped") == "4321\n"
+
+
+def test_keys_override_the_image(host):
+    script = "#!/bin/sh\necho $* $(id -u) $PWD $COLOR >/out/result\n"
+    host.build(
+        files={"/show": script}, Entrypoint=["/show", "a"], Cmd=["b"], Env=["COLOR=red"], User="77"
+    )
+    layout = LAYOUTS["daemon"]
+    assert host.run_once(f"{layout}entrypoint = /show") == "77 / red"
+    keys = "command = --c\nuid = root\nchdir = /etc\nenv = COLOR=blue"
+    assert host.run_once(layout + keys) == "a --c 0 /etc blue"
+    assert host.run_once(f"{LAYOUTS['jail']}command = /show d") == "d 77 / red"
+
+
+@in_both_layouts
+def test_root_is_confined(host, layout):
+    script = """exec >/out/result; grep -E 'Cap(Inh|Eff)|Seccomp:' /proc/self/status
+        unshare -U id || echo no-userns; cat /null || echo no-device; cat /dev/null"""
+    null = {"type": tarfile.CHRTYPE, "devmajor": 1, "devminor": 3}
+    host.build(files={"/null": null}, Cmd=["sh", "-c", script])
+    expected = f"CapInh: {0:016} CapEff: {CAPS} Seccomp: 2 no-userns no-device"
+    assert host.run_once(layout) == expected
+
+
+@in_both_layouts
+def test_only_pull_updates_an_image_and_prune_keeps_what_runs(host, layout):
+    host.build_service("1")
+    host.start(layout)
+    host.wait("cat /run/out/runs", "1")
+    host.build_service("2")
+    host.output("lowsuper reload")
+    host.wait("cat /run/out/runs", "1 1")
+    host.output("lowsuper image pull app.ini && rm app.tar")
+    assert host.images() == [(0, True), (1, False)]
+    host.output("lowsuper reload")
+    host.wait("cat /run/out/runs", "1 1 2")
+    host.wait(f"ls {CACHE}/scratch | wc -l", "1")
+    host.output("lowsuper stop app && lowsuper image prune")
+    assert host.images() == [(1, True)]
+    host.stop()
+    host.output("lowsuper image prune")
+    assert host.images() == []
+
+
+@in_both_layouts
+def test_next_start_removes_the_overlay_of_a_killed_master(host, layout):
+    host.build_service("1")
+    host.start(layout)
+    host.wait(f"ls {CACHE}/scratch/*/upper/dirty")
+    host.output("kill -9 $master; wait $master; rm app.tar")
+    host.wait("! pgrep sleep")
+    host.start(layout)
+    host.wait("cat /run/out/runs", "1 1")
+    host.stop()
+
+
+def test_probes_and_commands_share_the_overlay_across_reexec(host):
+    host.build_service("1")
+    keys = "ready = exec:cat /dirty\npost_stop = sleep 0.3; cat /dirty >/out/last\n"
+    host.start(LAYOUTS["daemon"] + keys)
+    host.output("lowsuper reexec && lowsuper image prune && lowsuper stop app")
+    host.wait("cat /run/out/last", "dirty")
+    host.wait(f"ls {CACHE}/scratch", "")
+    host.output("lowsuper image prune && lowsuper start app")
+    host.wait("cat /run/out/runs", "1 1")
+    host.stop()
+
+
+def test_overlapping_runs_have_separate_overlays(host):
+    host.build_service("1")
+    host.start(LAYOUTS["daemon"] + "overlap = true\nmin_uptime = 0\nready = file:/dirty")
+    host.build_service("2")
+    host.output("lowsuper restart app && lowsuper image pull app.ini && lowsuper apply")
+    host.wait("cat /run/out/runs", "1 1 2")
+    host.wait(f"cat {CACHE}/scratch/*/upper/dirty", "dirty")
+    host.stop()
+
+
+def test_failed_fetch_changes_nothing(host):
+    host.build_service("1")
+    host.output(f"mkdir {CACHE}; mount -t tmpfs -o size=24m,mode=700 none {CACHE}")
+    host.start(LAYOUTS["daemon"])
+    before = host.output("lowsuper image list")
+    host.build(files={"/large": "x" * (24 << 20)})
+    assert "no space left" in host.output(f"lowsuper image pull {IMAGE}", 1).splitlines()[-1]
+    host.output("truncate -s 100000 app.tar; cp app.tar corrupt.tar")
+    host.output(f"lowsuper image pull {IMAGE}", 1)
+    for reference in ("oci-archive:corrupt.tar", "oci-archive:missing.tar", "no-transport"):
+        host.write(LAYOUTS["daemon"].replace(IMAGE, reference))
+        status, text = host.run("lowsuper reload")
+        assert status != 0
+        assert text.count("app.ini:4") == 1, text
+    assert host.output("lowsuper image list") == before
+    host.wait("cat /run/out/runs", "1")
+    host.stop()
+
+
+@in_both_layouts
+def test_check_fetches_nothing_and_warns_about_volumes(host, layout):
+    host.build(Cmd=["id"], Volumes={"/precious": {}, "/out/kept": {}})
+    host.write(layout + "control = true")
+    without_tools = "PATH=/nonexistent $(command -v lowsuper)"
+    assert "skopeo" in host.output(f"{without_tools} check app.ini", 78)
+    host.output(f"lowsuper check app.ini && test ! -e {CACHE} && lowsuper image pull {IMAGE}")
+    for command in ("check app.ini", "app.ini"):
+        text = host.output(f"{without_tools} {command}")
+        assert "/precious" in text
+        assert "/out/kept" not in text
+    for key in ("uid=nobody", "command=lowsuper"):  # these exist only on the host
+        host.write(layout + key)
+        assert key in host.run("lowsuper check app.ini")[1]
+
+
+def test_jail_without_daemons_runs_the_image(host):
+    host.build_service("1")
+    host.start(LAYOUTS["jail"].removesuffix("[daemon:app]\n"))
+    host.wait("cat /run/out/runs", "1")
+    host.stop()
+
+
+def test_cache_must_be_private(host):
+    host.build()
+    host.output(f"lowsuper image pull --image-dir /run/out {IMAGE}", 1)
+    assert host.output("ls /run/out") == ""
+
+
+def test_file_named_image_still_runs(host):
+    host.write("attach-control-daemon = sh -c 'exit 7'")
+    host.output("mv app.ini image; lowsuper image", 7)
+
+
+def test_postgresql_from_a_registry_keeps_its_data_and_restarts_offline(host):
+    servers = sorted(Path("/usr/lib/postgresql").glob("*/bin/postgres"))
+    need(bool(servers), "postgresql")
+    home = servers[-1].parents[1]
+    script = 'test -e /out/db || initdb --no-sync -A trust; exec "$0" "$@"'
+    host.build(
+        *(f"{home}/bin/{name}" for name in ("postgres", "initdb", "pg_isready")),
+        trees=[
+            *(f"{home}/lib/{name}.so" for name in ("plpgsql", "dict_snowball")),
+            *(str(each) for each in Path(f"/usr/share/postgresql/{home.name}").glob("[!m]*")),
+            "/usr/share/zoneinfo/UTC",
+        ],
+        files={"/var/run/postgresql": {"uid": 4321}},
+        Entrypoint=["sh", "-c", script],
+        Cmd=["postgres"],
+        Env=[f"PATH={home}/bin:/bin", "PGDATA=/out/db"],
+        User="app",
+        StopSignal="SIGINT",
+    )
+    registry = {
+        "version": "0.1",
+        "storage": {"filesystem": {"rootdirectory": "/run/registry"}},
+        "http": {"addr": "127.0.0.1:5000"},
+    }
+    (host.directory / "registry.yml").write_text(json.dumps(registry))
+    settings = host.directory / ".config/containers/registries.conf"
+    settings.parent.mkdir(parents=True)
+    settings.write_text('[[registry]]\nlocation = "127.0.0.1:5000"\ninsecure = true\n')
+    reference = "docker://127.0.0.1:5000/postgres:latest"
+    host.output(f"{require('docker-registry')} serve registry.yml >/dev/null 2>&1 & registry=$!")
+    host.wait("curl -s http://127.0.0.1:5000/v2/")
+    host.output(f"skopeo copy {IMAGE} {reference}")
+    host.output(f"lowsuper image pull {reference}-unknown", 1)
+    config = LAYOUTS["daemon"].replace(IMAGE, reference) + "ready = exec:pg_isready"
+    psql = f"{home}/bin/psql -h 127.0.0.1 -U app -d postgres -Atc"
+    host.start(config)
+    host.output(f"kill $registry; {psql} 'create table t as select 42'")
+    host.stop()
+    host.start(config)
+    assert host.output(f"{psql} 'table t'") == "42\n"
+    host.stop()
