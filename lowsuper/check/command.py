@@ -198,7 +198,7 @@ def _check_with_jail(spec: MasterSpec, host_facts: SystemFacts) -> list[ConfigPr
 
     assert spec.jail is not None
     found = find_jail_problems(spec, os.path.exists, tuple(list_mounts()))
-    if spec.jail.links or spec.jail.netns is not None:
+    if spec.jail.needs_network_setup or spec.jail.netns is not None:
         from lowsuper.network.namespace import has_link
 
         found += find_network_problems(spec, os.path.exists, has_link, _can_import)

@@ -10,7 +10,7 @@ import os
 import stat
 
 from lowsuper.check import facts
-from lowsuper.core.base.errors import ConfigError, SpawnPlanError
+from lowsuper.core.base.errors import ConfigError, SpawnPlanError, UnsupportedError
 from lowsuper.core.spec.jail import NAMESPACE
 from lowsuper.core.spec.values import ConfigOrigin, ConfigProblem
 from lowsuper.jail.lifecycle import OUTER_PHASES, build_inner_spec
@@ -247,6 +247,13 @@ def find_network_problems(
     if spec.jail.links and not can_import("pyroute2"):
         reason = "pyroute2 is required to create network interfaces, but is not installed"
         found.append(ConfigProblem(origins[LINK_OPTION], reason, "", "pip install pyroute2"))
+    if spec.jail.published:
+        from lowsuper.network.pasta_command import find_pasta
+
+        try:
+            find_pasta(spec.jail.published, exists)
+        except UnsupportedError as error:
+            found.append(ConfigProblem(origins["namespace-publish"], str(error)))
     path = spec.jail.netns
     if path is not None and not exists(path):
         reason = f"network namespace {path} does not exist"

@@ -233,7 +233,9 @@ def step(spec: MasterSpec, state: JailState, event: Event, now: Ns) -> Result:  
             return _network_created(spec, state, problem, now)
         case NetworkRemoved(problem=problem):
             return _network_removed(spec, state, problem, now)
-        case JailEntered() if spec.jail is not None and spec.jail.links and not state.network:
+        case JailEntered() if (
+            spec.jail is not None and spec.jail.needs_network_setup and not state.network
+        ):
             return state.replace(network=CREATING), (CreateNetwork(),)
         case JailExited() if state.network:
             return _defer_exit(state, event)

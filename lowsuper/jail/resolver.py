@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 
+from lowsuper.core.spec.publish import NAME_SERVER
 from lowsuper.linux.inotify import FileWatcher
 
 TYPE_CHECKING = False
@@ -27,9 +28,20 @@ def resolv_conf(jail: JailSpec) -> bytes:
     text = _read(HOST_FILE)
     if not jail.net and jail.netns is None:
         return text
-    if b"127.0.0.53" in text.split():
+    if jail.published and forwarded_server():
+        text = f"nameserver {NAME_SERVER}\n".encode() + text
+    elif b"127.0.0.53" in text.split():
         text = _read(UPSTREAM_FILE) or text
     return b"".join(line for line in text.splitlines(keepends=True) if not _is_local_server(line))
+
+
+def forwarded_server() -> bytes:
+    """Return the first IPv4 name server, to which pasta forwards, if it is on loopback."""
+    for line in _read(HOST_FILE).splitlines():
+        match line.split():
+            case [b"nameserver", address, *_] if b":" not in address:
+                return address if _is_local_server(line) else b""
+    return b""
 
 
 def _read(path: str) -> bytes:
@@ -52,12 +64,18 @@ class ResolverFile:
     """A jail's resolv.conf, which follows the host's until `close` is called."""
 
     def __init__(
-        self, loop: EventLoop, jail: JailSpec, fd: int, log_line: Callable[[str], None]
+        self,
+        loop: EventLoop,
+        jail: JailSpec,
+        fd: int,
+        log_line: Callable[[str], None],
+        on_change: Callable[[], None],
     ) -> None:
         """Fill the file that the borrowed descriptor `fd` refers to."""
         self._jail, self._fd, self._log_line = jail, fd, log_line
         self._watcher = FileWatcher(loop)
         self._size = 0
+        self._on_change = on_change
         paths = {HOST_FILE, os.path.realpath(HOST_FILE)}
         if os.path.exists(UPSTREAM_FILE):
             paths.add(UPSTREAM_FILE)
@@ -72,6 +90,7 @@ class ResolverFile:
             os.pwrite(self._fd, text.ljust(self._size, b"\n"), 0)
             os.ftruncate(self._fd, len(text))
             self._size = len(text)
+            self._on_change()
         except OSError as error:
             self._log_line(f"cannot update the jail's {HOST_FILE}: {error.strerror}")
 

@@ -177,6 +177,7 @@ def _private_filesystems(
             yield from _make_dev(_HOST_IDS)
     if jail.standard_mounts:
         yield "/sys", standard_mounts.make_sys()
+    if jail.standard_mounts or jail.published:
         yield from standard_mounts.make_etc_files(jail, on_resolver)
 
 

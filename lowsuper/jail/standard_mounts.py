@@ -68,7 +68,7 @@ def make_etc_files(jail: JailSpec, on_resolver: Callable[[int], None]) -> Iterat
             file.write(_build_hosts(jail.hostname or os.uname().nodename))
         with open(f"{directory}/resolv.conf", "xb") as file:
             on_resolver(file.fileno())
-        for name in ("hosts", "resolv.conf"):
+        for name in ("hosts", "resolv.conf") if jail.standard_mounts else ("resolv.conf",):
             os.chown(name, owner, owner, dir_fd=tree_fd)
             os.chmod(name, 0o644, dir_fd=tree_fd)
             file_fd = mount.clone_tree(f"{directory}/{name}")

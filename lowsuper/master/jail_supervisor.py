@@ -65,7 +65,7 @@ if TYPE_CHECKING:
     from lowsuper.jail.setns import NamespaceClient
     from lowsuper.log.master import MasterLog
     from lowsuper.master.config_loader import ConfigLoader
-    from lowsuper.network.links import LinkManager
+    from lowsuper.network.jail_network import JailNetwork
     from lowsuper.process.daemon_run import DaemonRun
 
 TIMER, CLEANUP_TIMER, PROCEED_TIMER = "jail", "rest", "go"
@@ -82,7 +82,7 @@ class JailSupervisor:
     _joiner: NamespaceClient | None = None
     offered: MasterSpec | None = None  # sent to the jailed master for `apply`, not yet confirmed
     _overlays: OverlayManager | None = None
-    _links: LinkManager | None = None
+    _jail_network: JailNetwork | None = None
     relay: Callable[[list[str]], None] | None = None  # forwards messages to `lowsuper run`
 
     def __init__(
@@ -230,7 +230,11 @@ class JailSupervisor:
                 from lowsuper.jail.resolver import ResolverFile
 
                 jail_process.resolver = ResolverFile(
-                    self._loop, jail_process.jail, jail_process.lock_fds[-1], self.log_line
+                    self._loop,
+                    jail_process.jail,
+                    jail_process.lock_fds[-1],
+                    self.log_line,
+                    self._on_resolver_change,
                 )
             case ["entered"]:
                 jail_process.is_entered = True
@@ -319,9 +323,9 @@ class JailSupervisor:
             case lifecycle.CreateNetwork():
                 self._create_network()
             case lifecycle.AbortNetworkSetup():
-                self._link_manager.kill()
+                self._network.abort()
             case lifecycle.RemoveNetwork():
-                self._link_manager.remove(
+                self._network.remove(
                     lambda problem: self._queue.append(lifecycle.NetworkRemoved(problem))
                 )
             case LoadConfig():
@@ -485,21 +489,18 @@ class JailSupervisor:
     # Network links.
 
     @property
-    def _link_manager(self) -> LinkManager:
-        """The manager of the jail's network links, created on first use."""
-        if self._links is None:
-            from lowsuper.network.links import LinkManager
+    def _network(self) -> JailNetwork:
+        """The jail's links and published ports, created on first use."""
+        if self._jail_network is None:
+            from lowsuper.network.jail_network import JailNetwork
             from lowsuper.process.killdomain import instance_id
 
-            self._links = LinkManager(
-                self._loop,
-                self._runtime.spawner,
-                self._runtime.children,
-                self,
-                instance=instance_id(self._spec),
-                null_fd=self._runtime.null_fd,
-            )
-        return self._links
+            self._jail_network = JailNetwork(self._runtime, self, instance_id(self._spec))
+        return self._jail_network
+
+    def _on_resolver_change(self) -> None:
+        if self._jail_network is not None:
+            self._jail_network.pasta.follow_resolver()
 
     def _create_network(self) -> None:
         def on_done(problem: str) -> None:
@@ -507,11 +508,9 @@ class JailSupervisor:
 
         jail_process = self._jail_process
         if jail_process is None:
-            on_done("namespace-net-link: the jail has exited")  # the exit event follows
+            on_done("the jail has exited")  # the exit event follows
         else:
-            self._link_manager.create(
-                jail_process.jail.links, jail_process.pid, jail_process.pidfd, on_done
-            )
+            self._network.create(jail_process, on_done)
 
     # Hooks.
 

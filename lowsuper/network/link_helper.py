@@ -47,6 +47,9 @@ if TYPE_CHECKING:
 NETNS_FD, RESULT_FD = 3, 4
 ALIAS_PREFIX = "lowsuper:"
 TIMEOUT = 2.0  # seconds to wait for links to become operational
+PORT_MAC = "fe:ff:ff:ff:ff:ff"
+"""The address of all our bridge ports. A bridge without a fixed address adopts the lowest of its
+ports, and a change would invalidate the ARP entries of the other jails."""
 _ON_LINK = 0x04  # RTNH_F_ONLINK
 _NODAD = 0x02  # IFA_F_NODAD: the address is usable immediately
 
@@ -155,12 +158,15 @@ class LinkBuilder:
         _wait_up(created)
 
     def remove(self, links: Sequence[NetworkLink]) -> None:
-        """Remove the remaining host-side interfaces that belong to this instance."""
+        """Remove the remaining interfaces that belong to this instance."""
         for link in links:
-            name = link.host_name
-            found = None if name is None else self._find(self.host, name)
-            if found is not None and not self._ownership_conflict(found, link):
-                self._delete(found["index"], f"remove {name}", link)
+            sock = self.host if link.kind == VETH else self.jail
+            name = link.host_name or link.name
+            found = self._find(sock, name)
+            if found is not None and not (
+                sock is self.host and self._ownership_conflict(found, link)
+            ):
+                self._delete(sock, found["index"], f"remove {name}", link)
 
     # Link types.
 
@@ -187,7 +193,7 @@ class LinkBuilder:
         if link.bridge is not None:
             bridge = self._index(self.host, link.bridge, link, "bridge")
             step = f"attach {name} to bridge {link.bridge}"
-            self._host_link_command(step, link, "set", index=index, master=bridge)
+            self._host_link_command(step, link, "set", index=index, address=PORT_MAC, master=bridge)
         self._add_addresses(self.host, index, link.peer_addresses, link)
         inner = self._configure_jail_end(link)
         self._host_link_command(f"bring up {name}", link, "set", index=index, state="up")
@@ -289,12 +295,12 @@ class LinkBuilder:
         if reason:
             text = f"the link already exists and {reason}; remove it or set a different host-name"
             raise LinkError(f"create veth pair {name}", link.name, EEXIST, text)
-        self._delete(found["index"], f"remove stale link {name}", link)
+        self._delete(self.host, found["index"], f"remove stale link {name}", link)
         report("note", f"{link.name}: removed stale link {name} left by an earlier master")
 
-    def _delete(self, index: int, step: str, link: NetworkLink) -> None:
+    def _delete(self, sock: NetlinkSocket, index: int, step: str, link: NetworkLink) -> None:
         try:
-            self.host.link("del", index=index)
+            sock.link("del", index=index)
         except self._error as error:
             # Race: the kernel may already have removed the pair along with its namespace.
             if getattr(error, "code", 0) != ENODEV:
@@ -366,8 +372,8 @@ def main(argv: Sequence[str]) -> int:
     links = list(read_links(arguments))
     try:
         worker = LinkBuilder(own_alias, lambda: IPRoute(ext_ack=True), NetlinkError)
+        worker.open_jail()
         if action == "make":
-            worker.open_jail()
             worker.create(links)
         else:
             worker.remove(links)

@@ -130,37 +130,30 @@ class LinkManager:
         self._on_done: Callable[[str], None] = _no_callback
 
     def create(
-        self, links: Sequence[NetworkLink], pid: int, pidfd: int, on_done: Callable[[str], None]
+        self, links: Sequence[NetworkLink], netns_fd: int, on_done: Callable[[str], None]
     ) -> None:
-        """Create links in the private network namespace of a jail process.
+        """Create links in the private network namespace of a jail.
 
-        The previous jail's links must have been removed. The caller keeps ownership of `pidfd`.
+        The previous jail's links must have been removed. The caller keeps `netns_fd`.
         `on_done` is called, possibly immediately, with an error message or "". After an error, none
         of the links remain.
         """
         self._links = tuple(with_defaults(link, self._instance) for link in links)
-        try:
-            netns_fd = open_netns(pid, pidfd)
-        except KernelError as error:
-            on_done(str(error))
-            return
-        try:
+        if links:
             self._start("make", self._links, netns_fd, on_done)
-        finally:
-            os.close(netns_fd)
+        else:
+            on_done("")
 
-    def remove(self, on_done: Callable[[str], None]) -> None:
-        """Remove the host ends of the links after the jail has exited.
+    def remove(self, netns_fd: int, on_done: Callable[[str], None]) -> None:
+        """Remove the links after the jail has exited.
 
-        The kernel also removes them, but asynchronously, so they could conflict with a new jail.
+        The kernel also removes them, but only once nothing refers to the namespace any more.
         `on_done` is called, possibly immediately, with an error message or "".
         """
         links, self._links = self._links, ()
-        remaining = [
-            link for link in links if link.host_name is not None and has_link(link.host_name)
-        ]
+        remaining = [link for link in links if link.host_name is None or has_link(link.host_name)]
         if remaining:
-            self._start("remove", remaining, self._null_fd, on_done)
+            self._start("remove", remaining, netns_fd, on_done)
         else:
             on_done("")
 

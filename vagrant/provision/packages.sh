@@ -15,7 +15,7 @@ test_tools='cmake make git procps curl strace valgrind man-db mmdebstrap openssh
   iputils-arping zsh fish python3-pytest qemu-utils qemu-user linux-libc-dev-armhf-cross
   skopeo umoci docker-registry'
 test_daemons='nginx postgresql etcd-server nodejs ruby-daemons ruby-delayed-job-active-record
-  ruby-sqlite3 ruby-sidekiq'
+  ruby-sqlite3 passt ruby-sidekiq'
 test_supervisors='uwsgi-core systemd tini dumb-init'
 test_packages="$test_tools $test_daemons $test_supervisors $cross_packages $vm_packages
   $arm_packages"

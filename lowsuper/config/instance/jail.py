@@ -315,7 +315,7 @@ def _read_namespaces(
     if options.get(UNSHARE) and jail.way != NAMESPACE:
         jail = jail.replace(post_jail="inside")
     names = tuple(name for name in dict.fromkeys(namespaces) if name != "net")
-    return jail.replace(namespaces=names, net="net" in namespaces)
+    return jail.replace(namespaces=names, net="net" in namespaces or "published" in options)
 
 
 def _read_flags(
@@ -389,6 +389,10 @@ def add_jail(
 
         jail, new_problems = add_network(jail, by_field)
         problems += new_problems
+    if "published" in by_field:
+        from lowsuper.config.instance.publish import add_ports
+
+        jail = add_ports(jail, by_field["published"], problems)
     if jail is not None and not jail.has_cgroups and spec.kill_domain == "cgroup":
         origin = next(each for each in reversed(spec.origins) if each.key == "kill-domain")
         reason = "per-daemon cgroups are unavailable in a jail"

@@ -206,6 +206,7 @@ OPTIONS = (
     _row("image-dir", DIRECTORY, "image_dir", values.DIRECTORY),
     _row("namespace-hide-mounts", JAIL_FLAG, "hides_mounts", values.BOOLEAN),
     _row("namespace-net ns-net", NETWORK, "net", "BOOLEAN|NAME|PATH"),
+    _row("namespace-publish", LINK, "published", "[ADDRESS:]HOSTPORT:PORT[/udp]"),
     _row("namespace-net-link", LINK, "links", "veth|macvlan:INTERFACE[,KEY=VALUE...]"),
     _row("namespace-overlay", JAIL_FLAG, "overlay", values.BOOLEAN),
     _row("namespace-seccomp", SECCOMP, "seccomp", "off|default|strict|PATH"),

@@ -5,6 +5,10 @@ from __future__ import annotations
 from lowsuper.core.base.record import Record
 from lowsuper.core.spec.values import BindMount, EnvChange, NetworkLink
 
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from lowsuper.core.spec.publish import PublishedPort
+
 NAMESPACE, CHROOT, PIVOT, UNSHARE = "namespace", "chroot", "pivot-root", "unshare"
 """The options that can create a jail. `unshare` does not change the root directory."""
 
@@ -44,11 +48,17 @@ class JailSpec(Record):
     image: str | None = None  # reference of the OCI image that provides `root`
     image_env: tuple[EnvChange, ...] = ()  # replaces the host's environment
     scratch: str | None = None  # the directory for the overlay's writes; None: in memory
+    published: tuple[PublishedPort, ...] = ()  # requires `net`
 
     @property
     def has_separate_root(self) -> bool:
         """Whether paths inside the jail refer to different files than on the host."""
         return self.root is not None or self.joins is not None
+
+    @property
+    def needs_network_setup(self) -> bool:
+        """Whether the outer process connects the jail's network namespace."""
+        return bool(self.links or self.published)
 
     @property
     def default_seccomp(self) -> tuple[str, ...] | None:

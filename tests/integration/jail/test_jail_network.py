@@ -441,3 +441,27 @@ def test_check_reports_missing_host_interfaces(hosts, root, tmp_path):
     assert bad.returncode == 78
     assert "bridge br0 does not exist; create it first" in bad.stdout
     assert check(ON_BRIDGE.replace("br0", "br1")).returncode == 0
+
+
+def test_bridge_keeps_its_address_when_a_jail_stops(masters, host, tmp_path):
+    def start(number):
+        link = f"namespace-net-link = veth:eth0,bridge=br0,mac=02:00:00:00:00:0{number}"
+        text = jail(make_root(tmp_path / str(number)), link, DAEMON)
+        return masters.start(text, name=f"{number}.ini", prefix=host.prefix)
+
+    def read_address():
+        return re.search(r"ether (\S+)", host.busybox("ip", "link", "show", "br0"))[1]
+
+    first, _ = start(1), start(2)
+    before = read_address()
+    assert first.stop() == 0
+    assert read_address() == before
+
+
+def test_macvlan_is_removed_from_a_namespace_that_outlives_the_jail(masters, hosts, root):
+    host = hosts(f"{PAIR}; ip link set blue0 up; ip link set blue1 up")
+    text = jail(root, "namespace-net-link = macvlan:eth0,link=blue0", DAEMON)
+    master = masters.start(text, prefix=host.prefix)
+    with open(f"/proc/{find_jail_init(master)}/ns/net"):
+        assert master.stop() == 0
+        assert masters.start(text, prefix=host.prefix).stop() == 0

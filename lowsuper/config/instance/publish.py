@@ -1,0 +1,80 @@
+"""Parse and validate the `namespace-publish` option."""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Address, IPv6Address
+
+from lowsuper.core.base.units import parse_int
+from lowsuper.core.spec.jail import NAMESPACE
+from lowsuper.core.spec.publish import INTERFACE, PublishedPort
+from lowsuper.core.spec.values import ConfigProblem
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from lowsuper.config.read.option import Option
+    from lowsuper.core.spec.jail import JailSpec
+
+
+def parse_port(text: str) -> PublishedPort:
+    """Parse `[ADDRESS:]HOSTPORT:PORT[/udp]`."""
+    mapping, slash, protocol = text.partition("/")
+    if slash and protocol not in ("tcp", "udp"):
+        raise ValueError(f"unknown protocol {protocol!r}; expected tcp or udp")
+    parts = mapping.rsplit(":", 2)
+    try:
+        host_port, port = (parse_int(part, 1, 65535) for part in parts[-2:])
+    except ValueError:
+        raise ValueError(
+            "expected [ADDRESS:]HOSTPORT:PORT[/udp] with ports from 1 to 65535, such as 8080:80"
+        ) from None
+    address = _parse_address(parts[0]) if len(parts) == 3 else "127.0.0.1"
+    return PublishedPort(address, host_port, port, protocol or "tcp")
+
+
+def _parse_address(text: str) -> str:
+    is_ipv6 = text.startswith("[") and text.endswith("]") and "%" not in text
+    try:
+        return str(IPv6Address(text[1:-1]) if is_ipv6 else IPv4Address(text))
+    except ValueError:
+        raise ValueError(
+            f"invalid IP address {text!r}; expected an address such as 0.0.0.0 or [::1]"
+        ) from None
+
+
+def add_ports(
+    jail: JailSpec | None, options: Sequence[Option], problems: list[ConfigProblem]
+) -> JailSpec | None:
+    """Return the jail with its published ports, appending to `problems`."""
+    conflict = _find_conflict(jail)
+    if jail is None or conflict:
+        problems.append(ConfigProblem(options[0].origin, conflict))
+        return jail
+    ports: dict[tuple[int, str], PublishedPort] = {}
+    for option in options:
+        try:
+            port = parse_port(option.value)
+        except ValueError as error:
+            problems.append(ConfigProblem(option.origin, str(error)))
+            continue
+        # pasta identifies a mapping by its port, whatever the address.
+        if ports.setdefault((port.host_port, port.protocol), port) is not port:
+            reason = f"host port {port.host_port} is already published"
+            advice = "use another port, or the address 0.0.0.0 once"
+            problems.append(ConfigProblem(option.origin, reason, advice=advice))
+    return jail.replace(published=tuple(ports.values()))
+
+
+def _find_conflict(jail: JailSpec | None) -> str:
+    if jail is None or jail.way != NAMESPACE:
+        return "requires a jail; set namespace or namespace-image"
+    if jail.netns is not None or jail.joins is not None:
+        return "cannot be used in a joined network namespace; remove namespace-net or setns"
+    if not jail.net:
+        return "requires a private network namespace; remove namespace-net = false"
+    if any(link.gateways for link in jail.links):
+        return "provides the default route; remove gateway from namespace-net-link"
+    if any(link.name == INTERFACE for link in jail.links):
+        return f"creates the interface {INTERFACE}; use another name in namespace-net-link"
+    return ""

@@ -1,0 +1,196 @@
+"""Supervise the pasta(1) process that connects a jail with published ports to the network.
+
+pasta translates between a tap device in the jail and ordinary sockets on the host. It changes
+nothing on the host and is killed when the outer process exits, so there is nothing to clean up.
+"""
+
+from __future__ import annotations
+
+import _signal  # type: ignore[import-not-found]  # `signal` is slow to import
+import os
+
+from lowsuper.core.base.errors import LowsuperError
+from lowsuper.core.base.units import SECOND, SIGKILL, Ns, format_duration
+from lowsuper.core.report.messages import format_status
+from lowsuper.core.spec.publish import OPTION
+from lowsuper.jail.channel import EXIT_FAILED
+from lowsuper.jail.resolver import forwarded_server
+from lowsuper.linux import mount, native, pidfd
+from lowsuper.linux.loop import READ
+from lowsuper.network.pasta_command import build_command
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+    from typing import Never
+
+    from lowsuper.core.spec.publish import PublishedPort
+    from lowsuper.linux.loop import EventLoop
+
+TIMER = "pasta\0"  # the NUL avoids daemon names
+START_TIMEOUT = 30 * SECOND
+MIN_DELAY, MAX_DELAY = SECOND // 10, 10 * SECOND  # before a restart
+_MAX_OUTPUT = 4096
+
+
+class PastaSupervisor:
+    """Runs pasta for one jail at a time, and restarts it without disturbing the daemons."""
+
+    def __init__(
+        self,
+        loop: EventLoop,
+        children: dict[int, Callable[[], None]],
+        log_line: Callable[[str], None],
+    ) -> None:
+        """Start nothing yet. `children` is this process's table of exit callbacks by PID."""
+        self._loop, self._children, self._log_line = loop, children, log_line
+        self._ports: Sequence[PublishedPort] = ()  # empty while pasta should not run
+        self._netns_fd = self._pid = self._pidfd = self._reader = -1
+        self._output = self._name_server = b""
+        self._started_at = self._delay = 0
+        self._on_done: Callable[[str], None] | None = None  # of a pending `start` or `stop`
+
+    def start(
+        self, ports: Sequence[PublishedPort], netns_fd: int, on_done: Callable[[str], None]
+    ) -> None:
+        """Publish ports, then call `on_done` with an error message or "".
+
+        `netns_fd` is borrowed until `stop`.
+        """
+        self._ports, self._netns_fd, self._on_done, self._delay = ports, netns_fd, on_done, 0
+        self._spawn()
+
+    def stop(self, on_done: Callable[[str], None]) -> None:
+        """Call `on_done` with "" once pasta has exited and its ports are free."""
+        self._ports, self._on_done = (), on_done
+        self._loop.cancel_timer(TIMER)
+        if self._pidfd < 0:
+            self._finish("")
+        else:
+            self.kill()
+
+    def kill(self) -> None:
+        """Kill pasta. A pending `start` fails; a pasta that was ready is restarted."""
+        if self._pidfd >= 0:
+            pidfd.send_signal(self._pidfd, SIGKILL)
+
+    def follow_resolver(self) -> None:
+        """Restart pasta if the host has a new local name server; pasta looks only once."""
+        is_running = self._pidfd >= 0 and self._on_done is None
+        if is_running and forwarded_server() not in (b"", self._name_server):
+            self._output += b"\nthe host's name server has changed"
+            self.kill()
+
+    def _spawn(self) -> None:
+        self._started_at, self._output = self._loop.now(), b""
+        try:
+            self._name_server = forwarded_server()
+            self._pid, self._reader = _fork(build_command(self._ports), self._netns_fd)
+        except (LowsuperError, OSError) as error:
+            self._on_failure(str(error))
+            return
+        self._pidfd = native.pidfd_open(self._pid)
+        self._children[self._pid] = self._on_exit
+        self._loop.watch(self._pidfd, READ, self._on_exit)
+        self._loop.watch(self._reader, READ, self._on_output)
+        self._loop.set_timer(TIMER, Ns(self._started_at + START_TIMEOUT), self._on_timeout)
+
+    def _on_timeout(self) -> None:
+        self._output += b"\ntimed out while starting"
+        self.kill()
+
+    def _on_output(self) -> None:
+        try:
+            data = os.read(self._reader, 1 << 16)
+        except BlockingIOError:
+            return
+        if not data:
+            self._loop.unwatch(self._reader)
+        _, is_ready, rest = (b"\n" + self._output + data).rpartition(b"\n%d\n" % self._pid)
+        self._output = rest[-_MAX_OUTPUT:]
+        if is_ready and self._ports:
+            self._loop.cancel_timer(TIMER)
+            self._finish("")
+
+    def _on_exit(self) -> None:
+        if self._pidfd < 0 or pidfd.peek_status(self._pidfd) is None:
+            return
+        self._on_output()
+        self._loop.cancel_timer(TIMER)
+        self._children.pop(self._pid, None)
+        status = pidfd.reap(self._pidfd)
+        for fd in (self._pidfd, self._reader):
+            self._loop.unwatch(fd)
+            os.close(fd)
+        self._pidfd = self._reader = -1
+        if not self._ports:
+            self._finish("")
+            return
+        lines = self._output.decode(errors="replace").splitlines()
+        reasons = [line for line in lines if line and not line.endswith("to syslog")]
+        self._on_failure(": ".join((f"pasta {format_status(status or 0)}", *reasons[-2:])))
+
+    def _on_failure(self, reason: str) -> None:
+        if self._on_done is not None:
+            self._finish(f"{OPTION}: {reason}")
+            return
+        now = self._loop.now()
+        was_stable = now - self._started_at > MAX_DELAY
+        self._delay = MIN_DELAY if was_stable else min(max(2 * self._delay, MIN_DELAY), MAX_DELAY)
+        self._log_line(f"{OPTION}: {reason}; restarting in {format_duration(Ns(self._delay))}")
+        self._loop.set_timer(TIMER, Ns(now + self._delay), self._spawn)
+
+    def _finish(self, problem: str) -> None:
+        on_done, self._on_done = self._on_done, None
+        if on_done is not None:
+            on_done(problem)
+
+
+def _fork(argv: list[str], netns_fd: int) -> tuple[int, int]:
+    """Start pasta; return its PID and a pipe with its output, which the caller closes."""
+    parent = os.getpid()
+    reader, writer = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+    try:
+        pid = os.fork()
+        if pid == 0:
+            _execute(argv, netns_fd, writer, parent)
+    except OSError:
+        os.close(reader)
+        raise
+    finally:
+        os.close(writer)
+    return pid, reader
+
+
+def _execute(argv: list[str], netns_fd: int, output_fd: int, parent: int) -> Never:
+    try:
+        for target, fd in enumerate((os.open(os.devnull, os.O_RDONLY), output_fd, output_fd)):
+            os.dup2(fd, target)
+        native.close_all_but(0, 1, 2, netns_fd)
+        mount.set_parent_death_signal(SIGKILL)
+        if os.getppid() == parent:
+            os.setsid()  # the daemons still need their network after Ctrl-C
+            _signal.pthread_sigmask(_signal.SIG_SETMASK, ())
+            _signal.signal(_signal.SIGPIPE, _signal.SIG_DFL)  # pasta fails if it is ignored
+            os.execve(argv[0], [*argv, "--netns", _mount_namespace(netns_fd)], {})  # noqa: S606
+    except OSError as error:
+        os.write(2, os.fsencode(f"{error}\n"))
+    finally:
+        os._exit(EXIT_FAILED)
+
+
+def _mount_namespace(netns_fd: int) -> str:
+    """Bind a network namespace to a path that only this process sees, and return the path.
+
+    pasta drops the capability to open /proc/PID/ns/net before it tries. Its AppArmor profile
+    allows namespaces in /run/user/UID/netns.
+    """
+    base = "/run/user" if os.path.isdir("/run/user") else "/tmp"  # noqa: S108  # overmounted
+    path = f"{base}/0/netns/jail"
+    mount.unshare(mount.NEWNS)
+    mount.make_slave("/")
+    mount.attach_at(mount.create_filesystem("tmpfs"), base)
+    os.makedirs(os.path.dirname(path))
+    os.mknod(path)
+    mount.attach_at(mount.clone_tree(f"/proc/self/fd/{netns_fd}"), path)
+    return path

@@ -1,0 +1,115 @@
+"""Build the pasta(1) command for a jail, after checking what it needs on the host."""
+
+from __future__ import annotations
+
+import _socket
+import os
+from errno import EADDRINUSE, EADDRNOTAVAIL
+
+from lowsuper.core.base.errors import KernelError, UnsupportedError
+from lowsuper.core.spec import publish
+from lowsuper.linux import proc
+from lowsuper.process.plan import DEFAULT_PATH
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from lowsuper.core.spec.publish import PublishedPort
+
+_BIND_ADVICE = {
+    EADDRINUSE: "stop the program that uses the port, or publish another port",
+    EADDRNOTAVAIL: "use an address of this host",
+}
+
+
+def find_pasta(
+    ports: Sequence[PublishedPort] = (), exists: Callable[[str], bool] = os.path.exists
+) -> str:
+    """Return the path of pasta.
+
+    Raises:
+        UnsupportedError: pasta or the device that it needs is missing, or it cannot serve `ports`.
+    """
+    if not exists("/dev/net/tun"):
+        raise UnsupportedError("/dev/net/tun does not exist; load the tun module")
+    for directory in f"{os.environ.get('PATH', '')}:{DEFAULT_PATH}".split(":"):
+        if directory.startswith("/") and exists(path := f"{directory}/pasta"):
+            _check_udp_mappings(path, ports)
+            return path
+    raise UnsupportedError("pasta is not installed; install the passt package")
+
+
+def _check_udp_mappings(path: str, ports: Sequence[PublishedPort]) -> None:
+    """Reject a mapping to a lower UDP port if pasta is so old that it would lose the replies."""
+    for port in ports:
+        if port.protocol == "udp" and port.port < port.host_port:
+            # Debian's build reports no version, so look for an option that is newer than the fix.
+            with open(path, "rb") as program:
+                if b"map-host-loopback" in program.read():
+                    return
+            raise UnsupportedError(
+                f"this pasta cannot forward UDP port {port.host_port} to the lower port "
+                f"{port.port}; use the same port on both sides, or passt 2024_08_21 or later"
+            )
+
+
+def build_command(ports: Sequence[PublishedPort]) -> list[str]:
+    """Return the command without its namespace argument. pasta prints its PID when it is ready.
+
+    Raises:
+        LowsuperError: pasta is missing or a port cannot be published.
+    """
+    # As another user, pasta could not join a namespace that root created.
+    argv = [find_pasta(ports), "--foreground", "--quiet", "--stderr", "--runas", "0"]
+    argv += ["--pid", "/proc/self/fd/1", "--no-netns-quit"]
+    # By default, the jail could reach the host's loopback services in three ways.
+    argv += ["--no-map-gw", "--tcp-ns", "none", "--udp-ns", "none"]
+    # With explicit addresses, the host needs no default route and may change networks.
+    argv += ["--config-net", "--ns-ifname", publish.INTERFACE, "--mac-addr", "02:00:c0:00:00:01"]
+    argv += ["--address", publish.ADDRESS, "--netmask", str(publish.PREFIX_LENGTH)]
+    argv += ["--gateway", publish.GATEWAY, "--dns-forward", publish.NAME_SERVER]
+    if interface := _find_ipv6_interface():
+        argv += ["--interface", interface]
+        argv += ["--address", publish.ADDRESS_IPV6, "--gateway", publish.GATEWAY_IPV6]
+    elif any(port.is_ipv6 for port in ports):
+        raise UnsupportedError("no interface other than loopback has IPv6; use an IPv4 address")
+    else:
+        argv += ["--interface", "lo", "--ipv4-only"]
+    for port in ports:
+        _check_bind(port)
+    for protocol in ("tcp", "udp"):
+        mappings = [
+            f"{port.address}/{port.host_port}:{port.port}"
+            for port in ports
+            if port.protocol == protocol
+        ]
+        for mapping in mappings or ["none"]:
+            argv += [f"--{protocol}-ports", mapping]
+    return argv
+
+
+def _find_ipv6_interface() -> str:
+    """Return an interface with a link-local address, which pasta needs for IPv6, or ""."""
+    try:
+        lines = proc.read_file("/proc/self/net/if_inet6").splitlines()
+    except FileNotFoundError:
+        return ""
+    return next((line.split()[-1] for line in lines if line.startswith("fe80")), "")
+
+
+def _check_bind(port: PublishedPort) -> None:
+    """Raise KernelError if a port is unavailable; pasta does not always report that."""
+    is_tcp = port.protocol == "tcp"
+    family = _socket.AF_INET6 if port.is_ipv6 else _socket.AF_INET
+    sock = _socket.socket(family, _socket.SOCK_STREAM if is_tcp else _socket.SOCK_DGRAM)
+    try:
+        sock.setsockopt(_socket.SOL_SOCKET, _socket.SO_REUSEADDR, is_tcp)
+        if port.is_ipv6:
+            sock.setsockopt(_socket.IPPROTO_IPV6, _socket.IPV6_V6ONLY, 1)
+        sock.bind((port.address, port.host_port))
+    except OSError as error:
+        errno, subject = error.errno or 0, f"{port.address} port {port.host_port}/{port.protocol}"
+        raise KernelError("bind", errno, subject, _BIND_ADVICE.get(errno, "")) from None
+    finally:
+        sock.close()

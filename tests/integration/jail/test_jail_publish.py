@@ -1,0 +1,197 @@
+"""Test `namespace-publish` with the real pasta, on a host simulated by private namespaces."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import socket
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from lowsuper.core.spec.publish import GATEWAY, NAME_SERVER
+from lowsuper.linux import mount
+from tests.support.jails import find_jail_init, make_root
+from tests.support.masters import DEADLINE, children_of, need, needs_root, send, wait_gone
+from tests.support.networks import Host
+
+pytestmark = needs_root
+
+TCP, UDP = socket.SOCK_STREAM, socket.SOCK_DGRAM
+UPLINK = (
+    "ip link add up0 type veth; ip link set veth0 up; ip link set up0 up;"
+    "ip addr add 10.9.0.1/24 dev up0; ip addr add fe80::9/64 dev up0"
+)
+
+
+class Site:
+    """A host with its own resolv.conf, and sockets on it and in its jail."""
+
+    def __init__(self, masters, directory, stack):
+        self.masters, self.stack, self.root = masters, stack, make_root(directory / "root")
+        self.host = Host()
+        stack.callback(self.host.close)
+        self.resolv_conf = directory / "resolv.conf"
+        self.resolv_conf.write_text("nameserver 127.0.0.9\n")
+
+    def add_uplink(self):
+        self.host.busybox("sh", "-ec", UPLINK)
+
+    def begin(self, *ports, extra=""):
+        lines = [f"namespace = {self.root}", "attach-daemon = sleep 1000", extra]
+        lines += [f"namespace-publish = {port}" for port in ports]
+        script = f'mount --bind {self.resolv_conf} /etc/resolv.conf && exec "$@"'
+        prefix = (*self.host.prefix, "unshare", "--mount", "sh", "-c", script, "sh")
+        return self.masters.begin("\n".join([*lines, ""]), prefix=prefix)
+
+    def open(self, pid, address, kind):
+        def create():
+            with open(f"/proc/{pid}/ns/net") as namespace:
+                mount.setns(namespace.fileno(), mount.NEWNET)
+            return socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, kind)
+
+        with ThreadPoolExecutor(1) as thread:
+            sock = self.stack.enter_context(thread.submit(create).result())
+        sock.settimeout(DEADLINE)
+        return sock
+
+    def listen(self, pid, address, port, kind=TCP):
+        sock = self.open(pid, address, kind)
+        sock.bind((address, port))
+        if kind == TCP:
+            sock.listen()
+        return sock
+
+    def connect(self, pid, address, port, kind=TCP):
+        sock = self.open(pid, address, kind)
+        sock.connect((address, port))
+        return sock
+
+
+@pytest.fixture
+def site(masters, tmp_path):
+    need(shutil.which("pasta") is not None, "passt")
+    with ExitStack() as stack:
+        yield Site(masters, tmp_path, stack)
+
+
+def exchange(client, server):
+    client.send(b"ping")
+    if server.type == UDP:
+        server.sendto(*server.recvfrom(4))
+    else:
+        with server.accept()[0] as connection:
+            connection.settimeout(DEADLINE)
+            connection.send(connection.recv(4))
+    assert client.recv(4) == b"ping"
+
+
+def find_pasta(master):
+    (pid,) = {*children_of(master.pid)} - {find_jail_init(master)}
+    return pid
+
+
+def retry(function):
+    deadline = time.monotonic() + DEADLINE
+    while True:
+        try:
+            return function()
+        except OSError:
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
+
+
+@pytest.mark.parametrize("extra", ["", "namespace-user = true"])
+def test_ports_are_published_on_their_addresses(site, extra):
+    site.add_uplink()
+    ports = (
+        "8080:80",
+        "0.0.0.0:8081:80",
+        "[::1]:8082:82",
+        "5300:5400/udp",
+        "10.9.0.1:5301:5301/udp",
+    )
+    master = site.begin(*ports, extra=extra).wait_ready()
+    host, jail = site.host.pid, find_jail_init(master)
+    web = site.listen(jail, "", 80)
+    exchange(site.connect(host, "127.0.0.1", 8080), web)
+    exchange(site.connect(host, "10.9.0.1", 8081), web)
+    ipv6 = site.listen(jail, "::", 82)
+    exchange(site.connect(host, "::1", 8082), ipv6)
+    exchange(site.connect(host, "127.0.0.1", 5300, UDP), site.listen(jail, "", 5400, UDP))
+    exchange(site.connect(host, "10.9.0.1", 5301, UDP), site.listen(jail, "", 5301, UDP))
+    for address in (("10.9.0.1", 8080), ("127.0.0.1", 80)):
+        with pytest.raises(ConnectionRefusedError):
+            site.connect(host, *address)
+    assert master.stop() == 0
+
+
+def test_jail_reaches_the_network_but_not_host_loopback(site):
+    host = site.host.pid
+    site.listen(host, "127.0.0.1", 7000)
+    private = site.listen(host, "127.0.0.1", 7000, UDP)
+    jail = find_jail_init(site.begin("8080:80").wait_ready())
+    site.add_uplink()  # the host was offline at the start
+    for address in ("127.0.0.1", GATEWAY, NAME_SERVER):
+        site.connect(jail, address, 7000, UDP).send(b"x")
+        client = site.open(jail, address, TCP)
+        client.settimeout(0.5)
+        assert client.connect_ex((address, 7000))
+    for kind in (TCP, UDP):
+        server = site.listen(host, "10.9.0.1", 7001, kind)
+        exchange(site.connect(jail, "10.9.0.1", 7001, kind), server)
+    private.setblocking(False)
+    with pytest.raises(BlockingIOError):
+        private.recv(1)
+
+
+def test_dns_reaches_a_resolver_on_host_loopback(site):
+    server = site.listen(site.host.pid, "127.0.0.9", 53, UDP)
+    jail = find_jail_init(site.begin("8080:80").wait_ready())
+    _, address = Path(f"/proc/{jail}/root/etc/resolv.conf").read_text().split()
+    exchange(site.connect(jail, address, 53, UDP), server)
+
+
+def test_pasta_is_restarted_and_never_outlives_its_jail(site):
+    master = site.begin("8080:80").wait_ready()
+    host, jail, pasta = site.host.pid, find_jail_init(master), find_pasta(master)
+    web = site.listen(jail, "", 80)
+    send(pasta, signal.SIGKILL)
+    wait_gone(pasta)
+    exchange(retry(lambda: site.connect(host, "127.0.0.1", 8080)), web)
+    assert find_jail_init(master) == jail
+
+    pasta = find_pasta(master)
+    send(master.pid, signal.SIGHUP)
+    wait_gone(pasta)
+    retry(lambda: site.connect(host, "127.0.0.1", 8080))
+
+    children = children_of(master.pid)
+    send(master.pid, signal.SIGKILL)
+    for pid in children:
+        wait_gone(pid)
+    master = site.begin("8080:80").wait_ready()
+    pasta = find_pasta(master)
+    assert master.stop() == 0
+    assert not os.path.exists(f"/proc/{pasta}")
+    assert site.host.links() == {"lo"}
+
+
+def test_lower_udp_port_works_or_is_refused(site):
+    master = site.begin("5300:54/udp")
+    if master.wait_line("ready: |(port 5300)")[1]:
+        assert master.wait() == 125
+    else:
+        server = site.listen(find_jail_init(master), "", 54, UDP)
+        exchange(site.connect(site.host.pid, "127.0.0.1", 5300, UDP), server)
+
+
+def test_busy_port_prevents_the_start(site):
+    site.listen(site.host.pid, "127.0.0.1", 8081)
+    master = site.begin("8080:80", "8081:81")
+    assert master.wait() == 125
+    assert "8081" in master.text
