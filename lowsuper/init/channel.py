@@ -92,7 +92,6 @@ class InitChannel:
         self.is_resumed = False  # this master is the first after an emergency shell
         self.early: EarlyBootDaemons | None = None  # daemons that lowsuper-init has started
         self.failures: list[str] = []  # boot errors already printed on the console
-        self._log_errors: list[str] = []  # logged once the master is attached
         self._master: MasterProcess | None = None
         self._machine: MachineSpec | None = None
         self._supervisor: Supervisor
@@ -171,7 +170,7 @@ class InitChannel:
     def adapt(self, spec: MasterSpec) -> MasterSpec:
         """Validate a configuration for `lowsuper boot` and disable daemonizing.
 
-        An unwritable log file is ignored, unless a reload would replace a working one with it.
+        An unwritable log file is replaced at startup, and in reloads until it is writable again.
 
         Raises:
             LowsuperError: The configuration specifies a jail.
@@ -187,13 +186,22 @@ class InitChannel:
         elif self._machine != machine and self._master is not None:
             self._master.log_line("changes to [machine] take effect at the next boot")
         if spec.logto or spec.logto2:
-            from lowsuper.init.log_file import drop_unwritable_logs
+            from lowsuper.init.log_file import MEMORY_LOG, replace_unwritable_logs
 
             if self._master is None:
-                spec = drop_unwritable_logs(spec, self._log_errors.append)
-            elif not (self._supervisor.spec.logto or self._supervisor.spec.logto2):
-                spec = drop_unwritable_logs(spec, self._master.log_line)
+                spec = replace_unwritable_logs(spec, self._report_failure)
+            elif self._supervisor.spec.logto == MEMORY_LOG:
+                spec = replace_unwritable_logs(spec, self._master.log_line)
         return spec.replace(daemonize=None, daemonize2=None)
+
+    def _report_failure(self, line: str) -> None:
+        """Write an error to the console before the log file is open; `attach` repeats it there."""
+        from lowsuper.log.master import MasterLog
+
+        self.failures.append(line)
+        log = MasterLog()
+        log.put(line)
+        log.drain()
 
     def report_jailed(self) -> None:
         """Fail, because the boot master never runs in a jail."""
@@ -216,8 +224,6 @@ class InitChannel:
             # Repeat the errors: the log file was not open earlier, and there may be no console.
             for line in self.failures:
                 master.log_line(line)
-        for line in self._log_errors:
-            master.log_line(line)
         if not self._is_up:
             master.loop.set_timer(
                 UP_TIMER, Ns(master.loop.now() + STABLE_UPTIME), self._report_started

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from stat import S_ISFIFO
 
+from lowsuper.core.spec.machine import RUNTIME_DIR
 from lowsuper.log.master import open_log
 
 TYPE_CHECKING = False
@@ -13,17 +14,24 @@ if TYPE_CHECKING:
 
     from lowsuper.core.spec.model import MasterSpec
 
+MEMORY_LOG = f"{RUNTIME_DIR}/fallback.log"
+MEMORY_LOG_BYTES = 512 << 10  # for the file, and again for its one backup
 
-def drop_unwritable_logs(spec: MasterSpec, report: Callable[[str], None]) -> MasterSpec:
-    """Return the configuration without any master log file that cannot be opened."""
-    for key, path in (("logto", spec.logto), ("logto2", spec.logto2)):
-        if not path:
-            continue
+
+def replace_unwritable_logs(spec: MasterSpec, report: Callable[[str], None]) -> MasterSpec:
+    """Return the configuration with `MEMORY_LOG` in place of a log file that cannot be opened."""
+    for path in filter(None, (spec.logto, spec.logto2)):
         try:
             _probe(path)
         except OSError as error:
-            report(f"boot: cannot open {path}: {error.strerror}; ignoring {key}")
-            spec = spec.replace(**{key: None})
+            report(f"boot: cannot open {path}: {error.strerror}; logging to {MEMORY_LOG}")
+            return spec.replace(
+                logto=MEMORY_LOG,
+                logto2=None,
+                log_maxsize=MEMORY_LOG_BYTES,
+                log_backups=1,
+                log_backupname=None,
+            )
     return spec
 
 

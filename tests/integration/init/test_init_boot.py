@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -57,6 +58,16 @@ def test_failed_step_is_reported_to_console_and_log(start, tmp_path):
     machine.wait_line("boot: mount /nowhere: mount /nowhere: No such device")
     wait_text(tmp_path / "data" / "log", "ready: 1 daemon up")
     assert (tmp_path / "data" / "log").read_text().count(line) == 1
+
+
+@pytest.mark.parametrize("key", ["logto", "logto2"])
+def test_unwritable_log_is_replaced_by_one_in_memory(start, key):
+    machine = start(
+        f"[lowsuper]\n{key} = /absent/log\n[daemon:a]\ncommand = sh -c 'expr 6 + 700000; sleep 999'"
+    )
+    machine.wait_line(".*/absent/log")
+    machine.hear(channel.ALIVE)
+    wait_text(Path(f"/proc/{machine.first}/root/run/lowsuper/fallback.log"), "700006")
 
 
 def boot_targets():

@@ -84,3 +84,13 @@ def test_other_machine_has_no_list():
 
 def test_every_listed_call_exists():
     assert {*(sandbox._CALLS + sandbox._CLIENT_CALLS).split()} <= NUMBERS[X86].keys()
+
+
+@pytest.mark.parametrize("machine", ["armv7l", "armv8l"])
+def test_32_bit_arm_allows_its_own_variants(machine):
+    code, arch = build_filter(machine, threads=False), 0x40000028
+    numbers = syscall_numbers(arch)
+    assert {*(sandbox._CALLS_32 + sandbox._CLIENT_CALLS_32).split()} <= numbers.keys()
+    assert run(code, arch, numbers["clock_gettime64"]) == ALLOW
+    assert run(code, arch, numbers["mmap2"], 0, 4096, 3) == ALLOW
+    assert run(code, arch, numbers["mmap2"], 0, 4096, 7) == FAIL | EPERM
