@@ -212,7 +212,8 @@ static int spawn(struct early *early, struct lowsuper_early_daemon *daemon, cons
 		.master_fd = sys_pidfd_open(getpid()),
 		.leaf_fd = daemon->leaf_fd,
 		.role = LOWSUPER_ROLE_CHILD,
-		.way = LOWSUPER_METHOD_AUTO,
+		/* clone(2) would copy the high descriptors and make leaf_fd close-on-exec. */
+		.way = LOWSUPER_METHOD_CLONE3,
 		.ignored = UINT64_MAX,
 	};
 	const int saved[] = { fcntl(1, F_DUPFD_CLOEXEC, 3), fcntl(2, F_DUPFD_CLOEXEC, 3) };

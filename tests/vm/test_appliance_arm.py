@@ -28,9 +28,11 @@ wget -qO /dev/null localhost
 grep -q ' /data ext4 rw' /proc/mounts
 test -c /dev/watchdog
 grep 'lowsuper: boot:' /data/log && exit 1
-read master rest </run/lowsuper/init.lock
-grep -aq getty /proc/$((master + 1))/cmdline  # the early daemon was adopted
 uname -m
+"""
+EARLY = """
+read master rest </run/lowsuper/init.lock
+grep -aq getty /proc/$((master + 1))/cmdline
 """
 # These cases depend on the size of uid_t and off_t, and on the names of system calls.
 WORD_SIZE = """
@@ -41,7 +43,7 @@ lowsuper --namespace /data/jail --namespace-user 200000 \\
 truncate -s 3G /tmp/large.log
 lowsuper --logto /tmp/large.log --attach-control-daemon 'echo appended'
 tail -c 2000 /tmp/large.log | grep -q '^appended'
-lowsuper -n init wait lord early --ready -q --timeout 300
+lowsuper -n init wait lord large-uid --ready -q --timeout 300
 agent=$(grep -l 'legion[.]agent' /proc/[0-9]*/cmdline | cut -d / -f 3)
 grep -q 'Seccomp:.2' /proc/$agent/status
 """
@@ -52,11 +54,10 @@ legion-node = solo 127.0.0.1:4243
 [daemon:lord]
 command = sleep 999
 legion = solo
-[daemon:early]
+[daemon:large-uid]
 command = sh -c 'echo reopened >/dev/stdout && exec sleep 999'
 uid = 100000
 gid = 100000
-start = early
 restart = never
 """
 
@@ -86,7 +87,7 @@ def build_and_run(directory: Path, name: str, config: str, script: str, *options
 
 
 def test_arm64_boots_from_a_root_disk(images, tmp_path):
-    assert build_and_run(tmp_path, "arm64", EXTRA, BASIC, "--roots") == "aarch64\n"
+    assert build_and_run(tmp_path, "arm64", EXTRA, BASIC + EARLY, "--roots") == "aarch64\n"
 
 
 @on_demand
