@@ -141,3 +141,4 @@ def test_only_a_prefixed_command_is_privileged(masters):
     )
     master.wait_output("plus=0")
     master.wait_output("plain=65534")
+    master.stop()

@@ -37,6 +37,8 @@ STATES = (
     CheckingPidfile(RUN, 1, locked=True),
     CheckingPidfile(RUN, 0, stop_reason="no lord"),
     Starting(RUN, NOW, 2),
+    Starting(RUN, NOW, 2, command="pre_start"),
+    Stopping(RUN, NOW, NOW, NOW, 1, 0, DOWN, command="pre_start"),
     SpawnAborted(RUN, NOW, 2, FAILED),
     SpawnAborted(RUN, NOW, 1, FAILED, main_exited=True),
     AwaitingPidfile(RUN, NOW, NOW, NOW, 1, 7),
@@ -82,6 +84,7 @@ EVENTS = (
     events.PidfileLocked(RUN, "another"),
     events.PidfileUnlocked(RUN),
     events.Reaped(RUN, 256),
+    events.CommandsFinished(RUN, "pre_start"),
 )
 
 
